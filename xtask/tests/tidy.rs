@@ -217,8 +217,9 @@ const LAYERS: [(&str, &[&str]); 5] = [
     (
         "backup",
         &[
-            "dataset format progress store time",
-            "arguments inventory",
+            "format progress spool store time",
+            "arguments dataset inventory",
+            "replay",
             "retention source",
             "read redis write",
             "create follow list restore verify",

@@ -24,7 +24,7 @@ enum Command {
     Follow(Follow),
     /// Show the backups in a destination, their restore points and the gaps between them
     List(List),
-    /// Restore backups in memory and compare their digests. Exits with 1 if one is damaged
+    /// Replay backups and compare their digests. Exits with 1 if one is damaged
     Verify(Source),
     /// Restore a backup, an RDB file or an append-only file into a running cluster
     Restore(restore::Options),

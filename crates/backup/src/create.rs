@@ -1,6 +1,6 @@
 //! `consort backup create`, and the same for `BGSAVE`.
 
-use std::io::Write;
+use std::io::{self, Write};
 use std::process::ExitCode;
 use std::time::Instant;
 
@@ -10,6 +10,7 @@ use indicatif::HumanBytes;
 use tokio::sync::mpsc;
 
 use crate::arguments::Cluster;
+use crate::dataset::Dataset;
 use crate::format::manifest::Origin;
 use crate::progress::Progress;
 use crate::redis::{self, Destination, Written};
@@ -70,11 +71,9 @@ pub async fn run(options: Create) -> Result<ExitCode, String> {
                 store.create().await?;
                 let (replay, time_ms) = with_retries(&nodes, Stream::replay).await?;
                 warn_of_missing(replay.cut().map_or(&[], |cut| &cut.missing));
-                let (items, mut written) = (replay.items().map_err(|error| error.0)?, Written::default());
-                let libraries = replay.metadata().libraries.values();
-                let fill = |out: &mut dyn Write| {
-                    redis::write(out, time_ms, libraries, items).map(|done| written = done)
-                };
+                let dataset = replay.into_dataset().map_err(|error| error.describe("the cluster's data"))?;
+                let mut written = Written::default();
+                let fill = |out: &mut dyn Write| write_rdb(out, time_ms, &dataset).map(|done| written = done);
                 store.put_with(&name, fill).await?;
                 Ok::<_, String>((time_ms, written))
             };
@@ -89,6 +88,13 @@ pub async fn run(options: Create) -> Result<ExitCode, String> {
     terminal::line(format_args!("created {location}"));
     terminal::line(format_args!("restore point {}, {details}, {elapsed}", format_time(time_ms)));
     Ok(ExitCode::SUCCESS)
+}
+
+fn write_rdb(out: &mut dyn Write, time_ms: u64, dataset: &Dataset) -> io::Result<Written> {
+    let mut failure = None;
+    let items = dataset.items().map_while(|item| item.map_err(|reason| failure = Some(reason)).ok());
+    let written = redis::write(out, time_ms, dataset.libraries.values(), items);
+    failure.map_or(written, |reason| Err(io::Error::other(reason)))
 }
 
 /// Starts again with a new stream, on any node, when one breaks.

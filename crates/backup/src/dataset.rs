@@ -1,16 +1,24 @@
 //! The input of a restore: metadata and keys, from a backup or from Redis' files.
+//!
+//! The keys are in a [`Spool`], and are read in passes. They should be inserted roughly in table order, so
+//! that neighbours belong to the same group.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use consort_data::load::Packed;
-use consort_data::table::position_of;
-use consort_data::{Kind, Position, Table, ValueRef};
-use consort_replication::backup::{Replay, ReplayError};
+use consort_data::table::Entry;
+use consort_data::{Item, ItemValue, Kind, ValueRef};
+use consort_replication::backup::Metadata;
 use consort_replication::model::consistency::Consistency;
 use consort_replication::model::memory_limit::MemoryLimit;
 use consort_replication::model::policy::Policy;
 use consort_replication::model::regions::RegionPolicy;
+
+use crate::spool::{Index, Reader, Spool};
+
+/// A flag beside the kind of a value, which is 0 for a string.
+const HAS_EXPIRY: u8 = 0x80;
 
 #[derive(Debug, Default)]
 pub struct Dataset {
@@ -22,9 +30,10 @@ pub struct Dataset {
     pub libraries: BTreeMap<Bytes, Bytes>,
     /// Whether the cluster had recorded commands that combine keys of different slots.
     pub combines_slots: bool,
-    /// Each key, followed by its packed value.
-    bytes: Vec<u8>,
-    spans: Vec<Span>,
+    /// For each key: its length with the kind, the length of its value, its expiry, the key and the value.
+    spool: Spool,
+    index: Index<()>,
+    len: usize,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -35,87 +44,160 @@ pub struct Keyspace {
     pub regions: RegionPolicy,
 }
 
-#[derive(Clone, Copy, Debug)]
-struct Span {
-    position: Position,
-    key: usize,
-    value: usize,
-    end: usize,
-    kind: Option<Kind>,
-    expire_at_ms: Option<u64>,
+/// The part of an entry that has not expired. Unlike [`Item::at`], it does not copy the value.
+pub struct Live<'a> {
+    entry: Entry<'a>,
+    now_ms: u64,
+    ahead_ms: u64,
+    value_bytes: usize,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Item<'a> {
-    pub key: &'a [u8],
-    pub value: Packed<'a>,
-    /// Since the Unix epoch. It may have passed.
-    pub expire_at_ms: Option<u64>,
+impl<'a> Live<'a> {
+    pub fn at(mut entry: Entry<'a>, now_ms: u64, ahead_ms: u64) -> Option<Live<'a>> {
+        entry.expire_at_ms = entry.expire_at_ms.map(|at_ms| at_ms.saturating_sub(ahead_ms));
+        Live::fields_at(entry, now_ms, ahead_ms)
+            .filter(|_| entry.expire_at_ms.is_none_or(|at_ms| at_ms > now_ms))
+    }
+
+    fn fields_at(entry: Entry<'a>, now_ms: u64, ahead_ms: u64) -> Option<Live<'a>> {
+        let live = Live { entry, now_ms, ahead_ms, value_bytes: entry.value.bytes() };
+        if entry.field_expiry_ms().is_none() {
+            return Some(live);
+        }
+        let mut value_bytes = 0;
+        let Ok(()) = live.write(|bytes| {
+            value_bytes += bytes.len();
+            Ok::<_, std::convert::Infallible>(())
+        });
+        (value_bytes > 0).then_some(Live { value_bytes, ..live })
+    }
+
+    fn write<E>(&self, mut take: impl FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
+        match self.entry.value {
+            ValueRef::String(bytes) => take(bytes),
+            ValueRef::Collection(collection) => collection.live_runs(self.now_ms, self.ahead_ms, take),
+        }
+    }
+}
+
+pub fn packed(item: &Item) -> Packed<'_> {
+    match &item.value {
+        ItemValue::String(bytes) => Packed { kind: None, bytes },
+        ItemValue::Collection(kind, bytes) => Packed { kind: Some(*kind), bytes },
+    }
 }
 
 impl Dataset {
-    /// The replay must be at a cut.
-    pub fn from_replay(replay: &Replay) -> Result<Dataset, ReplayError> {
-        let metadata = replay.metadata();
+    pub fn with_metadata(metadata: &Metadata) -> Dataset {
         let keyspaces = metadata.keyspaces.iter().map(|(prefix, keyspace)| {
             let (read, memory_limit) = (metadata.reads.get(prefix).copied(), metadata.memory_limit(prefix));
             let regions = metadata.region_policy(&keyspace.policy);
             (prefix.clone(), Keyspace { policy: keyspace.policy.clone(), read, memory_limit, regions })
         });
-        let mut dataset = Dataset {
+        Dataset {
             keyspaces: keyspaces.collect(),
             users: metadata.users.clone(),
             libraries: metadata.libraries.clone(),
             combines_slots: metadata.growth.as_ref().is_some_and(|growth| !growth.uses.is_empty()),
-            bytes: Vec::new(),
-            spans: Vec::with_capacity(replay.key_count() as usize),
-        };
-        for item in replay.items()? {
-            dataset.insert(&item.key, item.as_entry().value, item.expire_at_ms);
+            ..Dataset::default()
         }
-        Ok(dataset)
     }
 
-    /// Each key may be inserted only once.
-    pub fn insert(&mut self, key: &[u8], value: ValueRef<'_>, expire_at_ms: Option<u64>) {
-        let start = self.bytes.len();
-        self.bytes.extend_from_slice(key);
-        let kind = Packed::write(value, &mut self.bytes);
-        let (position, value, end) = (position_of(key), start + key.len(), self.bytes.len());
-        self.spans.push(Span { position, key: start, value, end, kind, expire_at_ms });
+    /// Each key may be inserted only once. It may have expired.
+    pub fn insert(&mut self, entry: Entry<'_>) -> Result<(), String> {
+        Live::fields_at(entry, 0, 0).map_or(Ok(()), |live| self.insert_live(&live))
     }
 
-    pub fn insert_table(&mut self, table: &Table) {
-        self.bytes.reserve(table.bytes() as usize);
-        self.spans.reserve(table.len());
-        for (_, entry) in table.entries_from(0) {
-            self.insert(entry.key, entry.value, entry.expire_at_ms);
-        }
+    pub fn insert_live(&mut self, live: &Live<'_>) -> Result<(), String> {
+        let Entry { key, value, expire_at_ms } = live.entry;
+        let kind = if let ValueRef::Collection(collection) = value { collection.kind as u8 } else { 0 };
+        let first = ((key.len() as u64) << 8) | u64::from(kind | expire_at_ms.map_or(0, |_| HAS_EXPIRY));
+        let header = [first, live.value_bytes as u64, expire_at_ms.unwrap_or(0)];
+        self.index.offer(self.spool.len(), ());
+        self.len += 1;
+        self.spool.write(header.map(u64::to_le_bytes).as_flattened())?;
+        self.spool.write(key)?;
+        live.write(|bytes| self.spool.write(bytes))
     }
 
     pub fn len(&self) -> usize {
-        self.spans.len()
+        self.len
     }
 
     pub fn is_empty(&self) -> bool {
-        self.spans.is_empty()
+        self.len == 0
     }
 
-    pub fn get(&self, index: usize) -> Item<'_> {
-        let Span { key, value, end, kind, expire_at_ms, .. } = self.spans[index];
-        Item {
-            key: &self.bytes[key..value],
-            value: Packed { kind, bytes: &self.bytes[value..end] },
-            expire_at_ms,
+    pub fn keys(&self) -> Keys<'_> {
+        Keys { reader: self.spool.read_from(0), next: 0, end: self.spool.len() }
+    }
+
+    /// Divides the keys into `count` sections of similar size, some of which may be empty.
+    pub fn sections(&self, count: usize) -> impl Iterator<Item = Keys<'_>> {
+        let entries = self.index.entries();
+        let start = move |section: usize| {
+            entries.get(section * entries.len() / count).map_or(self.spool.len(), |(offset, ())| *offset)
+        };
+        (0..count).map(move |section| Keys { next: start(section), end: start(section + 1), ..self.keys() })
+    }
+
+    pub fn items(&self) -> impl Iterator<Item = Result<Item, String>> {
+        let mut keys = self.keys();
+        std::iter::from_fn(move || Some(keys.next_head().transpose()?.and_then(|head| keys.item(&head))))
+    }
+}
+
+/// A key without its value.
+#[derive(Debug)]
+pub struct Head {
+    pub key: Bytes,
+    /// `None` for a string.
+    pub kind: Option<Kind>,
+    /// Since the Unix epoch. It may have passed.
+    pub expire_at_ms: Option<u64>,
+    value_offset: u64,
+    value_bytes: usize,
+}
+
+impl Head {
+    /// The size of the key and its value.
+    pub fn bytes(&self) -> usize {
+        self.key.len() + self.value_bytes
+    }
+}
+
+/// One pass over keys.
+pub struct Keys<'a> {
+    reader: Reader<'a>,
+    next: u64,
+    end: u64,
+}
+
+impl Keys<'_> {
+    pub fn next_head(&mut self) -> Result<Option<Head>, String> {
+        if self.next == self.end {
+            return Ok(None);
         }
+        self.reader.offset = self.next;
+        let [first, value_bytes, at_ms] = self.reader.numbers()?;
+        let key = self.reader.bytes((first >> 8) as usize)?;
+        self.next = self.reader.offset + value_bytes;
+        Ok(Some(Head {
+            key,
+            kind: Kind::from_number(first as u8 & !HAS_EXPIRY).ok(),
+            expire_at_ms: (first as u8 & HAS_EXPIRY != 0).then_some(at_ms),
+            value_offset: self.reader.offset,
+            value_bytes: value_bytes as usize,
+        }))
     }
 
-    pub fn items(&self) -> impl Iterator<Item = Item<'_>> {
-        (0..self.len()).map(|index| self.get(index))
-    }
-
-    /// Puts the keys in table order, so that neighbours belong to the same group and are cheap to insert.
-    pub fn sort(&mut self) {
-        self.spans.sort_by_key(|span| span.position);
+    /// Reads the value of any key of the dataset.
+    pub fn item(&mut self, head: &Head) -> Result<Item, String> {
+        self.reader.offset = head.value_offset;
+        let value = match (head.kind, self.reader.bytes(head.value_bytes)?) {
+            (None, bytes) => ItemValue::String(bytes),
+            (Some(kind), bytes) => ItemValue::Collection(kind, bytes),
+        };
+        Ok(Item { key: head.key.clone(), value, expire_at_ms: head.expire_at_ms })
     }
 }

@@ -5,7 +5,8 @@
 //! | `store` | folders and S3 |
 //! | `format` | objects and manifests |
 //! | `source` | the backup stream of a cluster |
-//! | `write`, `read` | a stream to objects, and objects to a replay in memory |
+//! | `write`, `read` | a stream to objects, and objects to records |
+//! | `replay`, `spool` | records to keys, and the temporary files that keep its memory bounded |
 //! | `inventory`, `retention` | the backups in a store, and which to use or delete |
 //! | `arguments`, `dataset` | what the subcommands share: arguments, and the input of a restore |
 //! | `redis` | RDB and append-only files |
@@ -24,16 +25,17 @@ mod list;
 pub mod progress;
 mod read;
 pub mod redis;
+pub mod replay;
 pub mod restore;
 mod retention;
 mod source;
+mod spool;
 pub mod store;
 pub mod time;
 mod verify;
 mod write;
 
 pub use create::save;
-pub use read::open;
 
 #[cfg(test)]
 mod tests;

@@ -2,30 +2,42 @@
 
 use bytes::Bytes;
 use consort_client::terminal;
-use consort_replication::backup::Replay;
 use futures_util::{StreamExt, stream};
 
+use crate::dataset::Dataset;
 use crate::format::frames::{Decoder, Frame};
 use crate::format::object::{self, Name};
 use crate::inventory::{self, Backup};
 use crate::progress::Progress;
+use crate::replay::{Error, SortedReplay};
 use crate::source::warn_of_missing;
+use crate::spool::Spool;
 use crate::store::{Store, blocking};
 use crate::time::{format_duration, format_time};
 
-const CONCURRENT_READS: usize = 8;
+/// Each holds an object and its chunk.
+const CONCURRENT_READS: usize = 6;
 /// Cuts are about a second apart, so a restore point this much before the requested time deserves a warning.
 const GAP_WARNING_MS: u64 = 10_000;
 
-/// Replays a backup in memory, up to the latest restore point at or before `to_ms`. `store` is a destination
+/// Replays a backup up to the latest restore point at or before `to_ms`. `store` is a destination
 /// or the folder of one backup in it. Returns the state and the time of the restore point.
-pub async fn open(store: &Store, to_ms: Option<u64>) -> Result<(Replay, u64), String> {
+pub async fn open(store: &Store, to_ms: Option<u64>) -> Result<(Dataset, u64), String> {
     let backups = inventory::scan(store).await?;
     let backup = inventory::select(store, &backups, to_ms)?;
-    let (replay, time_ms) = replay(backup, to_ms).await.map_err(|error| match backups.len() {
-        1 => error,
-        _ => format!("{error}\nchoose another restore point with --to, or name the folder of another backup"),
-    })?;
+    let (dataset, time_ms) =
+        replay(backup, to_ms, SortedReplay::into_dataset).await.map_err(|error| match backups.len() {
+            1 => error,
+            _ => format!(
+                "{error}\nchoose another restore point with --to, or name the folder of another backup"
+            ),
+        })?;
+    warn_if_earlier(&backups, time_ms, to_ms);
+    Ok((dataset, time_ms))
+}
+
+/// Warns if the restore point at `time_ms` is not the one that a user would expect.
+pub fn warn_if_earlier(backups: &[Backup], time_ms: u64, to_ms: Option<u64>) {
     let is_passed_over = |other: &&Backup| {
         let started_ms = other.started_ms().filter(|started_ms| *started_ms <= to_ms.unwrap_or(u64::MAX));
         other.manifest == Ok(None) && started_ms >= Some(time_ms - time_ms % 1000)
@@ -40,24 +52,27 @@ pub async fn open(store: &Store, to_ms: Option<u64>) -> Result<(Replay, u64), St
             format_duration(gap_ms)
         ));
     }
-    Ok((replay, time_ms))
 }
 
-pub(crate) async fn replay(backup: &Backup, to_ms: Option<u64>) -> Result<(Replay, u64), String> {
-    let mut replay = Replay::default();
-    let time_ms = records(backup, to_ms, |record| replay.apply(&record).map_err(|error| error.0)).await?;
+pub async fn replay<T>(
+    backup: &Backup,
+    to_ms: Option<u64>,
+    finish: fn(SortedReplay) -> Result<T, Error>,
+) -> Result<(T, u64), String> {
+    let mut replay = SortedReplay::default();
+    let time_ms = records(backup, to_ms, |record| replay.apply(&record)).await?;
     // Only a cut record compares the digests, so a frame alone does not make a restore point.
     let cut = replay.cut().filter(|cut| cut.time_ms == time_ms);
     let cut = cut.ok_or_else(|| format!("{} lacks the cut of {}", backup.store, format_time(time_ms)))?;
     warn_of_missing(&cut.missing);
-    Ok((replay, time_ms))
+    Ok((finish(replay).map_err(|error| error.describe(&backup.store))?, time_ms))
 }
 
 /// Passes on the records up to the last cut at or before `to_ms`, and returns that cut's time.
 pub(crate) async fn records(
     backup: &Backup,
     to_ms: Option<u64>,
-    mut apply: impl FnMut(Bytes) -> Result<(), String>,
+    mut apply: impl FnMut(Bytes) -> Result<(), Error>,
 ) -> Result<u64, String> {
     let manifest = backup.manifest.clone()?.ok_or_else(|| backup.incomplete_error())?;
     let to_ms = to_ms.unwrap_or(u64::MAX);
@@ -71,7 +86,8 @@ pub(crate) async fn records(
         (None, None) => readable,
     };
     let locate = |name: Name| backup.store.locate(&name.to_string());
-    let damaged = |name: Name, reason: String| format!("{} cannot be restored: {reason}", locate(name));
+    let damaged = |name: Name, reason: String| Error::Invalid(reason).describe(locate(name));
+    let mut apply = |name: Name, record| apply(record).map_err(|error| error.describe(locate(name)));
     let fetch = |&name: &Name| {
         let id = manifest.id.clone();
         async move {
@@ -84,18 +100,25 @@ pub(crate) async fn records(
     let progress = Progress::new("reading");
     let (mut decoder, mut reached_ms) = (Decoder::default(), None);
     // Changes wait here until a cut shows that they precede the restore point.
-    let mut pending = Vec::new();
+    let mut pending = Spool::default();
     while let Some(chunk) = chunks.next().await {
         let (name, chunk) = chunk?;
         decoder.feed(&chunk);
         while let Some(frame) = decoder.next_frame().map_err(|reason| damaged(name, reason))? {
             match (frame, reached_ms) {
-                (Frame::Record(record), None) => apply(record).map_err(|reason| damaged(name, reason))?,
-                (Frame::Record(record), Some(_)) => pending.push((name, record)),
+                (Frame::Record(record), None) => apply(name, record)?,
+                (Frame::Record(record), Some(_)) => {
+                    pending
+                        .write([name.sequence(), record.len() as u64].map(u64::to_le_bytes).as_flattened())?;
+                    pending.write(&record)?;
+                }
                 (Frame::Cut { time_ms }, Some(reached_ms)) if time_ms > to_ms => return Ok(reached_ms),
                 (Frame::Cut { time_ms }, _) => {
-                    for (name, record) in pending.drain(..) {
-                        apply(record).map_err(|reason| damaged(name, reason))?;
+                    let pending = std::mem::take(&mut pending);
+                    let mut reader = pending.read_from(0);
+                    while reader.offset < pending.len() {
+                        let [sequence, length] = reader.numbers()?;
+                        apply(needed[sequence as usize], reader.bytes(length as usize)?)?;
                     }
                     reached_ms = Some(time_ms);
                 }

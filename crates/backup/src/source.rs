@@ -8,11 +8,12 @@ use std::time::Duration;
 use consort_client::connection::{Connection, Login};
 use consort_client::status::Status;
 use consort_client::terminal;
-use consort_replication::backup::{Batch, Replay};
+use consort_replication::backup::Batch;
 use consort_resp::{ErrorCode, Value};
 
 use crate::arguments::Cluster;
 use crate::progress::Progress;
+use crate::replay::SortedReplay;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longer than a node's own request timeout. `BACKUP NEXT` replies within a second even without news.
@@ -150,15 +151,15 @@ impl Stream {
         })
     }
 
-    /// Replays the stream in memory up to its first cut, whose time is returned too.
-    pub async fn replay(&mut self) -> Result<(Replay, u64), Failure> {
-        let (mut replay, progress) = (Replay::new(), Progress::new("backing up"));
+    /// Replays the stream up to its first cut, whose time is returned too.
+    pub async fn replay(&mut self) -> Result<(SortedReplay, u64), Failure> {
+        let (mut replay, progress) = (SortedReplay::default(), Progress::new("backing up"));
         loop {
             let batch = self.next().await?;
             progress.set(batch.progress.copied_bytes, batch.progress.total_bytes);
             let applied = batch.records.iter().try_for_each(|record| replay.apply(record));
             applied.map_err(|error| {
-                Failure::Permanent(format!("{} sent invalid data: {error}", self.address))
+                Failure::Permanent(error.describe(format_args!("the data from {}", self.address)))
             })?;
             if let Some(cut) = batch.cut {
                 return Ok((replay, cut.time_ms));

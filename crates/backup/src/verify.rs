@@ -1,4 +1,4 @@
-//! `consort backup verify`: replays backups in memory, which compares the digests at every cut.
+//! `consort backup verify`: replays backups, which compares the digests at every cut.
 
 use std::process::ExitCode;
 
@@ -6,14 +6,17 @@ use consort_client::terminal;
 
 use crate::arguments::Source;
 use crate::redis::{self, Selected};
+use crate::replay::SortedReplay;
 use crate::time::{format_time, now_ms};
 use crate::{inventory, read};
 
 /// Checks every backup, or with `--to` the one that a restore would use.
 pub async fn run(source: Source) -> Result<ExitCode, String> {
     if let Some(Selected { dataset, time_ms, .. }) = redis::read(&source, &[]).await? {
-        let live =
-            dataset.items().filter(|item| item.expire_at_ms.is_none_or(|at_ms| at_ms > now_ms())).count();
+        let (mut keys, mut live, now_ms) = (dataset.keys(), 0, now_ms());
+        while let Some(head) = keys.next_head()? {
+            live += u64::from(head.expire_at_ms.is_none_or(|at_ms| at_ms > now_ms));
+        }
         let time = time_ms.map(|time_ms| format!(" at {}", format_time(time_ms))).unwrap_or_default();
         terminal::line(format_args!("{} can be restored: {live} keys{time}", source.store()?));
         return Ok(ExitCode::SUCCESS);
@@ -30,13 +33,12 @@ pub async fn run(source: Source) -> Result<ExitCode, String> {
             terminal::error(format_args!("warning: {}", backup.incomplete_error()));
             continue;
         }
-        let counted = read::replay(backup, source.to).await.and_then(|(replay, time_ms)| {
-            let items =
-                replay.items().map_err(|error| format!("{} cannot be restored: {error}", backup.store))?;
-            Ok((items.count(), format_time(time_ms)))
-        });
-        match counted {
-            Ok((keys, time)) => {
+        match read::replay(backup, source.to, SortedReplay::count).await {
+            Ok((keys, time_ms)) => {
+                if source.to.is_some() {
+                    read::warn_if_earlier(&backups, time_ms, source.to);
+                }
+                let time = format_time(time_ms);
                 terminal::line(format_args!("{} is intact: {keys} keys at {time}", backup.store))
             }
             Err(reason) => {

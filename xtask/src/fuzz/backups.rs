@@ -8,11 +8,12 @@ use consort_backup::format::frames::{CHUNK_BYTES, Chunk, Decoder, Encoder, Frame
 use consort_backup::format::manifest::{Manifest, Origin};
 use consort_backup::format::object::{self, Name};
 use consort_backup::redis;
+use consort_backup::replay::SortedReplay;
 use consort_core::{PartitionId, Random};
 use consort_data::crdt::{CrdtKind, CrdtMutation, Dot, HybridTime, MergedTable, VersionVector};
 use consort_data::slot::SLOTS;
 use consort_data::{Command, Cursor, Mutation, Stamp, Table, View, prepare, prepare_merged};
-use consort_replication::backup::{Cut, Record, Replay};
+use consort_replication::backup::{Cut, Record};
 use consort_replication::catalogue::{self, Catalogue};
 use consort_replication::model::export::LogPosition;
 use consort_replication::model::policy::{Keyspace, Policy};
@@ -71,7 +72,7 @@ fn decode_object(input: &[u8], random: &mut Random) -> (u64, bool) {
 }
 
 fn replay_frames(input: &[u8], _: &mut Random) -> (u64, bool) {
-    let (mut decoder, mut replay) = (Decoder::default(), Replay::new());
+    let (mut decoder, mut replay) = (Decoder::default(), SortedReplay::default());
     decoder.feed(input);
     loop {
         match decoder.next_frame() {
@@ -81,8 +82,9 @@ fn replay_frames(input: &[u8], _: &mut Random) -> (u64, bool) {
             _ => return (0, true),
         }
     }
-    let Ok(items) = replay.items() else { return (0, true) };
-    let written = redis::write(&mut std::io::sink(), 0, replay.metadata().libraries.values(), items);
+    let Ok(dataset) = replay.into_dataset() else { return (0, true) };
+    let items = dataset.items().map(|item| item.expect("the dataset is readable"));
+    let written = redis::write(&mut std::io::sink(), 0, dataset.libraries.values(), items);
     (written.expect("a sink takes everything").keys, false)
 }
 

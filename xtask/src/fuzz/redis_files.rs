@@ -3,7 +3,6 @@
 use bytes::{Bytes, BytesMut};
 use consort_backup::redis::{self, Choices, Loader, Selected};
 use consort_core::Random;
-use consort_data::{Item, ItemValue};
 use consort_resp::encode_request;
 
 use super::{STREAM_ALLOWANCE, TABLE_ALLOWANCE, Target, words};
@@ -55,14 +54,7 @@ fn load(input: &[u8], to_ms: Option<u64>) -> Result<Selected, String> {
 
 /// The checksum is zero, as if disabled, so that a mutated file can be accepted.
 fn written(Selected { dataset, .. }: &Selected) -> Vec<u8> {
-    let items = dataset.items().map(|item| {
-        let bytes = Bytes::copy_from_slice(item.value.bytes);
-        let value = match item.value.kind {
-            None => ItemValue::String(bytes),
-            Some(kind) => ItemValue::Collection(kind, bytes),
-        };
-        Item { key: Bytes::copy_from_slice(item.key), value, expire_at_ms: item.expire_at_ms }
-    });
+    let items = dataset.items().map(|item| item.expect("a small dataset is in memory"));
     let mut file = Vec::new();
     redis::write(&mut file, 0, dataset.libraries.values(), items).expect("a vector takes everything");
     file.last_chunk_mut::<8>().expect("a checksum").fill(0);

@@ -14,6 +14,11 @@ const RECORD: u8 = 1;
 const CUT: u8 = 2;
 /// The kind and a little-endian `u64`.
 const HEADER_BYTES: usize = 9;
+/// Once this much of a record has arrived, address space is reserved for the rest, because a buffer that
+/// grows is in memory twice.
+const LARGE_RECORD_BYTES: usize = 2 * CHUNK_BYTES;
+/// The size of the largest request.
+const MAX_RESERVED_BYTES: u64 = 1 << 30;
 
 /// The content of one object.
 #[derive(Debug, Default, PartialEq)]
@@ -79,7 +84,7 @@ pub enum Frame {
     Cut { time_ms: u64 },
 }
 
-/// Allocates only for bytes that have arrived, never for a claimed length.
+/// Uses memory only for bytes that have arrived, never for a claimed length.
 #[derive(Debug, Default)]
 pub struct Decoder(BytesMut);
 
@@ -96,10 +101,21 @@ impl Decoder {
                 self.0.advance(HEADER_BYTES);
                 Ok(Some(Frame::Cut { time_ms }))
             }
-            (RECORD, length) if length > (self.0.len() - HEADER_BYTES) as u64 => Ok(None),
+            (RECORD, length) if length > (self.0.len() - HEADER_BYTES) as u64 => {
+                if self.0.len() > LARGE_RECORD_BYTES {
+                    let capacity = HEADER_BYTES + length.min(MAX_RESERVED_BYTES) as usize + CHUNK_BYTES;
+                    self.0.reserve(capacity.saturating_sub(self.0.len()));
+                }
+                Ok(None)
+            }
             (RECORD, length) => {
                 self.0.advance(HEADER_BYTES);
-                Ok(Some(Frame::Record(self.0.split_to(length as usize).freeze())))
+                let record = self.0.split_to(length as usize).freeze();
+                if record.len() > LARGE_RECORD_BYTES {
+                    // The rest would keep the record's memory allocated.
+                    self.0 = BytesMut::from(&self.0[..]);
+                }
+                Ok(Some(Frame::Record(record)))
             }
             (kind, _) => Err(format!("a frame has the unknown kind {kind}")),
         }

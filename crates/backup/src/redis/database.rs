@@ -3,12 +3,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use consort_data::database::{command_name, stored_slice};
+use consort_data::database::command_name;
 use consort_data::load::Packed;
 use consort_data::rdb::{Error, Reader, Source, Type};
 use consort_data::slot::key_slot;
 use consort_data::{Command, MutationBuilder, Operation, SingleLocation, Stamp, Table, View, prepare};
 use consort_resp::Value;
+
+use super::base::Found;
 
 /// The value in the table of a key whose type Consort lacks, so that commands such as `DEL` and
 /// `EXPIRE` find the key.
@@ -76,21 +78,16 @@ impl Database {
         self.other_types.extend(other_type.map(|description| (Bytes::copy_from_slice(key), description)));
     }
 
-    /// Replaces the names by stored keys, which differ only for names that begin like one.
-    pub fn store_as_database_zero(&mut self) {
-        let names = self.table.entries_from(0).map(|(_, entry)| entry.key);
-        let marked = names.filter(|name| *stored_slice(0, name) != **name);
-        let moved: Vec<_> = marked.filter_map(|name| Some((name.to_vec(), self.copy(name)?))).collect();
-        moved.iter().for_each(|(name, _)| self.delete(name));
-        moved.into_iter().for_each(|(name, copied)| self.paste(&stored_slice(0, &name), copied));
-    }
-
-    /// Adds the keys of another database as stored keys.
-    pub fn absorb(&mut self, number: u16, other: &Database) {
-        for (_, entry) in other.table.entries_from(0) {
-            let copied = other.copy(entry.key).expect("the key was just listed");
-            self.paste(&stored_slice(number, entry.key), copied);
+    /// Returns whether the key is new.
+    pub fn insert(&mut self, Found { entry, other_type, .. }: Found<'_>) -> bool {
+        let (is_new, mut bytes) = (!self.contains(entry.key), Vec::new());
+        if let Some(description) = other_type {
+            self.set_other_type(entry.key, description.into(), entry.expire_at_ms);
+        } else {
+            let kind = Packed::write(entry.value, &mut bytes);
+            self.apply(Packed { kind, bytes: &bytes }.operation(entry.key, entry.expire_at_ms));
         }
+        is_new
     }
 
     pub fn delete(&mut self, key: &[u8]) {

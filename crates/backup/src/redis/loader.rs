@@ -1,4 +1,4 @@
-//! Reads Redis' files into memory. A file is RDB data, commands, or RDB data followed by commands.
+//! Reads Redis' files. A file is RDB data, commands, or RDB data followed by commands.
 //!
 //! As in Redis, the last file may end within a command or a `MULTI` block, which is then ignored. Any other
 //! damage is an error that names the file and the offset.
@@ -8,9 +8,10 @@ use std::io::{self, Read};
 use std::path::Path;
 
 use bytes::Bytes;
-use consort_data::rdb::{self, Error, Input, Item, Reader, Source};
+use consort_data::rdb::{self, Error, Input, Item, Reader, Source, Type};
 use consort_resp::Escaped;
 
+use super::base::Base;
 use super::replay::Contents;
 use crate::time::format_time;
 
@@ -45,6 +46,8 @@ impl Source for FileChunks {
 #[derive(Debug, Default)]
 pub struct Loader {
     pub(super) contents: Contents,
+    /// The keys of the latest RDB data, until a command needs them in `contents`.
+    pub(super) base: Option<Base>,
     /// Messages about anything that was left out.
     pub(super) warnings: Vec<String>,
     to_ms: Option<u64>,
@@ -91,6 +94,7 @@ impl Loader {
                 return self.load_commands(file, &mut input, is_last).await;
             }
             let mut reader = Reader::begin(input).await.map_err(|error| damage(file, 0, &error))?;
+            self.load_base()?;
             let result = self.load_rdb(file, &mut reader).await;
             let input = reader.input();
             let is_preamble = result.map_err(|error| damage(file, input.offset(), &error))?;
@@ -151,12 +155,13 @@ impl Loader {
                 Item::Library(text) => self.contents.add_library(&text)?,
                 Item::ModuleData(description) => drop(self.contents.module_data.insert(description)),
                 Item::Key(key) => {
-                    let database = self.contents.database(key.database);
-                    let result = match database.contains(&key.name) {
-                        true => Err("a second value".into()),
-                        false => database.load(&key.name, key.value_type, key.expire_at_ms, reader).await,
+                    let offset = reader.input().offset();
+                    let value = match key.value_type {
+                        Type::Other(_) => None,
+                        _ => Some(reader.value().await.map_err(|error| rdb::in_key(&key.name, error))?),
                     };
-                    result.map_err(|error| rdb::in_key(&key.name, error))?;
+                    let base = self.base.get_or_insert_with(|| Base::new(file));
+                    base.add(&key, value, offset).map_err(|reason| Error::Malformed(reason.into()))?;
                 }
             }
         }
@@ -225,7 +230,13 @@ impl Loader {
         Ok(())
     }
 
+    pub(super) fn load_base(&mut self) -> Result<(), String> {
+        let Some(base) = self.base.take() else { return Ok(()) };
+        base.drain(|found| Ok(self.contents.database(found.database).insert(found)))
+    }
+
     fn replay(&mut self, file: &str, offset: u64, arguments: Vec<Bytes>) -> Result<(), String> {
+        self.load_base()?;
         let name = arguments[0].slice(..arguments[0].len().min(40));
         self.contents.replay(arguments).map_err(|reason| {
             format!(

@@ -2,7 +2,9 @@
 //!
 //! `files` finds the files, `loader` reads them with the RDB reader of `consort-data`, `replay` runs their
 //! commands on each `database`, and `select` decides what is restored. `write` is the other direction.
+//! The keys of RDB data wait in `base`.
 
+mod base;
 mod database;
 mod files;
 mod loader;

@@ -1,16 +1,18 @@
 //! Turns the contents of Redis' files into a [`Dataset`]. Anything that Consort cannot hold is an error,
 //! unless an option says what to do with it; then it is reported.
 
+use std::collections::BTreeMap;
+
 use consort_data::Item;
-use consort_data::database::{self, describe};
+use consort_data::database::{self, describe, stored_slice};
 use consort_data::script::functions::load_library;
 use consort_data::table::Entry;
 use consort_resp::{Escaped, Value};
 
-use super::database::Database;
+use super::base::Found;
 use super::loader::Loader;
 use crate::arguments::Choices;
-use crate::dataset::Dataset;
+use crate::dataset::{Dataset, Live};
 
 #[derive(Debug)]
 pub struct Selected {
@@ -22,40 +24,107 @@ pub struct Selected {
 }
 
 /// Describes the first item, and counts the others.
-fn summary(mut items: impl Iterator<Item = String>) -> Option<String> {
-    let first = items.next()?;
-    Some(match items.count() {
-        0 => first,
-        more => format!("{first} (and {more} more)"),
-    })
+#[derive(Default)]
+struct Summary {
+    first: Option<String>,
+    count: u64,
+}
+
+impl Summary {
+    fn add(&mut self, describe: impl FnOnce() -> String) {
+        self.first.get_or_insert_with(describe);
+        self.count += 1;
+    }
+
+    fn text(self) -> Option<String> {
+        self.first.map(|first| match self.count - 1 {
+            0 => first,
+            more => format!("{first} (and {more} more)"),
+        })
+    }
+}
+
+fn summary(mut items: impl ExactSizeIterator<Item = String>) -> Option<String> {
+    Summary { count: items.len() as u64, first: items.next() }.text()
+}
+
+/// The keys to restore, and those to report.
+#[derive(Default)]
+struct Keys<'a> {
+    choices: Choices,
+    prefixes: &'a [&'a [u8]],
+    now_ms: u64,
+    dataset: Dataset,
+    other_databases: BTreeMap<u64, Summary>,
+    unsupported: Summary,
+    made_persistent: Summary,
+}
+
+impl Keys<'_> {
+    fn add(&mut self, Found { database, entry, other_type }: Found<'_>) -> Result<(), String> {
+        let name = entry.key;
+        let number = match self.choices.database {
+            Some(chosen) => (chosen == database).then_some(0),
+            None => u16::try_from(database).ok().filter(|number| *number != database::ALL),
+        };
+        let key = &*stored_slice(number.unwrap_or(0), name);
+        let entry = Entry { key, ..entry };
+        let live = Live::at(entry, self.now_ms, 0);
+        let matters = live.is_some()
+            && (self.prefixes.is_empty() || self.prefixes.iter().any(|prefix| name.starts_with(prefix)));
+        match (number, other_type) {
+            (None, _) | (_, Some(_)) if !matters => {}
+            (None, _) => {
+                let summary = self.other_databases.entry(database).or_default();
+                summary.add(|| format!("the key '{}' in database {database}", Escaped(name)));
+            }
+            (_, Some(other)) => {
+                self.unsupported.add(|| format!("the key {}, which holds {other}", describe(key)))
+            }
+            _ if entry.field_expiry_ms().is_none() => self.dataset.insert(entry)?,
+            _ if !self.choices.drop_field_expiry => {
+                live.map_or(Ok(()), |live| self.dataset.insert_live(&live))?
+            }
+            _ => {
+                let Some(mut item) = Item::from_entry(&entry).at(self.now_ms, 0) else { return Ok(()) };
+                if matters && item.as_entry().field_expiry_ms().is_some() {
+                    self.made_persistent.add(|| format!("the hash {} with field expiry", describe(key)));
+                }
+                item.drop_field_expiry();
+                self.dataset.insert(item.as_entry())?;
+            }
+        }
+        Ok(())
+    }
 }
 
 impl Loader {
     /// With `prefixes`, only the keys that begin with one are wanted, so nothing else can cause an error.
     pub fn select(self, location: &str, choices: Choices, prefixes: &[&[u8]]) -> Result<Selected, String> {
         self.check_time(location)?;
-        let Loader { mut contents, mut warnings, time_ms, undated, .. } = self;
+        let Loader { mut contents, base, mut warnings, time_ms, undated, .. } = self;
         if !prefixes.is_empty() {
             contents.libraries.clear();
             contents.module_data.clear();
         }
-        let now_ms = contents.now_ms;
-        let matters = |key: &[u8], expire_at_ms: Option<u64>| {
-            expire_at_ms.is_none_or(|at_ms| at_ms > now_ms)
-                && (prefixes.is_empty()
-                    || prefixes.iter().any(|prefix| database::name_of(key).starts_with(prefix)))
-        };
-        let mut all = contents.databases.remove(&choices.database.unwrap_or(0)).unwrap_or_default();
-        all.store_as_database_zero();
-        let fits =
-            |number: &u64, _: &mut Database| choices.database.is_none() && *number < database::ALL.into();
-        for (number, other) in contents.databases.extract_if(.., fits) {
-            all.absorb(number as u16, &other);
+        let mut keys = Keys { choices, prefixes, now_ms: contents.now_ms, ..Keys::default() };
+        if let Some(base) = base {
+            base.drain(|found| {
+                let is_new =
+                    contents.databases.get(&found.database).is_none_or(|own| !own.contains(found.entry.key));
+                keys.add(found).map(|()| is_new)
+            })?;
         }
-        let Database { table, other_types } = all;
-        let is_emptied = |entry: &Entry<'_>| {
-            entry.field_expiry_ms().is_some() && Item::from_entry(entry).at(now_ms, 0).is_none()
-        };
+        for (database, own) in contents.databases {
+            for (_, entry) in own.table.entries_from(0) {
+                keys.add(Found {
+                    database,
+                    entry,
+                    other_type: own.other_types.get(entry.key).map(String::as_str),
+                })?;
+            }
+        }
+        let Keys { mut dataset, other_databases, unsupported, made_persistent, .. } = keys;
 
         let mut errors = Vec::new();
         let mut report = |found: Option<String>, is_allowed: bool, outcome: &str, way_out: &str| match found {
@@ -63,18 +132,10 @@ impl Loader {
             Some(found) => errors.push(format!("{found}: {way_out}")),
             None => {}
         };
-        for (number, database) in &contents.databases {
-            let entries = database.table.entries_from(0).map(|(_, entry)| entry);
-            let keys = entries.filter(|entry| matters(entry.key, entry.expire_at_ms) && !is_emptied(entry));
-            let found =
-                summary(keys.map(|entry| format!("the key '{}' in database {number}", Escaped(entry.key))));
+        for (number, found) in other_databases {
             let way_out = format!("database numbers end at 65534; restore it alone with --database {number}");
-            report(found, choices.database.is_some(), "left out", &way_out);
+            report(found.text(), choices.database.is_some(), "left out", &way_out);
         }
-        let unsupported = other_types
-            .iter()
-            .filter(|(key, _)| table.get(key).is_some_and(|entry| matters(key, entry.expire_at_ms)))
-            .map(|(key, description)| format!("the key {}, which holds {description}", describe(key)));
         let mut refused_libraries = Vec::new();
         contents.libraries.retain(|name, text| {
             let Err(Value::Error(reason)) = load_library(text, true) else { return true };
@@ -82,7 +143,7 @@ impl Loader {
             false
         });
         for found in [
-            summary(unsupported),
+            unsupported.text(),
             summary(contents.module_data.into_iter()),
             summary(refused_libraries.into_iter()),
         ] {
@@ -102,23 +163,8 @@ impl Loader {
         if contents.has_producers {
             warnings.push("left out: the ids by which streams recognise a repeated XADD ... IDMP".into());
         }
-        let mut dataset = Dataset::default();
         dataset.libraries = contents.libraries;
-        let mut made_persistent = Vec::new();
-        for (_, entry) in table.entries_from(0).filter(|(_, entry)| !other_types.contains_key(entry.key)) {
-            if entry.field_expiry_ms().is_none() {
-                dataset.insert(entry.key, entry.value, entry.expire_at_ms);
-            } else if let Some(mut item) = Item::from_entry(&entry).at(now_ms, 0) {
-                if choices.drop_field_expiry && item.as_entry().field_expiry_ms().is_some() {
-                    made_persistent.extend(matters(entry.key, None).then_some(entry.key));
-                    item.drop_field_expiry();
-                }
-                dataset.insert(entry.key, item.as_entry().value, item.expire_at_ms);
-            }
-        }
-        let hashes =
-            made_persistent.iter().map(|key| format!("the hash {} with field expiry", describe(key)));
-        warnings.extend(summary(hashes).map(|found| format!("fields no longer expire: {found}")));
+        warnings.extend(made_persistent.text().map(|found| format!("fields no longer expire: {found}")));
         Ok(Selected { dataset, time_ms: time_ms.filter(|_| undated.is_none()), warnings })
     }
 }

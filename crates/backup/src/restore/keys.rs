@@ -1,28 +1,29 @@
 //! Sends the keys with `BACKUP LOAD` ([`consort_data::load`]), in batches over several connections.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 
 use consort_client::status::{entries, field, number, text};
 use consort_data::load::{Header, Mode, Step};
 use consort_data::mutation::MAX_STRING_BYTES;
-use consort_data::{Kind, Mutation, MutationBuilder, Operation};
+use consort_data::{Item, Kind, Mutation, MutationBuilder, Operation};
 use consort_replication::Version;
 use consort_replication::model::policy::StrategyKind;
 use consort_resp::{ErrorCode, Escaped, Value};
 use futures_util::future::try_join_all;
+use tokio::sync::Semaphore;
 
+use super::batches::{Batch, Batches};
 use super::findings::{Findings, Tally, quoted};
-use super::keyspaces::{Destination, Strategy};
+use super::keyspaces::{Destination, Plan, Strategy};
 use super::target::{Link, Target};
-use crate::dataset::{Dataset, Item};
+use crate::dataset::{Dataset, packed};
 use crate::progress::Progress;
 
 /// Each has one batch in flight.
 const CONNECTIONS: usize = 8;
-/// A batch occupies its group's worker for about a millisecond.
-const BATCH_BYTES: usize = 256 << 10;
-/// A merged keyspace takes several times as long per key.
-const MERGED_BATCH_BYTES: usize = 32 << 10;
+/// The total size of the large values that are sent at once. A larger one is sent alone.
+const LARGE_VALUES_BYTES: usize = 16 << 20;
 const COLLECTION_PIECE_BYTES: usize = 1 << 20;
 /// Large, because a merged keyspace logs the whole string again for each piece.
 const STRING_PIECE_BYTES: usize = 16 << 20;
@@ -63,29 +64,30 @@ impl Limits {
         self.request_bytes.saturating_sub(FRAMING_BYTES + 16 * arguments)
     }
 
-    fn piece_bytes(self, item: &Item<'_>) -> usize {
-        let wanted = if item.value.kind.is_some() { COLLECTION_PIECE_BYTES } else { STRING_PIECE_BYTES };
+    fn piece_bytes(self, item: &Item) -> usize {
+        let wanted = if packed(item).kind.is_some() { COLLECTION_PIECE_BYTES } else { STRING_PIECE_BYTES };
         wanted.min(self.max_batch_bytes().saturating_sub(item.key.len())).max(1)
     }
 
     /// The reason why the keyspace cannot hold the item, if there is one.
-    fn refusal(self, item: &Item<'_>, strategy: Strategy) -> Option<&'static str> {
-        let (bytes, is_string) = (item.key.len() + item.value.bytes.len(), item.value.kind.is_none());
+    fn refusal(self, item: &Item, strategy: Strategy) -> Option<&'static str> {
+        let value = packed(item);
+        let (bytes, is_string) = (item.key.len() + value.bytes.len(), value.kind.is_none());
         let is_oversized = || {
-            let pieces = item.value.pieces(item.key, self.piece_bytes(item));
+            let pieces = value.pieces(&item.key, self.piece_bytes(item));
             pieces.iter().any(|(_, piece)| item.key.len() + piece.bytes.len() > self.max_batch_bytes())
         };
         Some(match () {
-            () if strategy.is_merged() && item.value.kind == Some(Kind::Stream) => "it has no streams",
+            () if strategy.is_merged() && value.kind == Some(Kind::Stream) => "it has no streams",
             () if strategy.bounded && item.expire_at_ms.is_some() => "its keys cannot expire",
-            () if strategy.bounded && is_string && !item.value.is_counter() => {
+            () if strategy.bounded && is_string && !value.is_counter() => {
                 "its strings must be numbers of at least 0"
             }
             () if bytes <= self.max_batch_bytes() => return None,
-            () if is_string && item.value.bytes.len() as u64 > MAX_STRING_BYTES => {
+            () if is_string && value.bytes.len() as u64 > MAX_STRING_BYTES => {
                 "a string is limited to 512 MiB"
             }
-            () if !self.is_version_3 && item.value.bytes.len() as u64 > MAX_STRING_BYTES => {
+            () if !self.is_version_3 && value.bytes.len() as u64 > MAX_STRING_BYTES => {
                 "a collection is limited to 512 MiB until NODE UPGRADE FINALIZE"
             }
             () if strategy.is_merged()
@@ -102,21 +104,11 @@ impl Limits {
     }
 }
 
-/// Keys of one keyspace that are sent together, or a single key that is sent in pieces.
-#[derive(Debug)]
-struct Batch<'a> {
-    strategy: Strategy,
-    keys: &'a [usize],
-    is_large: bool,
-    /// Whether the keyspace answers before the restore has altered it.
-    can_check: bool,
-}
-
 #[derive(Debug)]
 pub struct Loader<'a> {
     dataset: &'a Dataset,
     limits: Limits,
-    batches: Vec<Batch<'a>>,
+    plan: &'a Plan,
     pub total: usize,
     /// The number of keys written so far, or checked while a check runs.
     pub done: Cell<usize>,
@@ -126,73 +118,57 @@ impl<'a> Loader<'a> {
     /// Reports the keys that their keyspace cannot hold.
     pub fn new(
         dataset: &'a Dataset,
-        destinations: &'a [Destination],
+        plan: &'a Plan,
         limits: Limits,
         findings: &mut Findings,
-    ) -> Loader<'a> {
-        let mut batches = Vec::new();
-        for Destination { prefix, strategy, keys, has_lost_regions } in destinations {
-            let can_check = !has_lost_regions;
-            let max_weight = if strategy.is_merged() { MERGED_BATCH_BYTES } else { BATCH_BYTES };
-            let max_weight = max_weight.min(limits.max_batch_bytes());
-            let mut refused = std::collections::BTreeMap::<_, Tally>::new();
-            let (mut start, mut total, mut is_large) = (0, 0, false);
-            for (at, item) in keys.iter().map(|index| dataset.get(*index)).enumerate() {
-                if let Some(reason) = limits.refusal(&item, *strategy) {
-                    refused.entry(reason).or_default().add(item.key);
-                }
-                let weight = item.value.weight(item.key);
-                if at > start && total + weight > max_weight {
-                    batches.push(Batch { strategy: *strategy, keys: &keys[start..at], is_large, can_check });
-                    (start, total) = (at, 0);
-                }
-                total += weight;
-                is_large =
-                    weight > max_weight && item.value.pieces(item.key, limits.piece_bytes(&item)).len() > 1;
+    ) -> Result<Loader<'a>, String> {
+        let (mut keys, mut refused) = (dataset.keys(), BTreeMap::<_, Tally>::new());
+        while let Some(head) = keys.next_head()? {
+            let Some(number) = plan.destination_of(&head) else { continue };
+            if let Some(reason) = limits.refusal(&keys.item(&head)?, plan.destinations[number].strategy) {
+                refused.entry((number, reason)).or_default().add(&head.key);
             }
-            batches.extend((start < keys.len()).then(|| Batch {
-                strategy: *strategy,
-                keys: &keys[start..],
-                is_large,
-                can_check,
-            }));
-            findings.problems.extend(refused.iter().filter_map(|(reason, tally)| {
-                let (name, strategy, keys) = (Escaped(prefix), strategy.name(), tally.describe("key")?);
-                Some(format!("the keyspace '{name}' ({strategy}) cannot hold {keys}: {reason}"))
-            }));
         }
-        // Take from distant slots in turn, so that the batches in flight go to different groups.
-        let stride = batches.len().div_ceil(CONNECTIONS);
-        let mut numbered: Vec<_> = batches.into_iter().enumerate().collect();
-        numbered.sort_by_key(|(number, _)| number % stride);
-        let batches: Vec<_> = numbered.into_iter().map(|(_, batch)| batch).collect();
-        let total = batches.iter().map(|batch| batch.keys.len()).sum();
-        Loader { dataset, limits, batches, total, done: Cell::new(0) }
+        findings.problems.extend(refused.iter().filter_map(|((number, reason), tally)| {
+            let Destination { prefix, strategy, .. } = &plan.destinations[*number];
+            let (name, strategy, keys) = (Escaped(prefix), strategy.name(), tally.describe("key")?);
+            Some(format!("the keyspace '{name}' ({strategy}) cannot hold {keys}: {reason}"))
+        }));
+        let total = plan.destinations.iter().map(|destination| destination.keys).sum();
+        Ok(Loader { dataset, limits, plan, total, done: Cell::new(0) })
     }
 
     /// Returns the keys that exist with another value and were left unchanged.
     pub async fn run(&self, target: &Target, mode: Mode) -> Result<Tally, String> {
         let progress = Progress::new(if mode == Mode::Check { "checking" } else { "restoring" });
-        let (queue, kept) = (RefCell::new(self.batches.iter()), RefCell::new(Tally::default()));
-        let next = || queue.borrow_mut().find(|batch| mode != Mode::Check || batch.can_check);
+        let batches =
+            RefCell::new(Batches::new(self.dataset, self.plan, CONNECTIONS, self.limits.max_batch_bytes()));
+        let (kept, memory) = (RefCell::new(Tally::default()), Semaphore::new(LARGE_VALUES_BYTES));
+        let next = || batches.borrow_mut().next_batch();
         let send_all = async |mut link: Link<'_>| {
-            while let Some(batch) = next() {
+            while let Some((Destination { strategy, has_lost_regions, .. }, batch)) = next()? {
+                // Such a keyspace does not answer before the restore has altered it.
+                if mode == Mode::Check && *has_lost_regions {
+                    continue;
+                }
                 // With a weaker level, a failover could lose a batch after it was acknowledged.
-                link.wants_sync = mode != Mode::Check && batch.strategy.kind == StrategyKind::PrimaryReplica;
-                let header = Header { mode, bounded: batch.strategy.bounded, step: Step::Values };
-                let skipped = match batch.is_large {
-                    true => self.send_pieces(&mut link, header, self.dataset.get(batch.keys[0])).await?,
-                    false => {
-                        let items = batch.keys.iter().map(|index| self.dataset.get(*index));
-                        let operations = items.map(|item| item.value.operation(item.key, item.expire_at_ms));
-                        self.send(&mut link, header, operations).await?.unwrap_or_default()
+                link.wants_sync = mode != Mode::Check && strategy.kind == StrategyKind::PrimaryReplica;
+                let header = Header { mode, bounded: strategy.bounded, step: Step::Values };
+                let (skipped, keys) = match batch {
+                    Batch::Values(batch, keys) => {
+                        (self.send_batch(&mut link, header, batch).await?.unwrap_or_default(), keys)
+                    }
+                    Batch::Large(head) => {
+                        let _permit = memory.acquire_many(head.bytes().min(LARGE_VALUES_BYTES) as u32).await;
+                        let item = self.dataset.keys().item(&head)?;
+                        (self.send_large(&mut link, header, &item).await?, 1)
                     }
                 };
                 for key in skipped {
                     let Value::Bulk(key) = key else { continue };
                     kept.borrow_mut().add(&key);
                 }
-                self.done.set(self.done.get() + batch.keys.len());
+                self.done.set(self.done.get() + keys);
                 progress.set(self.done.get() as u64, self.total as u64);
             }
             Ok::<_, String>(())
@@ -202,18 +178,24 @@ impl<'a> Loader<'a> {
         Ok(kept.take())
     }
 
-    async fn send_pieces(
+    async fn send_large(
         &self,
         link: &mut Link<'_>,
         header: Header,
-        item: Item<'_>,
+        item: &Item,
     ) -> Result<Vec<Value>, String> {
-        let Item { key, value, expire_at_ms } = item;
-        let (pieces, digest) = (value.pieces(key, self.limits.piece_bytes(&item)), value.digest());
-        let mut mode = header.mode;
+        let (key, value, expire_at_ms) = (&item.key[..], packed(item), item.expire_at_ms);
+        let pieces = value.pieces(key, self.limits.piece_bytes(item));
+        if pieces.len() == 1 {
+            return Ok(self
+                .send(link, header, value.operation(key, expire_at_ms))
+                .await?
+                .unwrap_or_default());
+        }
+        let (digest, mut mode) = (value.digest(), header.mode);
         'attempts: for _ in 0..ATTEMPTS {
             let step = |step| Header { step, mode, ..header };
-            let first = [pieces[0].1.operation(key, expire_at_ms)];
+            let first = pieces[0].1.operation(key, expire_at_ms);
             match self.send(link, step(Step::First(digest)), first).await? {
                 Some(skipped) if skipped.is_empty() && mode != Mode::Check => {}
                 skipped => return Ok(skipped.unwrap_or_default()),
@@ -227,7 +209,7 @@ impl<'a> Loader<'a> {
             let last = (step(Step::Last(value.lasting_digest())), Operation::Expire { key, expire_at_ms });
             let operations: Vec<_> = next.chain([last]).collect();
             for (header, operation) in operations {
-                if self.send(link, header, [operation]).await?.is_some_and(|lost| !lost.is_empty()) {
+                if self.send(link, header, operation).await?.is_some_and(|lost| !lost.is_empty()) {
                     // Without an expiry to mark it, the partial value would look like a conflict.
                     mode = if header.bounded { Mode::Replace } else { mode };
                     continue 'attempts;
@@ -238,14 +220,23 @@ impl<'a> Loader<'a> {
         Err(format!("the key {} keeps being changed or evicted while it is restored", quoted(key)))
     }
 
-    /// Returns the keys that were not loaded, or `None` if a first piece is not needed.
     async fn send(
         &self,
         link: &mut Link<'_>,
         header: Header,
-        operations: impl IntoIterator<Item = Operation<'_>>,
+        operation: Operation<'_>,
     ) -> Result<Option<Vec<Value>>, String> {
-        let Some(batch) = operations.into_iter().collect::<MutationBuilder>().finish() else {
+        self.send_batch(link, header, MutationBuilder::from_iter([operation])).await
+    }
+
+    /// Returns the keys that were not loaded, or `None` if a first piece is not needed.
+    async fn send_batch(
+        &self,
+        link: &mut Link<'_>,
+        header: Header,
+        batch: MutationBuilder,
+    ) -> Result<Option<Vec<Value>>, String> {
+        let Some(batch) = batch.finish() else {
             return Ok(None);
         };
         match link.call(&header.command(&batch, self.limits.bulk_bytes)).await {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use consort_client::status::{Status, field, list, number, text};
-use consort_data::database::name_of;
+use consort_data::database::number_of;
 use consort_replication::catalogue::MAX_GROUPS;
 use consort_replication::model::policy::{Policy, StrategyKind};
 use consort_replication::model::replica_set::{Counters, Level, Replicas};
@@ -13,8 +13,9 @@ use consort_resp::{Escaped, Value};
 
 use super::findings::Findings;
 use super::regions::{self, ANY, Placed, is_within};
+use super::selection::{Prefixes, Selection};
 use super::target::Link;
-use crate::dataset::{Dataset, Keyspace};
+use crate::dataset::{Dataset, Head, Keyspace};
 
 const MOVE_TIMEOUT: Duration = Duration::from_secs(60);
 const LEAVES_REGIONS: &str = "so keys may be stored outside those regions";
@@ -88,8 +89,7 @@ impl Existing {
 pub struct Destination {
     pub prefix: Bytes,
     pub strategy: Strategy,
-    /// Indexes into the dataset, in order.
-    pub keys: Vec<usize>,
+    pub keys: usize,
     /// Its regions have no nodes, so it serves nothing until the restore gives it `REGIONS any`.
     pub has_lost_regions: bool,
 }
@@ -101,24 +101,13 @@ pub struct Plan {
     /// The regions that keyspaces must be in before keys are written.
     regions: BTreeMap<Bytes, String>,
     pub destinations: Vec<Destination>,
+    /// The index of each destination.
+    numbers: Prefixes<usize>,
+    selection: Selection,
+    now_ms: u64,
     pub expired: usize,
-}
-
-/// Finds the longest prefix of a key among a fixed set.
-struct Prefixes<'a, T> {
-    map: &'a BTreeMap<Bytes, T>,
-    lengths: BTreeSet<usize>,
-}
-
-impl<'a, T> Prefixes<'a, T> {
-    fn new(map: &'a BTreeMap<Bytes, T>) -> Self {
-        Prefixes { map, lengths: map.keys().map(Bytes::len).collect() }
-    }
-
-    fn of(&self, key: &[u8]) -> Option<(&'a Bytes, &'a T)> {
-        let name = name_of(key);
-        self.lengths.iter().rev().find_map(|length| self.map.get_key_value(name.get(..*length)?))
-    }
+    /// The databases that get keys.
+    pub databases: BTreeSet<u16>,
 }
 
 impl Plan {
@@ -129,16 +118,14 @@ impl Plan {
         (only, adapt): (&[String], bool),
         now_ms: u64,
         findings: &mut Findings,
-    ) -> Plan {
-        let (sources, mut plan) = (Prefixes::new(&dataset.keyspaces), Plan::default());
-        let (mut keys, wanted) = select(dataset, &sources, only, findings);
-        let selected = keys.len();
-        keys.retain(|index| dataset.get(*index).expire_at_ms.is_none_or(|at_ms| at_ms > now_ms));
-        plan.expired = selected - keys.len();
+    ) -> Result<Plan, String> {
+        let (sources, selection) = (Prefixes::new(&dataset.keyspaces), Selection::new(dataset, only));
+        let wanted = selection.keyspaces(dataset, findings)?;
+        let mut plan = Plan { selection, now_ms, ..Plan::default() };
 
         let mut strategies: BTreeMap<Bytes, Strategy> =
             existing.keyspaces.iter().map(|(prefix, (strategy, _))| (prefix.clone(), *strategy)).collect();
-        for (prefix, keyspace) in dataset.keyspaces.iter().filter(|(prefix, _)| wanted.contains(prefix)) {
+        for (prefix, keyspace) in dataset.keyspaces.iter().filter(|(prefix, _)| wanted.contains(*prefix)) {
             plan.add_keyspace(prefix, keyspace, existing, adapt, findings);
             if plan.commands.contains_key(prefix) {
                 strategies.insert(prefix.clone(), Strategy::of(&keyspace.policy));
@@ -148,20 +135,16 @@ impl Plan {
             plan.destinations.push(Destination {
                 prefix: prefix.clone(),
                 strategy: *strategy,
-                keys: Vec::new(),
+                keys: 0,
                 has_lost_regions: false,
             });
         }
-        let numbers: BTreeMap<Bytes, usize> = strategies.into_keys().zip(0..).collect();
-        let numbers = Prefixes::new(&numbers);
-        for index in keys {
-            let number = numbers.of(dataset.get(index).key).map_or(0, |(_, number)| *number);
-            plan.destinations[number].keys.push(index);
-        }
+        plan.numbers = Prefixes::new(&strategies.into_keys().zip(0..).collect());
+        plan.count_keys(dataset)?;
         for Destination { prefix, strategy, keys, .. } in &plan.destinations {
             let source = sources.of(prefix).map(|(_, keyspace)| Strategy::of(&keyspace.policy));
             let Some(source) = source.filter(|source| source != strategy) else { continue };
-            if !keys.is_empty() || wanted.contains(prefix) {
+            if *keys > 0 || wanted.contains(prefix) {
                 let (name, here, there) = (Escaped(prefix), strategy.name(), source.name());
                 let text =
                     format!("the keyspace '{name}' is {here} in the cluster, but {there} in the backup");
@@ -170,7 +153,27 @@ impl Plan {
         }
         plan.check_new_regions(dataset, existing, adapt, findings);
         plan.check_existing_regions(&sources, &wanted, existing, adapt, findings);
-        plan
+        Ok(plan)
+    }
+
+    /// The index of the key's destination; `None` if it is not restored.
+    pub fn destination_of(&self, head: &Head) -> Option<usize> {
+        (head.expire_at_ms.is_none_or(|at_ms| at_ms > self.now_ms) && self.selection.contains(&head.key))
+            .then(|| self.numbers.of(&head.key).map_or(0, |(_, number)| *number))
+    }
+
+    fn count_keys(&mut self, dataset: &Dataset) -> Result<(), String> {
+        let mut keys = dataset.keys();
+        while let Some(head) = keys.next_head()? {
+            match self.destination_of(&head) {
+                Some(number) => {
+                    self.destinations[number].keys += 1;
+                    self.databases.insert(number_of(&head.key));
+                }
+                None => self.expired += usize::from(self.selection.contains(&head.key)),
+            }
+        }
+        Ok(())
     }
 
     /// A keyspace from the backup must not take keys out of the regions that the cluster sets for them.
@@ -201,8 +204,8 @@ impl Plan {
     /// Checks where the existing keyspaces to restore into really are, including those that the backup lacks.
     fn check_existing_regions(
         &mut self,
-        sources: &Prefixes<'_, Keyspace>,
-        wanted: &BTreeSet<&Bytes>,
+        sources: &Prefixes<Keyspace>,
+        wanted: &BTreeSet<Bytes>,
         existing: &Existing,
         adapt: bool,
         findings: &mut Findings,
@@ -210,7 +213,7 @@ impl Plan {
         for Destination { prefix, keys, has_lost_regions, .. } in &mut self.destinations {
             let prefix = &*prefix;
             let Some((_, entry)) = existing.keyspaces.get(prefix) else { continue };
-            if (keys.is_empty() && !wanted.contains(prefix)) || self.regions.contains_key(prefix) {
+            if (*keys == 0 && !wanted.contains(prefix)) || self.regions.contains_key(prefix) {
                 continue;
             }
             let (name, placed) = (Escaped(prefix), Placed::of(entry));
@@ -408,40 +411,6 @@ async fn await_default_keyspace(link: &mut Link<'_>) -> Result<(), String> {
             _ => tokio::time::sleep(Duration::from_millis(50)).await,
         }
     }
-}
-
-/// Returns the keys to restore and the prefixes of their keyspaces. A prefix in `only` that names no keyspace
-/// selects the keys that begin with it.
-fn select<'a>(
-    dataset: &'a Dataset,
-    sources: &Prefixes<'a, Keyspace>,
-    only: &[String],
-    findings: &mut Findings,
-) -> (Vec<usize>, BTreeSet<&'a Bytes>) {
-    if only.is_empty() {
-        return ((0..dataset.len()).collect(), dataset.keyspaces.keys().collect());
-    }
-    let (mut selected, mut keyspaces) = (vec![false; dataset.len()], BTreeSet::new());
-    for prefix in only.iter().map(String::as_bytes) {
-        let named = dataset.keyspaces.get_key_value(prefix).map(|(prefix, _)| prefix);
-        keyspaces.extend(named);
-        let mut is_found = named.is_some();
-        for (index, item) in
-            dataset.items().enumerate().filter(|(_, item)| name_of(item.key).starts_with(prefix))
-        {
-            let owner = sources.of(item.key).map(|(prefix, _)| prefix);
-            if named.is_none() || named == owner {
-                (selected[index], is_found) = (true, true);
-                keyspaces.extend(owner);
-            }
-        }
-        if !is_found {
-            let text =
-                format!("the backup has no keyspace '{}' and no key with that prefix", Escaped(prefix));
-            findings.problems.push(text);
-        }
-    }
-    ((0..dataset.len()).filter(|index| selected[*index]).collect(), keyspaces)
 }
 
 /// Omits `REPLICAS` if it follows the replication factor, and `GROUPS` if it follows the partitions.

@@ -3,15 +3,16 @@
 //! Everything is checked first. Keyspaces, libraries, keys and users are then written, in that order. Data
 //! that already equals the backup is never a conflict, so an interrupted restore can be run again.
 
+mod batches;
 mod definitions;
 mod findings;
 mod keys;
 mod keyspaces;
 mod regions;
+mod selection;
 mod target;
 mod users;
 
-use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
@@ -72,7 +73,6 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
     let target = Target::connect(&options.cluster, options.retry_for).await?;
     let unwritten = |reason: String| format!("{reason}\nnothing was written");
     let mut dataset = read(&options).await.map_err(unwritten)?;
-    dataset.sort();
     if options.data_only || !options.only.is_empty() {
         dataset.users.clear();
         dataset.libraries.clear();
@@ -80,7 +80,7 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
 
     let mut findings = Findings::default();
     let plan = Restore::plan(&options, &target, &dataset, &mut findings).await.map_err(unwritten)?;
-    let loader = Loader::new(&dataset, &plan.keyspaces.destinations, plan.limits, &mut findings);
+    let loader = Loader::new(&dataset, &plan.keyspaces, plan.limits, &mut findings).map_err(unwritten)?;
     let is_strict = !options.replace && !options.keep_existing;
     // A dry run reports the conflicts even if they would not stop the restore.
     let conflicts = match plan.has_keys && (is_strict || options.dry_run) && findings.problems.is_empty() {
@@ -129,9 +129,9 @@ async fn read(Options { source, only, .. }: &Options) -> Result<Dataset, String>
         }
         return Ok(selected.dataset);
     }
-    let (replay, time_ms) = crate::read::open(&source.store()?, source.to).await?;
+    let (dataset, time_ms) = crate::read::open(&source.store()?, source.to).await?;
     terminal::line(format_args!("restore point {}", format_time(time_ms)));
-    Dataset::from_replay(&replay).map_err(|error| format!("{} cannot be restored: {error}", source.location))
+    Ok(dataset)
 }
 
 async fn interrupted() -> String {
@@ -173,7 +173,7 @@ impl Restore {
         let existing = Existing::fetch(link, &target.status).await?;
         let partitions = existing.partitions;
         let now_ms = cluster_time_ms(link).await?;
-        let keyspaces = Plan::new(dataset, &existing, (&options.only, options.adapt), now_ms, findings);
+        let keyspaces = Plan::new(dataset, &existing, (&options.only, options.adapt), now_ms, findings)?;
         keyspaces.check(link, &existing, findings).await?;
         let libraries =
             definitions::plan_libraries(link, &dataset.libraries, options.replace, findings).await?;
@@ -203,9 +203,7 @@ impl Restore {
             }
         }
         let limits = Limits::fetch(link).await?;
-        let keys = keyspaces.destinations.iter().flat_map(|destination| &destination.keys);
-        let numbers = keys.map(|index| database::number_of(dataset.get(*index).key));
-        let others: BTreeSet<u16> = numbers.filter(|number| *number != 0).collect();
+        let others: Vec<u16> = keyspaces.databases.range(1..).copied().collect();
         for number in &others {
             findings.problems.extend(check_database(link, *number).await?);
         }

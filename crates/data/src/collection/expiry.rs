@@ -42,6 +42,36 @@ pub fn live_fields(content: &[u8], now_ms: u64) -> Vec<u8> {
 }
 
 impl<'a> CollectionRef<'a> {
+    /// Passes on the packed elements in runs, without a copy of a large collection. As in
+    /// [`Item::at`](crate::Item::at), expiries lose `ahead_ms`, and the rest are [`live_fields`].
+    pub fn live_runs<E>(
+        &self,
+        now_ms: u64,
+        ahead_ms: u64,
+        mut take: impl FnMut(&[u8]) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let shifted = |at_ms: u64| Some(at_ms.saturating_sub(ahead_ms));
+        let collection = match self.content {
+            Content::Packed(run) if self.first_field_expiry_ms().is_none() => return take(run),
+            Content::Packed(run) => return take(&live_fields(&map_field_expiries(run, shifted), now_ms)),
+            Content::Tree(collection) => collection,
+        };
+        let Some(index) = &collection.by_expiry else {
+            return collection.elements.blocks().try_for_each(take);
+        };
+        let expiring =
+            (0..index.len()).rev().filter_map(|rank| self.field(split_index_name(index.at(rank)?.name).1));
+        let fields = self.fields().filter(|field| field.expire_at_ms.is_none()).chain(expiring);
+        let fields =
+            fields.map(|field| Field { expire_at_ms: field.expire_at_ms.and_then(shifted), ..field });
+        let mut run = Vec::new();
+        fields.take_while(|field| !field.is_expired(now_ms)).try_for_each(|field| {
+            run.clear();
+            field.write(&mut run);
+            take(&run)
+        })
+    }
+
     /// The earliest expiry of a field.
     pub fn first_field_expiry_ms(&self) -> Option<u64> {
         match self.content {

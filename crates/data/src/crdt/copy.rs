@@ -129,6 +129,18 @@ impl MergedTable {
         Ok(())
     }
 
+    /// Takes the first change from `chunk`. Returns its key, the change as a chunk of its own, and the
+    /// encoded element if it replaces a string.
+    pub fn split_change<'a>(
+        chunk: &mut &'a [u8],
+    ) -> Result<(&'a [u8], &'a [u8], Option<&'a [u8]>), Malformed> {
+        let mut reader = Reader::new(chunk);
+        let (tag, key, _, bytes) = (reader.byte()?, reader.block()?, reader.block()?, reader.block()?);
+        let change;
+        (change, *chunk) = chunk.split_at(chunk.len() - reader.remaining());
+        Ok((key, change, (tag == CrdtKind::String as u8).then_some(bytes)))
+    }
+
     /// Like [`Table::slice`](crate::Table::slice), for the elements of one kind: a large value spans several
     /// slices.
     pub fn slice_in_parts(

@@ -2,7 +2,7 @@
 
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128_with_seed};
 
-use crate::collection::{Element, Field, Kind, block};
+use crate::collection::{CollectionRef, Element, Field, Kind, block};
 use crate::entry::ValueRef;
 use crate::mutation::Operation;
 use crate::number::Decimal;
@@ -30,6 +30,13 @@ impl<'a> Packed<'a> {
                 collection.write_content(out);
                 Some(collection.kind)
             }
+        }
+    }
+
+    pub fn as_value(self) -> ValueRef<'a> {
+        match self.kind {
+            None => ValueRef::String(self.bytes),
+            Some(kind) => ValueRef::Collection(CollectionRef::packed(kind, self.bytes)),
         }
     }
 

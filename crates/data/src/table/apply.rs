@@ -212,7 +212,7 @@ impl Table {
     }
 
     /// Reserves capacity for a string that arrives in parts, to avoid repeated reallocation.
-    pub(super) fn reserve(&mut self, key: &[u8], length: usize) {
+    pub fn reserve(&mut self, key: &[u8], length: usize) {
         let (leaf_index, found) = self.leaves.find_key(position_of(key), key);
         if let Some(out_of_line) =
             found.and_then(|index| self.leaves.leaf_mut(leaf_index).out_of_line_mut(index))

@@ -169,6 +169,25 @@ impl Table {
         self.load_checked(slice, |entry| entry.check_value())
     }
 
+    /// Divides a slice into slices of one entry or part, each with its key.
+    pub fn split_slice(slice: &[u8]) -> impl Iterator<Item = Result<(&[u8], &[u8]), Malformed>> {
+        read_all(slice, |reader| {
+            let (rest, (entry, _)) = (reader.rest(), read_piece(reader)?);
+            Ok((entry.key, &rest[..rest.len() - reader.remaining()]))
+        })
+    }
+
+    /// A slice with the bytes or packed elements that `entry`'s value has at `offset`.
+    pub fn slice_of_part(entry: &Entry<'_>, offset: usize, bytes: &[u8]) -> BytesMut {
+        let (value, mut out) = (Cow::Borrowed(bytes), BytesMut::new());
+        let part = Part { offset: entry.value.as_string().map_or(0, |_| offset), value };
+        match offset {
+            0 => part.write(entry, &mut out),
+            _ => part.write_continuation(entry, &mut out),
+        }
+        out
+    }
+
     pub(crate) fn load_checked(
         &mut self,
         slice: &[u8],

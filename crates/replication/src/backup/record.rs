@@ -11,6 +11,8 @@ use crate::model::export::LogPosition;
 use crate::model::tap::Mark;
 
 const VERSION: u8 = 1;
+/// The kind byte of [`Record::Changes`].
+const CHANGES: u8 = 3;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Record {
@@ -100,6 +102,18 @@ impl Record {
                 "a record has version {version}, and this release reads only version {VERSION}"
             ))),
             None => Err(ReplayError("a record is empty".into())),
+        }
+    }
+
+    /// Like [`Record::decode`], but changes, which may be large, share the memory of `bytes`.
+    pub fn decode_shared(bytes: &Bytes) -> Result<Record, ReplayError> {
+        let fields = bytes.strip_prefix(&[VERSION, CHANGES]);
+        match fields.map(postcard::take_from_bytes::<(_, _, _, Vec<&[u8]>)>) {
+            Some(Ok(((group, after, position, changes), []))) => {
+                let changes = changes.into_iter().map(|change| bytes.slice_ref(change)).collect();
+                Ok(Record::Changes { group, after, position, changes })
+            }
+            _ => Record::decode(bytes),
         }
     }
 

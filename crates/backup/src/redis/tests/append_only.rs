@@ -203,7 +203,7 @@ fn relative_expiries_count_from_the_restore() {
     let file = commands("SETEX a 900 v\nSET b v\nEVAL redis.call('expire',KEYS[1],900) 1 b");
     let dataset = read_bytes(&file, None).unwrap().dataset;
     let is_right = |at_ms: u64| (before_ms..=now_ms()).contains(&(at_ms - 900_000));
-    assert_eq!(dataset.items().filter(|item| item.expire_at_ms.is_some_and(is_right)).count(), 2);
+    assert_eq!(dataset.items().flatten().filter(|item| item.expire_at_ms.is_some_and(is_right)).count(), 2);
 }
 
 #[test]

@@ -120,8 +120,12 @@ fn describe(mut run: impl FnMut(&[Bytes]) -> Value) -> BTreeMap<String, String> 
 
 fn database_of(dataset: &Dataset) -> Database {
     let mut database = Database::default();
-    for item in dataset.items().filter(|item| item.expire_at_ms.is_none_or(|at_ms| at_ms > now_ms())) {
-        let operations = [item.value.operation(item.key, item.expire_at_ms)];
+    for item in dataset
+        .items()
+        .map(Result::unwrap)
+        .filter(|item| item.expire_at_ms.is_none_or(|at_ms| at_ms > now_ms()))
+    {
+        let operations = [crate::dataset::packed(&item).operation(&item.key, item.expire_at_ms)];
         database
             .table
             .apply(&consort_data::MutationBuilder::from_iter(operations).finish().unwrap())

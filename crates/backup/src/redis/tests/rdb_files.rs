@@ -138,6 +138,7 @@ fn old_versions_and_encodings_are_read_as_the_servers_read_them() {
 pub(super) fn field_expiries(path: &Path, key: &str) -> Vec<(String, u64)> {
     let mut loader = Loader::new(now_ms(), None);
     loader.load("file", Bytes::from(std::fs::read(path).unwrap()), true).unwrap();
+    loader.load_base().unwrap();
     let entry = loader.contents.databases[&0].table.get(key.as_bytes()).expect(key);
     let expiries = consort_data::Item::from_entry(&entry).dumped().take_field_expiries();
     let mut fields: Vec<_> =
@@ -172,8 +173,8 @@ fn contents_that_consort_cannot_hold_need_an_option() {
         let mut server = Server::start(&program, &folder, "").unwrap();
         server.run("SET zero 0\nSELECT 3\nSET three 3\nSELECT 0\nSAVE");
         let both = read(&folder, "").unwrap();
-        let mut keys: Vec<_> =
-            both.dataset.items().map(|item| consort_data::database::split(item.key)).collect();
+        let items: Vec<_> = both.dataset.items().flatten().collect();
+        let mut keys: Vec<_> = items.iter().map(|item| consort_data::database::split(&item.key)).collect();
         keys.sort();
         assert_eq!(keys, [(0, &b"zero"[..]), (3, b"three")]);
         let selected = read(&folder, "--database 3").unwrap();

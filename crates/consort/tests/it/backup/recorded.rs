@@ -42,6 +42,18 @@ fn recorded_backups_restore() {
 }
 
 #[test]
+fn verify_warns_of_an_earlier_restore_point() {
+    let (folder, tool) = (recordings().join("format-1"), Tool::default());
+    let folder = folder.to_str().unwrap();
+    let last = tool.list(folder)["backups"][0]["to"].as_str().unwrap().to_owned();
+    let last_ms = consort_backup::time::parse_time(&last).unwrap();
+    let verify = |to_ms: u64| tool.run(&["verify", folder, "--to", &to_ms.to_string()]).unwrap();
+    assert!(!verify(last_ms + 10_000).contains("warning"));
+    let warning = format!("warning: the nearest restore point is {last}, 11s before the requested time");
+    assert!(verify(last_ms + 11_000).contains(&warning));
+}
+
+#[test]
 #[ignore = "a tool: records a new backup"]
 fn record() {
     let folder = recordings().join(std::env::var("BACKUP_NAME").expect("BACKUP_NAME names the folder"));

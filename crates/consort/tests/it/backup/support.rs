@@ -66,7 +66,7 @@ impl Tool {
         let printed = self.run(&["verify", location, "--to", time])?;
         let found = printed.split_once("is intact: ").and_then(|(_, rest)| rest.split_once(" keys at "));
         let (keys, time) = found.unwrap_or_else(|| panic!("{printed}"));
-        Ok((keys.parse().unwrap(), time.trim().to_owned()))
+        Ok((keys.parse().unwrap(), time.lines().next().unwrap().to_owned()))
     }
 
     /// Waits for a restore point with this many keys, and returns its time.
@@ -95,6 +95,18 @@ impl Running {
 
     pub fn wait(&mut self) -> ExitStatus {
         eventually("the exit", || self.child.try_wait().unwrap().ok_or_else(|| self.output()))
+    }
+
+    /// Waits for the exit, and returns the highest resident size in bytes.
+    #[cfg(target_os = "linux")]
+    pub fn wait_for_peak_memory(&self) -> u64 {
+        // A process that has ended lacks the field.
+        let read = || {
+            thread::sleep(Duration::from_millis(10));
+            let status = fs::read_to_string(format!("/proc/{}/status", self.child.id())).ok()?;
+            status.split_once("VmHWM:")?.1.split_whitespace().next()?.parse::<u64>().ok()
+        };
+        std::iter::from_fn(read).last().unwrap_or(0) << 10
     }
 
     pub fn signal(&self, signal: Signal) {

@@ -3,3 +3,5 @@
 mod nodes;
 mod restore;
 mod s3;
+#[cfg(target_os = "linux")]
+mod size;
