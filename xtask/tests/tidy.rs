@@ -217,7 +217,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
     (
         "backup",
         &[
-            "format progress spool store time",
+            "encryption format progress spool store time",
             "arguments dataset inventory",
             "replay",
             "retention source",

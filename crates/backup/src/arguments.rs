@@ -4,6 +4,7 @@ use clap::{ArgMatches, Args, Command, FromArgMatches};
 use consort_client::connection::{Connection, Login};
 use consort_client::target::Target;
 
+use crate::encryption::Decrypt;
 use crate::store::{Access, Store};
 use crate::time::{backup_name, parse_time};
 
@@ -41,6 +42,8 @@ pub struct Source {
     pub to: Option<u64>,
     #[command(flatten)]
     pub access: Access,
+    #[command(flatten)]
+    pub decrypt: Decrypt,
     #[command(flatten)]
     pub choices: Choices,
 }

@@ -1,6 +1,7 @@
 //! `consort backup create`, and the same for `BGSAVE`.
 
 use std::io::{self, Write};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Instant;
 
@@ -11,6 +12,7 @@ use tokio::sync::mpsc;
 
 use crate::arguments::Cluster;
 use crate::dataset::Dataset;
+use crate::encryption::Encrypt;
 use crate::format::manifest::Origin;
 use crate::progress::Progress;
 use crate::redis::{self, Destination, Written};
@@ -35,6 +37,8 @@ pub(crate) struct Create {
     pub format: Format,
     #[command(flatten)]
     pub access: Access,
+    #[command(flatten)]
+    pub encrypt: Encrypt,
 }
 
 #[derive(clap::ValueEnum, Clone, Copy, Debug, PartialEq)]
@@ -46,9 +50,9 @@ pub(crate) enum Format {
 }
 
 pub async fn run(options: Create) -> Result<ExitCode, String> {
-    let started = Instant::now();
+    let (started, recipients) = (Instant::now(), options.encrypt.load()?);
     let (location, time_ms, details) = match options.format {
-        Format::Consort if options.destination.ends_with(".rdb") => {
+        Format::Consort if options.destination.trim_end_matches(".age").ends_with(".rdb") => {
             return Err("DEST looks like an RDB file: add --format rdb, or end a folder's name with /".into());
         }
         Format::Consort => {
@@ -56,7 +60,7 @@ pub async fn run(options: Create) -> Result<ExitCode, String> {
             let nodes = Nodes::connect(&options.cluster).await?;
             let written = with_retries(&nodes, async |stream| {
                 let (progress, next) = (Progress::new("backing up"), async || stream.next().await);
-                write::base(&destination, &nodes.cluster, Origin::Create, progress, next).await
+                write::base(&destination, &recipients, &nodes.cluster, Origin::Create, progress, next).await
             });
             let written = written.await;
             nodes.report(written.as_ref().ok().map(|written| written.manifest.time_ms)).await;
@@ -65,7 +69,8 @@ pub async fn run(options: Create) -> Result<ExitCode, String> {
             (written.folder.to_string(), written.manifest.time_ms, HumanBytes(written.bytes).to_string())
         }
         Format::Rdb => {
-            let Destination { store, name } = Destination::new(&options.destination, options.access)?;
+            let Destination { store, name } =
+                Destination::new(&options.destination, options.access, !recipients.is_empty())?;
             let nodes = Nodes::connect(&options.cluster).await?;
             let saved = async {
                 store.create().await?;
@@ -73,7 +78,9 @@ pub async fn run(options: Create) -> Result<ExitCode, String> {
                 warn_of_missing(replay.cut().map_or(&[], |cut| &cut.missing));
                 let dataset = replay.into_dataset().map_err(|error| error.describe("the cluster's data"))?;
                 let mut written = Written::default();
-                let fill = |out: &mut dyn Write| write_rdb(out, time_ms, &dataset).map(|done| written = done);
+                let fill = |out: &mut dyn Write| {
+                    recipients.write(out, |out| write_rdb(out, time_ms, &dataset)).map(|done| written = done)
+                };
                 store.put_with(&name, fill).await?;
                 Ok::<_, String>((time_ms, written))
             };
@@ -121,15 +128,18 @@ async fn with_retries<T>(
 pub fn save(
     destination: &str,
     access: Access,
+    recipients_file: Option<PathBuf>,
     cluster: &str,
     mut batches: mpsc::Receiver<Batch>,
 ) -> Result<(String, u64), String> {
     let destination = Store::open(destination, access)?;
+    let recipients =
+        Encrypt { recipients_file: Vec::from_iter(recipients_file), ..Encrypt::default() }.load()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let next = async || batches.recv().await.ok_or_else(|| Failure::Temporary("the stream has ended".into()));
     let written = runtime
         .map_err(|error| format!("cannot start the async runtime: {error}"))?
-        .block_on(write::base(&destination, cluster, Origin::Save, Progress::hidden(), next))
+        .block_on(write::base(&destination, &recipients, cluster, Origin::Save, Progress::hidden(), next))
         .map_err(|failure| failure.to_string())?;
     Ok((written.folder.to_string(), written.manifest.time_ms))
 }

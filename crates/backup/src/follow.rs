@@ -17,6 +17,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
 use crate::arguments::Cluster;
+use crate::encryption::{Encrypt, Recipients};
 use crate::format::frames::{Chunk, Encoder};
 use crate::format::manifest::{self, Origin};
 use crate::format::object::{self, Name};
@@ -58,6 +59,8 @@ pub(crate) struct Follow {
     pub retain: Duration,
     #[command(flatten)]
     pub access: Access,
+    #[command(flatten)]
+    pub encrypt: Encrypt,
 }
 
 /// A condition that is set once and can be awaited.
@@ -81,6 +84,7 @@ impl Flag {
 struct Follower {
     options: Follow,
     destination: Store,
+    recipients: Recipients,
     nodes: Nodes,
     stop: Flag,
 }
@@ -89,8 +93,9 @@ pub async fn run(options: Follow) -> Result<ExitCode, String> {
     let listen = |kind| signal(kind).map_err(|error| format!("cannot listen for signals: {error}"));
     let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
     let destination = Store::open(&options.destination, options.access)?;
+    let recipients = options.encrypt.load()?;
     let nodes = Nodes::connect(&options.cluster).await?;
-    let follower = Follower { options, destination, nodes, stop: Flag::default() };
+    let follower = Follower { options, destination, recipients, nodes, stop: Flag::default() };
     let mut signalled = async || tokio::select! { _ = interrupt.recv() => {}, _ = terminate.recv() => {} };
     let give_up = async {
         signalled().await;
@@ -162,7 +167,9 @@ impl Follower {
                 let mut stream = self.unless_stopped(self.nodes.start()).await?;
                 let next = async || self.unless_stopped(stream.next()).await;
                 let (cluster, progress) = (&self.nodes.cluster, Progress::new("backing up"));
-                let written = write::base(&self.destination, cluster, Origin::Follow, progress, next).await?;
+                let written =
+                    write::base(&self.destination, &self.recipients, cluster, Origin::Follow, progress, next)
+                        .await?;
                 Ok::<_, Failure>((written, stream))
             };
             let failure = match attempt.await {
@@ -249,7 +256,9 @@ impl Follower {
         let mut reported = Instant::now();
         while let Some(chunk) = chunks.recv().await {
             let (name, id) = (Name::Changes { sequence, cut_ms: chunk.cut_ms }, written.manifest.id.clone());
-            let object = blocking(move || object::encode(&id, sequence, &chunk)).await.map_err(warn).ok()?;
+            let recipients = self.recipients.clone();
+            let encode = move || recipients.encrypt(object::encode(&id, sequence, &chunk)?);
+            let object = blocking(encode).await.map_err(warn).ok()?;
             let (mut backoff, mut has_failed) = (Backoff::default(), false);
             while let Err(reason) = written.folder.put(&name.to_string(), object.clone()).await {
                 warn(format_args!("{reason}; trying again"));

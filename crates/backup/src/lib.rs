@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `store` | folders and S3 |
 //! | `format` | objects and manifests |
+//! | `encryption` | keys, and objects as age files |
 //! | `source` | the backup stream of a cluster |
 //! | `write`, `read` | a stream to objects, and objects to records |
 //! | `replay`, `spool` | records to keys, and the temporary files that keep its memory bounded |
@@ -18,6 +19,7 @@ mod arguments;
 pub mod cli;
 mod create;
 pub mod dataset;
+pub mod encryption;
 mod follow;
 pub mod format;
 mod inventory;

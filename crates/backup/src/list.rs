@@ -40,6 +40,8 @@ struct Row {
     from: Option<String>,
     to: Option<String>,
     bytes: u64,
+    /// The beginnings of the public keys of an encrypted backup.
+    recipients: Vec<String>,
     error: Option<String>,
 }
 
@@ -101,7 +103,9 @@ impl Report {
             let [cluster, from, to] =
                 [&row.cluster, &row.from, &row.to].map(|text| text.as_deref().unwrap_or("-"));
             let size = HumanBytes(row.bytes).to_string();
-            table.push([&row.name, cluster, from, to, &size, row.state].map(String::from));
+            let state =
+                format!("{}{}", row.state, if row.recipients.is_empty() { "" } else { " (encrypted)" });
+            table.push([&row.name, cluster, from, to, &size, &state].map(String::from));
         }
         let width = |column: usize| table.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
         let widths: [usize; 6] = std::array::from_fn(|column| width(column).min(80));
@@ -130,6 +134,7 @@ impl Row {
             from: points.map(|(first_ms, _)| format_time(first_ms)),
             to: points.map(|(_, last_ms)| format_time(last_ms)),
             bytes: backup.bytes(),
+            recipients: manifest.map(|manifest| manifest.recipients.clone()).unwrap_or_default(),
             error,
         }
     }

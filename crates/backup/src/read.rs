@@ -5,6 +5,7 @@ use consort_client::terminal;
 use futures_util::{StreamExt, stream};
 
 use crate::dataset::Dataset;
+use crate::encryption::{self, Identities};
 use crate::format::frames::{Decoder, Frame};
 use crate::format::object::{self, Name};
 use crate::inventory::{self, Backup};
@@ -22,11 +23,18 @@ const GAP_WARNING_MS: u64 = 10_000;
 
 /// Replays a backup up to the latest restore point at or before `to_ms`. `store` is a destination
 /// or the folder of one backup in it. Returns the state and the time of the restore point.
-pub async fn open(store: &Store, to_ms: Option<u64>) -> Result<(Dataset, u64), String> {
+pub async fn open(
+    store: &Store,
+    identities: &Identities,
+    to_ms: Option<u64>,
+) -> Result<(Dataset, u64), String> {
     let backups = inventory::scan(store).await?;
     let backup = inventory::select(store, &backups, to_ms)?;
+    check_key(backup, identities)?;
     let (dataset, time_ms) =
-        replay(backup, to_ms, SortedReplay::into_dataset).await.map_err(|error| match backups.len() {
+        replay(backup, identities, to_ms, SortedReplay::into_dataset).await.map_err(|error| match backups
+            .len()
+        {
             1 => error,
             _ => format!(
                 "{error}\nchoose another restore point with --to, or name the folder of another backup"
@@ -34,6 +42,11 @@ pub async fn open(store: &Store, to_ms: Option<u64>) -> Result<(Dataset, u64), S
         })?;
     warn_if_earlier(&backups, time_ms, to_ms);
     Ok((dataset, time_ms))
+}
+
+fn check_key(backup: &Backup, identities: &Identities) -> Result<(), String> {
+    let Some(manifest) = backup.complete().filter(|manifest| manifest.is_encrypted()) else { return Ok(()) };
+    identities.check(&manifest.recipients).map_err(|reason| format!("{} {reason}", backup.store))
 }
 
 /// Warns if the restore point at `time_ms` is not the one that a user would expect.
@@ -56,11 +69,12 @@ pub fn warn_if_earlier(backups: &[Backup], time_ms: u64, to_ms: Option<u64>) {
 
 pub async fn replay<T>(
     backup: &Backup,
+    identities: &Identities,
     to_ms: Option<u64>,
     finish: fn(SortedReplay) -> Result<T, Error>,
 ) -> Result<(T, u64), String> {
     let mut replay = SortedReplay::default();
-    let time_ms = records(backup, to_ms, |record| replay.apply(&record)).await?;
+    let time_ms = records(backup, identities, to_ms, |record| replay.apply(&record)).await?;
     // Only a cut record compares the digests, so a frame alone does not make a restore point.
     let cut = replay.cut().filter(|cut| cut.time_ms == time_ms);
     let cut = cut.ok_or_else(|| format!("{} lacks the cut of {}", backup.store, format_time(time_ms)))?;
@@ -71,10 +85,15 @@ pub async fn replay<T>(
 /// Passes on the records up to the last cut at or before `to_ms`, and returns that cut's time.
 pub(crate) async fn records(
     backup: &Backup,
+    identities: &Identities,
     to_ms: Option<u64>,
     mut apply: impl FnMut(Bytes) -> Result<(), Error>,
 ) -> Result<u64, String> {
     let manifest = backup.manifest.clone()?.ok_or_else(|| backup.incomplete_error())?;
+    check_key(backup, identities)?;
+    if !manifest.is_encrypted() && !identities.is_empty() {
+        terminal::error(format_args!("warning: {} is not encrypted", backup.store));
+    }
     let to_ms = to_ms.unwrap_or(u64::MAX);
     let (readable, error) = backup.readable(&manifest);
     let reaches_target = |(name, count): &(&Name, u64)| {
@@ -89,10 +108,17 @@ pub(crate) async fn records(
     let damaged = |name: Name, reason: String| Error::Invalid(reason).describe(locate(name));
     let mut apply = |name: Name, record| apply(record).map_err(|error| error.describe(locate(name)));
     let fetch = |&name: &Name| {
-        let id = manifest.id.clone();
+        let (id, identities) = (manifest.id.clone(), manifest.is_encrypted().then(|| identities.clone()));
         async move {
-            let object = backup.store.get(&name.to_string(), object::MAX_BYTES).await?;
-            let chunk = blocking(move || object::decode(&id, name, &object)).await;
+            let max_bytes = object::MAX_BYTES + identities.as_ref().map_or(0, |_| encryption::OVERHEAD_BYTES);
+            let mut object = backup.store.get(&name.to_string(), max_bytes).await?;
+            let decode = move || {
+                if let Some(identities) = identities {
+                    object = identities.decrypt(&object)?;
+                }
+                object::decode(&id, name, &object)
+            };
+            let chunk = blocking(decode).await;
             Ok::<_, String>((name, chunk.map_err(|reason| format!("{} {reason}", locate(name)))?))
         }
     };

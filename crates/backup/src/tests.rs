@@ -3,11 +3,14 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use age::secrecy::ExposeSecret;
+use age::{pq, x25519};
 use bytes::Bytes;
 use consort_replication::backup::{Batch, CutSummary};
 use consort_testing::Folder;
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::encryption::{Decrypt, Encrypt, Identities, Recipients};
 use crate::format::frames::{CHUNK_BYTES, Encoder};
 use crate::format::manifest::{Manifest, Origin};
 use crate::format::object::{self, Name};
@@ -21,7 +24,9 @@ use crate::{inventory, list, read, retention, write};
 struct Destination {
     path: PathBuf,
     start_ms: u64,
-    _parent: Folder,
+    parent: Folder,
+    recipients: Recipients,
+    identities: Identities,
 }
 
 fn batch(record: impl Into<Bytes>, time_ms: Option<u64>) -> Batch {
@@ -32,7 +37,22 @@ fn batch(record: impl Into<Bytes>, time_ms: Option<u64>) -> Batch {
 impl Destination {
     fn new() -> Destination {
         let parent = Folder::new("backup");
-        Destination { path: parent.join("backups"), start_ms: now_ms(), _parent: parent }
+        let (recipients, identities) = Default::default();
+        Destination { path: parent.join("backups"), start_ms: now_ms(), parent, recipients, identities }
+    }
+
+    fn key_file(&self, text: &str) -> Vec<PathBuf> {
+        fs::write(self.parent.join("keys"), text).unwrap();
+        vec![self.parent.join("keys")]
+    }
+
+    fn encrypt_to(&mut self, keys: &str) -> Result<(), String> {
+        let options = Encrypt { recipients_file: self.key_file(keys), ..Encrypt::default() };
+        options.load().map(|recipients| self.recipients = recipients)
+    }
+
+    fn decrypt_with(&mut self, keys: &str) -> Result<(), String> {
+        Decrypt { identity_file: self.key_file(keys) }.load().map(|identities| self.identities = identities)
     }
 
     fn store(&self) -> Store {
@@ -47,7 +67,7 @@ impl Destination {
     ) -> Result<write::Written, Failure> {
         let mut batches = batches.into_iter();
         let next = async || batches.next().ok_or(Failure::Temporary("ended".into()));
-        write::base(&self.store(), cluster, origin, Progress::hidden(), next).await
+        write::base(&self.store(), &self.recipients, cluster, origin, Progress::hidden(), next).await
     }
 
     /// Writes a base at `first`, and an object for each list of later cuts. A record is its cut's time.
@@ -60,11 +80,8 @@ impl Destination {
             encoder.flush();
             let chunk = encoder.next_chunk().unwrap();
             let name = Name::Changes { sequence, cut_ms: chunk.cut_ms }.to_string();
-            written
-                .folder
-                .put(&name, object::encode(&written.manifest.id, sequence, &chunk).unwrap())
-                .await
-                .unwrap();
+            let object = object::encode(&written.manifest.id, sequence, &chunk).unwrap();
+            written.folder.put(&name, self.recipients.encrypt(object).unwrap()).await.unwrap();
         }
         self.path.join(written.manifest.id)
     }
@@ -76,7 +93,7 @@ impl Destination {
             records.push(record);
             Ok(())
         };
-        read::records(inventory::select(&store, &backups, to_ms)?, to_ms, collect).await?;
+        read::records(inventory::select(&store, &backups, to_ms)?, &self.identities, to_ms, collect).await?;
         Ok(records)
     }
 
@@ -204,7 +221,7 @@ async fn forged_headers_with_valid_checksums_are_refused() {
     destination.expect_error(base, "belongs to another backup").await;
     fs::write(path, Manifest { time_ms: u64::MAX, ..manifest }.encode()).unwrap();
     destination.expect_error(base, "does not end with the cut").await;
-    fs::write(path, r#"{"format": 2, "other": []}"#).unwrap();
+    fs::write(path, r#"{"format": 3, "other": []}"#).unwrap();
     destination.expect_error(path, "use a newer release").await;
 }
 
@@ -236,4 +253,96 @@ async fn retention_keeps_every_retained_time_restorable() {
     assert!(!interrupted.exists() && created.exists());
     assert_eq!(files(&first), [first.join("notes")]);
     assert_eq!(destination.text(None).await.unwrap(), "12 14");
+}
+
+/// The public and the secret key.
+#[allow(deprecated, reason = "X25519 is not post-quantum, but it is the default of age-keygen")]
+fn key_pair() -> (String, String) {
+    let key = x25519::Identity::generate();
+    (key.to_public().to_string(), key.to_string().expose_secret().into())
+}
+
+fn post_quantum_key_pair() -> (String, String) {
+    let key = pq::Identity::generate();
+    (key.to_public().to_string(), key.to_string().expose_secret().into())
+}
+
+#[test]
+fn a_manifest_without_encryption_keeps_the_bytes_of_format_1() {
+    let recorded = r#"{
+  "format": 1,
+  "checksum": "206ef814726f6edb",
+  "backup": {
+    "id": "20261226T182333Z-2f659471ee91",
+    "cluster": "dev",
+    "release": "0.1.0",
+    "origin": "follow",
+    "time_ms": 1798309413596,
+    "objects": 1
+  }
+}
+"#;
+    assert_eq!(Manifest::decode(recorded.as_bytes()).unwrap().encode(), recorded);
+    let relabelled = recorded.replace(r#""format": 1"#, r#""format": 2"#);
+    assert!(Manifest::decode(relabelled.as_bytes()).unwrap_err().contains("damaged"));
+}
+
+#[tokio::test]
+async fn each_recipient_and_nobody_else_reads_an_encrypted_backup() {
+    for generate in [key_pair, post_quantum_key_pair] {
+        let (mut destination, [one, two, other]) = (Destination::new(), [(); 3].map(|()| generate()));
+        destination.encrypt_to(&format!("# comment\r\n{}\r\n\r\n{}", one.0, two.0)).unwrap();
+        let folder = destination.backup(Origin::Follow, 10, &[&[11]]).await;
+        destination.expect_error(&folder, "pass its secret key").await;
+        destination.decrypt_with(&other.1).unwrap();
+        for expected in ["wrong key", &two.0[..16], &other.0[..16]] {
+            destination.expect_error(&folder, expected).await;
+        }
+        for keys in [one.1, format!("{}\n{}", other.1, two.1)] {
+            destination.decrypt_with(&keys).unwrap();
+            assert_eq!(destination.text(None).await.unwrap(), "10 11");
+        }
+    }
+}
+
+#[tokio::test]
+async fn damage_of_an_encrypted_object_is_not_blamed_on_the_key() {
+    let (mut destination, (public, secret)) = (Destination::new(), key_pair());
+    destination.encrypt_to(&public).and(destination.decrypt_with(&secret)).unwrap();
+    let folder = destination.backup(Origin::Follow, 10, &[&[11]]).await;
+    let [base, changes, _] = &files(&folder)[..] else { panic!() };
+    let intact = fs::read(base).unwrap();
+    for at in (0..intact.len()).step_by(7) {
+        let flipped = [&intact[..at], &[intact[at] ^ 1], &intact[at + 1..]].concat();
+        for damaged in [&flipped, &intact[..at]] {
+            fs::write(base, damaged).unwrap();
+            destination.expect_error(base, "truncated or damaged").await;
+        }
+    }
+    fs::write(base, destination.identities.decrypt(&intact).unwrap()).unwrap();
+    destination.expect_error(base, "does not decrypt").await;
+    fs::copy(changes, base).unwrap();
+    destination.expect_error(base, "has the content of").await;
+}
+
+#[test]
+fn unusable_keys_are_explained_and_never_quoted() {
+    let (mut destination, (public, secret)) = (Destination::new(), key_pair());
+    let as_recipient =
+        |key: &str| Encrypt { recipient: vec![key.into()], ..Encrypt::default() }.load().map(drop);
+    for (result, expected) in [
+        (as_recipient(&secret), "is a secret key"),
+        (as_recipient(""), "not a public key"),
+        (Decrypt { identity_file: vec![secret.clone().into()] }.load().map(drop), "in place of a file name"),
+        (destination.encrypt_to("# nothing\n"), "holds no key"),
+        (destination.encrypt_to(&format!("{public}\n{secret}")), "line 2 of"),
+        (destination.encrypt_to(&format!("{public}\n").repeat(65)), "at most 64"),
+        (destination.encrypt_to(&format!("{public}\n{}", post_quantum_key_pair().0)), "these recipients"),
+        (destination.decrypt_with(&public), "is a public key"),
+        (destination.decrypt_with(&secret[1..]), "not a secret key"),
+        (destination.decrypt_with("age-encryption.org/v1\n"), "encrypted itself"),
+    ] {
+        let error = result.unwrap_err();
+        assert!(error.contains(expected) && !error.contains(&secret[20..40]), "{error}");
+    }
 }

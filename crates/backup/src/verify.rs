@@ -21,7 +21,7 @@ pub async fn run(source: Source) -> Result<ExitCode, String> {
         terminal::line(format_args!("{} can be restored: {live} keys{time}", source.store()?));
         return Ok(ExitCode::SUCCESS);
     }
-    let store = source.store()?;
+    let (store, identities) = (source.store()?, source.decrypt.load()?);
     let backups = inventory::scan(&store).await?;
     let chosen = match source.to.is_some() || backups.iter().all(|backup| backup.manifest == Ok(None)) {
         true => std::slice::from_ref(inventory::select(&store, &backups, source.to)?),
@@ -33,7 +33,7 @@ pub async fn run(source: Source) -> Result<ExitCode, String> {
             terminal::error(format_args!("warning: {}", backup.incomplete_error()));
             continue;
         }
-        match read::replay(backup, source.to, SortedReplay::count).await {
+        match read::replay(backup, &identities, source.to, SortedReplay::count).await {
             Ok((keys, time_ms)) => {
                 if source.to.is_some() {
                     read::warn_if_earlier(&backups, time_ms, source.to);

@@ -4,6 +4,7 @@ use consort_replication::backup::{Batch, CutSummary};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::sync::mpsc;
 
+use crate::encryption::Recipients;
 use crate::format::frames::{Chunk, Encoder};
 use crate::format::manifest::{self, Manifest, Origin};
 use crate::format::object::{self, Name};
@@ -28,6 +29,7 @@ pub struct Written {
 /// Stores batches up to the first cut in a new folder of `destination`. A failed attempt is deleted.
 pub async fn base(
     destination: &Store,
+    recipients: &Recipients,
     cluster: &str,
     origin: Origin,
     progress: Progress,
@@ -38,10 +40,12 @@ pub async fn base(
     folder.create().await.map_err(Failure::Permanent)?;
     let written = async {
         let (sender, receiver) = mpsc::channel(1);
-        let (cut, sizes) = tokio::join!(receive(next, sender, progress), upload(&folder, &id, receiver));
+        let (cut, sizes) =
+            tokio::join!(receive(next, sender, progress), upload(&folder, &id, recipients, receiver));
         let (sizes, CutSummary { time_ms, missing, .. }) = (sizes.map_err(Failure::Permanent)?, cut?);
         let (id, cluster, release) = (id.clone(), cluster.into(), env!("CARGO_PKG_VERSION").into());
-        let manifest = Manifest { id, cluster, release, origin, time_ms, objects: sizes.len() as u64 };
+        let (objects, recipients) = (sizes.len() as u64, recipients.hints.clone());
+        let manifest = Manifest { id, cluster, release, origin, time_ms, objects, recipients };
         let encoded = manifest.encode();
         let bytes = sizes.iter().sum::<u64>() + encoded.len() as u64;
         folder.put(manifest::NAME, encoded).await.map_err(Failure::Permanent)?;
@@ -81,15 +85,20 @@ async fn receive(
 }
 
 /// Returns the sizes of the objects.
-async fn upload(folder: &Store, id: &str, mut chunks: mpsc::Receiver<Chunk>) -> Result<Vec<u64>, String> {
+async fn upload(
+    folder: &Store,
+    id: &str,
+    recipients: &Recipients,
+    mut chunks: mpsc::Receiver<Chunk>,
+) -> Result<Vec<u64>, String> {
     let put = |(sequence, chunk): (usize, Chunk)| async move {
-        let (id, sequence) = (id.to_owned(), sequence as u64);
+        let (id, sequence, recipients) = (id.to_owned(), sequence as u64, recipients.clone());
         let object = blocking(move || {
             // A node may share this machine. Only on Linux is the priority that of this thread alone.
             if cfg!(target_os = "linux") {
                 let _ = rustix::process::setpriority_process(None, COMPRESSION_NICENESS);
             }
-            object::encode(&id, sequence, &chunk)
+            recipients.encrypt(object::encode(&id, sequence, &chunk)?)
         })
         .await?;
         let bytes = object.len() as u64;

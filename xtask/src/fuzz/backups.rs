@@ -44,7 +44,15 @@ const MERGED_SLICE: u8 = 3;
 
 pub fn targets() -> [Target; 4] {
     let (id, cluster, release) = (ID.into(), "cluster".into(), "1.0.0".into());
-    let manifest = Manifest { id, cluster, release, origin: Origin::Create, time_ms: 5, objects: 2 };
+    let manifest = Manifest {
+        id,
+        cluster,
+        release,
+        origin: Origin::Create,
+        time_ms: 5,
+        objects: 2,
+        recipients: Vec::new(),
+    };
     let contents = contents();
     let streams: Vec<_> = contents.iter().map(|content| framed(&records(content))).collect();
     let objects = streams.iter().map(|bytes| {

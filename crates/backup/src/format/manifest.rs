@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{VERSION, check_version};
+use super::{ENCRYPTED_VERSION, VERSION, check_version};
 
 pub const NAME: &str = "manifest.json";
 pub const MAX_BYTES: u64 = 64 << 10;
@@ -23,6 +23,9 @@ pub struct Manifest {
     pub time_ms: u64,
     /// The number of objects in the base.
     pub objects: u64,
+    /// The beginnings of the public keys to which the objects are encrypted. Absent in format 1.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub recipients: Vec<String>,
 }
 
 /// The command that made a backup.
@@ -43,7 +46,7 @@ struct File<T> {
 
 impl Manifest {
     pub fn encode(&self) -> Bytes {
-        let file = File { format: VERSION.into(), checksum: self.checksum(), backup: self };
+        let file = File { format: self.format(), checksum: self.checksum(), backup: self };
         (serde_json::to_string_pretty(&file).expect("strings and numbers always encode") + "\n").into()
     }
 
@@ -51,15 +54,26 @@ impl Manifest {
     pub fn decode(bytes: &[u8]) -> Result<Manifest, String> {
         let damaged = |error: serde_json::Error| format!("is damaged: {error}");
         let file: serde_json::Value = serde_json::from_slice(bytes).map_err(damaged)?;
-        check_version(file["format"].as_u64().ok_or("is damaged: it names no format")?)?;
-        let File::<Manifest> { checksum, backup, .. } = serde_json::from_value(file).map_err(damaged)?;
+        check_version(file["format"].as_u64().ok_or("is damaged: it names no format")?, ENCRYPTED_VERSION)?;
+        let File::<Manifest> { format, checksum, backup } = serde_json::from_value(file).map_err(damaged)?;
         if checksum != backup.checksum() {
             return Err("is damaged: its checksum is wrong".into());
+        }
+        if format != backup.format() {
+            return Err("is damaged: its fields are those of another format".into());
         }
         if backup.objects == 0 {
             return Err("is damaged: it lists no objects".into());
         }
         Ok(backup)
+    }
+
+    pub fn is_encrypted(&self) -> bool {
+        !self.recipients.is_empty()
+    }
+
+    fn format(&self) -> u64 {
+        u64::from(if self.is_encrypted() { ENCRYPTED_VERSION } else { VERSION })
     }
 
     fn checksum(&self) -> String {

@@ -10,13 +10,15 @@ pub mod object;
 
 /// The version in manifests and objects. It also rises when the records gain a kind or change.
 pub const VERSION: u32 = 1;
+/// The version in the manifest of an encrypted backup, so that earlier releases ask for a newer one.
+const ENCRYPTED_VERSION: u32 = 2;
 
-fn check_version(version: u64) -> Result<(), String> {
+fn check_version(version: u64, latest: u32) -> Result<(), String> {
     match version {
         0 => Err("is damaged: it has format 0".into()),
-        _ if version <= u64::from(VERSION) => Ok(()),
+        _ if version <= u64::from(latest) => Ok(()),
         _ => Err(format!(
-            "has format {version}, but this release reads only up to format {VERSION}; use a newer release"
+            "has format {version}, but this release reads only up to format {latest}; use a newer release"
         )),
     }
 }

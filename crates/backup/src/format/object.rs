@@ -94,7 +94,7 @@ pub fn decode(id: &str, name: Name, object: &[u8]) -> Result<Vec<u8>, String> {
             missing => format!("is truncated or damaged: {missing} bytes are missing"),
         });
     }
-    check_version(version.into())?;
+    check_version(version.into(), VERSION)?;
     let chunk_bytes = header.get_u32_le() as usize;
     if header.get_u64_le() != xxh3_64(id.as_bytes()) {
         return Err("belongs to another backup".into());

@@ -19,7 +19,7 @@ pub struct Found {
 
 /// Whether a file can be restored by itself. Redis writes to `temp-*` and renames it.
 fn is_whole(name: &str) -> bool {
-    [".rdb", ".aof", MANIFEST_SUFFIX].iter().any(|suffix| name.ends_with(suffix))
+    [".rdb", ".rdb.age", ".aof", MANIFEST_SUFFIX].iter().any(|suffix| name.ends_with(suffix))
         && !name.starts_with("temp-")
 }
 

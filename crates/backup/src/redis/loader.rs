@@ -3,10 +3,6 @@
 //! As in Redis, the last file may end within a command or a `MULTI` block, which is then ignored. Any other
 //! damage is an error that names the file and the offset.
 
-use std::fs::File;
-use std::io::{self, Read};
-use std::path::Path;
-
 use bytes::Bytes;
 use consort_data::rdb::{self, Error, Input, Item, Reader, Source, Type};
 use consort_resp::Escaped;
@@ -15,32 +11,8 @@ use super::base::Base;
 use super::replay::Contents;
 use crate::time::format_time;
 
-const CHUNK_BYTES: u64 = 1 << 20;
 /// The limit in Redis for a length or an annotation.
 const MAX_LINE_BYTES: usize = 1024;
-
-/// A local file, read in chunks. Reads block, so they are complete when first polled.
-pub(super) struct FileChunks(File);
-
-impl FileChunks {
-    /// Also returns the size of the file.
-    pub fn open(path: &Path) -> io::Result<(FileChunks, u64)> {
-        let metadata = path.metadata()?;
-        // Opening a named pipe would wait forever.
-        match metadata.is_file() {
-            true => Ok((FileChunks(File::open(path)?), metadata.len())),
-            false => Err(io::Error::other("it is not a regular file")),
-        }
-    }
-}
-
-impl Source for FileChunks {
-    async fn chunk(&mut self) -> io::Result<Bytes> {
-        let mut chunk = Vec::with_capacity(CHUNK_BYTES as usize);
-        (&self.0).take(CHUNK_BYTES).read_to_end(&mut chunk)?;
-        Ok(chunk.into())
-    }
-}
 
 /// Reads the files of one Redis in order.
 #[derive(Debug, Default)]

@@ -5,6 +5,7 @@
 //! The keys of RDB data wait in `base`.
 
 mod base;
+mod chunks;
 mod database;
 mod files;
 mod loader;
@@ -12,16 +13,15 @@ mod replay;
 mod select;
 mod write;
 
+use chunks::Chunks;
 use consort_client::terminal;
 pub use files::parse_manifest;
-use loader::FileChunks;
 pub use loader::Loader;
 pub use select::Selected;
 pub use write::{Destination, Written, write};
 
 pub use crate::arguments::Choices;
 use crate::arguments::Source;
-use crate::store::Store;
 use crate::time::now_ms;
 
 /// Reads the source if it is one of Redis' files or a folder with one, and prints what is left out. Only keys
@@ -52,22 +52,13 @@ async fn load(source: &Source, prefixes: &[String]) -> Result<Option<Selected>, 
             .warnings
             .push(format!("{location} is one part of an append-only file; name its folder for all"));
     }
-    let mut total_bytes = 0;
+    let (identities, mut is_empty) = (source.decrypt.load()?, true);
     for (name, number) in parts.iter().zip(1..) {
-        let (file, is_last) = (found.store.locate(name), number == parts.len());
-        total_bytes += match found.store.child(name) {
-            Store::Folder(path) => {
-                let (chunks, bytes) =
-                    FileChunks::open(&path).map_err(|error| format!("cannot read {file}: {error}"))?;
-                loader.load(&file, chunks, is_last).map(|()| bytes)?
-            }
-            Store::S3(_) => {
-                let content = found.store.get(name, u64::MAX).await?;
-                loader.load(&file, content.clone(), is_last).map(|()| content.len() as u64)?
-            }
-        };
+        let chunks = Chunks::open(&found.store, name, &identities).await?;
+        is_empty &= chunks.is_empty;
+        loader.load(&found.store.locate(name), chunks, number == parts.len())?;
     }
-    if total_bytes == 0 {
+    if is_empty {
         return Err(format!("{location} is empty"));
     }
     let prefixes: Vec<_> = prefixes.iter().map(String::as_bytes).collect();

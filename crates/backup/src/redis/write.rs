@@ -11,19 +11,18 @@ use consort_data::rdb::{Snapshot, has_disputed_length};
 
 use crate::store::{Access, Store};
 
-const DEFAULT_NAME: &str = "dump.rdb";
-
 pub struct Destination {
     pub store: Store,
     pub name: String,
 }
 
 impl Destination {
-    /// An existing folder, a bucket, or a location that ends with a slash gets the file `dump.rdb`.
-    pub fn new(location: &str, access: Access) -> Result<Destination, String> {
+    /// An existing folder, a bucket, or a location that ends with a slash gets a file with the default name.
+    pub fn new(location: &str, access: Access, is_encrypted: bool) -> Result<Destination, String> {
+        let default_name = if is_encrypted { "dump.rdb.age" } else { "dump.rdb" };
         let is_bucket = location.strip_prefix("s3://").is_some_and(|rest| !rest.contains('/'));
         let (store, name) = match is_bucket || location.ends_with('/') || Path::new(location).is_dir() {
-            true => (Store::open(location, access)?, DEFAULT_NAME.into()),
+            true => (Store::open(location, access)?, default_name.into()),
             false => Store::open_parent(location, access)?,
         };
         Ok(Destination { store, name })

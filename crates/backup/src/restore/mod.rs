@@ -129,7 +129,7 @@ async fn read(Options { source, only, .. }: &Options) -> Result<Dataset, String>
         }
         return Ok(selected.dataset);
     }
-    let (dataset, time_ms) = crate::read::open(&source.store()?, source.to).await?;
+    let (dataset, time_ms) = crate::read::open(&source.store()?, &source.decrypt.load()?, source.to).await?;
     terminal::line(format_args!("restore point {}", format_time(time_ms)));
     Ok(dataset)
 }

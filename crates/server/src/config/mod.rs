@@ -60,6 +60,7 @@ pub struct NodeConfig {
 pub struct Backup {
     pub destination: Option<String>,
     pub instance_credentials: bool,
+    pub recipients_file: Option<PathBuf>,
 }
 
 /// How the node answers Sentinel clients.

@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods)]
 
 mod create;
+mod encrypted;
 mod follow;
 mod large_collections;
 mod recorded;

@@ -18,7 +18,7 @@ const NOT_RUN: [&str; 23] = [
     "security.md: Passwords",
     "tls.md: Use TLS",
     "tls.md: Set up a cluster",
-    // These need regions, Redis, S3 or a Sentinel client.
+    // These need regions, Redis, S3, age or a Sentinel client.
     "data-residency.md",
     "survive-a-region.md",
     "two-sites.md",
@@ -26,6 +26,7 @@ const NOT_RUN: [&str; 23] = [
     "sentinel.md",
     "backup.md: Back up and restore",
     "backup.md: Use S3",
+    "backup.md: Encrypt backups",
     // These need five nodes.
     "lost-quorum.md: Several survivors",
     "membership.md: Survive more failures",

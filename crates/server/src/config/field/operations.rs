@@ -1,5 +1,6 @@
 //! Fields for logs, metrics, backups and test clusters.
 
+use super::security::quoted_path;
 use super::{Field, put, quoted};
 use crate::base::log;
 use crate::config::Address;
@@ -61,6 +62,17 @@ pub(super) const BACKUP: &[Field] = &[
         accepts: Accepts::Other("no or yes"),
         set: |draft, text| put(&mut draft.config.backup.instance_credentials, yes_or_no(text)?),
         get: |config| quoted(if config.backup.instance_credentials { "yes" } else { "no" }),
+        secret: false,
+    },
+    Field {
+        path: "backup.recipients_file",
+        about: "A file with public age keys, one on each line, to which SAVE and BGSAVE encrypt. It is read for \
+             each backup, which fails if the file is unusable.",
+        accepts: Accepts::Other("a path, empty for none"),
+        set: |draft, text| {
+            put(&mut draft.config.backup.recipients_file, (!text.is_empty()).then(|| text.into()))
+        },
+        get: |config| quoted_path(&config.backup.recipients_file),
         secret: false,
     },
 ];

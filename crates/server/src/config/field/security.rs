@@ -9,7 +9,7 @@ use crate::config::units::Accepts;
 
 const TLS_MODE: &str = "auto, off, allowed, preferred or required";
 
-fn quoted_path(path: &Option<PathBuf>) -> String {
+pub(super) fn quoted_path(path: &Option<PathBuf>) -> String {
     quoted(&path.as_ref().map(|path| path.to_string_lossy()).unwrap_or_default())
 }
 
