@@ -10,7 +10,7 @@ from sandbox import WORK, http_status, run, spawn, until
 SERVER = "https://127.0.0.1:16443"
 NAMESPACE = "shop"
 CORE = f"/api/v1/namespaces/{NAMESPACE}"
-CONTROLLERS = "statefulset,disruption,endpointslice,serviceaccount,persistentvolume-binder,pvc-protection"
+CONTROLLERS = "statefulset,deployment,replicaset,disruption,endpointslice,serviceaccount,persistentvolume-binder,pvc-protection"
 # Like a kubelet's probes, these requests check no certificate.
 UNVERIFIED = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 UNVERIFIED.check_hostname = False

@@ -46,6 +46,10 @@ class Pod:
     def prepare(self, volume: Any) -> Path:
         if "secret" in volume:
             return self.project(volume["secret"])
+        if "emptyDir" in volume:
+            folder = Path(tempfile.mkdtemp(dir=WORK))
+            folder.chmod(0o777)
+            return folder
         claim = api(f"{CORE}/persistentvolumeclaims/{volume['persistentVolumeClaim']['claimName']}")
         folder = WORK / str(claim["metadata"]["uid"])
         if not folder.exists() or self.spec["securityContext"].get("fsGroupChangePolicy") != "OnRootMismatch":
@@ -61,7 +65,10 @@ class Pod:
         folder.mkdir(exist_ok=True)
         version = Path(tempfile.mkdtemp(dir=folder))
         version.chmod(0o755)
-        for key, value in secret(source["secretName"]).items():
+        files = secret(source["secretName"])
+        if "items" in source:
+            files = {it["path"]: files[it["key"]] for it in source["items"]}
+        for key, value in files.items():
             (version / key).write_text(value)
             (version / key).chmod(source["defaultMode"])
             os.chown(version / key, 0, self.group)
@@ -85,6 +92,8 @@ class Pod:
         return (WORK / f"{self.name}-{self.address}.log").read_text()
 
     def probe(self, kind: str) -> bool:
+        if kind not in self.definition:
+            return True
         get = self.definition[kind]["httpGet"]
         (port,) = (it["containerPort"] for it in self.definition["ports"] if it["name"] == get["port"])
         return http_status(f"{get['scheme'].lower()}://{self.address}:{port}{get['path']}", UNVERIFIED) == 200
@@ -104,7 +113,8 @@ class Pod:
     def stop(self) -> None:
         if not self.is_stopping:
             self.is_stopping, self.reported = True, False
-            run(*self.container.command(*self.definition["lifecycle"]["preStop"]["exec"]["command"]))
+            if "lifecycle" in self.definition:
+                run(*self.container.command(*self.definition["lifecycle"]["preStop"]["exec"]["command"]))
             self.process.terminate()
 
 
@@ -153,6 +163,8 @@ class Kubelet(threading.Thread):
         for endpoints in api(f"/apis/discovery.k8s.io/v1/namespaces/{NAMESPACE}/endpointslices")["items"]:
             service = endpoints["metadata"]["labels"]["kubernetes.io/service-name"]
             for it in endpoints["endpoints"] or []:
+                if it["conditions"]["ready"]:
+                    names[f"{service}.{NAMESPACE}.svc.cluster.local"] = it["addresses"][0]
                 if it["conditions"]["ready"] and "hostname" in it:
                     names[f"{it['hostname']}.{service}.{NAMESPACE}.svc.cluster.local"] = it["addresses"][0]
         self.image.publish(names)

@@ -32,10 +32,16 @@ def check_values() -> None:
         "config.password=x": "would be visible",
         "tls.issuerRef.name=x": "set only one",
         "monitoring.rules=alerts.yml": "--set-file",
+        "backup.destination=/srv/backups": "s3://",
+        "backup.destination=s3://b,backup.existingClaim=c": "set only one",
+        "backup.destination=s3://b,backup.recipients={AGE-SECRET-KEY-1}": "takes public keys",
     }.items():
         refused(reason, *template, "--set", value)
     plain = run("helm", "template", CHART, IMAGE, "--set=tls.enabled=false,monitoring.serviceMonitor=true").lower()
     assert "tls" not in plain and "https" not in plain
+    assert "kind: deployment" not in plain
+    s3 = run(*template, "--set=backup.destination=s3://b,backup.envSecret=aws,backup.recipients={age1x}")
+    assert all(text in s3 for text in ['- "s3://b"', '- "--recipient=age1x"', 'secretRef: { name: "aws" }'])
     # Tools that only render the chart need the same output every time.
     issued = run("helm", "template", CHART, IMAGE, "--set=auth.existingSecret=own,tls.issuerRef.name=x")
     assert "kind: Certificate" in issued and "kind: Secret" not in issued
@@ -151,6 +157,18 @@ class Release:
         self.check_data(3)
         assert founders == [self.pod(number) for number in range(3)]
 
+    def back_up(self) -> None:
+        step("back up continuously, on the volume that the removed node has left")
+        run(*UPGRADE, "--set=backup.existingClaim=data-db-consort-3,backup.flags={--interval=1s}")
+        until("the pod", lambda: len(self.kubelet.pods) == 4)
+        (pod,) = (pod for name, pod in self.kubelet.pods.items() if "backup" in name)
+        until("the base", lambda: "created" in pod.log())
+        assert self.redis(0, "SET", "later", "kept") == "OK"
+        verify = pod.container.command("consort", "backup", "verify", "/backups/consort")
+        until("the change", lambda: "is intact: 2 keys" in run(*verify))
+        assert pod.name not in run("kubectl", "get", "endpointslices", "-o", "json")
+        assert not (pod.volumes["tls"] / "tls.key").exists() and not self.kubelet.crashes
+
 
 def test() -> None:
     check_values()
@@ -162,6 +180,7 @@ def test() -> None:
     release.lose_volume()
     release.reinstall()
     release.scale()
+    release.back_up()
 
 
 sandbox.main(test)

@@ -72,8 +72,20 @@ class Machine:
         until("the cgroup's removal", lambda: run("find", self.cgroup, "-type", "d", "-delete") == "")
 
 
+def start_backup(machine: Machine) -> None:
+    """Ends with a write that only an orderly stop of the service stores."""
+    assert machine.run("systemd-analyze verify --man=no consort-backup.service 2>&1") == ""
+    machine.run("systemd-analyze security --offline=true --threshold=20 consort-backup.service")
+    settings = "DESTINATION=/var/lib/consort-backup\nFLAGS=--interval 1h --retain 30d\n"
+    (machine.root / "etc/default").mkdir(exist_ok=True)
+    (machine.root / "etc/default/consort-backup").write_text(settings)
+    machine.run("systemctl enable --now consort-backup")
+    until("the base", lambda: "created" in machine.run("journalctl --unit=consort-backup"))
+    assert run("redis-cli", "--pass", machine.run("cat /etc/consort/password"), "SET", "key", "kept") == "OK"
+
+
 def check_defaults(machine: Machine, package: Path) -> None:
-    step("install, start with the defaults, and purge")
+    step("install, start with the defaults, back up, and purge")
     shutil.copy(package, machine.root / "srv")
     machine.run(f"dpkg --install {package.name}")
     assert machine.unit("ActiveState") == "inactive"
@@ -83,7 +95,10 @@ def check_defaults(machine: Machine, package: Path) -> None:
     machine.run("systemctl enable --now consort")
     assert "NOAUTH" in run("redis-cli", "GET", "key")
     sandbox.refused("refused", "redis-cli", "-h", machine.address, "PING")
+    start_backup(machine)
     machine.run("dpkg --purge consort")
+    assert "is intact: 1 keys" in run(sandbox.BINARY, "backup", "verify", machine.root / "var/lib/consort-backup")
+    machine.run("test ! -L /etc/systemd/system/multi-user.target.wants/consort-backup.service")
     sandbox.refused("refused", "redis-cli", "PING")
     machine.run("test ! -e /etc/consort; test -s /var/lib/consort/node.toml; rm -r /var/lib/consort")
 

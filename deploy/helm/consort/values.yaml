@@ -63,6 +63,27 @@ clusterDomain: cluster.local
 # Use "[::]" if pods have IPv6 addresses.
 listenHost: 0.0.0.0
 
+# With a destination or a claim, one more pod runs `consort backup follow`.
+backup:
+  # s3://BUCKET/PREFIX
+  destination: ""
+  # A PersistentVolumeClaim, in place of S3. The pod has the backups in /backups/consort.
+  existingClaim: ""
+  # A Secret whose keys become environment variables, such as AWS_ACCESS_KEY_ID.
+  envSecret: ""
+  # Public age keys to encrypt to.
+  recipients: []
+  # Such as [--retain=30d, --instance-credentials, --user=backup].
+  flags: []
+  # A Secret with the key password, for --user. Default: that of the nodes.
+  passwordSecret: ""
+  # Default: that of the nodes.
+  serviceAccountName: ""
+  # Up to 256 MiB of changes wait in memory while the store is down.
+  resources:
+    requests: { cpu: 100m, memory: 512Mi }
+    limits: { memory: 1Gi }
+
 # These need the Prometheus operator.
 monitoring:
   serviceMonitor: false

@@ -52,8 +52,7 @@ spec:
             matchLabels: {{- include "consort.selector" . | nindent 14 }}
       containers:
         - name: consort
-          {{- $repository := required "set image.repository to where you have pushed the image" .Values.image.repository }}
-          image: {{ printf "%s:%s" $repository (.Values.image.tag | default .Chart.AppVersion) | quote }}
+          image: {{ include "consort.image" . | quote }}
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           args:
             - server
