@@ -16,6 +16,13 @@ pub struct Options {
     command: Command,
 }
 
+impl Options {
+    /// Whether the subcommand promises to hold only one large value at a time.
+    pub fn has_memory_bound(&self) -> bool {
+        matches!(self.command, Command::Verify(_) | Command::Restore(_))
+    }
+}
+
 #[derive(Subcommand, Debug)]
 enum Command {
     /// Back up a running cluster

@@ -74,7 +74,12 @@ fn main() -> ExitCode {
         Command::Config(options) => serve::show(&options),
         Command::Cert(options) => cert::run(&options),
         Command::Ctl(options) => in_runtime(ctl::run(options)),
-        Command::Backup(options) => in_runtime(consort_backup::cli::run(options)),
+        Command::Backup(options) => {
+            if options.has_memory_bound() {
+                release_freed_memory_at_once();
+            }
+            in_runtime(consort_backup::cli::run(options))
+        }
         Command::Verify(options) => in_runtime(consort_verify::run(options, PEER_FRAMING)),
         Command::Check(options) => check::run(&options),
         Command::Completions(options) => reference::completions(&options, Arguments::command()),
@@ -84,6 +89,17 @@ fn main() -> ExitCode {
         terminal::error(failure);
         ExitCode::FAILURE
     })
+}
+
+/// By default, a large value that was freed is still resident while the next one is read.
+fn release_freed_memory_at_once() {
+    /// `mi_option_purge_delay`, which the bindings lack.
+    const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
+    // SAFETY: no other thread exists yet.
+    #[allow(unsafe_code)]
+    unsafe {
+        libmimalloc_sys::mi_option_set(PURGE_DELAY, 0);
+    }
 }
 
 fn in_runtime(work: impl Future<Output = Result<ExitCode, String>>) -> Result<ExitCode, String> {

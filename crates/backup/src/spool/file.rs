@@ -1,7 +1,7 @@
 //! A temporary file of equal blocks.
 //!
 //! It has no name, so it vanishes however the process ends. Each block is encrypted with a key that exists
-//! only in memory: the data leaves no readable trace on the disk, and a faulty disk cannot alter it unnoticed.
+//! only in memory: the data leaves no readable trace, and a faulty disk cannot alter it unnoticed.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};

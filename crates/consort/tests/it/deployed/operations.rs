@@ -9,7 +9,7 @@ use super::workstation::Workstation;
 use crate::clients::tools;
 
 /// The pages and sections whose commands are not run. Those of any other section must be.
-const NOT_RUN: [&str; 23] = [
+const NOT_RUN: [&str; 24] = [
     // Other ways to install and secure a cluster.
     "install.md",
     "kubernetes.md",
