@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use consort_data::database::command_name;
+use consort_data::database::stored_slice;
 use consort_data::load::Packed;
 use consort_data::rdb::{Error, Reader, Source, Type};
 use consort_data::slot::key_slot;
