@@ -105,6 +105,11 @@ impl Raft {
         appointed.group.regions.held(indexes)
     }
 
+    /// Whether this is an `async` primary that may have a successor by `time`.
+    pub fn may_be_deposed_at(&self, time: Time) -> bool {
+        self.is_leader() && self.is_async() && time >= self.raw_lease_until()
+    }
+
     /// The highest index that satisfies `acknowledgement`. Only meaningful on the primary.
     pub fn held_by(&self, acknowledgement: Acknowledgement) -> u64 {
         let held = self.held_by_others();

@@ -150,6 +150,8 @@ pub(crate) struct Outbox {
     pub headroom: Headroom,
     /// Whether `CLIENT PAUSE` is in force, during which expired keys are not deleted.
     pub is_paused: bool,
+    /// The true time, while a batch that took long is being finished.
+    pub late_at: Option<Time>,
     /// Set during a forced recovery, when any [former copy](crate::model::former_copies) may be the last.
     pub keeps_all_copies: bool,
     /// The statistics since the worker last took them.

@@ -79,6 +79,12 @@ impl Acks {
         raft: &Raft,
         outbox: &mut Outbox,
     ) {
+        // Without a lease, only the copies of all in-sync members show that there was no failover.
+        let lacks_lease = outbox.late_at.is_some_and(|time| raft.may_be_deposed_at(time));
+        let ack_level = match ack_level {
+            None | Some(Acknowledgement::Async) if lacks_lease => Some(Acknowledgement::Sync),
+            requested => requested,
+        };
         if let Some(ack_level) = ack_level.filter(|ack_level| raft.held_by(*ack_level) < index) {
             if raft.is_leader() && term == raft.term() {
                 return self.deferred.push(DeferredReply {
@@ -164,7 +170,7 @@ impl Acks {
 }
 
 fn too_few_copies() -> Reply {
-    let text =
-        "the write meets the keyspace's acknowledgement level, but is not known to meet that of CLIENT ACK";
+    let text = "the write meets the keyspace's acknowledgement level, but is not known to meet that of CLIENT ACK, \
+         or to precede a failover";
     Reply::Unknown(text.into())
 }

@@ -1,6 +1,6 @@
 //! Ends a batch of inputs: collects the effects of every touched replica and emits them together.
 
-use consort_core::{CATALOGUE, Now};
+use consort_core::{CATALOGUE, Now, Time};
 use consort_raft::Deferral;
 
 use super::Shard;
@@ -51,6 +51,13 @@ impl Shard {
         self.drop_fenced(outputs);
         self.assign_drops_to_batch();
         self.end_reclaim(outputs);
+    }
+
+    /// Like [`Shard::finish`], for a batch whose inputs took until `ended`, which may be past its leases.
+    pub fn finish_late(&mut self, now: Now, ended: Time, outputs: &mut Vec<Output>) {
+        self.outbox.late_at = Some(ended);
+        self.finish(now, outputs);
+        self.outbox.late_at = None;
     }
 
     /// Finishes the replicas and starts the children of splits, which must exist before the shard reconciles.

@@ -144,7 +144,10 @@ impl Worker {
                 }
             }
             state.replies.set_limits(None, &self.node.context);
-            state.shard.finish(now, &mut state.outputs);
+            match is_late() {
+                true => state.shard.finish_late(now, self.node.clock.time(), &mut state.outputs),
+                false => state.shard.finish(now, &mut state.outputs),
+            }
             self.node.context.stats.add_counts(state.shard.take_counts());
             state.dirty = true;
             state.replies.on_dispatch();

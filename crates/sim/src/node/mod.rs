@@ -219,7 +219,8 @@ impl Process {
 
     pub fn end_long_batch(&mut self, now: Now, at: TrueTime) -> Vec<Output> {
         let Some(batch) = self.long_batch.take() else { return self.step(now, at) };
-        let outputs = self.run_batch(batch.began, batch.inputs);
+        let mut outputs = self.step_inputs(batch.began, batch.inputs);
+        self.shard.finish_late(batch.began, now.time, &mut outputs);
         if let Some(period) = batch.period {
             self.inbox.iter_mut().for_each(|input| period.postpone(input, now.time));
             self.inbox.insert(0, Input::Busy(period));
@@ -228,11 +229,16 @@ impl Process {
     }
 
     fn run_batch(&mut self, now: Now, count: usize) -> Vec<Output> {
+        let mut outputs = self.step_inputs(now, count);
+        self.shard.finish(now, &mut outputs);
+        outputs
+    }
+
+    fn step_inputs(&mut self, now: Now, count: usize) -> Vec<Output> {
         let mut outputs = Vec::new();
         for input in self.inbox.drain(..count) {
             self.shard.step(now, input, &mut outputs);
         }
-        self.shard.finish(now, &mut outputs);
         outputs
     }
 }

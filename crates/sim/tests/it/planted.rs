@@ -145,9 +145,10 @@ fn detects_every_bug_of_a_session() {
             MissedSubscriptionsIgnored => (Focus::PubSub, "receivers", 3),
             InvalidationOvertakesReply => (Focus::Tracking, "tracking", 1),
             InvalidationAwaitsPipeline => (Focus::Tracking, "own write", 1),
-            OlderReadIndexAccepted | ReadIndexOutlivesPipeline => (Focus::Pipelines, "pipelined read", 1),
+            OlderReadIndexAccepted => (Focus::Pipelines, "pipelined read", 2),
+            ReadIndexOutlivesPipeline => (Focus::Pipelines, "pipelined read", 5),
             UnobservedKeysKept => (Focus::Tracking, "tracking", 4),
-            MissedChangesIgnored => (Focus::Tracking, "tracking", 9),
+            MissedChangesIgnored => (Focus::Tracking, "tracking", 31),
         };
         let alarm = |seed| Some((seed, violation(seed, Some(focus), Sabotage::Session(bug))?));
         let Some((seed, violation)) = (first..first + 100).find_map(alarm) else { return false };

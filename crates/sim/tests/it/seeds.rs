@@ -109,6 +109,8 @@ fn regression_seeds_pass() {
         (Focus::Partial, 500_003_648),
         // The check of disk space left out the conflict log.
         (Focus::Scrub, 710_001_646),
+        // An `async` primary acknowledged a write after a command that outlasted its failover.
+        (Focus::Busy, 810_002_478),
         // A push counted twice while it was applied, and woke a second client.
         (Focus::Blocking, 720_000_001),
         // `WAITAOF` left no time for its last groups.
