@@ -148,9 +148,10 @@ fn replies_queued_for_one_client_do_not_refuse_the_reads_of_others() {
     let large = "v".repeat(200_000);
     greedy.call_until_ok(&format!("SET large {large}"));
     // After short replies the follower forwards many reads at once. Paused, it takes none of their replies.
-    greedy.pipeline(&vec!["GET none".to_owned(); 200]);
+    // A leading `DBSIZE` keeps it from answering them itself.
+    greedy.pipeline(&vec!["DBSIZE".to_owned(); 200]);
     cluster.nodes[0].pause();
-    greedy.send(&request("MGET large").repeat(500)).unwrap();
+    greedy.send(&[request("DBSIZE").to_vec(), request("MGET large").repeat(500)].concat()).unwrap();
     eventually("the reads", || text_of(&cluster.client(1).call("CLIENT LIST")).contains("cmd=mget"));
     cluster.client(1).call("PING");
     cluster.nodes[1].pause();
