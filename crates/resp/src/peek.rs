@@ -55,7 +55,8 @@ impl<'a> Iterator for PeekedRequest<'a> {
     }
 }
 
-/// If `bytes` begin with the command `name` and exactly `N` arguments, returns those and the request's length.
+/// If `bytes` begin with the command `name` and exactly `N` arguments, returns those and the request's
+/// length.
 #[inline]
 pub fn peek_request<'a, const N: usize>(
     bytes: &'a [u8],

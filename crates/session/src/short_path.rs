@@ -21,7 +21,8 @@ use crate::router::SessionRouter;
 
 /// Coalesced `SET`s are admitted or refused together, so they must be small beside any memory or lag limit.
 const MAX_SET_BYTES: usize = 16 << 10;
-/// The limits on a [`ReadRun`], whose replies may be 16 KiB each. One that crosses to another worker has more reads.
+/// The limits on a [`ReadRun`], whose replies may be 16 KiB each. One that crosses to another worker has more
+/// reads.
 const MAX_READS: usize = 32;
 const MAX_REMOTE_READS: usize = 64;
 const MAX_READ_BYTES: usize = 8 << 10;

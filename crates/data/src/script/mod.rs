@@ -402,8 +402,8 @@ impl Engine {
     }
 }
 
-/// Runs a conversion of values that take `bytes`, which must not run Lua code. Under a memory limit each of its
-/// steps would be a protected call, so the limit is lifted if the conversion cannot reach it.
+/// Runs a conversion of values that take `bytes`, which must not run Lua code. Under a memory limit each of
+/// its steps would be a protected call, so the limit is lifted if the conversion cannot reach it.
 fn converting<T>(lua: &Lua, bytes: usize, convert: impl FnOnce() -> T) -> T {
     const MAX_GROWTH_FACTOR: usize = 16;
     if lua.used_memory() + bytes.saturating_mul(MAX_GROWTH_FACTOR) > MAX_MEMORY_BYTES / 2 {

@@ -35,8 +35,8 @@ impl SeparatedSets {
 }
 
 impl Shard {
-    /// Answers reads that had arrived by `arrived` between batches, if the local replica is known to be current.
-    /// Returns their number before the first that needs a request. `routed` chose the partition.
+    /// Answers reads that had arrived by `arrived` between batches, if the local replica is known to be
+    /// current. Returns their number before the first that needs a request. `routed` chose the partition.
     pub fn read_in_place(
         &mut self,
         (partition, routed): (PartitionId, &Placement),

@@ -79,8 +79,8 @@ pub fn batch_counts() {
     THRESHOLD.set(BATCH_BYTES as usize);
 }
 
-/// Frees the blocks that this thread keeps for reuse, and sets whether it keeps any from now on. Call it often
-/// while it does, because each of them may hold a page that is otherwise empty.
+/// Frees the blocks that this thread keeps for reuse, and sets whether it keeps any from now on. Call it
+/// often while it does, because each of them may hold a page that is otherwise empty.
 pub fn reset_block_cache(is_enabled: bool) {
     block_cache::reset(is_enabled, |block, layout| {
         count(layout.size() as isize);

@@ -1,7 +1,7 @@
 //! A thread's most recently freed small blocks, which are still in the processor's cache.
 //!
-//! The allocator hands out all other free blocks of a page first. In the pages that requests share with stored
-//! data, nearly every allocation would then be a cache miss.
+//! The allocator hands out all other free blocks of a page first. In the pages that requests share with
+//! stored data, nearly every allocation would then be a cache miss.
 #![allow(unsafe_code)]
 
 use std::alloc::Layout;

@@ -165,7 +165,8 @@ impl Worker {
         }
     }
 
-    /// Keeps the logs short enough for a restart to fit into memory, frees spare blocks and measures the data.
+    /// Keeps the logs short enough for a restart to fit into memory, frees spare blocks and measures the
+    /// data.
     pub(super) fn check_logs(&self, state: &mut State, now: Time) {
         if now < state.memory.next_log_check {
             return;

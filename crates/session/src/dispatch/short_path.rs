@@ -144,8 +144,8 @@ impl<H: Host> Dispatch<H> {
         taken_bytes > 0
     }
 
-    /// Submits the cheapest strong read. Its reply is discarded: it may come from the leader, and be newer than
-    /// those that follow.
+    /// Submits the cheapest strong read. Its reply is discarded: it may come from the leader, and be newer
+    /// than those that follow.
     fn request_read_index(&mut self, group: PartitionId, now: Time) {
         let command = Command::lookup(b"dbsize").expect("known command");
         let call = Call::Command { command, arguments: vec![Bytes::from_static(b"DBSIZE")], token: None };
