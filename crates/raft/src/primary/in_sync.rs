@@ -6,7 +6,7 @@ use std::time::Duration;
 use consort_core::{NodeId, RELAXED_SYNC, Time, planted};
 
 use super::Lag;
-use crate::group::{Group, Reconfiguration};
+use crate::group::{Acknowledgement, Group, Reconfiguration};
 use crate::progress::Progress;
 use crate::{Bug, Raft};
 
@@ -14,7 +14,7 @@ impl Raft {
     /// Called on each heartbeat of the primary.
     pub(crate) fn maintain_in_sync_set(&mut self, now: Time) {
         self.check_stragglers(now);
-        let timeout = self.reply_timeout();
+        let (timeout, round_trip) = (self.reply_timeout(), self.round_trip());
         let held_by_all = self.held_by_all();
         let avoided = self.avoided_members();
         // Failovers may rely on the policy only once writes acknowledged under a weaker one also satisfy it.
@@ -67,7 +67,11 @@ impl Raft {
         }
         // Lagging members hold back the stable index, and silent ones block all progress.
         let policy = group.policy;
-        let max_lag = Duration::from_millis(policy.max_lag_ms.max(1));
+        let mut max_lag = Duration::from_millis(policy.max_lag_ms.max(1));
+        if policy.acknowledgement != Acknowledgement::Async {
+            // Otherwise every write would remove the distant members that it waits for.
+            max_lag = max_lag.max(round_trip * 2);
+        }
         let is_old = |lag: &Lag, max_lag: Duration| lag.since.is_some_and(|since| now >= since + max_lag);
         let lag = appointed.lag_behind(held_by_all);
         let too_far = is_old(&lag, max_lag) || lag.bytes > policy.max_lag_bytes;
