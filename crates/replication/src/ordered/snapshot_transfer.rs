@@ -31,6 +31,8 @@ use crate::model::version::Version;
 /// The maximum number of received chunks not yet on disk. Beyond it acknowledgements are withheld, to bound
 /// memory.
 const MAX_UNWRITTEN_CHUNKS: u64 = 8;
+/// The most chunks that wait for one that they have overtaken.
+const MAX_EARLY_CHUNKS: usize = 4;
 /// After this long without an acknowledgement, the offer is sent again.
 const RESEND_AFTER: Duration = Duration::from_millis(500);
 /// After this long without progress, the transfer is aborted so that the log can be trimmed.
@@ -68,6 +70,8 @@ struct Incoming {
     table: Option<Table>,
     /// The next position wanted; [`TRAILER`] if only the trailer is missing.
     next: Cursor,
+    /// Later chunks by their start, with their senders.
+    early: BTreeMap<Cursor, (NodeId, SnapshotChunk)>,
     file: u64,
     sequence: u64,
     written: u64,
@@ -433,9 +437,20 @@ impl Replica {
                 self.begin_incoming(chunk.meta.clone(), chunk.term, outbox)
             }
             (_, false) if !same => return self.acknowledge(from, chunk.meta.index, Some(start), outbox),
+            (Some(incoming), false) if chunk.next.is_some() && chunk.from > incoming.next => {
+                incoming.early.insert(chunk.from.clone(), (from, chunk.clone()));
+                if incoming.early.len() > MAX_EARLY_CHUNKS {
+                    incoming.early.pop_last();
+                }
+            }
             _ => {}
         }
         self.take_chunk(from, chunk, now, outbox);
+        let Some(Incoming { early, next, .. }) = &mut self.transfers.incoming else { return };
+        early.retain(|start, _| start >= next);
+        if let Some((from, chunk)) = early.remove(next) {
+            self.on_snapshot_chunk(from, chunk, now, outbox);
+        }
     }
 
     fn begin_incoming(&mut self, meta: SnapshotMeta, term: u64, outbox: &mut Outbox) {
@@ -450,6 +465,7 @@ impl Replica {
             term,
             table,
             next: Cursor::default(),
+            early: BTreeMap::new(),
             file,
             sequence: 0,
             written: 0,
