@@ -70,6 +70,10 @@ impl RouteSelector {
         self.route
     }
 
+    pub fn hold_down(&self) -> Duration {
+        self.hold_down
+    }
+
     pub fn silent_for(&self, now: Time) -> Duration {
         now.since(self.heard_at)
     }

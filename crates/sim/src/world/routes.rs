@@ -44,6 +44,13 @@ impl World {
         own.map(|((_, peer), connection)| (self.nodes[*peer].id, connection.selector.route())).collect()
     }
 
+    /// The longest time for which an indirect link of this node stays so although the direct route works.
+    pub(super) fn hold_down_of(&self, node: usize) -> TrueTime {
+        let own = self.routes.0.range((node, 0)..(node + 1, 0)).map(|(_, connection)| &connection.selector);
+        let indirect = own.filter(|selector| selector.route() != Route::Direct);
+        indirect.map(|selector| selector.hold_down().as_nanos() as TrueTime).max().unwrap_or(0)
+    }
+
     fn poll_route(&mut self, link: Link) {
         let now = Time(self.at);
         let new = || Connection { selector: RouteSelector::new(now), has_gap: false };

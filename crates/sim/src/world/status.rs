@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use consort_core::CATALOGUE;
 use consort_replication::Reply;
-use consort_replication::health::{Alarm, Observations, Outcomes};
+use consort_replication::health::{Alarm, AlarmKind, Observations, Outcomes};
 use consort_replication::model::request::RequestId;
 use consort_resp::{ErrorCode, Value};
 
@@ -18,6 +18,8 @@ use crate::scenario::LastingFault;
 const ALARM_DUE: TrueTime = 5 * SECOND;
 /// A node whose clients have sent nothing for this long knows of no failures.
 const SILENCE: TrueTime = 4 * SECOND;
+/// The delays of the first and the last probe of a direct route.
+const PROBE_TIME: TrueTime = 2 * SECOND;
 const END_DUE: TrueTime = 10 * SECOND;
 
 fn failure_of(reply: &Reply) -> Option<ErrorCode> {
@@ -107,7 +109,11 @@ impl World {
             return Ok(true);
         }
         for node in self.member_nodes() {
-            match self.alarms_of(node).first() {
+            // A link that has flapped stays indirect for longer, and its alarm is then true.
+            let is_held_down = self.scenario.breaks_until + self.hold_down_of(node) + PROBE_TIME
+                > self.stage_began + END_DUE;
+            let must_end = |alarm: &&Alarm| !(is_held_down && alarm.kind == AlarmKind::LinkIndirect);
+            match self.alarms_of(node).iter().find(must_end) {
                 Some(alarm) if self.at > self.stage_began + END_DUE => {
                     return Err(Violation::new("status", format!("{alarm:?} outlasts the recovery")));
                 }

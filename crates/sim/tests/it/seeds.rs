@@ -111,6 +111,12 @@ fn regression_seeds_pass() {
         (Focus::Scrub, 710_001_646),
         // An `async` primary acknowledged a write after a command that outlasted its failover.
         (Focus::Busy, 810_002_478),
+        // With a lag limit below the round trip, every write removed the replica that it waited for.
+        (Focus::Sites, 810_005_122),
+        // Each reordered chunk stalled a snapshot transfer.
+        (Focus::Scrub, 810_005_230),
+        // The check of alarms overlooked the hold-down of a flapping link.
+        (Focus::Relays, 810_007_569),
         // A push counted twice while it was applied, and woke a second client.
         (Focus::Blocking, 720_000_001),
         // `WAITAOF` left no time for its last groups.
