@@ -2,8 +2,8 @@
 //!
 //! A worker that runs a long command neither sends nor receives. Another thread therefore checks it at short
 //! intervals, and sends [`Message::Busy`] while it is overdue but still computing. A worker that is blocked,
-//! or busy beyond a limit, gets no notices and so loses its leaderships like a dead one. The watchdog reports
-//! it as unfit, because the node's other workers may still send heartbeats.
+//! starved or busy beyond a limit gets no notices, and so loses its leaderships like a dead one. The watchdog
+//! reports it as unfit, because the node's other workers may still send heartbeats.
 
 use std::time::Duration;
 
@@ -17,6 +17,10 @@ use crate::model::version::Version;
 
 /// A worker is stuck once it has been overdue without a notice for this many election timeouts.
 const STUCK_AFTER_TIMEOUTS: u32 = 3;
+/// A blocked thread that wakes up now and then uses less than this fraction of the time between checks.
+const BLOCKED_SHARE_DIVISOR: u32 = 100;
+/// A worker with less than this fraction of a processor is late because it is starved.
+const STARVED_SHARE_DIVISOR: u32 = 20;
 
 /// A period in which a worker was busy. Its shard must get it as [`Input::Busy`] before any other input.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -40,8 +44,8 @@ impl BusyPeriod {
 pub struct WorkerProgress {
     /// When its current batch began, or when its next one is due.
     pub due_at: Time,
-    /// Whether it has used the processor since the previous check.
-    pub is_computing: bool,
+    /// The processor time that it has used since the previous check.
+    pub used: Duration,
     pub version: Version,
 }
 
@@ -54,6 +58,8 @@ pub struct Watchdog {
     notified_at: Time,
     /// When the overdue batch was due, and the number of checks for which it has had no notice.
     overdue: (Time, u32),
+    /// When the latest batch was due, and the processor time that it has had.
+    used: (Time, Duration),
 }
 
 impl Watchdog {
@@ -64,6 +70,7 @@ impl Watchdog {
             period: BusyPeriod::default(),
             notified_at: Time(0),
             overdue: (Time(0), 0),
+            used: (Time(0), Duration::ZERO),
         }
     }
 
@@ -86,7 +93,11 @@ impl Watchdog {
     /// Returns the notice for all peers, if one is due.
     pub fn check(&mut self, worker: WorkerProgress, now: Time) -> Option<(Message, BusyPeriod)> {
         let late = now.since(worker.due_at);
-        let is_working = worker.is_computing || planted!(self.options, Bug::StuckCountsAsBusy);
+        let earlier = if self.used.0 == worker.due_at { self.used.1 } else { Duration::ZERO };
+        self.used = (worker.due_at, earlier + worker.used);
+        let is_computing = worker.used > self.interval() / BLOCKED_SHARE_DIVISOR
+            && self.used.1 >= late / STARVED_SHARE_DIVISOR;
+        let is_working = is_computing || planted!(self.options, Bug::StuckCountsAsBusy);
         let is_in_time = late <= self.limit || planted!(self.options, Bug::BusyWithoutLimit);
         if late < self.options.heartbeat_interval
             || !is_working
@@ -117,7 +128,7 @@ mod tests {
     #[test]
     fn notices_are_sent_only_for_a_computing_worker_within_the_limit() {
         let mut watchdog = Watchdog::new(Options::default(), Duration::from_secs(2));
-        let busy = WorkerProgress { due_at: at(1000), is_computing: true, version: Version::V2 };
+        let busy = WorkerProgress { due_at: at(1000), used: Duration::from_millis(30), version: Version::V2 };
         let notice = |elapsed_ms, covered_ms| {
             Some((
                 Message::Busy { elapsed_ms },
@@ -127,9 +138,20 @@ mod tests {
         assert_eq!(watchdog.check(busy, at(1030)), None, "an ordinary batch");
         assert_eq!(watchdog.check(busy, at(1070)), notice(70, 1070));
         assert_eq!(watchdog.check(busy, at(1100)), notice(30, 1100));
-        assert_eq!(watchdog.check(WorkerProgress { is_computing: false, ..busy }, at(1130)), None);
+        assert_eq!(watchdog.check(WorkerProgress { used: Duration::ZERO, ..busy }, at(1130)), None);
         assert_eq!(watchdog.check(WorkerProgress { version: Version::V1, ..busy }, at(1160)), None);
         assert_eq!(watchdog.check(busy, at(2000)), notice(900, 1100), "peers may have suspected the node");
         assert_eq!(watchdog.check(busy, at(3001)), None);
+    }
+
+    #[test]
+    fn throttled_worker_does_not_count_as_busy() {
+        let mut watchdog = Watchdog::new(Options::default(), Duration::from_secs(30));
+        for turn in 1..20 {
+            // The process runs for 5 ms in every 255, and a batch takes three such turns.
+            let due_at = at(turn / 3 * 3 * 255);
+            let worker = WorkerProgress { due_at, used: Duration::from_millis(5), version: Version::V3 };
+            assert_eq!(watchdog.check(worker, at((turn + 1) * 255)), None, "turn {turn}");
+        }
     }
 }

@@ -75,11 +75,11 @@ pub async fn watch(
         let version = node.context.cluster.state().placement.version;
         let mut notice = None;
         for (index, (clock, used, watchdog)) in watched.iter_mut().enumerate() {
-            // A blocked thread that wakes up now and then uses a little time too.
-            let least = watchdog.interval() / 100;
-            let is_computing = clock.read().is_none_or(|now| now > std::mem::replace(used, now) + least);
+            let used = clock
+                .read()
+                .map_or(watchdog.interval(), |now| now.saturating_sub(std::mem::replace(used, now)));
             let due_at = Time(bus.pulses[index].due_at.load(Ordering::Relaxed));
-            let progress = WorkerProgress { due_at, is_computing, version };
+            let progress = WorkerProgress { due_at, used, version };
             let now = node.clock.time();
             let busy = watchdog.check(progress, now);
             if let Some(report) = watchdog.check_stuck(index as u8, progress, now) {

@@ -71,7 +71,13 @@ impl World {
             self.excuse_delay(elapsed);
             return self.end_long_batch(node, generation);
         }
-        let progress = WorkerProgress { due_at: batch.began.time, is_computing: batch.is_computing, version };
+        let used = match (batch.is_computing, batch.ends_at % 2) {
+            (true, _) => interval,
+            // Half of the stuck workers are throttled rather than blocked.
+            (false, 0) => interval / 50,
+            (false, _) => Duration::ZERO,
+        };
+        let progress = WorkerProgress { due_at: batch.began.time, used, version };
         let mut check = || {
             let (notice, period) = batch.watchdog.check(progress, now).unzip();
             batch.period = period.or(batch.period);
