@@ -144,7 +144,9 @@ impl Raft {
 
     /// Marks a member as possibly dead, so that the next heartbeat requests its removal from the in-sync set.
     pub(crate) fn suspect_member(&mut self, node: NodeId, now: Time) {
-        if !self.is_appointed() {
+        let is_replicated_to =
+            self.leading.as_ref().is_some_and(|leading| leading.progress.contains_key(&node));
+        if !self.group().is_some_and(|group| is_replicated_to || group.involves(node)) {
             return;
         }
         self.wake_up(now);

@@ -28,6 +28,8 @@ use crate::model::version::Version;
 const FAR_INTERVAL_FACTOR: u32 = 8;
 /// The number of (incarnation, shard) records per peer above which those of earlier incarnations are dropped.
 const MAX_SEQUENCE_RECORDS: usize = 1024;
+/// A late message from a former member makes it a peer for this long.
+const NON_MEMBER_TTL: Duration = Duration::from_secs(30);
 
 /// Stalls shorter than the failure timeout divided by this are not reported.
 const STALL_THRESHOLD_DIVISOR: u32 = 4;
@@ -92,6 +94,8 @@ struct Peer {
     /// Whether it has left the cluster. No heartbeats are sent or expected unless it is heard from again. Its
     /// forward sequences are kept, since duplicates may still be in flight.
     removed: bool,
+    /// Whether the placement lists it. Other peers are removed again when they fall silent.
+    is_member: bool,
     /// The forwards received from each (incarnation, shard). Earlier incarnations are kept, since
     /// their messages may still be in flight.
     accepted: BTreeMap<(u64, u8), Arrivals>,
@@ -123,7 +127,8 @@ impl Peers {
 
     pub fn replace(&mut self, nodes: &BTreeSet<NodeId>, near: &BTreeSet<NodeId>, now: Time) {
         for (node, peer) in &mut self.peers {
-            peer.removed |= !nodes.contains(node);
+            peer.is_member = nodes.contains(node);
+            peer.removed |= !peer.is_member;
         }
         self.add(nodes.iter().copied(), now);
         for (node, peer) in &mut self.peers {
@@ -154,6 +159,7 @@ impl Peers {
         for node in nodes {
             let unknown = || Peer { removed: true, near: true, ..Peer::default() };
             let peer = self.peers.entry(node).or_insert_with(unknown);
+            peer.is_member = true;
             if std::mem::take(&mut peer.removed) {
                 peer.heard_at = now;
             }
@@ -320,7 +326,9 @@ impl Peers {
         let silent: Vec<NodeId> =
             members().filter(|(_, peer)| suspected(peer)).map(|(&node, _)| node).collect();
         for node in &silent {
-            self.peers.entry(*node).or_default().suspected = true;
+            let is_gone = self.silent_for(*node, now) >= NON_MEMBER_TTL;
+            let peer = self.peers.entry(*node).or_default();
+            (peer.suspected, peer.removed) = (true, is_gone && !peer.is_member);
         }
         silent
     }
@@ -420,6 +428,11 @@ mod tests {
         peers.on_message(node, 7, Time(4));
         assert_eq!(peers.on_forward(node, 7, 0x200), Arrival::Repeated);
         assert_eq!(peers.on_forward(node, 7, 0x100), Arrival::Overtaken);
+        assert_eq!(peers.members(), 2);
+        for tenths in 1..400 {
+            peers.wake(at(Time(0) + Duration::from_millis(100) * tenths), Version::V3, &mut outbox);
+        }
+        assert_eq!(peers.members(), 1, "a late message does not bring it back for good");
     }
 
     #[test]

@@ -117,6 +117,8 @@ fn regression_seeds_pass() {
         (Focus::Scrub, 810_005_230),
         // The check of alarms overlooked the hold-down of a flapping link.
         (Focus::Relays, 810_007_569),
+        // A late message from a removed node kept an idle group awake.
+        (Focus::Pipelines, 820_000_022),
         // A push counted twice while it was applied, and woke a second client.
         (Focus::Blocking, 720_000_001),
         // `WAITAOF` left no time for its last groups.
