@@ -112,9 +112,12 @@ impl<'a> Survivors<'a> {
         // Other keys keep a shared target's time current while the move waits.
         let is_stalled = active
             .is_some_and(|active| !active.progress.waits_for.is_empty() && active.staged_policy().is_none());
+        let max_age_ms = if is_stalled { 0 } else { MAX_TARGET_AGE_MS };
+        // A merged replica may have a recent write and still lack older ones.
         let is_newer = |(.., source): Held<'_>| {
             source.seal >= target.seal
-                && (is_stalled || source.written_ms > target.written_ms + MAX_TARGET_AGE_MS)
+                && source.written_ms >= target.written_ms + max_age_ms
+                && !self.placement.is_merged(group)
         };
         let may_lack = is_ahead || (self.may_lose_writes(group) && !self.copies_in(group).any(is_newer));
         may_lack.then_some(Selection::NotDeleted)
