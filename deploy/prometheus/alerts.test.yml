@@ -270,6 +270,21 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: 'consort_feed_stalled{job="consort",instance="n1",stream="out",db="0"}'
+        values: 1x60
+      - series: 'consort_feed_stalled{job="consort-ok",instance="n1",stream="out",db="0"}'
+        values: 0x60
+    alert_rule_test:
+      - eval_time: 40m
+        alertname: ConsortFeedStalled
+        exp_alerts:
+          - exp_labels: {severity: warning, job: consort, stream: out, db: "0"}
+            exp_annotations:
+              summary: "The change feed out is full or far behind."
+              runbook: docs/runbook.md#consortfeedstalled
+
+  - interval: 1m
+    input_series:
       - series: 'consort_unfit{job="consort",instance="n1"}'
         values: 1x60
       - series: 'consort_unfit{job="consort-ok",instance="n1"}'

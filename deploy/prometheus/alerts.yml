@@ -132,6 +132,15 @@ groups:
           summary: "{{ $labels.instance }} cannot dial a peer directly."
           runbook: docs/runbook.md#consortlinkindirect
 
+      - alert: ConsortFeedStalled
+        expr: max by (job, stream, db) (consort_feed_stalled) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The change feed {{ $labels.stream }} is full or far behind."
+          runbook: docs/runbook.md#consortfeedstalled
+
       - alert: ConsortSlowFsync
         expr: histogram_quantile(0.99, rate(consort_fsync_duration_seconds_bucket[5m])) > 0.1
         for: 10m

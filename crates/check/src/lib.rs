@@ -25,6 +25,7 @@ pub mod convergent;
 pub mod counters;
 pub mod durable;
 pub mod expiry;
+pub mod feed;
 pub mod fenced;
 mod finding;
 pub mod format;

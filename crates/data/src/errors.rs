@@ -55,6 +55,9 @@ pub(crate) const PAYLOAD_TOO_LARGE: Value =
 pub(crate) const COPY_TOO_LARGE: Value = text(
     "ERR the write takes more than one log entry, nothing was done: copy the collection's elements in batches",
 );
+pub(crate) const FEED_STREAM: Value = text(
+    "ERR the key is the stream of a change feed, and can only be read, consumed and trimmed until the feed is stopped",
+);
 pub(crate) const INVALID_SELECTOR: Value = text("ERR a selector is hexadecimal, as listed by KEYSPACE LOST");
 pub const REPLY_TOO_LARGE: Value = text(
     "ERR the reply would hold more than 512MB or exceed maxmemory-clients, nothing was done: ask for less at once",

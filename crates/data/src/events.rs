@@ -48,6 +48,7 @@ impl NotificationFilter {
     /// The classes that `A` stands for.
     const ALL_CLASSES: NotificationFilter = NotificationFilter((1 << 14) - (1 << 4));
 
+    pub(crate) const CHANGES: NotificationFilter = NotificationFilter(Self::ALL_CLASSES.0 | Self::BY_KEY.0);
     const LETTERS: [(char, NotificationFilter); 14] = [
         ('g', NotificationFilter::GENERIC),
         ('$', NotificationFilter::STRING),

@@ -11,6 +11,7 @@
 //! Start with `registry` (the command table), `table` (the state), `collection` (values made of elements),
 //! `view` (the state plus pending writes) and `mutation`. `ARCHITECTURE.md` lists the layers.
 
+mod capture;
 pub mod collection;
 pub(crate) mod commands;
 mod context;
@@ -23,6 +24,7 @@ mod entry;
 pub mod errors;
 pub mod events;
 pub mod eviction;
+pub mod feed;
 pub mod glob;
 mod item;
 pub mod load;

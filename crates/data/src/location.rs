@@ -6,7 +6,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 
-use crate::database::name_of;
+use crate::database::{self, name_of};
 use crate::slot::{has_tag, key_slot};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -78,8 +78,10 @@ pub struct Scope {
 
 impl Scope {
     pub fn contains(&self, key: &[u8]) -> bool {
-        let name = name_of(key);
-        name.starts_with(&self.prefix) && !self.nested.iter().any(|nested| name.starts_with(nested))
+        let (number, name) = database::split(key);
+        number != database::ALL
+            && name.starts_with(&self.prefix)
+            && !self.nested.iter().any(|nested| name.starts_with(nested))
     }
 }
 

@@ -8,6 +8,7 @@ use crate::context::{Context, Handler, Outcome, bytes_in, max_reply_bytes};
 use crate::counts::Counts;
 use crate::errors;
 use crate::events::{self, KeyspaceEvent};
+use crate::feed::Entries;
 use crate::location::{KeyLocation, SingleLocation};
 use crate::mutation::{MAX_BYTES, Mutation};
 use crate::number::splitmix64;
@@ -32,6 +33,8 @@ pub struct Prepared {
     pub mutation: Option<Mutation>,
     /// The [selected](Stamp::notify) keyspace events, to publish once the mutation has taken effect.
     pub events: Vec<KeyspaceEvent>,
+    /// The caller adds them to the mutation.
+    pub feed_entries: Entries,
     /// Whether a command that [may grow data](Command::may_grow) contributed to the mutation, other than from
     /// a script with the flag `allow-oom`. Also set by a script whose flags declare that it may write.
     pub grows: bool,
@@ -46,6 +49,7 @@ impl Prepared {
             reply,
             mutation: None,
             events: Vec::new(),
+            feed_entries: Entries::default(),
             grows: false,
             declares_growth: false,
             counts: Counts::default(),
@@ -71,6 +75,7 @@ pub(crate) struct Transaction<'a> {
     stamp: &'a Stamp,
     changes: Vec<Mutation>,
     events: Vec<KeyspaceEvent>,
+    feed_entries: Entries,
     /// `changes`, indexed for later commands to read.
     pending: Pending,
     changed_bytes: usize,
@@ -96,6 +101,7 @@ impl<'a> Transaction<'a> {
             stamp,
             changes,
             events: Vec::new(),
+            feed_entries: Entries::default(),
             pending,
             changed_bytes: 0,
             reply_bytes: 0,
@@ -117,8 +123,8 @@ impl<'a> Transaction<'a> {
             Err(reply) => Prepared::reply_only(reply),
             Ok(reply) => {
                 let mutation = Mutation::concat(&self.changes);
-                let Transaction { events, grows, declares_growth, counts, .. } = self;
-                Prepared { reply, mutation, events, grows, declares_growth, counts }.checked()
+                let Transaction { events, feed_entries, grows, declares_growth, counts, .. } = self;
+                Prepared { reply, mutation, events, feed_entries, grows, declares_growth, counts }.checked()
             }
         }
     }
@@ -207,6 +213,13 @@ impl<'a> Transaction<'a> {
             self.reply_bytes = reply_bytes;
         }
         if let Some(mutation) = mutation {
+            if !self.view.feeds.is_empty()
+                && let views = (self.view, Some(&self.pending))
+                && let Err(error) =
+                    self.feed_entries.add_command((command, arguments), &mutation, views, self.stamp.time_ms)
+            {
+                return Ok(error);
+            }
             let emitted = events::for_command(
                 (command, arguments),
                 Some(&mutation),
@@ -234,7 +247,7 @@ impl<'a> Transaction<'a> {
         let (before, event_count, grew) = (self.changes.len(), self.events.len(), self.grows);
         self.max_changed_bytes = self.changed_bytes.saturating_add(MAX_BYTES).min(MAX_MUTATION_BYTES);
         let earlier_counts = std::mem::take(&mut self.counts);
-        let changed_bytes = self.changed_bytes;
+        let (changed_bytes, entry_count) = (self.changed_bytes, self.feed_entries.len());
         // The first rollback indexes all earlier writes again. Later scripts get a layer of their own
         // instead.
         if self.has_rolled_back {
@@ -248,6 +261,7 @@ impl<'a> Transaction<'a> {
         if rolls_back {
             self.changes.truncate(before);
             self.events.truncate(event_count);
+            self.feed_entries.truncate(entry_count);
             (self.grows, self.counts) = (grew, self.counts.lookups());
             (self.changed_bytes, self.has_rolled_back) = (changed_bytes, true);
         }

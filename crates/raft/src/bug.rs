@@ -160,6 +160,24 @@ consort_core::enum_with_all! {
         UnappliedWritesNotKept,
         /// A forced recovery commits the purge of a move's target without keeping the keys.
         TargetPurgeNotKept,
+        /// A write's feed entries get a log entry of their own.
+        FeedEntryLoggedApart,
+        /// Expired and evicted keys get no feed entry.
+        FeedOmitsExpiry,
+        /// Keys expire in a group that has handed them over, or does not own them yet.
+        FeedExpiresMovingKeys,
+        /// A group does not log that it has a feed, so a leader with an old catalogue omits entries.
+        FeedNotSealed,
+        /// A batch is appended whatever the stream's cursor is.
+        FeedCursorIgnored,
+        /// A primary passes on entries that a failover can undo.
+        FeedShowsUnstable,
+        /// The entries of a split's child do not wait for those of its parent.
+        FeedChildBeforeParent,
+        /// A move switches before the streams have its source's entries.
+        FeedNotDrained,
+        /// Another merged replica continues a feed at its own latest change.
+        FeedSkipsAtNewReplica,
         /// A snapshot transfer continues inside a value that has been replaced.
         TransferMixesValues,
         /// A voter that missed a split does not vote in the child once the child's membership has changed.

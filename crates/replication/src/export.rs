@@ -212,7 +212,8 @@ impl Export {
     }
 
     fn is_wanted(&self, key: &[u8]) -> bool {
-        self.patterns.iter().any(|pattern| glob::matches(pattern, database::name_of(key)))
+        !database::is_internal(key)
+            && self.patterns.iter().any(|pattern| glob::matches(pattern, database::name_of(key)))
     }
 
     /// An error ends the export.

@@ -13,6 +13,7 @@ pub mod model;
 pub mod catalogue;
 pub mod contract;
 pub mod export;
+pub mod feed_relay;
 pub mod health;
 pub mod merged;
 pub mod mover;

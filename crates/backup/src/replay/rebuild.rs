@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use bytes::{Buf, Bytes};
 use consort_data::crdt::{CrdtKind, MergedTable};
-use consort_data::database::number_of;
+use consort_data::database::{is_internal, number_of};
 use consort_data::mutation::MAX_STRING_BYTES;
 use consort_data::table::{Entry, Malformed, slot_of};
 use consort_data::{Digest, Mutation, Table};
@@ -59,7 +59,9 @@ impl Value {
         mut take: impl FnMut(Entry<'_>) -> Result<(), String>,
     ) -> Result<(), Error> {
         match self {
-            Value::Ordered(table) => table.entry_at_rank(0).map_or(Ok(()), take)?,
+            Value::Ordered(table) => {
+                table.entry_at_rank(0).filter(|entry| !is_internal(entry.key)).map_or(Ok(()), take)?
+            }
             Value::Merged(table) => {
                 let mut items = table.items(now_ms).map_err(|error| copy.invalid(error))?;
                 items.try_for_each(|item| take(item.as_entry()))?;

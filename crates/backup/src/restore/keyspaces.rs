@@ -59,6 +59,7 @@ pub struct Existing {
     pub has_keys: bool,
     /// The number of nodes in each region.
     pub regions: BTreeMap<String, u32>,
+    pub feed_streams: BTreeSet<Bytes>,
 }
 
 impl Existing {
@@ -76,11 +77,18 @@ impl Existing {
         let copies = factor.map_or(nodes, |factor| nodes.min(factor as u32));
         // Unlike DBSIZE, RANDOMKEY covers all nodes whatever their scan scope.
         let has_keys = link.call(&["RANDOMKEY"]).await? != Value::Null;
+        let stream_of = |feed: &Value| {
+            let Value::Bulk(name) = field(feed, "stream")? else { return None };
+            Some(consort_data::database::stored(number(field(feed, "db")?)? as u16, name))
+        };
+        // An earlier release has no feeds.
+        let feed_streams =
+            list(&link.request(&["KEYSPACE", "FEEDS"]).await?, stream_of).into_iter().flatten().collect();
         let mut regions = BTreeMap::new();
         for node in &status.nodes {
             *regions.entry(node.region.clone()).or_default() += 1;
         }
-        Ok(Existing { keyspaces, nodes, partitions, copies, has_keys, regions })
+        Ok(Existing { feed_streams, keyspaces, nodes, partitions, copies, has_keys, regions })
     }
 }
 
@@ -119,7 +127,14 @@ impl Plan {
         now_ms: u64,
         findings: &mut Findings,
     ) -> Result<Plan, String> {
-        let (sources, selection) = (Prefixes::new(&dataset.keyspaces), Selection::new(dataset, only));
+        let (sources, mut selection) = (Prefixes::new(&dataset.keyspaces), Selection::new(dataset, only));
+        selection.excluded.clone_from(&existing.feed_streams);
+        findings.notes.extend(existing.feed_streams.iter().map(|key| {
+            format!(
+                "{} is the stream of a running change feed, and is not restored",
+                super::findings::quoted(key)
+            )
+        }));
         let wanted = selection.keyspaces(dataset, findings)?;
         let mut plan = Plan { selection, now_ms, ..Plan::default() };
 

@@ -33,6 +33,8 @@ pub struct Selection {
     sources: Prefixes<Keyspace>,
     /// Without any, all keys are selected.
     only: Vec<Bytes>,
+    /// The streams of the cluster's change feeds, which record the restore itself.
+    pub excluded: BTreeSet<Bytes>,
 }
 
 impl Selection {
@@ -40,11 +42,13 @@ impl Selection {
         Selection {
             sources: Prefixes::new(&dataset.keyspaces),
             only: only.iter().cloned().map(Bytes::from).collect(),
+            excluded: BTreeSet::new(),
         }
     }
 
     pub fn contains(&self, key: &[u8]) -> bool {
-        self.only.is_empty() || self.only.iter().any(|prefix| self.selects(prefix, key))
+        !self.excluded.contains(key)
+            && (self.only.is_empty() || self.only.iter().any(|prefix| self.selects(prefix, key)))
     }
 
     /// A prefix that names no keyspace selects the keys that begin with it.

@@ -7,6 +7,7 @@
 //! | 0, 2, producer, message id | the id of the message's entry |
 //! | 0, 3, producer, id | the entry's message id: an index of the messages by producer and age |
 //! | 0, 4, id | the entry's producer: an index of the messages by age |
+//! | 0, 5, group id | the cursor of a change feed in one source group; since cluster version 3 |
 //! | 1, group name | the group's position: [`Group`] |
 //! | 2, group number, consumer name | the consumer's last activity: [`Consumer`] |
 //! | 3, group number, id | a delivered but unacknowledged entry: [`Delivery`] |
@@ -35,6 +36,7 @@ pub const DEDUPLICATION: &[u8] = &[0, 1];
 const MESSAGE: [u8; 2] = [0, 2];
 const PRODUCER_ENTRY: [u8; 2] = [0, 3];
 const ENTRY_PRODUCER: [u8; 2] = [0, 4];
+const FEED_CURSOR: [u8; 2] = [0, 5];
 const GROUP: u8 = 1;
 const CONSUMER: u8 = 2;
 const PENDING: u8 = 3;
@@ -133,6 +135,10 @@ pub fn producer_entry(producer: &[u8], id: Id) -> Vec<u8> {
 
 pub fn entry_producer(id: Id) -> Vec<u8> {
     [&ENTRY_PRODUCER[..], &id.0.to_be_bytes()].concat()
+}
+
+pub fn feed_cursor(group: u32) -> Vec<u8> {
+    [&FEED_CURSOR[..], &group.to_be_bytes()].concat()
 }
 
 pub fn is_producer_state(name: &[u8]) -> bool {
@@ -311,6 +317,7 @@ pub(crate) fn check(element: &Element<'_>) -> Result<(), Malformed> {
         _ if name.starts_with(&MESSAGE) && value.len() == ID_BYTES => Ok(()),
         (_, length) if name.starts_with(&PRODUCER_ENTRY) && length > 2 + ID_BYTES => Ok(()),
         (_, length) if name.starts_with(&ENTRY_PRODUCER) && length == 2 + ID_BYTES => Ok(()),
+        (_, 6) if name.starts_with(&FEED_CURSOR) => Ok(()),
         (Some(GROUP), _) => read::<4>(value).map(drop),
         (Some(CONSUMER), length) if length > NUMBER_BYTES => read::<3>(value).map(drop),
         (Some(PENDING), length) if length == 1 + NUMBER_BYTES + ID_BYTES => read::<3>(value).map(drop),

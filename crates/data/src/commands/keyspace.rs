@@ -9,6 +9,7 @@ use crate::collection::Selector;
 use crate::context::Context;
 use crate::database::{self, Selection};
 use crate::errors;
+use crate::mutation::Operation;
 use crate::view::Found;
 
 pub(crate) fn del(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
@@ -149,6 +150,9 @@ pub(crate) fn swapdb(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<V
     if one == other {
         return Ok(Value::OK);
     }
+    if context.feed_keys().any(|(key, _)| [one, other].contains(&database::number_of(key))) {
+        return Err(errors::FEED_STREAM);
+    }
     let applied = [one, other].into_iter().flat_map(|number| context.keys_in(number)).map(|key| key.key);
     let keys = applied.chain(context.pending_keys()).map(database::split);
     let mut names: Vec<&[u8]> =
@@ -199,7 +203,7 @@ pub(crate) fn dbsize(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<V
 pub(crate) fn flushall(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     check_flush_mode(arguments)?;
     if context.may_hold_keys() {
-        context.flush();
+        flush(context, &Operation::Flush);
     }
     Ok(Value::OK)
 }
@@ -213,9 +217,27 @@ pub(crate) fn flushdb(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<
     }
     check_flush_mode(arguments)?;
     if in_use.contains(&selected) {
-        context.flush_database(selected);
+        flush(context, &Operation::FlushDatabase { database: selected });
     }
     Ok(Value::OK)
+}
+
+/// Spares the keys of change feeds. They are written again, unless deleting the others takes less of the log.
+fn flush(context: &mut Context<'_>, operation: &Operation<'_>) {
+    const DELETE_BYTES: usize = 32;
+    let spared: Vec<_> = context.feed_keys().filter(|(key, _)| operation.flushes(key)).collect();
+    let max_copied = (context.max_entry_bytes() / 2).min(context.key_count(database::ALL) * DELETE_BYTES);
+    if spared.iter().map(|(_, found)| found.bytes()).sum::<usize>() <= max_copied {
+        context.change(operation);
+        return spared
+            .iter()
+            .for_each(|(key, found)| context.set_collection(key, found.kind, &found.content(), None));
+    }
+    for key in context.keys_from(0).map(|(_, key)| key.key).chain(context.pending_keys()) {
+        if operation.flushes(key) && spared.iter().all(|(other, _)| *other != key) {
+            context.delete(key);
+        }
+    }
 }
 
 fn check_flush_mode(arguments: &[Bytes]) -> Result<(), Value> {

@@ -306,7 +306,10 @@ impl<'a> Context<'a> {
             Some(table) => table.databases(),
         };
         let applied = applied.into_iter().map(|(number, _)| number);
-        applied.chain(self.pending_keys().map(database::number_of)).collect()
+        applied
+            .chain(self.pending_keys().map(database::number_of))
+            .filter(|number| *number != database::ALL)
+            .collect()
     }
 
     /// The size of one database or of [all](database::ALL). Includes expired keys.
@@ -357,7 +360,20 @@ impl<'a> Context<'a> {
 
     /// [`View::hidden`].
     pub fn is_hidden(&self, key: &[u8]) -> bool {
-        self.view.hidden.is_some_and(|scope| scope.contains(key))
+        self.view.hidden.is_some_and(|scope| scope.contains(key)) || database::is_internal(key)
+    }
+
+    /// The existing streams and backlogs of change feeds.
+    pub fn feed_keys(&self) -> impl Iterator<Item = (&'a Bytes, FoundCollection<'a>)> + use<'a> {
+        let (view, transaction) = (self.view, self.transaction);
+        view.feeds.iter().flat_map(|feed| feed.own_keys()).filter_map(move |key| {
+            match view.find(transaction, key)? {
+                Found::Collection(found) if found.kind == Kind::Stream || database::is_internal(key) => {
+                    Some((key, found))
+                }
+                _ => None,
+            }
+        })
     }
 
     /// Records an expired key for deletion.
@@ -507,14 +523,6 @@ impl<'a> Context<'a> {
     /// The key must exist (see `mutation`).
     pub fn expire(&mut self, key: &[u8], expire_at_ms: Option<u64>) {
         self.change(&Operation::Expire { key, expire_at_ms });
-    }
-
-    pub fn flush(&mut self) {
-        self.change(&Operation::Flush);
-    }
-
-    pub fn flush_database(&mut self, database: u16) {
-        self.change(&Operation::FlushDatabase { database });
     }
 
     /// A merged keyspace deletes an expired key only when it is recreated, and counts it then.

@@ -36,6 +36,34 @@ pub(super) struct RecordedChanges {
     bytes: usize,
 }
 
+/// The keys of the changed elements, in order and without immediate repeats.
+#[derive(Debug, Default)]
+pub struct ChangedKeys {
+    /// Each with a varint length.
+    packed: Vec<u8>,
+    last_at: usize,
+}
+
+impl ChangedKeys {
+    fn push(&mut self, key: &[u8]) {
+        if self.key_at(self.last_at).is_none_or(|(last, _)| last != key) {
+            self.last_at = self.packed.len();
+            varint::put(&mut self.packed, key.len() as u64);
+            self.packed.extend_from_slice(key);
+        }
+    }
+
+    /// The key at an offset, and the offset of the next.
+    pub fn key_at(&self, offset: usize) -> Option<(&[u8], usize)> {
+        let mut reader = Reader::new(self.packed.get(offset..)?);
+        Some((reader.block().ok()?, self.packed.len() - reader.remaining()))
+    }
+
+    pub fn memory_bytes(&self) -> usize {
+        self.packed.capacity()
+    }
+}
+
 fn mark_element(marks: &mut Marks, key: &[u8], crdt_kind: CrdtKind, name: &[u8]) {
     match crdt_kind {
         CrdtKind::Escrow => {}
@@ -64,6 +92,7 @@ impl MergedTable {
 
     #[inline]
     pub(super) fn record_change(&mut self, key: &[u8], crdt_kind: CrdtKind, name: &[u8]) {
+        self.changed_keys.iter_mut().for_each(|changed| changed.push(key));
         if let Some(marks) = &mut self.marks {
             mark_element(marks, key, crdt_kind, name);
         }
@@ -78,6 +107,7 @@ impl MergedTable {
 
     /// Records a write to a string's encoded element.
     pub(super) fn record_range(&mut self, key: &[u8], offset: usize, bytes: &[u8]) {
+        self.changed_keys.iter_mut().for_each(|changed| changed.push(key));
         if let Some(marks) = &mut self.marks {
             marks.mark(key);
         }
@@ -90,6 +120,7 @@ impl MergedTable {
 
     /// Records that all of the key's elements of one kind are about to be removed.
     pub(super) fn record_removal(&mut self, key: &[u8], crdt_kind: CrdtKind) {
+        self.changed_keys.iter_mut().for_each(|changed| changed.push(key));
         if let Some(marks) = &mut self.marks {
             marks.mark(key);
         }

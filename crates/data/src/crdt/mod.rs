@@ -46,6 +46,7 @@ pub(crate) mod view;
 
 pub use change::{Change, CrdtMutation};
 pub use conflicts::{Conflict, Conflicts};
+pub use copy::ChangedKeys;
 pub use delta::{Delta, DeltaCursor, DeltaEntry, DeltaGarbage};
 pub use delta_apply::{AmbiguousIncrement, ChunkWriter, DeltaChunk, resolve, resolve_chunks};
 pub use delta_codec::DeltaEntryWriter;

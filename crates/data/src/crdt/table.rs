@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::change::Block;
-use super::copy::RecordedChanges;
+use super::copy::{ChangedKeys, RecordedChanges};
 use super::element::{
     self, CausalContext, CounterIncrement, Element, HybridTime, ObservedContribution, Version,
 };
@@ -53,6 +53,8 @@ pub struct MergedTable {
     pub(super) recorded: Option<Box<RecordedChanges>>,
     /// Set while keys move to another keyspace. It records the same changes.
     pub marks: Option<Box<Marks>>,
+    /// Set while a change feed reads the table.
+    pub changed_keys: Option<ChangedKeys>,
 }
 
 impl MergedTable {
@@ -588,7 +590,7 @@ impl MergedTable {
             self.summaries.build(crdt_kind, key, table);
         }
         self.remove_if_empty(key, crdt_kind);
-        if self.recorded.is_some() || self.marks.is_some() {
+        if self.recorded.is_some() || self.marks.is_some() || self.changed_keys.is_some() {
             names.for_each(|name| self.record_change(key, crdt_kind, name));
         }
     }

@@ -20,6 +20,9 @@ pub(crate) fn check<'a>(header: Header, index: usize, operation: &Operation<'a>)
     match (header.step, operation) {
         (step, _) if index > 0 && step != Step::Values => refuse("a piece with several operations"),
         (Step::Next | Step::Last(_), _) if header.mode == Mode::Check => refuse("a later piece to check"),
+        _ if operation.key().is_some_and(crate::database::is_internal) => {
+            refuse("a key outside all databases")
+        }
         (_, Operation::SetCollection { content: [], .. }) => refuse("an empty collection"),
         (_, Operation::Set { key, value, .. } | Operation::SetCollection { key, content: value, .. })
             if key.len().max(value.len()) > MAX_BYTES =>

@@ -161,9 +161,13 @@ pub fn measure(
 }
 
 fn live_in_page<'v>(view: &'v View<'_>, key: &[u8], entry: Option<Entry<'v>>) -> Option<Found<'v>> {
-    entry.map_or_else(|| live(view, key), |entry| Found::from_entry(&entry).at(view.now_ms))
+    entry.map_or_else(|| live(view, key), |entry| unless_expired(Found::from_entry(&entry), view))
 }
 
 fn live<'v>(view: &'v View<'_>, key: &[u8]) -> Option<Found<'v>> {
-    view.find(None, key)?.at(view.now_ms)
+    unless_expired(view.find(None, key)?, view)
+}
+
+fn unless_expired<'v>(found: Found<'v>, view: &View<'_>) -> Option<Found<'v>> {
+    if view.keeps_expired { Some(found) } else { found.at(view.now_ms) }
 }

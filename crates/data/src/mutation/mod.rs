@@ -300,7 +300,7 @@ fn set_elements<'e>(key: &[u8], kind: Kind, elements: impl Iterator<Item = Eleme
     arguments
 }
 
-fn encode_hex(bytes: &[u8]) -> Bytes {
+pub(crate) fn encode_hex(bytes: &[u8]) -> Bytes {
     Bytes::from(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>())
 }
 
@@ -630,7 +630,7 @@ impl MutationBuilder {
     }
 
     /// `mutation` must have been built by this crate.
-    pub(crate) fn append(&mut self, mutation: &Mutation) {
+    pub fn append(&mut self, mutation: &Mutation) {
         self.start(mutation.0.len());
         self.bytes.extend_from_slice(mutation.0.get(1..).unwrap_or_default());
     }

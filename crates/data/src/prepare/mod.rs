@@ -16,6 +16,7 @@ use crate::context::{Context, Handler, Outcome, UNMEASURED_BYTES, delete_all};
 use crate::counts::Counts;
 use crate::crdt::{Dot, MergedTable};
 use crate::events::{self, NotificationFilter};
+use crate::feed::Entries;
 use crate::mutation::MAX_BYTES;
 use crate::registry::Command;
 use crate::reply_memory::{self, memory_of};
@@ -70,6 +71,13 @@ pub fn prepare(command: &Command, arguments: &[Bytes], view: &View<'_>, stamp: &
     let context = Context::new(view, None, stamp.time_ms, stamp.seed, command.name);
     let Outcome { reply, mutation, counts, .. } = context.run(handler, arguments);
     let counts = counts_of(command, counts, mutation.is_some());
+    let mut feed_entries = Entries::default();
+    if let Some(mutation) = mutation.as_ref().filter(|_| !view.feeds.is_empty())
+        && let Err(error) =
+            feed_entries.add_command((command, arguments), mutation, (view, None), stamp.time_ms)
+    {
+        return Prepared::reply_only(error);
+    }
     let emitted = events::for_command(
         (command, arguments),
         mutation.as_ref(),
@@ -78,7 +86,8 @@ pub fn prepare(command: &Command, arguments: &[Bytes], view: &View<'_>, stamp: &
         stamp.time_ms,
     );
     let grows = mutation.is_some() && command.may_grow(arguments);
-    Prepared { reply, mutation, events: emitted, grows, declares_growth: false, counts }.checked()
+    Prepared { reply, mutation, events: emitted, feed_entries, grows, declares_growth: false, counts }
+        .checked()
 }
 
 /// Prepares `MULTI ... EXEC`. Every command, including reads, sees the effects of the previous ones, and the

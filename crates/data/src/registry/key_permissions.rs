@@ -38,6 +38,11 @@ pub fn key_permission(name: &str, arguments: &[Bytes]) -> Option<KeyPermission> 
         "keyspace|import" if arguments.len() == 3 => keyspace(READS),
         // These can delete, evict, hide or move keys, and their errors name some.
         "keyspace|create" | "keyspace|alter" | "keyspace|drop" | "keyspace|import" => keyspace(BOTH),
+        // A full feed then blocks writes. The server also checks the stream.
+        "keyspace|feed" if arguments.iter().skip(5).any(|word| word.eq_ignore_ascii_case(b"refuse")) => {
+            keyspace(BOTH)
+        }
+        "keyspace|feed" => keyspace(READS),
         // It rolls back acknowledged writes.
         "keyspace|failover" if ends_with(b"force") => keyspace(WRITES),
         "keyspace|prefixes" => Prefix(Bytes::new(), READS),
@@ -47,12 +52,12 @@ pub fn key_permission(name: &str, arguments: &[Bytes]) -> Option<KeyPermission> 
         // Like `FLUSHALL`, these concern the whole cluster. Without a quorum, nobody could grant more.
         "consort|recover" | "node|remove" => NotNeeded,
         // The rest neither return nor change values.
-        "keyspace|explain" | "keyspace|failover" | "keyspace|info" | "keyspace|list" | "keyspace|of"
-        | "consort|catalogue" | "consort|fault" | "consort|status" | "consort|transfer" | "node|activate"
-        | "node|drain" | "node|list" | "node|moves" | "node|setting" | "node|split" | "node|upgrade"
-        | "node|weight" | "cluster|partitions" | "backup|report" | "client|ack" | "client|consistency"
-        | "client|quorum" | "client|session" | "backup|help" | "consort|help" | "keyspace|help"
-        | "node|help" | "node|can-stop" | "consort|events" | "consort|note" => NotNeeded,
+        "keyspace|explain" | "keyspace|feeds" | "keyspace|failover" | "keyspace|info" | "keyspace|list"
+        | "keyspace|of" | "consort|catalogue" | "consort|fault" | "consort|status" | "consort|transfer"
+        | "node|activate" | "node|drain" | "node|list" | "node|moves" | "node|setting" | "node|split"
+        | "node|upgrade" | "node|weight" | "cluster|partitions" | "backup|report" | "client|ack"
+        | "client|consistency" | "client|quorum" | "client|session" | "backup|help" | "consort|help"
+        | "keyspace|help" | "node|help" | "node|can-stop" | "consort|events" | "consort|note" => NotNeeded,
         _ => return None,
     })
 }

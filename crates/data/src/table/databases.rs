@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use crate::database::{KeyCounts, number_of};
+use crate::database::{ALL, KeyCounts, number_of};
 use crate::table::{HASH_BITS, Table, Weight, first_position, slot_of};
 
 /// Bounds the memory for the keys that a flush has found and not yet removed.
@@ -57,7 +57,14 @@ impl Table {
     /// The databases that have keys, in order.
     pub fn databases(&self) -> impl Iterator<Item = (u16, KeyCounts)> {
         let others = self.totals.databases.0.iter().map(|(number, counts)| (*number, *counts));
-        std::iter::once((0, self.counts_in(0))).chain(others).filter(|(_, counts)| counts.keys > 0)
+        std::iter::once((0, self.counts_in(0)))
+            .chain(others)
+            .filter(|(number, counts)| counts.keys > 0 && *number != ALL)
+    }
+
+    /// The number of keys without the [internal](crate::database::is_internal) ones.
+    pub fn client_keys(&self) -> u64 {
+        self.len() as u64 - self.counts_in(ALL).keys
     }
 
     pub fn count_in_slot(&self, database: u16, slot: u16) -> usize {

@@ -26,6 +26,7 @@ use pending::Layer;
 pub use pending::Pending;
 pub(crate) use written_keys::WrittenKeys;
 
+use crate::capture::Capture;
 use crate::collection::Kind;
 use crate::crdt::view::{Scratch, visible_kind, visible_value};
 use crate::crdt::{CrdtKind, Dot, MergedTable};
@@ -47,7 +48,8 @@ pub struct View<'a> {
     /// How far `now_ms` is ahead of the wall clock, in which clients specify times.
     pub ahead_ms: u64,
     /// Set while replaying an append-only file of Redis, which records every expiry as a deletion. Keys then
-    /// outlive their expiry, since a later command may extend it.
+    /// outlive their expiry, since a later command may extend it. Also set while moving keys whose expiry a
+    /// change feed has yet to report.
     pub keeps_expired: bool,
     /// `stream-node-max-entries`: the step of approximate trimming, or 0 for the default.
     pub trim_step: usize,
@@ -68,6 +70,10 @@ pub struct View<'a> {
     pub locator: &'a dyn KeyLocator,
     /// Keys that are moving in or have moved out, which listings omit.
     pub hidden: Option<&'a Scope>,
+    /// The change feeds, for which writes to an ordered table are described.
+    pub feeds: &'a [Capture],
+    /// The write whose entries are being added to those feeds, if it changes one of their streams.
+    pub unproposed: Option<&'a Pending>,
     /// For CRDT tables: the dot of the mutation being prepared, the table, and space for rendered values.
     crdt: Option<(Dot, &'a MergedTable, Scratch)>,
     /// Inclusive range of slots that the table covers.
@@ -94,6 +100,8 @@ impl<'a> View<'a> {
             is_out_of_memory: false,
             locator: ONE_KEYSPACE,
             hidden: None,
+            feeds: &[],
+            unproposed: None,
             crdt,
             slots,
             hints: Default::default(),
@@ -120,6 +128,8 @@ impl<'a> View<'a> {
             is_out_of_memory: false,
             locator: ONE_KEYSPACE,
             hidden: None,
+            feeds: &[],
+            unproposed: None,
             crdt,
             slots,
             hints: Default::default(),

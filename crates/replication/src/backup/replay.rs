@@ -102,9 +102,12 @@ impl Replay {
         let mut all = Vec::new();
         for (group, mark) in &cut.groups {
             let items: Box<dyn Iterator<Item = Item>> = match &self.groups[group].content {
-                Content::Ordered(table) => {
-                    Box::new(table.entries_from(0).map(|(_, entry)| Item::from_entry(&entry)))
-                }
+                Content::Ordered(table) => Box::new(
+                    table
+                        .entries_from(0)
+                        .filter(|(_, entry)| !consort_data::database::is_internal(entry.key))
+                        .map(|(_, entry)| Item::from_entry(&entry)),
+                ),
                 Content::Merged(table) => Box::new(table.items(mark.time_ms).map_err(in_group(*group))?),
             };
             all.push(items.filter_map(move |item| {

@@ -9,6 +9,7 @@ use consort_raft::group::Configuration;
 use consort_resp::known_error::NOT_IN_CATALOGUE;
 
 use super::failover::{Target, failover};
+use super::feeds::{self, FeedChange};
 use super::keyspace_moves::{self, MoveChange, MoveOrder};
 use super::keyspaces::{
     alter_keyspace, check_options, check_quorums, configure, create_keyspace, drop_keyspace,
@@ -146,6 +147,7 @@ pub enum Change {
         prefix: Bytes,
     },
     KeyspaceMove(Box<MoveChange>),
+    Feed(FeedChange),
     /// A step of a forced recovery.
     Recover(Box<super::Repair>),
 }
@@ -189,6 +191,7 @@ impl Change {
         let mut after = before.clone();
         let mut touched = BTreeSet::new();
         self.edit(&mut after, &mut touched)?;
+        feeds::check_change(self, before, &after)?;
         touched.retain(|record| record.value(&after) != record.value(before));
         upgrade::check_records(&after, &touched)?;
         if !touched.is_empty() {
@@ -231,6 +234,7 @@ impl Change {
         match self {
             Change::Found(_) => unreachable!("handled in apply"),
             Change::Join { node, member, replaces } => join(catalogue, touched, *node, member, *replaces),
+            Change::Feed(change) => feeds::apply(catalogue, touched, change),
             Change::WithdrawRebuild { node, requested } => {
                 rebuild::withdraw(catalogue, touched, *node, *requested)
             }

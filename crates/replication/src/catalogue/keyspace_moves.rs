@@ -26,7 +26,7 @@ use crate::model::version::Version;
 /// A move that has had to repeat its copy or its switch this often is rolled back.
 pub const MAX_RETRIES: u32 = 100;
 /// Each retry uses up a keyspace number, and a move that has begun must be able to end.
-const LAST_STARTING_COUNT: u16 = 32_000;
+pub(super) const LAST_STARTING_COUNT: u16 = 32_000;
 const MAX_QUEUED: usize = 256;
 const MAX_FAILURES: usize = 256;
 const MAX_RETIRED_GROUPS: usize = 1024;
@@ -218,6 +218,7 @@ impl Catalogue {
         let touched = &mut BTreeSet::new();
         let planned = plan(&mut after, touched, order.clone())?;
         set_keyspace(&mut after, touched, &planned.order)?;
+        super::feeds::check_targets(&after)?;
         Ok(after)
     }
 }

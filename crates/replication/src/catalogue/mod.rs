@@ -24,6 +24,7 @@ mod controller;
 mod copies;
 mod explain;
 mod failover;
+mod feeds;
 mod former_copies;
 mod groups;
 mod growth;
@@ -60,6 +61,7 @@ pub use explain::latency::{Estimate, Network, RegionLatency, latencies};
 pub use explain::tolerance::spare_nodes;
 pub use explain::{Answer, Answers, Explanation, Fault, Side, explain, explain_with_leaders};
 pub use failover::Target;
+pub use feeds::FeedChange;
 pub use former_copies::Successor;
 pub use groups::{GroupRecord, Groups};
 pub use growth::Growth;
@@ -73,6 +75,7 @@ pub use repair::{Finish, Repair, first_of_generation, generation};
 use serde::{Deserialize, Serialize};
 
 use crate::model::consistency::Consistency;
+use crate::model::feed::Feed;
 use crate::model::former_copies::FormerCopies;
 use crate::model::memory_limit::MemoryLimit;
 use crate::model::placement::{PartitionPlacement, Placement, ReadReplica, Split};
@@ -134,6 +137,7 @@ pub struct Catalogue {
     pub keyspaces_numbered: u16,
     pub keyspace_moves: KeyspaceMoves,
     pub former_copies: FormerCopies,
+    pub feeds: Vec<Feed>,
     /// Read replicas by partition or group. No list is empty.
     pub read_replicas: BTreeMap<PartitionId, Vec<ReadReplica>>,
 }
@@ -244,6 +248,7 @@ impl Catalogue {
             switched_at: self.keyspace_moves.switched_at,
             retired: self.keyspace_moves.retired.clone(),
             former_copies: self.former_copies.clone(),
+            feeds: self.feeds.clone(),
             ..Placement::new(self.partitions.clone())
         }
     }

@@ -51,6 +51,7 @@ pub enum Record {
     KeyspacesNumbered,
     KeyspaceMoves,
     FormerCopies,
+    Feeds,
     NotificationFilter,
     ReplicaSet(PartitionId),
     ReadReplicas(PartitionId),
@@ -76,7 +77,7 @@ impl Record {
                 crate::model::version::Version::V2
             }
             Growth | RaftGroup(_) | WitnessNodes | RegionPolicy(_) => crate::model::version::Version::V2,
-            FormerCopies => crate::model::version::Version::V3,
+            FormerCopies | Feeds => crate::model::version::Version::V3,
             Version => crate::model::version::Version::V2,
         }
     }
@@ -95,6 +96,7 @@ impl Record {
             Record::NotificationFilter => key.put_slice(b"told"),
             Record::KeyspaceMoves => key.put_slice(b"keyspace-moves"),
             Record::FormerCopies => key.put_slice(b"former-copies"),
+            Record::Feeds => key.put_slice(b"feeds"),
             Record::Passwords => key.put_slice(b"passwords"),
             Record::Regions => key.put_slice(b"regions"),
             Record::WitnessNodes => key.put_slice(b"witnesses"),
@@ -150,6 +152,7 @@ impl Record {
             b"told" => Record::NotificationFilter,
             b"former-copies" => Record::FormerCopies,
             b"keyspace-moves" => Record::KeyspaceMoves,
+            b"feeds" => Record::Feeds,
             b"passwords" => Record::Passwords,
             b"regions" => Record::Regions,
             b"witnesses" => Record::WitnessNodes,
@@ -210,6 +213,7 @@ impl Record {
             Record::KeyspaceMoves => {
                 (catalogue.keyspace_moves != Default::default()).then(|| encode(&catalogue.keyspace_moves))
             }
+            Record::Feeds => (!catalogue.feeds.is_empty()).then(|| encode(&catalogue.feeds)),
             Record::Passwords => (!catalogue.passwords.is_empty()).then(|| encode(&catalogue.passwords)),
             Record::NotificationFilter => {
                 (!catalogue.notification_filter.is_empty()).then(|| encode(&catalogue.notification_filter))
@@ -248,6 +252,7 @@ impl Record {
             Record::NotificationFilter,
             Record::KeyspaceMoves,
             Record::FormerCopies,
+            Record::Feeds,
             Record::Passwords,
             Record::LastBackup,
             Record::Regions,
@@ -421,6 +426,7 @@ pub fn load(table: &Table) -> Result<Catalogue, RecordError> {
             Record::KeyspacesNumbered => catalogue.keyspaces_numbered = decode(&record, bytes)?,
             Record::FormerCopies => catalogue.former_copies = decode(&record, bytes)?,
             Record::KeyspaceMoves => catalogue.keyspace_moves = decode(&record, bytes)?,
+            Record::Feeds => catalogue.feeds = decode(&record, bytes)?,
             Record::Passwords => catalogue.passwords = decode(&record, bytes)?,
             Record::NotificationFilter => catalogue.notification_filter = decode(&record, bytes)?,
             Record::Regions => catalogue.regions = decode(&record, bytes)?,

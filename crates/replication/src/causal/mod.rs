@@ -422,6 +422,10 @@ impl Causal {
         &mut self.table.marks
     }
 
+    pub fn changed_keys(&mut self) -> &mut Option<consort_data::crdt::ChangedKeys> {
+        &mut self.table.changed_keys
+    }
+
     pub fn take_changes(&mut self) -> Vec<Bytes> {
         self.table.take_changes()
     }

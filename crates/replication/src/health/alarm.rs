@@ -28,6 +28,7 @@ consort_core::enum_with_all! {
         ReplicasDiverged,
         NoLeader,
         KeyspaceUnavailable,
+        FeedStalled,
         CommandsFailing,
         IncompleteCopies,
     }
@@ -164,6 +165,14 @@ impl Observations<'_> {
         let needed = self.without_leader().filter(|status| catalogue.counts_on(status.partition, self.me));
         if let Some(groups) = list(needed.map(|status| catalogue.describe(status.partition))) {
             raise(AlarmKind::NoLeader, format!("node {me} reaches no leader of {groups}"));
+        }
+        for feed in &catalogue.feeds {
+            if let Some(reason) = self.feeds.get(&feed.id).and_then(|status| status.stall()) {
+                raise(
+                    AlarmKind::FeedStalled,
+                    format!("the change feed {} {reason}", consort_data::database::describe(&feed.target)),
+                );
+            }
         }
         for (prefix, keyspace) in &catalogue.keyspaces {
             let Some(side) = self.predict(prefix, &self.unreachable) else { continue };

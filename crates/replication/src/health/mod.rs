@@ -24,6 +24,7 @@ pub use self::outcomes::{Activity, Failure, Outcomes};
 use crate::catalogue::{Answer, Answers, Catalogue, Fault, Move, Side, explain_with_leaders, spare_nodes};
 use crate::contract::status::PartitionStatus;
 use crate::model::cluster_clock::ClockStatus;
+use crate::model::feed::FeedStatus;
 use crate::model::fitness::Cause;
 use crate::model::route::Route;
 
@@ -57,6 +58,7 @@ pub struct Observations<'a> {
     pub is_disk_full: bool,
     pub is_memory_full: bool,
     pub damaged_files: u64,
+    pub feeds: BTreeMap<u64, FeedStatus>,
     pub failures: Vec<Failure>,
     pub planted: Option<Bug>,
 }

@@ -131,6 +131,10 @@ impl Replica {
         if self.disk_full || outbox.is_paused || !self.is_serving() || now.time < self.expiry.scan_at {
             return;
         }
+        if !self.feeds.is_empty() && self.seal() > outbox.locations.keyspaces_numbered {
+            // The feeds may have been drained already.
+            return;
+        }
         // Fast path: this runs on every batch, and usually nothing has expired.
         let next = self.causal.as_ref().and_then(|causal| causal.table().next_expiry_ms());
         if next.is_none_or(|at_ms| at_ms > now_ms) {

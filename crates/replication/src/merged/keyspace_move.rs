@@ -50,7 +50,7 @@ struct Waiting {
     done: Option<(MoveReply, VersionVector)>,
 }
 
-fn to_vector(vector: &VersionVector) -> Vector {
+pub(super) fn to_vector(vector: &VersionVector) -> Vector {
     vector.iter().map(|dot| (dot.origin, dot.counter)).collect()
 }
 
@@ -226,7 +226,11 @@ impl Replica {
                 self.store_seal(request.attempt, outbox)
             }
             MoveVerb::Seal(count) => self.store_seal(*count, outbox),
-            MoveVerb::Read { is_sealed } => self.read_moving_keys(*is_sealed, now_ms),
+            MoveVerb::Read { is_sealed } => self.read_moving_keys(*is_sealed, now_ms, &outbox.locations),
+            MoveVerb::DrainFeeds => {
+                let is_drained = self.feeds.drain(&request.after, self.keyspace_move.seal, &outbox.locations);
+                Some(if is_drained { MoveReply::Drained } else { MoveReply::NotYet })
+            }
             verb => self.write_moving_keys(verb, now, outbox),
         }?;
         // The mover repeats the request, which must then run.
@@ -259,7 +263,7 @@ impl Replica {
             .then_some(MoveReply::Sealed { session: session.id, vector })
     }
 
-    fn read_moving_keys(&mut self, is_sealed: bool, now_ms: u64) -> Option<MoveReply> {
+    fn read_moving_keys(&mut self, is_sealed: bool, now_ms: u64, placement: &Placement) -> Option<MoveReply> {
         let (state, causal) = (&mut self.keyspace_move, self.causal.as_mut()?);
         let reader = match &mut state.reader {
             Some(reader) => {
@@ -272,8 +276,10 @@ impl Replica {
                 unset.insert(state.session.as_ref()?.new_reader(batch_bytes(self.options.snapshot_log_bytes)))
             }
         };
-        let batch =
-            Session::read(reader, &View::from_merged(causal.table(), causal.next_dot(), now_ms), is_sealed);
+        let mut view = View::from_merged(causal.table(), causal.next_dot(), now_ms);
+        view.keeps_expired = placement.moves_expired_keys();
+        let batch = Session::read(reader, &view, is_sealed);
+        drop(view);
         *causal.move_marks() = Some(Box::new(std::mem::take(&mut reader.marks)));
         if is_sealed && state.session.as_ref()?.moving.is_forced {
             state.final_read = state.seal;

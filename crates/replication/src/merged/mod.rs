@@ -16,6 +16,7 @@ mod clock;
 mod complete;
 mod escrow;
 mod expiry;
+mod feed;
 mod flush;
 mod former_copies;
 mod freshness;
@@ -40,6 +41,7 @@ use self::clock::Clock;
 use self::complete::Completion;
 use self::escrow::EscrowWaits;
 use self::expiry::ExpiryState;
+use self::feed::Feeds;
 use self::freshness::Freshness;
 use self::keyspace_move::KeyspaceMove;
 use self::leaderless::quorum::Rounds;
@@ -96,6 +98,7 @@ pub(crate) struct Replica {
     snapshots: Snapshots,
     tap: Option<Box<Tap>>,
     keyspace_move: KeyspaceMove,
+    feeds: Feeds,
     writes: Vec<Write>,
     clock: Clock,
     seed: u64,
@@ -143,6 +146,7 @@ impl Replica {
             regions: Default::default(),
             escrow_waits: EscrowWaits::default(),
             tap: None,
+            feeds: Feeds::default(),
             writes: Vec::new(),
             clock: Clock::new(own_clock_at),
             seed,
@@ -153,6 +157,7 @@ impl Replica {
 
     pub fn set_replica_set(&mut self, replica_set: &ReplicaSet, placement: &Placement) {
         self.follow_keyspace_move(placement);
+        self.follow_feeds(placement);
         let zones = &placement.zones;
         let (regions, keyspace) = (&placement.regions, self.partition.keyspace());
         let may_hold_hints = |node: &NodeId| {
@@ -338,6 +343,7 @@ impl Replica {
             .min(self.freshness.wake_at())
             .min(self.sloppy.wake_at())
             .min(self.keyspace_move.wake_at())
+            .min(self.feeds.wake_at())
             .min(self.tap.as_deref().map_or(Time::NEVER, Tap::wake_at))
             .min(self.membership.wake_at())
             .min(self.clock.wake_at());
@@ -368,6 +374,7 @@ impl Replica {
             // Writes of resumed requests must not wait for the next batch.
             self.emit_effects(now, outbox);
         }
+        self.finish_feeds(now, outbox);
         self.answer_durable(now, outbox);
         self.take_snapshot(now, outbox);
     }
@@ -405,6 +412,7 @@ impl Replica {
         self.freshness.fail_pending(outbox);
         self.escrow_waits.fail_pending(outbox);
         self.keyspace_move.fail_pending(outbox);
+        self.feeds.fail_pending(outbox);
         if let Some(tap) = self.tap.take() {
             tap.fail_pending(outbox);
         }

@@ -325,6 +325,7 @@ impl Replica {
                 );
             }
             Admin::Move(request) => return self.on_move(requester, deadline, (**request).clone()),
+            Admin::Feed(request) => return self.on_feed((requester, deadline), request, now, outbox),
             Admin::Tap(request) => return self.on_tap(requester, deadline, request, now, outbox),
             Admin::Transfer { .. } => Reply::Refused(Refusal::generic(
                 "a multi-primary or leaderless keyspace has no leadership to transfer",

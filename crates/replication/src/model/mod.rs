@@ -4,6 +4,7 @@ pub mod cluster_clock;
 pub mod consistency;
 pub mod cross_slot;
 pub mod export;
+pub mod feed;
 pub mod fitness;
 pub mod former_copies;
 pub mod keyspace_move;

@@ -285,7 +285,11 @@ pub(crate) fn operations_of<T>(
     each: impl FnMut(consort_data::Operation<'_>) -> T,
 ) -> Vec<T> {
     let mutation = Payload::decode(payload.clone()).and_then(|payload| payload.mutation);
-    mutation.iter().flat_map(Mutation::operations).filter_map(Result::ok).map(each).collect()
+    let operations = mutation.iter().flat_map(Mutation::operations).filter_map(Result::ok);
+    operations
+        .filter(|operation| !operation.key().is_some_and(consort_data::database::is_internal))
+        .map(each)
+        .collect()
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::consistency::Consistency;
 use crate::model::cross_slot::CrossSlotPolicy;
+use crate::model::feed::Feed;
 use crate::model::former_copies::FormerCopies;
 use crate::model::keyspace_move::{MovingKeys, RetiredGroup};
 use crate::model::memory_limit::MemoryLimit;
@@ -90,6 +91,9 @@ pub struct Placement {
     pub retired: BTreeMap<PartitionId, RetiredGroup>,
     #[serde(skip)]
     pub former_copies: FormerCopies,
+    /// In the order of their creation.
+    #[serde(skip)]
+    pub feeds: Vec<Feed>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

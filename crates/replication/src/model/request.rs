@@ -10,6 +10,7 @@ use consort_resp::Value;
 
 use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::export::ExportRequest;
+use crate::model::feed::FeedRequest;
 use crate::model::keyspace_move::MoveRequest;
 use crate::model::refusal::{Refusal, Uncertainty};
 use crate::model::replica_set::Quorum;
@@ -189,6 +190,8 @@ pub enum Admin {
     Tap(Box<TapRequest>),
     /// A step of a keyspace move. The reply is a [`MoveReply`](crate::model::keyspace_move::MoveReply).
     Move(Box<MoveRequest>),
+    /// A request of a change feed's relay. The reply is a [`FeedReply`](crate::model::feed::FeedReply).
+    Feed(Box<FeedRequest>),
     /// Returns an array of the group's lost writes stored on this node, whether or not it leads.
     Lost {
         node: NodeId,

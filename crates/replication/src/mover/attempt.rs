@@ -52,6 +52,11 @@ enum Step {
     Announce,
     Drain,
     Seal,
+    /// Waits until change feeds have the sources' entries, which those of the targets must follow. It also
+    /// precedes the pause, so that a stalled feed does not hold up clients.
+    DrainFeeds {
+        is_sealed: bool,
+    },
     /// Seals the ordered targets, so that each replica's log shows whether it has all the keys.
     Mark,
 }
@@ -113,7 +118,7 @@ impl Attempt {
     fn begin(&mut self, step: Step, verbs: Vec<(Address, MoveVerb)>, at: Time) {
         (self.step, self.round.number, self.round.began) = (step, self.round.number + 1, at);
         let request = |(address, verb): (Address, MoveVerb)| {
-            let needs_all = matches!(verb, MoveVerb::Read { .. } | MoveVerb::Purge(_));
+            let needs_all = matches!(verb, MoveVerb::Read { .. } | MoveVerb::Purge(_) | MoveVerb::DrainFeeds);
             let after = self
                 .sealed_at
                 .get(&address.0)
@@ -206,6 +211,14 @@ impl Attempt {
                     cluster.absent_replica(keyspace).map_or(MoveChange::Finish, |_| MoveChange::Defer),
                 );
             }
+            (Step::Probe, _) | (Step::Seal, Stage::Switching { .. })
+                if cluster.placement.moving_feeds().next().is_some()
+                    && !planted!(self, Bug::FeedNotDrained) =>
+            {
+                let verbs = all_of(sources).map(|address| (address, MoveVerb::DrainFeeds)).collect();
+                self.begin(Step::DrainFeeds { is_sealed: self.step == Step::Seal }, verbs, now);
+            }
+            (Step::DrainFeeds { is_sealed }, _) => self.read(is_sealed, now),
             (Step::Purge | Step::Probe, _) => self.read(false, now),
             (Step::Read { is_sealed }, _) => self.load(is_sealed, now),
             (Step::Load { is_sealed: true }, Stage::Switching { count })

@@ -75,6 +75,7 @@ impl Replica {
                 self.on_tap(work, request, now, outbox);
             }
             Call::Admin(Admin::Move(request)) => self.on_move(&work, request, now, outbox),
+            Call::Admin(Admin::Feed(request)) => self.on_feed(&work, request, now, outbox),
             _ => unreachable!("not an admin command for a leader"),
         }
     }

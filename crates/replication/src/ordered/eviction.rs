@@ -11,6 +11,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use consort_core::{Now, Random, Time, planted};
 use consort_data::eviction::{Coldness, RestoredAccesses};
+use consort_data::feed::Cause;
 use consort_data::table::{AccountingRules, Usage, position_of};
 use consort_data::{Command, Mutation, MutationBuilder, Operation, Position, Prepared, events, route};
 use consort_raft::Bug;
@@ -21,6 +22,7 @@ use crate::contract::outbox::Outbox;
 use crate::contract::wire::Message;
 use crate::model::memory::keyspace_margin;
 use crate::model::memory_limit::Share;
+use crate::model::placement::Placement;
 use crate::model::refusal::Refusal;
 use crate::model::request::Call;
 
@@ -187,15 +189,20 @@ impl Replica {
     }
 
     /// Chooses keys that count for about `bytes`, and returns them with their actual size.
-    fn choose_victims(&mut self, prefix: &[u8], bytes: u64) -> (BTreeSet<Bytes>, u64) {
+    fn choose_victims(&mut self, prefix: &[u8], bytes: u64, placement: &Placement) -> (BTreeSet<Bytes>, u64) {
+        let mut random = self.evictions.random.clone();
         let (table, pending) = (self.state.table(), self.proposals.pending());
         let ignores_pending = planted!(self.options.raft, Bug::PendingKeyEvicted);
         let (mut keys, mut freed, mut name_bytes) = (BTreeSet::new(), 0, 0);
         while freed < bytes && keys.len() < MAX_BATCH_KEYS && name_bytes < MAX_BATCH_BYTES {
             // A pending write may have removed the key's expiry, and it makes the key the most recent one.
-            let is_exempt =
-                |key: &[u8]| keys.contains(key) || (!ignores_pending && pending.position_of(key).is_some());
-            let Some((mut key, size)) = table.victim(prefix, is_exempt, &mut self.evictions.random) else {
+            let is_exempt = |key: &[u8]| {
+                keys.contains(key)
+                    || (!ignores_pending && pending.position_of(key).is_some())
+                    || self.is_feed_stream(key)
+                    || self.is_kept_for_feed(key, placement)
+            };
+            let Some((mut key, size)) = table.victim(prefix, is_exempt, &mut random) else {
                 break;
             };
             if planted!(self.options.raft, Bug::EvictionCrossesKeyspaces) {
@@ -205,6 +212,7 @@ impl Replica {
             (freed, name_bytes) = (freed + size, name_bytes + key.len());
             keys.insert(Bytes::copy_from_slice(key));
         }
+        self.evictions.random = random;
         (keys, freed)
     }
 
@@ -214,10 +222,12 @@ impl Replica {
         if !self.may_evict(now) {
             return 0;
         }
-        let (keys, freed) = self.choose_victims(prefix, bytes);
+        let (keys, freed) = self.choose_victims(prefix, bytes, &outbox.locations);
         let Some(mutation) = deletion_of(&keys) else { return 0 };
         let events =
             events::evicted(keys.iter().map(|key| &key[..]), self.options.notification_filter.filter());
+        let mutation =
+            self.with_feed_entries(Cause::Eviction, mutation, (self.clock_ms(now), now), &outbox.locations);
         let Some(index) = self.propose_own(mutation, events, now) else { return 0 };
         let usage = Usage { bytes: freed, keys: keys.len() as u64, evictable_bytes: freed };
         self.evictions
@@ -232,7 +242,15 @@ impl Replica {
 
     /// [`Bug::EvictionByFollower`].
     pub fn evict_without_the_log(&mut self, prefix: &[u8]) {
-        if let Some(mutation) = deletion_of(&self.choose_victims(prefix, 1).0) {
+        if let Some(mutation) = deletion_of(
+            &self
+                .choose_victims(
+                    prefix,
+                    1,
+                    &Placement { keyspaces_numbered: u16::MAX, ..Placement::default() },
+                )
+                .0,
+        ) {
             self.state.apply(&mutation, None).expect("a locally built mutation is well formed");
         }
     }

@@ -78,6 +78,7 @@ fn mutation_of(entry: &Entry) -> Option<Mutation> {
 
 impl Replica {
     pub fn follow_keyspace_move(&mut self, placement: &Placement, outbox: &mut Outbox) {
+        self.follow_feeds(placement);
         let state = &mut self.keyspace_move;
         if state.session.as_ref().is_some_and(|session| !session.is_current(placement)) {
             state.end_session();
@@ -171,7 +172,11 @@ impl Replica {
             return Ok(reply);
         }
         let reply = match &request.verb {
-            MoveVerb::Read { is_sealed } => self.read_moving_keys(*is_sealed, now),
+            MoveVerb::DrainFeeds => self
+                .drain_feeds((request.session, request.sequence), now, &outbox.locations)
+                .then_some(MoveReply::Drained),
+            MoveVerb::Read { .. } if !self.close_feed_streams() => None,
+            MoveVerb::Read { is_sealed } => self.read_moving_keys(*is_sealed, now, &outbox.locations),
             _ if self.must_delay_writes(now) => None,
             MoveVerb::Open => self.propose_seal(request.attempt, now),
             MoveVerb::Seal(count) => self.propose_seal(*count, now),
@@ -195,12 +200,13 @@ impl Replica {
         Some(MoveReply::Sealed { session: self.keyspace_move.session.as_ref()?.id, vector: Vec::new() })
     }
 
-    fn read_moving_keys(&mut self, is_sealed: bool, now: Now) -> Option<MoveReply> {
+    fn read_moving_keys(&mut self, is_sealed: bool, now: Now, placement: &Placement) -> Option<MoveReply> {
         let (max_bytes, clock_ms) = (batch_bytes(self.options.snapshot_log_bytes), self.clock_ms(now));
         // Keys that have expired by this time are not copied, so they must not reappear.
         self.state.observe(clock_ms, now.time);
         let mut view = View::new(self.state.table(), None, clock_ms);
         view.ahead_ms = self.state.clock().ahead_ms(now);
+        view.keeps_expired = placement.moves_expired_keys();
         let KeyspaceMove { session, reader, tokens, .. } = &mut self.keyspace_move;
         let session = session.as_ref()?;
         if reader.is_none() && !session.moving.rules.to_merged {

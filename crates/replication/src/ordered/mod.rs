@@ -23,6 +23,7 @@ mod cross_slot;
 mod digests;
 mod eviction;
 mod export;
+mod feed;
 mod fitness;
 mod former_copies;
 mod idempotency;
@@ -61,6 +62,7 @@ use self::cross_slot::CrossSlot;
 use self::digests::Digests;
 use self::eviction::Evictions;
 use self::export::Changes;
+use self::feed::Feeds;
 use self::fitness::UnfitTerms;
 use self::former_copies::FormerCopy;
 use self::keyspace_move::KeyspaceMove;
@@ -113,6 +115,7 @@ pub(crate) struct Replica {
     unfit_terms: UnfitTerms,
     splits: Splits,
     keyspace_move: KeyspaceMove,
+    feeds: Feeds,
     former: FormerCopy,
     cross_slot: CrossSlot,
 
@@ -191,6 +194,7 @@ impl Replica {
             unfit_terms: UnfitTerms::default(),
             splits: Splits::default(),
             keyspace_move: KeyspaceMove::default(),
+            feeds: Feeds::default(),
             former,
             cross_slot: CrossSlot::default(),
             parked: Vec::new(),
@@ -382,6 +386,7 @@ impl Replica {
         at = at.min(self.tap.as_deref().map_or(Time::NEVER, Tap::wake_at));
         at =
             at.min(self.evictions.wake_at()).min(self.cross_slot.wake_at()).min(self.keyspace_move.wake_at());
+        at = at.min(self.feeds.wake_at());
         if self.raft.has_more_to_apply() {
             at = now.time;
         }
@@ -422,7 +427,7 @@ impl Replica {
             self.raft.finish(now.time, &mut effects);
             let more = self.take_effects(&mut effects, now, outbox);
             self.effects = Some(effects);
-            if !more && !self.reads.has_open() {
+            if !more && !self.reads.has_open() && !self.finish_feeds(now, outbox) {
                 break;
             }
         }
@@ -572,6 +577,7 @@ impl Replica {
         if role == Role::Leader {
             // A primary may begin a new term, and undo entries, without having been a follower.
             self.keyspace_move.step_down(outbox);
+            self.feeds.step_down(outbox);
             return self.leadership.take_over(now.time);
         }
         self.step_down(leader, outbox);
@@ -590,6 +596,7 @@ impl Replica {
         self.transfers.step_down();
         self.splits.step_down();
         self.keyspace_move.step_down(outbox);
+        self.feeds.step_down(outbox);
         self.leadership.step_down();
         self.reconfiguration.step_down();
         let may_drop = self.raft.is_appointed();
@@ -641,7 +648,7 @@ impl Replica {
             applied: if self.is_loading() { 0 } else { self.state.applied() },
             last_index: self.raft.last_index(),
             log_start: self.raft.log_start(),
-            keys: self.state.table().len() as u64,
+            keys: self.state.table().client_keys(),
             expiring: self.state.table().expiring() as u64,
             databases: self.state.table().databases().collect(),
             bytes: self.state.table().bytes(),

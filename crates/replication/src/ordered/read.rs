@@ -29,6 +29,7 @@ use bytes::Bytes;
 use consort_core::histogram::{Histogram, RecentHistogram};
 use consort_core::{Now, PartitionId, Time, planted};
 use consort_data::events::NotificationFilter;
+use consort_data::feed::Cause;
 use consort_data::reply_memory::HeldReply;
 use consort_data::{Answer, Counts, Prepared, View, events};
 use consort_raft::Raft;
@@ -744,8 +745,17 @@ impl Replica {
                 false => self.propose(work, Prepared::reply_only(reply), None, clock_ms, now, outbox),
             };
         }
+        if due.iter().any(|key| self.is_kept_for_feed(key, &outbox.locations)) {
+            return abandon_work(work, self.partition, &self.raft, outbox);
+        }
         match self.remove_expired(&due, clock_ms) {
-            Some(removal) => self.propose(work, Prepared { reply, ..removal }, None, clock_ms, now, outbox),
+            Some(removal) => {
+                let with_entries = |mutation| {
+                    self.with_feed_entries(Cause::Expiry, mutation, (clock_ms, now), &outbox.locations)
+                };
+                let mutation = removal.mutation.map(with_entries);
+                self.propose(work, Prepared { reply, mutation, ..removal }, None, clock_ms, now, outbox);
+            }
             None => self.confirm(work, reply, pending.unwrap_or(0), now, outbox),
         }
     }

@@ -192,6 +192,11 @@ impl Splits {
         self.proposed.is_some()
     }
 
+    /// Whether a proposed split moves the key to the child.
+    pub fn gives_away(&self, key: &[u8]) -> bool {
+        self.proposed.is_some_and(|first_slot| key_slot(key) >= first_slot)
+    }
+
     pub fn has_pending_children(&self) -> bool {
         !self.pending_children.is_empty()
     }

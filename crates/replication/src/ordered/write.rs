@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use consort_core::{Now, Time, Watch, planted};
 use consort_data::events::KeyspaceEvent;
+use consort_data::feed::Cause;
 use consort_data::table::LARGE_VALUE_BYTES;
 use consort_data::{Counts, Mutation, Prepared, Stamp, View};
 use consort_raft::group::Acknowledgement;
@@ -196,6 +197,12 @@ impl Replica {
             self.wake_blocked(&work, None, now);
             return self.confirm(work, prepared.reply, min_index, now, outbox);
         }
+        if !prepared.feed_entries.is_empty()
+            && let Err(refusal) =
+                self.add_feed_entries(&mut prepared, !work.options.is_coalesced, now, &outbox.locations)
+        {
+            return outbox.answers.push((work.requester, Reply::Refused(refusal)));
+        }
         let index = self.raft.last_index() + 1;
         if !growth.is_empty() {
             self.record_restores(index, &work.call);
@@ -217,7 +224,7 @@ impl Replica {
         let locations = self.conservative_locations(placement);
         let mut view = View::new(self.state.table(), Some(self.proposals.pending()), stamp.time_ms);
         (view.ahead_ms, view.locator) = (self.state.clock().ahead_ms(now), &locations);
-        view.hidden = self.keyspace_move.hidden.as_ref();
+        (view.hidden, view.feeds) = (self.keyspace_move.hidden.as_ref(), &self.feeds.captures);
         view.trim_step = self.options.trim_step.load(std::sync::atomic::Ordering::Relaxed);
         (view.is_version_2, view.is_out_of_memory) = (placement.version >= Version::V2, is_full);
         view.set_limits(self.options.max_payload_bytes, placement.version >= Version::V3);
@@ -278,7 +285,7 @@ impl Replica {
     pub(super) fn propose(
         &mut self,
         work: Work,
-        Prepared { reply, mutation, events, counts, .. }: Prepared,
+        Prepared { reply, mutation, events, feed_entries, counts, .. }: Prepared,
         token: Option<Bytes>,
         time_ms: u64,
         now: Now,
@@ -306,7 +313,9 @@ impl Replica {
             return outbox.answers.push((work.requester, Reply::Refused(Refusal::WriteTooLarge(sizes))));
         }
         // A primary's lost writes are listed and replayed by entry, so its coalesced `SET`s get one each.
-        let has_several_entries = work.options.is_coalesced && self.raft.is_appointed();
+        // That would separate them from their feed entries.
+        let has_several_entries =
+            work.options.is_coalesced && self.raft.is_appointed() && feed_entries.is_empty();
         let proposed = match has_several_entries {
             true => self.raft.propose_all(self.proposals.encode_each(&payload), now.time),
             false => self.raft.propose(bytes, now.time),
@@ -474,9 +483,14 @@ impl Replica {
             return;
         }
         let mut expired = self.state.table().expired(clock_ms, MAX_EXPIRY_BATCH);
-        expired.retain(|key| self.proposals.pending().position_of(key).is_none());
+        expired.retain(|key| {
+            self.proposals.pending().position_of(key).is_none()
+                && !self.is_kept_for_feed(key, &outbox.locations)
+        });
         if let Some(Prepared { mutation: Some(mutation), events, counts, .. }) =
             self.remove_expired(&expired, clock_ms)
+            && let mutation =
+                self.with_feed_entries(Cause::Expiry, mutation, (clock_ms, now), &outbox.locations)
             && self.propose_own(mutation, events, now).is_some()
         {
             outbox.count(self.partition, counts);

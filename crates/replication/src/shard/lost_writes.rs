@@ -19,6 +19,7 @@ use consort_resp::Value;
 use super::Shard;
 use crate::contract::event::Event;
 use crate::contract::outbox::{Requester, Work};
+use crate::model::feed::FeedReply;
 use crate::model::payload::{keys_written, operations_of};
 use crate::model::refusal::Refusal;
 use crate::model::request::{Admin, Call, Reply};
@@ -77,6 +78,7 @@ impl Shard {
                 | Admin::IsComplete { node },
             ) => Some(*node),
             Call::Admin(Admin::Move(request)) => request.node,
+            Call::Admin(Admin::Feed(request)) => request.node,
             _ => None,
         }
     }
@@ -92,6 +94,13 @@ impl Shard {
         let value = match &work.call {
             Call::Admin(Admin::Move(request)) => {
                 return self.on_move_for_node(partition, &work, request, now);
+            }
+            Call::Admin(Admin::Feed(request)) => {
+                let Some(replica) = self.replicas.merged_mut(partition) else {
+                    return self.outbox.answers.push((work.requester, FeedReply::NotYet.to_reply()));
+                };
+                replica.on_feed((work.requester, work.deadline), request, now, &mut self.outbox);
+                return self.schedule.touch(partition);
             }
             Call::Admin(Admin::ForgetLost { entries, .. }) => {
                 let (mut removed, entries) = (0, BTreeSet::from_iter(entries));

@@ -251,6 +251,16 @@ fn catalogue(call: &mut Call<'_>) -> Action {
         ("removed", ids(&catalogue.removed.keys().copied().collect::<Vec<_>>())),
         ("keyspaces", keyspaces(catalogue, &state)),
         ("partitions", Value::Array(catalogue.partitions.iter().zip(0..).map(placed).collect())),
+        (
+            "feeds",
+            Value::Array(
+                catalogue
+                    .feeds
+                    .iter()
+                    .map(|feed| super::describe_feed(feed, state.feeds.get(&feed.id)))
+                    .collect(),
+            ),
+        ),
         ("readers", read_replicas(catalogue)),
         ("partitions_wanted", integer(target_partitions(catalogue))),
         ("split", catalogue.split.as_ref().map_or(Value::Null, split)),

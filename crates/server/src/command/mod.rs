@@ -47,7 +47,7 @@ use consort_replication::catalogue::{Catalogue, Change};
 use consort_replication::model::request::Admin;
 use consort_resp::{Value, known_error};
 use consort_session::errors::lossy;
-pub use keyspace::dry_run;
+pub use keyspace::{describe_feed, dry_run};
 
 use crate::base::aliases::map;
 use crate::state::client_query::ClientQuery;
@@ -102,6 +102,8 @@ pub enum Action {
     Save {
         in_background: bool,
     },
+    Feed(crate::ops::feed::FeedOrder),
+    Feeds,
     /// `KEYSPACE PREFIXES`: sample every node and group.
     Prefixes {
         count: usize,

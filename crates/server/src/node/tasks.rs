@@ -61,6 +61,7 @@ pub fn spawn(worker: &Rc<Worker>, local: &LocalSet) {
     local.spawn_local(or_fail(node.clone(), reclaim_periodically(worker.clone())));
     local.spawn_local(or_fail(node.clone(), super::rebuild::withdraw(worker.clone())));
     local.spawn_local(or_fail(node.clone(), crate::ops::keyspace_move::run(worker.clone())));
+    local.spawn_local(or_fail(node.clone(), crate::ops::feed::run_relay(worker.clone())));
     for import in node.context.imports.load(&node.context.config.data) {
         local.spawn_local(crate::ops::import::run(worker.clone(), import));
     }

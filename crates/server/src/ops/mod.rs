@@ -6,6 +6,7 @@ pub mod backup;
 pub mod catalogue;
 pub mod error;
 pub mod export;
+pub mod feed;
 pub mod force_failover;
 pub mod import;
 pub mod keyspace_move;

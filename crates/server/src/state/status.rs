@@ -46,6 +46,7 @@ pub fn observe<'a>(context: &'a Context, state: &'a ClusterState) -> Observation
         is_disk_full: stats.full_logs.get() != 0,
         is_memory_full: context.memory.usage().is_full(),
         damaged_files: stats.damaged_files.get(),
+        feeds: state.feeds.clone(),
         failures: health.failures(),
         planted: planted_bug(),
     }

@@ -22,6 +22,7 @@ mod eviction;
 mod export;
 mod faults;
 mod fd_limit;
+mod feeds;
 mod field_expiry;
 mod folders;
 mod groups;

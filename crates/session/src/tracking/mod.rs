@@ -351,6 +351,7 @@ impl<R: Registry> Tracking<R> {
     /// caused it.
     fn changed(&self, mutation: &Mutation, author: Option<u64>) -> Pushes<R> {
         let keys = mutation.operations().filter_map(Result::ok).map(|operation| operation.key());
+        let keys = keys.filter(|key| !key.is_some_and(database::is_internal));
         self.invalidate_names(&mut self.table(), keys.map(|key| key.map(database::name_of)), author)
     }
 

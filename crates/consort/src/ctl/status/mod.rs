@@ -1,6 +1,7 @@
 //! `consort ctl status`: merges the status and the alarms of all nodes.
 
 pub(super) mod earlier_releases;
+mod feeds;
 mod links;
 #[cfg(test)]
 mod tests;
@@ -44,6 +45,7 @@ struct Report {
     partitions: Vec<PartitionReport>,
     /// Set while a cluster that was founded small has one partition.
     growth: Option<Growth>,
+    feeds: Vec<feeds::Feed>,
     /// The texts of the alarms in `health`.
     alarms: Vec<String>,
     /// The alarms of all nodes, and the lowest of their tolerances.
@@ -94,10 +96,10 @@ impl Report {
         let parse = |reply: &Value| {
             let shortage =
                 |row: &Value| Some(earlier_releases::shortage::alarm(row).filter(|_| seed.health.is_none()));
-            Some((list(field(reply, "keyspaces")?, shortage)?, Growth::parse(reply)))
+            Some((list(field(reply, "keyspaces")?, shortage)?, Growth::parse(reply), feeds::parse(reply)))
         };
         // A node without a catalogue refuses this, and raises other alarms.
-        let (shortages, growth) =
+        let (shortages, growth, feeds) =
             query(&mut first, "CATALOGUE", REQUEST_TIMEOUT, parse).await.unwrap_or_default();
         let mut members = Members::connect(&seed, first, login).await;
         let mut report = None;
@@ -111,7 +113,7 @@ impl Report {
             }
             tokio::time::sleep(Duration::from_millis(150)).await;
         }
-        let mut report = Report { growth, ..report.ok_or("no node replied")? };
+        let mut report = Report { growth, feeds, ..report.ok_or("no node replied")? };
         for text in shortages.into_iter().flatten() {
             report.alarms.push(text.clone());
             report.health.alarms.push(alarm("KeyspaceUnavailable", text));
@@ -185,6 +187,7 @@ impl Report {
             nodes,
             partitions,
             growth: None,
+            feeds: Vec::new(),
             alarms: health.alarms.iter().map(|alarm| alarm.text.clone()).collect(),
             health,
         }
@@ -221,6 +224,7 @@ impl Report {
             lines.push(String::new());
             lines.extend(table::table(&headings, &rows));
         }
+        lines.extend(feeds::lines(&self.feeds));
         lines.push(String::new());
         let mut statuses = self.nodes.values().filter_map(|node| node.status.as_ref());
         if statuses.any(|status| {

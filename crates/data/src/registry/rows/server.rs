@@ -330,6 +330,8 @@ const KEYSPACE: &[Command] = &[
         "0.1.0",
         "Imports the keys with a prefix by replicating from a Redis server.",
     ),
+    row("keyspace|feed", -5, ADMIN, "", "0.3.0", "Starts or stops a change feed."),
+    row("keyspace|feeds", 2, ADMIN, "", "0.3.0", "Lists the change feeds."),
     row("keyspace|info", 3, ADMIN, "", "0.1.0", "Returns the policy of a keyspace."),
     row("keyspace|list", 2, ADMIN, "", "0.1.0", "Lists the keyspaces."),
     row("keyspace|lost", -3, ADMIN, "", "0.1.0", "Lists, replays or discards writes lost in failovers."),

@@ -8,6 +8,7 @@ use consort_resp::{Limits, Protocol, Value, ValueDecoder};
 
 use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::export::ExportRequest;
+use crate::model::feed;
 use crate::model::keyspace_move::MoveRequest;
 use crate::model::replica_set::{Level, Quorum};
 use crate::model::request::{Admin, Call, RequestOptions, WaitListUpdate, Waiter};
@@ -45,6 +46,7 @@ const COALESCED: u8 = 42;
 const WAITER: u8 = 50;
 const WAIT_LIST: u8 = 51;
 const SCRIPTS: u8 = 52;
+const FEED: u8 = 61;
 
 /// The most common reply, which needs no allocation in either direction.
 const ENCODED_OK: &[u8] = b"+OK\r\n";
@@ -97,6 +99,10 @@ pub(crate) fn encode_call(call: &Call, options: &RequestOptions) -> Bytes {
         Call::Admin(Admin::Move(request)) => {
             out.put_u8(MOVE);
             put_string(&request.encode(), &mut out);
+        }
+        Call::Admin(Admin::Feed(request)) => {
+            out.put_u8(FEED);
+            put_string(&feed::encode(request), &mut out);
         }
         Call::Admin(Admin::Tap(request)) => {
             out.put_u8(TAP);
@@ -176,6 +182,7 @@ pub(crate) fn decode_call(mut bytes: Bytes) -> Option<(Call, RequestOptions)> {
         TRANSFER => Call::Admin(Admin::Transfer { to: get_node(&mut bytes)? }),
         SESSION_POSITION => Call::Admin(Admin::SessionPosition),
         EXPORT => Call::Admin(Admin::Export(Box::new(ExportRequest::decode(&get_string(&mut bytes)?)?))),
+        FEED => Call::Admin(Admin::Feed(feed::decode(&get_string(&mut bytes)?)?)),
         MOVE => Call::Admin(Admin::Move(Box::new(MoveRequest::decode(&get_string(&mut bytes)?)?))),
         TAP => Call::Admin(Admin::Tap(Box::new(TapRequest::decode(&get_string(&mut bytes)?)?))),
         kind @ (WAIT | WAIT_DURABLY) => Call::Admin(Admin::Wait {
@@ -277,7 +284,7 @@ fn put_options(options: &RequestOptions, out: &mut BytesMut) {
 pub(super) fn options_since(call: &Bytes) -> Version {
     let mut rest = call.clone();
     let options = get_options(&mut rest).unwrap_or_default();
-    if options.waiter.is_some() || matches!(rest.first(), Some(&(WAIT_LIST | SCRIPTS))) {
+    if options.waiter.is_some() || matches!(rest.first(), Some(&(WAIT_LIST | SCRIPTS | FEED))) {
         Version::V3
     } else if options.author.is_some() || options.term.is_some() || options.is_coalesced {
         Version::V2

@@ -74,6 +74,8 @@ pub enum MoveVerb {
     },
     /// Like `Load`, for keys of a former copy.
     Salvage(Bytes),
+    /// Succeeds once the change feeds have the source's entries so far. It belongs to a session.
+    DrainFeeds,
 }
 
 impl MoveVerb {
@@ -127,6 +129,7 @@ pub enum MoveReply {
     /// The operations of a batch; `None` after the last one.
     Former(Option<Bytes>),
     Selected(Vec<Bytes>),
+    Drained,
 }
 
 /// A [`Batch`](consort_data::moving::Batch) with what the replica adds to it.

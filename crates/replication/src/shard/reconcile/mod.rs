@@ -221,7 +221,8 @@ impl Shard {
         self.outbox.locations = placement.clone();
         let former = std::mem::replace(&mut self.placement, placement);
         self.outbox.keeps_all_copies = self.keeps_all_copies();
-        let concerns_all = concerns_all_groups(&former, &self.placement);
+        let concerns_all =
+            concerns_all_groups(&former, &self.placement) || former.feeds != self.placement.feeds;
         self.follow_limits(now);
         self.compare_clocks();
         self.schedule.release_hints_at(now.time);

@@ -75,6 +75,8 @@ pub(super) fn run_local(dispatch: &mut Dispatch, command: &'static Command, argu
         | Action::Lost { .. }
         | Action::Force { .. }
         | Action::Upgrade(_)
+        | Action::Feed(_)
+        | Action::Feeds
         | Action::Prefixes { .. }
         | Action::BackupStart
         | Action::BackupNext
@@ -222,6 +224,13 @@ pub(super) fn begin_action(dispatch: &mut Dispatch, action: Action) {
         }
         Action::Force { prefix, node } => reply_with(dispatch, async move {
             change_reply(crate::ops::force_failover::run(&worker, &prefix, node).await.map(|()| Value::OK))
+        }),
+        Action::Feed(order) => reply_with(dispatch, async move { change_reply(order.run(&worker).await) }),
+        Action::Feeds => reply_with(dispatch, async move {
+            let feeds = crate::ops::feed::statuses(&worker).await;
+            let described =
+                feeds.iter().map(|(feed, status)| crate::command::describe_feed(feed, status.as_ref()));
+            Reply::Done(Value::Array(described.collect()))
         }),
         Action::Prefixes { count } => {
             reply_with(

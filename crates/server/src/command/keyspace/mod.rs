@@ -1,6 +1,7 @@
 //! `KEYSPACE`: manages how the keys with a given prefix are replicated.
 
 mod describe;
+mod feed;
 mod import;
 mod moves;
 mod options;
@@ -14,6 +15,7 @@ use consort_resp::{Value, known_error};
 use consort_session::errors::pattern_error;
 pub(super) use describe::keyspaces;
 use describe::{info, list, of};
+pub use feed::describe_feed;
 use import::import;
 pub use moves::dry_run;
 use moves::take_flag;
@@ -69,6 +71,21 @@ pub(super) const KEYSPACE: Container = Container {
             about: "Switch the groups of a primary-replica keyspace to other primaries. For groups that no \
                  live replica can take over, FORCE promotes the node even if it lacks acknowledged writes.",
             run: failover,
+        },
+        Subcommand {
+            name: "feed",
+            arity: -5,
+            usage: feed::USAGE,
+            about: "Add every change of the keys with this prefix to a stream, or with STOP end that. INITIAL \
+                    also adds the existing keys.",
+            run: feed::feed,
+        },
+        Subcommand {
+            name: "feeds",
+            arity: 2,
+            usage: "FEEDS",
+            about: "Return the change feeds, with their sizes and lag.",
+            run: |_| Action::Feeds,
         },
         Subcommand {
             name: "import",

@@ -4,6 +4,7 @@
 //! `docs/metrics.md` lists every series and the labels; a test keeps it complete.
 
 mod encoder;
+mod feeds;
 mod keyspaces;
 mod legacy;
 mod node;
@@ -51,6 +52,7 @@ impl Collector for NodeCollector {
         let state = context.cluster.state();
         node::encode(&mut out, context, &state);
         keyspaces::encode(&mut out, context, &state);
+        feeds::encode(&mut out, &state);
         if context.config.legacy_metrics {
             legacy::encode(&mut out, context, &state);
         }

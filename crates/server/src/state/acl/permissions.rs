@@ -214,6 +214,11 @@ impl Permissions {
         if let Some(index) = self.denied_key(command, arguments) {
             return Err(Denied::Key(arguments[index].clone()));
         }
+        if let Some(stream) =
+            arguments.get(4).filter(|key| name == "keyspace|feed" && !self.permits_key(key, false, true))
+        {
+            return Err(Denied::Key(stream.clone()));
+        }
         for (prefix, access) in prefix_accesses(name, arguments) {
             if !self.keys.iter().any(|allowed| allowed.rule().permits_prefix(&prefix, access)) {
                 return Err(Denied::Key(if prefix.is_empty() { Bytes::from_static(b"*") } else { prefix }));

@@ -21,6 +21,7 @@ use consort_replication::catalogue::Catalogue;
 use consort_replication::contract::status::PartitionStatus;
 use consort_replication::merged::leaderless::hints::HintsStatus;
 use consort_replication::model::cluster_clock::ClockStatus;
+use consort_replication::model::feed::FeedStatus;
 use consort_replication::model::fitness::Cause;
 use consort_replication::model::route::Route;
 
@@ -73,6 +74,8 @@ pub struct ClusterState {
     pub clocks: BTreeMap<usize, ClockStatus>,
     /// The memory of the keyspaces that have a limit, by prefix and over the whole cluster.
     pub keyspace_usage: BTreeMap<Bytes, Usage>,
+    /// By feed id, for the change feeds whose streams can be reached.
+    pub feeds: BTreeMap<u64, FeedStatus>,
     /// The measurements change too often to copy the state each time.
     pub links: Arc<Mutex<Links>>,
     /// The time of the last update of the replica statuses.
@@ -380,6 +383,15 @@ impl ClusterView {
         if self.state.lock().hints.get(&worker).map_or(&[][..], |known| &known[..]) != hints {
             self.change(|state| {
                 state.hints.insert(worker, hints);
+                false
+            });
+        }
+    }
+
+    pub fn set_feeds(&self, feeds: BTreeMap<u64, FeedStatus>) {
+        if self.state.lock().feeds != feeds {
+            self.change(|state| {
+                state.feeds = feeds;
                 false
             });
         }

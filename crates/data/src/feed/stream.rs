@@ -1,0 +1,122 @@
+//! The stream of a feed. It also holds a cursor for each source group, so that entries and cursors change
+//! and move together.
+
+use crate::collection::stream::{self, Id, StreamMetadata, VarintFields};
+use crate::collection::{Element, End, Kind, block};
+use crate::commands::stream::Stream;
+use crate::mutation::{MutationBuilder, Operation};
+use crate::view::{Found, FoundCollection, View};
+
+/// Bounds the log entry and the time of one trim.
+const MAX_TRIMMED: usize = 4096;
+
+#[derive(Debug)]
+pub struct FeedStream<'a> {
+    key: &'a [u8],
+    found: Option<FoundCollection<'a>>,
+    metadata: StreamMetadata,
+}
+
+impl<'a> FeedStream<'a> {
+    /// `None` if the key has another type.
+    pub fn open(key: &'a [u8], view: &'a View<'a>) -> Option<Self> {
+        let found = match view.find(view.unproposed, key) {
+            None => None,
+            Some(Found::Collection(found)) if found.kind == Kind::Stream => Some(found),
+            Some(_) => return None,
+        };
+        let metadata = found.as_ref().and_then(|found| found.get(stream::METADATA));
+        Some(FeedStream {
+            key,
+            metadata: metadata.map_or_else(StreamMetadata::default, StreamMetadata::unpack),
+            found,
+        })
+    }
+
+    /// Without pending writes.
+    pub fn bytes(&self) -> u64 {
+        self.found.as_ref().map_or(0, FoundCollection::bytes) as u64
+    }
+
+    pub fn entries(&self) -> u64 {
+        self.metadata.length
+    }
+
+    /// The number of the latest entry.
+    pub fn sequence(&self) -> u64 {
+        self.metadata.added
+    }
+
+    /// The entries that the slowest consumer group has not read.
+    pub fn unread(&self) -> u64 {
+        let Some(stream) = self.found.as_ref().map(Stream::new) else { return 0 };
+        stream.groups().map(|(_, group)| stream.count_after(group.last) as u64).max().unwrap_or(0)
+    }
+
+    /// Empty unless the feed with this id has stored it.
+    pub fn cursor(&self, feed: u64, group: u32) -> &'a [u8] {
+        let stored = self.found.as_ref().and_then(|found| found.get(&stream::feed_cursor(group)));
+        stored.and_then(|stored| stored.strip_prefix(&feed.to_le_bytes())).unwrap_or_default()
+    }
+
+    pub fn set_cursor(&self, out: &mut MutationBuilder, feed: u64, group: u32, cursor: &[u8]) {
+        let name = stream::feed_cursor(group);
+        let is_new = !self.found.as_ref().is_some_and(|found| found.contains(&name));
+        self.set(out, &name, &[&feed.to_le_bytes(), cursor].concat(), is_new);
+    }
+
+    fn set(&self, out: &mut MutationBuilder, name: &[u8], value: &[u8], is_new: bool) {
+        out.push(&Operation::SetElement { key: self.key, kind: Kind::Stream, name, value, is_new });
+    }
+
+    /// Numbers the entries and adds them. Creates the stream even for an empty batch.
+    pub fn append(&self, out: &mut MutationBuilder, batch: &[u8], wall_ms: u64) {
+        let (mut metadata, mut packed) = (self.metadata, Vec::new());
+        for Element { name: is_last, value: fields } in block::elements(batch) {
+            let Some(next) = metadata.last.next() else { break };
+            metadata.last = next.max(Id::new(wall_ms, 0));
+            (metadata.added, metadata.length) = (metadata.added.saturating_add(1), metadata.length + 1);
+            packed.clear();
+            packed.reserve(fields.len() + 32);
+            Element { name: b"seq", value: itoa::Buffer::new().format(metadata.added).as_bytes() }
+                .write(&mut packed);
+            packed.extend_from_slice(fields);
+            Element { name: b"last", value: is_last }.write(&mut packed);
+            self.set(out, &stream::entry(metadata.last), &packed, true);
+        }
+        self.set(out, stream::METADATA, &metadata.pack(), self.found.is_none());
+        if self.found.as_ref().is_some_and(|found| found.expire_at_ms.is_some()) {
+            out.push(&Operation::Expire { key: self.key, expire_at_ms: None });
+        }
+    }
+
+    /// Removes the oldest entries until about `max_bytes` remain. With `only_acknowledged`, it removes
+    /// those that all consumer groups have acknowledged, if there is a group. Otherwise it keeps the latest.
+    pub fn trim(&self, out: &mut MutationBuilder, max_bytes: u64, only_acknowledged: bool) {
+        let Some(stream) = self.found.as_ref().map(Stream::new) else { return };
+        let acknowledged = stream.groups().map(|(_, group)| {
+            let first_pending = stream.pending(&group, Id::FIRST, Id::LAST).next();
+            first_pending.and_then(|(id, _)| id.previous()).unwrap_or(Id::LAST).min(group.last)
+        });
+        let last = if only_acknowledged { acknowledged.min() } else { self.metadata.last.previous() };
+        let (mut bytes, mut metadata) = (self.bytes(), self.metadata);
+        for (id, value) in stream.entries(Id::FIRST, last.unwrap_or(Id::FIRST)).take(MAX_TRIMMED) {
+            if bytes <= max_bytes {
+                break;
+            }
+            let name = &stream::entry(id);
+            let (key, at_end) = (self.key, Some(End::First));
+            out.push(&Operation::RemoveElement { key, kind: Kind::Stream, name, at_end, score: &[] });
+            bytes = bytes.saturating_sub(Element { name, value }.encoded_bytes() as u64);
+            metadata.length = metadata.length.saturating_sub(1);
+        }
+        if metadata != self.metadata {
+            self.set(out, stream::METADATA, &metadata.pack(), false);
+        }
+    }
+}
+
+/// Whether a peer's batch is well formed.
+pub fn is_batch(bytes: &[u8]) -> bool {
+    block::checked(bytes).is_ok_and(|entries| entries.iter().all(|entry| block::checked(entry.value).is_ok()))
+}

@@ -1,0 +1,78 @@
+//! `KEYSPACE FEED` and `KEYSPACE FEEDS`.
+
+use bytes::Bytes;
+use consort_data::database;
+use consort_data::feed::Values;
+use consort_replication::model::feed::{Feed, FeedOptions, FeedStatus};
+use consort_resp::Value;
+
+use crate::base::random;
+use crate::command::prefix::check_new_prefix;
+use crate::command::{Action, Call, bulk, error, integer, lossy, map};
+use crate::ops::feed::FeedOrder;
+
+pub(super) const USAGE: &str = "FEED <prefix> TO <stream> [MAXBYTES <size>] [ON-FULL trim|refuse] \
+                                [VALUES none|new|both] [INITIAL] [LITERAL] | STOP";
+
+pub(super) fn feed(call: &mut Call<'_>) -> Action {
+    if !call.is(3, "to") {
+        return syntax_error().into();
+    }
+    let (prefix, target) =
+        (call.arguments[2].clone(), database::stored(call.session.database(), &call.arguments[4]));
+    if call.arguments.len() == 6 && call.is(5, "stop") {
+        return Action::Feed(FeedOrder::Stop { prefix, target });
+    }
+    match check_new_prefix(&prefix, &call.arguments[5..]).and_then(|rest| options(&rest)) {
+        Ok(options) => Action::Feed(FeedOrder::Start(Feed::new(random::number(), prefix, target, options))),
+        Err(error) => error.into(),
+    }
+}
+
+fn syntax_error() -> Value {
+    error(format!("ERR syntax error: KEYSPACE {USAGE}"))
+}
+
+fn options(words: &[Bytes]) -> Result<FeedOptions, Value> {
+    let (mut options, mut seen) = (FeedOptions::default(), Vec::new());
+    let mut words = words.iter().map(|word| lossy(word).to_ascii_lowercase());
+    while let Some(word) = words.next() {
+        let value = if word == "initial" { String::new() } else { words.next().ok_or_else(syntax_error)? };
+        match (word.as_str(), value.as_str()) {
+            _ if seen.contains(&word) => return Err(syntax_error()),
+            ("initial", _) => options.has_initial = true,
+            ("on-full", "trim" | "refuse") => options.refuses = value == "refuse",
+            ("values", _) => {
+                options.values =
+                    Values::ALL.into_iter().find(|one| one.name() == value).ok_or_else(syntax_error)?;
+            }
+            ("maxbytes", _) => {
+                let invalid = |reason| error(format!("ERR MAXBYTES must be a size such as 100mb ({reason})"));
+                options.max_bytes = consort_parse::size(&value).map_err(invalid)?;
+            }
+            _ => return Err(syntax_error()),
+        }
+        seen.push(word);
+    }
+    Ok(options)
+}
+
+/// The figures are null if the stream cannot be reached.
+pub fn describe_feed(feed: &Feed, status: Option<&FeedStatus>) -> Value {
+    let figure = |of: fn(&FeedStatus) -> u64| status.map_or(Value::Null, |status| integer(of(status)));
+    map([
+        ("prefix", Value::Bulk(feed.prefix.clone())),
+        ("stream", Value::Bulk(database::shared_name_of(&feed.target))),
+        ("db", integer(database::number_of(&feed.target))),
+        ("state", bulk(feed.state_name(status))),
+        ("maxbytes", integer(feed.options.max_bytes)),
+        ("on_full", bulk(if feed.options.refuses { "refuse" } else { "trim" })),
+        ("values", bulk(feed.options.values.name())),
+        ("entries", figure(|status| status.entries)),
+        ("bytes", figure(|status| status.bytes)),
+        ("seq", figure(|status| status.sequence)),
+        ("unread", figure(|status| status.unread)),
+        ("backlog_bytes", figure(|status| status.lag.backlog_bytes)),
+        ("lag_ms", figure(|status| status.lag.lag_ms)),
+    ])
+}

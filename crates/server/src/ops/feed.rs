@@ -1,0 +1,139 @@
+//! Starts and stops change feeds, and runs this node's [`FeedRelay`].
+
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use consort_data::Command;
+use consort_data::database::describe;
+use consort_replication::catalogue::{Catalogue, Change, FeedChange};
+use consort_replication::feed_relay::{Cluster, FeedRelay};
+use consort_replication::model::feed::{Feed, FeedReply, FeedRequest, FeedState, FeedStatus, FeedVerb};
+use consort_replication::model::refusal::Refusal;
+use consort_replication::model::request::Call;
+use consort_resp::{Escaped, Value};
+use tokio::task::JoinSet;
+
+use super::catalogue::{change_catalogue, wait_until_applied};
+use super::error::OpError;
+use crate::worker::Worker;
+
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum FeedOrder {
+    Start(Feed),
+    Stop { prefix: Bytes, target: Bytes },
+}
+
+impl FeedOrder {
+    pub async fn run(&self, worker: &Worker) -> Result<Value, OpError> {
+        match self {
+            FeedOrder::Start(feed) => start(worker, feed).await?,
+            FeedOrder::Stop { prefix, target } => stop(worker, prefix, target).await?,
+        }
+        Ok(Value::OK)
+    }
+}
+
+/// Returns once every group records its changes. It waits for `INITIAL` only until the request's deadline.
+async fn start(worker: &Worker, feed: &Feed) -> Result<(), OpError> {
+    let (command, deadline) = (Command::lookup(b"type").expect("TYPE is a command"), worker.deadline());
+    let call = Call::Command { command, arguments: vec!["TYPE".into(), feed.target.clone()], token: None };
+    let group = worker.placement().feed_target(feed);
+    if let Value::Simple(name) = OpError::check(worker.request(group, call, deadline).await)?
+        && !matches!(&*name, "none" | "stream")
+    {
+        return Err(Refusal::generic(format!(
+            "the key {} holds a {name}, not a stream",
+            describe(&feed.target)
+        ))
+        .into());
+    }
+    let epoch = change_catalogue(worker, &|_| Ok(Change::Feed(FeedChange::Start(feed.clone())))).await?.epoch;
+    wait_until_applied(worker, epoch).await;
+    loop {
+        let state =
+            worker.placement().feeds.iter().find(|other| other.target == feed.target).map(|feed| feed.state);
+        match (state, worker.node.clock.time() >= deadline) {
+            (Some(FeedState::Running), _) | (Some(FeedState::Initial), true) => return Ok(()),
+            (_, true) => {
+                return Err(OpError::unknown(
+                    "the feed was created, but some groups may not record their changes yet: repeat the command, \
+                     or watch KEYSPACE FEEDS",
+                ));
+            }
+            (_, false) => tokio::time::sleep(START_POLL_INTERVAL).await,
+        }
+    }
+}
+
+async fn stop(worker: &Worker, prefix: &Bytes, target: &Bytes) -> Result<(), OpError> {
+    let change = |catalogue: &Catalogue| {
+        let missing = || {
+            Refusal::generic(format!("there is no feed from '{}' to {}", Escaped(prefix), describe(target)))
+        };
+        let feed = catalogue.feeds.iter().find(|feed| (&feed.prefix, &feed.target) == (prefix, target));
+        Ok(Change::Feed(FeedChange::Stop { id: feed.ok_or_else(missing)?.id }))
+    };
+    wait_until_applied(worker, change_catalogue(worker, &change).await?.epoch).await;
+    Ok(())
+}
+
+/// Asks each feed's stream. A new leader has no figures for a moment, so the previous ones stand in.
+pub async fn statuses(worker: &Rc<Worker>) -> Vec<(Feed, Option<FeedStatus>)> {
+    let (placement, mut requests) = (worker.placement(), JoinSet::new());
+    for feed in placement.feeds.iter().cloned() {
+        let (worker, group) = (worker.clone(), placement.feed_target(&feed));
+        let call = FeedRequest { feed: feed.id, node: None, verb: FeedVerb::Status(None) }.into_call();
+        requests.spawn_local(async move {
+            let status = match FeedReply::from_reply(&worker.request(group, call, worker.deadline()).await) {
+                FeedReply::Status(status) => Some(status),
+                _ => worker.node.context.cluster.state().feeds.get(&feed.id).copied(),
+            };
+            (feed, status)
+        });
+    }
+    let mut all = requests.join_all().await;
+    all.sort_by_key(|(feed, _)| feed.count);
+    all
+}
+
+pub async fn run_relay(worker: Rc<Worker>) {
+    let (node, clock, view) = (worker.node.identity.node(), &worker.node.clock, &worker.node.context.cluster);
+    let (mut relay, mut requests) = (FeedRelay::default(), JoinSet::new());
+    loop {
+        let (state, mut wake_at) = (view.state(), Instant::now() + IDLE_INTERVAL);
+        if let Some(catalogue) =
+            state.catalogue.as_ref().filter(|known| !worker.node.recovery.has_fenced_member(known))
+        {
+            let cluster = Cluster {
+                node,
+                catalogue,
+                placement: &state.placement,
+                leads: &|group| state.status(group).is_some_and(|status| status.leader == Some(node)),
+                is_alive: &|node| state.is_reachable(node),
+            };
+            for (ticket, group, call) in relay.poll(cluster, clock.time()) {
+                let worker = worker.clone();
+                requests.spawn_local(async move {
+                    (ticket, worker.request(group, call, worker.deadline()).await)
+                });
+            }
+            wake_at = clock.instant_of(relay.wake_at()).map_or(wake_at, |at| at.min(wake_at));
+        }
+        drop(state);
+        view.set_feeds(relay.statuses(clock.time()));
+        let first = tokio::select! {
+            Some(answered) = requests.join_next() => Some(answered),
+            () = worker.placement_changed.notified() => None,
+            () = tokio::time::sleep_until(wake_at.into()) => None,
+        };
+        for (ticket, reply) in
+            first.into_iter().chain(std::iter::from_fn(|| requests.try_join_next())).flatten()
+        {
+            relay.handle_reply(ticket, &reply, clock.time());
+        }
+    }
+}

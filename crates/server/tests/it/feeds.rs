@@ -1,0 +1,182 @@
+//! Change feeds as clients see them. The simulator checks their order under faults.
+
+use consort_resp::Value;
+use consort_server::StartMode;
+
+use crate::support::client::{Client, bulk, elements, error_of, field, text_of};
+use crate::support::{Cluster, admin, eventually};
+
+fn ok(client: &mut Client, command: &str) {
+    assert_eq!(client.call(command), Value::OK, "{command}");
+}
+
+fn refused(client: &mut Client, command: &str, reason: &str) {
+    let error = error_of(&client.call(command));
+    assert!(error.contains(reason), "{command}: {error}");
+}
+
+/// Each entry of `out`, with its fields separated by spaces.
+fn entries(client: &mut Client) -> Vec<String> {
+    let text = |entry: &Value| Vec::from_iter(elements(&elements(entry)[1]).iter().map(text_of)).join(" ");
+    elements(&client.call_until_success("XRANGE out - +")).iter().map(text).collect()
+}
+
+fn await_entry(client: &mut Client, part: &str) {
+    eventually(part, || entries(client).iter().any(|entry| entry.contains(part)).then_some(()));
+}
+
+fn figure(client: &mut Client, name: &str) -> Value {
+    field(&elements(&client.call("KEYSPACE FEEDS"))[0], name).clone()
+}
+
+#[test]
+fn entries_are_there_when_their_write_is_acknowledged() {
+    let cluster = Cluster::start(1, "partitions = 1");
+    let client = &mut cluster.client(0);
+    ok(client, "SET k:old 1");
+    ok(client, "KEYSPACE FEED k: TO out INITIAL");
+    let script = "redis.call('SET','k:a',9)error('undone')";
+    let commands = [
+        "SET k:a 1",
+        "SET k:a 2",
+        &format!("EVAL {script} 0"),
+        "MULTI",
+        "INCR k:a",
+        "XTRIM out MAXLEN 2",
+        "DEL k:old",
+        "EXEC",
+        "SELECT 3",
+        "SADD k:a m",
+        "SELECT 0",
+        "FLUSHALL",
+    ];
+    assert_eq!(entries(client), ["seq 1 db 0 key k:old event initial type string value 1 last 1"]);
+    client.pipeline(&commands.map(String::from));
+    let expected = [
+        "seq 2 db 0 key k:a event set type string value 1 last 1",
+        "seq 3 db 0 key k:a event set type string value 2 last 1",
+        "seq 4 db 0 key k:a event incrby type string value 3 last 0",
+        "seq 5 db 0 key k:old event del type none last 1",
+        "seq 6 db 3 key k:a event sadd type set replace 1 +m  last 1",
+        "seq 7 db * key k: event flushall slots 0-16383 last 1",
+    ];
+    assert_eq!(entries(client), expected);
+    assert_eq!(
+        [client.call("XLEN out"), figure(client, "seq"), client.call("DBSIZE")],
+        [6, 7, 1].map(Value::Integer)
+    );
+    assert!(!text_of(&client.call("INFO keyspace")).contains("db65535"));
+    refused(client, "DEL out", "stream of a change feed");
+    refused(client, "SWAPDB 0 1", "stream of a change feed");
+    ok(client, "KEYSPACE FEED k: TO out STOP");
+    ok(client, "SET k:a 1");
+    assert_eq!([client.call("XLEN out"), client.call("DEL out")], [6, 1].map(Value::Integer));
+}
+
+#[test]
+fn unsafe_feeds_and_changes_are_refused() {
+    let cluster = Cluster::start(1, "region = \"eu\"");
+    let client = &mut cluster.client(0);
+    for command in [
+        "KEYSPACE CREATE k:eu: STRATEGY raft REGIONS eu=1",
+        "KEYSPACE CREATE eu: STRATEGY raft REGIONS eu=1",
+        "KEYSPACE CREATE m: STRATEGY multi-primary",
+        "KEYSPACE FEED k: TO eu:out",
+        "KEYSPACE FEED k: TO eu:out MAXBYTES 1mb",
+        "SET text 1",
+        "ACL SETUSER app on nopass +@all %R~app:* ~out",
+    ] {
+        client.call_until_ok(command);
+    }
+    for (command, reason) in [
+        ("FEED a: TO a:out", "inside the prefix"),
+        ("FEED a: TO k:out", "stream of another"),
+        ("FEED a: TO eu:out", "exists"),
+        ("FEED a: TO m:out", "raft keyspace"),
+        ("FEED a: TO text", "holds a string"),
+        ("FEED k: TO out", "out of their regions"),
+        ("FEED a:* TO out", "LITERAL"),
+        ("FEED a: TO out MAXBYTES 0", "at least"),
+        ("FEED a: TO out VALUES old", "syntax"),
+        ("FEED a: TO out STOP", "no feed"),
+        ("ALTER eu: REGIONS ANY", "out of their regions"),
+        ("ALTER eu: STRATEGY primary-replica ACK sync", "raft keyspace"),
+        ("CREATE k:new: STRATEGY leaderless", "ADOPT"),
+        ("DROP k:eu: k:eu:", "KEEP-KEYS"),
+        ("DROP eu: eu:", "KEEP-KEYS"),
+    ] {
+        refused(client, &format!("KEYSPACE {command}"), reason);
+    }
+    ok(client, "AUTH app any");
+    for denied in
+        ["pay: TO out", "ap TO out", "app: TO other", "app: TO out ON-FULL refuse", "k: TO eu:out STOP"]
+    {
+        refused(client, &format!("KEYSPACE FEED {denied}"), "NOPERM");
+    }
+    ok(client, "KEYSPACE FEED app: TO out");
+}
+
+#[test]
+fn full_feed_trims_or_refuses() {
+    let (cluster, ports) = admin::start_with_admin_ports(1, "partitions = 2");
+    let (client, set) = (&mut cluster.client(0), |number: u32| format!("SET k:{number} {number:0>500}"));
+    ok(client, "KEYSPACE FEED k: TO out MAXBYTES 4kb");
+    (0..40).for_each(|number| ok(client, &set(number)));
+    await_entry(client, "seq 40 ");
+    eventually("a trimmed stream", || (entries(client).len() < 8).then_some(()));
+
+    ok(client, "KEYSPACE FEED k: TO out MAXBYTES 4kb ON-FULL refuse");
+    let accepted = (0..100).filter(|number| client.call(&set(*number)) == Value::OK).count();
+    assert!(accepted < 20, "{accepted}");
+    refused(client, &set(0), "OOM the change feed 'out' is full");
+    assert_eq!(client.call("DEL k:0"), Value::Integer(1));
+    eventually("the metric", || (admin::samples(&ports, "consort_feed_stalled") == [1.0]).then_some(()));
+    assert_eq!(figure(client, "state"), bulk("full"));
+    assert!(format!("{:?}", client.call("CONSORT STATUS")).contains("ConsortFeedStalled"));
+    ok(client, "XGROUP CREATE out readers 0");
+    eventually("all accepted writes", || {
+        client.call("XREADGROUP GROUP readers one NOACK STREAMS out >");
+        (figure(client, "seq") == Value::Integer(41 + accepted as i64)).then_some(())
+    });
+    client.call("XREADGROUP GROUP readers one NOACK STREAMS out >");
+    client.call_until_ok(&set(0));
+}
+
+#[test]
+fn eviction_is_reported_and_spares_the_stream() {
+    let cluster = Cluster::start(1, "partitions = 2");
+    let client = &mut cluster.client(0);
+    assert_eq!(
+        client.call_args(&[b"KEYSPACE", b"ALTER", b"", b"MAXMEMORY", b"1mb", b"EVICT", b"allkeys-random"]),
+        Value::OK
+    );
+    ok(client, "KEYSPACE FEED k: TO out VALUES none");
+    (0..200).for_each(|number| client.call_until_ok(&format!("SET k:{number} {number:0>20000}")));
+    eventually("an entry for each eviction", || {
+        let (all, kept) = (entries(client), elements(&client.call("KEYS k:*")).len());
+        let evicted = all.iter().filter(|entry| entry.contains("event evicted")).count();
+        (kept < 100 && evicted == 200 - kept && all.len() == 200 + evicted).then_some(())
+    });
+}
+
+#[test]
+fn feed_follows_a_keyspace_through_strategies_and_kills() {
+    let mut cluster = Cluster::start(3, "partitions = 2");
+    cluster.client(0).call_until_ok("KEYSPACE CREATE k: STRATEGY primary-replica ACK sync");
+    cluster.client(1).call_until_ok("KEYSPACE FEED k: TO out");
+    for (node, strategy) in ["multi-primary", "leaderless", "raft"].into_iter().enumerate() {
+        let client = &mut cluster.client((node + 1) % 3);
+        cluster.nodes[node].kill();
+        client.call_until_ok(&format!("SET k:a {strategy}"));
+        await_entry(client, &format!("value {strategy}"));
+        cluster.nodes[node].start(StartMode::Normal);
+        cluster.wait_until_serving(node);
+        client.call_until_ok(&format!("KEYSPACE ALTER k: STRATEGY {strategy}"));
+        eventually(strategy, || {
+            (*field(&client.call("KEYSPACE INFO k:"), "strategy") == bulk(strategy)).then_some(())
+        });
+    }
+    let client = &mut cluster.client(0);
+    client.call_until_success("PEXPIRE k:a 1");
+    await_entry(client, "key k:a event expired");
+}
