@@ -16,6 +16,7 @@ mod cluster;
 mod convergence;
 mod faultfile;
 mod faults;
+mod feed;
 mod folder;
 mod keyspace_moves;
 mod keyspaces;
@@ -425,6 +426,16 @@ async fn test(
         }
         None => None,
     };
+    let feeds = match cluster.as_deref().filter(|_| moving.is_some()) {
+        Some(cluster)
+            if cluster.statuses().await.iter().all(|status| status.counter("cluster_version") >= 3) =>
+        {
+            let exists = |prefix: &&str| keyspaces.iter().any(|keyspace| keyspace.prefix == *prefix);
+            let fed = [keyspace_moves::PREFIX, ""].into_iter().chain(Some("async:").filter(exists));
+            Some(feed::Feeds::start(&target, &Vec::from_iter(fed)).await?)
+        }
+        _ => None,
+    };
     let alarms = cluster.as_deref().map(|cluster| alarms::Watcher::start(cluster, target.started));
     let mut injector = FaultInjector::new(cluster.as_deref_mut(), target.started, primaries, all, alter);
     injector.holds_merged = target.holds_merged.clone();
@@ -465,11 +476,14 @@ async fn test(
             let _ = task.await;
         }
     }
-    let (mut move_verdict, mut alarms_end) = (None, Ok(None));
+    let (mut settled_verdicts, mut alarms_end) = (Vec::new(), Ok(None));
     let final_read = async {
         let heal_start = Instant::now();
         if let Some(moving) = moving {
-            move_verdict = Some(moving.verdict().await);
+            settled_verdicts.push(moving.verdict().await);
+        }
+        if let Some(feeds) = feeds {
+            settled_verdicts.push(feeds.verdict().await);
         }
         let end = end_state(cluster.as_deref(), &target, is_consort).await;
         let healed_in = heal_start.elapsed().as_millis() as u64;
@@ -528,7 +542,7 @@ async fn test(
         (transient_count > 0).then(|| checker::transient_verdict(&transient_violations, transient_count)),
     );
     verdicts.extend(status_verdicts.into_iter().flatten());
-    verdicts.extend(move_verdict);
+    verdicts.extend(settled_verdicts);
     verdicts.extend(rot_verdict);
     verdicts.extend(
         availability::vacuous_verdict(&fault_records).filter(|_| local && !options.faults.is_empty()),

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use consort_data::Command;
+use consort_data::database::Selection;
 use consort_replication::model::consistency::Consistency;
 use consort_resp::{Limits, Protocol, Value};
 use consort_session::dispatch::{Admission, Diagnostics, Dispatch, Host, Scripts};
@@ -23,6 +24,7 @@ pub struct SimHost {
     client: Arc<SimClient>,
     state: SessionState,
     consistency: Option<Consistency>,
+    database: u16,
     /// Whether the client ignores `CLIENT CONSISTENCY`.
     is_plain: bool,
     /// The counters to increment.
@@ -37,6 +39,7 @@ impl SimHost {
             client,
             state: SessionState::default(),
             consistency: None,
+            database: 0,
             is_plain,
             counted: Vec::new(),
         }
@@ -62,6 +65,7 @@ impl SimHost {
                 self.state.protocol = Protocol::Resp3;
                 self.client.is_resp3.store(true, Ordering::Relaxed);
             }
+            "select" => self.database = u16::from(arguments[1] == "1"),
             "ping" => return Value::Simple("PONG".into()),
             name => unreachable!("no simulated client sends {name}"),
         }
@@ -87,6 +91,14 @@ impl Host for SimHost {
 
     fn consistency(&self) -> Option<Consistency> {
         self.consistency
+    }
+
+    fn database(&self) -> u16 {
+        self.database
+    }
+
+    fn selection(&self, database: u16) -> Option<Selection> {
+        (database > 0).then(|| Selection { database, count: 2, aliases: Vec::new() })
     }
 
     fn run_local(dispatch: &mut Dispatch<Self>, command: &'static Command, arguments: Vec<Bytes>) {

@@ -42,6 +42,7 @@ pub struct Shared {
     pub counted: Vec<&'static str>,
     /// The attempts of `BLPOP` on all nodes.
     pub blocking_pops: u64,
+    pub feed: super::feed::SharedFeed,
     numbered: u64,
 }
 

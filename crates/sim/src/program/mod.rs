@@ -3,6 +3,7 @@
 
 mod caches;
 mod channels;
+mod feed;
 pub mod io;
 mod pipelines;
 mod queues;
@@ -31,6 +32,9 @@ pub enum Program {
     Channels,
     Caches,
     Pipelines,
+    /// Keys move only between ordered keyspaces.
+    Feed,
+    MergedFeed,
 }
 
 pub type Checked = Result<(), Violation>;
@@ -61,6 +65,7 @@ impl Program {
                 .await
             }
             Program::Pipelines => pipelines::run(&io).await,
+            Program::Feed | Program::MergedFeed => feed::run(&io, self == Program::MergedFeed).await,
             Program::Caches => caches::run(&io).await,
         }
     }

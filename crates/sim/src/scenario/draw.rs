@@ -261,6 +261,8 @@ consort_core::enum_with_all! {
         Scrub,
         /// Long pipelines of reads, which leaders and followers answer in place.
         Pipelines,
+        /// A change feed through failovers, splits and keyspace moves.
+        Feeds,
     }
 }
 
@@ -351,6 +353,7 @@ impl Scenario {
             Focus::Streams => scenario = Scenario::draw_with_program(Program::StreamQueue, random),
             Focus::Wait => scenario = Scenario::draw_with_program(Program::Waits, random),
             Focus::PubSub => scenario = Scenario::draw_with_program(Program::Channels, random),
+            Focus::Feeds => scenario = Scenario::draw_with_feed(random),
             Focus::Pipelines => scenario = Scenario::draw_with_program(Program::Pipelines, random),
             Focus::Tracking => scenario = Scenario::draw_with_program(Program::Caches, random),
             Focus::Growth => scenario = Scenario::draw_with_growth(random),

@@ -10,6 +10,18 @@ use crate::program::Program;
 use crate::random::Random;
 
 impl Scenario {
+    pub(super) fn draw_with_feed(random: &mut Random) -> Scenario {
+        use Focus::{Elections, Keyspaces, Moves, Splits};
+        let base =
+            *random.pick(&[Keyspaces, Keyspaces, Keyspaces, Keyspaces, Splits, Splits, Elections, Moves]);
+        let mut scenario = Scenario::draw_focused(base, random);
+        // A forced recovery loses entries along with their changes.
+        scenario.faults.retain(|planned| planned.fault != Fault::LoseQuorum);
+        let program =
+            if base == Keyspaces && random.chance(500) { Program::MergedFeed } else { Program::Feed };
+        Scenario { program: Some(program), clients: 1, acknowledgement: None, ..scenario }
+    }
+
     pub(super) fn draw_with_program(program: Program, random: &mut Random) -> Scenario {
         use Focus::{Elections, Leaderless, Merged, Moves, Pauses, Primary, Relaxed, Splits};
         let bases = match program {

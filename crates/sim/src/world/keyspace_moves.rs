@@ -19,6 +19,7 @@ use consort_replication::mover::{Mover, Ticket};
 use super::stages::Stage;
 use super::{Event, World};
 use crate::clock::{MILLISECOND, TrueTime};
+use crate::program::Program;
 use crate::random::Random;
 use crate::scenario::Fault;
 
@@ -53,9 +54,9 @@ impl KeyspaceMoves {
     }
 }
 
-fn draw_policy(random: &mut Random) -> Policy {
+fn draw_policy(is_ordered: bool, random: &mut Random) -> Policy {
     let (number, conflict, groups) = (0, Conflict::Lww, *random.pick(&[0, 0, 1, 1, 2, 3]));
-    match random.below(8) {
+    match random.below(if is_ordered { 5 } else { 8 }) {
         0 if groups > 0 => Policy::RaftGroups { number, options: RaftGroups { groups, replicas: 0 } },
         0..3 => Policy::Raft,
         3..5 => {
@@ -80,10 +81,10 @@ fn draw_policy(random: &mut Random) -> Policy {
     }
 }
 
-fn draw_order(catalogue: &Catalogue, random: &mut Random) -> Change {
+fn draw_order(catalogue: &Catalogue, program: Option<Program>, random: &mut Random) -> Change {
     let prefix = PREFIXES[usize::from(random.chance(300))];
     let is_dropped = catalogue.keyspaces.contains_key(prefix.as_bytes()) && random.chance(250);
-    let policy = (!is_dropped).then(|| draw_policy(random));
+    let policy = (!is_dropped).then(|| draw_policy(program == Some(Program::Feed), random));
     Change::KeyspaceMove(Box::new(MoveChange::Order(MoveOrder {
         prefix: prefix.into(),
         policy,
@@ -163,7 +164,12 @@ impl World {
         let soon = self.at + random.below(60 * MILLISECOND);
         match (&moves.active, random.below(10)) {
             (None, _) if state.change.is_none() => {
-                state.change = Some((soon + random.below(300 * MILLISECOND), draw_order(catalogue, random)));
+                // A feed also needs failures between moves.
+                let pause_ms = if self.scenario.program.is_some() && random.chance(300) { 6000 } else { 300 };
+                state.change = Some((
+                    soon + random.below(pause_ms * MILLISECOND),
+                    draw_order(catalogue, self.scenario.program, random),
+                ));
             }
             (Some(active), 0) if is_new && active.is_undecided() => {
                 self.counters.add("keyspace.cancelled");
@@ -172,7 +178,9 @@ impl World {
                     Change::KeyspaceMove(Box::new(MoveChange::Cancel(active.order.prefix.clone()))),
                 ));
             }
-            (Some(_), 1) if is_new => state.change = Some((soon, draw_order(catalogue, random))),
+            (Some(_), 1) if is_new => {
+                state.change = Some((soon, draw_order(catalogue, self.scenario.program, random)))
+            }
             (Some(_), draw) if is_new && matches!(stage, Some(MoveStage::Switching { .. })) => {
                 self.counters.add("keyspace.paused");
                 if draw < 4 {

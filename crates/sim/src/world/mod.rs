@@ -17,6 +17,7 @@ mod edits;
 mod effects;
 mod export;
 mod faults;
+mod feeds;
 mod folders;
 mod forced;
 mod former_copies;
@@ -157,6 +158,7 @@ enum Event {
     CollectionTurn,
     BackupTurn,
     MoverTurn,
+    FeedTurn,
     MovingClientsTurn,
     Program(program::ProgramEvent),
     /// Periodic checks and stage transitions.
@@ -251,6 +253,7 @@ pub struct World {
     scrub: scrub::Scrub,
     backup: backup::Backup,
     keyspace_moves: keyspace_moves::KeyspaceMoves,
+    feeds: feeds::Feeds,
     moving_clients: moving_clients::MovingClients,
     program: Option<program::RunningProgram>,
     upgrade: upgrade::Upgrade,
@@ -337,6 +340,7 @@ impl World {
             folders: folders::Folders::default(),
             scrub: scrub::Scrub::default(),
             backup: backup::Backup::new(scenario.chance),
+            feeds: feeds::Feeds::default(),
             keyspace_moves: keyspace_moves::KeyspaceMoves::new(scenario.chance),
             moving_clients: moving_clients::MovingClients::new(scenario.chance),
             program: program::RunningProgram::of(&scenario),
@@ -399,6 +403,7 @@ impl World {
             let at = self.random.between(0, self.scenario.breaks_until / 2);
             self.queue.push(at, Event::ExportTurn);
         }
+        self.schedule_feed_turn(1);
         if self.scenario.keyspace_moves {
             self.queue.push(MILLISECOND, Event::MovingClientsTurn);
         }
@@ -496,6 +501,10 @@ impl World {
             }
             Event::CacheTurn => {
                 self.on_cache_turn();
+                Ok(())
+            }
+            Event::FeedTurn => {
+                self.on_feed_turn();
                 Ok(())
             }
             Event::MoverTurn => {

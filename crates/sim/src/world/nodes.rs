@@ -350,6 +350,7 @@ impl World {
                     self.on_export_reply((node, generation, id), &reply)?;
                     self.on_cross_slot_reply((node, generation, id), &reply);
                     self.on_backup_reply((node, generation, id), &reply);
+                    self.on_feed_reply((node, generation, id), &reply);
                     self.on_mover_reply((node, generation, id), &reply);
                     self.on_moving_client_reply((node, generation, id), &reply)?;
                     let now = self.nodes[node].now(self.at);

@@ -73,7 +73,7 @@ impl World {
         self.program.as_ref().is_some_and(|program| program.task.is_some())
     }
 
-    fn program_io(&self) -> Option<Rc<Io>> {
+    pub(super) fn program_io(&self) -> Option<Rc<Io>> {
         self.program.as_ref().map(|program| program.io.clone())
     }
 

@@ -119,6 +119,8 @@ fn regression_seeds_pass() {
         (Focus::Relays, 810_007_569),
         // A late message from a removed node kept an idle group awake.
         (Focus::Pipelines, 820_000_022),
+        // A recovery ignored the target of a move that had stalled for the survivor itself.
+        (Focus::Returns, 900_000_186),
         // A push counted twice while it was applied, and woke a second client.
         (Focus::Blocking, 720_000_001),
         // `WAITAOF` left no time for its last groups.
@@ -238,6 +240,7 @@ fn programs_block_wait_subscribe_and_cache_under_faults() {
         (Focus::Blocking, &["check.turns", "jobs.acknowledged", "jobs.timed_out", "jobs.never_received"][..]),
         (Focus::Streams, &["jobs.acknowledged", "jobs.timed_out", "jobs.tailed"]),
         (Focus::Pipelines, &["check.pipelined_reads", "client.shared_read_index"]),
+        (Focus::Feeds, &["check.feed_replayed", "feed.initial", "feed.expired", "feed.flushed"]),
         (Focus::Wait, &["check.waited_writes", "wait.enough", "wait.too_few"]),
         (Focus::PubSub, &["check.messages", "check.announced_writes", "check.scripts", "check.receivers"]),
         (
