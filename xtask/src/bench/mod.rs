@@ -9,6 +9,7 @@
 mod backup;
 mod children;
 mod failover;
+mod feed;
 mod growth;
 mod heal;
 mod hit_rate;
@@ -118,6 +119,9 @@ pub struct Arguments {
     /// Also measure how long a million keys take to change their strategy
     #[arg(long)]
     keyspace_move: bool,
+    /// Also measure the cost of a change feed, and its delay beside that of an etcd watch
+    #[arg(long)]
+    feed: bool,
     /// Also measure how long multi-primary replicas take to converge after one was isolated for this many
     /// seconds
     #[arg(long)]
@@ -226,6 +230,9 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
     }
     if let (Some(times), Some(program)) = (arguments.failover, &program) {
         failover::measure(&folder, program, &arguments.keyspaces, times)?;
+    }
+    if let (true, Some(program)) = (arguments.feed, &program) {
+        feed::measure(&folder, program)?;
     }
     if let (true, Some(program)) = (arguments.keyspace_move, &program) {
         keyspace_move::measure(&folder, program)?;

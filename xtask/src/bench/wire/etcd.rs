@@ -143,7 +143,7 @@ fn varint(message: &mut &[u8]) -> Option<u64> {
 }
 
 pub fn is_leader(address: SocketAddr) -> Result<bool, String> {
-    let body = call(address, "/etcdserverpb.Maintenance/Status")?;
+    let body = Connection::open(address)?.call("/etcdserverpb.Maintenance/Status", &[])?;
     let message = message(&body)?;
     let member = match field(message, STATUS_HEADER) {
         Some(Field::Bytes(header)) => field(header, HEADER_MEMBER),
@@ -155,27 +155,67 @@ pub fn is_leader(address: SocketAddr) -> Result<bool, String> {
     }
 }
 
-/// Calls a method with an empty message and returns the response body.
-fn call(address: SocketAddr, path: &str) -> Result<Vec<u8>, String> {
-    let io_error = |error: std::io::Error| format!("{address}: {error}");
-    let mut stream = TcpStream::connect(address).map_err(io_error)?;
-    stream.set_read_timeout(Some(Duration::from_secs(10))).map_err(io_error)?;
-    let (mut http, mut out) = (Http2::new(), Vec::new());
-    let (mut input, mut closed, mut buffer) = (BytesMut::new(), Vec::new(), [0; 4096]);
-    http.open(&mut out);
-    http.request(&grpc_headers(&address.to_string(), path), &[0; MESSAGE_HEADER_BYTES], &mut out)?;
-    loop {
-        stream.write_all(&out).map_err(io_error)?;
-        out.clear();
-        if let Some(body) = closed.pop() {
-            return Ok(body);
+/// A blocking gRPC connection.
+pub struct Connection {
+    address: SocketAddr,
+    stream: TcpStream,
+    http: Http2,
+    input: BytesMut,
+    out: Vec<u8>,
+    /// The bodies of the finished calls.
+    closed: Vec<Vec<u8>>,
+}
+
+impl Connection {
+    pub fn open(address: SocketAddr) -> Result<Connection, String> {
+        let io_error = |error: std::io::Error| format!("{address}: {error}");
+        let stream = TcpStream::connect(address).map_err(io_error)?;
+        stream.set_read_timeout(Some(Duration::from_secs(10))).map_err(io_error)?;
+        stream.set_nodelay(true).map_err(io_error)?;
+        let (mut http, mut out) = (Http2::new(), Vec::new());
+        http.open(&mut out);
+        Ok(Connection { address, stream, http, input: BytesMut::new(), out, closed: Vec::new() })
+    }
+
+    pub fn send(&mut self, path: &str, message: &[u8]) -> Result<(), String> {
+        let body = [&[0][..], &(message.len() as u32).to_be_bytes(), message].concat();
+        self.http.request(&grpc_headers(&self.address.to_string(), path), &body, &mut self.out)?;
+        self.flush()
+    }
+
+    /// Returns the response body.
+    pub fn call(&mut self, path: &str, message: &[u8]) -> Result<Vec<u8>, String> {
+        self.send(path, message)?;
+        while self.closed.is_empty() {
+            self.receive()?;
         }
-        let length = stream.read(&mut buffer).map_err(io_error)?;
+        Ok(self.closed.remove(0))
+    }
+
+    /// Reads a streaming response until these bytes have arrived.
+    pub fn wait_for(&mut self, wanted: &[u8]) -> Result<(), String> {
+        let mut received = Vec::new();
+        while !received.windows(wanted.len()).any(|part| part == wanted) {
+            received.extend(self.receive()?);
+        }
+        Ok(())
+    }
+
+    fn flush(&mut self) -> Result<(), String> {
+        self.stream
+            .write_all(&std::mem::take(&mut self.out))
+            .map_err(|error| format!("{}: {error}", self.address))
+    }
+
+    fn receive(&mut self) -> Result<Vec<u8>, String> {
+        let mut buffer = [0; 4096];
+        let length = self.stream.read(&mut buffer).map_err(|error| format!("{}: {error}", self.address))?;
         if length == 0 {
-            return Err(format!("{address} closed the connection"));
+            return Err(format!("{} closed the connection", self.address));
         }
-        input.extend_from_slice(&buffer[..length]);
-        http.receive(&mut input, &mut out, &mut closed)?;
+        self.input.extend_from_slice(&buffer[..length]);
+        self.http.receive(&mut self.input, &mut self.out, &mut self.closed)?;
+        self.flush().map(|()| buffer[..length].to_vec())
     }
 }
 
