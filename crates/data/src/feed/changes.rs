@@ -392,7 +392,8 @@ impl Writer<'_> {
     ) {
         let mut fields = Fields::of_key(self.key, event, type_name, expire_at_ms, self.view);
         if self.feed.values != Values::None {
-            let has_old = self.feed.values == Values::Both;
+            // Eviction must free memory.
+            let has_old = self.feed.values == Values::Both && event != "evicted";
             fields.put_values(&mut self.entries.value_bytes, self.view, |fields| put(fields, has_old));
         }
         self.entries.fields.push((self.index, fields.packed));

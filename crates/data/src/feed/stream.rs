@@ -18,7 +18,7 @@ pub struct FeedStream<'a> {
 }
 
 impl<'a> FeedStream<'a> {
-    /// `None` if the key has another type.
+    /// `None` if the key has another type, or its ids are nearly used up.
     pub fn open(key: &'a [u8], view: &'a View<'a>) -> Option<Self> {
         let found = match view.find(view.unproposed, key) {
             None => None,
@@ -26,11 +26,8 @@ impl<'a> FeedStream<'a> {
             Some(_) => return None,
         };
         let metadata = found.as_ref().and_then(|found| found.get(stream::METADATA));
-        Some(FeedStream {
-            key,
-            metadata: metadata.map_or_else(StreamMetadata::default, StreamMetadata::unpack),
-            found,
-        })
+        let metadata = metadata.map_or_else(StreamMetadata::default, StreamMetadata::unpack);
+        (metadata.last.ms() < u64::MAX).then_some(FeedStream { key, metadata, found })
     }
 
     /// Without pending writes.
@@ -61,8 +58,12 @@ impl<'a> FeedStream<'a> {
 
     pub fn set_cursor(&self, out: &mut MutationBuilder, feed: u64, group: u32, cursor: &[u8]) {
         let name = stream::feed_cursor(group);
-        let is_new = !self.found.as_ref().is_some_and(|found| found.contains(&name));
+        let is_new = !self.contains(&name);
         self.set(out, &name, &[&feed.to_le_bytes(), cursor].concat(), is_new);
+    }
+
+    fn contains(&self, name: &[u8]) -> bool {
+        self.found.as_ref().is_some_and(|found| found.contains(name))
     }
 
     fn set(&self, out: &mut MutationBuilder, name: &[u8], value: &[u8], is_new: bool) {
@@ -73,8 +74,7 @@ impl<'a> FeedStream<'a> {
     pub fn append(&self, out: &mut MutationBuilder, batch: &[u8], wall_ms: u64) {
         let (mut metadata, mut packed) = (self.metadata, Vec::new());
         for Element { name: is_last, value: fields } in block::elements(batch) {
-            let Some(next) = metadata.last.next() else { break };
-            metadata.last = next.max(Id::new(wall_ms, 0));
+            metadata.last = Id(metadata.last.0 + 1).max(Id::new(wall_ms, 0));
             (metadata.added, metadata.length) = (metadata.added.saturating_add(1), metadata.length + 1);
             packed.clear();
             packed.reserve(fields.len() + 32);
@@ -99,7 +99,7 @@ impl<'a> FeedStream<'a> {
             first_pending.and_then(|(id, _)| id.previous()).unwrap_or(Id::LAST).min(group.last)
         });
         let last = if only_acknowledged { acknowledged.min() } else { self.metadata.last.previous() };
-        let (mut bytes, mut metadata) = (self.bytes(), self.metadata);
+        let (mut bytes, mut metadata, mut trimmed) = (self.bytes(), self.metadata, Id::FIRST);
         for (id, value) in stream.entries(Id::FIRST, last.unwrap_or(Id::FIRST)).take(MAX_TRIMMED) {
             if bytes <= max_bytes {
                 break;
@@ -108,7 +108,23 @@ impl<'a> FeedStream<'a> {
             let (key, at_end) = (self.key, Some(End::First));
             out.push(&Operation::RemoveElement { key, kind: Kind::Stream, name, at_end, score: &[] });
             bytes = bytes.saturating_sub(Element { name, value }.encoded_bytes() as u64);
-            metadata.length = metadata.length.saturating_sub(1);
+            (metadata.length, trimmed) = (metadata.length.saturating_sub(1), id);
+        }
+        // A group that never acknowledges would otherwise fill the stream with its deliveries.
+        for (_, group) in stream.groups() {
+            for (id, delivery) in stream.pending(&group, Id::FIRST, trimmed).take(MAX_TRIMMED) {
+                let names =
+                    [stream::pending(group.number, id), stream::consumer_pending(delivery.consumer, id)];
+                for name in names.iter().filter(|name| self.contains(name)) {
+                    out.push(&Operation::RemoveElement {
+                        key: self.key,
+                        kind: Kind::Stream,
+                        name,
+                        at_end: None,
+                        score: &[],
+                    });
+                }
+            }
         }
         if metadata != self.metadata {
             self.set(out, stream::METADATA, &metadata.pack(), false);

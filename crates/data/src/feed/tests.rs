@@ -208,7 +208,9 @@ fn trimming_keeps_the_latest_entry_or_the_unacknowledged_ones() {
         3
     );
     assert_eq!(trim("XGROUP CREATE out late 0; XACK out g 1-1", true), 3);
-    assert_eq!(trim("GET k", false), 1);
+    assert_eq!(trim("SET k5 e", false), 1);
+    group.run("XPENDING out g - + 10");
+    assert_eq!(group.reply, Value::Array(vec![Value::Array(Vec::new())]));
 }
 
 #[test]

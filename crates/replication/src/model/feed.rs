@@ -203,7 +203,7 @@ impl FeedStatus {
     pub fn stall(&self) -> Option<&'static str> {
         match self {
             FeedStatus { has_wrong_type: true, .. } => {
-                Some("cannot add entries, because that key is not a stream")
+                Some("cannot add entries, because that key is no stream, or has no ids left")
             }
             FeedStatus { is_full: true, .. } => {
                 Some("is full, and refuses writes until its entries are consumed")

@@ -6,9 +6,12 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use consort_data::Command;
 use consort_data::database::describe;
+use consort_data::feed::Values;
 use consort_replication::catalogue::{Catalogue, Change, FeedChange};
 use consort_replication::feed_relay::{Cluster, FeedRelay};
-use consort_replication::model::feed::{Feed, FeedReply, FeedRequest, FeedState, FeedStatus, FeedVerb};
+use consort_replication::model::feed::{
+    DEFAULT_MAX_BYTES, Feed, FeedOptions, FeedReply, FeedRequest, FeedState, FeedStatus, FeedVerb,
+};
 use consort_replication::model::refusal::Refusal;
 use consort_replication::model::request::Call;
 use consort_resp::{Escaped, Value};
@@ -16,6 +19,7 @@ use tokio::task::JoinSet;
 
 use super::catalogue::{change_catalogue, wait_until_applied};
 use super::error::OpError;
+use crate::base::random;
 use crate::worker::Worker;
 
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
@@ -23,14 +27,52 @@ const START_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FeedOrder {
-    Start(Feed),
+    Start { prefix: Bytes, target: Bytes, options: GivenOptions },
     Stop { prefix: Bytes, target: Bytes },
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct GivenOptions {
+    pub max_bytes: Option<u64>,
+    pub values: Option<Values>,
+    pub has_initial: bool,
+    pub refuses: Option<bool>,
+}
+
+impl GivenOptions {
+    /// An existing feed keeps its other options. Eviction spares the stream, so it must leave room for keys.
+    fn resolve(self, target: &Bytes, catalogue: &Catalogue, maxmemory: u64) -> Result<FeedOptions, Refusal> {
+        let of_keyspace =
+            catalogue.keyspace_of(target).map(|(prefix, _)| catalogue.memory_limit(prefix).max_bytes);
+        let limit = of_keyspace.into_iter().chain([maxmemory]).filter(|limit| *limit > 0).min();
+        if let Some(limit) = limit.filter(|limit| self.max_bytes > Some(limit / 2)) {
+            return Err(Refusal::generic(format!(
+                "MAXBYTES may be at most half of the stream's memory limit, which is {limit} bytes"
+            )));
+        }
+        let max_bytes = DEFAULT_MAX_BYTES.min(limit.unwrap_or(u64::MAX) / 8);
+        let existing = catalogue.feeds.iter().find(|feed| feed.target == target);
+        let base = existing.map_or(FeedOptions { max_bytes, ..FeedOptions::default() }, |feed| feed.options);
+        Ok(FeedOptions {
+            max_bytes: self.max_bytes.unwrap_or(base.max_bytes),
+            values: self.values.unwrap_or(base.values),
+            has_initial: self.has_initial || base.has_initial,
+            refuses: self.refuses.unwrap_or(base.refuses),
+        })
+    }
 }
 
 impl FeedOrder {
     pub async fn run(&self, worker: &Worker) -> Result<Value, OpError> {
         match self {
-            FeedOrder::Start(feed) => start(worker, feed).await?,
+            FeedOrder::Start { prefix, target, options } => {
+                start(
+                    worker,
+                    &Feed::new(random::number(), prefix.clone(), target.clone(), FeedOptions::default()),
+                    *options,
+                )
+                .await?
+            }
             FeedOrder::Stop { prefix, target } => stop(worker, prefix, target).await?,
         }
         Ok(Value::OK)
@@ -38,7 +80,7 @@ impl FeedOrder {
 }
 
 /// Returns once every group records its changes. It waits for `INITIAL` only until the request's deadline.
-async fn start(worker: &Worker, feed: &Feed) -> Result<(), OpError> {
+async fn start(worker: &Worker, feed: &Feed, given: GivenOptions) -> Result<(), OpError> {
     let (command, deadline) = (Command::lookup(b"type").expect("TYPE is a command"), worker.deadline());
     let call = Call::Command { command, arguments: vec!["TYPE".into(), feed.target.clone()], token: None };
     let group = worker.placement().feed_target(feed);
@@ -51,7 +93,12 @@ async fn start(worker: &Worker, feed: &Feed) -> Result<(), OpError> {
         ))
         .into());
     }
-    let epoch = change_catalogue(worker, &|_| Ok(Change::Feed(FeedChange::Start(feed.clone())))).await?.epoch;
+    let change = |catalogue: &Catalogue| {
+        let options =
+            given.resolve(&feed.target, catalogue, worker.node.context.settings.maxmemory_bytes.get())?;
+        Ok(Change::Feed(FeedChange::Start(Feed { options, ..feed.clone() })))
+    };
+    let epoch = change_catalogue(worker, &change).await?.epoch;
     wait_until_applied(worker, epoch).await;
     loop {
         let state =

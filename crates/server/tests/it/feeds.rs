@@ -70,7 +70,16 @@ fn entries_are_there_when_their_write_is_acknowledged() {
     refused(client, "SWAPDB 0 1", "stream of a change feed");
     ok(client, "KEYSPACE FEED k: TO out STOP");
     ok(client, "SET k:a 1");
-    assert_eq!([client.call("XLEN out"), client.call("DEL out")], [6, 1].map(Value::Integer));
+    for options in ["", " STOP", " INITIAL", " MAXBYTES 1mb", " STOP"] {
+        ok(client, &format!("KEYSPACE FEED k: TO out{options}"));
+    }
+    let restarted = [
+        "seq 8 db * key k: event gap slots 0-16383 last 1",
+        "seq 9 db * key k: event resync slots 0-16383 last 1",
+        "seq 10 db 0 key k:a event initial type string value 1 last 1",
+    ];
+    assert_eq!(entries(client)[6..], restarted);
+    assert_eq!(client.call("DEL out"), Value::Integer(1));
 }
 
 #[test]
@@ -125,10 +134,14 @@ fn full_feed_trims_or_refuses() {
     await_entry(client, "seq 40 ");
     eventually("a trimmed stream", || (entries(client).len() < 8).then_some(()));
 
-    ok(client, "KEYSPACE FEED k: TO out MAXBYTES 4kb ON-FULL refuse");
+    ok(client, "KEYSPACE FEED k: TO out ON-FULL refuse");
+    ok(client, "KEYSPACE FEED k: TO out MAXBYTES 4kb");
     let accepted = (0..100).filter(|number| client.call(&set(*number)) == Value::OK).count();
     assert!(accepted < 20, "{accepted}");
     refused(client, &set(0), "OOM the change feed 'out' is full");
+    let renewed =
+        (100..200).filter(|seconds| !client.call(&format!("EXPIRE k:0 {seconds}")).is_error()).count();
+    assert!((1..20).contains(&renewed), "{renewed}");
     assert_eq!(client.call("DEL k:0"), Value::Integer(1));
     eventually("the metric", || (admin::samples(&ports, "consort_feed_stalled") == [1.0]).then_some(()));
     assert_eq!(figure(client, "state"), bulk("full"));
@@ -136,7 +149,7 @@ fn full_feed_trims_or_refuses() {
     ok(client, "XGROUP CREATE out readers 0");
     eventually("all accepted writes", || {
         client.call("XREADGROUP GROUP readers one NOACK STREAMS out >");
-        (figure(client, "seq") == Value::Integer(41 + accepted as i64)).then_some(())
+        (figure(client, "seq") == Value::Integer(41 + (accepted + renewed) as i64)).then_some(())
     });
     client.call("XREADGROUP GROUP readers one NOACK STREAMS out >");
     client.call_until_ok(&set(0));
@@ -150,7 +163,9 @@ fn eviction_is_reported_and_spares_the_stream() {
         client.call_args(&[b"KEYSPACE", b"ALTER", b"", b"MAXMEMORY", b"1mb", b"EVICT", b"allkeys-random"]),
         Value::OK
     );
+    refused(client, "KEYSPACE FEED k: TO out MAXBYTES 1mb", "memory limit");
     ok(client, "KEYSPACE FEED k: TO out VALUES none");
+    assert_eq!(figure(client, "maxbytes"), Value::Integer(128 << 10));
     (0..200).for_each(|number| client.call_until_ok(&format!("SET k:{number} {number:0>20000}")));
     eventually("an entry for each eviction", || {
         let (all, kept) = (entries(client), elements(&client.call("KEYS k:*")).len());

@@ -11,15 +11,16 @@ use crate::random::Random;
 
 impl Scenario {
     pub(super) fn draw_with_feed(random: &mut Random) -> Scenario {
-        use Focus::{Elections, Keyspaces, Moves, Splits};
-        let base =
-            *random.pick(&[Keyspaces, Keyspaces, Keyspaces, Keyspaces, Splits, Splits, Elections, Moves]);
+        use Focus::{Elections, Keyspaces, Moves, Primary, Splits};
+        let base = *random.pick(&[
+            Keyspaces, Keyspaces, Keyspaces, Keyspaces, Splits, Splits, Elections, Moves, Primary, Primary,
+        ]);
         let mut scenario = Scenario::draw_focused(base, random);
         // A forced recovery loses entries along with their changes.
         scenario.faults.retain(|planned| planned.fault != Fault::LoseQuorum);
         let program =
             if base == Keyspaces && random.chance(500) { Program::MergedFeed } else { Program::Feed };
-        Scenario { program: Some(program), clients: 1, acknowledgement: None, ..scenario }
+        Scenario { program: Some(program), clients: 1, ..scenario }
     }
 
     pub(super) fn draw_with_program(program: Program, random: &mut Random) -> Scenario {

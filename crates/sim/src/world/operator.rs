@@ -118,6 +118,12 @@ impl Operator {
             founding =
                 with_policy(founding, policy, super::regions::region_policy(scenario, scenario.chance));
         }
+        if scenario.acknowledgement.is_some() && scenario.program == Some(crate::program::Program::Feed) {
+            // A feed's stream must be in a `raft` keyspace.
+            founding
+                .keyspaces
+                .extend(["changes", "v:changes"].map(|stream| (stream.into(), Default::default())));
+        }
         if let Some(limit) = scenario.cache {
             founding = super::cache::with_cache(founding, limit, scenario.memory);
         }

@@ -11,9 +11,10 @@ use bytes::Bytes;
 use consort_core::{CATALOGUE, Now, Time, planted};
 use consort_data::feed::backlog::{self, Backlog};
 use consort_data::feed::stream::FeedStream;
-use consort_data::feed::{Capture, Cause, Entries};
+use consort_data::feed::{Capture, Cause, Entries, values};
+use consort_data::moving::Scope;
 use consort_data::slot::{SLOTS, key_slot};
-use consort_data::{Mutation, MutationBuilder, Prepared, View, database};
+use consort_data::{Kind, Mutation, MutationBuilder, Operation, Prepared, View, database};
 use consort_raft::Bug;
 use consort_resp::ErrorCode;
 
@@ -21,11 +22,14 @@ use self::requests::Requests;
 use super::Replica;
 use crate::catalogue::generation;
 use crate::contract::outbox::Outbox;
-use crate::model::feed::Feed;
+use crate::model::feed::{Feed, FeedState};
 use crate::model::keyspace_move::{Stage, batch_bytes};
 use crate::model::payload::Payload;
 use crate::model::placement::Placement;
 use crate::model::refusal::Refusal;
+
+/// In place of a group's cursor: set once the feed has written to its stream.
+const HAS_STARTED: u32 = u32::MAX - 1;
 
 #[derive(Debug, Default)]
 pub(super) struct Feeds {
@@ -163,7 +167,7 @@ impl Replica {
         share.max(if feed.options.refuses { on_their_way.min(feed.options.max_bytes) } else { on_their_way })
     }
 
-    /// Adds a batch to a mutation. Returns false if the feed is full, and refuses growth.
+    /// Adds a batch to a mutation. Returns how many times the feed is full, if it refuses growth.
     fn add_batch(
         &self,
         out: &mut MutationBuilder,
@@ -171,16 +175,14 @@ impl Replica {
         batch: &[u8],
         view: &View<'_>,
         placement: &Placement,
-    ) -> bool {
-        let has_room = if let Some(stream) = self.direct_stream(feed, backlog, view, placement) {
-            stream.append(out, batch, view.now_ms.saturating_sub(view.ahead_ms));
-            !is_full(feed, &stream)
-        } else {
-            let has_room = backlog.header.bytes < self.max_backlog_bytes(feed);
-            backlog.push(out, (generation(placement.epoch), self.raft.term()), batch);
-            has_room
-        };
-        has_room || !feed.options.refuses
+    ) -> u64 {
+        if let Some(stream) = self.direct_stream(feed, backlog, view, placement) {
+            append(out, (feed, &stream), batch, view);
+            return if is_full(feed, &stream) { stream.bytes() / feed.options.max_bytes } else { 0 };
+        }
+        let bytes = if feed.options.refuses { backlog.header.bytes } else { 0 };
+        backlog.push(out, (generation(placement.epoch), self.raft.term()), batch);
+        bytes / self.max_backlog_bytes(feed)
     }
 
     /// Adds a prepared write's entries to its mutation, which must be proposed next.
@@ -213,7 +215,9 @@ impl Replica {
                 continue;
             }
             let mut backlog = Backlog::open(&capture.backlog, &view);
-            if !self.add_batch(&mut out, (feed, &mut backlog), &batch, &view, placement) && prepared.grows {
+            let times_full = self.add_batch(&mut out, (feed, &mut backlog), &batch, &view, placement);
+            // Only removals end by themselves: `EXPIRE` or `RENAME` can be repeated for ever.
+            if (times_full > 0 && prepared.grows) || (times_full > 1 && !only_removes(mutation, capture)) {
                 return Err(full_feed(&feed.target));
             }
             backlog.finish(&mut out);
@@ -293,8 +297,48 @@ impl Replica {
     }
 }
 
+/// If the stream has entries from before the feed, the first append tells readers that they have missed
+/// changes.
+fn append(
+    out: &mut MutationBuilder,
+    (feed, stream): (&Feed, &FeedStream<'_>),
+    batch: &[u8],
+    view: &View<'_>,
+) {
+    let wall_ms = view.now_ms.saturating_sub(view.ahead_ms);
+    if feed.state != FeedState::Starting || !stream.cursor(feed.id, HAS_STARTED).is_empty() {
+        return stream.append(out, batch, wall_ms);
+    }
+    let mut first = Vec::new();
+    if stream.sequence() > 0 {
+        let all = Capture {
+            scopes: vec![Scope { prefix: feed.prefix.clone(), nested: Vec::new() }],
+            ..Capture::default()
+        };
+        let event = if feed.options.has_initial { "resync" } else { "gap" };
+        values::add_for_scopes(
+            &mut first,
+            event,
+            &all,
+            &View::new(view.table, None, 0).with_slots((0, SLOTS - 1)),
+        );
+    }
+    stream.append(out, &[&first, batch].concat(), wall_ms);
+    stream.set_cursor(out, feed.id, HAS_STARTED, &[1]);
+}
+
+fn only_removes(mutation: &Mutation, capture: &Capture) -> bool {
+    mutation.operations().flatten().all(|operation| match operation {
+        Operation::Delete { .. } | Operation::RemoveElement { .. } | Operation::RemoveSelected { .. } => true,
+        // Removing a stream's entries also sets its length.
+        Operation::SetElement { kind: Kind::Stream, .. } => true,
+        _ => !operation.key().is_some_and(|key| capture.contains(key)),
+    })
+}
+
+/// One entry never fills it, since `XTRIM MINID` keeps the last one that was read.
 fn is_full(feed: &Feed, stream: &FeedStream<'_>) -> bool {
-    feed.options.refuses && stream.bytes() >= feed.options.max_bytes && stream.entries() > 0
+    feed.options.refuses && stream.bytes() >= feed.options.max_bytes && stream.entries() > 1
 }
 
 fn full_feed(target: &Bytes) -> Refusal {

@@ -11,7 +11,7 @@ use consort_data::feed::values;
 use consort_data::{MutationBuilder, View};
 use consort_raft::Bug;
 
-use super::{Replica, is_full};
+use super::{Replica, append, is_full};
 use crate::catalogue::generation;
 use crate::contract::outbox::{Outbox, Requester, Work};
 use crate::model::feed::{FeedBatch, FeedLag, FeedReply, FeedRequest, FeedStatus, FeedVerb, decode, encode};
@@ -168,7 +168,7 @@ impl Replica {
             return None;
         }
         let mut out = MutationBuilder::new();
-        stream.append(&mut out, &batch.entries, view.now_ms.saturating_sub(view.ahead_ms));
+        append(&mut out, (feed, &stream), &batch.entries, &view);
         stream.set_cursor(&mut out, feed.id, source.0, &batch.cursor);
         stream.set_cursor(&mut out, feed.id, LATEST_SWITCH, &encode(&switched_at.max(batch.switched_at)));
         drop(view);

@@ -3,13 +3,12 @@
 use bytes::Bytes;
 use consort_data::database;
 use consort_data::feed::Values;
-use consort_replication::model::feed::{Feed, FeedOptions, FeedStatus};
+use consort_replication::model::feed::{Feed, FeedStatus};
 use consort_resp::Value;
 
-use crate::base::random;
 use crate::command::prefix::check_new_prefix;
 use crate::command::{Action, Call, bulk, error, integer, lossy, map};
-use crate::ops::feed::FeedOrder;
+use crate::ops::feed::{FeedOrder, GivenOptions};
 
 pub(super) const USAGE: &str = "FEED <prefix> TO <stream> [MAXBYTES <size>] [ON-FULL trim|refuse] \
                                 [VALUES none|new|both] [INITIAL] [LITERAL] | STOP";
@@ -24,7 +23,7 @@ pub(super) fn feed(call: &mut Call<'_>) -> Action {
         return Action::Feed(FeedOrder::Stop { prefix, target });
     }
     match check_new_prefix(&prefix, &call.arguments[5..]).and_then(|rest| options(&rest)) {
-        Ok(options) => Action::Feed(FeedOrder::Start(Feed::new(random::number(), prefix, target, options))),
+        Ok(options) => Action::Feed(FeedOrder::Start { prefix, target, options }),
         Err(error) => error.into(),
     }
 }
@@ -33,22 +32,22 @@ fn syntax_error() -> Value {
     error(format!("ERR syntax error: KEYSPACE {USAGE}"))
 }
 
-fn options(words: &[Bytes]) -> Result<FeedOptions, Value> {
-    let (mut options, mut seen) = (FeedOptions::default(), Vec::new());
+fn options(words: &[Bytes]) -> Result<GivenOptions, Value> {
+    let (mut options, mut seen) = (GivenOptions::default(), Vec::new());
     let mut words = words.iter().map(|word| lossy(word).to_ascii_lowercase());
     while let Some(word) = words.next() {
         let value = if word == "initial" { String::new() } else { words.next().ok_or_else(syntax_error)? };
         match (word.as_str(), value.as_str()) {
             _ if seen.contains(&word) => return Err(syntax_error()),
             ("initial", _) => options.has_initial = true,
-            ("on-full", "trim" | "refuse") => options.refuses = value == "refuse",
+            ("on-full", "trim" | "refuse") => options.refuses = Some(value == "refuse"),
             ("values", _) => {
                 options.values =
-                    Values::ALL.into_iter().find(|one| one.name() == value).ok_or_else(syntax_error)?;
+                    Some(Values::ALL.into_iter().find(|one| one.name() == value).ok_or_else(syntax_error)?);
             }
             ("maxbytes", _) => {
                 let invalid = |reason| error(format!("ERR MAXBYTES must be a size such as 100mb ({reason})"));
-                options.max_bytes = consort_parse::size(&value).map_err(invalid)?;
+                options.max_bytes = Some(consort_parse::size(&value).map_err(invalid)?);
             }
             _ => return Err(syntax_error()),
         }
