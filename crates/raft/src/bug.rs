@@ -75,6 +75,8 @@ consort_core::enum_with_all! {
         CrossSlotDuringGrowth,
         /// The controller knows of cross-slot uses only from its memory, which a failover or restart empties.
         CrossSlotRecordLost,
+        /// A small cluster splits as soon as a member joins.
+        SplitDuringReplacement,
         /// A new replica of a `raft` keyspace's group takes the group's target nodes for its founders.
         FoundersFromRecord,
         /// A split's child is not made durable promptly, and the parent's log does not wait for it.

@@ -1,17 +1,18 @@
 //! The growth of a cluster that was founded with one partition because it was small.
 //!
-//! It splits by itself when members join, unless a program has used keys of different slots together. Both
-//! the first such use and the decision to split are catalogue changes, so exactly one of them comes first:
-//! a use is recorded only while no split is decided, and the controller decides on a split only while no use
-//! is recorded.
+//! It splits by itself when members join and stay, unless a program has used keys of different slots
+//! together. Both the first such use and the decision to split are catalogue changes, so exactly one of them
+//! comes first: a use is recorded only while no split is decided, and the controller decides on a split only
+//! while no use is recorded.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
-use consort_core::PartitionId;
+use consort_core::{NodeId, PartitionId, Time};
 use serde::{Deserialize, Serialize};
 
-use super::{Catalogue, Change, DEFAULT_PARTITIONS, MemberState, Record};
+use super::{Catalogue, Change, DEFAULT_PARTITIONS, LIVENESS_WINDOW, MemberState, Record};
 use crate::model::cross_slot::{CrossSlotPolicy, CrossSlotUses};
 use crate::model::placement::Placement;
 
@@ -43,10 +44,19 @@ impl Catalogue {
 
     /// Whether members have joined that get no share of the only partition.
     pub fn has_outgrown_one_partition(&self) -> bool {
+        self.exceed_one_partition(self.eligible_members().count())
+    }
+
+    fn exceed_one_partition(&self, members: usize) -> bool {
         let Some(growth) = self.growth.as_ref().filter(|_| self.is_unsplit()) else { return false };
-        let eligible =
-            self.members.values().filter(|member| member.state == MemberState::Active && member.weight > 0);
-        eligible.count() > growth.founders.max(self.settings.replication_factor) as usize
+        members > growth.founders.max(self.settings.replication_factor) as usize
+    }
+
+    fn eligible_members(&self) -> impl Iterator<Item = NodeId> {
+        let members = self.members.iter();
+        members
+            .filter(|(_, member)| member.state == MemberState::Active && member.weight > 0)
+            .map(|(id, _)| *id)
     }
 
     pub(super) fn cross_slot_policy(&self) -> CrossSlotPolicy {
@@ -74,9 +84,27 @@ pub(super) fn record_uses(catalogue: &mut Catalogue, touched: &mut BTreeSet<Reco
     }
 }
 
-/// The controller's decision to split.
-pub(super) fn next(catalogue: &Catalogue) -> Option<Change> {
-    let is_due = catalogue.splits_automatically() && catalogue.has_outgrown_one_partition();
+/// Measures how long the members that may hold replicas have been the same. A new controller starts again,
+/// which only delays the split.
+#[derive(Debug, Default)]
+pub(crate) struct StableMembers {
+    members: Vec<NodeId>,
+    since: Time,
+}
+
+impl StableMembers {
+    pub fn observe(&mut self, catalogue: &Catalogue, now: Time) -> Duration {
+        if !catalogue.eligible_members().eq(self.members.iter().copied()) {
+            *self = StableMembers { members: catalogue.eligible_members().collect(), since: now };
+        }
+        now.since(self.since)
+    }
+}
+
+/// The controller's decision to split. A member that is down does not count: the new one may replace it.
+pub(super) fn next(catalogue: &Catalogue, silent_for: &dyn Fn(NodeId) -> Duration) -> Option<Change> {
+    let up = catalogue.eligible_members().filter(|node| silent_for(*node) < LIVENESS_WINDOW);
+    let is_due = catalogue.splits_automatically() && catalogue.exceed_one_partition(up.count());
     is_due.then_some(Change::Partitions(DEFAULT_PARTITIONS))
 }
 
@@ -99,8 +127,6 @@ pub(super) fn even_split(catalogue: &Catalogue) -> Option<Change> {
 
 #[cfg(test)]
 mod tests {
-    use consort_core::NodeId;
-
     use super::*;
     use crate::catalogue::change::end_split;
     use crate::catalogue::{Finish, Member, Repair, Settings};
@@ -122,6 +148,10 @@ mod tests {
 
     fn join() -> Change {
         Change::Join { node: NodeId(4), member: member(4), replaces: None }
+    }
+
+    fn next(catalogue: &Catalogue) -> Option<Change> {
+        super::next(catalogue, &|_| Duration::ZERO)
     }
 
     fn first_use() -> Change {
@@ -153,6 +183,26 @@ mod tests {
         assert!(matches!(used.cross_slot_policy(), CrossSlotPolicy::Allowed(uses) if !uses.is_empty()));
         let late = after(&founded(), &[join(), Change::Partitions(12), first_use()]);
         assert_eq!(late.cross_slot_policy(), CrossSlotPolicy::Refused);
+    }
+
+    #[test]
+    fn member_that_is_down_or_going_does_not_count() {
+        let (joined, node) = (after(&founded(), &[join()]), NodeId(3));
+        assert_eq!(super::next(&joined, &|other| LIVENESS_WINDOW * u32::from(other == node)), None);
+        for state in [MemberState::Draining, MemberState::Leaving, MemberState::Silent] {
+            assert_eq!(next(&after(&joined, &[Change::State { node, state }])), None, "{state:?}");
+        }
+    }
+
+    #[test]
+    fn each_replacement_starts_the_wait_again() {
+        let (mut stable, first) = (StableMembers::default(), after(&founded(), &[join()]));
+        let leave = Change::State { node: NodeId(3), state: MemberState::Leaving };
+        let second =
+            after(&first, &[leave, Change::Join { node: NodeId(5), member: member(5), replaces: None }]);
+        for (catalogue, at, waited) in [(&first, 5, 0), (&first, 9, 4), (&second, 10, 0), (&second, 12, 2)] {
+            assert_eq!(stable.observe(catalogue, Time(at)), Duration::from_nanos(waited));
+        }
     }
 
     #[test]

@@ -65,6 +65,7 @@ pub use feeds::FeedChange;
 pub use former_copies::Successor;
 pub use groups::{GroupRecord, Groups};
 pub use growth::Growth;
+pub(crate) use growth::StableMembers;
 pub use keyspace_moves::{KeyspaceMove, KeyspaceMoves, MAX_RETRIES, MoveChange, MoveOrder, MoveProgress};
 pub use keyspaces::MAX_GROUPS;
 pub use last_backup::LastBackup;

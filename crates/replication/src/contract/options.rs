@@ -49,6 +49,8 @@ pub struct Options {
     pub hint_window: Duration,
     /// The weak reads per second and replica at which read replicas are added; 0 disables them.
     pub hot_reads: u32,
+    /// How long additional members must stay before a cluster of one partition splits for them.
+    pub split_after: Duration,
     /// Group commit: the longest that a write waits to share a log batch and frames while earlier writes are
     /// in flight. Zero disables it.
     pub group_commit_delay: Duration,
@@ -102,6 +104,7 @@ impl Options {
             hint_bytes: 64 << 20,
             hint_window: Duration::from_secs(3 * 3600),
             hot_reads: 0,
+            split_after: Duration::ZERO,
             group_commit_delay: Duration::from_millis(2),
             commit_delay: Options::COMMIT_DELAY,
             ship_interval: Options::SHIP_INTERVAL,

@@ -13,7 +13,7 @@ use consort_raft::group::{Reconfiguration, ReconfigurationRequest};
 use super::Shard;
 use super::liveness::Peers;
 use super::region_outages::RegionOutages;
-use crate::catalogue::{Catalogue, Change, ControllerInput, MemberState, Report};
+use crate::catalogue::{Catalogue, Change, ControllerInput, MemberState, Report, StableMembers};
 use crate::contract::event::Event;
 use crate::contract::options::Options;
 use crate::contract::outbox::{Requester, Work};
@@ -49,6 +49,7 @@ pub(super) struct Controller {
     leads_since: Option<Time>,
     settled_epoch: Option<u64>,
     outages: RegionOutages,
+    stable_members: StableMembers,
     /// When the controller began to hold back the requests of new groups.
     gathers_since: Option<Time>,
 }
@@ -66,6 +67,7 @@ impl Controller {
             leads_since: None,
             settled_epoch: None,
             outages: RegionOutages::default(),
+            stable_members: StableMembers::default(),
             gathers_since: None,
         }
     }
@@ -215,6 +217,8 @@ impl Controller {
             catalogue,
             silent_for: &silent_for,
             since_region_outage: &|node| self.outages.since(node, now),
+            have_members_stayed: self.stable_members.observe(catalogue, now) >= options.split_after
+                || planted!(options.raft, raft::Bug::SplitDuringReplacement),
             has_contact: &|node| node == options.node || peers.has_been_heard(node),
             is_worse: &|node, other| {
                 is_alive(other) && !fails_again(other) && (fails_again(node) || fitness.is_worse(node, other))

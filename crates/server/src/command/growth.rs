@@ -55,7 +55,11 @@ fn describe(catalogue: &Catalogue, is_shown: &dyn Fn(&[u8]) -> bool) -> Value {
 
 fn summary(catalogue: &Catalogue, growth: &Growth) -> String {
     if catalogue.splits_automatically() {
-        return "one partition, which splits when members join: no command has combined slots".into();
+        let when = match catalogue.has_outgrown_one_partition() {
+            true => "once its members have stayed for membership.split_after, or on NODE SETTING partitions",
+            false => "when members join and stay",
+        };
+        return format!("one partition, which splits {when}: no command has combined slots");
     }
     let reason = match growth.uses.is_empty() {
         true => "its automatic split is turned off",

@@ -139,6 +139,7 @@ fn defaults() -> Config {
         hints: Hints { bytes: 64 << 20, window: Duration::from_secs(3 * 3600) },
         membership: Membership {
             replace_after: Duration::from_secs(300),
+            split_after: Duration::from_secs(3600),
             moves_at_once: 1,
             move_bytes_per_second: 16 << 20,
         },

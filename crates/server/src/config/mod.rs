@@ -276,6 +276,7 @@ pub struct Storage {
 pub struct Membership {
     /// A node that is silent for this long is replaced; zero means never.
     pub replace_after: Duration,
+    pub split_after: Duration,
     pub moves_at_once: u32,
     /// The rate limit of each move; 0 means unlimited.
     pub move_bytes_per_second: u64,

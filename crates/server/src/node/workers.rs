@@ -230,6 +230,7 @@ fn make_shard(index: usize, node: &Shared, recovered: Vec<Recovered>) -> Shard {
         hint_bytes: config.hints.bytes,
         hint_window: config.hints.window,
         hot_reads: config.hot_reads,
+        split_after: config.membership.split_after,
         commit_delay: config.timing.commit_delay,
         ship_interval: config.timing.ship_interval,
         trim_step: node.context.settings.tuning.trim_step.clone(),

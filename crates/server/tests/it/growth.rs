@@ -9,6 +9,7 @@ use crate::support::client::{elements, field, is_error, text_of};
 use crate::support::{Client, Cluster, eventually};
 
 const DEFAULT: &str = "partitions = \"auto\"\nstorage.segment_bytes = \"1MiB\"";
+const SHORT_WAIT: &str = "membership.split_after = \"1s\"";
 
 fn partitions(client: &mut Client) -> usize {
     elements(field(&client.call_until_success("CONSORT CATALOGUE"), "partitions")).len()
@@ -67,8 +68,8 @@ fn pipeline_keeps_its_order_across_keys() {
 }
 
 #[test]
-fn unused_cluster_splits_when_a_member_joins() {
-    let mut cluster = Cluster::start(3, DEFAULT);
+fn unused_cluster_splits_when_a_member_joins_and_stays() {
+    let mut cluster = Cluster::start(3, &format!("{DEFAULT}\n{SHORT_WAIT}"));
     let mut client = cluster.client(0);
     client.call_until_ok("KEYSPACE CREATE old: STRATEGY raft");
     (0..50).for_each(|key| client.call_until_ok(&format!("SET key:{key} {key}")));
@@ -92,8 +93,23 @@ fn unused_cluster_splits_when_a_member_joins() {
 }
 
 #[test]
-fn one_read_prevents_the_split_through_a_crash_of_all_nodes() {
+fn replacing_a_machine_changes_nothing() {
     let mut cluster = Cluster::start(3, DEFAULT);
+    let mut client = cluster.client(0);
+    client.call_until_ok("SET a 1");
+    let before = field(&client.call("CONSORT CATALOGUE"), "growth").clone();
+    add_node(&mut cluster);
+    client.call_until_ok("NODE REMOVE n2");
+    eventually("the removal", || {
+        (elements(&client.call_until_success("NODE LIST")).len() == 3).then_some(())
+    });
+    assert_eq!(*field(&client.call_until_success("CONSORT CATALOGUE"), "growth"), before);
+    client.call_until_ok("RENAME a b");
+}
+
+#[test]
+fn one_read_prevents_the_split_through_a_crash_of_all_nodes() {
+    let mut cluster = Cluster::start(3, &format!("{DEFAULT}\n{SHORT_WAIT}"));
     assert_eq!(cluster.client(1).call_until_success("SUNION tags:a tags:b"), Value::Array(Vec::new()));
     cluster.nodes.iter_mut().for_each(|node| node.kill());
     cluster.nodes.iter_mut().for_each(|node| node.start(StartMode::Normal));
@@ -102,6 +118,7 @@ fn one_read_prevents_the_split_through_a_crash_of_all_nodes() {
     let joined = add_node(&mut cluster);
     let mut client = cluster.client(joined);
     assert_eq!(recorded(&mut client), ["SUNION tags:: fails"]);
+    std::thread::sleep(std::time::Duration::from_secs(1));
     // This takes a round through the controller, which would have decided on a split by then.
     client.call_until_ok("MSET one 1 two 2");
     eventually("the second use", || (recorded(&mut client).len() == 2).then_some(()));

@@ -126,6 +126,7 @@ impl Scenario {
             upgrades_from: None,
             memory: false,
             grows: false,
+            split_after_ms: None,
             groups: None,
             reclaims: false,
             renames: false,

@@ -1,5 +1,5 @@
 //! Scenarios of [`Focus::Growth`]: a node joins a cluster of one partition at about the time of the first
-//! cross-slot request.
+//! cross-slot request, and sometimes replaces a founder.
 
 use super::draw::planned;
 use super::{Fault, Scenario};
@@ -51,6 +51,17 @@ impl Scenario {
             let at = first_use + random.between(0, 600) * MILLISECOND - 200 * MILLISECOND;
             let (fault, lasts) = (*random.pick(&FAULTS), random.between(20, 1500) * MILLISECOND);
             scenario.faults.push(planned(fault, at, lasts, random));
+        }
+        if random.chance(400) {
+            // The join comes earlier by the wait, so that the first use still races with the decision.
+            let wait_ms = random.between(1000, 4000);
+            scenario.split_after_ms = Some(wait_ms);
+            let joins = scenario.faults.iter_mut().filter(|planned| planned.fault == Fault::Join);
+            joins.for_each(|join| join.at -= wait_ms * MILLISECOND);
+            if random.chance(500) {
+                let at = join_at - random.below(wait_ms) * MILLISECOND;
+                scenario.faults.push(planned(Fault::Leave, at, 0, random));
+            }
         }
         scenario.faults.sort_by_key(|planned| planned.at);
         scenario

@@ -114,6 +114,8 @@ pub enum Fault {
     MemoryFull,
     /// The next node that is not a founder joins.
     Join,
+    /// An operator removes a founder.
+    Leave,
     /// A program sends a request that needs keys of different slots in one partition.
     CrossSlot,
     /// A worker, preferably a leader's, runs a long command while its watchdog continues.
@@ -256,6 +258,9 @@ pub struct Scenario {
     /// The cluster's one partition splits when a node joins, unless a cross-slot request came first.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub grows: bool,
+    /// How long that node must stay first.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub split_after_ms: Option<u64>,
     /// The `GROUPS` of the keyspace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub groups: Option<u8>,

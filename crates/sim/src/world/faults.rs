@@ -144,6 +144,7 @@ impl World {
             Fault::Rot => self.rot_files(lasts),
             Fault::Members => self.request_change(),
             Fault::Join => self.request_join(),
+            Fault::Leave => self.request_leave(),
             Fault::CrossSlot => self.send_cross_slot_request(),
             Fault::Split => self.request_split(),
             Fault::SwapBinary => self.swap_binary(lasts),

@@ -1,19 +1,21 @@
 //! Cross-slot requests in a cluster that splits by itself, and the checks on its growth.
 //!
 //! No operator splits this cluster, so once such a request has been served it must keep its one partition.
-//! If none is recorded, it must have twelve after a node has joined.
+//! If none is recorded, it must have twelve after a node has joined and stayed, and no earlier.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use consort_core::PartitionId;
 use consort_data::Command;
+use consort_replication::catalogue::MemberState;
 use consort_replication::contract::Input;
 use consort_replication::model::request::{Call, RequestId};
 use consort_replication::{Reply, Request};
 use consort_resp::ErrorCode;
 
 use super::World;
+use crate::clock::{MILLISECOND, TrueTime};
 use crate::oracle::Violation;
 
 #[derive(Debug, Default)]
@@ -23,6 +25,9 @@ pub(super) struct Growth {
     was_served: bool,
     was_refused: bool,
     has_split: bool,
+    /// The last tick before the join, and the first at which a member was leaving.
+    joined_at: TrueTime,
+    left_at: Option<TrueTime>,
 }
 
 fn command(words: &[&'static str]) -> (&'static Command, Vec<Bytes>) {
@@ -82,8 +87,19 @@ impl World {
         if !self.scenario.grows {
             return Ok(());
         }
+        if catalogue.members.len() + catalogue.removed.len() == self.scenario.founders() {
+            self.growth.joined_at = self.at;
+        } else if catalogue.members.values().any(|member| member.state == MemberState::Leaving) {
+            self.growth.left_at.get_or_insert(self.at);
+        }
         if catalogue.partitions_wanted > 1 && !std::mem::replace(&mut self.growth.has_split, true) {
             self.counters.add("growth.split");
+            let stayed_ms = (self.growth.left_at.unwrap_or(self.at) - self.growth.joined_at) / MILLISECOND;
+            // The controller's clock may run fast.
+            if stayed_ms < self.scenario.split_after_ms.unwrap_or(0) * 9 / 10 {
+                let text = format!("the cluster splits for a member that was additional for {stayed_ms} ms");
+                return Err(Violation::new("growth", text));
+            }
         }
         let text = match self.growth {
             Growth { was_served: true, has_split: true, .. } => "is served, and the cluster splits by itself",

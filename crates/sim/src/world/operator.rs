@@ -353,6 +353,16 @@ impl World {
         self.operator.pending.push(change);
     }
 
+    pub(super) fn request_leave(&mut self) {
+        let node = self.nodes[self.random.index(self.scenario.founders())].id;
+        let change = Change::State { node, state: MemberState::Leaving };
+        if self.can_lose_a_disk() && change.apply(self.operator.newest()).is_ok() {
+            self.counters.add("growth.replaced");
+            self.log(|| format!("operator requests {change:?}"));
+            self.operator.pending.push(change);
+        }
+    }
+
     /// Switches the `leaderless` keyspace to other quorums that also intersect.
     fn other_quorums(&mut self, catalogue: &Catalogue) -> Change {
         const QUORUMS: [(Level, Level); 3] =

@@ -175,7 +175,7 @@ fn first_cross_slot_request_races_with_the_automatic_split() {
         assert_eq!(outcome.violation, None, "seed {seed}");
         counters.merge(&outcome.counters);
     }
-    for name in ["growth.served", "growth.refused", "growth.split"] {
+    for name in ["growth.served", "growth.refused", "growth.split", "growth.replaced"] {
         assert!(counters.get(name) > 0, "{name} never happened");
     }
 }
