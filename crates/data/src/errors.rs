@@ -177,9 +177,6 @@ pub(crate) const INVALID_CURSOR: Value = text("ERR invalid cursor");
 pub const CROSS_SLOT: Value = text(
     "CROSSSLOT Keys in request don't hash to the same slot; a hash tag in them, as in '{user:7}:name', or a keyspace with GROUPS 1 keeps keys together",
 );
-/// Specific to Consort: the keys are in separately replicated keyspaces.
-pub const CROSS_KEYSPACE: Value =
-    text("CROSSSLOT Keys in request are in keyspaces that are not replicated together");
 /// For `SORT ... BY` and `GET`, whose keys are not known in advance.
 pub const SORT_CROSS_SLOT: Value = text(
     "CROSSSLOT BY and GET of SORT need keys in the same slot as the sorted key: begin the patterns with \

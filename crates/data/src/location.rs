@@ -5,8 +5,10 @@ use std::fmt;
 use std::ops::Bound;
 
 use bytes::Bytes;
+use consort_resp::{Escaped, Value};
 
 use crate::database::{self, name_of};
+use crate::errors::CROSS_SLOT;
 use crate::slot::{has_tag, key_slot};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -20,6 +22,11 @@ pub trait KeyLocator {
     fn keyspace_of(&self, key: &[u8]) -> u16;
     fn group_of(&self, location: KeyLocation) -> u32;
 
+    /// The prefixes of the keyspaces with this number, for error replies.
+    fn prefixes_of(&self, _keyspace: u16) -> Vec<&[u8]> {
+        Vec::new()
+    }
+
     fn location_of(&self, key: &[u8]) -> KeyLocation {
         KeyLocation { keyspace: self.keyspace_of(key), slot: key_slot(key) }
     }
@@ -28,6 +35,31 @@ pub trait KeyLocator {
     fn location_of_prefix(&self, prefix: &[u8]) -> Option<KeyLocation> {
         has_tag(prefix).then(|| self.location_of(prefix))
     }
+}
+
+/// The reply to a request that needs keys of two different locations together.
+#[cold]
+pub fn cross_location_error(one: KeyLocation, other: KeyLocation, locator: &dyn KeyLocator) -> Value {
+    if one.keyspace == other.keyspace {
+        return CROSS_SLOT;
+    }
+    let details = describe_separate(one.keyspace, other.keyspace, locator);
+    Value::error(format!(
+        "CROSSSLOT Keys in request are in keyspaces that are not replicated together: {details}"
+    ))
+}
+
+/// Names two keyspaces, and says how to use their keys together.
+pub(crate) fn describe_separate(one: u16, other: u16, locator: &dyn KeyLocator) -> String {
+    let [one, other] = [one, other].map(|keyspace| match locator.prefixes_of(keyspace)[..] {
+        [[]] => "the default keyspace".into(),
+        [prefix] => format!("'{}'", Escaped(prefix)),
+        _ => "the raft keyspaces that share the partitions".into(),
+    });
+    format!(
+        "{one} and {other}; a hash tag does not help: give the keys the prefix of one keyspace, or make both \
+         keyspaces raft without GROUPS (KEYSPACE ALTER)"
+    )
 }
 
 impl fmt::Debug for dyn KeyLocator + '_ {

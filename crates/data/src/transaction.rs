@@ -148,6 +148,10 @@ impl<'a> Transaction<'a> {
         self.view.locator.location_of_prefix(prefix)
     }
 
+    pub fn describe_separate(&self, one: u16, other: u16) -> String {
+        crate::location::describe_separate(one, other, self.view.locator)
+    }
+
     pub fn is_first_script(&self) -> bool {
         self.scripts <= 1
     }

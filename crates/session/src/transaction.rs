@@ -9,8 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use consort_core::Watch;
-use consort_data::errors::{CROSS_KEYSPACE, CROSS_SLOT};
+use consort_data::errors::CROSS_SLOT;
 use consort_data::registry::Kind;
+use consort_data::route::cross_location_error;
 use consort_data::slot::key_slot;
 use consort_data::{Command, KeyLocation, KeyLocator, Route};
 use consort_resp::Value;
@@ -245,7 +246,7 @@ impl Transaction {
         if let Some(current) = self.location.or(self.watched_location).filter(|current| *current != location)
         {
             return Err(if self.is_still_at(current, locator) {
-                cross_location_error(current, location)
+                cross_location_error(current, location, locator)
             } else {
                 PLACEMENT_CHANGED
             });
@@ -331,7 +332,11 @@ impl Transaction {
         if let Some(other) = others.find(|other| *other != location) {
             self.watch_failed = true;
             let is_unmoved = self.watched_location.is_none_or(|current| self.is_still_at(current, locator));
-            return Err(if is_unmoved { cross_location_error(location, other) } else { PLACEMENT_CHANGED });
+            return Err(if is_unmoved {
+                cross_location_error(location, other, locator)
+            } else {
+                PLACEMENT_CHANGED
+            });
         }
         // Deduplicate, since each fingerprint may hash the key's whole value.
         let (mut keys, mut seen) = (keys.to_vec(), BTreeSet::new());
@@ -395,10 +400,6 @@ impl Transaction {
 
 fn weight(argument: &Bytes) -> usize {
     argument.len() + size_of::<Bytes>()
-}
-
-fn cross_location_error(one: KeyLocation, other: KeyLocation) -> Value {
-    if one.keyspace == other.keyspace { CROSS_SLOT } else { CROSS_KEYSPACE }
 }
 
 /// The single location of a command's keys, or `None` if it has none and can run anywhere.

@@ -16,7 +16,7 @@ use crate::commands::migrate::MigrateOptions;
 use crate::commands::{conflict, is_word, scan, sort, stream};
 use crate::crdt::Conflict;
 use crate::errors;
-pub use crate::location::{KeyLocation, KeyLocator, longest_prefix};
+pub use crate::location::{KeyLocation, KeyLocator, cross_location_error, longest_prefix};
 use crate::number::{parse_integer, splitmix64};
 use crate::registry::{Command, Join, Keys, Kind, Spread, is_script_command};
 use crate::slot::key_slot;
@@ -262,10 +262,10 @@ pub fn common_location(
     let keys = keys_of(command, arguments)?.into_iter();
     let mut all = keys.map(|index| locator.location_of(key_at(command, arguments, index)));
     let Some(first) = all.next() else { return Ok(None) };
-    match all.find(|other| *other != first) {
-        None => {}
-        Some(other) if other.keyspace == first.keyspace => return Err(errors::CROSS_SLOT),
-        Some(_) => return Err(errors::CROSS_KEYSPACE),
+    if let Some(other) = all.find(|other| *other != first) {
+        // Another keyspace is reported first, because the remedy for another slot would not be enough.
+        let separate = [other].into_iter().chain(all).find(|other| other.keyspace != first.keyspace);
+        return Err(cross_location_error(first, separate.unwrap_or(other), locator));
     }
     let prefixes = sort::key_prefixes(command.name, arguments);
     match prefixes.iter().all(|prefix| locator.location_of_prefix(prefix) == Some(first)) {

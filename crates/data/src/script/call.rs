@@ -261,16 +261,19 @@ impl<'c, 'v> Caller<'c, 'v> {
     }
 
     /// A script can reach only the location of its declared keys.
-    fn location_error(&self, key: &[u8]) -> Option<&'static str> {
+    fn location_error(&self, key: &[u8]) -> Option<String> {
         let Some(location) = self.environment.location else {
-            return Some("but declared no key that determines where it runs");
+            return Some("but declared no key that determines where it runs".into());
         };
         let other = self.transaction.location_of(key);
         if other.keyspace != location.keyspace {
-            Some("which is in a keyspace that is not replicated together with that of its other keys")
+            let details = self.transaction.describe_separate(other.keyspace, location.keyspace);
+            Some(format!(
+                "which is in a keyspace that is not replicated together with that of its other keys: {details}"
+            ))
         } else if other.slot != location.slot {
             Some(
-                "which is not in the slot of the others: a hash tag in them, as in '{user:7}:name', or a keyspace with GROUPS 1 keeps keys together",
+                "which is not in the slot of the others: a hash tag in them, as in '{user:7}:name', or a keyspace with GROUPS 1 keeps keys together".into(),
             )
         } else {
             None

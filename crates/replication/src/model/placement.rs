@@ -387,6 +387,14 @@ impl consort_data::KeyLocator for Placement {
         longest_prefix(&self.prefixes, key).map_or(0, |(_, number)| *number)
     }
 
+    fn prefixes_of(&self, keyspace: u16) -> Vec<&[u8]> {
+        self.prefixes
+            .iter()
+            .filter(|(_, number)| **number == keyspace)
+            .map(|(prefix, _)| &prefix[..])
+            .collect()
+    }
+
     fn group_of(&self, location: KeyLocation) -> u32 {
         self.group_at(location).0
     }

@@ -27,10 +27,10 @@ use std::collections::BTreeSet;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use consort_core::{Now, PartitionId, planted};
 use consort_data::Table;
-use consort_data::errors::{CROSS_KEYSPACE, CROSS_SLOT, SORT_CROSS_SLOT};
 use consort_data::route::{Gather, KeyLocation, KeyLocator, Route};
 use consort_data::slot::{has_tag, key_slot};
 use consort_raft::{Membership, SnapshotMeta};
+use consort_resp::ErrorCode;
 
 use super::Replica;
 use super::snapshot::Trailer;
@@ -103,7 +103,7 @@ pub(crate) fn destination_of(call: &Call, locations: &dyn KeyLocator) -> Destina
         Ok(Route::Every { gather: Gather::PickOne { .. } }) => Destination::Any,
         Ok(Route::Every { .. }) => Destination::Multiple,
         // The request was accepted when one group held all its keys.
-        Err(error) if [CROSS_SLOT, CROSS_KEYSPACE, SORT_CROSS_SLOT].contains(&error) => Destination::Multiple,
+        Err(error) if error.error_code() == Some(ErrorCode::CrossSlot) => Destination::Multiple,
         // Other errors are reported where the command runs.
         Ok(Route::Server) | Err(_) => Destination::Any,
     };
@@ -138,6 +138,10 @@ pub(super) struct ConservativeLocations<'p> {
 impl KeyLocator for ConservativeLocations<'_> {
     fn keyspace_of(&self, key: &[u8]) -> u16 {
         self.placement.keyspace_of(key)
+    }
+
+    fn prefixes_of(&self, keyspace: u16) -> Vec<&[u8]> {
+        self.placement.prefixes_of(keyspace)
     }
 
     fn group_of(&self, location: KeyLocation) -> u32 {

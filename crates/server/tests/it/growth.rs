@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use consort_resp::Value;
 use consort_server::StartMode;
 
-use crate::support::client::{elements, field, is_error, text_of};
+use crate::support::client::{elements, error_of, field, is_error, text_of};
 use crate::support::{Client, Cluster, eventually};
 
 const DEFAULT: &str = "partitions = \"auto\"\nstorage.segment_bytes = \"1MiB\"";
@@ -164,4 +164,36 @@ fn uses_are_listed_by_command_and_keyspace() {
     eventually("all uses", || (recorded(&mut client) == expected).then_some(()));
     assert_eq!(uses(field(&client.call("KEYSPACE EXPLAIN rq:"), "growth")), ["EXEC rq:: fails"]);
     assert_eq!(*field(&client.call("KEYSPACE EXPLAIN own:"), "growth"), Value::Null);
+}
+
+#[test]
+fn refusal_across_keyspaces_names_them_and_a_remedy_that_works() {
+    let cluster = Cluster::start(1, "partitions = 2");
+    let mut client = cluster.client(0);
+    client.call_until_ok("KEYSPACE CREATE pr: STRATEGY primary-replica ACK sync");
+    client.call_until_ok("SET pr:lock 1");
+    let unlock = "EVAL return(redis.call('del',KEYS[1])) 2 pr:lock redisson_unlock_latch:{pr:lock}:1";
+    let named = "'pr:' and the default keyspace; a hash tag does not help";
+    let expected =
+        format!("CROSSSLOT Keys in request are in keyspaces that are not replicated together: {named}");
+    for commands in [
+        &[unlock][..],
+        &["SUNION pr:a pr:b c"],
+        &["BLPOP pr:a b 1"],
+        &["WATCH pr:a b", "UNWATCH"],
+        &["MULTI", "GET pr:a", "GET b", "DISCARD"],
+    ] {
+        let replies = pipeline(&mut client, commands);
+        assert!(replies.iter().any(|reply| is_error(reply, &expected)), "{replies:?}");
+    }
+    let computed = error_of(&client.call("EVAL return(redis.call('get','pr:a')) 1 b"));
+    assert!(computed.contains(named), "{computed}");
+
+    let odd = b"\r\n\x1b\xff";
+    assert_eq!(client.call_args(&[b"KEYSPACE", b"CREATE", odd, b"STRATEGY", b"multi-primary"]), Value::OK);
+    let refusal = error_of(&client.call_args(&[b"SUNION", odd, b"pr:a"]));
+    assert!(refusal.contains("\\xff' and 'pr:'") && !refusal.contains(char::is_control), "{refusal}");
+
+    client.call_until_ok("KEYSPACE ALTER pr: STRATEGY raft");
+    assert_eq!(client.call_until_success(unlock), Value::Integer(1));
 }
