@@ -57,8 +57,8 @@ pub(crate) fn describe_separate(one: u16, other: u16, locator: &dyn KeyLocator) 
         _ => "the raft keyspaces that share the partitions".into(),
     });
     format!(
-        "{one} and {other}; a hash tag does not help: give the keys the prefix of one keyspace, or make both \
-         keyspaces raft without GROUPS (KEYSPACE ALTER)"
+        "{one} and {other}; a hash tag does not help: give the keys the prefix of one keyspace, or alter both \
+         keyspaces to STRATEGY raft GROUPS default"
     )
 }
 

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use consort_client::connection::Login;
 use consort_server::FolderLock;
 use consort_server::config::tls::{Mode, Port, Tls};
-use consort_server::config::{Secret, Sources, load};
+use consort_server::config::{Secret, Sources, load, processors};
 use consort_tls::Flags;
 use consort_tls::issue::Request;
 use serde::Serialize;
@@ -304,10 +304,16 @@ fn configuration(
     let _ = writeln!(text, "admin.listen = \"127.0.0.1:{}\"", node.admin_port);
     let _ =
         writeln!(text, "development.faults = \"yes\"\ndevelopment.control = \"127.0.0.1:{control_port}\"");
-    if !settings.iter().any(|setting| {
-        setting.split('=').next().is_some_and(|field| consort_parse::word(field) == "maxmemory")
-    }) {
-        // The nodes share one machine.
+    let is_set = |name: &str| {
+        settings
+            .iter()
+            .any(|setting| setting.split('=').next().is_some_and(|field| consort_parse::word(field) == name))
+    };
+    // The nodes share one machine.
+    if !is_set("development.processors") {
+        let _ = writeln!(text, "development.processors = {}", (processors() / nodes.len()).max(1));
+    }
+    if !is_set("maxmemory") {
         let percent = (usize::from(consort_server::config::MaxMemory::DEFAULT_PERCENT) / nodes.len()).max(1);
         let _ = writeln!(text, "maxmemory = \"{percent}%\"");
     }
@@ -366,6 +372,7 @@ mod tests {
         let (nodes, text) = three_nodes(&["partitions=24".into(), "timing.heartbeat=50ms".into()]);
         let config = load(Sources { file: Some(("f", &text)), ..Sources::default() }).expect("valid").config;
         assert_eq!(config.node, "n2");
+        assert_eq!((config.workers, config.development.processors), (None, Some((processors() / 3).max(1))));
         assert_eq!(config.listen_client.port, 7002);
         assert_eq!(config.listen_peer.port, 8002);
         assert_eq!(config.data, Path::new("/tmp/a b/n2/data"));

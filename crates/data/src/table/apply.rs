@@ -281,8 +281,10 @@ impl Table {
             {
                 let before = old.head_digest().wrapping_add(removed);
                 let after = new.head_digest().wrapping_add(added);
-                self.totals.digest = self.totals.digest.wrapping_sub(before).wrapping_add(after);
-                self.totals.bytes = self.totals.bytes - old_bytes as u64 + content.len() as u64;
+                self.totals.change(position, |sums| {
+                    sums.digest = sums.digest.wrapping_sub(before).wrapping_add(after);
+                    sums.bytes = sums.bytes - old_bytes as u64 + content.len() as u64;
+                });
                 self.leaves.leaf_mut(leaf_index).replace(index, &new);
                 self.leaves.split_if_big(leaf_index);
             }
@@ -389,7 +391,7 @@ impl Table {
         let (index, leaf) = (found.ok()?, self.leaves.leaf_mut(leaf_index));
         let weight = leaf.weight(index);
         let removed = leaf.remove(index);
-        self.totals.subtract(weight);
+        self.totals.subtract(position, weight);
         self.forget_expiry(weight.expire_at_ms, position);
         self.forget_field_expiry(weight.field_expiry_ms, position);
         self.leaves.merge_if_small(leaf_index);
@@ -411,9 +413,9 @@ impl Table {
     }
 
     fn update_totals(&mut self, position: Position, before: Weight, after: Weight) {
-        self.totals.subtract(before);
+        self.totals.subtract(position, before);
         if (before.expire_at_ms, before.field_expiry_ms) == (after.expire_at_ms, after.field_expiry_ms) {
-            return self.totals.add_unindexed(after);
+            return self.totals.change(position, |sums| sums.add(after));
         }
         self.totals.add(position, after);
         if before.expire_at_ms != after.expire_at_ms {

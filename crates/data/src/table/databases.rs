@@ -31,6 +31,14 @@ impl DatabaseCounts {
         }
     }
 
+    pub fn subtract_all(&mut self, part: &DatabaseCounts) {
+        for (database, part) in &part.0 {
+            let counts = self.0.entry(*database).or_default();
+            counts.keys -= part.keys;
+            counts.expiring -= part.expiring;
+        }
+    }
+
     fn change(&mut self, weight: &Weight, by: i64) {
         let counts = self.0.entry(weight.database).or_default();
         counts.keys = counts.keys.wrapping_add_signed(by);
@@ -43,7 +51,7 @@ impl DatabaseCounts {
 impl Table {
     /// Includes expired keys.
     pub fn counts_in(&self, database: u16) -> KeyCounts {
-        let DatabaseCounts(others) = &self.totals.databases;
+        let DatabaseCounts(others) = &self.totals.sums.databases;
         if database != 0 {
             return others.get(&database).copied().unwrap_or_default();
         }
@@ -56,7 +64,7 @@ impl Table {
 
     /// The databases that have keys, in order.
     pub fn databases(&self) -> impl Iterator<Item = (u16, KeyCounts)> {
-        let others = self.totals.databases.0.iter().map(|(number, counts)| (*number, *counts));
+        let others = self.totals.sums.databases.0.iter().map(|(number, counts)| (*number, *counts));
         std::iter::once((0, self.counts_in(0)))
             .chain(others)
             .filter(|(number, counts)| counts.keys > 0 && *number != ALL)

@@ -1,7 +1,5 @@
 //! [Defragments](crate::defrag) a table in steps, between which it may change or be replaced.
 
-use std::collections::BTreeSet;
-
 use crate::defrag::{Defragmenter, STEP_BYTES, VISIT_BYTES};
 use crate::table::{ExpiryCursor, Position, Table};
 
@@ -25,23 +23,16 @@ impl Table {
     pub fn defragment(&mut self, from: DefragCursor, defrag: &mut Defragmenter) -> Option<DefragCursor> {
         use DefragCursor::{Entries, Expiries, FieldExpiries};
         defrag.begin_step();
+        let count = STEP_BYTES / VISIT_BYTES;
         match from {
             Entries(position, run) => {
                 let next = self.leaves.defragment((position, run), defrag);
                 Some(next.map_or(Expiries((0, 0)), |(position, run)| Entries(position, run)))
             }
             Expiries(from) => {
-                Some(reinsert(&mut self.totals.expiries, from).map_or(FieldExpiries((0, 0)), Expiries))
+                Some(self.totals.expiries.reinsert(from, count).map_or(FieldExpiries((0, 0)), Expiries))
             }
-            FieldExpiries(from) => reinsert(&mut self.totals.field_expiries, from).map(FieldExpiries),
+            FieldExpiries(from) => self.totals.field_expiries.reinsert(from, count).map(FieldExpiries),
         }
     }
-}
-
-/// The nodes of a `BTreeSet` cannot be moved, but removing and inserting adjacent items replaces them.
-fn reinsert(index: &mut BTreeSet<ExpiryCursor>, from: ExpiryCursor) -> Option<ExpiryCursor> {
-    let items: Vec<_> = index.extract_if(from.., |_| true).take(STEP_BYTES / VISIT_BYTES).collect();
-    let next = index.range(from..).next().copied();
-    index.extend(items);
-    next
 }

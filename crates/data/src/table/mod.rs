@@ -18,17 +18,16 @@ mod databases;
 mod defrag;
 mod detach;
 mod directory;
+mod expiries;
 mod frozen;
 mod leaf;
 mod marks;
 mod out_of_line;
 mod prefetch;
 mod slice;
+mod split;
 mod undo;
 mod usage;
-
-use std::collections::BTreeSet;
-use std::ops::Bound;
 
 pub use arena::CHUNK_BYTES;
 use bytes::Bytes;
@@ -36,6 +35,7 @@ use databases::DatabaseCounts;
 pub use defrag::DefragCursor;
 pub use detach::LARGE_VALUE_BYTES;
 use directory::Directory;
+use expiries::Expiries;
 pub use frozen::FrozenSlice;
 pub(crate) use marks::BLOCK_BYTES;
 pub use marks::Marks;
@@ -88,9 +88,16 @@ pub struct Table {
 #[derive(Debug, Default)]
 struct Totals {
     /// Entries with the same expiry and position share one item.
-    expiries: BTreeSet<ExpiryCursor>,
+    expiries: Expiries,
     /// Likewise, the earliest field expiry of each hash.
-    field_expiries: BTreeSet<ExpiryCursor>,
+    field_expiries: Expiries,
+    sums: Sums,
+    /// Set while a split is prepared.
+    upper: Option<Box<split::Upper>>,
+}
+
+#[derive(Debug, Default)]
+struct Sums {
     len: usize,
     databases: DatabaseCounts,
     bytes: u64,
@@ -113,7 +120,38 @@ struct Weight {
 }
 
 impl Totals {
-    fn add_unindexed(&mut self, weight: Weight) {
+    fn is_upper(&self, position: Position) -> bool {
+        self.upper.as_ref().is_some_and(|upper| upper.covers(position))
+    }
+
+    /// Changes all sums that count the entries at `position`.
+    #[inline]
+    fn change(&mut self, position: Position, change: impl Fn(&mut Sums)) {
+        change(&mut self.sums);
+        if let Some(upper) = self.upper.as_mut().filter(|upper| upper.covers(position)) {
+            change(&mut upper.sums);
+        }
+    }
+
+    fn add(&mut self, position: Position, weight: Weight) {
+        self.change(position, |sums| sums.add(weight));
+        if let Some(at_ms) = weight.expire_at_ms {
+            self.expiries.insert((at_ms, position));
+        }
+        if let Some(at_ms) = weight.field_expiry_ms {
+            self.field_expiries.insert((at_ms, position));
+        }
+    }
+
+    /// Leaves the expiry index unchanged: another entry may have the same position and expiry.
+    fn subtract(&mut self, position: Position, weight: Weight) {
+        self.change(position, |sums| sums.subtract(weight));
+    }
+}
+
+impl Sums {
+    #[inline]
+    fn add(&mut self, weight: Weight) {
         self.len += 1;
         self.databases.add(&weight);
         self.bytes += weight.bytes as u64;
@@ -124,17 +162,16 @@ impl Totals {
         }
     }
 
-    fn add(&mut self, position: Position, weight: Weight) {
-        self.add_unindexed(weight);
-        if let Some(at_ms) = weight.expire_at_ms {
-            self.expiries.insert((at_ms, position));
-        }
-        if let Some(at_ms) = weight.field_expiry_ms {
-            self.field_expiries.insert((at_ms, position));
-        }
+    fn subtract_all(&mut self, part: &Sums) {
+        self.len -= part.len;
+        self.databases.subtract_all(&part.databases);
+        self.bytes -= part.bytes;
+        self.digest = self.digest.wrapping_sub(part.digest);
+        self.v1_difference = self.v1_difference.wrapping_sub(part.v1_difference);
+        self.without_v1_digest -= part.without_v1_digest;
     }
 
-    /// Leaves the expiry index unchanged: another entry may have the same position and expiry.
+    #[inline]
     fn subtract(&mut self, weight: Weight) {
         self.len -= 1;
         self.databases.subtract(&weight);
@@ -187,30 +224,9 @@ impl Table {
         self.slots = (first, last);
     }
 
-    /// Splits off the slots from `first` on, in time linear in the number of moved entries.
-    pub fn split_off(&mut self, first: u16) -> Table {
-        let at = first_position(first);
-        let mut upper = Table::with_slots(first, self.slots.1);
-        upper.leaves = self.leaves.split_off(at);
-        self.slots.1 = first.saturating_sub(1);
-        for leaf in upper.leaves.iter_from(0) {
-            for index in 0..leaf.len() {
-                let weight = leaf.weight(index);
-                self.totals.subtract(weight);
-                upper.totals.add_unindexed(weight);
-            }
-        }
-        upper.totals.expiries =
-            self.totals.expiries.extract_if(.., |&(_, position)| position >= at).collect();
-        upper.totals.field_expiries =
-            self.totals.field_expiries.extract_if(.., |&(_, position)| position >= at).collect();
-        self.split_accounts(&mut upper);
-        upper
-    }
-
     /// The number of keys, including expired ones.
     pub fn len(&self) -> usize {
-        self.totals.len
+        self.totals.sums.len
     }
 
     pub fn is_empty(&self) -> bool {
@@ -219,18 +235,19 @@ impl Table {
 
     /// The total size of keys and values.
     pub fn bytes(&self) -> u64 {
-        self.totals.bytes
+        self.totals.sums.bytes
     }
 
     /// Equal states have equal digests, regardless of history.
     pub fn digest(&self) -> Digest {
-        self.totals.digest
+        self.totals.sums.digest
     }
 
     /// The digest that cluster version 1 compares. `None` while the table holds a long value that was moved
     /// by a rename, which needs version 2.
     pub fn digest_v1(&self) -> Option<Digest> {
-        (self.totals.without_v1_digest == 0).then(|| self.digest().wrapping_add(self.totals.v1_difference))
+        (self.totals.sums.without_v1_digest == 0)
+            .then(|| self.digest().wrapping_add(self.totals.sums.v1_difference))
     }
 
     pub fn recompute_digest_v1(&self) -> Digest {
@@ -273,7 +290,7 @@ impl Table {
 
     /// `rank` wraps around the number of keys. Takes time linear in the number of leaves.
     pub fn entry_at_rank(&self, rank: u64) -> Option<Entry<'_>> {
-        let mut remaining = rank.checked_rem(self.totals.len as u64)? as usize;
+        let mut remaining = rank.checked_rem(self.totals.sums.len as u64)? as usize;
         self.leaves.iter_from(0).find_map(|leaf| {
             if remaining < leaf.len() {
                 return Some(leaf.entry(remaining));
@@ -314,17 +331,9 @@ impl Table {
         cursor: Option<ExpiryCursor>,
         now_ms: u64,
     ) -> impl Iterator<Item = (ExpiryCursor, Bytes)> {
-        let due = |index: &'t BTreeSet<ExpiryCursor>| {
-            let later = index.range((cursor.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded));
-            later.copied().take_while(move |(at_ms, _)| *at_ms <= now_ms).peekable()
-        };
-        let (mut keys, mut fields) = (due(&self.totals.expiries), due(&hashes.totals.field_expiries));
-        let cursors = std::iter::from_fn(move || {
-            let next = *keys.peek().into_iter().chain(fields.peek()).min()?;
-            keys.next_if_eq(&next);
-            fields.next_if_eq(&next);
-            Some(next)
-        });
+        let later =
+            expiries::union(self.totals.expiries.after(cursor), hashes.totals.field_expiries.after(cursor));
+        let cursors = later.take_while(move |(at_ms, _)| *at_ms <= now_ms);
         cursors.flat_map(move |cursor @ (at_ms, position)| {
             let entries =
                 self.entries_expiring(at_ms, position).chain(hashes.hashes_expiring(at_ms, position));

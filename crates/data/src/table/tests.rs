@@ -517,12 +517,17 @@ proptest! {
     fn split_yields_two_valid_tables(
         before in proptest::collection::vec(step(), 0..200),
         after in proptest::collection::vec(step(), 0..100),
-        first in 1..SLOTS,
+        (first, other) in (1..SLOTS, 1..SLOTS),
+        (for_other, for_first) in (0..100usize, 0..60usize),
     ) {
         let (mut lower, mut model) = (Table::with_slots(0, SLOTS - 1), Model::new());
-        for step in &before {
+        for (left, step) in (0..before.len()).rev().zip(&before) {
+            if left < for_first.max(for_other) {
+                lower.prepare_split(if left < for_first { first } else { other }, &mut 2);
+            }
             run(step, &mut lower, &mut model);
         }
+        check(&lower, &model);
         let whole = lower.digest();
         let mut upper = lower.split_off(first);
         prop_assert_eq!((lower.slots(), upper.slots()), ((0, first - 1), (first, SLOTS - 1)));

@@ -1,5 +1,5 @@
 //! Which partition was split from which, as the files of a stopped node show it. That decides the shard of
-//! each group ([`Placement::shard_of`](crate::Placement::shard_of)).
+//! each group ([`ShardLayout`]).
 //!
 //! The files do not say exactly what is committed. The two sources used here are true regardless, because
 //! both are proposed only after the catalogue has committed the split: [`Record::Parents`], and the split
@@ -12,6 +12,7 @@ use consort_data::Table;
 
 use super::record::{Record, decode};
 use crate::model::payload::Payload;
+use crate::model::shard_layout::ShardLayout;
 use crate::model::split::child_in;
 
 #[derive(Debug)]
@@ -53,13 +54,24 @@ impl Lineage {
     }
 
     /// The shard of a group or of its hints. `None` if that depends on an unknown split.
-    pub fn shard_of(&self, group: PartitionId, shard_count: u8) -> Option<u8> {
+    pub fn shard_in(&self, layout: &ShardLayout, group: PartitionId, shard_count: u8) -> Option<u8> {
+        match layout {
+            ShardLayout::ByInitialPartition => self.shard_of(group, shard_count),
+            ShardLayout::Spread(spread) => spread.shard_of(group, shard_count, |child| self.parent_of(child)),
+        }
+    }
+
+    fn parent_of(&self, child: PartitionId) -> Option<PartitionId> {
+        self.parents.get(&child).copied().filter(|parent| *parent < child)
+    }
+
+    pub(super) fn shard_of(&self, group: PartitionId, shard_count: u8) -> Option<u8> {
         if shard_count <= 1 || (self.founded == 1 && group != CATALOGUE) {
             return Some(0);
         }
         let mut root = if group.is_raft() { group } else { PartitionId(group.0 & 0xffff) };
         while root != CATALOGUE && root.0 >= self.founded && !group.is_detached() {
-            root = self.parents.get(&root).copied().filter(|parent| *parent < root)?;
+            root = self.parent_of(root)?;
         }
         Some((root.0 % u32::from(shard_count)) as u8)
     }

@@ -5,11 +5,13 @@ use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
 use bytes::Bytes;
-use consort_core::{NodeId, Time};
+use consort_core::{NodeId, PartitionId, Time};
 use consort_raft as raft;
 
 use super::event::SharedNotificationFilter;
 use crate::catalogue::Catalogue;
+use crate::model::placement::Placement;
+use crate::model::shard_layout::ShardLayout;
 
 /// How often requests waiting for other nodes are checked against their deadlines.
 pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
@@ -24,8 +26,9 @@ pub(crate) fn sweep_at(deadline: Time, now: Time) -> Time {
 pub struct Options {
     pub node: NodeId,
     pub shard_index: u8,
-    /// The node's number of shards. Partitions are assigned to them round-robin.
+    /// The node's number of shards.
     pub shard_count: u8,
+    pub shard_layout: ShardLayout,
     /// A random number drawn at each process start and shared by all shards.
     pub incarnation: u64,
     pub seed: u64,
@@ -51,6 +54,8 @@ pub struct Options {
     pub hot_reads: u32,
     /// How long additional members must stay before a cluster of one partition splits for them.
     pub split_after: Duration,
+    /// The keys that a replica visits in one step of preparing a split.
+    pub split_step_keys: usize,
     /// Group commit: the longest that a write waits to share a log batch and frames while earlier writes are
     /// in flight. Zero disables it.
     pub group_commit_delay: Duration,
@@ -87,11 +92,17 @@ impl Options {
         self.max_payload_bytes.saturating_add(allowance).min(self.max_payload_bytes.max(MAX_REMOVAL_BYTES))
     }
 
+    /// Whether the node's replica of the group belongs on this shard.
+    pub(crate) fn owns(&self, group: PartitionId, placement: &Placement) -> bool {
+        self.shard_layout.shard_of(group, self.shard_count, placement) == self.shard_index
+    }
+
     pub fn new(node: NodeId, incarnation: u64, seed: u64) -> Options {
         Options {
             node,
             shard_index: 0,
             shard_count: 1,
+            shard_layout: ShardLayout::default(),
             incarnation,
             seed,
             raft: raft::Options::default(),
@@ -105,6 +116,7 @@ impl Options {
             hint_window: Duration::from_secs(3 * 3600),
             hot_reads: 0,
             split_after: Duration::ZERO,
+            split_step_keys: 2048,
             group_commit_delay: Duration::from_millis(2),
             commit_delay: Options::COMMIT_DELAY,
             ship_interval: Options::SHIP_INTERVAL,

@@ -19,6 +19,7 @@ pub mod replica_set;
 pub mod request;
 pub mod route;
 pub mod runs;
+pub mod shard_layout;
 pub mod split;
 pub mod tap;
 pub mod version;

@@ -351,8 +351,8 @@ impl Placement {
         partition
     }
 
-    /// The index of the shard, among a node's `shard_count`, that owns a partition. Assignment is round-robin
-    /// by id, and a child stays on its parent's shard, where its data is.
+    /// The shard of a group in a data folder from before cluster version 3: that of the initial partition
+    /// from which the partition at its position descends. Ask the node's `ShardLayout` instead.
     pub fn shard_of(&self, partition: PartitionId, shard_count: u8) -> u8 {
         // A cluster that may grow has `leaderless` groups at positions that are not partitions yet. They must
         // already be where those will be, because a group cannot change shards while the node runs.

@@ -378,7 +378,7 @@ impl Replica {
         if self.is_loading() {
             return self.next_sweep;
         }
-        let mut at = self.raft.wake_at().min(self.next_sweep);
+        let mut at = self.raft.wake_at().min(self.next_sweep).min(self.splits.wake_at());
         at = at.min(self.acks.wake_at()).min(self.blocked.wake_at()).min(self.reads.wake_at(&self.raft));
         at = at.min(self.transfers.wake_at(&self.raft)).min(self.reconfiguration.wake_at(&self.raft));
         at = at.min(self.leadership.wake_at(&self.raft, now.time));
@@ -446,6 +446,7 @@ impl Replica {
             let is_serving = self.is_serving();
             self.reconfiguration.reconcile(self.partition, &mut self.raft, is_serving, now.time, outbox);
         }
+        self.prepare_split(now.time);
         self.advance_split(now);
         self.report_cross_slot(now, outbox);
         self.raft.keep_awake(self.reconfiguration.is_changing() || self.splits.is_wanted());

@@ -3,7 +3,8 @@
 //! The catalogue decides on a split, and the partition's leader logs it ([`SplitRecord::Split`]). Every
 //! member that applies the entry divides its table. The upper part becomes the initial state of the child, a
 //! new group with the parent's members at that entry and a log that starts after index 1 ([`ChildState`]). No
-//! data is copied between nodes, and both partitions continue at once.
+//! data is copied between nodes, and both partitions continue at once. Members prepare their tables in
+//! steps beforehand, so that the entry does not stall them.
 //!
 //! Safety:
 //! - **The parent's log backs the child until the child's first snapshot is durable locally.** The parent
@@ -23,9 +24,10 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use consort_core::{Now, PartitionId, planted};
+use consort_core::{Now, PartitionId, Time, planted};
 use consort_data::Table;
 use consort_data::route::{Gather, KeyLocation, KeyLocator, Route};
 use consort_data::slot::{has_tag, key_slot};
@@ -42,6 +44,8 @@ use crate::model::placement::{PartitionPlacement, Placement, Split};
 use crate::model::refusal::Refusal;
 use crate::model::request::{Call, Reply};
 use crate::model::split::{CHILD_FIRST_INDEX, ChildState};
+
+const STEP_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The effect of splits on a partition. Part of the replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -178,6 +182,9 @@ pub(crate) fn refuse_after_split(requester: Requester, outbox: &mut Outbox) {
 pub(super) struct Splits {
     /// The split that the catalogue wants.
     wanted: Option<Split>,
+    /// When the table's preparation began and when it continues. The split is not proposed meanwhile.
+    preparing_since: Option<Time>,
+    next_step_at: Option<Time>,
     /// The first slot that a proposed split moves to the child.
     proposed: Option<u16>,
     child_has_record: bool,
@@ -190,6 +197,10 @@ pub(super) struct Splits {
 impl Splits {
     pub fn is_wanted(&self) -> bool {
         self.wanted.is_some()
+    }
+
+    pub fn wake_at(&self) -> Time {
+        self.next_step_at.unwrap_or(Time::NEVER)
     }
 
     pub fn is_proposed(&self) -> bool {
@@ -261,6 +272,25 @@ impl Replica {
         self.splits.child_has_record = placement.partition_count() >= self.state.split().partition_count;
     }
 
+    /// On every member: takes the next step in preparing the table.
+    pub(super) fn prepare_split(&mut self, now: Time) {
+        let Some(split) = self.splits.wanted.filter(|split| !self.has_applied_split(split.child)) else {
+            (self.splits.preparing_since, self.splits.next_step_at) = (None, None);
+            return;
+        };
+        let Splits { preparing_since, next_step_at, .. } = &mut self.splits;
+        if next_step_at.is_some_and(|at| now < at) {
+            return;
+        }
+        *next_step_at = if self.state.prepare_split(split.first_slot, self.options.split_step_keys) {
+            // Slower members get half as long again. Waiting for them would let a sick one prevent the split.
+            preparing_since.take().map(|since| now + now.since(since) / 2)
+        } else {
+            preparing_since.get_or_insert(now);
+            Some(now + STEP_INTERVAL)
+        };
+    }
+
     /// On the leader: proposes the next step of a split.
     pub(super) fn advance_split(&mut self, now: Now) {
         if self.splits.wanted.is_none() && !self.state.split().unsettled {
@@ -284,7 +314,7 @@ impl Replica {
             return;
         }
         let (first, last) = self.state.split().slots.unwrap_or((placed.first_slot, placed.last_slot));
-        if first_slot <= first || first_slot > last {
+        if first_slot <= first || first_slot > last || self.splits.next_step_at.is_some() {
             return;
         }
         let slots = (first, last);

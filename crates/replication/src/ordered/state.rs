@@ -325,6 +325,11 @@ impl StateMachine {
         self.renamed_at = self.renamed_at.min(self.applied);
     }
 
+    /// See [`Table::prepare_split`].
+    pub fn prepare_split(&mut self, first_slot: u16, mut budget: usize) -> bool {
+        self.table.prepare_split(first_slot, &mut budget)
+    }
+
     /// Returns the keys from `first_slot` on.
     pub fn split_off(&mut self, first_slot: u16, split: SplitState) -> Table {
         let upper = self.table.split_off(first_slot);

@@ -286,7 +286,7 @@ impl Shard {
     }
 
     fn is_catalogue_shard(&self) -> bool {
-        self.placement.shard_of(CATALOGUE, self.options.shard_count) == self.options.shard_index
+        self.options.owns(CATALOGUE, &self.placement)
     }
 
     /// The nodes that may lead the catalogue: its intended voters and the last known leader. That leader may

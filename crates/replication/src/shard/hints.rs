@@ -44,7 +44,7 @@ impl Shard {
 
     fn open_hints(&mut self, group: PartitionId, now: Now) {
         let partition = group.hints_id();
-        let is_mine = self.placement.shard_of(group, self.options.shard_count) == self.options.shard_index;
+        let is_mine = self.options.owns(group, &self.placement);
         let replica_set = self.placement.replica_sets.get(&group).filter(|set| set.leaderless.is_some());
         let Some(replica_set) = replica_set.filter(|_| is_mine && !self.replicas.contains(partition)) else {
             return;
@@ -102,7 +102,7 @@ impl Shard {
         let is_leaving =
             !placement.active.contains(&from) && placement.members.contains(&from) && may_have_hints;
         let is_awaited = |(group, set): &(&PartitionId, &ReplicaSet)| {
-            set.awaits_hints() && placement.shard_of(**group, shard_count) == shard_index
+            set.awaits_hints() && options.owns(**group, placement)
         };
         let awaited: Vec<_> = placement.replica_sets.iter().filter(is_awaited).collect();
         let repeats = is_leaving || !awaited.is_empty();

@@ -162,7 +162,7 @@ const PARAMETERS: &[Parameter] = &[
     fixed("databases", |context| context.config.databases.to_string(), SET_IN_FILE),
     fixed("daemonize", |_| "no".into(), NOT_APPLICABLE),
     fixed("dir", |context| context.config.data.display().to_string(), SET_IN_FILE),
-    fixed("io-threads", |context| context.config.workers.to_string(), SET_IN_FILE),
+    fixed("io-threads", |context| context.config.workers().to_string(), SET_IN_FILE),
     Parameter {
         name: "latency-monitor-threshold",
         get: |context| context.settings.latency_threshold_ms.get().to_string(),

@@ -93,7 +93,7 @@ fn defaults() -> Config {
         legacy_metrics: true,
         partitions: None,
         replication_factor: 3,
-        workers: 1,
+        workers: None,
         maxmemory: super::MaxMemory::Percent(super::MaxMemory::DEFAULT_PERCENT),
         maxmemory_clients: None,
         activedefrag: true,

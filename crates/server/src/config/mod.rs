@@ -85,6 +85,8 @@ pub struct Development {
     pub control: Option<Address>,
     /// The simulated round trip to nodes of other regions.
     pub region_round_trip: Duration,
+    /// This node's share of a machine that runs several.
+    pub processors: Option<usize>,
 }
 
 /// A node's configuration. Each field is documented for operators in [`field::fields`].
@@ -117,7 +119,8 @@ pub struct Config {
     pub partitions: Option<u32>,
     /// The initial number of replicas of each partition.
     pub replication_factor: usize,
-    pub workers: usize,
+    /// `None` until the data folder is open, unless it is set. See [`Config::workers`].
+    pub workers: Option<usize>,
     pub maxmemory: MaxMemory,
     /// A percentage refers to `maxmemory`; `None` is `auto`.
     pub maxmemory_clients: Option<MaxMemory>,
@@ -299,12 +302,26 @@ pub struct Hints {
 }
 
 pub const MAX_WORKERS: usize = 256;
+/// Each worker has its own log, and one group keeps no more than this many busy.
+const MAX_AUTO_WORKERS: usize = 8;
+
+/// The processors that this process may use, given its affinity and the quota of its control group.
+pub fn processors() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
 
 impl Config {
-    /// The number of partitions of a cluster founded now. More than one gain nothing while every node holds
-    /// all keys and serves them on one thread.
+    /// The number of workers of a running node, or of a data folder that is formatted now. By default one
+    /// processor is left to the log's threads and the kernel.
+    pub fn workers(&self) -> usize {
+        let processors = || self.development.processors.unwrap_or_else(processors);
+        self.workers.unwrap_or_else(|| (processors() - 1).clamp(1, MAX_AUTO_WORKERS))
+    }
+
+    /// The number of partitions of a cluster founded now. All founders must agree on it, so it does not
+    /// depend on their processors.
     pub fn founding_partitions(&self) -> u32 {
-        let is_small = self.nodes.len() <= self.replication_factor && self.workers == 1;
+        let is_small = self.nodes.len() <= self.replication_factor && self.workers.unwrap_or(1) == 1;
         self.partitions.unwrap_or(if is_small { 1 } else { DEFAULT_PARTITIONS })
     }
 

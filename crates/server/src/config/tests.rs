@@ -39,7 +39,7 @@ fn pairs(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
 fn defaults_are_valid_and_listen_on_advertised_addresses() {
     let Loaded { config, warnings } = load_with("").expect("valid");
     assert_eq!(warnings, Vec::<String>::new());
-    assert_eq!((config.partitions, config.replication_factor, config.workers), (None, 3, 1));
+    assert_eq!((config.partitions, config.replication_factor, config.workers), (None, 3, None));
     assert_eq!(config.listen_client, Address::loopback(7002));
     assert_eq!(config.listen_peer, Address::loopback(8002));
 }
@@ -81,7 +81,7 @@ fn flags_override_environment_which_overrides_file() {
     let config = load(Sources { file: Some(("f", &text)), environment: &environment, flags: &flags })
         .expect("valid")
         .config;
-    assert_eq!((config.cluster.as_str(), config.partitions, config.workers), ("file", Some(5), 3));
+    assert_eq!((config.cluster.as_str(), config.partitions, config.workers), ("file", Some(5), Some(3)));
 }
 
 #[test]
@@ -107,12 +107,21 @@ fn standard_names_and_their_aliases_set_the_same_field() {
 }
 
 #[test]
+fn workers_follow_the_processors() {
+    for (processors, workers) in [(1, 1), (2, 1), (4, 3), (64, 8)] {
+        let loaded = load_with(&format!("development.processors = {processors}"));
+        assert_eq!(loaded.expect("valid").config.workers(), workers);
+    }
+}
+
+#[test]
 fn only_a_small_cluster_is_founded_with_one_partition() {
     let examples = [
         ("", 1),
         ("partitions = \"auto\"", 1),
         ("replication_factor = 1", 12),
         ("workers = 2", 12),
+        ("development.processors = 16", 1),
         ("partitions = 12", 12),
         ("partitions = 1\nreplication_factor = 1", 1),
     ];
@@ -144,7 +153,10 @@ fn error_names_field_value_and_accepted_values() {
         error.expect_err("the size is too large").to_string(),
         "--set limits.bulk_bytes is \"1TB\"; accepted: a size from 1KiB to 512MiB"
     );
-    assert_eq!(problem("workers = [1]"), "consort.toml: workers is [1]; accepted: a number from 1 to 256");
+    assert_eq!(
+        problem("workers = [1]"),
+        "consort.toml: workers is [1]; accepted: auto, or a number from 1 to 256"
+    );
     assert_eq!(
         problem("[storage]\nsegment_bytes = 1000001"),
         "consort.toml: storage.segment_bytes is \"1000001\"; accepted: a multiple of 4KiB from 64KiB to 4GiB"

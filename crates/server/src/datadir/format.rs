@@ -119,11 +119,13 @@ pub fn finish_format(
 ) -> Result<Identity, String> {
     remove_data(config)?;
     // The identity may come from an interrupted attempt with another configuration.
-    identity.workers = config.workers as u32;
+    identity.workers = config.workers() as u32;
+    identity.separated = (identity.cluster_version() >= Version::V3).then(Default::default);
+    let layout = identity.shard_layout();
     shard_marker::write(&config.data, &identity)?;
-    for index in 0..config.workers {
+    for index in 0..identity.workers as usize {
         let is_owned = |(partition, _): &&(PartitionId, HardState)| {
-            usize::from(Placement::default().shard_of(*partition, config.workers as u8)) == index
+            usize::from(layout.shard_of(*partition, identity.workers as u8, &Placement::default())) == index
         };
         let write = |(partition, state): &(PartitionId, HardState)| Write::State {
             partition: *partition,

@@ -1,6 +1,6 @@
 //! The node's identity, stored as `node.toml` in its data folder.
 //!
-//! Formatting the folder creates the identity; only its version and `workers` change afterwards. Formatting
+//! Formatting the folder creates the identity; only its version and shards change afterwards. Formatting
 //! needs a flag or `auto`, because a node that returned empty under its old identity could break that
 //! identity's promises (votes, acknowledged writes). `--bootstrap` founds a cluster. A node that lost its
 //! disk returns with `--rebuild` under a *new* identity and is admitted as a new member. Each formatting
@@ -14,12 +14,15 @@
 //! Founders' ids are derived from the cluster and node names, so that all agree on the initial members
 //! without communicating.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-use consort_core::NodeId;
+use consort_core::{NodeId, PartitionId};
 use consort_replication::Version;
+use consort_replication::model::shard_layout::{ShardLayout, Spread};
 use serde::{Deserialize, Serialize};
 
 use crate::base::{file_copies, random};
@@ -45,6 +48,14 @@ pub enum StartMode {
 }
 
 /// The contents of `node.toml`.
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    #[serde(flatten)]
+    identity: Identity,
+    separated: Option<BTreeSet<PartitionId>>,
+}
+
+/// Handshakes carry it too, so its serialized fields are fixed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
     /// The data folder's layout version, one above the cluster version.
@@ -60,6 +71,9 @@ pub struct Identity {
     pub partitions: u32,
     /// Each worker has its own log.
     pub workers: u32,
+    /// [`Spread::separated`]. `None` if the groups are where releases before cluster version 3 look for them.
+    #[serde(skip)]
+    pub separated: Option<BTreeSet<PartitionId>>,
     /// The initial number of replicas of each partition.
     pub replication_factor: u32,
     /// The name, zone and weight of each founder, sorted ([`founder`]).
@@ -81,6 +95,12 @@ impl Identity {
         Version((self.version - 1) as u16)
     }
 
+    pub fn shard_layout(&self) -> ShardLayout {
+        self.separated.clone().map_or(ShardLayout::ByInitialPartition, |separated| {
+            ShardLayout::Spread(Arc::new(Spread { founded: self.partitions, separated }))
+        })
+    }
+
     pub fn with_cluster_version(self, version: Version) -> Identity {
         Identity { version: layout_version(version), ..self }
     }
@@ -93,7 +113,8 @@ impl Identity {
             node: node.0,
             format: random::number(),
             partitions: config.founding_partitions(),
-            workers: config.workers as u32,
+            workers: config.workers() as u32,
+            separated: None,
             replication_factor: config.replication_factor as u32,
             nodes: founders(config),
             created_ms: now_ms,
@@ -121,7 +142,8 @@ impl Identity {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(format!("cannot read {}: {error}", path.display())),
         };
-        let identity: Identity = toml::from_str(&text).map_err(|error| damaged(&error))?;
+        let Stored { identity, separated } = toml::from_str(&text).map_err(|error| damaged(&error))?;
+        let identity = Identity { separated, ..identity };
         let (oldest, newest) = (layout_version(Version::OLDEST), layout_version(Version::NEWEST));
         if !(oldest..=newest).contains(&identity.version) {
             return Err(format!(
@@ -149,7 +171,9 @@ impl Identity {
     }
 
     fn write(&self, path: &Path) -> Result<(), String> {
-        let text = toml::to_string(self).map_err(|error| format!("cannot encode the identity: {error}"))?;
+        let stored = Stored { identity: self.clone(), separated: self.separated.clone() };
+        let text =
+            toml::to_string(&stored).map_err(|error| format!("cannot encode the identity: {error}"))?;
         replace_file(path, text.as_bytes())
     }
 
@@ -361,5 +385,12 @@ mod tests {
         let ids = [("consort", "a"), ("consort", "b"), ("other", "a"), ("consorta", "")];
         let ids = ids.map(|(cluster, name)| format!("{:016x}", derived_id(cluster, name).0));
         assert_eq!(ids, ["964fee305577955f", "1600410013b10458", "7b18d14d5bf73d73", "1c9ff8ebb9891675"]);
+    }
+
+    #[test]
+    fn shard_layout_is_not_sent_to_peers() {
+        let released = Identity::new(&crate::testing::three_nodes(), NodeId(1), 5);
+        let spread = Identity { separated: Some([PartitionId(12)].into()), ..released.clone() };
+        assert_eq!(postcard::to_allocvec(&spread), postcard::to_allocvec(&released));
     }
 }

@@ -119,7 +119,7 @@ mod tests {
         let folder = crate::testing::Folder::default();
         let mut config = crate::testing::three_nodes();
         config.data = folder.path().to_path_buf();
-        config.workers = 2;
+        config.workers = Some(2);
         let identity = Identity::new(&config, NodeId(1), 5);
         assert!(check(&config, &identity).is_err());
         write(&config.data, &identity).unwrap();

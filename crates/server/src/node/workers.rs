@@ -54,7 +54,7 @@ impl Workers {
             threads: Vec::new(),
             logs: Vec::new(),
             clocks: Vec::new(),
-            assignment: Assignment::new(node.workers(), node.identity.partitions as usize),
+            assignment: Assignment::default(),
         };
         let mut started = Vec::new();
         for index in 0..node.workers() {
@@ -92,7 +92,12 @@ impl Workers {
     /// Passes a connection to a worker: clients as the [`Assignment`] says, peers to worker 0.
     pub fn assign(&mut self, accepted: Accepted) {
         let index = match accepted {
-            Accepted::Client(..) => self.assignment.next_worker(),
+            Accepted::Client(..) => {
+                let placement = self.node.latest_placement();
+                let owners = placement.all().map(|group| self.node.owner_in(&placement, group));
+                self.assignment.follow(placement.epoch, self.node.workers(), owners);
+                self.assignment.next_worker()
+            }
             Accepted::Peer(..) => 0,
         };
         self.bus.inboxes[index].push(Delivery::Connection(accepted));
@@ -222,6 +227,7 @@ fn make_shard(index: usize, node: &Shared, recovered: Vec<Recovered>) -> Shard {
     let options = Options {
         shard_index: index as u8,
         shard_count: node.workers() as u8,
+        shard_layout: node.shard_layout.clone(),
         raft: raft_options(node),
         snapshot_log_bytes: config.storage.snapshot_log_bytes,
         max_payload_bytes: config.max_entry_bytes(),

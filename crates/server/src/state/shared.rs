@@ -8,6 +8,7 @@ use consort_data::events::NotificationFilter;
 use consort_replication::Placement;
 use consort_replication::catalogue::{Catalogue, Member};
 use consort_replication::model::cross_slot::CrossSlotPolicy;
+use consort_replication::model::shard_layout::ShardLayout;
 use consort_storage::FolderLock;
 use tokio::sync::Notify;
 
@@ -39,6 +40,7 @@ pub struct Fatal {
 pub struct Shared {
     pub context: Context,
     pub identity: Identity,
+    pub shard_layout: ShardLayout,
     pub version: ActiveVersion,
     pub roster: Roster,
     pub runs: Runs,
@@ -71,6 +73,7 @@ impl Shared {
         assert!(planted::is_known(), "CONSORT_PLANTED names an unknown bug");
         let DataFolder { identity, roster, founding, losses, checkpoint, recovery, pending_rebuild, lock } =
             opened;
+        let config = Config { workers: Some(identity.workers as usize), ..config };
         let content = roster.content();
         let views = content.nodes.iter().map(|(name, record)| NodeView {
             id: NodeId(record.node),
@@ -92,7 +95,8 @@ impl Shared {
         }
         Shared {
             losses,
-            runs: Runs::new(context.config.workers.max(1)),
+            runs: Runs::new(context.config.workers()),
+            shard_layout: identity.shard_layout(),
             context,
             version: ActiveVersion::from_identity(&identity),
             identity,
@@ -188,17 +192,20 @@ impl Shared {
     }
 
     pub fn workers(&self) -> usize {
-        self.context.config.workers.max(1)
+        self.identity.workers as usize
     }
 
     /// The worker that owns a partition.
     pub fn owner(&self, partition: PartitionId) -> usize {
-        let workers = self.workers();
-        if workers == 1 {
-            return 0;
-        }
-        let placement = self.latest_placement.read();
-        usize::from(placement.shard_of(partition, workers as u8))
+        if self.workers() == 1 { 0 } else { self.owner_in(&self.latest_placement.read(), partition) }
+    }
+
+    pub fn owner_in(&self, placement: &Placement, partition: PartitionId) -> usize {
+        self.shard_layout.shard_of(partition, self.workers() as u8, placement).into()
+    }
+
+    pub fn latest_placement(&self) -> Arc<Placement> {
+        self.latest_placement.read().clone()
     }
 
     /// Requests shutdown. With `now`, leadership is not transferred first.

@@ -138,13 +138,12 @@ impl Node for Worker {
     }
 
     fn is_led_by_other_worker(&self, group: PartitionId) -> bool {
-        let workers = self.bus.inboxes.len() as u8;
-        usize::from(self.placement.borrow().shard_of(group, workers)) != self.index
+        self.node.owner_in(&self.placement.borrow(), group) != self.index
             && self.node.context.cluster.state().known_leader(group) == Some(self.node.identity.node())
     }
 
     fn send_reads(&self, client: u64, routed: Arc<Placement>, reads: RemoteReads) {
-        let owner = usize::from(routed.shard_of(reads.group, self.bus.inboxes.len() as u8));
+        let owner = self.node.owner_in(&routed, reads.group);
         let delivery = Delivery::Reads { worker: self.index, client, routed, reads: Box::new(reads) };
         self.state.borrow_mut().for_workers[owner].other.push(delivery);
         self.schedule();

@@ -170,7 +170,7 @@ fn uses_are_listed_by_command_and_keyspace() {
 fn refusal_across_keyspaces_names_them_and_a_remedy_that_works() {
     let cluster = Cluster::start(1, "partitions = 2");
     let mut client = cluster.client(0);
-    client.call_until_ok("KEYSPACE CREATE pr: STRATEGY primary-replica ACK sync");
+    client.call_until_ok("KEYSPACE CREATE pr: STRATEGY primary-replica ACK sync GROUPS 2");
     client.call_until_ok("SET pr:lock 1");
     let unlock = "EVAL return(redis.call('del',KEYS[1])) 2 pr:lock redisson_unlock_latch:{pr:lock}:1";
     let named = "'pr:' and the default keyspace; a hash tag does not help";
@@ -194,6 +194,35 @@ fn refusal_across_keyspaces_names_them_and_a_remedy_that_works() {
     let refusal = error_of(&client.call_args(&[b"SUNION", odd, b"pr:a"]));
     assert!(refusal.contains("\\xff' and 'pr:'") && !refusal.contains(char::is_control), "{refusal}");
 
-    client.call_until_ok("KEYSPACE ALTER pr: STRATEGY raft");
+    client.call_until_ok("KEYSPACE ALTER pr: STRATEGY raft GROUPS default");
     assert_eq!(client.call_until_success(unlock), Value::Integer(1));
+}
+
+#[test]
+fn split_cluster_returns_to_one_group() {
+    let cluster = Cluster::start(3, &format!("{DEFAULT}\ndevelopment.processors = 3"));
+    let mut client = cluster.client(1);
+    client.call_until_ok("KEYSPACE CREATE rq: STRATEGY raft");
+    ["a", "b", "rq:a"].iter().for_each(|key| client.call_until_ok(&format!("SET {key} 1 EX 1000")));
+    client.call_until_ok("NODE SETTING partitions 3");
+    eventually("the split", || (partitions(&mut client) == 3).then_some(()));
+    assert!(is_error(&client.call("RENAME a c"), "CROSSSLOT"));
+
+    let alter = ["KEYSPACE", "ALTER", "", "STRATEGY", "raft", "GROUPS", "1"].map(str::as_bytes);
+    assert_eq!(client.call_args(&alter), Value::OK);
+    client.call_until_ok("RENAME a c");
+    client.call_until_ok("KEYSPACE DROP rq: rq: KEEP-KEYS");
+    client.call_until_ok("RENAME rq:a d");
+    let script = "EVAL return(redis.call('incr','b')+redis.call('incr','d')) 0";
+    assert_eq!(client.call_until_success(script), Value::Integer(4));
+    let replies = pipeline(&mut client, &["WATCH b c", "MULTI", "INCR c", "PERSIST d", "EXEC"]);
+    assert_eq!(elements(&replies[4]), [2, 1].map(Value::Integer));
+    assert_eq!(pipeline(&mut client, &["MULTI", "DBSIZE", "EXEC"])[2], Value::Array(vec![Value::Integer(3)]));
+
+    assert_eq!(
+        client.call_args(&["KEYSPACE", "ALTER", "", "GROUPS", "default"].map(str::as_bytes)),
+        Value::OK
+    );
+    eventually("the way back", || is_error(&client.call("LCS c d"), "CROSSSLOT").then_some(()));
+    assert_eq!(text_of(&client.call_until_success("GET d")), "2");
 }

@@ -126,6 +126,7 @@ impl Scenario {
             upgrades_from: None,
             memory: false,
             grows: false,
+            slow_splits: false,
             split_after_ms: None,
             groups: None,
             reclaims: false,

@@ -21,6 +21,7 @@ impl Scenario {
         let drawn = Scenario::draw(random);
         let mut scenario = Scenario {
             grows: true,
+            slow_splits: true,
             nodes: 4,
             founders: 3,
             partitions: 1,

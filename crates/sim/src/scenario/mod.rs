@@ -261,6 +261,9 @@ pub struct Scenario {
     /// How long that node must stay first.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub split_after_ms: Option<u64>,
+    /// Splits are prepared a few keys at a time, at another pace on each node.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub slow_splits: bool,
     /// The `GROUPS` of the keyspace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub groups: Option<u8>,

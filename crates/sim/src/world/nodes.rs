@@ -48,6 +48,9 @@ impl World {
         options.ship_interval = Duration::from_nanos(self.scenario.consensus.ship_interval);
         options.hot_reads = self.scenario.hot_reads;
         options.split_after = Duration::from_millis(self.scenario.split_after_ms.unwrap_or(0));
+        if self.scenario.slow_splits {
+            options.split_step_keys = 1 + node % 3;
+        }
         if self.scenario.renames {
             options.max_payload_bytes = super::renames::MAX_PAYLOAD_BYTES;
         }

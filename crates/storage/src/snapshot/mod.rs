@@ -74,6 +74,11 @@ fn unfinished_name(partition: u32, snapshot: u64) -> String {
     format!("{PREFIX}{partition:08x}-{snapshot:016x}{TEMP_SUFFIX}")
 }
 
+/// The partition of the finished snapshot with this file name.
+pub fn finished_partition(name: &str) -> Option<u32> {
+    parse_name(name).map(|finished| finished.partition)
+}
+
 fn parse_name(name: &str) -> Option<Finished> {
     let (partition, order) = name.strip_prefix(PREFIX)?.split_once('-')?;
     if partition.len() != 8 || order.len() != 16 {

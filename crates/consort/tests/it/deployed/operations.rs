@@ -59,6 +59,8 @@ fn how_to_pages_run_in_sequence_on_the_secured_cluster() {
     restart_nodes(operator);
     replace_node(operator);
     recover_quorum(operator);
+    operator.follow("partitions.md: Return to one group");
+    assert_eq!(operator.run("redis-cli MSETNX one 1 two 2"), "1\n");
 
     let is_run = |section: &String| operator.sections_run.contains(section);
     let is_excused = |section: &String| NOT_RUN.iter().any(|name| section.starts_with(name));

@@ -109,6 +109,7 @@ impl Cluster {
         let name = format!("n{node}");
         let log = fs::File::options().create(true).append(true).open(self.folder.join(format!("{name}.log")));
         command.args([env!("CARGO_BIN_EXE_consort"), "server", "--bootstrap", "--stop-with-stdin"]);
+        command.args(["--set", "development.processors=1"]);
         command
             .args(["--config", "consort.toml", "--name", &name, "--data", &name])
             .current_dir(self.folder.path());

@@ -60,10 +60,16 @@ fn released_data_is_intact_before_and_after_finalization() {
         contents::expect(&cluster, &expected);
 
         eventually("finalization", || cluster.request(0, "NODE UPGRADE FINALIZE"));
+        // The next start of this node then spreads its groups.
+        eventually("the new version in node.toml", || {
+            let identity = std::fs::read_to_string(cluster.folder.join("n1/node.toml")).unwrap();
+            if identity.contains("version = 4") { Ok(()) } else { Err(identity) }
+        });
         cluster.kill_all();
         cluster.start_all();
         contents::expect(&cluster, &expected);
         contents::expect(&cluster, &["NODE UPGRADE STATUS | state => [finalized]".into()]);
+        assert!(cluster.log(0).contains("changed the number of workers or their groups"));
         contents::expect_writable(&cluster);
     }
 }

@@ -40,10 +40,26 @@ pub struct Usage {
     pub evictable_bytes: u64,
 }
 
+impl Usage {
+    fn increase(&mut self, by: Usage) {
+        self.bytes += by.bytes;
+        self.keys += by.keys;
+        self.evictable_bytes += by.evictable_bytes;
+    }
+
+    fn decrease(&mut self, by: Usage) {
+        self.bytes -= by.bytes;
+        self.keys -= by.keys;
+        self.evictable_bytes -= by.evictable_bytes;
+    }
+}
+
 #[derive(Debug)]
 struct Account {
     eviction: Eviction,
     usage: Usage,
+    /// The part of `usage` that the preparation of a split has found in the upper half.
+    upper: Usage,
     candidates: Candidates,
     /// The records from before the rules changed, until the scan has carried them over.
     former: Candidates,
@@ -79,22 +95,27 @@ impl Account {
         self.eviction.may_evict(footprint.expire_at_ms.is_some())
     }
 
-    fn add(&mut self, position: Position, footprint: Footprint, accesses: Accesses) {
-        self.usage.keys += 1;
-        self.usage.bytes += footprint.bytes;
+    fn usage_of(&self, footprint: Footprint) -> Usage {
+        let evictable_bytes = if self.may_evict(footprint) { footprint.bytes } else { 0 };
+        Usage { bytes: footprint.bytes, keys: 1, evictable_bytes }
+    }
+
+    fn add(&mut self, position: Position, is_upper: bool, footprint: Footprint, accesses: Accesses) {
+        self.usage.increase(self.usage_of(footprint));
+        if is_upper {
+            self.upper.increase(self.usage_of(footprint));
+        }
         if self.may_evict(footprint) {
-            self.usage.evictable_bytes += footprint.bytes;
             let expiry = footprint.expire_at_ms.filter(|_| self.eviction == Eviction::VolatileTtl);
             self.candidates.set(position, expiry.map_or(accesses, Accesses::expiring));
         }
     }
 
     /// Leaves the candidates unchanged: another key may have the same position.
-    fn subtract(&mut self, footprint: Footprint) {
-        self.usage.keys -= 1;
-        self.usage.bytes -= footprint.bytes;
-        if self.may_evict(footprint) {
-            self.usage.evictable_bytes -= footprint.bytes;
+    fn subtract(&mut self, is_upper: bool, footprint: Footprint) {
+        self.usage.decrease(self.usage_of(footprint));
+        if is_upper {
+            self.upper.decrease(self.usage_of(footprint));
         }
     }
 }
@@ -102,8 +123,8 @@ impl Account {
 impl Accounting {
     fn new(rules: Arc<AccountingRules>, unscanned: Option<Position>, now_ms: u64, seed: u64) -> Accounting {
         let account = |(prefix, eviction): (&Bytes, &Option<Eviction>)| {
-            let (usage, candidates, former) = Default::default();
-            Some((prefix.clone(), Account { eviction: (*eviction)?, usage, candidates, former }))
+            let (usage, upper, candidates, former) = Default::default();
+            Some((prefix.clone(), Account { eviction: (*eviction)?, usage, upper, candidates, former }))
         };
         let accounts = rules.iter().filter_map(account).collect();
         Accounting { rules, accounts, unscanned, now_ms, random: Random::new(seed) }
@@ -112,6 +133,35 @@ impl Accounting {
     /// The same rules with empty accounts.
     pub(super) fn emptied(&mut self, unscanned: Option<Position>) -> Accounting {
         Accounting::new(self.rules.clone(), unscanned, self.now_ms, self.random.draw())
+    }
+
+    pub(super) fn count_upper(&mut self, position: Position, entry: &Entry<'_>) {
+        if self.is_counted(position)
+            && let Some(account) = self.account_mut(entry.key)
+        {
+            account.upper.increase(account.usage_of(Footprint::of(entry)));
+        }
+    }
+
+    pub(super) fn forget_upper(&mut self) {
+        self.accounts.values_mut().for_each(|account| account.upper = Usage::default());
+    }
+
+    /// See [`Candidates::divide`].
+    pub(super) fn divide(&mut self, at: Position, budget: &mut usize) -> bool {
+        self.accounts.values_mut().all(|Account { usage, upper, candidates, .. }| {
+            candidates.divide(at, [usage.keys - upper.keys, upper.keys], budget)
+        })
+    }
+
+    /// The accounts of the keys that are split off.
+    pub(super) fn take_upper(&mut self) -> Accounting {
+        let mut moved = self.emptied(self.unscanned);
+        for (from, to) in self.accounts.values_mut().zip(moved.accounts.values_mut()) {
+            (to.usage, to.candidates) = (std::mem::take(&mut from.upper), from.candidates.take_upper());
+            from.usage.decrease(to.usage);
+        }
+        moved
     }
 
     fn is_counted(&self, position: Position) -> bool {
@@ -170,7 +220,12 @@ impl Table {
             }
             (*budget, last) = (budget.saturating_sub(1), Some(position));
             if let Some(account) = accounting.account_mut(entry.key) {
-                account.add(position, Footprint::of(&entry), account.former.get(position).unwrap_or(first));
+                account.add(
+                    position,
+                    self.totals.is_upper(position),
+                    Footprint::of(&entry),
+                    account.former.get(position).unwrap_or(first),
+                );
             }
         }
         let is_complete = accounting.unscanned.is_none();
@@ -233,9 +288,14 @@ impl Table {
             {
                 accesses.record(*now_ms, random);
             }
-            before.into_iter().for_each(|before| account.subtract(before));
+            before.into_iter().for_each(|before| account.subtract(self.totals.is_upper(position), before));
             if let Some(after) = after {
-                account.add(position, after, accesses.unwrap_or(Accesses::first(*now_ms)));
+                account.add(
+                    position,
+                    self.totals.is_upper(position),
+                    after,
+                    accesses.unwrap_or(Accesses::first(*now_ms)),
+                );
             }
             let has_left = accesses.is_some() && !after.is_some_and(|after| account.may_evict(after));
             if has_left && self.evictable_at(position, rules, prefix).is_none() {
@@ -254,23 +314,6 @@ impl Table {
                     && eviction.is_some_and(|policy| policy.may_evict(entry.expire_at_ms.is_some()))
             })
         })
-    }
-
-    /// Moves the usage and the records of accesses of the keys that were split off.
-    pub(super) fn split_accounts(&mut self, upper: &mut Table) {
-        let Some(lower) = &mut self.accounting else { return };
-        let (mut moved, first) = (lower.emptied(lower.unscanned), Accesses::first(lower.now_ms));
-        for (position, entry) in upper.entries_from(0) {
-            if lower.is_counted(position)
-                && let (Some(from), Some(to)) = (lower.account_mut(entry.key), moved.account_mut(entry.key))
-            {
-                let footprint = Footprint::of(&entry);
-                to.add(position, footprint, from.candidates.get(position).unwrap_or(first));
-                from.subtract(footprint);
-                from.candidates.remove(position);
-            }
-        }
-        upper.accounting = Some(Box::new(moved));
     }
 
     /// Estimates how much a mutation that is not applied yet adds to each accounted keyspace that it writes

@@ -81,6 +81,8 @@ fn accounts_stay_exact_through_writes_scans_undo_and_splits() {
             5..15 => drop(table.scan_usage(&mut 9)),
             15 => table.set_accounting(&all_rules[random.below(2) as usize], 0, 1),
             16 => assert_exact(&table.split_off(12_000)),
+            17..30 => drop(table.prepare_split(12_000, &mut 3)),
+            30 => drop(table.prepare_split(5_000, &mut 40)),
             _ => {}
         }
         assert_exact(&table);
@@ -166,5 +168,30 @@ fn growth_predicts_the_usage_of_strings() {
         run(&mut table, line);
         assert_eq!(usage(&table).bytes, before.bytes + growth.bytes, "{line}");
         assert_eq!(usage(&table).evictable_bytes, before.evictable_bytes + growth.evictable_bytes, "{line}");
+    }
+}
+
+#[test]
+fn prepared_split_visits_no_key() {
+    const KEYS: usize = 1000;
+    let mut table = accounted(&[("", Some(Eviction::AllKeysLru))]);
+    let write = |table: &mut Table, number: usize| {
+        run(table, &format!("hsetex k{} ex {} fields 1 f v", number % KEYS, 9 + number % 7));
+        run(table, &format!("expire k{} {}", number % KEYS, 9 + number % 11));
+    };
+    (0..KEYS).for_each(|number| write(&mut table, number));
+    let mut steps = 0;
+    while !table.prepare_split(8192, &mut 10) {
+        write(&mut table, KEYS + steps);
+        steps += 1;
+    }
+    // Half of the entries, and all items of three indexes.
+    assert!((330..370).contains(&steps), "{steps} steps");
+    (0..KEYS).for_each(|number| write(&mut table, number));
+    assert!(table.prepare_split(8192, &mut 0));
+    for half in [table.split_off(8192), table] {
+        assert_exact(&half);
+        assert_eq!((half.digest(), half.expiring()), (half.recompute_digest(), half.entries_from(0).count()));
+        assert_eq!(half.expired(u64::MAX, usize::MAX).len(), 2 * half.len());
     }
 }

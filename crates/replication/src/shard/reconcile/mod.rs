@@ -321,9 +321,8 @@ impl Shard {
         }
         let records = (0..).map(PartitionId).zip(&placement.partitions);
         for (partition, placed) in records.chain(child.iter().map(|(child, placed)| (*child, placed))) {
-            let shard_index = || placement.shard_of(partition, self.options.shard_count);
             let is_mine = (placed.includes(node) || placement.includes(partition, node))
-                && shard_index() == self.options.shard_index;
+                && self.options.owns(partition, &placement);
             if is_mine && self.is_expected(partition) {
                 self.reconciler.retry_at = now.time + DROP_RETRY_INTERVAL;
             } else if is_mine && !self.replicas.contains(partition) && !self.reconciler.is_dropping(partition)
@@ -366,8 +365,7 @@ impl Shard {
             }
         }
         for (&partition, group) in &placement.groups {
-            let is_mine = group.involves(node)
-                && placement.shard_of(partition, self.options.shard_count) == self.options.shard_index;
+            let is_mine = group.involves(node) && self.options.owns(partition, placement);
             if !is_mine || !self.may_open_group(partition) {
                 continue;
             }

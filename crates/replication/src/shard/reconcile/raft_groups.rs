@@ -19,8 +19,8 @@ impl Shard {
         for (&partition, RaftGroup { placed, founders }) in &placement.raft_groups {
             // The group may count on a stored replica that this catalogue does not list.
             let is_stored = self.reconciler.dropped.get(&partition).is_some_and(|found| !is_dropped(found));
-            let is_mine = (is_stored || placement.includes(partition, node))
-                && placement.shard_of(partition, self.options.shard_count) == self.options.shard_index;
+            let is_mine =
+                (is_stored || placement.includes(partition, node)) && self.options.owns(partition, placement);
             if !is_mine || !self.may_open_group(partition) {
                 continue;
             }

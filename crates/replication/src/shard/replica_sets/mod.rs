@@ -64,8 +64,7 @@ impl Shard {
             self.replicas.all_merged().filter(is_obsolete).map(|(partition, _)| partition).collect();
         obsolete.into_iter().for_each(|partition| self.drop_merged(partition));
         for (&partition, replica_set) in &placement.replica_sets {
-            let is_mine = replica_set.members.contains_key(&node)
-                && placement.shard_of(partition, self.options.shard_count) == self.options.shard_index;
+            let is_mine = replica_set.members.contains_key(&node) && self.options.owns(partition, placement);
             if !is_mine || self.reconciler.is_dropping(partition) {
                 continue;
             }

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use consort_core::{Now, PartitionId, planted};
+use consort_data::slot::key_slot;
 use consort_raft::HardState;
 
 use super::Shard;
@@ -14,7 +15,7 @@ use crate::contract::outbox::Work;
 use crate::contract::recovered::{Recovered, SnapshotContent};
 use crate::model::placement::{PartitionPlacement, Placement};
 use crate::model::refusal::Refusal;
-use crate::model::request::Reply;
+use crate::model::request::{Call, Reply};
 use crate::model::split::ChildState;
 use crate::ordered::split::{Destination, destination_of, refuse_after_split};
 
@@ -75,7 +76,9 @@ impl Shard {
         let any = !children.is_empty();
         for ChildState { parent, child, meta, table, placement: placed, leads } in children {
             let emptied = self.take_unfilled(child);
-            if self.replicas.contains(child) || self.reconciler.was_dropped(child) {
+            let is_elsewhere =
+                self.options.shard_layout.is_separated(child) && !self.options.owns(child, &self.placement);
+            if is_elsewhere || self.replicas.contains(child) || self.reconciler.was_dropped(child) {
                 // The log is being replayed, and the child has already moved past this state.
                 self.with_ordered(parent, |replica, _| replica.child_is_durable(child));
                 continue;
@@ -123,6 +126,9 @@ impl Shard {
     /// Whether splits that are not yet applied will create this replica here.
     pub(super) fn is_expected(&self, partition: PartitionId) -> bool {
         let Some(parent) = self.placement.parent_of(partition) else { return false };
+        if self.options.shard_layout.is_separated(partition) && !self.options.owns(parent, &self.placement) {
+            return false;
+        }
         self.pending_children.awaits(partition)
             || self.pending_children.awaits(parent)
             || match self.replicas.ordered(parent) {
@@ -151,6 +157,20 @@ impl Shard {
         None
     }
 
+    /// Whether a split has taken keys of the request to another shard. That happens only if the node has
+    /// restarted during the split.
+    fn has_left_shard(&self, partition: PartitionId, work: &Work) -> bool {
+        let has_left = |holder| holder != partition && !self.options.owns(holder, &self.placement);
+        match (&work.call, destination_of(&work.call, &*self.placement)) {
+            (_, Destination::Group(number)) => has_left(PartitionId(number)),
+            (Call::Command { arguments, .. }, _) if work.options.is_coalesced => {
+                let mut keys = arguments[1..].iter().step_by(2);
+                keys.any(|key| has_left(self.placement.partition_of(key_slot(key))))
+            }
+            _ => false,
+        }
+    }
+
     /// Reroutes a waiting request if partitions were split since it was routed. Only waiting requests are
     /// rerouted, so that none overtakes an earlier one of its connection.
     pub(super) fn reroute(
@@ -169,6 +189,10 @@ impl Shard {
         // The request's consistency level and session position were chosen for its former keyspace.
         if !planted!(self.options.raft, consort_raft::Bug::ReroutedAcrossKeyspaces) {
             work = self.check_keyspace_routing(partition, work)?;
+        }
+        if self.has_left_shard(partition, &work) {
+            refuse_after_split(work.requester, &mut self.outbox);
+            return None;
         }
         work.partition_count = partition_count;
         match destination_of(&work.call, &*self.placement) {

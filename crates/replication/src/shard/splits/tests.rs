@@ -16,6 +16,7 @@ use crate::contract::wire::Message;
 use crate::contract::{Input, Output};
 use crate::model::placement::Split;
 use crate::model::request::{Call, Reply, Request, RequestId};
+use crate::model::shard_layout::{ShardLayout, Spread};
 
 const NODE: NodeId = NodeId(1);
 const PARENT: PartitionId = PartitionId(0);
@@ -59,7 +60,11 @@ struct Node {
 
 impl Node {
     fn start(disk: BTreeMap<PartitionId, Recovered>) -> Node {
-        let options = Options { snapshot_log_bytes: 1, replay_from: 1, ..Options::new(NODE, 7, 7) };
+        Node::start_with(disk, Options::new(NODE, 7, 7))
+    }
+
+    fn start_with(disk: BTreeMap<PartitionId, Recovered>, options: Options) -> Node {
+        let options = Options { snapshot_log_bytes: 1, replay_from: 1, ..options };
         for found in disk.values() {
             assert!(found.snapshot.is_none(), "tables are not copied: restart before there is a snapshot");
         }
@@ -415,4 +420,40 @@ fn partition_refuses_keys_of_a_new_keyspace() {
         Some(Reply::Done(Value::bulk("before"))),
         "a sender that knows of the keyspace chose this partition deliberately"
     );
+}
+
+/// A second replica of the child on one node could vote twice.
+#[test]
+fn replayed_split_leaves_a_separated_child_to_its_shard() {
+    let mut disk = split().disk;
+    disk.remove(&CHILD);
+    let shard_layout = ShardLayout::Spread(Arc::new(Spread { founded: 1, separated: [CHILD].into() }));
+    let mut node =
+        Node::start_with(disk, Options { shard_count: 2, shard_layout, ..Options::new(NODE, 7, 7) });
+    let (split_at, [_, upper]) = (node.split_at(), keys());
+    node.writes_snapshots = true;
+    node.step(Input::Placement(placement(2, 1, true)));
+    let waiting = node.submit(PARENT, 1, &format!("GET {upper}"));
+    node.step(Input::Placement(placement(3, 2, false)));
+    assert_eq!(node.execute(PARENT, 2, "DBSIZE"), Value::Integer(1));
+    assert!(matches!(node.replies.remove(&waiting), Some(Reply::Refused(_))));
+    assert!(!node.shard.replicas.contains(CHILD) && !node.disk.contains_key(&CHILD));
+    assert!(node.log_start(PARENT) >= split_at, "the parent does not wait for the child's snapshot");
+}
+
+#[test]
+fn split_is_prepared_in_steps_while_the_parent_serves() {
+    let mut node =
+        Node::start_with(BTreeMap::new(), Options { split_step_keys: 10, ..Options::new(NODE, 7, 7) });
+    let [_, upper] = keys();
+    let pairs: String = (0..200).map(|number| format!(" {{{upper}}}{number} 0")).collect();
+    node.execute(PARENT, 1, &format!("MSET{pairs}"));
+    node.step(Input::Placement(placement(2, 1, true)));
+    let steps = (0..100).take_while(|_| {
+        node.now = node.now + std::time::Duration::from_millis(2);
+        let id = node.submit(PARENT, 1, &format!("GET {{{upper}}}0"));
+        node.replies.remove(&id) == Some(Reply::Done(Value::bulk("0")))
+    });
+    assert_eq!(steps.count(), 29, "twenty steps, and half as long for slower members");
+    assert!(node.shard.replicas.contains(CHILD));
 }

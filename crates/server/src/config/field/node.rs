@@ -94,10 +94,10 @@ pub(super) const NODE: &[Field] = &[
         about: "The number of partitions that the 16384 slots are divided into. Each elects its own leader. \
              More partitions spread load more evenly and fail over independently, but each costs some \
              memory and, while busy, heartbeats. With one partition, commands, transactions and scripts may \
-             combine any keys. `auto` is 1 if there is one worker and no more founders than \
-             `replication_factor`, and otherwise 12; that one partition splits when members join, unless \
-             commands have combined keys of different slots. Used only when the cluster is founded; `NODE \
-             SETTING partitions` can raise it later, but never lower it.",
+             combine any keys. `auto` is 12 if `workers` is set above 1 or there are more founders than \
+             `replication_factor`, and otherwise 1; that one partition splits when members join and stay, \
+             unless commands have combined keys of different slots. Used only when the cluster is founded; \
+             `NODE SETTING partitions` can raise it later, but never lower it.",
         accepts: Accepts::Other("auto, or a number from 1 to 16384"),
         set: |draft, text| match word(text).as_str() {
             "auto" => put(&mut draft.config.partitions, None),
@@ -119,13 +119,16 @@ pub(super) const NODE: &[Field] = &[
     },
     Field {
         path: "workers",
-        about: "The number of threads that serve clients and partitions. Each owns a share of the partitions, \
-             and workers beyond the cluster's initial number of partitions serve connections. More workers \
-             than processors gain nothing. Nodes may differ. The first start after a change rewrites the \
-             node's logs.",
-        accepts: Accepts::Other("a number from 1 to 256"),
-        set: |draft, text| put(&mut draft.config.workers, between(number(text)?, 1, MAX_WORKERS)?),
-        get: |config| config.workers.to_string(),
+        about: "The number of threads that serve clients and groups. With `auto`, a new data folder gets one \
+             less than the processors that the node may use, from 1 to 8, and an existing folder keeps its \
+             number. More workers than processors gain nothing. Nodes may differ. The first start after a \
+             change rewrites the node's logs.",
+        accepts: Accepts::Other("auto, or a number from 1 to 256"),
+        set: |draft, text| match word(text).as_str() {
+            "auto" => put(&mut draft.config.workers, None),
+            _ => put(&mut draft.config.workers, Some(between(number(text)?, 1, MAX_WORKERS)?)),
+        },
+        get: |config| config.workers.map_or(quoted("auto"), |count| count.to_string()),
         secret: false,
     },
     Field {

@@ -1,10 +1,12 @@
 //! Fields for logs, metrics, backups and test clusters.
 
+use consort_parse::{number, word};
+
 use super::security::quoted_path;
 use super::{Field, put, quoted};
 use crate::base::log;
 use crate::config::Address;
-use crate::config::parse::{duration, yes_or_no};
+use crate::config::parse::{between, duration, yes_or_no};
 use crate::config::units::{Accepts, format_duration};
 
 pub(super) const LOG: &[Field] = &[
@@ -93,6 +95,18 @@ pub(super) const DEVELOPMENT: &[Field] = &[
         accepts: Accepts::Duration("a duration from 0ms to 1s"),
         set: |draft, text| put(&mut draft.config.development.region_round_trip, duration(text, 0, 1000)?),
         get: |config| quoted(&format_duration(config.development.region_round_trip)),
+        secret: false,
+    },
+    Field {
+        path: "development.processors",
+        about: "The number of processors from which the default of `workers` follows. consort dev sets it to \
+             each node's share of the machine.",
+        accepts: Accepts::Other("auto, or a number from 1 to 65536"),
+        set: |draft, text| match word(text).as_str() {
+            "auto" => put(&mut draft.config.development.processors, None),
+            _ => put(&mut draft.config.development.processors, Some(between(number(text)?, 1, 65536)?)),
+        },
+        get: |config| config.development.processors.map_or(quoted("auto"), |count| count.to_string()),
         secret: false,
     },
     Field {

@@ -1,4 +1,4 @@
-//! Changes the number of shard folders when a node starts with another `workers`.
+//! Moves groups between shard folders when a node starts with another `workers`, or after splits.
 //!
 //! 1. The new shard folders and `node.toml` are made durable in a staging folder ([`stage`]).
 //! 2. The old shard folders move there, as `old-<n>`. Moving the first one commits the change.
@@ -17,30 +17,55 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use consort_core::{CATALOGUE, PartitionId};
+use consort_replication::Version;
+use consort_storage::snapshot;
+
 use crate::config::{Config, MAX_WORKERS};
 use crate::datadir::identity::{self, Identity};
 use crate::datadir::shard_folder;
 
 const STAGING_PREFIX: &str = "reshard-";
 
-/// Gives the folder the configured number of shards, and returns its identity. Call [`resume`] first.
+/// Gives the folder the configured number of shards, spreads the groups over them, and returns its identity.
+/// Call [`resume`] first.
 pub fn apply(config: &Config, identity: Identity) -> Result<Identity, String> {
-    let (data, from, to) = (&config.data, identity.workers as usize, config.workers);
-    if from == to {
+    let next = target(config, &identity);
+    let (data, from, to) = (&config.data, identity.workers as usize, next.workers as usize);
+    if next == identity {
         return Ok(identity);
     }
-    tracing::info!(from, to, "the number of workers has changed; rewriting the logs");
+    tracing::info!(from, to, "groups move to other workers; rewriting the logs");
     let staging = staging_folder(data, &identity);
-    let staged = check_movable(data, from, to).and_then(|()| stage::write(config, &identity, &staging));
+    let staged =
+        check_movable(data, from, to).and_then(|()| stage::write(config, &identity, &next, &staging));
     if let Err(reason) = staged {
         // If removal fails now, the next start removes the folder.
         let _ = fs::remove_dir_all(&staging);
+        if from == to {
+            tracing::warn!(reason, "the groups stay on their workers until the next start");
+            return Ok(identity);
+        }
         return Err(format!(
             "cannot change workers from {from} to {to}: {reason}. The data is unchanged: correct this, or \
              start with workers = {from}"
         ));
     }
     finish(data, &staging, &identity)
+}
+
+/// The identity after the change. Before cluster version 3, the previous release may return to the folder.
+fn target(config: &Config, identity: &Identity) -> Identity {
+    let workers = config.workers.map_or(identity.workers, |workers| workers as u32);
+    let mut next = Identity { workers, ..identity.clone() };
+    if workers > 1 && identity.cluster_version() >= Version::V3 {
+        let folders = (0..identity.workers as usize).map(|index| shard_folder(&config.data, index));
+        let files = folders.flat_map(fs::read_dir).flatten().flatten();
+        let with_snapshot = files.filter_map(|file| snapshot::finished_partition(file.file_name().to_str()?));
+        let is_child = |id: &PartitionId| id.is_raft() && *id != CATALOGUE && id.0 >= identity.partitions;
+        next.separated.get_or_insert_default().extend(with_snapshot.map(PartitionId).filter(is_child));
+    }
+    next
 }
 
 /// Cleans up after an interrupted change, and returns the identity that then holds.
@@ -138,7 +163,7 @@ fn finish(data: &Path, staging: &Path, current: &Identity) -> Result<Identity, S
         )
     })?;
     let identity = Identity::load(data)?.ok_or("node.toml has disappeared")?;
-    tracing::info!(workers = identity.workers, "changed the number of workers");
+    tracing::info!(workers = identity.workers, "changed the number of workers or their groups");
     Ok(identity)
 }
 

@@ -27,7 +27,7 @@ struct OldShard {
 type Groups<'a> = BTreeMap<PartitionId, &'a OldShard>;
 
 /// Everything in `staging` is durable when this returns.
-pub fn write(config: &Config, identity: &Identity, staging: &Path) -> Result<(), String> {
+pub fn write(config: &Config, identity: &Identity, next: &Identity, staging: &Path) -> Result<(), String> {
     let options = Options { segment_bytes: config.storage.segment_bytes, ..Options::default() };
     let mut old = Vec::new();
     for index in 0..identity.workers as usize {
@@ -36,17 +36,17 @@ pub fn write(config: &Config, identity: &Identity, staging: &Path) -> Result<(),
         old.push(OldShard { source: Source::open(disk, options.clone()).map_err(at(&folder))?, folder });
     }
     runs::end_logs(&config.data, old.iter().map(|shard| shard.source.recovered_sequence()).collect())?;
-    let plan = plan(&old, identity.partitions, config.workers)?;
-    let identity = Identity { workers: config.workers as u32, ..identity.clone() };
-    shard_marker::write(staging, &identity)?;
+    let plan = plan(&old, next)?;
+    shard_marker::write(staging, next)?;
     for (index, groups) in plan.iter().enumerate() {
         write_shard(&shard_folder(staging, index), groups, options.clone())?;
     }
-    identity.save(staging)
+    next.save(staging)
 }
 
 /// The groups of each new shard.
-fn plan(old: &[OldShard], founded: u32, workers: usize) -> Result<Vec<Groups<'_>>, String> {
+fn plan<'a>(old: &'a [OldShard], next: &Identity) -> Result<Vec<Groups<'a>>, String> {
+    let (layout, workers) = (next.shard_layout(), next.workers as usize);
     let mut groups = Groups::new();
     for shard in old {
         for group in shard.source.partitions() {
@@ -56,10 +56,10 @@ fn plan(old: &[OldShard], founded: u32, workers: usize) -> Result<Vec<Groups<'_>
             }
         }
     }
-    let lineage = read_lineage(&groups, founded, workers as u8)?;
+    let lineage = read_lineage(&groups, next)?;
     let mut plan = vec![Groups::new(); workers];
     for (group, shard) in groups {
-        let index = lineage.shard_of(group, workers as u8).ok_or_else(|| {
+        let index = lineage.shard_in(&layout, group, workers as u8).ok_or_else(|| {
             format!(
                 "the node stopped during a split that affects group {:08x}, and must catch up first",
                 group.0
@@ -71,10 +71,11 @@ fn plan(old: &[OldShard], founded: u32, workers: usize) -> Result<Vec<Groups<'_>
 }
 
 /// Reads logs until every group's shard is known. The catalogue comes first, and normally suffices.
-fn read_lineage(groups: &Groups, founded: u32, shard_count: u8) -> Result<Lineage, String> {
-    let mut lineage = Lineage::new(founded);
+fn read_lineage(groups: &Groups, next: &Identity) -> Result<Lineage, String> {
+    let (layout, shard_count) = (next.shard_layout(), next.workers as u8);
+    let mut lineage = Lineage::new(next.partitions);
     for (&group, OldShard { folder, source }) in groups.iter().rev().filter(|(group, _)| group.is_raft()) {
-        if groups.keys().all(|group| lineage.shard_of(*group, shard_count).is_some()) {
+        if groups.keys().all(|group| lineage.shard_in(&layout, *group, shard_count).is_some()) {
             break;
         }
         if group == CATALOGUE {

@@ -19,10 +19,10 @@ const CHILD: PartitionId = PartitionId(4);
 /// The payload of the entry that splits off `CHILD`.
 const SPLIT: &[u8] = b"\x02\0\0\0\0\0\0\0\0\0\x04\0\0\0\0\x38\0\x30\xff\x3f";
 
-fn shard_of(group: PartitionId, workers: u32) -> usize {
+fn shard_of(group: PartitionId, identity: &Identity) -> usize {
     let mut placement = Placement::with_equal_ranges(5);
     placement.parents = vec![PARENT];
-    placement.shard_of(group, workers as u8).into()
+    identity.shard_layout().shard_of(group, identity.workers as u8, &placement).into()
 }
 
 fn open(data: &Path, index: usize) -> (Journal<RealDisk>, Vec<Recovered>) {
@@ -49,14 +49,14 @@ fn state(partition: PartitionId) -> Write {
 fn filled(folder: &Folder, workers: usize) -> (Config, Identity) {
     let data = folder.path();
     let mut config =
-        Config { data: data.into(), workers: 2, partitions: Some(4), ..crate::testing::three_nodes() };
+        Config { data: data.into(), workers: Some(2), partitions: Some(4), ..crate::testing::three_nodes() };
     config.storage.segment_bytes = 16 << 10;
     let identity = format::finish_format(&config, Identity::new(&config, NodeId(1), 5), Vec::new()).unwrap();
     let [trimmed, dropped, only_lost, forgotten, only_snapshot] =
         [0, 1, 2, 3, 4].map(|position| PartitionId::of_keyspace(1, position));
     for partition in [trimmed, forgotten, only_snapshot] {
         let finish = SnapshotWrite::Finish { partition, snapshot: 7, sequence: 0, meta: "meta".into() };
-        open(data, shard_of(partition, 2)).0.snapshot(finish).unwrap();
+        open(data, shard_of(partition, &identity)).0.snapshot(finish).unwrap();
     }
     let lost =
         Lost { index: 1, term: 1, acknowledged: None, found_ms: 1, payload: "lost".into(), before: None };
@@ -73,7 +73,7 @@ fn filled(folder: &Folder, workers: usize) -> (Config, Identity) {
     let others =
         [append(PARENT, 1, SPLIT), state(dropped), state(CATALOGUE), Write::Forget { partition: forgotten }];
     write(data, 1, pending_child.into_iter().chain(others).collect());
-    (Config { workers, ..config }, identity)
+    (Config { workers: Some(workers), ..config }, identity)
 }
 
 /// Also checks that the folder is complete, and that each group is where its worker looks for it.
@@ -86,7 +86,7 @@ fn contents(config: &Config) -> BTreeMap<PartitionId, impl PartialEq + use<>> {
     for index in 0..identity.workers as usize {
         for found in open(&config.data, index).1 {
             let Recovered { partition, state, snapshot, newest_snapshot, log_start, entries, lost } = found;
-            assert_eq!(shard_of(partition, identity.workers), index, "{partition:?}");
+            assert_eq!(shard_of(partition, &identity), index, "{partition:?}");
             let (meta, entries) = (snapshot.map(|(meta, _)| meta), entries.iter().collect::<Vec<_>>());
             all.insert(partition, (state, meta, newest_snapshot, log_start, entries, lost));
         }
@@ -101,7 +101,7 @@ fn every_kind_of_state_survives_changes_up_and_down() {
     assert_eq!(expected.len(), 8);
     let (mut config, mut identity) = filled(&folder, 2);
     for workers in [3, 7, 1, 4, 2] {
-        config.workers = workers;
+        config.workers = Some(workers);
         let changed = Identity { workers: workers as u32, ..identity.clone() };
         identity = apply(&config, identity).unwrap();
         assert_eq!(identity, changed);
@@ -111,13 +111,14 @@ fn every_kind_of_state_survives_changes_up_and_down() {
 
 #[test]
 fn crash_after_any_rename_leaves_the_old_or_the_new_folder() {
-    for workers in [1, 3] {
+    for (workers, version) in [(1, Version::V1), (3, Version::V1), (2, Version::V3)] {
         let total = 2 + 1 + workers;
         for done in 0..=total {
             let folder = Folder::default();
             let (data, (config, identity)) = (folder.path(), filled(&folder, workers));
+            let identity = identity.with_cluster_version(version);
             let (expected, staging) = (contents(&config), staging_folder(data, &identity));
-            stage::write(&config, &identity, &staging).unwrap();
+            stage::write(&config, &identity, &target(&config, &identity), &staging).unwrap();
             let renames = remaining_renames(data, &staging, &identity).unwrap();
             assert_eq!(renames.len(), total);
             renames[..done].iter().for_each(|(from, to)| fs::rename(from, to).unwrap());
@@ -137,7 +138,7 @@ fn change_from_before_a_rebuild_is_discarded() {
     let folder = Folder::default();
     let (data, (config, identity)) = (folder.path(), filled(&folder, 3));
     let staging = staging_folder(data, &identity);
-    stage::write(&config, &identity, &staging).unwrap();
+    stage::write(&config, &identity, &target(&config, &identity), &staging).unwrap();
     fs::rename(shard_folder(data, 0), retired(&staging, 0)).unwrap();
     let rebuilt = format::finish_format(&config, Identity { format: 1, ..identity }, Vec::new()).unwrap();
     assert_eq!(resume(data, rebuilt.clone()), Ok(rebuilt));
@@ -164,4 +165,36 @@ fn obstacles_are_named_and_change_nothing() {
         fs::rename(shard_folder(data, 1), data.join("elsewhere")).unwrap();
         std::os::unix::fs::symlink("elsewhere", shard_folder(data, 1)).unwrap();
     });
+}
+
+#[test]
+fn child_leaves_its_parent_once_it_has_a_snapshot_and_no_older_release_can_return() {
+    for (version, has_snapshot, shard) in
+        [(Version::V2, true, 1), (Version::V3, false, 1), (Version::V3, true, 0)]
+    {
+        let folder = Folder::default();
+        let (config, identity) = filled(&folder, 2);
+        if has_snapshot {
+            let finish =
+                SnapshotWrite::Finish { partition: CHILD, snapshot: 1, sequence: 0, meta: "meta".into() };
+            open(folder.path(), 1).0.snapshot(finish).unwrap();
+        }
+        let (expected, config) = (contents(&config), Config { workers: None, ..config });
+        let identity = apply(&config, identity.with_cluster_version(version)).unwrap();
+        assert_eq!((identity.workers, identity.separated.is_some()), (2, version == Version::V3));
+        assert_eq!(shard_of(CHILD, &identity), shard);
+        assert!(contents(&config) == expected);
+        assert_eq!(target(&config, &identity), identity, "the next start rewrites nothing");
+    }
+}
+
+#[test]
+fn obstacle_to_spreading_does_not_prevent_the_start() {
+    let folder = Folder::default();
+    let (data, (config, identity)) = (folder.path(), filled(&folder, 2));
+    let (expected, identity) = (contents(&config), identity.with_cluster_version(Version::V3));
+    fs::rename(shard_folder(data, 1), data.join("elsewhere")).unwrap();
+    std::os::unix::fs::symlink("elsewhere", shard_folder(data, 1)).unwrap();
+    assert_eq!(apply(&config, identity.clone()), Ok(identity));
+    assert!(contents(&config) == expected);
 }

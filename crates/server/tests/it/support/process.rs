@@ -14,13 +14,18 @@ use super::{Client, eventually};
 
 const CONFIG: &str = "CLUSTER_TEST_CONFIG";
 const START: &str = "CLUSTER_TEST_START";
+/// Set this to 4 to give three workers to the nodes that do not set `workers`.
+const PROCESSORS: &str = "CLUSTER_TEST_PROCESSORS";
 
 /// Runs a node until SIGTERM. Does nothing unless the process was started by [`Node::start`].
 pub fn run() {
     let (Ok(path), Ok(start)) = (std::env::var(CONFIG), std::env::var(START)) else { return };
     let text = fs::read_to_string(&path).expect("read the configuration");
     let sources = Sources { file: Some((&path, &text)), ..Sources::default() };
-    let config = load(sources).expect("the configuration is valid").config;
+    let mut config = load(sources).expect("the configuration is valid").config;
+    // The number of workers must not depend on the machine.
+    let processors = std::env::var(PROCESSORS).map_or(1, |count| count.parse().expect("a number"));
+    config.development.processors.get_or_insert(processors);
     let is_forced = start.starts_with("force ");
     let start = match start.trim_start_matches("force ") {
         "bootstrap" => StartMode::Bootstrap,
@@ -260,6 +265,7 @@ impl Cluster {
             let identity = fs::read_to_string(&path).expect("the folder is formatted");
             let mut identity: toml::Table = identity.parse().expect("node.toml is valid");
             identity["version"] = i64::from(version + 1).into();
+            identity.remove("separated");
             fs::write(&path, identity.to_string()).expect("write node.toml");
         }
         for node in &mut cluster.nodes {

@@ -2,6 +2,7 @@
 
 mod operations;
 
+use std::collections::BTreeSet;
 use std::fs;
 
 use consort_server::StartMode;
@@ -112,4 +113,38 @@ fn serving_cluster_changes_node_by_node() {
         cluster.wait_until_caught_up(node);
     }
     (0..3).for_each(|node| expect(&cluster, node, 3));
+}
+
+/// The number of snapshots of each worker whose group id starts with `prefix`.
+fn snapshots(cluster: &Cluster, prefix: &str) -> Vec<usize> {
+    let count = |index| {
+        let files = fs::read_dir(cluster.nodes[0].data().join(format!("shard-{index}"))).unwrap().flatten();
+        let names = files.map(|file| file.file_name().into_string().unwrap());
+        let groups = names.filter_map(|name| Some(name.strip_prefix("snap-")?[..8].to_owned()));
+        groups.filter(|group| group.starts_with(prefix)).collect::<BTreeSet<_>>().len()
+    };
+    (0..shard_folders(cluster, 0)).map(count).collect()
+}
+
+#[test]
+fn default_node_spreads_its_groups_over_its_processors() {
+    let mut cluster = Cluster::start(1, "partitions = \"auto\"\ndevelopment.processors = 4");
+    wait_for_info(&cluster, "partitions:1");
+    create_keyspaces(&cluster);
+    write(&cluster, 0, 0);
+    take_snapshots(&cluster);
+    assert_eq!(["0001", "0002", "0003"].map(|id| snapshots(&cluster, id)), [[0, 1, 0], [0, 0, 1], [1, 0, 0]]);
+    cluster.nodes[0].reconfigure("processors = 4", "processors = 16");
+    for round in 1..=2 {
+        split(&cluster, 3 * round);
+        write(&cluster, 0, round);
+        if round == 2 {
+            take_snapshots(&cluster);
+        }
+        cluster.nodes[0].kill();
+        cluster.nodes[0].start(StartMode::Normal);
+        cluster.wait_until_serving(0);
+        expect(&cluster, 0, round);
+    }
+    assert_eq!(snapshots(&cluster, "0000"), [2, 2, 2]);
 }
