@@ -220,7 +220,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
             "encryption format progress spool store time",
             "arguments dataset inventory",
             "replay",
-            "retention source",
+            "resume retention source",
             "read redis write",
             "create follow list restore verify",
             "cli",

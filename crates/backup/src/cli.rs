@@ -64,7 +64,7 @@ async fn resolve_name(source: &mut Source) -> Result<(), String> {
     match named.min_by_key(|backup| backup.complete().is_none()) {
         Some(backup) => {
             source.to = Some(backup.intended_points().ok_or_else(|| backup.incomplete_error())?.0);
-            source.location = backup.store.to_string();
+            source.location = backup.first_part().map_or(&backup.store, |part| &part.store).to_string();
         }
         None if name.contains('-') => return Err(format!("{store} has no backup with the name in --to")),
         None => {}

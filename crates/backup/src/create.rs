@@ -16,13 +16,10 @@ use crate::encryption::Encrypt;
 use crate::format::manifest::Origin;
 use crate::progress::Progress;
 use crate::redis::{self, Destination, Written};
-use crate::source::{Backoff, Failure, Nodes, Stream, warn_of_missing};
+use crate::source::{ATTEMPTS, Backoff, Failure, Nodes, Stream, warn_of_missing};
 use crate::store::{Access, Store};
 use crate::time::{format_duration, format_time};
 use crate::write;
-
-/// The pauses between these add up to about 45 seconds.
-const ATTEMPTS: u32 = 9;
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct Create {
@@ -59,8 +56,9 @@ pub async fn run(options: Create) -> Result<ExitCode, String> {
             let destination = Store::open(&options.destination, options.access)?;
             let nodes = Nodes::connect(&options.cluster).await?;
             let written = with_retries(&nodes, async |stream| {
-                let (progress, next) = (Progress::new("backing up"), async || stream.next().await);
-                write::base(&destination, &recipients, &nodes.cluster, Origin::Create, progress, next).await
+                let (progress, next) = (Progress::new("backing up"), async || nodes.next(stream).await);
+                write::base(&destination, &recipients, &nodes.cluster, (Origin::Create, None), progress, next)
+                    .await
             });
             let written = written.await;
             nodes.report(written.as_ref().ok().map(|written| written.manifest.time_ms)).await;
@@ -74,7 +72,8 @@ pub async fn run(options: Create) -> Result<ExitCode, String> {
             let nodes = Nodes::connect(&options.cluster).await?;
             let saved = async {
                 store.create().await?;
-                let (replay, time_ms) = with_retries(&nodes, Stream::replay).await?;
+                let (replay, time_ms) =
+                    with_retries(&nodes, async |stream| nodes.replay(stream).await).await?;
                 warn_of_missing(replay.cut().map_or(&[], |cut| &cut.missing));
                 let dataset = replay.into_dataset().map_err(|error| error.describe("the cluster's data"))?;
                 let mut written = Written::default();
@@ -104,14 +103,18 @@ fn write_rdb(out: &mut dyn Write, time_ms: u64, dataset: &Dataset) -> io::Result
     failure.map_or(written, |reason| Err(io::Error::other(reason)))
 }
 
-/// Starts again with a new stream, on any node, when one breaks.
+/// Starts again with a new stream, on any node, when one breaks and cannot be continued.
 async fn with_retries<T>(
     nodes: &Nodes,
     mut attempt: impl AsyncFnMut(&mut Stream) -> Result<T, Failure>,
 ) -> Result<T, String> {
     let (mut backoff, mut attempts) = (Backoff::default(), 1);
     loop {
-        match async { attempt(&mut nodes.start().await?).await }.await {
+        let outcome = async {
+            let mut stream = nodes.start(None).await?;
+            attempt(&mut stream).await.inspect_err(|_| attempts += stream.failures)
+        };
+        match outcome.await {
             Ok(done) => return Ok(done),
             Err(Failure::Temporary(reason)) if attempts < ATTEMPTS => {
                 terminal::error(format_args!("warning: {reason}; starting again"));
@@ -139,7 +142,14 @@ pub fn save(
     let next = async || batches.recv().await.ok_or_else(|| Failure::Temporary("the stream has ended".into()));
     let written = runtime
         .map_err(|error| format!("cannot start the async runtime: {error}"))?
-        .block_on(write::base(&destination, &recipients, cluster, Origin::Save, Progress::hidden(), next))
+        .block_on(write::base(
+            &destination,
+            &recipients,
+            cluster,
+            (Origin::Save, None),
+            Progress::hidden(),
+            next,
+        ))
         .map_err(|failure| failure.to_string())?;
     Ok((written.folder.to_string(), written.manifest.time_ms))
 }

@@ -1,14 +1,16 @@
-//! `consort backup follow`: a base, then its changes, until the stream breaks or a new base is due.
+//! `consort backup follow`: a base, then its changes, until a new base is due.
 //!
 //! The changes of a backup are shipped until the next base is complete, so a planned renewal leaves no gap.
-//! While the store is down, changes wait in a bounded queue. Once that is full the stream stalls, the cluster
-//! ends it, and a new base follows.
+//! While the store is down, changes wait in a bounded queue. Once that is full the stream stalls and the node
+//! ends it. After that, as after a restart, the backup continues from its last stored checkpoint.
 
+use std::cell::Cell;
 use std::fmt::Display;
 use std::ops::RangeInclusive;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use consort_client::terminal;
 use consort_replication::backup::{Batch, MAX_QUEUED_BATCHES};
 use indicatif::HumanBytes;
@@ -18,10 +20,12 @@ use tokio::time::sleep;
 
 use crate::arguments::Cluster;
 use crate::encryption::{Encrypt, Recipients};
+use crate::format::checkpoint::{self, Checkpoint};
 use crate::format::frames::{Chunk, Encoder};
 use crate::format::manifest::{self, Origin};
 use crate::format::object::{self, Name};
 use crate::progress::Progress;
+use crate::resume::{self, Resumption};
 use crate::source::{Backoff, Failure, Nodes, Stream, warn_of_missing};
 use crate::store::{Access, Store, blocking};
 use crate::time::{format_time, now_ms, parse_duration};
@@ -40,6 +44,11 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(25);
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 /// Each report changes the catalogue, so not every object gets one.
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
+/// A checkpoint is stored as often, or after this many bytes, since replicas keep the changes after it.
+const CHECKPOINT_BYTES: usize = 32 << 20;
+
+/// A chunk, and the checkpoint to store after it.
+type Queued = (Chunk, Option<Bytes>);
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct Follow {
@@ -57,6 +66,9 @@ pub(crate) struct Follow {
     /// How far back restore points are kept. Only backups that this command made are deleted
     #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = parse_duration)]
     pub retain: Duration,
+    /// Start with a new backup, instead of continuing the latest one in DEST
+    #[arg(long)]
+    pub new_base: bool,
     #[command(flatten)]
     pub access: Access,
     #[command(flatten)]
@@ -87,6 +99,15 @@ struct Follower {
     recipients: Recipients,
     nodes: Nodes,
     stop: Flag,
+    /// See [`Checkpoint::follower`].
+    id: Cell<u64>,
+}
+
+/// A backup or continuation that has its first restore point.
+struct Begun {
+    written: Written,
+    stream: Stream,
+    base_age: Duration,
 }
 
 pub async fn run(options: Follow) -> Result<ExitCode, String> {
@@ -95,7 +116,14 @@ pub async fn run(options: Follow) -> Result<ExitCode, String> {
     let destination = Store::open(&options.destination, options.access)?;
     let recipients = options.encrypt.load()?;
     let nodes = Nodes::connect(&options.cluster).await?;
-    let follower = Follower { options, destination, recipients, nodes, stop: Flag::default() };
+    let follower = Follower {
+        options,
+        destination,
+        recipients,
+        nodes,
+        stop: Flag::default(),
+        id: Cell::new(crate::store::random()),
+    };
     let mut signalled = async || tokio::select! { _ = interrupt.recv() => {}, _ = terminate.recv() => {} };
     let give_up = async {
         signalled().await;
@@ -111,24 +139,30 @@ pub async fn run(options: Follow) -> Result<ExitCode, String> {
 impl Follower {
     async fn follow(&self) -> Result<(), String> {
         self.destination.create().await?;
-        let mut next = self.base(true).await?;
+        let mut next = self.begin(None).await?;
         let mut backoff = Backoff::default();
-        while let Some((written, stream)) = next {
+        while let Some(Begun { written, stream, base_age }) = next {
             let started = Instant::now();
             let (ended, finish) = (Flag::default(), Flag::default());
             let ship = async {
                 let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS);
+                let first = stream.checkpoint.clone();
                 let receive = async {
                     if let Err(failure) = self.receive(stream, sender, &finish).await {
                         warn(format_args!("the changes of {} end here: {failure}", written.folder));
                     }
-                    ended.set();
                 };
-                tokio::join!(receive, self.upload(&written, receiver)).1
+                let ((), last_ms) = tokio::join!(receive, self.upload(&written, first, receiver));
+                ended.set();
+                last_ms
             };
             let renew = async {
-                let prune_and_wait =
-                    async { tokio::join!(self.prune(&written), sleep(self.options.base_every)) };
+                let prune_and_wait = async {
+                    tokio::join!(
+                        self.prune(&written),
+                        sleep(self.options.base_every.saturating_sub(base_age))
+                    )
+                };
                 tokio::select! {
                     _ = prune_and_wait => {}
                     () = async {
@@ -141,7 +175,7 @@ impl Follower {
                     } => {}
                     () = self.stop.wait() => {}
                 }
-                let next = self.base(false).await;
+                let next = self.begin(Some(&ended)).await;
                 finish.set();
                 next
             };
@@ -156,28 +190,14 @@ impl Follower {
         Ok(())
     }
 
-    /// Retries until a base is stored, or returns `None` when asked to stop. A permanent failure of the first
-    /// base ends the command, since it is most likely a mistake in the arguments.
-    async fn base(&self, is_first: bool) -> Result<Option<(Written, Stream)>, String> {
-        let (mut backoff, mut is_reported) = (Backoff::default(), false);
+    /// Retries until a restore point is stored, or returns `None` when asked to stop. `ended` tells whether
+    /// the previous stream has ended. Without one, a permanent failure ends the command, since it is most
+    /// likely a mistake in the arguments.
+    async fn begin(&self, ended: Option<&Flag>) -> Result<Option<Begun>, String> {
+        let (mut backoff, mut is_reported, is_first) = (Backoff::default(), false, ended.is_none());
         while !self.stop.is_set() {
-            let attempt = async {
-                // The cluster is spared a stream that could not be stored.
-                self.destination.check().await.map_err(Failure::Permanent)?;
-                let mut stream = self.unless_stopped(self.nodes.start()).await?;
-                let next = async || self.unless_stopped(stream.next()).await;
-                let (cluster, progress) = (&self.nodes.cluster, Progress::new("backing up"));
-                let written =
-                    write::base(&self.destination, &self.recipients, cluster, Origin::Follow, progress, next)
-                        .await?;
-                Ok::<_, Failure>((written, stream))
-            };
-            let failure = match attempt.await {
-                Ok((written, stream)) => {
-                    let (time, size) = (format_time(written.manifest.time_ms), HumanBytes(written.bytes));
-                    log(format_args!("created {}: restore point {time}, {size}", written.folder));
-                    return Ok(Some((written, stream)));
-                }
+            let failure = match self.try_begin(ended).await {
+                Ok(begun) => return Ok(Some(begun)),
                 Err(_) if self.stop.is_set() => break,
                 Err(failure) => failure,
             };
@@ -193,6 +213,61 @@ impl Follower {
         if is_first { Err("stopped before the first backup was complete".into()) } else { Ok(None) }
     }
 
+    async fn try_begin(&self, ended: Option<&Flag>) -> Result<Begun, Failure> {
+        // The cluster is spared a stream that could not be stored.
+        self.destination.check().await.map_err(Failure::Permanent)?;
+        let (mut stream, from) = self.unless_stopped(self.open_stream(ended)).await?;
+        let next = async || self.unless_stopped(self.nodes.next(&mut stream)).await;
+        let (folder, continues, verb) = match &from {
+            Some(from) => (&from.root, Some(from.continues.clone()), "continued in"),
+            None => (&self.destination, None, "created"),
+        };
+        let (cluster, progress) = (&self.nodes.cluster, Progress::new("backing up"));
+        let written =
+            write::base(folder, &self.recipients, cluster, (Origin::Follow, continues), progress, next)
+                .await?;
+        let (time_ms, size) = (written.manifest.time_ms, HumanBytes(written.bytes));
+        log(format_args!("{verb} {}: restore point {}, {size}", written.folder, format_time(time_ms)));
+        let base_age = Duration::from_millis(from.map_or(0, |from| time_ms.saturating_sub(from.base_ms)));
+        Ok(Begun { written, stream, base_age })
+    }
+
+    async fn open_stream(&self, ended: Option<&Flag>) -> Result<(Stream, Option<Resumption>), Failure> {
+        if ended.map_or(!self.options.new_base, Flag::is_set) {
+            match self.resume().await {
+                Ok(Some((stream, from))) => return Ok((stream, Some(from))),
+                Ok(None) => {}
+                Err(Failure::Permanent(reason)) => {
+                    warn(format_args!("the backup cannot be continued and needs a new base: {reason}"))
+                }
+                Err(failure) => return Err(failure),
+            }
+        }
+        let stream = self.nodes.start(None).await?;
+        // Merged replicas must list their changes before the first checkpoint, unless they already do.
+        if let Some(start) = stream.checkpoint.as_ref().filter(|_| ended.is_none_or(Flag::is_set)) {
+            self.nodes.keep(self.id.get(), start).await;
+        }
+        Ok((stream, None))
+    }
+
+    async fn resume(&self) -> Result<Option<(Stream, Resumption)>, Failure> {
+        let found = resume::find(&self.destination, &self.nodes.cluster, &self.recipients.hints).await;
+        let Some(from) = found.map_err(Failure::Permanent)? else { return Ok(None) };
+        self.id.set(from.checkpoint.follower);
+        Ok(Some((self.nodes.start(Some(&from.checkpoint.stream)).await?, from)))
+    }
+
+    /// The cluster may discard the changes before a checkpoint only once that is stored.
+    async fn store_checkpoint(&self, written: &Written, objects: u64, stream: Option<Bytes>) {
+        let Some(stream) = stream else { return };
+        let checkpoint = Checkpoint { follower: self.id.get(), objects, stream };
+        match written.folder.put(checkpoint::NAME, checkpoint.encode(&written.manifest.id)).await {
+            Ok(()) => self.nodes.keep(checkpoint.follower, &checkpoint.stream).await,
+            Err(reason) => warn(reason),
+        }
+    }
+
     async fn unless_stopped<T>(&self, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
         tokio::select! {
             result = work => result,
@@ -204,7 +279,7 @@ impl Follower {
     async fn receive(
         &self,
         mut stream: Stream,
-        chunks: mpsc::Sender<Chunk>,
+        chunks: mpsc::Sender<Queued>,
         finish: &Flag,
     ) -> Result<(), Failure> {
         let mut timeout = std::pin::pin!(async {
@@ -213,14 +288,16 @@ impl Follower {
         });
         let (mut encoder, mut flushed, mut missing) = (Encoder::default(), Instant::now(), Vec::new());
         let (mut finish_ms, mut final_cuts) = (None, 0);
+        let (mut checkpointed, mut bytes) = (Instant::now(), 0);
         loop {
             let batch = tokio::select! {
-                batch = stream.next() => batch,
+                batch = self.nodes.next(&mut stream) => batch,
                 () = &mut timeout => Err(Failure::Temporary("the cluster made no final cut".into())),
             };
-            let mut is_last = batch.is_err();
+            let (mut is_last, mut checkpoint) = (batch.is_err(), None);
             if let Ok(batch) = &batch {
                 write::append(&mut encoder, batch);
+                bytes += batch.records.iter().map(Bytes::len).sum::<usize>();
             }
             if let Ok(Batch { cut: Some(cut), .. }) = &batch {
                 if cut.missing != missing {
@@ -232,15 +309,22 @@ impl Follower {
                     let is_later = cut.began_ms >= *finish_ms.get_or_insert_with(now_ms);
                     is_last = final_cuts >= *if is_later { FINAL_CUTS.start() } else { FINAL_CUTS.end() };
                 }
+                let is_due = checkpointed.elapsed() >= REPORT_INTERVAL || bytes >= CHECKPOINT_BYTES;
+                // After a renewal, the checkpoints that count are those of the new backup.
+                if (is_due && !finish.is_set()) || (is_last && self.stop.is_set()) {
+                    (checkpoint, checkpointed, bytes) = (stream.checkpoint.clone(), Instant::now(), 0);
+                }
             }
             // Behind a waiting chunk, the next one is filled further, so that the queue's capacity is used.
             let is_due = flushed.elapsed() >= self.options.interval && chunks.capacity() == QUEUED_CHUNKS;
-            if encoder.has_cut() && (is_due || is_last) {
+            if encoder.has_cut() && (is_due || is_last || checkpoint.is_some()) {
                 encoder.flush();
                 flushed = Instant::now();
             }
-            while let Some(chunk) = encoder.next_chunk() {
-                chunks.send(chunk).await.map_err(|_| Failure::Permanent("the backup is gone".into()))?;
+            let mut full = std::iter::from_fn(|| encoder.next_chunk()).peekable();
+            while let Some(chunk) = full.next() {
+                let queued = (chunk, checkpoint.take_if(|_| full.peek().is_none()));
+                chunks.send(queued).await.map_err(|_| Failure::Permanent("the backup is gone".into()))?;
             }
             if is_last {
                 return batch.map(drop);
@@ -250,11 +334,17 @@ impl Follower {
 
     /// Stores the chunks one by one, so that no crash leaves a hole. Returns the last restore point, or
     /// `None` if the backup was deleted meanwhile.
-    async fn upload(&self, written: &Written, mut chunks: mpsc::Receiver<Chunk>) -> Option<u64> {
+    async fn upload(
+        &self,
+        written: &Written,
+        first: Option<Bytes>,
+        mut chunks: mpsc::Receiver<Queued>,
+    ) -> Option<u64> {
         let (mut sequence, mut last_ms) = (written.manifest.objects, written.manifest.time_ms);
+        self.store_checkpoint(written, sequence, first).await;
         self.nodes.report(Some(last_ms)).await;
         let mut reported = Instant::now();
-        while let Some(chunk) = chunks.recv().await {
+        while let Some((chunk, checkpoint)) = chunks.recv().await {
             let (name, id) = (Name::Changes { sequence, cut_ms: chunk.cut_ms }, written.manifest.id.clone());
             let recipients = self.recipients.clone();
             let encode = move || recipients.encrypt(object::encode(&id, sequence, &chunk)?);
@@ -271,6 +361,7 @@ impl Follower {
                 backoff.pause().await;
             }
             (sequence, last_ms) = (sequence + 1, name.cut_ms().unwrap_or(last_ms));
+            self.store_checkpoint(written, sequence, checkpoint).await;
             if has_failed {
                 log(format_args!("{} is writable again", written.folder));
             }

@@ -3,6 +3,7 @@
 use chrono::NaiveDateTime;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
+use crate::format::checkpoint;
 use crate::format::manifest::{self, Manifest};
 use crate::format::object::Name;
 use crate::store::{Listing, Object, Store};
@@ -21,7 +22,7 @@ fn started_ms(id: &str) -> Option<u64> {
     time.and_utc().timestamp_millis().try_into().ok()
 }
 
-/// One backup's folder.
+/// The folder of a backup or of a continuation.
 pub struct Backup {
     /// The name of the folder, or `.` if it is the store itself.
     pub name: String,
@@ -32,6 +33,19 @@ pub struct Backup {
     pub objects: Vec<Name>,
     /// `Ok(None)` if the backup is being written or was interrupted.
     pub manifest: Result<Option<Manifest>, String>,
+    /// The name of the backup's folder, also for a continuation inside it.
+    pub root: String,
+    /// What a continuation follows, from the backup's base on.
+    pub earlier: Result<Vec<Part>, String>,
+    folders: Vec<String>,
+}
+
+/// The first objects of a folder.
+#[derive(Clone)]
+pub struct Part {
+    pub store: Store,
+    pub manifest: Manifest,
+    pub objects: Vec<Name>,
 }
 
 impl Backup {
@@ -39,7 +53,7 @@ impl Backup {
         let is_ours = |file: &Object| {
             let name = file.name.strip_suffix(".tmp").and_then(|name| Some(name.rsplit_once('.')?.0));
             let name = name.unwrap_or(&file.name);
-            name == manifest::NAME || Name::parse(name).is_some()
+            name == manifest::NAME || name == checkpoint::NAME || Name::parse(name).is_some()
         };
         let files: Vec<Object> = listing.objects.into_iter().filter(is_ours).collect();
         let mut objects: Vec<Name> = files.iter().filter_map(|file| Name::parse(&file.name)).collect();
@@ -53,7 +67,66 @@ impl Backup {
             }),
             false => Ok(None),
         };
-        Backup { name, store, files, objects, manifest }
+        Backup {
+            root: name.clone(),
+            name,
+            store,
+            files,
+            objects,
+            manifest,
+            earlier: Ok(Vec::new()),
+            folders: listing.folders,
+        }
+    }
+
+    /// The backup in a folder, and its continuations.
+    async fn with_continuations(name: String, store: Store) -> Result<Vec<Backup>, String> {
+        let mut all = vec![Backup::inspect(name.clone(), store.clone()).await?];
+        for folder in
+            std::mem::take(&mut all[0].folders).into_iter().filter(|name| started_ms(name).is_some())
+        {
+            all.push(Backup {
+                root: name.clone(),
+                ..Backup::inspect(folder.clone(), store.child(&folder)).await?
+            });
+        }
+        for index in 0..all.len() {
+            all[index].earlier = all[index].find_earlier(&all);
+        }
+        Ok(all)
+    }
+
+    fn find_earlier(&self, all: &[Backup]) -> Result<Vec<Part>, String> {
+        let (mut parts, mut later) = (Vec::new(), self);
+        while let Some(continues) = later.complete().and_then(|manifest| manifest.continues.as_ref()) {
+            let mut complete = all.iter().filter_map(|backup| Some((backup, backup.complete()?)));
+            let found = complete.find(|(_, manifest)| manifest.id == continues.id && parts.len() < all.len());
+            let Some((backup, manifest)) = found else {
+                let advice = if all.len() == 1 {
+                    "name the folder that contains it"
+                } else {
+                    "its manifest is missing or damaged"
+                };
+                return Err(format!("{} continues {}: {advice}", later.store, continues.id));
+            };
+            let objects = backup.first_objects(manifest, continues.objects)?.to_vec();
+            parts.push(Part { store: backup.store.clone(), manifest: manifest.clone(), objects });
+            later = backup;
+        }
+        parts.reverse();
+        Ok(parts)
+    }
+
+    pub fn first_objects(&self, manifest: &Manifest, count: u64) -> Result<&[Name], String> {
+        let (readable, error) = self.readable(manifest);
+        let next = Name::Changes { sequence: readable.len() as u64, cut_ms: None };
+        let missing = || format!("{} is missing", self.store.locate(&next.to_string()));
+        readable.get(..count as usize).ok_or_else(|| error.unwrap_or_else(missing))
+    }
+
+    /// For a continuation: the part with the backup's base.
+    pub fn first_part(&self) -> Option<&Part> {
+        self.earlier.as_ref().ok()?.first()
     }
 
     /// Looks twice at a backup that seems damaged: a listing can miss an object that is written meanwhile.
@@ -95,14 +168,14 @@ impl Backup {
     /// The damage that shows without reading the objects.
     pub fn damage(&self) -> Option<String> {
         match &self.manifest {
-            Ok(manifest) => self.readable(manifest.as_ref()?).1,
+            Ok(manifest) => self.readable(manifest.as_ref()?).1.or(self.earlier.as_ref().err().cloned()),
             Err(error) => Some(error.clone()),
         }
     }
 
     /// The first and last restore point, ending before any missing object.
     pub fn points(&self) -> Option<(u64, u64)> {
-        let manifest = self.complete()?;
+        let manifest = self.complete().filter(|_| self.earlier.is_ok())?;
         let (readable, _) = self.readable(manifest);
         let last_ms = last_cut_ms(readable).unwrap_or(manifest.time_ms);
         (readable.len() as u64 >= manifest.objects).then_some((manifest.time_ms, last_ms))
@@ -139,20 +212,20 @@ fn last_cut_ms(objects: &[Name]) -> Option<u64> {
 }
 
 /// The backups in the store's folders, oldest first, or the store itself if it is one backup's folder.
+/// Each continuation counts as a backup.
 pub async fn scan(store: &Store) -> Result<Vec<Backup>, String> {
     let listing = store.list().await?;
-    if listing.objects.iter().any(|file| Name::parse(&file.name).is_some()) {
-        return Ok(vec![Backup::inspect(".".into(), store.clone()).await?]);
-    }
     let mut folders: Vec<String> =
         listing.folders.into_iter().filter(|name| started_ms(name).is_some()).collect();
-    if folders.is_empty() && listing.objects.iter().any(|file| file.name == manifest::NAME) {
-        return Ok(vec![Backup::inspect(".".into(), store.clone()).await?]);
-    }
     folders.sort_unstable();
-    let inspect = |name: String| Backup::inspect(name.clone(), store.child(&name));
-    let mut backups: Vec<Backup> =
-        stream::iter(folders).map(inspect).buffered(CONCURRENT_LISTINGS).try_collect().await?;
+    let is_of_backup = |file: &Object| {
+        Name::parse(&file.name).is_some() || (folders.is_empty() && file.name == manifest::NAME)
+    };
+    let inspect = |name: String| Backup::with_continuations(name.clone(), store.child(&name));
+    let mut backups = match listing.objects.iter().any(is_of_backup) {
+        true => Backup::with_continuations(".".into(), store.clone()).await?,
+        false => stream::iter(folders).map(inspect).buffered(CONCURRENT_LISTINGS).try_concat().await?,
+    };
     backups.sort_by_key(|backup| backup.complete().map(|manifest| manifest.time_ms).or(backup.started_ms()));
     Ok(backups)
 }

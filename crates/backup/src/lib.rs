@@ -29,6 +29,7 @@ mod read;
 pub mod redis;
 pub mod replay;
 pub mod restore;
+mod resume;
 mod retention;
 mod source;
 mod spool;

@@ -42,6 +42,8 @@ struct Row {
     bytes: u64,
     /// The beginnings of the public keys of an encrypted backup.
     recipients: Vec<String>,
+    /// The id of the backup or continuation that it follows.
+    continues: Option<String>,
     error: Option<String>,
 }
 
@@ -105,7 +107,8 @@ impl Report {
             let size = HumanBytes(row.bytes).to_string();
             let state =
                 format!("{}{}", row.state, if row.recipients.is_empty() { "" } else { " (encrypted)" });
-            table.push([&row.name, cluster, from, to, &size, &state].map(String::from));
+            let name = format!("{}{}", if row.continues.is_some() { "+ " } else { "" }, row.name);
+            table.push([&name, cluster, from, to, &size, &state].map(String::from));
         }
         let width = |column: usize| table.iter().map(|row| row[column].chars().count()).max().unwrap_or(0);
         let widths: [usize; 6] = std::array::from_fn(|column| width(column).min(80));
@@ -135,6 +138,7 @@ impl Row {
             to: points.map(|(_, last_ms)| format_time(last_ms)),
             bytes: backup.bytes(),
             recipients: manifest.map(|manifest| manifest.recipients.clone()).unwrap_or_default(),
+            continues: manifest.and_then(|manifest| Some(manifest.continues.as_ref()?.id.clone())),
             error,
         }
     }

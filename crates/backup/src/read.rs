@@ -8,7 +8,7 @@ use crate::dataset::Dataset;
 use crate::encryption::{self, Identities};
 use crate::format::frames::{Decoder, Frame};
 use crate::format::object::{self, Name};
-use crate::inventory::{self, Backup};
+use crate::inventory::{self, Backup, Part};
 use crate::progress::Progress;
 use crate::replay::{Error, SortedReplay};
 use crate::source::warn_of_missing;
@@ -104,14 +104,20 @@ pub(crate) async fn records(
         (None, Some(error)) => return Err(error),
         (None, None) => readable,
     };
-    let locate = |name: Name| backup.store.locate(&name.to_string());
-    let damaged = |name: Name, reason: String| Error::Invalid(reason).describe(locate(name));
-    let mut apply = |name: Name, record| apply(record).map_err(|error| error.describe(locate(name)));
-    let fetch = |&name: &Name| {
-        let (id, identities) = (manifest.id.clone(), manifest.is_encrypted().then(|| identities.clone()));
+    let own = Part { store: backup.store.clone(), manifest: manifest.clone(), objects: needed.to_vec() };
+    let parts = backup.earlier.as_ref()?.iter().chain([&own]);
+    let objects = Vec::from_iter(parts.flat_map(|part| part.objects.iter().map(move |name| (part, *name))));
+    let first_own = objects.len() - needed.len();
+    let locate = |index: usize| objects[index].0.store.locate(&objects[index].1.to_string());
+    let damaged = |index: usize, reason: String| Error::Invalid(reason).describe(locate(index));
+    let mut apply = |index: usize, record| apply(record).map_err(|error| error.describe(locate(index)));
+    let fetch = |index: usize| {
+        let (part, name) = objects[index];
+        let (id, identities) =
+            (part.manifest.id.clone(), manifest.is_encrypted().then(|| identities.clone()));
         async move {
             let max_bytes = object::MAX_BYTES + identities.as_ref().map_or(0, |_| encryption::OVERHEAD_BYTES);
-            let mut object = backup.store.get(&name.to_string(), max_bytes).await?;
+            let mut object = part.store.get(&name.to_string(), max_bytes).await?;
             let decode = move || {
                 if let Some(identities) = identities {
                     object = identities.decrypt(&object)?;
@@ -119,23 +125,24 @@ pub(crate) async fn records(
                 object::decode(&id, name, &object)
             };
             let chunk = blocking(decode).await;
-            Ok::<_, String>((name, chunk.map_err(|reason| format!("{} {reason}", locate(name)))?))
+            Ok::<_, String>((index, chunk.map_err(|reason| format!("{} {reason}", locate(index)))?))
         }
     };
-    let mut chunks = stream::iter(needed).map(fetch).buffered(CONCURRENT_READS);
+    let mut chunks = stream::iter(0..objects.len()).map(fetch).buffered(CONCURRENT_READS);
     let progress = Progress::new("reading");
     let (mut decoder, mut reached_ms) = (Decoder::default(), None);
     // Changes wait here until a cut shows that they precede the restore point.
     let mut pending = Spool::default();
     while let Some(chunk) = chunks.next().await {
-        let (name, chunk) = chunk?;
+        let (index, chunk) = chunk?;
         decoder.feed(&chunk);
-        while let Some(frame) = decoder.next_frame().map_err(|reason| damaged(name, reason))? {
+        while let Some(frame) = decoder.next_frame().map_err(|reason| damaged(index, reason))? {
             match (frame, reached_ms) {
-                (Frame::Record(record), None) => apply(name, record)?,
+                (Frame::Record(record), None) => apply(index, record)?,
+                (Frame::Cut { .. }, _) if index < first_own => {}
                 (Frame::Record(record), Some(_)) => {
                     pending
-                        .write([name.sequence(), record.len() as u64].map(u64::to_le_bytes).as_flattened())?;
+                        .write([index as u64, record.len() as u64].map(u64::to_le_bytes).as_flattened())?;
                     pending.write(&record)?;
                 }
                 (Frame::Cut { time_ms }, Some(reached_ms)) if time_ms > to_ms => return Ok(reached_ms),
@@ -143,17 +150,20 @@ pub(crate) async fn records(
                     let pending = std::mem::take(&mut pending);
                     let mut reader = pending.read_from(0);
                     while reader.offset < pending.len() {
-                        let [sequence, length] = reader.numbers()?;
-                        apply(needed[sequence as usize], reader.bytes(length as usize)?)?;
+                        let [index, length] = reader.numbers()?;
+                        apply(index as usize, reader.bytes(length as usize)?)?;
                     }
                     reached_ms = Some(time_ms);
                 }
             }
         }
-        if name.sequence() + 1 == manifest.objects && reached_ms != Some(manifest.time_ms) {
-            return Err(damaged(name, "it does not end with the cut that the manifest names".into()));
+        if index >= first_own
+            && (index - first_own) as u64 + 1 == manifest.objects
+            && reached_ms != Some(manifest.time_ms)
+        {
+            return Err(damaged(index, "it does not end with the cut that the manifest names".into()));
         }
-        progress.set(name.sequence() + 1, needed.len() as u64);
+        progress.set(index as u64 + 1, objects.len() as u64);
     }
     Ok(reached_ms.expect("the base was read, and it ends with a cut"))
 }

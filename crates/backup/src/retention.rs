@@ -37,7 +37,17 @@ pub fn expired<'a>(backups: &'a [Backup], cluster: &str, now_ms: u64, retain_ms:
         }
         Err(_) => false,
     };
-    backups.iter().filter(is_expired).collect()
+    // A backup and its continuations go together, the latest first.
+    let is_needed = |root: &str| {
+        backups.iter().any(|other| other.root == root && other.manifest != Ok(None) && !is_expired(&other))
+    };
+    let goes = |backup: &&Backup| {
+        is_expired(backup)
+            && (!is_needed(&backup.root) || (backup.root != backup.name && backup.manifest == Ok(None)))
+    };
+    let (roots, continuations): (Vec<_>, Vec<_>) =
+        backups.iter().filter(goes).partition(|backup| backup.root == backup.name);
+    continuations.into_iter().rev().chain(roots).collect()
 }
 
 /// Deletes the changes from the newest on, then the manifest, then the base. An interruption thus leaves a

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::time::Duration;
 
+use bytes::Bytes;
 use consort_client::connection::{Connection, Login};
 use consort_client::status::Status;
 use consort_client::terminal;
@@ -15,6 +16,8 @@ use crate::arguments::Cluster;
 use crate::progress::Progress;
 use crate::replay::SortedReplay;
 
+/// The pauses between these add up to about 45 seconds.
+pub const ATTEMPTS: u32 = 9;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longer than a node's own request timeout. `BACKUP NEXT` replies within a second even without news.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -76,24 +79,86 @@ impl Nodes {
         Ok(nodes)
     }
 
-    pub async fn start(&self) -> Result<Stream, Failure> {
+    /// Begins a stream, or continues one from its checkpoint.
+    pub async fn start(&self, from: Option<&Bytes>) -> Result<Stream, Failure> {
         let mut stream = self.any().await.map_err(Failure::Temporary)?;
-        let started = stream.request(&["BACKUP", "START"]).await;
+        let started = match from {
+            Some(checkpoint) => stream.request(&[&b"BACKUP"[..], b"START", b"FROM", checkpoint]).await,
+            None => match stream.request(&["BACKUP", "START", "RESUMABLE"]).await {
+                // The cluster's version may be too old.
+                Err(Failure::Permanent(_)) => stream.request(&["BACKUP", "START"]).await,
+                started => started,
+            },
+        };
         if started.is_err() {
             // This node may be cut off from the majority.
             self.addresses.borrow_mut().rotate_left(1);
         }
-        started.map(|_| stream)
+        if let Value::Bulk(checkpoint) = started? {
+            stream.checkpoint = Some(checkpoint);
+        }
+        Ok(stream)
+    }
+
+    /// Returns the stream's next batch. If its node fails, another one continues it.
+    pub async fn next(&self, stream: &mut Stream) -> Result<Batch, Failure> {
+        let (mut outcome, mut backoff) = (stream.next().await, Backoff::default());
+        while let (Err(Failure::Temporary(reason)), Some(checkpoint)) = (&outcome, &stream.checkpoint)
+            && stream.failures + 1 < ATTEMPTS
+        {
+            terminal::error(format_args!("warning: {reason}; continuing on any node"));
+            stream.failures += 1;
+            if self.addresses.borrow().front() == Some(&stream.address) {
+                self.addresses.borrow_mut().rotate_left(1);
+            }
+            backoff.pause().await;
+            outcome = match self.start(Some(checkpoint)).await {
+                Ok(Stream { address, connection, .. }) => {
+                    (stream.address, stream.connection) = (address, connection);
+                    stream.next().await
+                }
+                Err(Failure::Permanent(reason)) => return Err(Failure::Temporary(reason)),
+                Err(failure) => Err(failure),
+            };
+        }
+        outcome
+    }
+
+    /// Replays the stream up to its first cut, whose time is returned too.
+    pub async fn replay(&self, stream: &mut Stream) -> Result<(SortedReplay, u64), Failure> {
+        let (mut replay, progress) = (SortedReplay::default(), Progress::new("backing up"));
+        loop {
+            let batch = self.next(stream).await?;
+            progress.set(batch.progress.copied_bytes, batch.progress.total_bytes);
+            let applied = batch.records.iter().try_for_each(|record| replay.apply(record));
+            applied.map_err(|error| {
+                Failure::Permanent(error.describe(format_args!("the data from {}", stream.address)))
+            })?;
+            if let Some(cut) = batch.cut {
+                return Ok((replay, cut.time_ms));
+            }
+        }
+    }
+
+    /// Has the cluster keep the changes after a checkpoint, in place of this follower's previous one.
+    pub async fn keep(&self, follower: u64, checkpoint: &[u8]) {
+        let id = (follower as i64).to_string();
+        if let Err(reason) = self.send_report(&[b"CHECKPOINT", id.as_bytes(), checkpoint]).await {
+            terminal::error(format_args!("warning: the cluster has not recorded the checkpoint: {reason}"));
+        }
+    }
+
+    async fn send_report(&self, arguments: &[&[u8]]) -> Result<Value, String> {
+        let command = [&[&b"BACKUP"[..], b"REPORT"], arguments].concat();
+        let report =
+            async { self.any().await?.request(&command).await.map_err(|failure| failure.to_string()) };
+        tokio::time::timeout(REPORT_TIMEOUT, report).await.unwrap_or(Err("timed out".into()))
     }
 
     /// Tells the cluster the time of a stored restore point, or with `None` that a backup failed.
     pub async fn report(&self, saved_ms: Option<u64>) {
         let outcome = saved_ms.map_or("FAILED".into(), |time_ms| time_ms.to_string());
-        let report = async {
-            let reply = self.any().await?.request(&["BACKUP", "REPORT", &outcome]).await;
-            reply.map_err(|failure| failure.to_string())
-        };
-        let reported = tokio::time::timeout(REPORT_TIMEOUT, report).await.unwrap_or(Err("timed out".into()));
+        let reported = self.send_report(&[outcome.as_bytes()]).await;
         if let (Err(reason), Some(_)) = (reported, saved_ms) {
             terminal::error(format_args!(
                 "warning: the backup is stored, but INFO may not show it: {reason}"
@@ -106,7 +171,15 @@ impl Nodes {
         let (addresses, mut failures) = (self.addresses.borrow().clone(), Vec::new());
         for address in addresses {
             match self.open(&address).await {
-                Ok(connection) => return Ok(Stream { address, connection }),
+                Ok(connection) => {
+                    return Ok(Stream {
+                        address,
+                        connection,
+                        checkpoint: None,
+                        failures: 0,
+                        copied_bytes: 0,
+                    });
+                }
                 Err(reason) => failures.push(reason),
             }
         }
@@ -141,34 +214,33 @@ impl Nodes {
 pub struct Stream {
     address: String,
     connection: Connection,
+    /// The point after the last batch, if the cluster can continue from there.
+    pub checkpoint: Option<Bytes>,
+    /// The failures since the last cut, or since `copied_bytes` rose.
+    pub failures: u32,
+    copied_bytes: u64,
 }
 
 impl Stream {
-    pub async fn next(&mut self) -> Result<Batch, Failure> {
+    async fn next(&mut self) -> Result<Batch, Failure> {
         let batch = Batch::from_value(self.request(&["BACKUP", "NEXT"]).await?);
-        batch.ok_or_else(|| {
+        let batch = batch.ok_or_else(|| {
             Failure::Permanent(format!("{} sent an unexpected reply to BACKUP NEXT", self.address))
-        })
-    }
-
-    /// Replays the stream up to its first cut, whose time is returned too.
-    pub async fn replay(&mut self) -> Result<(SortedReplay, u64), Failure> {
-        let (mut replay, progress) = (SortedReplay::default(), Progress::new("backing up"));
-        loop {
-            let batch = self.next().await?;
-            progress.set(batch.progress.copied_bytes, batch.progress.total_bytes);
-            let applied = batch.records.iter().try_for_each(|record| replay.apply(record));
-            applied.map_err(|error| {
-                Failure::Permanent(error.describe(format_args!("the data from {}", self.address)))
-            })?;
-            if let Some(cut) = batch.cut {
-                return Ok((replay, cut.time_ms));
-            }
+        })?;
+        self.checkpoint.clone_from(&batch.checkpoint);
+        if batch.cut.is_some() || batch.progress.copied_bytes > self.copied_bytes {
+            (self.failures, self.copied_bytes) = (0, batch.progress.copied_bytes);
         }
+        for group in &batch.copied_again {
+            terminal::error(format_args!(
+                "warning: {group} is copied again, because its changes are not available"
+            ));
+        }
+        Ok(batch)
     }
 
-    async fn request(&mut self, command: &[&str]) -> Result<Value, Failure> {
-        match self.connection.request(command, REQUEST_TIMEOUT).await {
+    async fn request(&mut self, command: &[impl AsRef<[u8]>]) -> Result<Value, Failure> {
+        match self.connection.request_bytes(command, REQUEST_TIMEOUT).await {
             Ok(Value::Error(text)) => {
                 Err(Failure::from_reply(&text, format!("{} replied: {text}", self.address)))
             }

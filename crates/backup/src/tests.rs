@@ -11,6 +11,7 @@ use consort_testing::Folder;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::encryption::{Decrypt, Encrypt, Identities, Recipients};
+use crate::format::checkpoint::{self, Checkpoint};
 use crate::format::frames::{CHUNK_BYTES, Encoder};
 use crate::format::manifest::{Manifest, Origin};
 use crate::format::object::{self, Name};
@@ -18,7 +19,7 @@ use crate::progress::Progress;
 use crate::source::Failure;
 use crate::store::Store;
 use crate::time::{DAY_MS, now_ms};
-use crate::{inventory, list, read, retention, write};
+use crate::{inventory, list, read, resume, retention, write};
 
 /// A destination whose times count from the start of the test, as those in folder names must.
 struct Destination {
@@ -67,7 +68,7 @@ impl Destination {
     ) -> Result<write::Written, Failure> {
         let mut batches = batches.into_iter();
         let next = async || batches.next().ok_or(Failure::Temporary("ended".into()));
-        write::base(&self.store(), &self.recipients, cluster, origin, Progress::hidden(), next).await
+        write::base(&self.store(), &self.recipients, cluster, (origin, None), Progress::hidden(), next).await
     }
 
     /// Writes a base at `first`, and an object for each list of later cuts. A record is its cut's time.
@@ -84,6 +85,21 @@ impl Destination {
             written.folder.put(&name, self.recipients.encrypt(object).unwrap()).await.unwrap();
         }
         self.path.join(written.manifest.id)
+    }
+
+    /// Continues the latest backup, which is in `folder`, after this many of its objects.
+    async fn continuation(&self, folder: &Path, objects: u64, time: u64) -> Result<PathBuf, String> {
+        let id = folder.file_name().unwrap().to_str().unwrap();
+        fs::write(
+            folder.join(checkpoint::NAME),
+            Checkpoint { follower: 1, objects, stream: "s".into() }.encode(id),
+        )
+        .unwrap();
+        let from = resume::find(&self.store(), "c", &self.recipients.hints).await?.unwrap();
+        let next = async || Ok(batch(time.to_string(), Some(self.start_ms + time)));
+        let origin = (Origin::Follow, Some(from.continues));
+        let written = write::base(&from.root, &self.recipients, "c", origin, Progress::hidden(), next).await;
+        Ok(written.unwrap().folder.to_string().into())
     }
 
     async fn records(&self, to: Option<u64>) -> Result<Vec<Bytes>, String> {
@@ -221,7 +237,7 @@ async fn forged_headers_with_valid_checksums_are_refused() {
     destination.expect_error(base, "belongs to another backup").await;
     fs::write(path, Manifest { time_ms: u64::MAX, ..manifest }.encode()).unwrap();
     destination.expect_error(base, "does not end with the cut").await;
-    fs::write(path, r#"{"format": 3, "other": []}"#).unwrap();
+    fs::write(path, r#"{"format": 4, "other": []}"#).unwrap();
     destination.expect_error(path, "use a newer release").await;
 }
 
@@ -345,4 +361,33 @@ fn unusable_keys_are_explained_and_never_quoted() {
         let error = result.unwrap_err();
         assert!(error.contains(expected) && !error.contains(&secret[20..40]), "{error}");
     }
+}
+
+#[tokio::test]
+async fn continuations_follow_their_checkpoints_and_expire_with_their_backup() {
+    let (mut destination, (public, secret)) = (Destination::new(), key_pair());
+    destination.encrypt_to(&public).unwrap();
+    destination.decrypt_with(&secret).unwrap();
+    let root = destination.backup(Origin::Follow, 10, &[&[20], &[30]]).await;
+    assert!(
+        destination.continuation(&root, 4, 40).await.unwrap_err().contains("changes-00000003 is missing")
+    );
+    let second = destination.continuation(&root, 2, 40).await.unwrap();
+    let third = destination.continuation(&second, 1, 50).await.unwrap();
+    for (to, records) in [(35, "10 20 30"), (45, "10 20 40"), (55, "10 20 40 50")] {
+        assert_eq!(destination.text(Some(to)).await.unwrap(), records);
+    }
+    assert_eq!(destination.prune(1000, 1).await, 0);
+
+    let refusal = async |hints| resume::find(&destination.store(), "c", hints).await.err().unwrap();
+    assert!(refusal(&[]).await.contains("other recipients"));
+    fs::copy(second.join(checkpoint::NAME), third.join(checkpoint::NAME)).unwrap();
+    assert!(refusal(&destination.recipients.hints).await.contains("damaged checkpoint"));
+    fs::remove_file(root.join("base-00000000")).unwrap();
+    destination.expect_error(&root.join("base-00000000"), "is missing").await;
+    assert!(destination.continuation(&third, 1, 60).await.unwrap_err().contains("is missing"));
+
+    let newest = destination.backup(Origin::Follow, 70, &[]).await;
+    assert_eq!(destination.prune(1000, 1).await, 3);
+    assert_eq!(files(&destination.path), [newest]);
 }

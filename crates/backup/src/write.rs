@@ -6,7 +6,7 @@ use tokio::sync::mpsc;
 
 use crate::encryption::Recipients;
 use crate::format::frames::{Chunk, Encoder};
-use crate::format::manifest::{self, Manifest, Origin};
+use crate::format::manifest::{self, Continues, Manifest, Origin};
 use crate::format::object::{self, Name};
 use crate::inventory::{self, Backup};
 use crate::progress::Progress;
@@ -31,7 +31,7 @@ pub async fn base(
     destination: &Store,
     recipients: &Recipients,
     cluster: &str,
-    origin: Origin,
+    (origin, continues): (Origin, Option<Continues>),
     progress: Progress,
     next: impl AsyncFnMut() -> Result<Batch, Failure>,
 ) -> Result<Written, Failure> {
@@ -45,7 +45,7 @@ pub async fn base(
         let (sizes, CutSummary { time_ms, missing, .. }) = (sizes.map_err(Failure::Permanent)?, cut?);
         let (id, cluster, release) = (id.clone(), cluster.into(), env!("CARGO_PKG_VERSION").into());
         let (objects, recipients) = (sizes.len() as u64, recipients.hints.clone());
-        let manifest = Manifest { id, cluster, release, origin, time_ms, objects, recipients };
+        let manifest = Manifest { id, cluster, release, origin, time_ms, objects, recipients, continues };
         let encoded = manifest.encode();
         let bytes = sizes.iter().sum::<u64>() + encoded.len() as u64;
         folder.put(manifest::NAME, encoded).await.map_err(Failure::Permanent)?;

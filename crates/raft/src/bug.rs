@@ -248,6 +248,14 @@ consort_core::enum_with_all! {
         FullNodeKeepsGrowing,
         /// A primary that hears no other node removes its replicas from the in-sync set.
         DeafPrimaryExpels,
+        /// A move that resumes overlooks the keys written since its checkpoint.
+        MoveResumesWithoutChanges,
+        /// A move stores no checkpoints, so each attempt copies everything.
+        MoveStartsAgain,
+        /// A merged replica continues another's tap without sending what has changed in between.
+        TapResumesWithoutChanges,
+        /// Replicas trim their logs past the checkpoints of absent readers.
+        LogTrimmedPastCheckpoint,
         /// A forward is sent again when its link changes its route.
         ForwardResentOnNewRoute,
         /// A node outside a keyspace's regions relays between two of its replicas.

@@ -52,6 +52,7 @@ pub fn targets() -> [Target; 4] {
         time_ms: 5,
         objects: 2,
         recipients: Vec::new(),
+        continues: None,
     };
     let contents = contents();
     let streams: Vec<_> = contents.iter().map(|content| framed(&records(content))).collect();

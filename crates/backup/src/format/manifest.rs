@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{ENCRYPTED_VERSION, VERSION, check_version};
+use super::{CONTINUATION_VERSION, ENCRYPTED_VERSION, VERSION, check_version};
 
 pub const NAME: &str = "manifest.json";
 pub const MAX_BYTES: u64 = 64 << 10;
@@ -26,6 +26,17 @@ pub struct Manifest {
     /// The beginnings of the public keys to which the objects are encrypted. Absent in format 1.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub recipients: Vec<String>,
+    /// Only in format 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub continues: Option<Continues>,
+}
+
+/// A continuation's records follow this many objects of the folder whose manifest has this id.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Continues {
+    pub id: String,
+    pub objects: u64,
 }
 
 /// The command that made a backup.
@@ -54,7 +65,10 @@ impl Manifest {
     pub fn decode(bytes: &[u8]) -> Result<Manifest, String> {
         let damaged = |error: serde_json::Error| format!("is damaged: {error}");
         let file: serde_json::Value = serde_json::from_slice(bytes).map_err(damaged)?;
-        check_version(file["format"].as_u64().ok_or("is damaged: it names no format")?, ENCRYPTED_VERSION)?;
+        check_version(
+            file["format"].as_u64().ok_or("is damaged: it names no format")?,
+            CONTINUATION_VERSION,
+        )?;
         let File::<Manifest> { format, checksum, backup } = serde_json::from_value(file).map_err(damaged)?;
         if checksum != backup.checksum() {
             return Err("is damaged: its checksum is wrong".into());
@@ -73,7 +87,11 @@ impl Manifest {
     }
 
     fn format(&self) -> u64 {
-        u64::from(if self.is_encrypted() { ENCRYPTED_VERSION } else { VERSION })
+        u64::from(match self.continues {
+            Some(_) => CONTINUATION_VERSION,
+            None if self.is_encrypted() => ENCRYPTED_VERSION,
+            None => VERSION,
+        })
     }
 
     fn checksum(&self) -> String {

@@ -3,7 +3,11 @@
 //! The records of a backup stream are opaque here. They are [framed](frames) into one byte sequence, which is
 //! divided into compressed [objects](object). The [manifest] is written after the objects of the base, and
 //! makes them a backup. Objects with changes may follow it.
+//!
+//! A *continuation* has the same form, in a folder inside the backup's. Its records follow those up to an
+//! earlier folder's [checkpoint], so its base holds only the changes since then.
 
+pub mod checkpoint;
 pub mod frames;
 pub mod manifest;
 pub mod object;
@@ -12,6 +16,8 @@ pub mod object;
 pub const VERSION: u32 = 1;
 /// The version in the manifest of an encrypted backup, so that earlier releases ask for a newer one.
 const ENCRYPTED_VERSION: u32 = 2;
+/// The version in the manifest of a continuation, encrypted or not.
+const CONTINUATION_VERSION: u32 = 3;
 
 fn check_version(version: u64, latest: u32) -> Result<(), String> {
     match version {

@@ -96,6 +96,15 @@ impl MergedTable {
         if let Some(marks) = &mut self.marks {
             mark_element(marks, key, crdt_kind, name);
         }
+        if let Some(names) = &mut self.changed_names {
+            names.push(key, crdt_kind, name);
+        }
+        self.record_element(key, crdt_kind, name);
+    }
+
+    /// Records the element's current state, whether or not it has changed.
+    #[inline]
+    pub fn record_element(&mut self, key: &[u8], crdt_kind: CrdtKind, name: &[u8]) {
         if let Some(mut recorded) = self.recorded.take() {
             recorded.push(
                 crdt_kind as u8,
@@ -111,6 +120,9 @@ impl MergedTable {
         if let Some(marks) = &mut self.marks {
             marks.mark(key);
         }
+        if let Some(names) = &mut self.changed_names {
+            names.push(key, CrdtKind::String, b"");
+        }
         if let Some(recorded) = &mut self.recorded {
             let mut encoded_offset = Vec::new();
             varint::put(&mut encoded_offset, offset as u64);
@@ -124,17 +136,22 @@ impl MergedTable {
         if let Some(marks) = &mut self.marks {
             marks.mark(key);
         }
-        let Some(mut recorded) = self.recorded.take() else { return };
+        if self.recorded.is_none() && self.changed_names.is_none() {
+            return;
+        }
+        let (mut recorded, mut names) = (self.recorded.take(), self.changed_names.take());
+        let mut record = |name: &[u8]| {
+            recorded.iter_mut().for_each(|recorded| recorded.push(crdt_kind as u8, [key, name, b""]));
+            names.iter_mut().for_each(|names| names.push(key, crdt_kind, name));
+        };
         match self.table_of(crdt_kind).get(key).map(|entry| entry.value) {
             Some(ValueRef::Collection(collection)) => {
-                collection
-                    .elements()
-                    .for_each(|element| recorded.push(crdt_kind as u8, [key, element.name, b""]));
+                collection.elements().for_each(|element| record(element.name));
             }
-            Some(ValueRef::String(_)) => recorded.push(crdt_kind as u8, [key, b"", b""]),
+            Some(ValueRef::String(_)) => record(b""),
             None => {}
         }
-        self.recorded = Some(recorded);
+        (self.recorded, self.changed_names) = (recorded, names);
     }
 
     /// On error, the earlier changes of the chunk have been applied.

@@ -28,6 +28,7 @@
 mod apply;
 pub mod bounded;
 pub mod change;
+mod changed_names;
 mod conflicts;
 mod copy;
 mod delta;
@@ -45,6 +46,7 @@ mod vector;
 pub(crate) mod view;
 
 pub use change::{Change, CrdtMutation};
+pub use changed_names::{ChangedNames, ElementName, Names};
 pub use conflicts::{Conflict, Conflicts};
 pub use copy::ChangedKeys;
 pub use delta::{Delta, DeltaCursor, DeltaEntry, DeltaGarbage};

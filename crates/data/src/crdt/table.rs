@@ -53,6 +53,7 @@ pub struct MergedTable {
     pub(super) recorded: Option<Box<RecordedChanges>>,
     /// Set while keys move to another keyspace. It records the same changes.
     pub marks: Option<Box<Marks>>,
+    pub changed_names: Option<Box<super::ChangedNames>>,
     /// Set while a change feed reads the table.
     pub changed_keys: Option<ChangedKeys>,
 }
@@ -590,7 +591,11 @@ impl MergedTable {
             self.summaries.build(crdt_kind, key, table);
         }
         self.remove_if_empty(key, crdt_kind);
-        if self.recorded.is_some() || self.marks.is_some() || self.changed_keys.is_some() {
+        if self.recorded.is_some()
+            || self.marks.is_some()
+            || self.changed_names.is_some()
+            || self.changed_keys.is_some()
+        {
             names.for_each(|name| self.record_change(key, crdt_kind, name));
         }
     }

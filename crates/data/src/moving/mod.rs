@@ -9,10 +9,12 @@ mod reader;
 #[cfg(test)]
 mod tests;
 
+use std::ops::RangeInclusive;
+
 use bytes::Bytes;
 pub use copy::{copy_keys, copy_selected};
 pub use late::{LateWrite, Replay, commands_of, late_values, late_writes};
-pub use reader::{Batch, Reader};
+pub use reader::{Batch, Reader, Scan};
 
 use crate::collection::Kind;
 use crate::crdt::{CrdtKind, Element};
@@ -21,7 +23,7 @@ use crate::errors::Malformed;
 use crate::load::{Loader, Packed};
 pub use crate::location::Scope;
 use crate::mutation::{Mutation, MutationBuilder, Operation};
-use crate::table::Position;
+use crate::table::{Position, position_of};
 use crate::view::{Found, View};
 use crate::{database, sketch};
 
@@ -121,15 +123,43 @@ pub fn load(batch: &Mutation, view: &View<'_>, rules: Rules) -> Result<Option<Mu
     Ok(mutation.finish())
 }
 
-/// The deletion of one page of keys, and the start of the next page.
+/// Like [`load`], where another replica may have loaded the earlier values. That replica holds the escrow of
+/// their bounded counters and would keep it if this one lowered them, so they are replaced instead.
+pub fn load_again(batch: &Mutation, view: &View<'_>, rules: Rules) -> Result<Option<Mutation>, Malformed> {
+    let mut mutation = MutationBuilder::new();
+    let mut loader = Loader::new(view.ahead_ms, rules.to_bounded, |operation| mutation.push(operation));
+    for operation in batch.operations() {
+        match operation? {
+            set @ Operation::Set { key, .. } if rules.to_bounded => {
+                loader.load(Operation::Delete { key }, |key| view.find(None, key))?;
+                loader.load(set, |_| None)?;
+            }
+            other => loader.load(other, |key| view.find(None, key))?,
+        }
+    }
+    Ok(mutation.finish())
+}
+
+/// The deletion of one page of keys outside the ascending ranges `kept`, and the start of the next page.
 pub fn purge(
     view: &View<'_>,
-    scope: &Scope,
+    (scope, kept): (&Scope, &[RangeInclusive<Position>]),
     from: Position,
     max_bytes: usize,
 ) -> (Option<Mutation>, Option<Position>) {
+    let skip = |from, range: &RangeInclusive<Position>| {
+        if range.contains(&from) { range.end().checked_add(1) } else { Some(from) }
+    };
+    let Some(from) = kept.iter().try_fold(from, skip) else { return (None, None) };
     let (mut deletions, mut count) = (MutationBuilder::new(), 0);
     let next = page(view, scope, (from, max_bytes), |key, _| {
+        let position = position_of(key);
+        if kept
+            .get(kept.partition_point(|range| *range.end() < position))
+            .is_some_and(|range| range.contains(&position))
+        {
+            return false;
+        }
         deletions.push(&Operation::Delete { key });
         count += 1;
         deletions.len() < max_bytes && count < MAX_DELETIONS_PER_PAGE

@@ -35,6 +35,22 @@ pub struct Reader {
     /// The collections that are being read in parts, each with the start of its next part.
     unfinished: Vec<(Bytes, Vec<u8>)>,
     keys: u64,
+    /// After resuming: the positions still to search for values that an earlier reader may have left without
+    /// their expiry, and the keys found there.
+    to_search: Option<(Position, Position)>,
+    inherited: BTreeSet<Bytes>,
+}
+
+/// How far a reader had come at a moment when it had sent all changes. Another reader can continue from here,
+/// given the keys that have changed since. It names no key, so it may be stored outside the keys' regions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Scan {
+    /// The keys before this position were sent; `None` if all were.
+    pub cursor: Option<Position>,
+    pub keys: u64,
+    /// Decides which values are large.
+    pub max_bytes: usize,
+    pub expiring: Option<(Position, Position)>,
 }
 
 #[derive(Debug)]
@@ -54,6 +70,8 @@ pub struct Batch {
     pub cursor: Option<Position>,
     /// Whether the target will have the source's current values after this batch.
     pub is_current: bool,
+    /// Holds once the target has this batch.
+    pub scan: Option<Scan>,
 }
 
 impl Reader {
@@ -66,13 +84,52 @@ impl Reader {
             pieces: VecDeque::new(),
             unfinished: Vec::new(),
             keys: 0,
+            to_search: None,
+            inherited: BTreeSet::new(),
         }
+    }
+
+    /// Before the first read, the keys that have changed since `scan` must be marked, and the target must
+    /// delete its keys from the cursor on.
+    pub fn resume(scope: Scope, rules: Rules, scan: Scan) -> Reader {
+        let mut reader = Reader::new(scope, rules, scan.max_bytes);
+        (reader.marks.cursor, reader.marks.expiring) = (scan.cursor, scan.expiring);
+        Reader { keys: scan.keys, to_search: scan.expiring, ..reader }
+    }
+
+    fn scan(&self) -> Option<Scan> {
+        let (Marks { cursor, expiring, .. }, keys, max_bytes) = (&self.marks, self.keys, self.max_bytes);
+        (self.marks.changed.is_empty() && self.backlog() == 0).then_some(Scan {
+            cursor: *cursor,
+            keys,
+            max_bytes,
+            expiring: *expiring,
+        })
+    }
+
+    /// No small value is left without its expiry, so that a later reader can tell which ones may be.
+    fn is_small(&self, key: &[u8], found: &Found<'_>) -> bool {
+        estimated_weight(key, found) <= self.max_bytes / 8
+    }
+
+    fn search_inherited(&mut self, view: &View<'_>) {
+        let Some((from, last)) = self.to_search else { return };
+        let next = page(view, &self.marks.scope, (from, self.max_bytes), |key, entry| {
+            let found = entry.map_or_else(|| view.find(None, key), |entry| Some(Found::from_entry(&entry)));
+            // The margin allows for replicas that estimate differently.
+            if found.is_some_and(|found| estimated_weight(key, &found) > self.max_bytes / 16) {
+                self.inherited.insert(Bytes::copy_from_slice(key));
+            }
+            true
+        });
+        self.to_search = next.filter(|next| *next <= last).map(|next| (next, last));
     }
 
     /// With `is_sealed`, clients no longer write, and large values get their expiries. Fails if a value
     /// cannot move, after which the reader is unusable.
     pub fn read(&mut self, view: &View<'_>, is_sealed: bool) -> Result<Batch, String> {
-        let mut out = MutationBuilder::new();
+        let (mut out, mut scan) = (MutationBuilder::new(), None);
+        self.search_inherited(view);
         if self.pieces.is_empty() {
             self.read_next_part(view);
         }
@@ -80,14 +137,20 @@ impl Reader {
             piece.write(&mut out);
         } else if self.unfinished.is_empty() {
             self.read_changes(view, &mut out)?;
+            scan = self.scan();
             self.read_page(view, &mut out)?;
         }
-        let mut is_current =
-            self.marks.cursor.is_none() && self.marks.changed.is_empty() && self.backlog() == 0;
+        let mut is_current = self.marks.cursor.is_none() && self.scan().is_some() && self.to_search.is_none();
         if is_current && is_sealed {
             is_current = self.read_expiries(view, &mut out)?;
         }
-        Ok(Batch { operations: out.finish(), keys: self.keys, cursor: self.marks.cursor, is_current })
+        Ok(Batch {
+            operations: out.finish(),
+            keys: self.keys,
+            cursor: self.marks.cursor,
+            is_current,
+            scan: self.scan().or(scan),
+        })
     }
 
     fn backlog(&self) -> usize {
@@ -157,23 +220,28 @@ impl Reader {
         out: &mut MutationBuilder,
     ) -> Result<(), String> {
         self.marks.large.remove(key);
+        self.inherited.remove(key);
         let Some(found) = found else {
             out.push(&Operation::Delete { key });
             return Ok(());
         };
         self.rules.check(key, &found, view)?;
+        let expires = found.expire_at_ms().is_some();
         if let Found::Collection(found) = &found
             && found.bytes() > self.max_bytes.max(MIN_PARTED_BYTES)
         {
             out.push(&Operation::Delete { key });
             let key = Bytes::copy_from_slice(key);
-            self.marks.large.insert(key.clone(), Some(found.kind));
+            self.add_large(key.clone(), Some(found.kind), expires);
             self.unfinished.push((key, Vec::new()));
             return Ok(());
         }
         let (kind, bytes) = pack(key, &found, view);
         let value = Packed { kind, bytes: &bytes };
-        if value.weight(key) <= self.max_bytes / 4 || (kind.is_none() && self.rules.to_merged) {
+        if value.weight(key) <= self.max_bytes / 4
+            || self.is_small(key, &found)
+            || (kind.is_none() && self.rules.to_merged)
+        {
             out.push(&value.operation(key, in_wall_clock(found.expire_at_ms(), view)));
             return Ok(());
         }
@@ -189,13 +257,20 @@ impl Reader {
                 }),
             }
         }
-        self.marks.large.insert(key, kind);
+        self.add_large(key, kind, expires);
         Ok(())
+    }
+
+    fn add_large(&mut self, key: Bytes, kind: Option<Kind>, expires: bool) {
+        if expires {
+            self.marks.defer_expiry(&key);
+        }
+        self.marks.large.insert(key, kind);
     }
 
     /// Takes as many `names` as the batch has room for. Returns false if the whole value must be read.
     fn read_parts(
-        &self,
+        &mut self,
         key: &[u8],
         names: &mut BTreeSet<Bytes>,
         view: &View<'_>,
@@ -205,7 +280,12 @@ impl Reader {
             let has_siblings = |name: &Bytes| has_siblings(&table.element(key, CrdtKind::Hash, name));
             table.holds_several_types(key) || (self.rules.from_siblings && names.iter().any(has_siblings))
         });
-        let Some(found) = live(view, key).filter(|_| !has_conflict) else { return false };
+        let Some(found) = live(view, key).filter(|found| !has_conflict && !self.is_small(key, found)) else {
+            return false;
+        };
+        if found.expire_at_ms().is_some() {
+            self.marks.defer_expiry(key);
+        }
         while out.len() < self.max_bytes
             && let Some(name) = names.pop_first()
         {
@@ -240,7 +320,13 @@ impl Reader {
 
     /// Returns false if some are left for the next batch.
     fn read_expiries(&mut self, view: &View<'_>, out: &mut MutationBuilder) -> Result<bool, String> {
-        let found = self.marks.large.keys().filter_map(|key| Some((key.clone(), view.find(None, key)?)));
+        let inherited = self.inherited.iter().filter(|key| !self.marks.large.contains_key(*key));
+        let found = self
+            .marks
+            .large
+            .keys()
+            .chain(inherited)
+            .filter_map(|key| Some((key.clone(), view.find(None, key)?)));
         let expiring: Vec<_> = found.filter(|(_, found)| found.expire_at_ms().is_some()).collect();
         if !out.is_empty() {
             return Ok(expiring.is_empty());
@@ -255,8 +341,18 @@ impl Reader {
                 expire_at_ms: in_wall_clock(found.expire_at_ms(), view),
             });
             self.marks.large.remove(&key);
+            self.inherited.remove(&key);
         }
         Ok(true)
+    }
+}
+
+/// Approximates [`Packed::weight`] without reading the value.
+fn estimated_weight(key: &[u8], found: &Found<'_>) -> usize {
+    let overhead = Packed { kind: None, bytes: b"" }.weight(key);
+    match found {
+        Found::String(string) => string.len() as usize + overhead,
+        Found::Collection(collection) => collection.bytes() + collection.len() * overhead,
     }
 }
 

@@ -15,6 +15,9 @@ struct Store {
     merged: MergedTable,
     reader: Option<Reader>,
     count: u64,
+    /// The latest scan, and the keys written since.
+    checkpoint: Option<(Scan, Vec<Vec<u8>>)>,
+    skips_checkpoints: bool,
 }
 
 impl Store {
@@ -35,6 +38,11 @@ impl Store {
 
     fn apply(&mut self, mutation: Option<Mutation>, now_ms: u64) {
         let Some(mutation) = mutation else { return };
+        if let Some((_, keys)) = &mut self.checkpoint {
+            keys.extend(
+                mutation.operations().flatten().filter_map(|operation| Some(operation.key()?.to_vec())),
+            );
+        }
         if !self.is_merged {
             assert!(self.merged.marks.as_mut().is_none_or(|marks| marks.record(&mutation)));
             return self.ordered.apply(&mutation).unwrap();
@@ -75,7 +83,26 @@ impl Store {
         let batch = reader.read(&self.view(now_ms), is_sealed).unwrap();
         self.merged.marks = Some(Box::new(std::mem::take(&mut reader.marks)));
         self.reader = Some(reader);
+        if let Some(scan) = batch.scan.filter(|_| !self.skips_checkpoints) {
+            self.checkpoint = Some((scan, Vec::new()));
+        }
         batch
+    }
+
+    fn replace_reader(&mut self, target: &mut Store, rules: Rules) {
+        let Some((scan, keys)) = &self.checkpoint else { return };
+        let mut reader = Reader::resume(scope(), rules, *scan);
+        keys.iter().for_each(|key| reader.marks.mark(key));
+        let kept = Vec::from_iter(scan.cursor.unwrap_or(u64::MAX).checked_sub(1).map(|last| 0..=last));
+        let mut from = Some(0);
+        while let Some((deletions, next)) =
+            from.map(|from| purge(&target.view(0), (&scope(), &kept), from, 64))
+        {
+            target.apply_move(deletions);
+            from = next;
+        }
+        self.merged.marks = Some(Box::new(std::mem::take(&mut reader.marks)));
+        self.reader = Some(reader);
     }
 
     /// Returns true if the target is current.
@@ -130,7 +157,7 @@ fn random_write(random: &mut Random, has_streams: bool) -> String {
 
 #[test]
 fn the_target_ends_with_the_values_of_the_source() {
-    for seed in 0..80 {
+    for (seed, resumes) in (0..80).flat_map(|seed| [(seed, false), (seed, true)]) {
         let (mut source, mut target) = (Store::new(seed & 1 == 1), Store::new(seed & 2 == 2));
         let (mut random, rules) =
             (Random::new(seed), Rules { to_merged: target.is_merged, ..Rules::default() });
@@ -143,6 +170,10 @@ fn the_target_ends_with_the_values_of_the_source() {
                 // A switch may be called off.
                 source.copy_to(&mut target, now_ms / 50 == 14, now_ms);
             }
+            source.skips_checkpoints = resumes && random.draw() & 1 == 0;
+            if resumes && now_ms % 37 == 0 {
+                source.replace_reader(&mut target, rules);
+            }
         }
         assert!((0..200).any(|_| source.copy_to(&mut target, true, 1000)));
         let (moved, others): (Vec<_>, Vec<_>) =
@@ -150,7 +181,8 @@ fn the_target_ends_with_the_values_of_the_source() {
         assert_eq!(target.contents(1000), moved, "seed {seed}");
 
         let mut from = Some(0);
-        while let Some((deletions, next)) = from.map(|from| purge(&source.view(0), &scope(), from, 64)) {
+        while let Some((deletions, next)) = from.map(|from| purge(&source.view(0), (&scope(), &[]), from, 64))
+        {
             source.apply_move(deletions);
             from = next;
         }

@@ -21,6 +21,8 @@ pub struct Marks {
     pub(crate) changed: BTreeMap<Bytes, Option<BTreeSet<Bytes>>>,
     /// The kind of each large value that the target holds without an expiry; `None` for a string.
     pub(crate) large: BTreeMap<Bytes, Option<Kind>>,
+    /// The first and last position of the large values that may be due an expiry.
+    pub(crate) expiring: Option<(Position, Position)>,
 }
 
 impl Marks {
@@ -57,7 +59,7 @@ impl Marks {
         true
     }
 
-    pub(crate) fn mark(&mut self, key: &[u8]) {
+    pub fn mark(&mut self, key: &[u8]) {
         if self.scope.contains(key) && self.cursor.is_none_or(|cursor| position_of(key) < cursor) {
             self.changed.insert(Bytes::copy_from_slice(key), None);
         }
@@ -65,9 +67,13 @@ impl Marks {
 
     /// A large value gets its expiry last anyway.
     pub(crate) fn mark_expiry(&mut self, key: &[u8]) {
-        if !self.large.contains_key(key) {
-            self.mark(key);
-        }
+        if self.large.contains_key(key) { self.defer_expiry(key) } else { self.mark(key) }
+    }
+
+    pub(crate) fn defer_expiry(&mut self, key: &[u8]) {
+        let position = position_of(key);
+        let (first, last) = self.expiring.unwrap_or((position, position));
+        self.expiring = Some((first.min(position), last.max(position)));
     }
 
     pub(crate) fn mark_part(&mut self, key: &[u8], kind: Option<Kind>, name: &[u8]) {

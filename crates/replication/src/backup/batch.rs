@@ -10,6 +10,10 @@ pub struct Batch {
     /// Set if the last record is a cut. No other record of a batch is one.
     pub cut: Option<CutSummary>,
     pub progress: Progress,
+    /// In a resumable stream: the encoded [`Checkpoint`](super::Checkpoint) after the records.
+    pub checkpoint: Option<Bytes>,
+    /// The names of the groups whose copy starts again.
+    pub copied_again: Vec<String>,
 }
 
 /// The fields of a [`Cut`](super::Cut) that concern users.
@@ -35,17 +39,19 @@ impl Batch {
             Some(cut) => (number(cut.began_ms), number(cut.time_ms), cut.missing),
             None => (Value::Null, Value::Null, Vec::new()),
         };
+        let names = |names: Vec<String>| {
+            Value::Array(names.into_iter().map(|name| Value::Bulk(name.into())).collect())
+        };
         let fields = [
             ("records", Value::Array(self.records.into_iter().map(Value::Bulk).collect())),
             ("cut_began_ms", began),
             ("cut_time_ms", time),
-            (
-                "missing_nodes",
-                Value::Array(missing.into_iter().map(|name| Value::Bulk(name.into())).collect()),
-            ),
+            ("missing_nodes", names(missing)),
             ("keys", number(self.progress.keys)),
             ("total_bytes", number(self.progress.total_bytes)),
             ("copied_bytes", number(self.progress.copied_bytes)),
+            ("checkpoint", self.checkpoint.map_or(Value::Null, Value::Bulk)),
+            ("copied_again", names(self.copied_again)),
         ];
         Value::Map(fields.into_iter().map(|(name, value)| (Value::bulk(name), value)).collect())
     }
@@ -74,11 +80,19 @@ impl Batch {
                 .map(|value| if let Value::Bulk(bytes) = value { Some(bytes.clone()) } else { None })
                 .collect()
         };
-        let missing =
-            strings("missing_nodes")?.iter().map(|name| String::from_utf8_lossy(name).into()).collect();
+        let names = |name| -> Option<Vec<String>> {
+            Some(strings(name)?.iter().map(|name| String::from_utf8_lossy(name).into()).collect())
+        };
+        let missing = names("missing_nodes")?;
         let times = number("cut_began_ms").zip(number("cut_time_ms"));
         Some(Batch {
             records: strings("records")?,
+            checkpoint: if let Some(Value::Bulk(bytes)) = field("checkpoint") {
+                Some(bytes.clone())
+            } else {
+                None
+            },
+            copied_again: names("copied_again").unwrap_or_default(),
             cut: times.map(|(began_ms, time_ms)| CutSummary { began_ms, time_ms, missing }),
             progress: Progress {
                 keys: number("keys")?,

@@ -1,7 +1,7 @@
 //! Produces a backup stream: decides which request each group gets next, and turns replies into records.
 //!
 //! A group is first copied in slices and then followed. If its changes are gone (a new leader has trimmed
-//! them, a forced failover lost them, or another merged replica answers), only that group is copied again. So
+//! them, a forced failover lost them, or no merged replica knows them), only that group is copied again. So
 //! is a new group, such as the child of a split. [`cut`](super::cut) has the steps of a cut.
 //!
 //! Invariant: each group has at most one request in flight, so its replies cannot overtake each other.
@@ -18,6 +18,7 @@ use consort_raft::Bug;
 use consort_resp::Value;
 
 use super::batch::{Batch, CutSummary, Progress};
+use super::checkpoint::Checkpoint;
 use super::cut::{Attempt, Phase};
 use super::group::{GroupReader, InFlight};
 use super::record::Record;
@@ -69,6 +70,8 @@ impl fmt::Display for End {
 #[derive(Debug)]
 pub struct Coordinator {
     reader: u64,
+    is_resumable: bool,
+    cut_ms: Option<u64>,
     catalogue: Arc<Catalogue>,
     /// A newer catalogue, which takes effect between attempts.
     next_catalogue: Option<Arc<Catalogue>>,
@@ -84,6 +87,7 @@ pub struct Coordinator {
     /// The records of the next batch, and their size.
     records: Vec<Bytes>,
     record_bytes: usize,
+    copied_again: Vec<String>,
     wake_at: Time,
     pub planted: Option<Bug>,
 }
@@ -93,6 +97,8 @@ impl Coordinator {
     pub fn new(reader: u64, catalogue: Arc<Catalogue>) -> Coordinator {
         Coordinator {
             reader,
+            is_resumable: false,
+            cut_ms: None,
             next_catalogue: Some(catalogue.clone()),
             catalogue,
             emitted_catalogue: None,
@@ -105,9 +111,32 @@ impl Coordinator {
             batches: VecDeque::new(),
             records: Vec::new(),
             record_bytes: 0,
+            copied_again: Vec::new(),
             wake_at: Time::default(),
             planted: None,
         }
+    }
+
+    /// A stream that follows `checkpoint`, and whose batches have checkpoints. Needs cluster version 3, and a
+    /// catalogue that the checkpoint [accepts](Checkpoint::check).
+    pub fn resume(reader: u64, catalogue: Arc<Catalogue>, checkpoint: Checkpoint) -> Coordinator {
+        let resume = |(id, group)| (id, GroupReader::resume(group, catalogue.groups.merged(id).is_some()));
+        let groups = checkpoint.groups.into_iter().map(resume).collect();
+        Coordinator {
+            groups,
+            is_resumable: true,
+            cut_ms: checkpoint.cut_ms,
+            ..Coordinator::new(reader, catalogue)
+        }
+    }
+
+    /// The point after all records so far, if the stream is resumable.
+    pub fn checkpoint(&self) -> Option<Bytes> {
+        let groups = self.groups.iter().filter_map(|(id, group)| Some((*id, group.checkpoint()?)));
+        self.is_resumable.then(|| {
+            Checkpoint { groups: groups.collect(), cut_ms: self.cut_ms, ..Checkpoint::new(&self.catalogue) }
+                .encode()
+        })
     }
 
     /// Call this with the local catalogue before each poll. Cuts succeed only while it is current.
@@ -225,10 +254,16 @@ impl Coordinator {
         group.sent_at = now;
         group.is_held = matches!(verb, TapVerb::Mark { .. }) && !group.is_merged;
         group.in_flight = Some(match &verb {
-            TapVerb::Read(read) => InFlight::Read(read.clone()),
+            TapVerb::Read(read) | TapVerb::ReadAnywhere(read, _) => InFlight::Read(read.clone()),
             TapVerb::Mark { .. } => InFlight::Mark,
             TapVerb::Release => InFlight::Release,
         });
+        let verb = match verb {
+            TapVerb::Read(read) if group.is_merged && self.is_resumable => {
+                TapVerb::ReadAnywhere(read, group.bounds.clone())
+            }
+            verb => verb,
+        };
         Call::Admin(Admin::Tap(Box::new(TapRequest { reader: self.reader, replica: group.replica, verb })))
     }
 
@@ -285,6 +320,12 @@ impl Coordinator {
             self.emitted_catalogue = Some(record);
         }
         let mut cut = attempt.into_cut(&self.catalogue);
+        self.cut_ms = Some(cut.time_ms);
+        for (id, mark) in &cut.groups {
+            if let Some(bounds) = self.groups.get_mut(id).and_then(|group| group.bounds.as_mut()) {
+                (bounds.least, bounds.most) = (mark.vector.clone(), mark.vector.clone());
+            }
+        }
         self.records.extend(cut.add_empty_groups(&self.catalogue).iter().map(Record::encode));
         let summary =
             CutSummary { began_ms: cut.began_ms, time_ms: cut.time_ms, missing: cut.missing.clone() };
@@ -294,10 +335,12 @@ impl Coordinator {
         self.groups.values_mut().for_each(|group| group.restarts = 0);
     }
 
-    fn emit(&mut self, record: &Record) {
-        let bytes = record.encode();
-        self.record_bytes += bytes.len();
-        self.records.push(bytes);
+    /// The records of one reply stay in one batch, because its checkpoint follows all of them.
+    fn emit(&mut self, records: &[Record]) {
+        for bytes in records.iter().map(Record::encode) {
+            self.record_bytes += bytes.len();
+            self.records.push(bytes);
+        }
         if self.record_bytes >= BATCH_BYTES {
             self.end_batch(None);
         }
@@ -311,7 +354,9 @@ impl Coordinator {
             copied_bytes: sum(GroupReader::copied_bytes),
         };
         self.record_bytes = 0;
-        self.batches.push_back(Batch { records: std::mem::take(&mut self.records), cut, progress });
+        let (records, copied_again) =
+            (std::mem::take(&mut self.records), std::mem::take(&mut self.copied_again));
+        self.batches.push_back(Batch { records, cut, progress, checkpoint: self.checkpoint(), copied_again });
     }
 
     /// An error ends the stream.
@@ -323,13 +368,27 @@ impl Coordinator {
         let Some(in_flight) = group.in_flight.take() else { return Ok(()) };
         let attempt = self.attempt.as_mut().filter(|attempt| attempt.phase != Phase::Settling);
         let mark = attempt.as_ref().and_then(|attempt| attempt.marks.get(&id)).map(|mark| mark.position);
-        match (in_flight, TapReply::from_reply(reply)) {
+        let answer = match TapReply::from_reply(reply) {
+            Some(TapReply::BoundedBatch(batch, bounds)) => {
+                group.bounds = Some(bounds).filter(|_| group.position.is_some() || batch.slice.is_some());
+                Some(TapReply::Batch(batch))
+            }
+            answer => answer,
+        };
+        match (in_flight, answer) {
             (InFlight::Read(read), Some(TapReply::Batch(batch)))
                 if !group.is_invalidated_by(&batch) || planted!(self, Bug::BackupSpansRename) =>
             {
                 let is_last = !batch.has_more && read.until == mark.map(|mark| mark.index);
-                let misses_mark = is_last && mark.is_some_and(|mark| mark != batch.position);
-                group.on_batch(id, read, batch, now).iter().for_each(|record| self.emit(record));
+                // A replica that has just taken the reader over has yet to send what the copy lacks.
+                let has_moved = group.bounds.is_some()
+                    && read.after.is_some_and(|after| {
+                        after.term != batch.position.term
+                            || after.index + batch.changes.len() as u64 != batch.position.index
+                    });
+                let misses_mark = has_moved || (is_last && mark.is_some_and(|mark| mark != batch.position));
+                let records = group.on_batch(id, read, batch, now);
+                self.emit(&records);
                 if misses_mark { self.abandon(id, "changed its leader", now) } else { Ok(()) }
             }
             (InFlight::Mark, Some(TapReply::Mark(mark))) => {
@@ -346,10 +405,15 @@ impl Coordinator {
                 Ok(())
             }
             (InFlight::Read(_), Some(TapReply::Batch(_))) | (_, Some(TapReply::Gone)) => {
+                let replicas = self.catalogue.groups.merged(id).into_iter().flat_map(|set| set.origins());
+                if group.try_another(&Vec::from_iter(replicas.map(|(node, _)| node)), now) {
+                    return self.abandon(id, "is read from another replica", now);
+                }
                 group.restart(now);
                 if group.restarts >= MAX_RESTARTS {
                     return Err(End::TooSlow { group: self.name_of(id) });
                 }
+                self.copied_again.push(self.name_of(id));
                 self.abandon(id, "is copied again", now)
             }
             _ => {

@@ -5,9 +5,10 @@ use std::time::Duration;
 use consort_core::{NodeId, PartitionId, Time};
 use consort_data::Mutation;
 
+use super::checkpoint::GroupCheckpoint;
 use super::record::Record;
 use crate::model::export::LogPosition;
-use crate::model::tap::{SliceCursor, TapBatch, TapRead};
+use crate::model::tap::{Bounds, SliceCursor, TapBatch, TapRead};
 
 /// The pause after a reply with changes. It doubles after each reply without any, up to the maximum.
 const MIN_PAUSE: Duration = Duration::from_millis(20);
@@ -20,6 +21,8 @@ const SLICE_BYTES_PER_MICROSECOND: u64 = 32;
 /// for a multiple of it.
 const PAUSE_PER_QUEUEING: u32 = 3;
 const MAX_SLICE_PAUSE: Duration = Duration::from_millis(30);
+/// How long the replicas of a merged group get to receive the mutations that the copy already has.
+const SEARCH_FOR: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum InFlight {
@@ -39,6 +42,12 @@ pub(super) struct GroupReader {
     pub position: Option<LogPosition>,
     /// The start of the next slice; `None` once the copy is complete.
     pub next_slice: Option<SliceCursor>,
+    /// Set if another merged replica may be able to continue.
+    pub bounds: Option<Bounds>,
+    /// Since when no merged replica has continued, and how many were asked.
+    search: Option<(Time, usize)>,
+    /// Set from resuming until the changes since then have been read.
+    is_behind: bool,
     pub read_at: Time,
     pub sent_at: Time,
     /// The end of the pause after a slice.
@@ -64,6 +73,9 @@ impl GroupReader {
             replica: None,
             position: None,
             next_slice: Some(SliceCursor::default()),
+            bounds: None,
+            search: None,
+            is_behind: false,
             read_at: Time::default(),
             sent_at: Time::default(),
             slice_at: Time::default(),
@@ -77,9 +89,45 @@ impl GroupReader {
         }
     }
 
+    pub fn resume(checkpoint: GroupCheckpoint, is_merged: bool) -> GroupReader {
+        let GroupCheckpoint { replica, position, next_slice, sliced_bytes, bounds } = checkpoint;
+        GroupReader {
+            replica,
+            position: Some(position),
+            next_slice,
+            sliced_bytes,
+            bounds,
+            is_behind: true,
+            ..GroupReader::new(is_merged)
+        }
+    }
+
+    pub fn checkpoint(&self) -> Option<GroupCheckpoint> {
+        let (next_slice, bounds) = (self.next_slice.clone(), self.bounds.clone());
+        Some(GroupCheckpoint {
+            replica: self.replica,
+            position: self.position?,
+            next_slice,
+            sliced_bytes: self.sliced_bytes,
+            bounds,
+        })
+    }
+
+    /// Turns to the next of a merged group's `replicas`. Returns false if none can continue.
+    pub fn try_another(&mut self, replicas: &[NodeId], now: Time) -> bool {
+        let (since, asked) = self.search.unwrap_or((now, 0));
+        if self.bounds.is_none() || (asked >= replicas.len() && now.since(since) >= SEARCH_FOR) {
+            return false;
+        }
+        self.on_failure(now);
+        (self.replica, self.search) = (replicas.iter().copied().cycle().nth(asked), Some((since, asked + 1)));
+        self.round_trip = Duration::ZERO;
+        true
+    }
+
     /// Whether the group can take part in a cut.
     pub fn is_ready(&self) -> bool {
-        self.next_slice.is_none() && self.failing_since.is_none()
+        self.next_slice.is_none() && self.failing_since.is_none() && !self.is_behind
     }
 
     /// A read of the changes only.
@@ -120,7 +168,10 @@ impl GroupReader {
     pub fn on_batch(&mut self, group: PartitionId, read: TapRead, batch: TapBatch, now: Time) -> Vec<Record> {
         let TapBatch { replica, position, changes, has_more, slice, keys, bytes } = batch;
         let elapsed = now.since(self.sent_at);
-        self.round_trip = if self.replica == Some(replica) { self.round_trip.min(elapsed) } else { elapsed };
+        let has_moved = self.is_merged && self.position.is_some_and(|before| before.term != position.term);
+        (self.is_behind, self.search) = ((self.is_behind || has_moved) && has_more, None);
+        let is_measured = self.replica == Some(replica) && !self.round_trip.is_zero();
+        self.round_trip = if is_measured { self.round_trip.min(elapsed) } else { elapsed };
         if slice.is_some() {
             self.slice_at = now + ((elapsed - self.round_trip) * PAUSE_PER_QUEUEING).min(MAX_SLICE_PAUSE);
         }

@@ -11,6 +11,7 @@
 //! Read `record` (the stored format), `replay`, `coordinator` and `cut`, in this order.
 
 mod batch;
+mod checkpoint;
 mod coordinator;
 mod cut;
 mod group;
@@ -20,6 +21,7 @@ mod replay;
 mod tests;
 
 pub use batch::{Batch, CutSummary, Progress};
+pub use checkpoint::Checkpoint;
 pub use consort_data::{Item, ItemValue};
 pub use coordinator::{Coordinator, End, MAX_QUEUED_BATCHES};
 pub use record::{Cut, Record};

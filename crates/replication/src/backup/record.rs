@@ -124,7 +124,10 @@ impl Record {
             matches!(record, Epoch | Settings | Version | Voters | Member(_) | Removed(_) | Passwords)
                 || matches!(record, Partition(_) | PartitionsWanted | Split | Parents)
                 || matches!(record, Group(_) | ReplicaSet(_) | ReadReplicas(_) | LastBackup)
-                || matches!(record, Regions | WitnessNodes | FormerCopies)
+                || matches!(
+                    record,
+                    Regions | WitnessNodes | FormerCopies | BackupCheckpoints | MoveCheckpoint
+                )
         };
         let records =
             catalogue::Record::all(catalogue).into_iter().filter(|record| !describes_cluster(record));

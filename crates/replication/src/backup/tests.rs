@@ -309,7 +309,16 @@ fn concurrent_hyperloglogs_are_merged() {
 fn a_batch_round_trips_in_both_protocols() {
     let cut = Some(CutSummary { began_ms: 1, time_ms: 2, missing: vec!["n3".into()] });
     let progress = Progress { keys: 3, total_bytes: 5, copied_bytes: 4 };
-    for batch in [Batch::default(), Batch { records: pinned(), cut, progress }] {
+    for batch in [
+        Batch::default(),
+        Batch {
+            records: pinned(),
+            cut,
+            progress,
+            checkpoint: Some("c".into()),
+            copied_again: vec!["g".into()],
+        },
+    ] {
         let consort_resp::Value::Map(fields) = batch.clone().into_value() else { panic!("a map") };
         let flat = fields.iter().cloned().flat_map(|(name, value)| [name, value]).collect();
         assert_eq!(Batch::from_value(consort_resp::Value::Array(flat)).as_ref(), Some(&batch));

@@ -127,6 +127,8 @@ pub enum Change {
     Libraries(BTreeMap<Bytes, Option<Bytes>>),
     NotificationFilter(String),
     LastBackup(super::LastBackup),
+    /// Sets or forgets the positions after which replicas keep changes for a backup.
+    BackupCheckpoint(u64, Option<crate::model::checkpoint::BackupPositions>),
     /// Sets a member's region; an empty one clears it.
     Region {
         node: NodeId,
@@ -352,6 +354,11 @@ impl Change {
             }
             Change::Region { node, region, is_witness } => {
                 regions::set_member(catalogue, touched, *node, (region, *is_witness));
+                Ok(())
+            }
+            Change::BackupCheckpoint(id, positions) => {
+                catalogue.checkpoints.set_backup(*id, positions.clone());
+                touched.insert(Record::BackupCheckpoints);
                 Ok(())
             }
             Change::LastBackup(last) => {

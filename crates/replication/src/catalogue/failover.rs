@@ -88,6 +88,9 @@ pub(super) fn failover(
     if let (Target::Node(node) | Target::Forced { node, .. }, false) = (target, is_held) {
         return refuse(format!("node {:016x} holds no copy of any group of this keyspace", node.0));
     }
+    if matches!(target, Target::Forced { .. }) {
+        super::keyspace_moves::on_forced_failover(catalogue, touched, number);
+    }
     Ok(())
 }
 

@@ -15,6 +15,7 @@ use super::keyspaces::{
     check_new_keyspace, create_groups_for, drop_groups, drop_keyspace, set_memory_limit, set_read_level,
 };
 use super::{Catalogue, Record, former_copies};
+use crate::model::checkpoint::MoveCheckpoint;
 use crate::model::consistency::Consistency;
 use crate::model::keyspace_move::{Forced, MovingKeys, RetiredGroup, Stage, Vector};
 use crate::model::memory_limit::MemoryLimit;
@@ -23,10 +24,11 @@ use crate::model::regions::RegionPolicy;
 use crate::model::replica_set::{Conflict, Counters};
 use crate::model::version::Version;
 
-/// A move that has had to repeat its copy or its switch this often is rolled back.
+/// A move that has had to repeat its copy or its switch this often without getting further is rolled back.
 pub const MAX_RETRIES: u32 = 100;
 /// Each retry uses up a keyspace number, and a move that has begun must be able to end.
 pub(super) const LAST_STARTING_COUNT: u16 = 32_000;
+const LAST_RETRYING_COUNT: u16 = 32_400;
 const MAX_QUEUED: usize = 256;
 const MAX_FAILURES: usize = 256;
 const MAX_RETIRED_GROUPS: usize = 1024;
@@ -99,6 +101,7 @@ pub enum MoveChange {
         mover: u64,
     },
     Report(MoveProgress),
+    Checkpoint(MoveCheckpoint, MoveProgress),
     Pause,
     Resume,
     /// With the mutations that were read from each merged group.
@@ -180,6 +183,15 @@ impl Catalogue {
         let ordered = active.chain(&moves.queue).map(|order| &order.prefix);
         let prefixes: BTreeSet<&Bytes> = self.keyspaces.keys().chain(ordered).collect();
         prefixes.into_iter().filter_map(|prefix| Some((prefix, self.keyspace_of(prefix)?.1)))
+    }
+
+    /// The retries of the active move since its copy last got further.
+    pub(crate) fn fruitless_retries(&self) -> u32 {
+        let retries = self.keyspace_moves.active.as_ref().map_or(0, |active| active.retries);
+        match self.keyspaces_numbered > LAST_RETRYING_COUNT {
+            true => retries,
+            false => retries.saturating_sub(self.checkpoints.keyspace_move.retries),
+        }
     }
 
     /// The policies from which and to which an order moves keys.
@@ -293,6 +305,23 @@ pub(super) fn fail(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>, re
     }
 }
 
+/// The keyspace may lose writes that the move has read or loaded, so the copy starts again.
+pub(super) fn on_forced_failover(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>, keyspace: u16) {
+    if let Some(active) = &mut catalogue.keyspace_moves.active
+        && [active.source, active.target].contains(&keyspace)
+    {
+        // The running attempt must not store its checkpoint afterwards.
+        active.mover = 0;
+        touched.insert(Record::KeyspaceMoves);
+        set_checkpoint(catalogue, touched, MoveCheckpoint::default());
+    }
+}
+
+fn set_checkpoint(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>, checkpoint: MoveCheckpoint) {
+    catalogue.checkpoints.keyspace_move = checkpoint;
+    touched.insert(Record::MoveCheckpoint);
+}
+
 pub(super) fn start_next(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>) -> Result<(), Refusal> {
     while catalogue.keyspace_moves.active.is_none() && !catalogue.keyspace_moves.queue.is_empty() {
         let order = catalogue.keyspace_moves.queue.remove(0);
@@ -404,10 +433,17 @@ fn advance(
             active.retries += u32::from(active.mover != 0);
             (active.mover, active.attempt) = (*mover, raise_count(catalogue));
             if active.is_undecided() {
-                (active.stage, active.progress) = (Stage::Copying, MoveProgress::default());
+                active.stage = Stage::Copying;
+                if catalogue.checkpoints.keyspace_move.sources.is_empty() {
+                    active.progress = MoveProgress::default();
+                }
             }
         }
         (MoveChange::Report(progress), _) => active.progress.clone_from(progress),
+        (MoveChange::Checkpoint(checkpoint, progress), Stage::Copying) => {
+            active.progress.clone_from(progress);
+            set_checkpoint(catalogue, touched, checkpoint.clone());
+        }
         (MoveChange::Pause, Stage::Copying) => {
             active.stage = Stage::Switching { count: catalogue.keyspaces_numbered }
         }
@@ -475,6 +511,7 @@ fn roll_back(
     active: KeyspaceMove,
 ) -> Option<KeyspaceMove> {
     former_copies::record(catalogue, touched, &active, false);
+    set_checkpoint(catalogue, touched, MoveCheckpoint::default());
     raise_count(catalogue);
     let target = active.target;
     if active.staged_policy().is_some() {
@@ -512,6 +549,7 @@ fn switch(
         }
     }
     former_copies::record(catalogue, touched, &active, true);
+    set_checkpoint(catalogue, touched, MoveCheckpoint::default());
     set_keyspace(catalogue, touched, &active.order)?;
     catalogue.keyspace_moves.switched_at = raise_count(catalogue);
     Ok(is_shared.then(|| cleaning(active, source)))

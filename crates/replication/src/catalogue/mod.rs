@@ -75,6 +75,7 @@ pub use record::{Record, RecordError, epoch_of, load, read_epoch};
 pub use repair::{Finish, Repair, first_of_generation, generation};
 use serde::{Deserialize, Serialize};
 
+use crate::model::checkpoint::Checkpoints;
 use crate::model::consistency::Consistency;
 use crate::model::feed::Feed;
 use crate::model::former_copies::FormerCopies;
@@ -138,6 +139,7 @@ pub struct Catalogue {
     pub keyspaces_numbered: u16,
     pub keyspace_moves: KeyspaceMoves,
     pub former_copies: FormerCopies,
+    pub checkpoints: Checkpoints,
     pub feeds: Vec<Feed>,
     /// Read replicas by partition or group. No list is empty.
     pub read_replicas: BTreeMap<PartitionId, Vec<ReadReplica>>,
@@ -249,6 +251,7 @@ impl Catalogue {
             switched_at: self.keyspace_moves.switched_at,
             retired: self.keyspace_moves.retired.clone(),
             former_copies: self.former_copies.clone(),
+            checkpoints: self.checkpoints.clone().into(),
             feeds: self.feeds.clone(),
             ..Placement::new(self.partitions.clone())
         }

@@ -37,6 +37,8 @@ pub enum Record {
     User(Bytes),
     Passwords,
     LastBackup,
+    BackupCheckpoints,
+    MoveCheckpoint,
     Regions,
     WitnessNodes,
     RegionPolicy(u16),
@@ -73,6 +75,7 @@ impl Record {
             | KeyspacesNumbered | NotificationFilter | ReplicaSet(_) | ReadReplicas(_) => {
                 crate::model::version::Version::V1
             }
+            BackupCheckpoints | MoveCheckpoint => crate::model::version::Version::V3,
             Passwords | LastBackup | KeyspaceMoves | Regions | MemoryLimit(_) => {
                 crate::model::version::Version::V2
             }
@@ -101,6 +104,8 @@ impl Record {
             Record::Regions => key.put_slice(b"regions"),
             Record::WitnessNodes => key.put_slice(b"witnesses"),
             Record::RegionPolicy(number) => key.put_slice(format!("regions/{number:04x}").as_bytes()),
+            Record::BackupCheckpoints => key.put_slice(b"backup-checkpoints"),
+            Record::MoveCheckpoint => key.put_slice(b"move-checkpoint"),
             Record::LastBackup => key.put_slice(b"last-backup"),
             Record::Version => key.put_slice(b"version"),
             Record::Group(PartitionId(number)) => key.put_slice(format!("group/{number:08x}").as_bytes()),
@@ -156,6 +161,8 @@ impl Record {
             b"passwords" => Record::Passwords,
             b"regions" => Record::Regions,
             b"witnesses" => Record::WitnessNodes,
+            b"backup-checkpoints" => Record::BackupCheckpoints,
+            b"move-checkpoint" => Record::MoveCheckpoint,
             b"last-backup" => Record::LastBackup,
             b"version" => Record::Version,
             _ => {
@@ -223,6 +230,12 @@ impl Record {
                 (!catalogue.witness_nodes.is_empty()).then(|| encode(&catalogue.witness_nodes))
             }
             Record::RegionPolicy(number) => catalogue.region_policies.get(number).map(encode),
+            Record::BackupCheckpoints => {
+                Some(&catalogue.checkpoints.backups).filter(|all| !all.is_empty()).map(encode)
+            }
+            Record::MoveCheckpoint => {
+                Some(&catalogue.checkpoints.keyspace_move).filter(|one| one.attempt > 0).map(encode)
+            }
             Record::LastBackup => {
                 (catalogue.last_backup != Default::default()).then(|| encode(&catalogue.last_backup))
             }
@@ -255,6 +268,8 @@ impl Record {
             Record::Feeds,
             Record::Passwords,
             Record::LastBackup,
+            Record::BackupCheckpoints,
+            Record::MoveCheckpoint,
             Record::Regions,
             Record::WitnessNodes,
             Record::Version,
@@ -434,6 +449,8 @@ pub fn load(table: &Table) -> Result<Catalogue, RecordError> {
             Record::RegionPolicy(number) => {
                 catalogue.region_policies.insert(*number, decode(&record, bytes)?);
             }
+            Record::BackupCheckpoints => catalogue.checkpoints.backups = decode(&record, bytes)?,
+            Record::MoveCheckpoint => catalogue.checkpoints.keyspace_move = decode(&record, bytes)?,
             Record::LastBackup => catalogue.last_backup = decode(&record, bytes)?,
             Record::Version => catalogue.version = decode(&record, bytes)?,
             Record::RaftGroup(number) => {

@@ -426,6 +426,15 @@ impl Causal {
         &mut self.table.changed_keys
     }
 
+    pub fn record_element(&mut self, (key, crdt_kind, name): &consort_data::crdt::ElementName) {
+        self.table.record_element(key, *crdt_kind, name);
+    }
+
+    /// With the current state.
+    pub fn changed_names(&mut self) -> (&mut Option<Box<consort_data::crdt::ChangedNames>>, &VersionVector) {
+        (&mut self.table.changed_names, &self.vector)
+    }
+
     pub fn take_changes(&mut self) -> Vec<Bytes> {
         self.table.take_changes()
     }

@@ -18,8 +18,8 @@ use consort_resp::Value;
 use serde::{Deserialize, Serialize};
 
 use super::Replica;
-use super::keyspace_move::to_vector;
 use crate::contract::outbox::{Outbox, Requester};
+use crate::model::checkpoint::to_pairs;
 use crate::model::feed::{Feed, FeedBatch, FeedReply, FeedRequest, FeedState, FeedVerb, decode, encode};
 use crate::model::keyspace_move::{Vector, batch_bytes};
 use crate::model::placement::Placement;
@@ -153,7 +153,7 @@ impl History {
                 }
             }
         }
-        cursor.sent = to_vector(self.vector_before(*step));
+        cursor.sent = to_pairs(self.vector_before(*step));
         remaining
     }
 }
@@ -306,7 +306,7 @@ impl Replica {
             cursor.scan.and_then(|from| values::add_page(&mut entries, (from, max_bytes), capture, &view));
         let mut shown = from_vector(&cursor.shown);
         shown.merge(causal.vector());
-        (cursor.shown, cursor.switched_at) = (to_vector(&shown), placement.switched_at);
+        (cursor.shown, cursor.switched_at) = (to_pairs(&shown), placement.switched_at);
         if read.stored.as_ref() != Some(&cursor) {
             cursor.number = read.stored.as_ref().map_or(1, |stored| stored.number + 1);
         }

@@ -2,6 +2,8 @@
 //! seal, because each accepts writes. One replica per group reads, loads or purges, once it has applied what
 //! all of them had when they were sealed.
 
+use std::sync::Arc;
+
 use consort_core::{Lost, NodeId, Now, Time, Watch, planted};
 use consort_data::crdt::VersionVector;
 use consort_data::moving::{self, LateWrite, Replay};
@@ -11,6 +13,7 @@ use consort_raft::Bug;
 
 use super::{Replica, SEAL_TOKEN, SILENT_AFTER};
 use crate::contract::outbox::{Outbox, Requester, Work};
+use crate::model::checkpoint::{GroupPosition, to_pairs};
 use crate::model::former_copies::SalvageTarget;
 use crate::model::keyspace_move::{
     Admission, KEYS_MOVED, MoveReply, MoveRequest, MoveVerb, MovingKeys, Session, Stage, Vector, batch_bytes,
@@ -30,6 +33,9 @@ pub(super) struct KeyspaceMove {
     known_count: u16,
     /// Whether a move has switched since this group was created, so that it may hold moved keys.
     may_hold_moved_keys: bool,
+    moving: Option<Arc<MovingKeys>>,
+    /// A client may have flushed keys that the attempts up to this one loaded.
+    disturbed: u16,
     session: Option<Session>,
     /// Its marks are in the table.
     reader: Option<Box<moving::Reader>>,
@@ -50,10 +56,6 @@ struct Waiting {
     done: Option<(MoveReply, VersionVector)>,
 }
 
-pub(super) fn to_vector(vector: &VersionVector) -> Vector {
-    vector.iter().map(|dot| (dot.origin, dot.counter)).collect()
-}
-
 impl KeyspaceMove {
     pub fn recovered(seal: u16) -> KeyspaceMove {
         KeyspaceMove {
@@ -61,6 +63,7 @@ impl KeyspaceMove {
             written_seal: seal,
             durable_seal: seal,
             final_read: seal,
+            disturbed: seal,
             ..KeyspaceMove::default()
         }
     }
@@ -87,8 +90,14 @@ impl KeyspaceMove {
 
     #[inline]
     pub fn check_loaded_keys(&mut self, group: consort_core::PartitionId, mutation: Option<&Mutation>) {
-        self.session
-            .take_if(|session| mutation.is_some_and(|mutation| session.is_disturbed(group, mutation)));
+        if self
+            .moving
+            .as_ref()
+            .zip(mutation)
+            .is_some_and(|(moving, mutation)| moving.is_disturbed(group, mutation))
+        {
+            (self.session, self.disturbed) = (None, self.seal);
+        }
     }
 }
 
@@ -96,6 +105,7 @@ impl Replica {
     pub(super) fn follow_keyspace_move(&mut self, placement: &Placement) {
         let state = &mut self.keyspace_move;
         state.salvage.take_if(|_| placement.former_copies.salvage.is_none());
+        state.moving.clone_from(&placement.moving);
         state.known_count = placement.keyspaces_numbered;
         state.may_hold_moved_keys = placement.switched_at > self.partition.keyspace();
         if state.session.take_if(|session| !session.is_current(placement)).is_some() {
@@ -165,7 +175,7 @@ impl Replica {
     fn advance_move(&mut self, waiting: &mut Waiting, now: Now, outbox: &mut Outbox) -> Option<MoveReply> {
         if waiting.done.is_none() {
             match self.run_move(&waiting.request, now, outbox)? {
-                reply @ (MoveReply::Done | MoveReply::Purged { .. }) => {
+                reply @ (MoveReply::Done | MoveReply::Purged { .. } | MoveReply::LoadPosition(_)) => {
                     let next = self.causal.as_ref()?.next_dot();
                     let loaded = &mut self.keyspace_move.loaded;
                     loaded.raise(next.origin, next.counter - 1);
@@ -231,6 +241,27 @@ impl Replica {
                 let is_drained = self.feeds.drain(&request.after, self.keyspace_move.seal, &outbox.locations);
                 Some(if is_drained { MoveReply::Drained } else { MoveReply::NotYet })
             }
+
+            MoveVerb::ReadPosition => {
+                Some(MoveReply::ReadPosition(self.keyspace_move.session.as_ref()?.checkpoint.clone()))
+            }
+            MoveVerb::LoadPosition => {
+                Some(MoveReply::LoadPosition(GroupPosition::Merged(to_pairs(causal.vector()))))
+            }
+            MoveVerb::Verify(position, attempt) => {
+                let is_intact =
+                    outbox.locations.is_staged(self.partition) || self.keyspace_move.disturbed < *attempt;
+                Some(MoveReply::Resumable(is_intact && causal.vector().includes(&position.vector()?)))
+            }
+            MoveVerb::Resume(source) => {
+                let is_known = self.changed_since(&source.position.vector()?).is_some();
+                self.keyspace_move.session.as_mut()?.checkpoint = is_known.then(|| source.clone());
+                Some(MoveReply::Resumable(is_known))
+            }
+            MoveVerb::Keep(kept) => {
+                self.keyspace_move.session.as_mut()?.kept.clone_from(kept);
+                Some(MoveReply::Done)
+            }
             verb => self.write_moving_keys(verb, now, outbox),
         }?;
         // The mover repeats the request, which must then run.
@@ -258,12 +289,19 @@ impl Replica {
         let state = &self.keyspace_move;
         let session = state.session.as_ref().filter(|_| state.durable_seal >= count)?;
         let may_write = count > state.known_count && self.has_requests_for(&session.moving);
-        let vector = to_vector(self.causal.as_ref()?.vector());
+        let vector = to_pairs(self.causal.as_ref()?.vector());
         (!may_write && self.replies.flushes.is_empty())
             .then_some(MoveReply::Sealed { session: session.id, vector })
     }
 
     fn read_moving_keys(&mut self, is_sealed: bool, now_ms: u64, placement: &Placement) -> Option<MoveReply> {
+        let changed = match (&self.keyspace_move.reader, &self.keyspace_move.session.as_ref()?.checkpoint) {
+            (None, Some(source)) if !planted!(self.options.raft, Bug::MoveResumesWithoutChanges) => {
+                self.changed_since(&source.position.vector()?)
+            }
+            _ => Some(Default::default()),
+        };
+        let Some(changed) = changed else { return Some(MoveReply::Gone) };
         let (state, causal) = (&mut self.keyspace_move, self.causal.as_mut()?);
         let reader = match &mut state.reader {
             Some(reader) => {
@@ -276,16 +314,17 @@ impl Replica {
                 unset.insert(state.session.as_ref()?.new_reader(batch_bytes(self.options.snapshot_log_bytes)))
             }
         };
+        changed.for_each(|(key, ..)| reader.marks.mark(&key));
         let mut view = View::from_merged(causal.table(), causal.next_dot(), now_ms);
         view.keeps_expired = placement.moves_expired_keys();
-        let batch = Session::read(reader, &view, is_sealed);
-        drop(view);
+        let position = GroupPosition::Merged(to_pairs(causal.vector()));
+        let batch = state.session.as_mut()?.read(reader, (&view, position), is_sealed);
         *causal.move_marks() = Some(Box::new(std::mem::take(&mut reader.marks)));
         if is_sealed && state.session.as_ref()?.moving.is_forced {
             state.final_read = state.seal;
         }
         Some(batch.map_or_else(MoveReply::Failed, |mut batch| {
-            batch.vector = to_vector(causal.vector());
+            batch.vector = to_pairs(causal.vector());
             MoveReply::Batch(batch)
         }))
     }

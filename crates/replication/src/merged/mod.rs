@@ -20,6 +20,7 @@ mod feed;
 mod flush;
 mod former_copies;
 mod freshness;
+mod history;
 mod keyspace_move;
 pub mod leaderless;
 mod membership;
@@ -96,6 +97,7 @@ pub(crate) struct Replica {
     regions: consort_raft::regions::RegionQuorum,
     escrow_waits: EscrowWaits,
     snapshots: Snapshots,
+    history: history::History,
     tap: Option<Box<Tap>>,
     keyspace_move: KeyspaceMove,
     feeds: Feeds,
@@ -145,6 +147,7 @@ impl Replica {
             zones: BTreeMap::new(),
             regions: Default::default(),
             escrow_waits: EscrowWaits::default(),
+            history: Default::default(),
             tap: None,
             feeds: Feeds::default(),
             writes: Vec::new(),
@@ -157,6 +160,7 @@ impl Replica {
 
     pub fn set_replica_set(&mut self, replica_set: &ReplicaSet, placement: &Placement) {
         self.follow_keyspace_move(placement);
+        self.follow_checkpoints(placement);
         self.follow_feeds(placement);
         let zones = &placement.zones;
         let (regions, keyspace) = (&placement.regions, self.partition.keyspace());
@@ -363,6 +367,7 @@ impl Replica {
         self.run_rounds(now, outbox);
         self.run_polls(now, outbox);
         self.continue_flush(now, outbox);
+        self.finish_history();
         if self.tap.is_some() {
             self.finish_tap(now, outbox);
         }

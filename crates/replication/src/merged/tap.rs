@@ -1,30 +1,32 @@
 //! A merged replica's side of a [tap](crate::model::tap): its changed elements, slices of its table, and the
 //! state that it contributes to a cut.
 //!
-//! Replicas apply mutations in different orders, so a reader can continue only on the replica where it began.
-//! The changes are kept in memory, up to a budget.
+//! Replicas apply mutations in different orders, so a position is valid only on the replica that named it.
+//! The changes are kept in memory, up to a budget. Another replica continues by recording once more the
+//! elements that its [history](super::history) lists.
 //!
 //! The applied state is always causally closed. Before it names one, the replica asks its peers what they
 //! hold and waits until it has applied that. It answers once the named state is durable.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use consort_core::{NodeId, Now, Time, planted};
 use consort_data::Cursor;
-use consort_data::crdt::{CrdtKind, MergedTable, VersionVector};
+use consort_data::crdt::{CrdtKind, ElementName, MergedTable, Names, VersionVector};
 use consort_raft::Bug;
 
 use super::Replica;
 use crate::causal::Causal;
 use crate::contract::outbox::{Outbox, Requester};
+use crate::model::checkpoint::to_pairs;
 use crate::model::export::LogPosition;
 use crate::model::keyspace_move::KEYS_MOVED;
 use crate::model::refusal::Refusal;
 use crate::model::request::Reply;
 use crate::model::tap::{
-    Mark, READER_TIMEOUT, SliceCursor, TapBatch, TapRead, TapReply, TapRequest, TapVerb,
+    Bounds, Mark, READER_TIMEOUT, SliceCursor, TapBatch, TapRead, TapReply, TapRequest, TapVerb,
 };
 
 const QUERY_INTERVAL: Duration = Duration::from_millis(100);
@@ -36,7 +38,7 @@ const SILENT_AFTER: Duration = Duration::from_secs(2);
 const MIN_BUDGET_BYTES: u64 = 16 << 10;
 
 /// Exists while there are readers.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Tap {
     /// The term of all positions. It distinguishes this recording from those of other replicas and times.
     id: u64,
@@ -47,6 +49,9 @@ pub(super) struct Tap {
     /// For each reader, the index that it has reached and when it is forgotten.
     cursors: BTreeMap<u64, (u64, Time)>,
     marks: Vec<PendingMark>,
+    /// The elements still to record for readers that have come from elsewhere, and those already recorded.
+    missed: Names,
+    repeated: BTreeSet<ElementName>,
 }
 
 #[derive(Debug)]
@@ -91,6 +96,21 @@ impl Tap {
         LogPosition { term: self.id, index: self.start + self.chunks.len() as u64 }
     }
 
+    fn repeat_missed(&mut self, causal: &mut Causal, max_bytes: usize) {
+        // Names that are listed again add no bytes, but take time.
+        for name in self.missed.by_ref().take(max_bytes / 8) {
+            if self.repeated.insert(name.clone()) {
+                causal.record_element(&name);
+            }
+            if causal.table().recorded_bytes() >= Some(max_bytes) {
+                break;
+            }
+        }
+        if self.missed.is_empty() {
+            self.repeated.clear();
+        }
+    }
+
     /// Discards the chunks that every reader has, and the oldest beyond `budget`.
     fn trim(&mut self, budget: usize) {
         let needed = self.cursors.values().map(|(index, _)| *index).min().unwrap_or(u64::MAX);
@@ -114,6 +134,24 @@ impl Replica {
         self.close_tap_if_replaced(outbox);
         let reply = match &request.verb {
             TapVerb::Read(read) => self.read_tap(request.reader, read, now),
+            TapVerb::ReadAnywhere(read, bounds) => {
+                let reply = self.read_anywhere(request.reader, read, bounds.as_ref(), now);
+                if let Some((reply, causal)) = reply.zip(self.causal.as_ref()) {
+                    // After a crash, other mutations could take the dots of those that were not durable.
+                    return self.replies.answer_when_durable(
+                        causal.last_index(),
+                        requester,
+                        deadline,
+                        reply.to_value(),
+                        now,
+                    );
+                }
+                None
+            }
+            TapVerb::Mark { .. } if self.tap.as_ref().is_some_and(|tap| !tap.missed.is_empty()) => {
+                let refusal = Refusal::try_again("a backup is catching up, nothing was done");
+                return outbox.answers.push((requester, Reply::Refused(refusal)));
+            }
             // It would neither consult the newer replicas nor list them as missing.
             TapVerb::Mark { replica_set_version, .. } if self.replica_set.version < *replica_set_version => {
                 let refusal =
@@ -151,13 +189,50 @@ impl Replica {
         }
     }
 
+    fn open_tap(&mut self) -> Option<()> {
+        if self.tap.is_none() {
+            self.causal.as_mut()?.record_changes(true);
+            self.tap = Some(Box::new(Tap { id: self.next_seed(), ..Tap::default() }));
+        }
+        Some(())
+    }
+
+    fn read_anywhere(
+        &mut self,
+        reader: u64,
+        read: &TapRead,
+        bounds: Option<&Bounds>,
+        now: Now,
+    ) -> Option<TapReply> {
+        let batch = self.read_tap(reader, read, now).or_else(|| {
+            let after = Some(self.adopt_reader(bounds?)?);
+            self.read_tap(reader, &TapRead { after, ..read.clone() }, now)
+        })?;
+        let (tap, causal) = (self.tap.as_mut()?, self.causal.as_mut()?);
+        let is_current = tap.missed.is_empty() && batch.position == tap.collect(causal);
+        let most = to_pairs(causal.vector());
+        let least = bounds.filter(|_| !is_current).map_or(&most, |bounds| &bounds.least).clone();
+        Some(TapReply::BoundedBatch(batch, Bounds { least, most }))
+    }
+
+    /// Returns the position from which a reader gets all that its copy lacks.
+    fn adopt_reader(&mut self, Bounds { least, most }: &Bounds) -> Option<LogPosition> {
+        // The elements of mutations that have not arrived here would stay in the copy.
+        self.causal.as_ref().filter(|causal| causal.vector().includes(&most.iter().copied().collect()))?;
+        let missed = self.changed_since(&least.iter().copied().collect())?;
+        self.open_tap()?;
+        let tap = self.tap.as_mut()?;
+        if !planted!(self.options.raft, Bug::TapResumesWithoutChanges) {
+            tap.missed.append(missed);
+        }
+        tap.repeated.clear();
+        Some(tap.collect(self.causal.as_mut()?))
+    }
+
     fn read_tap(&mut self, reader: u64, read: &TapRead, now: Now) -> Option<TapBatch> {
         let mixes = planted!(self.options.raft, Bug::BackupMixesReplicas);
-        if self.tap.is_none() && (read.after.is_none() || mixes) {
-            self.causal.as_mut()?.record_changes(true);
-            let (chunks, cursors, marks) = Default::default();
-            self.tap =
-                Some(Box::new(Tap { id: self.next_seed(), chunks, start: 0, bytes: 0, cursors, marks }));
+        if read.after.is_none() || mixes {
+            self.open_tap()?;
         }
         let (tap, causal) = (self.tap.as_mut()?, self.causal.as_mut()?);
         let end = tap.collect(causal);
@@ -167,6 +242,12 @@ impl Replica {
         }
         tap.cursors.insert(reader, (after.index, now.time + READER_TIMEOUT));
         let (slice_bytes, max_bytes) = read.limits(self.options.snapshot_log_bytes);
+        let is_repeating = !tap.missed.is_empty() && read.until.is_none();
+        let unread = tap.chunks.range((after.index - tap.start) as usize..);
+        if is_repeating && unread.map(Bytes::len).sum::<usize>() < max_bytes {
+            tap.repeat_missed(causal, slice_bytes);
+        }
+        let end = tap.collect(causal);
         let last = end.index.min(read.until.unwrap_or(u64::MAX));
         let (mut position, mut changes, mut bytes) = (after, Vec::new(), 0);
         while position.index < last && bytes < max_bytes {
@@ -177,7 +258,7 @@ impl Replica {
         let table = causal.table();
         let slice =
             read.slice.as_ref().filter(|_| position == end).and_then(|from| slice(table, from, slice_bytes));
-        let (replica, has_more) = (self.options.node, position.index < last);
+        let (replica, has_more) = (self.options.node, position.index < last || is_repeating);
         Some(TapBatch {
             replica,
             position,
@@ -225,7 +306,7 @@ impl Replica {
                 began_ms: pending.began.wall_ms,
                 time_ms: now.wall_ms,
                 ahead_ms: 0,
-                vector: causal.vector().iter().map(|dot| (dot.origin, dot.counter)).collect(),
+                vector: to_pairs(causal.vector()),
                 missing,
             };
             let reply = TapReply::Mark(mark).to_value();

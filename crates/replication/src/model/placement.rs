@@ -13,6 +13,7 @@ use consort_data::slot::SLOTS;
 use consort_raft::group::Group;
 use serde::{Deserialize, Serialize};
 
+use crate::model::checkpoint::Checkpoints;
 use crate::model::consistency::Consistency;
 use crate::model::cross_slot::CrossSlotPolicy;
 use crate::model::feed::Feed;
@@ -91,6 +92,8 @@ pub struct Placement {
     pub retired: BTreeMap<PartitionId, RetiredGroup>,
     #[serde(skip)]
     pub former_copies: FormerCopies,
+    #[serde(skip)]
+    pub checkpoints: Arc<Checkpoints>,
     /// In the order of their creation.
     #[serde(skip)]
     pub feeds: Vec<Feed>,

@@ -19,7 +19,7 @@ use crate::model::export::LogPosition;
 use crate::model::request::Reply;
 
 /// A replica keeps changes for a reader for this long after its last request.
-pub(crate) const READER_TIMEOUT: Duration = Duration::from_secs(30);
+pub const READER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The approximate limit of a slice, and of a reply's changes.
 const MAX_REPLY_BYTES: u64 = 512 << 10;
@@ -28,7 +28,8 @@ const MAX_REPLY_BYTES: u64 = 512 << 10;
 pub struct TapRequest {
     /// A random number that distinguishes concurrent readers.
     pub reader: u64,
-    /// In a merged group: the replica that answered last, which is preferred because only it can continue.
+    /// In a merged group: the replica that answered last, which is preferred because it has the changes
+    /// ready.
     pub replica: Option<NodeId>,
     pub verb: TapVerb,
 }
@@ -47,6 +48,15 @@ pub enum TapVerb {
     },
     /// Ends the reader's hold, and names the last committed entry once leadership is confirmed.
     Release,
+    /// A `Read` of a merged group that another replica can continue too. Needs cluster version 3.
+    ReadAnywhere(TapRead, Option<Bounds>),
+}
+
+/// Each element in a reader's copy of a merged group is from a state between these two version vectors.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Bounds {
+    pub least: Vec<(u64, u64)>,
+    pub most: Vec<(u64, u64)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,6 +106,8 @@ pub enum TapReply {
     Gone,
     Mark(Mark),
     Released(LogPosition),
+    /// The reply to [`TapVerb::ReadAnywhere`].
+    BoundedBatch(TapBatch, Bounds),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,12 +1,13 @@
 //! One attempt at a move: a sequence of rounds over a fixed [`Layout`].
 //!
 //! ```text
-//! Open, Purge, (Read, Load)*, Probe, (Read, Load)*,
+//! Open, (Verify, Resume, Keep)?, Purge, (Read, Load)*, Probe, (Read, Load)*,
 //! Pause, Announce, Drain, Seal, (Read, Load)*, Mark, Switch
 //! ```
 //!
 //! During the first pass, each `Load` shares its round with the next `Read`, and does not wait until it is
-//! replicated. The last `Load` waits for all of them.
+//! replicated. The last `Load` waits for all of them. So does a `Checkpoint`, which follows some of the
+//! loads.
 //!
 //! A switch that takes too long is called off, and the attempt returns to copying. A `Read` or `Load` round
 //! is never abandoned, because the source reports each change only once.
@@ -21,6 +22,7 @@ use consort_data::table::slot_of;
 use consort_data::{Mutation, MutationBuilder};
 use consort_raft::Bug;
 
+use super::checkpoint::Checkpointer;
 use super::layout::{Cluster, Group, Layout};
 use super::round::{Address, Request, Round};
 use crate::catalogue::{KeyspaceMove, MoveChange, MoveProgress};
@@ -38,6 +40,11 @@ const MAX_CATCH_UP_ROUNDS: u32 = 200;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Open,
+    /// Asks the targets and then the sources which parts of the checkpoint still hold.
+    Verify,
+    Resume,
+    Keep,
+    Checkpoint,
     Purge,
     Read {
         is_sealed: bool,
@@ -65,6 +72,7 @@ enum Step {
 pub(super) struct Attempt {
     pub layout: Layout,
     pub round: Round,
+    pub checkpoints: Checkpointer,
     number: u16,
     step: Step,
     sessions: BTreeMap<Address, u64>,
@@ -93,8 +101,15 @@ fn all_of(groups: &[Group]) -> impl Iterator<Item = Address> {
 }
 
 impl Attempt {
-    pub fn new(layout: Layout, number: u16, planted: Option<Bug>, now: Time) -> Attempt {
+    pub fn new(
+        cluster: &Cluster<'_>,
+        layout: Layout,
+        number: u16,
+        planted: Option<Bug>,
+        now: Time,
+    ) -> Attempt {
         let mut attempt = Attempt {
+            checkpoints: Checkpointer::new(cluster, &layout, now),
             layout,
             round: Round::numbered(u64::from(number) << 40),
             number,
@@ -110,6 +125,9 @@ impl Attempt {
             paused_at: None,
             planted,
         };
+        if planted!(attempt, Bug::MoveStartsAgain) {
+            attempt.checkpoints.due_at = Time::NEVER;
+        }
         let all = all_of(&attempt.layout.sources).chain(all_of(&attempt.layout.targets));
         attempt.begin(Step::Open, all.map(|address| (address, MoveVerb::Open)).collect(), now);
         attempt
@@ -118,7 +136,14 @@ impl Attempt {
     fn begin(&mut self, step: Step, verbs: Vec<(Address, MoveVerb)>, at: Time) {
         (self.step, self.round.number, self.round.began) = (step, self.round.number + 1, at);
         let request = |(address, verb): (Address, MoveVerb)| {
-            let needs_all = matches!(verb, MoveVerb::Read { .. } | MoveVerb::Purge(_) | MoveVerb::DrainFeeds);
+            let needs_all = matches!(
+                verb,
+                MoveVerb::Read { .. }
+                    | MoveVerb::Purge(_)
+                    | MoveVerb::Verify(..)
+                    | MoveVerb::Resume(_)
+                    | MoveVerb::DrainFeeds
+            );
             let after = self
                 .sealed_at
                 .get(&address.0)
@@ -199,6 +224,22 @@ impl Attempt {
             (Step::Open, _) => {
                 // Clients wait for a round's work, but between regions the round trips limit the rate.
                 self.max_scans = if cluster.spans_regions() { 2 } else { 1 };
+                let latest = &self.checkpoints.latest;
+                let verify = |address: Address| {
+                    Some((address, MoveVerb::Verify(latest.targets.get(&address.0)?.clone(), latest.attempt)))
+                };
+                self.begin(Step::Verify, all_of(targets).filter_map(verify).collect(), now);
+            }
+            (Step::Verify, _) => {
+                self.checkpoints.on_verified(&self.layout, &self.round);
+                let latest = &self.checkpoints.latest;
+                let resume = |address: Address| {
+                    Some((address, MoveVerb::Resume(latest.sources.get(&address.0)?.clone())))
+                };
+                self.begin(Step::Resume, all_of(sources).filter_map(resume).collect(), now);
+            }
+            (Step::Resume, _) => return self.keep_copied(cluster, active, now),
+            (Step::Keep, _) => {
                 self.begin(
                     Step::Purge,
                     targets.iter().map(|group| (first_of(group), MoveVerb::Purge(0))).collect(),
@@ -232,6 +273,16 @@ impl Attempt {
                 let moved = self.batches.iter().map(|(group, batch)| (*group, batch.vector.clone()));
                 return Some(MoveChange::Switch(moved.collect()));
             }
+            (Step::Load { is_sealed: false }, _) if self.checkpoints.is_due(now) => {
+                let begun = sources.iter().filter(|group| self.batches.contains_key(&group.id));
+                let read = begun.map(|group| (self.reader_of(group), MoveVerb::ReadPosition));
+                let loaded = targets.iter().map(|group| (first_of(group), MoveVerb::LoadPosition));
+                self.begin(Step::Checkpoint, read.chain(loaded).collect(), now);
+            }
+            (Step::Checkpoint, _) => {
+                self.checkpoints.on_positions(&self.layout, &self.round, active, now);
+                self.begin(Step::Load { is_sealed: false }, Vec::new(), now);
+            }
             (Step::Load { is_sealed }, _) if is_sealed || !is_ready => self.read(is_sealed, now),
             (Step::Load { .. }, _) if cluster.absent_primary_replica(active).is_some() => {
                 self.read(false, now + MAX_DRAIN)
@@ -256,6 +307,35 @@ impl Attempt {
             (Step::Seal | Step::Mark, _) => self.read(true, now),
         }
         None
+    }
+
+    fn keep_copied(&mut self, cluster: &Cluster<'_>, active: &KeyspaceMove, now: Time) -> Option<MoveChange> {
+        self.checkpoints.on_resumed(&self.round);
+        for (id, source) in &self.checkpoints.latest.sources {
+            let (keys, cursor) = (source.scan.keys, source.scan.cursor);
+            self.batches.insert(*id, MoveBatch { keys, cursor, ..MoveBatch::default() });
+            self.bytes = active.progress.bytes;
+        }
+        if self.checkpoints.latest != cluster.catalogue.checkpoints.keyspace_move {
+            return Some(MoveChange::Checkpoint(self.checkpoints.latest.clone(), self.progress()));
+        }
+        let copied = self.checkpoints.copied(&self.layout);
+        let targets = self.layout.targets.iter().filter(|_| !copied.is_empty());
+        self.begin(
+            Step::Keep,
+            targets.map(|group| (first_of(group), MoveVerb::Keep(copied.clone()))).collect(),
+            now,
+        );
+        None
+    }
+
+    /// Whether it has yet to learn how much of the earlier attempts' progress remains.
+    pub fn is_starting(&self) -> bool {
+        matches!(self.step, Step::Open | Step::Verify | Step::Resume)
+    }
+
+    fn reader_of(&self, group: &Group) -> Address {
+        self.checkpoints.readers.get(&group.id).copied().unwrap_or(first_of(group))
     }
 
     fn mark(&mut self, cluster: &Cluster<'_>, active: &KeyspaceMove, count: u16, now: Time) {
@@ -306,7 +386,7 @@ impl Attempt {
         let (scanning, scanned): (Vec<_>, Vec<_>) =
             self.layout.sources.iter().partition(|group| self.is_scanning(group));
         let groups = scanning.into_iter().take(self.max_scans).chain(scanned);
-        groups.map(|group| (first_of(group), MoveVerb::Read { is_sealed })).collect()
+        groups.map(|group| (self.reader_of(group), MoveVerb::Read { is_sealed })).collect()
     }
 
     fn read(&mut self, is_sealed: bool, now: Time) {
@@ -345,6 +425,9 @@ impl Attempt {
             self.batches.insert(id, batch);
         }
         self.bytes += bytes;
+        if was_scanning {
+            self.checkpoints.on_scanned(bytes);
+        }
         self.throttled = (now, if was_scanning { bytes } else { 0 });
         let mut verbs = Vec::new();
         let has_more = self.is_in_first_pass() || planted!(self, Bug::SwitchBeforeLoadIsReplicated);
@@ -365,7 +448,7 @@ impl Attempt {
                 }
             }
         }
-        if self.is_in_first_pass() {
+        if self.is_in_first_pass() && !self.checkpoints.is_due(now) {
             verbs.extend(self.reads(is_sealed));
             return self.begin(Step::Read { is_sealed }, verbs, now);
         }

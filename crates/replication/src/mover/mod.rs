@@ -1,11 +1,12 @@
 //! Carries out the catalogue's [keyspace moves](crate::model::keyspace_move). The node that leads the
 //! catalogue polls a [`Mover`] and sends its requests.
 //!
-//! The mover stores nothing. After any loss, its own or a replica's, a new attempt copies the keys again.
+//! After any loss, the mover's or a replica's, a new attempt continues from the checkpoint in the catalogue.
 //! Each catalogue change is decided from one catalogue and commits only against that one, so a deposed mover
 //! does no harm.
 
 mod attempt;
+mod checkpoint;
 mod layout;
 mod release;
 mod round;
@@ -161,7 +162,8 @@ impl Mover {
     }
 
     fn decide(&mut self, cluster: &Cluster<'_>, active: &KeyspaceMove, now: Time) -> Option<MoveChange> {
-        if active.retries >= MAX_RETRIES && active.is_undecided() {
+        let retries = cluster.catalogue.fruitless_retries();
+        if retries >= MAX_RETRIES && active.is_undecided() {
             return Some(MoveChange::Fail(format!(
                 "it was interrupted {MAX_RETRIES} times by failures or flushes"
             )));
@@ -187,9 +189,10 @@ impl Mover {
         };
         drop(replies);
         if is_lost || self.attempt.as_ref().is_some_and(|attempt| layout.as_ref() != Ok(&attempt.layout)) {
-            self.end_attempt(now + RETRY_DELAY * active.retries);
+            self.end_attempt(now + RETRY_DELAY * retries.min(MAX_RETRIES));
         }
         let is_switching = matches!(active.stage, Stage::Switching { .. });
+        let mut checkpoint = None;
         let progress = match layout {
             _ if is_switching && self.attempt.is_none() => return Some(MoveChange::Resume),
             Err(waits_for) => MoveProgress { waits_for, ..active.progress.clone() },
@@ -199,13 +202,17 @@ impl Mover {
             Ok(layout) => {
                 let attempt = self
                     .attempt
-                    .get_or_insert_with(|| Attempt::new(layout, active.attempt, self.planted, now));
+                    .get_or_insert_with(|| Attempt::new(cluster, layout, active.attempt, self.planted, now));
                 if let Some(change) = attempt.advance(cluster, active, now) {
                     self.stalls.end_wait();
                     return Some(change);
                 }
-                let progress =
-                    if active.is_undecided() { attempt.progress() } else { active.progress.clone() };
+                let is_copying = active.is_undecided() && !attempt.is_starting();
+                let progress = if is_copying { attempt.progress() } else { active.progress.clone() };
+                let latest = &attempt.checkpoints.latest;
+                if is_copying && !is_switching && *latest != cluster.catalogue.checkpoints.keyspace_move {
+                    checkpoint = Some(latest.clone());
+                }
                 MoveProgress {
                     waits_for: awaited(attempt, cluster, active, now).unwrap_or_default(),
                     ..progress
@@ -216,6 +223,9 @@ impl Mover {
             self.stalls.end_wait();
         } else if let Some(change) = self.stalls.on_wait(cluster, active, now) {
             return Some(change);
+        }
+        if let Some(checkpoint) = checkpoint {
+            return Some(MoveChange::Checkpoint(checkpoint, progress));
         }
         (!is_switching && self.report_at <= now && progress != active.progress)
             .then_some(MoveChange::Report(progress))

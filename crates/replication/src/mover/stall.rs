@@ -17,6 +17,10 @@ const REPLACE_AFTER: Duration = Duration::from_secs(2);
 const YIELD_AFTER: Duration = Duration::from_secs(10);
 /// How long it waits for a replica that its target cannot do without. A restart takes less.
 const ROLL_BACK_AFTER: Duration = Duration::from_secs(60);
+/// A move waits this many times as long as its copy would take to repeat, before it gives the copy up.
+const WAIT_PER_COPY: u64 = 10;
+/// The rate that is assumed unless the limit is lower.
+const COPY_BYTES_PER_SECOND: u64 = 16 << 20;
 /// Each turn uses up keyspace numbers, so two moves that wait must not keep taking turns.
 const NEXT_TURN_AFTER: Duration = Duration::from_secs(3600);
 
@@ -44,7 +48,7 @@ impl Stalls {
                 .filter(|_| waited >= YIELD_AFTER)
                 .map(|_| MoveChange::Defer);
         }
-        if waited < REPLACE_AFTER {
+        if waited < REPLACE_AFTER.max(patience(cluster, active)) {
             return None;
         }
         let needed = cluster.missing_target_replica(active);
@@ -68,6 +72,18 @@ impl Stalls {
         self.yielded.insert(active.order.prefix.clone(), (now, live));
         Some(MoveChange::Yield(first))
     }
+}
+
+/// How long a move waits for a node that may only be restarting, for the sake of what it has copied.
+fn patience(cluster: &Cluster<'_>, active: &KeyspaceMove) -> Duration {
+    if cluster.catalogue.checkpoints.keyspace_move.sources.is_empty() {
+        return Duration::ZERO;
+    }
+    let rate = match cluster.placement.move_bytes_per_second {
+        0 => COPY_BYTES_PER_SECOND,
+        limit => limit.min(COPY_BYTES_PER_SECOND),
+    };
+    Duration::from_secs(active.progress.bytes * WAIT_PER_COPY / rate).min(ROLL_BACK_AFTER)
 }
 
 /// A merged replica that is cut off keeps writing to the adopted keys, and its group would accept those

@@ -44,6 +44,9 @@ impl Replica {
     fn apply(&mut self, mut entry: Entry, hint: Option<Hint>, now: Now, outbox: &mut Outbox) {
         assert_eq!(entry.index, self.state.applied() + 1, "entries are applied in order, each once");
         self.snapshots.grow_log(entry.payload.len() as u64 + ENTRY_OVERHEAD_BYTES);
+        if self.history.grow(entry.index, entry.payload.len() as u64 + ENTRY_OVERHEAD_BYTES, &self.options) {
+            self.compact();
+        }
         if let Some(tap) = &mut self.tap {
             tap.grow_log(entry.payload.len() as u64 + ENTRY_OVERHEAD_BYTES);
         }

@@ -10,8 +10,11 @@ use consort_data::{Mutation, View};
 use consort_raft::Bug;
 
 use super::Replica;
+use super::move_resumption::LogScan;
 use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Requester, Work, is_read};
+use crate::model::checkpoint::GroupPosition;
+use crate::model::export::LogPosition;
 use crate::model::keyspace_move::{
     Admission, KEYS_MOVED, MoveReply, MoveRequest, MoveVerb, MovingKeys, Session, Token, Vector, batch_bytes,
     measure,
@@ -23,8 +26,11 @@ use crate::model::version::Version;
 
 #[derive(Debug, Default)]
 pub(super) struct KeyspaceMove {
-    session: Option<Session>,
-    reader: Option<Box<Reader>>,
+    pub session: Option<Session>,
+    pub reader: Option<Box<Reader>>,
+    pub scan: Option<LogScan>,
+    /// The first index of a disk read, which may outlast the scan that began it.
+    pub fetching: Option<u64>,
     /// The idempotency tokens that the target lacks.
     tokens: VecDeque<Token>,
     /// Replies with the index that must be stable first, and their deadlines.
@@ -35,7 +41,13 @@ pub(super) struct KeyspaceMove {
 
 impl KeyspaceMove {
     pub fn end_session(&mut self) {
-        (self.session, self.reader, self.tokens) = Default::default();
+        self.session = None;
+        self.close_reader();
+    }
+
+    pub fn close_reader(&mut self) {
+        (self.reader, self.tokens, self.scan) = Default::default();
+        self.session.iter_mut().for_each(|session| session.checkpoint = None);
     }
 
     pub fn step_down(&mut self, outbox: &mut Outbox) {
@@ -129,7 +141,7 @@ impl Replica {
             .session
             .as_ref()
             .zip(mutation)
-            .is_some_and(|(session, mutation)| session.is_disturbed(self.partition, mutation))
+            .is_some_and(|(session, mutation)| session.moving.is_disturbed(self.partition, mutation))
         {
             state.end_session();
         }
@@ -153,7 +165,12 @@ impl Replica {
     }
 
     /// Fails with a reply that need not wait.
-    fn run_move(&mut self, request: &MoveRequest, now: Now, outbox: &Outbox) -> Result<MoveReply, MoveReply> {
+    fn run_move(
+        &mut self,
+        request: &MoveRequest,
+        now: Now,
+        outbox: &mut Outbox,
+    ) -> Result<MoveReply, MoveReply> {
         if !self.is_serving() || self.splits.is_proposed() {
             return Err(MoveReply::NotYet);
         }
@@ -172,6 +189,25 @@ impl Replica {
             return Ok(reply);
         }
         let reply = match &request.verb {
+            MoveVerb::ReadPosition => self
+                .keyspace_move
+                .session
+                .as_ref()
+                .map(|session| MoveReply::ReadPosition(session.checkpoint.clone())),
+            MoveVerb::LoadPosition => {
+                let position = LogPosition { term: self.raft.term(), index: self.raft.last_index() };
+                Some(MoveReply::LoadPosition(GroupPosition::Ordered(position)))
+            }
+            // No client can flush the group, and its loads were stable.
+            MoveVerb::Verify(..) if outbox.locations.is_staged(self.partition) => {
+                Some(MoveReply::Resumable(true))
+            }
+            MoveVerb::Verify(position, _) => self.resume_move(position, None, outbox),
+            MoveVerb::Resume(source) => self.resume_move(&source.position, Some(source), outbox),
+            MoveVerb::Keep(kept) => {
+                self.keyspace_move.session.iter_mut().for_each(|session| session.kept.clone_from(kept));
+                Some(MoveReply::Done)
+            }
             MoveVerb::DrainFeeds => self
                 .drain_feeds((request.session, request.sequence), now, &outbox.locations)
                 .then_some(MoveReply::Drained),
@@ -200,7 +236,19 @@ impl Replica {
         Some(MoveReply::Sealed { session: self.keyspace_move.session.as_ref()?.id, vector: Vec::new() })
     }
 
+    pub(super) fn open_move_reader(&mut self) {
+        if let KeyspaceMove { session: Some(session), reader: reader @ None, tokens, .. } =
+            &mut self.keyspace_move
+        {
+            *reader = Some(session.new_reader(batch_bytes(self.options.snapshot_log_bytes)));
+            if !session.moving.rules.to_merged {
+                tokens.extend(self.state.tokens().all());
+            }
+        }
+    }
+
     fn read_moving_keys(&mut self, is_sealed: bool, now: Now, placement: &Placement) -> Option<MoveReply> {
+        self.open_move_reader();
         let (max_bytes, clock_ms) = (batch_bytes(self.options.snapshot_log_bytes), self.clock_ms(now));
         // Keys that have expired by this time are not copied, so they must not reappear.
         self.state.observe(clock_ms, now.time);
@@ -208,15 +256,9 @@ impl Replica {
         view.ahead_ms = self.state.clock().ahead_ms(now);
         view.keeps_expired = placement.moves_expired_keys();
         let KeyspaceMove { session, reader, tokens, .. } = &mut self.keyspace_move;
-        let session = session.as_ref()?;
-        if reader.is_none() && !session.moving.rules.to_merged {
-            tokens.extend(self.state.tokens().all());
-        }
-        let mut batch = match Session::read(
-            reader.get_or_insert_with(|| session.new_reader(max_bytes)),
-            &view,
-            is_sealed,
-        ) {
+        let (session, reader) = (session.as_mut()?, reader.as_mut()?);
+        let position = LogPosition { term: self.state.applied_term(), index: self.state.applied() };
+        let mut batch = match session.read(reader, (&view, GroupPosition::Ordered(position)), is_sealed) {
             Ok(batch) => batch,
             Err(reason) => return Some(MoveReply::Failed(reason)),
         };

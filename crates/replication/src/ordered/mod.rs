@@ -26,10 +26,12 @@ mod export;
 mod feed;
 mod fitness;
 mod former_copies;
+mod history;
 mod idempotency;
 mod keyspace_move;
 mod leadership;
 mod memory;
+mod move_resumption;
 mod proposals;
 mod read;
 mod read_in_place;
@@ -65,6 +67,7 @@ use self::export::Changes;
 use self::feed::Feeds;
 use self::fitness::UnfitTerms;
 use self::former_copies::FormerCopy;
+use self::history::History;
 use self::keyspace_move::KeyspaceMove;
 use self::leadership::Leadership;
 use self::proposals::Proposals;
@@ -105,6 +108,7 @@ pub(crate) struct Replica {
     /// Tracked on the leader while an export polls it.
     changes: Option<Changes>,
     tap: Option<Box<Tap>>,
+    history: History,
     undo: UndoLog,
     digests: Digests,
     evictions: Evictions,
@@ -155,7 +159,9 @@ impl Replica {
             Some((_, SnapshotContent::TableWithKept(_, kept))) => FormerCopy::recovered(kept.clone()),
             _ => FormerCopy::default(),
         };
+        let mut history = History::new(&recovered, &options);
         let (mut state, mut initial) = StateMachine::recover(recovered, placement, now.time);
+        history.recovered_starts = Some((log_start, state.applied()));
         let (snapshot_bytes, is_untrimmed) = (state.table().bytes(), log_start < state.applied());
         let mut preferred = placement.and_then(|placement| placement.replicas.first().copied());
         if let Some(Group { configuration, .. }) = group {
@@ -184,6 +190,7 @@ impl Replica {
             watched: Watched::new(seed),
             changes: None,
             tap: None,
+            history,
             undo: UndoLog::default(),
             digests: Digests::default(),
             evictions: Evictions::new(seed),
@@ -243,7 +250,9 @@ impl Replica {
     }
 
     pub fn fetched(&mut self, from: u64, entries: Vec<consort_core::Entry>, now: Now, outbox: &mut Outbox) {
-        if let Some(entries) = self.tap_fetched(from, entries, now, outbox) {
+        if let Some(entries) = self.tap_fetched(from, entries, now, outbox)
+            && let Some(entries) = self.move_fetched(from, entries, outbox)
+        {
             self.raft.fetched(from, entries, now.time);
         }
     }
@@ -266,8 +275,12 @@ impl Replica {
     }
 
     pub fn set_disk_full(&mut self, full: bool) {
+        let keeps_entries = self.needed_by_checkpoints() < u64::MAX;
         self.disk_full = full;
         self.raft.set_disk_full(full);
+        if keeps_entries {
+            self.compact();
+        }
     }
 
     /// The catalogue does not wait for cluster time: its keys never expire, and it defines which clocks

@@ -303,8 +303,7 @@ impl Replica {
             && !self.is_needed_by_children()
             && !self.transfers.is_receiving()
             && self.state.is_exact()
-            && let Some(meta) =
-                self.raft.meta_at(self.state.applied().min(self.raft.stable()).max(self.state.renamed_at()))
+            && let Some(meta) = self.raft.meta_at(self.snapshot_index())
         {
             if planted!(self.options.raft, Bug::LogTruncatedTooEarly) {
                 self.raft.compact(self.state.applied());
@@ -314,6 +313,15 @@ impl Replica {
         }
         let content = (&self.state, &self.former.batches[..]);
         self.snapshots.write(self.partition, content, &self.undo, &self.raft, &self.options, outbox);
+    }
+
+    fn snapshot_index(&self) -> u64 {
+        let index = self.state.applied().min(self.raft.stable());
+        // A starting replica discards a log that ends at its snapshot, and a reader may need that log.
+        let earliest =
+            self.snapshots.durable_index.max(self.raft.log_start()).max(self.state.split().split_at);
+        let leaves_entry = self.needed_by_checkpoints().max(earliest) < index;
+        (index - u64::from(leaves_entry)).max(self.state.renamed_at())
     }
 
     /// Adds the values that `mutation` is about to rename to the snapshot in progress, unless it has them.
@@ -375,10 +383,11 @@ impl Replica {
     fn repeat_trim(&mut self) -> bool {
         let is_due = self.snapshots.is_untrimmed
             && !self.is_needed_by_children()
-            && self.needed_for_split() >= self.raft.log_start();
+            && self.needed_for_split().min(self.needed_by_checkpoints()) >= self.raft.log_start();
         if is_due {
             self.snapshots.is_untrimmed = false;
             self.raft.repeat_trim();
+            self.history.trim(self.raft.log_start());
         }
         is_due
     }
@@ -390,6 +399,7 @@ impl Replica {
 
     /// Trims the log as far as it may. Returns true if a new snapshot would be the first to cover `index`.
     pub fn trim_damaged(&mut self, index: u64) -> bool {
+        self.history.on_damaged(index.max(self.raft.log_start()));
         self.repeat_trim();
         self.compact();
         let covered = self.snapshots.durable_index.max(self.raft.log_start());
@@ -417,11 +427,17 @@ impl Replica {
     }
 
     /// Trims the log up to the newest durable snapshot, keeping entries that are unstable or that a transfer,
-    /// split or tap still needs.
+    /// split or reader still needs.
     pub(super) fn compact(&mut self) {
         let needed = self.needed_for_split().min(self.transfers.needed_after()).min(self.needed_by_readers());
-        let index = self.snapshots.durable_index.min(needed).min(self.raft.stable());
+        let index = self
+            .snapshots
+            .durable_index
+            .min(needed)
+            .min(self.needed_by_checkpoints())
+            .min(self.raft.stable());
         if index > self.raft.log_start() {
+            self.history.trim(index);
             self.raft.compact(index);
         }
     }

@@ -8,17 +8,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
-use consort_core::{Entry, EntryKind, Now, Time, planted};
+use bytes::BytesMut;
+use consort_core::{Entry, Now, Time, planted};
 use consort_raft::Bug;
 use consort_resp::{ErrorCode, Value};
 
 use super::Replica;
 use crate::contract::Output;
-use crate::contract::footprint::ENTRY_OVERHEAD_BYTES;
 use crate::contract::outbox::{Outbox, Work};
 use crate::model::export::LogPosition;
-use crate::model::payload::Payload;
 use crate::model::refusal::Refusal;
 use crate::model::request::Reply;
 use crate::model::tap::{
@@ -113,7 +111,9 @@ impl Replica {
             return refuse(work, NOT_SERVING, outbox);
         }
         match request.verb {
-            TapVerb::Read(read) => self.read_tap(work, (request.reader, read), None, now, outbox),
+            TapVerb::Read(read) | TapVerb::ReadAnywhere(read, _) => {
+                self.read_tap(work, (request.reader, read), None, now, outbox)
+            }
             TapVerb::Mark { hold_ms, .. } => self.hold(work, request.reader, hold_ms, now, outbox),
             TapVerb::Release => {
                 if let Some(hold) = self.tap.as_mut().and_then(|tap| tap.hold.as_mut()) {
@@ -197,7 +197,7 @@ impl Replica {
     ) {
         let applied = LogPosition { term: self.state.applied_term(), index: self.state.applied() };
         let after = read.after.unwrap_or(applied);
-        if after.index > applied.index || self.raft.term_at(after.index) != Some(after.term) {
+        if !self.has_applied(after) {
             // Only the current leader can tell that entries are gone.
             return self.confirm(work, TapReply::Gone.to_value(), 0, now, outbox);
         }
@@ -206,7 +206,7 @@ impl Replica {
         let (position, changes, bytes) = self.changes_after(after, last, fetched.as_deref(), max_bytes);
         self.move_cursor(reader, after.index, if position == applied { u64::MAX } else { bytes }, now.time);
         if position == after && after.index < last {
-            if fetched.is_some() || after.index < self.raft.log_start() {
+            if fetched.is_some() || after.index < self.history_start() {
                 return self.confirm(work, TapReply::Gone.to_value(), 0, now, outbox);
             }
             let (from, to) = (after.index + 1, last.min(self.raft.durable_index()));
@@ -231,32 +231,6 @@ impl Replica {
             self.raft.request_sync();
         }
         self.tap.get_or_insert_default().unstable.push((work, position, TapReply::Batch(batch).to_value()));
-    }
-
-    /// Returns the position reached, the mutations up to it, and the size of their entries.
-    fn changes_after(
-        &self,
-        mut position: LogPosition,
-        last: u64,
-        fetched: Option<&[Entry]>,
-        max_bytes: usize,
-    ) -> (LogPosition, Vec<Bytes>, u64) {
-        let (mut changes, mut bytes, mut fetched) = (Vec::new(), 0, fetched.unwrap_or_default().iter());
-        while position.index < last && bytes < max_bytes as u64 {
-            let index = position.index + 1;
-            let is_next =
-                |entry: &&Entry| entry.index == index && self.raft.term_at(index) == Some(entry.term);
-            let Some(entry) = fetched.next().filter(is_next).or_else(|| self.raft.entry_at(index)) else {
-                break;
-            };
-            if entry.kind == EntryKind::Normal {
-                let payload = Payload::decode(entry.payload.clone()).expect("the entry has been applied");
-                changes.extend(payload.mutation.map(|mutation| mutation.0));
-            }
-            bytes += entry.payload.len() as u64 + ENTRY_OVERHEAD_BYTES;
-            position = LogPosition { term: entry.term, index };
-        }
-        (position, changes, bytes)
     }
 
     /// The cursor stays before the entries that are being sent, because the reply may be lost.

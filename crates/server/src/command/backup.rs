@@ -1,9 +1,14 @@
 //! `BACKUP`: the commands behind `consort backup`. [`crate::ops::backup`] produces the stream.
 
+use bytes::Bytes;
 use consort_data::Command;
+use consort_replication::backup::Checkpoint;
+use consort_resp::Value;
 
 use super::subcommand::{Container, row};
-use super::{Action, Call, error, syntax_error};
+use super::{Action, Call, ChangeBuilder, error, parse_integer, syntax_error};
+use crate::base::clock::wall_clock_ms;
+use crate::ops::backup::Start;
 
 pub(super) const BACKUP: Container = Container {
     name: "backup",
@@ -15,16 +20,53 @@ pub(super) const BACKUP: Container = Container {
         row("next", 2, "NEXT", "Return the next records of this connection's backup stream.", |call| {
             if_reads_all_keys(call, Action::BackupNext)
         }),
-        row("report", 3, "REPORT <time-ms>|FAILED", "Record the outcome of a backup.", super::save::report),
-        row("start", 2, "START", "Begin a backup stream on this connection.", |call| {
-            if_reads_all_keys(call, Action::BackupStart)
-        }),
+        row(
+            "report",
+            -3,
+            "REPORT <time-ms>|FAILED|CHECKPOINT <id> <checkpoint>",
+            "Record the outcome of a backup.",
+            report,
+        ),
+        row(
+            "start",
+            -2,
+            "START [RESUMABLE|FROM <checkpoint>]",
+            "Begin a backup stream on this connection.",
+            start,
+        ),
     ],
     unsupported: &[],
 };
 
 pub(super) fn backup(call: &mut Call<'_>) -> Action {
     BACKUP.run(call)
+}
+
+fn start(call: &mut Call<'_>) -> Action {
+    let start = match call.arguments.len() {
+        2 => Ok(Start::Plain),
+        3 if call.is(2, "resumable") => Ok(Start::Resumable),
+        4 if call.is(2, "from") => {
+            checkpoint(&call.arguments[3]).map(|checkpoint| Start::From(checkpoint.into()))
+        }
+        _ => Err(syntax_error()),
+    };
+    start.map_or_else(Action::from, |start| if_reads_all_keys(call, Action::BackupStart(start)))
+}
+
+fn report(call: &mut Call<'_>) -> Action {
+    match call.arguments.len() {
+        3 => super::save::report(call),
+        5 if call.is(2, "checkpoint") => ChangeBuilder::action(call, |arguments, _| {
+            let id = parse_integer(&arguments[3]).ok_or_else(syntax_error)?;
+            Ok(checkpoint(&arguments[4])?.keep(id as u64, wall_clock_ms()))
+        }),
+        _ => syntax_error().into(),
+    }
+}
+
+fn checkpoint(bytes: &Bytes) -> Result<Checkpoint, Value> {
+    Checkpoint::decode(bytes).ok_or_else(|| error("ERR the checkpoint is damaged, or from a later release"))
 }
 
 /// Checked for every batch, because the user's rules may change during a stream.

@@ -96,7 +96,7 @@ pub enum Action {
     /// Run a command about connections on every node.
     QueryClients(ClientQuery),
     SessionToken,
-    BackupStart,
+    BackupStart(crate::ops::backup::Start),
     BackupNext,
     /// `SAVE` or `BGSAVE`.
     Save {

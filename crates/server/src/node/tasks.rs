@@ -59,6 +59,7 @@ pub fn spawn(worker: &Rc<Worker>, local: &LocalSet) {
     local.spawn_local(or_fail(node.clone(), recover::force_new_cluster(worker.clone())));
     local.spawn_local(or_fail(node.clone(), recover::warn_without_quorum(node.clone())));
     local.spawn_local(or_fail(node.clone(), reclaim_periodically(worker.clone())));
+    local.spawn_local(or_fail(node.clone(), crate::ops::backup::expire_checkpoints(worker.clone())));
     local.spawn_local(or_fail(node.clone(), super::rebuild::withdraw(worker.clone())));
     local.spawn_local(or_fail(node.clone(), crate::ops::keyspace_move::run(worker.clone())));
     local.spawn_local(or_fail(node.clone(), crate::ops::feed::run_relay(worker.clone())));

@@ -8,14 +8,17 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use consort_replication::Version;
-use consort_replication::backup::{Batch, Coordinator, MAX_QUEUED_BATCHES};
+use consort_replication::backup::{Batch, Checkpoint, Coordinator, MAX_QUEUED_BATCHES};
+use consort_replication::catalogue::{Catalogue, Change};
 use consort_replication::model::refusal::Refusal;
+use consort_resp::Value;
 use tokio::sync::Notify;
 use tokio::task::{JoinHandle, JoinSet};
 
 use crate::base::charge::MeasuredCharge;
+use crate::base::clock::wall_clock_ms;
 use crate::base::random;
-use crate::ops::catalogue::confirmed_catalogue;
+use crate::ops::catalogue::{change_catalogue, confirmed_catalogue};
 use crate::ops::error::OpError;
 use crate::worker::Worker;
 
@@ -23,6 +26,15 @@ use crate::worker::Worker;
 const MAX_WAIT: Duration = Duration::from_millis(500);
 /// A stream that is not read for this long ends, because replicas keep changes for it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Debug, PartialEq)]
+pub enum Start {
+    Plain,
+    /// The batches have checkpoints.
+    Resumable,
+    From(Box<Checkpoint>),
+}
 
 /// Dropping it ends the stream.
 #[derive(Debug)]
@@ -44,7 +56,7 @@ struct Shared {
 }
 
 impl Stream {
-    pub async fn start(worker: &Rc<Worker>) -> Result<Stream, Refusal> {
+    pub async fn start(worker: &Rc<Worker>, start: Start) -> Result<Stream, Refusal> {
         // Confirming the catalogue changes nothing, so its outcome is never unknown.
         let catalogue = confirmed_catalogue(worker).await.map_err(|error| match error {
             OpError::Unknown(reason) => {
@@ -53,9 +65,22 @@ impl Stream {
             OpError::Refused(refusal) => refusal,
         })?;
         catalogue.version.require(Version::V2, "a backup").map_err(Refusal::generic)?;
+        if start != Start::Plain {
+            catalogue.version.require(Version::V3, "resuming a backup").map_err(Refusal::generic)?;
+        }
+        let coordinator = match start {
+            Start::Plain => Coordinator::new(random::number(), catalogue),
+            Start::Resumable => {
+                Coordinator::resume(random::number(), catalogue.clone(), Checkpoint::new(&catalogue))
+            }
+            Start::From(checkpoint) => {
+                checkpoint.check(&catalogue, wall_clock_ms()).map_err(Refusal::generic)?;
+                Coordinator::resume(random::number(), catalogue, *checkpoint)
+            }
+        };
         let permit = worker.node.context.saves.admit_stream()?;
         let shared = Rc::new(Shared {
-            coordinator: RefCell::new(Coordinator::new(random::number(), catalogue)),
+            coordinator: RefCell::new(coordinator),
             charge: MeasuredCharge::default(),
             end: RefCell::new(None),
             taken_at: Cell::new(Instant::now()),
@@ -149,17 +174,39 @@ async fn run(worker: &Rc<Worker>, shared: &Shared) -> String {
     }
 }
 
+/// While this node leads the catalogue, lets replicas discard the changes for backups that have not returned.
+pub async fn expire_checkpoints(worker: Rc<Worker>) {
+    let expired = |catalogue: &Catalogue| {
+        Vec::from_iter(
+            catalogue.checkpoints.expired(wall_clock_ms()).map(|id| Change::BackupCheckpoint(id, None)),
+        )
+    };
+    let is_due = || {
+        let state = worker.node.context.cluster.state();
+        state.catalogue_leader == Some(state.myself)
+            && state.catalogue.as_ref().is_some_and(|catalogue| !expired(catalogue).is_empty())
+    };
+    let forget = |catalogue: &Catalogue| Ok(Change::Sequence(expired(catalogue)));
+    loop {
+        tokio::time::sleep(EXPIRY_INTERVAL).await;
+        if is_due() && change_catalogue(&worker, &forget).await.is_ok() {
+            tracing::warn!("a continuous backup has been absent for too long, and will need a new base");
+        }
+    }
+}
+
 /// The stream of one connection.
 #[derive(Clone, Debug, Default)]
 pub struct ConnectionStream(Rc<RefCell<Option<Rc<Stream>>>>);
 
 impl ConnectionStream {
-    /// Ends the previous stream first.
-    pub async fn start(&self, worker: &Rc<Worker>) -> Result<(), Refusal> {
+    /// Ends the previous stream first. Returns the reply: the first checkpoint of a resumable stream.
+    pub async fn start(&self, worker: &Rc<Worker>, start: Start) -> Result<Value, Refusal> {
         self.end();
-        let stream = Stream::start(worker).await?;
+        let stream = Stream::start(worker, start).await?;
+        let checkpoint = stream.shared.coordinator.borrow().checkpoint();
         self.0.replace(Some(Rc::new(stream)));
-        Ok(())
+        Ok(checkpoint.map_or(Value::OK, Value::Bulk))
     }
 
     pub async fn next(&self) -> Result<Batch, Refusal> {

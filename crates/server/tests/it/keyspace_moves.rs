@@ -94,6 +94,25 @@ impl Load {
 }
 
 #[test]
+fn a_flush_after_a_checkpoint_leaves_no_copied_key() {
+    let cluster = Cluster::start(1, "storage.snapshot_log_bytes = \"256KiB\"");
+    let mut client = cluster.client(0);
+    for order in ["CREATE k: STRATEGY multi-primary ADOPT", "DROP k: k: KEEP-KEYS"] {
+        fill(&mut client, 4000);
+        throttle(&mut client, 100_000);
+        ok(&mut client, &format!("KEYSPACE {order}"));
+        eventually("a checkpoint", || {
+            matches!(info(&mut client, "k:", "move_keys"), Some(Value::Integer(200..))).then_some(())
+        });
+        ok(&mut client, "FLUSHALL");
+        fill(&mut client, 100);
+        throttle(&mut client, 0);
+        await_info(&mut client, "k:", "move", None);
+        assert_eq!(client.call("DBSIZE"), Value::Integer(100), "{order}");
+    }
+}
+
+#[test]
 fn all_twelve_directions_keep_every_write() {
     let cluster = Cluster::start(3, PARTITIONS);
     let mut client = cluster.client(0);

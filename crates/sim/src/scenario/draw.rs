@@ -122,6 +122,7 @@ impl Scenario {
             cache: None,
             backups: false,
             keyspace_moves: false,
+            resumption: None,
             upgrades: false,
             upgrades_from: None,
             memory: false,
@@ -206,6 +207,8 @@ consort_core::enum_with_all! {
         Collections,
         /// Keyspaces are adopted, altered and dropped with their keys, between all strategies.
         Keyspaces,
+        /// Long moves and backups are interrupted, and continue from their checkpoints.
+        Resumption,
         /// A backup is cut again and again, in any strategy and among its usual faults.
         Backups,
         /// An operator rebuilds all nodes in turn, in any strategy, while links are slow or cut and nodes
@@ -288,6 +291,7 @@ impl Scenario {
                     .pick(&[Splits, Splits, Primary, Primary, Relaxed, Forced, Moves, Pauses, Elections]);
                 scenario = Scenario { exports: true, ..Scenario::draw_focused(base, random) };
             }
+            Focus::Resumption => scenario = Scenario::draw_with_resumption(random),
             Focus::Keyspaces => scenario = Scenario::draw_with_keyspace_moves(random),
             Focus::Eviction => scenario = Scenario::draw_with_cache(random),
             Focus::Renames => {

@@ -19,6 +19,7 @@ mod partial;
 mod programs;
 mod recovery;
 mod regions;
+mod resumption;
 mod scrub;
 mod sites;
 mod text;
@@ -29,6 +30,7 @@ use consort_replication::model::replica_set::Leaderless;
 pub use draw::Focus;
 pub use partial::{LastingFault, Partial};
 pub use regions::Regions;
+pub use resumption::Resumption;
 use serde::{Deserialize, Serialize};
 pub use text::ParseError;
 pub(crate) use text::milliseconds;
@@ -246,6 +248,9 @@ pub struct Scenario {
     /// Two more keyspaces, with clients of their own, keep changing their strategies.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keyspace_moves: bool,
+    /// The moves are long enough for checkpoints, and the backup continues from its own.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resumption: Option<Resumption>,
     /// The cluster is founded by an earlier release.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub upgrades: bool,

@@ -1,5 +1,6 @@
 //! A backup that follows the cluster ([`consort_replication::backup`]) through one node, and starts over on
-//! another when that node crashes or the stream ends. Its consumer sometimes stalls.
+//! another when that node crashes or the stream ends. Its consumer sometimes stalls. With
+//! [`Resumption`] it continues instead: at once from its last batch, or later from its stored checkpoint.
 //!
 //! The checks are that the stream holds only stable entries and replays to each cut's digests, that the
 //! ordered groups of a cut were in their states at one moment, that a merged state is the causally closed
@@ -8,10 +9,12 @@
 
 use std::collections::BTreeMap;
 
-use consort_core::{NodeId, PartitionId, Time};
+use bytes::Bytes;
+use consort_core::{CATALOGUE, NodeId, PartitionId, Time};
 use consort_data::crdt::VersionVector;
 use consort_replication::Reply;
-use consort_replication::backup::{Coordinator, Cut, Record, Replay};
+use consort_replication::backup::{Batch, Checkpoint, Coordinator, Cut, Record, Replay};
+use consort_replication::catalogue::Change;
 use consort_replication::contract::Input;
 use consort_replication::model::export::LogPosition;
 use consort_replication::model::request::{Admin, Call, RequestId};
@@ -22,6 +25,7 @@ use super::{Event, World};
 use crate::clock::{MILLISECOND, SECOND, TrueTime};
 use crate::oracle::Violation;
 use crate::random::Random;
+use crate::scenario::Resumption;
 
 const BACKUP_STREAM: u64 = 1 << 21;
 /// Stands for the backup where oracles name a node.
@@ -38,6 +42,14 @@ pub struct Backup {
     reached: BTreeMap<PartitionId, Vec<((u64, u64), u64)>>,
     /// When the last verified cut began.
     cut_at: TrueTime,
+    /// The records so far, and checkpoints with the number of records before them.
+    records: Vec<Bytes>,
+    received: Option<(Checkpoint, usize)>,
+    stored: Option<(Checkpoint, usize)>,
+    /// When the tool is stopped next, and when it is back.
+    absence: (TrueTime, TrueTime),
+    /// Whether the catalogue has had the stream's positions.
+    is_kept: bool,
 }
 
 #[derive(Debug)]
@@ -66,7 +78,18 @@ struct Acknowledged {
 impl Backup {
     pub fn new(chance: u64) -> Backup {
         let random = Random::for_stream(chance, BACKUP_STREAM);
-        Backup { random, stream: None, turn_at: TrueTime::MAX, reached: BTreeMap::new(), cut_at: 0 }
+        Backup {
+            random,
+            stream: None,
+            turn_at: TrueTime::MAX,
+            reached: BTreeMap::new(),
+            cut_at: 0,
+            records: Vec::new(),
+            received: None,
+            stored: None,
+            absence: (5 * SECOND, 0),
+            is_kept: false,
+        }
     }
 
     /// The events in which the group reached this position and left it.
@@ -118,6 +141,12 @@ impl World {
             return Ok(());
         }
         self.backup.turn_at = TrueTime::MAX;
+        if self.scenario.resumption.is_some()
+            && self.stage == Stage::Break
+            && self.backup.absence.0 <= self.at
+        {
+            self.stop_backup_tool();
+        }
         let is_running = |stream: &Stream| {
             self.nodes[stream.node].generation == stream.generation
                 && self.nodes[stream.node].process.is_some()
@@ -141,10 +170,71 @@ impl World {
         Ok(())
     }
 
+    fn stop_backup_tool(&mut self) {
+        let backup = &mut self.backup;
+        let back_at = self.at + backup.random.below(4 * SECOND);
+        backup.absence = (back_at + backup.random.between(SECOND, 4 * SECOND), back_at);
+        (backup.stream, backup.received) = (None, backup.stored.clone());
+    }
+
+    /// The checkpoint expires at the end of the run, so that the other oracles see the replicas release it.
+    fn report_checkpoint(&mut self, node: usize, checkpoint: &Checkpoint) {
+        let change = if self.stage == Stage::Break {
+            checkpoint.keep(1, 0)
+        } else {
+            Change::BackupCheckpoint(1, None)
+        };
+        let (generation, now) = (self.nodes[node].generation, self.nodes[node].now(self.at));
+        let Some(process) = self.process(node, generation) else { return };
+        if let Some(Ok(Some(call))) = process.shard.catalogue().map(|known| change.call(known)) {
+            let request = process.frontend.request(CATALOGUE, call, now);
+            self.enqueue(node, generation, Input::Request(request));
+        }
+    }
+
+    fn store_batch(&mut self, node: usize, batch: &Batch) {
+        let Some(checkpoint) = batch.checkpoint.as_deref().and_then(Checkpoint::decode) else { return };
+        let backup = &mut self.backup;
+        backup.records.extend_from_slice(&batch.records);
+        backup.received = Some((checkpoint.clone(), backup.records.len()));
+        if batch.cut.is_some()
+            && (backup.stored.is_none() || self.stage != Stage::Break || backup.random.chance(500))
+        {
+            // A replica may have trimmed its log before it learnt of the first positions.
+            backup.is_kept =
+                self.operator.newest().checkpoints.backups.values().any(|kept| !kept.groups.is_empty());
+            backup.stored.clone_from(&backup.received);
+            self.report_checkpoint(node, &checkpoint);
+        }
+    }
+
     fn begin_stream(&mut self, members: &[usize]) -> Option<Stream> {
+        if self.at < self.backup.absence.1 && self.stage == Stage::Break {
+            return None;
+        }
         let node = *self.backup.random.pick(members);
         let catalogue = self.nodes[node].process.as_ref()?.shard.catalogue()?.clone();
-        let mut coordinator = Coordinator::new(self.backup.random.next(), catalogue);
+        let (reader, mut replay) = (self.backup.random.next(), Replay::new());
+        let mut coordinator = match (self.scenario.resumption, self.backup.received.clone()) {
+            (None, _) => Coordinator::new(reader, catalogue),
+            (Some(_), None) => {
+                let start = Checkpoint::new(&catalogue);
+                self.backup.records.clear();
+                self.report_checkpoint(node, &start);
+                Coordinator::resume(reader, catalogue, start)
+            }
+            (Some(_), Some((checkpoint, count))) => {
+                // The server confirms its catalogue first.
+                (catalogue.epoch == self.operator.newest().epoch).then_some(())?;
+                self.backup.records.truncate(count);
+                self.backup
+                    .records
+                    .iter()
+                    .for_each(|record| replay.apply(record).expect("it was applied before"));
+                self.counters.add("backup.resumed");
+                Coordinator::resume(reader, catalogue, checkpoint)
+            }
+        };
         coordinator.planted = self.scenario.raft().planted;
         self.counters.add("backup.streams");
         Some(Stream {
@@ -152,7 +242,7 @@ impl World {
             node,
             generation: self.nodes[node].generation,
             in_flight: BTreeMap::new(),
-            replay: Replay::new(),
+            replay,
             stalled_until: 0,
             received: Vec::new(),
             attempt: Acknowledged::default(),
@@ -201,7 +291,6 @@ impl World {
             Some(TapReply::Mark(mark)) if group == PartitionId(0) => {
                 stream.named.entry(mark.time_ms).or_insert_with(|| stream.attempt.clone());
             }
-            Some(TapReply::Gone) => self.counters.add("backup.copied_again"),
             _ => {}
         }
         let outcome = stream.coordinator.handle_reply(group, reply, Time(self.at));
@@ -230,7 +319,17 @@ impl World {
         while stream.coordinator.has_batch()
             && (stream.stalled_until <= self.at || self.stage != Stage::Break)
         {
-            for record in stream.coordinator.take_batch().records {
+            let batch = stream.coordinator.take_batch();
+            // Merged replicas list their changes in memory, so restarts during an absence can lose them.
+            let must_continue = self.scenario.resumption == Some(Resumption::Routine)
+                && self.backup.is_kept
+                && !self.scenario.merged;
+            if let Some(group) = batch.copied_again.first().filter(|_| must_continue) {
+                return Err(Violation::new("resumption", format!("the backup copies {group} again")));
+            }
+            self.counters.add_many("backup.copied_again", batch.copied_again.len() as u64);
+            self.store_batch(stream.node, &batch);
+            for record in batch.records {
                 stream.replay.apply(&record).map_err(|error| violation(error.0))?;
                 self.counters.add(match Record::decode(&record) {
                     Ok(Record::Slice { .. }) => "backup.slices",
@@ -305,6 +404,8 @@ impl World {
 
     /// Whether a cut has begun and succeeded in this stage.
     pub(super) fn backup_is_current(&self) -> bool {
-        !self.scenario.backups || self.backup.cut_at >= self.stage_began
+        !self.scenario.backups
+            || (self.backup.cut_at >= self.stage_began
+                && self.operator.newest().checkpoints.backups.is_empty())
     }
 }

@@ -21,7 +21,7 @@ use super::{Event, World};
 use crate::clock::{MILLISECOND, TrueTime};
 use crate::program::Program;
 use crate::random::Random;
-use crate::scenario::Fault;
+use crate::scenario::{Fault, Resumption};
 
 pub(super) const PREFIXES: [&str; 2] = ["v:", "v:n:"];
 const UNRELATED_PREFIX: &str = "w:";
@@ -122,7 +122,9 @@ impl World {
         }
         self.keyspace_moves.turn_at = TrueTime::MAX;
         self.schedule_mover_turn(self.at + 100 * MILLISECOND);
-        if self.stage == Stage::Break && self.scenario.keyspace_moves {
+        self.observe_move_progress();
+        let has_keys = self.scenario.resumption.is_none() || self.at >= super::long_moves::FIRST_MOVE_AT;
+        if self.stage == Stage::Break && self.scenario.keyspace_moves && has_keys {
             self.lose_quorum_during_move();
             self.plan_keyspace_change();
             self.submit_keyspace_change();
@@ -187,7 +189,9 @@ impl World {
                     state.change = Some((soon, unrelated_change(catalogue)));
                 } else if draw < 8 && soon < self.scenario.breaks_until && !self.scenario.faults.is_empty() {
                     let index = random.index(self.scenario.faults.len());
-                    if self.scenario.faults[index].fault != Fault::LoseQuorum {
+                    if self.scenario.faults[index].fault != Fault::LoseQuorum
+                        && self.scenario.resumption != Some(Resumption::Routine)
+                    {
                         self.queue.push(soon, Event::Fault { index });
                     }
                 }

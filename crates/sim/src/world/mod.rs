@@ -25,6 +25,7 @@ mod growth;
 mod hints;
 mod keyspace_moves;
 mod lasting_faults;
+mod long_moves;
 mod memory;
 mod moving_clients;
 mod nodes;
@@ -253,6 +254,7 @@ pub struct World {
     scrub: scrub::Scrub,
     backup: backup::Backup,
     keyspace_moves: keyspace_moves::KeyspaceMoves,
+    long_moves: long_moves::LongMoves,
     feeds: feeds::Feeds,
     moving_clients: moving_clients::MovingClients,
     program: Option<program::RunningProgram>,
@@ -342,6 +344,7 @@ impl World {
             backup: backup::Backup::new(scenario.chance),
             feeds: feeds::Feeds::default(),
             keyspace_moves: keyspace_moves::KeyspaceMoves::new(scenario.chance),
+            long_moves: Default::default(),
             moving_clients: moving_clients::MovingClients::new(scenario.chance),
             program: program::RunningProgram::of(&scenario),
             upgrade: upgrade::Upgrade::default(),
@@ -432,6 +435,7 @@ impl World {
             return self.check_recovery();
         }
         self.check_moved_counters()?;
+        self.check_move_progress()?;
         let lost_keys = self.check_acknowledged_writes()?;
         self.history.forget(&lost_keys);
         if self.scenario.merged {

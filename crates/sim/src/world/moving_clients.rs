@@ -11,7 +11,7 @@ use consort_replication::{Reply, Request};
 
 use super::keyspace_moves::PREFIXES;
 use super::stages::Stage;
-use super::{Event, World};
+use super::{Event, World, long_moves};
 use crate::clock::MILLISECOND;
 use crate::oracle::Violation;
 use crate::oracle::moving_counters::{MovingCounters, Name};
@@ -95,7 +95,10 @@ impl World {
         }
         let retry =
             (!tokens.is_empty() && random.chance(50)).then(|| tokens.swap_remove(random.index(tokens.len())));
-        let name = retry.as_ref().map_or_else(|| draw_name(random), |(name, _)| name.clone());
+        let is_long = self.scenario.resumption.is_some()
+            && random.chance(if self.at < long_moves::FIRST_MOVE_AT { 900 } else { 100 });
+        let draw = if is_long { long_moves::draw_name } else { draw_name };
+        let name = retry.as_ref().map_or_else(|| draw(random), |(name, _)| name.clone());
         let group = placement.group_at(placement.location_of(name.0.as_bytes()));
         let (keyspace, set) = (group.keyspace(), placement.replica_sets.get(&group));
         let (token, expected) = match retry {

@@ -99,7 +99,10 @@ impl Operator {
             replication_factor: scenario.replication_factor.min(founders) as u32,
             replace_after_ms: 4_000 * (scenario.chance % 3),
             moves_at_once: 1 + (scenario.chance % 4) as u32,
-            move_bytes_per_second: [0, 200_000, 1_000_000][(scenario.chance / 16 % 3) as usize],
+            move_bytes_per_second: match scenario.resumption {
+                Some(_) if scenario.keyspace_moves => super::long_moves::BYTES_PER_SECOND,
+                _ => [0, 200_000, 1_000_000][(scenario.chance / 16 % 3) as usize],
+            },
         };
         let mut founding = Catalogue::genesis(members, scenario.partitions, settings);
         if scenario.grows {

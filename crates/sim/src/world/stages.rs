@@ -100,6 +100,10 @@ impl World {
             Stage::Calm if self.disaster.has_struck() => super::recovery::RECOVERY_BOUND,
             Stage::Calm if self.scenario.scrubs() => 2 * PROGRESS_BOUND,
             Stage::Calm => CALM,
+            // Leaders keep their logs until the cursors of the backup's streams time out.
+            Stage::Rest if self.scenario.backups && self.scenario.reclaims => {
+                PROGRESS_BOUND + consort_replication::model::tap::READER_TIMEOUT.as_secs() * SECOND
+            }
             // Merged replicas scan 500 keys a second before they quiesce, and may have to start over.
             Stage::Rest => PROGRESS_BOUND + 4 * MILLISECOND * self.max_keys(),
             _ => PROGRESS_BOUND,

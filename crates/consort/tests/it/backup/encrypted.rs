@@ -39,8 +39,9 @@ fn every_writer_encrypts_and_readers_need_the_key() {
     assert!(decrypted(folder.join("rdb/dump.rdb.age")).starts_with(b"REDIS"));
     for source in [&created, &followed, &saved] {
         assert_eq!(tool.list(source)["backups"][0]["recipients"][0], public[..16]);
-        let mut objects =
-            files(&files(source)[0]).into_iter().filter(|file| !file.ends_with("manifest.json"));
+        let mut objects = files(&files(source)[0])
+            .into_iter()
+            .filter(|file| !file.ends_with("manifest.json") && !file.ends_with("checkpoint"));
         assert!(objects.all(|file| decrypted(file).starts_with(b"CNSRTBAK")));
     }
     for source in [&created, &followed, &saved, &rdb] {

@@ -9,6 +9,7 @@ mod recorded;
 mod redis_files;
 mod regions;
 mod restore;
+mod resumption;
 mod save;
 mod support;
 mod survival;

@@ -161,8 +161,8 @@ const BACKUP: &[Command] = &[
         .docs("0.1.0", "O(N) with N bytes", "Writes a batch of keys from a backup."),
     row("backup|help", 2, ALWAYS_ALLOWED, "", "0.1.0", "Lists the subcommands."),
     row("backup|next", 2, "admin noscript no_multi", "", "0.1.0", "Returns the next records of a backup."),
-    row("backup|report", 3, "admin noscript no_multi", "", "0.1.0", "Records the outcome of a backup."),
-    row("backup|start", 2, "admin noscript no_multi", "", "0.1.0", "Begins a backup stream."),
+    row("backup|report", -3, "admin noscript no_multi", "", "0.1.0", "Records the outcome of a backup."),
+    row("backup|start", -2, "admin noscript no_multi", "", "0.1.0", "Begins a backup stream."),
 ];
 
 const MEMORY: &[Command] = &[

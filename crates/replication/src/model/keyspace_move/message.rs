@@ -1,6 +1,8 @@
 //! The messages between the mover and the replicas. All requests may be repeated, and need cluster
 //! version 2.
 
+use std::ops::RangeInclusive;
+
 use bytes::Bytes;
 use consort_core::NodeId;
 use consort_data::Position;
@@ -8,6 +10,7 @@ use consort_data::moving::{Rules, Scope};
 use consort_resp::Value;
 use serde::{Deserialize, Serialize};
 
+use crate::model::checkpoint::{GroupPosition, SourceCheckpoint};
 use crate::model::former_copies::Selection;
 use crate::model::request::{Admin, Call, Reply};
 
@@ -74,6 +77,16 @@ pub enum MoveVerb {
     },
     /// Like `Load`, for keys of a former copy.
     Salvage(Bytes),
+    /// Asks a source how far it has read. This verb and the following ones need a session.
+    ReadPosition,
+    /// Asks a target for a position after all its loads, and is answered like `Load`.
+    LoadPosition,
+    /// Asks a target whether it still has the keys that it had at this position, during this attempt.
+    Verify(GroupPosition, u16),
+    /// Has a source continue from a checkpoint, if it knows the changes since.
+    Resume(SourceCheckpoint),
+    /// Exempts these ascending positions from the session's purges.
+    Keep(Vec<RangeInclusive<Position>>),
     /// Succeeds once the change feeds have the source's entries so far. It belongs to a session.
     DrainFeeds,
 }
@@ -105,7 +118,7 @@ struct RulesFields {
 pub enum MoveReply {
     /// The request should be repeated.
     NotYet,
-    /// The session is lost, and the copy must start again.
+    /// The session is lost, and another attempt must begin.
     Gone,
     /// The move cannot succeed.
     Failed(String),
@@ -129,6 +142,10 @@ pub enum MoveReply {
     /// The operations of a batch; `None` after the last one.
     Former(Option<Bytes>),
     Selected(Vec<Bytes>),
+    ReadPosition(Option<SourceCheckpoint>),
+    LoadPosition(GroupPosition),
+    /// The reply to `Verify` and `Resume`.
+    Resumable(bool),
     Drained,
 }
 

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use consort_core::{CATALOGUE, PartitionId};
 use consort_data::moving::{Rules, Scope};
 use consort_data::route::{key_at, keys_of, keys_read};
-use consort_data::{Command, KeyLocator};
+use consort_data::{Command, KeyLocator, Mutation};
 use consort_raft::group::Configuration;
 use consort_resp::ErrorCode;
 pub(crate) use message::ScopeFields;
@@ -21,10 +21,12 @@ pub use message::{MoveBatch, MoveReply, MoveRequest, MoveVerb, Token, Vector};
 use serde::{Deserialize, Serialize};
 pub(crate) use session::{Session, batch_bytes, measure};
 
+use crate::model::checkpoint::GroupPosition;
 use crate::model::placement::Placement;
 use crate::model::refusal::Refusal;
 use crate::model::replica_set::ReplicaSet;
 use crate::model::request::Call;
+use crate::model::version::Version;
 
 /// The refusal of a request that was routed before its keys moved.
 pub(crate) const KEYS_MOVED: Refusal =
@@ -80,6 +82,13 @@ impl MovingKeys {
             Stage::Cleaning { keyspace } => keyspace,
             Stage::Copying | Stage::Switching { .. } => self.target,
         }
+    }
+
+    /// Whether a client's write, such as a flush, changes keys that the move has loaded into `group`.
+    pub(crate) fn is_disturbed(&self, group: PartitionId, mutation: &Mutation) -> bool {
+        let is_hidden = |key: Option<&[u8]>| key.is_none_or(|key| self.scope.contains(key));
+        self.hidden_keyspace() == group.keyspace()
+            && mutation.operations().flatten().any(|operation| is_hidden(operation.key()))
     }
 
     pub fn is_switching(&self) -> bool {
@@ -153,6 +162,21 @@ impl Placement {
             () if routed > known && is_concerned == Some(true) => Admission::Wait,
             () => Admission::Serve,
         }
+    }
+
+    /// The checkpoint of each move or backup that reads the group; `None` for one that has none yet.
+    pub(crate) fn checkpoints_in(&self, group: PartitionId) -> impl Iterator<Item = Option<&GroupPosition>> {
+        let moved = &self.checkpoints.keyspace_move;
+        let is_source = self.version >= Version::V3
+            && self.moving.as_ref().is_some_and(|moving| moving.source == group.keyspace());
+        let source = is_source.then(|| moved.sources.get(&group).map(|source| &source.position));
+        // The log of a target that clients use shows whether they have flushed it.
+        let target = moved
+            .targets
+            .get(&group)
+            .filter(|position| position.in_log().is_some() && !self.is_staged(group));
+        let backups = self.checkpoints.backups.values().map(move |backup| backup.groups.get(&group));
+        backups.chain(source).chain(target.map(Some))
     }
 
     /// The keys that a group may hold but does not own.

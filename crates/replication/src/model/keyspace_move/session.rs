@@ -1,12 +1,13 @@
-//! A replica's state for one attempt at a move. It is not stored: if it is lost, the copy starts again.
+//! A replica's state for one attempt at a move. It is not stored: if it is lost, another attempt begins.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use consort_core::PartitionId;
 use consort_data::moving::{self, Reader, Rules, Scope};
 use consort_data::{Mutation, Position, View};
 
 use super::{MoveBatch, MoveReply, MoveRequest, MoveVerb, MovingKeys, Stage};
+use crate::model::checkpoint::{GroupPosition, SourceCheckpoint};
 use crate::model::placement::Placement;
 
 /// Scales with the snapshot threshold, so that the simulator's small states span several batches.
@@ -25,6 +26,10 @@ pub(crate) fn measure(view: &View<'_>, keys: (&Scope, Rules), from: Position) ->
 pub(crate) struct Session {
     pub id: u64,
     pub moving: Arc<MovingKeys>,
+    /// In a source: the latest point from which another session could continue.
+    pub checkpoint: Option<SourceCheckpoint>,
+    /// In a target: the positions of the keys that remain from earlier attempts.
+    pub kept: Vec<RangeInclusive<Position>>,
     sequence: u64,
     last_reply: Option<MoveReply>,
 }
@@ -47,6 +52,8 @@ impl Session {
             session.get_or_insert_with(|| Session {
                 id: new_id,
                 moving: moving.clone(),
+                checkpoint: None,
+                kept: Vec::new(),
                 sequence: 0,
                 last_reply: None,
             });
@@ -69,20 +76,26 @@ impl Session {
         placement.moving.as_ref().is_some_and(|moving| moving.attempt == self.moving.attempt)
     }
 
-    /// Whether a client's write, such as a flush, changes keys that the move has loaded into `group`.
-    pub fn is_disturbed(&self, group: PartitionId, mutation: &Mutation) -> bool {
-        let is_hidden = |key: Option<&[u8]>| key.is_none_or(|key| self.moving.scope.contains(key));
-        self.moving.hidden_keyspace() == group.keyspace()
-            && mutation.operations().flatten().any(|operation| is_hidden(operation.key()))
-    }
-
     pub fn new_reader(&self, max_bytes: usize) -> Box<Reader> {
         debug_assert!(!matches!(self.moving.stage, Stage::Cleaning { .. }));
-        Box::new(Reader::new(self.moving.scope.clone(), self.moving.rules, max_bytes))
+        let (scope, rules) = (self.moving.scope.clone(), self.moving.rules);
+        Box::new(match &self.checkpoint {
+            Some(checkpoint) => Reader::resume(scope, rules, checkpoint.scan),
+            None => Reader::new(scope, rules, max_bytes),
+        })
     }
 
-    pub fn read(reader: &mut Reader, view: &View<'_>, is_sealed: bool) -> Result<MoveBatch, String> {
-        let moving::Batch { operations, keys, cursor, is_current } = reader.read(view, is_sealed)?;
+    /// `position` is that of the view.
+    pub fn read(
+        &mut self,
+        reader: &mut Reader,
+        (view, position): (&View<'_>, GroupPosition),
+        is_sealed: bool,
+    ) -> Result<MoveBatch, String> {
+        let moving::Batch { operations, keys, cursor, is_current, scan } = reader.read(view, is_sealed)?;
+        if let Some(scan) = scan {
+            self.checkpoint = Some(SourceCheckpoint { position, scan });
+        }
         let operations = operations.map(|mutation| mutation.0);
         Ok(MoveBatch { operations, keys, cursor, is_current, tokens: Vec::new(), vector: Vec::new() })
     }
@@ -96,11 +109,13 @@ impl Session {
     ) -> (Option<Mutation>, MoveReply) {
         match verb {
             MoveVerb::Purge(from) => {
-                let (deletions, next) = moving::purge(view, &self.moving.scope, *from, max_bytes);
+                let (deletions, next) =
+                    moving::purge(view, (&self.moving.scope, &self.kept), *from, max_bytes);
                 (deletions, MoveReply::Purged { next })
             }
             MoveVerb::Load { operations: Some(operations), .. } => {
-                match moving::load(&Mutation(operations.clone()), view, self.moving.rules) {
+                let load = if self.kept.is_empty() { moving::load } else { moving::load_again };
+                match load(&Mutation(operations.clone()), view, self.moving.rules) {
                     Ok(mutation) => (mutation, MoveReply::Done),
                     Err(malformed) => (None, MoveReply::Failed(format!("the source sent {}", malformed.0))),
                 }

@@ -233,7 +233,8 @@ impl Shard {
             replica.follow_keyspace_move(&self.placement, &mut self.outbox);
             replica.set_unsuitable_leaders(self.placement.unsuitable_leaders(partition));
             let group = self.placement.groups.get(&partition);
-            if concerns_all
+            if replica.follow_checkpoints(&self.placement)
+                || concerns_all
                 || group.is_none()
                 || group != former.groups.get(&partition)
                 || !replica.is_quiesced()
@@ -410,6 +411,7 @@ impl Shard {
         replica.set_disk_full(self.disk_full);
         replica.set_grace_period(self.peers.grace_period());
         replica.follow_keyspace_move(&self.placement, &mut self.outbox);
+        replica.follow_checkpoints(&self.placement);
         Box::new(replica)
     }
 

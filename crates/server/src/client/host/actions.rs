@@ -78,7 +78,7 @@ pub(super) fn run_local(dispatch: &mut Dispatch, command: &'static Command, argu
         | Action::Feed(_)
         | Action::Feeds
         | Action::Prefixes { .. }
-        | Action::BackupStart
+        | Action::BackupStart(_)
         | Action::BackupNext
         | Action::Save { .. }
         | Action::SessionToken => {
@@ -255,12 +255,9 @@ pub(super) fn begin_action(dispatch: &mut Dispatch, action: Action) {
             let history = dispatch.host.session.state.router.history().clone();
             reply_with(dispatch, async move { crate::ops::session_token::token(&worker, history).await });
         }
-        Action::BackupStart => {
+        Action::BackupStart(start) => {
             let backup = dispatch.host.backup.clone();
-            reply_with(
-                dispatch,
-                async move { change_reply(backup.start(&worker).await.map(|()| Value::OK)) },
-            );
+            reply_with(dispatch, async move { change_reply(backup.start(&worker, start).await) });
         }
         Action::BackupNext => {
             let backup = dispatch.host.backup.clone();

@@ -35,7 +35,8 @@ fn create_while_killing(victim: usize) -> String {
 #[test]
 #[ignore = "long: ./test survival"]
 fn create_survives_the_death_of_its_node() {
-    assert!(create_while_killing(0).contains("starting again"));
+    let output = create_while_killing(0);
+    assert!(output.contains("continuing on any node") && !output.contains("starting again"), "{output}");
 }
 
 #[test]
@@ -59,7 +60,7 @@ fn follow_renews_expires_and_moves_to_another_node() {
     follower.wait_for("deleted");
 
     cluster.kill(0);
-    follower.wait_for("end here");
+    follower.wait_for("continuing on any node");
     write_keys(&cluster, 2, "b");
     tool.wait_for_keys(&destination, 8);
     follower.terminate();

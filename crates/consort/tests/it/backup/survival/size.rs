@@ -46,7 +46,7 @@ fn memory_does_not_grow_with_the_data() {
     run(&["verify", &backups]);
 
     call::<()>(&cluster, 0, "DEL renamed");
-    let last = files(&files(&backups)[0]).into_iter().nth_back(1).unwrap();
+    let last = files(&files(&backups)[0]).into_iter().nth_back(2).unwrap();
     let intact = fs::read(&last).unwrap();
     fs::write(&last, &intact[..intact.len() - 1]).unwrap();
     assert!(tool.run(&["restore", &backups]).unwrap_err().contains("nothing was written"));
