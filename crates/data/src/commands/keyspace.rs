@@ -233,6 +233,11 @@ fn flush(context: &mut Context<'_>, operation: &Operation<'_>) {
             .iter()
             .for_each(|(key, found)| context.set_collection(key, found.kind, &found.content(), None));
     }
+    // Moves and caches must still see a flush, so it flushes a database without keys.
+    let in_use = context.databases_in_use();
+    if let Some(database) = (0..database::ALL).rfind(|number| !in_use.contains(number)) {
+        context.change(&Operation::FlushDatabase { database });
+    }
     for key in context.keys_from(0).map(|(_, key)| key.key).chain(context.pending_keys()) {
         if operation.flushes(key) && spared.iter().all(|(other, _)| *other != key) {
             context.delete(key);

@@ -42,6 +42,8 @@ pub struct ChangedKeys {
     /// Each with a varint length.
     packed: Vec<u8>,
     last_at: usize,
+    /// A delta omits the elements that were written and removed within it.
+    pub has_delta: bool,
 }
 
 impl ChangedKeys {

@@ -49,6 +49,8 @@ struct History {
     /// The changed keys, the vector after them, and the size of all steps so far.
     steps: VecDeque<(ChangedKeys, VersionVector, usize)>,
     total_bytes: usize,
+    /// The numbers of the steps that [applied a delta](ChangedKeys::has_delta).
+    deltas: VecDeque<u64>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -57,8 +59,9 @@ struct Cursor {
     number: u64,
     /// The mutations whose keys have been sent.
     sent: Vector,
-    /// The mutations that a sent value may show.
+    /// The mutations that a sent value may show, and the same before this history took over.
     shown: Vector,
+    shown_elsewhere: Vector,
     /// A history, its next step, and the offset in that.
     place: (u64, u64, usize),
     /// Where the pass over all keys continues.
@@ -122,11 +125,13 @@ impl History {
 
     fn push(&mut self, keys: ChangedKeys, vector: &VersionVector, max_bytes: usize) {
         self.total_bytes += keys.memory_bytes() + STEP_BYTES;
+        self.deltas.extend(keys.has_delta.then(|| self.end()));
         self.steps.push_back((keys, vector.clone(), self.total_bytes));
         while let Some((_, vector, _)) =
             self.steps.pop_front_if(|(.., bytes)| self.total_bytes - *bytes > max_bytes)
         {
             (self.start, self.base) = (self.start + 1, vector);
+            self.deltas.pop_front_if(|step| *step < self.start);
         }
     }
 
@@ -138,6 +143,16 @@ impl History {
         let sent = from_vector(&cursor.sent);
         let passed = self.steps.partition_point(|(_, vector, _)| sent.includes(vector));
         sent.includes(&self.base).then_some((self.id, self.start + passed as u64, 0))
+    }
+
+    /// Whether another replica has sent a state from within a delta at or after the step `from`.
+    fn hides_changes(&self, from: u64, shown_elsewhere: &Vector) -> bool {
+        self.deltas.iter().filter(|step| **step >= from).any(|step| {
+            let (before, after) = (self.vector_before(*step), self.vector_before(step + 1));
+            shown_elsewhere
+                .iter()
+                .any(|&(origin, counter)| before.get(origin) < counter.min(after.get(origin)))
+        })
     }
 
     /// Passes the next keys to `visit` while that returns true. Returns the size of the remaining steps.
@@ -279,20 +294,25 @@ impl Replica {
                 planted!(self.options.raft, Bug::FeedSkipsAtNewReplica) && cursor.place.0 != history.id;
             if skips { Some(at_end) } else { history.place_of(cursor) }
         });
-        let mut cursor = match (known, place) {
-            (Some(cursor), Some(place)) => Cursor { place, ..cursor.clone() },
-            (Some(_), None) if !read.may_resync => return FeedReply::CannotContinue,
-            _ => {
-                let is_first = read.cursor.is_none()
-                    && feed.state == FeedState::Starting
-                    && placement.switched_at <= feed.count;
-                if !is_first {
-                    values::add_for_scopes(&mut entries, "resync", capture, &view);
-                }
-                let scan = (!is_first || feed.options.has_initial).then_some(0);
-                Cursor { place: at_end, scan, scopes, ..Cursor::default() }
-            }
+        let elsewhere = |cursor: &Cursor| {
+            if cursor.place.0 == history.id { &cursor.shown_elsewhere } else { &cursor.shown }.clone()
         };
+        let shown_elsewhere = known.map(elsewhere).unwrap_or_default();
+        let mut cursor =
+            match (known, place.filter(|place| !history.hides_changes(place.1, &shown_elsewhere))) {
+                (Some(cursor), Some(place)) => Cursor { place, shown_elsewhere, ..cursor.clone() },
+                (Some(_), None) if !read.may_resync => return FeedReply::CannotContinue,
+                _ => {
+                    let is_first = read.cursor.is_none()
+                        && feed.state == FeedState::Starting
+                        && placement.switched_at <= feed.count;
+                    if !is_first {
+                        values::add_for_scopes(&mut entries, "resync", capture, &view);
+                    }
+                    let scan = (!is_first || feed.options.has_initial).then_some(0);
+                    Cursor { place: at_end, scan, scopes, ..Cursor::default() }
+                }
+            };
         let max_bytes = batch_bytes(self.options.snapshot_log_bytes).min(feed.options.max_bytes as usize / 4);
         let (mut sent, mut visited) = (BTreeSet::new(), 0);
         let remaining = history.advance(&mut cursor, |key| {
