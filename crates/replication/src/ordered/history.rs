@@ -83,6 +83,12 @@ impl History {
 }
 
 impl Replica {
+    /// Keeps the recovered log until the catalogue has been read, which may have a checkpoint in it.
+    pub fn await_checkpoints(&mut self) {
+        let starts = self.history.recovered_starts.filter(|_| self.raft.last_index() > 0);
+        self.history.checkpoints.extend(starts.map(|(on_disk, _)| on_disk));
+    }
+
     /// Returns true if it trimmed the log.
     pub fn follow_checkpoints(&mut self, placement: &Placement) -> bool {
         let indexes =

@@ -160,9 +160,10 @@ impl Shard {
             lost,
             fence: recovery::Fence::default(),
         };
+        let has_catalogue = !placement.catalogue.is_empty() || shard.options.checkpoint_epoch > 0;
         // A replica can lead before the catalogue is read, which may turn out to have an eviction policy.
-        shard.outbox.memory.evicts = (!placement.catalogue.is_empty() || shard.options.checkpoint_epoch > 0)
-            && !planted!(shard.options.raft, raft::Bug::OomBeforePolicyIsKnown);
+        shard.outbox.memory.evicts =
+            has_catalogue && !planted!(shard.options.raft, raft::Bug::OomBeforePolicyIsKnown);
         shard.update_peers(&placement, now);
         for found in initial {
             let (partition, options) = (found.partition, shard.options.clone());
@@ -170,6 +171,10 @@ impl Shard {
             let mut replica =
                 ordered::Replica::new(options, found, placed.as_ref(), None, now, &mut shard.outbox);
             replica.set_placement(placed.as_ref(), false);
+            replica.follow_feeds(&placement);
+            if has_catalogue && partition != consort_core::CATALOGUE {
+                replica.await_checkpoints();
+            }
             shard.insert_replica(partition, Replica::Ordered(Box::new(replica)));
         }
         shard

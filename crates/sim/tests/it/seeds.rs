@@ -121,6 +121,8 @@ fn regression_seeds_pass() {
         (Focus::Pipelines, 820_000_022),
         // A recovery ignored the target of a move that had stalled for the survivor itself.
         (Focus::Returns, 900_000_186),
+        // A starting replica trimmed its log before it had read the backup's checkpoint.
+        (Focus::Resumption, 910_000_024),
         // A push counted twice while it was applied, and woke a second client.
         (Focus::Blocking, 720_000_001),
         // `WAITAOF` left no time for its last groups.

@@ -70,7 +70,7 @@ impl Feeds {
 }
 
 impl Replica {
-    pub(super) fn follow_feeds(&mut self, placement: &Placement) {
+    pub fn follow_feeds(&mut self, placement: &Placement) {
         let (state, group) = (&mut self.feeds, self.partition);
         let ids = Vec::from_iter(placement.feeds.iter().map(|feed| feed.id));
         if std::mem::replace(&mut state.all_ids, ids) != state.all_ids {
