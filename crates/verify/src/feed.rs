@@ -12,6 +12,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::checker::{Verdict, invalid, simple_verdict};
 use crate::client::{Client, CommandOutcome, Target};
+use crate::cluster::Cluster;
+use crate::keyspace_moves;
 use crate::record::slot_of;
 
 const COUNTERS: usize = 8;
@@ -31,10 +33,18 @@ struct Reader {
 }
 
 impl Feeds {
-    /// Starts a feed within each of these keyspaces.
-    pub async fn start(target: &Arc<Target>, keyspaces: &[&str]) -> Result<Feeds, String> {
-        let mut tasks = JoinSet::new();
-        for (number, keyspace) in keyspaces.iter().enumerate() {
+    /// Starts feeds in the moving keyspace, the default one and, if it is among `keyspaces`, `async:`.
+    pub async fn start(
+        cluster: Option<&Cluster>,
+        target: &Arc<Target>,
+        keyspaces: &[&str],
+    ) -> Result<Option<Feeds>, String> {
+        let Some(cluster) = cluster else { return Ok(None) };
+        if cluster.statuses().await.iter().any(|status| status.counter("cluster_version") < 3) {
+            return Ok(None);
+        }
+        let (mut tasks, lossy) = (JoinSet::new(), keyspaces.iter().filter(|prefix| **prefix == "async:"));
+        for (number, keyspace) in [keyspace_moves::PREFIX, ""].iter().chain(lossy).enumerate() {
             let (prefix, stream) = (format!("{keyspace}fed:"), format!("changes:{number}"));
             let (mut client, deadline) = (Client::new(target, number), Instant::now() + SETTLE_TIMEOUT);
             loop {
@@ -52,7 +62,7 @@ impl Feeds {
                     .run(target.clone()),
             );
         }
-        Ok(Feeds(tasks))
+        Ok(Some(Feeds(tasks)))
     }
 
     /// Call it once the workload has ended and the faults are healed.

@@ -426,16 +426,8 @@ async fn test(
         }
         None => None,
     };
-    let feeds = match cluster.as_deref().filter(|_| moving.is_some()) {
-        Some(cluster)
-            if cluster.statuses().await.iter().all(|status| status.counter("cluster_version") >= 3) =>
-        {
-            let exists = |prefix: &&str| keyspaces.iter().any(|keyspace| keyspace.prefix == *prefix);
-            let fed = [keyspace_moves::PREFIX, ""].into_iter().chain(Some("async:").filter(exists));
-            Some(feed::Feeds::start(&target, &Vec::from_iter(fed)).await?)
-        }
-        _ => None,
-    };
+    let prefixes = Vec::from_iter(keyspaces.iter().map(|keyspace| keyspace.prefix.as_str()));
+    let feeds = feed::Feeds::start(cluster.as_deref().filter(|_| has_moves), &target, &prefixes).await?;
     let alarms = cluster.as_deref().map(|cluster| alarms::Watcher::start(cluster, target.started));
     let mut injector = FaultInjector::new(cluster.as_deref_mut(), target.started, primaries, all, alter);
     injector.holds_merged = target.holds_merged.clone();

@@ -1,3 +1,5 @@
+//! The entries of commands, and the keys that store them.
+
 use bytes::Bytes;
 use consort_resp::Value;
 
