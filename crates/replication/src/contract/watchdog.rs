@@ -21,6 +21,12 @@ const STUCK_AFTER_TIMEOUTS: u32 = 3;
 const BLOCKED_SHARE_DIVISOR: u32 = 100;
 /// A worker with less than this fraction of a processor is late because it is starved.
 const STARVED_SHARE_DIVISOR: u32 = 20;
+/// The same if a check comes this many intervals late, because the whole process is throttled.
+const THROTTLED_FACTOR: u32 = 5;
+/// The process is starved after this many such checks in a row.
+const STARVED_AFTER_CHECKS: u32 = 3;
+/// No worker has this number, so none replaces the watchdog's report with its own.
+const WHOLE_PROCESS: u8 = u8::MAX;
 
 /// A period in which a worker was busy. Its shard must get it as [`Input::Busy`] before any other input.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -56,6 +62,9 @@ pub struct Watchdog {
     limit: Duration,
     period: BusyPeriod,
     notified_at: Time,
+    checked_at: Option<Time>,
+    /// The number of throttled checks in a row, and the longest time between them.
+    throttled: (u32, Duration),
     /// When the overdue batch was due, and the number of checks for which it has had no notice.
     overdue: (Time, u32),
     /// When the latest batch was due, and the processor time that it has had.
@@ -69,6 +78,8 @@ impl Watchdog {
             limit,
             period: BusyPeriod::default(),
             notified_at: Time(0),
+            checked_at: None,
+            throttled: Default::default(),
             overdue: (Time(0), 0),
             used: (Time(0), Duration::ZERO),
         }
@@ -90,12 +101,30 @@ impl Watchdog {
             .then_some(Message::Fitness { shard, condition: Condition::stopped(Cause::Stuck) })
     }
 
+    /// Follows each [`Watchdog::check`]. A starved worker needs seconds to finish a batch and report that
+    /// itself.
+    pub fn check_starved(&self, version: Version) -> Option<Message> {
+        let (count, longest) = self.throttled;
+        let condition = Condition {
+            cause: Some(Cause::Starved),
+            delay_ms: longest.as_millis().try_into().unwrap_or(u32::MAX),
+        };
+        (count >= STARVED_AFTER_CHECKS && version >= Version::V3)
+            .then_some(Message::Fitness { shard: WHOLE_PROCESS, condition })
+    }
+
     /// Returns the notice for all peers, if one is due.
     pub fn check(&mut self, worker: WorkerProgress, now: Time) -> Option<(Message, BusyPeriod)> {
         let late = now.since(worker.due_at);
         let earlier = if self.used.0 == worker.due_at { self.used.1 } else { Duration::ZERO };
         self.used = (worker.due_at, earlier + worker.used);
-        let is_computing = worker.used > self.interval() / BLOCKED_SHARE_DIVISOR
+        let gap = now.since(self.checked_at.replace(now).unwrap_or(now));
+        let is_throttled = gap > self.interval().max(worker.used) * THROTTLED_FACTOR;
+        let (count, longest) = self.throttled;
+        self.throttled =
+            if is_throttled { (count.saturating_add(1), longest.max(gap)) } else { Default::default() };
+        let is_computing = !is_throttled
+            && worker.used > self.interval() / BLOCKED_SHARE_DIVISOR
             && self.used.1 >= late / STARVED_SHARE_DIVISOR;
         let is_working = is_computing || planted!(self.options, Bug::StuckCountsAsBusy);
         let is_in_time = late <= self.limit || planted!(self.options, Bug::BusyWithoutLimit);
@@ -140,6 +169,7 @@ mod tests {
         assert_eq!(watchdog.check(busy, at(1100)), notice(30, 1100));
         assert_eq!(watchdog.check(WorkerProgress { used: Duration::ZERO, ..busy }, at(1130)), None);
         assert_eq!(watchdog.check(WorkerProgress { version: Version::V1, ..busy }, at(1160)), None);
+        let busy = WorkerProgress { used: Duration::from_millis(800), ..busy };
         assert_eq!(watchdog.check(busy, at(2000)), notice(900, 1100), "peers may have suspected the node");
         assert_eq!(watchdog.check(busy, at(3001)), None);
     }
@@ -148,10 +178,11 @@ mod tests {
     fn throttled_worker_does_not_count_as_busy() {
         let mut watchdog = Watchdog::new(Options::default(), Duration::from_secs(30));
         for turn in 1..20 {
-            // The process runs for 5 ms in every 255, and a batch takes three such turns.
+            // The process runs for 20 ms in every 255, and a batch takes three such turns.
             let due_at = at(turn / 3 * 3 * 255);
-            let worker = WorkerProgress { due_at, used: Duration::from_millis(5), version: Version::V3 };
+            let worker = WorkerProgress { due_at, used: Duration::from_millis(20), version: Version::V3 };
             assert_eq!(watchdog.check(worker, at((turn + 1) * 255)), None, "turn {turn}");
+            assert_eq!(watchdog.check_starved(Version::V3).is_some(), turn > 3, "turn {turn}");
         }
     }
 }

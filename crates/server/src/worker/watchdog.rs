@@ -94,6 +94,13 @@ pub async fn watch(
                 bus.inboxes[paused].wake();
             }
         }
+        if let Some(message) = watched[0].2.check_starved(version) {
+            bus.peers.send_message_now(None, &message);
+            let (from, incarnation) = (node.identity.node(), node.context.incarnation);
+            for inbox in &bus.inboxes {
+                inbox.push(Delivery::Input(Input::Message { from, incarnation, message: message.clone() }));
+            }
+        }
         if let Some(notice) = notice {
             bus.peers.send_message_now(None, &notice);
         }
