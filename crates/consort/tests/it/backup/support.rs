@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use consort_testing::Process;
 use redis::FromRedisValue;
-use rustix::process::{Pid, Signal, kill_process};
 
 use crate::clients::cluster::Cluster;
 use crate::clients::tools;
@@ -109,12 +108,12 @@ impl Running {
         std::iter::from_fn(read).last().unwrap_or(0) << 10
     }
 
-    pub fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).unwrap();
+    pub fn signal(&self, name: &str) {
+        self.child.signal(name);
     }
 
     pub fn interrupt(&self) {
-        self.signal(Signal::TERM);
+        self.signal("-TERM");
     }
 
     pub fn terminate(&mut self) {

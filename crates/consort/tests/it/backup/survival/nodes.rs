@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use rustix::process::Signal;
-
 use crate::backup::support::*;
 use crate::clients::cluster::Cluster;
 
@@ -75,12 +73,12 @@ fn follow_passes_over_all_queued_cuts_when_it_stops() {
     let destination = path(&cluster, "backups");
     let mut follower = tool.spawn(&cluster, &["follow", "--addr", &address(&cluster, 0), &destination]);
     follower.wait_for("created");
-    follower.signal(Signal::STOP);
+    follower.signal("-STOP");
     // The node fills its queue with a cut per second.
     std::thread::sleep(Duration::from_secs(10));
     call::<()>(&cluster, 0, "SET last write");
     follower.interrupt();
-    follower.signal(Signal::CONT);
+    follower.signal("-CONT");
     let status = follower.wait();
     assert!(status.success(), "{status}");
     assert_eq!(tool.keys_at(&destination, "now").unwrap().0, 1);
