@@ -378,12 +378,21 @@ fn excluded_replica_returns_with_its_writes() {
     wait_for_reply(&cluster, &[0, 1, 2], "GET m:sum", &bulk("2"));
 }
 
-/// Replaces a node's injected faults with cut links to `others`, and waits until it notices.
-fn cut(cluster: &Cluster, node: usize, others: &[usize]) {
+fn inject(cluster: &Cluster, node: usize, fault: &str, others: &[usize]) {
+    let names: String = others.iter().map(|other| format!(" n{other}")).collect();
+    assert_eq!(cluster.client(node).call(&format!("CONSORT FAULT {fault}{names}")), Value::OK);
+}
+
+/// Divides all nodes into two sides, since any other would relay, and waits until the first side notices.
+fn cut(cluster: &Cluster, side: &[usize], others: &[usize]) {
+    assert_eq!(side.len() + others.len(), cluster.nodes.len());
+    side.iter().for_each(|node| inject(cluster, *node, "CUT", others));
+    side.iter().for_each(|node| await_unreachable(cluster, *node, others));
+}
+
+fn await_unreachable(cluster: &Cluster, node: usize, others: &[usize]) {
     let mut client = cluster.client(node);
     let names: Vec<String> = others.iter().map(|other| format!("n{other}")).collect();
-    assert_eq!(client.call("CONSORT FAULT HEAL"), Value::OK);
-    assert_eq!(client.call(&format!("CONSORT FAULT CUT {}", names.join(" "))), Value::OK);
     eventually("the cut to be detected", || {
         let response = client.call("CLUSTER PARTITIONS");
         let unreachable = elements(field(&response, "unreachable")).iter();
@@ -411,10 +420,12 @@ fn with_unreplicated_write() -> (Cluster, Client) {
     let mut session = cluster.client(without);
     session.call_until_success("SET m:first 1");
     assert_eq!(session.call("WAIT 2 10000"), Value::Integer(2), "all replicas hold the write");
-    cut(&cluster, replicas[0], &replicas[1..]);
-    cut(&cluster, without, &replicas[1..]);
+    cut(&cluster, &[replicas[0], without], &replicas[1..]);
     session.call_until_success("SET m:own 1");
-    cut(&cluster, without, &replicas[..1]);
+    // In this order, the node never reaches both sides.
+    inject(&cluster, without, "CUT", &replicas[..1]);
+    inject(&cluster, without, "HEAL", &replicas[1..]);
+    await_unreachable(&cluster, without, &replicas[..1]);
     (cluster, session)
 }
 
@@ -457,7 +468,7 @@ fn isolated_replica_does_not_expire_a_key_that_others_persisted() {
             _ => None,
         });
     }
-    cut(&cluster, 0, &[1, 2]);
+    cut(&cluster, &[0], &[1, 2]);
     for key in keys {
         assert_eq!(second.call_until_success(&format!("PERSIST {key}")), Value::Integer(1), "{key}");
     }
