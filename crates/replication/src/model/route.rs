@@ -51,6 +51,8 @@ pub struct RouteSelector {
     is_closed: bool,
     probe_at: Time,
     probes: usize,
+    /// Whether probes were sent during this silence.
+    is_probing: bool,
     /// The best route that has answered during this silence, and the time of the first answer.
     found: Option<(Route, Time)>,
     /// The first and the last of the direct route's consecutive answers.
@@ -81,6 +83,7 @@ impl RouteSelector {
     /// The peer has completed a handshake or acknowledged data on the connection.
     pub fn on_heard(&mut self, now: Time) {
         (self.heard_at, self.is_closed, self.found) = (now, false, None);
+        self.is_probing = false;
     }
 
     /// The connection broke, or could not be opened. The caller dials the peer directly until told otherwise.
@@ -92,7 +95,10 @@ impl RouteSelector {
     }
 
     pub fn on_probe_answered(&mut self, route: Route, now: Time) {
-        self.found = Some(self.found.map_or((route, now), |(best, at)| (best.min(route), at)));
+        // An answer from before a silence does not show that the route works better than the connection.
+        if self.is_probing {
+            self.found = Some(self.found.map_or((route, now), |(best, at)| (best.min(route), at)));
+        }
         if route == Route::Direct {
             let unbroken =
                 self.direct_answers.filter(|(_, last)| now.since(*last) < MAX_PROBE_INTERVAL * 7 / 4);
@@ -120,7 +126,7 @@ impl RouteSelector {
             return None;
         }
         self.probe_at = now + (self.silent_for(now) / 4).clamp(MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL);
-        self.probes += 1;
+        (self.probes, self.is_probing) = (self.probes + 1, true);
         let relays = relays();
         let turns = relays.len().div_ceil(RELAYS_PER_PROBE).max(1);
         let relays = relays.into_iter().skip(self.probes % turns).step_by(turns).map(Route::Via);

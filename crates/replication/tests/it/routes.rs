@@ -34,6 +34,16 @@ fn connection_to_a_paused_peer_is_kept() {
 }
 
 #[test]
+fn connection_is_kept_if_its_own_node_stalls_twice() {
+    let (mut selector, at) = (RouteSelector::new(Time(0)), |ms| Time(0) + Duration::from_millis(ms));
+    for stalled_until in [1000, 2000] {
+        assert!(matches!(selector.poll(Duration::ZERO, Vec::new, at(stalled_until)), Some(Action::Probe(_))));
+        selector.on_heard(at(stalled_until + 1));
+        selector.on_probe_answered(Route::Direct, at(stalled_until + 5));
+    }
+}
+
+#[test]
 fn best_working_route_is_taken() {
     assert_eq!(changes(|route, _| route != Route::Direct), [(0, Route::Reverse)]);
     for relay in (1..=7).map(|node| Route::Via(NodeId(node))) {
