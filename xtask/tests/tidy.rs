@@ -222,6 +222,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
             "replay",
             "resume retention source",
             "read redis write",
+            "base",
             "create follow list restore verify",
             "cli",
         ],

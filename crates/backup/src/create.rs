@@ -11,6 +11,7 @@ use indicatif::HumanBytes;
 use tokio::sync::mpsc;
 
 use crate::arguments::Cluster;
+use crate::base::Base;
 use crate::dataset::Dataset;
 use crate::encryption::Encrypt;
 use crate::format::manifest::Origin;
@@ -32,6 +33,9 @@ pub(crate) struct Create {
     /// The format to write
     #[arg(long, value_enum, ignore_case = true, default_value_t = Format::Consort)]
     pub format: Format,
+    /// Start from the beginning, instead of taking over an unfinished backup in DEST
+    #[arg(long)]
+    pub new_base: bool,
     #[command(flatten)]
     pub access: Access,
     #[command(flatten)]
@@ -55,12 +59,15 @@ pub async fn run(options: Create) -> Result<ExitCode, String> {
         Format::Consort => {
             let destination = Store::open(&options.destination, options.access)?;
             let nodes = Nodes::connect(&options.cluster).await?;
-            let written = with_retries(&nodes, async |stream| {
-                let (progress, next) = (Progress::new("backing up"), async || nodes.next(stream).await);
-                write::base(&destination, &recipients, &nodes.cluster, (Origin::Create, None), progress, next)
-                    .await
-            });
-            let written = written.await;
+            let base = Base {
+                nodes: &nodes,
+                destination: &destination,
+                recipients: &recipients,
+                origin: Origin::Create,
+            };
+            let begin = async || base.begin(!options.new_base).await;
+            let written =
+                with_retries(&nodes, begin, async |draft, stream| base.complete(draft, stream).await).await;
             nodes.report(written.as_ref().ok().map(|written| written.manifest.time_ms)).await;
             let written = written?;
             warn_of_missing(&written.missing);
@@ -72,8 +79,9 @@ pub async fn run(options: Create) -> Result<ExitCode, String> {
             let nodes = Nodes::connect(&options.cluster).await?;
             let saved = async {
                 store.create().await?;
+                let begin = async || Ok(((), nodes.start_kept().await?));
                 let (replay, time_ms) =
-                    with_retries(&nodes, async |stream| nodes.replay(stream).await).await?;
+                    with_retries(&nodes, begin, async |(), stream| nodes.replay(stream).await).await?;
                 warn_of_missing(replay.cut().map_or(&[], |cut| &cut.missing));
                 let dataset = replay.into_dataset().map_err(|error| error.describe("the cluster's data"))?;
                 let mut written = Written::default();
@@ -104,15 +112,20 @@ fn write_rdb(out: &mut dyn Write, time_ms: u64, dataset: &Dataset) -> io::Result
 }
 
 /// Starts again with a new stream, on any node, when one breaks and cannot be continued.
-async fn with_retries<T>(
+async fn with_retries<B, T>(
     nodes: &Nodes,
-    mut attempt: impl AsyncFnMut(&mut Stream) -> Result<T, Failure>,
+    begin: impl AsyncFn() -> Result<(B, Stream), Failure>,
+    mut attempt: impl AsyncFnMut(B, &mut Stream) -> Result<T, Failure>,
 ) -> Result<T, String> {
     let (mut backoff, mut attempts) = (Backoff::default(), 1);
     loop {
         let outcome = async {
-            let mut stream = nodes.start(None).await?;
-            attempt(&mut stream).await.inspect_err(|_| attempts += stream.failures)
+            let (begun, mut stream) = begin().await?;
+            let outcome = attempt(begun, &mut stream).await.inspect_err(|_| attempts += stream.failures);
+            let kept_as = stream.kept_as;
+            drop(stream);
+            nodes.release(kept_as).await;
+            outcome
         };
         match outcome.await {
             Ok(done) => return Ok(done),

@@ -19,9 +19,10 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
 use crate::arguments::Cluster;
+use crate::base::Base;
 use crate::encryption::{Encrypt, Recipients};
 use crate::format::checkpoint::{self, Checkpoint};
-use crate::format::frames::{Chunk, Encoder};
+use crate::format::frames::Encoder;
 use crate::format::manifest::{self, Origin};
 use crate::format::object::{self, Name};
 use crate::progress::Progress;
@@ -29,7 +30,7 @@ use crate::resume::{self, Resumption};
 use crate::source::{Backoff, Failure, Nodes, Stream, warn_of_missing};
 use crate::store::{Access, Store, blocking};
 use crate::time::{format_time, now_ms, parse_duration};
-use crate::write::{self, Written};
+use crate::write::{self, Queued, Written};
 use crate::{inventory, retention};
 
 /// With 4 MiB in a chunk, this bounds the queue to 256 MiB.
@@ -46,9 +47,6 @@ const STABLE_AFTER: Duration = Duration::from_secs(60);
 const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 /// A checkpoint is stored as often, or after this many bytes, since replicas keep the changes after it.
 const CHECKPOINT_BYTES: usize = 32 << 20;
-
-/// A chunk, and the checkpoint to store after it.
-type Queued = (Chunk, Option<Bytes>);
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct Follow {
@@ -146,7 +144,7 @@ impl Follower {
             let (ended, finish) = (Flag::default(), Flag::default());
             let ship = async {
                 let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS);
-                let first = stream.checkpoint.clone();
+                let first = (stream.checkpoint.clone(), stream.kept_as);
                 let receive = async {
                     if let Err(failure) = self.receive(stream, sender, &finish).await {
                         warn(format_args!("the changes of {} end here: {failure}", written.folder));
@@ -216,39 +214,39 @@ impl Follower {
     async fn try_begin(&self, ended: Option<&Flag>) -> Result<Begun, Failure> {
         // The cluster is spared a stream that could not be stored.
         self.destination.check().await.map_err(Failure::Permanent)?;
-        let (mut stream, from) = self.unless_stopped(self.open_stream(ended)).await?;
-        let next = async || self.unless_stopped(self.nodes.next(&mut stream)).await;
-        let (folder, continues, verb) = match &from {
-            Some(from) => (&from.root, Some(from.continues.clone()), "continued in"),
-            None => (&self.destination, None, "created"),
-        };
-        let (cluster, progress) = (&self.nodes.cluster, Progress::new("backing up"));
-        let written =
-            write::base(folder, &self.recipients, cluster, (Origin::Follow, continues), progress, next)
-                .await?;
-        let (time_ms, size) = (written.manifest.time_ms, HumanBytes(written.bytes));
-        log(format_args!("{verb} {}: restore point {}, {size}", written.folder, format_time(time_ms)));
-        let base_age = Duration::from_millis(from.map_or(0, |from| time_ms.saturating_sub(from.base_ms)));
-        Ok(Begun { written, stream, base_age })
+        let may_continue = ended.map_or(!self.options.new_base, Flag::is_set);
+        let resumed = if may_continue { self.unless_stopped(self.resume()).await } else { Ok(None) };
+        match resumed {
+            Ok(Some((stream, from))) => return self.write_continuation(stream, from).await,
+            Ok(None) => {}
+            Err(Failure::Permanent(reason)) if !self.stop.is_set() => {
+                warn(format_args!("the backup cannot be continued and needs a new base: {reason}"))
+            }
+            Err(failure) => return Err(failure),
+        }
+        // A stop leaves the unfinished base for the next run.
+        self.unless_stopped(self.write_base(!self.options.new_base)).await
     }
 
-    async fn open_stream(&self, ended: Option<&Flag>) -> Result<(Stream, Option<Resumption>), Failure> {
-        if ended.map_or(!self.options.new_base, Flag::is_set) {
-            match self.resume().await {
-                Ok(Some((stream, from))) => return Ok((stream, Some(from))),
-                Ok(None) => {}
-                Err(Failure::Permanent(reason)) => {
-                    warn(format_args!("the backup cannot be continued and needs a new base: {reason}"))
-                }
-                Err(failure) => return Err(failure),
-            }
-        }
-        let stream = self.nodes.start(None).await?;
-        // Merged replicas must list their changes before the first checkpoint, unless they already do.
-        if let Some(start) = stream.checkpoint.as_ref().filter(|_| ended.is_none_or(Flag::is_set)) {
-            self.nodes.keep(self.id.get(), start).await;
-        }
-        Ok((stream, None))
+    async fn write_base(&self, may_take_over: bool) -> Result<Begun, Failure> {
+        let Follower { nodes, destination, recipients, .. } = self;
+        let base = Base { nodes, destination, recipients, origin: Origin::Follow };
+        let (draft, mut stream) = base.begin(may_take_over).await?;
+        let written = base.complete(draft, &mut stream).await;
+        nodes.release(stream.kept_as.filter(|_| written.is_err())).await;
+        let written = written?;
+        log_written("created", &written);
+        Ok(Begun { written, stream, base_age: Duration::ZERO })
+    }
+
+    async fn write_continuation(&self, mut stream: Stream, from: Resumption) -> Result<Begun, Failure> {
+        let next = async || self.unless_stopped(self.nodes.next(&mut stream)).await;
+        let (origin, progress) = ((Origin::Follow, Some(from.continues)), Progress::new("backing up"));
+        let written =
+            write::base(&from.root, &self.recipients, &self.nodes.cluster, origin, progress, next).await?;
+        log_written("continued in", &written);
+        let base_age = Duration::from_millis(written.manifest.time_ms.saturating_sub(from.base_ms));
+        Ok(Begun { written, stream, base_age })
     }
 
     async fn resume(&self) -> Result<Option<(Stream, Resumption)>, Failure> {
@@ -337,11 +335,12 @@ impl Follower {
     async fn upload(
         &self,
         written: &Written,
-        first: Option<Bytes>,
+        (first, base_kept_as): (Option<Bytes>, Option<u64>),
         mut chunks: mpsc::Receiver<Queued>,
     ) -> Option<u64> {
         let (mut sequence, mut last_ms) = (written.manifest.objects, written.manifest.time_ms);
         self.store_checkpoint(written, sequence, first).await;
+        self.nodes.release(base_kept_as).await;
         self.nodes.report(Some(last_ms)).await;
         let mut reported = Instant::now();
         while let Some((chunk, checkpoint)) = chunks.recv().await {
@@ -399,6 +398,14 @@ impl Follower {
             warn(format_args!("old backups are kept for now: {reason}"));
         }
     }
+}
+
+fn log_written(verb: &str, Written { folder, manifest, bytes, .. }: &Written) {
+    log(format_args!(
+        "{verb} {folder}: restore point {}, {}",
+        format_time(manifest.time_ms),
+        HumanBytes(*bytes)
+    ));
 }
 
 fn log(text: impl Display) {

@@ -3,9 +3,9 @@
 use chrono::NaiveDateTime;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
-use crate::format::checkpoint;
 use crate::format::manifest::{self, Manifest};
 use crate::format::object::Name;
+use crate::format::{checkpoint, unfinished};
 use crate::store::{Listing, Object, Store};
 use crate::time::{date_time, format_time, now_ms};
 
@@ -17,7 +17,7 @@ pub fn new_id() -> String {
     format!("{}-{:012x}", date_time(now_ms()).format(ID_TIME_FORMAT), crate::store::random() >> 16)
 }
 
-fn started_ms(id: &str) -> Option<u64> {
+pub fn started_ms(id: &str) -> Option<u64> {
     let (time, _) = NaiveDateTime::parse_and_remainder(id, ID_TIME_FORMAT).ok()?;
     time.and_utc().timestamp_millis().try_into().ok()
 }
@@ -53,7 +53,8 @@ impl Backup {
         let is_ours = |file: &Object| {
             let name = file.name.strip_suffix(".tmp").and_then(|name| Some(name.rsplit_once('.')?.0));
             let name = name.unwrap_or(&file.name);
-            name == manifest::NAME || name == checkpoint::NAME || Name::parse(name).is_some()
+            [manifest::NAME, checkpoint::NAME, unfinished::NAME].contains(&name)
+                || Name::parse(name).is_some()
         };
         let files: Vec<Object> = listing.objects.into_iter().filter(is_ours).collect();
         let mut objects: Vec<Name> = files.iter().filter_map(|file| Name::parse(&file.name)).collect();

@@ -7,6 +7,7 @@
 //! | `encryption` | keys, and objects as age files |
 //! | `source` | the backup stream of a cluster |
 //! | `write`, `read` | a stream to objects, and objects to records |
+//! | `base` | a copy of a cluster that outlasts a restart of the command |
 //! | `replay`, `spool` | records to keys, and the temporary files that keep its memory bounded |
 //! | `inventory`, `retention` | the backups in a store, and which to use or delete |
 //! | `arguments`, `dataset` | what the subcommands share: arguments, and the input of a restore |
@@ -16,6 +17,7 @@
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 mod arguments;
+mod base;
 pub mod cli;
 mod create;
 pub mod dataset;

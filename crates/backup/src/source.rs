@@ -100,6 +100,22 @@ impl Nodes {
         Ok(stream)
     }
 
+    /// Begins a stream for which the replicas keep changes, so that any of them can continue it.
+    pub async fn start_kept(&self) -> Result<Stream, Failure> {
+        let mut stream = self.start(None).await?;
+        if let Some(start) = &stream.checkpoint {
+            self.keep(*stream.kept_as.insert(crate::store::random()), start).await;
+        }
+        Ok(stream)
+    }
+
+    /// Lets the cluster discard the changes that it keeps under this id. Otherwise it does after an hour.
+    pub async fn release(&self, id: Option<u64>) {
+        if let Some(id) = id {
+            let _ = self.send_report(&[b"CHECKPOINT", (id as i64).to_string().as_bytes()]).await;
+        }
+    }
+
     /// Returns the stream's next batch. If its node fails, another one continues it.
     pub async fn next(&self, stream: &mut Stream) -> Result<Batch, Failure> {
         let (mut outcome, mut backoff) = (stream.next().await, Backoff::default());
@@ -176,6 +192,7 @@ impl Nodes {
                         address,
                         connection,
                         checkpoint: None,
+                        kept_as: None,
                         failures: 0,
                         copied_bytes: 0,
                     });
@@ -216,6 +233,8 @@ pub struct Stream {
     connection: Connection,
     /// The point after the last batch, if the cluster can continue from there.
     pub checkpoint: Option<Bytes>,
+    /// The id under which the cluster keeps changes for the stream's base.
+    pub kept_as: Option<u64>,
     /// The failures since the last cut, or since `copied_bytes` rose.
     pub failures: u32,
     copied_bytes: u64,

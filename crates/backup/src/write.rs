@@ -1,5 +1,6 @@
 //! Writes a backup's base: its objects first and its manifest last.
 
+use bytes::Bytes;
 use consort_replication::backup::{Batch, CutSummary};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::sync::mpsc;
@@ -26,57 +27,101 @@ pub struct Written {
     pub missing: Vec<String>,
 }
 
+/// A folder without a manifest yet. The fields describe the objects that it has.
+pub struct Draft {
+    pub folder: Store,
+    pub manifest: Manifest,
+    pub bytes: u64,
+}
+
+/// A chunk, and the checkpoint to store after it.
+pub type Queued = (Chunk, Option<Bytes>);
+
 /// Stores batches up to the first cut in a new folder of `destination`. A failed attempt is deleted.
 pub async fn base(
     destination: &Store,
     recipients: &Recipients,
     cluster: &str,
-    (origin, continues): (Origin, Option<Continues>),
+    origin: (Origin, Option<Continues>),
     progress: Progress,
-    next: impl AsyncFnMut() -> Result<Batch, Failure>,
+    mut next: impl AsyncFnMut() -> Result<Batch, Failure>,
 ) -> Result<Written, Failure> {
-    let id = inventory::new_id();
-    let folder = destination.child(&id);
-    folder.create().await.map_err(Failure::Permanent)?;
-    let written = async {
-        let (sender, receiver) = mpsc::channel(1);
-        let (cut, sizes) =
-            tokio::join!(receive(next, sender, progress), upload(&folder, &id, recipients, receiver));
-        let (sizes, CutSummary { time_ms, missing, .. }) = (sizes.map_err(Failure::Permanent)?, cut?);
-        let (id, cluster, release) = (id.clone(), cluster.into(), env!("CARGO_PKG_VERSION").into());
-        let (objects, recipients) = (sizes.len() as u64, recipients.hints.clone());
-        let manifest = Manifest { id, cluster, release, origin, time_ms, objects, recipients, continues };
-        let encoded = manifest.encode();
-        let bytes = sizes.iter().sum::<u64>() + encoded.len() as u64;
-        folder.put(manifest::NAME, encoded).await.map_err(Failure::Permanent)?;
-        Ok(Written { folder: folder.clone(), manifest, bytes, missing })
+    let next = async || Ok(Batch { checkpoint: None, ..next().await? });
+    let draft = Draft::create(destination, recipients, cluster, origin).await?;
+    draft.complete(recipients, progress, next, async |_, _| {}).await
+}
+
+impl Draft {
+    pub async fn create(
+        destination: &Store,
+        recipients: &Recipients,
+        cluster: &str,
+        (origin, continues): (Origin, Option<Continues>),
+    ) -> Result<Draft, Failure> {
+        let (id, cluster, release) = (inventory::new_id(), cluster.into(), env!("CARGO_PKG_VERSION").into());
+        let (folder, recipients) = (destination.child(&id), recipients.hints.clone());
+        folder.create().await.map_err(Failure::Permanent)?;
+        let manifest =
+            Manifest { id, cluster, release, origin, time_ms: 0, objects: 0, recipients, continues };
+        Ok(Draft { folder, manifest, bytes: 0 })
     }
-    .await;
-    if written.is_err()
-        && let Ok(backup) = Backup::inspect(id, folder).await
-    {
-        // If the store is down, the objects stay and are listed as incomplete.
-        let _ = retention::delete(&backup).await;
+
+    /// Adds the batches up to the first cut, or else deletes the folder. `on_stored` gets each batch's
+    /// checkpoint once the objects before it are stored, and their number.
+    pub async fn complete(
+        &self,
+        recipients: &Recipients,
+        progress: Progress,
+        next: impl AsyncFnMut() -> Result<Batch, Failure>,
+        on_stored: impl AsyncFnMut(u64, Bytes),
+    ) -> Result<Written, Failure> {
+        let written = async {
+            let (sender, receiver) = mpsc::channel(1);
+            let (cut, stored) =
+                tokio::join!(receive(next, sender, progress), upload(self, recipients, receiver, on_stored));
+            let ((objects, bytes), CutSummary { time_ms, missing, .. }) =
+                (stored.map_err(Failure::Permanent)?, cut?);
+            let manifest = Manifest { time_ms, objects, ..self.manifest.clone() };
+            let encoded = manifest.encode();
+            let bytes = bytes + encoded.len() as u64;
+            self.folder.put(manifest::NAME, encoded).await.map_err(Failure::Permanent)?;
+            Ok(Written { folder: self.folder.clone(), manifest, bytes, missing })
+        }
+        .await;
+        if written.is_err() {
+            self.delete().await;
+        }
+        written
     }
-    written
+
+    /// If the store is down, the objects stay and are listed as incomplete.
+    pub async fn delete(&self) {
+        if let Ok(backup) = Backup::inspect(self.manifest.id.clone(), self.folder.clone()).await {
+            let _ = retention::delete(&backup).await;
+        }
+    }
 }
 
 async fn receive(
     mut next: impl AsyncFnMut() -> Result<Batch, Failure>,
-    chunks: mpsc::Sender<Chunk>,
+    chunks: mpsc::Sender<Queued>,
     progress: Progress,
 ) -> Result<CutSummary, Failure> {
     let closed = || Failure::Permanent("the upload has stopped".into());
     let mut encoder = Encoder::default();
     loop {
-        let batch = next().await?;
+        let mut batch = next().await?;
         progress.set(batch.progress.copied_bytes, batch.progress.total_bytes);
         append(&mut encoder, &batch);
-        if batch.cut.is_some() {
+        if batch.cut.is_some() || batch.checkpoint.is_some() {
             encoder.flush();
         }
-        while let Some(chunk) = encoder.next_chunk() {
-            chunks.send(chunk).await.map_err(|_| closed())?;
+        let mut full = std::iter::from_fn(|| encoder.next_chunk()).peekable();
+        while let Some(chunk) = full.next() {
+            chunks
+                .send((chunk, batch.checkpoint.take_if(|_| full.peek().is_none())))
+                .await
+                .map_err(|_| closed())?;
         }
         if let Some(cut) = batch.cut {
             return Ok(cut);
@@ -84,15 +129,16 @@ async fn receive(
     }
 }
 
-/// Returns the sizes of the objects.
+/// Returns the number and size of the folder's objects.
 async fn upload(
-    folder: &Store,
-    id: &str,
+    Draft { folder, manifest, bytes }: &Draft,
     recipients: &Recipients,
-    mut chunks: mpsc::Receiver<Chunk>,
-) -> Result<Vec<u64>, String> {
-    let put = |(sequence, chunk): (usize, Chunk)| async move {
-        let (id, sequence, recipients) = (id.to_owned(), sequence as u64, recipients.clone());
+    mut chunks: mpsc::Receiver<Queued>,
+    mut on_stored: impl AsyncFnMut(u64, Bytes),
+) -> Result<(u64, u64), String> {
+    let put = |(index, (chunk, checkpoint)): (usize, Queued)| async move {
+        let (id, sequence, recipients) =
+            (manifest.id.clone(), manifest.objects + index as u64, recipients.clone());
         let object = blocking(move || {
             // A node may share this machine. Only on Linux is the priority that of this thread alone.
             if cfg!(target_os = "linux") {
@@ -102,10 +148,18 @@ async fn upload(
         })
         .await?;
         let bytes = object.len() as u64;
-        folder.put(&Name::Base { sequence }.to_string(), object).await.map(|()| bytes)
+        folder.put(&Name::Base { sequence }.to_string(), object).await.map(|()| (bytes, checkpoint))
     };
     let chunks = stream::poll_fn(move |context| chunks.poll_recv(context));
-    chunks.enumerate().map(put).buffered(CONCURRENT_WRITES).try_collect().await
+    let mut stored = chunks.enumerate().map(put).buffered(CONCURRENT_WRITES);
+    let (mut objects, mut total_bytes) = (manifest.objects, *bytes);
+    while let Some((bytes, checkpoint)) = stored.try_next().await? {
+        (objects, total_bytes) = (objects + 1, total_bytes + bytes);
+        if let Some(checkpoint) = checkpoint {
+            on_stored(objects, checkpoint).await;
+        }
+    }
+    Ok((objects, total_bytes))
 }
 
 pub fn append(encoder: &mut Encoder, batch: &Batch) {

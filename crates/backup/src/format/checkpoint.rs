@@ -12,7 +12,7 @@ pub const MAX_BYTES: u64 = 16 << 20;
 pub struct Checkpoint {
     /// The id under which the cluster keeps changes.
     pub follower: u64,
-    /// The number of the folder's objects that precede it. The last one ends with a cut.
+    /// The number of the folder's objects that precede it. The last one ends with a record or a cut.
     pub objects: u64,
     /// As the cluster sent it.
     pub stream: Bytes,

@@ -11,6 +11,7 @@ pub mod checkpoint;
 pub mod frames;
 pub mod manifest;
 pub mod object;
+pub mod unfinished;
 
 /// The version in manifests and objects. It also rises when the records gain a kind or change.
 pub const VERSION: u32 = 1;

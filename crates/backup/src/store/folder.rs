@@ -40,6 +40,10 @@ pub fn write(path: &Path, fill: impl FnOnce(&mut dyn Write) -> io::Result<()>) -
     written.and_then(|()| sync(parent(path)))
 }
 
+pub fn link(from: &Path, to: &Path) -> io::Result<()> {
+    fs::hard_link(from, to).and_then(|()| sync(parent(to)))
+}
+
 pub fn read(path: &Path, max_bytes: u64) -> io::Result<Option<Bytes>> {
     let Some(metadata) = if_found(fs::metadata(path))? else { return Ok(None) };
     // Opening a named pipe would wait forever.

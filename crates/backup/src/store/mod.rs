@@ -143,6 +143,22 @@ impl Store {
         .map_err(|reason| format!("cannot write {}: {reason}", self.locate(name)))
     }
 
+    /// Copies an object from another folder of the same store, if possible without reading it.
+    pub async fn copy_from(&self, source: &Store, object: &Object) -> Result<(), String> {
+        let is_copied = match (source.child(&object.name), self.child(&object.name)) {
+            (Store::Folder(from), Store::Folder(to)) => {
+                blocking(move || folder::link(&from, &to)).await.is_ok()
+            }
+            (Store::S3(from), Store::S3(to)) => to.copy_from(&from, object.bytes).await,
+            _ => false,
+        };
+        if is_copied {
+            Ok(())
+        } else {
+            self.put(&object.name, source.get(&object.name, object.bytes).await?).await
+        }
+    }
+
     /// Fails without reading the object if it is larger than `max_bytes`.
     pub async fn get(&self, name: &str, max_bytes: u64) -> Result<Bytes, String> {
         let found = match self.child(name) {

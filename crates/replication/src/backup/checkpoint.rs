@@ -1,6 +1,6 @@
 //! The point in a backup stream after a batch, from which any node can continue the stream.
 //!
-//! The tool stores it without reading it. One that follows a cut names no keys.
+//! One that follows a cut names no keys.
 
 use std::collections::BTreeMap;
 
@@ -72,6 +72,11 @@ impl Checkpoint {
             return Err(format!("the checkpoint is more than {} minutes old", MAX_ABSENCE.as_secs() / 60));
         }
         Ok(())
+    }
+
+    /// Whether a copy stands in the middle of a large value.
+    pub fn names_keys(&self) -> bool {
+        self.groups.values().flat_map(|group| &group.next_slice).any(|next| next.in_table().within.is_some())
     }
 
     /// The change that has the replicas keep what follows, for the backup with this id.

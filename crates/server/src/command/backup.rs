@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use consort_data::Command;
 use consort_replication::backup::Checkpoint;
+use consort_replication::catalogue::Change;
 use consort_resp::Value;
 
 use super::subcommand::{Container, row};
@@ -23,7 +24,7 @@ pub(super) const BACKUP: Container = Container {
         row(
             "report",
             -3,
-            "REPORT <time-ms>|FAILED|CHECKPOINT <id> <checkpoint>",
+            "REPORT <time-ms>|FAILED|CHECKPOINT <id> [<checkpoint>]",
             "Record the outcome of a backup.",
             report,
         ),
@@ -57,9 +58,12 @@ fn start(call: &mut Call<'_>) -> Action {
 fn report(call: &mut Call<'_>) -> Action {
     match call.arguments.len() {
         3 => super::save::report(call),
-        5 if call.is(2, "checkpoint") => ChangeBuilder::action(call, |arguments, _| {
-            let id = parse_integer(&arguments[3]).ok_or_else(syntax_error)?;
-            Ok(checkpoint(&arguments[4])?.keep(id as u64, wall_clock_ms()))
+        4 | 5 if call.is(2, "checkpoint") => ChangeBuilder::action(call, |arguments, _| {
+            let id = parse_integer(&arguments[3]).ok_or_else(syntax_error)? as u64;
+            match arguments.get(4) {
+                Some(bytes) => Ok(checkpoint(bytes)?.keep(id, wall_clock_ms())),
+                None => Ok(Change::BackupCheckpoint(id, None)),
+            }
         }),
         _ => syntax_error().into(),
     }

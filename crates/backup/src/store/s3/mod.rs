@@ -219,6 +219,13 @@ impl Prefix {
         }
     }
 
+    /// Returns whether it worked. A server without `CopyObject` may take the request for an empty upload.
+    pub async fn copy_from(&self, source: &Prefix, bytes: u64) -> bool {
+        let client = &self.bucket.client;
+        client.copy(&source.path, &self.path).await.is_ok()
+            && client.head(&self.path).await.is_ok_and(|copy| copy.size == bytes)
+    }
+
     pub async fn exists(&self) -> Result<bool, String> {
         match self.bucket.client.head(&self.path).await {
             Ok(_) => Ok(true),

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::path::PathBuf;
 use std::process::Child;
 
 use super::support::*;
@@ -85,6 +86,69 @@ fn follow_continues_after_a_restart_and_the_death_of_its_node() {
     fs::write(format!("{}/checkpoint", continuation["location"].as_str().unwrap()), "damaged").unwrap();
     assert!(follow(2, "created").output().contains("needs a new base"));
     assert!(try_call::<()>(&cluster, 2, "BACKUP START FROM x").unwrap_err().contains("damaged"));
+}
+
+/// Returns the command once it has stored a checkpoint in its base, and the base's folder.
+fn begin_base(cluster: &Cluster, verb: &str, destination: &str) -> (Running, Relay, PathBuf) {
+    let relay = Relay::to(cluster.nodes()[0].client);
+    let running = Tool::default().spawn(cluster, &[verb, "--addr", &relay.address, destination]);
+    relay.wait_until_paused();
+    let folder = files(destination).remove(0);
+    eventually("a checkpoint", || fs::metadata(folder.join("unfinished")).map_err(|_| running.output()));
+    (running, relay, folder)
+}
+
+#[test]
+fn a_restarted_command_takes_over_an_intact_unfinished_base() {
+    let (cluster, tool) = (Cluster::start("backup-unfinished"), Tool::default());
+    create_keyspaces(&cluster);
+    write_large_keys(&cluster);
+    let mut keys = LARGE_KEYS;
+    for (verb, end) in
+        [("create", "killed"), ("follow", "stopped"), ("create", "hung"), ("follow", "damaged")]
+    {
+        let destination = path(&cluster, end);
+        let (mut first, relay, folder) = begin_base(&cluster, verb, &destination);
+        if end != "hung" {
+            first.signal(if end == "stopped" { "-TERM" } else { "-KILL" });
+            first.wait();
+            relay.resume();
+        }
+        if end == "damaged" {
+            fs::remove_file(folder.join("base-00000000")).unwrap();
+        }
+        write_keys(&cluster, 1, end);
+        keys += PREFIXES.len();
+        let second = tool.spawn(&cluster, &[verb, "--addr", &address(&cluster, 1), &destination]);
+        second.wait_for("restore point");
+        let output = second.output();
+        assert_eq!(output.contains("took over"), end != "damaged", "{output}");
+        assert_eq!(output.contains("warning"), end == "damaged", "{output}");
+        if end == "hung" {
+            relay.resume();
+            assert!(first.wait().success());
+            assert_eq!(tool.run(&["verify", &destination]).unwrap().matches("is intact").count(), 2);
+        }
+        fs::remove_dir_all(folder).unwrap();
+        assert_eq!(tool.keys_at(&destination, "now").unwrap().0, keys);
+    }
+}
+
+#[test]
+fn create_continues_a_merged_group_after_the_death_of_its_node() {
+    let (cluster, tool) = (Cluster::start("backup-merged"), Tool::default());
+    call::<()>(&cluster, 0, "KEYSPACE CREATE large STRATEGY leaderless W 3 R 1");
+    write_large_keys(&cluster);
+    let destination = path(&cluster, "backups");
+    let (mut running, relay, _) = begin_base(&cluster, "create", &destination);
+    call::<()>(&cluster, 1, "SET large 1");
+    cluster.kill(0);
+    relay.resume();
+    assert!(running.wait().success());
+    assert!(
+        running.output().contains("continuing on any node") && !running.output().contains("copied again")
+    );
+    assert_eq!(tool.keys_at(&destination, "now").unwrap().0, LARGE_KEYS + 1);
 }
 
 #[test]

@@ -110,4 +110,17 @@ fn creates_follows_and_expires_backups_in_s3() {
     assert!(tool.states(deleted).is_empty());
     tool.run(&["verify", destination]).unwrap();
     assert_eq!([&created, "now"].map(|time| tool.keys_at(destination, time).unwrap().0), [4, 8]);
+
+    write_large_keys(&cluster);
+    let (relay, destination) = (Relay::to(cluster.nodes()[0].client), "s3://backups/unfinished");
+    let killed = tool.spawn(&cluster, &["create", "--addr", &relay.address, destination]);
+    relay.wait_until_paused();
+    // The checkpoint is stored a moment later. Until then, a second command makes a whole copy.
+    eventually("the takeover", || {
+        let output = tool.run(&["create", "--addr", &node, destination])?;
+        if output.contains("took over") { Ok(()) } else { Err(output) }
+    });
+    drop(killed);
+    relay.resume();
+    assert_eq!(tool.keys_at(destination, "now").unwrap().0, LARGE_KEYS + 8);
 }
