@@ -67,7 +67,10 @@ impl Replica {
                 outbox.answers.push((work.requester, Reply::Refused(refusal)));
             }
             Call::Admin(Admin::Export(request)) => {
-                let answer = self.export(request, now);
+                let Some(answer) = self.export(request, now, outbox) else {
+                    let refusal = Refusal::try_again("the leader is reading its log, nothing was done");
+                    return outbox.answers.push((work.requester, Reply::Refused(refusal)));
+                };
                 self.confirm(work, Value::Bulk(answer.encode()), 0, now, outbox);
             }
             Call::Admin(Admin::Tap(request)) => {

@@ -2,14 +2,14 @@
 //! all keys, and their values.
 //!
 //! Each answer comes from a single state and, like a read, is released once leadership is confirmed. Written
-//! keys are tracked only while an export is polling. On the first request the leader collects them from the
-//! entries in memory.
+//! keys are tracked only while an export is polling. On the first request the leader collects them from its
+//! log, and refuses requests while it reads that from disk.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use consort_core::{EntryKind, Now, Time, planted};
+use consort_core::{Entry, Now, Time, planted};
 use consort_data::rdb::Dumped;
 use consort_data::slot::{SLOTS, key_slot};
 use consort_data::table::{first_position, slot_of};
@@ -17,30 +17,50 @@ use consort_data::{Mutation, Position};
 use consort_raft::Bug;
 
 use super::Replica;
+use crate::contract::Output;
+use crate::contract::outbox::Outbox;
 use crate::model::export::{
     End, ExportBatch, ExportReply, ExportRequest, KEY_OVERHEAD_BYTES, LogPosition, MAX_VALUE_BYTES, Page,
 };
-use crate::model::payload::Payload;
 
 const RETENTION: Duration = Duration::from_secs(30);
 const MAX_TRACKED_BYTES: usize = 8 << 20;
 /// An answer takes no more values, and a page no more keys, once they reach this size.
 const ANSWER_BYTES: usize = 256 << 10;
+const LOG_READ_BYTES: usize = 4 << 20;
 
 #[derive(Debug)]
 pub(super) struct Changes {
     /// The keys of all entries after this index are present.
     after: u64,
-    /// Each key with its entry's index and the time it was recorded.
+    /// Each key with its entry's index or a later one, and the time it was recorded.
     keys: VecDeque<(u64, Time, Bytes)>,
     bytes: usize,
     /// Tracking stops if no request arrives by this time.
     expires_at: Time,
+    backfill: Option<Box<Backfill>>,
+    /// A backfill from an earlier index has failed.
+    earliest: u64,
+}
+
+/// Reads the log from `start` up to [`Changes::after`].
+#[derive(Debug)]
+struct Backfill {
+    start: u64,
+    reached: LogPosition,
+    found: Changes,
 }
 
 impl Changes {
     fn new(after: u64) -> Changes {
-        Changes { after, keys: VecDeque::new(), bytes: 0, expires_at: Time::NEVER }
+        Changes {
+            after,
+            keys: VecDeque::new(),
+            bytes: 0,
+            expires_at: Time::NEVER,
+            backfill: None,
+            earliest: 0,
+        }
     }
 
     pub fn record(&mut self, index: u64, mutation: &Mutation, now: Time) {
@@ -68,6 +88,14 @@ impl Changes {
         self.expires_at
     }
 
+    fn prepend(&mut self, earlier: Changes) {
+        while let Some((.., key)) = self.keys.pop_front_if(|(index, ..)| *index <= self.after) {
+            self.bytes -= key.len() + KEY_OVERHEAD_BYTES;
+        }
+        (self.after, self.bytes) = (earlier.after, self.bytes + earlier.bytes);
+        earlier.keys.into_iter().rev().for_each(|key| self.keys.push_front(key));
+    }
+
     fn since(&self, index: u64) -> Vec<Bytes> {
         let first = self.keys.partition_point(|(at, ..)| *at <= index);
         self.keys.range(first..).map(|(.., key)| key.clone()).collect()
@@ -75,20 +103,25 @@ impl Changes {
 }
 
 impl Replica {
-    /// The replica must be a serving leader.
-    pub(super) fn export(&mut self, request: &ExportRequest, now: Now) -> ExportReply {
+    /// The replica must be a serving leader. `None` while it reads its log.
+    pub(super) fn export(
+        &mut self,
+        request: &ExportRequest,
+        now: Now,
+        outbox: &mut Outbox,
+    ) -> Option<ExportReply> {
         let position = LogPosition { term: self.state.applied_term(), index: self.state.applied() };
-        let changed = match self.changed_since(request.since.unwrap_or(position), now.time) {
+        let changed = match self.changed_since(request.since.unwrap_or(position), now.time, outbox)? {
             Ok(changed) => changed,
             Err(End::Behind) if planted!(self.options.raft, Bug::ExportSkipsChanges) => Vec::new(),
             Err(End::RolledBack) if planted!(self.options.raft, Bug::ExportKeepsLostWrites) => Vec::new(),
-            Err(end) => return ExportReply::Ended(end),
+            Err(end) => return Some(ExportReply::Ended(end)),
         };
         let ahead_ms = self.state.clock().ahead_ms(now);
         let (mut values, mut bytes) = (Vec::new(), 0);
         for key in request.keys.iter().take_while(|key| self.holds_slot(key_slot(key))) {
             if self.state.table().memory_bytes(key) > Some(MAX_VALUE_BYTES) {
-                return ExportReply::Ended(End::TooLarge);
+                return Some(ExportReply::Ended(End::TooLarge));
             }
             let value = Dumped::from_table(self.state.table(), key, ahead_ms).map(
                 |Dumped { payload, expire_at_ms }| {
@@ -104,7 +137,7 @@ impl Replica {
         }
         let page =
             request.list_from.filter(|from| self.holds_slot(slot_of(*from))).map(|from| self.page(from));
-        ExportReply::Batch(ExportBatch { position, changed, values, page })
+        Some(ExportReply::Batch(ExportBatch { position, changed, values, page }))
     }
 
     /// The exporter may not know of a split yet.
@@ -116,35 +149,86 @@ impl Replica {
         (first..=last).contains(&slot)
     }
 
-    fn changed_since(&mut self, known: LogPosition, now: Time) -> Result<Vec<Bytes>, End> {
+    fn changed_since(
+        &mut self,
+        known: LogPosition,
+        now: Time,
+        outbox: &mut Outbox,
+    ) -> Option<Result<Vec<Bytes>, End>> {
         // An elected leader holds every entry ever applied, even if it no longer knows the term.
         let is_in_log = match self.raft.term_at(known.index) {
             Some(term) => term == known.term,
             None => !self.raft.leader_may_lack_committed(),
         };
         if !is_in_log || known.index > self.state.applied() {
-            return Err(End::RolledBack);
+            return Some(Err(End::RolledBack));
         }
-        let changes = match self.changes.take_if(|changes| changes.after <= known.index) {
-            Some(changes) => changes,
-            None => self.changes_in_log(known.index, now).ok_or(End::Behind)?,
-        };
-        let changes = self.changes.insert(Changes { expires_at: now + RETENTION, ..changes });
-        Ok(changes.since(known.index))
+        let changes = self.changes.get_or_insert_with(|| Changes::new(self.state.applied()));
+        changes.expires_at = now + RETENTION;
+        if (changes.earliest..changes.after).contains(&known.index) {
+            let new = || Backfill { start: known.index, reached: known, found: Changes::new(known.index) };
+            changes.backfill.get_or_insert_with(|| new().into());
+            self.backfill(None, now, outbox);
+        }
+        let changes = self.changes.as_ref()?;
+        match known.index {
+            index if index >= changes.after => Some(Ok(changes.since(index))),
+            index if index < changes.earliest => Some(Err(End::Behind)),
+            _ => None,
+        }
     }
 
-    /// `None` unless all entries after index `after` are in memory.
-    fn changes_in_log(&self, after: u64, now: Time) -> Option<Changes> {
-        let mut changes = Changes::new(after);
-        for index in after + 1..=self.state.applied() {
-            let entry = self.raft.entry_at(index)?;
-            if entry.kind == EntryKind::Normal
-                && let Some(mutation) = Payload::decode(entry.payload.clone())?.mutation
+    /// Returns the entries if they are not meant for an export.
+    pub(super) fn export_fetched(
+        &mut self,
+        from: u64,
+        entries: Vec<Entry>,
+        now: Time,
+        outbox: &mut Outbox,
+    ) -> Option<Vec<Entry>> {
+        if self.history.export_fetch.take_if(|first| *first == from).is_none() {
+            return Some(entries);
+        }
+        if self.changes.as_ref()?.backfill.as_ref()?.reached.index + 1 == from {
+            self.backfill(Some(&entries), now, outbox);
+        }
+        None
+    }
+
+    fn backfill(&mut self, fetched: Option<&[Entry]>, now: Time, outbox: &mut Outbox) {
+        let Some(mut changes) = self.changes.take_if(|_| self.history.export_fetch.is_none()) else { return };
+        if let Some(mut backfill) = changes.backfill.take() {
+            let (reached, mutations, _) =
+                self.changes_after(backfill.reached, changes.after, fetched, LOG_READ_BYTES);
+            mutations
+                .into_iter()
+                .for_each(|bytes| backfill.found.record(reached.index, &Mutation(bytes), now));
+            let (from, to) = (reached.index + 1, changes.after.min(self.raft.durable_index()));
+            let is_on_disk = from <= changes.after && self.raft.entry_at(from).is_none();
+            let is_unreadable =
+                reached.index < self.history_start() || (fetched.is_some() && reached == backfill.reached);
+            if (is_on_disk && is_unreadable)
+                || backfill.found.after > backfill.start
+                || backfill.found.bytes + changes.bytes > MAX_TRACKED_BYTES
             {
-                changes.record(index, &mutation, now);
+                changes.earliest = backfill.start + 1;
+            } else if from > changes.after {
+                changes.prepend(backfill.found);
+            } else {
+                backfill.reached = reached;
+                changes.backfill = Some(backfill);
+                if is_on_disk {
+                    self.history.export_fetch = Some(from);
+                    outbox.outputs.push(Output::Fetch {
+                        partition: self.partition,
+                        from,
+                        to,
+                        max_bytes: LOG_READ_BYTES,
+                    });
+                }
             }
         }
-        (changes.after == after).then_some(changes)
+        self.changes = Some(changes);
     }
 
     /// Keys at the same position stay in one page, because the next page starts after all of them.

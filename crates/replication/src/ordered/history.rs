@@ -32,6 +32,8 @@ pub(super) struct History {
     damaged: u64,
     /// The start of the log on disk and of Raft's log at startup, until the log is trimmed.
     pub recovered_starts: Option<(u64, u64)>,
+    /// The first index of a disk read for an export, which may outlast the leadership that began it.
+    pub export_fetch: Option<u64>,
     /// The last index counted with the size of the entries up to it, and some earlier values of that pair.
     counted: (u64, u64),
     samples: VecDeque<(u64, u64)>,

@@ -252,6 +252,7 @@ impl Replica {
     pub fn fetched(&mut self, from: u64, entries: Vec<consort_core::Entry>, now: Now, outbox: &mut Outbox) {
         if let Some(entries) = self.tap_fetched(from, entries, now, outbox)
             && let Some(entries) = self.move_fetched(from, entries, outbox)
+            && let Some(entries) = self.export_fetched(from, entries, now.time, outbox)
         {
             self.raft.fetched(from, entries, now.time);
         }

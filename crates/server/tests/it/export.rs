@@ -178,6 +178,24 @@ fn full_sync_is_repeated_only_when_necessary() {
     assert!(cluster.nodes[0].log().contains("they were flushed"));
 }
 
+/// A replica keeps less of its log in memory than one of these writes.
+#[test]
+fn new_leader_finds_the_changes_on_its_disk() {
+    let Some(redis) = Redis::start(&[]) else { return };
+    let mut cluster = Cluster::start(5, &format!("partitions = 5\nreplication_factor = 5\n{SLOW_ELECTIONS}"));
+    follow(&redis, &cluster);
+    wait_until_followed(&cluster);
+    let copies = replication_info(&mut cluster.client(0), "exports_begun");
+    cluster.nodes[0].pause();
+    cluster.nodes[1].kill();
+    let mut client = cluster.client(2);
+    (0..30).for_each(|number| run(&mut client, &format!("SET {number} {}", "v".repeat(300_000))));
+    cluster.nodes[0].resume();
+    wait_until_followed(&cluster);
+    assert_eq!(redis.client().call("DBSIZE"), Value::Integer(30));
+    assert_eq!(replication_info(&mut cluster.client(0), "exports_begun"), copies);
+}
+
 #[test]
 fn replica_receives_only_keys_its_user_may_read() {
     let Some(redis) = Redis::start(&["--masteruser", "leaving", "--masterauth", "secret"]) else { return };
