@@ -4,6 +4,8 @@
 //! batch. A large value is sent in pieces, and from then on only its changed elements or blocks. It gets its
 //! expiry last, because the target could otherwise delete it before it learns of a later expiry.
 //!
+//! A large value that is replaced again and again takes at most half of the batches of the first pass.
+//!
 //! Invariant: the operations of a batch on one key are adjacent, and name each element once.
 
 use std::borrow::Cow;
@@ -39,6 +41,10 @@ pub struct Reader {
     /// their expiry, and the keys found there.
     to_search: Option<(Position, Position)>,
     inherited: BTreeSet<Bytes>,
+    /// The pages that the first pass reads before another large value is sent again.
+    owed_pages: usize,
+    /// Whether a value that expired between its parts, which no write shows, may still be marked.
+    has_abandoned_value: bool,
 }
 
 /// How far a reader had come at a moment when it had sent all changes. Another reader can continue from here,
@@ -72,6 +78,8 @@ pub struct Batch {
     pub is_current: bool,
     /// Holds once the target has this batch.
     pub scan: Option<Scan>,
+    /// Holds too, but only together with the changes since the latest `scan`.
+    pub lagging_scan: Option<Scan>,
 }
 
 impl Reader {
@@ -86,6 +94,8 @@ impl Reader {
             keys: 0,
             to_search: None,
             inherited: BTreeSet::new(),
+            owed_pages: 0,
+            has_abandoned_value: false,
         }
     }
 
@@ -98,13 +108,12 @@ impl Reader {
     }
 
     fn scan(&self) -> Option<Scan> {
+        self.lagging_scan().filter(|_| self.marks.changed.is_empty())
+    }
+
+    fn lagging_scan(&self) -> Option<Scan> {
         let (Marks { cursor, expiring, .. }, keys, max_bytes) = (&self.marks, self.keys, self.max_bytes);
-        (self.marks.changed.is_empty() && self.backlog() == 0).then_some(Scan {
-            cursor: *cursor,
-            keys,
-            max_bytes,
-            expiring: *expiring,
-        })
+        (self.backlog() == 0).then_some(Scan { cursor: *cursor, keys, max_bytes, expiring: *expiring })
     }
 
     /// No small value is left without its expiry, so that a later reader can tell which ones may be.
@@ -144,12 +153,14 @@ impl Reader {
         if is_current && is_sealed {
             is_current = self.read_expiries(view, &mut out)?;
         }
+        self.has_abandoned_value &= !self.marks.changed.is_empty();
         Ok(Batch {
             operations: out.finish(),
             keys: self.keys,
             cursor: self.marks.cursor,
             is_current,
             scan: self.scan().or(scan),
+            lagging_scan: self.lagging_scan().filter(|_| !self.has_abandoned_value),
         })
     }
 
@@ -166,7 +177,10 @@ impl Reader {
             {
                 self.queue_part(key, &found, &cursor, view);
             }
-            _ => self.marks.mark(&key),
+            _ => {
+                self.has_abandoned_value |= !is_replaced;
+                self.marks.mark(&key);
+            }
         }
     }
 
@@ -186,22 +200,32 @@ impl Reader {
     }
 
     fn read_changes(&mut self, view: &View<'_>, out: &mut MutationBuilder) -> Result<(), String> {
+        let (defers, mut deferred) = (self.owed_pages > 0 && self.marks.cursor.is_some(), Vec::new());
         while out.len() < self.max_bytes
             && self.backlog() == 0
             && let Some((key, mut names)) = self.marks.changed.pop_first()
         {
+            if defers && names.is_none() && self.marks.large.contains_key(&key) {
+                deferred.push((key, names));
+                continue;
+            }
             let has_parts = names.as_mut().is_some_and(|names| self.read_parts(&key, names, view, out));
             if !has_parts {
-                self.read_value(&key, live(view, &key), view, out)?;
+                let found = live(view, &key);
+                self.owed_pages +=
+                    found.as_ref().map_or(0, |found| estimated_weight(&key, found) / self.max_bytes);
+                self.read_value(&key, found, view, out)?;
             } else if names.as_ref().is_some_and(|names| !names.is_empty()) {
                 self.marks.changed.insert(key, names);
             }
         }
+        self.marks.changed.extend(deferred);
         Ok(())
     }
 
     fn read_page(&mut self, view: &View<'_>, out: &mut MutationBuilder) -> Result<(), String> {
         let Some(from) = self.marks.cursor else { return Ok(()) };
+        self.owed_pages = self.owed_pages.saturating_sub(1);
         let (mut problem, limit, backlog) = (None, out.len() + self.max_bytes, self.backlog());
         self.marks.cursor = page(view, &self.marks.scope.clone(), (from, self.max_bytes), |key, entry| {
             self.keys += 1;

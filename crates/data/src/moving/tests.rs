@@ -85,6 +85,10 @@ impl Store {
         self.reader = Some(reader);
         if let Some(scan) = batch.scan.filter(|_| !self.skips_checkpoints) {
             self.checkpoint = Some((scan, Vec::new()));
+        } else if let (Some(lagging), Some((scan, _)), false) =
+            (batch.lagging_scan, &mut self.checkpoint, self.skips_checkpoints)
+        {
+            *scan = lagging;
         }
         batch
     }
@@ -201,6 +205,24 @@ fn a_change_to_a_large_value_is_sent_alone() {
         let batch = source.read(true, 1);
         assert!(batch.is_current && batch.operations.unwrap().0.len() < 64);
     }
+}
+
+#[test]
+fn a_large_value_that_is_always_replaced_stops_neither_the_first_pass_nor_its_checkpoints() {
+    let (mut source, mut target) = (Store::new(false), Store::new(false));
+    (0..500).for_each(|number| source.run(&format!("SET a:{number} {number:0>90}"), 1));
+    source.start_reading(Rules::default());
+    // The keys fill a hundred batches, and the value in slot 0 twenty.
+    for batch in 1..400 {
+        source.run(&format!("SET a:{{06S}} {batch:0>10000}"), 1);
+        source.copy_to(&mut target, false, 1);
+        if batch % 90 == 0 {
+            source.replace_reader(&mut target, Rules::default());
+        }
+    }
+    assert_eq!(source.checkpoint.as_ref().unwrap().0.cursor, None);
+    assert!((0..500).any(|_| source.copy_to(&mut target, true, 1)));
+    assert_eq!(target.contents(1), source.contents(1));
 }
 
 #[test]

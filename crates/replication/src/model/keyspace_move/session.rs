@@ -92,9 +92,13 @@ impl Session {
         (view, position): (&View<'_>, GroupPosition),
         is_sealed: bool,
     ) -> Result<MoveBatch, String> {
-        let moving::Batch { operations, keys, cursor, is_current, scan } = reader.read(view, is_sealed)?;
+        let moving::Batch { operations, keys, cursor, is_current, scan, lagging_scan } =
+            reader.read(view, is_sealed)?;
         if let Some(scan) = scan {
             self.checkpoint = Some(SourceCheckpoint { position, scan });
+        } else if let (Some(scan), Some(checkpoint)) = (lagging_scan, &mut self.checkpoint) {
+            // A busy key holds back the position, but not the cursor.
+            checkpoint.scan = scan;
         }
         let operations = operations.map(|mutation| mutation.0);
         Ok(MoveBatch { operations, keys, cursor, is_current, tokens: Vec::new(), vector: Vec::new() })
