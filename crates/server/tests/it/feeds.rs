@@ -156,6 +156,33 @@ fn full_feed_trims_or_refuses() {
 }
 
 #[test]
+fn gap_stands_for_the_oldest_part_of_an_overflowing_backlog() {
+    let mut cluster = Cluster::start(3, "partitions = 2");
+    cluster.client(0).call_until_ok("KEYSPACE CREATE out STRATEGY raft GROUPS 1 REPLICAS 1");
+    cluster.client(0).call_until_ok("KEYSPACE FEED k: TO out MAXBYTES 2mb");
+    let is_holder = |node: &usize| cluster.nodes[*node].log().contains("became the leader keyspace=\"out\"");
+    let holder = eventually("the stream's node", || (0..3).find(is_holder));
+    let client = &mut cluster.client((holder + 1) % 3);
+    client.call_until_ok("SET k:{a} before NX");
+    await_entry(client, "value before");
+    cluster.nodes[holder].kill();
+    for number in 0..40 {
+        client.call_until_success(&format!("SET k:{{a}}{number} {number:0>50000} NX"));
+    }
+    cluster.nodes[holder].start(StartMode::Normal);
+    await_entry(client, "key k:{a}39 ");
+    let all = entries(client);
+    assert_eq!(all[1], "seq 2 db * key k: event gap slots 8192-16383 last 1");
+    assert_eq!(all.len(), 22, "the backlog holds half of MAXBYTES");
+    for (entry, (sequence, number)) in all[2..].iter().zip((3..).zip(20..)) {
+        assert!(
+            entry.starts_with(&format!("seq {sequence} db 0 key k:{{a}}{number} event set")),
+            "{entry:.80}"
+        );
+    }
+}
+
+#[test]
 fn eviction_is_reported_and_spares_the_stream() {
     let cluster = Cluster::start(1, "partitions = 2");
     let client = &mut cluster.client(0);
