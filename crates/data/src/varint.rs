@@ -6,7 +6,7 @@ use crate::errors::Malformed;
 
 const MAX_BYTES: usize = 10;
 
-#[inline]
+#[inline(always)]
 pub(crate) fn put(out: &mut impl BufMut, number: u64) {
     match number {
         ..0x80 => out.put_u8(number as u8),
@@ -84,6 +84,10 @@ impl<'a> Reader<'a> {
     }
 
     fn long_varint(&mut self) -> Result<u64, Malformed> {
+        if let [low, high @ ..0x80, rest @ ..] = self.bytes {
+            self.bytes = rest;
+            return Ok(u64::from(low & 0x7f) | u64::from(*high) << 7);
+        }
         // Usually at least `MAX_BYTES` remain, so no bounds checks are needed.
         if let Some(bytes) = self.bytes.first_chunk::<MAX_BYTES>() {
             let mut number = 0;

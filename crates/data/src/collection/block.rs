@@ -3,7 +3,8 @@
 //! A hash field that expires has a third varint after its name: its expiry plus 2^32, which no length
 //! reaches. [`Element`]s omit the expiry and [`Field`]s include it.
 //!
-//! All functions except [`checked`], [`checked_fields`] and [`whole_elements`] assume a well-formed run.
+//! All functions except [`check`], [`checked`], [`checked_fields`] and [`whole_elements`] assume a
+//! well-formed run.
 
 use std::cmp::Ordering;
 
@@ -29,13 +30,15 @@ impl<'a> Element<'a> {
         block(self.name) + block(self.value)
     }
 
+    #[inline(always)]
     pub fn write(&self, out: &mut impl BufMut) {
-        for bytes in [self.name, self.value] {
-            varint::put(out, bytes.len() as u64);
-            out.put_slice(bytes);
-        }
+        varint::put(out, self.name.len() as u64);
+        out.put_slice(self.name);
+        varint::put(out, self.value.len() as u64);
+        out.put_slice(self.value);
     }
 
+    #[inline(always)]
     fn read(reader: &mut Reader<'a>) -> Self {
         Field::read(reader).element()
     }
@@ -117,6 +120,16 @@ pub(crate) fn checked(run: &[u8]) -> Result<Vec<Element<'_>>, Malformed> {
         elements.push(Element { name: reader.block()?, value: reader.block()? });
     }
     Ok(elements)
+}
+
+/// Like [`checked`], without collecting the elements.
+pub(crate) fn check(run: &[u8]) -> Result<(), Malformed> {
+    let mut reader = Reader::new(run);
+    while !reader.is_empty() {
+        reader.block()?;
+        reader.block()?;
+    }
+    Ok(())
 }
 
 /// The longest prefix of `bytes` that consists of whole elements.
@@ -234,9 +247,14 @@ pub(crate) fn put<'a>(run: &mut Vec<u8>, span: ElementSpan, element: impl Into<F
     if new_bytes > old_bytes {
         let more = new_bytes - old_bytes;
         reserve(run, more);
+        if span.start == old_length {
+            return element.write(run);
+        }
         run.resize(old_length + more, 0);
     }
-    run.copy_within(span.end..old_length, span.start + new_bytes);
+    if new_bytes != old_bytes {
+        run.copy_within(span.end..old_length, span.start + new_bytes);
+    }
     run.truncate(old_length + new_bytes - old_bytes);
     let mut room = &mut run[span.start..span.start + new_bytes];
     element.write(&mut room);

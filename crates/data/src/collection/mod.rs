@@ -226,7 +226,7 @@ impl<'a> CollectionRef<'a> {
     pub(crate) fn content_digest(&self) -> Digest {
         match self.content {
             Content::Packed(bytes) => summary_of_packed(CONTENT_SEED, bytes).0,
-            Content::Tree(collection) => collection.content_digest,
+            Content::Tree(collection) => collection.digests.content,
         }
     }
 }
@@ -278,10 +278,24 @@ pub(crate) struct Collection {
     by_score: Option<Tree>,
     /// A hash's expiring fields by time (see [`expiry::index_name`]); `None` if there are none.
     by_expiry: Option<Box<Tree>>,
-    /// The seed of `digest`; `None` after a rename, which leaves `digest` invalid.
+    digests: Digests,
+}
+
+#[derive(Clone, Debug)]
+struct Digests {
+    /// The seed of `keyed`; `None` after a rename, which leaves `keyed` invalid.
     seed: Option<u64>,
-    digest: Digest,
-    content_digest: Digest,
+    keyed: Digest,
+    content: Digest,
+}
+
+impl Digests {
+    fn update(&mut self, encoding: &[u8], combine: impl Fn(Digest, Digest) -> Digest) {
+        self.content = combine(self.content, xxh3_128_with_seed(encoding, CONTENT_SEED));
+        if let Some(seed) = self.seed {
+            self.keyed = combine(self.keyed, xxh3_128_with_seed(encoding, seed));
+        }
+    }
 }
 
 impl Collection {
@@ -291,9 +305,7 @@ impl Collection {
             elements: Tree::new(kind.order()),
             by_score: None,
             by_expiry: None,
-            seed: Some(digest_seed(key)),
-            digest: 0,
-            content_digest: 0,
+            digests: Digests { seed: Some(digest_seed(key)), keyed: 0, content: 0 },
         };
         for field in content.fields() {
             collection.elements.push(field);
@@ -313,11 +325,11 @@ impl Collection {
 
     /// The sum of the elements' hashes under the key; `None` if it would have to be computed again.
     pub fn keyed_digest(&self) -> Option<Digest> {
-        self.seed.map(|_| self.digest)
+        self.digests.seed.map(|_| self.digests.keyed)
     }
 
     pub fn forget_key(&mut self) {
-        self.seed = None;
+        self.digests.seed = None;
     }
 
     pub fn as_ref(&self) -> CollectionRef<'_> {
@@ -373,6 +385,18 @@ impl Collection {
         }
     }
 
+    /// Removes an element of a list or stream, and perhaps its successors for as long as `also` accepts them.
+    pub fn remove_from(&mut self, name: &[u8], mut also: impl FnMut(&[u8]) -> bool) {
+        let mut is_first = true;
+        self.elements.remove_from(name, |encoding, field| {
+            let is_removed = std::mem::take(&mut is_first) || also(field.name);
+            if is_removed {
+                self.digests.update(encoding, Digest::wrapping_sub);
+            }
+            is_removed
+        });
+    }
+
     /// The selector must be for this kind, so no element has an expiry.
     pub fn remove_selected(&mut self, selector: &Selector<'_>) {
         let mut elements = std::mem::replace(&mut self.elements, Tree::new(self.kind.order()));
@@ -423,12 +447,13 @@ impl Collection {
     }
 
     fn update_digests(&mut self, field: Field<'_>, combine: impl Fn(Digest, Digest) -> Digest) {
-        let mut piece = Vec::with_capacity(field.encoded_bytes());
-        field.write(&mut piece);
-        self.content_digest = combine(self.content_digest, xxh3_128_with_seed(&piece, CONTENT_SEED));
-        if let Some(seed) = self.seed {
-            self.digest = combine(self.digest, xxh3_128_with_seed(&piece, seed));
-        }
+        let (length, mut short, mut long) = (field.encoded_bytes(), [0; 256], Vec::new());
+        let encoding = short.get_mut(..length).unwrap_or_else(|| {
+            long.resize(length, 0);
+            &mut long
+        });
+        field.write(&mut &mut *encoding);
+        self.digests.update(encoding, combine);
     }
 }
 

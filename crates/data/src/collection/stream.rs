@@ -87,7 +87,13 @@ impl fmt::Display for Id {
 }
 
 pub fn entry(id: Id) -> Vec<u8> {
-    [&[ENTRY][..], &id.0.to_be_bytes()].concat()
+    entry_array(id).to_vec()
+}
+
+pub fn entry_array(id: Id) -> [u8; 1 + ID_BYTES] {
+    let mut name = [ENTRY; 1 + ID_BYTES];
+    name[1..].copy_from_slice(&id.0.to_be_bytes());
+    name
 }
 
 /// Packs an entry's alternating fields and values.
@@ -311,7 +317,7 @@ impl VarintFields<4> for Deduplication {
 pub(crate) fn check(element: &Element<'_>) -> Result<(), Malformed> {
     let Element { name, value } = *element;
     match (name.first().copied(), name.len()) {
-        (Some(ENTRY), length) if length == 1 + ID_BYTES => block::checked(value).map(drop),
+        (Some(ENTRY), length) if length == 1 + ID_BYTES => block::check(value),
         (Some(0), 1) => read::<7>(value).map(drop),
         _ if name == DEDUPLICATION => read::<4>(value).map(drop),
         _ if name.starts_with(&MESSAGE) && value.len() == ID_BYTES => Ok(()),

@@ -2,9 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use consort_core::Random;
 use proptest::prelude::*;
 
 use super::*;
+use crate::entry::ValueRef;
+use crate::{MutationBuilder, Operation, Table};
 
 fn names() -> impl Strategy<Value = Vec<u8>> {
     prop_oneof![
@@ -143,9 +146,9 @@ fn digests_depend_on_the_content_alone() {
         |key: &[u8], run: &[u8]| Collection::new(key, Kind::Hash, CollectionRef::packed(Kind::Hash, run));
     let (one, other) = (tree(b"k", &one), tree(b"k", &other));
     let packed = CollectionRef::packed(Kind::Hash, &packed);
-    assert_eq!(one.digest, other.digest);
-    assert_eq!(one.digest, packed.summary(b"k").0);
-    assert_ne!(one.digest, packed.summary(b"another").0);
+    assert_eq!(one.digests.keyed, other.digests.keyed);
+    assert_eq!(one.digests.keyed, packed.summary(b"k").0);
+    assert_ne!(one.digests.keyed, packed.summary(b"another").0);
     assert_eq!(one.as_ref(), packed);
     let mut content = Vec::new();
     one.as_ref().write_content(&mut content);
@@ -185,4 +188,45 @@ fn damaged_content_is_refused() {
         assert!(kind.check_content(content).is_err(), "{kind:?} {content:?}");
     }
     assert!(Kind::from_number(0).is_err() && Kind::from_number(6).is_err());
+}
+
+#[test]
+fn adjacent_operations_have_the_effect_of_separate_ones() {
+    let (mut random, mut together, mut apart) = (Random::new(1), Table::new(), Table::new());
+    let (kind, mut model, mut next) = (Kind::Stream, BTreeMap::new(), [0, 0]);
+    for round in 0..300 {
+        let mut all = MutationBuilder::new();
+        let mut push = |operation: Operation<'_>| {
+            all.push(&operation);
+            apart.apply(&MutationBuilder::from_iter([operation]).finish().unwrap()).unwrap();
+        };
+        for _ in 0..3 {
+            if random.draw() & 1 == 0 {
+                push(Operation::Set { key: b"text", value: &[round as u8], expire_at_ms: None });
+            }
+            let removes = random.draw() % 300 < round;
+            for _ in 0..=random.draw() % 20 {
+                let key: &[u8] = if random.draw() % 20 > 0 { b"k" } else { b"other" };
+                next[usize::from(removes)] += 1;
+                let name = &stream::entry(stream::Id::new(next[usize::from(removes)], 0));
+                let value = &stream::fields(&["f".into(), vec![1; random.draw() as usize % 300].into()]);
+                if removes {
+                    push(Operation::RemoveElement { key, kind, name, at_end: Some(End::First), score: &[] });
+                    model.remove(&(key, name.clone()));
+                } else {
+                    push(Operation::SetElement { key, kind, name, value, is_new: true });
+                    model.insert((key, name.clone()), value.to_vec());
+                }
+            }
+        }
+        together.apply(&all.finish().unwrap()).unwrap();
+        assert_eq!((together.digest(), together.bytes()), (apart.digest(), apart.bytes()), "round {round}");
+    }
+    let ValueRef::Collection(CollectionRef { content: Content::Tree(stored), .. }) =
+        together.get(b"k").unwrap().value
+    else {
+        panic!("the stream is small")
+    };
+    let own = model.into_iter().filter_map(|((key, name), value)| (key == b"k").then_some((name, value)));
+    check(stored.elements(), &own.collect(), Order::ByName);
 }

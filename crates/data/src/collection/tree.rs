@@ -25,6 +25,9 @@ const SPLIT_BYTES: usize = 1536;
 /// A run shorter than this is merged with a neighbour, if the result stays well below `SPLIT_BYTES`.
 const MERGE_BYTES: usize = SPLIT_BYTES / 4;
 
+/// A tree with this many runs allocates a whole run when it grows at its end.
+const MIN_RUNS_TO_RESERVE: usize = 32;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Order {
     ByHash,
@@ -157,6 +160,11 @@ impl Tree {
 
     fn put(&mut self, run_index: usize, span: ElementSpan, element: Field<'_>) {
         let before = self.runs[run_index].len();
+        let is_at_end =
+            self.order == Order::ByName && span.start == before && run_index + 1 == self.runs.len();
+        if is_at_end && run_index >= MIN_RUNS_TO_RESERVE && before + element.encoded_bytes() > SPLIT_BYTES {
+            return self.push_run(element);
+        }
         block::put(self.run_mut(run_index), span, element);
         self.bytes = self.bytes + self.runs[run_index].len() - before;
         if !span.exists() {
@@ -171,6 +179,18 @@ impl Tree {
         }
     }
 
+    /// The run gets room for as many elements of this size as it can take.
+    fn push_run(&mut self, element: Field<'_>) {
+        self.runs.back_mut().and_then(Arc::get_mut).into_iter().for_each(Vec::shrink_to_fit);
+        let bytes = element.encoded_bytes();
+        let mut run = Vec::with_capacity(bytes * (SPLIT_BYTES / bytes).max(1));
+        element.write(&mut run);
+        self.starts.push_back(self.order.sort_key(element.name));
+        self.counts.push_back(1);
+        self.runs.push_back(Arc::new(run));
+        (self.len, self.bytes) = (self.len + 1, self.bytes + bytes);
+    }
+
     pub fn remove(&mut self, name: &[u8]) -> Option<Vec<u8>> {
         let run_index = self.find_run(name);
         let span = block::find(&self.runs[run_index], name, self.order);
@@ -178,17 +198,34 @@ impl Tree {
             return None;
         }
         let old = self.runs[run_index][span.value..span.end].to_vec();
+        self.remove_span(run_index, span, 1);
+        Some(old)
+    }
+
+    /// If `name` exists, removes the elements of its run from there on while `removes` accepts them, which
+    /// also gets their encodings.
+    pub fn remove_from(&mut self, name: &[u8], mut removes: impl FnMut(&[u8], Field<'_>) -> bool) {
+        let run_index = self.find_run(name);
+        let span = block::find(&self.runs[run_index], name, self.order);
+        if span.exists() {
+            let (end, count) = block::encoded_fields(&self.runs[run_index][span.start..])
+                .take_while(|(encoding, field)| removes(encoding, *field))
+                .fold((span.start, 0), |(end, count), (encoding, _)| (end + encoding.len(), count + 1));
+            self.remove_span(run_index, ElementSpan { end, ..span }, count);
+        }
+    }
+
+    fn remove_span(&mut self, run_index: usize, span: ElementSpan, count: u32) {
         block::remove(self.run_mut(run_index), span);
         self.bytes -= span.end - span.start;
-        self.counts[run_index] -= 1;
-        self.len -= 1;
+        self.counts[run_index] -= count;
+        self.len -= count as usize;
         if span.index == 0 {
             self.update_start(run_index);
         }
         if self.runs[run_index].len() < MERGE_BYTES {
             self.merge(run_index);
         }
-        Some(old)
     }
 
     /// Removes the elements that `selects` accepts, in one pass. If `names` is given, in name order, it
@@ -243,12 +280,14 @@ impl Tree {
 
     /// The elements at or after `name`. Requires name order.
     pub fn iter_at<'t>(&'t self, name: &[u8]) -> impl Iterator<Item = Element<'t>> + use<'t> {
+        self.runs_at(name).flat_map(block::elements)
+    }
+
+    fn runs_at<'t>(&'t self, name: &[u8]) -> impl Iterator<Item = &'t [u8]> + use<'t> {
         let run_index = self.find_run(name);
         let run = &self.runs[run_index];
         let rest = &run[block::find(run, name, self.order).start..];
-        std::iter::once(rest)
-            .chain(self.runs.range(run_index + 1..).map(|run| &run[..]))
-            .flat_map(block::elements)
+        std::iter::once(rest).chain(self.runs.range(run_index + 1..).map(|run| &run[..]))
     }
 
     /// The elements before `name`, in reverse. Requires name order.
@@ -289,7 +328,11 @@ impl Tree {
     pub fn part(&self, cursor: &[u8], max_bytes: usize) -> (Vec<u8>, Option<Vec<u8>>) {
         let mut part = Vec::with_capacity(max_bytes + SPLIT_BYTES);
         if self.order == Order::ByName {
-            for element in self.iter_at(cursor) {
+            let mut runs = self.runs_at(cursor).peekable();
+            while let Some(run) = runs.next_if(|run| part.len() + run.len() <= max_bytes) {
+                part.extend_from_slice(run);
+            }
+            for element in runs.flat_map(block::elements) {
                 if part.len() >= max_bytes {
                     return (part, Some(element.name.to_vec()));
                 }
@@ -310,6 +353,11 @@ impl Tree {
 
     fn find_run(&self, name: &[u8]) -> usize {
         let rank = self.order.sort_key(name);
+        if self.order == Order::ByName
+            && let Some(run_index) = self.find_run_at_ends(rank, name)
+        {
+            return run_index;
+        }
         let end = self.starts.partition_point(|&start| start <= rank);
         let last = end.saturating_sub(1);
         if self.order == Order::ByHash || self.starts.get(last) != Some(&rank) {
@@ -327,6 +375,19 @@ impl Tree {
             }
         }
         low.saturating_sub(1)
+    }
+
+    /// Lists and streams mostly change there. The first run of a stream may hold only its metadata.
+    fn find_run_at_ends(&self, rank: u64, name: &[u8]) -> Option<usize> {
+        let precedes = |run_index: usize| match self.starts[run_index] {
+            start if start != rank => rank < start,
+            _ => block::elements(&self.runs[run_index]).next().is_none_or(|first| name < first.name),
+        };
+        let last = self.runs.len() - 1;
+        if last == 0 || !precedes(last) {
+            return Some(last);
+        }
+        (0..last.min(2)).find(|run_index| precedes(run_index + 1))
     }
 
     /// The run that holds the element at `rank`, and the element's index in it. An interpolation search.

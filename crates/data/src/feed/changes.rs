@@ -94,8 +94,26 @@ impl Entries {
         {
             return Err(errors::FEED_STREAM);
         }
-        self.add_changes(Cause::Command(command, arguments), mutation, (view, own), now_ms);
+        match command.name {
+            "set" | "mset" if is_independent_of_old_values(mutation, (view, own), now_ms) => {
+                self.add_sets(mutation, view)
+            }
+            _ => self.add_changes(Cause::Command(command, arguments), mutation, (view, own), now_ms),
+        }
         Ok(())
+    }
+
+    fn add_sets(&mut self, mutation: &Mutation, view: &View<'_>) {
+        for operation in mutation.operations().flatten() {
+            let Operation::Set { key, value, expire_at_ms } = operation else { continue };
+            for (index, feed) in view.feeds.iter().enumerate().filter(|(_, feed)| feed.contains(key)) {
+                Writer { entries: self, index, feed, view, key }.add(
+                    "set",
+                    ("string", expire_at_ms),
+                    |fields, _| fields.put_string(b"value", &FoundString::new(value, None)),
+                );
+            }
+        }
     }
 
     fn add_changes(
@@ -138,6 +156,25 @@ impl Entries {
             }
         }
     }
+}
+
+/// Whether the mutation only sets strings, and no entry needs an old value or reports its expiry. Usually
+/// this reads no key, which would be a cache miss that `SET` itself avoids.
+fn is_independent_of_old_values(
+    mutation: &Mutation,
+    (view, own): (&View<'_>, Option<&Pending>),
+    now_ms: u64,
+) -> bool {
+    let is_live = |expire_at_ms: Option<u64>| expire_at_ms.is_none_or(|at_ms| at_ms > now_ms);
+    let is_table_live = own.is_none() && is_live(view.table.next_expiry_ms());
+    let has_not_expired = |key| {
+        (is_table_live && view.pending.is_none_or(|pending| pending.position_of(key).is_none()))
+            || view.find(own, key).is_none_or(|found| found.at(now_ms).is_some())
+    };
+    view.feeds.iter().all(|feed| feed.values != Values::Both)
+        && mutation.operations().flatten().all(|operation| {
+            matches!(operation, Operation::Set { key, expire_at_ms, .. } if is_live(expire_at_ms) && has_not_expired(key))
+        })
 }
 
 /// The names of each key's notifications, except those for what the command merely found.

@@ -63,6 +63,7 @@ impl Fields {
         fields
     }
 
+    #[inline(always)]
     pub fn put(&mut self, name: &[u8], value: &[u8]) {
         Element { name, value }.write(&mut self.packed);
     }

@@ -9,6 +9,8 @@ use crate::view::{Found, FoundCollection, View};
 
 /// Bounds the log entry and the time of one trim.
 const MAX_TRIMMED: usize = 4096;
+/// About what an entry's operation, id and number add to its fields.
+const OVERHEAD_BYTES: usize = 64;
 
 #[derive(Debug)]
 pub struct FeedStream<'a> {
@@ -73,6 +75,7 @@ impl<'a> FeedStream<'a> {
     /// Numbers the entries and adds them. Creates the stream even for an empty batch.
     pub fn append(&self, out: &mut MutationBuilder, batch: &[u8], wall_ms: u64) {
         let (mut metadata, mut packed) = (self.metadata, Vec::new());
+        out.reserve(batch.len() + (block::elements(batch).count() + 1) * (self.key.len() + OVERHEAD_BYTES));
         for Element { name: is_last, value: fields } in block::elements(batch) {
             metadata.last = Id(metadata.last.0 + 1).max(Id::new(wall_ms, 0));
             (metadata.added, metadata.length) = (metadata.added.saturating_add(1), metadata.length + 1);
@@ -82,7 +85,7 @@ impl<'a> FeedStream<'a> {
                 .write(&mut packed);
             packed.extend_from_slice(fields);
             Element { name: b"last", value: is_last }.write(&mut packed);
-            self.set(out, &stream::entry(metadata.last), &packed, true);
+            self.set(out, &stream::entry_array(metadata.last), &packed, true);
         }
         self.set(out, stream::METADATA, &metadata.pack(), self.found.is_none());
         if self.found.as_ref().is_some_and(|found| found.expire_at_ms.is_some()) {
@@ -104,7 +107,7 @@ impl<'a> FeedStream<'a> {
             if bytes <= max_bytes {
                 break;
             }
-            let name = &stream::entry(id);
+            let name = &stream::entry_array(id);
             let (key, at_end) = (self.key, Some(End::First));
             out.push(&Operation::RemoveElement { key, kind: Kind::Stream, name, at_end, score: &[] });
             bytes = bytes.saturating_sub(Element { name, value }.encoded_bytes() as u64);
@@ -134,5 +137,5 @@ impl<'a> FeedStream<'a> {
 
 /// Whether a peer's batch is well formed.
 pub fn is_batch(bytes: &[u8]) -> bool {
-    block::checked(bytes).is_ok_and(|entries| entries.iter().all(|entry| block::checked(entry.value).is_ok()))
+    block::check(bytes).is_ok() && block::elements(bytes).all(|entry| block::check(entry.value).is_ok())
 }

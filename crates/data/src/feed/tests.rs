@@ -143,6 +143,36 @@ fn expiry_is_reported_by_whatever_meets_it() {
 }
 
 #[test]
+fn set_reports_the_expiry_of_a_stored_or_pending_value() {
+    let set = |view: &View<'_>, line: &'static str| {
+        let (arguments, time_ms) = (Vec::from_iter(line.split(' ').map(Bytes::from)), view.now_ms);
+        crate::prepare(
+            Command::lookup(b"set").unwrap(),
+            &arguments,
+            view,
+            &Stamp { time_ms, ..Stamp::default() },
+        )
+    };
+    for is_pending in [false, true] {
+        let (mut group, mut pending) = (Group::new(Values::New), crate::Pending::default());
+        let earlier = set(&group.view(), "SET k a PX 5").mutation.unwrap();
+        if is_pending {
+            pending.record(1, &earlier)
+        } else {
+            group.table.apply(&earlier).unwrap()
+        }
+        for (now_ms, before) in [(1004, ""), (1005, "k expired none; ")] {
+            let mut view = group.view();
+            (view.now_ms, view.pending) = (now_ms, Some(&pending));
+            assert_eq!(
+                text(&set(&view, "SET k b").feed_entries.batch(0, true)),
+                format!("{before}k set string value=b")
+            );
+        }
+    }
+}
+
+#[test]
 fn values_are_left_out_on_request_or_when_too_large() {
     Group::new(Values::None).expect(&[("SET k 1; HSET k2 a 1", "k set string; k2 hset hash")]);
     Group::new(Values::New).expect(&[(

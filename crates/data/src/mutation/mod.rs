@@ -378,6 +378,24 @@ impl<'a> Operations<'a> {
     pub fn rest(&self) -> &'a [u8] {
         self.reader.rest()
     }
+
+    /// Whether the next operation adds an element to a stream.
+    pub(crate) fn is_at_stream_entry(&self) -> bool {
+        self.rest().starts_with(&[SET_ELEMENT, Kind::Stream as u8 | IS_NEW])
+    }
+
+    /// Skips the next operation if it removes this element from a list or stream.
+    pub(crate) fn skip_removal(&mut self, key: &[u8], kind: Kind, name: &[u8]) -> bool {
+        let mut reader = self.reader.clone();
+        let is_match = reader.byte() == Ok(REMOVE_ELEMENT)
+            && reader.byte().is_ok_and(|first| first & !(IS_FIRST | IS_LAST) == kind as u8)
+            && reader.block() == Ok(key)
+            && reader.block() == Ok(name);
+        if is_match {
+            self.reader = reader;
+        }
+        is_match
+    }
 }
 
 impl<'a> Iterator for Operations<'a> {
@@ -525,6 +543,10 @@ impl MutationBuilder {
 
     pub fn len(&self) -> usize {
         self.bytes.len()
+    }
+
+    pub(crate) fn reserve(&mut self, bytes: usize) {
+        self.bytes.reserve(bytes);
     }
 
     pub fn push(&mut self, operation: &Operation<'_>) {

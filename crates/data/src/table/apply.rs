@@ -1,8 +1,8 @@
 //! Applies mutations to the table.
 
-use crate::collection::{Collection, CollectionRef, Element, Field, Kind, Selector, block};
+use crate::collection::{Collection, CollectionRef, Element, Field, Kind, Order, Selector, block};
 use crate::entry::{Entry, ValueRef};
-use crate::mutation::{Mutation, Operation};
+use crate::mutation::{Mutation, Operation, Operations};
 use crate::table::leaf::Leaf;
 use crate::table::out_of_line::OutOfLine;
 use crate::table::{Hint, Malformed, Position, Table, Weight, position_of};
@@ -24,26 +24,47 @@ impl Table {
         if has_more {
             operations.clone().try_for_each(|operation| operation.map(|_| ()))?;
         }
+        if has_more && !matches!(first, Operation::Set { .. }) {
+            self.next_hint = hint;
+            self.apply_in_turn(Some(first), operations);
+            return Ok(());
+        }
         if !hint.is_some_and(|hint| self.overwrite(hint, &first)) {
             self.next_hint = hint;
             self.apply_one(&first);
         }
-        match first {
-            _ if !has_more => {}
-            Operation::Set { .. } => self.apply_prefetched(operations.map_while(Result::ok)),
-            _ => operations.map_while(Result::ok).for_each(|operation| self.apply_one(&operation)),
+        if has_more {
+            self.apply_prefetched(&mut operations);
+            self.apply_in_turn(operations.next().and_then(Result::ok), operations);
         }
         Ok(())
     }
 
-    /// For operations that probably each have another key.
-    fn apply_prefetched<'o>(&mut self, mut operations: impl Iterator<Item = Operation<'o>>) {
-        let mut batch = Vec::with_capacity(Table::PREFETCH_BATCH);
-        loop {
-            batch.extend(operations.by_ref().take(Table::PREFETCH_BATCH));
-            if batch.is_empty() {
-                return;
+    /// Adjacent operations on a large list or stream share one lookup, and one update of the totals.
+    fn apply_in_turn<'o>(&mut self, mut next: Option<Operation<'o>>, mut rest: Operations<'o>) {
+        while let Some(operation) = &next {
+            if let Operation::SetElement { key, kind, .. } | Operation::RemoveElement { key, kind, .. } =
+                *operation
+                && kind.order() == Order::ByName
+                && let (position, leaf_index, place) = self.locate(key)
+                && self.change_tree(position, leaf_index, place.ok(), kind, |collection| {
+                    apply_adjacent(collection, (key, kind), &mut next, &mut rest)
+                })
+            {
+                continue;
             }
+            next.iter().for_each(|operation| self.apply_one(operation));
+            next = rest.next().and_then(Result::ok);
+        }
+    }
+
+    /// For operations that probably each have another key. It stops at a stream's entries.
+    fn apply_prefetched(&mut self, operations: &mut Operations<'_>) {
+        let mut batch = Vec::new();
+        while !operations.rest().is_empty() && !operations.is_at_stream_entry() {
+            let next = || if operations.is_at_stream_entry() { None } else { operations.next()?.ok() };
+            batch.reserve(Table::PREFETCH_BATCH);
+            batch.extend(std::iter::from_fn(next).take(Table::PREFETCH_BATCH));
             let hints = self.prefetch(batch.iter().map(|operation| operation.key().unwrap_or_default()));
             for (operation, hint) in batch.drain(..).zip(hints) {
                 if !self.overwrite(hint, &operation) {
@@ -441,6 +462,27 @@ impl Table {
         {
             self.totals.expiries.remove(&(at_ms, position));
         }
+    }
+}
+
+/// Applies `next` and its successors, up to the first that changes no element of this list or stream.
+fn apply_adjacent<'o>(
+    collection: &mut Collection,
+    target: (&[u8], Kind),
+    next: &mut Option<Operation<'o>>,
+    rest: &mut Operations<'o>,
+) {
+    loop {
+        match *next {
+            Some(Operation::SetElement { key, kind, name, value, .. }) if (key, kind) == target => {
+                collection.set(name, value)
+            }
+            Some(Operation::RemoveElement { key, kind, name, .. }) if (key, kind) == target => {
+                collection.remove_from(name, |name| rest.skip_removal(key, kind, name))
+            }
+            _ => return,
+        }
+        *next = rest.next().and_then(Result::ok);
     }
 }
 

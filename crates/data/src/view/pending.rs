@@ -308,7 +308,9 @@ impl ByKey {
 
     fn overlay(&mut self, position: u64, encoded: &Bytes, key: &[u8]) -> &mut Overlay {
         let (hash, flushed) = (xxh3_64(key), self.flushed_at(key));
-        self.written.push_back((position, hash));
+        if self.written.back() != Some(&(position, hash)) {
+            self.written.push_back((position, hash));
+        }
         if let Some(listing) = self.listing.get_mut().map(|listing| listing.get_mut()) {
             listing.stale.push(encoded.slice_ref(key));
             // A new index would now be cheaper, if one is ever needed again.

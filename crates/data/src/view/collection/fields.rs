@@ -53,7 +53,8 @@ impl<'a> FoundCollection<'a> {
         if self.kind != Kind::Hash {
             return None;
         }
-        let pending = self.layers().filter_map(|layer| Some(split_index_name(layer.in_order.first()?).0));
+        let pending =
+            self.layers().filter_map(|layer| Some(split_index_name(layer.in_order.iter().next()?).0));
         self.expiry_indexes().filter_map(CollectionRef::first_field_expiry_ms).chain(pending).min()
     }
 

@@ -87,7 +87,9 @@ fn share(original: CollectionRef<'_>) -> Collection {
 impl Changes {
     /// In log order, in which pushes fill a tree's runs.
     fn latest_writes(&self) -> impl Iterator<Item = &ElementWrite> {
-        self.writes.iter().filter_map(|(at, name, _)| self.find(name).filter(|write| write.position == *at))
+        self.writes.iter().flat_map(|&(at, hash, _)| {
+            self.elements.iter_hash(hash).filter(move |write| (write.position, write.hash) == (at, hash))
+        })
     }
 
     pub(in crate::view) fn drop_copy(&mut self) {

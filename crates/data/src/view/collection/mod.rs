@@ -12,8 +12,9 @@ mod fields;
 mod flat;
 mod ranks;
 mod sampling;
+mod sorted;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::num::NonZeroU64;
 use std::ops::Bound;
 
@@ -26,6 +27,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use self::flat::{ACCESS_STEPS, LazyCopy, count_steps};
 use self::ranks::Ranks;
 pub(crate) use self::sampling::Sampler;
+use self::sorted::SortedNames;
 use super::found::LAYERS;
 use crate::collection::{
     CollectionRef, Content, Element, End, Field, Kind, Order, Tree, block, expiry, score,
@@ -66,9 +68,9 @@ pub(super) struct Changes {
     present: usize,
     /// Sort keys of the present elements of a list, stream or sorted set, and index names of the expiring
     /// fields of a hash.
-    in_order: BTreeSet<Bytes>,
-    /// Every write, as log position, element name and change in length.
-    writes: VecDeque<(u64, Bytes, i8)>,
+    in_order: SortedNames,
+    /// Every write, as log position, hash of the element's name and change in length.
+    writes: VecDeque<(u64, u64, i8)>,
     len_delta: i64,
     /// Bounds left by pops, in list or score order. Lower layers have no elements before the first key or
     /// from the second on, except those that this layer writes itself.
@@ -94,7 +96,7 @@ impl Changes {
             kind,
             elements: HashTable::new(),
             present: 0,
-            in_order: BTreeSet::new(),
+            in_order: SortedNames::default(),
             writes: VecDeque::new(),
             len_delta: 0,
             popped: [None, None],
@@ -136,11 +138,12 @@ impl Changes {
 
     /// Discards writes up to `position`, which the lower layers now contain.
     pub fn forget(&mut self, position: u64) {
-        while let Some((_, name, delta)) = self.writes.pop_front_if(|(at, ..)| *at <= position) {
+        while let Some((_, hash, delta)) = self.writes.pop_front_if(|(at, ..)| *at <= position) {
             self.len_delta -= i64::from(delta);
             self.flat.forget_write();
-            let is_applied = |write: &ElementWrite| write.name == name && write.position <= position;
-            if let Ok(found) = self.elements.find_entry(xxh3_64(&name), is_applied) {
+            // If hashes collide, the other write removes this element.
+            let is_applied = |write: &ElementWrite| write.hash == hash && write.position <= position;
+            if let Ok(found) = self.elements.find_entry(hash, is_applied) {
                 let (write, _) = found.remove();
                 self.unindex(&write);
             }
@@ -168,9 +171,9 @@ impl Changes {
         delta: i8,
     ) {
         self.len_delta += i64::from(delta);
-        self.writes.push_back((position, name.clone(), delta));
         self.present += usize::from(value.is_some());
         let write = ElementWrite { hash: xxh3_64(&name), name, position, value, expire_at_ms };
+        self.writes.push_back((position, write.hash, delta));
         self.flat.record(&write);
         let is_same = |other: &ElementWrite| other.name == write.name;
         match self.elements.entry(write.hash, is_same, |other| other.hash) {
@@ -187,8 +190,10 @@ impl Changes {
         self.present -= 1;
         if let Some(at_ms) = previous.expire_at_ms {
             self.in_order.remove(&expiry::index_name(at_ms, &previous.name)[..]);
-        } else if self.has_order() {
+        } else if self.kind == Kind::SortedSet {
             self.in_order.remove(&sort_key(self.kind, &previous.name, value));
+        } else if self.has_order() {
+            self.in_order.remove(&previous.name);
         }
     }
 
@@ -212,7 +217,7 @@ impl Changes {
         names: (Bound<&[u8]>, Bound<&[u8]>),
     ) -> impl DoubleEndedIterator<Item = Element<'c>> + use<'c> {
         self.in_order
-            .range::<[u8], _>(names)
+            .range(names)
             .filter_map(|name| Some(Element { name, value: self.find(name)?.value.as_deref()? }))
     }
 
@@ -220,7 +225,7 @@ impl Changes {
         &'c self,
         names: (Bound<&[u8]>, Bound<&[u8]>),
     ) -> impl DoubleEndedIterator<Item = Scored<'c>> + use<'c> {
-        self.in_order.range::<[u8], _>(names).map(|name| decode_rank_name(name))
+        self.in_order.range(names).map(|name| decode_rank_name(name))
     }
 }
 
