@@ -212,6 +212,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
             "transaction",
             "script",
             "prepare moving read_run",
+            "cross_group",
         ],
     ),
     (
@@ -248,6 +249,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
             "publish receivers tracking",
             "replies state",
             "node",
+            "coordinator",
             "blocking",
             "dispatch",
         ],

@@ -7,6 +7,7 @@
 //!
 //! * [`linearizable`](mod@linearizable): linearizability per key, for the register, string and counter
 //!   [`model`]s.
+//! * [`serial`]: strict serializability, and the order of pipelines.
 //! * [`rollback`]: the same for a key that may be rolled back.
 //! * [`causal`](mod@causal): causal consistency and the four session guarantees.
 //! * [`freshness`]: staleness of reads, regular registers and bounded staleness.
@@ -37,6 +38,7 @@ pub mod model;
 pub mod picture;
 pub mod queue;
 pub mod rollback;
+pub mod serial;
 mod text;
 mod values;
 

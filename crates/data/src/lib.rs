@@ -17,6 +17,7 @@ pub(crate) mod commands;
 mod context;
 mod counts;
 pub mod crdt;
+pub mod cross_group;
 pub mod database;
 pub mod defrag;
 pub mod disposal;

@@ -35,6 +35,12 @@ pub trait KeyLocator {
     fn location_of_prefix(&self, prefix: &[u8]) -> Option<KeyLocation> {
         has_tag(prefix).then(|| self.location_of(prefix))
     }
+
+    /// A script needs a key, or all keys with a prefix, from another location. Returns true if the caller
+    /// will discard the result, because a transaction across groups can run the script.
+    fn hands_over(&self, _key: &[u8], _is_prefix: bool) -> bool {
+        false
+    }
 }
 
 /// The reply to a request that needs keys of two different locations together.
@@ -54,7 +60,7 @@ pub(crate) fn describe_separate(one: u16, other: u16, locator: &dyn KeyLocator) 
     let [one, other] = [one, other].map(|keyspace| match locator.prefixes_of(keyspace)[..] {
         [[]] => "the default keyspace".into(),
         [prefix] => format!("'{}'", Escaped(prefix)),
-        _ => "the raft keyspaces that share the partitions".into(),
+        _ => "the raft keyspaces".into(),
     });
     format!(
         "{one} and {other}; a hash tag does not help: give the keys the prefix of one keyspace, or alter both \

@@ -58,7 +58,7 @@ impl Drop for LoweredLimit {
 
 /// Counts a reply. If there is no room and its command changes nothing, it becomes an error.
 #[inline]
-pub(crate) fn admit(reply: &mut Value, has_mutation: bool) {
+pub fn admit(reply: &mut Value, has_mutation: bool) {
     let (bytes, room) = (memory_of(reply), ROOM_BYTES.get());
     if room == 0 && bytes > SMALL_BYTES && !has_mutation {
         *reply = errors::NO_ROOM_FOR_REPLY;

@@ -69,10 +69,25 @@ impl Prepared {
     }
 }
 
+/// Runs a transaction's commands in the groups that hold their keys.
+pub(crate) trait Remote {
+    /// Like [`Transaction::run`].
+    fn run(&self, command: &Command, arguments: &[Bytes], allows_oom: bool) -> Result<Value, Value>;
+
+    fn on_script_failed(&self);
+
+    /// Whether a reply was only a guess, so that the result will be discarded.
+    fn is_guessing(&self) -> bool;
+
+    /// Whether an earlier run has come this far.
+    fn is_repeating(&self) -> bool;
+}
+
 /// Runs several commands that form one mutation. Each sees the effects of the previous ones.
 pub(crate) struct Transaction<'a> {
     view: &'a View<'a>,
     stamp: &'a Stamp,
+    pub remote: Option<&'a dyn Remote>,
     changes: Vec<Mutation>,
     events: Vec<KeyspaceEvent>,
     feed_entries: Entries,
@@ -99,6 +114,7 @@ impl<'a> Transaction<'a> {
         Transaction {
             view,
             stamp,
+            remote: None,
             changes,
             events: Vec::new(),
             feed_entries: Entries::default(),
@@ -115,6 +131,16 @@ impl<'a> Transaction<'a> {
             is_in_script: false,
             has_rolled_back: false,
         }
+    }
+
+    /// For one command. With `follows_script`, a script shares the time budget of the previous one.
+    pub fn with_remote(
+        view: &'a View<'a>,
+        stamp: &'a Stamp,
+        remote: &'a dyn Remote,
+        follows_script: bool,
+    ) -> Transaction<'a> {
+        Transaction { remote: Some(remote), scripts: follows_script.into(), ..Transaction::new(view, stamp) }
     }
 
     /// If `work` exceeds a size limit, nothing changes.
@@ -148,6 +174,10 @@ impl<'a> Transaction<'a> {
         self.view.locator.location_of_prefix(prefix)
     }
 
+    pub fn hands_over(&self, key: &[u8], is_prefix: bool) -> bool {
+        self.view.locator.hands_over(key, is_prefix)
+    }
+
     pub fn describe_separate(&self, one: u16, other: u16) -> String {
         crate::location::describe_separate(one, other, self.view.locator)
     }
@@ -167,7 +197,7 @@ impl<'a> Transaction<'a> {
 
     /// The seed for `math.random`; distinct per stamp and per script.
     pub fn script_seed(&self) -> u64 {
-        splitmix64(self.stamp.seed ^ self.scripts << 32)
+        splitmix64(self.stamp.seed ^ self.remote.map_or(self.scripts << 32, |_| 0))
     }
 
     /// The wall-clock time shared by all commands, in milliseconds.
@@ -200,6 +230,9 @@ impl<'a> Transaction<'a> {
         command: &Command,
         arguments: &[Bytes],
     ) -> Result<Value, Value> {
+        if let Some(remote) = self.remote {
+            return remote.run(command, arguments, self.allows_oom);
+        }
         // Each command gets its own seed but the same time.
         let seed = self.stamp.seed.wrapping_add(self.count);
         let context = Context::new(self.view, Some(&self.pending), self.stamp.time_ms, seed, command.name);
@@ -261,6 +294,9 @@ impl<'a> Transaction<'a> {
         let reply = script(self);
         self.is_in_script = false;
         (self.max_changed_bytes, self.allows_oom) = (MAX_MUTATION_BYTES, false);
+        if let (Some(remote), Err(_)) = (self.remote, &reply) {
+            remote.on_script_failed();
+        }
         let rolls_back = reply.is_err() && self.changes.len() > before;
         if rolls_back {
             self.changes.truncate(before);

@@ -276,5 +276,23 @@ consort_core::enum_with_all! {
         ReplyBeforeInvalidation,
         /// A forwarded script is looked up by its number alone, whichever node has assigned that.
         ScriptOfOtherNodeRun,
+        /// A read is answered although its key has an intent.
+        ReadIgnoresIntent,
+        /// A transaction across groups locks only the keys that it writes.
+        ReadKeysUnlocked,
+        /// A script writes a locked key that it has not declared.
+        ComputedKeyIgnoresLock,
+        /// A new leader does not lock the keys of the intents in its table.
+        IntentUnlockedAtFailover,
+        /// A home group reports an outcome without confirming its leadership and its log.
+        DeposedHomeDecides,
+        /// A home group commits a transaction that it has reported as aborted.
+        CommitAfterAbort,
+        /// A decision is deleted before its intents are resolved.
+        DecisionForgottenEarly,
+        /// A split or a move does not wait for open intents.
+        KeysLeaveWithIntent,
+        /// A backup is cut between a decision and its resolution.
+        CutIgnoresIntent,
     }
 }

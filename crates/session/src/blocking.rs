@@ -5,9 +5,9 @@
 //! that is done, refused or unknown, so at most one waiter gets an element under any failure. Nothing else
 //! runs on a blocked connection.
 
+use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::num::NonZeroU64;
-use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
@@ -15,7 +15,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consort_core::{PartitionId, planted};
-use consort_data::{Blocking, Command, Kind, Route};
+use consort_data::{Blocking, Command, KeyLocator, Kind, Route};
+use consort_replication::model::cross_group::Joined;
 use consort_replication::model::refusal::Refusal;
 use consort_replication::model::request::{Admin, Call, Reply, RequestOptions, Waiter};
 use consort_replication::model::version::Version;
@@ -23,7 +24,8 @@ use consort_resp::{ErrorCode, Value};
 
 use crate::bug::Bug;
 use crate::client::Client;
-use crate::node::{ClientOf, Node};
+use crate::coordinator::{Coordinator, Job};
+use crate::node::{ClientOf, Node, unless};
 use crate::replies::{ReplySlot, SharedPipeline};
 use crate::wait_list::{SharedWaitList, Wakeup};
 
@@ -37,7 +39,8 @@ const MAX_RETRIES: usize = 3;
 const MAX_SLEEP_MS: u64 = 3_600_000;
 
 #[derive(Debug)]
-pub struct BlockedCommand {
+pub struct BlockedCommand<N> {
+    pub coordinator: Rc<Coordinator<N>>,
     pub command: &'static Command,
     pub arguments: Vec<Bytes>,
     pub options: Option<Box<RequestOptions>>,
@@ -51,15 +54,15 @@ pub async fn run<N: Node>(
     node: Rc<N>,
     client: Arc<ClientOf<N>>,
     (pipeline, slot): (SharedPipeline<N::Sink>, ReplySlot),
-    mut waiting: BlockedCommand,
+    mut waiting: BlockedCommand<N>,
     recheck: impl Fn(&'static Command, &[Bytes]) -> Option<Refusal>,
 ) {
-    let mut listing = None;
+    let mut listings = Vec::new();
     let reply = match waiting.resolve_ids(&*node).await {
-        Ok(()) => wait(&node, &client, (&pipeline, slot), &waiting, &mut listing, recheck).await,
+        Ok(()) => wait(&node, &client, (&pipeline, slot), &waiting, &mut listings, recheck).await,
         Err(reply) => reply,
     };
-    listing.into_iter().for_each(Listing::leave);
+    listings.into_iter().for_each(Listing::leave);
     client.on_unblocked();
     if matches!(reply, Reply::Unknown(_)) {
         // Queue workers reconnect after a broken connection, but exit on an error. Both mean unknown.
@@ -75,8 +78,8 @@ async fn wait<N: Node>(
     node: &Rc<N>,
     client: &ClientOf<N>,
     (pipeline, slot): (&SharedPipeline<N::Sink>, ReplySlot),
-    waiting: &BlockedCommand,
-    listing: &mut Option<Listing<N>>,
+    waiting: &BlockedCommand<N>,
+    listings: &mut Vec<Listing<N>>,
     recheck: impl Fn(&'static Command, &[Bytes]) -> Option<Refusal>,
 ) -> Reply {
     let BlockedCommand { command, arguments, options, blocking, .. } = waiting;
@@ -89,7 +92,7 @@ async fn wait<N: Node>(
         pipeline.borrow_mut().set_waiting(slot, false);
         let call = Call::Command { command, arguments: arguments.clone(), token: None };
         let mut options = options.clone();
-        if listing.is_some() && blocking.kind != Kind::Stream {
+        if !listings.is_empty() && blocking.kind != Kind::Stream {
             options.get_or_insert_default().waiter = NonZeroU64::new(id);
         }
         let null_reply = match (waiting.send(&**node, call, options).await, previous.take()) {
@@ -108,7 +111,7 @@ async fn wait<N: Node>(
             }
             (Reply::Unknown(_), _) if planted!(waiting, Bug::UnknownPopRetried) => continue,
             (reply, previous) => {
-                if let (Some(listing), Reply::Done(value), None) = (listing, &reply, previous) {
+                if let ([listing], Reply::Done(value), None) = (&mut listings[..], &reply, previous) {
                     listing.is_served = !value.is_error();
                 }
                 return reply;
@@ -117,7 +120,7 @@ async fn wait<N: Node>(
         retries = 0;
         pipeline.borrow_mut().set_waiting(slot, true);
         client.on_blocked(&blocking.keys, command.name == "xreadgroup");
-        listing.iter().for_each(|listing| listing.add(waiting));
+        listings.iter().for_each(|listing| listing.add(waiting));
         let mut wakeup = Wakeup::Check;
         while wakeup == Wakeup::Check {
             let waited_ms = node.now_ms().saturating_sub(started_ms);
@@ -140,14 +143,25 @@ async fn wait<N: Node>(
                 if node.placement().version < Version::V3 {
                     return waiting.wait_alone(&**node, waited_ms, limit_ms).await;
                 }
-                let Ok(group) = waiting.group(&**node) else { return Wakeup::Retry };
-                listing.take_if(|listing| listing.group != group).into_iter().for_each(Listing::leave);
-                let listing = listing.get_or_insert_with(|| Listing::new(node, group, id, waiting));
+                if waiting.group(&**node).is_err() {
+                    return Wakeup::Retry;
+                }
+                let groups = BTreeSet::from_iter(blocking.keys.iter().map(|key| group_of(&**node, key)));
+                // A group that stays may have gained keys.
+                if !listings.iter().map(|listing| &listing.group).eq(&groups)
+                    || listings.iter().any(|listing| listing.keys != waiting.keys_in(node, listing.group))
+                {
+                    listings.drain(..).for_each(Listing::leave);
+                    listings.extend(groups.into_iter().map(|group| Listing::new(node, group, id, waiting)));
+                }
                 let (limit_ms, at_limit) = match waiting.claims_idle_entries() {
                     true => (limit_ms.min(RENEW_INTERVAL_MS), Wakeup::Retry),
                     false => (limit_ms, Wakeup::Check),
                 };
-                let woken = poll_fn(|cx| listing.list.borrow_mut().poll(id, cx));
+                let woken = poll_fn(|cx| {
+                    let wakeups = listings.iter().map(|listing| listing.list.borrow_mut().poll(id, cx));
+                    wakeups.filter(Poll::is_ready).max().unwrap_or(Poll::Pending)
+                });
                 unless(woken, node.sleep(Duration::from_millis(limit_ms))).await.err().unwrap_or(at_limit)
             };
             let abandoned = poll_fn(|cx| match planted!(waiting, Bug::PopsForClosedClient) {
@@ -172,21 +186,32 @@ async fn wait<N: Node>(
 struct Listing<N: Node> {
     node: Rc<N>,
     group: PartitionId,
+    /// The indexes of the client's keys that the group holds.
+    keys: Vec<usize>,
     list: SharedWaitList,
     id: u64,
     is_served: bool,
 }
 
 impl<N: Node> Listing<N> {
-    fn new(node: &Rc<N>, group: PartitionId, id: u64, waiting: &BlockedCommand) -> Self {
+    fn new(node: &Rc<N>, group: PartitionId, id: u64, waiting: &BlockedCommand<N>) -> Self {
         let list = node.wait_lists().of(group, id, waiting.planted);
-        let listing = Listing { node: node.clone(), group, list, id, is_served: false };
+        let listing = Listing {
+            node: node.clone(),
+            group,
+            keys: waiting.keys_in(node, group),
+            list,
+            id,
+            is_served: false,
+        };
         listing.add(waiting);
         listing
     }
 
-    fn add(&self, waiting: &BlockedCommand) {
-        let Blocking { kind, mut keys, positions: known, .. } = waiting.blocking.clone();
+    fn add(&self, waiting: &BlockedCommand<N>) {
+        let Blocking { kind, ref keys, ref positions, .. } = waiting.blocking;
+        let [mut keys, known] = [keys, positions]
+            .map(|all| Vec::from_iter(self.keys.iter().filter_map(|index| all.get(*index).cloned())));
         if planted!(waiting, Bug::WaitsWithoutKeys) {
             keys.clear();
         }
@@ -229,12 +254,22 @@ async fn send_update<N: Node>(node: Rc<N>, group: PartitionId, list: SharedWaitL
     schedule_update(&node, group, &list);
 }
 
+fn group_of(node: &impl Node, key: &[u8]) -> PartitionId {
+    let placement = node.borrow_placement();
+    placement.group_at(placement.location_of(key))
+}
+
 /// The leader replies only after this time, so it leaves a margin below the request timeout.
 fn renewal_ms(node: &impl Node) -> u64 {
     (node.request_timeout_ms() / 2).clamp(1, RENEW_INTERVAL_MS)
 }
 
-impl BlockedCommand {
+impl<N: Node> BlockedCommand<N> {
+    fn keys_in(&self, node: &N, group: PartitionId) -> Vec<usize> {
+        let keys = &self.blocking.keys;
+        (0..keys.len()).filter(|index| group_of(node, &keys[*index]) == group).collect()
+    }
+
     /// Waits with a request of its own, for a leader that may not know wait lists.
     async fn wait_alone(&self, node: &impl Node, waited_ms: u64, limit_ms: u64) -> Wakeup {
         let Blocking { kind, keys, positions: known, .. } = self.blocking.clone();
@@ -286,36 +321,34 @@ impl BlockedCommand {
     async fn send(&self, node: &impl Node, call: Call, options: Option<Box<RequestOptions>>) -> Reply {
         node.await_keys(&call).await;
         match self.group(node) {
-            Ok(group) => node.request((group, node.routed()), call, options).await,
+            Ok(Some(group)) => node.request((group, node.routed()), call, options).await,
+            Ok(None) => {
+                let until_ms = node.now_ms() + node.request_timeout_ms();
+                self.coordinator.run(&Job { call, options, was_refused: false }, until_ms).await
+            }
             Err(refusal) => Reply::Refused(refusal),
         }
     }
 
-    fn group(&self, node: &impl Node) -> Result<PartitionId, Refusal> {
+    /// `None` if the command may need a transaction across groups.
+    fn group(&self, node: &impl Node) -> Result<Option<PartitionId>, Refusal> {
         let placement = node.placement();
+        let keys = consort_data::route::keys_of(self.command, &self.arguments).unwrap_or_default();
+        if keys.len() > 1
+            && keys.iter().all(|index| Joined(&placement).contains(&self.arguments[*index], false))
+        {
+            return Ok(None);
+        }
         match consort_data::route(self.command, &self.arguments, &*placement, 0) {
             Ok(Route::Location(location)) if placement.is_merged(placement.group_at(location)) => {
                 Err(Refusal::generic(
                     "the keys moved to a keyspace that has no blocking commands, nothing was done",
                 ))
             }
-            Ok(Route::Location(location)) => Ok(placement.group_at(location)),
+            Ok(Route::Location(location)) => Ok(Some(placement.group_at(location))),
             _ => Err(Refusal::try_again(
                 "the keys moved to different partitions while the command was blocked, nothing was done",
             )),
         }
     }
-}
-
-/// Awaits `work`, unless `interruption` completes first.
-pub async fn unless<T, E>(
-    interruption: impl Future<Output = E>,
-    work: impl Future<Output = T>,
-) -> Result<T, E> {
-    let (mut interruption, mut work) = (pin!(interruption), pin!(work));
-    poll_fn(|cx| match interruption.as_mut().poll(cx) {
-        Poll::Ready(reason) => Poll::Ready(Err(reason)),
-        Poll::Pending => work.as_mut().poll(cx).map(Ok),
-    })
-    .await
 }

@@ -50,5 +50,7 @@ consort_core::enum_with_all! {
         OlderReadIndexAccepted,
         /// The read index of a pipeline also serves the connection's later reads.
         ReadIndexOutlivesPipeline,
+        /// A command overtakes the one pipelined before it, which goes to another group.
+        PipelineOvertakesAcrossGroups,
     }
 }

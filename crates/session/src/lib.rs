@@ -7,6 +7,7 @@
 mod blocking;
 pub mod bug;
 pub mod client;
+pub mod coordinator;
 pub mod dispatch;
 pub mod errors;
 pub mod node;

@@ -2,7 +2,10 @@
 
 use std::cell::Ref;
 use std::fmt::Debug;
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use consort_core::{NodeId, Now, PartitionId, Time};
@@ -72,6 +75,9 @@ pub trait Node: Debug + 'static {
 
     /// A monotonic clock.
     fn now_ms(&self) -> u64;
+
+    /// The wall-clock time that the nodes agree on.
+    fn cluster_ms(&self) -> u64;
 
     fn request_timeout_ms(&self) -> u64;
 
@@ -163,4 +169,17 @@ impl ShardAccess for Option<(&mut Shard, Now)> {
     fn read<T>(self, read: impl FnOnce((&mut Shard, Now)) -> Option<T>) -> Option<T> {
         read(self?)
     }
+}
+
+/// Awaits `work`, unless `interruption` completes first.
+pub async fn unless<T, E>(
+    interruption: impl Future<Output = E>,
+    work: impl Future<Output = T>,
+) -> Result<T, E> {
+    let (mut interruption, mut work) = (pin!(interruption), pin!(work));
+    poll_fn(|cx| match interruption.as_mut().poll(cx) {
+        Poll::Ready(reason) => Poll::Ready(Err(reason)),
+        Poll::Pending => work.as_mut().poll(cx).map(Ok),
+    })
+    .await
 }

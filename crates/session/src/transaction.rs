@@ -1,7 +1,7 @@
 //! `MULTI ... EXEC` and `WATCH` for one connection.
 //!
-//! Commands are queued here and sent to their partition as one request at `EXEC`, so all keys, including
-//! watched ones, must be in one slot. `WATCH` fetches the keys' fingerprints from the partition, and `EXEC`
+//! Commands are queued here and sent as one request at `EXEC`, so all keys, including watched ones, must have
+//! one location: a slot, a group, or all `raft` groups. `WATCH` fetches the keys' fingerprints, and `EXEC`
 //! runs only if they still match. The keyspace's strategy defines what counts as a change.
 
 use std::borrow::Cow;

@@ -363,16 +363,15 @@ impl<'a> Context<'a> {
         self.view.hidden.is_some_and(|scope| scope.contains(key)) || database::is_internal(key)
     }
 
-    /// The existing streams and backlogs of change feeds.
+    /// The existing streams and backlogs of change feeds, and the records of transactions.
     pub fn feed_keys(&self) -> impl Iterator<Item = (&'a Bytes, FoundCollection<'a>)> + use<'a> {
         let (view, transaction) = (self.view, self.transaction);
-        view.feeds.iter().flat_map(|feed| feed.own_keys()).filter_map(move |key| {
-            match view.find(transaction, key)? {
-                Found::Collection(found) if found.kind == Kind::Stream || database::is_internal(key) => {
-                    Some((key, found))
-                }
-                _ => None,
+        let keys = view.feeds.iter().flat_map(|feed| feed.own_keys()).chain(view.transaction_records);
+        keys.filter_map(move |key| match view.find(transaction, key)? {
+            Found::Collection(found) if found.kind == Kind::Stream || database::is_internal(key) => {
+                Some((key, found))
             }
+            _ => None,
         })
     }
 

@@ -30,7 +30,8 @@ const HEADER_BYTES: usize = MARKER.len() + size_of::<u16>();
 /// and its `SWAPDB` only estimates the size of its log entry.
 pub const ALL: u16 = u16::MAX;
 
-/// Whether a stored key is no client's, but holds the backlog of a change feed. Since cluster version 3.
+/// Whether a stored key is no client's, but holds the backlog of a change feed or the records of
+/// transactions. Since cluster version 3.
 #[inline]
 pub fn is_internal(key: &[u8]) -> bool {
     number_of(key) == ALL

@@ -5,7 +5,14 @@ use super::{MAX_MERGED_STRING_BYTES, Rules, Scope, live, page};
 use crate::collection::Kind;
 use crate::load::Packed;
 use crate::mutation::{Mutation, MutationBuilder, Operation};
-use crate::view::View;
+use crate::view::{Found, View};
+
+/// A whole value, for a [`Loader`](crate::load::Loader).
+pub(crate) fn copy_value(key: &[u8], found: &Found<'_>, view: &View<'_>) -> Mutation {
+    let ((kind, bytes), mut out) = (pack(key, found, view), MutationBuilder::new());
+    out.push(&Packed { kind, bytes: &bytes }.operation(key, in_wall_clock(found.expire_at_ms(), view)));
+    out.finish().expect("it has an operation")
+}
 
 /// Batches of about `max_bytes` for [`load`](super::load). A large value continues in the following batches.
 pub fn copy_keys<'k>(

@@ -12,6 +12,7 @@ mod tests;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
+pub(crate) use copy::copy_value;
 pub use copy::{copy_keys, copy_selected};
 pub use late::{LateWrite, Replay, commands_of, late_values, late_writes};
 pub use reader::{Batch, Reader, Scan};

@@ -139,7 +139,11 @@ fn run_all(
 }
 
 /// Like [`Transaction::run`], including scripts.
-fn run(transaction: &mut Transaction<'_>, command: &Command, arguments: &[Bytes]) -> Result<Value, Value> {
+pub(crate) fn run(
+    transaction: &mut Transaction<'_>,
+    command: &Command,
+    arguments: &[Bytes],
+) -> Result<Value, Value> {
     if command.handler.is_some() || !script::is_script_command(command) {
         return transaction.run(command, arguments);
     }

@@ -126,6 +126,7 @@ impl<'c, 'v> Caller<'c, 'v> {
                 return Err(mlua::Error::runtime("the script was aborted"));
             }
         };
+        self.meter.follow(self.transaction.remote);
         self.meter.spend(CALL_STEPS).map_err(mlua::Error::runtime)?;
         self.meter.check_clock();
         converting(lua, memory_of(&reply), || convert::to_lua(lua, &reply, self.meter))
@@ -212,6 +213,7 @@ impl<'c, 'v> Caller<'c, 'v> {
                 return Err(Stop::Fatal(Value::Bulk(Bytes::copy_from_slice(prefix))));
             }
             if !self.holds_all_with(prefix) {
+                self.hand_over(prefix, true)?;
                 let name = row.name.to_uppercase();
                 return refused(&format!(
                     "a script can call {name} only if one group holds all the keys that it concerns"
@@ -230,16 +232,27 @@ impl<'c, 'v> Caller<'c, 'v> {
                 return Err(Stop::Fatal(Value::Bulk(Bytes::copy_from_slice(key))));
             }
             if let Some(reason) = self.location_error(&database::stored_slice(self.selection.database, key)) {
+                self.hand_over(key, false)?;
                 let key: String = String::from_utf8_lossy(key).chars().take(100).collect();
                 return refused(&format!("Script attempted to access the key '{key}', {reason}"));
             }
         }
-        if !sort::key_prefixes(row.name, &arguments).iter().all(|prefix| self.holds_all_with(prefix)) {
+        let prefixes = sort::key_prefixes(row.name, &arguments);
+        if let Some(prefix) = prefixes.iter().find(|prefix| !self.holds_all_with(prefix)) {
+            self.hand_over(prefix, true)?;
             return Ok(errors::SORT_CROSS_SLOT);
         }
         self.selection.qualify(command, &mut arguments);
         // A blocking command makes one attempt, as in a transaction.
         self.transaction.run(command, &arguments).map_err(Stop::Fatal)
+    }
+
+    /// Ends the script if it will run again, as a transaction across groups.
+    fn hand_over(&self, name: &[u8], is_prefix: bool) -> Result<(), Stop> {
+        match self.transaction.hands_over(&database::stored_slice(self.selection.database, name), is_prefix) {
+            true => Err(Stop::Fatal(errors::CROSS_SLOT)),
+            false => Ok(()),
+        }
     }
 
     /// As in Redis, the selection ends with the script.

@@ -9,6 +9,7 @@ use consort_resp::Value;
 
 use super::host::{self, Abort, Host, RunningScript};
 use super::random::Random;
+use crate::transaction::Remote;
 
 /// The limit without a host: about one second of Lua or pattern matching.
 const MAX_STEPS: u64 = 100_000_000;
@@ -16,6 +17,8 @@ const MAX_STEPS: u64 = 100_000_000;
 const MAX_LIBRARY_STEPS: u64 = 300_000;
 /// As in Redis.
 const MAX_LIBRARY_TIME: Duration = Duration::from_millis(500);
+/// A guessed reply may send a script into an endless loop.
+const MAX_STEPS_PER_GUESS: u64 = 100_000;
 const CHECK_INTERVAL_STEPS: u64 = 1000;
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -85,6 +88,16 @@ impl Meter {
         self.began.set(host.as_ref().map_or(Duration::ZERO, |host| host.now()));
         self.next_poll.set(POLL_INTERVAL);
         self.host.replace(host);
+    }
+
+    /// Limits a script that runs on guesses, and keeps one that runs repeatedly from logging repeatedly.
+    #[inline]
+    pub(crate) fn follow(&self, remote: Option<&dyn Remote>) {
+        let Some(remote) = remote else { return };
+        self.is_dry_run.set(remote.is_guessing() || remote.is_repeating());
+        if remote.is_guessing() {
+            self.max_steps.set(self.steps.get().saturating_add(MAX_STEPS_PER_GUESS));
+        }
     }
 
     pub fn end(&self) {

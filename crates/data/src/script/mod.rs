@@ -7,7 +7,7 @@
 //!
 //! Scripts are sandboxed: nothing outlives a run, and a script can reach only its keys. It gets its own
 //! tables and 64 MB of memory, and has no access to files, the clock, bytecode or the tables of other
-//! scripts. Its keys are the declared ones and others in the same slot.
+//! scripts. Its keys are the declared ones and others in the same location.
 //!
 //! Functions (`FCALL`) are scripts too: the library's source is sent with each call.
 //!
@@ -187,6 +187,7 @@ fn run_with_mode(
     let envelope = ScriptEnvelope::decode(text);
     *report = envelope.report.map(ReportBuilder::new);
     let location = keys.first().map(|key| transaction.location_of(key));
+    let location = location.or(transaction.remote.map(|_| Default::default()));
     let names: Vec<Bytes> = keys.iter().map(database::shared_name_of).collect();
     let keys = if envelope.is_keyless { &[] } else { &names[..] };
     let read_only = command.name == "eval_ro" || envelope.read_only;
@@ -305,6 +306,7 @@ impl Engine {
             transaction.deny_oom();
         }
         self.meter.is_dry_run.set(environment.is_dry_run);
+        self.meter.follow(transaction.remote);
         self.meter.function_call.replace(function.as_ref().map(|name| {
             let command = if environment.is_ro_command { "fcall_ro" } else { "fcall" };
             let start = [command.into(), name.clone(), environment.keys.len().to_string().into()];

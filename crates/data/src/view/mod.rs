@@ -17,8 +17,9 @@ mod patches;
 mod pending;
 mod written_keys;
 
-use std::cell::{Cell, Ref};
+use std::cell::{Cell, Ref, RefCell};
 
+use bytes::Bytes;
 pub use collection::FoundCollection;
 pub(crate) use collection::{Sampler, Scored};
 pub use found::{Found, FoundString};
@@ -74,6 +75,10 @@ pub struct View<'a> {
     pub feeds: &'a [Capture],
     /// The write whose entries are being added to those feeds, if it changes one of their streams.
     pub unproposed: Option<&'a Pending>,
+    /// The keys of the group's intents and decisions, which a flush spares.
+    pub transaction_records: &'a [Bytes],
+    /// Collects the keys that an ordered table lacks.
+    pub(crate) misses: Option<&'a RefCell<Vec<Bytes>>>,
     /// For CRDT tables: the dot of the mutation being prepared, the table, and space for rendered values.
     crdt: Option<(Dot, &'a MergedTable, Scratch)>,
     /// Inclusive range of slots that the table covers.
@@ -102,6 +107,8 @@ impl<'a> View<'a> {
             hidden: None,
             feeds: &[],
             unproposed: None,
+            transaction_records: &[],
+            misses: None,
             crdt,
             slots,
             hints: Default::default(),
@@ -130,6 +137,8 @@ impl<'a> View<'a> {
             hidden: None,
             feeds: &[],
             unproposed: None,
+            transaction_records: &[],
+            misses: None,
             crdt,
             slots,
             hints: Default::default(),
@@ -240,7 +249,11 @@ impl<'a> View<'a> {
             });
         }
         let (hints, lookups) = &self.hints;
-        Some(Found::from_entry(&self.table.get_with(key, hints.get(lookups.replace(lookups.get() + 1)))?))
+        let Some(entry) = self.table.get_with(key, hints.get(lookups.replace(lookups.get() + 1))) else {
+            self.misses?.borrow_mut().push(Bytes::copy_from_slice(key));
+            return None;
+        };
+        Some(Found::from_entry(&entry))
     }
 }
 

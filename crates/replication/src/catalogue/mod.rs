@@ -247,6 +247,8 @@ impl Catalogue {
             memory_limits: self.placed_memory_limits(),
             keyspaces_numbered: self.keyspaces_numbered,
             cross_slot: self.cross_slot_policy(),
+            is_splitting: self.split.is_some() || self.partitions_wanted as usize > self.partitions.len(),
+            was_founded_small: self.growth.is_some(),
             moving: self.moving_keys().map(std::sync::Arc::new),
             switched_at: self.keyspace_moves.switched_at,
             retired: self.keyspace_moves.retired.clone(),

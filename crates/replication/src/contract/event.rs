@@ -11,6 +11,7 @@ use consort_data::events::{KeyspaceEvent, NotificationFilter};
 use consort_raft::group::Acknowledgement;
 
 use crate::catalogue::{Catalogue, Change};
+use crate::model::cross_group::Orphan;
 
 /// Selects the key events that a shard emits. The worker may change it at any time, because nothing else in
 /// the shard depends on it.
@@ -42,6 +43,8 @@ impl SharedNotificationFilter {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
+    /// The worker must finish this transaction, since its groups may be on other shards.
+    Orphan(Box<Orphan>),
     Role {
         partition: PartitionId,
         term: u64,

@@ -333,6 +333,7 @@ impl Replica {
             Admin::Export(_) => Reply::Refused(Refusal::generic(
                 "a multi-primary or leaderless keyspace has no log that a Redis replica could follow",
             )),
+            Admin::Transaction(_) => Reply::Refused(Refusal::generic("only raft groups share transactions")),
             Admin::Lost { .. } => Reply::Done(Value::Array(Vec::new())),
             Admin::ForgetLost { .. }
             | Admin::Epoch { .. }

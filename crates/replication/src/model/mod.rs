@@ -3,6 +3,7 @@
 pub mod checkpoint;
 pub mod cluster_clock;
 pub mod consistency;
+pub mod cross_group;
 pub mod cross_slot;
 pub mod export;
 pub mod feed;

@@ -83,6 +83,12 @@ pub struct Placement {
     pub prefixes: BTreeMap<Bytes, u16>,
     #[serde(skip)]
     pub cross_slot: CrossSlotPolicy,
+    /// Whether a split is decided or under way.
+    #[serde(skip)]
+    pub is_splitting: bool,
+    /// Whether the cluster was founded with one partition because it was small.
+    #[serde(skip)]
+    pub was_founded_small: bool,
     #[serde(skip)]
     pub moving: Option<Arc<MovingKeys>>,
     /// The value of `keyspaces_numbered` after the last switch of a keyspace move.

@@ -9,6 +9,7 @@ use std::fmt;
 use consort_resp::ErrorCode;
 
 const TOKEN_EVICTED: &str = "the group cannot tell whether this batch has run before";
+const NEEDS_OTHER_GROUPS: &str = "the script needs keys of other groups, nothing was done";
 const WRITE_TAKES: &str = "the write takes ";
 const REPLY_EVICTED: &str = "the write with this token was done, but its reply is no longer stored";
 
@@ -20,6 +21,8 @@ pub enum Refusal {
     TokenEvicted,
     /// The write does not fit into one log entry. Holds the end of the message, which gives the sizes.
     WriteTooLarge(String),
+    /// A script has computed a key that only a transaction across groups can reach.
+    NeedsOtherGroups,
     /// A code, and a message for people.
     Coded(ErrorCode, Cow<'static, str>),
     /// A whole text without a known code.
@@ -51,6 +54,7 @@ impl Refusal {
         match (code, message.strip_prefix(WRITE_TAKES)) {
             (ErrorCode::Generic, Some(sizes)) => Refusal::WriteTooLarge(sizes.into()),
             (ErrorCode::Generic, None) if message == TOKEN_EVICTED => Refusal::TokenEvicted,
+            (ErrorCode::TryAgain, None) if message == NEEDS_OTHER_GROUPS => Refusal::NeedsOtherGroups,
             _ => Refusal::new(code, message.to_owned()),
         }
     }
@@ -58,6 +62,7 @@ impl Refusal {
     pub fn code(&self) -> Option<ErrorCode> {
         match self {
             Refusal::TokenEvicted | Refusal::WriteTooLarge(_) => Some(ErrorCode::Generic),
+            Refusal::NeedsOtherGroups => Some(ErrorCode::TryAgain),
             Refusal::Coded(code, _) => Some(*code),
             Refusal::Uncoded(_) => None,
         }
@@ -68,6 +73,7 @@ impl Refusal {
         match self {
             Refusal::TokenEvicted => TOKEN_EVICTED.into(),
             Refusal::WriteTooLarge(sizes) => format!("{WRITE_TAKES}{sizes}").into(),
+            Refusal::NeedsOtherGroups => NEEDS_OTHER_GROUPS.into(),
             Refusal::Coded(_, message) => Cow::Borrowed(message),
             Refusal::Uncoded(text) => text.into(),
         }
@@ -77,6 +83,11 @@ impl Refusal {
     /// Callers that can wait longer ask the [code](Refusal::code).
     pub fn invites_retry(&self) -> bool {
         self.code() == Some(ErrorCode::TryAgain)
+    }
+
+    /// Whether a retry as a transaction across groups is likely to succeed.
+    pub fn invites_transaction(&self) -> bool {
+        self.invites_retry() || self.code() == Some(ErrorCode::CrossSlot)
     }
 }
 

@@ -4,11 +4,13 @@ use std::num::NonZeroU64;
 
 use bytes::Bytes;
 use consort_core::{NodeId, PartitionId, Time, Watch};
+use consort_data::route::keys_of;
 use consort_data::{Command, Kind};
 use consort_raft::group::Acknowledgement;
 use consort_resp::Value;
 
 use crate::model::consistency::{Consistency, SessionPosition};
+use crate::model::cross_group::TransactionRequest;
 use crate::model::export::ExportRequest;
 use crate::model::feed::FeedRequest;
 use crate::model::keyspace_move::MoveRequest;
@@ -113,6 +115,29 @@ impl Call {
         Call::Transaction { commands, watches: Vec::new() }
     }
 
+    pub fn commands(&self) -> impl Iterator<Item = (&'static Command, &[Bytes])> {
+        let (single, several) = match self {
+            Call::Command { command, arguments, .. } => (Some((*command, &arguments[..])), &[][..]),
+            Call::Transaction { commands, .. } => (None, &commands[usize::from(self.token().is_some())..]),
+            Call::Fingerprint { .. } | Call::Admin(_) => (None, &[][..]),
+        };
+        single.into_iter().chain(several.iter().map(|(command, arguments)| (*command, &arguments[..])))
+    }
+
+    pub fn watched_keys(&self) -> impl Iterator<Item = &Bytes> {
+        let keys = if let Call::Fingerprint { keys } = self { &keys[..] } else { &[] };
+        let watches = if let Call::Transaction { watches, .. } = self { &watches[..] } else { &[] };
+        keys.iter().chain(watches.iter().map(|watch| &watch.key))
+    }
+
+    /// All keys that the call names.
+    pub fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        let named = self.commands().flat_map(|(command, arguments)| {
+            keys_of(command, arguments).unwrap_or_default().into_iter().map(|index| &arguments[index])
+        });
+        named.chain(self.watched_keys())
+    }
+
     fn batch_header(&self) -> Option<&[Bytes]> {
         let Call::Transaction { commands, .. } = self else { return None };
         commands.first().filter(|(command, _)| command.name == "idempotent").map(|(_, header)| &header[..])
@@ -192,6 +217,8 @@ pub enum Admin {
     Move(Box<MoveRequest>),
     /// A request of a change feed's relay. The reply is a [`FeedReply`](crate::model::feed::FeedReply).
     Feed(Box<FeedRequest>),
+    /// A request of the coordinator of a transaction across groups.
+    Transaction(Box<TransactionRequest>),
     /// Returns an array of the group's lost writes stored on this node, whether or not it leads.
     Lost {
         node: NodeId,

@@ -79,6 +79,10 @@ impl Replica {
             }
             Call::Admin(Admin::Move(request)) => self.on_move(&work, request, now, outbox),
             Call::Admin(Admin::Feed(request)) => self.on_feed(&work, request, now, outbox),
+            Call::Admin(Admin::Transaction(request)) => {
+                let request = (**request).clone();
+                self.on_transaction(work, request, now, outbox);
+            }
             _ => unreachable!("not an admin command for a leader"),
         }
     }

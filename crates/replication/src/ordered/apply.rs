@@ -76,6 +76,9 @@ impl Replica {
                 skipped_to: self.state.skipped_to(),
             });
         }
+        if term != self.state.applied_term() && term == self.raft.term() && self.raft.is_leader() {
+            self.restore_transactions(now.time);
+        }
         self.state.advance(index, term);
         self.state.note_renames();
         self.apply_restores(index);

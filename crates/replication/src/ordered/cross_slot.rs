@@ -93,6 +93,10 @@ impl Replica {
             return None;
         }
         let Some(name) = self.tracked_name(&work, outbox) else { return Some(work) };
+        // If a further split parts the keys, the request becomes a transaction across groups.
+        if work.partition_count > 1 && outbox.locations.version >= Version::V3 {
+            return Some(work);
+        }
         let is_split = work.partition_count > 1 || outbox.locations.cross_slot == CrossSlotPolicy::Refused;
         // An import that knows of a split has checked its commands against it.
         if (is_split && survives_split(name)) || (work.partition_count > 1 && name == IMPORT) {

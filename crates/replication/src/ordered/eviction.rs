@@ -200,6 +200,7 @@ impl Replica {
                 keys.contains(key)
                     || (!ignores_pending && pending.position_of(key).is_some())
                     || self.is_feed_stream(key)
+                    || self.transactions.is_locked(key)
                     || self.is_kept_for_feed(key, placement)
             };
             let Some((mut key, size)) = table.victim(prefix, is_exempt, &mut random) else {
@@ -271,11 +272,9 @@ impl Replica {
         let is_simple = matches!(call, Call::Command { command, arguments, .. }
             if route::keys_read(command, arguments).is_some_and(|keys| keys.len() == 1));
         if !is_simple || prepared.mutation.is_none() {
-            self.record_reads(call, now);
+            self.record_commands(call.commands(), now);
         }
-        let Some(mutation) = &prepared.mutation else { return Ok(Vec::new()) };
-        let pending = self.proposals.pending();
-        let growth = self.state.table().growth_of(mutation, |key| pending.position_of(key).is_some());
+        let growth = self.growth_of(prepared);
         let refusal = growth
             .iter()
             .filter(|(prefix, _)| prepared.grows || moves_into(call, prefix, outbox))
@@ -284,6 +283,14 @@ impl Replica {
                 outbox.headroom.refusal(prefix, || keyspace_margin(call, prepared, limit()))
             });
         refusal.map_or(Ok(growth), Err)
+    }
+
+    pub(super) fn growth_of(&self, prepared: &Prepared) -> Vec<(Bytes, Usage)> {
+        let (table, pending) = (self.state.table(), self.proposals.pending());
+        let mutation = prepared.mutation.as_ref().filter(|_| table.is_accounted());
+        mutation.map_or_else(Vec::new, |mutation| {
+            table.growth_of(mutation, |key| pending.position_of(key).is_some())
+        })
     }
 
     pub(super) fn record_growth(&mut self, index: u64, growth: Vec<(Bytes, Usage)>, outbox: &mut Outbox) {
@@ -317,14 +324,14 @@ impl Replica {
         }
     }
 
-    pub(super) fn record_reads(&mut self, call: &Call, now: Now) {
-        self.state.set_access_time(millis(now));
-        match call {
-            Call::Command { command, arguments, .. } => self.record_command(command, arguments, now),
-            Call::Transaction { commands, .. } => {
-                commands.iter().for_each(|(command, arguments)| self.record_command(command, arguments, now));
-            }
-            Call::Fingerprint { .. } | Call::Admin(_) => {}
+    pub(super) fn record_commands<'c>(
+        &mut self,
+        commands: impl Iterator<Item = (&'static Command, &'c [Bytes])>,
+        now: Now,
+    ) {
+        if self.state.table().is_accounted() {
+            self.state.set_access_time(millis(now));
+            commands.for_each(|(command, arguments)| self.record_command(command, arguments, now));
         }
     }
 

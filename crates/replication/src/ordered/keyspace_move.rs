@@ -131,7 +131,11 @@ impl Replica {
     }
 
     pub fn has_requests_for(&self, moving: &MovingKeys) -> bool {
-        self.parked.iter().chain(self.reads.waiting()).any(|work| moving.concerns(&work.call))
+        self.parked
+            .iter()
+            .chain(self.reads.waiting())
+            .chain(self.transactions.waiting.requests())
+            .any(|work| moving.concerns(&work.call))
     }
 
     #[inline]
@@ -213,7 +217,8 @@ impl Replica {
                 .then_some(MoveReply::Drained),
             MoveVerb::Read { .. } if !self.close_feed_streams() => None,
             MoveVerb::Read { is_sealed } => self.read_moving_keys(*is_sealed, now, &outbox.locations),
-            _ if self.must_delay_writes(now) => None,
+            _ if self.must_delay_writes(now) || self.transactions.is_all_locked() => None,
+            MoveVerb::Seal(_) if !self.drain_transactions(!self.partition.is_raft(), now.time) => None,
             MoveVerb::Open => self.propose_seal(request.attempt, now),
             MoveVerb::Seal(count) => self.propose_seal(*count, now),
             verb => self.write_moving_keys(verb, now, outbox),

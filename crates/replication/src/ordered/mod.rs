@@ -43,6 +43,7 @@ mod snapshot_transfer;
 pub(crate) mod split;
 mod state;
 mod tap;
+mod transactions;
 mod undo;
 mod watch;
 mod write;
@@ -78,6 +79,7 @@ use self::snapshot_transfer::Transfers;
 use self::split::Splits;
 use self::state::StateMachine;
 use self::tap::Tap;
+use self::transactions::Transactions;
 use self::undo::UndoLog;
 use self::watch::Watched;
 use crate::contract::Output;
@@ -122,6 +124,7 @@ pub(crate) struct Replica {
     feeds: Feeds,
     former: FormerCopy,
     cross_slot: CrossSlot,
+    transactions: Transactions,
 
     /// Requests received by a leader that is not serving, because it is still applying earlier terms' entries
     /// or is transferring leadership, and writes that wait for a cut, for lagging replicas or for eviction.
@@ -204,6 +207,7 @@ impl Replica {
             feeds: Feeds::default(),
             former,
             cross_slot: CrossSlot::default(),
+            transactions: Transactions::default(),
             parked: Vec::new(),
             next_sweep: Time::NEVER,
             clock_usable: true,
@@ -218,6 +222,9 @@ impl Replica {
 
     pub fn handle(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
         self.note_deadline(work.deadline, now.time);
+        if self.transactions.waiting.precedes(&work) {
+            return self.transactions.waiting.follow(work, now);
+        }
         let Some(work) = self.check_seal(work, outbox) else { return };
         let Some(work) = self.check_ownership(work, outbox) else { return };
         let Some(work) = self.check_cross_slot(work, now, outbox) else { return };
@@ -270,7 +277,11 @@ impl Replica {
 
     pub fn on_own_pause(&mut self, pause: Duration, now: Now) {
         self.raft.on_own_pause(pause, now.time);
-        let parked = self.parked.iter_mut().map(|work| &mut work.deadline);
+        let parked = self
+            .parked
+            .iter_mut()
+            .map(|work| &mut work.deadline)
+            .chain(self.transactions.waiting.deadlines());
         let waiting = self.proposals.deadlines().chain(self.reads.deadlines()).chain(self.acks.deadlines());
         parked.chain(waiting).for_each(|deadline| *deadline = *deadline + pause);
     }
@@ -400,7 +411,7 @@ impl Replica {
         at = at.min(self.tap.as_deref().map_or(Time::NEVER, Tap::wake_at));
         at =
             at.min(self.evictions.wake_at()).min(self.cross_slot.wake_at()).min(self.keyspace_move.wake_at());
-        at = at.min(self.feeds.wake_at());
+        at = at.min(self.feeds.wake_at()).min(self.transactions.wake_at().max(now.time));
         if self.raft.has_more_to_apply() {
             at = now.time;
         }
@@ -434,6 +445,7 @@ impl Replica {
     pub fn finish(&mut self, now: Now, outbox: &mut Outbox) {
         self.expire_due(now, outbox);
         self.resume_cross_slot(now, outbox);
+        self.finish_transactions(now, outbox);
         // Applying may cause new proposals (parked requests, expired keys), hence the loop.
         loop {
             self.request_read_index(now, outbox);
@@ -441,7 +453,11 @@ impl Replica {
             self.raft.finish(now.time, &mut effects);
             let more = self.take_effects(&mut effects, now, outbox);
             self.effects = Some(effects);
-            if !more && !self.reads.has_open() && !self.finish_feeds(now, outbox) {
+            if !more
+                && !self.reads.has_open()
+                && !self.finish_transactions(now, outbox)
+                && !self.finish_feeds(now, outbox)
+            {
                 break;
             }
         }
@@ -615,7 +631,9 @@ impl Replica {
         self.leadership.step_down();
         self.reconfiguration.step_down();
         let may_drop = self.raft.is_appointed();
-        for work in self.parked.drain(..).chain(self.cross_slot.take_held()) {
+        self.transactions.step_down();
+        let locked_out = self.transactions.waiting.take_until(Time::NEVER);
+        for work in self.parked.drain(..).chain(self.cross_slot.take_held()).chain(locked_out) {
             // As in `abandon_work`: the read may have to observe entries that this replica is about to drop.
             let work = match work.weak_level() {
                 Some(_) if may_drop => Work { ordered: true, ..work.into_strong() },
@@ -638,7 +656,8 @@ impl Replica {
         let has_proposals = self.proposals.time_out(now.time, outbox);
         let is_done =
             |work: &Work| work.call.token().is_some_and(|token| self.state.tokens().reply(token).is_some());
-        let held = self.cross_slot.take_timed_out(now.time);
+        let mut held = self.cross_slot.take_timed_out(now.time);
+        held.extend(self.transactions.waiting.take_until(now.time));
         for work in self.parked.extract_if(.., |work| work.deadline <= now.time).chain(held) {
             match is_done(&work) {
                 true => outbox.answers.push((work.requester, retry_unknown())),
@@ -646,8 +665,11 @@ impl Replica {
             }
         }
         let first = self.reads.time_out(self.partition, now.time, outbox);
-        let waiting =
-            has_proposals || !self.parked.is_empty() || self.cross_slot.is_holding() || first.is_some();
+        let waiting = has_proposals
+            || !self.parked.is_empty()
+            || self.cross_slot.is_holding()
+            || !self.transactions.waiting.is_empty()
+            || first.is_some();
         self.next_sweep =
             if waiting { sweep_at(first.unwrap_or(Time::NEVER), now.time) } else { Time::NEVER };
     }

@@ -390,7 +390,7 @@ impl Reads {
 }
 
 impl Replica {
-    pub(super) fn read(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
+    pub(super) fn read(&mut self, mut work: Work, now: Now, outbox: &mut Outbox) {
         // Only the leader tracks writes to watched keys, including pending ones.
         let watches = matches!(work.call, Call::Fingerprint { .. });
         let is_sequenced = work.ordered || watches || matches!(work.requester, Requester::Remote { .. });
@@ -429,6 +429,10 @@ impl Replica {
         if !self.is_serving() || (self.is_held(now.time) && may_expire()) {
             return self.parked.push(work);
         }
+        if self.transactions.has_locks() {
+            let Some(unlocked) = self.check_locks(work, now) else { return };
+            work = unlocked;
+        }
         if let Call::Fingerprint { keys } = &work.call {
             self.watched.watch(keys);
         }
@@ -437,7 +441,8 @@ impl Replica {
         self.state.observe(clock_ms, now.time);
         let mut min_index = self.raft.commit();
         // A client that has pushed an element must see that a blocked client took it.
-        if ordered || self.blocked.has_pending_pop(self.state.applied()) {
+        let has_pending_pop = self.blocked.has_pending_pop(self.state.applied());
+        if ordered || has_pending_pop || self.transactions.resolved_index > self.state.applied() {
             min_index = min_index.max(self.pending_position(&work.call));
         }
         if min_index <= self.state.applied() {
@@ -516,7 +521,7 @@ impl Replica {
         let answer = self.answer(&work.call, self.clock_ms(now), now);
         // Other replicas may still show a key that has expired by this clock, so a session could go back in
         // time.
-        if !answer.expired.is_empty() && level != Consistency::Eventual {
+        if level != Consistency::Eventual && (!answer.expired.is_empty() || self.meets_intent(&work.call)) {
             return self.read(work.into_strong(), now, outbox);
         }
         outbox.count(self.partition, answer.counts);
@@ -686,12 +691,12 @@ impl Replica {
         let Some(work) = self.check_seal(work, outbox) else { return };
         let Some(work) = self.check_ownership(work, outbox) else { return };
         let answer = self.answer(&work.call, self.clock_ms(now), now);
-        if answer.expired.is_empty() {
+        if answer.expired.is_empty() && !self.meets_intent(&work.call) {
             self.notify_key_misses(&work.call, self.clock_ms(now), outbox);
             outbox.count(self.partition, answer.counts);
             return outbox.answers.push((work.requester, Reply::Done(answer.reply)));
         }
-        // Only the leader may decide that a key has expired.
+        // Only the leader may decide that a key has expired, or wait for a resolution.
         self.read(Work { ordered: true, ..work.into_strong() }, now, outbox);
     }
 
@@ -745,7 +750,10 @@ impl Replica {
                 false => self.propose(work, Prepared::reply_only(reply), None, clock_ms, now, outbox),
             };
         }
-        if due.iter().any(|key| self.is_kept_for_feed(key, &outbox.locations)) {
+        if due
+            .iter()
+            .any(|key| self.is_kept_for_feed(key, &outbox.locations) || self.transactions.is_locked(key))
+        {
             return abandon_work(work, self.partition, &self.raft, outbox);
         }
         match self.remove_expired(&due, clock_ms) {
@@ -770,7 +778,7 @@ impl Replica {
 
     fn answer(&mut self, call: &Call, clock_ms: u64, now: Now) -> Answer {
         if self.state.table().is_accounted() {
-            self.record_reads(call, now);
+            self.record_commands(call.commands(), now);
         }
         let seed = self.next_seed();
         let mut view = View::new(self.state.table(), None, clock_ms);

@@ -31,6 +31,7 @@ impl Replica {
             false => self.reads.is_fresher_than(arrived) && self.reads_in_place_as_follower(),
         };
         if !is_current
+            || self.has_applied_intents()
             || !self.owns_all_routed(partition_count)
             || self.seal() > outbox.locations.keyspaces_numbered
         {

@@ -36,8 +36,10 @@ use consort_resp::ErrorCode;
 
 use super::Replica;
 use super::snapshot::Trailer;
+use super::transactions::Transactions;
 use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Requester, Work};
+use crate::model::cross_group::Joined;
 use crate::model::cross_slot::KeySummary;
 use crate::model::payload::{Payload, SplitRecord};
 use crate::model::placement::{PartitionPlacement, Placement, Split};
@@ -137,6 +139,8 @@ pub(super) struct ConservativeLocations<'p> {
     is_split: bool,
     /// Collects the keys that a script accesses in the partitions.
     accessed: Option<&'p RefCell<KeySummary>>,
+    group: PartitionId,
+    transactions: &'p Transactions,
 }
 
 impl KeyLocator for ConservativeLocations<'_> {
@@ -153,6 +157,9 @@ impl KeyLocator for ConservativeLocations<'_> {
     }
 
     fn location_of(&self, key: &[u8]) -> KeyLocation {
+        if self.transactions.has_locks() {
+            self.transactions.script.locks.borrow_mut().add_written(key);
+        }
         let location = self.placement.location_of(key);
         if let Some(accessed) = self.accessed.filter(|_| location.keyspace == 0) {
             accessed.borrow_mut().add_key(key);
@@ -160,7 +167,14 @@ impl KeyLocator for ConservativeLocations<'_> {
         if self.is_split { KeyLocation { slot: key_slot(key), ..location } } else { location }
     }
 
+    fn hands_over(&self, key: &[u8], is_prefix: bool) -> bool {
+        let is_joined = self.placement.elects(self.group) && Joined(self.placement).contains(key, is_prefix);
+        self.transactions.script.needs_other_groups.update(|needs| needs || is_joined);
+        is_joined
+    }
+
     fn location_of_prefix(&self, prefix: &[u8]) -> Option<KeyLocation> {
+        self.transactions.script.locks.borrow_mut().is_whole |= self.transactions.has_locks();
         if self.is_split {
             return has_tag(prefix).then(|| self.location_of(prefix));
         }
@@ -264,6 +278,8 @@ impl Replica {
             placement,
             is_split: self.is_split(),
             accessed: self.cross_slot.script_keys(),
+            group: self.partition,
+            transactions: &self.transactions,
         }
     }
 
@@ -318,7 +334,9 @@ impl Replica {
             return;
         }
         let slots = (first, last);
-        if self.propose_split_record(SplitRecord::Split { child, first_slot, slots }, now) {
+        if self.drain_transactions(false, now.time)
+            && self.propose_split_record(SplitRecord::Split { child, first_slot, slots }, now)
+        {
             self.splits.proposed = Some(first_slot);
         }
     }

@@ -11,7 +11,7 @@ use consort_core::{CommandClock, EntryKind, Packed, PartitionId, Time};
 use consort_data::defrag::Defragmenter;
 use consort_data::slot::SLOTS;
 use consort_data::table::DefragCursor;
-use consort_data::table::{AccountingRules, Hint, Malformed, Position};
+use consort_data::table::{AccountingRules, Hint, Malformed, Position, slot_of};
 use consort_data::{Inverse, Mutation, Table};
 use consort_raft::{HardState, Initial, SnapshotMeta};
 
@@ -236,6 +236,12 @@ impl StateMachine {
 
     pub fn slots(&self) -> (u16, u16) {
         self.split.slots.or(self.slots).unwrap_or((0, SLOTS - 1))
+    }
+
+    /// The slot of the group's internal keys. If it has any, that is known before the catalogue is.
+    pub fn first_slot(&self) -> u16 {
+        let stored = || self.table.entries_from(0).next().map_or(0, |(position, _)| slot_of(position));
+        self.split.slots.or(self.slots).map_or_else(stored, |(first, _)| first)
     }
 
     pub fn assign_slots(&mut self, slots: Option<(u16, u16)>) {

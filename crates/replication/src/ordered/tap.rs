@@ -264,7 +264,12 @@ impl Replica {
     pub(super) fn finish_tap(&mut self, now: Now, outbox: &mut Outbox) {
         let is_held = self.is_held(now.time);
         let Some(mut tap) = self.tap.take() else { return };
-        if let Some(hold) = tap.hold.as_mut().filter(|_| self.state.applied() == self.raft.last_index()) {
+        // An open intent may belong to a transaction that has committed in another group.
+        let has_intents = tap.hold.is_some()
+            && self.transactions.has_intents()
+            && !planted!(self.options.raft, Bug::CutIgnoresIntent);
+        let is_settled = self.state.applied() == self.raft.last_index() && !has_intents;
+        if let Some(hold) = tap.hold.as_mut().filter(|_| is_settled) {
             for (work, began_ms) in hold.marks.drain(..) {
                 let mark = TapReply::Mark(self.mark(began_ms, now));
                 outbox.answers.push((work.requester, Reply::Done(mark.to_value())));

@@ -13,12 +13,14 @@ use consort_raft::{Bug, ProposeRefused};
 use consort_resp::{ErrorCode, Value};
 
 use super::acks::check_ack_level;
+use super::feed::FeedRoom;
 use super::proposals::Proposal;
 use super::read::PendingRead;
 use super::{Replica, TOKEN_BYTES};
 use crate::contract::outbox::{Outbox, Requester, Work, is_read_only};
 use crate::contract::wire::call::{decode_value, encode_value};
 use crate::model::consistency::SessionPosition;
+use crate::model::cross_group::Verb;
 use crate::model::memory::must_refuse;
 use crate::model::payload::{LoggedReply, Payload, process_id};
 use crate::model::placement::Placement;
@@ -150,7 +152,11 @@ impl Replica {
         check_ack_level(&self.raft, ack_level?)
     }
 
-    fn prepare_and_propose(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
+    fn prepare_and_propose(&mut self, mut work: Work, now: Now, outbox: &mut Outbox) {
+        if self.transactions.has_locks() {
+            let Some(unlocked) = self.check_locks(work, now) else { return };
+            work = unlocked;
+        }
         let read_only = is_read_only(&work.call);
         if let Some(refusal) = self.refusal(work.options.ack_level).filter(|_| !read_only) {
             return outbox.answers.push((work.requester, Reply::Refused(refusal)));
@@ -171,6 +177,10 @@ impl Replica {
         self.observe_script_keys(&work, outbox);
         let reported = oom.as_ref().and_then(|_| self.usage_for_scripts(&work.call, now.time, outbox));
         let mut prepared = self.prepare(&work.call, &stamp, &outbox.locations, reported.is_some(), now);
+        if self.transactions.has_locks() || self.transactions.script.needs_other_groups.get() {
+            let Some(unlocked) = self.check_computed_keys(work, now, outbox) else { return };
+            work = unlocked;
+        }
         if let Some(refusal) = oom.filter(|_| must_refuse(&prepared, reported)) {
             return self.delay_or_refuse(work, refusal, now.time, outbox);
         }
@@ -182,6 +192,8 @@ impl Replica {
             let keys = deleted.operations().filter_map(Result::ok).filter_map(|operation| operation.key());
             stamp.time_ms = self.time_before_expiry(keys);
             prepared = self.prepare(&work.call, &stamp, &outbox.locations, reported.is_some(), now);
+            let Some(unlocked) = self.check_computed_keys(work, now, outbox) else { return };
+            work = unlocked;
         }
         let Some(work) = self.check_script_keys(work, now, outbox) else { return };
         self.check_loaded_keys(prepared.mutation.as_ref());
@@ -198,8 +210,12 @@ impl Replica {
             return self.confirm(work, prepared.reply, min_index, now, outbox);
         }
         if !prepared.feed_entries.is_empty()
-            && let Err(refusal) =
-                self.add_feed_entries(&mut prepared, !work.options.is_coalesced, now, &outbox.locations)
+            && let Err(refusal) = self.add_feed_entries(
+                &mut prepared,
+                (!work.options.is_coalesced, FeedRoom::Checked),
+                now,
+                &outbox.locations,
+            )
         {
             return outbox.answers.push((work.requester, Reply::Refused(refusal)));
         }
@@ -213,6 +229,18 @@ impl Replica {
         }
     }
 
+    #[inline]
+    pub(super) fn write_view(&self, time_ms: u64, placement: &Placement, now: Now) -> View<'_> {
+        let mut view = View::new(self.state.table(), Some(self.proposals.pending()), time_ms);
+        (view.ahead_ms, view.transaction_records) =
+            (self.state.clock().ahead_ms(now), self.transactions.record_keys());
+        (view.hidden, view.feeds) = (self.keyspace_move.hidden.as_ref(), &self.feeds.captures);
+        view.trim_step = self.options.trim_step.load(std::sync::atomic::Ordering::Relaxed);
+        view.is_version_2 = placement.version >= Version::V2;
+        view.set_limits(self.options.max_payload_bytes, placement.version >= Version::V3);
+        view
+    }
+
     fn prepare(
         &self,
         call: &Call,
@@ -222,12 +250,8 @@ impl Replica {
         now: Now,
     ) -> Prepared {
         let locations = self.conservative_locations(placement);
-        let mut view = View::new(self.state.table(), Some(self.proposals.pending()), stamp.time_ms);
-        (view.ahead_ms, view.locator) = (self.state.clock().ahead_ms(now), &locations);
-        (view.hidden, view.feeds) = (self.keyspace_move.hidden.as_ref(), &self.feeds.captures);
-        view.trim_step = self.options.trim_step.load(std::sync::atomic::Ordering::Relaxed);
-        (view.is_version_2, view.is_out_of_memory) = (placement.version >= Version::V2, is_full);
-        view.set_limits(self.options.max_payload_bytes, placement.version >= Version::V3);
+        let mut view = self.write_view(stamp.time_ms, placement, now);
+        (view.locator, view.is_out_of_memory) = (&locations, is_full);
         if view.is_version_2 {
             view.min_rename_bytes = self.min_rename_bytes();
         }
@@ -307,6 +331,7 @@ impl Replica {
             && let removal_bytes = mutation.as_ref().map_or(0, Mutation::removal_bytes)
             && let limit = self.options.entry_limit(removal_bytes, self.state.table().bytes())
             && bytes.len() > limit
+            && !matches!(work.call.transaction_verb(), Some(Verb::Resolve { .. }))
         {
             let sizes =
                 format!("{} bytes in the log, but the limit is {limit}, nothing was done", bytes.len());
@@ -449,7 +474,7 @@ impl Replica {
     }
 
     #[inline]
-    fn wake_blocked(&mut self, work: &Work, proposed: Option<(u64, &Mutation)>, now: Now) {
+    pub(super) fn wake_blocked(&mut self, work: &Work, proposed: Option<(u64, &Mutation)>, now: Now) {
         if !self.blocked.is_empty() {
             let view = View::new(self.state.table(), Some(self.proposals.pending()), 0);
             self.blocked.on_write(
@@ -486,6 +511,7 @@ impl Replica {
         expired.retain(|key| {
             self.proposals.pending().position_of(key).is_none()
                 && !self.is_kept_for_feed(key, &outbox.locations)
+                && !self.transactions.is_locked(key)
         });
         if let Some(Prepared { mutation: Some(mutation), events, counts, .. }) =
             self.remove_expired(&expired, clock_ms)

@@ -58,6 +58,11 @@ impl Shard {
         self.outbox.is_paused = is_paused;
     }
 
+    /// Cluster time, as of the latest input.
+    pub fn cluster_now(&self) -> Now {
+        self.clocks.cluster.now()
+    }
+
     /// Replaces the local wall clock with cluster time. Replicas see no other.
     pub(super) fn cluster_time(&mut self, local: Now) -> Now {
         let now = self.clocks.cluster.read(local);

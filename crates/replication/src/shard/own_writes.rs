@@ -19,6 +19,7 @@ use crate::contract::Output;
 use crate::contract::event::{Event, Unlisted, UnseenWrite};
 use crate::contract::outbox::{Work, is_read_only};
 use crate::model::consistency::SessionPosition;
+use crate::model::cross_group::Verb;
 use crate::model::request::{Call, Reply, RequestId};
 
 /// How long a reply waits for the local replica.
@@ -84,6 +85,13 @@ impl Shard {
             Call::Command { command, arguments, .. } => changes.add(command, arguments),
             Call::Transaction { commands, .. } => {
                 commands.iter().for_each(|(command, arguments)| changes.add(command, arguments));
+            }
+            call if matches!(
+                call.transaction_verb(),
+                Some(Verb::Commit { .. } | Verb::Resolve { commits: true })
+            ) =>
+            {
+                changes.unlisted = Unlisted::Unobserved;
             }
             Call::Fingerprint { .. } | Call::Admin(_) => return,
         }

@@ -19,6 +19,7 @@ use crate::contract::options::SWEEP_INTERVAL;
 use crate::contract::outbox::{Requester, Work, is_read};
 use crate::contract::wire::call::take_scripts;
 use crate::model::consistency::{Consistency, SessionPosition};
+use crate::model::cross_group::Verb;
 use crate::model::placement::{Family, Placement};
 use crate::model::refusal::Refusal;
 use crate::model::request::{Admin, Call, Reply, Request, RequestId};
@@ -191,8 +192,11 @@ impl Shard {
             )));
         }
         let reason = placement.regions.refusals.get(&partition.keyspace())?;
-        let writes_keys = !is_read(call) && matches!(destination_of(call, placement), Destination::Group(_));
-        (writes_keys || !placement.has(partition)).then(|| {
+        let writes_keys = !is_read(call)
+            && (call.keys().next().is_some()
+                || matches!(destination_of(call, placement), Destination::Group(_)));
+        let prepares = matches!(call.transaction_verb(), Some(Verb::Prepare { .. } | Verb::Commit { .. }));
+        (writes_keys || prepares || !placement.has(partition)).then(|| {
             Reply::Refused(Refusal::new(ErrorCode::ClusterDown, format!("{reason}; nothing was done")))
         })
     }

@@ -101,6 +101,7 @@ fn defaults() -> Config {
         password: super::Secret::default(),
         redirect: super::Redirect::Aware,
         scan_scope: super::ScanScope::Cluster,
+        ordered_pipelines: None,
         is_standalone: false,
         disconnect_on_failover: false,
         sentinel: super::Sentinel { name: Some("mymaster".into()), ..Default::default() },

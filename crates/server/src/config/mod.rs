@@ -130,6 +130,8 @@ pub struct Config {
     pub password: Secret,
     pub redirect: Redirect,
     pub scan_scope: ScanScope,
+    /// `None` stands for `auto`.
+    pub ordered_pipelines: Option<bool>,
     /// Whether the node presents itself as a single Redis instead of a Redis Cluster node.
     pub is_standalone: bool,
     /// Whether a command that a failover interrupts closes its connection instead of getting an error.

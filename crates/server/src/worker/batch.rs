@@ -26,6 +26,7 @@ use consort_replication::contract::{Input, Output};
 use consort_replication::model::consistency::SessionPosition;
 use consort_replication::model::request::{Reply, RequestId};
 use consort_resp::Value;
+use consort_session::coordinator::finish_orphan;
 use consort_session::pubsub::Push;
 use consort_session::replies::Outcome;
 use tokio::io::Interest;
@@ -279,7 +280,7 @@ impl Worker {
 
     /// Dispatches the shard's outputs. Peer messages take longest, so they are sent before the local sync
     /// starts; client replies follow it.
-    fn dispatch_outputs(&self, state: &mut State) {
+    fn dispatch_outputs(self: &Rc<Self>, state: &mut State) {
         let mut outputs = std::mem::take(&mut state.outputs);
         state.outbox.refresh(&self.bus.peers, &self.node.context.stats);
         state.outbox.mark = self.node.runs.mark(self.index);
@@ -344,6 +345,9 @@ impl Worker {
                             }
                         }
                         Event::Dropped { partition } => self.node.context.cluster.clear_status(*partition),
+                        Event::Orphan(orphan) => {
+                            tokio::task::spawn_local(finish_orphan(self.clone(), (**orphan).clone()));
+                        }
                         Event::KeyspaceEvents(events) => self.bus.publish_keyspace_events(events),
                         _ => {}
                     }

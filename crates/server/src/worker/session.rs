@@ -43,6 +43,11 @@ impl Node for Worker {
         monotonic_ms()
     }
 
+    fn cluster_ms(&self) -> u64 {
+        let known = self.state.borrow().shard.cluster_now();
+        known.wall_ms + self.node.clock.time().since(known.time).as_millis() as u64
+    }
+
     fn request_timeout_ms(&self) -> u64 {
         self.node.context.settings.request_timeout_ms.get()
     }

@@ -106,6 +106,11 @@ pub trait Host: Admission + Scripts + Diagnostics + Debug + Sized + 'static {
     /// The token that the replicas store for a write with `IDEMPOTENT`.
     fn idempotency_token(token: &Bytes, command: &Command, arguments: &[Bytes]) -> Bytes;
 
+    /// Whether the connection's commands take effect in order across `raft` groups.
+    fn orders_pipelines(&self, placement: &Placement) -> bool {
+        placement.was_founded_small
+    }
+
     /// Whether the client may get `MOVED`.
     fn redirects(&self) -> bool {
         false

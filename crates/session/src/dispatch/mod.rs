@@ -16,6 +16,7 @@ mod multi;
 mod route;
 mod scan;
 mod scope;
+mod sequence;
 mod short_path;
 mod submit;
 mod subscribe;
@@ -28,6 +29,7 @@ use bytes::Bytes;
 use consort_core::Time;
 use consort_data::Command;
 use consort_data::registry::Kind;
+use consort_replication::model::cross_group::Joined;
 use consort_replication::model::version::Version;
 use consort_resp::Value;
 
@@ -37,6 +39,7 @@ use self::held::HeldCommands;
 pub use self::host::{Admission, Diagnostics, Host, HostPipeline, Scripts};
 pub use self::input::Progress;
 use self::last_write::WrittenGroups;
+use self::sequence::Sequence;
 use self::short_path::IndexedInput;
 use self::submit::Submission;
 use self::wait::WaitRequest;
@@ -62,11 +65,11 @@ const BUSY: Value =
 
 /// A step deferred until all earlier commands are answered.
 #[derive(Debug)]
-enum Deferred<S> {
+enum Deferred<H: Host> {
     /// Record the fingerprints returned for `WATCH`.
     Watch(PendingWatch),
     Wait(ReplyStyle, WaitRequest),
-    Block(ReplyStyle, BlockedCommand, usize),
+    Block(ReplyStyle, BlockedCommand<H::Node>, usize),
     Submit(Submission),
     CheckSwap(Swap),
     Swap(Swap),
@@ -75,8 +78,8 @@ enum Deferred<S> {
     /// Continue a `SCAN` in the next partition, if its reply has room.
     Scan(&'static Command, Vec<Bytes>),
     /// Run this step if `EXEC` was aborted, so that its `SELECT` has no effect.
-    Reselect(S),
-    Host(S),
+    Reselect(H::Step),
+    Host(H::Step),
     /// Run a command that waited for a pause, for scripts from other nodes, or for the end of a script.
     Run(Vec<Bytes>),
     /// Run the server commands of a transaction, if its other commands have run.
@@ -108,7 +111,8 @@ pub struct Dispatch<H: Host> {
     options: Options,
     /// The deferred steps in order. There can be several, because the request of a `WATCH` may itself be
     /// deferred.
-    deferred: VecDeque<Deferred<H::Step>>,
+    deferred: VecDeque<Deferred<H>>,
+    sequence: Sequence<H::Node>,
     has_more_input: bool,
     /// Whether to try to coalesce `SET`s in this turn.
     may_coalesce: bool,
@@ -156,6 +160,7 @@ impl<H: Host> Dispatch<H> {
             transaction: Transaction::default(),
             subscriptions,
             deferred: VecDeque::new(),
+            sequence: Sequence::new(),
             has_more_input: false,
             may_coalesce: true,
             awaited_reads: None,
@@ -233,6 +238,9 @@ impl<H: Host> Dispatch<H> {
 
     /// Runs any deferred steps that are due and returns whether another command can be accepted.
     pub fn accepts_more(&mut self) -> bool {
+        if self.sequence.is_active && self.node.busy_error().is_none() {
+            self.send_due();
+        }
         if self.closing {
             return false;
         }
@@ -245,6 +253,7 @@ impl<H: Host> Dispatch<H> {
         let mut in_flight = self.pipeline.borrow().in_flight();
         let (partition_count, switched_at) = {
             let placement = self.node.borrow_placement();
+            self.sequence.is_active |= placement.joins_groups();
             (placement.partition_count(), placement.switched_at)
         };
         if partition_count != self.partition_count {
@@ -258,7 +267,7 @@ impl<H: Host> Dispatch<H> {
         }
         if self.switched_at != switched_at {
             self.switched_at = switched_at;
-            self.transaction.relocate(&*self.node.placement());
+            self.transaction.relocate(&Joined(&self.node.placement()));
         }
         while !self.deferred.is_empty() {
             if in_flight > 0 {
@@ -280,7 +289,7 @@ impl<H: Host> Dispatch<H> {
     }
 
     /// Defers a step, and all later commands, until the earlier commands are answered.
-    fn defer(&mut self, next: Deferred<H::Step>) {
+    fn defer(&mut self, next: Deferred<H>) {
         self.deferred.push_back(next);
         if self.pipeline.borrow().in_flight() == 0 {
             self.run_deferred();

@@ -5,6 +5,7 @@ use consort_core::planted;
 use consort_data::Command;
 use consort_data::registry::{Kind, returns_values};
 use consort_data::route::unqualified;
+use consort_replication::model::cross_group::Joined;
 use consort_replication::model::request::{Call, Reply};
 use consort_replication::model::version::Version;
 use consort_resp::Value;
@@ -54,7 +55,7 @@ impl<H: Host> Dispatch<H> {
         let placement = self.node.placement();
         // Earlier versions forward the source with every call.
         let limit = (self.options.request_bytes, placement.version >= Version::V3);
-        let reply = self.transaction.queue(called, (command, arguments), limit, &*placement);
+        let reply = self.transaction.queue(called, (command, arguments), limit, &Joined(&placement));
         self.update_client_transaction();
         match reply {
             Ok(reply) => {
@@ -80,7 +81,7 @@ impl<H: Host> Dispatch<H> {
         self.host.on_exec(&self.transaction);
         let selects = self.transaction.selects();
         let was_interrupted = self.transaction.was_interrupted();
-        let taken = self.transaction.take(&*self.node.placement());
+        let taken = self.transaction.take(&Joined(&self.node.placement()));
         // The commands behind a lost `SELECT` would run at other levels.
         self.closing |= selects && (was_interrupted || taken.as_ref().is_err_and(is_temporary));
         self.update_client_transaction();
@@ -145,26 +146,24 @@ impl<H: Host> Dispatch<H> {
         let is_write = execution.commands.iter().any(|(command, _)| command.kind == Kind::Write);
         self.host.on_transaction_routed(&execution.commands);
         let call = Call::Transaction { commands: execution.commands, watches: execution.watches };
-        let partition = self.node.placement().group_at(location);
         let finish = Finisher::Transaction { local, publishes: publisher.map(Box::new), is_held };
         self.pipeline.borrow_mut().has_aborted_exec = false;
-        self.submit_one(partition, call, finish, is_write, bytes);
+        self.submit_joined(location, call, finish, is_write, bytes);
         self.deferred.extend(reselect.map(Deferred::Reselect));
         self.deferred.extend(is_held.then_some(Deferred::FinishTransaction(held)));
     }
 
     pub(super) fn on_watch(&mut self, arguments: &[Bytes]) {
         let placement = self.node.placement();
-        match self.transaction.watch(&arguments[1..], &*placement) {
+        match self.transaction.watch(&arguments[1..], &Joined(&placement)) {
             Err(error) if is_temporary(&error) => {
                 self.transaction.record_refused_watch(arguments[1..].iter().cloned());
                 self.reply(error);
             }
             Err(error) => self.reply(error),
             Ok(watching) => {
-                let partition = placement.group_at(watching.location);
                 let call = Call::Fingerprint { keys: watching.keys.clone() };
-                self.submit_one(partition, call, Finisher::Watch, false, command_bytes(arguments));
+                self.submit_joined(watching.location, call, Finisher::Watch, false, command_bytes(arguments));
                 self.deferred.push_back(Deferred::Watch(watching));
             }
         }

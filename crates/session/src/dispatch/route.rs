@@ -2,8 +2,12 @@
 
 use bytes::Bytes;
 use consort_core::{PartitionId, planted};
-use consort_data::registry::{Kind, returns_values};
+use consort_data::registry::{Kind, Spread, returns_values};
+use consort_data::route::keys_of;
 use consort_data::{Blocking, Command, Route};
+use consort_replication::Placement;
+use consort_replication::model::consistency::Consistency;
+use consort_replication::model::cross_group::Joined;
 use consort_replication::model::request::Call;
 use consort_resp::Value;
 
@@ -31,13 +35,13 @@ impl<H: Host> Dispatch<H> {
         }
         self.seed = self.seed.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
         let placement = self.node.placement();
-        let route = match consort_data::route(command, &arguments, &*placement, self.seed) {
-            Ok(route) => route,
+        let (route, is_joined) = match self.find_route(command, &arguments, &placement) {
+            Ok(found) => found,
             Err(error) => return self.fail(error),
         };
         self.track_keys(command, &arguments);
         let is_write = command.kind == Kind::Write;
-        if let Some(moved) = self.redirection(command, &arguments, &route) {
+        if !is_joined && let Some(moved) = self.redirection(command, &arguments, &route) {
             return self.reply(moved);
         }
         self.host.on_routed(command, &arguments);
@@ -57,13 +61,11 @@ impl<H: Host> Dispatch<H> {
                     }
                     _ => Finisher::Plain,
                 };
-                self.submit_one(
-                    partition,
-                    Call::Command { command, arguments, token },
-                    finish,
-                    is_write,
-                    bytes,
-                );
+                let call = Call::Command { command, arguments, token };
+                match is_joined {
+                    true => self.submit_joined(location, call, finish, is_write, bytes),
+                    false => self.submit_one(partition, call, finish, is_write, bytes),
+                }
             }
             Route::Scatter { .. } | Route::Every { .. } if token.is_some() => {
                 self.fail(Value::error(
@@ -94,6 +96,32 @@ impl<H: Host> Dispatch<H> {
                     self.defer(Deferred::AfterFlush(before));
                 }
             }
+        }
+    }
+
+    /// Also returns whether the route is a [`Joined`] location.
+    #[inline]
+    fn find_route(
+        &self,
+        command: &Command,
+        arguments: &[Bytes],
+        placement: &Placement,
+    ) -> Result<(Route, bool), Value> {
+        let route = consort_data::route(command, arguments, placement, self.seed);
+        let is_divided = matches!(route, Err(_) | Ok(Route::Scatter { .. }));
+        if !is_divided || !placement.joins_groups() || matches!(command.spread, Spread::Batch) {
+            return Ok((route?, false));
+        }
+        // A read that may be stale gains nothing from a transaction.
+        let is_weak = |index: &usize| {
+            let level = self.host.consistency().or_else(|| placement.read_level(&arguments[*index]));
+            command.is_read() && level.is_some_and(|level| level != Consistency::Strong)
+        };
+        match (consort_data::route(command, arguments, &Joined(placement), self.seed), route) {
+            (_, Ok(parts)) if keys_of(command, arguments)?.iter().all(is_weak) => Ok((parts, false)),
+            (Ok(joined @ Route::Location(_)), _) => Ok((joined, true)),
+            (_, Ok(parts)) => Ok((parts, false)),
+            (Err(error), _) | (_, Err(error)) => Err(error),
         }
     }
 
@@ -155,11 +183,11 @@ impl<H: Host> Dispatch<H> {
 
     pub(super) fn block(&mut self, command: &'static Command, arguments: Vec<Bytes>, blocking: Blocking) {
         let placement = self.node.placement();
-        let route = match consort_data::route(command, &arguments, &*placement, self.seed) {
-            Ok(route) => route,
+        let (route, is_joined) = match self.find_route(command, &arguments, &placement) {
+            Ok(found) => found,
             Err(error) => return self.fail(error),
         };
-        if let Some(moved) = self.redirection(command, &arguments, &route) {
+        if !is_joined && let Some(moved) = self.redirection(command, &arguments, &route) {
             return self.reply(moved);
         }
         let Route::Location(location) = route else {
@@ -178,18 +206,32 @@ impl<H: Host> Dispatch<H> {
         }
         let bytes = command_bytes(&arguments);
         // Blocking reads go to the leader too, because it reports new data.
-        let options = match self.route_to_leader(placement.group_at(location), command.kind == Kind::Write) {
+        let keys =
+            keys_of(command, &arguments).unwrap_or_default().into_iter().map(|index| &arguments[index]);
+        let options = match self.route_to_leaders(keys, command.kind == Kind::Write) {
             Ok(options) => options,
             Err(error) => return self.fail(error),
         };
-        let blocked = BlockedCommand { command, arguments, options, blocking, planted: self.options.planted };
+        let blocked = BlockedCommand {
+            coordinator: self.coordinator(),
+            command,
+            arguments,
+            options,
+            blocking,
+            planted: self.options.planted,
+        };
         let reply_mode = self.reply_mode();
         self.defer(Deferred::Block(reply_mode, blocked, bytes));
     }
 
     /// Starts a blocking command after all earlier ones are answered. No other is accepted until it
     /// completes.
-    pub(super) fn begin_blocking(&mut self, reply_mode: ReplyStyle, blocked: BlockedCommand, bytes: usize) {
+    pub(super) fn begin_blocking(
+        &mut self,
+        reply_mode: ReplyStyle,
+        blocked: BlockedCommand<H::Node>,
+        bytes: usize,
+    ) {
         let slot = self.pipeline.borrow_mut().wait(reply_mode, Finisher::Plain, 1, true, bytes);
         self.pipeline.borrow_mut().mark_blocking();
         (self.exclusive, self.blocked) = (!planted!(self.options, Bug::BlockedCommandOvertaken), true);

@@ -35,7 +35,7 @@ impl<H: Host> Dispatch<H> {
             "dbsize" | "keys" => all.filter(self.scan_filter(placement, arguments.get(1), false)).collect(),
             // Only merged keyspaces have conflicts, and they answer even while other partitions are down.
             "conflicts" => {
-                let keyspaces = keyspaces_under(placement, &prefix.unwrap_or_default());
+                let keyspaces = placement.keyspaces_under(&prefix.unwrap_or_default());
                 all.filter(|one| placement.is_merged(*one) && keyspaces.contains(&one.keyspace())).collect()
             }
             _ => all.collect(),
@@ -61,14 +61,7 @@ impl<H: Host> Dispatch<H> {
 
 /// The keyspaces whose keys may match a pattern. The others are not asked, and so may be unavailable.
 fn keyspaces_matching(placement: &Placement, pattern: &[u8]) -> BTreeSet<u16> {
-    keyspaces_under(placement, pattern.split(|byte| b"*?[\\".contains(byte)).next().unwrap_or_default())
-}
-
-/// The keyspaces whose keys may begin with `literal`.
-fn keyspaces_under(placement: &Placement, literal: &[u8]) -> BTreeSet<u16> {
-    let enclosing = placement.prefixes.iter().rfind(|(prefix, _)| literal.starts_with(prefix));
-    let nested = placement.prefixes.iter().filter(|(prefix, _)| prefix.starts_with(literal));
-    nested.map(|(_, number)| *number).chain([enclosing.map_or(0, |(_, number)| *number)]).collect()
+    placement.keyspaces_under(pattern.split(|byte| b"*?[\\".contains(byte)).next().unwrap_or_default())
 }
 
 #[cfg(test)]

@@ -1,15 +1,18 @@
 //! Submits a command's requests to partitions in the connection's order, with the options that the
 //! [session router](crate::router) chooses.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use consort_core::PartitionId;
 use consort_data::script::ScriptEnvelope;
-use consort_data::{Command, KeyLocator, script};
+use consort_data::{Command, KeyLocation, KeyLocator, script};
 use consort_raft::group::Acknowledgement;
 use consort_replication::model::request::{Call, RequestOptions};
 use consort_replication::model::version::Version;
 use consort_resp::Value;
 
+use super::sequence::Outgoing;
 use super::{BUSY, Deferred, Dispatch, Host};
 use crate::client::Client;
 use crate::node::{Node, ReplyTarget, Routed};
@@ -126,16 +129,12 @@ impl<H: Host> Dispatch<H> {
     /// Submits deferred requests. Their keys are tracked again, because an invalidation may have been sent
     /// while they waited.
     pub(super) fn submit_deferred(&mut self, submission: Submission) {
-        for (_, call) in &submission.calls {
-            match call {
-                Call::Command { command, arguments, .. } => self.track_keys(command, arguments),
-                Call::Transaction { commands, .. } => {
-                    commands.iter().for_each(|(command, arguments)| self.track_keys(command, arguments));
-                }
-                _ => {}
-            }
-        }
+        submission.calls.iter().for_each(|(_, call)| self.track_call(call));
         self.submit_requests(submission);
+    }
+
+    pub(super) fn track_call(&self, call: &Call) {
+        call.commands().for_each(|(command, arguments)| self.track_keys(command, arguments));
     }
 
     pub fn collect_positions(&mut self) {
@@ -174,7 +173,60 @@ impl<H: Host> Dispatch<H> {
         let ordered = self.is_ordered(is_write);
         let deadline = self.deadline();
         let target = self.reserve_slot(finish, 1, is_write, bytes)(0);
-        self.node.submit((partition, self.node.routed()), call, options, deadline, ordered, target);
+        let routed = self.node.routed();
+        match self.sequence.is_active {
+            true => self.send(Outgoing {
+                group: Some(partition),
+                routed,
+                call,
+                options,
+                deadline,
+                ordered,
+                is_whole: true,
+                target,
+            }),
+            false => self.node.submit((partition, routed), call, options, deadline, ordered, target),
+        }
+    }
+
+    /// Submits a call whose keys have this [`Joined`](consort_replication::model::cross_group::Joined) location.
+    pub(super) fn submit_joined(
+        &mut self,
+        location: KeyLocation,
+        call: Call,
+        finish: Finisher,
+        is_write: bool,
+        bytes: usize,
+    ) {
+        let placement = self.node.placement();
+        let only = match placement.joins_groups() && location.keyspace == 0 {
+            true => placement.only_group(&call),
+            false => Some(placement.group_at(location)),
+        };
+        if let Some(group) = only {
+            return self.submit_one(group, call, finish, is_write, bytes);
+        }
+        let options = match self.route_to_leaders(call.keys(), is_write) {
+            Ok(_) if !self.node.has_room(1) => return self.fail(BUSY),
+            Ok(options) => options,
+            Err(error) => return self.fail(error),
+        };
+        let (routed, deadline, ordered) = (self.node.routed(), self.deadline(), self.is_ordered(true));
+        let target = self.reserve_slot(finish, 1, is_write, bytes)(0);
+        self.sequence.is_active = true;
+        self.send(Outgoing { group: None, routed, call, options, deadline, ordered, is_whole: true, target });
+    }
+
+    /// Like [`Dispatch::route_to_leader`], for keys that share a group or are all in `raft` groups.
+    pub(super) fn route_to_leaders<'k>(
+        &mut self,
+        keys: impl Iterator<Item = &'k Bytes>,
+        writes_keys: bool,
+    ) -> Result<Option<Box<RequestOptions>>, Value> {
+        let placement = self.node.placement();
+        let mut groups = BTreeSet::from_iter(keys.map(|key| placement.group_at(placement.location_of(key))));
+        groups.extend(groups.is_empty().then_some(PartitionId(0)));
+        groups.into_iter().try_fold(None, |_, group| self.route_to_leader(group, writes_keys))
     }
 
     pub(super) fn submit_many(
@@ -235,9 +287,22 @@ impl<H: Host> Dispatch<H> {
         self.host.state_mut().router.record(&calls, &plan);
         let ordered = if plan.is_weak { in_flight } else { self.is_ordered(is_write) };
         let deadline = self.deadline();
-        let target = self.reserve_slot(finish, calls.len(), is_write, bytes);
+        let (is_whole, target) = (calls.len() == 1, self.reserve_slot(finish, calls.len(), is_write, bytes));
         for (part, ((partition, call), options)) in (0..).zip(calls.into_iter().zip(plan.options)) {
-            self.node.submit((partition, routed), call, options.boxed(), deadline, ordered, target(part));
+            let (options, target) = (options.boxed(), target(part));
+            match self.sequence.is_active {
+                true => self.send(Outgoing {
+                    group: Some(partition),
+                    routed,
+                    call,
+                    options,
+                    deadline,
+                    ordered,
+                    is_whole,
+                    target,
+                }),
+                false => self.node.submit((partition, routed), call, options, deadline, ordered, target),
+            }
         }
     }
 

@@ -13,10 +13,11 @@ use consort_resp::Value;
 
 use super::last_write::WaitTarget;
 use super::{COMMAND_OVERHEAD_BYTES, Deferred, Dispatch, Host};
-use crate::blocking::unless;
+
 use crate::bug::Bug;
 use crate::client::Client;
 use crate::node::Node;
+use crate::node::unless;
 use crate::replies::{Finisher, ReplyStyle, SharedPipeline};
 use crate::tracking::LocalReplicas;
 

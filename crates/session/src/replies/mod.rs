@@ -13,6 +13,7 @@
 mod held;
 mod output;
 pub mod partial;
+mod repeat;
 mod scan;
 
 use std::borrow::Cow;
@@ -33,6 +34,7 @@ use consort_resp::{ErrorCode, Protocol, Value};
 
 use self::output::Output;
 use self::partial::join;
+pub(crate) use self::repeat::Repeatable;
 pub use self::scan::ScanProgress;
 use crate::bug::Bug;
 use crate::publish::{DeferredPublish, Publisher, TransactionPublishes};
@@ -204,6 +206,13 @@ pub struct Pipeline<S: Sink> {
     /// Nothing more is sent, and the connection ends.
     is_disconnected: bool,
     pub(crate) planted: Option<Bug>,
+    pub(crate) repeatable: Option<Box<Repeatable>>,
+    /// A script needed other groups after later commands had overtaken it.
+    pub(crate) has_missed_repeat: bool,
+    /// Whether requests wait for earlier replies, each of which must then wake the connection.
+    pub(crate) has_queued: bool,
+    /// Whether the latest request was refused, or has an unknown outcome.
+    pub(crate) has_failed_last: bool,
 }
 
 impl<S: Sink> Default for Pipeline<S> {
@@ -236,6 +245,10 @@ impl<S: Sink> Default for Pipeline<S> {
             disconnects_on_failover: false,
             is_disconnected: false,
             planted: None,
+            repeatable: None,
+            has_missed_repeat: false,
+            has_queued: false,
+            has_failed_last: false,
         }
     }
 }
@@ -438,6 +451,12 @@ impl<S: Sink> Pipeline<S> {
 
     /// Returns the outcome, and whether the queue advanced.
     fn take_reply(&mut self, slot: ReplySlot, part: u32, reply: Reply) -> (Outcome, bool) {
+        self.has_failed_last = !matches!(reply, Reply::Done(_));
+        if (self.has_failed_last || self.has_queued || self.repeatable.is_some())
+            && self.will_repeat(slot, &reply)
+        {
+            return (Outcome::Refused, false);
+        }
         let (mut value, outcome) = reply_value(reply);
         if slot < self.first {
             return (outcome, false);

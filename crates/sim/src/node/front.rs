@@ -17,6 +17,7 @@ use consort_replication::{Event, Placement, Reply, Request, Shard};
 use consort_resp::{ErrorCode, Limits, RequestDecoder, peek_request};
 use consort_session::bug::Bug;
 use consort_session::client::Client;
+use consort_session::coordinator::finish_orphan;
 use consort_session::dispatch;
 use consort_session::dispatch::{Dispatch, Host, Progress};
 use consort_session::node::{Node, Routed};
@@ -37,7 +38,7 @@ const OVERDUE: Duration = Duration::from_secs(2);
 pub struct Frontend {
     worker: Rc<Worker>,
     connections: BTreeMap<u64, Connection>,
-    /// Blocking commands and `WAIT`.
+    /// Blocking commands, `WAIT` and transactions across groups.
     tasks: Vec<Task<'static>>,
 }
 
@@ -100,6 +101,12 @@ impl Frontend {
             connection,
             Connection { decoder, input: BytesMut::new(), pipeline, dispatch, is_new: true, reads_in_place },
         );
+    }
+
+    pub fn order_pipelines(&mut self, connection: u64) {
+        self.connections.entry(connection).and_modify(|open| {
+            (open.dispatch.host.orders_pipelines, open.reads_in_place) = (true, connection.is_multiple_of(2));
+        });
     }
 
     pub fn resume(&mut self, connection: u64, token: SessionToken) {
@@ -195,7 +202,15 @@ impl Frontend {
         self.worker.push(self.worker.tracking().on_placement(&before, placement));
     }
 
+    pub fn set_cluster_time(&self, now: Now) {
+        self.worker.cluster_now.set(now);
+    }
+
     pub fn on_event(&self, event: &Event) {
+        if let Event::Orphan(orphan) = event {
+            self.worker.spawn(finish_orphan(self.worker.clone(), (**orphan).clone()));
+            self.worker.wake_at.set(self.worker.now.get());
+        }
         self.worker.push(self.worker.tracking().on_event(event, |author| self.worker.client_of(author)));
     }
 

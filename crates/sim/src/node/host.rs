@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use consort_data::Command;
 use consort_data::database::Selection;
+use consort_replication::Placement;
 use consort_replication::model::consistency::Consistency;
 use consort_resp::{Limits, Protocol, Value};
 use consort_session::dispatch::{Admission, Diagnostics, Dispatch, Host, Scripts};
@@ -27,6 +28,7 @@ pub struct SimHost {
     database: u16,
     /// Whether the client ignores `CLIENT CONSISTENCY`.
     is_plain: bool,
+    pub orders_pipelines: bool,
     /// The counters to increment.
     pub counted: Vec<&'static str>,
 }
@@ -41,6 +43,7 @@ impl SimHost {
             consistency: None,
             database: 0,
             is_plain,
+            orders_pipelines: false,
             counted: Vec::new(),
         }
     }
@@ -91,6 +94,10 @@ impl Host for SimHost {
 
     fn consistency(&self) -> Option<Consistency> {
         self.consistency
+    }
+
+    fn orders_pipelines(&self, placement: &Placement) -> bool {
+        self.orders_pipelines || placement.was_founded_small
     }
 
     fn database(&self) -> u16 {

@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Poll;
 use std::time::Duration;
 
-use consort_core::{NodeId, PartitionId, Time};
+use consort_core::{NodeId, Now, PartitionId, Time};
 use consort_raft::group::Acknowledgement;
 use consort_replication::contract::options::Options;
 use consort_replication::contract::status::PartitionStatus;
@@ -36,6 +36,8 @@ pub struct Worker {
     id: NodeId,
     incarnation: u64,
     pub now: Cell<Time>,
+    /// The last reading of the shard.
+    pub cluster_now: Cell<Now>,
     /// The earliest end of a task's sleep.
     pub wake_at: Cell<Time>,
     pub placement: RefCell<Arc<Placement>>,
@@ -67,6 +69,7 @@ impl Worker {
             id: options.node,
             incarnation: options.incarnation,
             now: Cell::default(),
+            cluster_now: Cell::default(),
             wake_at: Cell::new(Time::NEVER),
             placement: RefCell::new(placement),
             statuses: RefCell::default(),
@@ -149,6 +152,11 @@ impl Node for Worker {
 
     fn now_ms(&self) -> u64 {
         self.now.get().since(Time::default()).as_millis() as u64
+    }
+
+    fn cluster_ms(&self) -> u64 {
+        let known = self.cluster_now.get();
+        known.wall_ms + self.now.get().since(known.time).as_millis() as u64
     }
 
     fn request_timeout_ms(&self) -> u64 {

@@ -9,6 +9,7 @@ mod pipelines;
 mod queues;
 mod receivers;
 mod scripts;
+pub mod transactions;
 mod turns;
 mod waits;
 
@@ -35,6 +36,8 @@ pub enum Program {
     /// Keys move only between ordered keyspaces.
     Feed,
     MergedFeed,
+    /// Keys move only between `raft` keyspaces.
+    Transactions,
 }
 
 pub type Checked = Result<(), Violation>;
@@ -66,6 +69,7 @@ impl Program {
             }
             Program::Pipelines => pipelines::run(&io).await,
             Program::Feed | Program::MergedFeed => feed::run(&io, self == Program::MergedFeed).await,
+            Program::Transactions => transactions::run(&io).await,
             Program::Caches => caches::run(&io).await,
         }
     }

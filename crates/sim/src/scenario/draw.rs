@@ -268,6 +268,8 @@ consort_core::enum_with_all! {
         Pipelines,
         /// A change feed through failovers, splits and keyspace moves.
         Feeds,
+        /// Transactions and pipelines across groups, through failovers, splits, keyspace moves and backups.
+        Transactions,
     }
 }
 
@@ -359,6 +361,7 @@ impl Scenario {
             Focus::Streams => scenario = Scenario::draw_with_program(Program::StreamQueue, random),
             Focus::Wait => scenario = Scenario::draw_with_program(Program::Waits, random),
             Focus::PubSub => scenario = Scenario::draw_with_program(Program::Channels, random),
+            Focus::Transactions => scenario = Scenario::draw_with_transactions(random),
             Focus::Feeds => scenario = Scenario::draw_with_feed(random),
             Focus::Pipelines => scenario = Scenario::draw_with_program(Program::Pipelines, random),
             Focus::Tracking => scenario = Scenario::draw_with_program(Program::Caches, random),

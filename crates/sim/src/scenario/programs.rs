@@ -23,6 +23,31 @@ impl Scenario {
         Scenario { program: Some(program), clients: 1, ..scenario }
     }
 
+    pub(super) fn draw_with_transactions(random: &mut Random) -> Scenario {
+        use Focus::{Backups, Elections, Keyspaces, Moves, Partial, Pauses, Splits};
+        let base = *random.pick(&[
+            Backups, Elections, Elections, Keyspaces, Keyspaces, Moves, Partial, Pauses, Splits, Splits,
+        ]);
+        let is_suited = |drawn: &Scenario| {
+            drawn.acknowledgement.is_none() && !drawn.merged && (drawn.partitions > 1 || base == Splits)
+        };
+        let mut scenario = std::iter::repeat_with(|| Scenario::draw_focused(base, random))
+            .find(is_suited)
+            .expect("it is endless");
+        // A forced recovery may lose a part of a transaction.
+        scenario.faults.retain(|planned| planned.fault != Fault::LoseQuorum);
+        if matches!(base, Elections | Pauses) && random.chance(200) {
+            scenario.remove_faults();
+        }
+        Scenario { program: Some(Program::Transactions), ..scenario }
+    }
+
+    fn remove_faults(&mut self) {
+        self.faults.clear();
+        self.network = Profile::reliable();
+        self.sync_time = vec![(50_000, 2 * MILLISECOND); self.nodes];
+    }
+
     pub(super) fn draw_with_program(program: Program, random: &mut Random) -> Scenario {
         use Focus::{Elections, Leaderless, Merged, Moves, Pauses, Primary, Relaxed, Splits};
         let bases = match program {
@@ -38,9 +63,7 @@ impl Scenario {
             scenario.acknowledgement = Some(Acknowledgement::Sync);
         }
         if random.chance(250) {
-            scenario.faults.clear();
-            scenario.network = Profile::reliable();
-            scenario.sync_time = vec![(50_000, 2 * MILLISECOND); scenario.nodes];
+            scenario.remove_faults();
         } else if matches!(program, Program::Waits | Program::Caches) && random.chance(400) {
             // Cuts that outlast a failover, in which an `async` primary loses writes, or the limit on stale
             // caches.

@@ -24,6 +24,7 @@ use super::stages::Stage;
 use super::{Event, World};
 use crate::clock::{MILLISECOND, SECOND, TrueTime};
 use crate::oracle::Violation;
+use crate::program::transactions::TWINS;
 use crate::random::Random;
 use crate::scenario::Resumption;
 
@@ -338,8 +339,13 @@ impl World {
                 });
             }
             if let Some(cut) = stream.replay.cut() {
-                let keys = stream.replay.items().map_err(|error| violation(error.0))?.count();
-                self.counters.add_many("backup.keys", keys as u64);
+                let items = Vec::from_iter(stream.replay.items().map_err(|error| violation(error.0))?);
+                self.counters.add_many("backup.keys", items.len() as u64);
+                let [one, other] =
+                    TWINS.map(|key| items.iter().find(|item| item.key == key).map(|item| &item.value));
+                if one != other {
+                    return Err(violation(format!("the cut has half a transaction: {one:?} and {other:?}")));
+                }
                 self.check_cut(cut, &stream.named[&cut.groups[0].1.time_ms])?;
             }
             self.schedule_backup_turn(self.at + 1);

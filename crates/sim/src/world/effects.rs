@@ -29,6 +29,9 @@ impl World {
         if let Some(process) = &self.nodes[node].process {
             process.frontend.on_event(&event);
         }
+        if matches!(event, ShardEvent::Orphan(_)) {
+            self.follow_frontend(node, Vec::new());
+        }
         if self.disaster.has_struck() && self.on_event_after_loss(node, &event)? {
             return Ok(());
         }
@@ -171,6 +174,7 @@ impl World {
             }
             ShardEvent::ControllerProposed(_) => self.counters.add("catalogue.steered"),
             // These concern only the frontend.
+            ShardEvent::Orphan(_) => self.counters.add("transaction.orphans"),
             ShardEvent::KeyspaceEvents(_) | ShardEvent::Changed(..) | ShardEvent::UnseenWrite(_) => {}
             ShardEvent::Opened { partition } => {
                 self.counters.add("catalogue.opened");

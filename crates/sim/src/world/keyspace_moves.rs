@@ -54,9 +54,14 @@ impl KeyspaceMoves {
     }
 }
 
-fn draw_policy(is_ordered: bool, random: &mut Random) -> Policy {
+fn draw_policy(program: Option<Program>, random: &mut Random) -> Policy {
     let (number, conflict, groups) = (0, Conflict::Lww, *random.pick(&[0, 0, 1, 1, 2, 3]));
-    match random.below(if is_ordered { 5 } else { 8 }) {
+    let kinds = match program {
+        Some(Program::Transactions) => 1,
+        Some(Program::Feed) => 5,
+        _ => 8,
+    };
+    match random.below(kinds) {
         0 if groups > 0 => Policy::RaftGroups { number, options: RaftGroups { groups, replicas: 0 } },
         0..3 => Policy::Raft,
         3..5 => {
@@ -84,7 +89,7 @@ fn draw_policy(is_ordered: bool, random: &mut Random) -> Policy {
 fn draw_order(catalogue: &Catalogue, program: Option<Program>, random: &mut Random) -> Change {
     let prefix = PREFIXES[usize::from(random.chance(300))];
     let is_dropped = catalogue.keyspaces.contains_key(prefix.as_bytes()) && random.chance(250);
-    let policy = (!is_dropped).then(|| draw_policy(program == Some(Program::Feed), random));
+    let policy = (!is_dropped).then(|| draw_policy(program, random));
     Change::KeyspaceMove(Box::new(MoveChange::Order(MoveOrder {
         prefix: prefix.into(),
         policy,

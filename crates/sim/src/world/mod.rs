@@ -258,6 +258,8 @@ pub struct World {
     feeds: feeds::Feeds,
     moving_clients: moving_clients::MovingClients,
     program: Option<program::RunningProgram>,
+    /// The pending timers of the program (`None`) and of the frontends.
+    timers: BTreeSet<(TrueTime, Option<usize>)>,
     upgrade: upgrade::Upgrade,
     disaster: recovery::Disaster,
     memory: memory::Memory,
@@ -347,6 +349,7 @@ impl World {
             long_moves: Default::default(),
             moving_clients: moving_clients::MovingClients::new(scenario.chance),
             program: program::RunningProgram::of(&scenario),
+            timers: BTreeSet::new(),
             upgrade: upgrade::Upgrade::default(),
             disaster: recovery::Disaster::default(),
             memory: memory::Memory::default(),

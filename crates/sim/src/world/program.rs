@@ -1,8 +1,7 @@
-//! Connects the scenario's [program](crate::program) to the nodes, and gives their frontends the timers and
-//! the published messages that only programs need.
+//! Connects the scenario's [program](crate::program) to the nodes, and gives their frontends timers and
+//! published messages.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::task::Poll;
 
@@ -51,8 +50,6 @@ pub(super) struct RunningProgram {
     /// `None` once it has ended.
     task: Option<Task<'static, Checked>>,
     io: Rc<Io>,
-    /// The pending timers of the program (`None`) and of the frontends.
-    timers: BTreeSet<(TrueTime, Option<usize>)>,
 }
 
 impl RunningProgram {
@@ -60,11 +57,7 @@ impl RunningProgram {
         let is_calm = scenario.faults.is_empty() && scenario.network == Profile::reliable();
         let random = RefCell::new(Random::for_stream(scenario.chance, STREAM));
         let io = Rc::new(Io { is_calm, random, shared: RefCell::default() });
-        Some(RunningProgram {
-            task: Some(Task::new(scenario.program?.run(io.clone()))),
-            io,
-            timers: BTreeSet::new(),
-        })
+        Some(RunningProgram { task: Some(Task::new(scenario.program?.run(io.clone()))), io })
     }
 }
 
@@ -78,7 +71,7 @@ impl World {
     }
 
     fn set_program_timer(&mut self, at: TrueTime, node: Option<usize>) {
-        let Some(RunningProgram { timers, .. }) = &mut self.program else { return };
+        let timers = &mut self.timers;
         timers.retain(|(due, _)| *due > self.at);
         if at != TrueTime::MAX && !timers.iter().any(|(due, owner)| *owner == node && *due <= at) {
             timers.insert((at, node));
@@ -154,6 +147,9 @@ impl World {
             if let (None, Some(process)) = (open.generation, &mut target.process) {
                 let reads_in_place = self.scenario.program == Some(Program::Pipelines);
                 process.frontend.connect(connection, false, false, reads_in_place);
+                if self.scenario.program == Some(Program::Transactions) {
+                    process.frontend.order_pipelines(connection);
+                }
             }
             let (generation, id) = (*open.generation.get_or_insert(target.generation), target.id.0);
             if bytes.is_empty() {
@@ -193,7 +189,8 @@ impl World {
                 );
             }
         }
-        if let (Some(_), Some(process)) = (&self.program, &self.nodes[from].process) {
+        if let Some(process) = &self.nodes[from].process {
+            process.frontend.set_cluster_time(process.shard.cluster_now());
             let at = self.nodes[from].clock.true_at(process.frontend.wake_at(), self.at + BATCH_GAP);
             self.set_program_timer(at, Some(from));
         }

@@ -145,6 +145,7 @@ fn detects_every_bug_of_a_session() {
             MissedSubscriptionsIgnored => (Focus::PubSub, "receivers", 3),
             InvalidationOvertakesReply => (Focus::Tracking, "tracking", 1),
             InvalidationAwaitsPipeline => (Focus::Tracking, "own write", 1),
+            PipelineOvertakesAcrossGroups => (Focus::Transactions, "transactions", 1),
             OlderReadIndexAccepted => (Focus::Pipelines, "pipelined read", 2),
             ReadIndexOutlivesPipeline => (Focus::Pipelines, "pipelined read", 5),
             UnobservedKeysKept => (Focus::Tracking, "tracking", 4),

@@ -241,6 +241,7 @@ fn programs_block_wait_subscribe_and_cache_under_faults() {
     for (focus, expected) in [
         (Focus::Blocking, &["check.turns", "jobs.acknowledged", "jobs.timed_out", "jobs.never_received"][..]),
         (Focus::Streams, &["jobs.acknowledged", "jobs.timed_out", "jobs.tailed"]),
+        (Focus::Transactions, &["check.transactions", "transaction.orphans"]),
         (Focus::Pipelines, &["check.pipelined_reads", "client.shared_read_index"]),
         (Focus::Feeds, &["check.feed_replayed", "feed.initial", "feed.expired", "feed.flushed"]),
         (Focus::Wait, &["check.waited_writes", "wait.enough", "wait.too_few"]),

@@ -47,6 +47,7 @@ const WAITER: u8 = 50;
 const WAIT_LIST: u8 = 51;
 const SCRIPTS: u8 = 52;
 const FEED: u8 = 61;
+const CROSS_GROUP: u8 = 62;
 
 /// The most common reply, which needs no allocation in either direction.
 const ENCODED_OK: &[u8] = b"+OK\r\n";
@@ -102,6 +103,10 @@ pub(crate) fn encode_call(call: &Call, options: &RequestOptions) -> Bytes {
         }
         Call::Admin(Admin::Feed(request)) => {
             out.put_u8(FEED);
+            put_string(&feed::encode(request), &mut out);
+        }
+        Call::Admin(Admin::Transaction(request)) => {
+            out.put_u8(CROSS_GROUP);
             put_string(&feed::encode(request), &mut out);
         }
         Call::Admin(Admin::Tap(request)) => {
@@ -182,6 +187,7 @@ pub(crate) fn decode_call(mut bytes: Bytes) -> Option<(Call, RequestOptions)> {
         TRANSFER => Call::Admin(Admin::Transfer { to: get_node(&mut bytes)? }),
         SESSION_POSITION => Call::Admin(Admin::SessionPosition),
         EXPORT => Call::Admin(Admin::Export(Box::new(ExportRequest::decode(&get_string(&mut bytes)?)?))),
+        CROSS_GROUP => Call::Admin(Admin::Transaction(feed::decode(&get_string(&mut bytes)?)?)),
         FEED => Call::Admin(Admin::Feed(feed::decode(&get_string(&mut bytes)?)?)),
         MOVE => Call::Admin(Admin::Move(Box::new(MoveRequest::decode(&get_string(&mut bytes)?)?))),
         TAP => Call::Admin(Admin::Tap(Box::new(TapRequest::decode(&get_string(&mut bytes)?)?))),
@@ -284,7 +290,7 @@ fn put_options(options: &RequestOptions, out: &mut BytesMut) {
 pub(super) fn options_since(call: &Bytes) -> Version {
     let mut rest = call.clone();
     let options = get_options(&mut rest).unwrap_or_default();
-    if options.waiter.is_some() || matches!(rest.first(), Some(&(WAIT_LIST | SCRIPTS | FEED))) {
+    if options.waiter.is_some() || matches!(rest.first(), Some(&(WAIT_LIST | SCRIPTS | FEED | CROSS_GROUP))) {
         Version::V3
     } else if options.author.is_some() || options.term.is_some() || options.is_coalesced {
         Version::V2
@@ -406,7 +412,7 @@ fn get_strings(bytes: &mut Bytes) -> Option<Vec<Bytes>> {
 /// Encodes a value as RESP3, which preserves all but three variants. No reply is a push, so those are encoded
 /// as pushes: `Pairs` as its members, `Keyed` as a null followed by its members, and `NullArray` as an empty
 /// push.
-pub(crate) fn encode_value(value: &Value) -> Bytes {
+pub fn encode_value(value: &Value) -> Bytes {
     if *value == Value::OK {
         return Bytes::from_static(ENCODED_OK);
     }

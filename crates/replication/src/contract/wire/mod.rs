@@ -22,6 +22,7 @@ use consort_core::{NodeId, PartitionId};
 use consort_raft::group::{Acknowledgement, Reconfiguration, ReconfigurationRequest};
 use fields::{Reader, put_bytes, put_cursor, put_number, put_option};
 
+pub use self::call::encode_value;
 use crate::model::cross_slot::CrossSlotUses;
 use crate::model::fitness::{Cause, Condition};
 use crate::model::memory::MemoryUsage;

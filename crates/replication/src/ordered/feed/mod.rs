@@ -43,6 +43,14 @@ pub(super) struct Feeds {
     requests: Requests,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FeedRoom {
+    /// A full feed may refuse the write.
+    Checked,
+    /// The write was checked when its transaction was prepared.
+    Reserved,
+}
+
 /// The state of one term's leader.
 #[derive(Debug, Default)]
 struct Leading {
@@ -142,6 +150,7 @@ impl Replica {
         placement.feed_target(feed) == self.partition
             && ((first, last) == (0, SLOTS - 1) || (first..=last).contains(&key_slot(&feed.target)))
             && !self.splits.gives_away(&feed.target)
+            && !self.transactions.is_locked(&feed.target)
     }
 
     /// The stream, if entries can go there without overtaking others. A split's child follows its parent.
@@ -189,7 +198,7 @@ impl Replica {
     pub(super) fn add_feed_entries(
         &mut self,
         prepared: &mut Prepared,
-        is_atomic: bool,
+        (is_atomic, room): (bool, FeedRoom),
         now: Now,
         placement: &Placement,
     ) -> Result<(), Refusal> {
@@ -217,6 +226,7 @@ impl Replica {
             let mut backlog = Backlog::open(&capture.backlog, &view);
             let times_full = self.add_batch(&mut out, (feed, &mut backlog), &batch, &view, placement);
             // Only removals end by themselves: `EXPIRE` or `RENAME` can be repeated for ever.
+            let times_full = if room == FeedRoom::Reserved { 0 } else { times_full };
             if (times_full > 0 && prepared.grows) || (times_full > 1 && !only_removes(mutation, capture)) {
                 return Err(full_feed(&feed.target));
             }
@@ -250,7 +260,8 @@ impl Replica {
             feed_entries,
             ..Prepared::reply_only(consort_resp::Value::Null)
         };
-        self.add_feed_entries(&mut prepared, false, now, placement).expect("a deletion is never refused");
+        self.add_feed_entries(&mut prepared, (false, FeedRoom::Checked), now, placement)
+            .expect("a deletion is never refused");
         prepared.mutation.expect("it has one")
     }
 

@@ -1,6 +1,7 @@
 //! The writes that a leader makes for its feeds by itself, one log entry at a time.
 
 use consort_core::Now;
+use consort_data::cross_group::records;
 use consort_data::feed::backlog::{self, Backlog};
 use consort_data::feed::stream::FeedStream;
 use consort_data::feed::{Capture, values};
@@ -50,7 +51,10 @@ impl Replica {
         }
         let (view, mut out) = (self.feed_view(now), MutationBuilder::new());
         if !leading.is_tidy && view.table.counts_in(database::ALL).keys > 0 {
-            let stored = view.table.keys_in_slot(database::ALL, self.state.slots().0);
+            let stored = view
+                .table
+                .keys_in_slot(database::ALL, self.state.slots().0)
+                .filter(|key| !records::is_key(key));
             let stopped =
                 stored.filter(|key| placement.feeds.iter().all(|feed| !backlog::belongs_to(key, feed.id)));
             stopped.for_each(|key| out.push(&Operation::Delete { key }));

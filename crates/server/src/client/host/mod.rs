@@ -224,6 +224,13 @@ impl Host for ServerHost {
         Bytes::copy_from_slice(&hash.finalize())
     }
 
+    fn orders_pipelines(&self, placement: &Placement) -> bool {
+        let config = &self.context().config;
+        let is_one_redis =
+            (placement.was_founded_small && !self.session.cluster_aware) || config.is_standalone;
+        config.ordered_pipelines.unwrap_or(is_one_redis) && !self.is_import()
+    }
+
     fn redirects(&self) -> bool {
         match self.context().settings.redirect() {
             Redirect::Never => false,

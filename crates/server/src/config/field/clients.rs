@@ -45,6 +45,24 @@ pub(super) const PROTOCOL: &[Field] = &[
         secret: false,
     },
     Field {
+        path: "ordered_pipelines",
+        about: "Whether a connection's pipelined commands take effect in order across raft groups, and not only \
+                within each. auto: yes in standalone mode, and for clients that are not cluster-aware if the \
+                cluster was founded with one partition by default.",
+        accepts: Accepts::Other("auto, yes or no"),
+        set: |draft, text| {
+            let is_auto = consort_parse::word(text) == "auto";
+            put(
+                &mut draft.config.ordered_pipelines,
+                if is_auto { None } else { Some(consort_parse::boolean(text)?) },
+            )
+        },
+        get: |config| {
+            quoted(config.ordered_pipelines.map_or("auto", |is_on| if is_on { "yes" } else { "no" }))
+        },
+        secret: false,
+    },
+    Field {
         path: "scan_scope",
         about: "Which keys DBSIZE, KEYS and SCAN cover. cluster: all keys, for clients that ask one node. \
                 node: the node's share, as in Redis Cluster, for clients that ask every primary and \

@@ -29,6 +29,7 @@ pub fn record(event: &Event, context: &Context, catalogue: Option<&Catalogue>) -
         | Event::EvictionProposed { .. }
         | Event::KeyspaceEvents(_)
         | Event::UnseenWrite(_)
+        | Event::Orphan(_)
         | Event::Changed(..) => false,
         Event::Lost { partition, entries } => {
             stats.lost_writes.add(*entries);

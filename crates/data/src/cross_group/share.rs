@@ -1,0 +1,218 @@
+//! One group's part of a transaction: writes that only the transaction's own steps see until it commits.
+
+use bytes::Bytes;
+use consort_core::Watch;
+use consort_resp::Value;
+use serde::{Deserialize, Serialize};
+
+use super::trace::StepReply;
+use crate::commands::listing;
+use crate::context::{Context, Outcome};
+use crate::counts::Counts;
+use crate::load::Loader;
+use crate::mutation::{MAX_BYTES, Mutation, MutationBuilder};
+use crate::registry::{Command, Spread};
+use crate::reply_memory::memory_of;
+use crate::stamp::Stamp;
+use crate::transaction::{Prepared, counts_of};
+use crate::view::{Found, Pending, View};
+use crate::{database, errors, events, moving};
+
+/// A longer argument is no option, so events do not depend on it.
+const MAX_OPTION_BYTES: usize = 16;
+
+/// A peer format since cluster version 3.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum Step {
+    Run(Vec<Bytes>),
+    /// Like `Run`, but discards the command's changes.
+    Try(Vec<Bytes>),
+    /// Replies with a mutation that creates the key, or with null.
+    Copy(Bytes),
+    /// A command that has run on copies, and its mutation of this group's keys.
+    Write(Vec<Bytes>, Bytes),
+    /// Replies 1 if the key still has this fingerprint, or else 0.
+    Watch(Bytes, u128),
+}
+
+impl Step {
+    /// The command that the step runs.
+    pub fn arguments(&self) -> Option<&[Bytes]> {
+        match self {
+            Step::Run(arguments) | Step::Try(arguments) => Some(arguments),
+            Step::Copy(_) | Step::Write(..) | Step::Watch(..) => None,
+        }
+    }
+
+    pub fn command(&self) -> Option<(&'static Command, &[Bytes])> {
+        command_of(self.arguments()?).zip(self.arguments())
+    }
+}
+
+/// A step's mutation, and enough of its command to name the events. Stored since cluster version 3.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Change {
+    step: u32,
+    arguments: Vec<Bytes>,
+    mutation: Bytes,
+}
+
+#[derive(Debug, Default)]
+pub struct Share {
+    steps: u32,
+    changes: Vec<Change>,
+    pending: Pending,
+    bytes: usize,
+}
+
+pub(super) fn command_of(arguments: &[Bytes]) -> Option<&'static Command> {
+    let command = Command::lookup(database::command_name(arguments.first()?))?;
+    command.check_arity(arguments).is_ok().then_some(command)
+}
+
+/// Runs a command at the view's time.
+pub(super) fn outcome_of(arguments: &[Bytes], view: &View<'_>, own: Option<&Pending>, seed: u64) -> Outcome {
+    let Some(command) = command_of(arguments) else { return unchanged(errors::SYNTAX) };
+    let listing = listing::handler_of(command.name, arguments).map(|(handler, _)| handler);
+    let Some(handler) = listing.or(command.handler) else { return unchanged(errors::SYNTAX) };
+    let outcome = Context::new(view, own, view.now_ms, seed, command.name).run(handler, arguments);
+    Outcome { counts: counts_of(command, outcome.counts, false), ..outcome }
+}
+
+fn unchanged(reply: Value) -> Outcome {
+    Outcome { reply, mutation: None, expired: Vec::new(), counts: Counts::default() }
+}
+
+impl Share {
+    pub fn changes(&self) -> &[Change] {
+        &self.changes
+    }
+
+    /// Undoes all but the first steps.
+    pub fn keep(&mut self, steps: u32) {
+        self.steps = steps;
+        if self.changes.last().is_some_and(|last| last.step >= steps) {
+            let former = std::mem::replace(self, Share { steps, ..Share::default() });
+            former
+                .changes
+                .into_iter()
+                .filter(|change| change.step < steps)
+                .for_each(|change| self.add(change));
+        }
+    }
+
+    fn add(&mut self, change: Change) {
+        self.pending.record(self.changes.len() as u64, &Mutation(change.mutation.clone()));
+        self.bytes += change.mutation.len();
+        self.changes.push(change);
+    }
+
+    /// The caller holds the locks of these and all earlier steps, and gives every view the same time.
+    pub fn run(
+        &mut self,
+        steps: &[Step],
+        (view, seed): (&View<'_>, u64),
+        is_unchanged: &dyn Fn(&Watch) -> bool,
+    ) -> (Vec<StepReply>, Counts) {
+        let (mut replies, mut counts, mut reply_bytes) = (Vec::new(), Counts::default(), 0);
+        for step in steps {
+            let seed = seed.wrapping_add(self.steps.into());
+            let run = |arguments: &[Bytes]| outcome_of(arguments, view, Some(&self.pending), seed);
+            let lookup;
+            let (arguments, mut outcome): (&[Bytes], _) = match step {
+                _ if reply_bytes > MAX_BYTES => (&[], unchanged(errors::REPLY_TOO_LARGE)),
+                _ if self.bytes > MAX_BYTES => (&[], unchanged(errors::CHANGES_TOO_LARGE)),
+                Step::Run(arguments) => (arguments, run(arguments)),
+                Step::Try(arguments) => (arguments, unchanged(run(arguments).reply)),
+                Step::Copy(key) => {
+                    // The lookup deletes an expired key.
+                    lookup = [Bytes::from_static(b"EXISTS"), key.clone()];
+                    (&lookup, Outcome { reply: self.copy(key, view), ..run(&lookup) })
+                }
+                Step::Write(arguments, mutation) => (arguments, self.load(&Mutation(mutation.clone()), view)),
+                Step::Watch(key, fingerprint) => {
+                    let is_unchanged = is_unchanged(&Watch { key: key.clone(), fingerprint: *fingerprint });
+                    (&[], unchanged(Value::Integer(is_unchanged.into())))
+                }
+            };
+            if outcome.mutation.take_if(|mutation| mutation.check().is_err()).is_some() {
+                outcome.reply = errors::UNDECODABLE_MUTATION;
+            }
+            reply_bytes += memory_of(&outcome.reply);
+            counts += outcome.counts;
+            replies.push(StepReply { value: outcome.reply, has_written: outcome.mutation.is_some() });
+            if let Some(Mutation(mutation)) = outcome.mutation {
+                self.add(Change { step: self.steps, arguments: without_values(arguments), mutation });
+            }
+            self.steps += 1;
+        }
+        (replies, counts)
+    }
+
+    fn copy(&self, key: &[u8], view: &View<'_>) -> Value {
+        match view.find(Some(&self.pending), key).and_then(|found| found.at(view.now_ms)) {
+            None => Value::Null,
+            Some(Found::String(found)) if found.len() > view.max_entry_bytes as u64 => {
+                errors::TOO_LARGE_TO_SEND
+            }
+            Some(Found::Collection(found)) if found.bytes() > view.max_entry_bytes => {
+                errors::TOO_LARGE_TO_SEND
+            }
+            Some(found) => Value::Bulk(moving::copy_value(key, &found, view).0),
+        }
+    }
+
+    fn load(&self, written: &Mutation, view: &View<'_>) -> Outcome {
+        let mut mutation = MutationBuilder::new();
+        let mut loader = Loader::new(view.ahead_ms, false, |operation| mutation.push(operation));
+        let find = |key| view.find(Some(&self.pending), key);
+        match written.operations().try_for_each(|operation| loader.load(operation?, find)) {
+            Ok(()) => Outcome { mutation: mutation.finish(), ..unchanged(Value::OK) },
+            Err(_) => unchanged(errors::UNDECODABLE_MUTATION),
+        }
+    }
+}
+
+/// The mutation has the values already.
+fn without_values(arguments: &[Bytes]) -> Vec<Bytes> {
+    let (names, count) = match command_of(arguments) {
+        Some(command) if matches!(command.spread, Spread::Parts(_)) => (2, 3),
+        Some(command) if command.has_one_key() => (2, usize::MAX),
+        _ => (3, usize::MAX),
+    };
+    let shortened = |(index, word): (usize, &Bytes)| match index < names || word.len() <= MAX_OPTION_BYTES {
+        true => word.clone(),
+        false => Bytes::new(),
+    };
+    arguments.iter().take(count).enumerate().map(shortened).collect()
+}
+
+/// Joins a share's changes into one write, with events and entries for the feeds of `view`. The reply is an
+/// error if a feed cannot describe a change, which the mutation includes all the same.
+pub fn replay(changes: &[Change], view: &View<'_>, stamp: &Stamp) -> Prepared {
+    let (mut prepared, mut whole, mut own) =
+        (Prepared::reply_only(Value::OK), MutationBuilder::new(), Pending::default());
+    for (position, Change { arguments, mutation, .. }) in changes.iter().enumerate() {
+        let Some(command) = command_of(arguments) else { continue };
+        // A flush copies the keys that it spares, and those change without locks.
+        let mutation = match command.name {
+            "flushall" | "flushdb" => outcome_of(arguments, view, Some(&own), 0).mutation,
+            _ => Some(Mutation(mutation.clone())),
+        };
+        let Some(mutation) = mutation else { continue };
+        let (call, views) = ((command, &arguments[..]), (view, Some(&own)));
+        if !view.feeds.is_empty()
+            && let Err(error) = prepared.feed_entries.add_command(call, &mutation, views, view.now_ms)
+        {
+            prepared.reply = error;
+        }
+        prepared.events.extend(events::for_command(call, Some(&mutation), views, stamp.notify, view.now_ms));
+        prepared.grows |= command.may_grow(arguments);
+        prepared.counts.writes += u32::from(!command.is_read());
+        if position + 1 < changes.len() {
+            own.record(position as u64, &mutation);
+        }
+        whole.append(&mutation);
+    }
+    Prepared { mutation: whole.finish(), ..prepared }
+}

@@ -1,0 +1,243 @@
+//! A `raft` group's part in [transactions across groups](crate::model::cross_group).
+//!
+//! The leader keeps each attempt's locks and share in memory, and may drop them until the attempt is
+//! prepared. Intents and decisions are in the table, from which a new leader restores their locks. `requests`
+//! serves coordinators, and `waiting` holds the requests that need locked keys.
+
+mod intent;
+mod locks;
+mod requests;
+mod waiting;
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use consort_core::{Now, PartitionId, Time, planted};
+use consort_data::cross_group::records::{self, Records};
+use consort_data::cross_group::{LockSet, Share, lock_of};
+use consort_data::{MutationBuilder, View, database};
+use consort_raft::Bug;
+
+use self::intent::Intent;
+use self::locks::Locks;
+use self::waiting::Waiting;
+use super::Replica;
+use crate::contract::event::Event;
+use crate::contract::outbox::Outbox;
+use crate::model::cross_group::{AttemptId, Orphan};
+use crate::model::feed::{decode, encode};
+
+const UPKEEP_INTERVAL: Duration = Duration::from_millis(50);
+const ORPHAN_INTERVAL: Duration = Duration::from_millis(500);
+/// How long after its hold an attempt is kept that nobody waits for.
+const MAX_SILENCE: Duration = Duration::from_secs(30);
+/// How long after a split or a move has asked for it nothing new is prepared.
+const DRAIN_PERIOD: Duration = Duration::from_millis(300);
+
+#[derive(Debug, Default)]
+pub(super) struct Transactions {
+    attempts: BTreeMap<AttemptId, Attempt>,
+    locks: Locks,
+    pub waiting: Waiting,
+    /// With the other groups, and the time from which the decision counts as an orphan.
+    decisions: BTreeMap<AttemptId, (Vec<PartitionId>, Time)>,
+    /// The names of the decisions that are no longer needed.
+    forgotten: Vec<Bytes>,
+    /// The group's first slot, and the keys of its intents and decisions.
+    keys: Option<(u16, [Bytes; 2])>,
+    /// The index of the last resolution, which has released its locks before it is applied.
+    pub resolved_index: u64,
+    drains_until: Time,
+    upkeep_at: Time,
+    pub script: ScriptKeys,
+}
+
+#[derive(Debug)]
+struct Attempt {
+    share: Share,
+    time_ms: u64,
+    hold: Duration,
+    /// From this time on its coordinator counts as silent.
+    due_at: Time,
+    /// Set once the intent is proposed.
+    home: Option<PartitionId>,
+    /// The last pending write that its steps have seen.
+    seen_index: u64,
+}
+
+/// What the scripts of an ordinary request have accessed.
+#[derive(Debug, Default)]
+pub(super) struct ScriptKeys {
+    /// Collected only while keys are locked.
+    pub locks: RefCell<LockSet>,
+    pub needs_other_groups: Cell<bool>,
+}
+
+impl Transactions {
+    #[inline]
+    pub fn has_locks(&self) -> bool {
+        !self.attempts.is_empty()
+    }
+
+    pub fn is_locked(&self, key: &[u8]) -> bool {
+        let locks = || LockSet { keys: vec![(lock_of(key), true)], is_whole: false };
+        self.has_locks() && self.locks.conflicts(&locks()).next().is_some()
+    }
+
+    pub fn is_all_locked(&self) -> bool {
+        self.locks.has_whole()
+    }
+
+    pub fn has_intents(&self) -> bool {
+        self.attempts.values().any(|attempt| attempt.home.is_some())
+    }
+
+    #[inline]
+    pub fn record_keys(&self) -> &[Bytes] {
+        self.keys.as_ref().map_or(&[], |(_, keys)| keys)
+    }
+
+    #[inline]
+    pub fn wake_at(&self) -> Time {
+        match self.attempts.is_empty() && self.decisions.is_empty() && self.forgotten.is_empty() {
+            _ if self.waiting.is_due => Time::default(),
+            true => Time::NEVER,
+            false => self.upkeep_at,
+        }
+    }
+
+    fn release(&mut self, id: AttemptId) -> Option<Attempt> {
+        self.locks.remove(id);
+        self.waiting.wake();
+        self.attempts.remove(&id)
+    }
+
+    /// The caller takes the waiting requests.
+    pub fn step_down(&mut self) {
+        self.waiting.wake();
+        let (keys, waiting) = (self.keys.take(), std::mem::take(&mut self.waiting));
+        *self = Transactions { keys, waiting, ..Transactions::default() };
+    }
+}
+
+impl Replica {
+    /// The keys of the intents and of the decisions.
+    fn record_keys(&mut self) -> [Bytes; 2] {
+        let (slot, keys) = (self.state.first_slot(), &mut self.transactions.keys);
+        keys.take_if(|(other, _)| *other != slot);
+        keys.get_or_insert_with(|| (slot, records::keys_for(slot))).1.clone()
+    }
+
+    #[inline]
+    fn may_have_records(&self) -> bool {
+        self.state.table().counts_in(database::ALL).keys > 0
+    }
+
+    #[inline]
+    pub(super) fn has_applied_intents(&mut self) -> bool {
+        self.may_have_records() && !planted!(self.options.raft, Bug::ReadIgnoresIntent) && {
+            let [intents, _] = self.record_keys();
+            self.state.table().get(&intents).is_some()
+        }
+    }
+
+    fn pending_view(&self, time_ms: u64) -> View<'_> {
+        View::new(self.state.table(), Some(self.proposals.pending()), time_ms)
+    }
+
+    /// Called when a leader has applied the entries of all earlier terms.
+    pub(super) fn restore_transactions(&mut self, now: Time) {
+        self.transactions.step_down();
+        if !self.may_have_records() {
+            return;
+        }
+        let ([intents, decisions], view) = (self.record_keys(), View::new(self.state.table(), None, 0));
+        let id_of = |name| decode(name).expect("this version can read every record");
+        for (name, value) in Records::open(&intents, &view).all() {
+            let (intent @ Intent { home, time_ms, .. }, _) = Intent::decode(value);
+            let is_unlocked = planted!(self.options.raft, Bug::IntentUnlockedAtFailover);
+            self.transactions
+                .locks
+                .add(id_of(name), &if is_unlocked { LockSet::default() } else { intent.locks() });
+            let (share, hold, home) = (Share::default(), Duration::ZERO, Some(home));
+            let attempt = Attempt { share, time_ms, hold, due_at: now, home, seen_index: 0 };
+            self.transactions.attempts.insert(id_of(name), attempt);
+        }
+        for (name, others) in Records::open(&decisions, &view).all() {
+            let others = decode(others).expect("this version can read every record");
+            // A coordinator that has missed its reply gets time to ask.
+            self.transactions.decisions.insert(id_of(name), (others, now + ORPHAN_INTERVAL));
+        }
+    }
+
+    /// Returns true, and ends all attempts, once no intent is open, so that keys may leave the group. A group
+    /// that will be dropped must have no decisions either.
+    pub(super) fn drain_transactions(&mut self, is_dropped: bool, now: Time) -> bool {
+        let state = &mut self.transactions;
+        if planted!(self.options.raft, Bug::KeysLeaveWithIntent) {
+            return true;
+        }
+        if state.has_intents() || (is_dropped && !state.decisions.is_empty()) {
+            state.drains_until = now + DRAIN_PERIOD;
+            return false;
+        }
+        (state.attempts, state.locks, state.drains_until) = Default::default();
+        state.waiting.wake();
+        true
+    }
+
+    /// Returns true if it may have caused proposals.
+    #[inline]
+    pub(super) fn finish_transactions(&mut self, now: Now, outbox: &mut Outbox) -> bool {
+        if now.time < self.transactions.wake_at() {
+            return false;
+        }
+        if self.transactions.upkeep_at <= now.time {
+            self.transactions.upkeep_at = now.time + UPKEEP_INTERVAL;
+            self.find_orphans(now.time, outbox);
+            self.remove_decisions(now);
+        }
+        self.resume_waiting(now, outbox);
+        true
+    }
+
+    fn find_orphans(&mut self, now: Time, outbox: &mut Outbox) {
+        let (state, group, mut abandoned) = (&mut self.transactions, self.partition, Vec::new());
+        for (&id, attempt) in state.attempts.iter_mut().filter(|(_, attempt)| attempt.due_at <= now) {
+            if let Some(home) = attempt.home {
+                attempt.due_at = now + ORPHAN_INTERVAL;
+                outbox.event(Event::Orphan(Box::new(Orphan::Intent { id, group, home })));
+            } else if attempt.due_at + MAX_SILENCE <= now || state.waiting.awaits(id, state.locks.of(id)) {
+                abandoned.push(id);
+            }
+        }
+        abandoned.into_iter().for_each(|id| drop(state.release(id)));
+        for (&id, (others, due_at)) in state.decisions.iter_mut().filter(|(_, (_, due_at))| *due_at <= now) {
+            *due_at = now + ORPHAN_INTERVAL;
+            outbox.event(Event::Orphan(Box::new(Orphan::Decision {
+                id,
+                home: group,
+                others: others.clone(),
+            })));
+        }
+    }
+
+    fn forget_decision(&mut self, id: AttemptId) {
+        if self.transactions.decisions.remove(&id).is_some() {
+            self.transactions.forgotten.push(encode(&id));
+        }
+    }
+
+    fn remove_decisions(&mut self, now: Now) {
+        if self.transactions.forgotten.is_empty() || !self.is_serving() || self.must_delay_writes(now) {
+            return;
+        }
+        let ([_, decisions], mut out) = (self.record_keys(), MutationBuilder::new());
+        Records::open(&decisions, &self.pending_view(0)).remove(&mut out, &self.transactions.forgotten);
+        if out.finish().and_then(|removal| self.propose_own(removal, Vec::new(), now)).is_some() {
+            self.transactions.forgotten.clear();
+        }
+    }
+}

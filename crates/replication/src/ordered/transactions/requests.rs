@@ -1,0 +1,340 @@
+//! Serves the requests of coordinators.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use consort_core::{Now, PartitionId, Watch, planted};
+use consort_data::cross_group::records::Records;
+use consort_data::cross_group::{Change, LockSet, Share, Step, replay};
+use consort_data::slot::key_slot;
+use consort_data::{Mutation, MutationBuilder, Prepared, SingleLocation, View};
+use consort_raft::Bug;
+use consort_resp::{ErrorCode, Value};
+
+use super::Attempt;
+use super::intent::Intent;
+use crate::contract::outbox::{Outbox, Work};
+use crate::contract::wire::call::decode_value;
+use crate::model::cross_group::{AttemptId, FinalShare, Run, RunReply, TransactionRequest, Verb};
+use crate::model::feed::{decode, encode};
+use crate::model::memory::must_refuse;
+use crate::model::placement::Placement;
+use crate::model::refusal::Refusal;
+use crate::model::request::{Call, Reply};
+use crate::ordered::Replica;
+use crate::ordered::feed::FeedRoom;
+
+const LOCKS_LOST: Refusal = Refusal::constant(
+    ErrorCode::TryAgain,
+    "the transaction lost its locks to another or in a failover, nothing was done",
+);
+const NOT_NOW: Refusal = Refusal::constant(
+    ErrorCode::TryAgain,
+    "a group of the transaction waits for a split, a move, a backup or eviction, nothing was done",
+);
+/// A coordinator is silent for this many round trips of the other groups.
+const ROUND_TRIPS: u32 = 6;
+
+/// How a request ends.
+enum Outcome {
+    Answer(Value),
+    /// Once leadership is confirmed and this index is applied.
+    Confirm(Value, u64),
+    Wait(LockSet),
+    Propose(Box<Prepared>, Option<Bytes>),
+}
+
+fn followed_by(mutation: Option<Mutation>, add: impl FnOnce(&mut MutationBuilder)) -> Option<Mutation> {
+    let mut out = MutationBuilder::new();
+    mutation.iter().for_each(|mutation| out.append(mutation));
+    add(&mut out);
+    out.finish()
+}
+
+impl Replica {
+    pub(in crate::ordered) fn on_transaction(
+        &mut self,
+        work: Work,
+        TransactionRequest { id, verb }: TransactionRequest,
+        now: Now,
+        outbox: &mut Outbox,
+    ) {
+        if !self.is_serving() {
+            return self.parked.push(work);
+        }
+        self.record_keys();
+        let outcome = match &verb {
+            Verb::Run(_) | Verb::Prepare { .. } | Verb::Commit { .. } if !self.owns_routed(&work, outbox) => {
+                Err(NOT_NOW)
+            }
+            Verb::Run(run) => self.run_steps(id, run, &work.call, now, outbox),
+            Verb::Confirm { releases } => self.confirm_reads(id, *releases),
+            Verb::Prepare { share, home } => self.prepare_intent(id, *share, *home, now, outbox),
+            Verb::Commit { share, others, token } => {
+                self.prepare_decision(id, (*share, others, token), now, outbox)
+            }
+            Verb::Resolve { commits } => self.prepare_resolution(id, *commits, now, outbox),
+            Verb::Status => Ok(self.decide(id)),
+            Verb::Forget => {
+                self.forget_decision(id);
+                Ok(Outcome::Answer(Value::OK))
+            }
+        };
+        match outcome {
+            Err(refusal) => outbox.answers.push((work.requester, Reply::Refused(refusal))),
+            Ok(Outcome::Answer(reply)) => outbox.answers.push((work.requester, Reply::Done(reply))),
+            Ok(Outcome::Wait(locks)) => self.transactions.waiting.insert(id, work, locks),
+            Ok(Outcome::Confirm(reply, index)) => {
+                self.wake_blocked(&work, None, now);
+                self.confirm(work, reply, index, now, outbox);
+            }
+            Ok(Outcome::Propose(prepared, token)) => {
+                let (index, growth) = (self.raft.last_index() + 1, self.growth_of(&prepared));
+                self.propose(work, *prepared, token, self.clock_ms(now), now, outbox);
+                if self.raft.last_index() >= index {
+                    self.record_growth(index, growth, outbox);
+                    self.on_proposed(id, verb, now);
+                }
+            }
+        }
+    }
+
+    fn on_proposed(&mut self, id: AttemptId, verb: Verb, now: Now) {
+        let state = &mut self.transactions;
+        let attempt = state.attempts.get_mut(&id).expect("it has been checked");
+        let due_at = now.time + attempt.hold;
+        match verb {
+            Verb::Prepare { home, .. } => {
+                return (attempt.share, attempt.home, attempt.due_at) =
+                    (Share::default(), Some(home), due_at);
+            }
+            Verb::Commit { others, .. } if others.is_empty() => {}
+            Verb::Commit { others, .. } => drop(state.decisions.insert(id, (others, due_at))),
+            _ => state.resolved_index = self.raft.last_index(),
+        }
+        state.release(id);
+        if planted!(self.options.raft, Bug::DecisionForgottenEarly) {
+            self.forget_decision(id);
+        }
+    }
+
+    /// Whether the coordinator and this leader agree on where keys are.
+    fn owns_routed(&self, work: &Work, outbox: &Outbox) -> bool {
+        let placement = &outbox.locations;
+        self.owns_all_routed(work.partition_count)
+            && placement.get(self.partition).is_some()
+            && work.keyspace_count == placement.keyspaces_numbered
+            && self.seal() <= placement.keyspaces_numbered
+    }
+
+    fn share_view<'v>(&'v self, time_ms: u64, now: Now, placement: &Placement) -> View<'v> {
+        let mut view = self.write_view(time_ms, placement, now);
+        view.locator = &SingleLocation;
+        view
+    }
+
+    fn run_steps(
+        &mut self,
+        id: AttemptId,
+        run: &Run,
+        call: &Call,
+        now: Now,
+        outbox: &mut Outbox,
+    ) -> Result<Outcome, Refusal> {
+        if let Some(reply) =
+            run.token.as_ref().and_then(|token| decode_value(self.state.tokens().reply(token)?))
+        {
+            return Ok(Outcome::Answer(RunReply::Repeated(reply).into_value()));
+        }
+        let known = self.transactions.attempts.get(&id).map(|attempt| attempt.time_ms);
+        let time_ms = known.or(run.is_first.then(|| self.clock_ms(now))).ok_or(LOCKS_LOST)?;
+        let (mut locks, view) = (LockSet::default(), self.pending_view(time_ms));
+        run.steps.iter().for_each(|step| locks.add_step(step, &view));
+        drop(view);
+        if planted!(self.options.raft, Bug::ReadKeysUnlocked) {
+            locks.keys.retain(|(_, is_exclusive)| *is_exclusive);
+        }
+        if self.must_wait(id, call, &locks) {
+            return Ok(Outcome::Wait(locks));
+        }
+        self.transactions.locks.add(id, &locks);
+        self.state.observe(self.clock_ms(now), now.time);
+        let earlier = self.transactions.attempts.remove(&id);
+        let (mut share, seen_before) = earlier.map_or_else(Default::default, |it| (it.share, it.seen_index));
+        share.keep(run.valid_steps);
+        self.record_commands(run.steps.iter().filter_map(Step::command), now);
+
+        let (seed, view) = (self.next_seed(), self.share_view(time_ms, now, &outbox.locations));
+        let is_unchanged = |watch: &Watch| {
+            consort_data::watch::is_unchanged(watch, self.watched.mark(&watch.key, u64::MAX), &view, time_ms)
+        };
+        let (replies, counts) = share.run(&run.steps, (&view, seed), &is_unchanged);
+        drop(view);
+        outbox.count(self.partition, counts);
+        let seen_index = seen_before.max(self.last_pending_write(&run.steps, locks.is_whole));
+        let hold = Duration::from_millis(run.hold_ms.into()) + self.raft.round_trip() * ROUND_TRIPS;
+        let attempt = Attempt { share, time_ms, hold, due_at: now.time + hold, home: None, seen_index };
+        self.transactions.attempts.insert(id, attempt);
+        let mut reply =
+            RunReply::Ran { replies, has_seen_pending: seen_index > self.state.applied() }.into_value();
+        consort_data::reply_memory::admit(&mut reply, false);
+        Ok(Outcome::Answer(reply))
+    }
+
+    fn last_pending_write(&self, steps: &[Step], is_whole: bool) -> u64 {
+        let pending = self.proposals.pending();
+        let of_step = |step: &Step| match (step, step.command()) {
+            (Step::Copy(key) | Step::Watch(key, _), _) => pending.position_of(key),
+            (_, Some((command, arguments))) => match consort_data::route::keys_read(command, arguments) {
+                Some(keys) if !is_whole => {
+                    keys.iter().filter_map(|at| pending.position_of(&arguments[*at])).max()
+                }
+                _ => Some(self.raft.last_index()),
+            },
+            (_, None) => None,
+        };
+        if pending.is_empty() { 0 } else { steps.iter().filter_map(of_step).max().unwrap_or(0) }
+    }
+
+    fn confirm_reads(&mut self, id: AttemptId, releases: bool) -> Result<Outcome, Refusal> {
+        let seen_index = self.transactions.attempts.get(&id).ok_or(LOCKS_LOST)?.seen_index;
+        if releases {
+            self.transactions.release(id);
+        }
+        Ok(Outcome::Confirm(Value::OK, seen_index))
+    }
+
+    /// The share as one write. Makes all checks now, because nothing may refuse a resolution.
+    fn check_share(
+        &mut self,
+        id: AttemptId,
+        share: FinalShare,
+        now: Now,
+        outbox: &mut Outbox,
+    ) -> Result<Prepared, Refusal> {
+        if now.time < self.transactions.drains_until || self.must_delay_writes(now) {
+            return Err(NOT_NOW);
+        }
+        self.transactions.attempts.get_mut(&id).ok_or(LOCKS_LOST)?.share.keep(share.valid_steps);
+        let (stamp, attempt) = (self.stamp(now), &self.transactions.attempts[&id]);
+        let view = self.share_view(attempt.time_ms, now, &outbox.locations);
+        let mut prepared = replay(attempt.share.changes(), &view, &stamp);
+        drop(view);
+        if let Value::Error(text) = &prepared.reply {
+            return Err(Refusal::decode(text));
+        }
+        prepared.declares_growth = prepared.grows && share.begins_by_growing;
+        if let Some(refusal) = self.oom_refusal(outbox)
+            && must_refuse(&prepared, self.memory_pressure(outbox).map(|(_, usage)| usage))
+        {
+            return Err(if self.awaits_eviction(now.time, outbox) { NOT_NOW } else { refusal });
+        }
+        let call = Call::Transaction { commands: Vec::new(), watches: Vec::new() };
+        self.reserve_padding(&call, &prepared, now.time, outbox)?;
+        self.admit(&call, &prepared, now, outbox)?;
+        self.add_feed_entries(&mut prepared, (true, FeedRoom::Checked), now, &outbox.locations)?;
+        Ok(prepared)
+    }
+
+    fn prepare_intent(
+        &mut self,
+        id: AttemptId,
+        share: FinalShare,
+        home: PartitionId,
+        now: Now,
+        outbox: &mut Outbox,
+    ) -> Result<Outcome, Refusal> {
+        self.check_share(id, share, now, outbox)?;
+        let ([intents, _], state) = (self.record_keys(), &self.transactions);
+        let Attempt { share, time_ms, .. } = &state.attempts[&id];
+        let (intent, view) =
+            (Intent::encode(home, *time_ms, state.locks.of(id), share.changes()), self.pending_view(0));
+        let mutation =
+            followed_by(None, |out| Records::open(&intents, &view).insert(out, &encode(&id), &intent));
+        Ok(Outcome::Propose(Box::new(Prepared { mutation, ..Prepared::reply_only(Value::OK) }), None))
+    }
+
+    fn prepare_decision(
+        &mut self,
+        id: AttemptId,
+        (share, others, token): (FinalShare, &[PartitionId], &Option<(Bytes, Bytes)>),
+        now: Now,
+        outbox: &mut Outbox,
+    ) -> Result<Outcome, Refusal> {
+        let (token, reply) = token.clone().unzip();
+        if let Some(token) = &token
+            && (self.state.tokens().reply(token).is_some() || self.proposals.with_token(token).is_some())
+        {
+            return Err(LOCKS_LOST);
+        }
+        let mut prepared = self.check_share(id, share, now, outbox)?;
+        self.check_loaded_keys(prepared.mutation.as_ref());
+        prepared.reply = reply.and_then(|reply| decode_value(&reply)).unwrap_or(Value::OK);
+        if !others.is_empty() {
+            let ([_, decisions], view) = (self.record_keys(), self.pending_view(0));
+            let decide =
+                |out: &mut _| Records::open(&decisions, &view).insert(out, &encode(&id), &encode(&others));
+            prepared.mutation = followed_by(prepared.mutation, decide);
+        }
+        Ok(Outcome::Propose(Box::new(prepared), token))
+    }
+
+    fn prepare_resolution(
+        &mut self,
+        id: AttemptId,
+        commits: bool,
+        now: Now,
+        outbox: &mut Outbox,
+    ) -> Result<Outcome, Refusal> {
+        if let Some(overtaken) = self.transactions.waiting.remove(id) {
+            outbox.answers.push((overtaken.requester, Reply::Refused(LOCKS_LOST)));
+        }
+        if self.transactions.attempts.get(&id).is_none_or(|attempt| attempt.home.is_none()) {
+            self.transactions.release(id);
+            // The decision may be forgotten only once an earlier resolution is committed.
+            return Ok(Outcome::Confirm(Value::Integer(0), self.transactions.resolved_index));
+        }
+        // The log may name a change feed that the local catalogue lacks.
+        if commits && self.seal() > outbox.locations.keyspaces_numbered {
+            return Err(NOT_NOW);
+        }
+        let ([intents, _], stamp, name) = (self.record_keys(), self.stamp(now), encode(&id));
+        let mut prepared = Prepared::reply_only(Value::OK);
+        if commits {
+            let view = self.share_view(self.transactions.attempts[&id].time_ms, now, &outbox.locations);
+            let (_, changes) =
+                Intent::decode(Records::open(&intents, &view).get(&name).expect("it is prepared"));
+            let changes: Vec<Change> = decode(changes).expect("this version can read every intent");
+            prepared = replay(&changes, &view, &stamp);
+        }
+        prepared.mutation = prepared.mutation.and_then(|mutation| self.within_own_slots(mutation));
+        self.check_loaded_keys(prepared.mutation.as_ref());
+        self.add_feed_entries(&mut prepared, (true, FeedRoom::Reserved), now, &outbox.locations)?;
+        let view = self.pending_view(0);
+        let mutation =
+            followed_by(prepared.mutation, |out| Records::open(&intents, &view).remove(out, &[name]));
+        Ok(Outcome::Propose(Box::new(Prepared { reply: Value::Integer(1), mutation, ..prepared }), None))
+    }
+
+    /// A forced recovery splits a group without waiting for its intents.
+    fn within_own_slots(&self, mutation: Mutation) -> Option<Mutation> {
+        let Some((first, last)) = self.state.split().slots else { return Some(mutation) };
+        let is_own = |key: &[u8]| (first..=last).contains(&key_slot(key));
+        let own = mutation.operations().flatten().filter(|operation| operation.key().is_none_or(is_own));
+        followed_by(None, |out| own.for_each(|operation| out.push(&operation)))
+    }
+
+    /// An attempt that has not committed by now is ended. Its first request has come before any intent, so
+    /// it cannot begin again.
+    fn decide(&mut self, id: AttemptId) -> Outcome {
+        if !planted!(self.options.raft, Bug::CommitAfterAbort) {
+            self.transactions.release(id);
+        }
+        let ([_, decisions], view) = (self.record_keys(), self.pending_view(0));
+        let is_stored = Value::Integer(Records::open(&decisions, &view).get(&encode(&id)).is_some().into());
+        match planted!(self.options.raft, Bug::DeposedHomeDecides) {
+            true => Outcome::Answer(is_stored),
+            false => Outcome::Confirm(is_stored, self.raft.last_index()),
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! Requests that need locked keys.
+//!
+//! Conflicts follow wound-wait: a request ends the younger attempts in its way, unless they are prepared, and
+//! waits for the rest. A prepared attempt needs no more locks, so no wait is part of a cycle. An ordinary
+//! request holds no locks, and is as old as its first wait. Later requests of its connection wait behind it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use consort_core::{Now, Time, planted};
+use consort_data::cross_group::LockSet;
+use consort_data::cross_group::records::Records;
+use consort_data::{KeyLocator, View};
+use consort_raft::Bug;
+
+use super::intent::Intent;
+use super::locks::Locks;
+use crate::contract::outbox::{Outbox, Work, is_read};
+use crate::model::cross_group::AttemptId;
+use crate::model::keyspace_move::KEYS_MOVED;
+use crate::model::refusal::Refusal;
+use crate::model::request::{Call, Reply};
+use crate::ordered::Replica;
+
+#[derive(Debug, Default)]
+pub(in crate::ordered) struct Waiting {
+    requests: BTreeMap<AttemptId, (Work, LockSet)>,
+    /// Younger attempts do not overtake these.
+    wanted: Locks,
+    connections: BTreeSet<u64>,
+    /// Whether a request may be able to go on.
+    pub(super) is_due: bool,
+    /// The age of the last ordinary request that began to wait, and of the one being resumed.
+    youngest: AttemptId,
+    resumed: Option<AttemptId>,
+}
+
+impl Waiting {
+    pub fn is_empty(&self) -> bool {
+        self.requests.is_empty()
+    }
+
+    pub fn requests(&self) -> impl Iterator<Item = &Work> {
+        self.requests.values().map(|(work, _)| work)
+    }
+
+    pub fn deadlines(&mut self) -> impl Iterator<Item = &mut Time> {
+        self.requests.values_mut().map(|(work, _)| &mut work.deadline)
+    }
+
+    /// Takes the requests whose deadline is no later than `time`.
+    pub fn take_until(&mut self, time: Time) -> Vec<Work> {
+        let taken = self.requests.extract_if(.., |_, (work, _)| work.deadline <= time);
+        let taken = Vec::from_iter(taken.map(|(_, (work, _))| work));
+        self.is_due |= !taken.is_empty();
+        taken
+    }
+
+    #[inline]
+    pub fn precedes(&self, work: &Work) -> bool {
+        !self.requests.is_empty() && self.connections.contains(&work.connection)
+    }
+
+    pub(super) fn wake(&mut self) {
+        self.is_due |= !self.is_empty();
+    }
+
+    pub(super) fn awaits(&self, owner: AttemptId, locks: &LockSet) -> bool {
+        self.wanted.conflicts(locks).any(|other| other != owner)
+    }
+
+    /// An attempt has one request at a time in each group.
+    pub(super) fn insert(&mut self, id: AttemptId, work: Work, locks: LockSet) {
+        self.wanted.add(id, &locks);
+        self.connections.insert(work.connection);
+        self.requests.insert(id, (work, locks));
+    }
+
+    pub(super) fn remove(&mut self, id: AttemptId) -> Option<Work> {
+        self.wake();
+        self.requests.remove(&id).map(|(work, _)| work)
+    }
+
+    pub fn follow(&mut self, work: Work, now: Now) {
+        let age = self.age(now);
+        self.insert(age, work, LockSet::default());
+    }
+
+    fn age(&mut self, now: Now) -> AttemptId {
+        let (began_ms, number) = match self.is_empty() {
+            true => (now.wall_ms, self.youngest.number + 1),
+            false => (now.wall_ms.max(self.youngest.began_ms), self.youngest.number + 1),
+        };
+        self.resumed.unwrap_or_else(|| {
+            self.youngest = AttemptId { began_ms, node: u64::MAX, connection: u64::MAX, number };
+            self.youngest
+        })
+    }
+}
+
+/// Empty for a lone listing such as `DBSIZE`, which sees each group at another moment anyway.
+fn locks_of(call: &Call, view: &View<'_>) -> LockSet {
+    let mut locks = LockSet::default();
+    call.commands().for_each(|(command, arguments)| locks.add_command(command, arguments, view));
+    call.watched_keys().for_each(|key| locks.add_read(key, view));
+    locks.is_whole &= !(is_read(call) && locks.keys.is_empty());
+    locks
+}
+
+impl Replica {
+    /// Wounds the attempts in the way of a request of this age, and returns whether any remains.
+    pub(super) fn must_wait(&mut self, age: AttemptId, call: &Call, locks: &LockSet) -> bool {
+        let state = &mut self.transactions;
+        let is_prepared = |id: &AttemptId| state.attempts[id].home.is_some();
+        if *locks == LockSet::default() {
+            return false;
+        }
+        // Until an attempt is prepared, it cannot have committed anywhere.
+        if is_read(call) && locks.keys.iter().all(|(_, is_exclusive)| !is_exclusive) {
+            let is_ignored = planted!(self.options.raft, Bug::ReadIgnoresIntent);
+            return !is_ignored && state.locks.conflicts(locks).any(|id| is_prepared(&id));
+        }
+        if matches!(call, Call::Admin(_)) && state.waiting.wanted.conflicts(locks).any(|other| other < age) {
+            return true;
+        }
+        let others = || state.locks.conflicts(locks).filter(|id| *id != age);
+        if others().any(|id| id < age || is_prepared(&id)) {
+            return true;
+        }
+        BTreeSet::from_iter(others()).into_iter().for_each(|id| drop(state.release(id)));
+        false
+    }
+
+    /// On the leader: returns an ordinary request unless it must wait for the keys that it names.
+    #[cold]
+    pub(in crate::ordered) fn check_locks(&mut self, work: Work, now: Now) -> Option<Work> {
+        let locks = locks_of(&work.call, &self.pending_view(self.clock_ms(now)));
+        self.wait_for(locks, work, now)
+    }
+
+    fn wait_for(&mut self, locks: LockSet, work: Work, now: Now) -> Option<Work> {
+        let age = self.transactions.waiting.age(now);
+        if !self.must_wait(age, &work.call, &locks) {
+            return Some(work);
+        }
+        self.transactions.waiting.insert(age, work, locks);
+        None
+    }
+
+    /// Returns a prepared request unless its scripts have computed keys that are locked or elsewhere.
+    #[cold]
+    pub(in crate::ordered) fn check_computed_keys(
+        &mut self,
+        work: Work,
+        now: Now,
+        outbox: &mut Outbox,
+    ) -> Option<Work> {
+        let locks = self.transactions.script.locks.take();
+        if self.transactions.script.needs_other_groups.take() {
+            outbox.answers.push((work.requester, Reply::Refused(Refusal::NeedsOtherGroups)));
+            return None;
+        }
+        if planted!(self.options.raft, Bug::ComputedKeyIgnoresLock) {
+            return Some(work);
+        }
+        self.wait_for(locks, work, now)
+    }
+
+    /// On any replica: whether the applied state may lack a committed transaction's write to a key of the read.
+    #[inline]
+    pub(in crate::ordered) fn meets_intent(&mut self, read: &Call) -> bool {
+        self.has_applied_intents() && {
+            let ([intents, _], view) = (self.record_keys(), View::new(self.state.table(), None, 0));
+            let (locks, intents) = (locks_of(read, &view), Records::open(&intents, &view));
+            !locks.keys.is_empty()
+                && intents.all().any(|(_, value)| Intent::decode(value).0.may_write(&locks))
+        }
+    }
+
+    pub(super) fn resume_waiting(&mut self, now: Now, outbox: &mut Outbox) {
+        let waiting = &mut self.transactions.waiting;
+        if !waiting.is_due {
+            return;
+        }
+        let former = std::mem::replace(waiting, Waiting { youngest: waiting.youngest, ..Waiting::default() });
+        for (age, (work, locks)) in former.requests {
+            let placement = &outbox.locations;
+            let has_left = |key| placement.keyspace_of(key) != self.partition.keyspace();
+            if work.keyspace_count < placement.keyspaces_numbered && work.call.keys().any(|key| has_left(key))
+            {
+                outbox.answers.push((work.requester, Reply::Refused(KEYS_MOVED)));
+            } else if self.must_wait(age, &work.call, &locks) {
+                self.transactions.waiting.insert(age, work, locks);
+            } else {
+                self.transactions.waiting.resumed = Some(age);
+                self.handle(work, now, outbox);
+                self.transactions.waiting.resumed = None;
+            }
+        }
+    }
+}

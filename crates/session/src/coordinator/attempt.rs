@@ -1,0 +1,228 @@
+//! One attempt at a transaction: two-phase locking, then two-phase commit with the decision in the log of
+//! one of its groups, the *home* group.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::Duration;
+
+use consort_core::PartitionId;
+use consort_data::Stamp;
+use consort_data::cross_group::{Execution, Groups, Progress, Step, StepReply};
+use consort_replication::Placement;
+use consort_replication::contract::wire::encode_value;
+use consort_replication::model::cross_group::{
+    AttemptId, FinalShare, Joined, Run, RunReply, TransactionRequest, Verb,
+};
+use consort_replication::model::refusal::Refusal;
+use consort_replication::model::request::{Call, Reply};
+use consort_resp::Value;
+
+use super::{Job, TIMED_OUT, join_all, outcome};
+use crate::node::{Node, Routed, unless};
+
+/// How long the reply waits for resolutions. Reads do not depend on that, but listings and caches do.
+const MAX_RESOLUTION_WAIT: Duration = Duration::from_millis(500);
+
+pub(super) struct Attempt<'a, N> {
+    node: &'a Rc<N>,
+    placement: &'a Placement,
+    id: AttemptId,
+    job: &'a Job,
+    hold_ms: u32,
+    until_ms: u64,
+    /// The groups that may hold locks, and must be told at the end that their share is discarded.
+    locked: BTreeSet<PartitionId>,
+    /// The groups whose steps have seen uncommitted writes.
+    unapplied: BTreeSet<PartitionId>,
+}
+
+/// The values of requests before the decision, where a lost reply only ends the attempt. Of several failures,
+/// one that a retry would meet again is reported.
+fn values_of(replies: Vec<Reply>) -> Result<Vec<Value>, Reply> {
+    let (mut values, mut failure) = (Vec::new(), None);
+    for reply in replies {
+        match reply {
+            Reply::Done(value) if !value.is_error() => values.push(value),
+            Reply::Refused(refusal) if refusal.invites_retry() => failure = Some(refusal),
+            Reply::Unknown(_) => failure = Some(outcome::NO_ANSWER),
+            lasting => return Err(lasting),
+        }
+    }
+    failure.map_or(Ok(values), |refusal| Err(Reply::Refused(refusal)))
+}
+
+impl<'a, N: Node> Attempt<'a, N> {
+    pub fn new(
+        node: &'a Rc<N>,
+        placement: &'a Placement,
+        id: AttemptId,
+        job: &'a Job,
+        (hold_ms, until_ms): (u32, u64),
+    ) -> Self {
+        Attempt {
+            node,
+            placement,
+            id,
+            job,
+            hold_ms,
+            until_ms,
+            locked: BTreeSet::new(),
+            unapplied: BTreeSet::new(),
+        }
+    }
+
+    pub async fn run(mut self) -> Reply {
+        let reply = self.execute().await.map_or_else(|reply| reply, Reply::Done);
+        self.discard(|_| true);
+        reply
+    }
+
+    fn send(&self, group: PartitionId, verb: Verb) -> impl Future<Output = Reply> {
+        let is_last =
+            !matches!(verb, Verb::Run(_) | Verb::Prepare { .. } | Verb::Confirm { releases: false });
+        let call = TransactionRequest { id: self.id, verb }.into_call();
+        self.node.request(
+            (group, Routed::by(self.placement)),
+            call,
+            self.job.options.clone().filter(|_| is_last),
+        )
+    }
+
+    fn discard(&mut self, is_selected: impl Fn(&PartitionId) -> bool) {
+        for group in self.locked.extract_if(.., is_selected) {
+            outcome::notify(self.node, group, self.id, Verb::Resolve { commits: false });
+        }
+    }
+
+    /// The group of the first key, which inherits the token through splits and moves.
+    fn token_group(&self) -> Option<u32> {
+        self.job.call.token()?;
+        Some(self.job.call.keys().next().map_or(0, |key| Joined(self.placement).owner_of(key)))
+    }
+
+    async fn execute(&mut self) -> Result<Value, Reply> {
+        let (call, groups) = (&self.job.call, Joined(self.placement));
+        let commands = Vec::from_iter(call.commands());
+        let watches = if let Call::Transaction { watches, .. } = call { &watches[..] } else { &[] };
+        let AttemptId { began_ms, node, connection, number } = self.id;
+        let seed = xxhash_rust::xxh3::xxh3_64(
+            [began_ms, node, connection, number].map(u64::to_le_bytes).as_flattened(),
+        );
+        let stamp = Stamp { time_ms: self.node.cluster_ms(), sequence: seed, seed, ..Stamp::default() };
+        let mut execution = Execution::new(&commands, watches, stamp);
+        if let Some(group) = self.token_group() {
+            self.run_steps([(group, Default::default())].into()).await?;
+        }
+        let mut replies = loop {
+            match execution.advance(&groups) {
+                Progress::Steps(_) if self.node.now_ms() >= self.until_ms => {
+                    return Err(Reply::Refused(TIMED_OUT));
+                }
+                Progress::Steps(steps) => execution.on_replies(self.run_steps(steps).await?),
+                Progress::Done(replies) => break replies,
+                Progress::Failed(reply) => return Ok(reply),
+            }
+        };
+        let reply =
+            if matches!(call, Call::Command { .. }) { replies.remove(0) } else { Value::Array(replies) };
+        let mut uses = execution.uses();
+        let writer = uses.iter().find(|(_, used)| used.has_written).map(|(group, _)| *group);
+        let home = self.token_group().or(writer).inspect(|home| _ = uses.entry(*home).or_default());
+        self.discard(|group| !uses.contains_key(&group.0));
+        let begins_by_growing = execution.begins_by_growing();
+        let share_of =
+            |group: PartitionId| FinalShare { valid_steps: uses[&group.0].steps, begins_by_growing };
+        match home {
+            Some(home) => self.commit(PartitionId(home), share_of, &reply).await?,
+            None => self.confirm().await?,
+        }
+        Ok(reply)
+    }
+
+    async fn run_steps(
+        &mut self,
+        steps: BTreeMap<u32, (u32, Vec<Step>)>,
+    ) -> Result<BTreeMap<u32, Vec<StepReply>>, Reply> {
+        let sent = Vec::from_iter(steps.iter().map(|(group, (_, steps))| (PartitionId(*group), steps.len())));
+        let replies = join_all(steps.into_iter().map(|(group, (valid_steps, steps))| {
+            let token = self.job.call.token().filter(|_| self.token_group() == Some(group)).cloned();
+            let (group, hold_ms) = (PartitionId(group), self.hold_ms);
+            self.send(
+                group,
+                Verb::Run(Run {
+                    is_first: !self.locked.contains(&group),
+                    valid_steps,
+                    steps,
+                    hold_ms,
+                    token,
+                }),
+            )
+        }))
+        .await;
+        self.locked.extend(sent.iter().map(|(group, _)| *group));
+        let mut by_group = BTreeMap::new();
+        for (value, (group, count)) in values_of(replies)?.into_iter().zip(sent) {
+            match RunReply::from_value(value) {
+                Some(RunReply::Repeated(reply)) => return Err(Reply::Done(reply)),
+                Some(RunReply::Ran { replies, has_seen_pending }) if replies.len() == count => {
+                    self.unapplied.extend(has_seen_pending.then_some(group));
+                    by_group.insert(group.0, replies);
+                }
+                _ => {
+                    return Err(Reply::Refused(Refusal::generic(
+                        "a leader's reply is malformed, nothing was done",
+                    )));
+                }
+            }
+        }
+        Ok(by_group)
+    }
+
+    /// Shows that there was a moment at which all locks were held and all values were committed.
+    async fn confirm(&mut self) -> Result<(), Reply> {
+        let unapplied = self.unapplied.intersection(&self.locked);
+        values_of(
+            join_all(unapplied.map(|group| self.send(*group, Verb::Confirm { releases: false }))).await,
+        )?;
+        values_of(
+            join_all(self.locked.iter().map(|group| self.send(*group, Verb::Confirm { releases: true })))
+                .await,
+        )?;
+        self.locked.clear();
+        Ok(())
+    }
+
+    async fn commit(
+        &mut self,
+        home: PartitionId,
+        share_of: impl Fn(PartitionId) -> FinalShare,
+        reply: &Value,
+    ) -> Result<(), Reply> {
+        let others = Vec::from_iter(self.locked.iter().copied().filter(|group| *group != home));
+        let prepare =
+            |group: &PartitionId| self.send(*group, Verb::Prepare { share: share_of(*group), home });
+        values_of(join_all(others.iter().map(prepare)).await)?;
+        let token = self.job.call.token().map(|token| (token.clone(), encode_value(reply)));
+        match self.send(home, Verb::Commit { share: share_of(home), others: others.clone(), token }).await {
+            Reply::Done(_) => self.locked.clear(),
+            refused @ Reply::Refused(_) => return Err(refused),
+            unknown @ Reply::Unknown(_) => {
+                self.locked.clear();
+                let has_committed =
+                    outcome::learn(&**self.node, self.id, (home, &others), self.until_ms).await;
+                if !has_committed.ok_or(unknown)? {
+                    return Err(Reply::Refused(outcome::NO_ANSWER));
+                }
+            }
+        }
+        let resolutions =
+            join_all(others.iter().map(|group| self.send(*group, Verb::Resolve { commits: true })));
+        if !others.is_empty()
+            && let Ok(replies) = unless(self.node.sleep(MAX_RESOLUTION_WAIT), resolutions).await
+            && values_of(replies).is_ok()
+        {
+            outcome::notify(self.node, home, self.id, Verb::Forget);
+        }
+        Ok(())
+    }
+}

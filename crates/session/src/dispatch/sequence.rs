@@ -1,0 +1,269 @@
+//! Keeps a connection's requests in order across `raft` groups.
+//!
+//! Each group keeps the order of the requests that it receives. A request therefore waits here only if it
+//! needs a [coordinator](crate::coordinator), follows one that may, or goes to another group than those in
+//! flight while the pipeline is [ordered](Host::orders_pipelines). Waiting for a commit at every change of
+//! group would be slow, so the requests that have gathered run as one transaction.
+
+use std::collections::VecDeque;
+use std::rc::Rc;
+
+use consort_core::{PartitionId, Time, planted};
+use consort_data::registry::Spread;
+use consort_data::script::is_script_command;
+use consort_replication::model::consistency::Consistency;
+use consort_replication::model::request::{Call, Reply, RequestOptions};
+use consort_resp::Value;
+
+use super::{Dispatch, Host, HostPipeline};
+use crate::bug::Bug;
+use crate::client::Client;
+use crate::coordinator::{Coordinator, Job, TIMED_OUT};
+use crate::node::{Node, ReplyTarget, Routed};
+use crate::replies::{Repeatable, ReplySlot};
+
+/// Limits how many keys one pipeline locks, and for how long. A script counts as several commands.
+const MAX_BATCH_COMMANDS: usize = 512;
+const COMMANDS_PER_SCRIPT: usize = 16;
+
+#[derive(Debug)]
+pub(super) struct Outgoing<N: Node> {
+    /// `None` if it spans groups.
+    pub group: Option<PartitionId>,
+    pub routed: Routed,
+    pub call: Call,
+    pub options: Option<Box<RequestOptions>>,
+    pub deadline: Time,
+    pub ordered: bool,
+    /// Whether it is the only request of its command.
+    pub is_whole: bool,
+    pub target: ReplyTarget<N::Sink>,
+}
+
+#[derive(Debug)]
+pub(super) struct Sequence<N: Node> {
+    /// Set once the cluster has had several `raft` groups. Until then requests pass by.
+    pub is_active: bool,
+    /// With the time of their arrival.
+    queue: VecDeque<(Outgoing<N>, u64)>,
+    in_flight: InFlight,
+    last_slot: Option<ReplySlot>,
+    coordinator: Option<Rc<Coordinator<N>>>,
+}
+
+/// The requests in flight whose order matters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum InFlight {
+    Nothing,
+    To(PartitionId),
+    ToSeveral,
+    /// A transaction across groups, or a request that may become one.
+    Barrier,
+}
+
+impl<N: Node> Sequence<N> {
+    pub fn new() -> Self {
+        let in_flight = InFlight::To(PartitionId(0));
+        Sequence { is_active: false, queue: VecDeque::new(), in_flight, last_slot: None, coordinator: None }
+    }
+}
+
+impl<N: Node> Outgoing<N> {
+    /// Weak reads may be behind anyway, and a restore loads each key once.
+    fn has_order(&self, node: &N) -> bool {
+        let level = self.options.as_ref().and_then(|options| options.consistency);
+        self.group.is_none_or(|group| node.borrow_placement().elects(group))
+            && level.is_none_or(|level| level == Consistency::Strong)
+            && !matches!(&self.call, Call::Admin(_))
+            && !matches!(&self.call, Call::Command { command, .. } if matches!(command.spread, Spread::Batch))
+    }
+
+    fn suits_coordinator(&self, node: &N) -> bool {
+        let has_keys = || matches!(self.call, Call::Transaction { .. }) || self.call.keys().next().is_some();
+        self.group.is_none() || (self.is_whole && self.has_order(node) && has_keys())
+    }
+
+    fn suits_batch(&self, node: &N) -> bool {
+        let wants_position = self.options.as_ref().is_some_and(|options| options.wants_position);
+        self.suits_coordinator(node)
+            && self.call.token().is_none()
+            && self.call.watched_keys().next().is_none()
+            && !wants_position
+    }
+
+    /// Whether a computed key or a split may make its group refuse it.
+    fn may_span_groups(&self, node: &N) -> bool {
+        let is_simple = match &self.call {
+            Call::Command { command, .. } if command.has_one_key() => true,
+            _ => self.options.as_ref().is_some_and(|options| options.is_coalesced),
+        };
+        !is_simple && self.suits_coordinator(node)
+    }
+}
+
+impl<H: Host> Dispatch<H> {
+    pub(super) fn coordinator(&mut self) -> Rc<Coordinator<H::Node>> {
+        let new = || Rc::new(Coordinator::new(self.node.clone(), self.host.client().id()));
+        self.sequence.coordinator.get_or_insert_with(new).clone()
+    }
+
+    fn is_ordered_across_groups(&self) -> bool {
+        !planted!(self.options, Bug::PipelineOvertakesAcrossGroups)
+            && (self.host.orders_pipelines(&self.node.borrow_placement())
+                || self.pipeline.borrow().has_missed_repeat)
+    }
+
+    /// Submits a request in its turn.
+    pub(super) fn send(&mut self, request: Outgoing<H::Node>) {
+        if let Some(group) = request.group
+            && self.sequence.queue.is_empty()
+            && self.may_go(&request)
+        {
+            return self.send_directly(group, request);
+        }
+        self.sequence.queue.push_back((request, self.node.now_ms()));
+        self.send_due();
+    }
+
+    fn may_go(&mut self, request: &Outgoing<H::Node>) -> bool {
+        let (slot, pipeline) = (request.target.slot, self.pipeline.borrow());
+        if pipeline.is_answered_before(slot) {
+            if self.sequence.last_slot != Some(slot) {
+                self.sequence.in_flight = InFlight::Nothing;
+            }
+            return true;
+        }
+        match (self.sequence.in_flight, request.group) {
+            _ if pipeline.repeatable.as_ref().is_some_and(|last| last.is_refused) => false,
+            (InFlight::Barrier, _) | (_, None) => false,
+            (InFlight::Nothing, _) => true,
+            (InFlight::To(one), Some(other)) if one == other => true,
+            _ => !self.is_ordered_across_groups() || !request.has_order(&self.node),
+        }
+    }
+
+    fn send_directly(&mut self, group: PartitionId, request: Outgoing<H::Node>) {
+        let (slot, may_span) = (request.target.slot, request.may_span_groups(&self.node));
+        self.sequence.in_flight = match self.sequence.in_flight {
+            _ if may_span && self.is_ordered_across_groups() => InFlight::Barrier,
+            same if !request.has_order(&self.node) || same == InFlight::To(group) => same,
+            InFlight::Nothing => InFlight::To(group),
+            _ => InFlight::ToSeveral,
+        };
+        self.sequence.last_slot = Some(slot);
+        let Outgoing { routed, call, options, deadline, ordered, target, .. } = request;
+        let copy =
+            || Box::new(Repeatable { slot, call: call.clone(), options: options.clone(), is_refused: false });
+        self.pipeline.borrow_mut().repeatable = may_span.then(copy);
+        self.node.submit((group, routed), call, options, deadline, ordered, target);
+    }
+
+    /// Submits the waiting requests whose turn has come.
+    pub(super) fn send_due(&mut self) {
+        let refused = self.pipeline.borrow_mut().take_refused();
+        if let Some(Repeatable { slot, call, options, .. }) = refused.map(|boxed| *boxed) {
+            self.coordinate(vec![(slot, Job { call, options, was_refused: true })], self.node.now_ms());
+        }
+        while let Some((mut first, since_ms)) = self.sequence.queue.pop_front() {
+            if !self.may_go(&first) {
+                self.sequence.queue.push_front((first, since_ms));
+                break;
+            }
+            // A long pipeline that makes progress does not time out.
+            let has_stalled = self.pipeline.borrow().has_failed_last;
+            let since_ms = if has_stalled { since_ms } else { self.node.now_ms() };
+            let count = self.batch_behind(&first);
+            if let (Some(group), 0) = (first.group, count) {
+                self.track_call(&first.call);
+                first.deadline = if has_stalled { first.deadline } else { self.node.deadline() };
+                self.send_directly(group, first);
+                continue;
+            }
+            let batch =
+                std::iter::once(first).chain(self.sequence.queue.drain(..count).map(|(next, _)| next));
+            let job = |it: Outgoing<_>| {
+                (it.target.slot, Job { call: it.call, options: it.options, was_refused: false })
+            };
+            let jobs = batch.map(job).collect();
+            self.coordinate(jobs, since_ms);
+        }
+        self.pipeline.borrow_mut().has_queued = !self.sequence.queue.is_empty();
+    }
+
+    /// How many of the waiting requests should share a transaction with `first`.
+    fn batch_behind(&self, first: &Outgoing<H::Node>) -> usize {
+        let (node, is_ordered) = (&*self.node, self.is_ordered_across_groups());
+        let mut commands = 0;
+        let mut fits = |next: &Outgoing<H::Node>| {
+            let weight = |(command, _)| if is_script_command(command) { COMMANDS_PER_SCRIPT } else { 1 };
+            commands += next.call.commands().map(weight).sum::<usize>();
+            commands <= MAX_BATCH_COMMANDS && next.suits_batch(node) && (is_ordered || next.group.is_none())
+        };
+        if !self.pipeline.borrow().is_answered_before(first.target.slot) || !fits(first) {
+            return 0;
+        }
+        let behind = || self.sequence.queue.iter().map(|(next, _)| next);
+        let count = behind().take_while(|next| fits(next)).count();
+        let is_plain = |next: &Outgoing<H::Node>| next.group == first.group && !next.may_span_groups(node);
+        if behind().take(count).chain([first]).all(is_plain) { 0 } else { count }
+    }
+
+    fn coordinate(&mut self, jobs: Vec<(ReplySlot, Job)>, since_ms: u64) {
+        jobs.iter().for_each(|(_, job)| self.track_call(&job.call));
+        // Scripts may use any group, and no reply carries a session position.
+        for (group, _) in self.node.placement().raft_records() {
+            self.host.state_mut().router.record_untracked(group);
+        }
+        (self.sequence.in_flight, self.sequence.last_slot) = (InFlight::Barrier, None);
+        let (coordinator, until_ms) = (self.coordinator(), since_ms + self.node.request_timeout_ms());
+        self.node.spawn(run_batch::<H>(coordinator, self.pipeline.clone(), jobs, until_ms));
+    }
+}
+
+/// Runs the jobs as one transaction. If that is refused, each runs by itself and gets its own answer.
+async fn run_batch<H: Host>(
+    coordinator: Rc<Coordinator<H::Node>>,
+    pipeline: HostPipeline<H>,
+    jobs: Vec<(ReplySlot, Job)>,
+    until_ms: u64,
+) {
+    let complete = |slot: &ReplySlot, reply| pipeline.borrow_mut().complete(*slot, 0, reply);
+    let mut reason = TIMED_OUT;
+    if jobs.len() > 1 {
+        let commands = jobs.iter().flat_map(|(_, job)| job.call.commands());
+        let commands = commands.map(|(command, arguments)| (command, arguments.to_vec())).collect();
+        let author = jobs.iter().find_map(|(_, job)| job.options.as_ref()?.author);
+        let options = RequestOptions { author, ..RequestOptions::default() }.boxed();
+        let all =
+            Job { call: Call::Transaction { commands, watches: Vec::new() }, options, was_refused: false };
+        match coordinator.run(&all, until_ms).await {
+            Reply::Done(Value::Array(replies)) => {
+                let mut replies = replies.into_iter();
+                for (slot, job) in &jobs {
+                    let reply = match &job.call {
+                        Call::Transaction { commands, .. } => {
+                            Value::Array(replies.by_ref().take(commands.len()).collect())
+                        }
+                        _ => replies.next().expect("every command has a reply"),
+                    };
+                    complete(slot, Reply::Done(reply));
+                }
+                return;
+            }
+            unknown @ Reply::Unknown(_) => {
+                return jobs.iter().for_each(|(slot, _)| complete(slot, unknown.clone()));
+            }
+            Reply::Refused(refusal) if refusal.code().is_some_and(|code| code.is_failover()) => {
+                reason = refusal
+            }
+            _ => {}
+        }
+    }
+    for (slot, job) in &jobs {
+        let reply = coordinator.run(job, until_ms).await;
+        complete(
+            slot,
+            if reply == Reply::Refused(TIMED_OUT) { Reply::Refused(reason.clone()) } else { reply },
+        );
+    }
+}

@@ -1,0 +1,44 @@
+//! Keeps a connection's latest request, so that it can run again as a transaction across groups. An earlier
+//! one cannot, since the commands behind it may have run.
+
+use consort_replication::model::refusal::Refusal;
+use consort_replication::model::request::{Call, Reply, RequestOptions};
+
+use super::{Pipeline, ReplySlot, Sink, State};
+
+#[derive(Debug)]
+pub(crate) struct Repeatable {
+    pub slot: ReplySlot,
+    pub call: Call,
+    pub options: Option<Box<RequestOptions>>,
+    pub is_refused: bool,
+}
+
+impl<S: Sink> Pipeline<S> {
+    /// Sees a reply first. Returns true if the client must not get it.
+    pub(super) fn will_repeat(&mut self, slot: ReplySlot, reply: &Reply) -> bool {
+        let is_refused = matches!(reply, Reply::Refused(refusal) if refusal.invites_transaction());
+        let kept =
+            self.repeatable.take_if(|last| last.slot == slot).filter(|_| is_refused && !self.abandoned);
+        let will_repeat = kept.is_some();
+        match kept {
+            Some(last) => self.repeatable = Some(Box::new(Repeatable { is_refused, ..*last })),
+            None => self.has_missed_repeat |= matches!(reply, Reply::Refused(Refusal::NeedsOtherGroups)),
+        }
+        if self.has_queued || self.repeatable.as_ref().is_some_and(|last| last.is_refused) {
+            self.wake();
+        }
+        will_repeat
+    }
+
+    /// The refused request, once the earlier ones are answered.
+    pub(crate) fn take_refused(&mut self) -> Option<Box<Repeatable>> {
+        self.repeatable.as_ref().filter(|last| last.is_refused && self.is_answered_before(last.slot))?;
+        self.repeatable.take()
+    }
+
+    pub(crate) fn is_answered_before(&self, slot: ReplySlot) -> bool {
+        let mut earlier = self.entries.iter().take(slot.saturating_sub(self.first) as usize);
+        earlier.all(|entry| matches!(entry.state, State::Ready(_) | State::Held(_)))
+    }
+}
