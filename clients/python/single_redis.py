@@ -192,10 +192,11 @@ def leader_dies_while_workers_at_a_follower_are_busy():
         await_jobs(name, names)
 
 
-with processes:
-    run(
-        start_workers,
-        leader_dies_while_jobs_are_added,
-        leader_dies_while_workers_wait,
-        leader_dies_while_workers_at_a_follower_are_busy,
-    )
+if __name__ == "__main__":
+    with processes:
+        run(
+            start_workers,
+            leader_dies_while_jobs_are_added,
+            leader_dies_while_workers_wait,
+            leader_dies_while_workers_at_a_follower_are_busy,
+        )

@@ -125,6 +125,10 @@ pub struct Connection {
     buffer: BytesMut,
 }
 
+fn broken(error: std::io::Error) -> String {
+    format!("connection lost: {error}")
+}
+
 impl Connection {
     pub async fn open(address: &str, login: &Login, timeout: Duration) -> Result<Connection, OpenError> {
         if address.contains('@') {
@@ -188,11 +192,29 @@ impl Connection {
         }
     }
 
+    /// Sends all commands at once. If replies are missing, the connection must be dropped.
+    pub async fn pipeline(&mut self, commands: &[Vec<&str>], timeout: Duration) -> Vec<Value> {
+        let (mut requests, mut replies) = (BytesMut::new(), Vec::new());
+        commands.iter().for_each(|command| encode_request(command, &mut requests));
+        let exchange = async {
+            self.stream.write_all(&requests).await.ok()?;
+            while replies.len() < commands.len() {
+                replies.push(self.receive().await.ok()?);
+            }
+            Some(())
+        };
+        let _ = tokio::time::timeout(timeout, exchange).await;
+        replies
+    }
+
     async fn exchange(&mut self, command: &[impl AsRef<[u8]>]) -> Result<Value, String> {
-        let broken = |error: std::io::Error| format!("connection lost: {error}");
         let mut request = BytesMut::new();
         encode_request(command, &mut request);
         self.stream.write_all(&request).await.map_err(broken)?;
+        self.receive().await
+    }
+
+    async fn receive(&mut self) -> Result<Value, String> {
         loop {
             match self.decoder.decode(&mut self.buffer) {
                 Ok(Some(value)) => return Ok(value),

@@ -335,6 +335,7 @@ impl<N: Node> BlockedCommand<N> {
         let placement = node.placement();
         let keys = consort_data::route::keys_of(self.command, &self.arguments).unwrap_or_default();
         if keys.len() > 1
+            && placement.joins_groups()
             && keys.iter().all(|index| Joined(&placement).contains(&self.arguments[*index], false))
         {
             return Ok(None);

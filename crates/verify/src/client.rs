@@ -150,6 +150,21 @@ impl Client {
         }
     }
 
+    /// Returns the replies that have arrived.
+    pub async fn pipeline(&mut self, commands: &[Vec<&str>]) -> Vec<Value> {
+        if self.connection.is_none() {
+            let _ = self.connect().await;
+        }
+        let replies = match &mut self.connection {
+            Some(connection) => connection.pipeline(commands, self.timeout).await,
+            None => Vec::new(),
+        };
+        if replies.len() < commands.len() {
+            self.next_node();
+        }
+        replies
+    }
+
     async fn request_no_redirect(&mut self, command: &[&str]) -> CommandOutcome {
         if self.connection.is_none()
             && let Err(reason) = self.connect().await

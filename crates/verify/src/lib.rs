@@ -33,6 +33,8 @@ mod rot;
 mod shown;
 mod signals;
 mod staleness;
+mod summary;
+mod transactions;
 mod upgrade;
 mod workload;
 
@@ -50,7 +52,6 @@ use client::Target;
 use cluster::{Cluster, ClusterSpec};
 use consort_client::connection::{Connection, Login};
 use consort_client::status::Status;
-use consort_client::terminal;
 use consort_client::topology::Topology;
 use consort_resp::redact;
 use faults::FaultInjector;
@@ -60,6 +61,7 @@ pub use proxy::PeerFraming;
 use record::Recorder;
 use report::Run;
 use signals::Signals;
+use summary::{repro_command, summarise};
 use tokio::sync::{oneshot, watch};
 use workload::{FinalState, Load, SharedHistories, WorkloadKind};
 
@@ -280,6 +282,7 @@ async fn start_local(
     // Two workers exercise the case where one has newer state than the other.
     settings.push(format!("workers={}", 1 + seed % 2));
     settings.extend(options.topology.setting());
+    settings.extend(transactions::order_setting(options));
     let field = |setting: &str| consort_parse::word(setting.split('=').next().unwrap_or_default());
     settings.retain(|default| options.set.iter().all(|custom| field(custom) != field(default)));
     settings.extend(options.set.iter().cloned());
@@ -428,6 +431,7 @@ async fn test(
     };
     let prefixes = Vec::from_iter(keyspaces.iter().map(|keyspace| keyspace.prefix.as_str()));
     let feeds = feed::Feeds::start(cluster.as_deref().filter(|_| has_moves), &target, &prefixes).await?;
+    let transactions = transactions::Transactions::start(cluster.as_deref(), &target, options, seed).await;
     let alarms = cluster.as_deref().map(|cluster| alarms::Watcher::start(cluster, target.started));
     let mut injector = FaultInjector::new(cluster.as_deref_mut(), target.started, primaries, all, alter);
     injector.holds_merged = target.holds_merged.clone();
@@ -476,6 +480,9 @@ async fn test(
         }
         if let Some(feeds) = feeds {
             settled_verdicts.push(feeds.verdict().await);
+        }
+        if let Some(transactions) = transactions {
+            settled_verdicts.push(transactions.verdict().await);
         }
         let end = end_state(cluster.as_deref(), &target, is_consort).await;
         let healed_in = heal_start.elapsed().as_millis() as u64;
@@ -823,72 +830,4 @@ async fn clean_up(target: &Arc<Target>, loads: &[RunningLoad], seed: u64, screen
             ));
         }
     }
-}
-
-fn repro_command(options: &Options, seed: u64) -> String {
-    let mut words = vec!["consort verify".to_owned()];
-    match options.cluster.is_empty() {
-        true => words.push(format!("--local {}", options.topology.arguments())),
-        false => words.push(format!("--cluster {}", options.cluster.join(","))),
-    }
-    words.push(format!("--minutes {} --seed {seed} --rate {}", options.minutes, options.rate));
-    if !options.keyspaces.is_empty() {
-        words.push(format!("--keyspaces {}", options.keyspaces.join(",")));
-    }
-    words.extend(options.upgrade_from.iter().map(|binary| format!("--upgrade-from '{}'", binary.display())));
-    if options.power_cuts {
-        words.push("--power-cuts".to_owned());
-    }
-    if !options.workloads.is_empty() {
-        let names: Vec<&str> = options.workloads.iter().map(|kind| kind.name()).collect();
-        words.push(format!("--workloads {}", names.join(",")));
-    }
-    if !options.faults.is_empty() {
-        words.push(format!("--faults '{}'", options.faults.join(",")));
-    }
-    let pairs = [
-        ("set", &options.set),
-        ("env", &options.environment),
-        ("fault", &options.user_faults),
-        ("undo", &options.user_undos),
-    ];
-    for (flag, values) in pairs {
-        // The report may be shared, so redact secrets.
-        let shown = |value: &String| match redact::mentions_secret(value) {
-            true => format!("--{flag} '{}={}'", redact::name(value), redact::HIDDEN),
-            false => format!("--{flag} '{value}'"),
-        };
-        words.extend(values.iter().map(shown));
-    }
-    words.join(" ")
-}
-
-fn summarise(run: &Run, out: &Path) {
-    terminal::line(format_args!(
-        "{} operations, {} faults of {} kinds, checked in {:.1} s",
-        run.operations(),
-        run.faults.len(),
-        run.fault_kinds().len(),
-        run.check_time_ms as f64 / 1e3
-    ));
-    for (keyspace, verdict) in run.verdicts() {
-        let note = verdict.note.as_ref().map(|note| format!(" ({note})")).unwrap_or_default();
-        terminal::line(format_args!(
-            "  {:<8} {:<18} {:<13} {}{note}",
-            verdict.finding.name(),
-            keyspace,
-            verdict.workload,
-            verdict.check
-        ));
-    }
-    for checked in &run.keyspaces {
-        if let count @ 1.. = report::unchecked(&checked.verdicts) {
-            let (name, all) = (checked.name(), checked.recorder.lock().all.len());
-            terminal::line(format_args!("{name} has {count} of {all} operations that are not checked"));
-        }
-    }
-    for (keyspace, verdict) in run.verdicts().filter(|(_, verdict)| !verdict.finding.is_valid()) {
-        terminal::lines(format_args!("\n{keyspace}, {}: {}", verdict.workload, verdict.finding));
-    }
-    terminal::lines(format_args!("\n{}; report: {}", run.summary(), out.join("report.html").display()));
 }

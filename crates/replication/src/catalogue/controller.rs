@@ -106,7 +106,7 @@ pub(crate) fn next_change_after(
         .or_else(|| next_removal(input))
         .or_else(|| read_replicas::next(input))
         .or_else(|| super::lost_regions::next_change(catalogue))
-        .or_else(|| growth::next(catalogue, input.silent_for).filter(|_| input.have_members_stayed))
+        .or_else(|| input.have_members_stayed.then(|| growth::next(catalogue, input.silent_for))?)
         .or_else(|| next_placement(input))
         .or_else(|| if are_settled { None } else { next_group_moves(input) })
         .or_else(|| if are_settled { None } else { raft_groups::next_moves(input) })

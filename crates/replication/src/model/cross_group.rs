@@ -50,6 +50,9 @@ pub enum Verb {
     Status,
     /// At the home group: every intent is resolved.
     Forget,
+    /// For any id, before keys change their keyspace without a move: replies 1 once no intent is open, and if
+    /// the group will be dropped no decision either.
+    Drain { is_dropped: bool },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -130,7 +133,7 @@ impl Placement {
     }
 
     fn is_joined(&self, keyspace: u16) -> bool {
-        self.joins_groups() && (keyspace == 0 || self.elects(PartitionId::of_keyspace(keyspace, 0)))
+        self.version >= Version::V3 && (keyspace == 0 || self.elects(PartitionId::of_keyspace(keyspace, 0)))
     }
 
     /// The keyspaces whose keys may begin with `prefix`.
@@ -173,7 +176,7 @@ impl Joined<'_> {
             true => {
                 self.0.keyspaces_under(name_of(key)).into_iter().all(|keyspace| self.0.is_joined(keyspace))
             }
-            false => self.0.joins_groups() && self.0.is_joined(self.0.keyspace_of(key)),
+            false => self.0.is_joined(self.0.keyspace_of(key)),
         }
     }
 }

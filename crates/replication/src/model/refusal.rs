@@ -10,6 +10,7 @@ use consort_resp::ErrorCode;
 
 const TOKEN_EVICTED: &str = "the group cannot tell whether this batch has run before";
 const NEEDS_OTHER_GROUPS: &str = "the script needs keys of other groups, nothing was done";
+const OVERTAKEN: &str = "a later request overtook this one between two nodes, nothing was done";
 const WRITE_TAKES: &str = "the write takes ";
 const REPLY_EVICTED: &str = "the write with this token was done, but its reply is no longer stored";
 
@@ -23,6 +24,8 @@ pub enum Refusal {
     WriteTooLarge(String),
     /// A script has computed a key that only a transaction across groups can reach.
     NeedsOtherGroups,
+    /// A forwarded request arrived out of order, and has not reached its group.
+    Overtaken,
     /// A code, and a message for people.
     Coded(ErrorCode, Cow<'static, str>),
     /// A whole text without a known code.
@@ -55,6 +58,7 @@ impl Refusal {
             (ErrorCode::Generic, Some(sizes)) => Refusal::WriteTooLarge(sizes.into()),
             (ErrorCode::Generic, None) if message == TOKEN_EVICTED => Refusal::TokenEvicted,
             (ErrorCode::TryAgain, None) if message == NEEDS_OTHER_GROUPS => Refusal::NeedsOtherGroups,
+            (ErrorCode::TryAgain, None) if message == OVERTAKEN => Refusal::Overtaken,
             _ => Refusal::new(code, message.to_owned()),
         }
     }
@@ -62,7 +66,7 @@ impl Refusal {
     pub fn code(&self) -> Option<ErrorCode> {
         match self {
             Refusal::TokenEvicted | Refusal::WriteTooLarge(_) => Some(ErrorCode::Generic),
-            Refusal::NeedsOtherGroups => Some(ErrorCode::TryAgain),
+            Refusal::NeedsOtherGroups | Refusal::Overtaken => Some(ErrorCode::TryAgain),
             Refusal::Coded(code, _) => Some(*code),
             Refusal::Uncoded(_) => None,
         }
@@ -74,6 +78,7 @@ impl Refusal {
             Refusal::TokenEvicted => TOKEN_EVICTED.into(),
             Refusal::WriteTooLarge(sizes) => format!("{WRITE_TAKES}{sizes}").into(),
             Refusal::NeedsOtherGroups => NEEDS_OTHER_GROUPS.into(),
+            Refusal::Overtaken => OVERTAKEN.into(),
             Refusal::Coded(_, message) => Cow::Borrowed(message),
             Refusal::Uncoded(text) => text.into(),
         }

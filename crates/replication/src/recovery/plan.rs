@@ -67,6 +67,17 @@ impl Plan {
         let nodes: Vec<NodeId> = survivors.surveys.iter().map(|survey| survey.node).collect();
         let mut notes = shortfalls(catalogue, &nodes);
         notes.extend(survivors.notes_on_moves());
+        if survivors.placement.joins_groups()
+            && groups
+                .iter()
+                .any(|group| survivors.placement.elects(group.partition) && group.partition != CATALOGUE)
+        {
+            notes.push(
+                "a transaction across groups that loses its writes or its decision in one group may keep \
+                 its writes in the others"
+                    .into(),
+            );
+        }
         if catalogue.epoch == 0 {
             notes
                 .push("no survivor has loaded the catalogue, so the plan lacks the keyspaces' groups".into());

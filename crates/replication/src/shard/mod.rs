@@ -282,9 +282,7 @@ impl Shard {
                 if arrival == Arrival::Overtaken
                     && !planted!(self.options.raft, raft::Bug::OvertakenForwardDropped)
                 {
-                    let refusal = Refusal::try_again(
-                        "a later request overtook this one between two nodes, nothing was done",
-                    );
+                    let refusal = Refusal::Overtaken;
                     self.outbox.send(from, forward::refuse_forward(incarnation, sequence, &refusal));
                 } else if arrival == Arrival::InOrder
                     || planted!(self.options.raft, raft::Bug::DuplicateApply)

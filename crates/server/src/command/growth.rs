@@ -36,7 +36,11 @@ fn describe(catalogue: &Catalogue, is_shown: &dyn Fn(&[u8]) -> bool) -> Value {
     let uses = growth.uses.iter().filter_map(|(command, prefixes)| {
         let shown = prefixes.listed.iter().filter(|prefix| is_shown(prefix));
         let shown: Vec<Value> = shown.map(|prefix| Value::Bulk(Bytes::copy_from_slice(prefix))).collect();
-        let effect = if survives_split(command) { "is no longer atomic" } else { "fails" };
+        let effect = match survives_split(command) {
+            _ if catalogue.works_after_split(command) => "works",
+            true => "is no longer atomic",
+            false => "fails",
+        };
         (!shown.is_empty() || prefixes.has_more).then(|| {
             map([
                 ("command", bulk(command.to_ascii_uppercase())),
@@ -59,9 +63,13 @@ fn summary(catalogue: &Catalogue, growth: &Growth) -> String {
             true => "once its members have stayed for membership.split_after, or on NODE SETTING partitions",
             false => "when members join and stay",
         };
-        return format!("one partition, which splits {when}: no command has combined slots");
+        let uses = match growth.uses.is_empty() {
+            true => "no command has combined slots",
+            false => "prefixes whose keys are used together get a group each first",
+        };
+        return format!("one partition, which splits {when}: {uses}");
     }
-    let reason = match growth.uses.is_empty() {
+    let reason = match growth.uses.iter().all(|(command, _)| catalogue.works_after_split(command)) {
         true => "its automatic split is turned off",
         false => "commands have combined slots",
     };

@@ -18,6 +18,7 @@ use consort_data::database::{self, Selection};
 use consort_data::{Command, KeyLocation, KeyLocator, Route};
 use consort_replication::catalogue::{Catalogue, Change};
 use consort_replication::model::consistency::Consistency;
+use consort_replication::model::cross_group::{TransactionRequest, Verb};
 use consort_replication::model::policy::Policy;
 use consort_replication::model::refusal::Refusal;
 use consort_replication::model::request::{Admin, Call, Reply, RequestOptions};
@@ -176,6 +177,7 @@ async fn find_key_written_meanwhile(
     prefix: &[u8],
     policy: &Policy,
 ) -> Result<Option<String>, OpError> {
+    await_transactions(worker, enclosing, false).await?;
     await_pending_writes(worker, enclosing).await?;
     let (placement, deadline, fresh) = (worker.placement(), worker.deadline(), Consistency::Bounded(1));
     let merged = || placement.replica_sets.iter().filter(|(group, _)| group.keyspace() == enclosing);
@@ -198,6 +200,24 @@ async fn find_key_written_meanwhile(
             return found;
         }
     }
+}
+
+/// Waits for the keyspace's open transactions across groups. A group that does not answer is passed over, or
+/// else a keyspace without a majority could not be dropped.
+async fn await_transactions(worker: &Rc<Worker>, keyspace: u16, is_dropped: bool) -> Result<(), OpError> {
+    let (placement, deadline) = (worker.placement(), worker.deadline());
+    let call = TransactionRequest { id: Default::default(), verb: Verb::Drain { is_dropped } }.into_call();
+    for (group, _) in
+        placement.raft_records().filter(|(group, _)| group.keyspace() == keyspace && placement.joins_groups())
+    {
+        while worker.request(group, call.clone(), deadline).await == Reply::Done(Value::Integer(0)) {
+            if worker.node.clock.time() + 2 * POLL_INTERVAL >= deadline {
+                return Err(Refusal::try_again("a transaction across groups is unresolved").into());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+    Ok(())
 }
 
 async fn prepare(
@@ -248,6 +268,9 @@ async fn prepare(
                 Ok(true)
             })
             .await
+        }
+        Change::DropKeyspace { prefix } if !prefix.is_empty() && catalogue.keyspaces.contains_key(prefix) => {
+            await_transactions(worker, enclosing, true).await
         }
         _ => Ok(()),
     }

@@ -86,7 +86,10 @@ fn groups_spread_to_a_new_node_and_survive_a_kill_of_all() {
     let mut client = cluster.client(0);
     for (prefix, strategy) in keyspaces {
         create(&mut client, prefix, &format!("{strategy} GROUPS 4"));
-        assert!(is_error(&client.call(&format!("SINTER {prefix}a {prefix}b")), "CROSSSLOT"));
+        assert_eq!(
+            is_error(&client.call(&format!("SINTER {prefix}a {prefix}b")), "CROSSSLOT"),
+            !strategy.contains("raft")
+        );
     }
     let joined = cluster.add("");
     cluster.join(joined, 0);

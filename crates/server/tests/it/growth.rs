@@ -89,7 +89,7 @@ fn unused_cluster_splits_when_a_member_joins_and_stays() {
     });
     assert_eq!(client.call_until_success("DBSIZE"), Value::Integer(52));
     assert_eq!(*field(&client.call("CONSORT CATALOGUE"), "growth"), Value::Null);
-    assert!(is_error(&client.call("RENAME key:1 key:2"), "CROSSSLOT"));
+    client.call_until_ok("RENAME key:1 key:2");
 }
 
 #[test]
@@ -110,6 +110,8 @@ fn replacing_a_machine_changes_nothing() {
 #[test]
 fn one_read_prevents_the_split_through_a_crash_of_all_nodes() {
     let mut cluster = Cluster::start(3, &format!("{DEFAULT}\n{SHORT_WAIT}"));
+    // Transactions do not span the groups that a split would give this keyspace.
+    cluster.client(1).call_until_ok("KEYSPACE CREATE tags: STRATEGY primary-replica ACK sync");
     assert_eq!(cluster.client(1).call_until_success("SUNION tags:a tags:b"), Value::Array(Vec::new()));
     cluster.nodes.iter_mut().for_each(|node| node.kill());
     cluster.nodes.iter_mut().for_each(|node| node.start(StartMode::Normal));
@@ -144,7 +146,7 @@ fn uses_are_listed_by_command_and_keyspace() {
     // The first use is recorded before its reply, and later commands wait behind it.
     let script = "EVAL return(redis.call('incr',ARGV[1])) 1 bull:a bull:b";
     assert_eq!(pipeline(&mut client, &[script, "INCR bull:b"]), [1, 2].map(Value::Integer));
-    assert_eq!(recorded(&mut client), ["EVAL bull:: fails"]);
+    assert_eq!(recorded(&mut client), ["EVAL bull:: works"]);
 
     let commands =
         ["MULTI", "SET rq:a 1", "SET b7 1", "EXEC", "WATCH w:a", "WATCH w:b", "UNWATCH", "DEL x1 y1"];
@@ -154,15 +156,15 @@ fn uses_are_listed_by_command_and_keyspace() {
     assert_eq!(client.call("SELECT 1"), Value::OK);
     assert_eq!(client.call("BLPOP q1 q2 0.01"), Value::NullArray);
     let expected = [
-        "BLPOP q: fails",
-        "DEL x y: is no longer atomic",
-        "EVAL bull:: fails",
-        "EVAL_RO ids weight:: fails",
-        "EXEC b rq:: fails",
-        "WATCH w:: fails",
+        "BLPOP q: works",
+        "DEL x y: works",
+        "EVAL bull:: works",
+        "EVAL_RO ids weight:: works",
+        "EXEC b rq:: works",
+        "WATCH w:: works",
     ];
     eventually("all uses", || (recorded(&mut client) == expected).then_some(()));
-    assert_eq!(uses(field(&client.call("KEYSPACE EXPLAIN rq:"), "growth")), ["EXEC rq:: fails"]);
+    assert_eq!(uses(field(&client.call("KEYSPACE EXPLAIN rq:"), "growth")), ["EXEC rq:: works"]);
     assert_eq!(*field(&client.call("KEYSPACE EXPLAIN own:"), "growth"), Value::Null);
 }
 
@@ -206,10 +208,11 @@ fn split_cluster_returns_to_one_group() {
     ["a", "b", "rq:a"].iter().for_each(|key| client.call_until_ok(&format!("SET {key} 1 EX 1000")));
     client.call_until_ok("NODE SETTING partitions 3");
     eventually("the split", || (partitions(&mut client) == 3).then_some(()));
-    assert!(is_error(&client.call("RENAME a c"), "CROSSSLOT"));
-
     let alter = ["KEYSPACE", "ALTER", "", "STRATEGY", "raft", "GROUPS", "1"].map(str::as_bytes);
     assert_eq!(client.call_args(&alter), Value::OK);
+    let groups =
+        |client: &mut Client| field(&client.call_args(&[b"KEYSPACE", b"INFO", b""]), "groups").clone();
+    assert_eq!(groups(&mut client), Value::Integer(1));
     client.call_until_ok("RENAME a c");
     client.call_until_ok("KEYSPACE DROP rq: rq: KEEP-KEYS");
     client.call_until_ok("RENAME rq:a d");
@@ -223,6 +226,6 @@ fn split_cluster_returns_to_one_group() {
         client.call_args(&["KEYSPACE", "ALTER", "", "GROUPS", "default"].map(str::as_bytes)),
         Value::OK
     );
-    eventually("the way back", || is_error(&client.call("LCS c d"), "CROSSSLOT").then_some(()));
+    eventually("the way back", || groups(&mut client) != Value::Integer(1));
     assert_eq!(text_of(&client.call_until_success("GET d")), "2");
 }

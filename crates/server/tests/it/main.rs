@@ -13,6 +13,7 @@ mod busy;
 mod clocks;
 mod collections;
 mod consistency;
+mod cross_group;
 mod damage;
 mod databases;
 mod diagnostics;

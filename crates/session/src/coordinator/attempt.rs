@@ -77,15 +77,12 @@ impl<'a, N: Node> Attempt<'a, N> {
         reply
     }
 
-    fn send(&self, group: PartitionId, verb: Verb) -> impl Future<Output = Reply> {
+    async fn send(&self, group: PartitionId, verb: Verb) -> Reply {
         let is_last =
             !matches!(verb, Verb::Run(_) | Verb::Prepare { .. } | Verb::Confirm { releases: false });
-        let call = TransactionRequest { id: self.id, verb }.into_call();
-        self.node.request(
-            (group, Routed::by(self.placement)),
-            call,
-            self.job.options.clone().filter(|_| is_last),
-        )
+        let (route, options) =
+            ((group, Routed::by(self.placement)), self.job.options.clone().filter(|_| is_last));
+        outcome::request(&**self.node, route, TransactionRequest { id: self.id, verb }, options).await
     }
 
     fn discard(&mut self, is_selected: impl Fn(&PartitionId) -> bool) {

@@ -6,25 +6,43 @@ use std::time::Duration;
 use consort_core::PartitionId;
 use consort_replication::model::cross_group::{AttemptId, Orphan, TransactionRequest, Verb};
 use consort_replication::model::refusal::Refusal;
-use consort_replication::model::request::Reply;
+use consort_replication::model::request::{Reply, RequestOptions};
 use consort_resp::{ErrorCode, Value};
 
 use super::{MAX_RETRY_DELAY_MS, join_all};
-use crate::node::Node;
+use crate::node::{Node, Routed};
+
+const MAX_RESENDS: usize = 16;
 
 pub(super) const NO_ANSWER: Refusal = Refusal::constant(
     ErrorCode::TryAgain,
     "a leader of the transaction's keys did not answer, nothing was done",
 );
 
+/// The requests to several groups of one node need no order, so one that is overtaken is sent again.
+pub(super) async fn request(
+    node: &impl Node,
+    route: (PartitionId, Routed),
+    request: TransactionRequest,
+    options: Option<Box<RequestOptions>>,
+) -> Reply {
+    for _ in 0..MAX_RESENDS {
+        match node.request(route, request.clone().into_call(), options.clone()).await {
+            Reply::Refused(Refusal::Overtaken) => {}
+            reply => return reply,
+        }
+    }
+    Reply::Refused(Refusal::Overtaken)
+}
+
 /// Whether the group had a record; `None` if the request failed.
 async fn ask(node: &impl Node, group: PartitionId, id: AttemptId, verb: Verb) -> Option<bool> {
     let placement = node.placement();
-    // A move retires a group only once it has no records.
+    // A group is dropped only once it has no records, or has lost its majority.
     if (1..=placement.keyspaces_numbered).contains(&group.keyspace()) && !placement.has(group) {
         return Some(false);
     }
-    match node.request((group, node.routed()), TransactionRequest { id, verb }.into_call(), None).await {
+    match request(node, (group, node.routed()), TransactionRequest { id, verb }, None).await {
         Reply::Done(Value::Integer(found)) => Some(found == 1),
         _ => None,
     }

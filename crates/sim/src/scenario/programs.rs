@@ -24,12 +24,15 @@ impl Scenario {
     }
 
     pub(super) fn draw_with_transactions(random: &mut Random) -> Scenario {
-        use Focus::{Backups, Elections, Keyspaces, Moves, Partial, Pauses, Splits};
+        use Focus::{Backups, Elections, Growth, Keyspaces, Moves, Partial, Pauses, Splits};
         let base = *random.pick(&[
-            Backups, Elections, Elections, Keyspaces, Keyspaces, Moves, Partial, Pauses, Splits, Splits,
+            Backups, Elections, Elections, Growth, Keyspaces, Keyspaces, Moves, Partial, Pauses, Splits,
+            Splits,
         ]);
         let is_suited = |drawn: &Scenario| {
-            drawn.acknowledgement.is_none() && !drawn.merged && (drawn.partitions > 1 || base == Splits)
+            drawn.acknowledgement.is_none()
+                && !drawn.merged
+                && (drawn.partitions > 1 || matches!(base, Splits | Growth))
         };
         let mut scenario = std::iter::repeat_with(|| Scenario::draw_focused(base, random))
             .find(is_suited)

@@ -1,7 +1,7 @@
 //! Cross-slot requests in a cluster that splits by itself, and the checks on its growth.
 //!
-//! No operator splits this cluster, so once such a request has been served it must keep its one partition.
-//! If none is recorded, it must have twelve after a node has joined and stayed, and no earlier.
+//! No operator splits this cluster, so at version 2 it must keep its one partition once such a request has been
+//! served. Otherwise it must have twelve after a node has joined and stayed, and no earlier.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use consort_data::Command;
 use consort_replication::catalogue::MemberState;
 use consort_replication::contract::Input;
 use consort_replication::model::request::{Call, RequestId};
-use consort_replication::{Reply, Request};
+use consort_replication::{Reply, Request, Version};
 use consort_resp::ErrorCode;
 
 use super::World;
@@ -102,7 +102,9 @@ impl World {
             }
         }
         let text = match self.growth {
-            Growth { was_served: true, has_split: true, .. } => "is served, and the cluster splits by itself",
+            Growth { was_served: true, has_split: true, .. } if catalogue.version < Version::V3 => {
+                "is served, and the cluster splits by itself"
+            }
             Growth { was_refused: true, has_split: false, .. } => "is refused, but no split is decided",
             _ => return Ok(()),
         };
@@ -113,7 +115,8 @@ impl World {
     pub(super) fn missing_growth(&self) -> Option<String> {
         let catalogue = self.operator.newest();
         let growth = catalogue.growth.as_ref()?;
-        let is_due = growth.uses.is_empty() && catalogue.members.len() > self.scenario.founders();
+        let is_due = (growth.uses.is_empty() || catalogue.version >= Version::V3)
+            && catalogue.members.len() > self.scenario.founders();
         (is_due && catalogue.partitions.len() != 12)
             .then(|| format!("a node has joined, but there are {} partitions", catalogue.partitions.len()))
     }

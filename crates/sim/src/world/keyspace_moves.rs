@@ -115,7 +115,10 @@ fn unrelated_change(catalogue: &Catalogue) -> Change {
 impl World {
     pub(super) fn schedule_mover_turn(&mut self, at: TrueTime) {
         // The mover also salvages the former copies of splits.
-        if (self.scenario.keyspace_moves || self.disaster.has_struck()) && at < self.keyspace_moves.turn_at {
+        let gathers = self.scenario.grows && self.scenario.program.is_some();
+        if (self.scenario.keyspace_moves || gathers || self.disaster.has_struck())
+            && at < self.keyspace_moves.turn_at
+        {
             self.keyspace_moves.turn_at = at;
             self.queue.push(at, Event::MoverTurn);
         }

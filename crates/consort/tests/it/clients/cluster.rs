@@ -59,8 +59,8 @@ impl Cluster {
         for (name, _) in env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("CONSORT_")) {
             command.env_remove(name);
         }
-        // A test may add a node.
-        let base_port = free_base_port(NODES + 1);
+        // A test may add nodes.
+        let base_port = free_base_port(2 * NODES);
         command.args(["dev", "--nodes", &nodes.to_string(), "--base-port", &base_port.to_string()]);
         command.arg("--data").arg(folder.path()).args(options);
         if !options.iter().any(|option| option.starts_with("partitions=")) {

@@ -24,16 +24,30 @@ struct Joined {
     client: SocketAddr,
 }
 
-fn join(cluster: &Cluster) -> Joined {
+/// The client address of a further node, and the command that starts it.
+pub fn join_command(cluster: &Cluster, number: u16) -> (SocketAddr, Vec<String>) {
     let founder = cluster.nodes()[0].client;
-    let client = SocketAddr::new(founder.ip(), founder.port() + 3);
-    let peer = SocketAddr::new(founder.ip(), client.port() + 1000);
+    let [client, peer, seed] =
+        [number - 1, number + 999, 1000].map(|offset| SocketAddr::new(founder.ip(), founder.port() + offset));
+    let settings = [
+        format!("name=n{number}"),
+        format!("cluster={}", cluster_name(cluster)),
+        format!("listen.client={client}"),
+        format!("listen.peer={peer}"),
+        format!("data={}", cluster.folder().join(format!("n{number}-data")).display()),
+    ];
+    let start = [env!("CARGO_BIN_EXE_consort"), "server", "--join", &seed.to_string()].map(String::from);
+    (
+        client,
+        start.into_iter().chain(settings.into_iter().flat_map(|setting| ["--set".into(), setting])).collect(),
+    )
+}
+
+fn join(cluster: &Cluster) -> Joined {
+    let (client, command) = join_command(cluster, 4);
     let log = File::create(cluster.folder().join("n4.log")).unwrap();
-    let process = Command::new(env!("CARGO_BIN_EXE_consort"))
-        .args(["server", "--set", "name=n4", "--set", &format!("cluster={}", cluster_name(cluster))])
-        .args(["--set", &format!("listen.client={client}"), "--set", &format!("listen.peer={peer}")])
-        .args(["--set", &format!("data={}", cluster.folder().join("n4-data").display())])
-        .args(["--join", &SocketAddr::new(founder.ip(), founder.port() + 1000).to_string()])
+    let process = Command::new(&command[0])
+        .args(&command[1..])
         .stdin(Stdio::null())
         .stdout(log.try_clone().unwrap())
         .stderr(log)

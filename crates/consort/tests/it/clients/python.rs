@@ -85,6 +85,26 @@ fn programs_for_one_redis_survive_leader_kills() {
     with_python(test, "single_redis.py", Cluster::start_default, |_, _| {});
 }
 
+#[test]
+#[ignore = "long: ./test clients"]
+fn job_queues_survive_growth() {
+    const WAIT: &str = "membership.split_after=2s";
+    let test = "job_queues_survive_growth";
+    let modules = match tools::node_modules() {
+        Ok(modules) => modules,
+        Err(missing) => return tools::skip(test, &missing),
+    };
+    let start = |test: &str| Cluster::start_with(test, &["--set", "partitions=auto", "--set", WAIT]);
+    with_python(test, "growth.py", start, |command, cluster| {
+        let join = |number| {
+            [super::moves::join_command(cluster, number).1, vec!["--set".into(), WAIT.into()]].concat()
+        };
+        command
+            .env("NODE_PATH", modules)
+            .args([4, 5, 6].map(|number| serde_json::to_string(&join(number)).unwrap()));
+    });
+}
+
 fn in_browser(test: &str, script: &str, start: fn(&str) -> Cluster, prepare: fn(&mut Command, &Cluster)) {
     let browser = match tools::browser() {
         Ok(browser) => browser,

@@ -75,6 +75,13 @@ impl Replica {
             }
             Verb::Resolve { commits } => self.prepare_resolution(id, *commits, now, outbox),
             Verb::Status => Ok(self.decide(id)),
+            Verb::Drain { is_dropped } => {
+                let is_drained = self.drain_transactions(*is_dropped, now.time);
+                if *is_dropped {
+                    self.transactions.drains_until = work.deadline;
+                }
+                Ok(Outcome::Confirm(Value::Integer(is_drained.into()), self.transactions.resolved_index))
+            }
             Verb::Forget => {
                 self.forget_decision(id);
                 Ok(Outcome::Answer(Value::OK))
