@@ -39,7 +39,8 @@ const MAX_RETRIES: usize = 3;
 const MAX_SLEEP_MS: u64 = 3_600_000;
 
 #[derive(Debug)]
-pub struct BlockedCommand<N> {
+pub struct BlockedCommand<N: Node> {
+    pub pipeline: SharedPipeline<N::Sink>,
     pub coordinator: Rc<Coordinator<N>>,
     pub command: &'static Command,
     pub arguments: Vec<Bytes>,
@@ -53,13 +54,13 @@ pub struct BlockedCommand<N> {
 pub async fn run<N: Node>(
     node: Rc<N>,
     client: Arc<ClientOf<N>>,
-    (pipeline, slot): (SharedPipeline<N::Sink>, ReplySlot),
+    slot: ReplySlot,
     mut waiting: BlockedCommand<N>,
     recheck: impl Fn(&'static Command, &[Bytes]) -> Option<Refusal>,
 ) {
-    let mut listings = Vec::new();
+    let (mut listings, pipeline) = (Vec::new(), waiting.pipeline.clone());
     let reply = match waiting.resolve_ids(&*node).await {
-        Ok(()) => wait(&node, &client, (&pipeline, slot), &waiting, &mut listings, recheck).await,
+        Ok(()) => wait(&node, &client, slot, &waiting, &mut listings, recheck).await,
         Err(reply) => reply,
     };
     listings.into_iter().for_each(Listing::leave);
@@ -77,12 +78,12 @@ pub async fn run<N: Node>(
 async fn wait<N: Node>(
     node: &Rc<N>,
     client: &ClientOf<N>,
-    (pipeline, slot): (&SharedPipeline<N::Sink>, ReplySlot),
+    slot: ReplySlot,
     waiting: &BlockedCommand<N>,
     listings: &mut Vec<Listing<N>>,
     recheck: impl Fn(&'static Command, &[Bytes]) -> Option<Refusal>,
 ) -> Reply {
-    let BlockedCommand { command, arguments, options, blocking, .. } = waiting;
+    let BlockedCommand { pipeline, command, arguments, options, blocking, .. } = waiting;
     let started_ms = node.now_ms();
     let (mut previous, mut retries) = (None, 0);
     // Safety does not depend on the id, so it need only be unique in all likelihood.
@@ -324,7 +325,11 @@ impl<N: Node> BlockedCommand<N> {
             Ok(Some(group)) => node.request((group, node.routed()), call, options).await,
             Ok(None) => {
                 let until_ms = node.now_ms() + node.request_timeout_ms();
-                self.coordinator.run(&Job { call, options, was_refused: false }, until_ms).await
+                self.coordinator
+                    .run(&Job { call, options, was_refused: false }, until_ms, &|| {
+                        !self.pipeline.borrow().is_abandoned()
+                    })
+                    .await
             }
             Err(refusal) => Reply::Refused(refusal),
         }

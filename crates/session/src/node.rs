@@ -137,6 +137,9 @@ pub trait Node: Debug + 'static {
         async {}
     }
 
+    /// An attempt at a transaction across groups has ended.
+    fn count_attempt(&self, _is_retried: bool) {}
+
     /// Whether the node is stopping.
     fn is_draining(&self) -> bool {
         false

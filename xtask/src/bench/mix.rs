@@ -136,23 +136,32 @@ fn commands(subjects: &[Subject], rounds: u32) -> Result<Vec<Row>, String> {
     Ok(rows)
 }
 
-fn jobs(subjects: &[Subject], folder: &Path, rounds: u32) -> Result<Vec<Row>, String> {
-    let run = |program: &str, arguments: &[&str]| {
-        let status = Command::new(program).args(arguments).current_dir(folder).status();
-        let status = status.map_err(|error| format!("{program}: {error}"))?;
-        if status.success() { Ok(()) } else { Err(format!("{program}: {status}")) }
-    };
+fn run_in(folder: &Path, program: &str, arguments: &[&str]) -> Result<(), String> {
+    let status = Command::new(program).args(arguments).current_dir(folder).status();
+    let status = status.map_err(|error| format!("{program}: {error}"))?;
+    if status.success() { Ok(()) } else { Err(format!("{program}: {status}")) }
+}
+
+pub(super) fn run_jobs(folder: &Path, address: SocketAddr, jobs: u32) -> Result<(), String> {
+    run_in(folder, "node", &["job_load.js", &address.port().to_string(), &jobs.to_string()])
+}
+
+pub(super) fn install_job_queue(folder: &Path) -> Result<(), String> {
     for file in ["package.json", "package-lock.json", "job_load.js"] {
         fs::copy(super::root().join("clients/node").join(file), folder.join(file))
             .map_err(|error| format!("{file}: {error}"))?;
     }
-    run("npm", &["ci", "--silent"])?;
+    run_in(folder, "npm", &["ci", "--silent"])
+}
+
+fn jobs(subjects: &[Subject], folder: &Path, rounds: u32) -> Result<Vec<Row>, String> {
+    install_job_queue(folder)?;
     let mut rows = Vec::new();
     for (node, name) in ["BullMQ job, at the leader", "BullMQ job, at a follower"].into_iter().enumerate() {
         let mut row = (name, vec![0.0; subjects.len()]);
         for round in 0..rounds {
             take_turns(subjects, (round, rounds * JOBS), &mut row, |subject| {
-                run("node", &["job_load.js", &subject.addresses[node].port().to_string(), &JOBS.to_string()])
+                run_jobs(folder, subject.addresses[node], JOBS)
             })?;
         }
         rows.push(row);

@@ -10,6 +10,7 @@ mod backup;
 mod children;
 mod failover;
 mod feed;
+mod groups;
 mod growth;
 mod heal;
 mod hit_rate;
@@ -122,6 +123,9 @@ pub struct Arguments {
     /// Also measure the cost of a change feed, and its delay beside that of an etcd watch
     #[arg(long)]
     feed: bool,
+    /// Also compare twelve partitions with one, for pipelines, transactions and a job queue
+    #[arg(long)]
+    groups: bool,
     /// Also measure how long multi-primary replicas take to converge after one was isolated for this many
     /// seconds
     #[arg(long)]
@@ -230,6 +234,9 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
     }
     if let (Some(times), Some(program)) = (arguments.failover, &program) {
         failover::measure(&folder, program, &arguments.keyspaces, times)?;
+    }
+    if let (true, Some(program)) = (arguments.groups, &program) {
+        groups::measure(&folder, program)?;
     }
     if let (true, Some(program)) = (arguments.feed, &program) {
         feed::measure(&folder, program)?;

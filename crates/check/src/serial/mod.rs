@@ -1,8 +1,8 @@
 //! Strict serializability of transactions that append their id to strings and read the strings' lengths.
 //!
 //! A key's final value lists its writers in order, and a length tells which of them a reader came after.
-//! Together with real time and the order within a pipeline, these dependencies must have no cycle (as in Elle,
-//! by Kingsbury and Alvaro).
+//! Together with real time and the order within a pipeline, these dependencies must have no cycle (as in
+//! Elle, by Kingsbury and Alvaro).
 
 mod workload;
 

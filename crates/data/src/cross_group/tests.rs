@@ -1,3 +1,5 @@
+//! Runs executions against tables, without replication.
+
 use proptest::prelude::*;
 
 use super::*;

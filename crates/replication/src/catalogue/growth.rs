@@ -59,8 +59,9 @@ impl Catalogue {
             && !self.keyspaces.values().any(|keyspace| follows(&keyspace.policy))
     }
 
-    /// The next move that keeps a program's keys together. A prefix without a colon names only a few keys, and a
-    /// new keyspace would escape the memory limit of the enclosing one. A move that has failed is not repeated.
+    /// The next move that keeps a program's keys together. A prefix without a colon names only a few keys,
+    /// and a new keyspace would escape the memory limit of the enclosing one. A move that has failed is not
+    /// repeated.
     fn next_gathering(&self) -> Option<MoveOrder> {
         let uses = self.growth.as_ref()?.uses.iter().filter(|(command, _)| !survives_split(command));
         let prefixes = BTreeSet::from_iter(

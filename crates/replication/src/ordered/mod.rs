@@ -656,8 +656,12 @@ impl Replica {
         let has_proposals = self.proposals.time_out(now.time, outbox);
         let is_done =
             |work: &Work| work.call.token().is_some_and(|token| self.state.tokens().reply(token).is_some());
-        let mut held = self.cross_slot.take_timed_out(now.time);
-        held.extend(self.transactions.waiting.take_until(now.time));
+        for work in self.transactions.waiting.take_until(now.time) {
+            let reply =
+                if is_done(&work) { retry_unknown() } else { work.timeout_reply(transactions::STILL_LOCKED) };
+            outbox.answers.push((work.requester, reply));
+        }
+        let held = self.cross_slot.take_timed_out(now.time);
         for work in self.parked.extract_if(.., |work| work.deadline <= now.time).chain(held) {
             match is_done(&work) {
                 true => outbox.answers.push((work.requester, retry_unknown())),

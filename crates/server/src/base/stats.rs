@@ -78,6 +78,9 @@ pub struct Stats {
     /// Local snapshots that became durable.
     pub snapshots_taken: Counter,
     pub splits: Counter,
+    pub cross_group_transactions: Counter,
+    pub cross_group_retries: Counter,
+    pub cross_group_orphans: Counter,
     /// Keys that this node evicted as their leader.
     pub evicted_keys: Counter,
     /// Allocations that defragmentation moved, and those that it left in place.

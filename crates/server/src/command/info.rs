@@ -434,6 +434,7 @@ fn consort(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("goes_by_last_known", stats.serving_from_checkpoint.get());
     lines.add("snapshots_taken", stats.snapshots_taken.get());
     lines.add("partitions_split", stats.splits.get());
+    lines.add("cross_group_transactions", stats.cross_group_transactions.get());
     lines.add("writes_lost", stats.lost_writes.get());
     lines.add("snapshots_sent", stats.snapshots_sent.get());
     lines.add("snapshots_installed", stats.snapshots_installed.get());

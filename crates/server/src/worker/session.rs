@@ -130,6 +130,11 @@ impl Node for Worker {
         }
     }
 
+    fn count_attempt(&self, is_retried: bool) {
+        let stats = &self.node.context.stats;
+        if is_retried { &stats.cross_group_retries } else { &stats.cross_group_transactions }.add(1);
+    }
+
     fn is_draining(&self) -> bool {
         self.is_draining()
     }

@@ -154,7 +154,8 @@ fn command_with_a_token_runs_once() {
     assert_eq!(client.call("IDEMPOTENT token-1 SET {counter}:2 x"), Value::OK, "another write");
     assert_eq!(client.call("GET {counter}:2"), bulk("x"));
     assert_eq!(client.call("GET counter"), bulk("2"));
-    for wrong in ["IDEMPOTENT token-3 GET counter", "IDEMPOTENT t MSET a 1 b 2 c 3", "IDEMPOTENT t PING"] {
+    client.call_until_ok("KEYSPACE CREATE other STRATEGY multi-primary");
+    for wrong in ["IDEMPOTENT token-3 GET counter", "IDEMPOTENT t MSET a 1 other 2", "IDEMPOTENT t PING"] {
         assert!(client.call(wrong).is_error(), "{wrong}");
     }
     let long = "t".repeat(65);

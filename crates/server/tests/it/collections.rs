@@ -103,8 +103,7 @@ fn blocked_clients_receive_pushed_elements() {
     let cluster = Cluster::start(3, "");
     let mut pusher = cluster.client(0);
     let popped = |value: &str| Value::Array(vec![bulk("q"), bulk(value)]);
-    let crossing = consort_data::errors::CROSS_SLOT;
-    assert_eq!(pusher.call("BLPOP other q 0"), crossing);
+    assert_eq!(pusher.call("BLPOP other q 0.01"), Value::NullArray);
     // Clients that block one after another on different nodes are served in that order.
     let mut waiting: Vec<Client> = Vec::new();
     for number in 0..3 {

@@ -39,7 +39,7 @@ fn twelve_partitions_and_a_keyspace_reply_like_one_partition() {
 
 #[test]
 fn earlier_cluster_version_refuses() {
-    let cluster = Cluster::start_at_version(2, 1, "partitions = 12");
+    let cluster = Cluster::start_at_version(2, 3, "partitions = 12");
     let mut client = cluster.client(0);
     client.call_until_ok("MSET a 1 name b");
     assert!(is_error(&client.call("RENAME a b"), "CROSSSLOT"));

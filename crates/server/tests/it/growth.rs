@@ -210,9 +210,9 @@ fn split_cluster_returns_to_one_group() {
     eventually("the split", || (partitions(&mut client) == 3).then_some(()));
     let alter = ["KEYSPACE", "ALTER", "", "STRATEGY", "raft", "GROUPS", "1"].map(str::as_bytes);
     assert_eq!(client.call_args(&alter), Value::OK);
-    let groups =
-        |client: &mut Client| field(&client.call_args(&[b"KEYSPACE", b"INFO", b""]), "groups").clone();
-    assert_eq!(groups(&mut client), Value::Integer(1));
+    let has_crossed = |client: &mut Client| {
+        !text_of(&client.call("INFO everything")).contains("cross_group_transactions:0")
+    };
     client.call_until_ok("RENAME a c");
     client.call_until_ok("KEYSPACE DROP rq: rq: KEEP-KEYS");
     client.call_until_ok("RENAME rq:a d");
@@ -222,10 +222,11 @@ fn split_cluster_returns_to_one_group() {
     assert_eq!(elements(&replies[4]), [2, 1].map(Value::Integer));
     assert_eq!(pipeline(&mut client, &["MULTI", "DBSIZE", "EXEC"])[2], Value::Array(vec![Value::Integer(3)]));
 
+    assert!(!has_crossed(&mut client));
     assert_eq!(
         client.call_args(&["KEYSPACE", "ALTER", "", "GROUPS", "default"].map(str::as_bytes)),
         Value::OK
     );
-    eventually("the way back", || groups(&mut client) != Value::Integer(1));
+    eventually("the way back", || !client.call("LCS c d").is_error() && has_crossed(&mut client));
     assert_eq!(text_of(&client.call_until_success("GET d")), "2");
 }

@@ -35,7 +35,8 @@ fn transaction_is_all_or_nothing() {
 fn queueing_error_aborts_the_transaction() {
     let cluster = Cluster::start(1, "");
     let mut client = cluster.client(0);
-    for wrong in ["NOSUCHCOMMAND", "SET onlyakey", "SET {another}slot 1", "FLUSHALL", "SAVE", "SCAN 0"] {
+    client.call_until_ok("KEYSPACE CREATE other STRATEGY multi-primary");
+    for wrong in ["NOSUCHCOMMAND", "SET onlyakey", "SET other 1", "FLUSHALL", "SAVE", "SCAN 0"] {
         assert_eq!(client.call("MULTI"), Value::OK);
         assert_eq!(client.call("SET {slot}a 1"), queued());
         assert!(client.call(wrong).is_error(), "{wrong}");
@@ -79,7 +80,8 @@ fn changed_watched_key_aborts_the_transaction() {
     assert_eq!(ours.call("MULTI"), Value::OK);
     assert_eq!(ours.call("INCR {w}a"), queued());
     assert_eq!(ours.call("EXEC"), Value::Array(vec![Value::Integer(8)]));
-    assert!(ours.call("WATCH a b c d").is_error(), "several slots");
+    ours.call_until_ok("KEYSPACE CREATE other STRATEGY multi-primary");
+    assert!(ours.call("WATCH a other").is_error(), "several strategies");
     assert_eq!(ours.call("MULTI"), Value::OK);
     assert_eq!(ours.call("EXEC"), Value::Array(Vec::new()), "the refused WATCH has no lasting effect");
 }

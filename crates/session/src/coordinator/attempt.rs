@@ -71,9 +71,10 @@ impl<'a, N: Node> Attempt<'a, N> {
         }
     }
 
-    pub async fn run(mut self) -> Reply {
-        let reply = self.execute().await.map_or_else(|reply| reply, Reply::Done);
+    pub async fn run(mut self, is_wanted: &dyn Fn() -> bool) -> Reply {
+        let reply = self.execute(is_wanted).await.map_or_else(|reply| reply, Reply::Done);
         self.discard(|_| true);
+        self.node.count_attempt(matches!(&reply, Reply::Refused(refusal) if refusal.invites_retry()));
         reply
     }
 
@@ -97,7 +98,7 @@ impl<'a, N: Node> Attempt<'a, N> {
         Some(self.job.call.keys().next().map_or(0, |key| Joined(self.placement).owner_of(key)))
     }
 
-    async fn execute(&mut self) -> Result<Value, Reply> {
+    async fn execute(&mut self, is_wanted: &dyn Fn() -> bool) -> Result<Value, Reply> {
         let (call, groups) = (&self.job.call, Joined(self.placement));
         let commands = Vec::from_iter(call.commands());
         let watches = if let Call::Transaction { watches, .. } = call { &watches[..] } else { &[] };
@@ -130,6 +131,7 @@ impl<'a, N: Node> Attempt<'a, N> {
         let share_of =
             |group: PartitionId| FinalShare { valid_steps: uses[&group.0].steps, begins_by_growing };
         match home {
+            Some(_) if !is_wanted() => return Err(Reply::Refused(TIMED_OUT)),
             Some(home) => self.commit(PartitionId(home), share_of, &reply).await?,
             None => self.confirm().await?,
         }

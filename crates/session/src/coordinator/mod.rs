@@ -56,7 +56,8 @@ impl<N: Node> Coordinator<N> {
     }
 
     /// Runs the job in its only group, or else across groups. It is retried until `until_ms`.
-    pub async fn run(&self, job: &Job, until_ms: u64) -> Reply {
+    /// A job that is no longer wanted once it has its locks is refused.
+    pub async fn run(&self, job: &Job, until_ms: u64, is_wanted: &dyn Fn() -> bool) -> Reply {
         let (node, began_ms) = (&*self.node, self.node.cluster_ms());
         let (mut may_be_direct, mut hold_ms, mut delay_ms) = (!job.was_refused, MIN_HOLD_MS, 0);
         let mut reason = TIMED_OUT;
@@ -82,7 +83,9 @@ impl<N: Node> Coordinator<N> {
                         connection: node.author_of(self.client),
                         number,
                     };
-                    Attempt::new(&self.node, &placement, id, job, (hold_ms as u32, until_ms)).run().await
+                    Attempt::new(&self.node, &placement, id, job, (hold_ms as u32, until_ms))
+                        .run(is_wanted)
+                        .await
                 }
             };
             match reply {

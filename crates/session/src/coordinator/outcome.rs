@@ -64,7 +64,8 @@ pub(super) async fn learn(
     while !others.is_empty() && node.now_ms() < until_ms {
         match ask(node, home, id, Verb::Status).await {
             Some(true) => return Some(true),
-            // A decision is forgotten only after its last intent, so an intent shows that there never was one.
+            // A decision is forgotten only after its last intent, so an intent shows that there never was
+            // one.
             Some(false) => {
                 let aborts =
                     others.iter().map(|group| ask(node, *group, id, Verb::Resolve { commits: false }));

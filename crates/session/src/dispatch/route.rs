@@ -191,7 +191,7 @@ impl<H: Host> Dispatch<H> {
             return self.reply(moved);
         }
         let Route::Location(location) = route else {
-            unreachable!("a blocking command's keys are in one slot")
+            unreachable!("a blocking command's keys have one location")
         };
         if placement.is_merged(placement.group_at(location)) {
             if blocking.kind == consort_data::Kind::Stream {
@@ -213,6 +213,7 @@ impl<H: Host> Dispatch<H> {
             Err(error) => return self.fail(error),
         };
         let blocked = BlockedCommand {
+            pipeline: self.pipeline.clone(),
             coordinator: self.coordinator(),
             command,
             arguments,
@@ -235,7 +236,7 @@ impl<H: Host> Dispatch<H> {
         let slot = self.pipeline.borrow_mut().wait(reply_mode, Finisher::Plain, 1, true, bytes);
         self.pipeline.borrow_mut().mark_blocking();
         (self.exclusive, self.blocked) = (!planted!(self.options, Bug::BlockedCommandOvertaken), true);
-        let (node, client, pipeline) = (self.node.clone(), self.host.client().clone(), self.pipeline.clone());
-        self.node.spawn(blocking::run(node, client, (pipeline, slot), blocked, self.host.permit_later()));
+        let (node, client) = (self.node.clone(), self.host.client().clone());
+        self.node.spawn(blocking::run(node, client, slot, blocked, self.host.permit_later()));
     }
 }

@@ -9,7 +9,9 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 
 use consort_core::{PartitionId, Time, planted};
+use consort_data::KeyLocator;
 use consort_data::registry::Spread;
+use consort_data::route::keys_read;
 use consort_data::script::is_script_command;
 use consort_replication::model::consistency::Consistency;
 use consort_replication::model::request::{Call, Reply, RequestOptions};
@@ -210,9 +212,16 @@ impl<H: Host> Dispatch<H> {
 
     fn coordinate(&mut self, jobs: Vec<(ReplySlot, Job)>, since_ms: u64) {
         jobs.iter().for_each(|(_, job)| self.track_call(&job.call));
-        // Scripts may use any group, and no reply carries a session position.
-        for (group, _) in self.node.placement().raft_records() {
-            self.host.state_mut().router.record_untracked(group);
+        // No reply carries a session position.
+        let (placement, router) = (self.node.placement(), &mut self.host.state_mut().router);
+        for (command, arguments) in jobs.iter().flat_map(|(_, job)| job.call.commands()) {
+            let Some(keys) = keys_read(command, arguments) else {
+                placement.raft_records().for_each(|(group, _)| router.record_untracked(group));
+                break;
+            };
+            keys.into_iter().for_each(|at| {
+                router.record_untracked(placement.group_at(placement.location_of(&arguments[at])))
+            });
         }
         (self.sequence.in_flight, self.sequence.last_slot) = (InFlight::Barrier, None);
         let (coordinator, until_ms) = (self.coordinator(), since_ms + self.node.request_timeout_ms());
@@ -236,7 +245,7 @@ async fn run_batch<H: Host>(
         let options = RequestOptions { author, ..RequestOptions::default() }.boxed();
         let all =
             Job { call: Call::Transaction { commands, watches: Vec::new() }, options, was_refused: false };
-        match coordinator.run(&all, until_ms).await {
+        match coordinator.run(&all, until_ms, &|| true).await {
             Reply::Done(Value::Array(replies)) => {
                 let mut replies = replies.into_iter();
                 for (slot, job) in &jobs {
@@ -260,7 +269,7 @@ async fn run_batch<H: Host>(
         }
     }
     for (slot, job) in &jobs {
-        let reply = coordinator.run(job, until_ms).await;
+        let reply = coordinator.run(job, until_ms, &|| true).await;
         complete(
             slot,
             if reply == Reply::Refused(TIMED_OUT) { Reply::Refused(reason.clone()) } else { reply },

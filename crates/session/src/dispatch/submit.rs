@@ -189,7 +189,8 @@ impl<H: Host> Dispatch<H> {
         }
     }
 
-    /// Submits a call whose keys have this [`Joined`](consort_replication::model::cross_group::Joined) location.
+    /// Submits a call whose keys have this [`Joined`](consort_replication::model::cross_group::Joined)
+    /// location.
     pub(super) fn submit_joined(
         &mut self,
         location: KeyLocation,

@@ -29,14 +29,13 @@ impl Scenario {
             Backups, Elections, Elections, Growth, Keyspaces, Keyspaces, Moves, Partial, Pauses, Splits,
             Splits,
         ]);
-        let is_suited = |drawn: &Scenario| {
-            drawn.acknowledgement.is_none()
-                && !drawn.merged
-                && (drawn.partitions > 1 || matches!(base, Splits | Growth))
-        };
+        let is_suited = |drawn: &Scenario| drawn.acknowledgement.is_none() && !drawn.merged;
         let mut scenario = std::iter::repeat_with(|| Scenario::draw_focused(base, random))
             .find(is_suited)
             .expect("it is endless");
+        if !matches!(base, Splits | Growth) {
+            scenario.partitions = scenario.partitions.max(3);
+        }
         // A forced recovery may lose a part of a transaction.
         scenario.faults.retain(|planned| planned.fault != Fault::LoseQuorum);
         if matches!(base, Elections | Pauses) && random.chance(200) {

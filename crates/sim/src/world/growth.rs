@@ -1,7 +1,7 @@
 //! Cross-slot requests in a cluster that splits by itself, and the checks on its growth.
 //!
-//! No operator splits this cluster, so at version 2 it must keep its one partition once such a request has been
-//! served. Otherwise it must have twelve after a node has joined and stayed, and no earlier.
+//! No operator splits this cluster, so at version 2 it must keep its one partition once such a request has
+//! been served. Otherwise it must have twelve after a node has joined and stayed, and no earlier.
 
 use std::collections::BTreeSet;
 

@@ -239,7 +239,8 @@ impl World {
         else {
             return;
         };
-        if !self.scenario.keyspace_moves && catalogue.former_copies.salvage.is_none() {
+        if !self.scenario.keyspace_moves && !self.scenario.grows && catalogue.former_copies.salvage.is_none()
+        {
             return;
         }
         let new = || (Mover::new(id, state.random.next()), BTreeMap::new());

@@ -54,7 +54,9 @@ pub(super) struct RunningProgram {
 
 impl RunningProgram {
     pub fn of(scenario: &Scenario) -> Option<RunningProgram> {
-        let is_calm = scenario.faults.is_empty() && scenario.network == Profile::reliable();
+        let is_calm = scenario.faults.is_empty()
+            && scenario.partial.is_none()
+            && scenario.network == Profile::reliable();
         let random = RefCell::new(Random::for_stream(scenario.chance, STREAM));
         let io = Rc::new(Io { is_calm, random, shared: RefCell::default() });
         Some(RunningProgram { task: Some(Task::new(scenario.program?.run(io.clone()))), io })

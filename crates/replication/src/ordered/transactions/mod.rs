@@ -19,6 +19,7 @@ use consort_data::cross_group::records::{self, Records};
 use consort_data::cross_group::{LockSet, Share, lock_of};
 use consort_data::{MutationBuilder, View, database};
 use consort_raft::Bug;
+use consort_resp::ErrorCode;
 
 use self::intent::Intent;
 use self::locks::Locks;
@@ -28,7 +29,12 @@ use crate::contract::event::Event;
 use crate::contract::outbox::Outbox;
 use crate::model::cross_group::{AttemptId, Orphan};
 use crate::model::feed::{decode, encode};
+use crate::model::refusal::Refusal;
 
+pub(super) const STILL_LOCKED: Refusal = Refusal::constant(
+    ErrorCode::Timeout,
+    "a transaction across groups has kept a key locked, nothing was done",
+);
 const UPKEEP_INTERVAL: Duration = Duration::from_millis(50);
 const ORPHAN_INTERVAL: Duration = Duration::from_millis(500);
 /// How long after its hold an attempt is kept that nobody waits for.

@@ -165,7 +165,8 @@ impl Replica {
         self.wait_for(locks, work, now)
     }
 
-    /// On any replica: whether the applied state may lack a committed transaction's write to a key of the read.
+    /// On any replica: whether the applied state may lack a committed transaction's write to a key of the
+    /// read.
     #[inline]
     pub(in crate::ordered) fn meets_intent(&mut self, read: &Call) -> bool {
         self.has_applied_intents() && {

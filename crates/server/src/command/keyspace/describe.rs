@@ -86,23 +86,22 @@ pub(super) fn entry(
     let copies = catalogue.settings.replication_factor;
     let mut fields =
         vec![("prefix", Value::Bulk(prefix.clone())), ("strategy", bulk(keyspace.policy.strategy().name()))];
+    let raft_promise = |is_one_group: bool| {
+        let scope = if is_one_group || catalogue.version >= consort_replication::Version::V3 {
+            ""
+        } else {
+            " in one slot"
+        };
+        bulk(format!("linearizable, per key and per transaction{scope}; nothing acknowledged is lost"))
+    };
     match &keyspace.policy {
-        Policy::Raft => fields.extend([
-            ("replicas", integer(copies)),
-            (
-                "promise",
-                bulk("linearizable, per key and per transaction in one slot; nothing acknowledged is lost"),
-            ),
-        ]),
+        Policy::Raft => fields.extend([("replicas", integer(copies)), ("promise", raft_promise(false))]),
         Policy::RaftGroups { number, options } => {
             let groups = catalogue.group_ids(*number).count();
-            let scope = if groups == 1 { "" } else { " in one slot" };
-            let promise =
-                format!("linearizable, per key and per transaction{scope}; nothing acknowledged is lost");
             fields.extend([
                 ("replicas", integer(if options.replicas == 0 { copies } else { options.replicas })),
                 ("groups", integer(groups as u64)),
-                ("promise", bulk(promise)),
+                ("promise", raft_promise(groups == 1)),
             ]);
         }
         Policy::MultiPrimary { .. } => {}

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use consort_data::KeyLocator;
 use consort_replication::catalogue::{Catalogue, Change, MoveChange, MoveOrder, MoveProgress};
+use consort_replication::model::cross_group::Joined;
 use consort_replication::model::keyspace_move::Stage;
 use consort_resp::Value;
 
@@ -83,6 +84,7 @@ fn multi_key_scope(catalogue: &Catalogue, prefix: &[u8]) -> &'static str {
     let placement = catalogue.placement();
     let number = placement.keyspace_of(prefix);
     match (placement.is_one_group(number), number) {
+        _ if Joined(&placement).contains(prefix, false) => "any keys of the raft keyspaces",
         (true, 0) => "any keys of the raft keyspaces that share the partitions",
         (true, _) => "any keys of this keyspace",
         (false, 0) => "keys of one slot, of the raft keyspaces that share the partitions",

@@ -225,6 +225,21 @@ fn replicas(out: &mut Encoder<'_>, context: &Context, state: &ClusterState) {
     for (name, help, counter) in [
         ("leader_changes", "Leader changes seen by local replicas.", &stats.leader_changes),
         ("partition_splits", "Splits of this node's partitions.", &stats.splits),
+        (
+            "cross_group_transactions",
+            "Transactions across groups that this node has coordinated.",
+            &stats.cross_group_transactions,
+        ),
+        (
+            "cross_group_retries",
+            "Attempts at such transactions that had to be repeated.",
+            &stats.cross_group_retries,
+        ),
+        (
+            "cross_group_orphans",
+            "Attempts to finish a transaction whose coordinator is silent.",
+            &stats.cross_group_orphans,
+        ),
         ("lost_writes", "Writes that this node held as primary and its successor lacks.", &stats.lost_writes),
         ("snapshots_sent", "Snapshots sent to peers.", &stats.snapshots_sent),
         ("snapshots_installed", "Snapshots received from peers.", &stats.snapshots_installed),

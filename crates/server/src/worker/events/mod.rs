@@ -29,8 +29,11 @@ pub fn record(event: &Event, context: &Context, catalogue: Option<&Catalogue>) -
         | Event::EvictionProposed { .. }
         | Event::KeyspaceEvents(_)
         | Event::UnseenWrite(_)
-        | Event::Orphan(_)
         | Event::Changed(..) => false,
+        Event::Orphan(_) => {
+            stats.cross_group_orphans.add(1);
+            false
+        }
         Event::Lost { partition, entries } => {
             stats.lost_writes.add(*entries);
             log!(
