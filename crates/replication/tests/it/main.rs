@@ -5,6 +5,7 @@
 mod busy;
 mod cleaning;
 mod clocks;
+mod cross_group;
 mod cross_slot;
 mod eviction;
 mod expiry;

@@ -14,8 +14,10 @@ use consort_replication::causal::Bug as MergedBug;
 use consort_sim::Scenario;
 
 /// Bugs without a stored scenario. Raft's own tests detect most of them, and `cargo xtask mutants` detects
-/// `VoteNotPersisted`. The tests of `consort-replication` detect the first five.
-const UNDETECTED: [Bug; 12] = [
+/// `VoteNotPersisted`. The tests of `consort-replication` detect the first seven.
+const UNDETECTED: [Bug; 14] = [
+    Bug::DeposedHomeDecides,
+    Bug::CommitAfterAbort,
     Bug::ServesWithoutMovedKeys,
     Bug::MoveIgnoresHints,
     Bug::DroppedTooEarly,

@@ -1,0 +1,116 @@
+//! One group's part in transactions across groups, with the test as their coordinator.
+
+use std::time::Duration;
+
+use consort_core::{NodeId, PartitionId};
+use consort_data::cross_group::Step;
+use consort_raft::Bug;
+use consort_replication::model::cross_group::{AttemptId, FinalShare, Run, TransactionRequest, Verb};
+use consort_replication::model::request::RequestId;
+use consort_replication::{Reply, Version};
+
+use crate::support::{Cluster, bulk, integer, ok};
+
+const OTHER: PartitionId = PartitionId(7);
+const SHARE: FinalShare = FinalShare { valid_steps: 1, begins_by_growing: true };
+const PREPARE: Verb = Verb::Prepare { share: SHARE, home: OTHER };
+
+fn start(planted: Option<Bug>) -> (Cluster, NodeId) {
+    let mut cluster = Cluster::with(3, |options| options.raft.planted = planted);
+    cluster.set_version(Version::V3);
+    let leader = cluster.leader();
+    (cluster, leader)
+}
+
+fn send(cluster: &mut Cluster, (node, began_ms): (NodeId, u64), verb: Verb) -> RequestId {
+    let id = AttemptId { began_ms, ..AttemptId::default() };
+    cluster.send(node, TransactionRequest { id, verb }.into_call(), false)
+}
+
+fn ask(cluster: &mut Cluster, to: (NodeId, u64), verb: Verb) -> Reply {
+    let id = send(cluster, to, verb);
+    cluster.wait(id)
+}
+
+fn run(command: &'static str) -> Verb {
+    let steps = vec![Step::Run(command.split(' ').map(Into::into).collect())];
+    Verb::Run(Run { is_first: true, valid_steps: 0, steps, hold_ms: 500, token: None })
+}
+
+fn commit() -> Verb {
+    Verb::Commit { share: SHARE, others: vec![OTHER], token: None }
+}
+
+#[test]
+fn attempt_that_was_reported_as_aborted_never_commits() {
+    for planted in [None, Some(Bug::CommitAfterAbort)] {
+        let (mut cluster, leader) = start(planted);
+        ask(&mut cluster, (leader, 1), run("SET a 1"));
+        assert_eq!(ask(&mut cluster, (leader, 1), Verb::Status), integer(0));
+        assert_eq!(ask(&mut cluster, (leader, 1), commit()) == ok(), planted.is_some());
+    }
+}
+
+#[test]
+fn isolated_home_reports_no_outcome() {
+    for planted in [None, Some(Bug::DeposedHomeDecides)] {
+        let (mut cluster, leader) = start(planted);
+        ask(&mut cluster, (leader, 1), run("SET a 1"));
+        cluster.isolate(leader);
+        send(&mut cluster, (leader, 1), commit());
+        assert_eq!(matches!(ask(&mut cluster, (leader, 1), Verb::Status), Reply::Done(_)), planted.is_some());
+    }
+}
+
+#[test]
+fn older_attempt_wounds_and_younger_one_waits_until_the_holder_falls_silent() {
+    let (mut cluster, leader) = start(None);
+    ask(&mut cluster, (leader, 2), run("INCR a"));
+    ask(&mut cluster, (leader, 1), run("INCR a"));
+    assert!(matches!(ask(&mut cluster, (leader, 2), PREPARE), Reply::Refused(it) if it.invites_retry()));
+    let younger = send(&mut cluster, (leader, 3), run("INCR a"));
+    cluster.run_for(Duration::from_millis(300));
+    assert_eq!(cluster.reply(younger), None);
+    cluster.run_for(Duration::from_millis(400));
+    assert!(matches!(cluster.reply(younger), Some(Reply::Done(_))));
+    assert_eq!(ask(&mut cluster, (leader, 3), commit()), ok());
+    assert_eq!(cluster.execute(leader, &["GET", "a"]), bulk("1"));
+}
+
+#[test]
+fn intent_holds_back_reads_and_expiry_through_a_failover() {
+    let (mut cluster, former) = start(None);
+    cluster.execute(former, &["SET", "a", "1", "PX", "300"]);
+    ask(&mut cluster, (former, 1), run("PERSIST a"));
+    assert_eq!(ask(&mut cluster, (former, 1), PREPARE), ok());
+    cluster.kill(former);
+    cluster.run_for(Duration::from_secs(3));
+    let leader = cluster.leader();
+    cluster.restart(former);
+    cluster.converge();
+    let reads =
+        Vec::from_iter(cluster.ids().into_iter().map(|node| cluster.send_command(node, &["GET", "a"])));
+    assert_eq!(cluster.execute(leader, &["SET", "b", "1"]), ok());
+    cluster.run_for(Duration::from_millis(200));
+    assert!(reads.iter().all(|read| cluster.reply(*read).is_none()));
+    assert_eq!(ask(&mut cluster, (leader, 1), Verb::Resolve { commits: true }), integer(1));
+    reads.into_iter().for_each(|read| assert_eq!(cluster.wait(read), bulk("1")));
+}
+
+#[test]
+fn flush_waits_for_intents_and_spares_decisions() {
+    let (mut cluster, leader) = start(None);
+    for (attempt, command, last) in [(1, "SET a 1", commit()), (2, "SET b 1", PREPARE)] {
+        ask(&mut cluster, (leader, attempt), run(command));
+        assert_eq!(ask(&mut cluster, (leader, attempt), last), ok());
+    }
+    let flush = cluster.send_command(leader, &["FLUSHALL"]);
+    cluster.run_for(Duration::from_millis(200));
+    ask(&mut cluster, (leader, 2), Verb::Resolve { commits: true });
+    assert_eq!(cluster.wait(flush), ok());
+    assert_eq!(cluster.execute(leader, &["DBSIZE"]), integer(0));
+    assert_eq!(ask(&mut cluster, (leader, 1), Verb::Status), integer(1));
+    ask(&mut cluster, (leader, 1), Verb::Forget);
+    cluster.run_for(Duration::from_millis(200));
+    assert_eq!(cluster.shard(leader).table(PartitionId(0)).map(|table| table.len()), Some(0));
+}
