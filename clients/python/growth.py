@@ -4,10 +4,13 @@ splits and loses a node. No job may be lost, and until the kill no request may f
 The arguments are the commands that start the three new nodes, as JSON lists.
 """
 
+import contextlib
 import json
 import os
 import subprocess
 import sys
+import threading
+import time
 
 import jobs
 import redis
@@ -21,15 +24,31 @@ URL = f"redis://{HOST}:{PORT}/0"
 client = redis.Redis.from_url(URL)
 
 
+def is_serving():
+    with contextlib.suppress(redis.RedisError):
+        return client.dbsize() > 0
+
+
 def jobs_survive_growth():
     programs.spawn_workers(f"--broker {URL}", f"--url {URL}")
     script = os.path.join(os.path.dirname(__file__), "..", "node", "growth.js")
     bullmq = programs.start(["node", script, str(PORT)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     celery, queue = Celery(broker=URL), rq.Queue(connection=client)
-    producers = {
-        "celery": programs.Producer(lambda name: celery.send_task("record", ["celery", name])),
-        "rq": programs.Producer(lambda name: queue.enqueue(jobs.record, "rq", name)),
-    }
+    may_add = threading.Event()
+    may_add.set()
+
+    def producer_of(kind, add):
+        def write(name):
+            may_add.wait()
+            add(name)
+            # A slow machine must not build up a backlog.
+            programs.await_jobs(kind, producers[kind].acknowledged[-4:-3] if kind in producers else [])
+
+        return programs.Producer(write)
+
+    producers = {}
+    producers["celery"] = producer_of("celery", lambda name: celery.send_task("record", ["celery", name]))
+    producers["rq"] = producer_of("rq", lambda name: queue.enqueue(jobs.record, "rq", name))
 
     def advance():
         """Returns the errors that BullMQ has met."""
@@ -50,7 +69,15 @@ def jobs_survive_growth():
         same(int(acknowledged[-1]) + 1, len(acknowledged), f"the attempts of {name}")
     keyspaces = str(client.execute_command("KEYSPACE", "LIST"))
     true("bull:" in keyspaces and "rq:" in keyspaces, f"the queues have groups of their own: {keyspaces}")
+    # Celery and RQ lose track of a job whose pop has an unknown outcome, so they are idle at the kill.
+    may_add.clear()
+    for _ in range(2):
+        for name, producer in producers.items():
+            programs.await_jobs(name, list(producer.acknowledged))
+        time.sleep(1)
     programs.kill(0)
+    until(is_serving, "new leaders")
+    may_add.set()
     advance()
 
 

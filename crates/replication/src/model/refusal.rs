@@ -90,9 +90,9 @@ impl Refusal {
         self.code() == Some(ErrorCode::TryAgain)
     }
 
-    /// Whether a retry as a transaction across groups is likely to succeed.
-    pub fn invites_transaction(&self) -> bool {
-        self.invites_retry() || self.code() == Some(ErrorCode::CrossSlot)
+    /// Whether only a transaction across groups can run the request.
+    pub fn needs_transaction(&self) -> bool {
+        *self == Refusal::NeedsOtherGroups || self.code() == Some(ErrorCode::CrossSlot)
     }
 }
 

@@ -542,8 +542,8 @@ fn batch_reply(reply: Value) -> Value {
     failure.unwrap_or(Value::OK)
 }
 
-fn known_reply(reply: &Bytes) -> Reply {
-    match decode_value(reply) {
+pub(super) fn known_reply(reply: &Bytes) -> Reply {
+    match decode_value(reply).filter(|_| !reply.is_empty()) {
         Some(value) => Reply::Done(value),
         None => Reply::Unknown(Uncertainty::ReplyEvicted),
     }

@@ -182,7 +182,8 @@ async fn run(
                 () = killed => {}
             }
         }
-        CloseReason::Killed | CloseReason::Broken => {}
+        CloseReason::Killed => {}
+        CloseReason::Broken => connection.dispatch.send_remaining().await,
         CloseReason::TooSlow => {
             context.stats.output_buffer_disconnections.add(1);
             tracing::info!(client = client.id, peer = %client.peer, "disconnected a client that does not read its replies");

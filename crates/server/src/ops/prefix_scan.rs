@@ -202,15 +202,20 @@ async fn find_key_written_meanwhile(
     }
 }
 
-/// Waits for the keyspace's open transactions across groups. A group that does not answer is passed over, or
+/// Waits for the keyspace's open transactions across groups. A group that is down is passed over, or
 /// else a keyspace without a majority could not be dropped.
 async fn await_transactions(worker: &Rc<Worker>, keyspace: u16, is_dropped: bool) -> Result<(), OpError> {
     let (placement, deadline) = (worker.placement(), worker.deadline());
+    let must_wait = |reply| match reply {
+        Reply::Done(is_drained) => is_drained == Value::Integer(0),
+        Reply::Refused(refusal) => refusal.invites_retry(),
+        Reply::Unknown(_) => true,
+    };
     let call = TransactionRequest { id: Default::default(), verb: Verb::Drain { is_dropped } }.into_call();
     for (group, _) in
         placement.raft_records().filter(|(group, _)| group.keyspace() == keyspace && placement.joins_groups())
     {
-        while worker.request(group, call.clone(), deadline).await == Reply::Done(Value::Integer(0)) {
+        while must_wait(worker.request(group, call.clone(), worker.deadline()).await) {
             if worker.node.clock.time() + 2 * POLL_INTERVAL >= deadline {
                 return Err(Refusal::try_again("a transaction across groups is unresolved").into());
             }

@@ -58,6 +58,22 @@ fn overtaken_script_is_refused_once_unless_pipelines_are_ordered() {
 }
 
 #[test]
+fn pipeline_runs_although_its_client_has_left() {
+    let cluster = Cluster::start(1, ORDERED);
+    let writes = (0..30).flat_map(|key| request(&format!("IDEMPOTENT t INCR {key}")));
+    cluster.client(0).send(&Vec::from_iter(writes)).unwrap();
+    let mut client = cluster.client(0);
+    eventually("all writes", || client.call("DBSIZE") == Value::Integer(30));
+}
+
+#[test]
+fn script_that_cannot_be_repeated_runs_by_itself() {
+    let cluster = Cluster::start(1, ORDERED);
+    let commands = "SET b 1; EVAL return(redis.call('set',KEYS[1],os.clock())) 1 a; SET c 1; SET d 1";
+    assert_eq!(pipeline(&mut cluster.client(0), commands), vec![Value::OK; 4]);
+}
+
+#[test]
 fn blocked_client_is_woken_by_any_group() {
     let cluster = Cluster::start(3, "partitions = 12");
     let (mut blocked, mut client) = (cluster.client(0), cluster.client(0));

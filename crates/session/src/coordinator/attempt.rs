@@ -13,15 +13,20 @@ use consort_replication::contract::wire::encode_value;
 use consort_replication::model::cross_group::{
     AttemptId, FinalShare, Joined, Run, RunReply, TransactionRequest, Verb,
 };
-use consort_replication::model::refusal::Refusal;
+use consort_replication::model::refusal::{Refusal, Uncertainty};
 use consort_replication::model::request::{Call, Reply};
-use consort_resp::Value;
+use consort_resp::{ErrorCode, Value};
 
-use super::{Job, TIMED_OUT, join_all, outcome};
+use super::{Job, join_all, outcome};
 use crate::node::{Node, Routed, unless};
 
 /// How long the reply waits for resolutions. Reads do not depend on that, but listings and caches do.
 const MAX_RESOLUTION_WAIT: Duration = Duration::from_millis(500);
+
+const TOO_SLOW: Refusal = Refusal::constant(
+    ErrorCode::Timeout,
+    "the transaction took too long across groups, nothing was done: a hash tag keeps keys in one",
+);
 
 pub(super) struct Attempt<'a, N> {
     node: &'a Rc<N>,
@@ -44,7 +49,7 @@ fn values_of(replies: Vec<Reply>) -> Result<Vec<Value>, Reply> {
         match reply {
             Reply::Done(value) if !value.is_error() => values.push(value),
             Reply::Refused(refusal) if refusal.invites_retry() => failure = Some(refusal),
-            Reply::Unknown(_) => failure = Some(outcome::NO_ANSWER),
+            Reply::Unknown(Uncertainty::Other(_)) => failure = Some(outcome::NO_ANSWER),
             lasting => return Err(lasting),
         }
     }
@@ -114,7 +119,7 @@ impl<'a, N: Node> Attempt<'a, N> {
         let mut replies = loop {
             match execution.advance(&groups) {
                 Progress::Steps(_) if self.node.now_ms() >= self.until_ms => {
-                    return Err(Reply::Refused(TIMED_OUT));
+                    return Err(Reply::Refused(TOO_SLOW));
                 }
                 Progress::Steps(steps) => execution.on_replies(self.run_steps(steps).await?),
                 Progress::Done(replies) => break replies,
@@ -131,7 +136,7 @@ impl<'a, N: Node> Attempt<'a, N> {
         let share_of =
             |group: PartitionId| FinalShare { valid_steps: uses[&group.0].steps, begins_by_growing };
         match home {
-            Some(_) if !is_wanted() => return Err(Reply::Refused(TIMED_OUT)),
+            Some(_) if !is_wanted() => return Err(Reply::Refused(TOO_SLOW)),
             Some(home) => self.commit(PartitionId(home), share_of, &reply).await?,
             None => self.confirm().await?,
         }

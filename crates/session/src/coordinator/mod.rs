@@ -29,14 +29,12 @@ use crate::node::{Node, Routed};
 const MIN_HOLD_MS: u64 = 500;
 const MAX_HOLD_MS: u64 = 2000;
 const MAX_RETRY_DELAY_MS: u64 = 32;
-pub(crate) const TIMED_OUT: Refusal = Refusal::constant(
-    ErrorCode::Timeout,
-    "the transaction did not get all its keys in time, nothing was done",
-);
+const TIMED_OUT: Refusal =
+    Refusal::constant(ErrorCode::Timeout, "the time ran out while earlier commands waited, nothing was done");
 
 #[derive(Debug)]
 pub struct Coordinator<N> {
-    node: Rc<N>,
+    pub node: Rc<N>,
     client: u64,
     attempts: Cell<u64>,
 }
@@ -46,7 +44,7 @@ pub struct Coordinator<N> {
 pub struct Job {
     pub call: Call,
     pub options: Option<Box<RequestOptions>>,
-    /// Its only group has refused it already.
+    /// Its only group has found that it needs others.
     pub was_refused: bool,
 }
 
@@ -89,10 +87,12 @@ impl<N: Node> Coordinator<N> {
                 }
             };
             match reply {
-                Reply::Refused(refusal) if refusal.invites_transaction() => reason = refusal,
+                Reply::Refused(refusal) if refusal.invites_retry() || refusal.needs_transaction() => {
+                    reason = refusal
+                }
                 reply => return reply,
             }
-            may_be_direct = false;
+            may_be_direct &= !reason.needs_transaction();
             hold_ms = (2 * (node.now_ms() - started_ms)).clamp(hold_ms, MAX_HOLD_MS);
             if delay_ms > 0 {
                 node.sleep(Duration::from_millis(delay_ms)).await;

@@ -6,7 +6,9 @@
 //! group would be slow, so the requests that have gathered run as one transaction.
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::rc::Rc;
+use std::task::Poll;
 
 use consort_core::{PartitionId, Time, planted};
 use consort_data::KeyLocator;
@@ -20,13 +22,15 @@ use consort_resp::Value;
 use super::{Dispatch, Host, HostPipeline};
 use crate::bug::Bug;
 use crate::client::Client;
-use crate::coordinator::{Coordinator, Job, TIMED_OUT};
+use crate::coordinator::{Coordinator, Job};
 use crate::node::{Node, ReplyTarget, Routed};
 use crate::replies::{Repeatable, ReplySlot};
 
 /// Limits how many keys one pipeline locks, and for how long. A script counts as several commands.
 const MAX_BATCH_COMMANDS: usize = 512;
 const COMMANDS_PER_SCRIPT: usize = 16;
+/// The part of the request timeout that a batch gets. One of its scripts may be much faster by itself.
+const BATCH_TIMEOUT_DIVISOR: u64 = 4;
 
 #[derive(Debug)]
 pub(super) struct Outgoing<N: Node> {
@@ -136,7 +140,7 @@ impl<H: Host> Dispatch<H> {
             return true;
         }
         match (self.sequence.in_flight, request.group) {
-            _ if pipeline.repeatable.as_ref().is_some_and(|last| last.is_refused) => false,
+            _ if pipeline.repeatable.as_ref().is_some_and(|last| last.refusal.is_some()) => false,
             (InFlight::Barrier, _) | (_, None) => false,
             (InFlight::Nothing, _) => true,
             (InFlight::To(one), Some(other)) if one == other => true,
@@ -155,7 +159,7 @@ impl<H: Host> Dispatch<H> {
         self.sequence.last_slot = Some(slot);
         let Outgoing { routed, call, options, deadline, ordered, target, .. } = request;
         let copy =
-            || Box::new(Repeatable { slot, call: call.clone(), options: options.clone(), is_refused: false });
+            || Box::new(Repeatable { slot, call: call.clone(), options: options.clone(), refusal: None });
         self.pipeline.borrow_mut().repeatable = may_span.then(copy);
         self.node.submit((group, routed), call, options, deadline, ordered, target);
     }
@@ -163,8 +167,14 @@ impl<H: Host> Dispatch<H> {
     /// Submits the waiting requests whose turn has come.
     pub(super) fn send_due(&mut self) {
         let refused = self.pipeline.borrow_mut().take_refused();
-        if let Some(Repeatable { slot, call, options, .. }) = refused.map(|boxed| *boxed) {
-            self.coordinate(vec![(slot, Job { call, options, was_refused: true })], self.node.now_ms());
+        if let Some(Repeatable { slot, call, options, refusal }) = refused.map(|boxed| *boxed) {
+            self.coordinate(
+                vec![(
+                    slot,
+                    Job { call, options, was_refused: refusal.is_some_and(|it| it.needs_transaction()) },
+                )],
+                self.node.now_ms(),
+            );
         }
         while let Some((mut first, since_ms)) = self.sequence.queue.pop_front() {
             if !self.may_go(&first) {
@@ -190,6 +200,18 @@ impl<H: Host> Dispatch<H> {
             self.coordinate(jobs, since_ms);
         }
         self.pipeline.borrow_mut().has_queued = !self.sequence.queue.is_empty();
+    }
+
+    /// Submits the accepted commands of a client that has left without reading its replies.
+    pub async fn send_remaining(&mut self) {
+        poll_fn(|cx| {
+            self.send_due();
+            let mut pipeline = self.pipeline.borrow_mut();
+            pipeline.begin_poll(cx.waker());
+            pipeline.has_queued |= pipeline.repeatable.is_some();
+            if pipeline.has_queued && !pipeline.is_disconnected { Poll::Pending } else { Poll::Ready(()) }
+        })
+        .await;
     }
 
     /// How many of the waiting requests should share a transaction with `first`.
@@ -234,18 +256,19 @@ async fn run_batch<H: Host>(
     coordinator: Rc<Coordinator<H::Node>>,
     pipeline: HostPipeline<H>,
     jobs: Vec<(ReplySlot, Job)>,
-    until_ms: u64,
+    mut until_ms: u64,
 ) {
+    let node = &coordinator.node;
+    let timeout_ms = node.request_timeout_ms();
     let complete = |slot: &ReplySlot, reply| pipeline.borrow_mut().complete(*slot, 0, reply);
-    let mut reason = TIMED_OUT;
-    if jobs.len() > 1 {
+    if jobs.len() > 1 && node.now_ms() < until_ms {
         let commands = jobs.iter().flat_map(|(_, job)| job.call.commands());
         let commands = commands.map(|(command, arguments)| (command, arguments.to_vec())).collect();
         let author = jobs.iter().find_map(|(_, job)| job.options.as_ref()?.author);
         let options = RequestOptions { author, ..RequestOptions::default() }.boxed();
         let all =
             Job { call: Call::Transaction { commands, watches: Vec::new() }, options, was_refused: false };
-        match coordinator.run(&all, until_ms, &|| true).await {
+        match coordinator.run(&all, node.now_ms() + timeout_ms / BATCH_TIMEOUT_DIVISOR, &|| true).await {
             Reply::Done(Value::Array(replies)) => {
                 let mut replies = replies.into_iter();
                 for (slot, job) in &jobs {
@@ -262,17 +285,14 @@ async fn run_batch<H: Host>(
             unknown @ Reply::Unknown(_) => {
                 return jobs.iter().for_each(|(slot, _)| complete(slot, unknown.clone()));
             }
-            Reply::Refused(refusal) if refusal.code().is_some_and(|code| code.is_failover()) => {
-                reason = refusal
-            }
-            _ => {}
+            _ => until_ms = node.now_ms() + timeout_ms,
         }
     }
     for (slot, job) in &jobs {
         let reply = coordinator.run(job, until_ms, &|| true).await;
-        complete(
-            slot,
-            if reply == Reply::Refused(TIMED_OUT) { Reply::Refused(reason.clone()) } else { reply },
-        );
+        if matches!(reply, Reply::Done(_)) {
+            until_ms = node.now_ms() + timeout_ms;
+        }
+        complete(slot, reply);
     }
 }

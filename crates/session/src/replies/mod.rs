@@ -204,7 +204,7 @@ pub struct Pipeline<S: Sink> {
     /// Whether the errors of a failover end the connection instead of being sent.
     pub disconnects_on_failover: bool,
     /// Nothing more is sent, and the connection ends.
-    is_disconnected: bool,
+    pub(crate) is_disconnected: bool,
     pub(crate) planted: Option<Bug>,
     pub(crate) repeatable: Option<Box<Repeatable>>,
     /// A script needed other groups after later commands had overtaken it.

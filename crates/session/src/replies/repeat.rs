@@ -11,21 +11,28 @@ pub(crate) struct Repeatable {
     pub slot: ReplySlot,
     pub call: Call,
     pub options: Option<Box<RequestOptions>>,
-    pub is_refused: bool,
+    pub refusal: Option<Refusal>,
 }
 
 impl<S: Sink> Pipeline<S> {
     /// Sees a reply first. Returns true if the client must not get it.
     pub(super) fn will_repeat(&mut self, slot: ReplySlot, reply: &Reply) -> bool {
-        let is_refused = matches!(reply, Reply::Refused(refusal) if refusal.invites_transaction());
-        let kept =
-            self.repeatable.take_if(|last| last.slot == slot).filter(|_| is_refused && !self.abandoned);
+        let refusal = match reply {
+            Reply::Refused(refusal) if refusal.invites_retry() || refusal.needs_transaction() => {
+                Some(refusal.clone())
+            }
+            _ => None,
+        };
+        let kept = self
+            .repeatable
+            .take_if(|last| last.slot == slot)
+            .filter(|_| refusal.is_some() && !self.abandoned);
         let will_repeat = kept.is_some();
         match kept {
-            Some(last) => self.repeatable = Some(Box::new(Repeatable { is_refused, ..*last })),
+            Some(last) => self.repeatable = Some(Box::new(Repeatable { refusal, ..*last })),
             None => self.has_missed_repeat |= matches!(reply, Reply::Refused(Refusal::NeedsOtherGroups)),
         }
-        if self.has_queued || self.repeatable.as_ref().is_some_and(|last| last.is_refused) {
+        if self.has_queued || self.repeatable.as_ref().is_some_and(|last| last.refusal.is_some()) {
             self.wake();
         }
         will_repeat
@@ -33,7 +40,9 @@ impl<S: Sink> Pipeline<S> {
 
     /// The refused request, once the earlier ones are answered.
     pub(crate) fn take_refused(&mut self) -> Option<Box<Repeatable>> {
-        self.repeatable.as_ref().filter(|last| last.is_refused && self.is_answered_before(last.slot))?;
+        self.repeatable
+            .as_ref()
+            .filter(|last| last.refusal.is_some() && self.is_answered_before(last.slot))?;
         self.repeatable.take()
     }
 

@@ -143,13 +143,13 @@ fn detects_every_bug_of_a_session() {
             MessageAfterUnsubscribe => (Focus::PubSub, "pub/sub", 1),
             FormerSubscriberCounted => (Focus::PubSub, "receivers", 1),
             MissedSubscriptionsIgnored => (Focus::PubSub, "receivers", 3),
-            InvalidationOvertakesReply => (Focus::Tracking, "tracking", 1),
+            InvalidationOvertakesReply => (Focus::Tracking, "own write", 1),
             InvalidationAwaitsPipeline => (Focus::Tracking, "own write", 1),
-            PipelineOvertakesAcrossGroups => (Focus::Transactions, "transactions", 1),
-            OlderReadIndexAccepted => (Focus::Pipelines, "pipelined read", 2),
+            PipelineOvertakesAcrossGroups => (Focus::Transactions, "transactions", 4),
+            OlderReadIndexAccepted => (Focus::Pipelines, "pipelined read", 5),
             ReadIndexOutlivesPipeline => (Focus::Pipelines, "pipelined read", 5),
             UnobservedKeysKept => (Focus::Tracking, "tracking", 4),
-            MissedChangesIgnored => (Focus::Tracking, "tracking", 31),
+            MissedChangesIgnored => (Focus::Tracking, "tracking", 79),
         };
         let alarm = |seed| Some((seed, violation(seed, Some(focus), Sabotage::Session(bug))?));
         let Some((seed, violation)) = (first..first + 100).find_map(alarm) else { return false };

@@ -69,6 +69,7 @@ struct Attempt {
     due_at: Time,
     /// Set once the intent is proposed.
     home: Option<PartitionId>,
+    is_orphan: bool,
     /// The last pending write that its steps have seen.
     seen_index: u64,
 }
@@ -168,7 +169,8 @@ impl Replica {
                 .locks
                 .add(id_of(name), &if is_unlocked { LockSet::default() } else { intent.locks() });
             let (share, hold, home) = (Share::default(), Duration::ZERO, Some(home));
-            let attempt = Attempt { share, time_ms, hold, due_at: now, home, seen_index: 0 };
+            let attempt =
+                Attempt { share, time_ms, hold, due_at: now, home, is_orphan: false, seen_index: 0 };
             self.transactions.attempts.insert(id_of(name), attempt);
         }
         for (name, others) in Records::open(&decisions, &view).all() {
@@ -184,6 +186,10 @@ impl Replica {
         let state = &mut self.transactions;
         if planted!(self.options.raft, Bug::KeysLeaveWithIntent) {
             return true;
+        }
+        // An orphan's home group may be down for long, which must not stop the other transactions.
+        if state.attempts.values().any(|attempt| attempt.is_orphan) {
+            return false;
         }
         if state.has_intents() || (is_dropped && !state.decisions.is_empty()) {
             state.drains_until = now + DRAIN_PERIOD;
@@ -213,7 +219,7 @@ impl Replica {
         let (state, group, mut abandoned) = (&mut self.transactions, self.partition, Vec::new());
         for (&id, attempt) in state.attempts.iter_mut().filter(|(_, attempt)| attempt.due_at <= now) {
             if let Some(home) = attempt.home {
-                attempt.due_at = now + ORPHAN_INTERVAL;
+                (attempt.due_at, attempt.is_orphan) = (now + ORPHAN_INTERVAL, true);
                 outbox.event(Event::Orphan(Box::new(Orphan::Intent { id, group, home })));
             } else if attempt.due_at + MAX_SILENCE <= now || state.waiting.awaits(id, state.locks.of(id)) {
                 abandoned.push(id);

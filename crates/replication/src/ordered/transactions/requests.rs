@@ -23,6 +23,7 @@ use crate::model::refusal::Refusal;
 use crate::model::request::{Call, Reply};
 use crate::ordered::Replica;
 use crate::ordered::feed::FeedRoom;
+use crate::ordered::write::known_reply;
 
 const LOCKS_LOST: Refusal = Refusal::constant(
     ErrorCode::TryAgain,
@@ -38,6 +39,7 @@ const ROUND_TRIPS: u32 = 6;
 /// How a request ends.
 enum Outcome {
     Answer(Value),
+    Fail(Reply),
     /// Once leadership is confirmed and this index is applied.
     Confirm(Value, u64),
     Wait(LockSet),
@@ -90,6 +92,7 @@ impl Replica {
         match outcome {
             Err(refusal) => outbox.answers.push((work.requester, Reply::Refused(refusal))),
             Ok(Outcome::Answer(reply)) => outbox.answers.push((work.requester, Reply::Done(reply))),
+            Ok(Outcome::Fail(reply)) => outbox.answers.push((work.requester, reply)),
             Ok(Outcome::Wait(locks)) => self.transactions.waiting.insert(id, work, locks),
             Ok(Outcome::Confirm(reply, index)) => {
                 self.wake_blocked(&work, None, now);
@@ -148,10 +151,11 @@ impl Replica {
         now: Now,
         outbox: &mut Outbox,
     ) -> Result<Outcome, Refusal> {
-        if let Some(reply) =
-            run.token.as_ref().and_then(|token| decode_value(self.state.tokens().reply(token)?))
-        {
-            return Ok(Outcome::Answer(RunReply::Repeated(reply).into_value()));
+        if let Some(reply) = run.token.as_ref().and_then(|token| self.state.tokens().reply(token)) {
+            return Ok(match known_reply(reply) {
+                Reply::Done(reply) => Outcome::Answer(RunReply::Repeated(reply).into_value()),
+                unknown => Outcome::Fail(unknown),
+            });
         }
         let known = self.transactions.attempts.get(&id).map(|attempt| attempt.time_ms);
         let time_ms = known.or(run.is_first.then(|| self.clock_ms(now))).ok_or(LOCKS_LOST)?;
@@ -180,7 +184,15 @@ impl Replica {
         outbox.count(self.partition, counts);
         let seen_index = seen_before.max(self.last_pending_write(&run.steps, locks.is_whole));
         let hold = Duration::from_millis(run.hold_ms.into()) + self.raft.round_trip() * ROUND_TRIPS;
-        let attempt = Attempt { share, time_ms, hold, due_at: now.time + hold, home: None, seen_index };
+        let attempt = Attempt {
+            share,
+            time_ms,
+            hold,
+            due_at: now.time + hold,
+            home: None,
+            is_orphan: false,
+            seen_index,
+        };
         self.transactions.attempts.insert(id, attempt);
         let mut reply =
             RunReply::Ran { replies, has_seen_pending: seen_index > self.state.applied() }.into_value();

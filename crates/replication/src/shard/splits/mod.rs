@@ -183,8 +183,8 @@ impl Shard {
         if work.partition_count.max(1) >= partition_count
             || partition == consort_core::CATALOGUE
             || !partition.is_raft()
-// Its leader must see with which count the coordinator has divided the keys.
-|| work.call.transaction_verb().is_some()
+            // Its leader must see with which count the coordinator has divided the keys.
+            || work.call.transaction_verb().is_some()
         {
             return Some((partition, work));
         }
