@@ -128,6 +128,7 @@ impl Scenario {
             memory: false,
             grows: false,
             slow_splits: false,
+            divides_commands: false,
             split_after_ms: None,
             groups: None,
             reclaims: false,

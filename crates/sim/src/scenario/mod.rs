@@ -269,6 +269,9 @@ pub struct Scenario {
     /// Splits are prepared a few keys at a time, at another pace on each node.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub slow_splits: bool,
+    /// Connections act as at cluster version 2, so `MGET` and `MSET` are no transactions.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub divides_commands: bool,
     /// The `GROUPS` of the keyspace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub groups: Option<u8>,

@@ -119,6 +119,8 @@ fn regression_seeds_pass() {
         (Focus::Relays, 810_007_569),
         // A late message from a removed node kept an idle group awake.
         (Focus::Pipelines, 820_000_022),
+        // Busy keys kept a move's checkpoint from advancing.
+        (Focus::Resumption, 940_001_267),
         // A recovery ignored the target of a move that had stalled for the survivor itself.
         (Focus::Returns, 900_000_186),
         // A starting replica trimmed its log before it had read the backup's checkpoint.
