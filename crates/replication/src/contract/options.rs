@@ -56,6 +56,8 @@ pub struct Options {
     pub split_after: Duration,
     /// The keys that a replica visits in one step of preparing a split.
     pub split_step_keys: usize,
+    /// Whether pipelines keep their order across groups although the cluster was not founded small.
+    pub orders_pipelines: bool,
     /// Group commit: the longest that a write waits to share a log batch and frames while earlier writes are
     /// in flight. Zero disables it.
     pub group_commit_delay: Duration,
@@ -117,6 +119,7 @@ impl Options {
             hot_reads: 0,
             split_after: Duration::ZERO,
             split_step_keys: 2048,
+            orders_pipelines: false,
             group_commit_delay: Duration::from_millis(2),
             commit_delay: Options::COMMIT_DELAY,
             ship_interval: Options::SHIP_INTERVAL,

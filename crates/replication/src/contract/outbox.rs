@@ -24,6 +24,7 @@ use crate::model::placement::Placement;
 use crate::model::refusal::Refusal;
 use crate::model::request::{Call, Reply, RequestId, RequestOptions};
 use crate::model::split::ChildState;
+use crate::model::version::Version;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Requester {
@@ -79,6 +80,14 @@ impl Work {
         let level = self.options.consistency.filter(|_| !self.options.strict)?;
         let is_eligible = is_read(&self.call) && !matches!(self.call, Call::Fingerprint { .. });
         (level != Consistency::Strong && is_eligible).then_some(level)
+    }
+
+    /// Whether it must keep its place in its pipeline through a split.
+    pub fn keeps_order(&self, orders_pipelines: bool, placement: &Placement) -> bool {
+        (orders_pipelines || placement.was_founded_small)
+            && placement.version >= Version::V3
+            && (self.ordered || matches!(self.requester, Requester::Remote { .. }))
+            && self.weak_level().is_none()
     }
 
     /// The number of client commands that the request stands for.

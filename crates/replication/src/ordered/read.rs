@@ -711,8 +711,13 @@ impl Replica {
         }
     }
 
-    fn evaluate_at(&mut self, work: Work, clock_ms: u64, now: Now, outbox: &mut Outbox) {
-        let Some(work) = self.check_ownership(work, outbox) else { return };
+    fn evaluate_at(&mut self, mut work: Work, clock_ms: u64, now: Now, outbox: &mut Outbox) {
+        // A split that is only proposed came after the read, and so may later writes of its connection.
+        let may_delete = self.state.table().next_expiry_ms().is_some_and(|at| at <= clock_ms);
+        if may_delete || work.partition_count < self.state.split().partition_count {
+            let Some(owned) = self.check_ownership(work, outbox) else { return };
+            work = owned;
+        }
         self.notify_key_misses(&work.call, clock_ms, outbox);
         let answer = self.answer(&work.call, clock_ms, now);
         if answer.expired.is_empty() {

@@ -252,6 +252,11 @@ impl Replica {
         };
         let must_follow = || outbox.redirected.iter().any(|(_, other, _)| precedes(other));
         match destination_of(&work.call, &|slot| u32::from((first..=last).contains(&slot))) {
+            // It could overtake an earlier command of its connection for the child, or be overtaken by a
+            // later one.
+            Destination::Group(1) if work.keeps_order(self.options.orders_pipelines, &outbox.locations) => {
+                outbox.redirected.push((self.partition, work, None))
+            }
             Destination::Group(1) | Destination::Any if !must_follow() => return Some(work),
             Destination::Multiple if !work.options.is_coalesced => refuse_after_split(work.requester, outbox),
             _ => outbox.redirected.push((self.partition, work, None)),

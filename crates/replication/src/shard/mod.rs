@@ -29,6 +29,7 @@ pub mod lost_writes;
 mod memory;
 mod memory_fault;
 mod own_writes;
+mod parted;
 pub(crate) mod read_balancer;
 mod read_load;
 mod reads;
@@ -91,6 +92,7 @@ pub struct Shard {
     router: Router,
     forwards: Forwards,
     own_writes: own_writes::OwnWrites,
+    parted: parted::PartedPipelines,
     group_commit: GroupCommit,
     barrier: DurabilityBarrier,
     outbox: Outbox,
@@ -138,6 +140,7 @@ impl Shard {
         let mut shard = Shard {
             forwards: Forwards::new(options.shard_index),
             own_writes: own_writes::OwnWrites::default(),
+            parted: parted::PartedPipelines::default(),
             group_commit: GroupCommit::new(&options),
             options,
             placement: placement.clone(),
@@ -446,10 +449,9 @@ impl Shard {
         }
         self.hedge(now);
         for (partition, work) in self.forwards.due(now.time) {
-            if let Some((partition, work)) = self.reroute(partition, work, now) {
-                self.dispatch(partition, work, now);
-            }
+            self.dispatch_rerouted(partition, work, now);
         }
+        self.continue_parted(now);
         if self.schedule.is_hand_over_due(now.time) {
             self.hand_over(now);
         }
@@ -465,6 +467,7 @@ impl Shard {
             .min(self.peers.wake_at())
             .min(self.forwards.wake_at())
             .min(self.own_writes.wake_at())
+            .min(self.parted.wake_at())
             .min(self.group_commit.wake_at())
             .min(self.read_load.wake_at())
             .min(self.limits.wake_at())

@@ -123,6 +123,9 @@ impl Shard {
         self.note_own_write(id, partition, &mut work);
         // Coalesced `SET`s need a number each if they are separated.
         self.router.arrivals += u64::from(work.commands()) - 1;
+        if self.parted.has(connection) {
+            return self.dispatch_rerouted(partition, work, now);
+        }
         self.dispatch(partition, work, now);
     }
 
@@ -339,6 +342,7 @@ impl Shard {
         }
         let mut answers = std::mem::take(&mut self.outbox.answers);
         for (requester, reply) in answers.drain(..) {
+            self.parted.on_returned(requester, now.time);
             match requester {
                 Requester::Internal => {}
                 Requester::Part { id, index } => {

@@ -89,7 +89,7 @@ impl Shard {
                 arrival: work.arrival + index as u64,
                 ..work
             };
-            self.dispatch(self.placement.group_at(self.placement.location_of(&pair[0])), part, now);
+            self.dispatch_in_turn(self.placement.group_at(self.placement.location_of(&pair[0])), part, now);
         }
     }
 }

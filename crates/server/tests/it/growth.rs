@@ -213,8 +213,11 @@ fn split_cluster_returns_to_one_group() {
     let has_crossed = |client: &mut Client| {
         !text_of(&client.call("INFO everything")).contains("cross_group_transactions:0")
     };
-    client.call_until_ok("RENAME a c");
     client.call_until_ok("KEYSPACE DROP rq: rq: KEEP-KEYS");
+    eventually("both moves", || {
+        client.call("KEYSPACE INFO rq:").is_error() && client.call("DBSIZE") == Value::Integer(3)
+    });
+    client.call_until_ok("RENAME a c");
     client.call_until_ok("RENAME rq:a d");
     let script = "EVAL return(redis.call('incr','b')+redis.call('incr','d')) 0";
     assert_eq!(client.call_until_success(script), Value::Integer(4));

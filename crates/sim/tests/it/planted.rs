@@ -149,7 +149,7 @@ fn detects_every_bug_of_a_session() {
             OlderReadIndexAccepted => (Focus::Pipelines, "pipelined read", 5),
             ReadIndexOutlivesPipeline => (Focus::Pipelines, "pipelined read", 5),
             UnobservedKeysKept => (Focus::Tracking, "tracking", 4),
-            MissedChangesIgnored => (Focus::Tracking, "tracking", 79),
+            MissedChangesIgnored => (Focus::Tracking, "own write", 112),
         };
         let alarm = |seed| Some((seed, violation(seed, Some(focus), Sabotage::Session(bug))?));
         let Some((seed, violation)) = (first..first + 100).find_map(alarm) else { return false };

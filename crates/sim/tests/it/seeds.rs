@@ -121,6 +121,8 @@ fn regression_seeds_pass() {
         (Focus::Pipelines, 820_000_022),
         // Busy keys kept a move's checkpoint from advancing.
         (Focus::Resumption, 940_001_267),
+        // A split parted a pipeline that was in flight.
+        (Focus::Transactions, 10),
         // A recovery ignored the target of a move that had stalled for the survivor itself.
         (Focus::Returns, 900_000_186),
         // A starting replica trimmed its log before it had read the backup's checkpoint.
