@@ -44,7 +44,8 @@ def transaction(client, key):
 
 
 def transaction_across_slots(client, key):
-    return client.pipeline(transaction=True).incr(key + "a").incr(key + "b").execute()
+    transaction = client.pipeline(transaction=True).incr(key + "a").incr(key + "b")
+    return transaction.delete(key + "a").delete(key + "b").execute()
 
 
 def watched_key_changes(client, key):

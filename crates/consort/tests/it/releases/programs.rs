@@ -53,8 +53,8 @@ fn transcript(binary: &Path, settings: &[&str], sections: &[&str]) -> Option<Vec
     Some(lines)
 }
 
-/// `changes` are settings for this binary alone.
-fn differences(partitions: &str, changes: &[&str], sections: &[&str]) -> Option<String> {
+/// The results of the release and of this binary. `changes` are settings for this binary alone.
+fn transcripts(partitions: &str, changes: &[&str], sections: &[&str]) -> Option<(Vec<String>, Vec<String>)> {
     let settings = [partitions, "workers=1"];
     let (released, new) = thread::scope(|scope| {
         let released = scope.spawn(|| transcript(&released_binary(), &settings, sections));
@@ -65,24 +65,36 @@ fn differences(partitions: &str, changes: &[&str], sections: &[&str]) -> Option<
     let errors = released.iter().filter(|line| line.contains(" => error ")).count();
     println!("{partitions}: {} results, of which {errors} are errors", released.len());
     assert!(errors * 3 < released.len(), "equal failures show nothing");
-    let different = released.iter().zip(&new).filter(|(released, new)| released != new);
-    Some(different.map(|(released, new)| format!("released: {released}\n     new: {new}\n")).collect())
+    Some((released, new))
+}
+
+fn differences(released: &[String], new: &[String]) -> String {
+    let different = released.iter().zip(new).filter(|(released, new)| released != new);
+    different.map(|(released, new)| format!("released: {released}\n     new: {new}\n")).collect()
 }
 
 #[test]
 #[ignore = "long: ./test upgrade"]
 fn results_equal_those_of_the_release() {
-    for partitions in ["partitions=auto", "partitions=12"] {
-        let Some(found) = differences(partitions, &[], &[]) else { return };
-        assert!(found.is_empty(), "{partitions}\n{found}");
+    let Some((whole, new)) = transcripts("partitions=auto", &[], &[]) else { return };
+    assert_eq!(differences(&whole, &new), "");
+    let Some((mut released, new)) = transcripts("partitions=12", &[], &[]) else { return };
+    // The release refuses to combine slots of `raft` keys. They must now behave as on its one partition.
+    for (line, on_one) in released.iter_mut().zip(whole) {
+        if line.split(' ').any(|word| word.starts_with("r:") && word.contains("slots:")) {
+            *line = on_one;
+        }
     }
+    let found = differences(&released, &new);
+    assert!(found.is_empty(), "{found}");
 }
 
 /// The setting changes what `KEYS` means, and no name of the interface.
 #[test]
 #[ignore = "long: ./test upgrade"]
 fn changed_meaning_is_detected() {
-    let Some(found) = differences("partitions=12", &["scan_scope=node"], &["keys"]) else { return };
+    let Some((released, new)) = transcripts("partitions=12", &["scan_scope=node"], &["keys"]) else { return };
+    let found = differences(&released, &new);
     for library in ["redis-py", "ioredis"] {
         for client in ["leader", "follower", "cluster", "sentinel"] {
             assert!(found.contains(&format!("{library} {client}: ~KEYS")), "{library} {client}\n{found}");
