@@ -45,7 +45,7 @@ def transaction(client, key):
 
 def transaction_across_slots(client, key):
     transaction = client.pipeline(transaction=True).incr(key + "a").incr(key + "b")
-    return transaction.delete(key + "a").delete(key + "b").execute()
+    return transaction.getdel(key + "a").getdel(key + "b").execute()
 
 
 def watched_key_changes(client, key):

@@ -122,7 +122,8 @@ async fn run(
         for (id, Plan { accesses, commands, .. }) in (first..).zip(plans) {
             let replies = Vec::from_iter(replies.by_ref().take(commands.len()));
             let outcome = match replies.get(commands.len() - 1) {
-                Some(Value::NullArray) => Outcome::Refused,
+                // In RESP3, an aborted `EXEC` looks like a missing key.
+                Some(Value::NullArray | Value::Null) if commands.len() > 1 => Outcome::Refused,
                 Some(last) if last.is_error() && last.error_code() != Some(ErrorCode::Unknown) => {
                     Outcome::Refused
                 }
