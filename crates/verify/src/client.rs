@@ -301,7 +301,9 @@ impl Process {
         let (from, node) = (self.now(), self.client.node);
         let outcome = self.run_transaction(commands).await;
         let to = self.now();
-        self.recorder.sample((from, to), node, &commands[0], is_write, &outcome);
+        // An aborted transaction writes nothing, so it is answered even where writes are refused.
+        let is_aborted = matches!(outcome, CommandOutcome::Done(Value::Null | Value::NullArray));
+        self.recorder.sample((from, to), node, &commands[0], is_write && !is_aborted, &outcome);
         TimedOutcome { from, to, outcome }
     }
 
