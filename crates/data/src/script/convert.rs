@@ -28,7 +28,7 @@ pub fn to_lua(lua: &Lua, reply: &Value, meter: &Meter) -> mlua::Result<mlua::Val
         Ok(mlua::Value::Table(table))
     };
     let list = |values: &mut dyn Iterator<Item = &Value>| {
-        let table = lua.create_table()?;
+        let table = lua.create_table_with_capacity(values.size_hint().0, 0)?;
         for (index, value) in values.enumerate() {
             table.raw_set(index + 1, to_lua(lua, value, meter)?)?;
         }

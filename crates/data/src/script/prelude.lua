@@ -166,7 +166,11 @@ local function moved(list, place)
     if count > LONG then host.spend(count) end
 end
 
+-- table.insert ignores metatables, so it is the one way to store something in a proxy.
+local must_check_proxies = true
+
 function table.insert(list, ...)
+    must_check_proxies = true
     if select("#", ...) == 2 and type(list) == "table" then
         local place = integer((...), 2, "insert")
         if not (place >= 1 and place < 2 ^ 31) then error("position out of bounds", 2) end
@@ -452,14 +456,14 @@ end
 
 local function surroundings(call, keys, arguments)
     run_command, registered = call, nil
-    for place = 1, #names do
+    for place = 1, must_check_proxies and #names or 0 do
         local name = names[place]
-        -- table.insert ignores metatables.
         if next(proxies[name]) ~= nil then proxies[name] = setmetatable({}, to_libraries[name]) end
         globals[name] = proxies[name]
     end
-    -- Valkey's name for the same table.
-    globals.server = globals.redis
+    must_check_proxies = false
+    -- A library that fails leaves its own table here. `server` is Valkey's name for it.
+    globals.redis, globals.server = proxies.redis, proxies.redis
     globals.KEYS, globals.ARGV = keys, arguments
     return globals._G
 end
@@ -479,7 +483,8 @@ end
 
 local function run(script)
     failed_at = nil
-    local is_done, result = settled(xpcall(script, locate))
+    local is_done, result = xpcall(script, locate)
+    if not is_done then is_done, result = settled(is_done, result) end
     globals.KEYS, globals.ARGV = nil, nil
     return is_done, result, failed_at
 end

@@ -22,7 +22,7 @@ impl Table {
         let Some(first) = operations.next().transpose()? else { return Ok(()) };
         let has_more = !operations.rest().is_empty();
         if has_more {
-            operations.clone().try_for_each(|operation| operation.map(|_| ()))?;
+            operations.check_rest()?;
         }
         if has_more && !matches!(first, Operation::Set { .. }) {
             self.next_hint = hint;
@@ -76,7 +76,11 @@ impl Table {
 
     /// Fast path for an inline string of unchanged length. Returns whether the operation was applied.
     fn overwrite(&mut self, Hint { leaf, index }: Hint, operation: &Operation<'_>) -> bool {
-        let Operation::Set { key, value, expire_at_ms } = *operation else { return false };
+        let (Operation::Set { key, value, expire_at_ms }
+        | Operation::Increase { key, kind: None, value, expire_at_ms, .. }) = *operation
+        else {
+            return false;
+        };
         if self.leaves.get(leaf).is_none_or(|leaf| index >= leaf.len()) {
             return false;
         }

@@ -14,6 +14,7 @@ use crate::defrag::Defragmenter;
 use crate::entry::{Entry, OUT_OF_LINE, ValueRef};
 use crate::table::arena::Arena;
 use crate::table::out_of_line::OutOfLine;
+use crate::table::prefetch::prefetch;
 use crate::table::{Position, Weight};
 use crate::varint::{self, Reader};
 
@@ -482,8 +483,10 @@ impl Leaf {
     }
 
     fn compact(&mut self) {
+        const PREFETCH_AHEAD: usize = 6;
         let mut arena = Arena::default();
         for index in 0..self.len() {
+            self.entry_prefix(index + PREFETCH_AHEAD).iter().step_by(64).for_each(prefetch);
             let (start, length) = (self.start(index), self.stored_bytes(index));
             let offset = arena.reserve(length);
             arena.tail_mut(offset)[..length].copy_from_slice(&self.arena.tail(start)[..length]);
