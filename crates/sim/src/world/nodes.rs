@@ -341,6 +341,12 @@ impl World {
                             let at = self.at + self.sync_time(node);
                             self.queue.push(at, Event::Completed { node, generation, input });
                         }
+                        // The table is dropped by now, so the file is the node's only copy, as at a start.
+                        Err(StoreError(text)) if self.names_rotten_file(node, &text) => {
+                            self.counters.add("scrub.found_while_loading");
+                            self.kill_node(node, false);
+                            self.schedule_restart(node, 100 * MILLISECOND);
+                        }
                         result => self.on_disk_result(node, result.map(drop)),
                     }
                 }

@@ -167,6 +167,10 @@ impl World {
         self.scrub.restarted_at.is_none() && !self.nodes[node].disk.rotten_files().is_empty()
     }
 
+    pub(super) fn names_rotten_file(&self, node: usize, error: &str) -> bool {
+        self.scrub.rotted.iter().any(|(holder, file)| *holder == node && error.starts_with(file))
+    }
+
     pub(super) fn on_damage_at_start(&mut self, node: usize, text: &str) {
         let id = self.nodes[node].id.0;
         self.log(|| format!("node {id} fails to start: {text}"));
