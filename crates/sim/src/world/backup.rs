@@ -49,7 +49,7 @@ pub struct Backup {
     stored: Option<(Checkpoint, usize)>,
     /// When the tool is stopped next, and when it is back.
     absence: (TrueTime, TrueTime),
-    /// Whether the catalogue has had the stream's positions.
+    /// Whether the catalogue has had the stream's positions, and the tool has not released them.
     is_kept: bool,
 }
 
@@ -183,6 +183,7 @@ impl World {
         let change = if self.stage == Stage::Break {
             checkpoint.keep(1, 0)
         } else {
+            self.backup.is_kept = false;
             Change::BackupCheckpoint(1, None)
         };
         let (generation, now) = (self.nodes[node].generation, self.nodes[node].now(self.at));
