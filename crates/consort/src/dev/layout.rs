@@ -302,13 +302,15 @@ fn configuration(
         text.push_str("witness = \"yes\"\n");
     }
     let _ = writeln!(text, "admin.listen = \"127.0.0.1:{}\"", node.admin_port);
-    let _ =
-        writeln!(text, "development.faults = \"yes\"\ndevelopment.control = \"127.0.0.1:{control_port}\"");
+    let _ = writeln!(text, "development.control = \"127.0.0.1:{control_port}\"");
     let is_set = |name: &str| {
         settings
             .iter()
             .any(|setting| setting.split('=').next().is_some_and(|field| consort_parse::word(field) == name))
     };
+    if !is_set("development.faults") {
+        text.push_str("development.faults = \"yes\"\n");
+    }
     // The nodes share one machine.
     if !is_set("development.processors") {
         let _ = writeln!(text, "development.processors = {}", (processors() / nodes.len()).max(1));
@@ -369,7 +371,11 @@ mod tests {
 
     #[test]
     fn generated_configuration_is_valid() {
-        let (nodes, text) = three_nodes(&["partitions=24".into(), "timing.heartbeat=50ms".into()]);
+        let (nodes, text) = three_nodes(&[
+            "partitions=24".into(),
+            "timing.heartbeat=50ms".into(),
+            "development.faults=yes".into(),
+        ]);
         let config = load(Sources { file: Some(("f", &text)), ..Sources::default() }).expect("valid").config;
         assert_eq!(config.node, "n2");
         assert_eq!((config.workers, config.development.processors), (None, Some((processors() / 3).max(1))));
