@@ -35,7 +35,7 @@ use consort_raft::{Membership, SnapshotMeta};
 use consort_resp::ErrorCode;
 
 use super::Replica;
-use super::snapshot::Trailer;
+use super::snapshot::{Trailer, slice_bytes};
 use super::transactions::Transactions;
 use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Requester, Work};
@@ -48,6 +48,8 @@ use crate::model::request::{Call, Reply};
 use crate::model::split::{CHILD_FIRST_INDEX, ChildState};
 
 const STEP_INTERVAL: Duration = Duration::from_millis(2);
+/// Clients wait for the syncs of a child's election, which a large snapshot would slow.
+const FIRST_SNAPSHOT_DELAY: Duration = Duration::from_millis(200);
 
 /// The effect of splits on a partition. Part of the replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -206,6 +208,8 @@ pub(super) struct Splits {
     settling: bool,
     /// Children whose state is not yet durable here without this partition's log.
     pending_children: Vec<PartitionId>,
+    /// In a new child: when its first snapshot is due.
+    snapshot_at: Option<Time>,
 }
 
 impl Splits {
@@ -214,7 +218,7 @@ impl Splits {
     }
 
     pub fn wake_at(&self) -> Time {
-        self.next_step_at.unwrap_or(Time::NEVER)
+        self.next_step_at.unwrap_or(Time::NEVER).min(self.snapshot_at.unwrap_or(Time::NEVER))
     }
 
     pub fn is_proposed(&self) -> bool {
@@ -293,8 +297,11 @@ impl Replica {
         self.splits.child_has_record = placement.partition_count() >= self.state.split().partition_count;
     }
 
-    /// On every member: takes the next step in preparing the table.
+    /// On every member: takes the next step in preparing the table, or in making a child durable.
     pub(super) fn prepare_split(&mut self, now: Time) {
+        if self.splits.snapshot_at.take_if(|at| *at <= now).is_some() {
+            self.snapshots.request();
+        }
         let Some(split) = self.splits.wanted.filter(|split| !self.has_applied_split(split.child)) else {
             (self.splits.preparing_since, self.splits.next_step_at) = (None, None);
             return;
@@ -477,7 +484,11 @@ impl Replica {
     /// if `leads`.
     pub fn start_as_child(&mut self, leads: bool, now: Now) {
         if !planted!(self.options.raft, consort_raft::Bug::SnapshotBeforeChildIsDurable) {
-            self.snapshots.request();
+            let is_large = self.state.table().bytes() > 4 * slice_bytes(&self.options) as u64;
+            match is_large {
+                true => self.splits.snapshot_at = Some(now.time + FIRST_SNAPSHOT_DELAY),
+                false => self.snapshots.request(),
+            }
         }
         if leads {
             self.leadership.campaign_eagerly(&mut self.raft, now.time);
