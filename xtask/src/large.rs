@@ -8,6 +8,10 @@ use clap::Args;
 use consort_replication::catalogue::{MemberState, Settings};
 use consort_sim::large::{LargeCluster, TrafficCounts};
 
+const WRITES: u32 = 50_000;
+/// Includes the time for the last replies.
+const WRITE_TIME: Duration = Duration::from_secs(2);
+
 #[derive(Args, Debug)]
 pub struct Arguments {
     /// Number of nodes
@@ -100,6 +104,13 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
     let counts = large.run_for(Duration::from_secs(u64::from(seconds)));
     let phase = Phase { seconds: f64::from(seconds), cpu_time: started.elapsed(), counts };
     phase.print("idle", nodes);
+    let idle = large.run_for(WRITE_TIME).messages;
+    for (goes_to_leader, place) in [(true, "their leaders"), (false, "any node")] {
+        large.write(WRITES, goes_to_leader);
+        let TrafficCounts { messages, done, .. } = large.run_for(WRITE_TIME);
+        let per_write = messages.saturating_sub(idle) as f64 / done as f64;
+        println!("{done} of {WRITES} writes in a second, at {place}: {per_write:.1} more messages per write");
+    }
 
     let epoch = large.catalogue().epoch;
     let new = large.join();

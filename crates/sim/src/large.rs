@@ -1,6 +1,6 @@
 //! Simulates a large, healthy cluster to measure the cost of the catalogue, its followers and heartbeats at
 //! sizes too large to run as processes. It uses production shards, a network and disks with fixed latency,
-//! and no clients.
+//! and no connections.
 //!
 //! [`LargeCluster::run_for`] advances time and counts the traffic. The rest of this crate tests faults, at
 //! sizes that allow thousands of runs.
@@ -10,8 +10,9 @@ use std::collections::{BTreeMap, BinaryHeap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use consort_core::{CATALOGUE, Entry, NodeId, Now, PartitionId, SnapshotWrite, Time, Write};
+use consort_data::{Command, KeyLocator};
 use consort_raft::HardState;
 use consort_replication::catalogue::{Catalogue, Change, Member, MemberState, Settings};
 use consort_replication::contract::event::Event;
@@ -19,12 +20,12 @@ use consort_replication::contract::options::Options;
 use consort_replication::contract::recovered::Recovered;
 use consort_replication::contract::wire;
 use consort_replication::contract::wire::Message;
-use consort_replication::model::request::{Request, RequestId};
+use consort_replication::model::request::{Call, Reply, Request, RequestId};
 use consort_replication::{Input, Output, Placement, Shard};
 
 const NETWORK_LATENCY: Duration = Duration::from_micros(500);
 const SYNC_LATENCY: Duration = Duration::from_millis(1);
-const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TrafficCounts {
@@ -36,6 +37,8 @@ pub struct TrafficCounts {
     pub changes: u64,
     /// Summed over all nodes.
     pub catalogue_loads: u64,
+    /// The requests that have succeeded.
+    pub done: u64,
 }
 
 #[derive(Debug)]
@@ -142,8 +145,29 @@ impl LargeCluster {
     pub fn change(&mut self, change: &Change) {
         let Ok(Some(call)) = change.call(&self.newest) else { return };
         let Some(node) = self.nodes.keys().next().copied() else { return };
-        let (id, deadline) = (RequestId(self.next_sequence), self.now + CHANGE_TIMEOUT);
-        let (connection, partition, partition_count) = (self.next_sequence, CATALOGUE, u32::MAX);
+        self.request(node, CATALOGUE, call, Duration::ZERO);
+    }
+
+    /// Spreads `SET`s over the next second. Each goes to its leader, or else to the nodes in turn.
+    pub fn write(&mut self, count: u32, goes_to_leader: bool) {
+        let (placement, command) = (self.newest.placement(), Command::lookup(b"set").expect("known command"));
+        for (number, any) in (0..count).zip(Vec::from_iter(self.nodes.keys().copied()).into_iter().cycle()) {
+            let arguments = vec!["SET".into(), Bytes::from(format!("key:{number}")), vec![0; 64].into()];
+            let group = placement.group_at(placement.location_of(&arguments[1]));
+            let leader = self.nodes.values().find_map(|node| node.shard.leader(group));
+            let node = leader.filter(|_| goes_to_leader).unwrap_or(any);
+            self.request(
+                node,
+                group,
+                Call::Command { command, arguments, token: None },
+                Duration::from_secs(1) * number / count,
+            );
+        }
+    }
+
+    fn request(&mut self, node: NodeId, partition: PartitionId, call: Call, after: Duration) {
+        let (id, deadline) = (RequestId(self.next_sequence), self.now + after + REQUEST_TIMEOUT);
+        let (connection, partition_count) = (self.next_sequence, u32::MAX);
         let request = Request {
             id,
             connection,
@@ -155,7 +179,7 @@ impl LargeCluster {
             deadline,
             ordered: false,
         };
-        self.schedule(node, Duration::ZERO, Input::Request(request));
+        self.schedule(node, after, Input::Request(request));
     }
 
     pub fn catalogue(&self) -> &Catalogue {
@@ -265,6 +289,7 @@ impl LargeCluster {
                 SnapshotWrite::Chunk { partition, snapshot, sequence, .. }
                 | SnapshotWrite::Finish { partition, snapshot, sequence, .. },
             ) => self.schedule(id, SYNC_LATENCY, Input::SnapshotWritten { partition, snapshot, sequence }),
+            Output::Reply { reply: Reply::Done(_), .. } => self.counts.done += 1,
             Output::Snapshot(_)
             | Output::ReadSnapshot { .. }
             | Output::Reclaim { .. }

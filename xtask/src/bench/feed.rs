@@ -24,7 +24,8 @@ pub fn measure(folder: &Path, program: &Path) -> Result<(), String> {
     let watched = System::peer(&supervisor, Peer::Etcd, Route::Leader, KEYS, None)?;
     let watch = watch_delay(watched.addresses()[0])?;
     drop(watched);
-    let system = System::consort(&supervisor, "consort", program, Route::Leader, KEYS, Keyspace::Raft, "")?;
+    let system =
+        System::consort_nodes(3, &supervisor, "consort", program, Route::Leader, KEYS, Keyspace::Raft, "")?;
     super::fill(&system, Duration::from_secs(60))?;
     let address = system.addresses()[0];
     let mut client = Client::connect(address)?;
