@@ -3,7 +3,7 @@
 //! It splits by itself when members join and stay, unless that would break a program that has used keys of
 //! different slots together. Both the first such use and the decision to split are catalogue changes, so
 //! exactly one of them comes first. From cluster version 3 on, a split only slows such programs, so their
-//! prefixes first move into groups of their own.
+//! prefixes first move into groups of their own, for as long as they are small.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,6 +21,7 @@ use crate::model::policy::{Policy, RaftGroups};
 use crate::model::version::Version;
 
 const MAX_GATHERED_PREFIXES: usize = 24;
+const ONE_GROUP: RaftGroups = RaftGroups { groups: 1, replicas: 0 };
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Growth {
@@ -70,7 +71,7 @@ impl Catalogue {
         prefixes.into_iter().take(MAX_GATHERED_PREFIXES).find_map(|prefix| {
             let (owner, _) =
                 self.keyspace_of(prefix).filter(|(_, keyspace)| keyspace.policy == Policy::Raft)?;
-            let policy = Policy::RaftGroups { number: 0, options: RaftGroups { groups: 1, replicas: 0 } };
+            let policy = Policy::RaftGroups { number: 0, options: ONE_GROUP };
             let order = MoveOrder {
                 prefix: prefix.clone().into(),
                 policy: Some(policy),
@@ -83,6 +84,22 @@ impl Catalogue {
                 && Change::KeyspaceMove(Box::new(MoveChange::Order(order.clone()))).apply(self).is_ok())
             .then_some(order)
         })
+    }
+
+    /// The move of a [gathered](Catalogue::gathered) keyspace into the partitions, if they cover more nodes
+    /// and no operator has chosen its replicas. A move that has failed is not repeated.
+    pub(crate) fn spreading_of(&self, number: u16) -> Option<MoveOrder> {
+        let unchanged = Policy::RaftGroups { number, options: ONE_GROUP };
+        let (prefix, _) = self.keyspaces.iter().find(|(_, keyspace)| keyspace.policy == unchanged)?;
+        let read = self.reads.get(prefix).copied();
+        let order =
+            MoveOrder { prefix: prefix.clone(), policy: Some(Policy::Raft), read, ..MoveOrder::default() };
+        let is_due = self.partitions.len() >= (self.partitions_wanted as usize).max(2)
+            && self.split.is_none()
+            && self.moves() == 0
+            && self.eligible_members().count() > self.settings.replication_factor as usize
+            && !self.keyspace_moves.failures.contains_key(prefix);
+        (is_due && self.after_move(&order).is_ok()).then_some(order)
     }
 
     /// Whether members have joined that get no share of the only partition.
@@ -156,7 +173,7 @@ pub(super) fn next(catalogue: &Catalogue, silent_for: &dyn Fn(NodeId) -> Duratio
         return None;
     }
     let gathering =
-        catalogue.next_gathering().map(|order| Change::KeyspaceMove(Box::new(MoveChange::Order(order))));
+        catalogue.next_gathering().map(|order| Change::KeyspaceMove(Box::new(MoveChange::Gather(order))));
     gathering.or(Some(Change::Partitions(DEFAULT_PARTITIONS)))
 }
 

@@ -133,6 +133,8 @@ pub struct Catalogue {
     pub split: Option<Split>,
     /// Set if the cluster was founded with one partition because it was small.
     pub growth: Option<Growth>,
+    /// The numbers of the single-group keyspaces that growth has created.
+    pub gathered: BTreeSet<u16>,
     /// See [`Placement::parents`].
     pub parents: Vec<PartitionId>,
     pub groups: Groups,

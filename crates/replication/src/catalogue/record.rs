@@ -48,6 +48,7 @@ pub enum Record {
     Split,
     Parents,
     Growth,
+    Gathered,
     Group(PartitionId),
     RaftGroup(PartitionId),
     KeyspacesNumbered,
@@ -80,7 +81,7 @@ impl Record {
                 crate::model::version::Version::V2
             }
             Growth | RaftGroup(_) | WitnessNodes | RegionPolicy(_) => crate::model::version::Version::V2,
-            FormerCopies | Feeds => crate::model::version::Version::V3,
+            FormerCopies | Feeds | Gathered => crate::model::version::Version::V3,
             Version => crate::model::version::Version::V2,
         }
     }
@@ -95,6 +96,7 @@ impl Record {
             Record::Split => key.put_slice(b"split"),
             Record::Parents => key.put_slice(b"parents"),
             Record::Growth => key.put_slice(b"growth"),
+            Record::Gathered => key.put_slice(b"gathered"),
             Record::KeyspacesNumbered => key.put_slice(b"keyspaces-numbered"),
             Record::NotificationFilter => key.put_slice(b"told"),
             Record::KeyspaceMoves => key.put_slice(b"keyspace-moves"),
@@ -153,6 +155,7 @@ impl Record {
             b"split" => Record::Split,
             b"parents" => Record::Parents,
             b"growth" => Record::Growth,
+            b"gathered" => Record::Gathered,
             b"keyspaces-numbered" => Record::KeyspacesNumbered,
             b"told" => Record::NotificationFilter,
             b"former-copies" => Record::FormerCopies,
@@ -207,6 +210,7 @@ impl Record {
             }
             Record::Split => catalogue.split.as_ref().map(encode),
             Record::Growth => catalogue.growth.as_ref().map(encode),
+            Record::Gathered => (!catalogue.gathered.is_empty()).then(|| encode(&catalogue.gathered)),
             Record::Group(number) => catalogue.groups.primary(*number).map(encode_group),
             Record::RaftGroup(number) => catalogue.groups.raft(*number).map(encode),
             Record::ReplicaSet(number) => catalogue.groups.merged(*number).map(encode),
@@ -262,6 +266,7 @@ impl Record {
             Record::Parents,
             Record::Growth,
             Record::KeyspacesNumbered,
+            Record::Gathered,
             Record::NotificationFilter,
             Record::KeyspaceMoves,
             Record::FormerCopies,
@@ -441,6 +446,7 @@ pub fn load(table: &Table) -> Result<Catalogue, RecordError> {
             Record::KeyspacesNumbered => catalogue.keyspaces_numbered = decode(&record, bytes)?,
             Record::FormerCopies => catalogue.former_copies = decode(&record, bytes)?,
             Record::KeyspaceMoves => catalogue.keyspace_moves = decode(&record, bytes)?,
+            Record::Gathered => catalogue.gathered = decode(&record, bytes)?,
             Record::Feeds => catalogue.feeds = decode(&record, bytes)?,
             Record::Passwords => catalogue.passwords = decode(&record, bytes)?,
             Record::NotificationFilter => catalogue.notification_filter = decode(&record, bytes)?,

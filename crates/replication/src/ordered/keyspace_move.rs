@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use consort_core::{Entry, EntryKind, Lost, Now, Time, Watch, planted};
 use consort_data::moving::{Reader, Scope};
+use consort_data::table::KEY_OVERHEAD_BYTES;
 use consort_data::{Mutation, View};
 use consort_raft::Bug;
 
@@ -178,6 +179,11 @@ impl Replica {
         if !self.is_serving() || self.splits.is_proposed() {
             return Err(MoveReply::NotYet);
         }
+        if request.verb == MoveVerb::IsOversized {
+            let (table, limit) = (self.state.table(), outbox.memory.own.limit_bytes);
+            let bytes = table.bytes() + table.len() as u64 * KEY_OVERHEAD_BYTES;
+            return Err(MoveReply::IsOversized(limit > 0 && bytes > limit / 4));
+        }
         if let MoveVerb::Measure { scope, rules, from } = &request.verb {
             return Err(measure(
                 &View::new(self.state.table(), None, self.clock_ms(now)),
@@ -282,6 +288,12 @@ impl Replica {
     /// Always proposes an entry, whose commit proves that no other leader has written meanwhile.
     fn write_moving_keys(&mut self, verb: &MoveVerb, now: Now, outbox: &Outbox) -> Option<MoveReply> {
         if let MoveVerb::Load { operations, tokens, .. } = verb {
+            if self.keyspace_move.session.as_ref()?.moving.is_for_growth
+                && operations.is_some()
+                && self.memory_pressure(outbox).is_some()
+            {
+                return Some(MoveReply::Failed("a node is above nine tenths of its maxmemory".into()));
+            }
             if let Some(refusal) = self.oom_refusal(outbox).filter(|_| operations.is_some()) {
                 return (!self.awaits_eviction(now.time, outbox))
                     .then(|| MoveReply::Failed(refusal.to_string()));

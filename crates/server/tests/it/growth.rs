@@ -93,6 +93,29 @@ fn unused_cluster_splits_when_a_member_joins_and_stays() {
 }
 
 #[test]
+fn prefix_keeps_its_own_group_until_it_is_large() {
+    const MEMORY: &str = "maxmemory = '128MiB'\nstorage.segment_bytes = '1MiB'";
+    let mut cluster =
+        Cluster::start(1, &format!("partitions = 'auto'\nreplication_factor = 1\n{MEMORY}\n{SHORT_WAIT}"));
+    let mut client = cluster.client(0);
+    client.call_until_success("MSETNX large:a 1 small:a 1");
+    let joined = cluster.add(&format!("{MEMORY}\n{SHORT_WAIT}"));
+    cluster.join(joined, 0);
+    eventually("twelve partitions", || partitions(&mut client) == 12);
+    let have_own_group = || {
+        ["large:", "small:"].map(|prefix| {
+            elements(&cluster.client(0).call_until_success(&format!("KEYSPACE INFO {prefix}")))
+                .windows(2)
+                .any(|pair| *pair == [Value::bulk("groups"), Value::Integer(1)])
+        })
+    };
+    assert_eq!(have_own_group(), [true, true]);
+    (0..136).for_each(|key| client.call_until_ok(&format!("SET large:{key} {}", "v".repeat(256 << 10))));
+    eventually("the large prefix to spread", || have_own_group() == [false, true]);
+    assert_eq!(elements(&client.call_until_success("KEYS large:*")).len(), 137);
+}
+
+#[test]
 fn replacing_a_machine_changes_nothing() {
     let mut cluster = Cluster::start(3, DEFAULT);
     let mut client = cluster.client(0);

@@ -89,6 +89,8 @@ pub enum MoveVerb {
     Keep(Vec<RangeInclusive<Position>>),
     /// Succeeds once the change feeds have the source's entries so far. It belongs to a session.
     DrainFeeds,
+    /// Asks, without a session, whether a `raft` group takes over a quarter of its leader's `maxmemory`.
+    IsOversized,
 }
 
 impl MoveVerb {
@@ -147,6 +149,7 @@ pub enum MoveReply {
     /// The reply to `Verify` and `Resume`.
     Resumable(bool),
     Drained,
+    IsOversized(bool),
 }
 
 /// A [`Batch`](consort_data::moving::Batch) with what the replica adds to it.
