@@ -107,6 +107,8 @@ consort_core::enum_with_all! {
         ExportSkipsChanges,
         /// An export reports keys that were split off as missing.
         ExportMissesChildKeys,
+        /// A resumed export skips the changes that were reported but not emitted.
+        ExportResumesTooLate,
         /// An upgrade is finalized although a member did not report its version.
         FinalizeIgnoresAbsent,
         /// Replicas use the local wall clock instead of cluster time.

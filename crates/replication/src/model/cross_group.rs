@@ -53,6 +53,8 @@ pub enum Verb {
     /// For any id, before keys change their keyspace without a move: replies 1 once no intent is open, and if
     /// the group will be dropped no decision either.
     Drain { is_dropped: bool },
+    /// For any id: replies 1 if an open intent has one of these home groups.
+    DependsOn(Vec<PartitionId>),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,5 +1,7 @@
 //! The messages between an [export](crate::export) and the leaders of the groups that it follows.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use consort_data::Position;
 use consort_resp::Value;
@@ -30,6 +32,8 @@ pub struct ExportRequest {
 pub enum ExportReply {
     Batch(ExportBatch),
     Ended(End),
+    /// With the names of the state's open intents, which exist from cluster version 3 on.
+    BatchWithIntents(ExportBatch, BTreeSet<Bytes>),
 }
 
 /// Changes, values and keys, all read from one state.

@@ -137,7 +137,11 @@ impl Replica {
         }
         let page =
             request.list_from.filter(|from| self.holds_slot(slot_of(*from))).map(|from| self.page(from));
-        Some(ExportReply::Batch(ExportBatch { position, changed, values, page }))
+        let batch = ExportBatch { position, changed, values, page };
+        Some(match self.has_applied_intents() {
+            true => ExportReply::BatchWithIntents(batch, self.applied_intents()),
+            false => ExportReply::Batch(batch),
+        })
     }
 
     /// The exporter may not know of a split yet.

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use consort_core::{NodeId, PartitionId};
+use consort_core::{NodeId, PartitionId, Time};
 use consort_data::cross_group::Step;
 use consort_raft::Bug;
+use consort_replication::export::{self, Export};
 use consort_replication::model::cross_group::{AttemptId, FinalShare, Run, TransactionRequest, Verb};
 use consort_replication::model::request::RequestId;
-use consort_replication::{Reply, Version};
+use consort_replication::{Placement, Reply, Version};
 
 use crate::support::{Cluster, bulk, integer, ok};
 
@@ -113,4 +114,39 @@ fn flush_waits_for_intents_and_spares_decisions() {
     ask(&mut cluster, (leader, 1), Verb::Forget);
     cluster.run_for(Duration::from_millis(200));
     assert_eq!(cluster.shard(leader).table(PartitionId(0)).map(|table| table.len()), Some(0));
+}
+
+#[test]
+fn group_names_the_homes_of_its_open_intents() {
+    let (mut cluster, leader) = start(None);
+    for (verb, depends) in [(run("SET a 1"), 0), (PREPARE, 1), (Verb::Resolve { commits: true }, 0)] {
+        ask(&mut cluster, (leader, 1), verb);
+        assert_eq!(ask(&mut cluster, (leader, 0), Verb::DependsOn(vec![OTHER])), integer(depends));
+        assert_eq!(ask(&mut cluster, (leader, 0), Verb::DependsOn(vec![PartitionId(8)])), integer(0));
+    }
+}
+
+#[test]
+fn export_is_incomplete_while_an_intent_is_open() {
+    let (mut cluster, leader) = start(None);
+    ask(&mut cluster, (leader, 1), run("SET a 1"));
+    assert_eq!(ask(&mut cluster, (leader, 1), PREPARE), ok());
+    let placed = (Placement::with_equal_ranges(1).into(), Time::NEVER);
+    let (mut export, mut now) = (Export::new(vec!["*".into()], usize::MAX, placed).unwrap(), Time(0));
+    let mut follow = |cluster: &mut Cluster| {
+        let mut steps = Vec::new();
+        for _ in 0..6 {
+            now = now + Duration::from_secs(1);
+            for (group, call) in export.poll(now, true, &mut steps) {
+                let id = cluster.send(leader, call, false);
+                export.handle_reply(group, &cluster.wait(id), now, &mut steps).unwrap();
+            }
+        }
+        steps
+    };
+    use export::Step::{Complete, Consistent, Copied, Key};
+    assert_eq!(follow(&mut cluster), [Copied]);
+    ask(&mut cluster, (leader, 1), Verb::Resolve { commits: true });
+    let steps = follow(&mut cluster);
+    assert!(matches!(steps[..], [Key(_, Some(_)), Complete(_), Complete(_), Consistent, ..]), "{steps:?}");
 }

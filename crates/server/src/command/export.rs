@@ -1,5 +1,6 @@
 //! `REPLCONF`, `SYNC` and `PSYNC`: the handshake of a Redis replica. [`crate::ops::export`] then serves it.
 
+use bytes::Bytes;
 use consort_data::Command;
 use consort_resp::Value;
 
@@ -27,7 +28,7 @@ pub(super) fn replconf(call: &mut Call<'_>) -> Action {
     Value::OK.into()
 }
 
-/// `SYNC` and `PSYNC replicationid offset`. The arguments are ignored.
+/// `SYNC` and `PSYNC replicationid offset`, where the offset is that of the next byte, counted from 1.
 pub(super) fn psync(call: &mut Call<'_>) -> Action {
     let (options, user) = (call.session.replconf, call.session.user.clone());
     let command = Command::lookup(&call.arguments[0]).expect("dispatch already looked up the command");
@@ -48,9 +49,16 @@ pub(super) fn psync(call: &mut Call<'_>) -> Action {
         return Action::Export(RedisReplica {
             options,
             wants_offset: call.arguments.len() > 1,
+            position: position_in(call.arguments).filter(|_| !options.wants_only_snapshot),
             user,
             patterns,
         });
     };
     Value::error(format!("ERR {refusal}")).into()
+}
+
+fn position_in(arguments: &[Bytes]) -> Option<(String, u64)> {
+    let [_, id, offset] = arguments else { return None };
+    let offset = number(offset).filter(|offset| i64::try_from(*offset).is_ok())?;
+    Some((std::str::from_utf8(id).ok().filter(|id| id.len() == 40)?.into(), offset.checked_sub(1)?))
 }

@@ -324,13 +324,14 @@ fn replication(lines: &mut Lines, context: &Context, state: &ClusterState) {
         clients.iter().filter_map(|client| Some((client.peer.ip(), client.export_progress()?))).collect();
     lines.add("exports_begun", context.stats.full_syncs.get());
     lines.add("exports", exports.len());
-    for (number, (ip, ExportProgress { port, keys, offset, acknowledged, complete_at: complete })) in
-        exports.into_iter().enumerate()
-    {
+    for (number, (ip, progress)) in exports.into_iter().enumerate() {
+        let ExportProgress { port, keys, offset, acknowledged, complete_at: complete, .. } = progress;
         let (state, acknowledged) = acknowledged.map_or(("copying", 0), |offset| ("online", offset));
         let lag_ms = complete.map_or(-1, |at| at.elapsed().as_millis() as i64 + 1);
         let row = format!(
-            "ip={ip},port={port},state={state},keys={keys},offset={offset},acknowledged={acknowledged},lag_ms={lag_ms}"
+            "ip={ip},port={port},state={state},keys={keys},offset={offset},acknowledged={acknowledged},\
+             lag_ms={lag_ms},consistent={}",
+            u8::from(progress.is_consistent())
         );
         lines.add(&format!("export{number}"), row);
     }

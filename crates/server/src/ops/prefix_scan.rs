@@ -25,7 +25,7 @@ use consort_replication::model::request::{Admin, Call, Reply, RequestOptions};
 use consort_replication::model::version::Version;
 use consort_resp::Value;
 use consort_session::node::Routed;
-use futures_util::future::try_join_all;
+use futures_util::future::{join_all, try_join_all};
 
 use crate::base::planted;
 use crate::ops::catalogue::{change_catalogue, confirmed_catalogue, wait_until_applied, wait_until_counted};
@@ -206,21 +206,51 @@ async fn find_key_written_meanwhile(
 /// else a keyspace without a majority could not be dropped.
 async fn await_transactions(worker: &Rc<Worker>, keyspace: u16, is_dropped: bool) -> Result<(), OpError> {
     let (placement, deadline) = (worker.placement(), worker.deadline());
-    let must_wait = |reply| match reply {
+    let mut down = Vec::new();
+    let mut must_wait = |group, reply| match reply {
         Reply::Done(is_drained) => is_drained == Value::Integer(0),
-        Reply::Refused(refusal) => refusal.invites_retry(),
-        Reply::Unknown(_) => true,
+        Reply::Refused(refusal) if !refusal.invites_retry() => {
+            down.push(group);
+            false
+        }
+        _ => true,
     };
     let call = TransactionRequest { id: Default::default(), verb: Verb::Drain { is_dropped } }.into_call();
     for (group, _) in
         placement.raft_records().filter(|(group, _)| group.keyspace() == keyspace && placement.joins_groups())
     {
-        while must_wait(worker.request(group, call.clone(), worker.deadline()).await) {
+        while must_wait(group, worker.request(group, call.clone(), worker.deadline()).await) {
             if worker.node.clock.time() + 2 * POLL_INTERVAL >= deadline {
                 return Err(Refusal::try_again("a transaction across groups is unresolved").into());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+    if is_dropped && !down.is_empty() {
+        check_no_intent_depends(worker, keyspace, down).await
+    } else {
+        Ok(())
+    }
+}
+
+/// Dropping a home group aborts its intents, although other groups may have applied their parts.
+async fn check_no_intent_depends(
+    worker: &Rc<Worker>,
+    keyspace: u16,
+    homes: Vec<PartitionId>,
+) -> Result<(), OpError> {
+    let call = TransactionRequest { id: Default::default(), verb: Verb::DependsOn(homes) }.into_call();
+    let placement = worker.placement();
+    let others = placement.raft_records().filter(|(group, _)| group.keyspace() != keyspace);
+    let replies =
+        join_all(others.map(|(group, _)| worker.request(group, call.clone(), worker.deadline()))).await;
+    if replies.contains(&Reply::Done(Value::Integer(1))) {
+        let text = "the keyspace is down and has the outcome of a transaction with other keys: bring its \
+                    nodes back, or see consort ctl recover plan";
+        return Err(Refusal::generic(text).into());
+    }
+    if !replies.iter().all(|reply| matches!(reply, Reply::Done(_))) {
+        tracing::warn!("dropping a keyspace while other groups are down too may keep part of a transaction");
     }
     Ok(())
 }

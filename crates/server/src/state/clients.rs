@@ -457,6 +457,14 @@ pub struct ExportProgress {
     pub acknowledged: Option<u64>,
     /// The replica has every write that was acknowledged before this time.
     pub complete_at: Option<std::time::Instant>,
+    /// From this offset on, it holds no part of a transaction without the rest.
+    pub consistent_from: Option<u64>,
+}
+
+impl ExportProgress {
+    pub fn is_consistent(&self) -> bool {
+        self.consistent_from.is_some() && self.consistent_from <= self.acknowledged
+    }
 }
 
 #[cfg(test)]

@@ -178,6 +178,45 @@ fn full_sync_is_repeated_only_when_necessary() {
     assert!(cluster.nodes[0].log().contains("they were flushed"));
 }
 
+#[test]
+fn replica_continues_after_its_connection_or_its_node_ends() {
+    let Some(redis) = Redis::start(&[]) else { return };
+    let mut cluster = Cluster::start(3, SLOW_ELECTIONS);
+    let (mut client, mut on_redis) = (cluster.client(1), redis.client());
+    run(&mut client, "MSET a 0 b 0 gone0 0 gone1 0 gone2 0 gone3 0");
+    follow(&redis, &cluster);
+    let folder = cluster.nodes[0].data().join("exports");
+    let files = || std::fs::read_dir(&folder).into_iter().flatten().flatten().map(|file| file.path());
+    for (round, (event, copies)) in
+        [("disconnect", 1), ("stop", 0), ("kill", 0), ("damage", 1)].into_iter().enumerate()
+    {
+        eventually("a checkpoint", || files().filter(|file| file.extension().is_none()).count() > round);
+        match event {
+            "disconnect" => run(&mut cluster.client(0), "CLIENT KILL TYPE replica"),
+            "stop" => {
+                cluster.nodes[0].terminate();
+                cluster.nodes[0].wait();
+            }
+            _ => cluster.nodes[0].kill(),
+        }
+        run_all(&mut client, &[format!("MSET a {event} b {event}"), format!("DEL gone{round}")]);
+        files().filter(|_| event == "damage").for_each(|file| std::fs::write(file, "damaged").unwrap());
+        if event != "disconnect" {
+            cluster.nodes[0].start(StartMode::Normal);
+            cluster.wait_until_serving(0);
+        }
+        wait_until_followed(&cluster);
+        eventually("a consistent replica", || {
+            replication_info(&mut cluster.client(0), "consistent") == Some(1)
+        });
+        assert_eq!(
+            on_redis.call(&format!("MGET a b gone{round}")),
+            Value::Array(vec![bulk(event), bulk(event), Value::Null])
+        );
+        assert_eq!(replication_info(&mut cluster.client(0), "exports_begun"), Some(copies), "{event}");
+    }
+}
+
 /// A replica keeps less of its log in memory than one of these writes.
 #[test]
 fn new_leader_finds_the_changes_on_its_disk() {

@@ -1,5 +1,5 @@
 //! A simulated Redis replica that follows the cluster ([`consort_replication::export`]) through
-//! changing nodes, and starts over whenever its export ends.
+//! changing nodes, resumes after interruptions, and starts over whenever its export ends.
 //!
 //! The checks are that the initial copy has no key twice, that no reply is older than the writes acknowledged
 //! before its request, and that the follower ends up with the cluster's data without restarting to get it.
@@ -7,12 +7,13 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use consort_core::{PartitionId, Time};
+use consort_core::{PartitionId, Time, planted};
 use consort_data::KeyLocator;
 use consort_data::rdb::Dumped;
+use consort_raft::Bug;
 use consort_replication::Reply;
 use consort_replication::contract::Input;
-use consort_replication::export::{Export, Step};
+use consort_replication::export::{Checkpoint, Export, Step};
 use consort_replication::model::export::{End, ExportReply};
 use consort_replication::model::request::RequestId;
 
@@ -24,6 +25,7 @@ use crate::oracle::Violation;
 #[derive(Debug, Default)]
 pub struct Follower {
     export: Option<Export>,
+    checkpoint: Option<Checkpoint>,
     node: usize,
     /// By node, generation and id: the group, and the term and index of its last acknowledged write then.
     in_flight: BTreeMap<(usize, u64, RequestId), (PartitionId, (u64, u64))>,
@@ -50,6 +52,7 @@ impl World {
         if self.nodes[self.follower.node].process.is_none() || self.random.chance(5) {
             let members = self.member_nodes();
             self.follower.node = *self.random.pick(&members);
+            self.interrupt_export();
         }
         let node = self.follower.node;
         let (generation, now) = (self.nodes[node].generation, self.nodes[node].now(self.at));
@@ -58,6 +61,14 @@ impl World {
         let is_newest = process.placement.epoch >= self.operator.newest().epoch;
         if is_newest && self.random.chance(100) {
             let placed = (process.placement.clone(), Time(self.at));
+            if let Follower { export: None, checkpoint: Some(checkpoint), .. } = &self.follower {
+                self.follower.export =
+                    Export::resume(vec!["*".into()], usize::MAX, placed.clone(), checkpoint);
+                match self.follower.export {
+                    Some(_) => self.counters.add("export.resumed"),
+                    None => self.end_export(End::Keyspaces),
+                }
+            }
             let outcome = match &mut self.follower.export {
                 Some(export) => export.update_placement(placed),
                 None => Export::new(vec!["*".into()], usize::MAX, placed).map(|export| {
@@ -105,6 +116,19 @@ impl World {
         Ok(())
     }
 
+    /// As when the connection breaks. An export without a checkpoint stays, so that long copies finish.
+    fn interrupt_export(&mut self) {
+        let Follower { export, checkpoint: Some(checkpoint), in_flight, .. } = &mut self.follower else {
+            return;
+        };
+        let Some(export) = export.take_if(|_| self.stage == Stage::Break) else { return };
+        in_flight.clear();
+        checkpoint.latest = Some(export.latest_positions());
+        if planted!(self.scenario.raft(), Bug::ExportResumesTooLate) {
+            checkpoint.positions = export.latest_positions();
+        }
+    }
+
     fn end_export(&mut self, end: End) {
         self.log(|| format!("export ends: {end}"));
         self.counters.add(match end {
@@ -136,7 +160,16 @@ impl World {
                     self.counters.add("export.copies");
                     self.follower.is_copied = true;
                 }
-                Step::Complete(at) => self.follower.complete_at = at,
+                Step::Complete(at) => {
+                    self.follower.complete_at = at;
+                    // The saved checkpoint is seldom the latest.
+                    if self.at.is_multiple_of(4)
+                        && let Some(checkpoint) = self.follower.export.as_ref().and_then(Export::checkpoint)
+                    {
+                        self.follower.checkpoint = Some(checkpoint);
+                    }
+                }
+                Step::Consistent => {}
             }
         }
         Ok(())

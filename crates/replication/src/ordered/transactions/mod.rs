@@ -10,7 +10,7 @@ mod requests;
 mod waiting;
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -148,6 +148,11 @@ impl Replica {
             let [intents, _] = self.record_keys();
             self.state.table().get(&intents).is_some()
         }
+    }
+
+    pub(super) fn applied_intents(&mut self) -> BTreeSet<Bytes> {
+        let ([intents, _], view) = (self.record_keys(), View::new(self.state.table(), None, 0));
+        Records::open(&intents, &view).all().map(|(name, _)| Bytes::copy_from_slice(name)).collect()
     }
 
     fn pending_view(&self, time_ms: u64) -> View<'_> {

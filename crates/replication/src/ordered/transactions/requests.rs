@@ -84,6 +84,11 @@ impl Replica {
                 }
                 Ok(Outcome::Confirm(Value::Integer(is_drained.into()), self.transactions.resolved_index))
             }
+            Verb::DependsOn(groups) => {
+                let mut homes = self.transactions.attempts.values().filter_map(|attempt| attempt.home);
+                let depends = homes.any(|home| groups.contains(&home));
+                Ok(Outcome::Confirm(Value::Integer(depends.into()), self.transactions.resolved_index))
+            }
             Verb::Forget => {
                 self.forget_decision(id);
                 Ok(Outcome::Answer(Value::OK))

@@ -4,7 +4,7 @@
 //! Each group has its own log, so there is no total order of writes to export. Values are exported instead:
 //! the [`Export`] polls each group's leader for the keys written since the last poll, and then fetches their
 //! current values. An exported key therefore goes through a subsequence of its real values, and writes that
-//! were atomic may arrive separately.
+//! were atomic may arrive separately. [`Step::Consistent`] tells when none is incomplete.
 //!
 //! ```text
 //! copying    each group: a page of keys -> their values -> next page ... -> Step::Copied
@@ -20,6 +20,8 @@
 //! Invariants: each group has at most one request in flight and each key is in at most one request, so
 //! replies cannot overtake each other. No key is emitted twice while copying.
 
+mod checkpoint;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,6 +32,7 @@ use consort_data::rdb::Dumped;
 use consort_data::table::{first_position, slot_of};
 use consort_data::{KeyLocation, KeyLocator, Position, database, glob};
 
+pub use self::checkpoint::Checkpoint;
 use crate::model::export::{
     End, ExportBatch, ExportReply, ExportRequest, KEY_OVERHEAD_BYTES, LogPosition, Page,
 };
@@ -46,6 +49,7 @@ const MAX_LARGE_REQUESTS: usize = 16;
 /// Limits the export rate of a large, frequently changed value, because each copy is complete and blocks its
 /// leader.
 const KEY_BYTES_PER_MS: usize = 20_000;
+const CHILD_START: LogPosition = LogPosition { term: CHILD_FIRST_INDEX, index: CHILD_FIRST_INDEX };
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
@@ -55,6 +59,8 @@ pub enum Step {
     Copied,
     /// Every write acknowledged before this time has been emitted, or superseded by an emitted value.
     Complete(Time),
+    /// The emitted values existed together, so they hold all of a transaction or none of it.
+    Consistent,
 }
 
 #[derive(Debug)]
@@ -73,13 +79,22 @@ pub struct Export {
     completes: Option<Time>,
     /// No more changed keys are dequeued before this time.
     throttled_until: Time,
+    /// When the last change, or the first reply of a group, has arrived.
+    changed_at: Time,
 }
 
 #[derive(Debug, Default)]
 struct FollowedGroup {
     since: Option<LogPosition>,
-    /// When the last answered request was sent.
+    /// The changes up to these positions have been emitted, or will be in this round.
+    emitted: Option<LogPosition>,
+    emitting: Option<LogPosition>,
+    /// After a resumption: the position of the second request, which fails if a failover has lost it.
+    to_verify: Option<LogPosition>,
+    /// The keys of all writes that were acknowledged before this time have been reported.
     fresh_at: Option<Time>,
+    /// The intents that were open at a later time. Their transactions may have been acknowledged by then.
+    unresolved: Option<(Time, BTreeSet<Bytes>)>,
     keys: VecDeque<Bytes>,
     /// The range to list once `keys` is empty.
     to_list: Option<Listing>,
@@ -88,6 +103,23 @@ struct FollowedGroup {
     /// The time of the next poll. After a failure, no request is sent earlier.
     poll_at: Time,
     has_failed: bool,
+}
+
+impl FollowedGroup {
+    fn advance(&mut self, position: LogPosition, intents: BTreeSet<Bytes>, sent_at: Time) {
+        self.since = self.to_verify.or(Some(position));
+        if self.to_verify.take().is_some() {
+            return;
+        }
+        if let Some((at, _)) = self.unresolved.take_if(|(_, earlier)| earlier.is_disjoint(&intents)) {
+            self.fresh_at = Some(at);
+        }
+        if intents.is_empty() {
+            self.fresh_at = Some(sent_at);
+        } else {
+            self.unresolved.get_or_insert((sent_at, intents));
+        }
+    }
 }
 
 /// The unlisted part of the slots that a group had when the export began. Slots split off since then are
@@ -129,6 +161,7 @@ impl Export {
             max_bytes,
             completes: None,
             throttled_until: Time::default(),
+            changed_at: Time::default(),
         })
     }
 
@@ -143,7 +176,7 @@ impl Export {
             return Err(End::Keyspaces);
         }
         for group in groups_with(&self.patterns, &placement)? {
-            let since = Some(LogPosition { term: CHILD_FIRST_INDEX, index: CHILD_FIRST_INDEX });
+            let since = Some(CHILD_START);
             self.groups.entry(group).or_insert_with(|| FollowedGroup { since, ..FollowedGroup::default() });
         }
         self.placement = placement;
@@ -191,13 +224,18 @@ impl Export {
         if !std::mem::replace(&mut self.is_copied, true) {
             steps.push(Step::Copied);
         }
-        steps.extend(self.completes.take().map(Step::Complete));
+        if let Some(at) = self.completes.take() {
+            steps.push(Step::Complete(at));
+            steps.extend((at > self.changed_at).then_some(Step::Consistent));
+        }
+        self.groups.values_mut().for_each(|group| group.emitted = group.emitting);
         if now < self.throttled_until {
             return;
         }
         let fresh_at = self.groups.values().map(|group| group.fresh_at).min().flatten();
         self.completes = fresh_at.map(|fresh_at| fresh_at.min(self.placed_at));
         self.changed_bytes = 0;
+        self.groups.values_mut().for_each(|group| group.emitting = group.since);
         std::mem::take(&mut self.changed).into_iter().for_each(|key| self.enqueue(key));
     }
 
@@ -226,15 +264,20 @@ impl Export {
     ) -> Result<(), End> {
         let Some(group) = self.groups.get_mut(&id) else { return Ok(()) };
         let Some(in_flight) = group.in_flight.take() else { return Ok(()) };
-        let ExportBatch { position, changed, values, page } = match ExportReply::from_reply(reply) {
-            Some(ExportReply::Batch(batch)) => batch,
+        let (ExportBatch { position, changed, values, page }, intents) = match ExportReply::from_reply(reply)
+        {
+            Some(ExportReply::Batch(batch)) => (batch, BTreeSet::new()),
+            Some(ExportReply::BatchWithIntents(batch, intents)) => (batch, intents),
             Some(ExportReply::Ended(end)) => return Err(end),
             None => {
                 (group.has_failed, group.poll_at) = (true, now + MIN_POLL_INTERVAL);
                 return Ok(());
             }
         };
-        (group.since, group.fresh_at) = (Some(position), Some(in_flight.at));
+        if group.fresh_at.is_none() {
+            self.changed_at = now;
+        }
+        group.advance(position, intents, in_flight.at);
         // Missing results mean that the slots were split off; a later placement will show it.
         group.has_failed = in_flight.for_values && values.is_empty() || in_flight.for_page && page.is_none();
         group.pause = match changed.is_empty() {
@@ -261,8 +304,9 @@ impl Export {
         }
         for key in changed {
             let bytes = key.len() + KEY_OVERHEAD_BYTES;
-            if self.is_wanted(&key) && self.changed.insert(key) {
-                self.changed_bytes += bytes;
+            if self.is_wanted(&key) {
+                self.changed_at = now;
+                self.changed_bytes += if self.changed.insert(key) { bytes } else { 0 };
             }
         }
         if self.changed_bytes > self.max_bytes { Err(End::TooSlow) } else { Ok(()) }
