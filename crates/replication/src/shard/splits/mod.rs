@@ -86,6 +86,8 @@ impl Shard {
             let found = emptied.or_else(|| self.pending_children.awaiting_split.remove(&child));
             let found = found.unwrap_or_else(|| Recovered::empty(child));
             let found = Recovered { snapshot: Some((meta, SnapshotContent::Table(table))), ..found };
+            // The replica may replay its log at once.
+            self.outbox.event(Event::ChildCreated { partition: child });
             let mut replica = self.new_ordered(found, Some(&placed), None, now);
             // The catalogue's record, if there is one, is newer.
             let record = self.placement.get(child).unwrap_or(&placed);
@@ -100,7 +102,6 @@ impl Shard {
                 // to trigger the drop.
                 self.reconciler.schedule_retry(now);
             }
-            self.outbox.event(Event::ChildCreated { partition: child });
         }
         any
     }
