@@ -9,8 +9,6 @@ import json
 import os
 import subprocess
 import sys
-import threading
-import time
 
 import jobs
 import redis
@@ -34,12 +32,9 @@ def jobs_survive_growth():
     script = os.path.join(os.path.dirname(__file__), "..", "node", "growth.js")
     bullmq = programs.start(["node", script, str(PORT)], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     celery, queue = Celery(broker=URL), rq.Queue(connection=client)
-    may_add = threading.Event()
-    may_add.set()
 
     def producer_of(kind, add):
         def write(name):
-            may_add.wait()
             add(name)
             # A slow machine must not build up a backlog.
             programs.await_jobs(kind, producers[kind].acknowledged[-4:-3] if kind in producers else [])
@@ -69,15 +64,8 @@ def jobs_survive_growth():
         same(int(acknowledged[-1]) + 1, len(acknowledged), f"the attempts of {name}")
     keyspaces = str(client.execute_command("KEYSPACE", "LIST"))
     true("bull:" in keyspaces and "rq:" in keyspaces, f"the queues have groups of their own: {keyspaces}")
-    # Celery and RQ lose track of a job whose pop has an unknown outcome, so they are idle at the kill.
-    may_add.clear()
-    for _ in range(2):
-        for name, producer in producers.items():
-            programs.await_jobs(name, list(producer.acknowledged))
-        time.sleep(1)
     programs.kill(0)
     until(is_serving, "new leaders")
-    may_add.set()
     advance()
 
 

@@ -109,6 +109,8 @@ consort_core::enum_with_all! {
         ExportMissesChildKeys,
         /// A resumed export skips the changes that were reported but not emitted.
         ExportResumesTooLate,
+        /// A replica does not tell a node without one that its forward was applied.
+        OutcomeOmitted,
         /// An upgrade is finalized although a member did not report its version.
         FinalizeIgnoresAbsent,
         /// Replicas use the local wall clock instead of cluster time.

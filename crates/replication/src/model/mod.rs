@@ -12,6 +12,7 @@ pub mod former_copies;
 pub mod keyspace_move;
 pub mod memory;
 pub mod memory_limit;
+pub mod outcomes;
 pub mod payload;
 pub mod placement;
 pub mod policy;

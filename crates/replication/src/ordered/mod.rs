@@ -32,6 +32,7 @@ mod keyspace_move;
 mod leadership;
 mod memory;
 mod move_resumption;
+mod outcomes;
 mod proposals;
 mod read;
 mod read_in_place;

@@ -37,6 +37,9 @@ impl Shard {
         self.send_to_controller(now);
         self.update_lost_writes();
         self.forwards.follow_logs(now.time, &mut self.outbox);
+        if self.forwards.query_at <= now.time {
+            self.query_outcomes(now.time);
+        }
         if self.options.notification_filter.reports_changes() {
             // Caches are invalidated before the writes are answered.
             outputs.append(&mut self.outbox.outputs);

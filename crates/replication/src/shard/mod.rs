@@ -312,6 +312,14 @@ impl Shard {
                     self.forwards.on_forwarded(from, sequence, outcome, answer, now.time, outbox);
                 }
             }
+            Message::OutcomeQuery(query) => {
+                let replica = self.replicas.ordered(query.partition);
+                if let Some(outcomes) = replica.and_then(|replica| replica.outcomes(query, from, incarnation))
+                {
+                    self.outbox.send(from, Message::Outcomes(Box::new(outcomes)));
+                }
+            }
+            Message::Outcomes(outcomes) => self.on_outcomes(*outcomes),
             Message::SnapshotChunk(chunk) => {
                 let partition = chunk.partition;
                 self.with_ordered(partition, |replica, outbox| {

@@ -20,11 +20,11 @@ use crate::contract::outbox::{Requester, Work, is_read};
 use crate::contract::wire::call::take_scripts;
 use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::cross_group::Verb;
+use crate::model::export::LogPosition;
 use crate::model::placement::{Family, Placement};
 use crate::model::refusal::Refusal;
 use crate::model::request::{Admin, Call, Reply, Request, RequestId};
 use crate::model::version::Version;
-use crate::ordered;
 use crate::ordered::split::{Destination, destination_of};
 
 #[derive(Debug)]
@@ -228,9 +228,9 @@ impl Shard {
         match leader {
             Some(leader) if leader != self.options.node => {
                 let mut work = self.fenced(partition, work, leader);
-                let replica = self.deciding_replica(partition, &work, leader);
-                work.options.term = replica.and_then(|replica| NonZeroU64::new(replica.term()));
-                let applied = replica.map_or(0, ordered::Replica::applied);
+                let position = self.deciding_position(partition, &mut work, leader);
+                work.options.term = position.and_then(|position| NonZeroU64::new(position.term));
+                let applied = position.map_or(0, |position| position.index);
                 self.forwards.forward_after(
                     applied,
                     partition,
@@ -245,21 +245,30 @@ impl Shard {
         }
     }
 
-    /// The local replica, if its log will show the outcome of a request to `leader`. A write with a token is
-    /// left out, because its absence says nothing about earlier attempts.
-    fn deciding_replica(
+    /// The leader's term and an applied index, if the log will show the request's outcome. A write with a
+    /// token is left out, because its absence says nothing about earlier attempts.
+    fn deciding_position(
         &self,
         partition: PartitionId,
-        work: &Work,
+        work: &mut Work,
         leader: NodeId,
-    ) -> Option<&ordered::Replica> {
+    ) -> Option<LogPosition> {
         let is_eligible = self.placement.elects(partition)
             && partition != CATALOGUE
             && self.placement.version >= Version::V2
             && !matches!(work.call, Call::Admin(_))
             && work.call.token().is_none()
             && work.weak_level().is_none();
-        self.replicas.ordered(partition).filter(|replica| is_eligible && replica.leader() == Some(leader))
+        match self.replicas.ordered(partition) {
+            Some(replica) if is_eligible && replica.leader() == Some(leader) => {
+                Some(LogPosition { term: replica.term(), index: replica.applied() })
+            }
+            None if is_eligible && self.placement.version >= Version::V3 => {
+                work.options.wants_position |= !is_read(&work.call);
+                self.forwards.position_at(partition, leader)
+            }
+            _ => None,
+        }
     }
 
     /// Fences a write sent to a node that is not the known primary by attaching the required term. That node

@@ -876,3 +876,22 @@ fn retry_of_a_completed_write_is_never_refused() {
         assert!(matches!(reply, Reply::Unknown(_)), "after {wait} ms: {reply:?}");
     }
 }
+
+#[test]
+fn node_without_a_replica_learns_the_outcome_of_a_lost_write() {
+    for loses_reply in [false, true] {
+        let (mut cluster, outsider) = (Cluster::new(3), NodeId(4));
+        cluster.add(outsider);
+        cluster.set_version(Version::V3);
+        cluster.run_for(Duration::from_secs(2));
+        assert_eq!(cluster.execute(outsider, &["INCR", "n"]), integer(1));
+        assert!(cluster.shard(outsider).table(consort_core::PartitionId(0)).is_none());
+        let leader = cluster.leader();
+        cluster.cut.insert(if loses_reply { (leader, outsider) } else { (outsider, leader) });
+        let lost = cluster.send_command(outsider, &["INCR", "n"]);
+        cluster.run_for(Duration::from_millis(50));
+        cluster.kill(leader);
+        assert_eq!(cluster.wait(lost), integer(2));
+        assert_eq!(cluster.execute(outsider, &["INCR", "n"]), integer(3));
+    }
+}

@@ -63,7 +63,7 @@ pub struct Cluster {
     nodes: BTreeMap<NodeId, Node>,
     placement: Arc<Placement>,
     now: Now,
-    cut: BTreeSet<(NodeId, NodeId)>,
+    pub cut: BTreeSet<(NodeId, NodeId)>,
     pub duplicate: bool,
     pub drops_read_indexes: bool,
     pub corrupts_digests: bool,

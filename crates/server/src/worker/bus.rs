@@ -197,6 +197,10 @@ impl Sink for Worker {
             | Message::Causal { partition, .. }
             | Message::KeysRead { partition, .. }
             | Message::Digest { partition, .. } => send_to(node.owner(partition), message),
+            Message::OutcomeQuery(query) => send_to(node.owner(query.partition), message),
+            Message::Outcomes(ref outcomes) => {
+                send_to(usize::from(outcomes.query.shard) % inboxes.len(), message)
+            }
             Message::SnapshotChunk(ref chunk) => send_to(node.owner(chunk.partition), message),
             Message::SnapshotAck(ref ack) => send_to(node.owner(ack.partition), message),
             Message::Members(_) | Message::Reconfigure(_) | Message::CrossSlotUses(_) => {

@@ -26,6 +26,7 @@ pub use self::call::encode_value;
 use crate::model::cross_slot::CrossSlotUses;
 use crate::model::fitness::{Cause, Condition};
 use crate::model::memory::MemoryUsage;
+use crate::model::outcomes::{OutcomeQuery, Outcomes};
 use crate::model::version::Version;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -94,6 +95,8 @@ pub enum Message {
     Reconfigure(ReconfigurationRequest),
     /// For the controller to record.
     CrossSlotUses(CrossSlotUses),
+    OutcomeQuery(OutcomeQuery),
+    Outcomes(Box<Outcomes>),
     Causal {
         partition: PartitionId,
         message: Box<crate::causal::Message>,
@@ -191,6 +194,8 @@ mod tag {
     pub const BUSY: u8 = 26;
     pub const FITNESS: u8 = 27;
     pub const NODE_HEARTBEAT_UNHEARD: u8 = 28;
+    pub const OUTCOME_QUERY: u8 = 29;
+    pub const OUTCOMES: u8 = 30;
 }
 
 /// The transport adds the length prefix.
@@ -284,6 +289,14 @@ pub fn encode(message: &Message, out: &mut BytesMut) {
             put_number(out, u64::from(report.partition.0));
             put_number(out, report.index);
             raft::put_nodes(out, &report.voters);
+        }
+        Message::OutcomeQuery(query) => {
+            out.put_u8(tag::OUTCOME_QUERY);
+            put_bytes(out, &postcard::to_allocvec(query).expect("all fields are serializable").into());
+        }
+        Message::Outcomes(outcomes) => {
+            out.put_u8(tag::OUTCOMES);
+            put_bytes(out, &postcard::to_allocvec(outcomes).expect("all fields are serializable").into());
         }
         Message::CrossSlotUses(uses) => {
             out.put_u8(tag::CROSS_SLOT_USES);
@@ -407,6 +420,12 @@ pub fn decode(bytes: Bytes) -> Result<Message, Malformed> {
             index: reader.number()?,
             voters: raft::nodes(&mut reader)?,
         }),
+        tag::OUTCOME_QUERY => Message::OutcomeQuery(
+            postcard::from_bytes(&reader.bytes()?).map_err(|_| Malformed("malformed query"))?,
+        ),
+        tag::OUTCOMES => Message::Outcomes(
+            postcard::from_bytes(&reader.bytes()?).map_err(|_| Malformed("malformed outcomes"))?,
+        ),
         tag::CROSS_SLOT_USES => Message::CrossSlotUses(
             postcard::from_bytes(&reader.bytes()?).map_err(|_| Malformed("malformed cross-slot uses"))?,
         ),

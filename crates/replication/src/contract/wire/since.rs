@@ -23,6 +23,7 @@ impl Message {
             Message::Memory(_) | Message::CrossSlotUses(_) | Message::Busy { .. } => Version::V2,
             Message::Usage(_) | Message::KeysRead { .. } => Version::V2,
             Message::Fitness { .. } | Message::NodeHeartbeat { is_unheard: true, .. } => Version::V3,
+            Message::OutcomeQuery(_) | Message::Outcomes(_) => Version::V3,
             Message::Digest { version, .. } => *version,
             Message::NodeHeartbeat { .. }
             | Message::Forwarded { .. }

@@ -12,6 +12,7 @@ use super::{Message, SnapshotAck, SnapshotChunk, decode, encode};
 use crate::causal;
 use crate::causal::{Round, state};
 use crate::model::fitness::{Cause, Condition};
+use crate::model::outcomes::{OutcomeQuery, Outcomes};
 use crate::model::version::Version;
 
 fn encoded(message: &Message) -> Bytes {
@@ -316,6 +317,8 @@ proptest! {
 
 /// One message of each kind with its version 1 encoding. A format change adds a version and keeps these.
 fn fixtures() -> Vec<(Message, &'static str)> {
+    let after = crate::model::export::LogPosition { term: 3, index: 4 };
+    let query = OutcomeQuery { partition: PartitionId(1), shard: 2, after };
     use consort_raft::Message as M;
     let raft = |message| Message::Raft { partition: PartitionId(300), message };
     let request = |reconfiguration| {
@@ -418,6 +421,17 @@ fn fixtures() -> Vec<(Message, &'static str)> {
                 uses
             }),
             "011f0b0104657865630102613a00",
+        ),
+        (Message::OutcomeQuery(query), "011d0401020304"),
+        (
+            Message::Outcomes(Box::new(Outcomes {
+                query,
+                incarnation: 5,
+                applied_term: 6,
+                skipped_to: 7,
+                replies: vec![(query.after, 8, "a".into())],
+            })),
+            "011e0d01020304050607010304080161",
         ),
         (Message::KeysRead { partition: PartitionId(1), positions: vec![2] }, "011901010200000000000000"),
         (

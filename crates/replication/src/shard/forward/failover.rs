@@ -5,7 +5,8 @@
 //! from it, or it applies an entry of a later term first, and the request can never take effect. Such a
 //! request is retried, unless that could reorder its flow or stall the next leader.
 //!
-//! Any other write to a lost node is unknown, and any other read is refused.
+//! A node without a replica reads the others' logs (`outcomes`). Any other write to a lost node is unknown,
+//! and any other read is refused.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -35,7 +36,7 @@ impl Forwards {
     pub fn lost(&mut self, node: NodeId, now: Time, outbox: &mut Outbox) {
         self.loads.lost(node);
         for sent in self.sent.values_mut().filter(|sent| sent.to == node) {
-            sent.is_lost = true;
+            (sent.is_lost, self.query_at) = (true, now);
         }
         self.end_lost(|sent| sent.work.options.term.is_none(), now, outbox);
     }
@@ -65,7 +66,7 @@ impl Forwards {
     ) {
         for sent in self.sent.values_mut().filter(|sent| !sent.is_lost && sent.at < sent_before) {
             if is_selected(sent.partition, sent.to, &sent.work) {
-                sent.is_lost = true;
+                (sent.is_lost, self.query_at) = (true, now);
                 self.loads.abandoned(sent.to);
             }
         }
@@ -82,7 +83,7 @@ impl Forwards {
 
     /// Ends the selected requests whose replies are lost. They are not retried, since later requests of the
     /// connection may have been served. The exception is a flow of only weak reads.
-    fn end_lost(&mut self, selected: impl Fn(&Sent) -> bool, now: Time, outbox: &mut Outbox) {
+    pub(super) fn end_lost(&mut self, selected: impl Fn(&Sent) -> bool, now: Time, outbox: &mut Outbox) {
         for sequence in self.sequences(|sent| sent.is_lost && selected(sent)) {
             let Some(Sent { partition, work, twin, .. }) = self.sent.remove(&sequence) else { continue };
             if self.leave_to_twin(twin) {
@@ -137,6 +138,9 @@ impl Forwards {
         now: Time,
         outbox: &mut Outbox,
     ) {
+        if let Some(stream) = self.streams.get_mut(&partition) {
+            stream.last_write.take_if(|(_, position)| position.term < term);
+        }
         let in_flight = self.sent.iter().filter(|(_, sent)| sent.partition == partition);
         let newest_first: Vec<u64> = in_flight.map(|(sequence, _)| *sequence).rev().collect();
         // Connections with a later request that may have taken effect.

@@ -15,6 +15,7 @@
 
 mod failover;
 mod hedge;
+mod outcomes;
 mod scripts;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,6 +34,7 @@ use crate::contract::wire;
 use crate::contract::wire::Message;
 use crate::contract::wire::call::{decode_call, decode_value, encode_call, encode_value};
 use crate::model::consistency::SessionPosition;
+use crate::model::export::LogPosition;
 use crate::model::refusal::{Refusal, Uncertainty};
 use crate::model::request::Reply;
 use crate::model::version::Version;
@@ -70,6 +72,8 @@ pub(crate) struct Forwards {
     /// When the link to each node broke, until the node is heard from again.
     broken_links: BTreeMap<NodeId, Time>,
     pub next_sweep: Time,
+    /// When to ask for the outcomes of lost requests.
+    pub query_at: Time,
     sent_scripts: SentScripts,
     pub received_scripts: ReceivedScripts,
 }
@@ -89,6 +93,8 @@ struct Stream {
     /// The last node that sent a request back without naming a leader.
     node_to_avoid: Option<NodeId>,
     hinted_at: Time,
+    /// The leader that has last answered a write with its position.
+    last_write: Option<(NodeId, LogPosition)>,
 }
 
 /// One connection's in-flight and waiting requests for a partition. Exists only while there are any.
@@ -121,10 +127,11 @@ struct Sent {
     hedge_at: Time,
     /// The sequence number of the same read at another replica. The first reply wins.
     twin: Option<u64>,
-    /// If the request is bound to a term: the local replica's applied index when it was sent.
+    /// If the request is bound to a term: an index that was applied when it was sent.
     applied: u64,
     /// Whether the target's process or link was lost, so that no reply is expected.
     is_lost: bool,
+    queried_since: Option<Time>,
     /// For how long the target has been busy since the request was sent.
     busy_for: Duration,
 }
@@ -140,6 +147,7 @@ impl Sent {
             twin: None,
             applied: 0,
             is_lost: false,
+            queried_since: None,
             busy_for: Duration::ZERO,
         }
     }
@@ -197,6 +205,7 @@ impl Forwards {
             budget: 0,
             broken_links: BTreeMap::new(),
             next_sweep: Time::NEVER,
+            query_at: Time::NEVER,
             sent_scripts: SentScripts::default(),
             received_scripts: ReceivedScripts::default(),
         }
@@ -381,7 +390,7 @@ impl Forwards {
                     <[u8; 8]>::try_from(&value[..]).ok().map(|bytes| NodeId(u64::from_le_bytes(bytes)));
                 stream.hint = hint.filter(|&leader| leader != from);
                 stream.node_to_avoid = stream.hint.is_none().then_some(from);
-                (stream.sent_back, stream.hinted_at) = (true, now);
+                (stream.sent_back, stream.hinted_at, stream.last_write) = (true, now, None);
                 let connection = work.connection;
                 self.wait(partition, work, now);
                 let flows = &mut self.stream(partition).flows;
@@ -393,6 +402,11 @@ impl Forwards {
             _ => Reply::Unknown(Uncertainty::decode(&text())),
         };
         let position = SessionPosition::decode(position);
+        if let Some(SessionPosition::Log { term, index }) = position
+            && !is_read(&work.call)
+        {
+            stream.last_write = Some((from, LogPosition { term, index }));
+        }
         if let Some(flow) = stream.flows.get_mut(&work.connection) {
             flow.answered = flow.answered.max(work.arrival);
             flow.position = merge_positions(flow.position.take(), position.clone());
@@ -524,7 +538,7 @@ impl Forwards {
 
     pub fn wake_at(&self) -> Time {
         let hedge = self.hedges.first().map_or(Time::NEVER, |(at, _)| *at);
-        self.streams.values().map(Stream::due_at).min().unwrap_or(Time::NEVER).min(hedge)
+        self.streams.values().map(Stream::due_at).min().unwrap_or(Time::NEVER).min(hedge).min(self.query_at)
     }
 }
 
