@@ -197,7 +197,9 @@ fn logged_bytes(key_bytes: usize, found: &Found<'_>, merges: bool) -> usize {
 
 /// Includes expired keys that have not been deleted yet, as in Redis.
 pub(crate) fn dbsize(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
-    Ok(Value::Integer(context.key_count(Selection::of(arguments).database) as i64))
+    let selected = Selection::of(arguments).database;
+    let hidden = context.ordered().map_or(0, |table| context.hidden_count(table, selected));
+    Ok(Value::Integer((context.key_count(selected) - hidden) as i64))
 }
 
 pub(crate) fn flushall(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {

@@ -2,7 +2,7 @@
 //!
 //! A `SCAN` cursor is a table position without its low bits, so that it fits in 53 bits: some clients store
 //! it in a signed or floating-point number. Keys whose positions differ only in the dropped bits are returned
-//! together, so every key before a cursor has been returned.
+//! together, so every key before a cursor has been returned. The lowest bits hold a [`ScanGeneration`].
 
 use bytes::Bytes;
 use consort_resp::Value;
@@ -14,7 +14,7 @@ use crate::database::{self, Selection, name_of};
 use crate::errors;
 use crate::glob::Pattern;
 use crate::location::KeyLocation;
-use crate::number::splitmix64;
+use crate::number::{parse_integer, splitmix64};
 use crate::slot::SLOTS;
 use crate::table::{HASH_BITS, Position, first_position, slot_of};
 
@@ -25,12 +25,41 @@ const DROPPED_BITS: u32 = 11;
 const KEYSPACE_CURSOR_BASE: u64 = 1 << 53;
 const KEYSPACE_HASH_BITS: u32 = 22;
 const SLOT_BITS: u32 = 14;
+const GENERATION_MASK: u64 = 0b1_1110;
 
 /// The number of keys of other databases that one `SCAN` passes over, unless its `COUNT` is larger.
 const MAX_SKIPPED_KEYS: usize = 10_000;
 
 /// The number of random draws before `RANDOMKEY` falls back to reading the keys in order.
 pub(super) const MAX_DRAWS: u64 = 100;
+
+/// Changes when keys move to groups that come earlier in a scan. A scan in progress may have passed their new
+/// place, so it starts again. The default matches any other.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct ScanGeneration(u64);
+
+impl ScanGeneration {
+    pub fn after(moves: u16) -> ScanGeneration {
+        ScanGeneration((1 + u64::from(moves) % (GENERATION_MASK >> 1)) << 1)
+    }
+
+    /// Adds the generation to a cursor from a table.
+    pub fn mark(self, cursor: Bytes) -> Bytes {
+        match parse_integer(&cursor) {
+            Some(number @ 1..) if self.0 != 0 => {
+                (number as u64 & !GENERATION_MASK | self.0).to_string().into()
+            }
+            _ => cursor,
+        }
+    }
+
+    /// Where a client's scan continues.
+    pub fn resume(self, cursor: &Bytes) -> Bytes {
+        let marked = parse_integer(cursor).map_or(0, |number| number as u64 & GENERATION_MASK);
+        let is_outdated = self.0 != 0 && marked != 0 && marked != self.0 && parse_cursor(cursor).is_ok();
+        if is_outdated { "0".into() } else { cursor.clone() }
+    }
+}
 
 pub(crate) fn cursor_of_location(location: KeyLocation) -> u64 {
     cursor_of(location.keyspace, first_position(location.slot))
@@ -39,6 +68,7 @@ pub(crate) fn cursor_of_location(location: KeyLocation) -> u64 {
 pub(crate) fn parse_cursor(argument: &[u8]) -> Result<(KeyLocation, Position), Value> {
     let digits = std::str::from_utf8(argument).ok().filter(|text| text.bytes().all(|b| b.is_ascii_digit()));
     let cursor: u64 = digits.and_then(|text| text.parse().ok()).ok_or(errors::INVALID_CURSOR)?;
+    let cursor = cursor & !GENERATION_MASK;
     if cursor >= KEYSPACE_CURSOR_BASE {
         let packed = (cursor - KEYSPACE_CURSOR_BASE) >> 1;
         let keyspace =
@@ -183,14 +213,15 @@ fn name(key: Key<'_>) -> Value {
 }
 
 pub(super) fn cursor_of(keyspace: u16, position: Position) -> u64 {
-    match keyspace {
+    let cursor = match keyspace {
         0 => position >> DROPPED_BITS,
         _ => {
             let high_bits = position >> (HASH_BITS - KEYSPACE_HASH_BITS);
             KEYSPACE_CURSOR_BASE
                 + ((u64::from(keyspace) << (KEYSPACE_HASH_BITS + SLOT_BITS) | high_bits) << 1)
         }
-    }
+    };
+    cursor & !(GENERATION_MASK | 1)
 }
 
 /// The cursor that follows a partition ending at `last_slot`; 0 ends the scan.

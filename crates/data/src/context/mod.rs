@@ -322,6 +322,13 @@ impl<'a> Context<'a> {
         }
     }
 
+    /// The keys of one database in `table` that are the unused copy of a move.
+    pub fn hidden_count(&self, table: &Table, number: u16) -> usize {
+        // Only the applied table is counted in the background, and only it can be large.
+        let budget = if std::ptr::eq(table, self.view.table) { 50_000 } else { usize::MAX };
+        self.view.hidden.map_or(0, |scope| table.count_in_scope(scope, number, budget))
+    }
+
     /// The first and last slot of the applied state.
     pub fn slots(&self) -> (u16, u16) {
         self.view.slots()

@@ -108,21 +108,24 @@ impl Divider<'_> {
         let (exact, starts) = (self.groups.exact(), self.groups.starts_under(prefix));
         let run =
             |start: &KeyLocation, words: Vec<Bytes>| self.step_in(exact.group_of(*start), Step::Run(words));
-        let cursor = match route::route(command, arguments, exact, self.empty.now_ms) {
+        let (generation, mut arguments) = (self.groups.scan_generation(), arguments.to_vec());
+        if command.name == "scan" {
+            arguments[1] = generation.resume(&arguments[1]);
+        }
+        let cursor = match route::route(command, &arguments, exact, self.empty.now_ms) {
             Ok(Route::Location(cursor)) => cursor,
             Ok(Route::Every { gather }) => {
-                let replies = starts.iter().map(|start| run(start, arguments.to_vec()));
+                let replies = starts.iter().map(|start| run(start, arguments.clone()));
                 return Ok(gather.join(replies.collect::<Result<_, _>>()?));
             }
-            _ => return Ok(self.without_keys(arguments)),
+            _ => return Ok(self.without_keys(&arguments)),
         };
         let cursor_of = |start: &KeyLocation| Bytes::from(scan::cursor_of_location(*start).to_string());
         let begun =
             starts.partition_point(|start| (start.keyspace, start.slot) <= (cursor.keyspace, cursor.slot));
         let Some(start) = starts.get(begun.saturating_sub(1)) else {
-            return Ok(self.without_keys(arguments));
+            return Ok(self.without_keys(&arguments));
         };
-        let mut arguments = arguments.to_vec();
         if begun == 0 {
             arguments[1] = cursor_of(start);
         }
@@ -130,9 +133,11 @@ impl Divider<'_> {
         if let Value::Array(parts) = &mut page
             && let Some(Value::Bulk(end)) = parts.first_mut()
             && let Ok((location, _)) = scan::parse_cursor(end)
-            && (*end == "0" || exact.group_of(location) != exact.group_of(*start))
         {
-            *end = starts.get(begun.max(1)).map_or("0".into(), cursor_of);
+            if *end == "0" || exact.group_of(location) != exact.group_of(*start) {
+                *end = starts.get(begun.max(1)).map_or("0".into(), cursor_of);
+            }
+            *end = generation.mark(end.clone());
         }
         Ok(page)
     }

@@ -30,6 +30,7 @@ pub use self::trace::{GroupUse, StepReply};
 use crate::location::{KeyLocation, KeyLocator};
 use crate::prepare;
 use crate::registry::{Command, Kind, is_script_command};
+use crate::route::ScanGeneration;
 use crate::stamp::Stamp;
 use crate::table::Table;
 use crate::transaction::{Remote, Transaction};
@@ -42,6 +43,10 @@ pub trait Groups: KeyLocator {
 
     /// Where each group begins that may hold keys with this prefix, in the order of `SCAN`.
     fn starts_under(&self, prefix: &[u8]) -> Vec<KeyLocation>;
+
+    fn scan_generation(&self) -> ScanGeneration {
+        ScanGeneration::default()
+    }
 
     fn owner_of(&self, key: &[u8]) -> u32 {
         self.exact().group_of(self.exact().location_of(key))

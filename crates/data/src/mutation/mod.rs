@@ -206,7 +206,7 @@ impl<'a> Operation<'a> {
     }
 
     pub(crate) fn read(bytes: &'a [u8]) -> Result<Self, Malformed> {
-        read_operation(&mut Reader::new(bytes), false)
+        read_operation(&mut Reader::new(bytes))
     }
 }
 
@@ -318,7 +318,7 @@ impl Mutation {
     pub fn first_key(bytes: &[u8]) -> Option<&[u8]> {
         let mut reader = Reader::new(bytes);
         reader.byte().ok()?;
-        read_operation(&mut reader, false).ok()?.key()
+        read_operation(&mut reader).ok()?.key()
     }
 
     /// The former and the new key of each [`Operation::Rename`].
@@ -362,17 +362,9 @@ pub struct Operations<'a> {
     reader: Reader<'a>,
     failed: Option<Malformed>,
     done: bool,
-    is_checked: bool,
 }
 
 impl<'a> Operations<'a> {
-    /// Checks the remaining operations, whose elements then need no second check.
-    pub(crate) fn check_rest(&mut self) -> Result<(), Malformed> {
-        self.clone().try_for_each(|operation| operation.map(drop))?;
-        self.is_checked = true;
-        Ok(())
-    }
-
     pub(crate) fn new(bytes: &'a [u8]) -> Self {
         let mut reader = Reader::new(bytes);
         let failed = match reader.byte() {
@@ -380,7 +372,7 @@ impl<'a> Operations<'a> {
             Ok(_) => Some(Malformed("a mutation with an unknown version")),
             Err(error) => Some(error),
         };
-        Operations { reader, failed, done: false, is_checked: false }
+        Operations { reader, failed, done: false }
     }
 
     pub fn rest(&self) -> &'a [u8] {
@@ -419,7 +411,7 @@ impl<'a> Iterator for Operations<'a> {
                 self.done = true;
                 return None;
             }
-            None => read_operation(&mut self.reader, self.is_checked),
+            None => read_operation(&mut self.reader),
         };
         self.done = item.is_err();
         Some(item)
@@ -427,7 +419,7 @@ impl<'a> Iterator for Operations<'a> {
 }
 
 #[inline]
-fn read_operation<'a>(reader: &mut Reader<'a>, is_checked: bool) -> Result<Operation<'a>, Malformed> {
+fn read_operation<'a>(reader: &mut Reader<'a>) -> Result<Operation<'a>, Malformed> {
     match reader.byte()? {
         SET => read_set(reader, None),
         SET_WITH_EXPIRY => {
@@ -442,7 +434,7 @@ fn read_operation<'a>(reader: &mut Reader<'a>, is_checked: bool) -> Result<Opera
         FLUSH_DATABASE => {
             Ok(Operation::FlushDatabase { database: u16::from_le_bytes([reader.byte()?, reader.byte()?]) })
         }
-        SET_ELEMENT => read_set_element(reader, is_checked),
+        SET_ELEMENT => read_set_element(reader),
         REMOVE_ELEMENT => {
             let first = reader.byte()?;
             let at_end = match first & (IS_FIRST | IS_LAST) {
@@ -486,13 +478,11 @@ fn read_set_range<'a>(reader: &mut Reader<'a>) -> Result<Operation<'a>, Malforme
     }
 }
 
-fn read_set_element<'a>(reader: &mut Reader<'a>, is_checked: bool) -> Result<Operation<'a>, Malformed> {
+fn read_set_element<'a>(reader: &mut Reader<'a>) -> Result<Operation<'a>, Malformed> {
     let first = reader.byte()?;
     let kind = Kind::from_number(first & !IS_NEW)?;
     let (key, name, value) = (reader.block()?, reader.block()?, reader.block()?);
-    if !is_checked {
-        kind.check_element(&Element { name, value })?;
-    }
+    kind.check_element(&Element { name, value })?;
     Ok(Operation::SetElement { key, kind, name, value, is_new: first & IS_NEW != 0 })
 }
 

@@ -13,6 +13,7 @@ use smallvec::SmallVec;
 
 pub use self::databases::{is_unaffected, unqualified};
 use crate::commands::migrate::MigrateOptions;
+pub use crate::commands::scan::ScanGeneration;
 use crate::commands::{conflict, is_word, scan, sort, stream};
 use crate::crdt::Conflict;
 use crate::errors;

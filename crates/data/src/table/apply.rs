@@ -22,7 +22,7 @@ impl Table {
         let Some(first) = operations.next().transpose()? else { return Ok(()) };
         let has_more = !operations.rest().is_empty();
         if has_more {
-            operations.check_rest()?;
+            operations.clone().try_for_each(|operation| operation.map(drop))?;
         }
         if has_more && !matches!(first, Operation::Set { .. }) {
             self.next_hint = hint;
@@ -147,7 +147,8 @@ impl Table {
         if let Some(leaf) = self.leaves.leaf_for_append(position) {
             let index = leaf.len();
             leaf.insert(index, position, entry);
-            return self.totals.add(position, leaf.weight(index));
+            self.totals.add(position, leaf.weight(index));
+            return self.change_scope_count(position, entry.key, 1);
         }
         let leaf_index = self.leaves.find(position);
         let found = self.leaves.leaf(leaf_index).find(position, entry.key);
@@ -170,6 +171,7 @@ impl Table {
             Err(index) => {
                 leaf.insert(index, position, entry);
                 self.totals.add(position, leaf.weight(index));
+                self.change_scope_count(position, entry.key, 1);
             }
         }
         self.leaves.split_if_big(leaf_index);
@@ -417,6 +419,7 @@ impl Table {
         let weight = leaf.weight(index);
         let removed = leaf.remove(index);
         self.totals.subtract(position, weight);
+        self.change_scope_count(position, key, -1);
         self.forget_expiry(weight.expire_at_ms, position);
         self.forget_field_expiry(weight.field_expiry_ms, position);
         self.leaves.merge_if_small(leaf_index);

@@ -29,6 +29,7 @@ impl Table {
             let index = leaf.lower_bound(position);
             leaf.insert_out_of_line(index, position, detached);
             table.totals.add(position, leaf.weight(index));
+            table.change_scope_count(position, &key, 1);
             table.leaves.split_if_big(leaf_index);
         });
     }

@@ -24,6 +24,7 @@ mod leaf;
 mod marks;
 mod out_of_line;
 mod prefetch;
+mod scope_count;
 mod slice;
 mod split;
 mod undo;
@@ -79,6 +80,7 @@ pub struct Table {
     slots: (u16, u16),
     totals: Totals,
     accounting: Option<Box<Accounting>>,
+    scope_count: Option<Box<scope_count::ScopeCount>>,
     /// See [`Table::take_has_renamed`].
     has_renamed: bool,
     /// The likely place of the next key to change: where it was prefetched, or the last change was.
@@ -211,6 +213,7 @@ impl Table {
             slots: (first, last),
             totals: Totals::default(),
             accounting: None,
+            scope_count: None,
             has_renamed: false,
             next_hint: None,
         }

@@ -69,6 +69,7 @@ impl Table {
         self.prepare_split(first, &mut unlimited);
         let mut upper = Table::with_slots(first, self.slots.1);
         self.slots.1 = first.saturating_sub(1);
+        self.scope_count = None;
         upper.leaves = self.leaves.split_off(first_position(first));
         upper.totals.sums = self.totals.upper.take().expect("the split is prepared").sums;
         self.totals.sums.subtract_all(&upper.totals.sums);

@@ -123,7 +123,7 @@ impl Record {
         let describes_cluster = |record: &catalogue::Record| {
             matches!(record, Epoch | Settings | Version | Voters | Member(_) | Removed(_) | Passwords)
                 || matches!(record, Partition(_) | PartitionsWanted | Split | Parents | Gathered)
-                || matches!(record, Group(_) | ReplicaSet(_) | ReadReplicas(_) | LastBackup)
+                || matches!(record, Group(_) | ReplicaSet(_) | ReadReplicas(_) | LastBackup | ScanRestarts)
                 || matches!(
                     record,
                     Regions | WitnessNodes | FormerCopies | BackupCheckpoints | MoveCheckpoint

@@ -572,6 +572,10 @@ fn switch(
     set_checkpoint(catalogue, touched, MoveCheckpoint::default());
     set_keyspace(catalogue, touched, &active.order)?;
     catalogue.keyspace_moves.switched_at = raise_count(catalogue);
+    if active.target < source && catalogue.version >= Version::V3 {
+        catalogue.scan_restarts += 1;
+        touched.insert(Record::ScanRestarts);
+    }
     Ok(is_shared.then(|| cleaning(active, source)))
 }
 

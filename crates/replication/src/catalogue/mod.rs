@@ -52,6 +52,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 pub use change::{Change, RETIRED_ID, Refusal, unchanged};
 use consort_core::{NodeId, PartitionId};
+use consort_data::route::ScanGeneration;
 use consort_data::slot::SLOTS;
 use consort_raft::group::{Configuration, Group};
 pub(crate) use controller::next_change_after;
@@ -140,6 +141,8 @@ pub struct Catalogue {
     pub groups: Groups,
     pub keyspaces_numbered: u16,
     pub keyspace_moves: KeyspaceMoves,
+    /// The moves that have switched to a lower keyspace number; see [`ScanGeneration`].
+    pub scan_restarts: u16,
     pub former_copies: FormerCopies,
     pub checkpoints: Checkpoints,
     pub feeds: Vec<Feed>,
@@ -253,6 +256,11 @@ impl Catalogue {
             was_founded_small: self.growth.is_some(),
             moving: self.moving_keys().map(std::sync::Arc::new),
             switched_at: self.keyspace_moves.switched_at,
+            // An older node would take the generation for a part of the position.
+            scan_generation: match self.version >= Version::V3 {
+                true => ScanGeneration::after(self.scan_restarts),
+                false => ScanGeneration::default(),
+            },
             retired: self.keyspace_moves.retired.clone(),
             former_copies: self.former_copies.clone(),
             checkpoints: self.checkpoints.clone().into(),

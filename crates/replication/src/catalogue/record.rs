@@ -49,6 +49,7 @@ pub enum Record {
     Parents,
     Growth,
     Gathered,
+    ScanRestarts,
     Group(PartitionId),
     RaftGroup(PartitionId),
     KeyspacesNumbered,
@@ -81,7 +82,7 @@ impl Record {
                 crate::model::version::Version::V2
             }
             Growth | RaftGroup(_) | WitnessNodes | RegionPolicy(_) => crate::model::version::Version::V2,
-            FormerCopies | Feeds | Gathered => crate::model::version::Version::V3,
+            FormerCopies | Feeds | Gathered | ScanRestarts => crate::model::version::Version::V3,
             Version => crate::model::version::Version::V2,
         }
     }
@@ -97,6 +98,7 @@ impl Record {
             Record::Parents => key.put_slice(b"parents"),
             Record::Growth => key.put_slice(b"growth"),
             Record::Gathered => key.put_slice(b"gathered"),
+            Record::ScanRestarts => key.put_slice(b"scan-restarts"),
             Record::KeyspacesNumbered => key.put_slice(b"keyspaces-numbered"),
             Record::NotificationFilter => key.put_slice(b"told"),
             Record::KeyspaceMoves => key.put_slice(b"keyspace-moves"),
@@ -156,6 +158,7 @@ impl Record {
             b"parents" => Record::Parents,
             b"growth" => Record::Growth,
             b"gathered" => Record::Gathered,
+            b"scan-restarts" => Record::ScanRestarts,
             b"keyspaces-numbered" => Record::KeyspacesNumbered,
             b"told" => Record::NotificationFilter,
             b"former-copies" => Record::FormerCopies,
@@ -211,6 +214,7 @@ impl Record {
             Record::Split => catalogue.split.as_ref().map(encode),
             Record::Growth => catalogue.growth.as_ref().map(encode),
             Record::Gathered => (!catalogue.gathered.is_empty()).then(|| encode(&catalogue.gathered)),
+            Record::ScanRestarts => (catalogue.scan_restarts > 0).then(|| encode(&catalogue.scan_restarts)),
             Record::Group(number) => catalogue.groups.primary(*number).map(encode_group),
             Record::RaftGroup(number) => catalogue.groups.raft(*number).map(encode),
             Record::ReplicaSet(number) => catalogue.groups.merged(*number).map(encode),
@@ -267,6 +271,7 @@ impl Record {
             Record::Growth,
             Record::KeyspacesNumbered,
             Record::Gathered,
+            Record::ScanRestarts,
             Record::NotificationFilter,
             Record::KeyspaceMoves,
             Record::FormerCopies,
@@ -447,6 +452,7 @@ pub fn load(table: &Table) -> Result<Catalogue, RecordError> {
             Record::FormerCopies => catalogue.former_copies = decode(&record, bytes)?,
             Record::KeyspaceMoves => catalogue.keyspace_moves = decode(&record, bytes)?,
             Record::Gathered => catalogue.gathered = decode(&record, bytes)?,
+            Record::ScanRestarts => catalogue.scan_restarts = decode(&record, bytes)?,
             Record::Feeds => catalogue.feeds = decode(&record, bytes)?,
             Record::Passwords => catalogue.passwords = decode(&record, bytes)?,
             Record::NotificationFilter => catalogue.notification_filter = decode(&record, bytes)?,

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use consort_core::PartitionId;
 use consort_data::cross_group::{Groups, Step, StepReply};
 use consort_data::database::name_of;
-use consort_data::route::{common_location, keys_of};
+use consort_data::route::{ScanGeneration, common_location, keys_of};
 use consort_data::script::is_script_command;
 use consort_data::{KeyLocation, KeyLocator};
 use consort_resp::Value;
@@ -213,6 +213,10 @@ impl KeyLocator for Joined<'_> {
 impl Groups for Joined<'_> {
     fn exact(&self) -> &dyn KeyLocator {
         self.0
+    }
+
+    fn scan_generation(&self) -> ScanGeneration {
+        self.0.scan_generation
     }
 
     fn starts_under(&self, prefix: &[u8]) -> Vec<KeyLocation> {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use consort_core::{CATALOGUE, NodeId, PartitionId};
 use consort_data::KeyLocation;
-use consort_data::route::longest_prefix;
+use consort_data::route::{ScanGeneration, longest_prefix};
 use consort_data::slot::SLOTS;
 use consort_raft::group::Group;
 use serde::{Deserialize, Serialize};
@@ -94,6 +94,8 @@ pub struct Placement {
     /// The value of `keyspaces_numbered` after the last switch of a keyspace move.
     #[serde(skip)]
     pub switched_at: u16,
+    #[serde(skip)]
+    pub scan_generation: ScanGeneration,
     #[serde(skip)]
     pub retired: BTreeMap<PartitionId, RetiredGroup>,
     #[serde(skip)]

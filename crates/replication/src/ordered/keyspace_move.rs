@@ -2,6 +2,7 @@
 //! entries. The session lives on the leader, and replies wait until the log before them is stable.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use bytes::Bytes;
 use consort_core::{Entry, EntryKind, Lost, Now, Time, Watch, planted};
@@ -25,6 +26,9 @@ use crate::model::placement::Placement;
 use crate::model::request::Reply;
 use crate::model::version::Version;
 
+const COUNT_STEP_KEYS: usize = 16_384;
+const COUNT_INTERVAL: Duration = Duration::from_millis(2);
+
 #[derive(Debug, Default)]
 pub(super) struct KeyspaceMove {
     pub session: Option<Session>,
@@ -37,6 +41,9 @@ pub(super) struct KeyspaceMove {
     /// Replies with the index that must be stable first, and their deadlines.
     unstable: Vec<(Requester, Reply, u64, Time)>,
     pub hidden: Option<Scope>,
+    /// The keys that are hidden here, or will be after the switch.
+    counted: Option<Scope>,
+    count_at: Option<Time>,
     switched_at: u16,
 }
 
@@ -70,7 +77,7 @@ impl KeyspaceMove {
     }
 
     pub fn wake_at(&self) -> Time {
-        self.unstable.iter().map(|(.., deadline)| *deadline).min().unwrap_or(Time::NEVER)
+        self.unstable.iter().map(|(.., deadline)| *deadline).chain(self.count_at).min().unwrap_or(Time::NEVER)
     }
 
     #[inline]
@@ -98,12 +105,28 @@ impl Replica {
         }
         self.former.salvage.take_if(|_| placement.former_copies.salvage.is_none());
         state.hidden = placement.hidden_in(self.partition).cloned();
+        let is_source = |moving: &&MovingKeys| moving.source == self.partition.keyspace();
+        let leaving = placement.moving.as_deref().filter(is_source).map(|moving| &moving.scope);
+        state.counted = state.hidden.as_ref().or(leaving).cloned();
+        if state.counted.is_none() {
+            state.count_at = None;
+            self.state.count_scope(None, 0);
+        }
         if std::mem::replace(&mut state.switched_at, placement.switched_at) != placement.switched_at
             && self.partition != consort_core::CATALOGUE
         {
             // A follower may lack keys that have moved here, and blocked clients may wait in the wrong group.
             self.reads.renew_freshness();
             self.blocked.step_down(outbox);
+        }
+    }
+
+    #[inline]
+    pub(super) fn count_moving_keys(&mut self, now: Time) {
+        let KeyspaceMove { counted, count_at, .. } = &mut self.keyspace_move;
+        if counted.is_some() && count_at.is_none_or(|at| at <= now) {
+            let is_done = self.state.count_scope(counted.as_ref(), COUNT_STEP_KEYS);
+            *count_at = (!is_done).then(|| now + COUNT_INTERVAL);
         }
     }
 

@@ -477,6 +477,7 @@ impl Replica {
             let is_serving = self.is_serving();
             self.reconfiguration.reconcile(self.partition, &mut self.raft, is_serving, now.time, outbox);
         }
+        self.count_moving_keys(now.time);
         self.prepare_split(now.time);
         self.advance_split(now);
         self.report_cross_slot(now, outbox);

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use consort_core::{CommandClock, EntryKind, Packed, PartitionId, Time};
 use consort_data::defrag::Defragmenter;
+use consort_data::moving::Scope;
 use consort_data::slot::SLOTS;
 use consort_data::table::DefragCursor;
 use consort_data::table::{AccountingRules, Hint, Malformed, Position, slot_of};
@@ -329,6 +330,11 @@ impl StateMachine {
         (self.applied, self.applied_term) = (self.applied - 1, previous_term);
         self.note_renames();
         self.renamed_at = self.renamed_at.min(self.applied);
+    }
+
+    /// See [`Table::count_scope`].
+    pub fn count_scope(&mut self, scope: Option<&Scope>, budget: usize) -> bool {
+        self.table.count_scope(scope, budget)
     }
 
     /// See [`Table::prepare_split`].

@@ -1,5 +1,6 @@
 //! Keyspaces change their strategy and their groups while clients use them.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
@@ -90,6 +91,59 @@ impl Load {
             done.len()
         );
         errors
+    }
+}
+
+#[test]
+fn dbsize_counts_moving_keys_once() {
+    let cluster = Cluster::start(3, "partitions = 2\nstorage.snapshot_log_bytes = \"256KiB\"");
+    let mut client = cluster.client(1);
+    fill(&mut client, 2000);
+    ok(&mut client, "SET other 1");
+    throttle(&mut client, 400_000);
+    for order in ["CREATE k: STRATEGY raft GROUPS 1 ADOPT", "ALTER k: GROUPS default"] {
+        ok(&mut client, &format!("KEYSPACE {order}"));
+        eventually("the end of the move", || {
+            assert_eq!(client.call_until_success("DBSIZE"), Value::Integer(2001), "{order}");
+            assert_eq!(
+                client.call_until_success("EVAL return(redis.call('dbsize')) 0"),
+                Value::Integer(2001),
+                "{order}"
+            );
+            info(&mut client, "k:", "move").is_none().then_some(())
+        });
+    }
+}
+
+#[test]
+fn scan_returns_keys_that_move_meanwhile() {
+    let cluster = Cluster::start(3, PARTITIONS);
+    let mut client = cluster.client(0);
+    fill(&mut client, 200);
+    (0..100).for_each(|number| ok(&mut client, &format!("SET other:{number} 1")));
+    for scan in ["SCAN", "EVAL return(redis.call('scan',ARGV[1])) 0"] {
+        for (order, found_before) in [50, 150].into_iter().flat_map(|found| {
+            [("CREATE k: STRATEGY raft GROUPS 2 ADOPT", found), ("DROP k: k: KEEP-KEYS", found)]
+        }) {
+            let (mut found, mut cursor, mut pending) = (BTreeSet::new(), "0".to_owned(), Some(order));
+            for node in (0..3).cycle() {
+                let Value::Array(page) = cluster.client(node).call_until_success(&format!("{scan} {cursor}"))
+                else {
+                    panic!("not a page")
+                };
+                let Value::Array(keys) = &page[1] else { panic!("{page:?}") };
+                found.extend(keys.iter().map(text_of));
+                cursor = text_of(&page[0]);
+                if cursor == "0" {
+                    break;
+                }
+                if let Some(order) = pending.take_if(|_| found.len() >= found_before) {
+                    assert_eq!(client.call_until_success(&format!("KEYSPACE {order}")), Value::OK);
+                    await_info(&mut client, "k:", "move", None);
+                }
+            }
+            assert_eq!((found.len(), pending), (300, None), "{scan}, {order} after {found_before} keys");
+        }
     }
 }
 

@@ -71,6 +71,7 @@ impl<H: Host> Dispatch<H> {
 
     fn scan(&mut self, command: &'static Command, mut arguments: Vec<Bytes>, mut progress: ScanProgress) {
         let placement = self.node.placement();
+        progress.follow(&placement);
         let text = |location: KeyLocation| Bytes::from(scan_cursor(location).to_string());
         arguments[1] = progress.cursor.clone();
         let mut location = match consort_data::route(command, &arguments, &*placement, 0) {

@@ -7,7 +7,9 @@ use bytes::{Bytes, BytesMut};
 use consort_data::database::stored;
 use consort_data::errors::REPLY_TOO_LARGE;
 use consort_data::mutation::MAX_STRING_BYTES;
+use consort_data::route::ScanGeneration;
 use consort_data::slot::key_slot;
+use consort_replication::Placement;
 use consort_resp::{Value, encode_bulk};
 
 /// The keys that one call of `SCAN` has collected so far.
@@ -26,6 +28,9 @@ pub struct ScanProgress {
     pub ignores_scope: bool,
     /// The `SLOT` of a `CLUSTERSCAN`.
     pub slot: Option<u16>,
+    /// Both are from the placement with which the last page was routed.
+    pub generation: ScanGeneration,
+    pub switched_at: u16,
 }
 
 /// The reply of a `KEYS`. Each page is encoded as it arrives, so that no step handles millions of values.
@@ -77,7 +82,18 @@ impl ScanProgress {
             listing: None,
             ignores_scope: false,
             slot: None,
+            generation: ScanGeneration::default(),
+            switched_at: 0,
         }
+    }
+
+    /// Starts again if a keyspace move could make it miss keys, or make `KEYS` repeat some.
+    pub fn follow(&mut self, placement: &Placement) {
+        self.cursor = placement.scan_generation.resume(&self.generation.mark(self.cursor.clone()));
+        if self.listing.is_some() && self.switched_at != placement.switched_at {
+            (self.cursor, self.listing) = ("0".into(), Some(Box::default()));
+        }
+        (self.generation, self.switched_at) = (placement.scan_generation, placement.switched_at);
     }
 
     /// Adds a partition's reply. `next` is the first cursor of the next partition, if there is one. Returns
@@ -122,7 +138,9 @@ impl ScanProgress {
     pub fn into_reply(self) -> Value {
         match self.listing {
             Some(listing) => listing.into_reply(),
-            None => Value::Array(vec![Value::Bulk(self.cursor), Value::Array(self.keys)]),
+            None => {
+                Value::Array(vec![Value::Bulk(self.generation.mark(self.cursor)), Value::Array(self.keys)])
+            }
         }
     }
 }
