@@ -16,6 +16,7 @@ mod direct;
 mod disk;
 mod error;
 pub mod fault;
+mod handle;
 pub mod journal;
 pub mod log;
 mod lost;

@@ -3,21 +3,18 @@
 //! Only one process can use a folder at a time. Opening takes an exclusive lock on the folder's `lock` file
 //! and holds it for the lifetime of the [`RealDisk`]. The kernel releases the lock however the process ends.
 
-use std::ops::Deref;
 use std::os::fd::AsRawFd;
-use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
+use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{self, SyncSender};
-use std::sync::{Arc, OnceLock};
-use std::{fs, io, thread};
+use std::sync::Arc;
+use std::{fs, io};
 
 use crate::disk::{Disk, File};
 use crate::fault;
+use crate::handle::Handle;
 
 const LOCK: &str = "lock";
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
-const BACKGROUND_CLOSE_BYTES: u64 = 1 << 20;
-const CLOSE_QUEUE_LEN: usize = 16;
 
 #[derive(Debug)]
 pub struct RealDisk {
@@ -28,43 +25,6 @@ pub struct RealDisk {
 
 #[derive(Clone, Debug)]
 pub struct RealFile(Arc<Handle>);
-
-/// Closes removed files on another thread: freeing their blocks takes about a millisecond per megabyte, and
-/// the dropping thread syncs clients' writes.
-#[derive(Debug)]
-struct Handle(Option<fs::File>);
-
-impl Deref for Handle {
-    type Target = fs::File;
-
-    fn deref(&self) -> &fs::File {
-        self.0.as_ref().expect("file is open until dropped")
-    }
-}
-
-impl Drop for Handle {
-    fn drop(&mut self) {
-        if let Some(file) = self.0.take()
-            && file
-                .metadata()
-                .is_ok_and(|metadata| metadata.nlink() == 0 && metadata.len() >= BACKGROUND_CLOSE_BYTES)
-        {
-            close_in_background(file);
-        }
-    }
-}
-
-/// Closes inline if the thread's queue is full or it failed to start.
-fn close_in_background(file: fs::File) {
-    static CLOSER: OnceLock<SyncSender<fs::File>> = OnceLock::new();
-    let closer = CLOSER.get_or_init(|| {
-        let (sender, receiver) = mpsc::sync_channel(CLOSE_QUEUE_LEN);
-        let _ =
-            thread::Builder::new().name("closer".into()).spawn(move || receiver.into_iter().for_each(drop));
-        sender
-    });
-    drop(closer.try_send(file));
-}
 
 /// Exclusive access to a folder, held until dropped.
 #[derive(Debug)]
@@ -138,7 +98,7 @@ impl Disk for RealDisk {
             .create(create)
             .truncate(false)
             .open(path)
-            .map(|file| RealFile(Arc::new(Handle(Some(file)))))
+            .map(|file| RealFile(Arc::new(Handle::new(file, self.folder.clone()))))
             .map_err(limits_as_storage_full)
     }
 
@@ -358,6 +318,7 @@ mod tests {
     use consort_testing::Folder;
 
     use super::*;
+    use crate::handle::BACKGROUND_CLOSE_BYTES;
 
     /// The server waits out a full disk, whereas any other error is fatal.
     #[test]
@@ -420,7 +381,7 @@ mod tests {
         assert!(is_open());
         drop(file);
         while is_open() {
-            thread::yield_now();
+            std::thread::yield_now();
         }
     }
 
