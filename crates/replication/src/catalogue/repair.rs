@@ -12,6 +12,7 @@ use super::change::{end_split, place, refuse};
 use super::{Catalogue, Record, Refusal, keyspace_moves, lost_regions, plan};
 use crate::model::former_copies::Salvage;
 use crate::model::placement::{Family, Split};
+use crate::model::version::Version;
 
 const GENERATION_STEP: u64 = 1_000_000_000_000;
 /// Replica ids are stored with every mutation, so they skip fewer numbers.
@@ -159,6 +160,14 @@ impl Finish {
         for ((_, set), home) in catalogue.groups.all_merged_mut().zip(homes) {
             set.version = self.epoch;
             set.last_origin += REPLICA_ID_STEP;
+            // A new member's id may come from an entry that only the recovery has committed, while the lost
+            // majority gave that id to another replica.
+            for member in set.members.values_mut() {
+                if member.origin != 0 && !member.joined && catalogue.version >= Version::V3 {
+                    set.last_origin += 1;
+                    member.origin = set.last_origin;
+                }
+            }
             if set.members.keys().all(survives) {
                 continue;
             }

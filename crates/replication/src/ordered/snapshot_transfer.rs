@@ -160,6 +160,13 @@ impl Transfers {
         self.loading.is_some() || self.incoming.as_ref().is_some_and(|incoming| incoming.finishing.is_some())
     }
 
+    /// Whether a complete snapshot is about to replace the entry at `index`.
+    pub fn is_replacing(&self, index: u64) -> bool {
+        self.incoming
+            .as_ref()
+            .is_some_and(|incoming| incoming.finishing.is_some() && index <= incoming.meta.index)
+    }
+
     pub fn abort_incoming(&mut self, partition: PartitionId, outbox: &mut Outbox) {
         if let Some(incoming) = self.incoming.take() {
             outbox
@@ -409,9 +416,9 @@ impl Replica {
         if chunk.meta.index <= self.state.applied() {
             return self.acknowledge_log(from, chunk.meta.index, outbox);
         }
-        if self.raft.has_more_to_apply() {
-            // The unapplied entries may include a split, whose child must not be skipped. The leader will
-            // offer again.
+        if self.raft.has_more_to_apply() || self.is_needed_by_children() {
+            // The unapplied entries may include a split, whose child must not be skipped, and a new child
+            // may exist only in this log. The leader will offer again.
             return;
         }
         let is_from_other_term =

@@ -8,8 +8,8 @@
 //!
 //! Safety:
 //! - **The parent's log backs the child until the child's first snapshot is durable locally.** The parent
-//!   takes no snapshot before then ([`Splits::pending_children`]), so a restart reapplies the split and
-//!   recreates the same child. Entries that the child had logged are set aside and applied on top.
+//!   takes and accepts no snapshot before then ([`Splits::pending_children`]), so a restart reapplies the
+//!   split and recreates the same child. Entries that the child had logged are set aside and applied on top.
 //! - **All members keep the parent's log until a majority holds the child.** That is the case once the
 //!   child's leader has committed an entry, which the catalogue shows by having a record of the child. The
 //!   parent's leader then logs [`SplitRecord::Settled`]. Otherwise a member that had logged but not applied
@@ -416,7 +416,8 @@ impl Replica {
             let _ = self.raft.propose(payload.encode(), now.time);
         }
         let node = self.options.node;
-        if !membership.voters.contains(&node) {
+        // Without this entry a restart could not recreate the child, so its leader sends a copy instead.
+        if !membership.voters.contains(&node) || self.transfers.is_replacing(index) {
             return;
         }
         self.splits.pending_children.push(child);

@@ -101,6 +101,13 @@ impl<'a> Survivors<'a> {
         copy.seal > self.catalogue.keyspaces_numbered && self.is_stale()
     }
 
+    /// Whether a switch may be a deposed leader's proposal, which only the recovery has committed. Clients
+    /// have then gone on writing to the source. The cleaning of a committed switch raises the count at once.
+    fn is_unconfirmed(&self, past: &PastMove) -> bool {
+        let is_cleaning = self.placement.moving.as_ref().is_some_and(|moving| moving.source == past.left);
+        is_cleaning && past.count == self.catalogue.keyspaces_numbered && self.is_stale()
+    }
+
     /// Which keys the source of a move that has not switched needs from a copy in its target.
     fn lacks_copied_keys(&self, group: PartitionId, target: &CopySurvey) -> Option<Selection> {
         let is_ahead = self.copies_in(group).any(|held| self.is_ahead(held.2));
@@ -189,7 +196,7 @@ impl<'a> Survivors<'a> {
             let mut candidate =
                 Candidate::new(held, successor.scope.clone(), (successor.keyspace, slots), past.count);
             candidate.copy.selection = match past.has_switched {
-                true => lacking?,
+                true => lacking.or(self.is_unconfirmed(past).then_some(Selection::NotDeleted))?,
                 false if successor.counts.1 > 0 => lacking.and(Some(Selection::Missing))?,
                 false => self.lacks_copied_keys(group, copy)?,
             };

@@ -131,6 +131,11 @@ fn regression_seeds_pass() {
         (Focus::Blocking, 720_000_001),
         // `WAITAOF` left no time for its last groups.
         (Focus::Wait, 100_007_851),
+        // A received snapshot replaced the log that held a child's only initial state.
+        (Focus::Renames, 1_000_006_244),
+        // A recovery committed a deposed leader's proposal: of a replica id, and of a move's switch.
+        (Focus::Returns, 1_000_006_005),
+        (Focus::Returns, 1_000_007_513),
     ];
     for (focus, seed) in failed {
         let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, focus), false);
