@@ -237,9 +237,10 @@ mod tests {
         assert!(refusal.contains("was begun and not finished"), "{refusal}");
         let DataFolder { identity, founding, .. } = open(&config, StartMode::Bootstrap).await.unwrap();
         assert_ne!(identity.format, interrupted.format);
-        // Zones and member states become known only when the catalogue is read.
+        // The version, scan generation, zones and member states become known only when the catalogue is read.
         let mut expected = founding_catalogue(&config, identity.partitions).placement();
         expected.version = Version::default();
+        expected.scan_generation = Default::default();
         expected.zones.clear();
         expected.active.clear();
         assert_eq!(founding, Some(expected));
