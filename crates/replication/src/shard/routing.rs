@@ -189,7 +189,15 @@ impl Shard {
     #[inline]
     fn recovery_refusal(&self, partition: PartitionId, call: &Call) -> Option<Reply> {
         let placement = &*self.placement;
-        if placement.awaits_salvage(partition) && !matches!(call, Call::Admin(Admin::Move(_))) {
+        // The loading waits for a split, which waits for open intents.
+        let unblocks_split = || {
+            placement.split.is_some()
+                && matches!(call.transaction_verb(), Some(Verb::Status | Verb::Resolve { .. }))
+        };
+        if placement.awaits_salvage(partition)
+            && !matches!(call, Call::Admin(Admin::Move(_)))
+            && !unblocks_split()
+        {
             return Some(Reply::Refused(Refusal::try_again(
                 "a forced recovery is loading the keys, nothing was done",
             )));
