@@ -151,6 +151,12 @@ impl MergedOracle {
         self.acknowledged.push((partition, dot, self.logged.get(&(partition, dot)).cloned()));
     }
 
+    pub fn forget_keyspaces_after(&mut self, last: u16) {
+        for mutations in [&mut self.logged, &mut self.sent] {
+            mutations.retain(|(group, _), _| group.keyspace() <= last);
+        }
+    }
+
     pub fn on_loss(&mut self, node: NodeId, removed: usize) {
         self.at_loss = (self.acknowledged_up_to.clone(), removed);
         self.disks.retain(|(other, _), _| *other != node);

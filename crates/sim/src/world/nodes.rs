@@ -302,15 +302,19 @@ impl World {
                     {
                         self.removal_requested_at = self.at;
                     }
+                    let is_checked = !self.disaster.is_of_lost_group(self.nodes[node].id, &message);
                     if let wire::Message::Causal { partition, message } = &message
                         && let causal::Message::Mutations(all) = &**message
+                        && is_checked
                     {
                         for payload in all {
                             self.merged.on_sent(*partition, payload)?;
                         }
                     }
                     self.disaster.check_sent(self.nodes[node].id, to)?;
-                    self.on_hint_sent(&message)?;
+                    if is_checked {
+                        self.on_hint_sent(&message)?;
+                    }
                     self.check_message_version(node, &message)?;
                     if let wire::Message::Causal { message, .. } = &message
                         && matches!(**message, causal::Message::EscrowRequest { .. })

@@ -9,9 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use consort_core::{NodeId, PartitionId, Role};
 use consort_data::{Command, KeyLocator};
-use consort_replication::catalogue::{Repair, generation};
+use consort_replication::catalogue::{Finish, Repair, generation};
 use consort_replication::contract::Input;
 use consort_replication::contract::event::Event as ShardEvent;
+use consort_replication::contract::wire;
 use consort_replication::model::request::Call;
 use consort_replication::recovery::{Action, Obstacle, Order, Recovery, Step, Survey};
 use consort_replication::shard::Shard;
@@ -59,6 +60,8 @@ pub(super) struct Disaster {
     /// Those in a snapshot whose parts are newer than its log. It is no state that ever existed, so a
     /// recovery may discard it for a complete replica.
     held_inexactly: BTreeMap<(NodeId, PartitionId), BTreeSet<Bytes>>,
+    /// Later numbers are unknown to the survivors, who may give them to other keyspaces.
+    last_common_keyspace: Option<u16>,
     pub earlier: EarlierMarkers,
 }
 
@@ -82,6 +85,12 @@ impl Disaster {
     /// Whether `node` is part of the old majority and is running again.
     pub fn has_returned(&self, node: NodeId) -> bool {
         self.returned.contains(&node)
+    }
+
+    /// Whether the message belongs to a group that exists only in the old majority.
+    pub fn is_of_lost_group(&self, from: NodeId, message: &wire::Message) -> bool {
+        let wire::Message::Causal { partition, .. } = message else { return false };
+        self.is_dead(from) && self.last_common_keyspace.is_some_and(|last| partition.keyspace() > last)
     }
 
     pub fn check_sent(&self, from: NodeId, to: NodeId) -> Result<(), Violation> {
@@ -375,6 +384,9 @@ impl World {
             );
             self.counters.add_many("recovery.closed", closed.len() as u64);
         }
+        if let Order::Repair { repair: Repair::Finish(finish), .. } = order {
+            self.on_finish(finish);
+        }
         let Order::Replica { partition, end: (_, last_index), action, .. } = order else { return Ok(()) };
         let has_other_copy = self.nodes.iter().any(|node| {
             let is_complete = |process: &crate::node::Process| process.shard.is_complete(*partition);
@@ -402,6 +414,22 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    fn on_finish(&mut self, finish: &Finish) {
+        if self.disaster.last_common_keyspace.is_none() {
+            let last = finish.keyspaces_numbered.max(self.operator.newest().keyspaces_numbered);
+            self.disaster.last_common_keyspace = Some(last);
+            self.merged.forget_keyspaces_after(last);
+        }
+        // A `primary-replica` group discards a replica by leaving it out.
+        for (group, primary, kept) in &finish.primaries {
+            let process = self.nodes[self.index_of[primary]].process.as_ref();
+            if process.is_some_and(|process| process.shard.is_complete(*group)) {
+                let stays = |node: &NodeId| node == primary || kept.contains(node);
+                self.disaster.held_inexactly.retain(|(node, held), _| held != group || stays(node));
+            }
+        }
     }
 
     fn deliver_order(&mut self, node: usize, order: &Order) {

@@ -136,6 +136,12 @@ fn regression_seeds_pass() {
         // A recovery committed a deposed leader's proposal: of a replica id, and of a move's switch.
         (Focus::Returns, 1_000_006_005),
         (Focus::Returns, 1_000_007_513),
+        // A `primary-replica` group discards an inexact snapshot for a complete replica.
+        (Focus::Recovery, 1_020_000_256),
+        // A recovery waited for a split, the split for an intent, and the intent for the recovery.
+        (Focus::Returns, 1_021_000_475),
+        // A new keyspace gets a number that only the lost majority had used.
+        (Focus::Returns, 1_021_001_408),
     ];
     for (focus, seed) in failed {
         let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, focus), false);
