@@ -67,11 +67,21 @@ impl Plan {
         let nodes: Vec<NodeId> = survivors.surveys.iter().map(|survey| survey.node).collect();
         let mut notes = shortfalls(catalogue, &nodes);
         notes.extend(survivors.notes_on_moves());
-        if survivors.placement.joins_groups()
-            && groups
-                .iter()
-                .any(|group| survivors.placement.elects(group.partition) && group.partition != CATALOGUE)
+        let listed = groups.iter().map(|group| group.partition);
+        let forced =
+            Vec::from_iter(listed.filter(|group| survivors.placement.elects(*group) && *group != CATALOGUE));
+        if forced
+            .iter()
+            .filter_map(|group| survivors.best(*group))
+            .any(|(_, log)| log.commit < log.last_index)
         {
+            notes.push(
+                "writes that no survivor knows to be committed are kept, even if a later leader among \
+                 the dead nodes refused them"
+                    .into(),
+            );
+        }
+        if survivors.placement.joins_groups() && !forced.is_empty() {
             notes.push(
                 "a transaction across groups that loses its writes or its decision in one group may keep \
                  its writes in the others"

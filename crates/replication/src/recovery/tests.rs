@@ -176,3 +176,11 @@ fn the_plan_names_an_asynchronous_group_whose_primary_is_dead() {
     };
     assert_eq!([Acknowledgement::Async, Acknowledgement::Sync].map(is_named), [true, false]);
 }
+
+#[test]
+fn plan_says_when_it_keeps_writes_that_may_have_been_refused() {
+    for (commit, is_noted) in [(1, true), (2, false)] {
+        let plan = recovery().plan(&surveys(&catalogue(), [log(&[1, 1], commit), log(&[1], 1)]));
+        assert_eq!(plan.notes.iter().any(|note| note.contains("refused them")), is_noted);
+    }
+}

@@ -19,6 +19,7 @@ struct Counter {
     acknowledged: BTreeMap<u16, u64>,
     /// The increments that were sent and not refused.
     possible: u64,
+    refused: u64,
 }
 
 impl MovingCounters {
@@ -34,13 +35,20 @@ impl MovingCounters {
         let counter = self.0.entry(name.clone()).or_default();
         match reply {
             Reply::Done(Value::Integer(_)) => *counter.acknowledged.entry(keyspace).or_default() += 1,
-            Reply::Done(_) | Reply::Refused(_) => counter.possible -= 1,
+            Reply::Done(_) => counter.possible -= 1,
+            Reply::Refused(_) => {
+                (counter.possible, counter.refused) = (counter.possible - 1, counter.refused + 1)
+            }
             Reply::Unknown(_) => {}
         }
     }
 
     pub fn forget_acknowledged(&mut self) {
         self.0.values_mut().for_each(|counter| counter.acknowledged.clear());
+    }
+
+    pub fn forget_refused(&mut self) {
+        self.0.values_mut().for_each(|counter| counter.possible += std::mem::take(&mut counter.refused));
     }
 
     /// The least that a read may return. A weak read may miss the increments of its own keyspace, but none

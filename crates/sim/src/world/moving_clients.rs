@@ -152,6 +152,10 @@ impl World {
         tokens.clear();
     }
 
+    pub(super) fn forget_refused_increments(&mut self) {
+        self.moving_clients.counters.forget_refused();
+    }
+
     /// Once the cluster has converged, every replica of a counter's group has it, and no other.
     pub(super) fn check_moved_counters(&self) -> Result<(), Violation> {
         let (placement, counters) = (self.operator.newest().placement(), &self.moving_clients.counters);

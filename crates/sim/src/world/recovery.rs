@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use consort_core::{NodeId, PartitionId, Role};
+use consort_core::{CATALOGUE, NodeId, PartitionId, Role};
 use consort_data::{Command, KeyLocator};
 use consort_replication::catalogue::{Finish, Repair, generation};
 use consort_replication::contract::Input;
@@ -22,6 +22,7 @@ use super::keyspace_moves::PREFIXES;
 use super::{Stage, World};
 use crate::clock::{SECOND, TrueTime};
 use crate::oracle::Violation;
+use crate::oracle::leaders::Leaders;
 use crate::random::Random;
 use crate::scenario::Fault;
 
@@ -62,6 +63,7 @@ pub(super) struct Disaster {
     held_inexactly: BTreeMap<(NodeId, PartitionId), BTreeSet<Bytes>>,
     /// Later numbers are unknown to the survivors, who may give them to other keyspaces.
     last_common_keyspace: Option<u16>,
+    leaders_before: Leaders,
     pub earlier: EarlierMarkers,
 }
 
@@ -176,13 +178,14 @@ impl World {
         self.operator.forget_after(known.map(|catalogue| catalogue.epoch).max().unwrap_or(0));
         let placement = self.operator.newest().placement();
         self.members.retain(|partition, _| placement.has(*partition));
-        (self.logs, self.digests, self.leaders) = Default::default();
+        (self.logs, self.digests) = Default::default();
         let (markers, random) = (self.disaster.markers, Some(Random::new(self.random.next())));
         self.disaster = Disaster {
             phase: Phase::Recovering,
             recovery,
             lost: members,
             markers,
+            leaders_before: std::mem::take(&mut self.leaders),
             earlier: std::mem::take(&mut self.disaster.earlier),
             random,
             ..Disaster::default()
@@ -387,7 +390,18 @@ impl World {
         if let Order::Repair { repair: Repair::Finish(finish), .. } = order {
             self.on_finish(finish);
         }
-        let Order::Replica { partition, end: (_, last_index), action, .. } = order else { return Ok(()) };
+        let Order::Replica { partition, end: (last_term, last_index), action, .. } = order else {
+            return Ok(());
+        };
+        let process = self.nodes[self.index_of[to]].process.as_ref();
+        if matches!(action, Action::Force { .. })
+            && *partition != CATALOGUE
+            && *last_term < self.disaster.leaders_before.latest_term(*partition)
+            && process.is_some_and(|process| process.shard.applied(*partition) < Some(*last_index))
+        {
+            // No survivor can tell whether the lost leader acknowledged these entries or replaced them.
+            self.forget_refused_increments();
+        }
         let has_other_copy = self.nodes.iter().any(|node| {
             let is_complete = |process: &crate::node::Process| process.shard.is_complete(*partition);
             self.disaster.fenced.contains(&node.id) && node.process.as_ref().is_some_and(is_complete)

@@ -142,6 +142,8 @@ fn regression_seeds_pass() {
         (Focus::Returns, 1_021_000_475),
         // A new keyspace gets a number that only the lost majority had used.
         (Focus::Returns, 1_021_001_408),
+        // The only survivor is a deposed leader, with a write that its successor refused.
+        (Focus::Returns, 1_021_002_083),
     ];
     for (focus, seed) in failed {
         let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, focus), false);
