@@ -56,7 +56,18 @@ pub async fn change_catalogue(
         let changes = call.is_some();
         // Even if no change is needed, confirm that the local catalogue is current.
         let call = call.unwrap_or_else(|| catalogue::unchanged(&before));
-        let is_done = match OpError::check(worker.request(CATALOGUE, call, deadline).await)? {
+        let reply = worker.request(CATALOGUE, call, deadline).await;
+        if !changes && matches!(reply, Reply::Unknown(_)) {
+            // A confirmation has no effect, so the next leader can repeat it.
+            if is_late() {
+                return Err(
+                    Refusal::try_again("the catalogue's leader did not answer, nothing was done").into()
+                );
+            }
+            tokio::time::sleep(CATALOGUE_POLL_INTERVAL).await;
+            continue;
+        }
+        let is_done = match OpError::check(reply)? {
             Value::Array(_) => true,
             Value::NullArray => false,
             Value::Error(text) => return Err(OpError::unknown(format!("the catalogue replied: {text}"))),

@@ -79,6 +79,19 @@ fn leader_with_a_hung_disk_is_relieved() {
     assert_leader_is_relieved("DISK HANG", "workers = 2");
 }
 
+#[test]
+fn command_that_has_only_read_the_catalogue_is_not_unknown_when_its_leader_hangs() {
+    let cluster = Cluster::start(3, SETTINGS);
+    cluster.client(0).call_until_ok("KEYSPACE CREATE k: STRATEGY raft");
+    for node in 0..3 {
+        let mut client = cluster.client((node + 1) % 3);
+        cluster.nodes[node].pause();
+        let reply = client.call("KEYSPACE CREATE k: STRATEGY multi-primary");
+        cluster.nodes[node].resume();
+        assert!(reply.is_error() && !is_error(&reply, "UNKNOWN"), "{reply:?}");
+    }
+}
+
 /// A new user must be in the catalogue checkpoint before it applies, so the worker waits for the disk.
 #[test]
 fn leader_that_hangs_in_its_checkpoint_is_relieved() {
