@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use consort_resp::Value;
+use consort_server::StartMode;
 use consort_testing::StopOnDrop;
 
 use crate::support::client::{bulk, elements, is_error, request, text_of};
@@ -148,4 +149,30 @@ fn each_group_reports_its_changes() {
     eventually("both entries", || client.call("XLEN changes") == Value::Integer(2));
     let entries = format!("{:?}", client.call("XRANGE changes - +"));
     assert!(entries.contains("rename_from") && entries.contains("rename_to"), "{entries}");
+}
+
+#[test]
+fn keyspace_that_is_down_is_not_dropped_while_it_has_a_decision() {
+    let mut cluster = Cluster::start(3, "partitions = 1\ndevelopment.faults = 'yes'");
+    cluster.client(0).call_until_ok("KEYSPACE CREATE own: STRATEGY raft GROUPS 1 REPLICAS 1");
+    cluster.client(0).call_until_ok("MSET own:a 0 b 0");
+    let is_home = |node: &usize| cluster.nodes[*node].log().contains("became the leader keyspace=\"own:\"");
+    let home = eventually("the keyspace's node", || (0..3).find(is_home));
+    let mut client = cluster.client((home + 1) % 3);
+    eventually("an intent whose decision is not durable", || {
+        cluster.client(home).call_until_ok("CONSORT FAULT HEAL");
+        client.call_until_success("MGET own:a b");
+        cluster.client(home).call_until_ok("CONSORT FAULT DISK HANG");
+        // The token makes the first key's group the home group.
+        client.call("IDEMPOTENT t MSET own:a 1 b 1").is_error() && client.call("GET b").is_error()
+    });
+    cluster.nodes[home].kill();
+    eventually("the reason", || {
+        let reply = client.call("KEYSPACE DROP own: own:");
+        assert!(reply.is_error(), "{reply:?}");
+        is_error(&reply, "ERR the keyspace is down and has the outcome of a transaction")
+    });
+    cluster.nodes[home].start(StartMode::Normal);
+    assert_eq!(client.call_until_success("GET b"), client.call_until_success("GET own:a"));
+    client.call_until_ok("KEYSPACE DROP own: own:");
 }

@@ -217,6 +217,29 @@ fn replica_continues_after_its_connection_or_its_node_ends() {
     }
 }
 
+#[test]
+fn disconnecting_a_replica_warns_only_if_it_may_hold_part_of_a_transaction() {
+    let Some(redis) = Redis::start(&[]) else { return };
+    let cluster = Cluster::start(1, "partitions = 2");
+    let await_state = |state| {
+        eventually("the state", || replication_info(&mut cluster.client(0), "consistent") == Some(state));
+    };
+    let has_warned = || cluster.nodes[0].log().contains("the replica may hold part of a transaction");
+    follow(&redis, &cluster);
+    await_state(1);
+    let connections = cluster.nodes[0].log().matches("to a replica").count();
+    run(&mut cluster.client(0), "CLIENT KILL TYPE replica");
+    eventually("its return", || cluster.nodes[0].log().matches("to a replica").count() > connections);
+    await_state(1);
+    assert!(!has_warned());
+
+    redis.signal("STOP");
+    run(&mut cluster.client(0), "MSET a 1 b 1");
+    await_state(0);
+    run(&mut cluster.client(0), "CLIENT KILL TYPE replica");
+    eventually("the warning", has_warned);
+}
+
 /// A replica keeps less of its log in memory than one of these writes.
 #[test]
 fn new_leader_finds_the_changes_on_its_disk() {

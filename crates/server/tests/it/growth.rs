@@ -116,6 +116,20 @@ fn prefix_keeps_its_own_group_until_it_is_large() {
 }
 
 #[test]
+fn cluster_that_is_short_of_memory_splits_without_moving_a_prefix() {
+    let settings = format!("{DEFAULT}\n{SHORT_WAIT}\ndevelopment.faults = 'yes'");
+    let mut cluster = Cluster::start(3, &settings);
+    let mut client = cluster.client(1);
+    client.call_until_success("MSETNX jobs:a 1 jobs:b 1");
+    (0..3).for_each(|node| cluster.client(node).call_until_ok("CONSORT FAULT MEMORY FULL"));
+    add_node(&mut cluster);
+    eventually("the rollback", || cluster.nodes.iter().any(|node| node.log().contains("above nine tenths")));
+    eventually("twelve partitions", || partitions(&mut client) == 12);
+    assert_eq!(text_of(field(&client.call_until_success("KEYSPACE OF jobs:a"), "prefix")), "");
+    assert_eq!(client.call_until_success("EXISTS jobs:a jobs:b"), Value::Integer(2));
+}
+
+#[test]
 fn replacing_a_machine_changes_nothing() {
     let mut cluster = Cluster::start(3, DEFAULT);
     let mut client = cluster.client(0);

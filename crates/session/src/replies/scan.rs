@@ -144,3 +144,24 @@ impl ScanProgress {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn listing_starts_again_after_a_move() {
+        let page = |cursor| Value::Array(vec![Value::bulk(cursor), Value::Array(vec![Value::bulk("k")])]);
+        let mut placement = Placement::with_equal_ranges(1);
+        let progress = ScanProgress { listing: Some(Box::default()), ..ScanProgress::new("0".into(), 1) };
+        let mut progress = progress.add(page("64"), None, true).unwrap_err();
+        progress.follow(&placement);
+        assert_eq!(progress.cursor, "64");
+
+        placement.switched_at += 1;
+        progress.follow(&placement);
+        assert_eq!(progress.cursor, "0");
+        let Ok(Value::Encoded(reply)) = progress.add(page("0"), None, true) else { panic!("no reply") };
+        assert_eq!(reply[0], "*1\r\n$1\r\nk\r\n");
+    }
+}
