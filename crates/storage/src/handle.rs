@@ -60,6 +60,7 @@ fn close_in_background(file: fs::File, folder: PathBuf) {
 }
 
 /// Truncates a removed file, and leaves the disk to others for half of the time.
+#[allow(clippy::disallowed_methods, reason = "only the real disk has this thread")]
 fn shrink(file: &fs::File, folder: &Path) -> io::Result<()> {
     let mut length = file.metadata()?.len();
     if length <= STEP_BYTES || may_be_open_elsewhere(file) {
