@@ -7,3 +7,6 @@ mod recovery;
 mod scenarios;
 mod scrub;
 mod seeds;
+
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
