@@ -20,11 +20,13 @@ impl Version {
     pub const V1: Version = Version(1);
     /// Release 0.2.0.
     pub const V2: Version = Version(2);
+    /// Release 0.3.0.
     pub const V3: Version = Version(3);
+    pub const V4: Version = Version(4);
     /// The oldest version that this binary can run with.
     pub const OLDEST: Version = Version::V1;
     /// The version of this binary, at which new clusters start.
-    pub const NEWEST: Version = Version::V3;
+    pub const NEWEST: Version = Version::V4;
 
     pub fn require(self, needed: Version, feature: &str) -> Result<(), String> {
         if self >= needed {
