@@ -17,7 +17,7 @@ const ARCHIVE: &str = "backups.tar.gz";
 const TIME_FILE: &str = "before-deletion";
 const NOT_BACKED_UP: [&str; 5] = ["CONFIG ", "KEYSPACE LOST ", "LASTSAVE", "SIBLINGS ", HINTED_KEY];
 
-fn succeed(mut command: Command) {
+pub fn succeed(mut command: Command) {
     let output = command.output().unwrap();
     assert!(output.status.success(), "{command:?}: {}", tools::text(&output));
 }

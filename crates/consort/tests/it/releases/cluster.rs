@@ -63,7 +63,7 @@ impl Cluster {
         let cluster =
             Cluster { binary: binary.to_owned(), folder, password: None, host, children: Default::default() };
         let entry = |node: usize| {
-            let (client, peer) = (cluster.address(6100, node), cluster.address(6200, node));
+            let (client, peer) = (cluster.client_address(node), cluster.peer_address(node));
             format!("[[nodes]]\nname = \"{}\"\nclient = \"{client}\"\npeer = \"{peer}\"\n", name(node))
         };
         let nodes: String = (0..count).map(entry).collect();
@@ -122,6 +122,10 @@ impl Cluster {
 
     pub fn client_address(&self, node: usize) -> String {
         self.address(6100, node)
+    }
+
+    pub fn peer_address(&self, node: usize) -> String {
+        self.address(6200, node)
     }
 
     pub fn admin_address(&self, node: usize) -> String {

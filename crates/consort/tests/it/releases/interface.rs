@@ -61,7 +61,7 @@ const ERRORS: &[&str] = &[
 ];
 
 /// Commands whose replies have more fields during a keyspace move, or with regions.
-const MOVE_REPLIES: &[&str] = &[
+pub const MOVE_REPLIES: &[&str] = &[
     "CONSORT CATALOGUE",
     "KEYSPACE ALTER placed: GROUPS 2 DRY-RUN",
     "KEYSPACE EXPLAIN placed: IF REGION eu FAILS",
@@ -72,18 +72,19 @@ const MOVE_REPLIES: &[&str] = &[
     "NODE MOVES",
 ];
 
-const JSON_TOOLS: [&str; 6] = ["status", "catalogue", "moves", "prefixes", "node list", "keyspace list"];
+const JSON_TOOLS: [&str; 7] =
+    ["status", "events", "catalogue", "moves", "prefixes", "node list", "keyspace list"];
 
 /// The names that several surveys have in common, since some appear only by chance.
 pub fn stable(survey: impl Fn() -> BTreeSet<String>) -> BTreeSet<String> {
     (0..3).map(|_| survey()).reduce(|common, found| &common & &found).unwrap()
 }
 
-/// Like [`survey`], for the cluster of [`super::moving`].
-pub fn survey_move(cluster: &Cluster, released: &BTreeSet<String>) -> BTreeSet<String> {
+/// Like [`survey`], for these commands, the tools and the routes in the present state.
+pub fn survey_replies(cluster: &Cluster, commands: &[&str], released: &BTreeSet<String>) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     eventually("the released interface", || {
-        for command in MOVE_REPLIES {
+        for command in commands {
             fields(&format!("reply {command}:"), &cluster.request(0, command)?, &mut found);
         }
         for tool in JSON_TOOLS {

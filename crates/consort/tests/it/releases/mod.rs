@@ -7,6 +7,7 @@
 mod backups;
 pub mod cluster;
 pub mod contents;
+mod grown;
 mod interface;
 mod moving;
 mod programs;
@@ -63,13 +64,14 @@ fn released_data_is_intact_before_and_after_finalization() {
         // The next start of this node then spreads its groups.
         eventually("the new version in node.toml", || {
             let identity = std::fs::read_to_string(cluster.folder.join("n1/node.toml")).unwrap();
-            if identity.contains("version = 4") { Ok(()) } else { Err(identity) }
+            if identity.contains("version = 5") { Ok(()) } else { Err(identity) }
         });
         cluster.kill_all();
         cluster.start_all();
         contents::expect(&cluster, &expected);
         contents::expect(&cluster, &["NODE UPGRADE STATUS | state => [finalized]".into()]);
-        assert!(cluster.log(0).contains("changed the number of workers or their groups"));
+        let was_spread = !["691f990", "4816f7e"].iter().any(|earlier| release.ends_with(earlier));
+        assert_ne!(cluster.log(0).contains("changed the number of workers or their groups"), was_spread);
         contents::expect_writable(&cluster);
     }
 }

@@ -84,7 +84,7 @@ fn expect_keys(cluster: &Cluster) {
 fn finish(binary: &Path, release: &Path, finalizes: bool, released: &BTreeSet<String>) -> BTreeSet<String> {
     let mut cluster = start(binary, Some(&release.join(ARCHIVE)));
     expect_keys(&cluster);
-    let interface = interface::survey_move(&cluster, released);
+    let interface = interface::survey_replies(&cluster, interface::MOVE_REPLIES, released);
     if finalizes {
         cluster.run("NODE UPGRADE FINALIZE");
     }

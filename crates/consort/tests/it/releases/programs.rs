@@ -76,17 +76,11 @@ fn differences(released: &[String], new: &[String]) -> String {
 #[test]
 #[ignore = "long: ./test upgrade"]
 fn results_equal_those_of_the_release() {
-    let Some((whole, new)) = transcripts("partitions=auto", &[], &[]) else { return };
-    assert_eq!(differences(&whole, &new), "");
-    let Some((mut released, new)) = transcripts("partitions=12", &[], &[]) else { return };
-    // The release refuses to combine slots of `raft` keys. They must now behave as on its one partition.
-    for (line, on_one) in released.iter_mut().zip(whole) {
-        if line.split(' ').any(|word| word.starts_with("r:") && word.contains("slots:")) {
-            *line = on_one;
-        }
+    for partitions in ["partitions=auto", "partitions=12"] {
+        let Some((released, new)) = transcripts(partitions, &[], &[]) else { return };
+        let found = differences(&released, &new);
+        assert!(found.is_empty(), "{found}");
     }
-    let found = differences(&released, &new);
-    assert!(found.is_empty(), "{found}");
 }
 
 /// The setting changes what `KEYS` means, and no name of the interface.
