@@ -232,6 +232,16 @@ consort_core::enum_with_all! {
         LateHandshakeAdmitted,
         /// Timeouts and leaderships ignore the measured round trips.
         DistanceIgnored,
+        /// Heartbeats wait behind the data on a congested link.
+        HeartbeatBehindData,
+        /// Writes are admitted however congested the links are.
+        AllWritesAdmitted,
+        /// Overload is served in order, after its clients have given up.
+        OldestWritesServed,
+        /// Requests that have waited for admission run in reverse order.
+        AdmittedOutOfOrder,
+        /// A peer counts as faster because its link is idle.
+        IdleLinkTrusted,
         /// Followers ignore the notices of a busy leader.
         BusyLeaderDeposed,
         /// A leader that was busy blames its followers for the silence.

@@ -123,7 +123,8 @@ impl Raft {
 
     /// A voter that should lead instead of `node`, because `node` is far from a majority.
     pub fn faster_leader(&self, node: NodeId, alive: &dyn Fn(NodeId) -> bool) -> Option<NodeId> {
-        if self.is_pinned() {
+        // A leader that fills its links looks distant, and so would the next.
+        if self.is_pinned() || (self.fitness.is_congested && node == self.id) {
             return None;
         }
         // Regaining a leadership takes more than keeping it, so that it does not flap.

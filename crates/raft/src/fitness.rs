@@ -21,6 +21,8 @@ pub struct Fitness {
     pub flapping_members: Vec<NodeId>,
     /// Whether this node hears so few others that the silence of a member says nothing about that member.
     pub is_out_of_contact: bool,
+    /// Whether data waits on a link of the cluster, so that heartbeats overtake it and round trips grow.
+    pub is_congested: bool,
 }
 
 impl Raft {

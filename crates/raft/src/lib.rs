@@ -43,6 +43,7 @@ mod tests;
 pub mod throttle;
 mod transfer;
 mod types;
+pub mod window;
 mod write;
 
 use std::sync::Arc;

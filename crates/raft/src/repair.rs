@@ -16,7 +16,8 @@ use crate::{Bug, Fetch, Message, Raft, SnapshotMeta};
 const THROTTLE_LAG_ENTRIES: u64 = 256;
 /// The maximum payload of a throttled append, since the member's node and disk also serve other groups.
 const THROTTLED_APPEND_BYTES: usize = 64 << 10;
-/// The maximum payload of a probe to a distant member. Each heartbeat that overtakes a probe repeats it.
+/// The maximum payload of a probe, to a near and a distant member. Each heartbeat that overtakes it repeats it.
+const PROBE_BYTES: usize = 64 << 10;
 const DISTANT_PROBE_BYTES: usize = 4 << 10;
 
 /// The limits on sending entries, and the read from disk that is in progress.
@@ -101,11 +102,13 @@ impl Raft {
     }
 
     fn send_probe(&mut self, node: NodeId, progress: &mut Progress, round: &mut impl FnMut() -> u64) {
+        let max_bytes = if self.round_trip_to(node).is_zero() && !self.fitness.is_congested {
+            PROBE_BYTES
+        } else {
+            DISTANT_PROBE_BYTES
+        };
         let entries = match self.log.read(progress.next_index, self.options.max_append_bytes) {
-            ReadResult::Entries(entries)
-                if !self.round_trip_to(node).is_zero()
-                    && entries.iter().map(Entry::size).sum::<usize>() > DISTANT_PROBE_BYTES =>
-            {
+            ReadResult::Entries(entries) if entries.iter().map(Entry::size).sum::<usize>() > max_bytes => {
                 Vec::new()
             }
             ReadResult::Entries(entries) => entries,

@@ -20,6 +20,8 @@ consort_core::enum_with_all! {
         GapsIgnored,
         /// Other replicas' mutations are not relayed.
         NothingRelayed,
+        /// Timers resend mutations that still wait in the queue of a link.
+        ResentWhileQueued,
         /// A mutation with a timestamp far ahead waits until the wall clock reaches it.
         FutureWritesBuffered,
         /// Locally durable mutations are no longer retained, even if peers lack them.

@@ -92,6 +92,10 @@ pub struct Options {
     pub max_skew: Duration,
     /// The round trip to the farthest peer; zero on a local network.
     pub round_trip: Duration,
+    /// The longest queueing delay between the members; zero without congestion.
+    pub queue_delay: Duration,
+    /// See [`Window`](consort_raft::window::Window).
+    pub window_span: Duration,
     /// The minimum time without progress before mutations are resent.
     pub resend_after: Duration,
     /// The age at which another replica's mutation is relayed to peers that lack it.
@@ -119,7 +123,7 @@ pub struct Options {
 
 impl Options {
     fn resend_timeout(&self) -> Duration {
-        self.resend_after + allowance(self.round_trip)
+        self.resend_after + allowance(self.round_trip) + self.queue_delay * 3
     }
 
     pub fn new(origin: u64) -> Options {
@@ -128,6 +132,8 @@ impl Options {
             incarnation: 0,
             max_skew: Duration::from_secs(60),
             round_trip: Duration::ZERO,
+            queue_delay: Duration::ZERO,
+            window_span: Duration::ZERO,
             resend_after: Duration::from_millis(200),
             relay_after: Duration::from_secs(1),
             report_interval: Duration::from_millis(500),
@@ -232,6 +238,7 @@ struct Peer {
     has_reported: bool,
     /// The counter of the last local mutation sent to it.
     sent: u64,
+    in_flight: ship::InFlight,
     /// The start of the resend timer: the first unacknowledged send, or its last progress since then.
     waiting_since: Option<Time>,
     /// Adaptive, because link speeds vary and a premature resend takes as long as the original.

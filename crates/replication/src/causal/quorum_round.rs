@@ -18,6 +18,7 @@ use super::{Causal, Message, Peer, Round};
 /// A mutation of this age has either arrived through normal replication or been lost.
 const READ_REPAIR_MIN_AGE: Duration = Duration::from_millis(20);
 const READ_REPAIR_INTERVAL: Duration = Duration::from_millis(20);
+const BYTES_PER_INTERVAL: usize = 4 << 10;
 
 #[derive(Debug, Default)]
 pub(super) struct QuorumRounds {
@@ -105,12 +106,21 @@ impl Causal {
         let newest_first =
             self.retained.recent().rev().filter(|entry| !vector.covers(entry.dot)).take(missing);
         let is_late = |entry: &&super::LoggedMutation| {
-            entry.at + READ_REPAIR_MIN_AGE + self.options.round_trip <= now.time
+            entry.at + READ_REPAIR_MIN_AGE + self.options.round_trip + self.options.queue_delay * 3
+                <= now.time
                 && entry.index <= self.log.persisted()
         };
         let mut lacking: Vec<_> = newest_first.filter(is_late).collect();
         lacking.reverse();
+        let lacking_since = lacking.first().map_or(now.time, |entry| entry.at);
         let batch = super::ship::first_batch(lacking.into_iter(), self.options.batch_bytes);
+        // Large mutations may still be on a narrow link, and so may their repair at the next query.
+        let intervals = batch.iter().map(|bytes| bytes.len()).sum::<usize>() / BYTES_PER_INTERVAL;
+        let transmission = (READ_REPAIR_INTERVAL * intervals as u32).min(self.options.resend_after);
+        if now.time < lacking_since + transmission {
+            return;
+        }
+        self.quorum_rounds.repaired_at.insert(from, now.time + transmission + self.options.queue_delay);
         if !batch.is_empty() {
             self.quorum_rounds.repairs += 1;
             self.effects.send.push((from, Message::Mutations(batch)));

@@ -1,12 +1,45 @@
 //! Sends, resends and relays mutations and progress reports to peers.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
 use consort_core::{NodeId, Now, Time, planted};
+use consort_raft::distance::extra_window_bytes;
+use consort_raft::window::Window;
 
 use super::retention::LoggedMutation;
 use super::{Bug, Causal, MAX_RESEND_TIMEOUT, Message, ReplicaProgress};
+
+/// The least window of a peer, to which its distance adds.
+const WINDOW_BYTES: usize = 1 << 20;
+/// The least window and the size of a message during congestion.
+const CONGESTED_WINDOW_BYTES: usize = 64 << 10;
+const CONGESTED_BATCH_BYTES: usize = 16 << 10;
+
+/// The local mutations on their way to a peer. A backlog stays in the retained log, where it does not delay
+/// the messages of other groups.
+#[derive(Debug, Default)]
+pub(super) struct InFlight {
+    window: Window,
+    /// The last counter and the size of each message.
+    messages: VecDeque<(u64, usize)>,
+    /// Whether the window holds mutations back.
+    pub has_backlog: bool,
+}
+
+impl InFlight {
+    /// The peer holds the mutations up to `durable`, and those after `sent` will be sent again.
+    fn update(&mut self, durable: u64, sent: u64, now: Time) {
+        while let Some((_, bytes)) = self.messages.pop_front_if(|(last, _)| *last <= durable) {
+            self.window.on_completed(bytes, now);
+        }
+        while let Some((_, bytes)) = self.messages.pop_back_if(|(last, _)| *last > sent) {
+            self.window.on_failed(bytes);
+        }
+        self.has_backlog = false;
+    }
+}
 
 /// Includes the mutation that reaches `max_bytes`.
 pub(super) fn first_batch<'a>(
@@ -25,6 +58,12 @@ pub(super) fn first_batch<'a>(
 impl Causal {
     pub fn set_round_trip(&mut self, round_trip: Duration) {
         self.options.round_trip = round_trip;
+    }
+
+    pub fn set_congestion(&mut self, queue_delay: Duration, window_span: Duration) {
+        if !planted!(self.options, Bug::ResentWhileQueued) {
+            (self.options.queue_delay, self.options.window_span) = (queue_delay, window_span);
+        }
     }
 
     pub fn round_trip(&self) -> Duration {
@@ -124,14 +163,21 @@ impl Causal {
         let window = if is_silent { self.options.window / 16 } else { self.options.window };
         let timeout = if is_silent { self.options.resend_after * 9 } else { Duration::ZERO };
         let from = peer.sent.max(peer.durable.get(own_origin));
+        peer.in_flight.update(peer.durable.get(own_origin), from, now.time);
         // Compacted mutations must be requested by the peer.
         if from >= durable
             || (peer.has_reported && peer.durable.get(own_origin) < self.retained.repair_only.get(own_origin))
         {
             return;
         }
-        let up_to = durable.min(peer.durable.get(own_origin).saturating_add(window));
-        if from >= up_to {
+        let mut up_to = durable.min(peer.durable.get(own_origin).saturating_add(window));
+        let (min_bytes, batch_bytes) = match self.options.queue_delay.is_zero() {
+            true => (WINDOW_BYTES + extra_window_bytes(self.options.round_trip), self.options.batch_bytes),
+            false => (CONGESTED_WINDOW_BYTES, self.options.batch_bytes.min(CONGESTED_BATCH_BYTES)),
+        };
+        let room = peer.in_flight.window.room(min_bytes, self.options.window_span, now.time);
+        peer.in_flight.has_backlog = room == 0;
+        if from >= up_to || room == 0 {
             return;
         }
         // Search from the end, because the retained log may be long.
@@ -139,23 +185,21 @@ impl Causal {
         let unsent = own.take_while(|entry| entry.dot.counter > from);
         let mut entries: Vec<_> = unsent.filter(|entry| entry.dot.counter <= up_to).collect();
         entries.reverse();
-        // Assume that any usable link carries at least one byte per microsecond.
-        let all_bytes: usize = entries.iter().map(|entry| entry.bytes.len()).sum();
-        peer.resend_timeout =
-            peer.resend_timeout.max(Duration::from_micros(all_bytes as u64)).min(MAX_RESEND_TIMEOUT);
-        let mut batch: Vec<Bytes> = Vec::new();
-        let mut bytes = 0;
-        for entry in entries {
-            if bytes >= self.options.batch_bytes {
-                self.effects.send.push((node, Message::Mutations(std::mem::take(&mut batch))));
-                bytes = 0;
-            }
-            bytes += entry.bytes.len();
-            batch.push(entry.bytes.clone());
-        }
-        if !batch.is_empty() {
+        let (mut rest, mut all_bytes) = (&entries[..], 0);
+        while !rest.is_empty() && all_bytes < room {
+            let batch = first_batch(rest.iter().copied(), batch_bytes.clamp(1, room - all_bytes));
+            let bytes = batch.iter().map(Bytes::len).sum();
+            peer.in_flight.window.on_send(bytes);
+            peer.in_flight.messages.push_back((rest[batch.len() - 1].dot.counter, bytes));
+            (rest, all_bytes) = (&rest[batch.len()..], all_bytes + bytes);
             self.effects.send.push((node, Message::Mutations(batch)));
         }
+        if let Some(next) = rest.first() {
+            (up_to, peer.in_flight.has_backlog) = (next.dot.counter - 1, true);
+        }
+        // Assume that any usable link carries at least one byte per microsecond.
+        peer.resend_timeout =
+            peer.resend_timeout.max(Duration::from_micros(all_bytes as u64)).min(MAX_RESEND_TIMEOUT);
         peer.sent = up_to;
         peer.exposed.iter_mut().for_each(|exposed| exposed.raise(own_origin, up_to));
         peer.waiting_since.get_or_insert(now.time + timeout);
@@ -165,8 +209,10 @@ impl Causal {
         if planted!(self.options, Bug::NothingRelayed) {
             return;
         }
-        let (own_origin, relay_after) =
-            (self.options.origin, self.options.relay_after + self.options.round_trip * 2);
+        let (own_origin, relay_after) = (
+            self.options.origin,
+            self.options.relay_after + self.options.round_trip * 2 + self.options.queue_delay * 8,
+        );
         let Some(peer) = self.peers.get_mut(&node) else { return };
         // A peer that has never reported may be down, and relaying is rate-limited.
         if peer.relay_at > now.time || !peer.has_reported {

@@ -50,7 +50,13 @@ impl Causal {
     }
 
     fn recent_bytes_limit(&self, now: Now) -> usize {
-        if self.repairs.is_sending() {
+        // A peer that is only waiting for its link would need a repair, and get much of it twice.
+        let has_backlog =
+            |peer: &Peer| peer.in_flight.has_backlog && peer.has_reported && !peer.is_silent(now);
+        if self.repairs.is_sending()
+            || !self.options.queue_delay.is_zero()
+            || self.peers.values().any(has_backlog)
+        {
             return self.options.recent_bytes.max(self.options.recent_bytes_during_repair);
         }
         let silent_for = self.options.compact_for_silent_after;

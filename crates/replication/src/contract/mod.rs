@@ -132,6 +132,8 @@ pub enum Input {
     Busy(watchdog::BusyPeriod),
     /// The measured round trips have changed. They affect only timeouts, windows and who leads.
     Distances(Arc<consort_raft::distance::Distances>),
+    /// The queueing delays of the links have changed. They affect only admission, windows and resends.
+    Congestion(Arc<crate::model::congestion::Congestion>),
     Wake,
 }
 

@@ -56,6 +56,8 @@ pub struct Options {
     pub split_after: Duration,
     /// The keys that a replica visits in one step of preparing a split.
     pub split_step_keys: usize,
+    /// The bytes of writes that each group may have in flight however congested the links are.
+    pub min_window_bytes: usize,
     /// Whether pipelines keep their order across groups although the cluster was not founded small.
     pub orders_pipelines: bool,
     /// Group commit: the longest that a write waits to share a log batch and frames while earlier writes are
@@ -118,6 +120,7 @@ impl Options {
             hint_window: Duration::from_secs(3 * 3600),
             hot_reads: 0,
             split_after: Duration::ZERO,
+            min_window_bytes: 32 << 10,
             split_step_keys: 2048,
             orders_pipelines: false,
             group_commit_delay: Duration::from_millis(2),

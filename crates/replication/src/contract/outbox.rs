@@ -156,6 +156,9 @@ pub(crate) struct Outbox {
     /// The nodes that are short of memory, which replicas consult before they write.
     pub memory: MemoryPressure,
     pub fitness: FitnessView,
+    pub congestion: crate::model::congestion::Congestion,
+    /// See [`Window`](consort_raft::window::Window).
+    pub window_span: std::time::Duration,
     pub headroom: Headroom,
     /// Whether `CLIENT PAUSE` is in force, during which expired keys are not deleted.
     pub is_paused: bool,

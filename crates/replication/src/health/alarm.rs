@@ -50,6 +50,7 @@ pub struct Alarm {
 pub fn describe_unfit(node: &str, cause: Cause) -> String {
     let reason = match cause {
         Cause::DiskSlow => "its disk is much slower than the others",
+        Cause::LinkSlow => "its network link is much slower than those of its peers",
         Cause::Starved => "it often waits for the processor",
         Cause::DiskStalled => "its disk completes no writes",
         Cause::DiskFull => "its disk is full",

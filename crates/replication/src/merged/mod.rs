@@ -220,10 +220,11 @@ impl Replica {
         self.options.rebuild_pending && !planted!(self.options, causal::Bug::WritesWhileRebuildPending)
     }
 
-    pub fn set_distances(&mut self, distances: &consort_raft::distance::Distances) {
+    pub fn set_links(&mut self, distances: &consort_raft::distance::Distances, outbox: &Outbox) {
         let is_member = |node| self.replica_set.members.contains_key(&node);
         if let Some(causal) = &mut self.causal {
             causal.set_round_trip(distances.farthest(self.options.node, is_member));
+            causal.set_congestion(outbox.congestion.among(is_member), outbox.window_span);
         }
     }
 

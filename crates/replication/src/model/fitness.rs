@@ -21,6 +21,8 @@ const FIRST_HOLD_DOWN: Duration = Duration::from_secs(8);
 const MAX_HOLD_DOWN: Duration = Duration::from_secs(120);
 /// Failures are forgotten this long after their hold-down.
 const FAILURE_TTL: Duration = Duration::from_secs(60);
+/// Outlasts the report of a single delay.
+const NARROW_AFTER: Duration = super::congestion::REPORT_TTL.saturating_mul(2);
 const MAX_ELECTION_TIME: Duration = Duration::from_secs(2);
 const FLAPPING_FAILURES: u32 = 3;
 /// Signs of failure that are closer together belong to one failure.
@@ -41,6 +43,8 @@ consort_core::enum_with_all! {
         Isolated,
         /// A worker is blocked, or busy beyond the limit.
         Stuck,
+        /// It sends much more slowly than a peer can. Needs cluster version 4.
+        LinkSlow,
     }
 }
 
@@ -54,12 +58,13 @@ impl Cause {
             Cause::MemoryFull => "memory-full",
             Cause::Isolated => "isolated",
             Cause::Stuck => "stuck",
+            Cause::LinkSlow => "link-slow",
         }
     }
 
     /// Whether requests may wait there for ever.
     pub(crate) fn blocks_requests(self) -> bool {
-        !matches!(self, Cause::DiskSlow | Cause::Starved)
+        !matches!(self, Cause::DiskSlow | Cause::Starved | Cause::LinkSlow)
     }
 }
 
@@ -107,6 +112,8 @@ pub(crate) struct FitnessView {
     failures: BTreeMap<NodeId, Failures>,
     /// The nodes that have just lost a leadership, and when.
     deposed: BTreeMap<NodeId, Time>,
+    /// Since when the links from this node have been congested.
+    congested: BTreeMap<NodeId, Time>,
 }
 
 impl FitnessView {
@@ -150,6 +157,20 @@ impl FitnessView {
         }
     }
 
+    pub fn record_congestion(&mut self, receivers: impl Iterator<Item = NodeId>, now: Time) {
+        self.congested = receivers.map(|node| (node, *self.congested.get(&node).unwrap_or(&now))).collect();
+    }
+
+    pub fn has_congested_link(&self) -> bool {
+        !self.congested.is_empty()
+    }
+
+    /// Whether the link to `node` cannot carry what that to `other` carries with ease.
+    pub fn is_narrower(&self, node: NodeId, other: NodeId, now: Time) -> bool {
+        self.congested.get(&node).is_some_and(|since| now >= *since + NARROW_AFTER)
+            && !self.congested.contains_key(&other)
+    }
+
     /// For a node that has restarted, which is how operators repair one.
     pub fn forget(&mut self, node: NodeId) {
         self.reports.retain(|(other, _), _| *other != node);
@@ -164,9 +185,19 @@ impl FitnessView {
     pub fn condition(&self, node: NodeId) -> Condition {
         let shards = self.reports.range((node, 0)..=(node, u8::MAX)).map(|(_, (condition, _))| condition);
         shards.fold(Condition::default(), |worst, shard| Condition {
-            cause: worst.cause.max(shard.cause),
+            cause: std::cmp::max_by_key(worst.cause, shard.cause, |cause| {
+                cause.map(|it| (it.blocks_requests(), it))
+            }),
             delay_ms: worst.delay_ms.max(shard.delay_ms),
         })
+    }
+
+    /// The longest wait for a disk or a processor on the nodes that still work.
+    pub fn longest_delay(&self) -> Duration {
+        let conditions = self.reports.values().map(|(condition, _)| condition);
+        let working = conditions
+            .filter(|condition| matches!(condition.cause, None | Some(Cause::DiskSlow | Cause::Starved)));
+        Duration::from_millis(working.map(|condition| condition.delay_ms).max().unwrap_or(0).into())
     }
 
     pub fn unfit(&self) -> BTreeMap<NodeId, Cause> {

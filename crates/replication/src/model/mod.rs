@@ -2,6 +2,7 @@
 
 pub mod checkpoint;
 pub mod cluster_clock;
+pub mod congestion;
 pub mod consistency;
 pub mod cross_group;
 pub mod cross_slot;

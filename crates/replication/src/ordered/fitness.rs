@@ -8,6 +8,7 @@ use std::time::Duration;
 use consort_core::{NodeId, Time, planted};
 use consort_raft::Bug;
 use consort_raft::distance::allowance;
+use consort_raft::group::Acknowledgement;
 
 use super::Replica;
 use crate::model::fitness::{Cause, FitnessView};
@@ -42,13 +43,24 @@ impl Replica {
         self.raft.fitness_mut().is_out_of_contact = !is_in_contact;
     }
 
+    pub fn set_congested(&mut self, is_congested: bool) {
+        self.raft.fitness_mut().is_congested = is_congested;
+    }
+
     /// Returns true if the replica may have something to do.
     pub fn follow_fitness(&mut self, view: &FitnessView, is_up: &dyn Fn(NodeId) -> bool, now: Time) -> bool {
         let me = self.options.node;
         let can_relieve = |unfit, node| (node == me || is_up(node)) && view.is_worse(unfit, node);
         let is_unfit = self.raft.could_continue_with(|node| can_relieve(me, node));
         let mut unfit_members = self.raft.membership().members();
-        unfit_members.retain(|node| view.is_worse(*node, me));
+        // Only `ACK sync` makes every write wait for the narrowest link.
+        let awaited = self.raft.group().filter(|group| group.policy.acknowledgement == Acknowledgement::Sync);
+        let others =
+            || awaited.iter().flat_map(|group| &group.configuration.in_sync).filter(|node| **node != me);
+        unfit_members.retain(|node| {
+            view.is_worse(*node, me)
+                || others().any(|other| is_up(*other) && view.is_narrower(*node, *other, now))
+        });
         if !is_unfit && unfit_members.is_empty() {
             self.unfit_terms = UnfitTerms::default();
         }

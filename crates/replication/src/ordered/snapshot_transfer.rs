@@ -386,9 +386,13 @@ impl Replica {
                 self.raft.snapshot_delivered(to, None, now.time);
                 self.compact();
             } else if now.time >= transfer.resend_at(self.raft.round_trip_to(to)) {
+                transfer.sent_at = now.time;
+                let queued_for = outbox.congestion.among(|node| node == to || node == self.options.node);
+                if now.time < transfer.progress_at + RESEND_AFTER + queued_for * 2 {
+                    continue;
+                }
                 // Chunks may be lost or the follower down, so ask for its position. An offer is nearly free,
                 // so a dead follower does not use up the others' bandwidth.
-                transfer.sent_at = now.time;
                 transfer.accepted = false;
                 transfer.unacknowledged.clear();
                 transfer.trailer_sent = false;

@@ -12,6 +12,7 @@ impl Shard {
     pub(super) fn on_peer_busy(&mut self, node: NodeId, elapsed: Duration, now: Now) {
         self.peers.record_busy(node, now.time);
         self.forwards.postpone_deadlines(Some(node), elapsed);
+        self.admission.postpone_deadlines(elapsed);
         for (partition, replica) in self.replicas.all_ordered_mut() {
             if replica.on_peer_busy(node, now) && !replica.is_quiesced() {
                 self.schedule.touch(partition);
@@ -23,6 +24,7 @@ impl Shard {
     pub(super) fn on_own_pause(&mut self, period: BusyPeriod, now: Now) {
         let pause = self.peers.on_own_pause(period, now.time);
         self.forwards.postpone_deadlines(None, pause);
+        self.admission.postpone_deadlines(pause);
         self.fitness.meter.on_pause(pause);
         self.replicas.all_ordered_mut().for_each(|(_, replica)| replica.on_own_pause(pause, now));
         self.replicas.all_merged_mut().for_each(|(_, replica)| replica.postpone_deadlines(pause));

@@ -22,6 +22,7 @@ const ABANDON_AFTER: Duration = Duration::from_millis(1200);
 #[derive(Debug, Default)]
 pub(super) struct OwnFitness {
     pub meter: ConditionMeter,
+    pub link_tests: super::link_test::LinkTests,
     pub memory: MemoryFault,
     reports_until: Time,
     /// Whether the replicas were last told of an unfit or flapping node.
@@ -47,6 +48,7 @@ impl Shard {
     pub(super) fn review_fitness(&mut self, late: Duration, silent: &[NodeId], now: Now) {
         self.fitness.meter.on_late_timer(late, now.time);
         if self.placement.version >= Version::V3 {
+            self.test_links(now.time);
             self.report_condition(now.time);
         }
         let view = &mut self.outbox.fitness;
@@ -62,6 +64,7 @@ impl Shard {
             .chain(self.placement.members.iter().filter(has_failed))
             .for_each(|node| view.record_failure(*node, now.time));
         let knows_unfit = !unfit.is_empty()
+            || view.has_congested_link()
             || (self.placement.version >= Version::V3 && view.flapping(now.time).next().is_some());
         if std::mem::replace(&mut self.fitness.knew_unfit, knows_unfit) || knows_unfit {
             let is_up = |node| self.peers.is_responsive(node, now.time);
@@ -91,6 +94,8 @@ impl Shard {
             condition = Condition::stopped(Cause::DiskFull);
         } else if self.fitness.memory.is_paused {
             condition = Condition::stopped(Cause::MemoryFull);
+        } else if condition.cause.is_none() {
+            condition = self.fitness.link_tests.condition().unwrap_or(condition);
         }
         self.outbox.fitness.record(me, shard, condition, now);
         if condition != Condition::default() {

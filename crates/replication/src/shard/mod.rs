@@ -6,6 +6,7 @@
 //! [`Shard`] composes parts that its modules define. `routing` finds the replica for a request, `replica`
 //! dispatches on its kind, and `reconcile` opens and drops replicas as the catalogue directs.
 
+mod admission;
 mod arrivals;
 mod busy;
 mod clock;
@@ -24,6 +25,7 @@ mod hints;
 mod inspect;
 mod keyspace_move;
 mod limits;
+mod link_test;
 mod liveness;
 pub mod lost_writes;
 mod memory;
@@ -89,6 +91,7 @@ pub struct Shard {
     schedule: Schedule,
     clocks: Clocks,
     peers: Peers,
+    admission: admission::Admission,
     router: Router,
     forwards: Forwards,
     own_writes: own_writes::OwnWrites,
@@ -148,6 +151,7 @@ impl Shard {
             schedule: Schedule::new(now.time),
             clocks: Clocks::new(now),
             peers,
+            admission: admission::Admission::default(),
             router: Router::new(&placement),
             barrier: DurabilityBarrier::default(),
             outbox: Outbox::new(placement.clone()),
@@ -188,6 +192,11 @@ impl Shard {
     pub fn step(&mut self, now: Now, input: Input, outputs: &mut Vec<Output>) {
         let now = self.cluster_time(now);
         match input {
+            Input::Request(request) if self.admission.concerns(&request) => {
+                if let Some(request) = self.admission.admit(request, now.time) {
+                    self.on_request(request, now);
+                }
+            }
             Input::Request(request) => self.on_request(request, now),
             Input::Message { from, incarnation, message } => self.on_message(from, incarnation, message, now),
             Input::Persisted { number } => self.on_persisted(number, now),
@@ -227,6 +236,7 @@ impl Shard {
             Input::RebuildWithdrawn => self.on_rebuild_withdrawn(),
             Input::Busy(period) => self.on_own_pause(period, now),
             Input::Distances(distances) => self.set_distances(distances),
+            Input::Congestion(congestion) => self.on_congestion(&congestion, now),
             Input::Wake => self.wake(now),
         }
         self.settle(now, outputs);
@@ -267,6 +277,7 @@ impl Shard {
             Message::Fitness { shard, condition } => {
                 self.outbox.fitness.record(from, shard, condition, now.time)
             }
+            Message::LinkTest(test) => self.on_link_test(from, test, now.time),
             Message::Memory(usage) => self.on_peer_memory(from, usage, now),
             Message::Forward {
                 partition,
@@ -460,6 +471,11 @@ impl Shard {
             self.dispatch_rerouted(partition, work, now);
         }
         self.continue_parted(now);
+        if heartbeats_late.is_some() {
+            self.review_admission(now);
+        } else if self.admission.wake_at() <= now.time {
+            self.continue_admission(Vec::new(), now);
+        }
         if self.schedule.is_hand_over_due(now.time) {
             self.hand_over(now);
         }
@@ -473,6 +489,7 @@ impl Shard {
         self.schedule
             .wake_at()
             .min(self.peers.wake_at())
+            .min(self.admission.wake_at())
             .min(self.forwards.wake_at())
             .min(self.own_writes.wake_at())
             .min(self.parted.wake_at())

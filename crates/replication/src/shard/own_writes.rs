@@ -110,6 +110,7 @@ impl Shard {
         outputs: &mut Vec<Output>,
     ) {
         let Output::Reply { id, reply: outcome, .. } = &reply else { unreachable!("not a reply") };
+        self.admission.on_reply(*id, outcome, now);
         let Some(write) = self.own_writes.in_flight.remove(id) else { return outputs.push(reply) };
         // After a split, the position may be that of the child.
         let is_seen = self.replicas.ordered(write.partition).is_some()

@@ -288,6 +288,7 @@ impl Shard {
                 Some(Replica::Ordered(replica)) => {
                     replica.set_clock_usable(self.clocks.is_usable());
                     replica.set_distances(self.peers.distances());
+                    replica.set_congested(!self.outbox.congestion.0.is_empty());
                     replica.set_deferral(writes, shipments);
                     replica.finish(now, &mut self.outbox);
                     self.group_commit.update_backlog(partition, Some(replica));
@@ -303,7 +304,7 @@ impl Shard {
                     }
                 }
                 Some(Replica::Merged(replica)) => {
-                    replica.set_distances(self.peers.distances());
+                    replica.set_links(self.peers.distances(), &self.outbox);
                     replica.finish(now, &mut self.outbox);
                     self.schedule.set_timer(partition, replica.wake_at(now));
                 }

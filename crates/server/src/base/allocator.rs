@@ -47,6 +47,17 @@ pub fn counted_bytes() -> u64 {
     COUNTED.load(Ordering::Relaxed).max(0) as u64
 }
 
+/// Where huge pages are always on, the kernel fills up the pages that the allocator has returned.
+pub fn disable_huge_pages() {
+    // SAFETY: the call takes no pointers. It fails only on a kernel without the option.
+    #[cfg(target_os = "linux")]
+    #[allow(unsafe_code)]
+    unsafe {
+        let [on, unused]: [libc::c_ulong; 2] = [1, 0];
+        libc::prctl(libc::PR_SET_THP_DISABLE, on, unused, unused, unused);
+    }
+}
+
 /// Sets the allocator's function that collects the calling thread's free pages. If its argument is true, it
 /// also returns all free pages to the system at once.
 pub fn set_page_release(release: fn(bool)) {

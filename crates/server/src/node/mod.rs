@@ -76,6 +76,7 @@ pub async fn run(
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), Failure> {
     let mut shutdown = std::pin::pin!(shutdown);
+    crate::base::allocator::disable_huge_pages();
     crate::datadir::permissions::restrict_if_empty(&config.data);
     let restarts = config.auto && matches!(start, StartMode::Normal | StartMode::Join(_));
     let open = async {

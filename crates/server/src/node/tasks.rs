@@ -42,6 +42,7 @@ pub fn spawn(worker: &Rc<Worker>, local: &LocalSet) {
     let node = &worker.node;
     local.spawn_local(or_fail(node.clone(), link::run_links(worker.clone())));
     local.spawn_local(or_fail(node.clone(), link::measure_links(worker.clone())));
+    local.spawn_local(or_fail(node.clone(), link::watch_congestion(worker.clone())));
     local.spawn_local(or_fail(node.clone(), link::try_handshakes(worker.clone())));
     local.spawn_local(or_fail(node.clone(), super::probes::probe_keyspaces(worker.clone())));
     local.spawn_local(or_fail(node.clone(), super::probes::report_disk_probe(worker.clone())));

@@ -107,8 +107,19 @@ pub async fn wait_until_applied(worker: &Worker, epoch: u64) {
     // This includes the local node, whose other workers may lag.
     let wait_for = |node| async move {
         let call = || Call::Admin(Admin::Epoch { node });
-        while state().is_alive(node) && !is_late() {
-            match worker.request(CATALOGUE, call(), deadline).await {
+        // A frozen node keeps its connections, and answers nothing.
+        let fell_silent = || async {
+            while state().is_reachable(node) {
+                tokio::time::sleep(CATALOGUE_POLL_INTERVAL).await;
+            }
+        };
+        while !is_late() {
+            let reply = tokio::select! {
+                biased;
+                () = fell_silent() => return,
+                reply = worker.request(CATALOGUE, call(), deadline) => reply,
+            };
+            match reply {
                 Reply::Done(Value::Integer(applied)) if applied >= epoch as i64 => return,
                 _ => tokio::time::sleep(CATALOGUE_POLL_INTERVAL).await,
             }
@@ -126,7 +137,7 @@ pub async fn wait_until_applied(worker: &Worker, epoch: u64) {
 pub async fn wait_until_counted(worker: &Worker, prefix: &[u8]) {
     let state = || worker.node.context.cluster.state();
     let is_missing = |group: &ReplicaSet, node: &NodeId| {
-        state().is_alive(*node) && !group.counted().any(|counted| counted == *node)
+        state().is_reachable(*node) && !group.counted().any(|counted| counted == *node)
     };
     let placement = worker.placement();
     let number = placement.keyspace_of(prefix);

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use consort_core::NodeId;
 use consort_raft::distance::Distances;
 use consort_replication::contract::wire::Message;
+use consort_replication::model::congestion::Congestion;
 use consort_session::pubsub::Publication;
 
 use crate::base::polled::PolledSet;
@@ -28,6 +29,7 @@ pub trait Sink: 'static {
     fn on_message(&self, from: NodeId, incarnation: u64, message: Message);
     fn on_publication(&self, publication: &Publication);
     fn on_distances(&self, distances: &Arc<Distances>);
+    fn on_congestion(&self, congestion: &Arc<Congestion>);
     /// A connection to or from this peer broke.
     fn on_peer_lost(&self, peer: NodeId);
 }

@@ -197,6 +197,7 @@ impl Sink for Worker {
             | Message::Causal { partition, .. }
             | Message::KeysRead { partition, .. }
             | Message::Digest { partition, .. } => send_to(node.owner(partition), message),
+            Message::LinkTest(_) => send_to(0, message),
             Message::OutcomeQuery(query) => send_to(node.owner(query.partition), message),
             Message::Outcomes(ref outcomes) => {
                 send_to(usize::from(outcomes.query.shard) % inboxes.len(), message)
@@ -215,6 +216,10 @@ impl Sink for Worker {
 
     fn on_distances(&self, distances: &Arc<consort_raft::distance::Distances>) {
         self.bus.broadcast(|| Delivery::Input(Input::Distances(distances.clone())));
+    }
+
+    fn on_congestion(&self, congestion: &Arc<consort_replication::model::congestion::Congestion>) {
+        self.bus.broadcast(|| Delivery::Input(Input::Congestion(congestion.clone())));
     }
 
     fn on_peer_lost(&self, node: NodeId) {

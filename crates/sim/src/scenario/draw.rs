@@ -135,6 +135,7 @@ impl Scenario {
             renames: false,
             edits: false,
             collections: false,
+            load: None,
             sites: None,
             regions: None,
             program: None,
@@ -241,6 +242,8 @@ consort_core::enum_with_all! {
         Relays,
         /// Two or three sites are far apart, with narrow links that stall.
         Sites,
+        /// Links are narrow, and clients offer more writes than they carry.
+        Load,
         /// A keyspace of any strategy is placed by region, while regions fail and its placement changes.
         Regions,
         /// A node misses keyspace moves or splits, and the others are lost while it catches up.
@@ -296,6 +299,7 @@ impl Scenario {
             }
             Focus::Resumption => scenario = Scenario::draw_with_resumption(random),
             Focus::Keyspaces => scenario = Scenario::draw_with_keyspace_moves(random),
+            Focus::Load => scenario = Scenario::draw_with_load(random),
             Focus::Eviction => scenario = Scenario::draw_with_cache(random),
             Focus::Renames => {
                 use Focus::{Elections, Moves, Primary, Relaxed, Splits, Upgrades};

@@ -14,6 +14,7 @@ mod folders;
 mod groups;
 mod growth;
 mod keyspace_moves;
+mod load;
 mod memory;
 mod partial;
 mod programs;
@@ -28,6 +29,7 @@ pub(crate) use busy::{BUSY_LIMIT, FAILOVER_TIME};
 use consort_raft::group::Acknowledgement;
 use consort_replication::model::replica_set::Leaderless;
 pub use draw::Focus;
+pub use load::{Load, Narrow};
 pub use partial::{LastingFault, Partial};
 pub use regions::Regions;
 pub use resumption::Resumption;
@@ -318,6 +320,8 @@ pub struct Scenario {
     pub sites: Option<Sites>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub regions: Option<Regions>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub load: Option<Load>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partial: Option<Partial>,
     pub consensus: RaftSettings,

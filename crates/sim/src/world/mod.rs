@@ -25,9 +25,11 @@ mod growth;
 mod hints;
 mod keyspace_moves;
 mod lasting_faults;
+mod load;
 mod long_moves;
 mod memory;
 mod moving_clients;
+mod narrow_links;
 mod nodes;
 mod operator;
 mod program;
@@ -154,6 +156,8 @@ enum Event {
     Intermittent(lasting_faults::Intermittent),
     ExportTurn,
     CacheTurn,
+    LoadTurn,
+    CongestionTurn,
     RenameTurn,
     EditTurn,
     CollectionTurn,
@@ -190,6 +194,8 @@ pub struct World {
     next_node_id: u64,
     /// The mapping of slots to partitions, and their initial placement.
     placement: Arc<Placement>,
+    narrow_links: narrow_links::NarrowLinks,
+    load: load::LoadClients,
     network: Network,
     routes: routes::Routes,
     availability: availability::Availability,
@@ -289,6 +295,8 @@ impl World {
         let clients =
             (0..scenario.clients as u64).map(|number| Client::new(stream(CLIENT_STREAMS + number))).collect();
         let world = World {
+            narrow_links: Default::default(),
+            load: Default::default(),
             network: Network::new(scenario.network.clone(), stream(NETWORK_STREAM).next()),
             routes: routes::Routes::default(),
             availability: availability::Availability::default(),
@@ -393,6 +401,10 @@ impl World {
         if self.scenario.relays {
             self.queue.push(MILLISECOND, Event::RoutesTurn);
         }
+        if self.scenario.load.is_some() {
+            self.queue.push(MILLISECOND, Event::CongestionTurn);
+            self.queue.push(crate::scenario::Load::BEGINS_AT, Event::LoadTurn);
+        }
         if self.scenario.renames {
             self.queue.push(MILLISECOND, Event::RenameTurn);
         }
@@ -494,6 +506,11 @@ impl World {
                 Ok(())
             }
             Event::ExportTurn => self.on_export_turn(),
+            Event::LoadTurn => self.on_load_turn(),
+            Event::CongestionTurn => {
+                self.report_congestion();
+                Ok(())
+            }
             Event::RenameTurn => {
                 self.on_rename_turn();
                 Ok(())

@@ -52,6 +52,9 @@ impl World {
         if self.scenario.slow_splits {
             options.split_step_keys = 1 + node % 3;
         }
+        if self.scenario.load.as_ref().is_some_and(|load| !load.is_judged) {
+            options.min_window_bytes = 1;
+        }
         if self.scenario.renames {
             options.max_payload_bytes = super::renames::MAX_PAYLOAD_BYTES;
         }
@@ -365,6 +368,7 @@ impl World {
                     self.on_export_reply((node, generation, id), &reply)?;
                     self.on_cross_slot_reply((node, generation, id), &reply);
                     self.on_backup_reply((node, generation, id), &reply);
+                    self.on_load_reply((node, generation, id), &reply)?;
                     self.on_feed_reply((node, generation, id), &reply);
                     self.on_mover_reply((node, generation, id), &reply);
                     self.on_moving_client_reply((node, generation, id), &reply)?;
@@ -382,6 +386,9 @@ impl World {
     }
 
     pub(super) fn send(&mut self, node: usize, to: NodeId, message: &wire::Message) {
+        if let Some(parts) = self.separate_lanes(message) {
+            return parts.iter().for_each(|part| self.send(node, to, part));
+        }
         let from = self.nodes[node].id;
         let Some(&target) = self.index_of.get(&to) else { return };
         let Some(process) = &self.nodes[node].process else { return };
@@ -400,6 +407,7 @@ impl World {
         if let Some(sites) = &self.scenario.sites {
             self.network.cross(sites, (node, target), &mut delivery, frame.len(), message.is_control());
         }
+        self.transmit((node, target), &mut delivery, frame.len(), message.is_control());
         if delivery.cut {
             self.counters.add("message.cut");
         } else if delivery.arrival.is_none() {

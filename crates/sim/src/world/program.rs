@@ -56,6 +56,7 @@ impl RunningProgram {
     pub fn of(scenario: &Scenario) -> Option<RunningProgram> {
         let is_calm = scenario.faults.is_empty()
             && scenario.partial.is_none()
+            && scenario.load.is_none()
             && scenario.network == Profile::reliable();
         let random = RefCell::new(Random::for_stream(scenario.chance, STREAM));
         let io = Rc::new(Io { is_calm, random, shared: RefCell::default() });

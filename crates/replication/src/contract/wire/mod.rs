@@ -23,6 +23,7 @@ use consort_raft::group::{Acknowledgement, Reconfiguration, ReconfigurationReque
 use fields::{Reader, put_bytes, put_cursor, put_number, put_option};
 
 pub use self::call::encode_value;
+use crate::model::congestion::LinkTest;
 use crate::model::cross_slot::CrossSlotUses;
 use crate::model::fitness::{Cause, Condition};
 use crate::model::memory::MemoryUsage;
@@ -97,6 +98,8 @@ pub enum Message {
     CrossSlotUses(CrossSlotUses),
     OutcomeQuery(OutcomeQuery),
     Outcomes(Box<Outcomes>),
+    /// For the receiver's first shard.
+    LinkTest(LinkTest),
     Causal {
         partition: PartitionId,
         message: Box<crate::causal::Message>,
@@ -127,6 +130,7 @@ impl Message {
             | Message::Busy { .. }
             | Message::Fitness { .. }
             | Message::SnapshotAck(_) => true,
+            Message::LinkTest(test) => !matches!(test, LinkTest::Transfer { .. }),
             // Clients wait for these before they write more, so queueing them leaves the link idle later.
             Message::Forwarded { value, .. } => value.len() <= MAX_CONTROL_REPLY_BYTES,
             Message::Causal { message, .. } => matches!(
@@ -196,6 +200,7 @@ mod tag {
     pub const NODE_HEARTBEAT_UNHEARD: u8 = 28;
     pub const OUTCOME_QUERY: u8 = 29;
     pub const OUTCOMES: u8 = 30;
+    pub const LINK_TEST: u8 = 32;
 }
 
 /// The transport adds the length prefix.
@@ -301,6 +306,10 @@ pub fn encode(message: &Message, out: &mut BytesMut) {
         Message::CrossSlotUses(uses) => {
             out.put_u8(tag::CROSS_SLOT_USES);
             put_bytes(out, &postcard::to_allocvec(uses).expect("strings can always be encoded").into());
+        }
+        Message::LinkTest(test) => {
+            out.put_u8(tag::LINK_TEST);
+            put_bytes(out, &postcard::to_allocvec(test).expect("all fields are serializable").into());
         }
         Message::Usage(report) => {
             out.put_u8(tag::USAGE);
@@ -428,6 +437,9 @@ pub fn decode(bytes: Bytes) -> Result<Message, Malformed> {
         ),
         tag::CROSS_SLOT_USES => Message::CrossSlotUses(
             postcard::from_bytes(&reader.bytes()?).map_err(|_| Malformed("malformed cross-slot uses"))?,
+        ),
+        tag::LINK_TEST => Message::LinkTest(
+            postcard::from_bytes(&reader.bytes()?).map_err(|_| Malformed("malformed link test"))?,
         ),
         tag::USAGE => Message::Usage(Box::new(usage::report(&mut reader)?)),
         tag::KEYS_READ => {

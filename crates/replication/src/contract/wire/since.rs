@@ -7,12 +7,15 @@ use consort_raft::group::Reconfiguration;
 
 use super::Message;
 use crate::causal;
+use crate::model::fitness::Cause;
 use crate::model::version::Version;
 
 impl Message {
     /// The version that must be active before this message is sent.
     pub fn since(&self) -> Version {
         match self {
+            Message::LinkTest(_) => Version::V4,
+            Message::Fitness { condition, .. } if condition.cause == Some(Cause::LinkSlow) => Version::V4,
             Message::Raft { message, .. } => raft_since(message),
             Message::Many(messages) => {
                 messages.iter().map(|(_, message)| raft_since(message)).max().unwrap_or_default()

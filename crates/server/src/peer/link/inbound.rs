@@ -12,7 +12,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
-use consort_core::NodeId;
+use consort_core::{NodeId, Time};
 use consort_replication::contract::wire;
 use consort_replication::contract::wire::Message;
 use consort_session::pubsub::Publication;
@@ -23,7 +23,7 @@ use tokio::net::TcpStream;
 
 use super::control::ControlLane;
 use super::outbound::connect;
-use super::{HANDSHAKE_TIMEOUT, Link, compression, configure_socket, folder_check, ping, route};
+use super::{HANDSHAKE_TIMEOUT, Link, compression, configure_socket, congestion, folder_check, ping, route};
 use crate::base::charge::Charge;
 use crate::base::clock::monotonic_ms;
 use crate::base::polled::Polled;
@@ -300,7 +300,14 @@ impl<S: Sink> Inbound<S> {
         let Some(link) = self.link.clone().filter(|_| !self.hop_fault.drops_incoming()) else { return };
         match (frame, &self.control) {
             (ping::Frame::AckRequest, Some(_)) => self.ack_at_ms = 0,
-            (ping::Frame::Ack, None) => link.selector.lock().on_heard(self.sink.node().clock.time()),
+            (ping::Frame::Ack, None) => {
+                link.selector.lock().on_heard(self.sink.node().clock.time());
+                link.load.lock().meter.on_delivery(congestion::now());
+            }
+            (ping::Frame::Marker(_), Some(control)) => _ = control.push(&frame.encode()),
+            (ping::Frame::Marker(marker), None) => {
+                link.load.lock().meter.on_returned(Time(*marker), congestion::now())
+            }
             (ping::Frame::CallBack, None) => {
                 let sink = self.sink.clone();
                 tokio::task::spawn_local(async move {
@@ -334,7 +341,10 @@ impl<S: Sink> Inbound<S> {
             }
             Some(&folder_check::MARK_TAG) => return folder_check::on_mark(sink.node(), hello, &frame[1..]),
             Some(&ping::TAG) => match ping::Frame::decode(&frame[1..])? {
-                frame @ (ping::Frame::AckRequest | ping::Frame::Ack | ping::Frame::CallBack) => {
+                frame @ (ping::Frame::AckRequest
+                | ping::Frame::Ack
+                | ping::Frame::CallBack
+                | ping::Frame::Marker(_)) => {
                     self.on_route_frame(&frame);
                     return Ok(());
                 }

@@ -9,6 +9,7 @@
 //! and passes it to the peer's [`Link`], which writes it at once if its queue is empty.
 
 mod compression;
+mod congestion;
 mod control;
 mod folder_check;
 mod inbound;
@@ -34,6 +35,7 @@ use consort_tls::{Stream, WriteHalf};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, oneshot};
 
+pub use self::congestion::watch_congestion;
 pub use self::inbound::receive;
 pub use self::outbound::{probe_version, run_links, try_handshakes};
 pub use self::ping::measure_links;
@@ -89,6 +91,8 @@ pub struct Link {
     selector: Mutex<RouteSelector>,
     /// The routes of the probes in flight.
     probes: Mutex<Vec<Route>>,
+    /// Cloned by each probe that has connected to the peer and awaits its handshake.
+    unanswered: Arc<()>,
     /// How long the last successful probe of each route took.
     probe_times: Mutex<BTreeMap<Route, Duration>>,
     /// The route of a new connection that is in the check of the data folders.
@@ -99,8 +103,9 @@ pub struct Link {
     /// The fault of the outbound connection's first hop, which may lead to a relay.
     hop_fault: RwLock<Arc<LinkFault>>,
     control: Mutex<Weak<control::ControlLane>>,
-    /// Whether control messages take the control lane.
-    separates_control: AtomicBool,
+    /// Whether the peer is distant and its data lane delivers.
+    is_distant: AtomicBool,
+    load: Mutex<congestion::LinkLoad>,
     compresses: AtomicBool,
     /// When the last byte arrived on the peer's data lane.
     received_ms: AtomicU64,
@@ -142,13 +147,15 @@ impl Link {
             replaced: Notify::new(),
             selector: Mutex::new(RouteSelector::new(Time::default())),
             probes: Mutex::default(),
+            unanswered: Arc::default(),
             probe_times: Mutex::default(),
             checking: Mutex::default(),
             awaited_calls: Mutex::default(),
             hop_fault: RwLock::new(fault.clone()),
             fault,
             control: Mutex::default(),
-            separates_control: AtomicBool::new(false),
+            is_distant: AtomicBool::new(false),
+            load: Mutex::default(),
             compresses: AtomicBool::new(false),
             received_ms: AtomicU64::new(0),
             traffic_bytes: AtomicU64::new(0),
@@ -287,6 +294,7 @@ impl Link {
 
     fn reset(&self) {
         *self.queue.lock() = Queue::default();
+        self.load.lock().meter = Default::default();
     }
 }
 
@@ -304,6 +312,8 @@ pub struct Peers {
     version: AtomicU64,
     /// Wakes [`run_links`] when the members change.
     changed: Notify,
+    /// Wakes [`watch_congestion`].
+    marked: Arc<Notify>,
     faults: Arc<LinkFaults>,
     refreshing_members: AtomicBool,
     report: Mutex<ping::Report>,
@@ -409,7 +419,7 @@ impl Peers {
     fn send_on_lane(&self, to: Option<NodeId>, body: &[u8], is_control: bool) {
         let (frame, links) = ([&header(body)[..], body].concat(), self.links.read());
         for (_, link) in links.iter().filter(|(id, _)| to.is_none_or(|to| to == *id)) {
-            let is_separate = is_control && link.separates_control.load(Ordering::Relaxed);
+            let is_separate = is_control && link.separates_control();
             if link.is_usable() && !(is_separate && link.push_control(&frame)) {
                 link.push_now(&frame);
             }
@@ -463,7 +473,8 @@ impl Outbox {
                     data: BytesMut::new(),
                     control: BytesMut::new(),
                     client_bytes: 0,
-                    mark: None,
+                    marks: [None; 2],
+                    separates_control: None,
                 })
                 .collect();
         }
@@ -493,23 +504,27 @@ struct Batch {
     control: BytesMut,
     /// The forwarded requests and replies in `data`.
     client_bytes: usize,
-    /// The last one sent. A new connection begins with the whole position.
-    mark: Option<Mark>,
+    /// The last one sent on each lane. A new connection begins with the whole position.
+    marks: [Option<Mark>; 2],
+    /// Decided at the first message after a flush.
+    separates_control: Option<bool>,
 }
 
 impl Batch {
     fn announce(&mut self, mark: Option<Mark>) {
-        let Some(mark) = mark.filter(|mark| self.mark != Some(*mark)) else { return };
-        self.mark = Some(mark);
-        folder_check::put_mark(mark, &mut self.data);
-        if self.link.separates_control.load(Ordering::Relaxed) {
-            folder_check::put_mark(mark, &mut self.control);
+        let is_separate = *self.separates_control.get_or_insert_with(|| self.link.separates_control());
+        let Some(mark) = mark else { return };
+        let lanes = [&mut self.data, &mut self.control].into_iter().take(1 + usize::from(is_separate));
+        for (lane, last) in lanes.zip(&mut self.marks) {
+            if last.replace(mark) != Some(mark) {
+                folder_check::put_mark(mark, lane);
+            }
         }
     }
 
     fn add(&mut self, message: &Message, stats: &Stats) {
         match message {
-            _ if !self.link.separates_control.load(Ordering::Relaxed) => self.add_data(message, stats),
+            _ if self.separates_control != Some(true) => self.add_data(message, stats),
             Message::Many(messages) => {
                 let (control, data): (Vec<_>, Vec<_>) =
                     messages.iter().cloned().partition(|(_, message)| message.is_control());
@@ -560,7 +575,13 @@ impl Batch {
             }
             recycle(control);
         }
+        self.separates_control = None;
         link.compress(data);
+        if !data.is_empty()
+            && let Some(marker) = link.marker_after(data.len())
+        {
+            data.extend_from_slice(&marker);
+        }
         if !data.is_empty() && !link.push(data, stats) {
             stats.peer_drops.add(1);
         }

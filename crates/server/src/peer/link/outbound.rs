@@ -158,6 +158,7 @@ pub(super) async fn connect(
         link.address(attempt).ok_or_else(|| Rejection::Network("the peer's address is unknown".into()))?;
     let attempt = async {
         let stream = open(&address, &sink.node().context.config.tls).await?;
+        let _unanswered = probe_only.then(|| link.unanswered.clone());
         introduce(sink, link, stream, &address, probe_only).await
     };
     match tokio::time::timeout(HANDSHAKE_TIMEOUT, attempt).await {
@@ -242,7 +243,8 @@ pub(super) async fn send(mut writer: WriteHalf, link: &Link, stats: &Stats) -> i
         writer = link.queue.lock().idle.take().expect("only this task takes it");
         loop {
             let low_priority = link.take(&mut frames);
-            for bytes in [Some(&frames), low_priority.as_ref()].into_iter().flatten() {
+            let marker = low_priority.as_ref().and_then(|frame| link.marker_after(frame.len()));
+            for bytes in [Some(&frames), low_priority.as_ref(), marker.as_ref()].into_iter().flatten() {
                 if let Err(error) = writer.write_all(bytes).await {
                     return error;
                 }

@@ -11,6 +11,7 @@ use bytes::BytesMut;
 use consort_core::NodeId;
 use consort_raft::distance::{Distances, allowance};
 use consort_replication::Version;
+use consort_replication::model::congestion::Queue;
 use serde::{Deserialize, Serialize};
 
 use super::Link;
@@ -60,6 +61,10 @@ pub enum Frame {
     CallBack,
     /// From cluster version 3 on.
     Summary(Summary),
+    /// From cluster version 4 on: sent between the data, and returned on the control lane.
+    Marker(u64),
+    /// From cluster version 4 on: the receivers and queues of the sender's congested links.
+    Congested(Vec<(NodeId, Queue)>),
 }
 
 impl Frame {
@@ -123,7 +128,8 @@ pub fn on_frame(sink: &impl Sink, link: &Link, frame: Frame) {
             measurements.delivered_at = now.checked_sub(Duration::from_millis(idle_ms));
             measurements.distances = distances.into_iter().map(|(node, ms)| (node, millis(ms))).collect();
         }
-        Frame::KeepAlive | Frame::AckRequest | Frame::Ack | Frame::CallBack => {}
+        Frame::KeepAlive | Frame::AckRequest | Frame::Ack | Frame::CallBack | Frame::Marker(_) => {}
+        Frame::Congested(links) => link.on_congested(links),
         Frame::Summary(summary) => _ = sink.node().context.health.summaries.lock().insert(link.id, summary),
         Frame::RoundTrips(row) => {
             let row = row.into_iter().map(|(node, us)| (node, Duration::from_micros(us.into()))).collect();
@@ -146,6 +152,9 @@ pub async fn measure_links<S: Sink>(sink: Rc<S>) {
         let round_trips = publish(node, &links);
         if node.version.get() < Version::V2 {
             continue;
+        }
+        if node.version.get() >= Version::V4 {
+            links.iter().for_each(|link| link.load.lock().watcher = Some(peers.marked.clone()));
         }
         let turns = links.len().div_ceil(PINGS_PER_INTERVAL).max(1);
         let stalled_after = STALLED_AFTER + INTERVAL * 2 * (turns as u32 - 1);
@@ -219,6 +228,7 @@ fn classify(node: &Shared, link: &Link, stalled_after: Duration) -> Option<Durat
     let is_distant = distance.is_some_and(|distance| !distance.is_zero());
     let delivers = measurements.delivered_at.is_some_and(|at| monotonic() < at + stalled_after);
     link.compresses.store(is_distant && config.peer_compression, Ordering::Relaxed);
-    link.separates_control.store(is_distant && delivers, Ordering::Relaxed);
+    link.load.lock().meter.round_trip = distance.unwrap_or_default();
+    link.is_distant.store(is_distant && delivers, Ordering::Relaxed);
     distance
 }

@@ -19,9 +19,6 @@ const IDLE_AFTER: Duration = Duration::from_millis(250);
 /// With more peers, most links carry only one heartbeat a second, and get that much longer.
 const MAX_CLOSELY_WATCHED: usize = 16;
 const LARGE_CLUSTER_ALLOWANCE: Duration = Duration::from_millis(800);
-/// Handshakes would otherwise pile up on nodes that are silent because they are overloaded. The direct route
-/// has no limit, so that a peer that returns is not reached through a relay first.
-const MAX_PROBES_PER_ROUTE: usize = 2;
 /// The relays that are asked whether a peer is down.
 const CONFIRMING_RELAYS: usize = 3;
 
@@ -71,8 +68,13 @@ pub fn confirm_loss<S: Sink>(sink: &Rc<S>, link: &Arc<Link>) {
 }
 
 fn start_probe<S: Sink>(sink: &Rc<S>, link: &Arc<Link>, route: Route) {
-    let in_flight = link.probes.lock().iter().filter(|other| **other == route).count();
-    if route != Route::Direct && in_flight >= MAX_PROBES_PER_ROUTE {
+    // Handshakes must not pile up on a node or proxy that is silent because it is overloaded. A direct probe
+    // whose packets are dropped costs nothing, and repeating it finds a peer that returns before a relay does.
+    let is_under_way = match route {
+        Route::Direct => Arc::strong_count(&link.unanswered) > 1,
+        _ => link.probes.lock().contains(&route),
+    };
+    if is_under_way {
         return;
     }
     link.probes.lock().push(route);

@@ -180,7 +180,7 @@ async fn heartbeats_to_a_distant_peer_overtake_data_and_appends_do_not() {
     let (peers, stats, mut outbox) = (Peers::default(), Stats::default(), Outbox::default());
     let link = link_to_n2(&peers);
     link.connected.store(true, Ordering::Release);
-    link.separates_control.store(true, Ordering::Release);
+    link.is_distant.store(true, Ordering::Release);
     *link.control.lock() = Arc::downgrade(&lane);
     outbox.refresh(&peers, &stats);
     let heartbeat = Heartbeat { term: 1, round: 2, commit: 0, quiesced: false };

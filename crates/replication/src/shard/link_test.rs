@@ -1,0 +1,103 @@
+//! Finds out whether this node's link is much narrower than those of its peers.
+//!
+//! A leader's links fill first under any overload, and idle followers always look fast. So a congested node
+//! asks one peer to time a transfer to another. If that is much faster, this node is unfit until it passes
+//! the same test: being idle proves nothing. Only the first shard takes part.
+
+use std::time::Duration;
+
+use consort_core::{NodeId, Time, planted};
+use consort_raft::Bug;
+use consort_raft::distance::allowance;
+
+use super::Shard;
+use crate::contract::wire::Message;
+use crate::model::congestion::{LinkTest, REPORT_TTL, TARGET_DELAY};
+use crate::model::fitness::{Cause, Condition, MUCH_BETTER_FACTOR};
+
+/// The transfer has as many bytes as this node sends in this time, which limits what it costs an equal peer.
+const OWN_TIME_MS: u32 = 400;
+const PEER_TIME: Duration = Duration::from_millis((OWN_TIME_MS / MUCH_BETTER_FACTOR) as u64);
+/// A token bucket would pass fewer at once. A node that sends more may be short of processor time instead.
+const MIN_BYTES: u64 = 128 << 10;
+const MAX_BYTES: u64 = 8 << 20;
+const INTERVAL: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Default)]
+pub(super) struct LinkTests {
+    congested_since: Option<Time>,
+    next_at: Time,
+    turn: usize,
+    /// The size of the transfer that has made this node unfit.
+    failed_bytes: Option<u64>,
+    /// The running transfer: when it began, its size, and who wants the result.
+    timed: Option<(Time, u64, NodeId)>,
+}
+
+impl LinkTests {
+    pub fn condition(&self) -> Option<Condition> {
+        self.failed_bytes.map(|_| Condition { cause: Some(Cause::LinkSlow), delay_ms: OWN_TIME_MS })
+    }
+}
+
+impl Shard {
+    /// Runs with each round of heartbeats.
+    pub(super) fn test_links(&mut self, now: Time) {
+        let (me, tests) = (self.options.node, &mut self.fitness.link_tests);
+        // Late markers say nothing about the link of a node that waits for its processor.
+        let own_delay = Duration::from_millis(self.outbox.fitness.condition(me).delay_ms.into());
+        let own = || self.outbox.congestion.0.iter().filter(|((from, _), _)| *from == me);
+        let slow = own().filter(|(_, queue)| queue.delay >= (TARGET_DELAY / 2).max(own_delay * 2));
+        tests.congested_since = (slow.count() >= 2).then(|| tests.congested_since.unwrap_or(now));
+        if now < tests.next_at || self.options.shard_index != 0 {
+            return;
+        }
+        let is_near = |node: &NodeId| self.peers.distances().farthest(me, |other| other == *node).is_zero();
+        if let Some(bytes) = tests.failed_bytes {
+            let members = self.placement.members.iter().copied();
+            let peers = Vec::from_iter(members.filter(|node| self.peers.is_responsive(*node, now)));
+            (tests.next_at, tests.turn) = (now + INTERVAL, tests.turn + 1);
+            if let Some(turn) = tests.turn.checked_rem(peers.len()).filter(|_| own().next().is_none()) {
+                self.on_link_test(me, LinkTest::Request { to: peers[turn], bytes }, now);
+            }
+        } else if tests.congested_since.is_some_and(|since| now >= since + REPORT_TTL)
+            && let Some(rate) = own().map(|(_, queue)| queue.bytes_per_second).sum::<Option<u64>>()
+            && let bytes @ ..=MAX_BYTES = (rate * u64::from(OWN_TIME_MS) / 1000).max(MIN_BYTES)
+            && let [from, to, ..] = Vec::from_iter(own().map(|((_, to), _)| *to).filter(is_near))[..]
+        {
+            tests.next_at = now + INTERVAL;
+            self.outbox.send(from, Message::LinkTest(LinkTest::Request { to, bytes }));
+        }
+    }
+
+    pub(super) fn on_link_test(&mut self, from: NodeId, test: LinkTest, now: Time) {
+        let (me, tests) = (self.options.node, &mut self.fitness.link_tests);
+        match test {
+            // Under a load that all share, nobody adds to it.
+            LinkTest::Request { .. } if self.outbox.fitness.has_congested_link() => {}
+            LinkTest::Request { to, bytes } => {
+                tests.timed = Some((now, bytes, from));
+                // A link may compress.
+                let words =
+                    (0..bytes.min(MAX_BYTES) / 8).map(|word| xxhash_rust::xxh3::xxh3_64(&word.to_le_bytes()));
+                let padding = words.flat_map(u64::to_le_bytes).collect();
+                self.outbox.send(to, Message::LinkTest(LinkTest::Transfer { id: now.0, padding }));
+            }
+            LinkTest::Transfer { id, .. } => {
+                self.outbox.send(from, Message::LinkTest(LinkTest::Received { id }))
+            }
+            LinkTest::Received { id } => {
+                let Some((began, bytes, asker)) = tests.timed.take_if(|timed| timed.0.0 == id) else {
+                    return;
+                };
+                if asker == me {
+                    let distance = allowance(self.peers.distances().farthest(me, |other| other == from));
+                    tests.failed_bytes.take_if(|_| now.since(began) <= PEER_TIME * 2 + distance);
+                } else if now.since(began) <= PEER_TIME || planted!(self.options.raft, Bug::IdleLinkTrusted) {
+                    self.outbox.send(asker, Message::LinkTest(LinkTest::Passed { bytes }));
+                }
+            }
+            LinkTest::Passed { bytes } => tests.failed_bytes = Some(bytes),
+        }
+    }
+}

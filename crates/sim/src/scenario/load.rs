@@ -1,0 +1,99 @@
+//! Scenarios of [`Focus::Load`]: narrow links, and more writes than they carry.
+
+use consort_raft::group::Acknowledgement;
+use consort_replication::model::replica_set::{Conflict, Leaderless, Level};
+use serde::{Deserialize, Serialize};
+
+use super::{Focus, Scenario, milliseconds};
+use crate::clock::{MILLISECOND, SECOND, TrueTime};
+use crate::network::Profile;
+use crate::random::Random;
+
+/// Clients that write on a schedule, whatever became of their earlier writes, and try each three times.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Load {
+    /// The rate of a narrow link.
+    pub bytes_per_ms: u64,
+    pub value_bytes: u64,
+    /// The offered load in percent of that rate, outside the burst and during it.
+    pub usual_percent: u64,
+    pub burst_percent: u64,
+    pub narrow: Narrow,
+    /// The clients use this many nodes.
+    pub entries: usize,
+    /// When a client gives up an attempt.
+    #[serde(with = "milliseconds")]
+    pub patience: TrueTime,
+    /// Among faults only safety is judged, and windows are tiny, so that all kinds of requests wait.
+    pub is_judged: bool,
+}
+
+/// Which links are narrow. If they are those of one node, the clients use the others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Narrow {
+    All,
+    ToFollower,
+    FromLeader,
+}
+
+impl Load {
+    /// By this time leaderships have moved to where they stay.
+    pub const BEGINS_AT: TrueTime = 6 * SECOND;
+    pub const BURST: std::ops::Range<TrueTime> = 8 * SECOND..16 * SECOND;
+}
+
+impl Scenario {
+    pub(super) fn draw_with_load(random: &mut Random) -> Scenario {
+        use Focus::{Leaderless as Quorums, Merged, Pipelines, Primary, Reads, Splits, Transactions};
+        let mut load = Load {
+            bytes_per_ms: 1000,
+            value_bytes: *random.pick(&[5_000, 20_000]),
+            usual_percent: 58,
+            burst_percent: *random.pick(&[210, 400, 1000]),
+            narrow: Narrow::All,
+            entries: random.between(1, 3) as usize,
+            patience: *random.pick(&[1, 2, 10]) * SECOND,
+            is_judged: random.chance(650),
+        };
+        if !load.is_judged {
+            let base = *random.pick(&[Merged, Pipelines, Primary, Quorums, Reads, Splits, Transactions]);
+            (load.bytes_per_ms, load.value_bytes, load.burst_percent) = (300, 40_000, 120);
+            return Scenario { load: Some(load), ..Scenario::draw_focused(base, random) };
+        }
+        let mut scenario = Scenario::draw(random);
+        (scenario.nodes, scenario.replication_factor, scenario.partitions, scenario.clients) = (3, 3, 1, 2);
+        (scenario.network, scenario.faults) = (Profile::reliable(), Vec::new());
+        scenario.sync_time = vec![(200_000, 4 * MILLISECOND); scenario.nodes];
+        scenario.workload.think = scenario.workload.think.max(100 * MILLISECOND);
+        // The server's defaults.
+        (scenario.snapshot_log_bytes, scenario.segment_bytes) = (64 << 20, 1 << 20);
+        let (settings, defaults) = (&mut scenario.consensus, consort_raft::Options::default());
+        settings.max_append_bytes = defaults.max_append_bytes;
+        settings.max_inflight_bytes = defaults.max_inflight_bytes;
+        settings.memory_tail_bytes = defaults.memory_tail_bytes;
+        settings.commit_delay = settings.commit_delay.min(8 * MILLISECOND);
+        scenario.breaks_until = Load::BURST.end + 10 * SECOND;
+        match random.below(6) {
+            0 | 1 => {}
+            2 => scenario.acknowledgement = Some(Acknowledgement::Sync),
+            3 => scenario.acknowledgement = Some(Acknowledgement::SemiSync(1)),
+            4 => {
+                let (read, write, conflict) = (Level::Quorum, Level::Quorum, Conflict::Lww);
+                let options = Leaderless { replicas: 0, read, write, conflict, sloppy: false, groups: 0 };
+                (scenario.merged, scenario.leaderless) = (true, Some(options));
+            }
+            // It accepts every write, and the links must have carried them by the end.
+            _ => (scenario.merged, load.usual_percent, load.burst_percent) = (true, 20, 180),
+        }
+        if random.chance(250) {
+            // Each value takes longer than an election timeout.
+            (load.value_bytes, load.usual_percent, load.burst_percent) = (900_000, 40, 40);
+            load.patience = 10 * SECOND;
+        } else if !scenario.merged && random.chance(400) {
+            load.narrow = *random.pick(&[Narrow::ToFollower, Narrow::FromLeader]);
+            (load.burst_percent, load.patience) = (160, 3 * SECOND);
+        }
+        Scenario { load: Some(load), ..scenario }
+    }
+}

@@ -1,0 +1,230 @@
+#!/usr/bin/env python3
+"""Runs three nodes with default settings on links that the kernel's token bucket filter narrows.
+
+    sudo xtask/narrow_links.py target/release/consort [CASE ...]
+
+Each case prints what its clients saw, and fails if the cluster does not keep working. All traffic stays in
+private network namespaces.
+"""
+
+import asyncio
+import os
+import re
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+NODES = range(3)
+VALUE_BYTES = 25_000
+# At this rate a node sends 48 values a second to each of two peers.
+RATE_MBIT = 20
+Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+
+
+def run(command: str) -> str:
+    return subprocess.run(command.split(), check=True, text=True, stdout=subprocess.PIPE).stdout
+
+
+def build_network() -> None:
+    """Each node has an interface for its peers and one for its clients."""
+    run("mount -t tmpfs none /run")
+    for node in NODES:
+        run(f"ip netns add n{node}")
+    for subnet, name in enumerate(["peer", "client"]):
+        run(f"ip link add {name}s up type bridge")
+        run(f"ip address add 10.0.{subnet}.100/24 dev {name}s")
+        for node in NODES:
+            run(f"ip link add name {name}{node} up master {name}s type veth peer name {name} netns n{node}")
+            run(f"ip -n n{node} address add 10.0.{subnet}.{node + 1}/24 dev {name}")
+            run(f"ip -n n{node} link set dev {name} up")
+
+
+def narrow(node: int, mbit: int, inbound: bool = False) -> None:
+    namespace, device = ("", f"peer{node}") if inbound else (f"-n n{node}", "peer")
+    run(f"tc {namespace} qdisc replace dev {device} root tbf rate {mbit}mbit burst {max(mbit, 32)}kb latency 50ms")
+
+
+class Cluster:
+    def __init__(self, binary: str, folder: Path) -> None:
+        self.folder = folder
+        self.idle: list[list[Connection]] = [[] for _ in NODES]
+        self.errors: Counter[str] = Counter()
+        self.writes = 0
+        entry = '[[nodes]]\nname = "n{0}"\npeer = "10.0.0.{1}:7100"\nclient = "10.0.1.{1}:7000"\n'
+        head = f'cluster = "narrow"\npassword = "secret"\npeer_secret = "{os.urandom(16).hex()}"\n'
+        (folder / "consort.toml").write_text(head + "".join(entry.format(node, node + 1) for node in NODES))
+        self.processes = [self.start(binary, node) for node in NODES]
+
+    def start(self, binary: str, node: int) -> subprocess.Popen[bytes]:
+        flags = f"server --bootstrap --stop-with-stdin --config consort.toml --name n{node} --data n{node}"
+        with (self.folder / f"n{node}.log").open("w") as log:
+            command = ["ip", "netns", "exec", f"n{node}", binary, *flags.split()]
+            return subprocess.Popen(command, cwd=self.folder, stdin=subprocess.PIPE, stdout=log, stderr=log)
+
+    async def call(self, node: int, command: str, *values: bytes, patience: float = 10) -> str:
+        """Returns a reply of one line. Like a client library, it has a pool and closes what times out."""
+        words = [*command.encode().split(), *values]
+        writer = None
+        try:
+            async with asyncio.timeout(patience):
+                if self.idle[node]:
+                    reader, writer = self.idle[node].pop()
+                else:
+                    reader, writer = await asyncio.open_connection(f"10.0.1.{node + 1}", 7000)
+                    writer.write(b"AUTH secret\r\n")
+                    if await reader.readline() != b"+OK\r\n":
+                        raise ConnectionError
+                writer.write(b"*%d\r\n" % len(words) + b"".join(b"$%d\r\n%s\r\n" % (len(w), w) for w in words))
+                reply = (await reader.readuntil()).decode().strip()
+            self.idle[node].append((reader, writer))
+            return reply
+        except (OSError, EOFError) as error:
+            if writer:
+                writer.close()
+            return f"-{type(error).__name__}"
+
+    async def until(self, node: int, command: str, expected: str) -> None:
+        async with asyncio.timeout(60):
+            while await self.call(node, command) != expected:
+                await asyncio.sleep(0.1)
+
+    def elections(self) -> list[tuple[str, int]]:
+        """The log line and the node of each election for the keyspace, in order."""
+        logs = [(self.folder / f"n{node}.log").read_text() for node in NODES]
+        return sorted((line, n) for n in NODES for line in re.findall('.*became the leader keyspace="k:"', logs[n]))
+
+    async def create(self, strategy: str) -> int:
+        """Returns the keyspace's leader."""
+        for node in NODES:
+            await self.until(node, "DEL key", ":0")
+        assert await self.call(0, f"KEYSPACE CREATE k: STRATEGY {strategy}") == "+OK"
+        for node in NODES:
+            await self.until(node, "DEL k:", ":0")
+        await asyncio.sleep(2)
+        return max(self.elections(), default=("", 0))[1]
+
+    async def write(self, node: int, size: int = VALUE_BYTES, tries: int = 1, patience: float = 10) -> bool:
+        self.writes += 1
+        command, value = f"SET k:{self.writes}", os.urandom(size)
+        for _ in range(tries):
+            if (reply := await self.call(node, command, value, patience=patience)) == "+OK":
+                return True
+            self.errors[reply[1:60]] += 1
+        return False
+
+    async def offer(self, nodes: list[int], rates: list[int], tries: int = 1, patience: float = 10) -> list[int]:
+        """Starts so many writes in each second, and returns how many of each second's succeeded."""
+        began, seconds = time.monotonic(), []
+        for second, rate in enumerate(rates):
+            tasks = []
+            for turn in range(rate):
+                await asyncio.sleep(began + second + turn / rate - time.monotonic())
+                tasks.append(asyncio.create_task(self.write(nodes[turn % len(nodes)], VALUE_BYTES, tries, patience)))
+            seconds.append(asyncio.gather(*tasks))
+        served = [sum(await second) for second in seconds]
+        print(f"  offered {rates}\n  served  {served}, until {time.monotonic() - began:.1f} s")
+        return served
+
+
+async def burst(cluster: Cluster) -> None:
+    await cluster.create("raft GROUPS 1")
+    before = cluster.elections()
+    for node in NODES:
+        narrow(node, RATE_MBIT)
+    served = await cluster.offer(list(NODES), [28] + [100] * 6 + [28] * 9, tries=3, patience=2)
+    assert served[-4:] == [28] * 4, "the cluster has not recovered"
+    assert cluster.elections() == before, "the leader has changed"
+
+
+async def large_values(cluster: Cluster) -> None:
+    leader = await cluster.create("raft GROUPS 1")
+    before = cluster.elections()
+    for node in NODES:
+        narrow(node, 200)
+    served = [await cluster.write((leader + turn) % 3, 15 << 20) for turn in range(4)]
+    assert all(served), f"{sum(served)} of 4 writes succeeded"
+    assert cluster.elections() == before, "the leader has changed"
+
+
+async def multi_primary(cluster: Cluster) -> None:
+    await cluster.create("multi-primary")
+    for node in NODES:
+        narrow(node, RATE_MBIT)
+    began = time.monotonic()
+    served = sum(await cluster.offer([0], [480] + [28] * 10))
+    assert served == cluster.writes, "writes have failed"
+    for node in NODES:
+        await cluster.until(node, f"EXISTS k:{cluster.writes}", ":1")
+    statistics = "".join(run(f"tc -s -n n{node} qdisc show dev peer") for node in NODES)
+    ratio = sum(map(int, re.findall(r"Sent (\d+)", statistics))) / (2 * served * VALUE_BYTES)
+    print(f"  level after {time.monotonic() - began:.0f} s; the links carried {ratio:.2f} times the values")
+    assert ratio < 1.2, "data was sent again"
+
+
+async def narrow_replica(cluster: Cluster) -> None:
+    primary = await cluster.create("primary-replica ACK sync")
+    narrow((primary + 1) % 3, 10, inbound=True)
+    assert await cluster.offer([primary], [64] * 12, patience=2) == [64] * 12, "writes have waited for the replica"
+
+
+async def narrow_leader(cluster: Cluster) -> None:
+    leader = await cluster.create("raft GROUPS 1")
+    before = len(cluster.elections())
+    narrow(leader, 10)
+    served = await cluster.offer([node for node in NODES if node != leader], [40] * 14, patience=3)
+    assert served[-6:] == [40] * 6, "writes have waited for the narrow link"
+    assert len(cluster.elections()) == before + 1, "the leader has not changed once"
+
+
+async def frozen_node(cluster: Cluster) -> None:
+    await cluster.create("raft GROUPS 1")
+    cluster.processes[2].send_signal(signal.SIGSTOP)
+    await asyncio.sleep(2)
+    for strategy in ["raft", "primary-replica ACK sync", "multi-primary", "leaderless"]:
+        reply = await cluster.call(0, f"KEYSPACE CREATE {strategy[0]}: STRATEGY {strategy}", patience=3.9)
+        assert reply == "+OK", f"{strategy}: {reply}"
+
+
+Case = Callable[[Cluster], Awaitable[None]]
+CASES: list[Case] = [burst, large_values, multi_primary, narrow_replica, narrow_leader, frozen_node]
+
+
+async def run_case(binary: str, case: Case) -> None:
+    build_network()
+    with tempfile.TemporaryDirectory() as folder:
+        cluster = Cluster(binary, Path(folder))
+        try:
+            await case(cluster)
+        except (AssertionError, TimeoutError) as error:
+            print("".join(log.read_text() for log in sorted(Path(folder).glob("*.log"))), file=sys.stderr)
+            print(f"  FAILED: {error!r}")
+            sys.exit(1)
+        finally:
+            print(f"  failed attempts: {dict(cluster.errors)}")
+            for process in cluster.processes:
+                process.kill()
+                process.wait()
+
+
+def main() -> None:
+    cases = {case.__name__: case for case in CASES}
+    if len(sys.argv) < 2 or not set(sys.argv[2:]) <= set(cases):
+        sys.exit(f"{__doc__}\nCases: {' '.join(cases)}")
+    binary = os.path.abspath(sys.argv[1])
+    if os.environ.get("IN_NAMESPACE_OF") == str(os.getppid()):
+        return asyncio.run(run_case(binary, cases[sys.argv[2]]))
+    os.environ["IN_NAMESPACE_OF"] = str(os.getpid())
+    failures = 0
+    for name in sys.argv[2:] or cases:
+        print(name, flush=True)
+        failures += subprocess.call(["unshare", "--net", "--mount", sys.executable, __file__, binary, name]) != 0
+    sys.exit(failures)
+
+
+if __name__ == "__main__":
+    main()
