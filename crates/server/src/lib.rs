@@ -39,4 +39,5 @@ pub use datadir::identity::StartMode;
 pub use node::{Failure, Node, run};
 pub use peer::frame::HEADER_BYTES as PEER_HEADER_BYTES;
 pub use peer::handshake::dialer_name;
+pub use state::audit::audit_kinds;
 pub use state::saves::BackupWriter;

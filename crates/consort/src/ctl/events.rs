@@ -25,9 +25,6 @@ pub struct Filter {
     kind: Vec<String>,
 }
 
-const KINDS: &str =
-    "login leader alarm flushall flushdb swapdb shutdown acl config function keyspace node consort";
-
 fn parse_since(text: &str) -> Result<u64, String> {
     match consort_parse::duration(text) {
         Ok(period) => Ok(now_ms().saturating_sub(period.as_millis().try_into().unwrap_or(u64::MAX))),
@@ -37,10 +34,10 @@ fn parse_since(text: &str) -> Result<u64, String> {
 
 /// A misspelt kind must not look as if nothing had happened.
 fn parse_kind(text: &str) -> Result<String, String> {
-    let kind = text.to_ascii_lowercase();
-    match KINDS.split(' ').any(|known| kind.split('|').next() == Some(known)) {
+    let (kind, kinds) = (text.to_ascii_lowercase(), consort_server::audit_kinds());
+    match kinds.iter().any(|known| kind.split('|').next() == Some(*known)) {
         true => Ok(kind),
-        false => Err(format!("the kinds are {}", KINDS.replace(' ', ", "))),
+        false => Err(format!("the kinds are {}", kinds.join(", "))),
     }
 }
 

@@ -110,6 +110,8 @@ pub struct Command {
     pub(crate) is_refused_in_scripts: bool,
     /// Patterns and random repetitions can make a command slow, or read other keys, whatever its key holds.
     has_unbounded_cost: bool,
+    /// An exception to the rule of [`Command::is_audited`].
+    audited: Option<bool>,
 }
 
 impl Command {
@@ -199,6 +201,13 @@ impl Command {
         self.keys.first > 0 || self.numkeys > 0 || self.streams
     }
 
+    /// Whether the audit trail records the command. Unless its row says otherwise, that holds for every
+    /// administrative command, and for every write that names no keys.
+    pub fn is_audited(&self) -> bool {
+        let is_administrative = || self.has_flag("admin") || (self.has_flag("write") && !self.has_keys());
+        self.subcommands.is_empty() && self.audited.unwrap_or_else(is_administrative)
+    }
+
     pub fn has_flag(&self, flag: &str) -> bool {
         self.flag_names().any(|own| own == flag)
     }
@@ -253,6 +262,7 @@ impl Command {
             subcommands: &[],
             handler,
             grows: false,
+            audited: None,
             is_fast: false,
             is_refused_in_scripts: false,
             has_unbounded_cost: contains(name.as_bytes(), b"scan")
@@ -320,6 +330,10 @@ impl Command {
 
     const fn needs_version_2(self) -> Command {
         Command { needs_version_2: true, ..self }
+    }
+
+    const fn audited(self, is_audited: bool) -> Command {
+        Command { audited: Some(is_audited), ..self }
     }
 
     const fn spread(self, spread: Spread) -> Command {

@@ -125,55 +125,34 @@ fn word(bytes: &[u8]) -> String {
     }
 }
 
-/// Whether the trail may record this command or subcommand.
-pub fn is_audited(command: &Command) -> bool {
-    matches!(
-        command.name,
-        "flushall"
-            | "flushdb"
-            | "swapdb"
-            | "shutdown"
-            | "acl|setuser"
-            | "acl|deluser"
-            | "acl|load"
-            | "config|set"
-            | "function|load"
-            | "function|delete"
-            | "function|flush"
-            | "function|restore"
-            | "keyspace|create"
-            | "keyspace|alter"
-            | "keyspace|drop"
-            | "keyspace|failover"
-            | "keyspace|import"
-            | "keyspace|lost"
-            | "node|activate"
-            | "node|drain"
-            | "node|remove"
-            | "node|setting"
-            | "node|split"
-            | "node|upgrade"
-            | "node|weight"
-            | "consort|fault"
-            | "consort|note"
-            | "consort|recover"
-            | "consort|transfer"
-    )
+/// The kinds of events, without subcommands.
+pub fn audit_kinds() -> Vec<&'static str> {
+    let is_audited = |row: &&Command| row.is_audited() || row.subcommands.iter().any(Command::is_audited);
+    let commands = Command::all().iter().filter(is_audited).map(|row| row.name);
+    ["login", "leader", "alarm"].into_iter().chain(commands).collect()
 }
 
 /// An audited command without its secrets; `None` if these arguments only ask for something.
 pub fn describe(command: &Command, arguments: &[Bytes], database: u16) -> Option<String> {
-    let has =
-        |word: &str| arguments.iter().skip(2).any(|argument| argument.eq_ignore_ascii_case(word.as_bytes()));
+    // A keyspace's prefix may look like an option.
+    let options = match command.name {
+        "keyspace|drop" if arguments.get(2) == arguments.get(3) => 4,
+        name if name.starts_with("keyspace|") => 3,
+        _ => 2,
+    };
+    let has = |word: &str| {
+        arguments.iter().skip(options).any(|argument| argument.eq_ignore_ascii_case(word.as_bytes()))
+    };
     let shown_words = match command.name {
         "keyspace|create" | "keyspace|alter" | "keyspace|drop" if has("dry-run") => return None,
         "keyspace|lost" if !has("replay") && !has("discard") => return None,
         "keyspace|import" if !has("from") && !has("stop") => return None,
+        "acl|log" if !has("reset") => return None,
         "node|setting" if arguments.len() < 4 => return None,
         "node|upgrade" if !has("finalize") => return None,
         "consort|fault" | "consort|recover" if arguments.len() < 3 => return None,
-        // The rest is code, orders, or a source with its password.
-        "function|load" | "function|restore" | "consort|recover" => 2,
+        // The rest is code, orders, a checkpoint, or a source with its password.
+        "function|load" | "function|restore" | "consort|recover" | "backup|start" => 2,
         "keyspace|import" => 3,
         _ => MAX_WORDS,
     };
@@ -208,7 +187,7 @@ mod tests {
     fn described(line: &str) -> Option<String> {
         let arguments: Vec<Bytes> = line.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
         let command = Command::lookup(&arguments[0]).unwrap().resolve(&arguments);
-        describe(command, &arguments, 3).filter(|_| is_audited(command))
+        describe(command, &arguments, 3).filter(|_| command.is_audited())
     }
 
     #[test]

@@ -30,7 +30,7 @@ impl Audited {
         context: &Context,
     ) -> Option<Box<Audited>> {
         let event = |(index, (command, arguments)): (usize, (&'static Command, &[Bytes]))| {
-            let command = Some(command.resolve(arguments)).filter(|command| audit::is_audited(command))?;
+            let command = Some(command.resolve(arguments)).filter(|command| command.is_audited())?;
             let text = audit::describe(command, arguments, database)?;
             Some((index, Event::of_client(command.name, text, &client.names().user, client.peer)))
         };

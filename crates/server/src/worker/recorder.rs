@@ -215,7 +215,7 @@ impl Recorder {
             let Some(command) = CommandId::named(&name) else { continue };
             if succeeded > 0 && command.is_audited() {
                 let name = command.command().name;
-                let text = format!("{} in a script", name.to_ascii_uppercase());
+                let text = format!("{} in a script", name.replace('|', " ").to_ascii_uppercase());
                 let event = Event::of_client(name, text, &self.client.names().user, self.client.peer);
                 context.audit.record(&context.cluster.state(), event);
             }

@@ -5,6 +5,7 @@
 #![allow(clippy::disallowed_methods, missing_docs)]
 
 mod acl;
+mod audit;
 mod auto;
 mod backup_stream;
 mod basics;

@@ -104,8 +104,9 @@ const CLIENT: &[Command] = &[
     client_row("client|id", 2, CLIENT_FLAGS, "5.0.0", "Returns the connection's id."),
     client_row("client|info", 2, CLIENT_FLAGS, "6.2.0", "Returns information about the connection."),
     client_row("client|kill", -3, ADMIN_FLAGS, "2.4.0", "Closes connections."),
-    client_row("client|list", -2, ADMIN_FLAGS, "2.4.0", "Lists open connections."),
-    client_row("client|no-evict", 3, ADMIN_FLAGS, "7.0.0", "Exempts the connection from eviction."),
+    client_row("client|list", -2, ADMIN_FLAGS, "2.4.0", "Lists open connections.").audited(false),
+    client_row("client|no-evict", 3, ADMIN_FLAGS, "7.0.0", "Exempts the connection from eviction.")
+        .audited(false),
     client_row(
         "client|no-touch",
         3,

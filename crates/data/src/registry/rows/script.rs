@@ -79,9 +79,10 @@ const fn row(
 const SCRIPT: &[Command] = &[
     row("script|exists", -3, "noscript", "2.6.0", "Returns whether each script is cached.")
         .arguments(&[SHA1.multiple()]),
-    row("script|flush", -2, "noscript", "2.6.0", "Empties the script cache."),
+    row("script|flush", -2, "noscript", "2.6.0", "Empties the script cache.").audited(true),
     row("script|help", 2, "loading stale", "5.0.0", "Lists the subcommands."),
-    row("script|kill", 2, "noscript allow_busy", "2.6.0", "Kills a long-running script, on any node."),
+    row("script|kill", 2, "noscript allow_busy", "2.6.0", "Kills a long-running script, on any node.")
+        .audited(true),
     row("script|load", 3, "noscript stale", "2.6.0", "Caches a script and returns its SHA1.")
         .arguments(&[SCRIPT_TEXT]),
 ];
@@ -104,7 +105,8 @@ const LIBRARIES: &[Command] = &[
     row("function|dump", 2, "noscript", "7.0.0", "Returns all libraries serialized for FUNCTION RESTORE."),
     row("function|flush", -2, "write noscript", "7.0.0", "Deletes all libraries.").arguments(&[FLUSH_TYPE]),
     row("function|help", 2, "loading stale", "7.0.0", "Lists the subcommands."),
-    row("function|kill", 2, "noscript allow_busy", "7.0.0", "Kills a long-running function, on any node."),
+    row("function|kill", 2, "noscript allow_busy", "7.0.0", "Kills a long-running function, on any node.")
+        .audited(true),
     row("function|list", -2, "noscript", "7.0.0", "Lists the libraries and their functions.")
         .arguments(LIST_ARGUMENTS),
     row("function|load", -3, "write denyoom noscript", "7.0.0", "Creates a library.").arguments(&[

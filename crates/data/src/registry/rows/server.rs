@@ -115,7 +115,7 @@ pub(crate) const ROWS: &[Command] = &[
         "O(N) in the keys",
         "Same as PSYNC; used by redis-cli --rdb.",
     ),
-    Command::server("replconf", -1).flags("admin noscript loading stale allow_busy", "").docs(
+    Command::server("replconf", -1).flags("admin noscript loading stale allow_busy", "").audited(false).docs(
         "3.0.0",
         "O(1)",
         "Configures a replica's connection before PSYNC.",
@@ -153,15 +153,18 @@ pub(crate) const ROWS: &[Command] = &[
         .subcommands(BACKUP),
 ];
 
+/// The audit trail has the start of a backup or restore, and not its many steps.
 const BACKUP: &[Command] = &[
     Command::write("backup|load", -5, load::load)
         .flags("admin noscript write denyoom", "keyspace")
         .spread(Spread::Batch)
+        .audited(false)
         .group("server")
         .docs("0.1.0", "O(N) with N bytes", "Writes a batch of keys from a backup."),
     row("backup|help", 2, ALWAYS_ALLOWED, "", "0.1.0", "Lists the subcommands."),
-    row("backup|next", 2, "admin noscript no_multi", "", "0.1.0", "Returns the next records of a backup."),
-    row("backup|report", -3, "admin noscript no_multi", "", "0.1.0", "Records the outcome of a backup."),
+    query("backup|next", 2, "admin noscript no_multi", "", "0.1.0", "Returns the next records of a backup."),
+    row("backup|report", -3, "admin noscript no_multi", "", "0.1.0", "Records the outcome of a backup.")
+        .audited(false),
     row("backup|start", -2, "admin noscript no_multi", "", "0.1.0", "Begins a backup stream."),
 ];
 
@@ -195,14 +198,14 @@ const ACL: &[Command] = &[
         "Lists the command categories, or the commands in one category.",
     ),
     row("acl|deluser", -3, ADMIN, "", "6.0.0", "Deletes users."),
-    row("acl|dryrun", -4, ADMIN, "", "7.0.0", "Checks whether a user may run a command."),
+    query("acl|dryrun", -4, ADMIN, "", "7.0.0", "Checks whether a user may run a command."),
     row("acl|genpass", -2, "noscript loading stale", "", "6.0.0", "Generates a password."),
-    row("acl|getuser", 3, ADMIN, "", "6.0.0", "Returns the rules of a user."),
+    query("acl|getuser", 3, ADMIN, "", "6.0.0", "Returns the rules of a user."),
     row("acl|help", 2, ALWAYS_ALLOWED, "", "6.0.0", "Lists the subcommands."),
-    row("acl|list", 2, ADMIN, "", "6.0.0", "Lists the users and their rules."),
+    query("acl|list", 2, ADMIN, "", "6.0.0", "Lists the users and their rules."),
     row("acl|log", -2, ADMIN, "", "6.0.0", "Lists recent access denials."),
     row("acl|setuser", -3, ADMIN, "", "6.0.0", "Creates or modifies a user."),
-    row("acl|users", 2, ADMIN, "", "6.0.0", "Lists the user names."),
+    query("acl|users", 2, ADMIN, "", "6.0.0", "Lists the user names."),
     row("acl|whoami", 2, "noscript loading stale", "", "6.0.0", "Returns the name of the connection's user."),
 ];
 
@@ -231,7 +234,7 @@ const COMMAND: &[Command] = &[
 ];
 
 const CONFIG: &[Command] = &[
-    row("config|get", -3, ADMIN, "", "2.0.0", "Reads settings."),
+    query("config|get", -3, ADMIN, "", "2.0.0", "Reads settings."),
     row("config|help", 2, ALWAYS_ALLOWED, "", "5.0.0", "Lists the subcommands."),
     row("config|resetstat", 2, ADMIN, "", "2.0.0", "Resets the INFO counters."),
     row("config|set", -4, ADMIN, "", "2.0.0", "Changes settings."),
@@ -262,44 +265,44 @@ const CLUSTER: &[Command] = &[
         "Returns the node's shard id, which is the id of its primary.",
     ),
     row("cluster|nodes", 2, "stale", "", "3.0.0", "Describes the nodes, one per line."),
-    row("cluster|replicas", 3, "admin stale", "", "5.0.0", "Lists the replicas of a node."),
+    query("cluster|replicas", 3, "admin stale", "", "5.0.0", "Lists the replicas of a node."),
     row("cluster|shards", 2, "stale", "", "7.0.0", "Returns slots and nodes, grouped by shard."),
-    row("cluster|slaves", 3, "admin stale", "", "3.0.0", "The old name of REPLICAS."),
+    query("cluster|slaves", 3, "admin stale", "", "3.0.0", "The old name of REPLICAS."),
     row("cluster|slots", 2, "stale", "", "3.0.0", "Returns the nodes for each slot range."),
 ];
 
 const LATENCY: &[Command] = &[
-    row("latency|doctor", 2, ADMIN, "", "2.8.13", "Summarizes the latency events."),
-    row("latency|graph", 3, ADMIN, "", "2.8.13", "Draws the samples of a latency event."),
+    query("latency|doctor", 2, ADMIN, "", "2.8.13", "Summarizes the latency events."),
+    query("latency|graph", 3, ADMIN, "", "2.8.13", "Draws the samples of a latency event."),
     row("latency|help", 2, ALWAYS_ALLOWED, "", "2.8.13", "Lists the subcommands."),
-    row("latency|histogram", -2, ADMIN, "", "7.0.0", "Returns the distribution of commands' latencies."),
-    row("latency|history", 3, ADMIN, "", "2.8.13", "Returns the samples of a latency event."),
-    row("latency|latest", 2, ADMIN, "", "2.8.13", "Returns the latest sample of each latency event."),
+    query("latency|histogram", -2, ADMIN, "", "7.0.0", "Returns the distribution of commands' latencies."),
+    query("latency|history", 3, ADMIN, "", "2.8.13", "Returns the samples of a latency event."),
+    query("latency|latest", 2, ADMIN, "", "2.8.13", "Returns the latest sample of each latency event."),
     row("latency|reset", -2, ADMIN, "", "2.8.13", "Forgets latency events."),
 ];
 
 const MODULE: &[Command] = &[
     row("module|help", 2, ALWAYS_ALLOWED, "", "5.0.0", "Lists the subcommands."),
-    row("module|list", 2, "admin noscript", "", "4.0.0", "Returns an empty list: there are no modules."),
+    query("module|list", 2, "admin noscript", "", "4.0.0", "Returns an empty list: there are no modules."),
 ];
 
 const SLOWLOG: &[Command] = &[
-    row("slowlog|get", -2, "admin loading stale", "", "2.2.12", "Returns the latest slow commands."),
+    query("slowlog|get", -2, "admin loading stale", "", "2.2.12", "Returns the latest slow commands."),
     row("slowlog|help", 2, ALWAYS_ALLOWED, "", "6.2.0", "Lists the subcommands."),
-    row("slowlog|len", 2, "admin loading stale", "", "2.2.12", "Returns the length of the slow log."),
+    query("slowlog|len", 2, "admin loading stale", "", "2.2.12", "Returns the length of the slow log."),
     row("slowlog|reset", 2, "admin loading stale", "", "2.2.12", "Empties the slow log."),
 ];
 
 const COMMANDLOG: &[Command] = &[
-    row("commandlog|get", 4, "admin loading stale", "", "8.1.0", "Returns the latest entries of a log."),
+    query("commandlog|get", 4, "admin loading stale", "", "8.1.0", "Returns the latest entries of a log."),
     row("commandlog|help", 2, ALWAYS_ALLOWED, "", "8.1.0", "Lists the subcommands."),
-    row("commandlog|len", 3, "admin loading stale", "", "8.1.0", "Returns the length of a log."),
+    query("commandlog|len", 3, "admin loading stale", "", "8.1.0", "Returns the length of a log."),
     row("commandlog|reset", 3, "admin loading stale", "", "8.1.0", "Empties a log."),
 ];
 
 const CONSORT: &[Command] = &[
-    row("consort|catalogue", 2, ADMIN, "", "0.1.0", "Returns this node's copy of the catalogue."),
-    row("consort|events", 2, ADMIN, "", "0.3.0", "Returns this node's audit trail."),
+    query("consort|catalogue", 2, ADMIN, "", "0.1.0", "Returns this node's copy of the catalogue."),
+    query("consort|events", 2, ADMIN, "", "0.3.0", "Returns this node's audit trail."),
     row(
         "consort|fault",
         -2,
@@ -311,7 +314,7 @@ const CONSORT: &[Command] = &[
     row("consort|help", 2, ALWAYS_ALLOWED, "", "0.1.0", "Lists the subcommands."),
     row("consort|note", 3, ADMIN, "", "0.3.0", "Adds a note to this node's audit trail."),
     row("consort|recover", -2, ADMIN, "", "0.1.0", "Takes a step of a forced recovery."),
-    row("consort|status", 2, ADMIN, "", "0.1.0", "Returns nodes, partitions and counters."),
+    query("consort|status", 2, ADMIN, "", "0.1.0", "Returns nodes, partitions and counters."),
     row("consort|transfer", 4, ADMIN, "", "0.1.0", "Transfers a partition's leadership to a node."),
 ];
 
@@ -319,7 +322,7 @@ const KEYSPACE: &[Command] = &[
     row("keyspace|alter", -4, ADMIN, "", "0.1.0", "Changes the options of a keyspace."),
     row("keyspace|create", -5, ADMIN, "", "0.1.0", "Creates a keyspace for all keys with a prefix."),
     row("keyspace|drop", -4, ADMIN, "", "0.1.0", "Drops a keyspace and the keys in it."),
-    row("keyspace|explain", -3, ADMIN, "", "0.1.0", "Explains the effect of a fault on a keyspace."),
+    query("keyspace|explain", -3, ADMIN, "", "0.1.0", "Explains the effect of a fault on a keyspace."),
     row("keyspace|failover", -3, ADMIN, "", "0.1.0", "Switches a keyspace over to other primaries."),
     row("keyspace|help", 2, ALWAYS_ALLOWED, "", "0.1.0", "Lists the subcommands."),
     row(
@@ -331,21 +334,21 @@ const KEYSPACE: &[Command] = &[
         "Imports the keys with a prefix by replicating from a Redis server.",
     ),
     row("keyspace|feed", -5, ADMIN, "", "0.3.0", "Starts or stops a change feed."),
-    row("keyspace|feeds", 2, ADMIN, "", "0.3.0", "Lists the change feeds."),
-    row("keyspace|info", 3, ADMIN, "", "0.1.0", "Returns the policy of a keyspace."),
-    row("keyspace|list", 2, ADMIN, "", "0.1.0", "Lists the keyspaces."),
+    query("keyspace|feeds", 2, ADMIN, "", "0.3.0", "Lists the change feeds."),
+    query("keyspace|info", 3, ADMIN, "", "0.1.0", "Returns the policy of a keyspace."),
+    query("keyspace|list", 2, ADMIN, "", "0.1.0", "Lists the keyspaces."),
     row("keyspace|lost", -3, ADMIN, "", "0.1.0", "Lists, replays or discards writes lost in failovers."),
-    row("keyspace|of", 3, ADMIN, "", "0.1.0", "Returns the keyspace of a key."),
-    row("keyspace|prefixes", -2, ADMIN, "", "0.1.0", "Returns the heaviest key prefixes, from sampling."),
+    query("keyspace|of", 3, ADMIN, "", "0.1.0", "Returns the keyspace of a key."),
+    query("keyspace|prefixes", -2, ADMIN, "", "0.1.0", "Returns the heaviest key prefixes, from sampling."),
 ];
 
 const NODE: &[Command] = &[
     row("node|activate", 3, ADMIN, "", "0.1.0", "Returns a node to service."),
-    row("node|can-stop", 3, ADMIN, "", "0.3.0", "Says what stopping a node now would cost."),
+    query("node|can-stop", 3, ADMIN, "", "0.3.0", "Says what stopping a node now would cost."),
     row("node|drain", 3, ADMIN, "", "0.1.0", "Moves all of a node's partitions to other nodes."),
     row("node|help", 2, ALWAYS_ALLOWED, "", "0.1.0", "Lists the subcommands."),
-    row("node|list", 2, ADMIN, "", "0.1.0", "Lists the cluster members."),
-    row("node|moves", 2, ADMIN, "", "0.1.0", "Lists the partition moves in progress."),
+    query("node|list", 2, ADMIN, "", "0.1.0", "Lists the cluster members."),
+    query("node|moves", 2, ADMIN, "", "0.1.0", "Lists the partition moves in progress."),
     row("node|remove", -3, ADMIN, "", "0.1.0", "Removes a node from the cluster."),
     row("node|setting", -2, ADMIN, "", "0.1.0", "Reads or changes cluster-wide settings."),
     row("node|split", -3, ADMIN, "", "0.1.0", "Splits a partition in two."),
@@ -362,4 +365,16 @@ const fn row(
     summary: &'static str,
 ) -> Command {
     Command::server(name, arity).flags(flags, categories).group("server").docs(since, "O(1)", summary)
+}
+
+/// An administrative subcommand that changes nothing.
+const fn query(
+    name: &'static str,
+    arity: i32,
+    flags: &'static str,
+    categories: &'static str,
+    since: &'static str,
+    summary: &'static str,
+) -> Command {
+    row(name, arity, flags, categories, since, summary).audited(false)
 }

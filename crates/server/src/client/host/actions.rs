@@ -10,7 +10,7 @@ use consort_replication::contract::Input;
 use consort_replication::model::refusal::Refusal;
 use consort_replication::model::request::{Call, Reply};
 use consort_resp::Value;
-use consort_session::dispatch::COMMAND_OVERHEAD_BYTES;
+use consort_session::dispatch::{COMMAND_OVERHEAD_BYTES, Diagnostics};
 use consort_session::replies::Finisher;
 
 use super::{Dispatch, Step, admission, scripts};
@@ -91,6 +91,8 @@ pub(super) fn run_local(dispatch: &mut Dispatch, command: &'static Command, argu
             reply_with(dispatch, crate::ops::import::record_stop(dispatch.host.worker.clone(), import))
         }
         Action::Export(follower) => {
+            // The export sends its own reply, and the audit trail must not wait for its end.
+            dispatch.host.on_answer(&Value::OK, true);
             dispatch.host.follower = Some(follower);
             dispatch.close();
         }

@@ -6,8 +6,6 @@ use bytes::Bytes;
 use consort_core::histogram::Histogram;
 use consort_data::Command;
 
-use crate::state::audit::is_audited;
-
 /// A command or subcommand, as a position in the command table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CommandId {
@@ -37,10 +35,10 @@ impl CommandId {
     #[inline]
     pub fn is_audited(self) -> bool {
         static MAY_BE_AUDITED: std::sync::LazyLock<Vec<bool>> = std::sync::LazyLock::new(|| {
-            let may_be = |row: &Command| is_audited(row) || row.subcommands.iter().any(is_audited);
+            let may_be = |row: &Command| row.is_audited() || row.subcommands.iter().any(Command::is_audited);
             Command::all().iter().map(may_be).collect()
         });
-        MAY_BE_AUDITED[usize::from(self.row)] && is_audited(self.command())
+        MAY_BE_AUDITED[usize::from(self.row)] && self.command().is_audited()
     }
 
     /// For storage in an atomic.
