@@ -26,4 +26,5 @@ pub mod runs;
 pub mod shard_layout;
 pub mod split;
 pub mod tap;
+pub mod token;
 pub mod version;

@@ -10,6 +10,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
+use crate::model::refusal::Refusal;
+use crate::model::token;
+
 /// The maximum token length.
 pub const TOKEN_BYTES: usize = 64;
 
@@ -35,7 +38,11 @@ pub(crate) struct Tokens {
 
 impl Tokens {
     pub fn reply(&self, token: &[u8]) -> Option<&Bytes> {
-        self.replies.get(token)
+        token::find(&self.replies, token).map(|(_, reply)| reply)
+    }
+
+    pub fn check_caller(&self, token: &[u8]) -> Result<(), Refusal> {
+        token::check_caller(&self.replies, token)
     }
 
     /// Removes the token of a write that was rolled back.

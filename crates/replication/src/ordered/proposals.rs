@@ -13,6 +13,7 @@ use crate::contract::outbox::{Outbox, Requester};
 use crate::model::payload::Payload;
 use crate::model::refusal::Refusal;
 use crate::model::request::Reply;
+use crate::model::token;
 
 #[derive(Debug)]
 pub(super) struct Proposal {
@@ -79,8 +80,12 @@ impl Proposals {
         self.tokens.remove(token);
     }
 
+    pub fn check_caller(&self, token: &[u8]) -> Result<(), Refusal> {
+        token::check_caller(&self.tokens, token)
+    }
+
     pub fn with_token(&self, token: &Bytes) -> Option<&Proposal> {
-        let index = *self.tokens.get(token)?;
+        let index = *token::find(&self.tokens, token)?.1;
         Some(&self.queue[self.queue.partition_point(|proposal| proposal.index < index)])
     }
 

@@ -26,6 +26,7 @@ use crate::model::payload::{LoggedReply, Payload, process_id};
 use crate::model::placement::Placement;
 use crate::model::refusal::{Refusal, Uncertainty};
 use crate::model::request::{Call, Reply};
+use crate::model::token::reply_for_retries;
 use crate::model::version::Version;
 
 const DISK_FULL: Refusal =
@@ -70,6 +71,11 @@ impl Replica {
             outbox.answers.push((work.requester, Reply::Refused(refusal)));
             return None;
         }
+        if let Err(refusal) = self.state.tokens().check_caller(token).and(self.proposals.check_caller(token))
+        {
+            outbox.answers.push((work.requester, Reply::Refused(refusal)));
+            return None;
+        }
         if let Some(reply) = self.state.tokens().reply(token) {
             match known_reply(reply) {
                 // A new primary may have inherited the write with too few copies.
@@ -90,7 +96,7 @@ impl Replica {
         if let Some(proposal) = self.proposals.with_token(token) {
             self.reads.wait_applied(PendingRead::for_proposal(
                 work,
-                proposal.reply.value().clone(),
+                reply_for_retries(proposal.reply.value()),
                 proposal.index,
             ));
             return None;
@@ -315,7 +321,7 @@ impl Replica {
         now: Now,
         outbox: &mut Outbox,
     ) {
-        let token_and_reply = token.clone().map(|token| (token, encode_value(&reply)));
+        let token_and_reply = token.clone().map(|token| (token, encode_value(&reply_for_retries(&reply))));
         let author = work.options.author;
         let payload = Payload {
             time_ms,

@@ -42,3 +42,16 @@ fn administrative_commands_are_recorded_unless_they_only_ask() {
         });
     }
 }
+
+#[test]
+fn flush_in_a_script_with_a_token_is_recorded_once() {
+    for settings in ["partitions = 1", "partitions = 2"] {
+        let cluster = Cluster::start(1, settings);
+        for _ in 0..2 {
+            let reply =
+                cluster.client(0).call_until_success("IDEMPOTENT t EVAL return(redis.call('flushall')) 1 k");
+            assert_eq!(reply, Value::OK);
+            assert_eq!(commands(&cluster), ["FLUSHALL in a script"]);
+        }
+    }
+}

@@ -99,3 +99,46 @@ fn own_commands_need_access_to_the_keys_that_they_reach() {
         assert!(is_error(&escaped.call(&format!("KEYSPACE LOST {prefix}")), "NOPERM"), "{prefix}");
     }
 }
+
+/// Increments two keys, and returns the first with a value that the command does not name.
+fn script_with_token(token: &str) -> String {
+    let script = "redis.call('incr',KEYS[2])return{redis.call('incr',KEYS[1]),redis.call('get','pay:1')}";
+    format!("IDEMPOTENT {token} EVAL {script} 2 app:{{a}} app:{{b}}")
+}
+
+#[test]
+fn stored_reply_of_a_script_needs_the_permissions_that_it_ran_with() {
+    for settings in ["partitions = 1", "partitions = 2"] {
+        let cluster = Cluster::start(1, settings);
+        let (mut admin, line) = (cluster.client(0), &script_with_token("t"));
+        admin.call_until_ok("SET pay:1 secret");
+        let [mut owner, mut twin] = ["owner", "twin"].map(|name| user(&cluster, name, "+@all ~app:* ~pay:*"));
+        let mut other = user(&cluster, "other", "+@all ~app:*");
+        let first = Value::Array(vec![Value::Integer(1), bulk("secret")]);
+        assert_eq!(owner.pipeline(&[line.clone(), line.clone()]), [first.clone(), first.clone()]);
+        assert!(is_error(&other.call(line), "NOPERM"));
+        admin.call_until_ok("ACL SETUSER owner ~more:*");
+        for client in [&mut owner, &mut twin, &mut admin] {
+            assert_eq!(client.call(line), first);
+        }
+        // The first write is still pending when the second arrives.
+        let replies =
+            admin.pipeline(&[script_with_token("u"), "AUTH other pw".into(), script_with_token("u")]);
+        assert!(is_error(&replies[2], "NOPERM"), "{replies:?}");
+        for client in [&mut owner, &mut other] {
+            assert_eq!(client.call("IDEMPOTENT v INCR app:{a}"), Value::Integer(3));
+        }
+    }
+}
+
+#[test]
+fn script_with_a_token_runs_once_across_finalization() {
+    let cluster = Cluster::start_at_version(3, 2, "partitions = 2\nreplication_factor = 2");
+    let mut owner = user(&cluster, "owner", "+@all ~app:* ~pay:*");
+    let first = owner.call_until_success(&script_with_token("t"));
+    owner.call_until_ok("NODE UPGRADE FINALIZE");
+    let mut other = user(&cluster, "other", "+@all ~app:*");
+    assert_eq!(owner.call_until_success(&script_with_token("t")), first);
+    assert_eq!(elements(&owner.call_until_success(&script_with_token("u")))[0], Value::Integer(2));
+    assert!(is_error(&other.call(&script_with_token("u")), "NOPERM"));
+}

@@ -15,6 +15,7 @@ use consort_replication::model::cross_group::{
 };
 use consort_replication::model::refusal::{Refusal, Uncertainty};
 use consort_replication::model::request::{Call, Reply};
+use consort_replication::model::token::reply_for_retries;
 use consort_resp::{ErrorCode, Value};
 
 use super::{Job, join_all, outcome};
@@ -206,7 +207,8 @@ impl<'a, N: Node> Attempt<'a, N> {
         let prepare =
             |group: &PartitionId| self.send(*group, Verb::Prepare { share: share_of(*group), home });
         values_of(join_all(others.iter().map(prepare)).await)?;
-        let token = self.job.call.token().map(|token| (token.clone(), encode_value(reply)));
+        let token =
+            self.job.call.token().map(|token| (token.clone(), encode_value(&reply_for_retries(reply))));
         match self.send(home, Verb::Commit { share: share_of(home), others: others.clone(), token }).await {
             Reply::Done(_) => self.locked.clear(),
             refused @ Reply::Refused(_) => return Err(refused),

@@ -104,7 +104,7 @@ pub trait Host: Admission + Scripts + Diagnostics + Debug + Sized + 'static {
     }
 
     /// The token that the replicas store for a write with `IDEMPOTENT`.
-    fn idempotency_token(token: &Bytes, command: &Command, arguments: &[Bytes]) -> Bytes;
+    fn idempotency_token(&self, token: &Bytes, command: &Command, arguments: &[Bytes]) -> Bytes;
 
     /// Whether the connection's commands take effect in order across `raft` groups.
     fn orders_pipelines(&self, placement: &Placement) -> bool {

@@ -9,6 +9,7 @@ use consort_replication::Placement;
 use consort_replication::model::consistency::Consistency;
 use consort_replication::model::cross_group::Joined;
 use consort_replication::model::request::Call;
+use consort_replication::model::version::Version;
 use consort_resp::Value;
 
 use super::{Deferred, Dispatch, Host, command_bytes, subscribe};
@@ -29,8 +30,8 @@ impl<H: Host> Dispatch<H> {
         token: Option<Bytes>,
     ) {
         self.host.attach_key_rules(command, &mut arguments);
-        // A report would be stored with the token.
-        if token.is_none() {
+        // An earlier release would store the report with the token.
+        if token.is_none() || self.node.placement().version >= Version::V4 {
             self.host.request_report(command, &mut arguments, None);
         }
         self.seed = self.seed.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
@@ -168,13 +169,15 @@ impl<H: Host> Dispatch<H> {
         }
         let token = consort_data::database::stored(self.database(), &token);
         // Hash the call before it is expanded, because the function's library may change before a retry.
-        let fcall_token =
-            command.name.starts_with("fcall").then(|| H::idempotency_token(&token, command, &arguments));
+        let fcall_token = command
+            .name
+            .starts_with("fcall")
+            .then(|| self.host.idempotency_token(&token, command, &arguments));
         let command = match self.host.expand_script(command, &mut arguments) {
             Ok(command) => command,
             Err(error) => return self.fail(error),
         };
-        let token = fcall_token.unwrap_or_else(|| H::idempotency_token(&token, command, &arguments));
+        let token = fcall_token.unwrap_or_else(|| self.host.idempotency_token(&token, command, &arguments));
         match self.qualify(command, &mut arguments) {
             Ok(()) => self.route(command, arguments, Some(token)),
             Err(error) => self.fail(error),

@@ -126,7 +126,7 @@ impl Host for SimHost {
     }
 
     /// Simulated clients never use a token for two writes.
-    fn idempotency_token(token: &Bytes, _command: &Command, _arguments: &[Bytes]) -> Bytes {
+    fn idempotency_token(&self, token: &Bytes, _command: &Command, _arguments: &[Bytes]) -> Bytes {
         token.clone()
     }
 }

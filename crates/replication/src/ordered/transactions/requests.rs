@@ -156,7 +156,10 @@ impl Replica {
         now: Now,
         outbox: &mut Outbox,
     ) -> Result<Outcome, Refusal> {
-        if let Some(reply) = run.token.as_ref().and_then(|token| self.state.tokens().reply(token)) {
+        if let Some(token) = &run.token
+            && let Some(reply) = self.state.tokens().reply(token)
+        {
+            self.state.tokens().check_caller(token)?;
             return Ok(match known_reply(reply) {
                 Reply::Done(reply) => Outcome::Answer(RunReply::Repeated(reply).into_value()),
                 unknown => Outcome::Fail(unknown),

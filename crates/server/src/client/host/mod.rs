@@ -24,6 +24,8 @@ use consort_raft::group::Acknowledgement;
 use consort_replication::Placement;
 use consort_replication::model::consistency::Consistency;
 use consort_replication::model::replica_set::Quorum;
+use consort_replication::model::token;
+use consort_replication::model::version::Version;
 use consort_resp::Value;
 use consort_session::dispatch::{Host, Options};
 use consort_session::state::SessionState;
@@ -212,16 +214,17 @@ impl Host for ServerHost {
 
     /// Hashes the command with the token. A different write with the same token, perhaps from a client that
     /// must not see the first reply, is thus distinct.
-    fn idempotency_token(token: &Bytes, command: &Command, arguments: &[Bytes]) -> Bytes {
-        let mut hash = Sha256::new();
-        for part in [&token[..], command.name.as_bytes()]
-            .into_iter()
-            .chain(arguments[1..].iter().map(|part| &part[..]))
-        {
-            hash.update((part.len() as u64).to_le_bytes());
-            hash.update(part);
+    fn idempotency_token(&self, token: &Bytes, command: &Command, arguments: &[Bytes]) -> Bytes {
+        let rest = arguments[1..].iter().map(|part| &part[..]);
+        let write = digest([&token[..], command.name.as_bytes()].into_iter().chain(rest));
+        // Other commands name all that they use, and each retry is checked for that.
+        if command.group != "scripting" || self.worker.placement().version < Version::V4 {
+            return Bytes::copy_from_slice(&write);
         }
-        Bytes::copy_from_slice(&hash.finalize())
+        let user = &self.session.user;
+        let permissions =
+            (!user.is_unlimited()).then(|| digest(user.permissions().map(|set| digest(set.words()))));
+        token::with_caller(&write, &digest([self.session.client.names().user]), permissions.as_ref())
     }
 
     fn orders_pipelines(&self, placement: &Placement) -> bool {
@@ -281,4 +284,13 @@ impl Host for ServerHost {
     fn has_notifications(&self) -> bool {
         !self.context().notification_filter.filter().is_disabled()
     }
+}
+
+fn digest(parts: impl IntoIterator<Item = impl AsRef<[u8]>>) -> token::Digest {
+    let mut hash = Sha256::new();
+    for part in parts {
+        hash.update((part.as_ref().len() as u64).to_le_bytes());
+        hash.update(part);
+    }
+    hash.finalize().into()
 }
