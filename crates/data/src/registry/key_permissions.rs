@@ -38,7 +38,7 @@ pub fn key_permission(name: &str, arguments: &[Bytes]) -> Option<KeyPermission> 
         "keyspace|import" if arguments.len() == 3 => keyspace(READS),
         // These can delete, evict, hide or move keys, and their errors name some.
         "keyspace|create" | "keyspace|alter" | "keyspace|drop" | "keyspace|import" => keyspace(BOTH),
-        // A full feed then blocks writes. The server also checks the stream.
+        // A full feed then blocks writes. The server also checks the stream, and an existing feed.
         "keyspace|feed" if arguments.iter().skip(5).any(|word| word.eq_ignore_ascii_case(b"refuse")) => {
             keyspace(BOTH)
         }

@@ -14,21 +14,26 @@ use consort_replication::model::feed::{
 };
 use consort_replication::model::refusal::Refusal;
 use consort_replication::model::request::Call;
-use consort_resp::{Escaped, Value};
+use consort_resp::{ErrorCode, Escaped, Value};
 use tokio::task::JoinSet;
 
 use super::catalogue::{change_catalogue, wait_until_applied};
 use super::error::OpError;
 use crate::base::random;
+use crate::state::clients::Client;
 use crate::worker::Worker;
 
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum FeedOrder {
-    Start { prefix: Bytes, target: Bytes, options: GivenOptions },
-    Stop { prefix: Bytes, target: Bytes },
+pub struct FeedOrder {
+    pub prefix: Bytes,
+    pub target: Bytes,
+    /// `None` stops the feed.
+    pub options: Option<GivenOptions>,
+    /// Whether the user could start this feed with `ON-FULL refuse`.
+    pub may_refuse_writes: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -63,24 +68,42 @@ impl GivenOptions {
 }
 
 impl FeedOrder {
-    pub async fn run(&self, worker: &Worker) -> Result<Value, OpError> {
-        match self {
-            FeedOrder::Start { prefix, target, options } => {
-                start(
-                    worker,
-                    &Feed::new(random::number(), prefix.clone(), target.clone(), FeedOptions::default()),
-                    *options,
-                )
-                .await?
+    pub async fn run(&self, worker: &Worker, client: &Client) -> Result<Value, OpError> {
+        // The catalogue that is changed decides, because this node's copy may be behind.
+        let permit = |existing: &Feed| {
+            if self.may_refuse_writes || !existing.options.refuses {
+                return Ok(());
             }
-            FeedOrder::Stop { prefix, target } => stop(worker, prefix, target).await?,
+            worker.node.context.log_denial(
+                client,
+                "key",
+                "toplevel",
+                self.prefix.clone(),
+                client.names().user,
+            );
+            Err(Refusal::new(ErrorCode::NoPerm, "No permissions to access a key"))
+        };
+        let feed =
+            Feed::new(random::number(), self.prefix.clone(), self.target.clone(), FeedOptions::default());
+        match self.options {
+            Some(options) => start(worker, &feed, options, permit).await?,
+            None => stop(worker, &feed, permit).await?,
         }
         Ok(Value::OK)
     }
 }
 
+fn existing<'c>(feed: &Feed, catalogue: &'c Catalogue) -> Option<&'c Feed> {
+    catalogue.feeds.iter().find(|other| (&other.prefix, &other.target) == (&feed.prefix, &feed.target))
+}
+
 /// Returns once every group records its changes. It waits for `INITIAL` only until the request's deadline.
-async fn start(worker: &Worker, feed: &Feed, given: GivenOptions) -> Result<(), OpError> {
+async fn start(
+    worker: &Worker,
+    feed: &Feed,
+    given: GivenOptions,
+    permit: impl Fn(&Feed) -> Result<(), Refusal>,
+) -> Result<(), OpError> {
     let (command, deadline) = (Command::lookup(b"type").expect("TYPE is a command"), worker.deadline());
     let call = Call::Command { command, arguments: vec!["TYPE".into(), feed.target.clone()], token: None };
     let group = worker.placement().feed_target(feed);
@@ -96,6 +119,8 @@ async fn start(worker: &Worker, feed: &Feed, given: GivenOptions) -> Result<(), 
     let change = |catalogue: &Catalogue| {
         let options =
             given.resolve(&feed.target, catalogue, worker.node.context.settings.maxmemory_bytes.get())?;
+        let changed = existing(feed, catalogue).filter(|existing| existing.options != options);
+        changed.map_or(Ok(()), &permit)?;
         Ok(Change::Feed(FeedChange::Start(Feed { options, ..feed.clone() })))
     };
     let epoch = change_catalogue(worker, &change).await?.epoch;
@@ -116,13 +141,19 @@ async fn start(worker: &Worker, feed: &Feed, given: GivenOptions) -> Result<(), 
     }
 }
 
-async fn stop(worker: &Worker, prefix: &Bytes, target: &Bytes) -> Result<(), OpError> {
+async fn stop(
+    worker: &Worker,
+    feed: &Feed,
+    permit: impl Fn(&Feed) -> Result<(), Refusal>,
+) -> Result<(), OpError> {
+    let Feed { prefix, target, .. } = feed;
     let change = |catalogue: &Catalogue| {
         let missing = || {
             Refusal::generic(format!("there is no feed from '{}' to {}", Escaped(prefix), describe(target)))
         };
-        let feed = catalogue.feeds.iter().find(|feed| (&feed.prefix, &feed.target) == (prefix, target));
-        Ok(Change::Feed(FeedChange::Stop { id: feed.ok_or_else(missing)?.id }))
+        let feed = existing(feed, catalogue).ok_or_else(missing)?;
+        permit(feed)?;
+        Ok(Change::Feed(FeedChange::Stop { id: feed.id }))
     };
     wait_until_applied(worker, change_catalogue(worker, &change).await?.epoch).await;
     Ok(())

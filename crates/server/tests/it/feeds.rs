@@ -222,3 +222,20 @@ fn feed_follows_a_keyspace_through_strategies_and_kills() {
     client.call_until_success("PEXPIRE k:a 1");
     await_entry(client, "key k:a event expired");
 }
+
+#[test]
+fn only_a_writer_of_the_prefix_changes_a_feed_that_refuses_writes() {
+    let cluster = Cluster::start(1, "partitions = 1");
+    let (owner, reader) = (&mut cluster.client(0), &mut cluster.client(0));
+    ok(owner, "ACL SETUSER reader on nopass +@all %R~pay:* ~out");
+    ok(reader, "AUTH reader any");
+    ok(owner, "KEYSPACE FEED pay: TO out ON-FULL refuse MAXBYTES 1mb");
+    let changes = ["MAXBYTES 1kb", "ON-FULL trim", "INITIAL", "STOP"]
+        .map(|change| format!("KEYSPACE FEED pay: TO out {change}"));
+    changes.iter().for_each(|change| refused(reader, change, "NOPERM"));
+    assert_eq!(field(&elements(&owner.call("ACL LOG"))[0], "object"), &bulk("pay:"));
+    ok(reader, "KEYSPACE FEED pay: TO out MAXBYTES 1mb");
+    ok(owner, "KEYSPACE FEED pay: TO out ON-FULL trim");
+    ok(reader, "KEYSPACE FEED pay: TO out MAXBYTES 1kb");
+    ok(reader, "KEYSPACE FEED pay: TO out STOP");
+}

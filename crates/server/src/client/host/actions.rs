@@ -227,7 +227,10 @@ pub(super) fn begin_action(dispatch: &mut Dispatch, action: Action) {
         Action::Force { prefix, node } => reply_with(dispatch, async move {
             change_reply(crate::ops::force_failover::run(&worker, &prefix, node).await.map(|()| Value::OK))
         }),
-        Action::Feed(order) => reply_with(dispatch, async move { change_reply(order.run(&worker).await) }),
+        Action::Feed(order) => {
+            let client = dispatch.host.session.client.clone();
+            reply_with(dispatch, async move { change_reply(order.run(&worker, &client).await) });
+        }
         Action::Feeds => reply_with(dispatch, async move {
             let feeds = crate::ops::feed::statuses(&worker).await;
             let described =

@@ -1,8 +1,8 @@
 //! `KEYSPACE FEED` and `KEYSPACE FEEDS`.
 
 use bytes::Bytes;
-use consort_data::database;
 use consort_data::feed::Values;
+use consort_data::{Command, database};
 use consort_replication::model::feed::{Feed, FeedStatus};
 use consort_resp::Value;
 
@@ -19,11 +19,14 @@ pub(super) fn feed(call: &mut Call<'_>) -> Action {
     }
     let (prefix, target) =
         (call.arguments[2].clone(), database::stored(call.session.database(), &call.arguments[4]));
+    let refusing = [&call.arguments[..5], &["ON-FULL".into(), "refuse".into()]].concat();
+    let command = Command::lookup(b"keyspace").expect("KEYSPACE is a command");
+    let may_refuse_writes = call.session.user.permits(command, &refusing).is_ok();
     if call.arguments.len() == 6 && call.is(5, "stop") {
-        return Action::Feed(FeedOrder::Stop { prefix, target });
+        return Action::Feed(FeedOrder { prefix, target, options: None, may_refuse_writes });
     }
     match check_new_prefix(&prefix, &call.arguments[5..]).and_then(|rest| options(&rest)) {
-        Ok(options) => Action::Feed(FeedOrder::Start { prefix, target, options }),
+        Ok(options) => Action::Feed(FeedOrder { prefix, target, options: Some(options), may_refuse_writes }),
         Err(error) => error.into(),
     }
 }
