@@ -10,6 +10,7 @@ use crate::collection::{Criterion, Element, End, Kind, Selector, position};
 use crate::context::Context;
 use crate::database::shared_name_of;
 use crate::errors;
+use crate::mutation::encode_hex;
 use crate::number::parse_integer;
 
 type Result<T = Value> = std::result::Result<T, Value>;
@@ -187,6 +188,32 @@ pub(crate) fn lrange(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     let elements = || found.elements_from(start).take(end - start + 1);
     context.reserve_from(&found, || elements().map(|element| element.value.len()))?;
     Ok(Value::Array(elements().map(|element| Value::Bulk(copy(element.value))).collect()))
+}
+
+/// `LSCAN key cursor [COUNT count]`. The cursor is a position, so writes between two pages shift nothing.
+pub(crate) fn lscan(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
+    const DEFAULT_COUNT: usize = 10;
+    let from = match &arguments[2][..] {
+        b"0" => Bytes::new(),
+        cursor => {
+            decode_hex(cursor).filter(|from| position::is_position(from)).ok_or(errors::INVALID_CURSOR)?
+        }
+    };
+    let count = match &arguments[3..] {
+        [] => DEFAULT_COUNT,
+        [word, count] if is_word(word, "COUNT") => {
+            usize::try_from(integer(count)?).ok().filter(|count| *count > 0).ok_or(errors::SYNTAX)?
+        }
+        _ => return Err(errors::SYNTAX),
+    };
+    let found = context.collection(&arguments[1], Kind::List)?;
+    let elements = || found.iter().flat_map(|found| found.elements_at(&from));
+    context.reserve(elements().take(count).flat_map(|one| [2 * one.name.len(), one.value.len()]))?;
+    let mut rest = elements();
+    let page = rest.by_ref().take(count).flat_map(|one| [encode_hex(one.name), copy(one.value)]);
+    let page = Value::Array(page.map(Value::Bulk).collect());
+    let next = rest.next().map_or(Bytes::from_static(b"0"), |one| encode_hex(one.name));
+    Ok(Value::Array(vec![Value::Bulk(next), page]))
 }
 
 pub(crate) fn lset(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {

@@ -28,7 +28,7 @@ pub fn key_permission(name: &str, arguments: &[Bytes]) -> Option<KeyPermission> 
         arguments.get(3..).and_then(<[Bytes]>::last).is_some_and(|last| last.eq_ignore_ascii_case(word))
     };
     Some(match name {
-        "siblings" | "resolve" | "rights" | "conflicts|restore" => NamedKeys,
+        "lscan" | "siblings" | "resolve" | "rights" | "conflicts|restore" => NamedKeys,
         "lput" | "ltake" | "xput" | "xtake" | "xlast" | "takeselected" => NamedKeys,
         "conflicts|log" => Prefix(conflicts_prefix(name, arguments).unwrap_or_default(), READS),
         // Naming a key does not narrow this, because a write to it may have other keys too.

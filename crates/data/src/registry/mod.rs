@@ -91,8 +91,8 @@ pub struct Command {
     pub streams: bool,
     /// The command may use databases other than the selected one.
     pub names_databases: bool,
-    /// The first release lacks the command, so it must not be forwarded before cluster version 2.
-    pub needs_version_2: bool,
+    /// Earlier releases lack the command, so it must not be forwarded before this cluster version.
+    pub min_version: u16,
     pub spread: Spread,
     /// The group in `COMMAND DOCS`.
     pub group: &'static str,
@@ -251,7 +251,7 @@ impl Command {
             numkeys_step: 1,
             stores: 0,
             streams: false,
-            needs_version_2: false,
+            min_version: 1,
             names_databases: false,
             spread: Spread::OneSlot,
             group: "",
@@ -328,8 +328,8 @@ impl Command {
         Command { names_databases: true, ..self }
     }
 
-    const fn needs_version_2(self) -> Command {
-        Command { needs_version_2: true, ..self }
+    const fn min_version(self, min_version: u16) -> Command {
+        Command { min_version, ..self }
     }
 
     const fn audited(self, is_audited: bool) -> Command {

@@ -1,5 +1,7 @@
 //! Change feeds as clients see them. The simulator checks their order under faults.
 
+use std::collections::BTreeMap;
+
 use consort_resp::Value;
 use consort_server::StartMode;
 
@@ -238,4 +240,44 @@ fn only_a_writer_of_the_prefix_changes_a_feed_that_refuses_writes() {
     ok(owner, "KEYSPACE FEED pay: TO out ON-FULL trim");
     ok(reader, "KEYSPACE FEED pay: TO out MAXBYTES 1kb");
     ok(reader, "KEYSPACE FEED pay: TO out STOP");
+}
+
+#[test]
+fn entries_after_an_omitted_list_apply_to_what_lscan_reads() {
+    let cluster = Cluster::start(1, "partitions = 1");
+    let client = &mut cluster.client(0);
+    ok(client, "KEYSPACE FEED k: TO out");
+    client.call_args(&[b"RPUSH", b"k:l", &vec![b'x'; 17 << 20], b"a", b"b", b"c", b"d", b"e", b"f", b"g"]);
+    let mut writes = [
+        "LPOP k:l",
+        "LINSERT k:l BEFORE b y",
+        "LREM k:l 1 a",
+        "LSET k:l 1 z",
+        "RPOP k:l",
+        "LPUSH k:l v",
+        "RPUSH k:l w",
+    ]
+    .into_iter();
+    let (mut copy, mut cursor) = (BTreeMap::new(), None);
+    while cursor.as_deref() != Some("0") {
+        client.call_until_success(writes.next().expect("there are fewer pages than writes"));
+        let page = client.call(&format!("LSCAN k:l {} COUNT 2", cursor.as_deref().unwrap_or("0")));
+        copy.extend(elements(&elements(&page)[1]).chunks(2).map(|pair| (text_of(&pair[0]), pair[1].clone())));
+        cursor = Some(text_of(&elements(&page)[0]));
+    }
+    writes.for_each(|write| drop(client.call_until_success(write)));
+    let all = entries(client);
+    assert_eq!(all[0], "seq 1 db 0 key k:l event rpush type list omitted 1 last 1");
+    for pair in Vec::from_iter(all.iter().flat_map(|entry| entry.split(' '))).chunks(2) {
+        match pair[0].split_at(1) {
+            ("+", position) => drop(copy.insert(position.to_owned(), bulk(pair[1]))),
+            ("-", position) => drop(copy.remove(position)),
+            _ => {}
+        }
+    }
+    assert_eq!(Value::Array(copy.into_values().collect()), client.call("LRANGE k:l 0 -1"));
+    assert_eq!(client.call("LSCAN none 0"), Value::Array(vec![bulk("0"), Value::Array(Vec::new())]));
+    for (arguments, reason) in [("k:l 12", "cursor"), ("k:l 0 COUNT 0", "syntax"), ("out 0", "WRONGTYPE")] {
+        refused(client, &format!("LSCAN {arguments}"), reason);
+    }
 }

@@ -73,6 +73,7 @@ fn own_commands_need_access_to_the_keys_that_they_reach() {
         ("RIGHTS pay:2", readers),
         ("RESOLVE pay:2 - v", "owner"),
         ("XLAST pay:2", readers),
+        ("LSCAN pay:2 0", readers),
         ("XPUT pay:2 x x", writers),
         ("XTAKE pay:2 x", writers),
         ("LPUT pay:2 x x", "owner"),
@@ -136,6 +137,7 @@ fn script_with_a_token_runs_once_across_finalization() {
     let cluster = Cluster::start_at_version(3, 2, "partitions = 2\nreplication_factor = 2");
     let mut owner = user(&cluster, "owner", "+@all ~app:* ~pay:*");
     let first = owner.call_until_success(&script_with_token("t"));
+    assert!(is_error(&owner.call("LSCAN app:list 0"), "ERR LSCAN needs cluster version 4"));
     owner.call_until_ok("NODE UPGRADE FINALIZE");
     let mut other = user(&cluster, "other", "+@all ~app:*");
     assert_eq!(owner.call_until_success(&script_with_token("t")), first);

@@ -36,8 +36,10 @@ impl<H: Host> Dispatch<H> {
             return Ok(());
         }
         self.host.check_serves_keys()?;
-        if command.needs_version_2 {
-            let allowed = self.node.placement().version.require(Version::V2, &command.name.to_uppercase());
+        if let needed = Version(command.min_version)
+            && needed > Version::OLDEST
+        {
+            let allowed = self.node.placement().version.require(needed, &command.name.to_uppercase());
             allowed.map_err(|reason| Value::error(format!("ERR {reason}")))?;
         }
         match self.host.state().resumed_at {

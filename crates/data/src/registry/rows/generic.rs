@@ -170,7 +170,7 @@ pub(crate) const ROWS: &[Command] = &[
     Command::write("restore-asking", -4, dump::restore)
         .flags("write denyoom asking", "keyspace dangerous")
         .key()
-        .needs_version_2()
+        .min_version(2)
         .docs(
             "3.0.0",
             "O(N*log(N)) with N elements",

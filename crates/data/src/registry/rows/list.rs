@@ -178,6 +178,16 @@ pub(crate) const ROWS: &[Command] = &[
             WHERE,
             COUNT_OPTION,
         ]),
+    Command::read("lscan", -3, list::lscan)
+        .flags("readonly", "list")
+        .key()
+        .min_version(4)
+        .docs(
+            "0.4.0",
+            "O(COUNT) for each call",
+            "Iterates over a list's values, with the positions that change feeds use.",
+        )
+        .arguments(&[KEY, A::new("cursor", ArgumentKind::String), COUNT_OPTION]),
     Command::write("lput", -4, list::lput)
         .flags("write denyoom", "list")
         .key()

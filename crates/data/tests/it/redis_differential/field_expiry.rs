@@ -116,6 +116,6 @@ fn expiring_hashes_dump_and_restore_both_ways() {
             assert_eq!([ours.run(&words(&query)), redis.request_line(&query)], [expected.clone(), expected]);
         }
     }
-    let rows = Command::all().iter().filter(|row| row.group == "hash" && row.needs_version_2);
+    let rows = Command::all().iter().filter(|row| row.group == "hash" && row.min_version == 2);
     assert_eq!(rows.filter(|row| compare_spec(&mut redis, row)).count(), 11);
 }
