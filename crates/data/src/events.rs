@@ -242,7 +242,8 @@ pub(crate) fn for_command(
     now_ms: u64,
 ) -> Vec<KeyspaceEvent> {
     let Some(mutation) = mutation.filter(|_| !filter.is_disabled()) else { return Vec::new() };
-    if command.name == "swapdb" {
+    // As in Redis, these report no keys, although their mutations may name some.
+    if matches!(command.name, "swapdb" | "flushall" | "flushdb") {
         return Vec::new();
     }
     let mut sink = EventSink { filter, events: Vec::new() };

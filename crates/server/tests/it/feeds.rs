@@ -281,3 +281,31 @@ fn entries_after_an_omitted_list_apply_to_what_lscan_reads() {
         refused(client, &format!("LSCAN {arguments}"), reason);
     }
 }
+
+#[test]
+fn flush_publishes_no_keyspace_events() {
+    let cluster = Cluster::start_at_version(3, 2, "partitions = 2\nreplication_factor = 2");
+    let (client, listener) = (&mut cluster.client(0), &mut cluster.client(0));
+    client.call_until_ok("CONFIG SET notify-keyspace-events EAn");
+    client.call_until_ok("KEYSPACE FEED k: TO out");
+    listener.call("PSUBSCRIBE __keyevent@*");
+    // Each group's events arrive in order, so those of a flush would come before these.
+    let mut write_to_both_groups = |client: &mut Client| {
+        for key in ["k:{a}", "k:{b}"] {
+            client.call_until_ok(&format!("SET {key} 1"));
+            for event in ["new", "set"] {
+                let expected = [bulk(&format!("__keyevent@0__:{event}")), bulk(key)];
+                assert_eq!(elements(&listener.read().unwrap())[2..], expected);
+            }
+        }
+    };
+    write_to_both_groups(client);
+    for lines in
+        ["FLUSHALL", "MULTI; FLUSHDB; EXEC", "NODE UPGRADE FINALIZE; FLUSHALL", "MULTI; FLUSHDB; EXEC"]
+    {
+        lines.split("; ").for_each(|line| drop(client.call_until_success(line)));
+        write_to_both_groups(client);
+    }
+    // Ten writes, and four flushes of two groups.
+    eventually("all entries", || (entries(client).len() == 18).then_some(()));
+}
