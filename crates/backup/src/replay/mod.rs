@@ -33,6 +33,7 @@ const CHANGE: u8 = 0x80;
 const RENAME: u8 = 0x81;
 const ARRIVAL: u8 = 0x82;
 /// These remove many keys, and sort before all keys. They hold a database, or the last slot that stays.
+/// After its database, a flush lists the keys that it spares.
 const FLUSH: u8 = 0x83;
 const FLUSH_DATABASE: u8 = 0x84;
 const SPLIT: u8 = 0x85;

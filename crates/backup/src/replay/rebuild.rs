@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use bytes::{Buf, Bytes};
 use consort_data::crdt::{CrdtKind, MergedTable};
 use consort_data::database::{is_internal, number_of};
-use consort_data::mutation::MAX_STRING_BYTES;
+use consort_data::mutation::{KeyList, MAX_STRING_BYTES};
 use consort_data::table::{Entry, Malformed, slot_of};
 use consort_data::{Digest, Mutation, Table};
 
@@ -84,8 +84,8 @@ pub struct Rebuild<'a> {
     copy: &'a GroupCopy,
     number: u64,
     sorted: &'a Sorted,
-    /// The ascending sequences of the flushes and splits, by their kind and content.
-    removals: BTreeMap<(u8, u16), Vec<u64>>,
+    /// The ascending sequences of the flushes and splits with the keys that they spare, by kind and content.
+    removals: BTreeMap<(u8, u16), Vec<(u64, Vec<u8>)>>,
     /// The counterpart of [`GroupCopy::expected`].
     found: Digest,
     /// The number applied so far.
@@ -102,8 +102,9 @@ impl<'a> Rebuild<'a> {
     ) -> Result<Self, Error> {
         let mut removals = BTreeMap::<_, Vec<_>>::new();
         while let Some(label) = cursor.peek().filter(|label| label.key == KeyId::before_keys_of(number)) {
-            let sequences = removals.entry((label.kind, cursor.take()?.get_u16_le())).or_default();
-            sequences.extend(copy.has_cut_after(label.sequence).then_some(label.sequence));
+            let mut piece = cursor.take()?;
+            let sequences = removals.entry((label.kind, piece.get_u16_le())).or_default();
+            sequences.extend(copy.has_cut_after(label.sequence).then(|| (label.sequence, piece.to_vec())));
         }
         Ok(Rebuild { copy, number, sorted, removals, found: 0, pieces: 0 })
     }
@@ -162,9 +163,12 @@ impl<'a> Rebuild<'a> {
         let Some((position, entry)) = table.entries_from(0).next() else { return };
         let flushes = [(FLUSH, 0), (FLUSH_DATABASE, number_of(entry.key))].map(|id| self.removals.get(&id));
         let splits = self.removals.range((SPLIT, 0)..(SPLIT, slot_of(position))).map(|(_, found)| found);
-        let next = |found: &Vec<u64>| found.get(found.partition_point(|other| *other < after)).copied();
-        let first = flushes.into_iter().flatten().chain(splits).filter_map(next).min();
-        if let Some(sequence) = first.filter(|sequence| *sequence < before) {
+        let next = |found: &Vec<(u64, Vec<u8>)>| {
+            let later = &found[found.partition_point(|(other, _)| *other < after)..];
+            let mut between = later.iter().take_while(|(sequence, _)| *sequence < before);
+            between.find(|(_, spared)| !KeyList(spared).contains(entry.key)).map(|(sequence, _)| *sequence)
+        };
+        if let Some(sequence) = flushes.into_iter().flatten().chain(splits).filter_map(next).min() {
             self.clear(value, sequence);
         }
     }

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use consort_core::PartitionId;
 use consort_data::crdt::{CrdtKind, MergedTable};
+use consort_data::database::ALL;
 use consort_data::load::Packed;
 use consort_data::mutation::MUTATION_VERSION;
 use consort_data::table::{Entry, Malformed};
@@ -81,6 +82,12 @@ impl<'a> Splitter<'a> {
             Operation::Flush => self.push(None, FLUSH, &[&0u16.to_le_bytes()]),
             Operation::FlushDatabase { database } => {
                 self.push(None, FLUSH_DATABASE, &[&database.to_le_bytes()])
+            }
+            Operation::FlushExcept { database: ALL, spared } => {
+                self.push(None, FLUSH, &[&0u16.to_le_bytes(), spared.0])
+            }
+            Operation::FlushExcept { database, spared } => {
+                self.push(None, FLUSH_DATABASE, &[&database.to_le_bytes(), spared.0])
             }
             Operation::Rename { key, from } if key != from => {
                 self.replay.has_renames = true;

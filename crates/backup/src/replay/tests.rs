@@ -4,6 +4,7 @@ use bytes::BytesMut;
 use consort_core::Random;
 use consort_data::crdt::{CrdtKind, CrdtMutation, Dot, HybridTime, MergedTable, VersionVector};
 use consort_data::database::stored_slice;
+use consort_data::mutation::KeyList;
 use consort_data::slot::key_slot;
 use consort_data::{
     Command, Cursor, Item, MutationBuilder, Operation, Stamp, Table, View, prepare, prepare_merged,
@@ -150,6 +151,11 @@ impl Cluster {
             (0, _) => self.apply(number, [Operation::Flush]),
             (choice @ 1..=2, _) => {
                 self.apply(number, [Operation::FlushDatabase { database: choice as u16 - 1 }])
+            }
+            (choice @ 98.., _) => {
+                let (database, spared) =
+                    (if choice == 98 { 0 } else { u16::MAX }, KeyList::encode([key, from]));
+                self.apply(number, [Operation::FlushExcept { database, spared: KeyList(&spared) }])
             }
             (3, _) => self.copy(number),
             (4, _) => self.copy_merged(),

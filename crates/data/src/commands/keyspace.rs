@@ -9,7 +9,7 @@ use crate::collection::Selector;
 use crate::context::Context;
 use crate::database::{self, Selection};
 use crate::errors;
-use crate::mutation::Operation;
+use crate::mutation::{KeyList, Operation};
 use crate::view::Found;
 
 pub(crate) fn del(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
@@ -205,7 +205,7 @@ pub(crate) fn dbsize(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<V
 pub(crate) fn flushall(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     check_flush_mode(arguments)?;
     if context.may_hold_keys() {
-        flush(context, &Operation::Flush);
+        flush(context, database::ALL);
     }
     Ok(Value::OK)
 }
@@ -219,13 +219,26 @@ pub(crate) fn flushdb(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<
     }
     check_flush_mode(arguments)?;
     if in_use.contains(&selected) {
-        flush(context, &Operation::FlushDatabase { database: selected });
+        flush(context, selected);
     }
     Ok(Value::OK)
 }
 
-/// Spares the keys of change feeds. They are written again, unless deleting the others takes less of the log.
-fn flush(context: &mut Context<'_>, operation: &Operation<'_>) {
+/// Spares the keys of change feeds and transactions.
+fn flush(context: &mut Context<'_>, database: u16) {
+    // Without those of other databases too, the rest of the table can often be dropped whole.
+    let spared = KeyList::encode(context.feed_keys().map(|(key, _)| key));
+    if spared.is_empty() {
+        context.change(&Operation::flush(database));
+    } else if context.is_version_4() {
+        context.change(&Operation::FlushExcept { database, spared: KeyList(&spared) });
+    } else {
+        flush_at_version_3(context, &Operation::flush(database));
+    }
+}
+
+/// Writes the spared keys again, unless deleting the others takes less of the log.
+fn flush_at_version_3(context: &mut Context<'_>, operation: &Operation<'_>) {
     const DELETE_BYTES: usize = 32;
     let spared: Vec<_> = context.feed_keys().filter(|(key, _)| operation.flushes(key)).collect();
     let max_copied = (context.max_entry_bytes() / 2).min(context.key_count(database::ALL) * DELETE_BYTES);

@@ -365,6 +365,10 @@ impl<'a> Context<'a> {
         has_keys || self.has_pending_writes()
     }
 
+    pub fn is_version_4(&self) -> bool {
+        self.view.is_version_4
+    }
+
     /// [`View::hidden`].
     pub fn is_hidden(&self, key: &[u8]) -> bool {
         self.view.hidden.is_some_and(|scope| scope.contains(key)) || database::is_internal(key)

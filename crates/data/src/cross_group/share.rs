@@ -194,7 +194,7 @@ pub fn replay(changes: &[Change], view: &View<'_>, stamp: &Stamp) -> Prepared {
         (Prepared::reply_only(Value::OK), MutationBuilder::new(), Pending::default());
     for (position, Change { arguments, mutation, .. }) in changes.iter().enumerate() {
         let Some(command) = command_of(arguments) else { continue };
-        // A flush copies the keys that it spares, and those change without locks.
+        // A flush names or copies the keys that it spares, and those change without locks.
         let mutation = match command.name {
             "flushall" | "flushdb" => outcome_of(arguments, view, Some(&own), 0).mutation,
             _ => Some(Mutation(mutation.clone())),

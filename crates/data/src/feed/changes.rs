@@ -297,7 +297,10 @@ impl<'a> Change<'a> {
             }
             Operation::RemoveElement { kind, name, .. } => self.set_element(kind, name, None),
             Operation::RemoveSelected { selector, .. } => self.selectors.push(Selector::of(selector)),
-            Operation::Increase { .. } | Operation::Flush | Operation::FlushDatabase { .. } => {}
+            Operation::Increase { .. }
+            | Operation::Flush
+            | Operation::FlushDatabase { .. }
+            | Operation::FlushExcept { .. } => {}
         }
     }
 

@@ -17,6 +17,7 @@ struct Group {
     feeds: [Capture; 1],
     now_ms: u64,
     reply: Value,
+    is_version_4: bool,
 }
 
 /// Leaves out the fields with their usual values.
@@ -37,12 +38,13 @@ impl Group {
         let scopes = vec![Scope { prefix: "k".into(), nested: vec!["k:other:".into()] }];
         let backlog = backlog::key_of(backlog::tag_for(0), 1);
         let feeds = [Capture { scopes, values, target: "out".into(), backlog }];
-        Group { table: Table::new(), feeds, now_ms: 1000, reply: Value::Null }
+        Group { table: Table::new(), feeds, now_ms: 1000, reply: Value::Null, is_version_4: true }
     }
 
     fn view(&self) -> View<'_> {
         let mut view = View::new(&self.table, None, self.now_ms);
         (view.feeds, view.max_entry_bytes) = (&self.feeds, 1 << 20);
+        view.is_version_4 = self.is_version_4;
         view.locator = &crate::SingleLocation;
         view
     }
@@ -203,13 +205,16 @@ fn stream_can_only_be_consumed() {
 
 #[test]
 fn flush_spares_the_stream_and_the_backlog() {
-    // With many other keys the two are copied, and with few the others are deleted.
-    for (others, flush, entry) in [
-        (0, "FLUSHALL", "db=* k flushall"),
-        (100, "FLUSHALL", "db=* k flushall"),
-        (100, "FLUSHDB", "k flushdb"),
+    // Version 3 copies the two if there are many other keys, and otherwise deletes the others.
+    for (version, others, flush, entry) in [
+        (3, 0, "FLUSHALL", "db=* k flushall"),
+        (3, 100, "FLUSHALL", "db=* k flushall"),
+        (3, 100, "FLUSHDB", "k flushdb"),
+        (4, 100, "FLUSHALL", "db=* k flushall"),
+        (4, 100, "FLUSHDB", "k flushdb"),
     ] {
         let mut group = Group::new(Values::New);
+        group.is_version_4 = version == 4;
         (0..others).for_each(|number| drop(group.run(&format!("SET x{number} 1"))));
         group.run("MSET k1 a k2 b k3 c");
         group.change(|out, view| {
@@ -224,6 +229,31 @@ fn flush_spares_the_stream_and_the_backlog() {
             Some(((0, 1, 1), &b"batch"[..]))
         );
     }
+}
+
+#[test]
+fn flush_logs_neither_the_keys_nor_the_stream_and_can_be_undone() {
+    let mut group = Group::new(Values::New);
+    (0..200).for_each(|number| drop(group.run(&format!("SET k{number} 1"))));
+    let key = &crate::database::stored_slice(1, b"k");
+    group.change(|out, _| out.push(&crate::Operation::Set { key, value: b"", expire_at_ms: None }));
+    let digest = group.table.digest();
+    for (name, left) in [("FLUSHALL", 1), ("FLUSHDB", 2)] {
+        let command = Command::lookup(name.as_bytes()).unwrap();
+        let flush =
+            crate::prepare(command, &[name.into()], &group.view(), &Stamp::default()).mutation.unwrap();
+        assert!(flush.0.len() < 16, "{name}");
+        let inverse = group.table.apply_reversibly(&flush, None).unwrap();
+        assert_eq!((group.entries(), group.table.len()), (200, left));
+        group.table.undo(inverse);
+        assert_eq!((group.table.digest(), group.table.len()), (digest, 202));
+    }
+    group.run("FLUSHALL; SET x 1; FLUSHDB; DBSIZE; KEYS *; XLEN out");
+    let Value::Array(replies) = &group.reply else { panic!("{:?}", group.reply) };
+    assert_eq!(
+        replies[3..],
+        [Value::Integer(1), Value::Array(vec![Value::bulk("out")]), Value::Integer(200)]
+    );
 }
 
 #[test]

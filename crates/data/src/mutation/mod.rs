@@ -20,6 +20,7 @@
 //! 24 SetField         change (1 byte), expiry plus 1 or else 0 (varint), key block, name block, value block
 //! 25 Rename           key block, former key block; since cluster version 2
 //! 26 RemoveSelected   key block, selector block (see `collection::selector`); since cluster version 3
+//! 27 FlushExcept      database (2 bytes, little endian), a block of key blocks; since cluster version 4
 //! ```
 //!
 //! Invariant: replaying a mutation and all its successors on a later state gives the same result as applying
@@ -62,6 +63,7 @@ const INCREASE: u8 = 12;
 const SET_FIELD: u8 = 24;
 const RENAME: u8 = 25;
 const REMOVE_SELECTED: u8 = 26;
+const FLUSH_EXCEPT: u8 = 27;
 
 /// A flag in the kind byte of [`Operation::SetElement`].
 const IS_NEW: u8 = 0x80;
@@ -164,6 +166,44 @@ pub enum Operation<'a> {
     FlushDatabase {
         database: u16,
     },
+    /// Flushes one database or [all](database::ALL), but leaves a few keys as they are. Needs cluster
+    /// version 4.
+    FlushExcept {
+        database: u16,
+        spared: KeyList<'a>,
+    },
+}
+
+/// A block for each key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct KeyList<'a>(pub &'a [u8]);
+
+impl<'a> KeyList<'a> {
+    pub fn encode(keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        for key in keys {
+            varint::put(&mut bytes, key.as_ref().len() as u64);
+            bytes.extend_from_slice(key.as_ref());
+        }
+        bytes
+    }
+
+    fn decode(bytes: &'a [u8]) -> Result<Self, Malformed> {
+        let mut reader = Reader::new(bytes);
+        while !reader.is_empty() {
+            reader.block()?;
+        }
+        Ok(KeyList(bytes))
+    }
+
+    pub(crate) fn keys(self) -> impl Iterator<Item = &'a [u8]> {
+        let mut reader = Reader::new(self.0);
+        std::iter::from_fn(move || reader.block().ok())
+    }
+
+    pub fn contains(self, key: &[u8]) -> bool {
+        self.keys().any(|listed| listed == key)
+    }
 }
 
 impl<'a> Operation<'a> {
@@ -181,7 +221,7 @@ impl<'a> Operation<'a> {
             | Operation::SetCollection { key, .. }
             | Operation::Rename { key, .. }
             | Operation::Increase { key, .. } => Some(key),
-            Operation::Flush | Operation::FlushDatabase { .. } => None,
+            Operation::Flush | Operation::FlushDatabase { .. } | Operation::FlushExcept { .. } => None,
         }
     }
 
@@ -189,12 +229,20 @@ impl<'a> Operation<'a> {
     pub fn flushes(&self, key: &[u8]) -> bool {
         match *self {
             Operation::FlushDatabase { database } => database::number_of(key) == database,
+            Operation::FlushExcept { database, spared } => {
+                Operation::flush(database).flushes(key) && !spared.contains(key)
+            }
             _ => matches!(self, Operation::Flush),
         }
     }
 }
 
 impl<'a> Operation<'a> {
+    /// Flushes one database or [all](database::ALL).
+    pub(crate) fn flush(database: u16) -> Self {
+        if database == database::ALL { Operation::Flush } else { Operation::FlushDatabase { database } }
+    }
+
     /// A `SetElement`, unless the field has an expiry.
     pub(crate) fn set_element(key: &'a [u8], kind: Kind, field: Field<'a>, is_new: bool) -> Self {
         let Field { name, value, expire_at_ms } = field;
@@ -266,6 +314,8 @@ impl Operation<'_> {
                 vec![text("TAKESELECTED"), copy(key), encode_hex(selector)]
             }
             Operation::Rename { key, from } => vec![text("RENAME"), copy(from), copy(key)],
+            // The command spares such keys by itself.
+            Operation::FlushExcept { database, .. } => return Operation::flush(database).as_commands(),
             Operation::Flush => vec![text("FLUSHALL")],
             Operation::FlushDatabase { database } => {
                 vec![Selection { database, ..Selection::default() }.attach(b"FLUSHDB")]
@@ -433,6 +483,10 @@ fn read_operation<'a>(reader: &mut Reader<'a>) -> Result<Operation<'a>, Malforme
         FLUSH => Ok(Operation::Flush),
         FLUSH_DATABASE => {
             Ok(Operation::FlushDatabase { database: u16::from_le_bytes([reader.byte()?, reader.byte()?]) })
+        }
+        FLUSH_EXCEPT => {
+            let database = u16::from_le_bytes([reader.byte()?, reader.byte()?]);
+            Ok(Operation::FlushExcept { database, spared: KeyList::decode(reader.block()?)? })
         }
         SET_ELEMENT => read_set_element(reader),
         REMOVE_ELEMENT => {
@@ -647,6 +701,12 @@ impl MutationBuilder {
                 self.start(0);
                 self.bytes.put_u8(FLUSH_DATABASE);
                 self.bytes.put_u16_le(database);
+            }
+            Operation::FlushExcept { database, spared } => {
+                self.start(spared.0.len());
+                self.bytes.put_u8(FLUSH_EXCEPT);
+                self.bytes.put_u16_le(database);
+                self.block(spared.0);
             }
         }
     }

@@ -315,6 +315,7 @@ impl Draft<'_> {
                 self.preserve_expiry(key);
             }
             Operation::Rename { .. } => unreachable!("a merged keyspace copies renamed values"),
+            Operation::FlushExcept { .. } => unreachable!("a merged keyspace has no keys to spare"),
             Operation::Flush | Operation::FlushDatabase { .. } => {
                 let is_first = self.flushed.insert(match *operation {
                     Operation::FlushDatabase { database } => database,

@@ -124,6 +124,9 @@ impl Table {
                 self.apply_one(&Operation::Flush);
             }
             Operation::FlushDatabase { database } => self.flush_database(database),
+            Operation::FlushExcept { database, spared } => {
+                self.sparing(spared, |table| table.apply_one(&Operation::flush(database)));
+            }
         }
     }
 

@@ -1,5 +1,6 @@
-//! Moves entries out of a table and back without copying them, for renames and for undoing.
+//! Moves entries out of a table and back without copying them, for renames, flushes and undoing.
 
+use crate::mutation::KeyList;
 use crate::table::out_of_line::OutOfLine;
 use crate::table::{Table, position_of};
 
@@ -32,6 +33,14 @@ impl Table {
             table.change_scope_count(position, &key, 1);
             table.leaves.split_if_big(leaf_index);
         });
+    }
+
+    /// Runs `change` while these keys are out of the table.
+    pub(super) fn sparing<T>(&mut self, spared: KeyList<'_>, change: impl FnOnce(&mut Table) -> T) -> T {
+        let detached = Vec::from_iter(spared.keys().filter_map(|key| self.detach(key)));
+        let result = change(self);
+        detached.into_iter().for_each(|entry| self.attach(entry));
+        result
     }
 
     /// Has no effect on the entries if `from` is missing.

@@ -34,7 +34,9 @@ impl Marks {
     pub fn record(&mut self, mutation: &Mutation) -> bool {
         for operation in mutation.operations().flatten() {
             match operation {
-                Operation::Flush | Operation::FlushDatabase { .. } => return false,
+                Operation::Flush | Operation::FlushDatabase { .. } | Operation::FlushExcept { .. } => {
+                    return false;
+                }
                 Operation::SetElement { key, kind, name, .. }
                 | Operation::RemoveElement { key, kind, name, .. } => {
                     self.mark_part(key, Some(kind), name);

@@ -9,8 +9,9 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use crate::collection::Kind;
+use crate::database;
 use crate::entry::{Entry, ValueRef};
-use crate::mutation::{Mutation, MutationBuilder, Operation};
+use crate::mutation::{KeyList, Mutation, MutationBuilder, Operation};
 use crate::table::out_of_line::OutOfLine;
 use crate::table::{Hint, LARGE_VALUE_BYTES, Malformed, Table};
 
@@ -26,6 +27,8 @@ enum Step {
         from: Box<[u8]>,
         to: Box<[u8]>,
     },
+    /// A flush, and the [`KeyList`] that it spared.
+    Sparing(Box<Step>, Box<[u8]>),
     /// Undone from last to first.
     Sequence(Vec<Step>),
 }
@@ -49,6 +52,7 @@ impl Step {
             Step::Entry(detached) => detached.entry().encoded_bytes() as u64,
             Step::Table(table) => table.bytes(),
             Step::Rename { from, to } => (from.len() + to.len()) as u64,
+            Step::Sparing(flush, spared) => flush.bytes() + spared.len() as u64,
             Step::Sequence(steps) => steps.iter().map(Step::bytes).sum(),
         }
     }
@@ -109,6 +113,14 @@ impl Table {
         mutation.check()?;
         let (mut steps, mut previous) = (Vec::new(), None);
         for operation in mutation.operations().map_while(Result::ok) {
+            if let Operation::FlushExcept { database, spared } = operation {
+                let flush = MutationBuilder::from_iter([Operation::flush(database)])
+                    .finish()
+                    .expect("it has an operation");
+                let Inverse(step) = self.sparing(spared, |table| table.apply_reversibly(&flush, None))?;
+                steps.push(Step::Sparing(Box::new(step), spared.0.into()));
+                continue;
+            }
             if matches!(operation, Operation::FlushDatabase { .. }) && !self.is_emptied_by(&operation) {
                 steps.extend(self.detach_large(&operation));
             }
@@ -198,7 +210,7 @@ impl Table {
                 Operation::SetField { key, name, .. } => {
                     restore_element(&mut changes, &mut saved, (key, Kind::Hash, name), self.get(key));
                 }
-                Operation::Rename { .. } => return Ok(None),
+                Operation::Rename { .. } | Operation::FlushExcept { .. } => return Ok(None),
                 flush if self.is_emptied_by(&flush) => return Ok(None),
                 Operation::FlushDatabase { database } if !saved.databases.insert(database) => {}
                 flush @ (Operation::Flush | Operation::FlushDatabase { .. }) => {
@@ -225,6 +237,9 @@ impl Table {
                 *self = *table;
             }
             Step::Rename { from, to } => self.rename(&from, &to),
+            Step::Sparing(flush, spared) => {
+                self.sparing(KeyList(&spared), |table| table.undo(Inverse(*flush)))
+            }
             Step::Sequence(steps) => steps.into_iter().rev().for_each(|step| self.undo(Inverse(step))),
         }
     }
@@ -255,11 +270,13 @@ impl Table {
                     // The `Delete` that follows finds nothing.
                     saved.long.insert((from, None));
                 }
-                Operation::Flush if !saved.all => {
+                Operation::Flush | Operation::FlushExcept { database: database::ALL, .. } if !saved.all => {
                     displaced += self.bytes();
                     saved.all = true;
                 }
-                Operation::FlushDatabase { database } if !saved.all && saved.databases.insert(database) => {
+                Operation::FlushDatabase { database } | Operation::FlushExcept { database, .. }
+                    if !saved.all && saved.databases.insert(database) =>
+                {
                     let flushed = self.entries_from(0).filter(|(_, entry)| operation.flushes(entry.key));
                     displaced +=
                         flushed.map(|(_, entry)| entry.key.len() + entry.value.bytes()).sum::<usize>() as u64;

@@ -56,6 +56,7 @@ pub struct View<'a> {
     pub trim_step: usize,
     /// Whether the cluster version allows the formats of version 2 in mutations.
     pub is_version_2: bool,
+    pub is_version_4: bool,
     /// The size from which a renamed value is moved by an [`Operation::Rename`](crate::Operation::Rename)
     /// rather than copied.
     pub min_rename_bytes: usize,
@@ -98,6 +99,7 @@ impl<'a> View<'a> {
             keeps_expired: false,
             trim_step: 0,
             is_version_2: true,
+            is_version_4: true,
             min_rename_bytes: usize::MAX,
             max_collection_bytes: usize::MAX,
             max_entry_bytes: usize::MAX,
@@ -128,6 +130,7 @@ impl<'a> View<'a> {
             keeps_expired: false,
             trim_step: 0,
             is_version_2: true,
+            is_version_4: true,
             min_rename_bytes: usize::MAX,
             max_collection_bytes: usize::MAX,
             max_entry_bytes: usize::MAX,

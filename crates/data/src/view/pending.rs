@@ -8,7 +8,7 @@ use hashbrown::HashTable;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::collection::{CollectionRef, Kind};
-use crate::database::number_of;
+use crate::database::{ALL, number_of};
 use crate::entry::{Entry, ValueRef};
 use crate::mutation::{FieldChange, Mutation, Operation};
 use crate::view::Found;
@@ -40,7 +40,7 @@ struct ByKey {
     /// First position and key hash of each renamed overlay, which includes writes that `written` lists under
     /// another hash.
     renamed: BTreeSet<(u64, u64)>,
-    /// Position of the last pending flush. Earlier overlays have been discarded.
+    /// Position of the last pending flush. Earlier overlays have been discarded, unless it spares them.
     flushed: Option<u64>,
     /// The same for each database that was flushed since.
     flushed_databases: BTreeMap<u16, u64>,
@@ -111,7 +111,7 @@ impl Pending {
     /// The log position of the last pending write that touches `key` (a pending flush touches every key).
     pub fn position_of(&self, key: &[u8]) -> Option<u64> {
         let by_key = self.by_key()?;
-        // An overlay that outlived a flush was written after it.
+        // An overlay that outlived a flush was spared by it or written after it.
         by_key.find(key).map(|overlay| overlay.last_position).or_else(|| by_key.flushed_at(key))
     }
 
@@ -298,11 +298,23 @@ impl ByKey {
                 self.clear();
                 self.flushed = Some(position);
             }
-            Operation::FlushDatabase { database } => {
-                self.overlays.retain(|written| !operation.flushes(&written.key));
-                self.flushed_databases.insert(database, position);
-                self.listing.take();
+            Operation::FlushDatabase { database } => self.flush(position, database, operation),
+            Operation::FlushExcept { database, spared } => {
+                // An overlay lets the lower layers show through until the flush is applied.
+                spared.keys().for_each(|key| self.overlay(position, encoded, key).last_position = position);
+                self.flush(position, database, operation);
             }
+        }
+    }
+
+    fn flush(&mut self, position: u64, database: u16, operation: &Operation<'_>) {
+        self.overlays.retain(|written| !operation.flushes(&written.key));
+        self.listing.take();
+        if database == ALL {
+            self.flushed = Some(position);
+            self.flushed_databases.clear();
+        } else {
+            self.flushed_databases.insert(database, position);
         }
     }
 

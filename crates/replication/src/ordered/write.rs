@@ -243,6 +243,7 @@ impl Replica {
         (view.hidden, view.feeds) = (self.keyspace_move.hidden.as_ref(), &self.feeds.captures);
         view.trim_step = self.options.trim_step.load(std::sync::atomic::Ordering::Relaxed);
         view.is_version_2 = placement.version >= Version::V2;
+        view.is_version_4 = placement.version >= Version::V4;
         view.set_limits(self.options.max_payload_bytes, placement.version >= Version::V3);
         view
     }

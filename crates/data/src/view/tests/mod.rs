@@ -13,6 +13,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::collection::stream::{self, VarintFields};
 use crate::collection::{Element, End, Kind, Order, score};
+use crate::mutation::KeyList;
 use crate::mutation::{Mutation, MutationBuilder, Operation};
 use crate::{Command, Prepared, Stamp, answer, fingerprint, prepare, prepare_transaction};
 
@@ -164,6 +165,11 @@ fn mutation((selector, key, number, bytes): &RandomOperation, full: &Table) -> O
         8..10 => builder.push(&Operation::Delete { key }),
         10..14 if current.is_some() => builder.push(&Operation::Expire { key, expire_at_ms }),
         14 => builder.push(&Operation::Flush),
+        58.. => {
+            let spared = KeyList::encode([key, KEYS[*number as usize % KEYS.len()].as_bytes()]);
+            let database = if *selector == 58 { 0 } else { crate::database::ALL };
+            builder.push(&Operation::FlushExcept { database, spared: KeyList(&spared) });
+        }
         15..18 => {
             let elements: BTreeMap<_, _> = (0..number % 70).map(|more| element(number / 70 + more)).collect();
             let mut content = Vec::new();
@@ -172,7 +178,7 @@ fn mutation((selector, key, number, bytes): &RandomOperation, full: &Table) -> O
                 builder.push(&Operation::SetCollection { key, kind, content: &content, expire_at_ms });
             }
         }
-        18..60 => {
+        18..58 => {
             let found = match current {
                 None => None,
                 Some(ValueRef::Collection(found)) => Some(found),
