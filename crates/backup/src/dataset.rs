@@ -11,6 +11,7 @@ use consort_data::table::Entry;
 use consort_data::{Item, ItemValue, Kind, ValueRef};
 use consort_replication::backup::Metadata;
 use consort_replication::model::consistency::Consistency;
+use consort_replication::model::feed::Feed;
 use consort_replication::model::memory_limit::MemoryLimit;
 use consort_replication::model::policy::Policy;
 use consort_replication::model::regions::RegionPolicy;
@@ -28,6 +29,7 @@ pub struct Dataset {
     pub users: BTreeMap<Bytes, Bytes>,
     /// The source of each function library, by name.
     pub libraries: BTreeMap<Bytes, Bytes>,
+    pub feeds: Vec<Feed>,
     /// Whether the cluster had recorded commands that combine keys of different slots.
     pub combines_slots: bool,
     /// For each key: its length with the kind, the length of its value, its expiry, the key and the value.
@@ -96,6 +98,7 @@ impl Dataset {
         });
         Dataset {
             keyspaces: keyspaces.collect(),
+            feeds: metadata.feeds.clone(),
             users: metadata.users.clone(),
             libraries: metadata.libraries.clone(),
             combines_slots: metadata.growth.as_ref().is_some_and(|growth| !growth.uses.is_empty()),

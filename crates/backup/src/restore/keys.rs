@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
 use consort_client::status::{entries, field, number, text};
 use consort_data::load::{Header, Mode, Step};
 use consort_data::mutation::MAX_STRING_BYTES;
@@ -112,6 +113,8 @@ pub struct Loader<'a> {
     pub total: usize,
     /// The number of keys written so far, or checked while a check runs.
     pub done: Cell<usize>,
+    /// The streams of the backup's feeds that have another value in the cluster, and were left unchanged.
+    pub kept_streams: RefCell<Vec<Bytes>>,
 }
 
 impl<'a> Loader<'a> {
@@ -135,7 +138,7 @@ impl<'a> Loader<'a> {
             Some(format!("the keyspace '{name}' ({strategy}) cannot hold {keys}: {reason}"))
         }));
         let total = plan.destinations.iter().map(|destination| destination.keys).sum();
-        Ok(Loader { dataset, limits, plan, total, done: Cell::new(0) })
+        Ok(Loader { dataset, limits, plan, total, done: Cell::new(0), kept_streams: RefCell::default() })
     }
 
     /// Returns the keys that exist with another value and were left unchanged.
@@ -167,6 +170,9 @@ impl<'a> Loader<'a> {
                 for key in skipped {
                     let Value::Bulk(key) = key else { continue };
                     kept.borrow_mut().add(&key);
+                    if self.dataset.feeds.iter().any(|feed| feed.target == key) {
+                        self.kept_streams.borrow_mut().push(key);
+                    }
                 }
                 self.done.set(self.done.get() + keys);
                 progress.set(self.done.get() as u64, self.total as u64);

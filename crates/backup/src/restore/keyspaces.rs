@@ -177,6 +177,10 @@ impl Plan {
             .then(|| self.numbers.of(&head.key).map_or(0, |(_, number)| *number))
     }
 
+    pub fn selects(&self, key: &[u8]) -> bool {
+        self.selection.contains(key)
+    }
+
     fn count_keys(&mut self, dataset: &Dataset) -> Result<(), String> {
         let mut keys = dataset.keys();
         while let Some(head) = keys.next_head()? {

@@ -1,10 +1,11 @@
 //! `consort backup restore`: writes a [`Dataset`] into a running cluster.
 //!
-//! Everything is checked first. Keyspaces, libraries, keys and users are then written, in that order. Data
-//! that already equals the backup is never a conflict, so an interrupted restore can be run again.
+//! Everything is checked first. Keyspaces, libraries, keys, feeds and users are then written, in that order.
+//! Data that already equals the backup is never a conflict, so an interrupted restore can be run again.
 
 mod batches;
 mod definitions;
+mod feeds;
 mod findings;
 mod keys;
 mod keyspaces;
@@ -25,6 +26,7 @@ use consort_resp::Value;
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::definitions::Definitions;
+use self::feeds::Feeds;
 use self::findings::{Findings, Tally, counted};
 use self::keys::{Limits, Loader};
 use self::keyspaces::{Existing, Plan};
@@ -44,7 +46,7 @@ pub struct Options {
     /// selects the keys that begin with it. May be repeated
     #[arg(long = "keyspace", value_name = "PREFIX")]
     only: Vec<String>,
-    /// Restore only keys and keyspaces, and leave users and function libraries as they are
+    /// Restore only keys, keyspaces and feeds, and leave users and function libraries as they are
     #[arg(long)]
     data_only: bool,
     /// Restore users that need no password, even where that removes the cluster's authentication
@@ -57,7 +59,7 @@ pub struct Options {
     #[arg(long, conflicts_with = "replace")]
     keep_existing: bool,
     /// Accept other guarantees: lower replica counts that exceed the cluster, restore into existing
-    /// keyspaces that have another strategy, and store keys outside their regions
+    /// keyspaces that have another strategy, store keys outside their regions, and leave out refused feeds
     #[arg(long)]
     adapt: bool,
     /// Run all checks, but write nothing
@@ -98,6 +100,7 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
     }
     findings.notes.iter().for_each(|note| terminal::line(format_args!("note: {note}")));
     if options.dry_run {
+        plan.feeds.print_plan(&if options.replace { Vec::new() } else { loader.kept_streams.take() });
         plan.users.print_plan();
         plan.report(&options, "would restore", &loader, &conflicts);
         return Ok(ExitCode::SUCCESS);
@@ -107,7 +110,7 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
         written = plan.write(&options, &target, &loader) => written,
         interruption = interrupted() => Err(interruption),
     };
-    let kept = written.map_err(|reason| {
+    let (kept, failed_feeds) = written.map_err(|reason| {
         format!(
             "{reason}\nthe restore is incomplete, after {} of {}: run the same command again to finish it",
             loader.done.get(),
@@ -116,6 +119,12 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
     })?;
     plan.report(&options, "restored", &loader, &kept);
     terminal::line(format_args!("finished in {:.1} s", started.elapsed().as_secs_f64()));
+    failed_feeds.iter().for_each(|failure| terminal::line(format_args!("{failure}")));
+    if !failed_feeds.is_empty() && !options.adapt {
+        return Err(
+            "the data is restored, but not every feed runs: start the others with KEYSPACE FEED".into()
+        );
+    }
     match is_strict && kept.count > 0 {
         true => Err("clients wrote some keys during the restore: pass --replace to overwrite them".into()),
         false => Ok(ExitCode::SUCCESS),
@@ -151,6 +160,7 @@ async fn interrupted() -> String {
 struct Restore {
     keyspaces: Plan,
     libraries: Definitions,
+    feeds: Feeds,
     users: Users,
     limits: Limits,
     has_keys: bool,
@@ -175,6 +185,7 @@ impl Restore {
         let now_ms = cluster_time_ms(link).await?;
         let keyspaces = Plan::new(dataset, &existing, (&options.only, options.adapt), now_ms, findings)?;
         keyspaces.check(link, &existing, findings).await?;
+        let feeds = Feeds::plan(dataset, &existing, &keyspaces, findings);
         let libraries =
             definitions::plan_libraries(link, &dataset.libraries, options.replace, findings).await?;
         let users =
@@ -209,11 +220,16 @@ impl Restore {
         }
         // Only database 0 is known to be empty.
         let has_keys = existing.has_keys || !others.is_empty();
-        Ok(Restore { keyspaces, libraries, users, limits, has_keys, keeps_one_partition })
+        Ok(Restore { keyspaces, libraries, feeds, users, limits, has_keys, keeps_one_partition })
     }
 
-    /// Returns the keys that were left unchanged.
-    async fn write(&self, options: &Options, target: &Target, loader: &Loader<'_>) -> Result<Tally, String> {
+    /// Returns the keys that were left unchanged, and why feeds could not be resumed.
+    async fn write(
+        &self,
+        options: &Options,
+        target: &Target,
+        loader: &Loader<'_>,
+    ) -> Result<(Tally, Vec<String>), String> {
         let link = &mut target.link();
         let replacing = if options.replace { ", replacing" } else { "" };
         let note = format!("restore of {} begins{replacing}", counted(loader.total, "key"));
@@ -225,8 +241,9 @@ impl Restore {
         self.keyspaces.apply(link).await?;
         definitions::write_libraries(link, &self.libraries).await?;
         let kept = loader.run(target, if options.replace { Mode::Replace } else { Mode::Keep }).await?;
+        let failed_feeds = self.feeds.resume(target, loader.kept_streams.take()).await;
         self.users.write(link, target.user()).await?;
-        Ok(kept)
+        Ok((kept, failed_feeds))
     }
 
     fn differences(&self, keys: &Tally) -> Option<String> {

@@ -78,7 +78,11 @@ impl Target {
     }
 
     pub fn link(&self) -> Link<'_> {
-        Link { target: self, node: 0, connection: None, ack_sync: false, wants_sync: false }
+        Link { target: self, node: 0, connection: None, ack_sync: false, wants_sync: false, database: 0 }
+    }
+
+    pub fn link_to(&self, database: u16) -> Link<'_> {
+        Link { database, ..self.link() }
     }
 }
 
@@ -86,6 +90,7 @@ impl Target {
 pub struct Link<'a> {
     target: &'a Target,
     node: usize,
+    database: u16,
     connection: Option<Connection>,
     /// Whether the connection has `CLIENT ACK sync`.
     ack_sync: bool,
@@ -146,6 +151,12 @@ impl Link<'_> {
                 return Ok(reply);
             }
             self.ack_sync = self.wants_sync;
+        }
+        if self.database != 0 {
+            let reply = connection.request(&["SELECT", &self.database.to_string()], REQUEST_TIMEOUT).await?;
+            if reply.is_error() {
+                return Ok(reply);
+            }
         }
         let reply = connection.request_bytes(command, REQUEST_TIMEOUT).await?;
         self.connection = Some(connection);

@@ -58,6 +58,11 @@ impl<'a> FeedStream<'a> {
         stored.and_then(|stored| stored.strip_prefix(&feed.to_le_bytes())).unwrap_or_default()
     }
 
+    /// Whether any feed has stored this cursor.
+    pub fn has_cursor(&self, group: u32) -> bool {
+        self.contains(&stream::feed_cursor(group))
+    }
+
     pub fn set_cursor(&self, out: &mut MutationBuilder, feed: u64, group: u32, cursor: &[u8]) {
         let name = stream::feed_cursor(group);
         let is_new = !self.contains(&name);

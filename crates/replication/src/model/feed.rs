@@ -91,7 +91,7 @@ impl Feed {
         }
     }
 
-    pub(crate) fn wants_initial(&self) -> bool {
+    pub fn wants_initial(&self) -> bool {
         self.options.has_initial && self.state != FeedState::Running
     }
 }

@@ -121,7 +121,15 @@ async fn start(
             given.resolve(&feed.target, catalogue, worker.node.context.settings.maxmemory_bytes.get())?;
         let changed = existing(feed, catalogue).filter(|existing| existing.options != options);
         changed.map_or(Ok(()), &permit)?;
-        Ok(Change::Feed(FeedChange::Start(Feed { options, ..feed.clone() })))
+        let start = Change::Feed(FeedChange::Start(Feed { options, ..feed.clone() }));
+        // Only a new feed lists the existing keys.
+        let gains_initial = |old: &&Feed| {
+            options.has_initial && !old.options.has_initial && options.values == old.options.values
+        };
+        Ok(match changed.filter(gains_initial) {
+            Some(old) => Change::Sequence(vec![Change::Feed(FeedChange::Stop { id: old.id }), start]),
+            None => start,
+        })
     };
     let epoch = change_catalogue(worker, &change).await?.epoch;
     wait_until_applied(worker, epoch).await;

@@ -3,6 +3,7 @@
 
 mod create;
 mod encrypted;
+mod feeds;
 mod follow;
 mod large_collections;
 mod recorded;

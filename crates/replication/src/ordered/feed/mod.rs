@@ -308,7 +308,7 @@ impl Replica {
     }
 }
 
-/// If the stream has entries from before the feed, the first append tells readers that they have missed
+/// If the stream has had entries or another feed, the first append tells readers that they have missed
 /// changes.
 fn append(
     out: &mut MutationBuilder,
@@ -321,7 +321,7 @@ fn append(
         return stream.append(out, batch, wall_ms);
     }
     let mut first = Vec::new();
-    if stream.sequence() > 0 {
+    if stream.sequence() > 0 || stream.has_cursor(HAS_STARTED) {
         let all = Capture {
             scopes: vec![Scope { prefix: feed.prefix.clone(), nested: Vec::new() }],
             ..Capture::default()
