@@ -258,6 +258,8 @@ consort_core::enum_with_all! {
         UnfitNodePreferred,
         /// An unfit leader hands over to a node that is just as slow.
         FitnessNotCompared,
+        /// A leader whose disk has failed hands over without knowing that the others can store their votes.
+        HandoverToFullDisks,
         /// A full node keeps accepting entries after it has let its peers go on without it.
         FullNodeKeepsGrowing,
         /// A primary that hears no other node removes its replicas from the in-sync set.

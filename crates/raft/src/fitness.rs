@@ -39,6 +39,16 @@ impl Raft {
         }
     }
 
+    /// Makes an elected leader append an empty entry, even if its own disk is full. Returns the index, whose
+    /// commit shows that a majority can still write.
+    pub fn probe_majority(&mut self, now: Time) -> Option<u64> {
+        (self.is_leader() && !self.is_appointed()).then(|| {
+            self.append_noop(now);
+            self.wake_up(now);
+            self.last_index()
+        })
+    }
+
     /// Makes an elected leader step down, which needs no write to its disk.
     pub fn resign(&mut self, now: Time) {
         if self.is_leader() && self.checks_quorum() {

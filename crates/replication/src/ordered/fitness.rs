@@ -2,6 +2,9 @@
 //!
 //! The leader first tries a transfer, which loses nothing. If that fails, an elected leader steps down, and
 //! the replicas of a primary ask the catalogue for a failover.
+//!
+//! A leader without a working disk still serves reads, and an election needs a majority of working disks.
+//! Followers with nothing to log do not know whether theirs work, so the leader gives them an entry first.
 
 use std::time::Duration;
 
@@ -16,6 +19,8 @@ use crate::model::fitness::{Cause, FitnessView};
 /// The time for a transfer doubles at most this often.
 const MAX_DOUBLINGS: u32 = 6;
 const FORGET_AFTER: Duration = Duration::from_secs(3);
+/// Followers that cannot store an entry have reported that within this time.
+const DISK_REPORT_TIME: Duration = Duration::from_secs(2);
 
 /// The terms that an unfit node has led in close succession.
 #[derive(Debug, Default)]
@@ -24,6 +29,8 @@ pub(super) struct UnfitTerms {
     latest: Option<(u64, Time)>,
     earlier: u32,
     observed_at: Time,
+    /// The term and index of the entry that tests the followers' disks.
+    probe: Option<(u64, u64)>,
 }
 
 impl UnfitTerms {
@@ -84,7 +91,11 @@ impl Replica {
         // An unfit node that leads again had the longest log, and needs time to pass it on.
         let transfer_time = (self.options.raft.election_timeout + allowance(self.raft.round_trip()))
             * (1 << self.unfit_terms.earlier.min(MAX_DOUBLINGS));
-        match (leader == me, unfit_for < transfer_time) {
+        let has_disk_fault = matches!(view.condition(me).cause, Some(Cause::DiskFull | Cause::DiskStalled));
+        let is_probing = leader == me && has_disk_fault && self.probe_followers(now);
+        let limit =
+            if is_probing { DISK_REPORT_TIME + allowance(self.raft.round_trip()) } else { Duration::ZERO };
+        match (leader == me, unfit_for < transfer_time.max(limit)) {
             (true, true) => {
                 self.leadership.transfer_to_best(&mut self.raft, now, &|node| can_relieve(me, node))
             }
@@ -96,5 +107,14 @@ impl Replica {
             (false, _) => self.raft.suspect(leader, now),
         }
         true
+    }
+
+    /// Returns true until a majority has stored a new entry. A transfer waits for that too.
+    fn probe_followers(&mut self, now: Time) -> bool {
+        let (term, probe) = (self.raft.term(), &mut self.unfit_terms.probe);
+        if probe.is_none_or(|(of, _)| of != term) && !planted!(self.options.raft, Bug::HandoverToFullDisks) {
+            *probe = self.raft.probe_majority(now).map(|index| (term, index));
+        }
+        probe.is_some_and(|(_, index)| self.raft.commit() < index)
     }
 }
