@@ -255,6 +255,21 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: 'consort_alarm{job="consort",instance="n1",name="ConsortTooFewCopies"}'
+        values: 1x60
+      - series: 'consort_alarm{job="consort-ok",instance="n1",name="ConsortTooFewCopies"}'
+        values: 0x60
+    alert_rule_test:
+      - eval_time: 40m
+        alertname: ConsortTooFewCopies
+        exp_alerts:
+          - exp_labels: {severity: warning, job: consort}
+            exp_annotations:
+              summary: "A keyspace has fewer copies than configured."
+              runbook: docs/runbook.md#consorttoofewcopies
+
+  - interval: 1m
+    input_series:
       - series: 'consort_indirect_links{job="consort",instance="n1"}'
         values: 1x60
       - series: 'consort_indirect_links{job="consort-ok",instance="n1"}'

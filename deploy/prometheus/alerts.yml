@@ -57,6 +57,15 @@ groups:
           summary: "{{ $labels.instance }} has incomplete copies."
           runbook: docs/runbook.md#consortincompletecopies
 
+      - alert: ConsortTooFewCopies
+        expr: max by (job) (consort_alarm{name="ConsortTooFewCopies"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A keyspace has fewer copies than configured."
+          runbook: docs/runbook.md#consorttoofewcopies
+
       - alert: ConsortFrequentLeaderChanges
         expr: increase(consort_leader_changes_total[15m]) > 6 * consort_partitions_held
         for: 5m

@@ -13,6 +13,8 @@ pub enum DiskFault {
     NoGrowth,
     /// Syncs return only once the fault is replaced.
     Hung,
+    /// Every sync fails with an I/O error.
+    Failing,
     /// Each sync takes this much longer.
     Slow(Duration),
 }
@@ -40,7 +42,7 @@ pub fn get() -> Option<DiskFault> {
 }
 
 /// Blocks for as long as the fault delays a sync.
-pub fn before_sync() {
+pub fn before_sync() -> io::Result<()> {
     let fault = get();
     let lasts = |current: &mut Option<DiskFault>| *current == fault;
     match fault {
@@ -51,8 +53,10 @@ pub fn before_sync() {
             }
         }
         Some(DiskFault::Slow(delay)) => drop(CHANGED.wait_timeout_while(lock(), delay, lasts)),
+        Some(DiskFault::Failing) => return Err(io::Error::from_raw_os_error(libc::EIO)),
         Some(DiskFault::Full | DiskFault::NoGrowth) | None => {}
     }
+    Ok(())
 }
 
 pub(crate) fn before_write(file: &std::fs::File, end: u64) -> io::Result<()> {

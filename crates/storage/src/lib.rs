@@ -38,5 +38,5 @@ pub use log::{Log, PreparedWrite, Record};
 pub use memory::MemoryDisk;
 #[cfg(not(target_os = "linux"))]
 pub use no_direct::DirectWriter;
-pub use real::{FolderLock, RealDisk, RealFile, read_uncached};
+pub use real::{FolderLock, RealDisk, RealFile, probe, read_uncached};
 pub use snapshot::{SnapshotError, Snapshots};

@@ -76,6 +76,17 @@ fn create_folder(folder: &Path, mode: u32) -> io::Result<()> {
     fs::File::open(parent)?.sync_all()
 }
 
+/// Writes and syncs a block of a scratch file. Errors, also that of opening it, have the log's kinds.
+pub fn probe(file: io::Result<fs::File>) -> io::Result<fs::File> {
+    let write = |file: fs::File| {
+        fault::before_write(&file, u64::MAX)?;
+        file.write_all_at(&[0; 512], 0)?;
+        fault::before_sync()?;
+        file.sync_data().map(|()| file)
+    };
+    file.and_then(write).map_err(limits_as_storage_full)
+}
+
 pub(crate) fn limits_as_storage_full(error: io::Error) -> io::Error {
     match error.kind() {
         io::ErrorKind::QuotaExceeded => io::ErrorKind::StorageFull.into(),
@@ -127,7 +138,7 @@ impl Disk for RealDisk {
     }
 
     fn sync_folder(&self) -> io::Result<()> {
-        fault::before_sync();
+        fault::before_sync()?;
         self.handle.sync_all()
     }
 }
@@ -147,7 +158,7 @@ impl File for RealFile {
     }
 
     fn sync(&self) -> io::Result<()> {
-        fault::before_sync();
+        fault::before_sync()?;
         // On macOS this is `F_FULLFSYNC`, which also flushes the drive's cache.
         self.0.sync_data()
     }

@@ -7,14 +7,18 @@ use std::time::{Duration, Instant};
 
 use consort_testing::http;
 
-use crate::lost_quorum::{BINARY, ctl, until_ok, wait_until_healthy};
+use crate::lost_quorum::{BINARY, FLAG, ctl, until_ok, wait_until_healthy};
 use crate::releases::cluster::{Cluster, eventually, request};
 
 fn started() -> Cluster {
+    started_with(&["--bootstrap"])
+}
+
+fn started_with(flags: &[&str]) -> Cluster {
     let mut cluster = Cluster::with_nodes(Path::new(BINARY), 3);
     let config = fs::read_to_string(cluster.config()).unwrap();
     fs::write(cluster.config(), config.replace("partitions = 2", "partitions = 1")).unwrap();
-    (0..3).for_each(|node| cluster.start(node, &["--bootstrap"]));
+    (0..3).for_each(|node| cluster.start(node, flags));
     until_ok(&cluster, 1, "SET k v");
     wait_until_healthy(&cluster, 0);
     cluster
@@ -85,20 +89,115 @@ fn a_disk_that_hangs_on_an_idle_node_fails_every_probe() {
     wait_for_page(&cluster, 2, "/health/live", 200, "alive");
 }
 
+/// Checks for some seconds that the nodes answer `command` and pass their probes.
+fn assert_probes_pass(cluster: &Cluster, nodes: &[usize], command: &str, seconds: u64) {
+    let until = Instant::now() + Duration::from_secs(seconds);
+    nodes.iter().for_each(|node| wait_for_page(cluster, *node, "/health/serving", 200, ""));
+    while Instant::now() < until {
+        for (node, path) in
+            nodes.iter().flat_map(|node| [(*node, "/health/serving"), (*node, "/health/live")])
+        {
+            let (status, reason) = get(cluster, node, path);
+            assert_eq!(status, 200, "{path} of node {node}: {reason}");
+        }
+        std::thread::sleep(Duration::from_millis(250));
+    }
+    nodes.iter().for_each(|node| drop(until_ok(cluster, *node, command)));
+}
+
+/// Returns a cluster that n1 leads and whose logs are idle. No disk could store the votes of an election, so
+/// a loaded machine must cause none.
+fn idle() -> Cluster {
+    let cluster = started_with(&["--bootstrap", "--set", "timing.election_timeout=1500ms"]);
+    wait_until_leading(&cluster, 1);
+    // The log syncs its last records within this time.
+    std::thread::sleep(Duration::from_secs(2));
+    cluster
+}
+
+fn wait_until_leading(cluster: &Cluster, count: usize) {
+    eventually("the leadership", || match format!("{:?}", cluster.request(0, "INFO consort")?) {
+        info if info.contains(&format!("partitions_led:{count}")) => Ok(()),
+        info => Err(info),
+    });
+}
+
+#[test]
+fn disks_that_all_hang_fail_no_probe() {
+    let cluster = idle();
+    (0..3).for_each(|node| drop(cluster.request(node, "CONSORT FAULT DISK HANG").unwrap()));
+    wait_for_alarms(&cluster, 0, &["n1 is unfit", "n2 is unfit", "n3 is unfit"]);
+    assert_probes_pass(&cluster, &[0, 1, 2], "GET k", 11);
+}
+
+#[test]
+fn a_full_leader_keeps_serving_reads_if_the_idle_disks_are_full_too() {
+    let cluster = idle();
+    (0..3).for_each(|node| drop(cluster.request(node, "CONSORT FAULT DISK FULL").unwrap()));
+    // Only the leader's log finds out.
+    cluster.request(0, "BGREWRITEAOF").unwrap();
+    eventually("the followers' logs", || {
+        let info = format!("{:?}", cluster.request(1, "INFO consort")?)
+            + &format!("{:?}", cluster.request(2, "INFO consort")?);
+        info.contains("disk_full:1").then_some(()).ok_or(info)
+    });
+    wait_for_alarms(&cluster, 0, &["n1: the disk is full", "n3: the disk is full", "tolerated: 0 of 1"]);
+    assert_probes_pass(&cluster, &[0, 1, 2], "GET k", 3);
+}
+
+#[test]
+fn sites_that_are_apart_pass_their_probes_also_after_a_restart() {
+    let mut cluster = Cluster::with_nodes(Path::new(BINARY), 4);
+    (0..4).for_each(|node| cluster.start(node, &["--bootstrap"]));
+    until_ok(&cluster, 0, "KEYSPACE CREATE m: STRATEGY multi-primary REPLICAS 4");
+    (0..4).for_each(|node| drop(until_ok(&cluster, node, "KEYSPACE INFO m:")));
+    wait_until_healthy(&cluster, 0);
+    (0..2).for_each(|node| drop(cluster.request(node, "CONSORT FAULT CUT n3 n4").unwrap()));
+    wait_for_page(&cluster, 2, "/health/ready", 503, "");
+    assert_probes_pass(&cluster, &[0, 1, 2, 3], "INCR m:count", 4);
+    cluster.kill(2);
+    cluster.start(2, &[]);
+    until_ok(&cluster, 2, "INCR m:count");
+    wait_for_page(&cluster, 2, "/health/ready?allow=outage", 200, "");
+    assert_eq!(get(&cluster, 2, "/health/ready").0, 503);
+}
+
+#[test]
+fn errors_of_an_idle_disk_raise_an_alarm_and_keep_the_others_running() {
+    let cluster = idle();
+    for (fault, alarm) in
+        [("FAIL", "n3 cannot write to its disk: Input/output"), ("NOGROW", "n3: the disk is full")]
+    {
+        cluster.request(2, &format!("CONSORT FAULT DISK {fault}")).unwrap();
+        assert!(!ctl(&cluster, 0, "node can-stop n2").0, "{fault}");
+        wait_for_alarms(&cluster, 0, &[alarm, "tolerated: 0 of 1"]);
+        assert!(ctl(&cluster, 0, "node can-stop n3 --wait --timeout 20s").0, "{fault}");
+        cluster.request(2, "CONSORT FAULT HEAL").unwrap();
+        wait_until_healthy(&cluster, 0);
+    }
+}
+
+#[test]
+fn a_forced_recovery_leaves_an_alarm_until_fewer_copies_are_configured() {
+    let mut cluster = started();
+    cluster.kill_all();
+    cluster.start(0, &[FLAG]);
+    until_ok(&cluster, 0, "SET k w");
+    let alarm = "only 1 of 3 copies exist of the default keyspace [ConsortTooFewCopies]";
+    wait_for_alarms(&cluster, 0, &[alarm, "tolerated: 0 of 1"]);
+    wait_for_page(&cluster, 0, "/health/ready", 200, "");
+    until_ok(&cluster, 0, "NODE SETTING replication-factor 1");
+    wait_until_healthy(&cluster, 0);
+}
+
 #[test]
 fn an_idle_leader_with_a_hung_disk_is_replaced_before_the_next_write() {
     let cluster = started();
-    let wait_until_leading = |count: usize| {
-        eventually("the leadership", || match format!("{:?}", cluster.request(0, "INFO consort")?) {
-            info if info.contains(&format!("partitions_led:{count}")) => Ok(()),
-            info => Err(info),
-        });
-    };
-    wait_until_leading(1);
+    wait_until_leading(&cluster, 1);
     // The log syncs its last records within this time.
     std::thread::sleep(Duration::from_secs(2));
     cluster.request(0, "CONSORT FAULT DISK HANG").unwrap();
-    wait_until_leading(0);
+    wait_until_leading(&cluster, 0);
     cluster.request(1, "SET k w").unwrap();
 }
 

@@ -31,6 +31,7 @@ consort_core::enum_with_all! {
         FeedStalled,
         CommandsFailing,
         IncompleteCopies,
+        TooFewCopies,
     }
 }
 
@@ -133,6 +134,9 @@ impl Observations<'_> {
         if self.is_disk_full {
             raise(AlarmKind::DiskFull, format!("node {me}: the disk is full"));
         }
+        if let Some(error) = &self.disk_error {
+            raise(AlarmKind::NodeUnfit, format!("node {me} cannot write to its disk: {error}"));
+        }
         if self.is_memory_full {
             raise(AlarmKind::OutOfMemory, format!("node {me}: memory is full (maxmemory)"));
         }
@@ -189,6 +193,19 @@ impl Observations<'_> {
     }
 
     fn of_copies(&self, catalogue: &Catalogue, moves: &[Move], raise: &mut impl FnMut(AlarmKind, String)) {
+        let mut short: BTreeMap<(usize, usize), Vec<String>> = BTreeMap::new();
+        for (prefix, keyspace) in &catalogue.keyspaces {
+            let configured = catalogue.configured_copies(&keyspace.policy);
+            if let Some(copies) =
+                catalogue.fewest_copies(&keyspace.policy).filter(|copies| *copies < configured)
+            {
+                short.entry((copies, configured)).or_default().push(describe_keyspace(prefix));
+            }
+        }
+        for ((copies, configured), names) in short {
+            let names = list(names).unwrap_or_default();
+            raise(AlarmKind::TooFewCopies, format!("only {copies} of {configured} copies exist of {names}"));
+        }
         let mut by_node: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
         for pending in moves {
             for node in pending.incomplete() {

@@ -8,6 +8,7 @@
 
 mod alarm;
 mod outcomes;
+mod probes;
 mod stopping;
 #[cfg(test)]
 mod tests;
@@ -21,6 +22,7 @@ use consort_resp::Escaped;
 
 pub use self::alarm::{Alarm, AlarmKind, describe_route, describe_unfit};
 pub use self::outcomes::{Activity, Failure, Outcomes};
+pub use self::probes::Probes;
 use crate::catalogue::{Answer, Answers, Catalogue, Fault, Move, Side, explain_with_leaders, spare_nodes};
 use crate::contract::status::PartitionStatus;
 use crate::model::cluster_clock::ClockStatus;
@@ -34,6 +36,21 @@ pub enum Bug {
     /// Only the configuration decides whether there is an alarm.
     StatusHidesFaults,
     AlarmNeverEnds,
+    /// A degraded node sends its clients away, even if all nodes are degraded.
+    ServingIgnoresPeers,
+    /// A node whose disk stalls asks for its restart, even if all disks stall.
+    LiveIgnoresPeers,
+}
+
+/// What a peer says of itself.
+#[derive(Clone, Debug, Default)]
+pub struct PeerReport {
+    /// See [`Observations::degradation`].
+    pub is_degraded: bool,
+    pub is_disk_stalled: bool,
+    pub is_disk_full: bool,
+    /// The members that it cannot reach, or only through a relay.
+    pub broken_links: BTreeSet<NodeId>,
 }
 
 #[derive(Debug, Default)]
@@ -47,8 +64,7 @@ pub struct Observations<'a> {
     /// The members that this node does not hear, or that do not hear it.
     pub unreachable: BTreeSet<NodeId>,
     pub unfit: BTreeMap<NodeId, Cause>,
-    /// The peers that say that they do not [serve](Self::serves).
-    pub not_serving: BTreeSet<NodeId>,
+    pub peers: BTreeMap<NodeId, PeerReport>,
     /// The longest round trip to a peer.
     pub round_trip: Duration,
     pub routes: Vec<(NodeId, Route)>,
@@ -56,6 +72,10 @@ pub struct Observations<'a> {
     pub rejections: BTreeMap<NodeId, String>,
     pub clock: ClockStatus,
     pub is_disk_full: bool,
+    /// Whether the probe of the idle disk hangs or fails.
+    pub is_disk_stalled: bool,
+    /// Why that probe fails, unless the disk is full.
+    pub disk_error: Option<String>,
     pub is_memory_full: bool,
     pub damaged_files: u64,
     pub feeds: BTreeMap<u64, FeedStatus>,
@@ -80,6 +100,26 @@ pub fn describe_keyspace(prefix: &[u8]) -> String {
 }
 
 impl<'a> Observations<'a> {
+    /// Adds the nodes whose disks stall to the unfit ones. Shards list only those that do worse than most.
+    pub fn with_stalled_disks(mut self) -> Self {
+        let peers = self.peers.iter().filter(|(_, report)| report.is_disk_stalled).map(|(node, _)| *node);
+        for node in peers.chain(self.is_disk_stalled.then_some(self.me)) {
+            self.unfit.entry(node).or_insert(Cause::DiskStalled);
+        }
+        self
+    }
+
+    /// What this node tells its peers.
+    pub fn report(&self) -> PeerReport {
+        let relayed = self.routes.iter().filter(|(_, route)| matches!(route, Route::Via(_)));
+        PeerReport {
+            is_degraded: self.degradation().is_some(),
+            is_disk_stalled: self.is_disk_stalled,
+            is_disk_full: self.is_disk_full,
+            broken_links: self.unreachable.iter().chain(relayed.map(|(peer, _)| peer)).copied().collect(),
+        }
+    }
+
     pub fn name(&self, node: NodeId) -> String {
         let member = self.catalogue.and_then(|catalogue| catalogue.members.get(&node));
         match member {
@@ -143,8 +183,15 @@ impl<'a> Observations<'a> {
 
     /// The members on which the cluster cannot count.
     fn failed(&self) -> BTreeSet<NodeId> {
-        let peers = self.unreachable.iter().chain(self.unfit.keys()).chain(&self.not_serving);
-        peers.copied().chain(self.serves().is_err().then_some(self.me)).collect()
+        let degraded = self.peers.iter().filter(|(_, report)| report.is_degraded).map(|(node, _)| node);
+        let peers = self.unreachable.iter().chain(self.unfit.keys()).chain(degraded).copied();
+        peers.chain(self.with_full_disks()).chain(self.degradation().map(|_| self.me)).collect()
+    }
+
+    /// These are not unfit if most disks are full, or before their logs have noticed.
+    fn with_full_disks(&self) -> BTreeSet<NodeId> {
+        let peers = self.peers.iter().filter(|(_, report)| report.is_disk_full).map(|(node, _)| *node);
+        peers.chain(self.is_disk_full.then_some(self.me)).collect()
     }
 
     pub fn tolerance(&self, moves: &[Move]) -> Tolerance {
@@ -166,22 +213,31 @@ impl<'a> Observations<'a> {
         Tolerance { now, configured: spare_nodes(catalogue, true, &|_, _| true).max(now) }
     }
 
-    /// Whether a load balancer should send clients here, and otherwise why not.
-    pub fn serves(&self) -> Result<(), String> {
-        self.catalogue.ok_or("the catalogue is not loaded yet")?;
-        // An isolated node may still serve its merged keyspaces, and may be all that its clients can reach.
-        if let Some(cause) = self.unfit.get(&self.me).filter(|cause| **cause != Cause::Isolated) {
-            return Err(describe_unfit(&self.name(self.me), *cause));
+    /// Why this node does not do all its work. Its peers may do no better.
+    pub fn degradation(&self) -> Option<String> {
+        if self.catalogue.is_none() {
+            return Some("the catalogue is not loaded yet".into());
+        }
+        if let Some(cause) = self.own_unfitness() {
+            return Some(describe_unfit(&self.name(self.me), cause));
         }
         let partitions = self.without_leader().map(|status| status.partition).filter(|id| id.is_raft());
         let numbers: Vec<u32> = partitions.map(|partition| partition.0).collect();
         if !numbers.is_empty() {
-            return Err(format!("partitions without a leader: {numbers:?}"));
+            return Some(format!("partitions without a leader: {numbers:?}"));
         }
-        // Any other keyspace may be unavailable on all nodes, which must not cost the rest their clients.
-        let is_default_probe = |failure: &&Failure| {
-            failure.activity == Activity::Probes && failure.keyspace.as_deref() == Some(b"")
-        };
-        self.failures.iter().find(is_default_probe).map_or(Ok(()), |failure| Err(failure.to_string()))
+        self.failed_default_probe().map(Failure::to_string)
+    }
+
+    /// An isolated node may still serve its merged keyspaces, and may be all that its clients can reach.
+    fn own_unfitness(&self) -> Option<Cause> {
+        let cause = self.unfit.get(&self.me).copied().filter(|cause| *cause != Cause::Isolated);
+        cause.or(self.is_disk_stalled.then_some(Cause::DiskStalled))
+    }
+
+    fn failed_default_probe(&self) -> Option<&Failure> {
+        self.failures
+            .iter()
+            .find(|failure| failure.activity == Activity::Probes && failure.keyspace.as_deref() == Some(b""))
     }
 }

@@ -68,7 +68,11 @@ fn only_the_unfit_or_incomplete_node_can_be_stopped() {
     };
     let unfit = Observations { unfit: [(NODES[2], Cause::DiskSlow)].into(), ..at_n1(&catalogue) };
     assert_eq!(can_stop(&unfit, &[]), [false, false, true]);
-    let slow = Observations { not_serving: [NODES[2]].into(), ..at_n1(&catalogue) };
+    let full = PeerReport { is_disk_full: true, ..PeerReport::default() };
+    let full = Observations { peers: [(NODES[2], full)].into(), ..at_n1(&catalogue) };
+    assert_eq!((can_stop(&full, &[]), full.tolerance(&[]).now), ([false, false, true], 0));
+    let degraded = PeerReport { is_degraded: true, ..PeerReport::default() };
+    let slow = Observations { peers: [(NODES[2], degraded)].into(), ..at_n1(&catalogue) };
     assert_eq!((can_stop(&slow, &[]), slow.tolerance(&[]).now), ([false, false, true], 0));
     let moves = [Move { partition: PartitionId(0), from: NODES[..2].to_vec(), to: NODES.to_vec() }];
     let seen = at_n1(&catalogue);
@@ -88,9 +92,11 @@ fn an_observed_failure_overrides_the_prediction() {
     let side = seen.keyspace(b"").unwrap();
     assert_eq!((side.writes.worst(), side.reads.worst()), (Some(Answer::Refused), Some(Answer::Accepted)));
     assert_eq!(seen.alarms(&[])[0].text, "node n1: writes of the default keyspace fail with OOM");
-    assert_eq!(seen.serves(), Ok(()), "reads and deletes still work");
+    assert_eq!(seen.degradation(), None, "reads and deletes still work");
     assert!(
-        Observations { failures: vec![failure(Activity::Probes)], ..at_n1(&catalogue) }.serves().is_err()
+        Observations { failures: vec![failure(Activity::Probes)], ..at_n1(&catalogue) }
+            .degradation()
+            .is_some()
     );
 }
 

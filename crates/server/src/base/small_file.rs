@@ -38,7 +38,7 @@ impl SmallFile {
 
     /// Replaces the text durably: by renaming a new file over this one, or in place if none can be created.
     pub fn write(&mut self, text: &str) -> Result<(), String> {
-        consort_storage::fault::before_sync();
+        consort_storage::fault::before_sync().map_err(|error| cannot_write(&self.path, &error))?;
         let bytes = padded(text, self.length);
         let write = || match replace(&self.path, &bytes) {
             Ok(file) => {

@@ -46,7 +46,7 @@ pub(super) const CONSORT: Container = Container {
             name: "fault",
             arity: -2,
             usage: "FAULT [CUT <node> [...] [IN | OUT] | DELAY <milliseconds> <node> [...] | \
-                 DISK [FULL | NOGROW | HANG | SLOW <milliseconds> | OK] | MEMORY FULL | \
+                 DISK [FULL | NOGROW | HANG | FAIL | SLOW <milliseconds> | OK] | MEMORY FULL | \
                     HEAL [<node> ...]]",
             about: "Drop or delay traffic to and from nodes, break the disk, fill the memory, or list the \
                     injected faults. Requires development.faults.",
@@ -212,6 +212,7 @@ fn disk_fault(call: &Call<'_>) -> Result<Value, Value> {
                 Some(DiskFault::Full) => bulk("full"),
                 Some(DiskFault::NoGrowth) => bulk("nogrow"),
                 Some(DiskFault::Hung) => bulk("hang"),
+                Some(DiskFault::Failing) => bulk("fail"),
                 Some(DiskFault::Slow(delay)) => bulk(format!("slow {}", delay.as_millis())),
             });
         }
@@ -219,6 +220,7 @@ fn disk_fault(call: &Call<'_>) -> Result<Value, Value> {
         4 if call.is(3, "full") => Some(DiskFault::Full),
         4 if call.is(3, "nogrow") => Some(DiskFault::NoGrowth),
         4 if call.is(3, "hang") => Some(DiskFault::Hung),
+        4 if call.is(3, "fail") => Some(DiskFault::Failing),
         5 if call.is(3, "slow") => Some(DiskFault::Slow(Duration::from_millis(fault_delay_ms(call, 4)?))),
         _ => return Err(super::syntax_error()),
     };
@@ -468,7 +470,7 @@ fn counters(context: &Context, state: &ClusterState, observed: &Observations<'_>
         ("log_bytes", integer(stats.log_bytes.get())),
         ("disk_full", Value::Boolean(stats.full_logs.get() != 0)),
         ("unfit", Value::Boolean(observed.unfit.contains_key(&state.myself))),
-        ("not_serving", Value::Boolean(observed.serves().is_err())),
+        ("not_serving", Value::Boolean(context.health.serving(observed).is_err())),
         ("without_quorum", Value::Boolean(state.group_without_quorum().is_some())),
         ("clock_skew_alarm", Value::Boolean(state.clock().alarm)),
         ("clock_skew_ms", integer(state.clock().skew_ms)),

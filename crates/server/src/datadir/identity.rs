@@ -287,7 +287,7 @@ pub fn replace_file(path: &Path, bytes: &[u8]) -> Result<(), String> {
         let temporary = path.with_extension("new");
         let mut file = fs::File::create(&temporary)?;
         file.write_all(bytes)?;
-        consort_storage::fault::before_sync();
+        consort_storage::fault::before_sync()?;
         file.sync_all()?;
         fs::rename(&temporary, path)?;
         let folder = path.parent().unwrap_or(Path::new("."));

@@ -171,7 +171,7 @@ const ALARM_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs until cancelled.
 pub async fn run_housekeeping(node: &Shared) {
-    super::probes::start_disk_probe(&node.context);
+    super::disk_probe::start(&node.context);
     let defrag = node.context.defrag.run(&node.context.settings);
     tokio::join!(sample_and_sweep(node), follow_alarms(&node.context), defrag);
 }
@@ -205,7 +205,7 @@ async fn sample_and_sweep(node: &Shared) {
             let (context, state) = (&node.context, node.context.cluster.state());
             context.health.sample(&context.traffic);
             let observed = status::observe(context, &state);
-            context.health.follow_fitness(observed.unfit.get(&state.myself).copied());
+            context.health.follow(&observed);
             context.availability.sample(&state, &observed, monotonic_ms());
             context.audit.flush();
         }

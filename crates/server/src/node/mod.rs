@@ -6,6 +6,7 @@
 mod acceptor;
 mod assignment;
 mod auto;
+mod disk_probe;
 mod http;
 mod metrics;
 mod probes;

@@ -2,14 +2,16 @@
 //! commands and probes, and what the peers say of themselves.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::OnceLock;
 use std::thread::Thread;
 use std::time::Duration;
 
 use bytes::Bytes;
 use consort_core::{NodeId, Time};
-use consort_replication::health::{Activity, Bug, Failure, Outcomes};
-use consort_replication::model::fitness::Cause;
+use consort_replication::health::{
+    Activity, AlarmKind, Bug, Failure, Observations, Outcomes, PeerReport, Probes,
+};
 use consort_resp::ErrorCode;
 use serde::{Deserialize, Serialize};
 
@@ -22,9 +24,6 @@ use crate::state::traffic::{Class, Scope, Traffic};
 const DISK_STALLED_AFTER_MS: u64 = 3000;
 /// Just below the time between the two questions of `consort ctl node can-stop`.
 const DISK_DOUBTFUL_AFTER_MS: u64 = 800;
-/// How long a node may do no work before `/health/live` asks for its restart. A long script may yet end.
-const MAX_DISK_STALL_MS: u64 = 10_000;
-const MAX_STUCK_MS: u64 = 60_000;
 
 /// What a node tells its peers of itself, from cluster version 3 on. The order is part of the peer format.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -35,13 +34,31 @@ pub struct Summary {
     pub maxmemory_bytes: u64,
     pub used_disk_bytes: u64,
     pub free_disk_bytes: Option<u64>,
-    /// Whether its disk probe hangs, which its heartbeats do not show while it has nothing to log.
+    /// Whether its disk probe hangs or fails, which its heartbeats do not show while it logs nothing.
     pub is_disk_stalled: bool,
-    pub is_not_serving: bool,
+    pub is_degraded: bool,
     /// The peers that it cannot reach, or only through a relay.
     pub broken_links: Vec<NodeId>,
     /// Each alarm's name and text.
     pub alarms: Vec<(String, String)>,
+}
+
+impl Summary {
+    pub fn report(&self) -> PeerReport {
+        PeerReport {
+            is_degraded: self.is_degraded,
+            is_disk_stalled: self.is_disk_stalled,
+            is_disk_full: self.alarms.iter().any(|(name, _)| *name == AlarmKind::DiskFull.name()),
+            broken_links: self.broken_links.iter().copied().collect(),
+        }
+    }
+}
+
+/// Why the latest disk probe failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DiskError {
+    Full,
+    Other(String),
 }
 
 #[derive(Debug, Default)]
@@ -55,10 +72,10 @@ pub struct Monitor {
     pub summaries: Mutex<BTreeMap<NodeId, Summary>>,
     pub free_disk_bytes: Mutex<Option<u64>>,
     pub disk_probe_thread: OnceLock<Thread>,
-    /// When the disk probe in progress began, and since when the node is stalled or stuck; otherwise 0.
-    pub disk_probe_since_ms: Counter,
-    stalled_since_ms: Counter,
-    stuck_since_ms: Counter,
+    /// When the first disk probe began that has not succeeded yet; otherwise 0.
+    disk_probe_since_ms: Counter,
+    disk_error: Mutex<Option<DiskError>>,
+    probes: Mutex<Probes>,
 }
 
 pub fn planted_bug() -> Option<Bug> {
@@ -95,6 +112,11 @@ impl Monitor {
         for (key, (commands, failed, code)) in totals {
             let succeeded = commands.saturating_sub(failed);
             let (succeeded_before, failed_before) = before.get(&key).copied().unwrap_or_default();
+            // The two counts are read at different moments, so a burst of failures can look like a success.
+            let noise = failed.saturating_sub(failed_before) / 100;
+            if key.0.is_some() && succeeded > succeeded_before + noise {
+                self.probes.lock().record_success(now());
+            }
             if let Some(code) = code.filter(|_| failed > failed_before) {
                 outcomes.record_failure(key.0.clone(), key.1, code, now());
             } else if succeeded > succeeded_before {
@@ -130,6 +152,7 @@ impl Monitor {
 
     pub fn is_disk_stalled(&self) -> bool {
         age_ms(&self.disk_probe_since_ms) >= DISK_STALLED_AFTER_MS
+            || matches!(self.disk_error(), Some(DiskError::Other(_)))
     }
 
     /// Starts a disk probe, and returns whether an earlier one is overdue.
@@ -138,26 +161,39 @@ impl Monitor {
         age_ms(&self.disk_probe_since_ms) >= DISK_DOUBTFUL_AFTER_MS
     }
 
-    pub fn follow_fitness(&self, cause: Option<Cause>) {
-        let is_stalled = cause == Some(Cause::DiskStalled) || self.is_disk_stalled();
-        for (since, holds) in
-            [(&self.stalled_since_ms, is_stalled), (&self.stuck_since_ms, cause == Some(Cause::Stuck))]
-        {
-            if holds != (since.get() > 0) {
-                since.set(if holds { monotonic_ms().max(1) } else { 0 });
-            }
+    pub fn begin_disk_probe(&self) {
+        if self.disk_probe_since_ms.get() == 0 {
+            self.disk_probe_since_ms.set(monotonic_ms().max(1));
         }
     }
 
-    /// The cause, if the node has done no work for so long that it should be restarted.
-    pub fn lasting_standstill(&self) -> Option<(Cause, Duration)> {
-        let all = [
-            (Cause::DiskStalled, age_ms(&self.stalled_since_ms), MAX_DISK_STALL_MS),
-            (Cause::Stuck, age_ms(&self.stuck_since_ms), MAX_STUCK_MS),
-        ];
-        all.into_iter()
-            .find(|(_, ms, limit)| ms >= limit)
-            .map(|(cause, ms, _)| (cause, Duration::from_millis(ms)))
+    /// A failed probe stays pending, so a disk that fails is treated like one that hangs.
+    pub fn end_disk_probe(&self, error: Option<&io::Error>) {
+        let found = error.map(|error| match error.kind() {
+            io::ErrorKind::StorageFull => DiskError::Full,
+            _ => DiskError::Other(error.to_string()),
+        });
+        if !matches!(found, Some(DiskError::Other(_))) {
+            self.disk_probe_since_ms.set(0);
+        }
+        *self.disk_error.lock() = found;
+    }
+
+    pub fn disk_error(&self) -> Option<DiskError> {
+        self.disk_error.lock().clone()
+    }
+
+    pub fn serving(&self, observed: &Observations<'_>) -> Result<(), String> {
+        self.probes.lock().serving(observed, now())
+    }
+
+    pub fn live(&self, observed: &Observations<'_>) -> Result<(), String> {
+        self.probes.lock().live(observed, now())
+    }
+
+    /// Keeps the timers of both probes current, however rarely they are asked.
+    pub fn follow(&self, observed: &Observations<'_>) {
+        let _ = (self.serving(observed), self.live(observed));
     }
 }
 

@@ -1,16 +1,14 @@
 //! Gives the [health model](consort_replication::health) this node's observations, and follows its alarms.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use consort_replication::catalogue::Move;
 use consort_replication::health::{Alarm, AlarmKind, Observations};
-use consort_replication::model::fitness::Cause;
-use consort_replication::model::route::Route;
 
 use crate::base::allocator;
 use crate::state::audit::Event;
 use crate::state::cluster_view::ClusterState;
-use crate::state::health::{Summary, planted_bug};
+use crate::state::health::{DiskError, Summary, planted_bug};
 use crate::state::{Context, copies};
 
 /// The limit on the alarms, and on the broken links, that a node tells its peers.
@@ -18,17 +16,13 @@ const MAX_SHARED: usize = 16;
 
 pub fn observe<'a>(context: &'a Context, state: &'a ClusterState) -> Observations<'a> {
     let (health, stats) = (&context.health, &context.stats);
-    let mut unfit = state.unfit();
-    let mut not_serving = BTreeSet::new();
-    for (node, summary) in health.summaries.lock().iter().filter(|(node, _)| **node != state.myself) {
-        if summary.is_disk_stalled {
-            unfit.entry(*node).or_insert(Cause::DiskStalled);
-        }
-        not_serving.extend(summary.is_not_serving.then_some(*node));
-    }
-    if health.is_disk_stalled() {
-        unfit.entry(state.myself).or_insert(Cause::DiskStalled);
-    }
+    let mut peers =
+        BTreeMap::from_iter(health.summaries.lock().iter().map(|(node, summary)| (*node, summary.report())));
+    peers.remove(&state.myself);
+    let disk_error = match health.disk_error() {
+        Some(DiskError::Other(error)) => Some(error),
+        Some(DiskError::Full) | None => None,
+    };
     let mut rejections = health.rejections.lock().clone();
     rejections.retain(|node, _| state.node(*node).is_some());
     Observations {
@@ -37,19 +31,26 @@ pub fn observe<'a>(context: &'a Context, state: &'a ClusterState) -> Observation
         catalogue: state.catalogue.as_deref(),
         replicas: state.statuses().collect(),
         unreachable: state.out_of_contact(),
-        unfit,
-        not_serving,
+        unfit: state.unfit(),
+        peers,
         round_trip: state.nodes.iter().filter_map(|node| state.round_trip(node.id)).max().unwrap_or_default(),
         routes: state.indirect_routes().collect(),
         rejections,
         clock: state.clock(),
-        is_disk_full: stats.full_logs.get() != 0,
+        is_disk_full: is_disk_full(context),
+        is_disk_stalled: health.is_disk_stalled(),
+        disk_error,
         is_memory_full: context.memory.usage().is_full(),
         damaged_files: stats.damaged_files.get(),
         feeds: state.feeds.clone(),
         failures: health.failures(),
         planted: planted_bug(),
     }
+    .with_stalled_disks()
+}
+
+pub fn is_disk_full(context: &Context) -> bool {
+    context.stats.full_logs.get() != 0 || context.health.disk_error() == Some(DiskError::Full)
 }
 
 /// The groups with an incomplete or moving copy.
@@ -102,16 +103,16 @@ impl AlarmLog {
 
 /// This node's [`Summary`] without its alarms.
 pub fn resources(context: &Context, state: &ClusterState) -> Summary {
-    let relayed = state.indirect_routes().filter(|(_, route)| *route != Route::Reverse).map(|(peer, _)| peer);
+    let report = observe(context, state).report();
     Summary {
-        broken_links: state.out_of_contact().into_iter().chain(relayed).take(MAX_SHARED).collect(),
+        broken_links: report.broken_links.into_iter().take(MAX_SHARED).collect(),
         version: env!("CARGO_PKG_VERSION").into(),
         used_memory_bytes: allocator::counted_bytes(),
         maxmemory_bytes: context.settings.maxmemory_bytes.get(),
         used_disk_bytes: context.stats.disk_bytes.get(),
         free_disk_bytes: *context.health.free_disk_bytes.lock(),
-        is_disk_stalled: context.health.is_disk_stalled(),
-        is_not_serving: observe(context, state).serves().is_err(),
+        is_disk_stalled: report.is_disk_stalled,
+        is_degraded: report.is_degraded,
         alarms: Vec::new(),
     }
 }

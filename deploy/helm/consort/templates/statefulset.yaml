@@ -94,8 +94,9 @@ spec:
             - { name: admin, containerPort: 8379 }
           # A started pod counts as available only once its copies are complete, which paces updates and
           # evictions. This probe never gives up, because a restart does not help a node that waits or copies.
+          # A pod that restarts during a partial outage must still join the Service.
           startupProbe:
-            httpGet: { path: /health/ready, port: admin, scheme: {{ $scheme }} }
+            httpGet: { path: "/health/ready?allow=outage", port: admin, scheme: {{ $scheme }} }
             periodSeconds: 2
             timeoutSeconds: 2
             failureThreshold: 1000000000

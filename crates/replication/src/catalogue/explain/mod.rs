@@ -75,6 +75,11 @@ impl Answers {
         self.0.iter().map(|(_, answer)| *answer).max()
     }
 
+    pub(crate) fn served_slots(&self) -> usize {
+        let served = self.0.iter().filter(|(_, answer)| *answer != Answer::Refused);
+        served.map(|((first, last), _)| usize::from(last - first) + 1).sum()
+    }
+
     /// Formats the outcomes, listing slot ranges only if the outcomes differ.
     pub fn text(&self) -> String {
         match &self.0[..] {

@@ -64,7 +64,7 @@ pub fn state(context: &Context) -> Value {
                 "votes_on_catalogue": catalogue.voters.contains(id),
                 "leads": led.count(),
                 "unfit": observed.unfit.get(id).map(|cause| cause.name()),
-                "is_serving": summaries.get(id).is_none_or(|summary| !summary.is_not_serving),
+                "is_serving": summaries.get(id).is_none_or(|summary| !summary.is_degraded),
                 "is_unheard": state.unheard_by.contains(id),
                 "resources": summaries.get(id).map(resources_json),
             })

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use consort_replication::health::describe_unfit;
 
 use crate::state::{Context, copies, status};
 
@@ -18,29 +17,27 @@ fn respond(result: Result<(), String>, success: &'static str) -> Response {
     }
 }
 
-/// Fails if the node has done no work for so long that it should be restarted.
+/// Fails if the node should be restarted.
 pub fn live(context: &Context) -> Response {
-    let standstill = context.health.lasting_standstill().map(|(cause, duration)| {
-        format!("{}, for {} s", describe_unfit(&context.config.node, cause), duration.as_secs())
-    });
-    respond(standstill.map_or(Ok(()), Err), "alive\n")
+    respond(context.health.live(&status::observe(context, &context.cluster.state())), "alive\n")
 }
 
 /// Tells load balancers whether to send clients here.
 pub fn serving(context: &Context) -> Response {
     let result = match context.config.witness {
         true => Err("this node is a witness".into()),
-        false => status::observe(context, &context.cluster.state()).serves(),
+        false => context.health.serving(&status::observe(context, &context.cluster.state())),
     };
     respond(result, "ready\n")
 }
 
-/// Succeeds if the node serves and all its copies are complete.
-pub fn ready(context: &Context) -> Response {
-    respond(check_ready(context), "ready\n")
+/// Succeeds if the node is not degraded and all its copies are complete. With `allows_outage`, it does not
+/// wait for groups whose majority its peers miss too.
+pub fn ready(context: &Context, allows_outage: bool) -> Response {
+    respond(check_ready(context, allows_outage), "ready\n")
 }
 
-fn check_ready(context: &Context) -> Result<(), String> {
+fn check_ready(context: &Context, allows_outage: bool) -> Result<(), String> {
     let state = context.cluster.state();
     let catalogue = copies::catalogue(&state).ok_or("the catalogue is not loaded yet")?;
     // The next restart may stop the only peer that this node has reached so far.
@@ -48,8 +45,14 @@ fn check_ready(context: &Context) -> Result<(), String> {
     if let Some(peer) = state.nodes.iter().find(|peer| is_starting && !state.is_reachable(peer.id)) {
         return Err(format!("still connecting to {}", peer.name));
     }
-    status::observe(context, &state).serves()?;
-    match &copies::incomplete_at(state.myself, &status::moves(&state), catalogue)[..] {
+    let (observed, mut moves) = (status::observe(context, &state), status::moves(&state));
+    if allows_outage && observed.is_outage_shared() {
+        context.health.serving(&observed)?;
+        moves.retain(|pending| !observed.awaits_majority(pending));
+    } else if let Some(reason) = observed.degradation() {
+        return Err(reason);
+    }
+    match &copies::incomplete_at(state.myself, &moves, catalogue)[..] {
         [] => Ok(()),
         incomplete => Err(format!("incomplete copies: {}", incomplete.join(", "))),
     }

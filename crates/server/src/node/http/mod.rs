@@ -14,7 +14,7 @@ use std::net::TcpListener;
 use std::thread::JoinHandle;
 
 use axum::extract::{Path, State};
-use axum::http::{StatusCode, header};
+use axum::http::{StatusCode, Uri, header};
 use axum::response::{Html, IntoResponse, Response};
 use axum::routing::get;
 use axum::serve::ListenerExt;
@@ -100,7 +100,12 @@ fn router(context: Context) -> Router {
         )
         .route("/metrics", metrics::route(&context))
         .route("/health/live", get(async |State(context): State<Context>| health::live(&context)))
-        .route("/health/ready", get(async |State(context): State<Context>| health::ready(&context)))
+        .route(
+            "/health/ready",
+            get(async |State(context): State<Context>, uri: Uri| {
+                health::ready(&context, uri.query() == Some("allow=outage"))
+            }),
+        )
         .route("/health/serving", get(async |State(context): State<Context>| health::serving(&context)))
         .layer(axum::middleware::from_fn_with_state(context.clone(), auth::require))
         .with_state(context)

@@ -156,7 +156,7 @@ fn disk(out: &mut Encoder<'_>, context: &Context, _: &ClusterState) {
     out.counter("log_written_bytes", "Bytes written to the log.", stats.log_bytes.get());
     out.counter("snapshots_taken", "Snapshots written locally.", stats.snapshots_taken.get());
     out.gauge("disk_used_bytes", "The size of the logs and snapshots.", stats.disk_bytes.get());
-    out.gauge("disk_full", "1 while a log waits for disk space.", stats.full_logs.get() != 0);
+    out.gauge("disk_full", "1 while a log or the disk probe lacks space.", status::is_disk_full(context));
     out.counter("scrub_passes", "Complete checks of the data folder.", stats.scrub_passes.get());
     out.counter("scrubbed_bytes", "Bytes of logs and snapshots checked.", stats.scrubbed_bytes.get());
     out.gauge("damaged_files", "Damaged files that await repair.", stats.damaged_files.get());
