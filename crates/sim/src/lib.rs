@@ -37,5 +37,5 @@ pub use network::Profile;
 pub use oracle::Violation;
 pub use program::Program;
 pub use run::{Outcome, run};
-pub use scenario::{Fault, Focus, LastingFault, ParseError, PlannedFault, RaftSettings, Scenario};
+pub use scenario::{Fault, Focus, LastingFault, Outage, ParseError, PlannedFault, RaftSettings, Scenario};
 pub use shrink::{ShrinkBudget, shrink};

@@ -52,6 +52,8 @@ pub struct Node {
     pub slow_faults: u32,
     /// A factor on the time of its disk operations, until the fault phase ends.
     pub disk_slowdown: u64,
+    /// When the probe of a disk that hangs began.
+    pub hung_since: Option<TrueTime>,
     pub full_faults: u32,
     /// If set, its next sync fails and it restarts after this long.
     pub sync_fails: Option<TrueTime>,

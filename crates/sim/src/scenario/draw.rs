@@ -274,6 +274,8 @@ consort_core::enum_with_all! {
         Feeds,
         /// Transactions and pipelines across groups, through failovers, splits, keyspace moves and backups.
         Transactions,
+        /// A load balancer obeys the probes, while a minority is half broken or all nodes share a fault.
+        Probes,
     }
 }
 
@@ -379,6 +381,7 @@ impl Scenario {
             Focus::Apart => scenario = Scenario::draw_apart(random),
             Focus::Fresh => scenario = Scenario::draw_fresh(random),
             Focus::Partial => scenario = Scenario::draw_with_lasting_faults(random),
+            Focus::Probes => scenario = Scenario::draw_with_balancer(random),
             Focus::Relays => scenario = Scenario::draw_with_relays(random),
             Focus::Busy => scenario = Scenario::draw_with_busy_workers(random),
             Focus::Clocks => scenario = Scenario::draw_with_wrong_clocks(random),

@@ -30,7 +30,7 @@ use consort_raft::group::Acknowledgement;
 use consort_replication::model::replica_set::Leaderless;
 pub use draw::Focus;
 pub use load::{Load, Narrow};
-pub use partial::{LastingFault, Partial};
+pub use partial::{LastingFault, Outage, Partial};
 pub use regions::Regions;
 pub use resumption::Resumption;
 use serde::{Deserialize, Serialize};

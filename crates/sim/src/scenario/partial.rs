@@ -1,4 +1,4 @@
-//! Scenarios of [`Focus::Partial`] and [`Focus::Relays`]: nodes and links that half work.
+//! Scenarios of [`Focus::Partial`], [`Focus::Probes`] and [`Focus::Relays`]: nodes and links that half work.
 
 use consort_raft::group::Acknowledgement;
 use consort_replication::model::replica_set::Level;
@@ -37,6 +37,26 @@ consort_core::enum_with_all! {
     }
 }
 
+impl LastingFault {
+    pub fn is_intermittent(self) -> bool {
+        matches!(self, LastingFault::LinkFlaps | LastingFault::NodeFlaps | LastingFault::Starved)
+    }
+}
+
+consort_core::enum_with_all! {
+    /// A lasting fault that leaves no running node healthy.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+    pub enum Outage {
+        /// The two halves of the cluster cannot reach each other.
+        SitesApart,
+        /// Two nodes crash, so that only some groups keep their majority.
+        TwoCrashed,
+        /// A leader's disk fails first, and the others before they hear of that.
+        AllDisksHung,
+        AllDisksFull,
+    }
+}
+
 /// Faults that begin together and last until the end of the fault phase.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -46,6 +66,11 @@ pub struct Partial {
     pub faults: Vec<LastingFault>,
     /// Whether the faults hit a cluster whose groups have quiesced.
     pub idle: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub outage: Option<Outage>,
+    /// Whether faulty nodes keep their clients, so that a load balancer's choice can be judged.
+    #[serde(default, skip_serializing_if = "super::is_zero")]
+    pub balancer: bool,
 }
 
 impl Scenario {
@@ -86,7 +111,27 @@ impl Scenario {
             let times = (at..scenario.breaks_until).step_by(4 * SECOND as usize);
             scenario.faults.extend(times.map(|at| planned(Fault::Rot, at, 0, random)));
         }
-        Scenario { partial: Some(Partial { at, faults, idle }), ..scenario }
+        Scenario { partial: Some(Partial { at, faults, idle, outage: None, balancer: false }), ..scenario }
+    }
+
+    pub(super) fn draw_with_balancer(random: &mut Random) -> Scenario {
+        let mut scenario = Scenario::draw_with_lasting_faults(random);
+        let partial = scenario.partial.as_mut().expect("it was just drawn");
+        partial.balancer = true;
+        if random.chance(400) {
+            return scenario;
+        }
+        let outage = *random.pick(&Outage::ALL);
+        (partial.outage, partial.faults, scenario.memory) = (Some(outage), Vec::new(), false);
+        match outage {
+            Outage::SitesApart => (scenario.nodes, scenario.replication_factor) = (4, 4),
+            Outage::TwoCrashed => {
+                (scenario.nodes, scenario.replication_factor, scenario.partitions) = (6, 3, 6)
+            }
+            Outage::AllDisksHung | Outage::AllDisksFull => {}
+        }
+        scenario.sync_time = vec![scenario.sync_time[0]; scenario.nodes];
+        scenario
     }
 
     pub(super) fn draw_with_relays(random: &mut Random) -> Scenario {

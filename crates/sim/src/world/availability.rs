@@ -15,7 +15,7 @@ use consort_replication::model::request::{Call, RequestId};
 use super::{Event, Stage, World};
 use crate::clock::{MILLISECOND, SECOND, TrueTime};
 use crate::oracle::Violation;
-use crate::scenario::{LastingFault, Partial};
+use crate::scenario::{LastingFault, Outage, Partial};
 
 const TURN: TrueTime = 50 * MILLISECOND;
 const BOUND: TrueTime = 3 * SECOND;
@@ -37,6 +37,7 @@ struct Probe {
 #[derive(Debug, Default)]
 pub(super) struct Availability {
     probes: Vec<Probe>,
+    faulty: Vec<usize>,
     /// Each group's term when the faults began.
     terms: Option<Vec<(PartitionId, u64)>>,
 }
@@ -75,7 +76,9 @@ impl World {
             self.availability.terms =
                 Some(groups.into_iter().map(|group| (group, self.leaders.latest_term(group))).collect());
             let faulty = self.begin_lasting_faults(&partial.faults);
-            self.availability.probes.retain(|probe| !faulty.contains(&probe.node));
+            self.availability.probes.retain(|probe| partial.balancer || !faulty.contains(&probe.node));
+            self.availability.faulty = faulty;
+            partial.outage.into_iter().for_each(|outage| self.begin_outage(outage));
         }
         (0..self.availability.probes.len()).for_each(|index| self.send_probe(index));
         self.check_full_nodes()?;
@@ -113,25 +116,48 @@ impl World {
         }
     }
 
-    fn check_served(&self, Partial { faults, .. }: &Partial) -> Result<(), Violation> {
+    pub(super) fn is_healthy(&self, node: usize) -> bool {
+        !self.availability.faulty.contains(&node)
+    }
+
+    /// How many of the node's readers and writers have been served within the last `period`.
+    pub(super) fn requests_served(&self, node: usize, period: TrueTime) -> usize {
+        let is_served = |probe: &&Probe| {
+            probe.node == node && (probe.served_at..probe.served_at + period).contains(&self.at)
+        };
+        self.availability.probes.iter().filter(is_served).count()
+    }
+
+    fn check_served(&self, Partial { faults, outage, .. }: &Partial) -> Result<(), Violation> {
         let is_disk = |fault| {
             matches!(fault, &(LastingFault::DiskFull | LastingFault::DiskHung | LastingFault::DiskSlow))
         };
-        let bound = if faults.iter().any(is_disk) { DISK_BOUND } else { BOUND };
-        let Some(probe) = self.availability.probes.iter().find(|probe| self.at > probe.served_at + bound)
+        let bound = if faults.iter().any(is_disk) || outage.is_some() { DISK_BOUND } else { BOUND };
+        let must_serve = |probe: &&Probe| match outage {
+            None => self.is_healthy(probe.node),
+            Some(Outage::AllDisksFull | Outage::AllDisksHung) => probe.words[0] == "get",
+            Some(Outage::SitesApart | Outage::TwoCrashed) => false,
+        };
+        let Some(probe) = self
+            .availability
+            .probes
+            .iter()
+            .filter(must_serve)
+            .find(|probe| self.at > probe.served_at + bound)
         else {
             return Ok(());
         };
         let Probe { node, words, served_at, last_failure, .. } = probe;
         let (node, since) = (node + 1, served_at / MILLISECOND);
-        let text = format!(
-            "with {faults:?}, node {node} has not served {words:?} since {since} ms: {last_failure:?}"
-        );
+        let faults = outage.map_or(format!("{faults:?}"), |outage| format!("{outage:?}"));
+        let text =
+            format!("with {faults}, node {node} has not served {words:?} since {since} ms: {last_failure:?}");
         Err(Violation::new("availability", text))
     }
 
-    fn check_churn(&self, Partial { faults, .. }: &Partial) -> Result<(), Violation> {
-        let allowed = faults.iter().filter(|fault| **fault != LastingFault::AllDisksSlow).count()
+    fn check_churn(&self, Partial { faults, outage, .. }: &Partial) -> Result<(), Violation> {
+        let allowed = (faults.iter().filter(|fault| **fault != LastingFault::AllDisksSlow).count()
+            + usize::from(outage.is_some()))
             * MAX_CHANGES_PER_FAULT;
         for &(group, term) in self.availability.terms.iter().flatten() {
             let changes = self.leaders.changes_since(group, term);

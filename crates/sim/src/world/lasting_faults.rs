@@ -8,12 +8,14 @@ use consort_replication::contract::Input;
 use super::faults::FaultEnd;
 use super::{Event, Stage, World};
 use crate::clock::{MILLISECOND, TrueTime};
-use crate::network::{Effect, Link};
-use crate::scenario::LastingFault;
+use crate::network::{Effect, Link, links_between};
+use crate::scenario::{LastingFault, Outage};
 
 /// As in the server.
 const DISK_PROBE_INTERVAL: TrueTime = 2000 * MILLISECOND;
 const DISK_REPORT_INTERVAL: TrueTime = 250 * MILLISECOND;
+/// Just less than a log needs to find that its disk stalls.
+const MAX_SPREAD_TIME: TrueTime = 1400 * MILLISECOND;
 
 /// A fault that comes and goes.
 #[derive(Debug)]
@@ -47,6 +49,57 @@ impl World {
             }
         }
         (0..self.nodes.len()).filter(|node| !healthy.contains(node)).collect()
+    }
+
+    pub(super) fn begin_outage(&mut self, outage: Outage) {
+        let mut nodes: Vec<usize> = (0..self.nodes.len()).collect();
+        self.random.shuffle(&mut nodes);
+        self.log(|| format!("{outage:?} begins"));
+        match outage {
+            Outage::SitesApart => {
+                let (left, right) = nodes.split_at(nodes.len() / 2);
+                self.network.add(self.next_fault, Effect::Cut(links_between(left, right)));
+                self.next_fault += 1;
+            }
+            Outage::TwoCrashed => {
+                let partition = &self.operator.newest().partitions[0];
+                nodes.sort_by_key(|node| !partition.includes(self.nodes[*node].id));
+                nodes[..2]
+                    .iter()
+                    .for_each(|node| self.begin_lasting_fault(LastingFault::Crashed, *node, *node));
+            }
+            Outage::AllDisksHung | Outage::AllDisksFull => {
+                let (node, delay) = (self.pick_leader(), self.random.below(MAX_SPREAD_TIME));
+                self.fail_disk(node, outage == Outage::AllDisksFull);
+                self.spread_disk_fault(node, self.at + delay);
+            }
+        }
+    }
+
+    /// The other disks fail at the latest when the first node finds itself unfit, before its messages arrive.
+    /// A group cannot keep its leader if they fail during the election.
+    pub(super) fn spread_disk_fault(&mut self, node: usize, at_latest: TrueTime) {
+        let (first, is_full) = (&self.nodes[node], self.nodes[node].full_faults > 0);
+        let process = first.process.as_ref();
+        let is_due = process.is_some_and(|process| !process.shard.unfit(first.now(self.at).time).is_empty());
+        if self.at < at_latest && !is_due {
+            return self.queue.push(
+                self.at + self.scenario.network.delay_min.max(1000),
+                Event::SpreadDiskFault { node, at_latest },
+            );
+        }
+        (0..self.nodes.len()).filter(|other| *other != node).for_each(|other| self.fail_disk(other, is_full));
+    }
+
+    fn fail_disk(&mut self, node: usize, is_full: bool) {
+        self.log(|| format!("the disk of node {} fails", node + 1));
+        if is_full {
+            self.begin_lasting_fault(LastingFault::DiskFull, node, node);
+            self.nodes[node].disk.copy_on_write(true);
+        } else {
+            self.begin_lasting_fault(LastingFault::DiskHung, node, node);
+            self.schedule_disk_probes(node);
+        }
     }
 
     /// Tells the shard how long the server's probe of a slow disk has been pending.
@@ -96,7 +149,10 @@ impl World {
                 self.nodes[node].disk.copy_on_write(self.random.chance(500));
                 self.schedule_fault_end(number, lasts, FaultEnd::RestoreDiskSpace(node));
             }
-            LastingFault::DiskHung => self.nodes[node].disk_slowdown = TrueTime::MAX,
+            LastingFault::DiskHung => {
+                (self.nodes[node].disk_slowdown, self.nodes[node].hung_since) =
+                    (TrueTime::MAX, Some(self.at));
+            }
             LastingFault::DiskSlow => self.nodes[node].disk_slowdown = *self.random.pick(&[100, 100, 300]),
             LastingFault::AllDisksSlow => self.nodes.iter_mut().for_each(|node| node.disk_slowdown = 100),
             LastingFault::Starved => {

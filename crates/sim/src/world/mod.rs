@@ -8,6 +8,7 @@
 
 mod availability;
 mod backup;
+mod balancer;
 mod busy;
 mod cache;
 mod clients;
@@ -152,6 +153,11 @@ enum Event {
         number: u64,
     },
     ProbeTurn,
+    /// The fault of this node's disk may spread to all others.
+    SpreadDiskFault {
+        node: usize,
+        at_latest: TrueTime,
+    },
     RoutesTurn,
     Intermittent(lasting_faults::Intermittent),
     ExportTurn,
@@ -199,6 +205,7 @@ pub struct World {
     network: Network,
     routes: routes::Routes,
     availability: availability::Availability,
+    balancer: balancer::Balancer,
     clients: Vec<Client>,
     next_connection: u64,
     next_unique: u64,
@@ -300,6 +307,7 @@ impl World {
             network: Network::new(scenario.network.clone(), stream(NETWORK_STREAM).next()),
             routes: routes::Routes::default(),
             availability: availability::Availability::default(),
+            balancer: balancer::Balancer::default(),
             stage_began: 0,
             stage_ends: scenario.breaks_until,
             random: stream(WORLD_STREAM),
@@ -497,6 +505,10 @@ impl World {
             Event::Fault { index } => self.on_fault(index),
             Event::EndFault { number } => self.on_fault_end(number),
             Event::ProbeTurn => self.on_probe_turn(),
+            Event::SpreadDiskFault { node, at_latest } => {
+                self.spread_disk_fault(node, at_latest);
+                Ok(())
+            }
             Event::RoutesTurn => {
                 self.on_routes_turn();
                 Ok(())
@@ -568,6 +580,7 @@ fn new_node(id: NodeId, scenario: &Scenario, mut random: Random) -> Node {
         paused_until: 0,
         slow_faults: 0,
         disk_slowdown: 1,
+        hung_since: None,
         full_faults: 0,
         sync_fails: None,
         lying: false,

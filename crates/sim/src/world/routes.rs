@@ -86,7 +86,14 @@ impl World {
         process.placement.members.iter().copied().filter(may_relay).collect()
     }
 
-    fn is_running(&self, node: usize) -> bool {
+    pub(super) fn link_works(&self, link: Link) -> bool {
+        self.route_works(
+            link,
+            self.routes.0.get(&link).map_or(Route::Direct, |connection| connection.selector.route()),
+        )
+    }
+
+    pub(super) fn is_running(&self, node: usize) -> bool {
         let node = &self.nodes[node];
         node.paused_until <= self.at
             && node.process.as_ref().is_some_and(|process| process.long_batch.is_none())

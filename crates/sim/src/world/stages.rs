@@ -44,6 +44,7 @@ impl World {
             self.check_hidden_faults()?;
         }
         if (self.at / TICK).is_multiple_of(5) {
+            self.check_balancer()?;
             self.submit_changes();
             self.report_distances();
             self.check_distant_leaders()?;

@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use consort_core::CATALOGUE;
 use consort_replication::Reply;
+use consort_replication::catalogue::MemberState;
 use consort_replication::health::{Alarm, AlarmKind, Observations, Outcomes};
 use consort_replication::model::request::RequestId;
 use consort_resp::{ErrorCode, Value};
@@ -20,6 +21,8 @@ const ALARM_DUE: TrueTime = 5 * SECOND;
 const SILENCE: TrueTime = 4 * SECOND;
 /// The delays of the first and the last probe of a direct route.
 const PROBE_TIME: TrueTime = 2 * SECOND;
+/// As in the server.
+const DISK_STALLED_AFTER: TrueTime = 3 * SECOND;
 const END_DUE: TrueTime = 10 * SECOND;
 
 fn failure_of(reply: &Reply) -> Option<ErrorCode> {
@@ -112,7 +115,12 @@ impl World {
             // A link that has flapped stays indirect for longer, and its alarm is then true.
             let is_held_down = self.scenario.breaks_until + self.hold_down_of(node) + PROBE_TIME
                 > self.stage_began + END_DUE;
-            let must_end = |alarm: &&Alarm| !(is_held_down && alarm.kind == AlarmKind::LinkIndirect);
+            let lacks_nodes = self.lacks_nodes_for_copies();
+            let must_end = |alarm: &&Alarm| match alarm.kind {
+                AlarmKind::LinkIndirect => !is_held_down,
+                AlarmKind::TooFewCopies => !lacks_nodes,
+                _ => true,
+            };
             match self.alarms_of(node).iter().find(must_end) {
                 Some(alarm) if self.at > self.stage_began + END_DUE => {
                     return Err(Violation::new("status", format!("{alarm:?} outlasts the recovery")));
@@ -124,10 +132,41 @@ impl World {
         Ok(true)
     }
 
+    /// Whether the cluster or a region has fewer nodes that may hold data than a keyspace has copies.
+    fn lacks_nodes_for_copies(&self) -> bool {
+        let catalogue = self.operator.newest();
+        let eligible = catalogue
+            .members
+            .iter()
+            .filter(|(_, member)| member.weight > 0 && member.state == MemberState::Active);
+        let regions = Vec::from_iter(eligible.map(|(node, _)| catalogue.region_of(*node)));
+        let nodes_in = |region: &str| regions.iter().filter(|other| **other == Some(region)).count();
+        catalogue.policies().any(|(_, policy)| {
+            regions.len() < catalogue.configured_copies(policy)
+                || catalogue
+                    .region_policy(policy)
+                    .copies
+                    .iter()
+                    .any(|(region, copies)| nodes_in(region) < *copies as usize)
+        })
+    }
+
     fn alarms_of(&mut self, node: usize) -> Vec<Alarm> {
+        let alarms = |seen: &Observations<'_>| {
+            seen.alarms(&seen.catalogue.map_or(Vec::new(), |catalogue| catalogue.pending_moves(&|_| true)))
+        };
+        self.observe(node, alarms).unwrap_or_default()
+    }
+
+    /// `None` if the node is down.
+    pub(super) fn observe<T>(&mut self, node: usize, read: impl FnOnce(&Observations<'_>) -> T) -> Option<T> {
+        let is_breaking = self.stage == Stage::Break;
+        let peers = self.balancer.reports.get(&node).filter(|_| is_breaking).cloned().unwrap_or_default();
+        let is_disk_stalled = is_breaking
+            && self.nodes[node].hung_since.is_some_and(|since| self.at >= since + DISK_STALLED_AFTER);
         let (me, now, routes) =
             (self.nodes[node].id, self.nodes[node].now(self.at).time, self.routes_of(node));
-        let Some(process) = &mut self.nodes[node].process else { return Vec::new() };
+        let process = self.nodes[node].process.as_mut()?;
         let (shard, statuses) = (&process.shard, process.shard.status());
         let catalogue = shard.catalogue().map(|catalogue| &**catalogue);
         let observations = Observations {
@@ -137,11 +176,13 @@ impl World {
             unreachable: shard.silent(now).into_keys().chain(shard.unheard_by(now)).collect(),
             unfit: shard.unfit(now),
             routes,
+            peers,
+            is_disk_stalled,
             is_disk_full: process.reported_full,
             failures: process.experience.outcomes.lasting(now),
             planted: self.scenario.planted_health,
             ..Observations::default()
         };
-        observations.alarms(&catalogue.map_or(Vec::new(), |catalogue| catalogue.pending_moves(&|_| true)))
+        Some(read(&observations.with_stalled_disks()))
     }
 }

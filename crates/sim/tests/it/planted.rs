@@ -5,7 +5,7 @@ use consort_raft::Bug;
 use consort_replication::causal::Bug as MergedBug;
 use consort_replication::health::Bug as HealthBug;
 use consort_session::bug::Bug as SessionBug;
-use consort_sim::{Focus, Scenario, Violation};
+use consort_sim::{Focus, Outage, Scenario, Violation};
 
 #[derive(Clone, Copy, Debug)]
 enum Sabotage {
@@ -172,6 +172,22 @@ fn detects_a_status_that_hides_faults_or_never_recovers() {
         assert_detected_in(focus, Sabotage::Health(HealthBug::StatusHidesFaults), 20, &["status"]);
     }
     assert_detected(Sabotage::Health(HealthBug::AlarmNeverEnds), 20, &["status"]);
+}
+
+/// `seeds.rs` runs the same scenarios without a bug.
+#[test]
+#[ignore = "long: ./test simulator"]
+fn detects_probes_that_ignore_the_peers() {
+    for (outage, bug, oracle) in [
+        (Outage::SitesApart, HealthBug::ServingIgnoresPeers, "balancer"),
+        (Outage::TwoCrashed, HealthBug::ServingIgnoresPeers, "balancer"),
+        (Outage::AllDisksHung, HealthBug::ServingIgnoresPeers, "balancer"),
+        (Outage::AllDisksHung, HealthBug::LiveIgnoresPeers, "liveness"),
+    ] {
+        let scenario = Scenario { planted_health: Some(bug), ..crate::seeds::with_outage(outage) };
+        let found = consort_sim::run(&scenario, false).violation;
+        assert_eq!(found.map(|violation| violation.oracle), Some(oracle), "{bug:?} with {outage:?}");
+    }
 }
 
 /// Prints the first seed that exposes each bug of merged replicas.

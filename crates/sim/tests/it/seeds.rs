@@ -1,6 +1,6 @@
 //! Whole simulations: a few seeds pass, cover every counter and are deterministic.
 
-use consort_sim::{Counters, Focus, LastingFault, Scenario};
+use consort_sim::{Counters, Focus, LastingFault, Outage, Scenario};
 
 /// Seeds that every change has to pass before `cargo xtask sim` runs many more.
 const SEEDS: std::ops::RangeInclusive<u64> = 1..=24;
@@ -34,6 +34,28 @@ fn every_lasting_fault_is_survived() {
             |scenario: &Scenario| scenario.partial.iter().any(|partial| partial.faults.contains(&fault));
         let (seed, scenario) = scenarios.find(|(_, scenario)| has_fault(scenario)).expect("it is drawn");
         assert_eq!(consort_sim::run(&scenario, false).violation, None, "{fault:?}, seed {seed}");
+    }
+}
+
+/// The first scenario of the focus `probes` with this outage, in a `multi-primary` or a `raft` keyspace.
+pub fn with_outage(outage: Outage) -> Scenario {
+    let is_wanted = |scenario: &Scenario| {
+        scenario.partial.iter().any(|partial| partial.outage == Some(outage))
+            && scenario.merged == (outage == Outage::SitesApart)
+            && scenario.acknowledgement.is_none()
+            && scenario.leaderless.is_none()
+    };
+    (1..1000)
+        .map(|seed| Scenario::from_seed_focused(seed, Focus::Probes))
+        .find(is_wanted)
+        .expect("it is drawn")
+}
+
+#[test]
+#[ignore = "long: ./test simulator"]
+fn probes_make_no_outage_worse() {
+    for outage in Outage::ALL {
+        assert_eq!(consort_sim::run(&with_outage(outage), false).violation, None, "{outage:?}");
     }
 }
 
