@@ -51,6 +51,14 @@ pub enum Event {
         role: Role,
         leader: Option<NodeId>,
     },
+    /// A request became an entry (for oracles). It is named by the process and connection of its client.
+    Proposed {
+        partition: PartitionId,
+        index: u64,
+        term: u64,
+        incarnation: u64,
+        connection: u64,
+    },
     /// An entry was applied (for oracles; the worker may drop it). `hash` covers the term and payload.
     Applied {
         partition: PartitionId,

@@ -45,6 +45,11 @@ pub(crate) enum Requester {
 }
 
 impl Requester {
+    /// Connection ids are unique only per node, so those of other nodes are XORed with this.
+    pub fn connection_mask(&self) -> u64 {
+        if let Requester::Remote { node, .. } = self { node.0.rotate_left(32) } else { 0 }
+    }
+
     /// Changes the group whose session position the reply carries, if it carries one.
     pub fn retarget(&mut self, partition: PartitionId) {
         if let Requester::Local { position_group, .. } | Requester::Remote { position_group, .. } = self

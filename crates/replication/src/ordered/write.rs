@@ -17,6 +17,7 @@ use super::feed::FeedRoom;
 use super::proposals::Proposal;
 use super::read::PendingRead;
 use super::{Replica, TOKEN_BYTES};
+use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Requester, Work, is_read_only};
 use crate::contract::wire::call::{decode_value, encode_value};
 use crate::model::consistency::SessionPosition;
@@ -354,6 +355,9 @@ impl Replica {
         };
         match proposed {
             Ok(index) => {
+                if self.options.announce_applied {
+                    self.announce_proposal(index, &work, outbox);
+                }
                 outbox.writers.push(work.connection);
                 outbox.count(self.partition, Counts { writes: counts.writes * work.commands(), ..counts });
                 if let Some(mutation) = &mutation {
@@ -418,6 +422,17 @@ impl Replica {
             // Leadership is being transferred, so the request is rerouted.
             Err(_) => outbox.redirected.push((self.partition, work, None)),
         }
+    }
+
+    #[cold]
+    fn announce_proposal(&self, index: u64, work: &Work, outbox: &mut Outbox) {
+        let incarnation = match work.requester {
+            Requester::Remote { incarnation, .. } => incarnation,
+            _ => self.options.incarnation,
+        };
+        let (partition, term) = (self.partition, self.raft.term());
+        let connection = work.connection ^ work.requester.connection_mask();
+        outbox.event(Event::Proposed { partition, index, term, incarnation, connection });
     }
 
     /// Proposes a mutation that no client requested (expiry, eviction). Returns its index, unless it was

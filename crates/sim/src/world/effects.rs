@@ -23,7 +23,10 @@ impl World {
         touched: &mut Vec<(PartitionId, u64)>,
     ) -> Result<(), Violation> {
         let id = self.nodes[node].id;
-        if !matches!(event, ShardEvent::Applied { .. } | ShardEvent::Lease { .. }) {
+        if !matches!(
+            event,
+            ShardEvent::Applied { .. } | ShardEvent::Proposed { .. } | ShardEvent::Lease { .. }
+        ) {
             self.log(|| format!("node {} reports {event:?}", id.0));
         }
         if let Some(process) = &self.nodes[node].process {
@@ -40,6 +43,9 @@ impl World {
                 self.check_merged_replicas()?;
                 let text = format!("node {} reports that node {} has a different state", id.0, from.0);
                 return Err(Violation::new("digest", text));
+            }
+            ShardEvent::Proposed { partition, index, term, incarnation, connection } => {
+                self.moving_clients.counters.on_proposed((incarnation, connection), (partition, index, term));
             }
             ShardEvent::QuorumRoundStarted { partition, round } => {
                 self.merged.on_round_started(id, partition, round)

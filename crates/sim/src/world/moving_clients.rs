@@ -14,7 +14,7 @@ use super::stages::Stage;
 use super::{Event, World, long_moves};
 use crate::clock::MILLISECOND;
 use crate::oracle::Violation;
-use crate::oracle::moving_counters::{MovingCounters, Name};
+use crate::oracle::moving_counters::{MovingCounters, Name, Sender};
 use crate::random::Random;
 
 const STREAM: u64 = 1 << 26;
@@ -22,9 +22,9 @@ const STREAM: u64 = 1 << 26;
 #[derive(Debug)]
 pub(super) struct MovingClients {
     random: Random,
-    counters: MovingCounters,
+    pub counters: MovingCounters,
     /// By node, process and request.
-    in_flight: BTreeMap<(usize, u64, RequestId), (Name, Expected)>,
+    in_flight: BTreeMap<(usize, u64, RequestId), (Name, Sender, Expected)>,
     /// Increments to send again. Merged keyspaces keep no tokens.
     tokens: Vec<(Name, Bytes)>,
 }
@@ -80,7 +80,7 @@ impl World {
             newest.replica_sets_of(number).next().is_some()
         };
         tokens.retain(|(name, _)| !is_merged(name));
-        for (name, expected) in in_flight.values_mut() {
+        for (name, _, expected) in in_flight.values_mut() {
             if let Expected::Increment { token, .. } = expected {
                 token.take_if(|_| is_merged(name));
             }
@@ -108,7 +108,6 @@ impl World {
                 (None, Some(Expected::Read { least: counters.least(&name, is_weak.then_some(keyspace)) }))
             }
             None => {
-                counters.on_sent(&name);
                 let token =
                     (set.is_none() && random.chance(150)).then(|| Bytes::from(random.next().to_string()));
                 (token.clone(), Some(Expected::Increment { keyspace, token }))
@@ -117,7 +116,11 @@ impl World {
         let (command, arguments) = command_for(&name, matches!(expected, Some(Expected::Read { .. })));
         let (partition_count, keyspaces) = (placement.partition_count(), placement.keyspaces_numbered);
         let request = process.frontend.request(group, Call::Command { command, arguments, token }, now);
-        in_flight.extend(expected.map(|expected| ((node, generation, request.id), (name, expected))));
+        let sender = (process.incarnation, request.connection);
+        if matches!(expected, Some(Expected::Increment { .. })) {
+            counters.on_sent(&name, sender);
+        }
+        in_flight.extend(expected.map(|expected| ((node, generation, request.id), (name, sender, expected))));
         self.enqueue(node, generation, Input::Request(Request { partition_count, keyspaces, ..request }));
     }
 
@@ -126,12 +129,14 @@ impl World {
         request: (usize, u64, RequestId),
         reply: &Reply,
     ) -> Result<(), Violation> {
-        let Some((name, expected)) = self.moving_clients.in_flight.remove(&request) else { return Ok(()) };
+        let Some((name, sender, expected)) = self.moving_clients.in_flight.remove(&request) else {
+            return Ok(());
+        };
         self.log(|| format!("{expected:?} of {name:?} at {request:?} gets {reply:?}"));
         let MovingClients { counters, tokens, .. } = &mut self.moving_clients;
         match (expected, reply) {
             (Expected::Increment { keyspace, token }, _) => {
-                counters.on_reply(&name, keyspace, reply);
+                counters.on_reply(&name, sender, keyspace, reply);
                 tokens
                     .extend(token.filter(|_| !matches!(reply, Reply::Refused(_))).map(|token| (name, token)));
             }
@@ -150,10 +155,6 @@ impl World {
         counters.forget_acknowledged();
         in_flight.clear();
         tokens.clear();
-    }
-
-    pub(super) fn forget_refused_increments(&mut self) {
-        self.moving_clients.counters.forget_refused();
     }
 
     /// Once the cluster has converged, every replica of a counter's group has it, and no other.

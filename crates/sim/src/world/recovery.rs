@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use consort_core::{CATALOGUE, NodeId, PartitionId, Role};
+use consort_core::{NodeId, PartitionId, Role};
 use consort_data::{Command, KeyLocator};
 use consort_replication::catalogue::{Finish, Repair, generation};
 use consort_replication::contract::Input;
@@ -395,12 +395,16 @@ impl World {
         };
         let process = self.nodes[self.index_of[to]].process.as_ref();
         if matches!(action, Action::Force { .. })
-            && *partition != CATALOGUE
             && *last_term < self.disaster.leaders_before.latest_term(*partition)
-            && process.is_some_and(|process| process.shard.applied(*partition) < Some(*last_index))
+            && let Some(shard) = process.map(|process| &process.shard)
         {
             // No survivor can tell whether the lost leader acknowledged these entries or replaced them.
-            self.forget_refused_increments();
+            let excused = self.moving_clients.counters.excuse_refused(|&(group, index, term)| {
+                group == *partition
+                    && shard.applied(group) < Some(index)
+                    && shard.term_at(group, index) == Some(term)
+            });
+            self.counters.add_many("recovery.refused_kept", excused);
         }
         let has_other_copy = self.nodes.iter().any(|node| {
             let is_complete = |process: &crate::node::Process| process.shard.is_complete(*partition);

@@ -556,7 +556,7 @@ pub(super) fn merge_positions(
 pub(super) fn decode_forward(
     mut requester: Requester,
     partition: PartitionId,
-    (mut connection, deadline_ms, partition_count): (u64, u32, u32),
+    (connection, deadline_ms, partition_count): (u64, u32, u32),
     call: Bytes,
     arrival: u64,
     now: Time,
@@ -564,14 +564,12 @@ pub(super) fn decode_forward(
     let deadline = now + Duration::from_millis(u64::from(deadline_ms));
     let (call, request_options) = decode_call(call)?;
     let (partition_count, keyspaces) = (partition_count & 0xffff, (partition_count >> 16) as u16);
-    if let Requester::Remote { node, position_group, .. } = &mut requester {
+    if let Requester::Remote { position_group, .. } = &mut requester {
         *position_group = request_options.wants_position.then_some(partition);
-        // Connection ids are unique only per node.
-        connection ^= node.0.rotate_left(32);
     }
     Some(Work {
         requester,
-        connection,
+        connection: connection ^ requester.connection_mask(),
         call,
         options: request_options,
         deadline,

@@ -22,6 +22,7 @@ pub fn record(event: &Event, context: &Context, catalogue: Option<&Catalogue>) -
     let (stats, names) = (&context.stats, Describer { context, catalogue });
     match event {
         Event::Applied { .. }
+        | Event::Proposed { .. }
         | Event::Lease { .. }
         | Event::Acknowledged { .. }
         | Event::QuorumRoundStarted { .. }
