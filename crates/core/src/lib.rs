@@ -19,7 +19,7 @@ pub use random::Random;
 pub use record::{Batch, Lost, RELAXED_SYNC, SnapshotProgress, SnapshotWrite, Urgency, Watch, Write};
 pub use recovered::{Recovered, SnapshotState};
 pub use role::Role;
-pub use time::{CommandClock, Now, Time};
+pub use time::{CommandClock, NORMAL_SKEW_MS, Now, Time};
 
 /// The allocation size that tables and log replay share, so that one reuses the memory that the other frees.
 pub const CHUNK_BYTES: usize = 4096;

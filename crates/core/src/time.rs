@@ -46,7 +46,8 @@ impl Now {
     }
 }
 
-const NORMAL_SKEW_MS: u64 = 1000;
+/// Clocks that differ by no more than this agree.
+pub const NORMAL_SKEW_MS: u64 = 1000;
 
 /// The clock that commands use. It follows the wall clock but never goes back, which would revive expired
 /// keys.

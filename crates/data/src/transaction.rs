@@ -202,6 +202,7 @@ impl<'a> Transaction<'a> {
 
     /// The wall-clock time shared by all commands, in milliseconds.
     pub fn time_ms(&self) -> u64 {
+        self.view.limit_validity(self.stamp.time_ms);
         self.stamp.time_ms.saturating_sub(self.view.ahead_ms)
     }
 

@@ -310,5 +310,11 @@ consort_core::enum_with_all! {
         KeysLeaveWithIntent,
         /// A backup is cut between a decision and its resolution.
         CutIgnoresIntent,
+        /// Each group runs its part of a transaction by its own clock.
+        GroupUsesOwnTime,
+        /// A transaction keeps its time although it locks a key that was written later.
+        LaterWriteIgnored,
+        /// A group's clock stays behind the time of a transaction that it has taken part in.
+        ClockBehindTransaction,
     }
 }

@@ -44,7 +44,7 @@ pub(crate) fn restore(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<
     if context.merges() && matches!(restored, Restored::Collection(Kind::Stream, _)) {
         return Err(errors::NO_MERGED_STREAMS);
     }
-    let start_ms = if options.is_absolute { context.ahead_ms } else { context.now_ms };
+    let start_ms = if options.is_absolute { context.ahead_ms } else { context.now_ms() };
     let end_ms =
         ttl_ms.checked_add(start_ms as i64).ok_or_else(|| errors::invalid_expire_time(context.name))?;
     let expire_at_ms = (ttl_ms > 0).then_some(end_ms as u64);

@@ -48,11 +48,11 @@ impl Conditions {
 }
 
 pub(crate) fn expire(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
-    set_expiry(context, arguments, 1000, context.now_ms)
+    set_expiry(context, arguments, 1000, context.now_ms())
 }
 
 pub(crate) fn pexpire(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
-    set_expiry(context, arguments, 1, context.now_ms)
+    set_expiry(context, arguments, 1, context.now_ms())
 }
 
 pub(crate) fn expireat(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
@@ -73,12 +73,12 @@ pub(crate) fn persist(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<
 }
 
 pub(crate) fn ttl(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
-    let now_ms = context.now_ms;
+    let now_ms = context.now_ms();
     expiry_reply(context, arguments, |at_ms| (at_ms.saturating_sub(now_ms) + 500) / 1000)
 }
 
 pub(crate) fn pttl(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
-    let now_ms = context.now_ms;
+    let now_ms = context.now_ms();
     expiry_reply(context, arguments, |at_ms| at_ms.saturating_sub(now_ms))
 }
 

@@ -223,7 +223,7 @@ fn set_with_expiry(
 /// Converts an expiry argument to an absolute time on the keyspace's expiry clock.
 fn expire_at_ms(context: &Context<'_>, unit: Unit, number: &Bytes) -> Result<u64, Value> {
     let number = integer(number)?;
-    let start_ms = if unit.from_now { context.now_ms } else { context.ahead_ms };
+    let start_ms = if unit.from_now { context.now_ms() } else { context.ahead_ms };
     let at_ms = number.checked_mul(unit.milliseconds).and_then(|ms| ms.checked_add(start_ms as i64));
     match at_ms {
         Some(at_ms) if number > 0 => Ok(at_ms as u64),

@@ -67,7 +67,7 @@ fn dbsize(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value
     let count = |table: &Table| count(table) - context.hidden_count(table, selected) as i64;
     let stored = present().map(count).sum::<i64>() - replaced.map(count).sum::<i64>();
     let due: BTreeSet<Bytes> =
-        present().flat_map(|table| table.expired(context.now_ms, usize::MAX)).collect();
+        present().flat_map(|table| table.expired(context.now_ms(), usize::MAX)).collect();
     let expired = due.iter().filter(|key| {
         is_selected(key, selected, None) && !context.is_hidden(key) && context.has_expired(key)
     });

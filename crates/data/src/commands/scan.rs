@@ -184,7 +184,7 @@ pub(crate) fn randomkey(context: &mut Context<'_>, arguments: &[Bytes]) -> Resul
         (0..MAX_DRAWS).filter_map(|draw| context.key_at_rank(splitmix64(seed.wrapping_add(draw))));
     let found = drawn.find(|key| {
         database::number_of(key.key) == selected
-            && !key.is_expired(context.now_ms)
+            && !key.is_expired(context.now_ms())
             && !context.is_hidden(key.key)
     });
     // Nearly all keys are in other databases or have expired. An empty result is valid only once the expired
@@ -201,7 +201,7 @@ fn is_live(context: &mut Context<'_>, key: Key<'_>) -> bool {
     if context.is_hidden(key.key) {
         return false;
     }
-    let is_expired = key.is_expired(context.now_ms);
+    let is_expired = key.is_expired(context.now_ms());
     if is_expired {
         context.found_expired(key.to_bytes());
     }

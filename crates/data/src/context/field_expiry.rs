@@ -92,6 +92,12 @@ impl<'a> Key<'a> {
 impl<'a> Context<'a> {
     /// Returns `None`, and records the key as expired, if no field of the hash is left.
     pub(super) fn hide_expired_fields(&mut self, key: &Bytes, mut found: Found<'a>) -> Option<Found<'a>> {
+        if self.view.valid_until_ms.is_some()
+            && let Found::Collection(hash) = &found
+            && let Some(at_ms) = hash.first_field_expiry_ms()
+        {
+            self.view.limit_validity(at_ms.saturating_sub(1));
+        }
         // This spares most commands the search through a small hash.
         if self.view.keeps_expired
             || !(self.has_pending_writes() || self.view.has_expired_fields(self.now_ms))
@@ -118,7 +124,7 @@ impl<'a> Context<'a> {
     /// Takes the packed elements of a hash whose expiries are in wall-clock time, and leaves out the expired.
     pub fn live_fields(&self, content: &[u8]) -> Vec<u8> {
         let shifted = expiry::map_field_expiries(content, |at_ms| Some(at_ms + self.ahead_ms));
-        if self.view.keeps_expired { shifted } else { expiry::live_fields(&shifted, self.now_ms) }
+        if self.view.keeps_expired { shifted } else { expiry::live_fields(&shifted, self.now_ms()) }
     }
 
     /// Changes only the expiry of an existing field.

@@ -71,8 +71,8 @@ pub(crate) struct Context<'a> {
     view: &'a View<'a>,
     /// The earlier writes of the same transaction.
     transaction: Option<&'a Pending>,
-    /// The time that decides expiry and that relative expiries count from.
-    pub now_ms: u64,
+    /// Every use that affects the outcome must [limit its validity](View::limit_validity).
+    now_ms: u64,
     /// The offset added to absolute expiries: [`View::ahead_ms`].
     pub ahead_ms: u64,
     pub seed: u64,
@@ -154,8 +154,17 @@ impl<'a> Context<'a> {
         if self.merges() && self.transaction.is_some() { usize::MAX } else { self.view.min_selected_bytes }
     }
 
+    /// The time that decides expiry and that relative expiries count from.
+    pub fn now_ms(&self) -> u64 {
+        self.view.limit_validity(self.now_ms);
+        self.now_ms
+    }
+
     /// Whether a key with this expiry is gone.
     pub fn has_passed(&self, at_ms: u64) -> bool {
+        if at_ms > self.now_ms {
+            self.view.limit_validity(at_ms - 1);
+        }
         at_ms <= self.now_ms && !self.view.keeps_expired
     }
 
@@ -200,7 +209,7 @@ impl<'a> Context<'a> {
     }
 
     pub fn wall_clock_ms(&self) -> u64 {
-        self.now_ms.saturating_sub(self.ahead_ms)
+        self.now_ms().saturating_sub(self.ahead_ms)
     }
 
     /// Fails if the key has another type, or for a stream in a merged keyspace.
@@ -229,7 +238,7 @@ impl<'a> Context<'a> {
 
     /// Includes expired keys, but not pending writes.
     pub fn keys_from(&self, position: Position) -> Box<dyn Iterator<Item = (Position, Key<'a>)> + 'a> {
-        let (view, now_ms) = (self.view, self.now_ms);
+        let (view, now_ms) = (self.view, self.now_ms());
         let keys = self.stored_keys_from(position);
         match view.has_expired_fields(now_ms) {
             true => {
@@ -262,7 +271,7 @@ impl<'a> Context<'a> {
             }
             Some(table) => merged_key(table, table.key_at_rank(rank)?, self.now_ms),
         };
-        Some(key.with_field_expiry(self.view, self.now_ms))
+        Some(key.with_field_expiry(self.view, self.now_ms()))
     }
 
     /// Like [`Context::keys_from`], for all of one database.

@@ -3,7 +3,7 @@
 //! Commands that move or take single elements become simpler ones, so that their cost does not depend on the
 //! size of a collection. The others run here, on copies of their keys.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -38,6 +38,8 @@ pub(super) struct Divider<'a> {
     pub groups: &'a dyn Groups,
     pub trace: &'a RefCell<Trace>,
     pub empty: &'a View<'a>,
+    /// [`View::valid_until_ms`] of the commands that run on copies.
+    pub valid_until_ms: &'a Cell<u64>,
 }
 
 fn words(name: &'static str, arguments: &[&Bytes]) -> Vec<Bytes> {
@@ -231,6 +233,7 @@ impl Divider<'_> {
             self.trace.borrow().await_replies()?;
             let misses = RefCell::default();
             let mut view = View::new(&table, None, self.empty.now_ms);
+            view.valid_until_ms = Some(self.valid_until_ms);
             // The owners have decided what has expired.
             (view.misses, view.keeps_expired) = (Some(&misses), true);
             let outcome = outcome_of(arguments, &view, None, 0);

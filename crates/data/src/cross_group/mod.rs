@@ -6,9 +6,13 @@
 //! A script cannot be suspended, so the commands run again whenever replies have arrived: `trace` remembers
 //! those, and guesses the missing ones so that one round trip carries many steps. `divide` handles commands
 //! with keys in several groups, and `records` stores intents and decisions.
+//!
+//! An execution has one time, the latest at which a group has run its steps. If an outcome is not
+//! [valid](Validity) by then, all commands start again at that time, with `predictions` of their replies.
 
 mod divide;
 mod lock_set;
+mod predictions;
 pub mod records;
 mod share;
 #[cfg(test)]
@@ -28,13 +32,13 @@ pub use self::share::{Change, Share, Step, replay};
 use self::trace::Trace;
 pub use self::trace::{GroupUse, StepReply};
 use crate::location::{KeyLocation, KeyLocator};
-use crate::prepare;
 use crate::registry::{Command, Kind, is_script_command};
 use crate::route::ScanGeneration;
 use crate::stamp::Stamp;
 use crate::table::Table;
 use crate::transaction::{Remote, Transaction};
 use crate::view::View;
+use crate::{prepare, script};
 
 /// The groups that a transaction may span. As a locator, it gives all their keys the default location.
 pub trait Groups: KeyLocator {
@@ -57,19 +61,35 @@ pub trait Groups: KeyLocator {
 pub enum Progress {
     /// By group: the number of its earlier steps that remain valid, and the steps to run after them.
     Steps(BTreeMap<u32, (u32, Vec<Step>)>),
+    /// All steps so far are discarded, because they ran at too early a time. The locks must be kept.
+    Restarted,
     /// One reply for each command. They hold once the shares have committed.
     Done(Vec<Value>),
     /// The only reply: a watched key has changed, or a limit is exceeded. No share may commit.
     Failed(Value),
 }
 
+/// The cluster times at which steps have the outcome that they had. Both ends are included.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Validity {
+    pub from_ms: u64,
+    pub until_ms: u64,
+}
+
 /// One attempt to run commands.
 #[derive(Debug)]
 pub struct Execution<'a> {
     commands: &'a [(&'static Command, &'a [Bytes])],
-    /// Emptied once they are checked.
     watches: &'a [Watch],
+    has_checked_watches: bool,
+    /// Its time stays once a command has used it here, so that each run repeats the last.
     stamp: Stamp,
+    /// Of the steps.
+    validity: Validity,
+    /// Of what runs here: scripts, and commands on copies.
+    valid_until_ms: Cell<u64>,
+    /// By index, the replies of scripts that were killed or took too long. A restart skips those.
+    aborted: BTreeMap<usize, Value>,
     trace: RefCell<Trace>,
     /// Of the commands that are finished, and do not run again.
     replies: Vec<Value>,
@@ -80,26 +100,63 @@ impl<'a> Execution<'a> {
     pub fn new(commands: &'a [(&'static Command, &'a [Bytes])], watches: &'a [Watch], stamp: Stamp) -> Self {
         let words: usize = commands.iter().map(|(_, arguments)| arguments.len()).sum();
         let trace = RefCell::new(Trace::new(words + watches.len()));
-        Execution { commands, watches, stamp, trace, replies: Vec::new(), begins_by_growing: false }
+        Execution {
+            commands,
+            watches,
+            has_checked_watches: false,
+            stamp,
+            validity: Validity { from_ms: stamp.time_ms, until_ms: u64::MAX },
+            valid_until_ms: Cell::new(u64::MAX),
+            aborted: BTreeMap::new(),
+            trace,
+            replies: Vec::new(),
+            begins_by_growing: false,
+        }
+    }
+
+    /// The earliest time for the next steps, and in the end the time of the transaction.
+    pub fn time_ms(&self) -> u64 {
+        self.validity.from_ms
+    }
+
+    pub fn on_validity(&mut self, Validity { from_ms, until_ms }: Validity) {
+        self.validity.from_ms = self.validity.from_ms.max(from_ms);
+        self.validity.until_ms = self.validity.until_ms.min(until_ms);
     }
 
     /// Runs the unfinished commands. `groups` must be the same in every call.
     pub fn advance(&mut self, groups: &dyn Groups) -> Progress {
-        let table = Table::new();
-        let mut view = View::new(&table, None, self.stamp.time_ms);
-        view.locator = groups;
-        let divider = Divider { groups, trace: &self.trace, empty: &view };
+        if self.valid_until_ms.get() == u64::MAX {
+            self.stamp.time_ms = self.time_ms();
+        }
+        match self.run_commands(groups) {
+            // Restarting only at the end, with all locks held, makes one restart enough for most.
+            Progress::Done(_) if self.time_ms() > self.validity.until_ms.min(self.valid_until_ms.get()) => {
+                self.trace.get_mut().restart();
+                (self.validity.until_ms, self.valid_until_ms) = (u64::MAX, Cell::new(u64::MAX));
+                (self.has_checked_watches, self.begins_by_growing) = (false, false);
+                Progress::Restarted
+            }
+            progress => progress,
+        }
+    }
+
+    fn run_commands(&mut self, groups: &dyn Groups) -> Progress {
+        let (table, valid_until_ms) = (Table::new(), &self.valid_until_ms);
+        let [mut view, mut empty] = [(); 2].map(|()| View::new(&table, None, self.stamp.time_ms));
+        (view.locator, view.valid_until_ms, empty.locator) = (groups, Some(valid_until_ms), groups);
+        let divider = Divider { groups, trace: &self.trace, empty: &empty, valid_until_ms };
         if let Err(error) = self.trace.borrow_mut().rewind() {
             return Progress::Failed(error);
         }
-        for Watch { key, fingerprint } in self.watches {
+        for Watch { key, fingerprint } in if self.has_checked_watches { &[] } else { self.watches } {
             if divider.step(key, Step::Watch(key.clone(), *fingerprint)) == Ok(Value::Integer(0)) {
                 return Progress::Failed(Value::NullArray);
             }
         }
         if !self.trace.borrow().is_guessing() {
             self.trace.borrow_mut().finish_command(false);
-            self.watches = &[];
+            self.has_checked_watches = true;
         }
         let mut has_run_script = false;
         for (index, (command, arguments)) in self.commands.iter().enumerate().skip(self.replies.len()) {
@@ -108,13 +165,17 @@ impl<'a> Execution<'a> {
             let stamp = Stamp { seed, sequence, ..self.stamp };
             let run = Run { divider, has_failed: Cell::new(false), first_write_grows: Cell::new(None) };
             let mut transaction = Transaction::with_remote(&view, &stamp, &run, has_run_script);
-            has_run_script |= is_script_command(command);
-            let result = prepare::run(&mut transaction, command, arguments);
+            let aborted = self.aborted.get(&index).cloned();
+            has_run_script |= is_script_command(command) && aborted.is_none();
+            let result = aborted.map_or_else(|| prepare::run(&mut transaction, command, arguments), Ok);
             let mut trace = self.trace.borrow_mut();
             match (result, trace.is_guessing()) {
                 (Ok(reply), false) => {
                     trace.finish_command(run.has_failed.get());
                     self.begins_by_growing |= run.first_write_grows.get() == Some(true);
+                    if run.has_failed.get() && script::was_aborted() {
+                        self.aborted.insert(index, reply.clone());
+                    }
                     self.replies.push(reply);
                 }
                 (Err(error), false) => return Progress::Failed(error),
@@ -168,6 +229,7 @@ impl Remote for Run<'_> {
     }
 
     fn is_repeating(&self) -> bool {
-        self.divider.trace.borrow().is_repeating()
+        let trace = self.divider.trace.borrow();
+        trace.is_repeating() || trace.has_restarted()
     }
 }

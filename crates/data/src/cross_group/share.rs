@@ -36,6 +36,11 @@ pub enum Step {
 }
 
 impl Step {
+    /// A step that only locks the whole group, as every command without keys does.
+    pub fn lock_group() -> Step {
+        Step::Try(vec![Bytes::from_static(b"PING")])
+    }
+
     /// The command that the step runs.
     pub fn arguments(&self) -> Option<&[Bytes]> {
         match self {
@@ -60,6 +65,8 @@ pub struct Change {
 #[derive(Debug, Default)]
 pub struct Share {
     steps: u32,
+    /// Statistics include this many steps, and do not count them again after they are undone.
+    counted: u32,
     changes: Vec<Change>,
     pending: Pending,
     bytes: usize,
@@ -92,7 +99,7 @@ impl Share {
     pub fn keep(&mut self, steps: u32) {
         self.steps = steps;
         if self.changes.last().is_some_and(|last| last.step >= steps) {
-            let former = std::mem::replace(self, Share { steps, ..Share::default() });
+            let former = std::mem::replace(self, Share { steps, counted: self.counted, ..Share::default() });
             former
                 .changes
                 .into_iter()
@@ -107,7 +114,7 @@ impl Share {
         self.changes.push(change);
     }
 
-    /// The caller holds the locks of these and all earlier steps, and gives every view the same time.
+    /// The caller holds the locks of these and all earlier steps.
     pub fn run(
         &mut self,
         steps: &[Step],
@@ -131,6 +138,8 @@ impl Share {
                 }
                 Step::Write(arguments, mutation) => (arguments, self.load(&Mutation(mutation.clone()), view)),
                 Step::Watch(key, fingerprint) => {
+                    // The lookup notes when the key expires.
+                    run(&[Bytes::from_static(b"EXISTS"), key.clone()]);
                     let is_unchanged = is_unchanged(&Watch { key: key.clone(), fingerprint: *fingerprint });
                     (&[], unchanged(Value::Integer(is_unchanged.into())))
                 }
@@ -139,7 +148,10 @@ impl Share {
                 outcome.reply = errors::UNDECODABLE_MUTATION;
             }
             reply_bytes += memory_of(&outcome.reply);
-            counts += outcome.counts;
+            if self.steps >= self.counted {
+                counts += outcome.counts;
+                self.counted = self.steps + 1;
+            }
             replies.push(StepReply { value: outcome.reply, has_written: outcome.mutation.is_some() });
             if let Some(Mutation(mutation)) = outcome.mutation {
                 self.add(Change { step: self.steps, arguments: without_values(arguments), mutation });

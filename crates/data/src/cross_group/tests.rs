@@ -43,6 +43,8 @@ fn stamp(time_ms: u64) -> Stamp {
 struct Cluster {
     tables: Vec<Table>,
     max_entry_bytes: usize,
+    /// Until a restart, steps run this long before the time of their transaction.
+    lag_ms: u64,
     rounds: usize,
     events: Vec<(Bytes, &'static str)>,
 }
@@ -50,18 +52,27 @@ struct Cluster {
 impl Cluster {
     fn new() -> Cluster {
         let tables = (0..GROUPS).map(|group| Table::with_slots(group * WIDTH, (group + 1) * WIDTH - 1));
-        Cluster { tables: tables.collect(), max_entry_bytes: usize::MAX, rounds: 0, events: Vec::new() }
+        Cluster {
+            tables: tables.collect(),
+            max_entry_bytes: usize::MAX,
+            lag_ms: 0,
+            rounds: 0,
+            events: Vec::new(),
+        }
     }
 
     fn run(&mut self, commands: &Commands, time_ms: u64) -> Value {
         let commands = Vec::from_iter(commands.iter().map(|(command, arguments)| (*command, &arguments[..])));
-        let mut execution = Execution::new(&commands, &[], stamp(time_ms));
+        let mut execution = Execution::new(&commands, &[], stamp(time_ms - self.lag_ms));
+        let mut steps_ms = execution.time_ms();
         let mut shares: BTreeMap<u32, (Share, LockSet)> = BTreeMap::new();
         (self.rounds, self.events) = (0, Vec::new());
         let replies = loop {
+            let valid_until_ms = Cell::new(u64::MAX);
             let run = |(group, (valid, steps)): (u32, (u32, Vec<Step>))| {
                 let (share, locks) = shares.entry(group).or_default();
-                let mut view = View::new(&self.tables[group as usize], None, time_ms);
+                let mut view = View::new(&self.tables[group as usize], None, steps_ms);
+                view.valid_until_ms = Some(&valid_until_ms);
                 view.max_entry_bytes = self.max_entry_bytes;
                 steps.iter().for_each(|step| locks.add_step(step, &view));
                 share.keep(valid);
@@ -69,9 +80,14 @@ impl Cluster {
             };
             match execution.advance(&SingleLocation) {
                 Progress::Steps(steps) => execution.on_replies(steps.into_iter().map(run).collect()),
+                Progress::Restarted => {
+                    steps_ms = execution.time_ms();
+                    continue;
+                }
                 Progress::Done(replies) => break replies,
                 Progress::Failed(error) => return error,
             }
+            execution.on_validity(Validity { from_ms: time_ms, until_ms: valid_until_ms.get() });
             self.rounds += 1;
         };
         for (group, used) in execution.uses() {
@@ -100,7 +116,8 @@ const TEMPLATES: &str = "SET @ 1|SET @ 2 PX 25|PEXPIRE @ 35|RPUSH @ a b c|RPUSH 
     SUNIONSTORE @ @ @|SDIFFSTORE @ @ @|ZUNIONSTORE @ 2 @ @|ZINTER 2 @ @ WITHSCORES|ZRANGESTORE @ @ 0 0|\
     BITOP OR @ @ @|LCS @ @|PFMERGE @ @|PFCOUNT @ @|SORT @ ALPHA GET * GET *->f|SORT @ BY * STORE @|\
     GEOSEARCHSTORE @ @ FROMLONLAT 1 1 BYRADIUS 1 km|XREAD STREAMS @ @ 0 0|\
-    XREADGROUP GROUP g c STREAMS @ @ > >|DBSIZE|FLUSHDB|OBJECT HELP|\
+    XREADGROUP GROUP g c STREAMS @ @ > >|PTTL @|HPTTL @ FIELDS 1 f|HLEN @|PERSIST @|PEXPIREAT @ 1000095|XINFO CONSUMERS @ g|\
+    EVAL return~redis.call('set',KEYS[1],math.floor(redis.call('time')[2]/1000)) 1 @|DBSIZE|FLUSHDB|OBJECT HELP|\
     EVAL redis.call('set',KEYS[1],5)~return~redis.call('incr',ARGV[1]) 1 @ @|\
     EVAL local~k=redis.pcall('lpop',KEYS[1])~if~type(k)=='string'~then~return~redis.call('del',k)~end 1 @|\
     EVAL return~#redis.call('keys','*') 1 @";
@@ -115,8 +132,9 @@ proptest! {
     #[test]
     fn several_groups_behave_like_one(
         transactions in proptest::collection::vec(proptest::collection::vec(command(), 1..6), 1..40),
+        lag_ms in 0..10u64,
     ) {
-        let (mut cluster, mut table) = (Cluster::new(), Table::new());
+        let (mut cluster, mut table) = (Cluster { lag_ms, ..Cluster::new() }, Table::new());
         // Commands differ in when they delete expired keys that they do not need.
         let reads = parse(&["a", "b", "c", "d", "e"].map(|key| format!("DUMP {key}")));
         let expiries = parse(&["a", "b", "c", "d", "e"].map(|key| format!("PEXPIRETIME {key}")));
@@ -182,4 +200,28 @@ fn only_commands_on_whole_values_have_a_size_limit() {
     assert_eq!(cluster.run(&parse(&["LPOP a", "RENAME a b"]), NOW_MS), errors::TOO_LARGE_TO_SEND);
     let replies = cluster.run(&parse(&["LMOVE a b LEFT LEFT", "SMOVE c d 7"]), NOW_MS);
     assert_eq!(replies, Value::Array(vec![Value::bulk("1"), Value::Integer(1)]));
+}
+
+#[test]
+fn restart_adds_few_round_trips_and_none_if_the_time_does_not_matter() {
+    for (call, added) in [
+        ("'mget', job, 'lasting'", 0),
+        ("'set', job, 1, 'px', 50", 1),
+        ("'hset', job, 'at', now()", 1),
+        ("'set', job, redis.call('xadd', 's', '*', 'f', 'v')", 2),
+    ] {
+        let [prompt, late] = [0, 5].map(|lag_ms| {
+            let mut cluster = Cluster { lag_ms, ..Cluster::new() };
+            script(&mut cluster, "for i = 1, 50 do redis.call('rpush', 'due', i) end");
+            cluster.run(&parse(&["SET lasting 1 PX 100"]), NOW_MS);
+            let start = if call.contains("now") { "now()" } else { "" };
+            let source = format!(
+                "local function now() return redis.call('time')[2] end {start} \
+                 for i = 1, 50 do local job = redis.call('lpop', 'due') redis.call({call}) end"
+            );
+            assert_eq!(script(&mut cluster, &source), Value::Null);
+            cluster.rounds
+        });
+        assert_eq!(late - prompt, added, "{call}");
+    }
 }

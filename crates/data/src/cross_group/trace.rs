@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::Bytes;
 use consort_resp::Value;
 
+use super::predictions::{Predictions, Subject, subject_of};
 use super::share::Step;
 use crate::errors;
 use crate::mutation::MAX_BYTES;
@@ -52,6 +53,12 @@ pub(super) struct Trace {
     typical: BTreeMap<Bytes, Value>,
     /// The steps of this run that the previous one has guessed rightly.
     confirmed: usize,
+    /// The guesses of this run that have no prediction.
+    guesses: usize,
+    /// The replies to the steps of the finished commands.
+    history: Vec<(Subject, Value)>,
+    /// Set after a restart.
+    predictions: Option<Predictions>,
 }
 
 impl Trace {
@@ -59,9 +66,20 @@ impl Trace {
         Trace { max_guesses: max_guesses.max(MIN_GUESSES), ..Trace::default() }
     }
 
+    /// Discards all steps, in their groups too.
+    pub fn restart(&mut self) {
+        let predictions = Some(Predictions::new(std::mem::take(&mut self.history)));
+        *self = Trace { predictions, ..Trace::new(self.max_guesses) };
+    }
+
+    pub fn has_restarted(&self) -> bool {
+        self.predictions.is_some()
+    }
+
     /// Begins a run. Fails if the replies take too much memory.
     pub fn rewind(&mut self) -> Result<(), Value> {
-        (self.position, self.confirmed) = (0, 0);
+        (self.position, self.confirmed, self.guesses) = (0, 0, 0);
+        self.predictions.iter_mut().for_each(Predictions::rewind);
         if self.reply_bytes > 2 * MAX_BYTES { Err(errors::REPLY_TOO_LARGE) } else { Ok(()) }
     }
 
@@ -74,9 +92,9 @@ impl Trace {
         Some(self.position) <= self.reached
     }
 
-    /// Ends the run if it is guessing. Precedes work that is too expensive to waste.
+    /// Ends the run if it is guessing without predictions. Precedes work that is too expensive to waste.
     pub fn await_replies(&self) -> Result<(), Value> {
-        if self.is_guessing() { Err(NEEDS_REPLIES) } else { Ok(()) }
+        if self.guesses > 0 { Err(NEEDS_REPLIES) } else { Ok(()) }
     }
 
     /// The step's reply, or a guess. `if_absent` computes the reply for missing keys.
@@ -85,17 +103,20 @@ impl Trace {
         next: (u32, Step),
         if_absent: impl FnOnce(&Step) -> Value,
     ) -> Result<Value, Value> {
+        let predicted = self.predictions.as_mut().and_then(|all| all.pass(&next).cloned());
         if self.steps.get(self.position) == Some(&next) {
             self.position += 1;
             self.confirmed += usize::from(!self.is_repeating());
             return Ok(self.replies[self.position - 1].value.clone());
         }
         self.truncate(self.position);
-        if self.position - self.replies.len() >= self.max_guesses.max(4 * self.confirmed) {
+        self.guesses += usize::from(predicted.is_none());
+        if self.guesses > self.max_guesses.max(4 * self.confirmed) {
             return Err(NEEDS_REPLIES);
         }
         let typical = || self.typical.get(next.1.arguments()?.first()?).cloned();
-        let guess = self.discarded.remove(&next.1).or_else(typical).unwrap_or_else(|| if_absent(&next.1));
+        let known = predicted.or_else(|| self.discarded.remove(&next.1));
+        let guess = known.or_else(typical).unwrap_or_else(|| if_absent(&next.1));
         self.steps.push_back(next);
         self.position += 1;
         Ok(guess)
@@ -115,11 +136,13 @@ impl Trace {
     pub fn finish_command(&mut self, is_undone: bool) {
         let count = std::mem::take(&mut self.position);
         self.reached = self.reached.and_then(|reached| reached.checked_sub(count));
-        for ((group, _), reply) in self.steps.drain(..count).zip(self.replies.drain(..count)) {
+        self.predictions.iter_mut().for_each(Predictions::finish_command);
+        for (step, reply) in self.steps.drain(..count).zip(self.replies.drain(..count)) {
             // The error of a script that is undone still depends on what it has read.
-            let used = self.uses.entry(group).or_default();
+            let used = self.uses.entry(step.0).or_default();
             used.steps += u32::from(!is_undone);
             used.has_written |= reply.has_written && !is_undone;
+            self.history.push((subject_of(&step), reply.value));
         }
         if is_undone {
             self.truncate(0);
@@ -151,6 +174,15 @@ impl Trace {
             }
             self.reply_bytes += bytes;
             self.replies.push_back(reply);
+        }
+        // Replies that contain the time, such as stream ids, have changed.
+        if let Some(predictions) = &mut self.predictions {
+            predictions.rewind();
+            for (step, reply) in self.steps.iter().zip(&self.replies) {
+                if let Some(predicted) = predictions.pass(step) {
+                    *predicted = reply.value.clone();
+                }
+            }
         }
     }
 }

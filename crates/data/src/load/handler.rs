@@ -105,7 +105,7 @@ fn put(
     let expire_at_ms = shifted(expire_at_ms, context.ahead_ms);
     // The longest-lived fields of a hash come first.
     let has_no_fields = value.kind.is_some() && value.bytes.is_empty();
-    if has_no_fields || expire_at_ms.is_some_and(|at_ms| at_ms <= context.now_ms) {
+    if has_no_fields || expire_at_ms.is_some_and(|at_ms| at_ms <= context.now_ms()) {
         return Ok(Outcome::Complete);
     }
     let first = if let Step::First(digest) = header.step { Some(digest) } else { None };
@@ -206,7 +206,7 @@ fn complete(
         return Outcome::Skipped;
     }
     match expire_at_ms {
-        Some(at_ms) if at_ms <= context.now_ms => context.delete(key),
+        Some(at_ms) if at_ms <= context.now_ms() => context.delete(key),
         None if header.bounded => {}
         _ => context.expire(key, expire_at_ms),
     }

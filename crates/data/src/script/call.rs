@@ -294,12 +294,12 @@ impl<'c, 'v> Caller<'c, 'v> {
     }
 
     fn run_local(&self, name: &str, arguments: &[Bytes]) -> Value {
-        let time_ms = self.transaction.time_ms();
+        let time_ms = || self.transaction.time_ms();
         match (name, arguments.get(1)) {
             ("time", _) => Value::Array(vec![
-                Value::bulk((time_ms / 1000).to_string()),
+                Value::bulk((time_ms() / 1000).to_string()),
                 // Scripts use the time as a unique id, so vary the microseconds per write.
-                Value::bulk((time_ms % 1000 * 1000 + self.transaction.sequence() % 1000).to_string()),
+                Value::bulk((time_ms() % 1000 * 1000 + self.transaction.sequence() % 1000).to_string()),
             ]),
             // No replica has the script's writes before it ends.
             ("wait", _) => Value::Integer(0),

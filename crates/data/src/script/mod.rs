@@ -230,12 +230,15 @@ pub fn infer_key(
             ScriptEnvelope { is_keyless: true, seed, ..ScriptEnvelope::decode(&arguments[1]) }.encode();
         arguments[2] = Bytes::from_static(b"1");
         arguments.insert(3, key);
-    } else if result.is_err()
-        && with_engine(|engine| Ok(engine.meter.abort_error())).is_ok_and(|abort| abort.is_some())
-    {
+    } else if result.is_err() && was_aborted() {
         return result.map(drop);
     }
     Ok(())
+}
+
+/// Whether this thread's last script was killed, or took too long.
+pub(crate) fn was_aborted() -> bool {
+    with_engine(|engine| Ok(engine.meter.abort_error())).is_ok_and(|abort| abort.is_some())
 }
 
 pub fn check(text: &[u8]) -> Result<(), Value> {

@@ -80,6 +80,8 @@ pub struct View<'a> {
     pub transaction_records: &'a [Bytes],
     /// Collects the keys that an ordered table lacks.
     pub(crate) misses: Option<&'a RefCell<Vec<Bytes>>>,
+    /// Lowered to the last time at which the commands that have run would have the same outcome.
+    pub valid_until_ms: Option<&'a Cell<u64>>,
     /// For CRDT tables: the dot of the mutation being prepared, the table, and space for rendered values.
     crdt: Option<(Dot, &'a MergedTable, Scratch)>,
     /// Inclusive range of slots that the table covers.
@@ -111,6 +113,7 @@ impl<'a> View<'a> {
             unproposed: None,
             transaction_records: &[],
             misses: None,
+            valid_until_ms: None,
             crdt,
             slots,
             hints: Default::default(),
@@ -142,6 +145,7 @@ impl<'a> View<'a> {
             unproposed: None,
             transaction_records: &[],
             misses: None,
+            valid_until_ms: None,
             crdt,
             slots,
             hints: Default::default(),
@@ -169,6 +173,14 @@ impl<'a> View<'a> {
     #[inline]
     pub(crate) fn with_hints<'v>(&'v self, hints: &'v [Hint]) -> View<'v> {
         View { hints: (hints, Cell::new(0)), crdt: None, ..*self }
+    }
+
+    /// Records that a command's outcome may differ after this time.
+    #[inline]
+    pub(crate) fn limit_validity(&self, until_ms: u64) {
+        if let Some(limit) = self.valid_until_ms {
+            limit.set(limit.get().min(until_ms.max(self.now_ms)));
+        }
     }
 
     pub(crate) fn slots(&self) -> (u16, u16) {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use consort_core::PartitionId;
-use consort_data::cross_group::{Groups, Step, StepReply};
+use consort_data::cross_group::{Groups, Step, StepReply, Validity};
 use consort_data::database::name_of;
 use consort_data::route::{ScanGeneration, common_location, keys_of};
 use consort_data::script::is_script_command;
@@ -30,6 +30,9 @@ pub struct AttemptId {
 pub struct TransactionRequest {
     pub id: AttemptId,
     pub verb: Verb,
+    /// The attempt's time so far. Since cluster version 4, and encoded before the rest.
+    #[serde(skip)]
+    pub time_ms: Option<u64>,
 }
 
 /// A refusal with `TRYAGAIN` ends the attempt, and invites another.
@@ -81,6 +84,8 @@ pub enum RunReply {
     Ran {
         replies: Vec<StepReply>,
         has_seen_pending: bool,
+        /// Set if the request has a time.
+        validity: Option<Validity>,
     },
     /// The reply that is stored with the token.
     Repeated(Value),
@@ -94,6 +99,10 @@ pub enum Orphan {
 }
 
 impl TransactionRequest {
+    pub fn new(id: AttemptId, verb: Verb) -> Self {
+        TransactionRequest { id, verb, time_ms: None }
+    }
+
     pub fn into_call(self) -> Call {
         Call::Admin(Admin::Transaction(Box::new(self)))
     }
@@ -103,20 +112,29 @@ impl RunReply {
     pub(crate) fn into_value(self) -> Value {
         match self {
             RunReply::Repeated(reply) => Value::Array(vec![reply, Value::Null]),
-            RunReply::Ran { replies, has_seen_pending } => {
+            RunReply::Ran { replies, has_seen_pending, validity } => {
                 let flags = replies.iter().map(|reply| reply.has_written).chain([has_seen_pending]);
                 let flags = Value::Bulk(flags.map(u8::from).collect());
-                Value::Array(replies.into_iter().map(|reply| reply.value).chain([flags]).collect())
+                let times = validity.into_iter().flat_map(|it| [it.from_ms, it.until_ms]);
+                let times = times.map(|ms| Value::Integer(ms.cast_signed()));
+                Value::Array(
+                    replies.into_iter().map(|reply| reply.value).chain([flags]).chain(times).collect(),
+                )
             }
         }
     }
 
     pub fn from_value(value: Value) -> Option<RunReply> {
         let Value::Array(mut values) = value else { return None };
+        let mut validity = None;
+        if let [.., Value::Integer(from), Value::Integer(until)] = values[..] {
+            validity = Some(Validity { from_ms: from.cast_unsigned(), until_ms: until.cast_unsigned() });
+            values.truncate(values.len() - 2);
+        }
         let Value::Bulk(flags) = values.pop()? else { return values.pop().map(RunReply::Repeated) };
         let replies =
             values.into_iter().zip(&flags).map(|(value, flag)| StepReply { value, has_written: *flag > 0 });
-        Some(RunReply::Ran { replies: replies.collect(), has_seen_pending: *flags.last()? > 0 })
+        Some(RunReply::Ran { replies: replies.collect(), has_seen_pending: *flags.last()? > 0, validity })
     }
 }
 

@@ -361,7 +361,7 @@ impl Replica {
                 outbox.writers.push(work.connection);
                 outbox.count(self.partition, Counts { writes: counts.writes * work.commands(), ..counts });
                 if let Some(mutation) = &mutation {
-                    self.record_proposed(index, mutation);
+                    self.record_proposed(index, mutation, time_ms);
                 }
                 self.wake_blocked(&work, mutation.as_ref().map(|mutation| (index, mutation)), now);
                 if let Some(token) = token {
@@ -462,7 +462,7 @@ impl Replica {
             None => self.raft.propose(bytes, now.time).ok()?,
         };
         if let Some(mutation) = &mutation {
-            self.record_proposed(index, mutation);
+            self.record_proposed(index, mutation, time_ms);
             if !events.is_empty() {
                 self.proposals.push(Proposal {
                     index,
@@ -490,7 +490,8 @@ impl Replica {
     }
 
     /// Records a proposed mutation, so that later writes are prepared on top of it.
-    fn record_proposed(&mut self, index: u64, mutation: &Mutation) {
+    fn record_proposed(&mut self, index: u64, mutation: &Mutation, time_ms: u64) {
+        self.transactions.record_write(mutation, time_ms);
         self.proposals.record_mutation(index, mutation, self.state.table(), self.raft.group());
         self.watched.record(index, mutation);
     }

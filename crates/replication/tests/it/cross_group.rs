@@ -6,7 +6,9 @@ use consort_core::{NodeId, PartitionId, Time};
 use consort_data::cross_group::Step;
 use consort_raft::Bug;
 use consort_replication::export::{self, Export};
-use consort_replication::model::cross_group::{AttemptId, FinalShare, Run, TransactionRequest, Verb};
+use consort_replication::model::cross_group::{
+    AttemptId, FinalShare, Run, RunReply, TransactionRequest, Verb,
+};
 use consort_replication::model::request::RequestId;
 use consort_replication::{Placement, Reply, Version};
 
@@ -25,7 +27,7 @@ fn start(planted: Option<Bug>) -> (Cluster, NodeId) {
 
 fn send(cluster: &mut Cluster, (node, began_ms): (NodeId, u64), verb: Verb) -> RequestId {
     let id = AttemptId { began_ms, ..AttemptId::default() };
-    cluster.send(node, TransactionRequest { id, verb }.into_call(), false)
+    cluster.send(node, TransactionRequest::new(id, verb).into_call(), false)
 }
 
 fn ask(cluster: &mut Cluster, to: (NodeId, u64), verb: Verb) -> Reply {
@@ -149,4 +151,49 @@ fn export_is_incomplete_while_an_intent_is_open() {
     ask(&mut cluster, (leader, 1), Verb::Resolve { commits: true });
     let steps = follow(&mut cluster);
     assert!(matches!(steps[..], [Key(_, Some(_)), Complete(_), Complete(_), Consistent, ..]), "{steps:?}");
+}
+
+/// Returns the time at which the command has run.
+fn run_at(cluster: &mut Cluster, node: NodeId, command: &'static str, time_ms: u64) -> u64 {
+    let request = TransactionRequest { id: AttemptId::default(), verb: run(command), time_ms: Some(time_ms) };
+    let id = cluster.send(node, request.into_call(), false);
+    let Reply::Done(reply) = cluster.wait(id) else { panic!("{command} has failed") };
+    let Some(RunReply::Ran { validity, .. }) = RunReply::from_value(reply) else { panic!("it has not run") };
+    validity.unwrap().from_ms
+}
+
+#[test]
+fn time_advances_only_for_a_new_lock_on_a_key_that_was_used_since() {
+    let (mut cluster, leader) = start(None);
+    cluster.set_version(Version::V4);
+    let (node, read) = (cluster.follower(), "return redis.call('get', KEYS[1])");
+    let mut time_ms = run_at(&mut cluster, node, "GET held", 0);
+    for (other, own, advances) in [
+        (&["SET", "a", "1"][..], "GET b", false),
+        (&["SET", "c", "1", "PX", "300"], "GET a", true),
+        (&["GET", "c"], "GET c", true),
+        (&["EVAL_RO", read, "1", "d"], "SET d 1", true),
+        (&["GET", "held"], "SET held 1", false),
+        (&["SET", "e", "1"], "DBSIZE", true),
+        (&["GET", "e"], "DBSIZE", false),
+    ] {
+        cluster.run_for(Duration::from_millis(400));
+        assert!(matches!(cluster.execute(leader, other), Reply::Done(reply) if !reply.is_error()));
+        let next_ms = run_at(&mut cluster, node, own, time_ms);
+        assert_eq!(next_ms > time_ms, advances, "{own}");
+        time_ms = next_ms;
+    }
+}
+
+#[test]
+fn wrong_clock_of_a_coordinator_expires_no_keys() {
+    let (mut cluster, leader) = start(None);
+    cluster.set_version(Version::V4);
+    cluster.execute(leader, &["SET", "a", "1", "PX", "2000"]);
+    let mut time_ms = run_at(&mut cluster, leader, "GET a", 0);
+    for _ in 0..5 {
+        time_ms = run_at(&mut cluster, leader, "GET a", time_ms + 3_600_000);
+    }
+    assert_eq!(ask(&mut cluster, (leader, 0), commit()), ok());
+    assert_eq!(cluster.execute(leader, &["GET", "a"]), bulk("1"));
 }

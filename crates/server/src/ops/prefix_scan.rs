@@ -215,7 +215,7 @@ async fn await_transactions(worker: &Rc<Worker>, keyspace: u16, is_dropped: bool
         }
         _ => true,
     };
-    let call = TransactionRequest { id: Default::default(), verb: Verb::Drain { is_dropped } }.into_call();
+    let call = TransactionRequest::new(Default::default(), Verb::Drain { is_dropped }).into_call();
     for (group, _) in
         placement.raft_records().filter(|(group, _)| group.keyspace() == keyspace && placement.joins_groups())
     {
@@ -239,7 +239,7 @@ async fn check_no_intent_depends(
     keyspace: u16,
     homes: Vec<PartitionId>,
 ) -> Result<(), OpError> {
-    let call = TransactionRequest { id: Default::default(), verb: Verb::DependsOn(homes) }.into_call();
+    let call = TransactionRequest::new(Default::default(), Verb::DependsOn(homes)).into_call();
     let placement = worker.placement();
     let others = placement.raft_records().filter(|(group, _)| group.keyspace() != keyspace);
     let replies =

@@ -16,6 +16,7 @@ use consort_replication::model::cross_group::{
 use consort_replication::model::refusal::{Refusal, Uncertainty};
 use consort_replication::model::request::{Call, Reply};
 use consort_replication::model::token::reply_for_retries;
+use consort_replication::model::version::Version;
 use consort_resp::{ErrorCode, Value};
 
 use super::{Job, join_all, outcome};
@@ -23,6 +24,9 @@ use crate::node::{Node, Routed, unless};
 
 /// How long the reply waits for resolutions. Reads do not depend on that, but listings and caches do.
 const MAX_RESOLUTION_WAIT: Duration = Duration::from_millis(500);
+
+/// An attempt that keeps finding newer keys in the same groups locks those groups after this many restarts.
+const MAX_RESTARTS: u32 = 2;
 
 const TOO_SLOW: Refusal = Refusal::constant(
     ErrorCode::Timeout,
@@ -36,6 +40,8 @@ pub(super) struct Attempt<'a, N> {
     job: &'a Job,
     hold_ms: u32,
     until_ms: u64,
+    /// Before cluster version 4 each group uses its own time.
+    time_ms: Option<u64>,
     /// The groups that may hold locks, and must be told at the end that their share is discarded.
     locked: BTreeSet<PartitionId>,
     /// The groups whose steps have seen uncommitted writes.
@@ -72,6 +78,7 @@ impl<'a, N: Node> Attempt<'a, N> {
             job,
             hold_ms,
             until_ms,
+            time_ms: (placement.version >= Version::V4).then(|| node.cluster_ms()),
             locked: BTreeSet::new(),
             unapplied: BTreeSet::new(),
         }
@@ -89,7 +96,8 @@ impl<'a, N: Node> Attempt<'a, N> {
             !matches!(verb, Verb::Run(_) | Verb::Prepare { .. } | Verb::Confirm { releases: false });
         let (route, options) =
             ((group, Routed::by(self.placement)), self.job.options.clone().filter(|_| is_last));
-        outcome::request(&**self.node, route, TransactionRequest { id: self.id, verb }, options).await
+        let request = TransactionRequest { id: self.id, verb, time_ms: self.time_ms };
+        outcome::request(&**self.node, route, request, options).await
     }
 
     fn discard(&mut self, is_selected: impl Fn(&PartitionId) -> bool) {
@@ -112,17 +120,28 @@ impl<'a, N: Node> Attempt<'a, N> {
         let seed = xxhash_rust::xxh3::xxh3_64(
             [began_ms, node, connection, number].map(u64::to_le_bytes).as_flattened(),
         );
-        let stamp = Stamp { time_ms: self.node.cluster_ms(), sequence: seed, seed, ..Stamp::default() };
+        let time_ms = self.time_ms.unwrap_or_else(|| self.node.cluster_ms());
+        let stamp = Stamp { time_ms, sequence: seed, seed, ..Stamp::default() };
         let mut execution = Execution::new(&commands, watches, stamp);
         if let Some(group) = self.token_group() {
-            self.run_steps([(group, Default::default())].into()).await?;
+            self.run_steps([(group, Default::default())].into(), &mut execution).await?;
         }
+        let (mut restarts, mut group_count) = (0, 0);
         let mut replies = loop {
             match execution.advance(&groups) {
                 Progress::Steps(_) if self.node.now_ms() >= self.until_ms => {
                     return Err(Reply::Refused(TOO_SLOW));
                 }
-                Progress::Steps(steps) => execution.on_replies(self.run_steps(steps).await?),
+                Progress::Steps(steps) => {
+                    let replies = self.run_steps(steps, &mut execution).await?;
+                    execution.on_replies(replies);
+                }
+                Progress::Restarted if group_count < self.locked.len() => group_count = self.locked.len(),
+                Progress::Restarted if restarts < MAX_RESTARTS => restarts += 1,
+                Progress::Restarted => {
+                    let steps = self.locked.iter().map(|group| (group.0, (0, vec![Step::lock_group()])));
+                    self.run_steps(steps.collect(), &mut execution).await?;
+                }
                 Progress::Done(replies) => break replies,
                 Progress::Failed(reply) => return Ok(reply),
             }
@@ -147,6 +166,7 @@ impl<'a, N: Node> Attempt<'a, N> {
     async fn run_steps(
         &mut self,
         steps: BTreeMap<u32, (u32, Vec<Step>)>,
+        execution: &mut Execution<'_>,
     ) -> Result<BTreeMap<u32, Vec<StepReply>>, Reply> {
         let sent = Vec::from_iter(steps.iter().map(|(group, (_, steps))| (PartitionId(*group), steps.len())));
         let replies = join_all(steps.into_iter().map(|(group, (valid_steps, steps))| {
@@ -169,7 +189,8 @@ impl<'a, N: Node> Attempt<'a, N> {
         for (value, (group, count)) in values_of(replies)?.into_iter().zip(sent) {
             match RunReply::from_value(value) {
                 Some(RunReply::Repeated(reply)) => return Err(Reply::Done(reply)),
-                Some(RunReply::Ran { replies, has_seen_pending }) if replies.len() == count => {
+                Some(RunReply::Ran { replies, has_seen_pending, validity }) if replies.len() == count => {
+                    validity.into_iter().for_each(|validity| execution.on_validity(validity));
                     self.unapplied.extend(has_seen_pending.then_some(group));
                     by_group.insert(group.0, replies);
                 }
@@ -180,6 +201,7 @@ impl<'a, N: Node> Attempt<'a, N> {
                 }
             }
         }
+        self.time_ms = self.time_ms.map(|_| execution.time_ms());
         Ok(by_group)
     }
 

@@ -42,7 +42,7 @@ async fn ask(node: &impl Node, group: PartitionId, id: AttemptId, verb: Verb) ->
     if (1..=placement.keyspaces_numbered).contains(&group.keyspace()) && !placement.has(group) {
         return Some(false);
     }
-    match request(node, (group, node.routed()), TransactionRequest { id, verb }, None).await {
+    match request(node, (group, node.routed()), TransactionRequest::new(id, verb), None).await {
         Reply::Done(Value::Integer(found)) => Some(found == 1),
         _ => None,
     }

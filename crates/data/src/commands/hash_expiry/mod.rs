@@ -99,11 +99,11 @@ fn open<'a, 'k>(context: &mut Context<'a>, arguments: &'k [Bytes]) -> Result<Edi
 }
 
 pub(crate) fn hexpire(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    set_expiry(context, arguments, Unit::Seconds, context.now_ms)
+    set_expiry(context, arguments, Unit::Seconds, context.now_ms())
 }
 
 pub(crate) fn hpexpire(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    set_expiry(context, arguments, Unit::Milliseconds, context.now_ms)
+    set_expiry(context, arguments, Unit::Milliseconds, context.now_ms())
 }
 
 pub(crate) fn hexpireat(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
@@ -141,11 +141,11 @@ pub(crate) fn hpersist(context: &mut Context<'_>, arguments: &[Bytes]) -> Result
 }
 
 pub(crate) fn httl(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    expiries(context, arguments, Unit::Seconds, context.now_ms)
+    expiries(context, arguments, Unit::Seconds, context.now_ms())
 }
 
 pub(crate) fn hpttl(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
-    expiries(context, arguments, Unit::Milliseconds, context.now_ms)
+    expiries(context, arguments, Unit::Milliseconds, context.now_ms())
 }
 
 pub(crate) fn hexpiretime(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
@@ -221,7 +221,7 @@ impl<'a> Options<'a> {
 
     fn deadline(&self, context: &Context<'_>) -> Result<Option<u64>> {
         match self.expiry {
-            Some(Expiry::After(time, unit)) => deadline(context, time, unit, context.now_ms).map(Some),
+            Some(Expiry::After(time, unit)) => deadline(context, time, unit, context.now_ms()).map(Some),
             Some(Expiry::At(time, unit)) => deadline(context, time, unit, context.ahead_ms).map(Some),
             Some(Expiry::Keyword) | None => Ok(None),
         }

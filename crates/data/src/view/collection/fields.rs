@@ -49,7 +49,7 @@ impl<'a> FoundCollection<'a> {
     }
 
     /// No field expires before this time.
-    pub(in crate::view) fn first_field_expiry_ms(&self) -> Option<u64> {
+    pub(crate) fn first_field_expiry_ms(&self) -> Option<u64> {
         if self.kind != Kind::Hash {
             return None;
         }

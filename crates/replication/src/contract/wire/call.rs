@@ -7,6 +7,7 @@ use consort_raft::group::Acknowledgement;
 use consort_resp::{Limits, Protocol, Value, ValueDecoder};
 
 use crate::model::consistency::{Consistency, SessionPosition};
+use crate::model::cross_group::TransactionRequest;
 use crate::model::export::ExportRequest;
 use crate::model::feed;
 use crate::model::keyspace_move::MoveRequest;
@@ -48,6 +49,8 @@ const WAIT_LIST: u8 = 51;
 const SCRIPTS: u8 = 52;
 const FEED: u8 = 61;
 const CROSS_GROUP: u8 = 62;
+/// From cluster version 4 on.
+const CROSS_GROUP_WITH_TIME: u8 = 63;
 
 /// The most common reply, which needs no allocation in either direction.
 const ENCODED_OK: &[u8] = b"+OK\r\n";
@@ -106,7 +109,8 @@ pub(crate) fn encode_call(call: &Call, options: &RequestOptions) -> Bytes {
             put_string(&feed::encode(request), &mut out);
         }
         Call::Admin(Admin::Transaction(request)) => {
-            out.put_u8(CROSS_GROUP);
+            out.put_u8(if request.time_ms.is_some() { CROSS_GROUP_WITH_TIME } else { CROSS_GROUP });
+            request.time_ms.into_iter().for_each(|time_ms| out.put_u64_le(time_ms));
             put_string(&feed::encode(request), &mut out);
         }
         Call::Admin(Admin::Tap(request)) => {
@@ -188,6 +192,10 @@ pub(crate) fn decode_call(mut bytes: Bytes) -> Option<(Call, RequestOptions)> {
         SESSION_POSITION => Call::Admin(Admin::SessionPosition),
         EXPORT => Call::Admin(Admin::Export(Box::new(ExportRequest::decode(&get_string(&mut bytes)?)?))),
         CROSS_GROUP => Call::Admin(Admin::Transaction(feed::decode(&get_string(&mut bytes)?)?)),
+        CROSS_GROUP_WITH_TIME => {
+            let time_ms = Some(bytes.try_get_u64_le().ok()?);
+            TransactionRequest { time_ms, ..feed::decode(&get_string(&mut bytes)?)? }.into_call()
+        }
         FEED => Call::Admin(Admin::Feed(feed::decode(&get_string(&mut bytes)?)?)),
         MOVE => Call::Admin(Admin::Move(Box::new(MoveRequest::decode(&get_string(&mut bytes)?)?))),
         TAP => Call::Admin(Admin::Tap(Box::new(TapRequest::decode(&get_string(&mut bytes)?)?))),
@@ -290,7 +298,11 @@ fn put_options(options: &RequestOptions, out: &mut BytesMut) {
 pub(super) fn options_since(call: &Bytes) -> Version {
     let mut rest = call.clone();
     let options = get_options(&mut rest).unwrap_or_default();
-    if options.waiter.is_some() || matches!(rest.first(), Some(&(WAIT_LIST | SCRIPTS | FEED | CROSS_GROUP))) {
+    if rest.first() == Some(&CROSS_GROUP_WITH_TIME) {
+        Version::V4
+    } else if options.waiter.is_some()
+        || matches!(rest.first(), Some(&(WAIT_LIST | SCRIPTS | FEED | CROSS_GROUP)))
+    {
         Version::V3
     } else if options.author.is_some() || options.term.is_some() || options.is_coalesced {
         Version::V2

@@ -22,11 +22,18 @@ impl Locks {
         self.whole.extend(locks.is_whole.then_some(owner));
     }
 
-    pub fn remove(&mut self, owner: AttemptId) {
-        for lock in self.by_owner.remove(&owner).into_iter().flat_map(|owned| owned.keys) {
-            self.by_key.remove(&(lock, owner));
+    pub fn remove(&mut self, owner: AttemptId) -> LockSet {
+        let owned = self.by_owner.remove(&owner).unwrap_or_default();
+        for lock in &owned.keys {
+            self.by_key.remove(&(*lock, owner));
         }
         self.whole.remove(&owner);
+        owned
+    }
+
+    /// Whether the owner has the lock of this key in this mode, or exclusively.
+    pub fn holds(&self, owner: AttemptId, (key, is_exclusive): (u64, bool)) -> bool {
+        [true, is_exclusive].iter().any(|mode| self.by_key.contains(&((key, *mode), owner)))
     }
 
     /// The owner must have been added.

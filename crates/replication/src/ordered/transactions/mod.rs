@@ -2,11 +2,13 @@
 //!
 //! The leader keeps each attempt's locks and share in memory, and may drop them until the attempt is
 //! prepared. Intents and decisions are in the table, from which a new leader restores their locks. `requests`
-//! serves coordinators, and `waiting` holds the requests that need locked keys.
+//! serves coordinators, `waiting` holds the requests that need locked keys, and `time` decides
+//! at what time steps run.
 
 mod intent;
 mod locks;
 mod requests;
+mod time;
 mod waiting;
 
 use std::cell::{Cell, RefCell};
@@ -17,12 +19,13 @@ use bytes::Bytes;
 use consort_core::{Now, PartitionId, Time, planted};
 use consort_data::cross_group::records::{self, Records};
 use consort_data::cross_group::{LockSet, Share, lock_of};
-use consort_data::{MutationBuilder, View, database};
+use consort_data::{Mutation, MutationBuilder, View, database};
 use consort_raft::Bug;
 use consort_resp::ErrorCode;
 
 use self::intent::Intent;
 use self::locks::Locks;
+use self::time::{AttemptTime, LastUses};
 use self::waiting::Waiting;
 use super::Replica;
 use crate::contract::event::Event;
@@ -46,6 +49,7 @@ const DRAIN_PERIOD: Duration = Duration::from_millis(300);
 pub(super) struct Transactions {
     attempts: BTreeMap<AttemptId, Attempt>,
     locks: Locks,
+    last_uses: LastUses,
     pub waiting: Waiting,
     /// With the other groups, and the time from which the decision counts as an orphan.
     decisions: BTreeMap<AttemptId, (Vec<PartitionId>, Time)>,
@@ -63,7 +67,9 @@ pub(super) struct Transactions {
 #[derive(Debug)]
 struct Attempt {
     share: Share,
-    time_ms: u64,
+    time: AttemptTime,
+    /// Steps that run again draw the same elements, and so lead to the same keys.
+    seed: u64,
     hold: Duration,
     /// From this time on its coordinator counts as silent.
     due_at: Time,
@@ -116,9 +122,35 @@ impl Transactions {
     }
 
     fn release(&mut self, id: AttemptId) -> Option<Attempt> {
-        self.locks.remove(id);
+        let locks = self.locks.remove(id);
         self.waiting.wake();
-        self.attempts.remove(&id)
+        let attempt = self.attempts.remove(&id)?;
+        match self.has_locks() {
+            true => self.record_use(&locks, attempt.time.local_ms),
+            false => self.last_uses = LastUses::default(),
+        }
+        Some(attempt)
+    }
+
+    /// The lock of the whole group needs no record, since no other attempt is open beside it.
+    fn record_use(&mut self, locks: &LockSet, time_ms: u64) {
+        locks.keys.iter().for_each(|(lock, _)| self.last_uses.record(Some(*lock), time_ms));
+    }
+
+    #[inline]
+    pub fn record_write(&mut self, mutation: &Mutation, time_ms: u64) {
+        if self.has_locks() {
+            for operation in mutation.operations().flatten() {
+                self.last_uses.record(operation.key().map(lock_of), time_ms);
+            }
+        }
+    }
+
+    /// Whether a key that an open attempt has yet to lock may have been used after its time.
+    fn is_overtaken(&self, id: AttemptId, locks: &LockSet, time_ms: u64) -> bool {
+        let is_newer =
+            |lock: &(u64, bool)| self.last_uses.of(lock.0) > time_ms && !self.locks.holds(id, *lock);
+        !self.locks.of(id).is_whole && (locks.is_whole || locks.keys.iter().any(is_newer))
     }
 
     /// The caller takes the waiting requests.
@@ -174,8 +206,9 @@ impl Replica {
                 .locks
                 .add(id_of(name), &if is_unlocked { LockSet::default() } else { intent.locks() });
             let (share, hold, home) = (Share::default(), Duration::ZERO, Some(home));
+            let time = AttemptTime::of_intent(time_ms);
             let attempt =
-                Attempt { share, time_ms, hold, due_at: now, home, is_orphan: false, seen_index: 0 };
+                Attempt { share, time, seed: 0, hold, due_at: now, home, is_orphan: false, seen_index: 0 };
             self.transactions.attempts.insert(id_of(name), attempt);
         }
         for (name, others) in Records::open(&decisions, &view).all() {
@@ -200,7 +233,7 @@ impl Replica {
             state.drains_until = now + DRAIN_PERIOD;
             return false;
         }
-        (state.attempts, state.locks, state.drains_until) = Default::default();
+        (state.attempts, state.locks, state.last_uses, state.drains_until) = Default::default();
         state.waiting.wake();
         true
     }
@@ -215,6 +248,9 @@ impl Replica {
             self.transactions.upkeep_at = now.time + UPKEEP_INTERVAL;
             self.find_orphans(now.time, outbox);
             self.remove_decisions(now);
+            let Transactions { attempts, last_uses, .. } = &mut self.transactions;
+            let running = attempts.values().filter(|attempt| attempt.home.is_none());
+            last_uses.forget_until(running.map(|attempt| attempt.time.local_ms).min().unwrap_or(u64::MAX));
         }
         self.resume_waiting(now, outbox);
         true

@@ -1,5 +1,6 @@
 //! Serves the requests of coordinators.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,6 +14,7 @@ use consort_resp::{ErrorCode, Value};
 
 use super::Attempt;
 use super::intent::Intent;
+use super::time::AttemptTime;
 use crate::contract::outbox::{Outbox, Work};
 use crate::contract::wire::call::decode_value;
 use crate::model::cross_group::{AttemptId, FinalShare, Run, RunReply, TransactionRequest, Verb};
@@ -57,7 +59,7 @@ impl Replica {
     pub(in crate::ordered) fn on_transaction(
         &mut self,
         work: Work,
-        TransactionRequest { id, verb }: TransactionRequest,
+        TransactionRequest { id, verb, time_ms }: TransactionRequest,
         now: Now,
         outbox: &mut Outbox,
     ) {
@@ -65,11 +67,22 @@ impl Replica {
             return self.parked.push(work);
         }
         self.record_keys();
+        let time_ms = time_ms.filter(|_| !planted!(self.options.raft, Bug::GroupUsesOwnTime));
+        if let Some(time_ms) = time_ms
+            && let Some(attempt) = self.transactions.attempts.get_mut(&id)
+        {
+            attempt.time.follow(time_ms, now);
+            // Later requests must not get an earlier time. A clock that is ahead would never return to
+            // cluster time if attempts advanced it.
+            if attempt.time.ahead_ms == 0 && !planted!(self.options.raft, Bug::ClockBehindTransaction) {
+                self.state.observe(attempt.time.local_ms, now.time);
+            }
+        }
         let outcome = match &verb {
             Verb::Run(_) | Verb::Prepare { .. } | Verb::Commit { .. } if !self.owns_routed(&work, outbox) => {
                 Err(NOT_NOW)
             }
-            Verb::Run(run) => self.run_steps(id, run, &work.call, now, outbox),
+            Verb::Run(run) => self.run_steps(id, (run, time_ms), &work.call, now, outbox),
             Verb::Confirm { releases } => self.confirm_reads(id, *releases),
             Verb::Prepare { share, home } => self.prepare_intent(id, *share, *home, now, outbox),
             Verb::Commit { share, others, token } => {
@@ -151,7 +164,7 @@ impl Replica {
     fn run_steps(
         &mut self,
         id: AttemptId,
-        run: &Run,
+        (run, asked_ms): (&Run, Option<u64>),
         call: &Call,
         now: Now,
         outbox: &mut Outbox,
@@ -165,11 +178,18 @@ impl Replica {
                 unknown => Outcome::Fail(unknown),
             });
         }
-        let known = self.transactions.attempts.get(&id).map(|attempt| attempt.time_ms);
-        let time_ms = known.or(run.is_first.then(|| self.clock_ms(now))).ok_or(LOCKS_LOST)?;
-        let (mut locks, view) = (LockSet::default(), self.pending_view(time_ms));
-        run.steps.iter().for_each(|step| locks.add_step(step, &view));
-        drop(view);
+        let known = self.transactions.attempts.get(&id).map(|attempt| attempt.time);
+        let first = run.is_first.then(|| AttemptTime::begin(self.state.clock(), now));
+        let mut time = known.or(first).ok_or(LOCKS_LOST)?;
+        time.follow(asked_ms.unwrap_or(0), now);
+        let mut locks = self.locks_for(&run.steps, time.local_ms);
+        if known.and(asked_ms).is_some()
+            && self.transactions.is_overtaken(id, &locks, time.local_ms)
+            && !planted!(self.options.raft, Bug::LaterWriteIgnored)
+        {
+            time.catch_up(self.clock_ms(now));
+            locks = self.locks_for(&run.steps, time.local_ms);
+        }
         if planted!(self.options.raft, Bug::ReadKeysUnlocked) {
             locks.keys.retain(|(_, is_exclusive)| *is_exclusive);
         }
@@ -179,11 +199,14 @@ impl Replica {
         self.transactions.locks.add(id, &locks);
         self.state.observe(self.clock_ms(now), now.time);
         let earlier = self.transactions.attempts.remove(&id);
+        let seed = earlier.as_ref().map_or_else(|| self.next_seed(), |earlier| earlier.seed);
         let (mut share, seen_before) = earlier.map_or_else(Default::default, |it| (it.share, it.seen_index));
         share.keep(run.valid_steps);
         self.record_commands(run.steps.iter().filter_map(Step::command), now);
 
-        let (seed, view) = (self.next_seed(), self.share_view(time_ms, now, &outbox.locations));
+        let (time_ms, valid_until_ms) = (time.local_ms, Cell::new(u64::MAX));
+        let mut view = self.share_view(time_ms, now, &outbox.locations);
+        (view.ahead_ms, view.valid_until_ms) = (time.ahead_ms, Some(&valid_until_ms));
         let is_unchanged = |watch: &Watch| {
             consort_data::watch::is_unchanged(watch, self.watched.mark(&watch.key, u64::MAX), &view, time_ms)
         };
@@ -194,7 +217,8 @@ impl Replica {
         let hold = Duration::from_millis(run.hold_ms.into()) + self.raft.round_trip() * ROUND_TRIPS;
         let attempt = Attempt {
             share,
-            time_ms,
+            time,
+            seed,
             hold,
             due_at: now.time + hold,
             home: None,
@@ -202,10 +226,17 @@ impl Replica {
             seen_index,
         };
         self.transactions.attempts.insert(id, attempt);
-        let mut reply =
-            RunReply::Ran { replies, has_seen_pending: seen_index > self.state.applied() }.into_value();
+        let validity = asked_ms.map(|_| time.validity(valid_until_ms.get()));
+        let has_seen_pending = seen_index > self.state.applied();
+        let mut reply = RunReply::Ran { replies, has_seen_pending, validity }.into_value();
         consort_data::reply_memory::admit(&mut reply, false);
         Ok(Outcome::Answer(reply))
+    }
+
+    fn locks_for(&self, steps: &[Step], time_ms: u64) -> LockSet {
+        let (mut locks, view) = (LockSet::default(), self.pending_view(time_ms));
+        steps.iter().for_each(|step| locks.add_step(step, &view));
+        locks
     }
 
     fn last_pending_write(&self, steps: &[Step], is_whole: bool) -> u64 {
@@ -244,7 +275,7 @@ impl Replica {
         }
         self.transactions.attempts.get_mut(&id).ok_or(LOCKS_LOST)?.share.keep(share.valid_steps);
         let (stamp, attempt) = (self.stamp(now), &self.transactions.attempts[&id]);
-        let view = self.share_view(attempt.time_ms, now, &outbox.locations);
+        let view = self.share_view(attempt.time.local_ms, now, &outbox.locations);
         let mut prepared = replay(attempt.share.changes(), &view, &stamp);
         drop(view);
         if let Value::Error(text) = &prepared.reply {
@@ -273,9 +304,9 @@ impl Replica {
     ) -> Result<Outcome, Refusal> {
         self.check_share(id, share, now, outbox)?;
         let ([intents, _], state) = (self.record_keys(), &self.transactions);
-        let Attempt { share, time_ms, .. } = &state.attempts[&id];
+        let Attempt { share, time, .. } = &state.attempts[&id];
         let (intent, view) =
-            (Intent::encode(home, *time_ms, state.locks.of(id), share.changes()), self.pending_view(0));
+            (Intent::encode(home, time.local_ms, state.locks.of(id), share.changes()), self.pending_view(0));
         let mutation =
             followed_by(None, |out| Records::open(&intents, &view).insert(out, &encode(&id), &intent));
         Ok(Outcome::Propose(Box::new(Prepared { mutation, ..Prepared::reply_only(Value::OK) }), None))
@@ -328,7 +359,7 @@ impl Replica {
         let ([intents, _], stamp, name) = (self.record_keys(), self.stamp(now), encode(&id));
         let mut prepared = Prepared::reply_only(Value::OK);
         if commits {
-            let view = self.share_view(self.transactions.attempts[&id].time_ms, now, &outbox.locations);
+            let view = self.share_view(self.transactions.attempts[&id].time.local_ms, now, &outbox.locations);
             let (_, changes) =
                 Intent::decode(Records::open(&intents, &view).get(&name).expect("it is prepared"));
             let changes: Vec<Change> = decode(changes).expect("this version can read every intent");

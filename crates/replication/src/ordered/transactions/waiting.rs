@@ -140,6 +140,11 @@ impl Replica {
     fn wait_for(&mut self, locks: LockSet, work: Work, now: Now) -> Option<Work> {
         let age = self.transactions.waiting.age(now);
         if !self.must_wait(age, &work.call, &locks) {
+            // A script may return its time with what it has read, and a read may find a key expired.
+            if !is_read(&work.call) || locks.keys.iter().any(|(_, has_expired)| *has_expired) {
+                let clock_ms = self.clock_ms(now);
+                self.transactions.record_use(&locks, clock_ms);
+            }
             return Some(work);
         }
         self.transactions.waiting.insert(age, work, locks);

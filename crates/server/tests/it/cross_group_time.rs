@@ -1,0 +1,126 @@
+//! A transaction across groups has one time.
+
+use consort_resp::Value;
+
+use crate::support::client::{elements, is_error};
+use crate::support::{Client, Cluster, eventually, request};
+
+const NOW: &str = "local t = redis.call('time') local now = t[1] * 1000 + math.floor(t[2] / 1000)";
+const KEYS: &str = "a b c d e f g h i j k l";
+
+fn start() -> Cluster {
+    let cluster = Cluster::start(3, "partitions = 12\ndevelopment.faults = 'yes'");
+    for node in 0..3 {
+        let delay = format!("CONSORT FAULT DELAY 3 n{} n{}", (node + 1) % 3, (node + 2) % 3);
+        assert_eq!(cluster.client(node).call(&delay), Value::OK);
+    }
+    cluster.client(0).call_until_success("DBSIZE");
+    cluster
+}
+
+fn script(body: &str, keys: &str) -> String {
+    format!("EVAL {} {} {keys}", format!("{NOW} {body}").replace(' ', "--[[]]"), keys.split(' ').count())
+}
+
+fn eval(client: &mut Client, body: &str, keys: &str) -> Vec<i64> {
+    let number =
+        |value: &Value| if let Value::Integer(number) = value { *number } else { panic!("{value:?}") };
+    elements(&client.call(&script(body, keys))).iter().map(number).collect()
+}
+
+#[test]
+fn keys_with_one_deadline_expire_together() {
+    let cluster = start();
+    let mut client = cluster.client(0);
+    let set = "for _, key in ipairs(KEYS) do redis.call('set', key, 1, 'pxat', now + 120) end return {}";
+    // It restores the deadline, so that it can be repeated until that has passed.
+    let persist = "local kept = 0 for _, key in ipairs(KEYS) do \
+        local at = redis.call('pexpiretime', key) kept = kept + redis.call('persist', key) \
+        redis.call('pexpireat', key, at) end return {kept}";
+    for round in 0..20 {
+        eval(&mut client, set, KEYS);
+        loop {
+            let found = if round % 2 == 0 {
+                let values = client.call(&format!("MGET {KEYS}"));
+                elements(&values).iter().filter(|value| **value != Value::Null).count() as i64
+            } else {
+                eval(&mut client, persist, KEYS)[0]
+            };
+            if found == 0 {
+                break;
+            }
+            assert_eq!(found, 12, "round {round}");
+        }
+    }
+}
+
+#[test]
+fn relative_deadlines_and_stream_ids_follow_from_one_time() {
+    let cluster = start();
+    let body = "local offsets = {} for _, key in ipairs(KEYS) do \
+        table.insert(offsets, redis.call('xadd', key, '*', 'f', 1):match('%d+') - now) \
+        redis.call('pexpire', key, 9000) table.insert(offsets, redis.call('pexpiretime', key) - 9000 - now) \
+        end return offsets";
+    let mut client = cluster.client(0);
+    assert_eq!(eval(&mut client, body, KEYS), [0; 24]);
+    let mut transaction = |command: &str| {
+        let commands = KEYS.split(' ').map(|key| command.replace('@', key));
+        let commands = ["MULTI".into()].into_iter().chain(commands).chain(["EXEC".into()]);
+        client.pipeline(&Vec::from_iter(commands)).pop().unwrap()
+    };
+    for command in ["HSETEX h@ EX 99 FIELDS 1 f 1", "HPEXPIRETIME h@ FIELDS 1 f", "PTTL @", "XADD s@ * f 1"] {
+        let reply = transaction(command);
+        assert!(elements(&reply).windows(2).all(|two| two[0] == two[1] && !two[0].is_error()), "{reply:?}");
+    }
+}
+
+#[test]
+fn sliding_window_keeps_its_limit() {
+    let limiter = "local last = redis.call('zrange', KEYS[1], -1, -1, 'withscores')[2] or 0 \
+        local id = redis.call('incr', KEYS[2]) \
+        if redis.call('zcount', KEYS[1], now - 300, now) >= 3 then return {now, last + 0, 0} end \
+        return {now, last + 0, redis.call('zadd', KEYS[1], now, id)}";
+    let cluster = start();
+    let calls = std::thread::scope(|scope| {
+        let clients = [0, 1, 2, 0, 1, 2].map(|node| {
+            let mut client = cluster.client(node);
+            scope.spawn(move || [(); 8].map(|()| eval(&mut client, limiter, "a b")))
+        });
+        clients.map(|client| client.join().unwrap()).concat()
+    });
+    assert!(calls.iter().all(|call| call[1] <= call[0]), "a script has read a later write: {calls:?}");
+    let mut admitted = Vec::from_iter(calls.iter().filter(|call| call[2] == 1).map(|call| call[0]));
+    admitted.sort_unstable();
+    assert!(admitted.len() > 3 && admitted.windows(4).all(|four| four[3] - four[0] > 300), "{admitted:?}");
+}
+
+#[test]
+fn script_ends_although_each_restart_leads_to_a_newer_write() {
+    let cluster = start();
+    // Each key is deleted a millisecond after the time in its name.
+    let write =
+        "for at = now, now + 20000 do redis.call('set', '{a}' .. at, 1, 'pxat', at + 1) end return {}";
+    let read = "redis.call('mget', unpack(KEYS)) return {redis.call('exists', '{a}' .. now)}";
+    eval(&mut cluster.client(0), write, "a");
+    for node in 0..3 {
+        assert_eq!(eval(&mut cluster.client(node), read, KEYS), [1]);
+    }
+}
+
+#[test]
+fn killed_script_does_not_start_again() {
+    let cluster = start();
+    let (mut client, mut operator) = (cluster.client(0), cluster.client(0));
+    operator.call_until_ok("CONFIG SET busy-reply-threshold 50");
+    client.send(&request(&script("redis.call('mget', unpack(KEYS)) while true do end", KEYS))).unwrap();
+    eventually("the script to be killed", || operator.call("SCRIPT KILL") == Value::OK);
+    assert!(is_error(&client.read().unwrap(), "ERR Script killed"));
+}
+
+#[test]
+fn cluster_version_3_runs_transactions_without_a_shared_time() {
+    let cluster = Cluster::start_at_version(3, 3, "partitions = 12");
+    let mut client = cluster.client(0);
+    client.call_until_success("MSETEX 3 a 1 b 1 c 1 EX 99");
+    assert_eq!(eval(&mut client, "return {redis.call('del', unpack(KEYS))}", KEYS), [3]);
+}
