@@ -9,6 +9,7 @@ mod pipelines;
 mod queues;
 mod receivers;
 mod scripts;
+mod time;
 pub mod transactions;
 mod turns;
 mod waits;
@@ -38,6 +39,7 @@ pub enum Program {
     MergedFeed,
     /// Keys move only between `raft` keyspaces.
     Transactions,
+    Time,
 }
 
 pub type Checked = Result<(), Violation>;
@@ -46,6 +48,10 @@ pub type Checked = Result<(), Violation>;
 const PROMPT: TrueTime = 300 * MILLISECOND;
 
 impl Program {
+    pub fn spans_groups(self) -> bool {
+        matches!(self, Program::Transactions | Program::Time)
+    }
+
     /// Ends after the clients have been told to stop, or at the first violation.
     pub async fn run(self, io: Rc<Io>) -> Checked {
         if io.is_calm {
@@ -70,6 +76,7 @@ impl Program {
             Program::Pipelines => pipelines::run(&io).await,
             Program::Feed | Program::MergedFeed => feed::run(&io, self == Program::MergedFeed).await,
             Program::Transactions => transactions::run(&io).await,
+            Program::Time => time::run(&io).await,
             Program::Caches => caches::run(&io).await,
         }
     }

@@ -47,7 +47,7 @@ fn lengths_in(reply: &Value) -> Vec<usize> {
 }
 
 /// Conflicts are retried inside, so only a fault excuses an error.
-fn check_error(io: &Io, reply: &Value) -> Checked {
+pub(super) fn check_error(io: &Io, reply: &Value) -> Checked {
     let is_lasting = matches!(reply.error_code(), Some(ErrorCode::Generic | ErrorCode::CrossSlot));
     if is_lasting || (io.is_calm && reply.is_error()) { Err(unexpected(reply)) } else { Ok(()) }
 }

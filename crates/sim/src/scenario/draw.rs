@@ -276,6 +276,8 @@ consort_core::enum_with_all! {
         Transactions,
         /// A load balancer obeys the probes, while a minority is half broken or all nodes share a fault.
         Probes,
+        /// The time of transactions across groups, among the faults of `Transactions`.
+        Time,
     }
 }
 
@@ -368,6 +370,7 @@ impl Scenario {
             Focus::Streams => scenario = Scenario::draw_with_program(Program::StreamQueue, random),
             Focus::Wait => scenario = Scenario::draw_with_program(Program::Waits, random),
             Focus::PubSub => scenario = Scenario::draw_with_program(Program::Channels, random),
+            Focus::Time => scenario = Scenario::draw_with_time(random),
             Focus::Transactions => scenario = Scenario::draw_with_transactions(random),
             Focus::Feeds => scenario = Scenario::draw_with_feed(random),
             Focus::Pipelines => scenario = Scenario::draw_with_program(Program::Pipelines, random),

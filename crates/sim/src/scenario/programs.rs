@@ -44,6 +44,13 @@ impl Scenario {
         Scenario { program: Some(Program::Transactions), ..scenario }
     }
 
+    pub(super) fn draw_with_time(random: &mut Random) -> Scenario {
+        let mut scenario = Scenario::draw_with_transactions(random);
+        // Clocks differ by less than a second. Beyond that, `TIME` can go back on one partition too.
+        scenario.faults.retain(|planned| planned.fault != Fault::WallJump);
+        Scenario { program: Some(Program::Time), clients: 1, ..scenario }
+    }
+
     fn remove_faults(&mut self) {
         self.faults.clear();
         self.network = Profile::reliable();

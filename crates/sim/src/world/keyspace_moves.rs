@@ -57,7 +57,7 @@ impl KeyspaceMoves {
 fn draw_policy(program: Option<Program>, random: &mut Random) -> Policy {
     let (number, conflict, groups) = (0, Conflict::Lww, *random.pick(&[0, 0, 1, 1, 2, 3]));
     let kinds = match program {
-        Some(Program::Transactions) => 1,
+        Some(program) if program.spans_groups() => 1,
         Some(Program::Feed) => 5,
         _ => 8,
     };

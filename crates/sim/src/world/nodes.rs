@@ -48,7 +48,7 @@ impl World {
         options.ship_interval = Duration::from_nanos(self.scenario.consensus.ship_interval);
         options.hot_reads = self.scenario.hot_reads;
         options.split_after = Duration::from_millis(self.scenario.split_after_ms.unwrap_or(0));
-        options.orders_pipelines = self.scenario.program == Some(crate::program::Program::Transactions);
+        options.orders_pipelines = self.scenario.program.is_some_and(crate::program::Program::spans_groups);
         if self.scenario.slow_splits {
             options.split_step_keys = 1 + node % 3;
         }

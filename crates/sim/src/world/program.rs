@@ -150,7 +150,7 @@ impl World {
             if let (None, Some(process)) = (open.generation, &mut target.process) {
                 let reads_in_place = self.scenario.program == Some(Program::Pipelines);
                 process.frontend.connect(connection, false, false, reads_in_place);
-                if self.scenario.program == Some(Program::Transactions) {
+                if self.scenario.program.is_some_and(Program::spans_groups) {
                     process.frontend.order_pipelines(connection);
                 }
             }

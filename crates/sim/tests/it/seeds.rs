@@ -281,6 +281,7 @@ fn programs_block_wait_subscribe_and_cache_under_faults() {
         (Focus::Blocking, &["check.turns", "jobs.acknowledged", "jobs.timed_out", "jobs.never_received"][..]),
         (Focus::Streams, &["jobs.acknowledged", "jobs.timed_out", "jobs.tailed"]),
         (Focus::Transactions, &["check.transactions", "transaction.orphans"]),
+        (Focus::Time, &["check.read_times", "check.derived_times", "time.all_expired", "time.none_expired"]),
         (Focus::Pipelines, &["check.pipelined_reads", "client.shared_read_index"]),
         (Focus::Feeds, &["check.feed_replayed", "feed.initial", "feed.expired", "feed.flushed"]),
         (Focus::Wait, &["check.waited_writes", "wait.enough", "wait.too_few"]),
