@@ -144,6 +144,10 @@ impl Proposals {
                 outbox.answers.push((requester, Reply::Unknown(text.into())));
             }
         }
+        self.is_awaited()
+    }
+
+    pub fn is_awaited(&self) -> bool {
         self.queue.iter().any(|proposal| proposal.requester.is_some())
     }
 }

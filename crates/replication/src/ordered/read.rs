@@ -442,7 +442,8 @@ impl Replica {
         let mut min_index = self.raft.commit();
         // A client that has pushed an element must see that a blocked client took it.
         let has_pending_pop = self.blocked.has_pending_pop(self.state.applied());
-        if ordered || has_pending_pop || self.transactions.resolved_index > self.state.applied() {
+        let follows_writes = ordered && (watches || !self.may_pass_stalled_writes(work.connection));
+        if follows_writes || has_pending_pop || self.transactions.resolved_index > self.state.applied() {
             min_index = min_index.max(self.pending_position(&work.call));
         }
         if min_index <= self.state.applied() {
@@ -456,6 +457,12 @@ impl Replica {
         if self.reads.lags(&self.raft, now) {
             self.reroute_waiting_reads(outbox);
         }
+    }
+
+    /// With too few members in sync, pending writes cannot commit until one returns. Once all of them have
+    /// been answered as unknown, a read need not follow them.
+    fn may_pass_stalled_writes(&self, connection: u64) -> bool {
+        self.raft.may_acknowledge().is_err() && !self.proposals.is_awaited() && !self.has_waiting(connection)
     }
 
     fn has_waiting(&self, connection: u64) -> bool {
