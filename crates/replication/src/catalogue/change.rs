@@ -193,6 +193,7 @@ impl Change {
         let mut after = before.clone();
         let mut touched = BTreeSet::new();
         self.edit(&mut after, &mut touched)?;
+        super::locality::follow_change(before, &mut after, &mut touched);
         feeds::check_change(self, before, &after)?;
         touched.retain(|record| record.value(&after) != record.value(before));
         upgrade::check_records(&after, &touched)?;

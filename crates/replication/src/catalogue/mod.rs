@@ -33,6 +33,7 @@ mod keyspaces;
 mod last_backup;
 mod libraries;
 mod lineage;
+mod locality;
 mod lost_regions;
 pub mod plan;
 mod raft_groups;
@@ -59,6 +60,8 @@ pub(crate) use controller::next_change_after;
 pub use controller::{ControllerInput, LIVENESS_WINDOW, next_change};
 pub use copies::Move;
 pub use explain::latency::{Estimate, Network, RegionLatency, latencies};
+pub use explain::loss::Loss;
+pub use explain::promise::{Freshness, Promise, local_scope, promise};
 pub use explain::tolerance::spare_nodes;
 pub use explain::{Answer, Answers, Explanation, Fault, Side, explain, explain_with_leaders};
 pub use failover::Target;
@@ -240,7 +243,7 @@ impl Catalogue {
             raft_groups: self.groups.all_raft().map(|(id, group)| (id, group.clone())).collect(),
             replica_sets: self.groups.all_merged().map(|(id, set)| (id, set.clone())).collect(),
             read_replicas: self.read_replicas.clone(),
-            zones: self.numbered_zones(),
+            zones: self.numbered_zones().into(),
             active: self
                 .members
                 .iter()

@@ -42,6 +42,8 @@ consort_core::enum_with_all! {
         ReadQuorumShort,
         /// The write quorum is one replica too small.
         WriteQuorumShort,
+        /// A local quorum is counted in the zone although the node has a region.
+        LocalQuorumByZone,
         /// An empty replica counts towards quorums before it has caught up.
         CountsBeforeCaughtUp,
         /// A leaving replica is dropped before its peers hold its data.

@@ -40,6 +40,10 @@ impl Fallback {
 }
 
 impl Causal {
+    pub fn set_sloppy(&mut self, is_sloppy: bool) {
+        self.options.is_sloppy = is_sloppy;
+    }
+
     pub fn set_fallbacks(&mut self, nodes: &[NodeId], now: Now) {
         if !nodes.is_empty() {
             self.writes.share_all();

@@ -114,6 +114,8 @@ pub struct Options {
     /// Once all peers that lack the oldest mutation have been silent this long, `recent_bytes` shrinks to a
     /// sixteenth: they will need the delta anyway, and compacting more makes it smaller.
     pub compact_for_silent_after: Duration,
+    /// Whether fallback nodes may be used. They cannot receive compacted mutations, so more are retained.
+    pub is_sloppy: bool,
     /// The maximum number of unacknowledged mutations per peer.
     pub window: u64,
     /// The approximate size of a slice in a state transfer.
@@ -142,6 +144,7 @@ impl Options {
             recent_bytes: 4 << 20,
             recent_bytes_during_repair: 32 << 20,
             compact_for_silent_after: Duration::from_secs(10),
+            is_sloppy: false,
             window: 10_000,
             slice_bytes: 1 << 20,
             planted: None,
@@ -393,7 +396,7 @@ impl Causal {
 
     pub fn is_quiesced(&self) -> bool {
         !self.repairs.is_receiving()
-            && self.anti_entropy.is_idle()
+            && (self.anti_entropy.is_idle() || self.peers.is_empty())
             && self.peers.values().all(|peer| peer.quiesced)
     }
 

@@ -50,6 +50,7 @@ impl Causal {
     }
 
     fn recent_bytes_limit(&self, now: Now) -> usize {
+        let recent_bytes = self.options.recent_bytes * if self.options.is_sloppy { 8 } else { 1 };
         // A peer that is only waiting for its link would need a repair, and get much of it twice.
         let has_backlog =
             |peer: &Peer| peer.in_flight.has_backlog && peer.has_reported && !peer.is_silent(now);
@@ -57,11 +58,12 @@ impl Causal {
             || !self.options.queue_delay.is_zero()
             || self.peers.values().any(has_backlog)
         {
-            return self.options.recent_bytes.max(self.options.recent_bytes_during_repair);
+            return recent_bytes.max(self.options.recent_bytes_during_repair);
         }
         let silent_for = self.options.compact_for_silent_after;
         let needs_no_single_copy = |peer: &Peer, dot| {
-            peer.durable.covers(dot) || (peer.has_reported && !peer.is_live(silent_for, now))
+            peer.durable.covers(dot)
+                || (!self.options.is_sloppy && peer.has_reported && !peer.is_live(silent_for, now))
         };
         let is_for_silent = self
             .retained
@@ -70,6 +72,6 @@ impl Causal {
         // Mutations on their way to a distant peer must not be compacted, or it would need a repair.
         let in_flight =
             extra_window_bytes(self.options.round_trip).min(self.options.recent_bytes_during_repair);
-        if is_for_silent { self.options.recent_bytes / 16 } else { self.options.recent_bytes + in_flight }
+        if is_for_silent { recent_bytes / 16 } else { recent_bytes + in_flight }
     }
 }

@@ -172,7 +172,8 @@ impl<'a> Observations<'a> {
             self.replicas.iter().map(|status| (status.partition, status.leader)).collect();
         let preferred = |partition| catalogue.raft_record(partition)?.replicas.first().copied();
         let leader = |partition| known.get(&partition).copied().unwrap_or_else(|| preferred(partition));
-        explain_with_leaders(catalogue, prefix, &Fault::Down(down.clone()), &leader)?.sides.into_iter().next()
+        let sides = explain_with_leaders(catalogue, prefix, &Fault::Down(down.clone()), &leader)?.sides;
+        sides.into_iter().min_by_key(|side| !side.nodes.contains(&self.me))
     }
 
     /// The local ordered replicas that know no leader that they can reach.

@@ -376,11 +376,7 @@ impl Replica {
         options.recent_bytes = options.recent_bytes.min(self.options.snapshot_log_bytes as usize / 16);
         options.recent_bytes_during_repair =
             options.recent_bytes_during_repair.min(self.options.snapshot_log_bytes as usize / 2);
-        if self.replica_set.leaderless.is_some_and(|options| options.sloppy) {
-            // A new fallback node cannot receive compacted mutations.
-            options.recent_bytes *= 8;
-            options.compact_for_silent_after = Duration::MAX;
-        }
+        options.is_sloppy = self.replica_set.leaderless.is_some_and(|options| options.sloppy);
         options.slice_bytes = options.slice_bytes.min(self.options.snapshot_log_bytes as usize);
         let mut causal = Causal::new(options, &members, causal::Recovered { state, log }, now)
             .unwrap_or_else(|reason| panic!("group {:08x}: {reason}", self.partition.0));

@@ -32,7 +32,6 @@ mod serve;
 mod snapshot;
 mod tap;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use consort_core::{Entry, EntryKind, NodeId, Now, PartitionId, PersistToken, Role, Time, Write, planted};
@@ -61,6 +60,7 @@ use crate::contract::recovered::Recovered;
 use crate::contract::status::{FamilyStatus, MergedStatus, PartitionStatus};
 use crate::contract::wire;
 use crate::model::consistency::SessionPosition;
+use crate::model::locality::Localities;
 use crate::model::placement::Placement;
 use crate::model::replica_set::{ReplicaSet, ReplicaSetMember};
 use crate::model::version::Version;
@@ -93,7 +93,7 @@ pub(crate) struct Replica {
     freshness: Freshness,
     expiry: ExpiryState,
     sloppy: FallbackSelection,
-    zones: BTreeMap<NodeId, u16>,
+    localities: Localities,
     regions: consort_raft::regions::RegionQuorum,
     escrow_waits: EscrowWaits,
     snapshots: Snapshots,
@@ -144,7 +144,7 @@ impl Replica {
             freshness: Freshness::default(),
             expiry: ExpiryState::default(),
             sloppy: FallbackSelection::default(),
-            zones: BTreeMap::new(),
+            localities: Localities::default(),
             regions: Default::default(),
             escrow_waits: EscrowWaits::default(),
             history: Default::default(),
@@ -162,7 +162,6 @@ impl Replica {
         self.follow_keyspace_move(placement);
         self.follow_checkpoints(placement);
         self.follow_feeds(placement);
-        let zones = &placement.zones;
         let (regions, keyspace) = (&placement.regions, self.partition.keyspace());
         let may_hold_hints = |node: &NodeId| {
             regions.allows(keyspace, *node)
@@ -174,8 +173,9 @@ impl Replica {
             self.regions = self.regions.counting_nodes();
         }
         self.completion.set_active(&placement.active);
-        if self.zones != *zones {
-            self.zones.clone_from(zones);
+        self.localities = placement.localities();
+        if planted!(self.options, causal::Bug::LocalQuorumByZone) {
+            self.localities = Localities::new(placement.zones.clone(), regions, Version::V3);
         }
         if replica_set.version <= self.replica_set.version {
             return;
@@ -198,6 +198,7 @@ impl Replica {
         let members = self.other_members();
         if let Some(causal) = &mut self.causal {
             causal.set_members(&members);
+            causal.set_sloppy(replica_set.leaderless.is_some_and(|options| options.sloppy));
             causal.set_excluded(|node| replica_set.members.get(&node).is_some_and(|member| member.excluded));
         }
     }

@@ -621,7 +621,7 @@ impl Replica {
                 }
             }
         }
-        let (replica_set, zones, me) = (&self.replica_set, &self.zones, self.options.node);
+        let (replica_set, localities, me) = (&self.replica_set, &self.localities, self.options.node);
         let more = usize::from(planted!(self.options, crate::causal::Bug::WriteQuorumShort));
         let is_replicated = |dot: Dot, requirement: AckRequirement| {
             let meets_ack_level = requirement
@@ -630,13 +630,13 @@ impl Replica {
             meets_ack_level
                 && super::regions::has_reached_regions(&self.regions, (causal, replica_set), me, dot)
                 && requirement.level.is_none_or(|level| {
-                    let needed = super::leaderless::quorum::needed(replica_set, zones, me, level);
-                    let counts =
-                        |node| super::leaderless::quorum::counts(replica_set, zones, me, node, needed);
-                    let is_fallback =
-                        |node| super::leaderless::quorum::counts_as_fallback(zones, me, node, needed);
-                    let copies = causal.copies_among(dot, counts) + causal.fallback_copies(dot, is_fallback);
-                    1 + more + copies >= needed.replicas
+                    localities.quorums(replica_set, me, level).all(|needed| {
+                        let is_inside = |node| localities.includes(needed.scope, node);
+                        let counts = |node| replica_set.counts(node) && is_inside(node);
+                        let copies =
+                            causal.copies_among(dot, counts) + causal.fallback_copies(dot, is_inside);
+                        1 + more + copies >= needed.replicas
+                    })
                 })
         };
         let last = last_replicated(&replies.awaiting_peers, is_replicated);
@@ -649,7 +649,11 @@ impl Replica {
         for Waiting { requester, reply, written, .. } in done {
             if let (true, Some((dot, requirement))) = (self.options.announce_applied, written) {
                 let (partition, index, term) = (self.partition, dot.counter, dot.origin);
-                let replicas = requirement.level.map_or(1, |level| self.replica_set.needed(level) as u32);
+                let replicas = requirement
+                    .level
+                    .map_or(1, |level| localities.quorum(replica_set, me, level).replicas as u32);
+                // A surplus replica's copy does not outlast its move.
+                let replicas = replicas.min(replica_set.copies.max(1));
                 let on_peers = Some(replicas - 1).filter(|copies| *copies > 0);
                 let ack_level = requirement.ack_level.or(on_peers.map(Acknowledgement::SemiSync));
                 outbox.event(Event::Acknowledged { partition, index, term, ack_level });

@@ -63,7 +63,7 @@ pub struct Placement {
     pub keyspaces_numbered: u16,
     /// The zone number of each member.
     #[serde(skip)]
-    pub zones: BTreeMap<NodeId, u16>,
+    pub zones: Arc<BTreeMap<NodeId, u16>>,
     #[serde(skip)]
     pub regions: Regions,
     /// The members that may be assigned new data.

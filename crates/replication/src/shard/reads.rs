@@ -28,6 +28,15 @@ fn readable_nodes(placement: &Placement, partition: PartitionId) -> impl Iterato
     nodes_of(placement, partition).into_iter().chain(read_replicas)
 }
 
+/// A `leaderless` replica returns every request until it has joined, which may take as long as an outage.
+fn retain_joined(placement: &Placement, partition: PartitionId, candidates: &mut Vec<NodeId>) {
+    if let Some(set) = placement.replica_sets.get(&partition).filter(|set| set.leaderless.is_some())
+        && candidates.iter().any(|node| set.counts(*node))
+    {
+        candidates.retain(|node| set.counts(*node));
+    }
+}
+
 impl Shard {
     /// An upper bound on the position that local replies have exposed for a group.
     pub(super) fn served_position(&self, partition: PartitionId) -> Option<SessionPosition> {
@@ -151,6 +160,7 @@ impl Shard {
         let others = readable_nodes(&self.placement, partition);
         let mut candidates: Vec<NodeId> =
             others.filter(|node| *node != me && peers.reachable(*node).is_some()).collect();
+        retain_joined(&self.placement, partition, &mut candidates);
         let (suggested, _) = self.forwards.recent_hint(partition, now.time);
         if let Some(suggested) = suggested.filter(|suggested| was_bounced && candidates.contains(suggested)) {
             return Some(suggested);
@@ -170,6 +180,7 @@ impl Shard {
         let (me, peers) = (self.options.node, &self.peers);
         let mut candidates = nodes_of(&self.placement, partition);
         candidates.retain(|node| *node != me && peers.reachable(*node).is_some());
+        retain_joined(&self.placement, partition, &mut candidates);
         let (hint, unhelpful) = self.forwards.recent_hint(partition, now.time);
         if hint.is_some_and(|hint| candidates.contains(&hint)) {
             return hint;
@@ -178,7 +189,11 @@ impl Shard {
         if candidates.len() > 1 {
             candidates.retain(|node| Some(*node) != unhelpful);
         }
-        retain_local_zone(me, &mut candidates, &self.placement.zones);
+        match self.placement.replica_sets.get(&partition).is_some_and(|set| set.leaderless.is_some()) {
+            // The replica's region decides what a local quorum is.
+            true => self.placement.localities().retain_nearest(me, &mut candidates),
+            false => retain_local_zone(me, &mut candidates, &self.placement.zones),
+        }
         let count = candidates.len() as u64;
         candidates.get(connection.checked_rem(count)? as usize).copied()
     }

@@ -97,3 +97,45 @@ fn region_and_pings_wait_for_finalization() {
     eventually("the regions", || (listed(&cluster, 0, "region") == [bulk("eu"), bulk("eu")]).then_some(()));
     eventually("a round trip", || (listed(&cluster, 0, "round_trip_us")[1] != Value::Null).then_some(()));
 }
+
+/// Three zones with one replica each, in a keyspace `p:` with local quorums.
+fn start_with_local_quorums(region: &str) -> Cluster {
+    let settings = format!("region = \"{region}\"\nzone = \"ZONE\"\ndevelopment.faults = \"yes\"\n");
+    let mut cluster = Cluster::prepare(3, &settings);
+    for (node, zone) in cluster.nodes.iter_mut().zip(["a", "b", "c"]) {
+        node.reconfigure("ZONE", zone);
+        node.start(StartMode::Bootstrap);
+    }
+    (0..3).for_each(|node| cluster.wait_until_serving(node));
+    eventually("all zones", || (listed(&cluster, 0, "zone") == ["a", "b", "c"].map(bulk)).then_some(()));
+    let mut client = cluster.client(0);
+    client.call_until_ok("KEYSPACE CREATE p: STRATEGY leaderless GROUPS 1 R LOCAL-QUORUM W LOCAL-QUORUM");
+    eventually("all replicas", || {
+        let info = client.call_until_success("KEYSPACE INFO p:");
+        (*field(&info, "take_part_at_least") == Value::Integer(3)
+            && *field(&info, "quorums_settled") == bulk("yes"))
+        .then_some(())
+    });
+    client.call_until_ok("SET p:before 1");
+    cluster
+}
+
+#[test]
+fn local_quorum_is_a_majority_of_the_region_or_says_that_it_is_one_copy() {
+    for (region, copies, scope) in [("eu", 2, "by-region"), ("", 1, "by-zone")] {
+        let cluster = start_with_local_quorums(region);
+        let mut client = cluster.client(0);
+        let info = client.call("KEYSPACE INFO p:");
+        assert_eq!(*field(&info, "min_copies"), Value::Integer(copies));
+        assert_eq!(*field(&info, "r_plus_w_above_n"), bulk(scope));
+        assert_eq!(text_of(field(&info, "promise")).contains("only one copy"), copies == 1);
+        let explained = client.call("KEYSPACE EXPLAIN p: IF NODE n0 FAILS");
+        assert_eq!(text_of(field(&explained, "could_be_lost")).starts_with("nothing"), copies > 1);
+        assert_eq!(client.call("CONSORT FAULT CUT n1 n2"), Value::OK);
+        eventually("the cut to be detected", || {
+            (elements(field(&client.call("CLUSTER PARTITIONS"), "unreachable")).len() == 2).then_some(())
+        });
+        assert_eq!(client.call("SET p:alone 1") == Value::OK, copies == 1);
+        cluster.client(1).call_until_ok("SET p:others 1");
+    }
+}

@@ -14,6 +14,7 @@ use consort_raft::quorum::majority;
 use super::{Answer, Leaders, Side, regions_needed};
 use crate::catalogue::Catalogue;
 use crate::model::consistency::Consistency;
+use crate::model::locality::{Localities, QuorumSize};
 use crate::model::policy::Policy;
 use crate::model::replica_set::{Leaderless, Level, ReplicaSet};
 
@@ -58,7 +59,14 @@ pub fn latencies(
     }
     let level = catalogue.reads.get(prefix).copied();
     let number = keyspace.policy.number();
-    let model = Model { catalogue, number, network, side: side.nodes.iter().copied().collect(), level };
+    let model = Model {
+        catalogue,
+        number,
+        network,
+        localities: catalogue.localities(),
+        side: side.connected.clone(),
+        level,
+    };
     let groups = model.groups(&keyspace.policy, leaders);
     let mut regions: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
     for node in side.nodes.iter().filter(|node| !catalogue.witness_nodes.contains(node)) {
@@ -121,6 +129,7 @@ struct Model<'a> {
     /// The keyspace's number.
     number: u16,
     network: &'a Network<'a>,
+    localities: Localities,
     side: BTreeSet<NodeId>,
     level: Option<Consistency>,
 }
@@ -251,7 +260,11 @@ impl<'a> Model<'a> {
             }
             Group::Merged { set, quorums } => {
                 let members = self.here(set.origins().map(|(node, _)| node));
-                any_of(self.entry_points(from, members.clone()).into_iter().map(|replica| {
+                let mut near = members.clone();
+                if quorums.is_some() {
+                    self.localities.retain_nearest(from, &mut near);
+                }
+                any_of(self.entry_points(from, near).into_iter().map(|replica| {
                     let (consult, copy) = match quorums {
                         Some(quorums) => self.leaderless(set, quorums, replica, is_write)?,
                         None => Default::default(),
@@ -273,13 +286,9 @@ impl<'a> Model<'a> {
         is_write: bool,
     ) -> Option<(Duration, Duration)> {
         let quorum = |level: Level| {
-            let is_counted =
-                |node: &NodeId| level != Level::LocalQuorum || self.share_zone(*node, coordinator);
+            let QuorumSize { scope, replicas: needed } = self.localities.quorum(set, coordinator, level);
+            let is_counted = |node: &NodeId| self.localities.includes(scope, *node);
             let replicas: Vec<NodeId> = set.counted().filter(is_counted).collect();
-            let needed = match level {
-                Level::LocalQuorum => level.required(replicas.len()),
-                level => set.needed(level),
-            };
             let mut nodes = self.here(replicas.iter().copied());
             if quorums.sloppy {
                 let is_spare = |node: &NodeId| {
@@ -302,13 +311,8 @@ impl<'a> Model<'a> {
     /// The replicas to which `from` may pass a request: its own, or else those of its zone, or else all.
     fn entry_points(&self, from: NodeId, mut replicas: Vec<NodeId>) -> Vec<NodeId> {
         prefer(&mut replicas, |node| *node == from);
-        prefer(&mut replicas, |node| self.share_zone(*node, from));
+        prefer(&mut replicas, |node| self.localities.zone_of(*node) == self.localities.zone_of(from));
         replicas
-    }
-
-    fn share_zone(&self, one: NodeId, other: NodeId) -> bool {
-        let zone = |node: NodeId| self.catalogue.members.get(&node).map(|member| &member.zone);
-        zone(one) == zone(other)
     }
 
     /// The time until `count` of `nodes` have answered `from`.

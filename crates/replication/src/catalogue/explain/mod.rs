@@ -9,17 +9,24 @@
 //! or consistency (C).
 
 pub(super) mod latency;
+pub(super) mod loss;
+pub(super) mod promise;
+mod quorums;
 pub(super) mod tolerance;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use consort_core::{NodeId, PartitionId};
 use consort_raft::group::{Acknowledgement, Configuration, PrimaryReplica};
 use consort_raft::quorum::majority;
 
+use self::loss::Loss;
+use self::promise::{Freshness, Promise};
+use self::quorums::Quorums;
 use super::Catalogue;
+use crate::model::locality::Localities;
 use crate::model::policy::{Keyspace, Policy};
-use crate::model::replica_set::{Leaderless, Level, ReplicaSet};
+use crate::model::replica_set::ReplicaSet;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Fault {
@@ -67,7 +74,7 @@ impl Answers {
         }
     }
 
-    fn at(&self, slot: u16) -> Option<Answer> {
+    pub fn at(&self, slot: u16) -> Option<Answer> {
         self.0.iter().find(|((first, last), _)| (*first..=*last).contains(&slot)).map(|(_, answer)| *answer)
     }
 
@@ -119,6 +126,8 @@ fn by_reason(texts: impl Iterator<Item = ((u16, u16), String)>) -> Vec<(String, 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Side {
     pub nodes: Vec<NodeId>,
+    /// The nodes that these reach, including themselves.
+    pub connected: BTreeSet<NodeId>,
     /// Writes at the keyspace's acknowledgement level.
     pub writes: Answers,
     /// Reads for which the client sets no consistency level.
@@ -134,8 +143,11 @@ pub struct Side {
 pub struct Explanation {
     /// A one-line PACELC classification.
     pub pacelc: String,
-    /// The sides named in the fault, followed by isolated nodes.
+    /// The sides named in the fault, followed by isolated nodes. A side whose regions or zones have
+    /// different outcomes is listed in parts.
     pub sides: Vec<Side>,
+    pub min_copies: usize,
+    pub loss: Loss,
     /// Describes the acknowledged writes that could be lost permanently.
     pub lost: String,
 }
@@ -202,23 +214,62 @@ pub fn explain_with_leaders(
         }
     };
     let sides = sides.into_iter().filter(|side| !side.is_empty());
+    let Promise { freshness, min_copies, .. } = promise::promise(catalogue, &keyspace.policy);
+    let (loss, lost) = loss::lost(catalogue, &keyspace.policy, fault, min_copies);
     Some(Explanation {
-        pacelc: pacelc(catalogue, keyspace),
-        sides: sides.map(|side| on_side(catalogue, (prefix, keyspace), &side, leaders)).collect(),
-        lost: lost(catalogue, keyspace, fault),
+        pacelc: pacelc(catalogue, keyspace, freshness),
+        sides: sides.flat_map(|side| parts_of_side(catalogue, (prefix, keyspace), &side, leaders)).collect(),
+        min_copies,
+        loss,
+        lost,
     })
 }
 
-fn on_side(
+/// With local quorums, one region may refuse what another serves, although they are connected.
+fn parts_of_side(
     catalogue: &Catalogue,
     (prefix, keyspace): (&[u8], &Keyspace),
     side: &BTreeSet<NodeId>,
     leaders: Leaders<'_>,
+) -> Vec<Side> {
+    let (localities, is_local) = match &keyspace.policy {
+        Policy::Leaderless { options, .. } => (catalogue.localities(), options.is_local()),
+        _ => (Localities::default(), false),
+    };
+    let mut alike: BTreeMap<_, Vec<NodeId>> = BTreeMap::new();
+    for &node in side {
+        alike
+            .entry(is_local.then(|| (localities.of(node), localities.zone_of(node))))
+            .or_default()
+            .push(node);
+    }
+    let mut parts: Vec<Side> = Vec::new();
+    for nodes in alike.into_values() {
+        let part = on_side(catalogue, (prefix, keyspace), (side, nodes), &localities, leaders);
+        let is_same = |known: &&mut Side| {
+            (&known.writes, &known.reads, &known.reasons) == (&part.writes, &part.reads, &part.reasons)
+        };
+        match parts.iter_mut().find(is_same) {
+            Some(known) => known.nodes.extend(part.nodes),
+            None => parts.push(part),
+        }
+    }
+    parts.iter_mut().for_each(|part| part.nodes.sort_unstable());
+    parts
+}
+
+/// The outcomes for the clients of `nodes`, which reach `side`.
+fn on_side(
+    catalogue: &Catalogue,
+    (prefix, keyspace): (&[u8], &Keyspace),
+    (side, nodes): (&BTreeSet<NodeId>, Vec<NodeId>),
+    localities: &Localities,
+    leaders: Leaders<'_>,
 ) -> Side {
+    let via = nodes[0];
     let voters = catalogue.voters.iter().filter(|node| side.contains(node)).count();
     let catalogue_changes = voters >= majority(catalogue.voters.len());
-    let mut found =
-        Side { nodes: side.iter().copied().collect(), catalogue: catalogue_changes, ..Side::default() };
+    let mut found = Side { nodes, connected: side.clone(), catalogue: catalogue_changes, ..Side::default() };
     let mut levels: [Answers; 4] = Default::default();
     let mut reasons: Vec<((u16, u16), String)> = Vec::new();
     let has_clients = side.iter().any(|node| !catalogue.witness_nodes.contains(node));
@@ -263,14 +314,10 @@ fn on_side(
             }
         }
         Policy::Leaderless { number, options } => {
-            for (_, group) in catalogue.replica_sets_of(*number) {
-                let in_force = group.effective_options().unwrap_or(*options);
-                let shortfall = region_shortfall(catalogue, *number, group.members.keys().copied(), side);
-                let may_hold_hints = |node| catalogue.is_in_regions(*number, node);
-                add(
-                    group.slots,
-                    leaderless(group, &in_force, side, &may_hold_hints).refuse_writes(shortfall),
-                );
+            for (_, set) in catalogue.replica_sets_of(*number) {
+                let shortfall = region_shortfall(catalogue, *number, set.members.keys().copied(), side);
+                let quorums = Quorums { catalogue, localities, keyspace: *number, set, options: *options };
+                add(set.slots, quorums.availability(side, via).refuse_writes(shortfall));
             }
         }
     }
@@ -358,17 +405,12 @@ fn primary_replica(
 ) -> GroupAvailability {
     let here = count_on_side(&group.in_sync, side);
     let (all, has_primary) = (group.in_sync.len(), side.contains(&group.primary));
-    // An acknowledged write is on the primary and `copies` others, so any `all - copies` members include one
-    // that has it.
-    let consulted = match options.acknowledgement {
-        Acknowledgement::SemiSync(copies) => all.saturating_sub(copies as usize).max(1),
-        Acknowledgement::Sync | Acknowledgement::Async => 1,
-    };
-    let needed = match options.acknowledgement {
-        Acknowledgement::SemiSync(copies) => (copies as usize + 1).max(options.min_in_sync as usize),
-        _ => options.min_in_sync as usize,
-    };
-    let (leads, reason) = if has_primary && here == all {
+    let needed = options.needed_in_sync() as usize;
+    let (holders, consulted) = group.holders();
+    let answering = count_on_side(holders, side);
+    // A primary that is appointed but not confirmed may still have to consult the others.
+    let is_leading = has_primary && (group.witnesses.is_empty() || answering >= consulted);
+    let (leads, reason) = if is_leading && here == all {
         (Some(Answer::Accepted), None)
     } else if !catalogue {
         let missing = match has_primary {
@@ -376,13 +418,15 @@ fn primary_replica(
             false => "the primary is unreachable and cannot be replaced without a catalogue majority",
         };
         (None, Some(missing.to_owned()))
-    } else if has_primary {
+    } else if is_leading {
         (Some(Answer::Accepted), None)
-    } else if here >= consulted {
+    } else if here > 0 && answering >= consulted {
         (Some(Answer::AcceptedAfterFailover), None)
     } else {
-        let text =
-            format!("{here} of {all} in-sync members are here, and a new primary must consult {consulted}");
+        let text = format!(
+            "{answering} of {} in-sync members are here, and a new primary must consult {consulted}",
+            holders.len()
+        );
         (None, Some(text))
     };
     let reads = leads.unwrap_or(Answer::Refused);
@@ -394,7 +438,7 @@ fn primary_replica(
         Some(leads) => (leads, reason),
         None => (Answer::Refused, reason),
     };
-    let any_here = has_read_replica || count_on_side(&group.replicas, side) > 0;
+    let any_here = has_read_replica || here > 0;
     let stale = match leads {
         Some(_) => Answer::Accepted,
         None if any_here => Answer::PossiblyStale,
@@ -406,8 +450,11 @@ fn primary_replica(
 fn multi_primary(group: &ReplicaSet, side: &BTreeSet<NodeId>) -> GroupAvailability {
     let members: Vec<NodeId> = group.origins().map(|(node, _)| node).collect();
     let here = count_on_side(&members, side);
-    if here == 0 {
-        let reason = Some("no replica is here".to_owned());
+    // A new replica serves only once another has filled it.
+    let complete: Vec<NodeId> = group.counted().collect();
+    if here == 0 || (!complete.is_empty() && count_on_side(&complete, side) == 0) {
+        let reason =
+            Some(if here == 0 { "no replica is here" } else { "no complete replica is here" }.to_owned());
         let refused = Some(Answer::Refused);
         let levels = [None, refused, refused, refused];
         return GroupAvailability { writes: Answer::Refused, reads: Answer::Refused, levels, reason };
@@ -432,75 +479,8 @@ fn multi_primary(group: &ReplicaSet, side: &BTreeSet<NodeId>) -> GroupAvailabili
     }
 }
 
-fn leaderless(
-    group: &ReplicaSet,
-    options: &Leaderless,
-    side: &BTreeSet<NodeId>,
-    may_hold_hints: &dyn Fn(NodeId) -> bool,
-) -> GroupAvailability {
-    let counted: Vec<NodeId> = group.counted().collect();
-    let here = count_on_side(&counted, side);
-    let fallbacks = match options.sloppy && here > 0 {
-        true => {
-            let is_spare = |node: &&NodeId| !group.members.contains_key(node) && may_hold_hints(**node);
-            side.iter().filter(is_spare).count().min(counted.len() - here)
-        }
-        false => 0,
-    };
-    let reached = |level: Level| match level {
-        // The coordinator's zone is unknown here, so any replica counts.
-        Level::LocalQuorum => here > 0,
-        level => here > 0 && here + fallbacks >= group.needed(level),
-    };
-    let copies = group.copies as usize;
-    let all_reachable = here == counted.len();
-    let strict = options.is_strict(copies) == Some(true) && !options.sloppy && !group.awaits_hints();
-    let fresh = |reached: bool| match (reached, strict || all_reachable) {
-        (false, _) => Answer::Refused,
-        (true, true) => Answer::Accepted,
-        (true, false) => Answer::PossiblyStale,
-    };
-    // A write first consults R replicas.
-    let (reads, written) = (reached(options.read), reached(options.read) && reached(options.write));
-    let certain = group.covering_quorum();
-    let bounded = match (options.sloppy, options.write) {
-        (true, _) => None,
-        (false, Level::LocalQuorum) => Some(reached(Level::All)),
-        (false, _) => Some(reached(certain)),
-    };
-    let any = match (here, all_reachable) {
-        (0, _) => Answer::Refused,
-        (_, true) => Answer::Accepted,
-        (_, false) => Answer::PossiblyStale,
-    };
-    // A group can also be short of replicas because they are joining, or were lost for good.
-    let total = if all_reachable { copies } else { counted.len() };
-    let reason = (!all_reachable || !written).then(|| {
-        let fallback_text = match fallbacks {
-            0 => String::new(),
-            count => format!(" and {count} fallback nodes"),
-        };
-        format!(
-            "{here} of {total} replicas{fallback_text} are here; R is {} and W is {}",
-            options.read.name(),
-            options.write.name()
-        )
-    });
-    GroupAvailability {
-        writes: if written { Answer::Accepted } else { Answer::Refused },
-        reads: fresh(reads),
-        levels: [
-            None,
-            bounded.map(|reached| if reached { Answer::Accepted } else { Answer::Refused }),
-            Some(any),
-            Some(any),
-        ],
-        reason,
-    }
-}
-
-fn pacelc(catalogue: &Catalogue, keyspace: &Keyspace) -> String {
-    let text = pacelc_of_strategy(catalogue, keyspace);
+fn pacelc(catalogue: &Catalogue, keyspace: &Keyspace, freshness: Freshness) -> String {
+    let text = pacelc_of_strategy(catalogue, keyspace, freshness);
     match regions_needed(catalogue, keyspace.policy.number()) {
         0 => text,
         needed => {
@@ -509,7 +489,7 @@ fn pacelc(catalogue: &Catalogue, keyspace: &Keyspace) -> String {
     }
 }
 
-fn pacelc_of_strategy(catalogue: &Catalogue, keyspace: &Keyspace) -> String {
+fn pacelc_of_strategy(catalogue: &Catalogue, keyspace: &Keyspace, freshness: Freshness) -> String {
     match &keyspace.policy {
         Policy::Raft | Policy::RaftGroups { .. } => {
             "PC/EC: in a network partition the majority side continues and the other side refuses \
@@ -555,103 +535,18 @@ fn pacelc_of_strategy(catalogue: &Catalogue, keyspace: &Keyspace) -> String {
                      and W {write} of {copies}, and reads may miss writes; otherwise a request waits only \
                      for those quorums"
                 ),
-                (false, None) => format!(
-                    "PA/EL between zones, PC/EC within each: R {read} and W {write} of {copies}, counted \
-                     in the zone of the node that receives the request"
-                ),
-            }
-        }
-    }
-}
-
-/// Describes the writes that could be lost if the failed nodes' disks are never recovered.
-fn lost(catalogue: &Catalogue, keyspace: &Keyspace, fault: &Fault) -> String {
-    let Fault::Down(down) = fault else {
-        return match (&keyspace.policy, fault) {
-            (Policy::PrimaryReplica { options, .. }, Fault::Partitioned(..))
-                if options.acknowledgement == Acknowledgement::Async =>
-            {
-                "writes that the primary acknowledged but had not replicated, if the other side continues; \
-                 they are saved and listed by KEYSPACE LOST"
-                    .into()
-            }
-            _ => "nothing acknowledged".into(),
-        };
-    };
-    // With `ACK-REGIONS`, a write is lost only with copies in that many regions.
-    let spans_regions = |replicas: &mut dyn Iterator<Item = NodeId>| {
-        count_regions(catalogue, replicas.filter(|node| down.contains(node)))
-            >= regions_needed(catalogue, keyspace.policy.number())
-    };
-    let all_down =
-        |replicas: &[NodeId]| !replicas.is_empty() && replicas.iter().all(|node| down.contains(node));
-    match &keyspace.policy {
-        Policy::Raft | Policy::RaftGroups { .. } => {
-            let minority = |replicas: &[NodeId]| {
-                let here = replicas.iter().filter(|node| !down.contains(node)).count();
-                replicas.len() - here >= majority(replicas.len())
-            };
-            match catalogue
-                .raft_records_of(keyspace.policy.number())
-                .any(|(_, record)| minority(&record.replicas))
-            {
-                true => {
-                    "nothing acknowledged if the disks come back; if a majority's disks are lost, writes \
-                     that only they held"
-                        .into()
+                (false, None) => {
+                    let scope = promise::local_scope(catalogue, keyspace.policy.number());
+                    let class = match freshness {
+                        Freshness::Everywhere => "PC/EC".into(),
+                        Freshness::Local => format!("PA/EL overall, PC/EC within each {scope}"),
+                        Freshness::Eventual => "PA/EL".into(),
+                    };
+                    format!(
+                        "{class}: R {read} and W {write} of {copies}, where LOCAL-QUORUM counts in the {scope} \
+                         of the replica that handles the request"
+                    )
                 }
-                false => "nothing acknowledged".into(),
-            }
-        }
-        Policy::PrimaryReplica { number, options } => {
-            let mut groups = catalogue.groups_of(*number).map(|(_, group)| group);
-            let needed = |group: &Configuration| {
-                let others =
-                    group.in_sync.iter().filter(|node| **node != group.primary && down.contains(node));
-                down.contains(&group.primary)
-                    && spans_regions(&mut group.replicas.iter().copied())
-                    && match options.acknowledgement {
-                        Acknowledgement::Async => true,
-                        Acknowledgement::SemiSync(copies) => others.count() >= copies as usize,
-                        Acknowledgement::Sync => all_down(&group.in_sync),
-                    }
-            };
-            match (groups.any(needed), options.acknowledgement) {
-                (false, _) => "nothing acknowledged".into(),
-                (true, Acknowledgement::Async) => {
-                    "writes that a failed primary acknowledged but had not replicated; they stay on its \
-                     disk and are listed by KEYSPACE LOST when it comes back"
-                        .into()
-                }
-                (true, _) => "writes that only the failed nodes held, if their disks are lost".into(),
-            }
-        }
-        Policy::MultiPrimary { number, .. } => {
-            let mut groups = catalogue.replica_sets_of(*number);
-            let loses = |group: &ReplicaSet| {
-                group.origins().any(|(node, _)| down.contains(&node))
-                    && spans_regions(&mut group.members.keys().copied())
-            };
-            match groups.any(|(_, group)| loses(group)) {
-                true => {
-                    "writes that a failed replica acknowledged but had not replicated, if its disk is lost"
-                        .into()
-                }
-                false => "nothing acknowledged".into(),
-            }
-        }
-        Policy::Leaderless { number, options } => {
-            let loses = |group: &ReplicaSet| {
-                let here = group.counted().filter(|node| down.contains(node)).count();
-                here >= group.needed(group.min_write_quorum().unwrap_or(options.write)).max(1)
-                    && spans_regions(&mut group.members.keys().copied())
-            };
-            match catalogue.replica_sets_of(*number).any(|(_, group)| loses(group)) {
-                true => format!(
-                    "writes that only the failed nodes acknowledged (W is {}), if their disks are lost",
-                    options.write.name()
-                ),
-                false => "nothing acknowledged".into(),
             }
         }
     }

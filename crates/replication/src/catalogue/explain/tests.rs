@@ -10,7 +10,10 @@ use super::latency::{Network, latencies};
 use super::*;
 use crate::model::consistency::Consistency;
 use crate::model::regions::RegionPolicy;
-use crate::model::replica_set::{Conflict, Counters, MultiPrimary, ReplicaSetMember, Replicas};
+use crate::model::replica_set::{
+    Conflict, Counters, Leaderless, Level, MultiPrimary, ReplicaSetMember, Replicas,
+};
+use crate::model::version::Version;
 
 fn cluster(nodes: u64, copies: u32) -> Catalogue {
     let member = |number: u64| Member {
@@ -130,7 +133,10 @@ fn primary_fails_over_on_the_side_with_the_catalogue_majority() {
     assert_eq!(gone(&semi, &[primary]), "nothing acknowledged");
     assert!(gone(&semi, &[primary, others[0]]).starts_with("writes that only the failed nodes held"));
     assert!(gone(&with_options(Acknowledgement::Async, 1), &[primary]).contains("listed"));
-    assert_eq!(gone(&with_options(Acknowledgement::Async, 1), &[others[0]]), "nothing acknowledged");
+    assert!(
+        gone(&with_options(Acknowledgement::Async, 1), &[others[0]])
+            .starts_with("nothing acknowledged unless")
+    );
 }
 
 #[test]
@@ -271,7 +277,7 @@ fn acknowledgement_in_two_regions_costs_a_round_trip_and_availability_but_loses_
         let without =
             |catalogue: &Catalogue, down| explain(catalogue, b"k:", &Fault::Down(nodes(down))).unwrap();
         assert_eq!(without(&catalogue, &[3]).sides[0].writes.worst(), Some(ACCEPTED));
-        assert_ne!(without(&catalogue, &[1, 2]).lost, "nothing acknowledged");
+        assert_eq!(without(&catalogue, &[1, 2]).loss, Loss::WithDisks);
         catalogue
             .region_policies
             .insert(1, RegionPolicy { copies: copies(), leader: None, acknowledging: 2 });
@@ -339,4 +345,94 @@ fn spare_nodes_agree_with_the_predictions() {
         let fewest = (0..1 << count).filter(refuses).map(u64::count_ones).min().unwrap() as usize;
         assert_eq!(tolerance::spare_nodes(&catalogue, false, &|_, _| true), fewest - 1, "{count} {policy:?}");
     }
+}
+
+const LOCAL: Level = Level::LocalQuorum;
+
+/// Each node has a replica, and is given as a letter for its region and one for its zone.
+fn placed(places: &str, read: Level, write: Level) -> Catalogue {
+    let count = places.split(' ').count();
+    let mut catalogue = cluster(count as u64, count as u32);
+    for ((node, member), place) in catalogue.members.iter_mut().zip(places.split(' ')) {
+        member.zone = place.into();
+        catalogue.regions.extend((!place.starts_with('-')).then(|| (*node, place[..1].to_owned())));
+    }
+    with_keyspace(&catalogue, leaderless_policy(read, write, false))
+}
+
+fn promised(catalogue: &Catalogue) -> (Freshness, usize) {
+    let promise = promise::promise(catalogue, &catalogue.keyspaces[&b"k:"[..]].policy);
+    for text in [promise.text, explain(catalogue, b"k:", &Fault::None).unwrap().lost] {
+        assert_eq!(text.contains("only one copy"), promise.min_copies == 1, "{text}");
+    }
+    (promise.freshness, promise.min_copies)
+}
+
+fn set_of(catalogue: &mut Catalogue) -> &mut ReplicaSet {
+    catalogue.groups.all_merged_mut().next().unwrap().1
+}
+
+fn local_quorums(catalogue: &mut Catalogue) -> Vec<(&'static str, usize)> {
+    let quorums = catalogue.localities().quorums(set_of(catalogue), NodeId(1), LOCAL);
+    quorums.map(|quorum| (quorum.scope.name(), quorum.replicas)).collect()
+}
+
+#[test]
+fn promise_of_local_quorums_follows_the_placement() {
+    use Freshness::{Eventual, Everywhere, Local};
+    for (places, read, write, expected, spare) in [
+        ("ea eb ec", LOCAL, LOCAL, (Everywhere, 2), 1),
+        ("-a -b -c", LOCAL, LOCAL, (Local, 1), 1),
+        ("ea eb ua", LOCAL, LOCAL, (Local, 1), 0),
+        ("ea eb ec ua ub uc", LOCAL, LOCAL, (Local, 2), 1),
+        ("ea eb ec ua ub uc", Level::Count(1), LOCAL, (Eventual, 2), 1),
+        ("ea eb ec ua ub uc", LOCAL, Level::Quorum, (Eventual, 4), 1),
+        ("ea eb ec ua ub uc", LOCAL, Level::All, (Everywhere, 6), 0),
+        ("ea", Level::Quorum, Level::Quorum, (Everywhere, 1), 0),
+    ] {
+        let catalogue = placed(places, read, write);
+        assert_eq!(promised(&catalogue), expected, "{places} {read:?} {write:?}");
+        assert_eq!(tolerance::spare_nodes(&catalogue, false, &|_, _| true), spare, "{places}");
+    }
+    assert_eq!(promised(&with_keyspace(&cluster(1, 1), Policy::Raft)), (Everywhere, 1));
+}
+
+#[test]
+fn region_without_its_quorum_refuses_while_another_serves() {
+    let catalogue = placed("ea eb ec ua ub uc", LOCAL, LOCAL);
+    let without = |down| explain(&catalogue, b"k:", &Fault::Down(nodes(down))).unwrap();
+    let writes = |down| {
+        Vec::from_iter(
+            without(down).sides.iter().map(|side| (side.nodes.len(), side.writes.worst().unwrap())),
+        )
+    };
+    assert_eq!(
+        (writes(&[1, 2]), without(&[1, 2]).loss),
+        (vec![(1, REFUSED), (3, ACCEPTED)], Loss::WithDisks)
+    );
+    assert_eq!((writes(&[1, 4]), without(&[1, 4]).loss), (vec![(4, ACCEPTED)], Loss::None));
+}
+
+#[test]
+fn finalizing_needs_both_majorities_until_earlier_writes_have_spread() {
+    let mut catalogue = Catalogue { version: Version::V3, ..placed("ea ea eb eb ec", LOCAL, LOCAL) };
+    assert_eq!(local_quorums(&mut catalogue), [("zone", 2)]);
+    assert_eq!(promised(&catalogue), (Freshness::Local, 1));
+    let supported = catalogue.members.keys().map(|node| (*node, Version::V4)).collect();
+    (catalogue, _) = Change::Finalize { to: Version::V4, supported }.apply(&catalogue).unwrap();
+    assert_eq!(local_quorums(&mut catalogue), [("region", 3), ("zone", 2)]);
+    assert_eq!(promised(&catalogue), (Freshness::Eventual, 1));
+    set_of(&mut catalogue).settle();
+    assert_eq!(local_quorums(&mut catalogue), [("region", 3)]);
+    assert_eq!(promised(&catalogue), (Freshness::Everywhere, 3));
+}
+
+#[test]
+fn region_quorum_neither_shrinks_in_a_rebuild_nor_needs_a_replaced_replica() {
+    let mut catalogue = placed("ea eb ua", LOCAL, LOCAL);
+    set_of(&mut catalogue).claim(NodeId(2), 7);
+    assert_eq!(local_quorums(&mut catalogue), [("region", 2)]);
+    let mut catalogue = placed("ea eb ec ed", LOCAL, LOCAL);
+    set_of(&mut catalogue).copies = 3;
+    assert_eq!(local_quorums(&mut catalogue), [("region", 3)]);
 }

@@ -8,8 +8,9 @@ use consort_raft::quorum::majority;
 
 use super::regions_needed;
 use crate::catalogue::{CATALOGUE_VOTERS, Catalogue};
+use crate::model::locality::Scope;
 use crate::model::policy::Policy;
-use crate::model::replica_set::{Level, Replicas};
+use crate::model::replica_set::Replicas;
 
 impl Catalogue {
     /// The copies that each group of a keyspace should have, however few nodes are left.
@@ -68,6 +69,7 @@ pub fn spare_nodes(
     let elected = elected.chain([(CATALOGUE, &catalogue.voters)]);
     let mut all =
         Vec::from_iter(elected.map(|(group, voters)| spare(group, voters, majority(size(group, voters)))));
+    let localities = catalogue.localities();
     for (_, policy) in catalogue.policies() {
         if let Policy::PrimaryReplica { number, options } = policy {
             for (id, group) in catalogue.groups_of(*number) {
@@ -88,10 +90,20 @@ pub fn spare_nodes(
                 (false, Policy::Leaderless { .. }) => set.counted().collect(),
                 (false, _) => set.origins().map(|(node, _)| node).collect(),
             };
-            let needed = |level| if level == Level::LocalQuorum { 1 } else { set.needed(level) };
-            let quorum =
-                set.effective_options().map(|options| needed(options.read).max(needed(options.write)));
-            all.push(spare(id, &members, quorum.unwrap_or(1)));
+            all.push(spare(id, &members, 1));
+            let working = || members.iter().copied().filter(|node| works(id, *node));
+            for level in set.effective_options().into_iter().flat_map(|options| [options.read, options.write])
+            {
+                // If a local quorum is one replica, other regions serve its clients after it has failed.
+                let quorums = working().flat_map(|node| localities.quorums(set, node, level));
+                all.extend(quorums.filter(|quorum| quorum.replicas > 1).map(|quorum| {
+                    if quorum.scope == Scope::Cluster {
+                        return spare(id, &members, quorum.replicas);
+                    }
+                    let inside = working().filter(|node| localities.includes(quorum.scope, *node));
+                    inside.count().saturating_sub(quorum.replicas)
+                }));
+            }
         }
     }
     all.into_iter().min().unwrap_or(0)

@@ -26,26 +26,17 @@ use consort_resp::ErrorCode;
 
 use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Work, has_reads, is_read_only};
+use crate::merged::Replica;
 use crate::merged::serve::{DISK_FULL, refuse};
-use crate::merged::{Causal, Replica};
 use crate::model::consistency::Consistency;
+use crate::model::locality::{QuorumSize, Scope};
 use crate::model::refusal::Refusal;
-use crate::model::replica_set::{Leaderless, Level, Quorum, ReplicaSet};
+use crate::model::replica_set::{Leaderless, Level, Quorum};
 use crate::model::request::{Call, Reply};
 
 /// The interval at which a query is repeated to peers that have not replied or hold mutations missing here.
 const QUERY_RETRY: Duration = Duration::from_millis(25);
 pub(crate) const REACHABLE_FOR: Duration = Duration::from_millis(1500);
-
-/// A required number of replicas, including this one.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct QuorumSize {
-    pub replicas: usize,
-    /// Whether only replicas in this node's zone count.
-    pub local: bool,
-    /// Whether they must be able to store a write that has not started yet.
-    pub for_write: bool,
-}
 
 #[derive(Debug, Default)]
 pub(crate) struct Rounds {
@@ -157,61 +148,15 @@ fn refusal(call: &Call) -> Option<Refusal> {
     })
 }
 
-pub(crate) fn needed(
-    replica_set: &ReplicaSet,
-    zones: &BTreeMap<NodeId, u16>,
-    me: NodeId,
-    level: Level,
-) -> QuorumSize {
-    match level {
-        Level::LocalQuorum => {
-            let zone = zones.get(&me);
-            let local = replica_set.counted().filter(|node| zones.get(node) == zone).count();
-            // The set of all replicas in the zone intersects any quorum in it, even while there are surplus
-            // replicas.
-            let replicas = level.required(local) + replica_set.needed(Level::Count(0));
-            QuorumSize { replicas: replicas.min(local.max(1)), local: true, for_write: false }
-        }
-        _ => QuorumSize { replicas: replica_set.needed(level), local: false, for_write: false },
-    }
-}
-
-pub(crate) fn counts_as_fallback(
-    zones: &BTreeMap<NodeId, u16>,
-    me: NodeId,
-    node: NodeId,
-    needed: QuorumSize,
-) -> bool {
-    !needed.local || zones.get(&node) == zones.get(&me)
-}
-
-pub(crate) fn counts(
-    replica_set: &ReplicaSet,
-    zones: &BTreeMap<NodeId, u16>,
-    me: NodeId,
-    node: NodeId,
-    needed: QuorumSize,
-) -> bool {
-    replica_set.members.get(&node).is_some_and(|member| member.joined && member.origin != 0)
-        && (!needed.local || zones.get(&node) == zones.get(&me))
-}
-
 impl Replica {
-    fn needed(&self, level: Level) -> QuorumSize {
-        needed(&self.replica_set, &self.zones, self.options.node, level)
+    fn quorums(&self, level: Level) -> impl Iterator<Item = QuorumSize> {
+        self.localities.quorums(&self.replica_set, self.options.node, level)
     }
 
-    fn counts(&self, node: NodeId, needed: QuorumSize) -> bool {
-        counts(&self.replica_set, &self.zones, self.options.node, node, needed)
-            || self.is_fallback(node, needed)
-    }
-
-    fn is_fallback(&self, node: NodeId, needed: QuorumSize) -> bool {
-        let is_fallback = |causal: &Causal| {
-            causal.has_fallback(node) && (!needed.for_write || causal.can_hold_writes(node))
-        };
-        self.causal.as_ref().is_some_and(is_fallback)
-            && counts_as_fallback(&self.zones, self.options.node, node, needed)
+    fn counts(&self, node: NodeId, scope: Scope) -> bool {
+        (self.replica_set.counts(node)
+            || self.causal.as_ref().is_some_and(|causal| causal.has_fallback(node)))
+            && self.localities.includes(scope, node)
     }
 
     pub(crate) fn in_force(&self) -> Option<Leaderless> {
@@ -278,19 +223,16 @@ impl Replica {
         let [(_, read), (_, write)] = levels;
         let cache_key = (now.time, read, is_write(&work.call).then_some(write));
         if self.rounds.reachable != Some(cache_key) {
-            let for_write = cache_key.2.map(|write| QuorumSize { for_write: true, ..self.needed(write) });
-            let lacking = [Some(self.needed(read)), for_write]
-                .into_iter()
-                .flatten()
-                .filter(|needed| self.reachable(*needed, now) < needed.replicas)
-                .max_by_key(|needed| needed.replicas);
-            if let Some(lacking) = lacking {
-                refuse(work, self.no_quorum(lacking, now), outbox);
+            let for_write = cache_key.2.and_then(|write| self.no_quorum(write, true, now));
+            let lacking = self.no_quorum(read, false, now).into_iter().chain(for_write);
+            if let Some((_, refusal)) = lacking.max_by_key(|(replicas, _)| *replicas) {
+                refuse(work, refusal, outbox);
                 return;
             }
             self.rounds.reachable = Some(cache_key);
         }
-        match self.needed(read).replicas <= 1 && !self.rounds.has_waiting(work.connection) {
+        let is_alone_enough = self.quorums(read).all(|needed| needed.replicas <= 1);
+        match is_alone_enough && !self.rounds.has_waiting(work.connection) {
             true => self.run(work, now, outbox),
             false => self.rounds.next.push(PendingRequest { work, level: Some(read) }),
         }
@@ -302,37 +244,39 @@ impl Replica {
             && self.rounds.as_of.is_some_and(|as_of| now.time.since(as_of) <= max_age)
     }
 
-    /// Includes this node.
-    fn reachable(&self, needed: QuorumSize, now: Now) -> usize {
-        let Some(causal) = &self.causal else { return 0 };
-        let is_reachable =
-            |node: &NodeId| self.counts(*node, needed) && causal.is_peer_live(*node, REACHABLE_FOR, now);
-        let others = self.replica_set.members.keys().filter(|node| **node != self.options.node);
-        1 + others.filter(|node| is_reachable(node)).count() + self.fallback_count(needed)
-    }
-
-    fn fallback_count(&self, needed: QuorumSize) -> usize {
-        let Some(causal) = &self.causal else { return 0 };
-        causal.fallbacks().filter(|node| self.is_fallback(*node, needed)).count()
-    }
-
-    fn no_quorum(&self, needed: QuorumSize, now: Now) -> Refusal {
-        let zone_text = if needed.local { " in this zone" } else { "" };
-        let fallback_count = self.fallback_count(needed);
-        let fallback_text = match self.replica_set.leaderless.is_some_and(|options| options.sloppy) {
-            true => format!(", plus {fallback_count} fallback nodes"),
-            false => String::new(),
-        };
-        Refusal::new(
-            ErrorCode::NoQuorum,
-            format!(
-                "{} of {} replicas{zone_text} can be reached from here{fallback_text}, and {} are required; \
-                 nothing was done",
-                self.reachable(needed, now) - fallback_count,
-                self.replica_set.members.keys().filter(|node| self.counts(**node, needed)).count(),
-                needed.replicas
-            ),
-        )
+    /// The size of a quorum that cannot be reached, and the error. With `for_write`, fallback nodes must be
+    /// able to store a write that has not started yet.
+    fn no_quorum(&self, level: Level, for_write: bool, now: Now) -> Option<(usize, Refusal)> {
+        let causal = self.causal.as_ref()?;
+        self.quorums(level).find_map(|QuorumSize { scope, replicas }| {
+            let counted = || self.localities.counted(&self.replica_set, scope);
+            let is_live =
+                |node: &NodeId| *node != self.options.node && causal.is_peer_live(*node, REACHABLE_FOR, now);
+            let is_usable = |node: &NodeId| {
+                causal.has_fallback(*node)
+                    && self.localities.includes(scope, *node)
+                    && (!for_write || causal.can_hold_writes(*node))
+            };
+            let (reachable, fallbacks) =
+                (1 + counted().filter(is_live).count(), causal.fallbacks().filter(is_usable).count());
+            if reachable + fallbacks >= replicas {
+                return None;
+            }
+            let place = match scope {
+                Scope::Cluster => String::new(),
+                _ => format!(" in this {}", scope.name()),
+            };
+            let fallbacks = match self.replica_set.leaderless.is_some_and(|options| options.sloppy) {
+                true => format!(", plus {fallbacks} fallback nodes"),
+                false => String::new(),
+            };
+            let text = format!(
+                "{reachable} of {} replicas{place} can be reached from here{fallbacks}, and {replicas} are \
+                 required; nothing was done",
+                counted().count()
+            );
+            Some((replicas, Refusal::new(ErrorCode::NoQuorum, text)))
+        })
     }
 
     /// Processes quorum replies, and starts a round for newly arrived requests.
@@ -387,21 +331,17 @@ impl Replica {
                 .filter(|(_, vector)| skips_check || causal.vector().includes(vector))
                 .map(|(node, _)| *node)
                 .collect();
-            if self.replica_set.leaderless.is_some() {
-                let needed = self.needed(self.replica_set.covering_quorum());
-                if 1 + covered.iter().filter(|node| self.counts(**node, needed)).count() >= needed.replicas {
-                    self.rounds.as_of = self.rounds.as_of.max(Some(round.started_at));
-                }
-            }
             // Use the current quorum size and members, which may have changed since the round started.
-            let is_enough = |level: Option<Level>| {
-                let Some(level) = level else { return true };
-                let needed = self.needed(level);
-                let answered = 1 + covered.iter().filter(|node| self.counts(**node, needed)).count();
-                let answered =
-                    answered + usize::from(planted!(self.options, crate::causal::Bug::ReadQuorumShort));
-                answered >= needed.replicas
+            let is_reached = |level: Level, own: usize| {
+                self.quorums(level).all(|needed| {
+                    own + covered.iter().filter(|node| self.counts(**node, needed.scope)).count()
+                        >= needed.replicas
+                })
             };
+            let covers_all =
+                self.replica_set.leaderless.is_some() && is_reached(self.replica_set.covering_quorum(), 1);
+            let own = 1 + usize::from(planted!(self.options, crate::causal::Bug::ReadQuorumShort));
+            let is_enough = |level: Option<Level>| level.is_none_or(|level| is_reached(level, own));
             // Consecutive requests usually have the same level, so cache the last result.
             let mut cached: Option<(Option<Level>, bool)> = None;
             let mut is_ready = |pending: &mut PendingRequest| {
@@ -419,13 +359,19 @@ impl Replica {
             ready.extend(
                 round.requests.extract_if(.., |pending| is_ready(pending)).map(|pending| (number, pending)),
             );
+            if covers_all {
+                self.rounds.as_of = self.rounds.as_of.max(Some(round.started_at));
+            }
         }
         self.rounds.in_flight = in_flight;
         for (round, pending) in ready {
             if self.options.announce_applied
                 && let Some(level) = pending.level
             {
-                let (partition, needed) = (self.partition, self.needed(level).replicas);
+                let (partition, needed) = (
+                    self.partition,
+                    self.localities.quorum(&self.replica_set, self.options.node, level).replicas,
+                );
                 let vector = self.causal.as_ref().map(|causal| causal.vector().clone()).unwrap_or_default();
                 outbox.event(Event::Covered { partition, round, needed, vector });
             }
@@ -455,17 +401,15 @@ impl Replica {
                 continue;
             }
             round.retry_at = now.time + QUERY_RETRY;
+            let lacking = |pending: &PendingRequest| self.no_quorum(pending.level?, false, now);
             let hopeless = |pending: &mut PendingRequest| {
-                let Some(level) = pending.level else { return pending.work.deadline <= now.time };
-                let needed = self.needed(level);
-                pending.work.deadline <= now.time || self.reachable(needed, now) < needed.replicas
+                pending.work.deadline <= now.time || lacking(pending).is_some()
             };
             let failed: Vec<PendingRequest> = round.requests.extract_if(.., hopeless).collect();
             for pending in failed {
-                let needed = self.needed(pending.level.unwrap_or(Level::Count(1)));
-                let refusal = match self.reachable(needed, now) < needed.replicas {
-                    true => self.no_quorum(needed, now),
-                    false => {
+                let refusal = match lacking(&pending) {
+                    Some((_, refusal)) => refusal,
+                    None => {
                         let late = pending.work.timeout_reply(Refusal::new(
                             ErrorCode::Timeout,
                             "too few replicas answered in time, nothing was done",

@@ -97,7 +97,12 @@ impl Replica {
         let mut free: Vec<NodeId> =
             active.iter().copied().filter(free).filter(|node| !chosen.contains(node)).collect();
         while chosen.len() < wanted {
-            let zone = |node: NodeId| self.zones.get(&node);
+            let zone = |node: NodeId| self.localities.zone_of(node);
+            // A remote node would not count towards a local quorum.
+            let is_remote = |node: NodeId| {
+                self.replica_set.has_local_quorums()
+                    && !self.localities.includes(self.localities.of(me), node)
+            };
             let zone_load = |node: NodeId| {
                 let others = present.iter().chain(&chosen).chain([&me]);
                 others.filter(|other| zone(**other) == zone(node)).count()
@@ -105,7 +110,10 @@ impl Replica {
             let tie_breaker = |node: NodeId| {
                 (node.0 ^ u64::from(self.partition.0).rotate_left(32)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
             };
-            let best = free.iter().copied().min_by_key(|node| (zone_load(*node), tie_breaker(*node)));
+            let best = free
+                .iter()
+                .copied()
+                .min_by_key(|node| (is_remote(*node), zone_load(*node), tie_breaker(*node)));
             let Some(best) = best else { break };
             free.retain(|node| *node != best);
             chosen.push(best);

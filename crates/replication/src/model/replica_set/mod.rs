@@ -83,7 +83,7 @@ pub enum Level {
     Count(u32),
     Quorum,
     All,
-    /// A majority of the replicas in the coordinating replica's zone.
+    /// A majority of the replicas in the coordinating replica's region or zone ([`super::locality`]).
     LocalQuorum,
 }
 
@@ -108,7 +108,7 @@ impl Level {
         }
     }
 
-    /// The number required out of `replicas`, which for [`Level::LocalQuorum`] are those in the zone.
+    /// The number required out of `replicas`, which for [`Level::LocalQuorum`] are the local ones.
     pub fn required(self, replicas: usize) -> usize {
         match self {
             Level::Count(count) => count as usize,
@@ -166,10 +166,13 @@ impl Leaderless {
         if self.replicas == 0 { replication_factor as usize } else { self.replicas as usize }
     }
 
-    /// Whether every read quorum intersects every write quorum; `None` if that depends on the zones.
+    pub fn is_local(&self) -> bool {
+        [self.read, self.write].contains(&Level::LocalQuorum)
+    }
+
+    /// Whether every read quorum intersects every write quorum; `None` if that depends on the placement.
     pub fn is_strict(&self, copies: usize) -> Option<bool> {
-        let is_local = |level: Level| level == Level::LocalQuorum;
-        match is_local(self.read) || is_local(self.write) {
+        match self.is_local() {
             true => None,
             false => Some(self.read.required(copies) + self.write.required(copies) > copies),
         }
@@ -179,6 +182,9 @@ impl Leaderless {
 /// Marks, among the former R and W, a period of `SLOPPY yes`, in which an acknowledged write may have reached
 /// only one replica. It never lowers a quorum.
 const WITH_FALLBACKS: (Level, Level) = (Level::Count(0), Level::Count(1));
+
+/// Likewise marks a period in which local quorums were counted in zones. Needs cluster version 4.
+const BY_ZONE: (Level, Level) = (Level::Count(0), Level::LocalQuorum);
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaSetMember {
@@ -267,13 +273,31 @@ impl ReplicaSet {
         let changed = previous.map(quorums).filter(|previous| *previous != quorums(options));
         let was_sloppy =
             previous.is_some_and(|previous| previous.sloppy && !options.sloppy).then_some(WITH_FALLBACKS);
-        for former in changed.into_iter().chain(was_sloppy) {
-            self.unsettled_version = self.version;
-            if !self.former_quorums.contains(&former) {
-                self.former_quorums.push(former);
-            }
-        }
+        changed.into_iter().chain(was_sloppy).for_each(|former| self.unsettle(former));
         self.leaderless = Some(Leaderless { groups: 0, ..options });
+    }
+
+    fn unsettle(&mut self, former: (Level, Level)) {
+        self.unsettled_version = self.version;
+        if !self.former_quorums.contains(&former) {
+            self.former_quorums.push(former);
+        }
+    }
+
+    pub fn has_local_quorums(&self) -> bool {
+        self.leaderless.is_some_and(|options| options.is_local())
+    }
+
+    /// Records that local quorums now consist of other replicas.
+    pub(crate) fn regroup(&mut self, was_by_zone: bool) {
+        let Some(options) = self.leaderless else { return };
+        self.version += 1;
+        self.unsettle(if was_by_zone { BY_ZONE } else { (options.read, options.write) });
+    }
+
+    /// Whether acknowledged writes may still be on a majority of only their zone.
+    pub fn awaits_regions(&self) -> bool {
+        self.former_quorums.contains(&BY_ZONE)
     }
 
     /// Whether fallback nodes may still hold acknowledged writes from when the quorum was sloppy.
@@ -290,7 +314,7 @@ impl ReplicaSet {
     }
 
     /// The effective options of a `leaderless` group, with R and W no lower than any that a replica may still
-    /// use. A local quorum promises nothing outside its zone, so it takes effect at once.
+    /// use. A change to or from a local quorum takes effect at once, since neither is larger.
     pub fn effective_options(&self) -> Option<Leaderless> {
         let options = self.leaderless?;
         let copies = self.copies as usize;
@@ -350,13 +374,25 @@ impl ReplicaSet {
     /// The number of replicas that `level` currently requires. Each surplus replica adds one, so that quorums
     /// intersect across consecutive memberships.
     pub fn needed(&self, level: Level) -> usize {
-        let copies = self.copies as usize;
-        level.required(copies) + self.counted().count().saturating_sub(copies)
+        level.required(self.copies as usize) + self.surplus()
+    }
+
+    /// The number of counted replicas above the target.
+    pub fn surplus(&self) -> usize {
+        self.counted().count().saturating_sub(self.copies as usize)
+    }
+
+    pub fn missing(&self) -> usize {
+        (self.copies as usize).saturating_sub(self.counted().count())
     }
 
     /// The nodes that count towards `leaderless` quorums.
     pub fn counted(&self) -> impl Iterator<Item = NodeId> {
         self.counted_origins().map(|(node, _)| node)
+    }
+
+    pub fn counts(&self, node: NodeId) -> bool {
+        self.members.get(&node).is_some_and(|member| member.joined && member.origin != 0)
     }
 
     /// The counted nodes with their replica ids, since a node that rejoins is a different replica.
@@ -390,7 +426,7 @@ impl ReplicaSet {
     pub(crate) fn needed_to_leave(&self, node: NodeId) -> Option<usize> {
         let options = self.effective_options()?;
         let stays = self.staying(node).count();
-        if [options.read, options.write].contains(&Level::LocalQuorum) {
+        if options.is_local() {
             // A read may consult any single replica of a zone.
             return (stays > 0).then_some(stays);
         }

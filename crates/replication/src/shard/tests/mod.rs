@@ -97,7 +97,7 @@ impl Cluster {
         placement.catalogue = vec![CONTROLLER];
         placement.members = nodes.iter().copied().chain([CONTROLLER]).collect();
         (placement.active, placement.version) = (nodes, self.version);
-        placement.zones = self.zones.clone();
+        placement.zones = self.zones.clone().into();
         placement.replica_sets.insert(GROUP, self.replica_set.clone());
         let placement = Arc::new(placement);
         for (_, inputs) in self.nodes.values_mut() {

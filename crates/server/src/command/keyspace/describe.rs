@@ -3,24 +3,16 @@
 use bytes::Bytes;
 
 use consort_core::histogram::Histogram;
-use consort_raft::group::{Acknowledgement, PrimaryReplica};
-use consort_replication::catalogue::Catalogue;
+use consort_replication::catalogue::{Catalogue, local_scope, promise};
 use consort_replication::model::consistency::Consistency;
 use consort_replication::model::policy::{Keyspace, Policy};
-use consort_replication::model::replica_set::{Counters, Leaderless, Replicas};
+use consort_replication::model::replica_set::Replicas;
 use consort_resp::{Value, known_error};
 
 use super::no_such_keyspace;
 use crate::command::node::from_catalogue;
 use crate::command::{Action, Call, bulk, error, integer, lossy, map, memory_limit};
 use crate::state::cluster_view::ClusterState;
-
-const MULTI_PRIMARY_PROMISE: &str = "causal: every replica accepts reads and writes, even during a network partition; effects are never \
-     seen before their causes; replicas with the same writes converge; nothing acknowledged is lost while a \
-     replica that has it survives";
-
-const SEVERAL_GROUPS: &str = "; causal order holds within each group, not between groups; a session never \
-     goes back in any group";
 
 pub(super) fn info(call: &mut Call<'_>) -> Action {
     let requested = call.arguments[2].clone();
@@ -86,22 +78,13 @@ pub(super) fn entry(
     let copies = catalogue.settings.replication_factor;
     let mut fields =
         vec![("prefix", Value::Bulk(prefix.clone())), ("strategy", bulk(keyspace.policy.strategy().name()))];
-    let raft_promise = |is_one_group: bool| {
-        let scope = if is_one_group || catalogue.version >= consort_replication::Version::V3 {
-            ""
-        } else {
-            " in one slot"
-        };
-        bulk(format!("linearizable, per key and per transaction{scope}; nothing acknowledged is lost"))
-    };
     match &keyspace.policy {
-        Policy::Raft => fields.extend([("replicas", integer(copies)), ("promise", raft_promise(false))]),
+        Policy::Raft => fields.push(("replicas", integer(copies))),
         Policy::RaftGroups { number, options } => {
             let groups = catalogue.group_ids(*number).count();
             fields.extend([
                 ("replicas", integer(if options.replicas == 0 { copies } else { options.replicas })),
                 ("groups", integer(groups as u64)),
-                ("promise", raft_promise(groups == 1)),
             ]);
         }
         Policy::MultiPrimary { .. } => {}
@@ -110,17 +93,13 @@ pub(super) fn entry(
             let copies = options.copies(copies);
             let excluded =
                 groups().flat_map(|group| group.members.values()).filter(|member| member.excluded).count();
-            let strict =
-                options.is_strict(copies).map_or("by-zone", |strict| if strict { "yes" } else { "no" });
-            let is_settled = groups().all(|group| group.former_quorums.is_empty());
-            let promise = match groups().any(|group| group.awaits_hints()) {
-                true => format!(
-                    "eventual until quorums_settled is yes, because fallback nodes still hold acknowledged \
-                     writes; then {}",
-                    quorum_promise(options, copies)
-                ),
-                false => quorum_promise(options, copies),
+            let strict = match options.is_strict(copies) {
+                Some(true) => "yes",
+                Some(false) => "no",
+                None if local_scope(catalogue, *number) == "zone" => "by-zone",
+                None => "by-region",
             };
+            let is_settled = groups().all(|group| group.former_quorums.is_empty());
             fields.extend([
                 ("replicas", integer(copies as u64)),
                 ("r", bulk(options.read.name())),
@@ -137,7 +116,6 @@ pub(super) fn entry(
                 // Larger quorums are used until all replicas are known to apply R and W and to hold earlier
                 // acknowledged writes.
                 ("quorums_settled", bulk(if is_settled { "yes" } else { "no" })),
-                ("promise", bulk(promise)),
             ]);
         }
         Policy::PrimaryReplica { number, options } => {
@@ -152,7 +130,6 @@ pub(super) fn entry(
                 ("max_lag_ms", integer(options.max_lag_ms)),
                 ("groups", integer(catalogue.groups_of(*number).count() as u64)),
                 ("in_sync_at_least", integer(in_sync.unwrap_or(0) as u64)),
-                ("promise", bulk(promise(options))),
             ]);
         }
     }
@@ -160,11 +137,6 @@ pub(super) fn entry(
         let sets = || catalogue.replica_sets_of(*number).map(|(_, set)| set);
         let member_count = sets().map(|set| set.origins().count()).min().unwrap_or(0);
         let excluded = sets().flat_map(|set| set.members.values()).filter(|member| member.excluded).count();
-        let scope = if sets().count() > 1 { SEVERAL_GROUPS } else { "" };
-        let bound = match options.counters {
-            Counters::Sum => "",
-            Counters::Bounded => "; no counter is ever below 0, on any replica",
-        };
         let replicas = match options.replicas {
             Replicas::Count(0) => copies.to_string(),
             Replicas::Count(count) => count.to_string(),
@@ -177,9 +149,10 @@ pub(super) fn entry(
             ("take_part", integer(member_count as u64)),
             ("away", integer(excluded as u64)),
             ("groups", integer(sets().count() as u64)),
-            ("promise", bulk(MULTI_PRIMARY_PROMISE.to_owned() + scope + bound)),
         ]);
     }
+    let promise = promise(catalogue, &keyspace.policy);
+    fields.push(("promise", bulk(promise.text)));
     let owner = catalogue.keyspace_of(prefix).map_or(prefix, |(owner, _)| owner);
     let level = catalogue.reads.get(owner).copied().or_else(|| default_read_level(&keyspace.policy));
     let level = level.map_or_else(|| "quorum".to_owned(), Consistency::name);
@@ -187,6 +160,7 @@ pub(super) fn entry(
     fields.push(("since_epoch", integer(keyspace.created_epoch)));
     fields.extend(super::regions::fields(&keyspace.policy, catalogue));
     fields.extend(memory_limit::fields(prefix, catalogue, state));
+    fields.push(("min_copies", integer(promise.min_copies as u64)));
     fields.extend(super::moves::fields(prefix, catalogue));
     map(fields)
 }
@@ -197,65 +171,5 @@ fn default_read_level(policy: &Policy) -> Option<Consistency> {
         Policy::Raft | Policy::RaftGroups { .. } | Policy::PrimaryReplica { .. } => Some(Consistency::Strong),
         Policy::MultiPrimary { .. } => Some(Consistency::Session),
         Policy::Leaderless { .. } => None,
-    }
-}
-
-fn promise(options: &PrimaryReplica) -> String {
-    let promise = ack_promise(options.acknowledgement);
-    match options.relaxed {
-        false => promise,
-        true => format!(
-            "{promise}; a power failure loses a machine's last second of writes, so those are lost if all \
-             machines that hold them lose power"
-        ),
-    }
-}
-
-fn ack_promise(level: Acknowledgement) -> String {
-    match level {
-        Acknowledgement::Sync => {
-            "linearizable; nothing acknowledged is lost while one in-sync replica survives".into()
-        }
-        Acknowledgement::SemiSync(copies) => format!(
-            "linearizable, and nothing acknowledged is lost, until a failover loses the primary and the {copies} replicas that acknowledged a write"
-        ),
-        Acknowledgement::Async => {
-            "linearizable until a failover, which may lose writes that the replicas had not received; lost \
-             writes are retained and listed"
-                .into()
-        }
-    }
-}
-
-fn quorum_promise(options: &Leaderless, copies: usize) -> String {
-    let (read, write) = (options.read.required(copies), options.write.required(copies));
-    let or_hints = if options.sloppy { ", or their fallback nodes," } else { "" };
-    let survives = format!(
-        "nothing acknowledged is lost while fewer than {write} of the {copies} replicas of its key{or_hints} lose their disks"
-    );
-    if options.sloppy && options.is_strict(copies) != Some(false) {
-        return format!(
-            "eventual: fallback nodes replace unreachable replicas, so a read may miss writes acknowledged \
-             elsewhere meanwhile (at other times R {} and W {} of {copies} hold as without SLOPPY); causes \
-             are seen before their effects, and replicas with the same writes converge; {survives}",
-            options.read.name(),
-            options.write.name()
-        );
-    }
-    match options.is_strict(copies) {
-        Some(true) => format!(
-            "regular: R + W > N ({read} + {write} > {copies}), so a read sees the last write that was \
-             acknowledged before it began, or a later one; not linearizable: of two reads during a write, \
-             the second may see the older value; {survives}"
-        ),
-        Some(false) => format!(
-            "eventual: R + W <= N ({read} + {write} <= {copies}), so a read may miss writes acknowledged \
-             before it began; causes are seen before their effects, and replicas with the same writes \
-             converge; {survives}"
-        ),
-        None => format!(
-            "regular in each zone for writes made there with LOCAL-QUORUM; eventual between zones; \
-             {survives}"
-        ),
     }
 }
