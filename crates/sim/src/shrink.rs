@@ -131,6 +131,7 @@ impl Search<'_> {
         for nodes in [3, 4] {
             if nodes < self.best.nodes
                 && self.best.regions.is_none()
+                && self.best.promises.is_none()
                 && self.try_with(|scenario| scenario.limit_nodes(nodes))
             {
                 break;

@@ -138,6 +138,7 @@ impl Scenario {
             load: None,
             sites: None,
             regions: None,
+            promises: None,
             program: None,
             hot_reads: 0,
             clients: random.between(4, 9) as usize,
@@ -246,6 +247,8 @@ consort_core::enum_with_all! {
         Load,
         /// A keyspace of any strategy is placed by region, while regions fail and its placement changes.
         Regions,
+        /// What `KEYSPACE INFO` and `EXPLAIN` print must hold, for random options and topologies.
+        Promises,
         /// A node misses keyspace moves or splits, and the others are lost while it catches up.
         Returns,
         /// The quorum is lost with most or all nodes in the regions of a keyspace.
@@ -379,6 +382,7 @@ impl Scenario {
             Focus::Groups => scenario = Scenario::draw_with_groups(random),
             Focus::Sites => scenario = Scenario::draw_with_sites(random),
             Focus::Regions => scenario = Scenario::draw_with_regions(random),
+            Focus::Promises => scenario = Scenario::draw_with_promises(random),
             Focus::Returns => scenario = Scenario::draw_with_returning_survivor(random),
             Focus::Residency => scenario = Scenario::draw_with_lost_regions(random),
             Focus::Apart => scenario = Scenario::draw_apart(random),

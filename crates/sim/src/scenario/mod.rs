@@ -18,6 +18,7 @@ mod load;
 mod memory;
 mod partial;
 mod programs;
+mod promises;
 mod recovery;
 mod regions;
 mod resumption;
@@ -31,6 +32,7 @@ use consort_replication::model::replica_set::Leaderless;
 pub use draw::Focus;
 pub use load::{Load, Narrow};
 pub use partial::{LastingFault, Outage, Partial};
+pub use promises::{Alteration, Promises};
 pub use regions::Regions;
 pub use resumption::Resumption;
 use serde::{Deserialize, Serialize};
@@ -324,6 +326,8 @@ pub struct Scenario {
     pub load: Option<Load>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partial: Option<Partial>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub promises: Option<Promises>,
     pub consensus: RaftSettings,
     #[serde(default)]
     pub faults: Vec<PlannedFault>,

@@ -53,6 +53,10 @@ impl Scenario {
                 "a fault names a node that does not exist".to_owned(),
             ),
             (self.workload.weights.iter().all(|&weight| weight == 0), "all weights are 0".to_owned()),
+            (
+                self.promises.as_ref().is_some_and(|promises| promises.nodes.len() != nodes),
+                "promises.nodes must have an entry for each node".to_owned(),
+            ),
             (self.workload.keys == 0 || self.workload.epoch == 0, "keys and epoch must not be 0".to_owned()),
             (self.segment_bytes < 4096, "segment_bytes must be 4096 or more".to_owned()),
         ];

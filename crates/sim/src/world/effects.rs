@@ -7,6 +7,7 @@ use consort_replication::causal;
 use consort_replication::contract::event::Event as ShardEvent;
 use consort_replication::contract::wire;
 use consort_replication::model::placement::Family;
+use consort_replication::model::replica_set::Leaderless;
 
 use super::operator::Members;
 use super::{Event, World};
@@ -60,6 +61,9 @@ impl World {
                         let min_required = reads.chain([options.read.required(copies)]).min();
                         options.is_strict(copies) == Some(true)
                             && !options.sloppy
+                            && group.former_quorums.iter().all(|&(read, write)| {
+                                Leaderless { read, write, ..options }.is_strict(copies) == Some(true)
+                            })
                             && min_required.is_some_and(|min_required| needed >= min_required)
                     })
                 });
@@ -285,6 +289,7 @@ impl World {
     pub(super) fn observe_writes(&mut self, node: usize, batch: &Batch) {
         self.observe_cache_writes(node, batch);
         self.check_residency(node, batch);
+        self.record_holder(node, batch);
         let counts_regions = self.scenario.regions.is_some() && !self.scenario.merged;
         let id = self.nodes[node].id;
         let Some(process) = &mut self.nodes[node].process else { return };

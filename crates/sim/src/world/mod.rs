@@ -33,6 +33,7 @@ mod moving_clients;
 mod narrow_links;
 mod nodes;
 mod operator;
+mod printed;
 mod program;
 mod promises;
 mod reclaim;
@@ -206,6 +207,7 @@ pub struct World {
     routes: routes::Routes,
     availability: availability::Availability,
     balancer: balancer::Balancer,
+    printed: printed::Printed,
     clients: Vec<Client>,
     next_connection: u64,
     next_unique: u64,
@@ -308,6 +310,7 @@ impl World {
             routes: routes::Routes::default(),
             availability: availability::Availability::default(),
             balancer: balancer::Balancer::default(),
+            printed: printed::Printed::default(),
             stage_began: 0,
             stage_ends: scenario.breaks_until,
             random: stream(WORLD_STREAM),

@@ -62,7 +62,7 @@ impl World {
             options.max_payload_bytes = super::collections::MAX_PAYLOAD_BYTES;
             options.fragment_bytes = super::collections::FRAGMENT_BYTES;
         }
-        if self.scenario.is_sloppy() {
+        if self.scenario.is_sloppy() && self.scenario.promises.is_none() {
             let seed = self.scenario.chance;
             options.hint_bytes = [64 << 20, 64 << 20, 4 << 10][(seed / 5 % 3) as usize];
             options.hint_window = Duration::from_secs([3600, 3600, 4][(seed / 15 % 3) as usize]);
@@ -365,6 +365,7 @@ impl World {
                 Output::Reply { id, reply, position } => {
                     self.on_probe_reply(node, id, &reply);
                     self.check_status_after(node, id, &reply)?;
+                    self.on_printed_reply((node, generation, id), &reply)?;
                     self.on_export_reply((node, generation, id), &reply)?;
                     self.on_cross_slot_reply((node, generation, id), &reply);
                     self.on_backup_reply((node, generation, id), &reply);

@@ -57,9 +57,13 @@ fn member(id: NodeId, nodes: usize) -> Member {
 }
 
 /// The policy of the default keyspace, unless its keys are in the partitions.
-fn policy_of(scenario: &Scenario) -> Option<Policy> {
+pub(super) fn policy_of(scenario: &Scenario) -> Option<Policy> {
     let (number, groups) = (0, scenario.groups.map_or(0, u32::from));
     let replicas = if scenario.regions.is_some() { 3 } else { 0 };
+    let (replicas, min_in_sync) = scenario
+        .promises
+        .as_ref()
+        .map_or((replicas, 1), |promises| (promises.replicas, promises.min_in_sync));
     if let Some(options) = scenario.leaderless {
         return Some(Policy::Leaderless { number, options: Leaderless { groups, ..options } });
     }
@@ -71,6 +75,7 @@ fn policy_of(scenario: &Scenario) -> Option<Policy> {
     }
     if let Some(level) = scenario.acknowledgement {
         let options = PrimaryReplica {
+            min_in_sync,
             max_lag_ms: 2_000,
             relaxed: scenario.relaxed,
             replicas,
@@ -121,9 +126,13 @@ impl Operator {
             let (after, _) = Change::Sequence(all.collect()).apply(&founding).expect("the nodes are members");
             founding = Catalogue { epoch: founding.epoch, ..after };
         }
+        if let Some(promises) = &scenario.promises {
+            promises.place(&mut founding);
+        }
         if let Some(policy) = policy_of(scenario) {
-            founding =
-                with_policy(founding, policy, super::regions::region_policy(scenario, scenario.chance));
+            let regions = scenario.promises.as_ref().map(|promises| promises.regions.clone());
+            let regions = regions.or_else(|| super::regions::region_policy(scenario, scenario.chance));
+            founding = with_policy(founding, policy, regions);
         }
         if scenario.acknowledgement.is_some() && scenario.program == Some(crate::program::Program::Feed) {
             // A feed's stream must be in a `raft` keyspace.

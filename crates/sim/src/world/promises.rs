@@ -29,6 +29,7 @@ impl World {
     ) -> Result<(), Violation> {
         let last = self.last_acknowledged.entry(partition).or_default();
         *last = (term, index).max(*last);
+        self.check_printed_copies(node, (partition, index, term))?;
         self.check_acknowledging_regions(partition, (index, term))?;
         if partition.is_raft()
             || self.scenario.has_raft_groups()

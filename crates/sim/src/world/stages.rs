@@ -37,6 +37,7 @@ impl World {
         self.step_rolling_rebuild()?;
         self.step_recovery()?;
         self.step_reclaims();
+        self.step_printed()?;
         self.step_scrubbing()?;
         self.store_seen();
         self.tick_program((self.at / TICK).is_multiple_of(10))?;

@@ -143,6 +143,15 @@ fn regression_seeds_pass() {
         (Focus::Pipelines, 820_000_022),
         // Busy keys kept a move's checkpoint from advancing.
         (Focus::Resumption, 940_001_267),
+        // Forwarded reads waited for a write that too few in-sync members could not commit.
+        (Focus::Promises, 28),
+        // After `ALTER` to `SLOPPY yes`, writes were compacted before a fallback node had them.
+        (Focus::Promises, 131),
+        // Weak reads were forwarded only to replicas that could not join.
+        (Focus::Promises, 286),
+        // `EXPLAIN` counted on a primary that could not be confirmed, and on an empty replica.
+        (Focus::Promises, 300),
+        (Focus::Promises, 369),
         // A split parted a pipeline that was in flight.
         (Focus::Transactions, 10),
         // A recovery ignored the target of a move that had stalled for the survivor itself.
@@ -231,6 +240,20 @@ fn groups_keep_their_promises_while_they_move() {
         counters.merge(&outcome.counters);
     }
     assert!(counters.get("catalogue.moving") > 0);
+}
+
+#[test]
+#[ignore = "long: ./test simulator"]
+fn printed_promises_hold() {
+    let mut counters = Counters::default();
+    for seed in 1..=24 {
+        let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, Focus::Promises), false);
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        counters.merge(&outcome.counters);
+    }
+    for name in ["copies", "one_copy", "fresh", "locally_fresh", "stale", "served", "refused", "altered"] {
+        assert!(counters.get(&format!("printed.{name}")) > 0, "{name} never happened");
+    }
 }
 
 #[test]
