@@ -135,6 +135,7 @@ impl Plan {
                 super::findings::quoted(key)
             )
         }));
+        findings.notes.extend(selection.omissions(dataset)?);
         let wanted = selection.keyspaces(dataset, findings)?;
         let mut plan = Plan { selection, now_ms, ..Plan::default() };
 

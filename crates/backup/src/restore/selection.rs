@@ -6,7 +6,7 @@ use bytes::Bytes;
 use consort_data::database::name_of;
 use consort_resp::Escaped;
 
-use super::findings::Findings;
+use super::findings::{Findings, counted};
 use crate::dataset::{Dataset, Keyspace};
 
 /// Finds the longest prefix of a key among a fixed set.
@@ -56,6 +56,28 @@ impl Selection {
         name_of(key).starts_with(prefix)
             && (!self.sources.map.contains_key(prefix)
                 || self.sources.of(key).is_some_and(|(owner, _)| owner == prefix))
+    }
+
+    /// Describes the keys that begin with a selected prefix, but belong to a keyspace that is not selected.
+    pub fn omissions(&self, dataset: &Dataset) -> Result<Vec<String>, String> {
+        let is_omitted = |nested: &&Bytes| {
+            self.only.iter().any(|prefix| nested.starts_with(prefix)) && !self.only.contains(nested)
+        };
+        let mut counts =
+            BTreeMap::from_iter(self.sources.map.keys().filter(is_omitted).map(|prefix| (prefix, 0)));
+        let mut keys = dataset.keys();
+        while !counts.is_empty()
+            && let Some(head) = keys.next_head()?
+        {
+            if let Some(count) = self.sources.of(&head.key).and_then(|(owner, _)| counts.get_mut(owner)) {
+                *count += usize::from(!self.contains(&head.key) && !self.excluded.contains(&head.key));
+            }
+        }
+        let describe = |(prefix, count): (&Bytes, usize)| {
+            let (keys, name) = (counted(count, "key"), Escaped(prefix));
+            format!("this leaves out {keys} of the nested keyspace '{name}', which needs its own --keyspace")
+        };
+        Ok(counts.into_iter().filter(|(_, count)| *count > 0).map(describe).collect())
     }
 
     /// The prefixes of the keyspaces that are named or have selected keys.

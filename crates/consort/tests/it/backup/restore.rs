@@ -171,6 +171,33 @@ fn cluster_restored_for_cross_slot_programs_does_not_split_by_itself() {
 }
 
 #[test]
+fn restore_of_a_keyspace_names_the_nested_ones_that_it_leaves_out() {
+    let cluster = Cluster::start_single("restore-nested", &["partitions=1", "storage.segment_bytes=1MiB"]);
+    run_all(
+        &cluster,
+        &[
+            "KEYSPACE CREATE job: STRATEGY raft GROUPS 1",
+            "KEYSPACE CREATE job:old: STRATEGY raft",
+            "MSET a 1 job:1 1 job:2 1 job:old:1 1",
+        ],
+    );
+    let backup = create(&cluster);
+    let (jobs, old) = ("2 keys of the nested keyspace 'job:'", "1 key of the nested keyspace 'job:old:'");
+    for (prefixes, omitted) in [
+        (&[""][..], &[jobs, old][..]),
+        (&["job:"], &[old]),
+        (&["", "job:1"], &["1 key of the nested keyspace 'job:'", old]),
+        (&["", "job"], &[]),
+        (&["job:old:"], &[]),
+    ] {
+        let flags = Vec::from_iter(prefixes.iter().flat_map(|prefix| ["--keyspace", *prefix]));
+        let printed = restore(&cluster, &backup, &flags).unwrap();
+        assert_mentions(&printed, omitted);
+        assert_eq!(printed.matches("leaves out").count(), omitted.len(), "{printed}");
+    }
+}
+
+#[test]
 fn default_keyspace_is_restored_with_its_strategy() {
     let settings = ["partitions=auto", "storage.segment_bytes=1MiB"];
     let [source, target] =
