@@ -1,5 +1,5 @@
 """Celery, RQ and BullMQ, without hash tags or keyspaces, while a default cluster grows from three nodes to six,
-splits and loses a node. No job may be lost, and until the kill no request may fail.
+is split by its operator and loses a node. No job may be lost, and until the kill no request may fail.
 
 The arguments are the commands that start the three new nodes, as JSON lists.
 """
@@ -9,6 +9,7 @@ import json
 import os
 import subprocess
 import sys
+import time
 
 import jobs
 import redis
@@ -57,13 +58,17 @@ def jobs_survive_growth():
     for command in sys.argv[1:]:
         programs.start(json.loads(command), stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     until(lambda: len(client.execute_command("NODE", "LIST")) == 6, "six members", seconds=60)
+    # Longer than membership.split_after.
+    time.sleep(3)
+    same(advance(), [], "the errors of BullMQ")
+    same(client.info()["partitions"], 1, "the partitions before the operator's command")
+    same(len(client.execute_command("KEYSPACE", "LIST")), 1, "the keyspaces")
+    client.execute_command("NODE", "SETTING", "partitions", 12)
     until(lambda: client.info()["partitions"] >= 12, "the split", seconds=120)
     same(advance(), [], "the errors of BullMQ")
     for name, producer in producers.items():
         acknowledged = list(producer.acknowledged)
         same(int(acknowledged[-1]) + 1, len(acknowledged), f"the attempts of {name}")
-    keyspaces = str(client.execute_command("KEYSPACE", "LIST"))
-    true("bull:" in keyspaces and "rq:" in keyspaces, f"the queues have groups of their own: {keyspaces}")
     programs.kill(0)
     until(is_serving, "new leaders")
     advance()

@@ -11,7 +11,7 @@ pub const TLS_REQUIRED: &str = "ERR this port requires TLS";
 pub const LOGIN_REQUIRED: &str = "NOAUTH Authentication required.";
 /// Ends the error for a missing keyspace whose prefix looks like a pattern.
 pub const NO_LITERAL_PREFIX: &str = "; no keyspace has this literal prefix";
-/// The message without its code, as the catalogue gives it.
+/// Starts the catalogue's message for a prefix that is taken.
 pub const KEYSPACE_EXISTS: &str = "a keyspace with this prefix already exists";
 /// Starts the catalogue's message for a missing keyspace.
 pub const NOT_IN_CATALOGUE: &str = "there is no keyspace";
@@ -42,7 +42,10 @@ impl KnownError {
             _ if text == TLS_REQUIRED => KnownError::TlsRequired,
             _ if text == LOGIN_REQUIRED => KnownError::LoginRequired,
             _ if text.starts_with(HELLO_BEFORE_LOGIN) => KnownError::HelloBeforeLogin,
-            (ErrorCode::Generic, KEYSPACE_EXISTS | KEYSPACE_EXISTS_V1) => KnownError::KeyspaceExists,
+            (ErrorCode::Generic, KEYSPACE_EXISTS_V1) => KnownError::KeyspaceExists,
+            (ErrorCode::Generic, message) if message.starts_with(KEYSPACE_EXISTS) => {
+                KnownError::KeyspaceExists
+            }
             (ErrorCode::Generic, message) if message.starts_with(NO_KEYSPACE) => {
                 match message.contains(ADOPT_ROLLED_BACK) {
                     true => KnownError::AdoptRolledBack,
@@ -86,6 +89,7 @@ mod tests {
             (LOGIN_REQUIRED.to_owned(), KnownError::LoginRequired),
             (hello_before_login(), KnownError::HelloBeforeLogin),
             (format!("ERR {KEYSPACE_EXISTS}"), KnownError::KeyspaceExists),
+            (format!("ERR {KEYSPACE_EXISTS}: a reason"), KnownError::KeyspaceExists),
             (no_keyspace("a:"), KnownError::NoKeyspace),
             (adopt_rolled_back("a:", "no keyspace is moving"), KnownError::AdoptRolledBack),
         ] {

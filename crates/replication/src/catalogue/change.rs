@@ -226,7 +226,7 @@ impl Change {
     /// The keyspace move that the change starts, if any.
     pub fn move_order(&self) -> Option<&MoveOrder> {
         let Change::KeyspaceMove(change) = self else { return None };
-        if let MoveChange::Order(order) | MoveChange::Gather(order) = &**change { Some(order) } else { None }
+        if let MoveChange::Order(order) = &**change { Some(order) } else { None }
     }
 
     pub(super) fn edit(

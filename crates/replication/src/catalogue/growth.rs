@@ -1,9 +1,8 @@
 //! The growth of a cluster that was founded with one partition because it was small.
 //!
-//! It splits by itself when members join and stay, unless that would break a program that has used keys of
-//! different slots together. Both the first such use and the decision to split are catalogue changes, so
-//! exactly one of them comes first. From cluster version 3 on, a split only slows such programs, so their
-//! prefixes first move into groups of their own, for as long as they are small.
+//! It splits by itself when members join and stay, unless a program has used keys of different slots
+//! together: across groups, such a request is refused or has tighter limits. Both the first such use and the
+//! decision to split are catalogue changes, so exactly one of them comes first.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,16 +11,11 @@ use std::time::Duration;
 use consort_core::{NodeId, PartitionId, Time};
 use serde::{Deserialize, Serialize};
 
-use super::{
-    Catalogue, Change, DEFAULT_PARTITIONS, LIVENESS_WINDOW, MemberState, MoveChange, MoveOrder, Record,
-};
-use crate::model::cross_slot::{CrossSlotPolicy, CrossSlotUses, IMPORT, survives_split};
+use super::{Catalogue, Change, DEFAULT_PARTITIONS, LIVENESS_WINDOW, MemberState, Record};
+use crate::model::cross_slot::{CrossSlotPolicy, CrossSlotUses, IMPORT};
 use crate::model::placement::Placement;
-use crate::model::policy::{Policy, RaftGroups};
+use crate::model::policy::Policy;
 use crate::model::version::Version;
-
-const MAX_GATHERED_PREFIXES: usize = 24;
-const ONE_GROUP: RaftGroups = RaftGroups { groups: 1, replicas: 0 };
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Growth {
@@ -45,14 +39,13 @@ impl Catalogue {
 
     /// Whether the cluster splits when members join. A target count set by an operator, even 1, ends that.
     pub fn splits_automatically(&self) -> bool {
-        let is_harmless =
-            |growth: &Growth| growth.uses.iter().all(|(command, _)| self.works_after_split(command));
-        self.growth.as_ref().is_some_and(is_harmless) && self.is_unsplit() && self.partitions_wanted == 0
+        let is_unused = self.growth.as_ref().is_some_and(|growth| growth.uses.is_empty());
+        is_unused && self.is_unsplit() && self.partitions_wanted == 0
     }
 
     /// Whether transactions across groups can take over a recorded use. They serve no import, and no
     /// `primary-replica` keyspace, whose group would follow the split.
-    pub fn works_after_split(&self, command: &str) -> bool {
+    pub fn runs_across_groups(&self, command: &str) -> bool {
         let follows =
             |policy: &Policy| matches!(policy, Policy::PrimaryReplica { .. }) && policy.groups() == 0;
         self.version >= Version::V3
@@ -60,46 +53,9 @@ impl Catalogue {
             && !self.keyspaces.values().any(|keyspace| follows(&keyspace.policy))
     }
 
-    /// The next move that keeps a program's keys together. A prefix without a colon names only a few keys,
-    /// and a new keyspace would escape the memory limit of the enclosing one. A move that has failed is not
-    /// repeated.
-    fn next_gathering(&self) -> Option<MoveOrder> {
-        let uses = self.growth.as_ref()?.uses.iter().filter(|(command, _)| !survives_split(command));
-        let prefixes = BTreeSet::from_iter(
-            uses.flat_map(|(_, prefixes)| &prefixes.listed).filter(|prefix| prefix.ends_with(b":")),
-        );
-        prefixes.into_iter().take(MAX_GATHERED_PREFIXES).find_map(|prefix| {
-            let (owner, _) =
-                self.keyspace_of(prefix).filter(|(_, keyspace)| keyspace.policy == Policy::Raft)?;
-            let policy = Policy::RaftGroups { number: 0, options: ONE_GROUP };
-            let order = MoveOrder {
-                prefix: prefix.clone().into(),
-                policy: Some(policy),
-                read: self.reads.get(owner).copied(),
-                ..MoveOrder::default()
-            };
-            let keeps_limit = order.prefix == owner || !self.memory_limits.contains_key(owner);
-            let is_allowed = keeps_limit && !self.keyspace_moves.failures.contains_key(&order.prefix);
-            (is_allowed
-                && Change::KeyspaceMove(Box::new(MoveChange::Order(order.clone()))).apply(self).is_ok())
-            .then_some(order)
-        })
-    }
-
-    /// The move of a [gathered](Catalogue::gathered) keyspace into the partitions, if they cover more nodes
-    /// and no operator has chosen its replicas. A move that has failed is not repeated.
-    pub(crate) fn spreading_of(&self, number: u16) -> Option<MoveOrder> {
-        let unchanged = Policy::RaftGroups { number, options: ONE_GROUP };
-        let (prefix, _) = self.keyspaces.iter().find(|(_, keyspace)| keyspace.policy == unchanged)?;
-        let read = self.reads.get(prefix).copied();
-        let order =
-            MoveOrder { prefix: prefix.clone(), policy: Some(Policy::Raft), read, ..MoveOrder::default() };
-        let is_due = self.partitions.len() >= (self.partitions_wanted as usize).max(2)
-            && self.split.is_none()
-            && self.moves() == 0
-            && self.eligible_members().count() > self.settings.replication_factor as usize
-            && !self.keyspace_moves.failures.contains_key(prefix);
-        (is_due && self.after_move(&order).is_ok()).then_some(order)
+    /// Whether the keyspace with this prefix is one of [`Catalogue::gathered`].
+    pub fn is_made_by_growth(&self, prefix: &[u8]) -> bool {
+        self.keyspaces.get(prefix).is_some_and(|keyspace| self.gathered.contains(&keyspace.policy.number()))
     }
 
     /// Whether members have joined that get no share of the only partition.
@@ -122,9 +78,7 @@ impl Catalogue {
     pub(super) fn cross_slot_policy(&self) -> CrossSlotPolicy {
         match &self.growth {
             None => CrossSlotPolicy::Untracked,
-            Some(growth) if growth.uses.is_empty() && self.splits_automatically() => {
-                CrossSlotPolicy::Undecided
-            }
+            Some(_) if self.splits_automatically() => CrossSlotPolicy::Undecided,
             Some(growth) if self.is_unsplit() => CrossSlotPolicy::Allowed(Arc::new(growth.uses.clone())),
             Some(growth) if growth.uses.is_empty() => CrossSlotPolicy::Refused,
             Some(_) => CrossSlotPolicy::Untracked,
@@ -167,14 +121,7 @@ impl StableMembers {
 pub(super) fn next(catalogue: &Catalogue, silent_for: &dyn Fn(NodeId) -> Duration) -> Option<Change> {
     let up = catalogue.eligible_members().filter(|node| silent_for(*node) < LIVENESS_WINDOW);
     let is_due = catalogue.splits_automatically() && catalogue.exceed_one_partition(up.count());
-    let has_uses = catalogue.growth.as_ref().is_some_and(|growth| !growth.uses.is_empty());
-    let moves = &catalogue.keyspace_moves;
-    if !is_due || (has_uses && (moves.active.is_some() || !moves.queue.is_empty())) {
-        return None;
-    }
-    let gathering =
-        catalogue.next_gathering().map(|order| Change::KeyspaceMove(Box::new(MoveChange::Gather(order))));
-    gathering.or(Some(Change::Partitions(DEFAULT_PARTITIONS)))
+    is_due.then_some(Change::Partitions(DEFAULT_PARTITIONS))
 }
 
 /// The next split towards equal ranges, if all earlier ones were on their boundaries. Halving would make some
@@ -246,24 +193,12 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_are_used_together_get_a_group_before_the_split() {
-        let used = after(&founded(), &[first_use(), join()]);
-        let moving = after(&used, &[next(&used).expect("a member has joined")]);
-        assert_eq!(used.next_gathering().map(|order| order.prefix), Some("rq:".into()));
-        assert!(moving.is_unsplit() && next(&moving).is_none());
-        let mut failed = used.clone();
-        failed.keyspace_moves.failures.insert("rq:".into(), String::new());
-        assert_eq!(next(&failed), Some(Change::Partitions(12)));
-        let mut uses = CrossSlotUses::default();
-        uses.insert(IMPORT, b"a");
-        assert_eq!(next(&after(&used, &[Change::CrossSlotUses(uses)])), None);
-    }
-
-    #[test]
     fn first_use_and_split_exclude_each_other() {
-        let used = after(&Catalogue { version: Version::V2, ..founded() }, &[first_use(), join()]);
-        assert!(used.has_outgrown_one_partition() && next(&used).is_none());
-        assert!(matches!(used.cross_slot_policy(), CrossSlotPolicy::Allowed(uses) if !uses.is_empty()));
+        for version in (Version::V2.0..=Version::NEWEST.0).map(Version) {
+            let used = after(&Catalogue { version, ..founded() }, &[first_use(), join()]);
+            assert!(used.has_outgrown_one_partition() && next(&used).is_none(), "version {version}");
+            assert!(matches!(used.cross_slot_policy(), CrossSlotPolicy::Allowed(uses) if !uses.is_empty()));
+        }
         let late = after(&founded(), &[join(), Change::Partitions(12), first_use()]);
         assert_eq!(late.cross_slot_policy(), CrossSlotPolicy::Refused);
     }

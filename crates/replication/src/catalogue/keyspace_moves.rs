@@ -86,12 +86,10 @@ pub struct MoveProgress {
     pub waits_for: String,
 }
 
-/// All but the first six are steps of the mover, which apply to the active move.
+/// All but the first five are steps of the mover, which apply to the active move.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MoveChange {
     Order(MoveOrder),
-    /// Like `Order` while no move is active, and records the target in [`Catalogue::gathered`].
-    Gather(MoveOrder),
     Cancel(Bytes),
     /// Makes the deferred move at this position the active one.
     CleanAgain(usize),
@@ -222,17 +220,7 @@ impl Catalogue {
         let &KeyspaceMove { ref order, source, target, attempt, stage, .. } =
             self.keyspace_moves.active.as_ref()?;
         let (scope, rules) = self.keys_of(order);
-        let is_for_growth = self.gathered.contains(&source) || self.gathered.contains(&target);
-        Some(MovingKeys {
-            scope,
-            rules,
-            source,
-            target,
-            attempt,
-            stage,
-            is_for_growth,
-            is_forced: order.is_forced,
-        })
+        Some(MovingKeys { scope, rules, source, target, attempt, stage, is_forced: order.is_forced })
     }
 
     /// The catalogue as it would be after the move, if no other came first.
@@ -281,14 +269,6 @@ pub(super) fn apply(
     touched.extend([Record::KeyspaceMoves, Record::KeyspacesNumbered, Record::FormerCopies]);
     match change {
         MoveChange::Order(order) => enqueue(catalogue, order)?,
-        MoveChange::Gather(order) => {
-            enqueue(catalogue, order)?;
-            start_next(catalogue, touched)?;
-            let started =
-                catalogue.keyspace_moves.active.iter().filter(|active| active.order.prefix == order.prefix);
-            catalogue.gathered.extend(started.map(|active| active.target));
-            touched.insert(Record::Gathered);
-        }
         MoveChange::Cancel(prefix) => cancel(catalogue, touched, prefix)?,
         MoveChange::Release(released) => former_copies::release(catalogue, released),
         MoveChange::EndSalvage(failures) => {

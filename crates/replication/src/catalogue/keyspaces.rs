@@ -27,13 +27,24 @@ const MAX_KEYSPACE_NUMBER: u16 = (1 << 15) - 2;
 /// The maximum number of earlier R and W settings that a group's replicas may still be using.
 const MAX_FORMER_QUORUMS: usize = 16;
 
+impl Catalogue {
+    pub fn check_no_keyspace(&self, prefix: &[u8]) -> Result<(), Refusal> {
+        match self.keyspaces.contains_key(prefix) {
+            true if self.is_made_by_growth(prefix) => refuse(format!(
+                "{KEYSPACE_EXISTS}: release 0.3.0 made it for an automatic split; KEYSPACE ALTER changes its \
+                 strategy and options"
+            )),
+            true => refuse(KEYSPACE_EXISTS),
+            false => Ok(()),
+        }
+    }
+}
+
 pub(super) fn check_new_keyspace(catalogue: &Catalogue, prefix: &Bytes) -> Result<(), Refusal> {
     if prefix.len() > MAX_PREFIX_BYTES {
         return refuse(format!("a prefix must not exceed {MAX_PREFIX_BYTES} bytes"));
     }
-    if catalogue.keyspaces.contains_key(prefix) {
-        return refuse(KEYSPACE_EXISTS);
-    }
+    catalogue.check_no_keyspace(prefix)?;
     if catalogue.keyspaces.len() >= MAX_KEYSPACES {
         return refuse(format!("the limit of {MAX_KEYSPACES} keyspaces has been reached"));
     }

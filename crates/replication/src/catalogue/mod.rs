@@ -137,7 +137,7 @@ pub struct Catalogue {
     pub split: Option<Split>,
     /// Set if the cluster was founded with one partition because it was small.
     pub growth: Option<Growth>,
-    /// The numbers of the single-group keyspaces that growth has created.
+    /// The numbers of the single-group keyspaces that release 0.3.0 made before its automatic split.
     pub gathered: BTreeSet<u16>,
     /// See [`Placement::parents`].
     pub parents: Vec<PartitionId>,

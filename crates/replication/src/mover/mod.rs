@@ -11,7 +11,6 @@ mod layout;
 mod release;
 mod round;
 mod salvage;
-mod sizes;
 mod stall;
 #[cfg(test)]
 mod tests;
@@ -27,7 +26,6 @@ use self::layout::Cluster;
 use self::release::Releases;
 use self::round::Round;
 use self::salvage::Salvaging;
-use self::sizes::Sizes;
 use self::stall::Stalls;
 use crate::catalogue::{Catalogue, Change, KeyspaceMove, MAX_RETRIES, MoveChange, MoveProgress, Refusal};
 use crate::model::keyspace_move::{MoveReply, Stage};
@@ -52,7 +50,6 @@ pub struct Mover {
     attempt: Option<Attempt>,
     stalls: Stalls,
     releases: Releases,
-    sizes: Sizes,
     salvaging: Option<Salvaging>,
     begin_at: Time,
     /// The epoch on which the last change was based, and until when it is awaited.
@@ -73,7 +70,6 @@ impl Mover {
             attempt: None,
             stalls: Stalls::default(),
             releases: Releases::new(),
-            sizes: Sizes::new(),
             salvaging: None,
             begin_at,
             proposed,
@@ -105,7 +101,7 @@ impl Mover {
         let (change, former) = (self.next_change(&cluster, now), &catalogue.former_copies);
         let has_copies = former.salvage.is_some() || former.moves.iter().any(|past| !past.keepers.is_empty());
         if active.is_none() && change.is_none() && !has_copies {
-            (self.wake_at, self.report_at) = (self.sizes.wake_at(), now);
+            (self.wake_at, self.report_at) = (Time::NEVER, now);
         }
         let mut requests = Vec::new();
         if let Some(change) = change.filter(|_| self.proposed.0 != catalogue.epoch || self.proposed.1 <= now)
@@ -136,7 +132,7 @@ impl Mover {
     fn rounds(&mut self) -> impl Iterator<Item = &mut Round> {
         let attempt = self.attempt.iter_mut().map(|attempt| &mut attempt.round);
         let salvage = self.salvaging.iter_mut().map(|salvaging| &mut salvaging.round);
-        attempt.chain(salvage).chain([&mut self.releases.round, &mut self.sizes.round])
+        attempt.chain(salvage).chain([&mut self.releases.round])
     }
 
     fn next_change(&mut self, cluster: &Cluster<'_>, now: Time) -> Option<MoveChange> {
@@ -148,9 +144,6 @@ impl Mover {
             let salvaging = self.salvaging.get_or_insert_with(|| Salvaging::new(salvage.epoch, self.id));
             let is_due = salvage.epoch <= catalogue.epoch && catalogue.split.is_none();
             return is_due.then(|| salvaging.advance(cluster, salvage, now))?;
-        }
-        if let Some(change) = self.sizes.advance(catalogue, now) {
-            return Some(change);
         }
         let released = self.releases.advance(cluster, now);
         match &catalogue.keyspace_moves.active {
@@ -169,6 +162,9 @@ impl Mover {
     }
 
     fn decide(&mut self, cluster: &Cluster<'_>, active: &KeyspaceMove, now: Time) -> Option<MoveChange> {
+        if active.staged_policy().is_some() && cluster.catalogue.gathered.contains(&active.target) {
+            return Some(MoveChange::Fail("release 0.3.0 began it for an automatic split".into()));
+        }
         let retries = cluster.catalogue.fruitless_retries();
         if retries >= MAX_RETRIES && active.is_undecided() {
             return Some(MoveChange::Fail(format!(

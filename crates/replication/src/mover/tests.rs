@@ -3,7 +3,7 @@
 use super::*;
 use crate::catalogue::{Member, MemberState, MoveOrder, Settings};
 use crate::model::keyspace_move::{MoveBatch, MoveVerb};
-use crate::model::policy::Policy;
+use crate::model::policy::{Policy, RaftGroups};
 use crate::model::replica_set::{Conflict, Leaderless, Level};
 use crate::model::request::Admin;
 
@@ -115,5 +115,41 @@ fn deferred_cleaning_spares_groups_that_own_the_keys_again() {
         );
         let moves = apply(&deferred, MoveChange::CleanAgain(0)).keyspace_moves;
         assert_eq!((moves.active.is_some(), moves.deferred.len()), (is_cleaned, 0));
+    }
+}
+
+#[test]
+fn move_for_an_automatic_split_is_rolled_back_unless_it_has_switched() {
+    let next = |catalogue: &Catalogue| {
+        let placement = &catalogue.placement();
+        let cluster = Cluster { node: NodeId(1), catalogue, placement, is_alive: &|_| true };
+        let active = catalogue.keyspace_moves.active.as_ref().unwrap();
+        apply(catalogue, Mover::new(NodeId(1), 1).decide(&cluster, active, Time::default()).unwrap())
+    };
+    let order = |prefix: &'static str, policy| {
+        MoveChange::Order(MoveOrder { prefix: prefix.into(), policy, ..MoveOrder::default() })
+    };
+    let policy = Policy::RaftGroups { number: 0, options: RaftGroups { groups: 1, replicas: 0 } };
+    let idle = Catalogue { keyspace_moves: Default::default(), ..moving_from_sloppy() };
+    let mut copying = apply(&idle, order("job:", Some(policy)));
+    let target = copying.keyspace_moves.active.as_ref().unwrap().target;
+    copying.gathered.insert(target);
+    let switching = apply(&copying, MoveChange::Pause);
+    for after in [&copying, &switching].map(next) {
+        assert!(after.keyspace_moves.active.is_none() && after.has_no_groups(target));
+        assert_eq!(after.keyspaces, idle.keyspaces);
+    }
+
+    let made = apply(&next(&apply(&switching, MoveChange::Switch(Default::default()))), MoveChange::Finish);
+    assert!(made.is_made_by_growth(b"job:") && !made.is_made_by_growth(b"k:"));
+    let create = |prefix: &'static str| {
+        Change::CreateKeyspace { prefix: prefix.into(), policy: Policy::Raft, read: None, regions: None }
+            .apply(&made)
+    };
+    assert!(create("job:").unwrap_err().0.contains("automatic split"));
+    // An operator's moves out of such a keyspace and into it go on.
+    for prefix in ["job:", "job:old:"] {
+        let moves = next(&apply(&create("job:old:").unwrap().0, order(prefix, None))).keyspace_moves;
+        assert!(moves.order_of(prefix.as_bytes()).is_some(), "{prefix}");
     }
 }

@@ -311,12 +311,6 @@ impl Replica {
     /// Always proposes an entry, whose commit proves that no other leader has written meanwhile.
     fn write_moving_keys(&mut self, verb: &MoveVerb, now: Now, outbox: &Outbox) -> Option<MoveReply> {
         if let MoveVerb::Load { operations, tokens, .. } = verb {
-            if self.keyspace_move.session.as_ref()?.moving.is_for_growth
-                && operations.is_some()
-                && self.memory_pressure(outbox).is_some()
-            {
-                return Some(MoveReply::Failed("a node is above nine tenths of its maxmemory".into()));
-            }
             if let Some(refusal) = self.oom_refusal(outbox).filter(|_| operations.is_some()) {
                 return (!self.awaits_eviction(now.time, outbox))
                     .then(|| MoveReply::Failed(refusal.to_string()));

@@ -29,6 +29,22 @@ pub(super) fn of_keyspace(catalogue: &Catalogue, keyspace: &[u8]) -> Value {
     describe(catalogue, &is_within)
 }
 
+/// The fields that mark a keyspace which growth has made, and the keyspace which it took its keys from.
+pub(super) fn marks(catalogue: &Catalogue, prefix: &[u8]) -> Vec<(&'static str, Value)> {
+    let is_taken = |other: &&Bytes| {
+        let enclosing = || catalogue.keyspace_of(other.split_last()?.1);
+        catalogue.is_made_by_growth(other) && enclosing().is_some_and(|(owner, _)| owner == prefix)
+    };
+    let later = catalogue.keyspaces.range(Bytes::copy_from_slice(prefix)..).map(|(other, _)| other);
+    let nested = later.take_while(|other| other.starts_with(prefix));
+    let taken = Vec::from_iter(nested.filter(is_taken).cloned().map(Value::Bulk));
+    let origin = catalogue.is_made_by_growth(prefix).then(|| ("origin", bulk("growth")));
+    origin
+        .into_iter()
+        .chain((!taken.is_empty()).then_some(("excluded_by_growth", Value::Array(taken))))
+        .collect()
+}
+
 fn describe(catalogue: &Catalogue, is_shown: &dyn Fn(&[u8]) -> bool) -> Value {
     let Some(growth) = catalogue.growth.as_ref().filter(|_| catalogue.is_unsplit()) else {
         return Value::Null;
@@ -37,7 +53,7 @@ fn describe(catalogue: &Catalogue, is_shown: &dyn Fn(&[u8]) -> bool) -> Value {
         let shown = prefixes.listed.iter().filter(|prefix| is_shown(prefix));
         let shown: Vec<Value> = shown.map(|prefix| Value::Bulk(Bytes::copy_from_slice(prefix))).collect();
         let effect = match survives_split(command) {
-            _ if catalogue.works_after_split(command) => "works",
+            _ if catalogue.runs_across_groups(command) => "is slower, and fails if long or large",
             true => "is no longer atomic",
             false => "fails",
         };
@@ -52,6 +68,7 @@ fn describe(catalogue: &Catalogue, is_shown: &dyn Fn(&[u8]) -> bool) -> Value {
     });
     map([
         ("automatic", Value::Boolean(catalogue.splits_automatically())),
+        ("outgrown", Value::Boolean(catalogue.has_outgrown_one_partition())),
         ("summary", bulk(summary(catalogue, growth))),
         ("cross_slot_uses", Value::Array(uses.collect())),
     ])
@@ -63,13 +80,9 @@ fn summary(catalogue: &Catalogue, growth: &Growth) -> String {
             true => "once its members have stayed for membership.split_after, or on NODE SETTING partitions",
             false => "when members join and stay",
         };
-        let uses = match growth.uses.is_empty() {
-            true => "no command has combined slots",
-            false => "prefixes whose keys are used together get a group each first",
-        };
-        return format!("one partition, which splits {when}: {uses}");
+        return format!("one partition, which splits {when}: no command has combined slots");
     }
-    let reason = match growth.uses.iter().all(|(command, _)| catalogue.works_after_split(command)) {
+    let reason = match growth.uses.is_empty() {
         true => "its automatic split is turned off",
         false => "commands have combined slots",
     };

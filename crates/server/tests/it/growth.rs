@@ -20,6 +20,7 @@ fn uses(growth: &Value) -> Vec<String> {
     let describe = |used: &Value| {
         let prefixes: Vec<String> = elements(field(used, "prefixes")).iter().map(text_of).collect();
         let [command, effect] = ["command", "after_split"].map(|name| text_of(field(used, name)));
+        let effect = effect.replace("is slower, and fails if long or large", "slower");
         format!("{command} {}: {effect}", prefixes.join(" "))
     };
     elements(field(growth, "cross_slot_uses")).iter().map(describe).collect()
@@ -93,43 +94,6 @@ fn unused_cluster_splits_when_a_member_joins_and_stays() {
 }
 
 #[test]
-fn prefix_keeps_its_own_group_until_it_is_large() {
-    const MEMORY: &str = "maxmemory = '128MiB'\nstorage.segment_bytes = '1MiB'";
-    let mut cluster =
-        Cluster::start(1, &format!("partitions = 'auto'\nreplication_factor = 1\n{MEMORY}\n{SHORT_WAIT}"));
-    let mut client = cluster.client(0);
-    client.call_until_success("MSETNX large:a 1 small:a 1");
-    let joined = cluster.add(&format!("{MEMORY}\n{SHORT_WAIT}"));
-    cluster.join(joined, 0);
-    eventually("twelve partitions", || partitions(&mut client) == 12);
-    let have_own_group = || {
-        ["large:", "small:"].map(|prefix| {
-            elements(&cluster.client(0).call_until_success(&format!("KEYSPACE INFO {prefix}")))
-                .windows(2)
-                .any(|pair| *pair == [Value::bulk("groups"), Value::Integer(1)])
-        })
-    };
-    assert_eq!(have_own_group(), [true, true]);
-    (0..136).for_each(|key| client.call_until_ok(&format!("SET large:{key} {}", "v".repeat(256 << 10))));
-    eventually("the large prefix to spread", || have_own_group() == [false, true]);
-    assert_eq!(elements(&client.call_until_success("KEYS large:*")).len(), 137);
-}
-
-#[test]
-fn cluster_that_is_short_of_memory_splits_without_moving_a_prefix() {
-    let settings = format!("{DEFAULT}\n{SHORT_WAIT}\ndevelopment.faults = 'yes'");
-    let mut cluster = Cluster::start(3, &settings);
-    let mut client = cluster.client(1);
-    client.call_until_success("MSETNX jobs:a 1 jobs:b 1");
-    (0..3).for_each(|node| cluster.client(node).call_until_ok("CONSORT FAULT MEMORY FULL"));
-    add_node(&mut cluster);
-    eventually("the rollback", || cluster.nodes.iter().any(|node| node.log().contains("above nine tenths")));
-    eventually("twelve partitions", || partitions(&mut client) == 12);
-    assert_eq!(text_of(field(&client.call_until_success("KEYSPACE OF jobs:a"), "prefix")), "");
-    assert_eq!(client.call_until_success("EXISTS jobs:a jobs:b"), Value::Integer(2));
-}
-
-#[test]
 fn replacing_a_machine_changes_nothing() {
     let mut cluster = Cluster::start(3, DEFAULT);
     let mut client = cluster.client(0);
@@ -147,8 +111,6 @@ fn replacing_a_machine_changes_nothing() {
 #[test]
 fn one_read_prevents_the_split_through_a_crash_of_all_nodes() {
     let mut cluster = Cluster::start(3, &format!("{DEFAULT}\n{SHORT_WAIT}"));
-    // Transactions do not span the groups that a split would give this keyspace.
-    cluster.client(1).call_until_ok("KEYSPACE CREATE tags: STRATEGY primary-replica ACK sync");
     assert_eq!(cluster.client(1).call_until_success("SUNION tags:a tags:b"), Value::Array(Vec::new()));
     cluster.nodes.iter_mut().for_each(|node| node.kill());
     cluster.nodes.iter_mut().for_each(|node| node.start(StartMode::Normal));
@@ -156,7 +118,7 @@ fn one_read_prevents_the_split_through_a_crash_of_all_nodes() {
 
     let joined = add_node(&mut cluster);
     let mut client = cluster.client(joined);
-    assert_eq!(recorded(&mut client), ["SUNION tags:: fails"]);
+    assert_eq!(recorded(&mut client), ["SUNION tags:: slower"]);
     std::thread::sleep(std::time::Duration::from_secs(1));
     // This takes a round through the controller, which would have decided on a split by then.
     client.call_until_ok("MSET one 1 two 2");
@@ -164,7 +126,11 @@ fn one_read_prevents_the_split_through_a_crash_of_all_nodes() {
     let catalogue = client.call("CONSORT CATALOGUE");
     assert_eq!(*field(&catalogue, "partitions_wanted"), Value::Integer(1));
     assert!(text_of(field(field(&catalogue, "growth"), "summary")).contains("some members hold none"));
+    assert_eq!(elements(field(&catalogue, "keyspaces")).len(), 1);
 
+    // Transactions do not span the groups that a split would give this keyspace.
+    client.call_until_ok("KEYSPACE CREATE tags: STRATEGY primary-replica ACK sync");
+    assert_eq!(recorded(&mut client), ["MSET one two: is no longer atomic", "SUNION tags:: fails"]);
     client.call_until_ok("NODE SETTING partitions 2");
     eventually("the operator's split", || {
         is_error(&client.call("SUNION tags:a tags:b"), "CROSSSLOT").then_some(())
@@ -183,7 +149,7 @@ fn uses_are_listed_by_command_and_keyspace() {
     // The first use is recorded before its reply, and later commands wait behind it.
     let script = "EVAL return(redis.call('incr',ARGV[1])) 1 bull:a bull:b";
     assert_eq!(pipeline(&mut client, &[script, "INCR bull:b"]), [1, 2].map(Value::Integer));
-    assert_eq!(recorded(&mut client), ["EVAL bull:: works"]);
+    assert_eq!(recorded(&mut client), ["EVAL bull:: slower"]);
 
     let commands =
         ["MULTI", "SET rq:a 1", "SET b7 1", "EXEC", "WATCH w:a", "WATCH w:b", "UNWATCH", "DEL x1 y1"];
@@ -193,15 +159,15 @@ fn uses_are_listed_by_command_and_keyspace() {
     assert_eq!(client.call("SELECT 1"), Value::OK);
     assert_eq!(client.call("BLPOP q1 q2 0.01"), Value::NullArray);
     let expected = [
-        "BLPOP q: works",
-        "DEL x y: works",
-        "EVAL bull:: works",
-        "EVAL_RO ids weight:: works",
-        "EXEC b rq:: works",
-        "WATCH w:: works",
+        "BLPOP q: slower",
+        "DEL x y: slower",
+        "EVAL bull:: slower",
+        "EVAL_RO ids weight:: slower",
+        "EXEC b rq:: slower",
+        "WATCH w:: slower",
     ];
     eventually("all uses", || (recorded(&mut client) == expected).then_some(()));
-    assert_eq!(uses(field(&client.call("KEYSPACE EXPLAIN rq:"), "growth")), ["EXEC rq:: works"]);
+    assert_eq!(uses(field(&client.call("KEYSPACE EXPLAIN rq:"), "growth")), ["EXEC rq:: slower"]);
     assert_eq!(*field(&client.call("KEYSPACE EXPLAIN own:"), "growth"), Value::Null);
 }
 

@@ -90,6 +90,7 @@ pub enum MoveVerb {
     /// Succeeds once the change feeds have the source's entries so far. It belongs to a session.
     DrainFeeds,
     /// Asks, without a session, whether a `raft` group takes over a quarter of its leader's `maxmemory`.
+    /// Only release 0.3.0 sends this.
     IsOversized,
 }
 

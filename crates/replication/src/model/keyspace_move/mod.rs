@@ -57,8 +57,6 @@ pub struct MovingKeys {
     pub attempt: u16,
     pub stage: Stage,
     pub is_forced: bool,
-    /// Whether growth has created its source or target. Nobody may have checked that a second copy fits.
-    pub is_for_growth: bool,
 }
 
 /// A group that a move has replaced, whose nodes may keep lost writes.

@@ -11,7 +11,7 @@ use consort_resp::{Value, known_error};
 
 use super::no_such_keyspace;
 use crate::command::node::from_catalogue;
-use crate::command::{Action, Call, bulk, error, integer, lossy, map, memory_limit};
+use crate::command::{Action, Call, bulk, error, growth, integer, lossy, map, memory_limit};
 use crate::state::cluster_view::ClusterState;
 
 pub(super) fn info(call: &mut Call<'_>) -> Action {
@@ -158,6 +158,7 @@ pub(super) fn entry(
     let level = level.map_or_else(|| "quorum".to_owned(), Consistency::name);
     fields.push(("read", bulk(level)));
     fields.push(("since_epoch", integer(keyspace.created_epoch)));
+    fields.extend(growth::marks(catalogue, prefix));
     fields.extend(super::regions::fields(&keyspace.policy, catalogue));
     fields.extend(memory_limit::fields(prefix, catalogue, state));
     fields.push(("min_copies", integer(promise.min_copies as u64)));

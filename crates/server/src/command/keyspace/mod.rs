@@ -172,9 +172,7 @@ fn create(call: &mut Call<'_>) -> Action {
 
 fn build_adoption(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Value> {
     let prefix = arguments[2].clone();
-    if catalogue.keyspaces.contains_key(&prefix) {
-        return Err(error(format!("ERR {}", known_error::KEYSPACE_EXISTS)));
-    }
+    catalogue.check_no_keyspace(&prefix).map_err(|refusal| error(format!("ERR {}", refusal.0)))?;
     let (mut rest, read) = read_level(&check_new_prefix(&prefix, &arguments[3..])?)?;
     let [_, _, is_forced] = ["adopt", "dry-run", "force"].map(|flag| take_flag(&mut rest, flag));
     let (rest, limit) = memory_limit::parse(&rest, MemoryLimit::default())?;
