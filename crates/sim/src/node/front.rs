@@ -13,7 +13,7 @@ use consort_replication::contract::options::Options;
 use consort_replication::contract::status::PartitionStatus;
 use consort_replication::model::consistency::SessionPosition;
 use consort_replication::model::request::{Call, RequestId};
-use consort_replication::{Event, Placement, Reply, Request, Shard, Version};
+use consort_replication::{Event, Placement, Reply, Request, Shard};
 use consort_resp::{ErrorCode, Limits, RequestDecoder, peek_request};
 use consort_session::bug::Bug;
 use consort_session::client::Client;
@@ -195,11 +195,6 @@ impl Frontend {
         }
         let shard = shard.filter(|_| self.connections.values().any(|open| open.reads_in_place));
         Ok(self.run(woken, shard, now))
-    }
-
-    pub fn divide_commands(&self) {
-        let mut placement = self.worker.placement.borrow_mut();
-        Arc::make_mut(&mut placement).version = placement.version.min(Version::V2);
     }
 
     pub fn on_placement(&self, placement: &Arc<Placement>) {

@@ -1,11 +1,14 @@
 //! Scenarios of [`Focus::Growth`]: a node joins a cluster of one partition at about the time of the first
 //! cross-slot request, and sometimes replaces a founder.
 
+use consort_replication::Version;
+
 use super::draw::planned;
 use super::{Fault, Scenario};
 use crate::clock::{MILLISECOND, SECOND};
 use crate::random::Random;
 
+const VERSION_STREAM: u64 = 1 << 27;
 const FAULTS: [Fault; 7] = [
     Fault::CrashLeader,
     Fault::CrashCatalogueLeader,
@@ -30,6 +33,10 @@ impl Scenario {
             breaks_until: 12 * SECOND,
             ..drawn
         };
+        // Version 1 has no automatic split.
+        let earlier = Vec::from_iter((Version::V2.0..Version::NEWEST.0).map(Version));
+        let mut versions = Random::for_stream(scenario.chance, VERSION_STREAM);
+        scenario.version = versions.chance(500).then(|| *versions.pick(&earlier));
         // The clients' own `MSET` would be the first use, right at the start.
         if random.chance(850) {
             scenario.workload.weights[5] = 0;

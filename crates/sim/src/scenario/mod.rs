@@ -273,9 +273,12 @@ pub struct Scenario {
     /// Splits are prepared a few keys at a time, at another pace on each node.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub slow_splits: bool,
-    /// Connections act as at cluster version 2, so `MGET` and `MSET` are no transactions.
+    /// The keyspace moves and a waiting `LoseQuorum` follow the script of `world::interrupted_purge`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub divides_commands: bool,
+    pub interrupts_purge: bool,
+    /// The version of a cluster that is not upgraded, by default the newest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<consort_replication::Version>,
     /// The `GROUPS` of the keyspace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub groups: Option<u8>,

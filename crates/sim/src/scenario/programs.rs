@@ -41,7 +41,7 @@ impl Scenario {
         if matches!(base, Elections | Pauses) && random.chance(200) {
             scenario.remove_faults();
         }
-        Scenario { program: Some(Program::Transactions), ..scenario }
+        Scenario { program: Some(Program::Transactions), version: None, ..scenario }
     }
 
     pub(super) fn draw_with_time(random: &mut Random) -> Scenario {

@@ -103,9 +103,6 @@ impl World {
         self.next_connection += 1;
         let checks_sessions = !self.scenario.workload.levels.is_empty();
         let reads_in_place = self.scenario.program == Some(Program::Pipelines);
-        if self.scenario.divides_commands {
-            process.frontend.divide_commands();
-        }
         process.frontend.connect(id, checks_sessions, is_plain, reads_in_place);
         if checks_sessions {
             let state = &mut self.clients[client];

@@ -167,9 +167,6 @@ impl World {
                 if let Some(process) = &mut self.nodes[node].process {
                     process.placement = Arc::new(catalogue.placement());
                     process.frontend.on_placement(&process.placement);
-                    if self.scenario.divides_commands {
-                        process.frontend.divide_commands();
-                    }
                 }
                 self.check_catalogue_version(&catalogue)?;
                 self.on_catalogue(node, catalogue)?;

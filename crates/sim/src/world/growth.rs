@@ -1,20 +1,21 @@
 //! Cross-slot requests in a cluster that splits by itself, and the checks on its growth.
 //!
-//! No operator splits this cluster, so at version 2 it must keep its one partition once such a request has
-//! been served. Otherwise it must have twelve after a node has joined and stayed, and no earlier.
+//! Once such a request has been served, the cluster must keep its one partition until an operator splits it.
+//! If none is recorded, it must have twelve after a node has joined and stayed, and no earlier. It never
+//! makes a keyspace.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use consort_core::PartitionId;
 use consort_data::Command;
-use consort_replication::catalogue::MemberState;
+use consort_replication::catalogue::{Change, MemberState};
 use consort_replication::contract::Input;
 use consort_replication::model::request::{Call, RequestId};
-use consort_replication::{Reply, Request, Version};
+use consort_replication::{Reply, Request};
 use consort_resp::ErrorCode;
 
-use super::World;
+use super::{Stage, World};
 use crate::clock::{MILLISECOND, TrueTime};
 use crate::oracle::Violation;
 
@@ -25,6 +26,8 @@ pub(super) struct Growth {
     was_served: bool,
     was_refused: bool,
     has_split: bool,
+    /// Whether the operator has asked for the split.
+    is_requested: bool,
     /// The last tick before the join, and the first at which a member was leaving.
     joined_at: TrueTime,
     left_at: Option<TrueTime>,
@@ -87,6 +90,19 @@ impl World {
         if !self.scenario.grows {
             return Ok(());
         }
+        if catalogue.listed_keyspaces().count() > 1 && self.scenario.program.is_none() {
+            return Err(Violation::new("growth", "the cluster makes a keyspace by itself".to_owned()));
+        }
+        // A program's transactions are also checked through a series of splits.
+        let is_kept_whole = catalogue.has_outgrown_one_partition() && !catalogue.splits_automatically();
+        if is_kept_whole && self.scenario.program.is_some() && self.stage == Stage::Break {
+            self.growth.is_requested = true;
+            self.operator.request([Change::Partitions(12)]);
+            return Ok(());
+        }
+        if self.growth.is_requested {
+            return Ok(());
+        }
         if catalogue.members.len() + catalogue.removed.len() == self.scenario.founders() {
             self.growth.joined_at = self.at;
         } else if catalogue.members.values().any(|member| member.state == MemberState::Leaving) {
@@ -102,9 +118,7 @@ impl World {
             }
         }
         let text = match self.growth {
-            Growth { was_served: true, has_split: true, .. } if catalogue.version < Version::V3 => {
-                "is served, and the cluster splits by itself"
-            }
+            Growth { was_served: true, has_split: true, .. } => "is served, and the cluster splits by itself",
             Growth { was_refused: true, has_split: false, .. } => "is refused, but no split is decided",
             _ => return Ok(()),
         };
@@ -115,8 +129,7 @@ impl World {
     pub(super) fn missing_growth(&self) -> Option<String> {
         let catalogue = self.operator.newest();
         let growth = catalogue.growth.as_ref()?;
-        let is_due = (growth.uses.is_empty() || catalogue.version >= Version::V3)
-            && catalogue.members.len() > self.scenario.founders();
+        let is_due = growth.uses.is_empty() && catalogue.members.len() > self.scenario.founders();
         (is_due && catalogue.partitions.len() != 12)
             .then(|| format!("a node has joined, but there are {} partitions", catalogue.partitions.len()))
     }

@@ -115,10 +115,7 @@ fn unrelated_change(catalogue: &Catalogue) -> Change {
 impl World {
     pub(super) fn schedule_mover_turn(&mut self, at: TrueTime) {
         // The mover also salvages the former copies of splits.
-        let gathers = self.scenario.grows && self.scenario.program.is_some();
-        if (self.scenario.keyspace_moves || gathers || self.disaster.has_struck())
-            && at < self.keyspace_moves.turn_at
-        {
+        if (self.scenario.keyspace_moves || self.disaster.has_struck()) && at < self.keyspace_moves.turn_at {
             self.keyspace_moves.turn_at = at;
             self.queue.push(at, Event::MoverTurn);
         }
@@ -132,7 +129,13 @@ impl World {
         self.schedule_mover_turn(self.at + 100 * MILLISECOND);
         self.observe_move_progress();
         let has_keys = self.scenario.resumption.is_none() || self.at >= super::long_moves::FIRST_MOVE_AT;
-        if self.stage == Stage::Break && self.scenario.keyspace_moves && has_keys {
+        if self.stage == Stage::Break && self.scenario.interrupts_purge {
+            if let Some(change) = self.step_towards_purge() {
+                self.keyspace_moves.change = Some((self.at, Change::KeyspaceMove(Box::new(change))));
+                // The movers wait, so that no switch overtakes a cancellation.
+                return self.submit_keyspace_change();
+            }
+        } else if self.stage == Stage::Break && self.scenario.keyspace_moves && has_keys {
             self.lose_quorum_during_move();
             self.plan_keyspace_change();
             self.submit_keyspace_change();
@@ -239,8 +242,7 @@ impl World {
         else {
             return;
         };
-        if !self.scenario.keyspace_moves && !self.scenario.grows && catalogue.former_copies.salvage.is_none()
-        {
+        if !self.scenario.keyspace_moves && catalogue.former_copies.salvage.is_none() {
             return;
         }
         let new = || (Mover::new(id, state.random.next()), BTreeMap::new());

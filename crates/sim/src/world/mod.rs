@@ -24,6 +24,7 @@ mod forced;
 mod former_copies;
 mod growth;
 mod hints;
+mod interrupted_purge;
 mod keyspace_moves;
 mod lasting_faults;
 mod load;
@@ -265,6 +266,7 @@ pub struct World {
     follower: export::Follower,
     cache: cache::Cache,
     growth: growth::Growth,
+    purge: interrupted_purge::Script,
     folders: folders::Folders,
     scrub: scrub::Scrub,
     backup: backup::Backup,
@@ -360,6 +362,7 @@ impl World {
             follower: export::Follower::default(),
             cache: cache::Cache::new(scenario.chance),
             growth: growth::Growth::default(),
+            purge: interrupted_purge::Script::default(),
             folders: folders::Folders::default(),
             scrub: scrub::Scrub::default(),
             backup: backup::Backup::new(scenario.chance),

@@ -324,7 +324,9 @@ impl World {
                     {
                         self.counters.add("bounded.rights_asked");
                     }
-                    self.send(node, to, &message);
+                    if !self.is_withheld_for_purge(to, &message) {
+                        self.send(node, to, &message);
+                    }
                 }
                 Output::Persist(batch) => self.on_persist(node, generation, batch),
                 Output::Fetch { partition, from, to, max_bytes } => {

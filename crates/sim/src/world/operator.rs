@@ -112,11 +112,8 @@ impl Operator {
         let mut founding = Catalogue::genesis(members, scenario.partitions, settings);
         if scenario.grows {
             founding = founding.with_growth();
-            // Later versions split whatever programs do, which the transactions check.
-            if scenario.program.is_none() {
-                founding.version = consort_replication::Version::V2;
-            }
         }
+        founding.version = scenario.version.unwrap_or(founding.version);
         if scenario.upgrades {
             founding.version = scenario.upgrades_from.unwrap_or_default();
         }

@@ -127,6 +127,21 @@ fn scenarios_pass_without_the_planted_bug() {
 }
 
 #[test]
+#[ignore = "long: ./test simulator"]
+fn scripted_scenario_needs_no_lucky_seed() {
+    let (name, scenario) =
+        stored_scenarios().into_iter().find(|(_, scenario)| scenario.interrupts_purge).unwrap();
+    for offset in 0..CONTROL_SEEDS {
+        let violation = consort_sim::run(&with_seed_offset(&scenario, offset), false).violation;
+        assert_eq!(
+            violation.map(|violation| violation.oracle.to_owned()),
+            scenario.alarm,
+            "{name}, offset {offset}"
+        );
+    }
+}
+
+#[test]
 fn every_planted_bug_has_a_scenario_or_is_listed_as_undetected() {
     let covered: Vec<Bug> =
         stored_scenarios().into_iter().filter_map(|(_, scenario)| scenario.planted).collect();

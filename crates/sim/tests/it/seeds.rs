@@ -219,13 +219,18 @@ fn rolling_upgrades_roll_back_and_finalize_under_faults() {
 #[test]
 #[ignore = "long: ./test simulator"]
 fn first_cross_slot_request_races_with_the_automatic_split() {
-    let mut counters = Counters::default();
+    let (mut counters, mut served_at) = (Counters::default(), Vec::new());
     for seed in 1..=32 {
-        let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, Focus::Growth), false);
+        let scenario = Scenario::from_seed_focused(seed, Focus::Growth);
+        let outcome = consort_sim::run(&scenario, false);
+        if outcome.counters.get("growth.served") > 0 {
+            served_at.push(scenario.version.map(|version| version.0));
+        }
         assert_eq!(outcome.violation, None, "seed {seed}");
         counters.merge(&outcome.counters);
     }
-    for name in ["growth.served", "growth.refused", "growth.split", "growth.replaced"] {
+    assert!([Some(2), Some(3), None].iter().all(|version| served_at.contains(version)), "{served_at:?}");
+    for name in ["growth.refused", "growth.split", "growth.replaced"] {
         assert!(counters.get(name) > 0, "{name} never happened");
     }
 }
