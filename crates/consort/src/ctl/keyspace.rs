@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use clap::{ArgGroup, Args, Subcommand};
 use consort_client::connection::Connection;
-use consort_client::status::{field, number, text};
+use consort_client::status::{field, list, name, number, text};
 use consort_resp::Value;
 
 use super::keyspace_move::MoveFlags;
@@ -247,7 +247,7 @@ impl Policy {
     }
 }
 
-const COLUMNS: [&str; 14] = [
+const COLUMNS: [&str; 15] = [
     "prefix",
     "strategy",
     "replicas",
@@ -259,6 +259,7 @@ const COLUMNS: [&str; 14] = [
     "used_memory",
     "maxmemory",
     "evict",
+    "origin",
     "move",
     "move_to",
     "move_percent",
@@ -285,6 +286,15 @@ pub async fn run(command: Command, connection: &mut Connection, output: Output) 
             && !moving.follow(connection, words[2], output).await?
         {
             done = "the move has begun";
+        }
+        if let Command::Alter { prefix, cancel: false, .. } = &command
+            && let Ok(info) = ask(connection, &["KEYSPACE", "INFO", prefix]).await
+            && let Some(excluded) = field(&info, "excluded_by_growth").and_then(|all| list(all, name))
+        {
+            output.text(format_args!(
+                "note: this does not cover the keyspaces that release 0.3.0 made for an automatic split: '{}'",
+                excluded.join("' '")
+            ));
         }
         return Ok(output.done(format_args!("keyspace '{}': {done}", words[2])));
     }

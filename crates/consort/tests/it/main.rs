@@ -4,6 +4,7 @@ mod backup;
 mod clients;
 mod deployed;
 mod former_copies;
+mod growth;
 mod local_cluster;
 mod lost_quorum;
 mod lost_regions;

@@ -16,6 +16,7 @@ use consort_resp::Value;
 use serde::Serialize;
 
 use super::growth::Growth;
+use super::growth::advice::{self, Advice};
 use super::members::Members;
 use super::output::{Failure, Output};
 use super::{REQUEST_TIMEOUT, table};
@@ -45,6 +46,7 @@ struct Report {
     partitions: Vec<PartitionReport>,
     /// Set while a cluster that was founded small has one partition.
     growth: Option<Growth>,
+    advice: Vec<Advice>,
     feeds: Vec<feeds::Feed>,
     /// The texts of the alarms in `health`.
     alarms: Vec<String>,
@@ -96,10 +98,10 @@ impl Report {
         let parse = |reply: &Value| {
             let shortage =
                 |row: &Value| Some(earlier_releases::shortage::alarm(row).filter(|_| seed.health.is_none()));
-            Some((list(field(reply, "keyspaces")?, shortage)?, Growth::parse(reply), feeds::parse(reply)))
+            Some((list(field(reply, "keyspaces")?, shortage)?, Some(reply.clone()), feeds::parse(reply)))
         };
         // A node without a catalogue refuses this, and raises other alarms.
-        let (shortages, growth, feeds) =
+        let (shortages, catalogue, feeds) =
             query(&mut first, "CATALOGUE", REQUEST_TIMEOUT, parse).await.unwrap_or_default();
         let mut members = Members::connect(&seed, first, login).await;
         let mut report = None;
@@ -113,7 +115,9 @@ impl Report {
             }
             tokio::time::sleep(Duration::from_millis(150)).await;
         }
-        let mut report = Report { growth, feeds, ..report.ok_or("no node replied")? };
+        let catalogue = catalogue.unwrap_or(Value::Null);
+        let (growth, advice) = (Growth::parse(&catalogue), advice::collect(&catalogue, asked, login).await);
+        let mut report = Report { growth, advice, feeds, ..report.ok_or("no node replied")? };
         for text in shortages.into_iter().flatten() {
             report.alarms.push(text.clone());
             report.health.alarms.push(alarm("KeyspaceUnavailable", text));
@@ -187,6 +191,7 @@ impl Report {
             nodes,
             partitions,
             growth: None,
+            advice: Vec::new(),
             feeds: Vec::new(),
             alarms: health.alarms.iter().map(|alarm| alarm.text.clone()).collect(),
             health,
@@ -208,6 +213,7 @@ impl Report {
         let rows: Vec<_> = self.partitions.iter().map(PartitionReport::row).collect();
         lines.extend(table::table(&headings, &rows));
         lines.extend(self.growth.iter().flat_map(Growth::lines));
+        lines.extend(self.advice.iter().flat_map(Advice::lines));
         let rows = self.keyspaces();
         if !rows.is_empty() {
             let headings = [

@@ -7,7 +7,7 @@
 #![allow(clippy::disallowed_methods)]
 
 pub mod cluster;
-mod moves;
+pub mod moves;
 mod node;
 mod python;
 mod redis_crate;

@@ -1,5 +1,9 @@
 //! The part of `ctl status` that says when a cluster of one partition splits, and what that would break.
 
+pub(super) mod advice;
+#[cfg(test)]
+mod tests;
+
 use consort_client::status::{field, list, name, number, text};
 use consort_resp::Value;
 use serde::Serialize;
@@ -9,6 +13,7 @@ use super::table::table;
 #[derive(Debug, Serialize)]
 pub(super) struct Growth {
     automatic: bool,
+    outgrown: bool,
     summary: String,
     cross_slot_uses: Vec<Use>,
 }
@@ -35,6 +40,7 @@ impl Growth {
         };
         Some(Growth {
             automatic: number(field(growth, "automatic")?)? != 0,
+            outgrown: field(growth, "outgrown").and_then(number) == Some(1),
             summary: text(field(growth, "summary")?)?,
             cross_slot_uses: list(field(growth, "cross_slot_uses")?, parse_use)?,
         })
