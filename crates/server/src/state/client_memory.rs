@@ -1,9 +1,8 @@
 //! The budget for the memory that clients hold, and the choice of the clients to close.
 //!
-//! Stalled clients may hold the budget between them. By default, clients that keep sending or reading may
-//! exceed it up to a hard limit, which follows the free memory, because their memory soon returns. The
-//! replies of one client may exceed that too, so that any reply that fits into memory is served. A configured
-//! `maxmemory-clients` is itself the hard limit, as in Redis.
+//! The budget only slows clients down. By default they are closed when the free memory runs short, stalled
+//! ones first. The replies of one client may exceed that hard limit, so that any reply that fits into memory
+//! is served. A configured `maxmemory-clients` is both the budget and the hard limit, as in Redis.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -17,7 +16,7 @@ use crate::state::clients::{Client, Clients};
 
 /// Twice the default size of the largest request.
 const MIN_DEFAULT_BYTES: u64 = 64 << 20;
-/// The default hard limit is at most this multiple of the budget.
+/// The default transit limit is at most this multiple of the budget.
 const MAX_OVERDRAFT: u64 = 8;
 /// Twice the size of the largest reply.
 const MAX_EXEMPT_BYTES: usize = 2 << 30;
@@ -65,7 +64,7 @@ impl ClientMemory {
         allocator::set_large_block_bytes((available / 32) as usize);
         self.spare_bytes.set(if setting.is_none() { spare } else { 0 });
         self.budget_bytes.set(budget);
-        self.hard_limit_bytes.set((free / 2).clamp(budget, most));
+        self.hard_limit_bytes.set(if setting.is_none() { budget.max(free / 2) } else { budget });
         // A forwarded reply briefly exists in several forms.
         self.transit_limit_bytes.set((free / 4).clamp(budget, most));
     }
@@ -143,17 +142,20 @@ impl ClientMemory {
         if total <= budget {
             return;
         }
-        let clients = self.closable();
-        // Near the hard limit, stalled clients give way to the others.
-        let stalled_limit = if total > hard_limit { budget / 2 } else { budget };
+        let (clients, spare) = (self.closable(), self.spare_bytes.get() as usize);
+        let limit = || {
+            let open = clients.iter().filter(|(_, client)| !client.is_killed());
+            let exempt =
+                open.map(|(_, client)| client.reply_bytes.load(Ordering::Relaxed)).max().unwrap_or(0);
+            (spare / 3 * 2).clamp(hard_limit, hard_limit + exempt.min(MAX_EXEMPT_BYTES))
+        };
+        // Half of the spare memory holds any one reply, and leaves room for those of other clients.
+        let stalled_limit = if total > limit() { budget / 2 } else { budget.max(spare / 2) };
         self.close_above(
             stalled_limit,
             clients.iter().filter(|(_, client)| client.is_stalled.load(Ordering::Relaxed)),
         );
-        let open = clients.iter().filter(|(_, client)| !client.is_killed());
-        let exempt = open.map(|(_, client)| client.reply_bytes.load(Ordering::Relaxed)).max().unwrap_or(0);
-        let ceiling = hard_limit.max(self.spare_bytes.get() as usize / 3 * 2);
-        self.close_above(ceiling.min(hard_limit + exempt.min(MAX_EXEMPT_BYTES)), clients.iter());
+        self.close_above(limit(), clients.iter());
     }
 
     /// With their memory, in ascending order.

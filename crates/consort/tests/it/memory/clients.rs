@@ -1,6 +1,6 @@
 //! Clients that hold much memory are slowed or closed, and cost neither keys nor other clients' writes.
 
-use std::io::Write;
+use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
@@ -13,6 +13,8 @@ const KEYS: u64 = 20_000;
 const LARGE_BYTES: usize = 100_000;
 /// The default for a small `maxmemory`.
 const BUDGET_BYTES: u64 = 64 << 20;
+/// Longer than it takes to count as stalled.
+const PAUSE: Duration = Duration::from_secs(5);
 
 /// A cache with 20 MB of data, and a follower of it if there are several nodes.
 struct Cache {
@@ -71,23 +73,34 @@ impl Cache {
         });
     }
 
-    /// Waits until some of the clients are closed and the rest fit into the budget.
-    fn closes(&self, description: &str, budget_bytes: u64, hoard: impl FnOnce() -> Vec<TcpStream>) {
+    fn limit_clients(&self, limit: impl std::fmt::Display) {
+        self.cluster.call::<()>(self.node, &format!("CONFIG SET maxmemory-clients {limit}")).unwrap();
+    }
+
+    /// Lets the clients exceed the budget, then makes it a limit. Some must be closed, so that the rest fit.
+    fn closes(&self, description: &str, hoard: impl FnOnce() -> Vec<TcpStream>) {
+        self.await_closing(description, || {
+            let clients = hoard();
+            self.unharmed_until(description, || self.info("mem_clients_normal") > BUDGET_BYTES);
+            self.limit_clients(BUDGET_BYTES);
+            clients
+        });
+    }
+
+    /// The limit is there before the clients.
+    fn closes_at_hard_limit(&self, description: &str, hoard: impl FnOnce() -> Vec<TcpStream>) {
+        self.limit_clients(BUDGET_BYTES);
+        self.await_closing(description, hoard);
+    }
+
+    fn await_closing(&self, description: &str, hoard: impl FnOnce() -> Vec<TcpStream>) {
         let (before, clients) = (self.info("evicted_clients"), hoard());
         self.unharmed_until(description, || {
-            self.info("evicted_clients") > before && self.info("mem_clients_normal") <= budget_bytes
+            self.info("evicted_clients") > before && self.info("mem_clients_normal") <= BUDGET_BYTES
         });
         drop(clients);
         self.frees_all();
-    }
-
-    /// For clients that are not stalled.
-    fn closes_at_hard_limit(&self, description: &str, hoard: impl FnOnce() -> Vec<TcpStream>) {
-        let set =
-            |value| self.cluster.call::<()>(self.node, &format!("CONFIG SET maxmemory-clients {value}"));
-        set("64mb").unwrap();
-        self.closes(description, BUDGET_BYTES, hoard);
-        set("auto").unwrap();
+        self.limit_clients("auto");
     }
 
     fn frees_all(&self) {
@@ -111,12 +124,10 @@ fn unread_replies_through_a_follower_cost_no_keys() {
 
     // After short replies the follower forwards many reads at once, whose replies queue on the leader's link.
     let burst = [request("GET none").repeat(2000), request("GET large").repeat(1000)].concat();
-    cache.closes("bursts", BUDGET_BYTES, || cache.hoarders(2, &burst));
+    cache.closes("bursts", || cache.hoarders(2, &burst));
     let transaction =
         [request("MULTI"), request("INCR probe"), request("GET large").repeat(900), request("EXEC")];
-    cache.closes("a reply that waits for its commit", BUDGET_BYTES, || {
-        cache.hoarders(1, &transaction.concat())
-    });
+    cache.closes("a reply that waits for its commit", || cache.hoarders(1, &transaction.concat()));
     let blocked = request(&format!("BLPOP {} 0", "k".repeat(4 << 20)));
     cache.closes_at_hard_limit("keys that the leader waits for", || cache.hoarders(20, &blocked));
     let values: Vec<Vec<u8>> = cache.connect().mget(vec!["large"; 900]).unwrap();
@@ -141,11 +152,11 @@ fn every_kind_of_client_memory_counts() {
         ("MGET", 2, request(&format!("MGET{}", " large".repeat(500)))),
     ];
     for (kind, count, bytes) in kinds {
-        cache.closes(kind, BUDGET_BYTES, || cache.hoarders(count, &bytes));
+        cache.closes(kind, || cache.hoarders(count, &bytes));
     }
     cache.closes_at_hard_limit("subscriptions", || cache.hoarders(20, &numbered("SUBSCRIBE")));
     for (listen, flag) in [("SUBSCRIBE news", "flags=P"), ("MONITOR", "flags=O")] {
-        cache.closes(listen, BUDGET_BYTES, || {
+        cache.closes(listen, || {
             let (listeners, mut publisher) = (cache.hoarders(20, &request(listen)), cache.connect());
             let list = || cache.cluster.call::<String>(0, "CLIENT LIST").unwrap();
             cache.unharmed_until(listen, || list().matches(flag).count() == 20);
@@ -219,6 +230,44 @@ fn reply_far_above_the_default_budget_is_served() {
 }
 
 #[test]
+fn clients_may_pause_while_memory_is_free() {
+    let cache = Cache::start(119, 1, "");
+    cache.cluster.call::<()>(0, "CONFIG SET maxmemory 256mb").unwrap();
+    let unfinished = request_of(&[b"EXISTS", &vec![0; 10 << 20]]);
+    let mut senders = cache.hoarders(9, &unfinished[..8 << 20]);
+    let readers = cache.hoarders(8, &request(&format!("MGET{}", " large".repeat(800))));
+    readers.iter().for_each(|reader| _ = reader.peek(&mut [0]).unwrap());
+    std::thread::sleep(PAUSE);
+    assert_eq!(cache.info("evicted_clients"), 0);
+    for mut reader in readers {
+        reader.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+        reader.read_exact(&mut vec![0; "*800\r\n".len() + 800 * (LARGE_BYTES + 11)]).unwrap();
+    }
+    for sender in &mut senders {
+        sender.write_all(&unfinished[8 << 20..]).and_then(|()| sender.read_exact(&mut [0; 4])).unwrap();
+    }
+}
+
+#[test]
+fn stalled_clients_are_closed_when_memory_runs_short() {
+    let cache = Cache { cluster: Cluster::launch(120, 1, "partitions = 1", true), nodes: 1, node: 0 };
+    if cache.cluster.cgroups[0].is_none() {
+        return;
+    }
+    cache.cluster.eventually("the value", || cache.cluster.call::<()>(0, "SETRANGE large 1048575 v"));
+    let read = |mebibytes| request(&format!("MGET{}", " large".repeat(mebibytes)));
+    let paused = cache.hoarders(1, &read(80));
+    paused[0].peek(&mut [0]).unwrap();
+    std::thread::sleep(PAUSE);
+    assert_eq!(cache.info("evicted_clients"), 0);
+    let _more = cache.hoarders(60, &request_of(&[b"SET", b"k", &vec![0; 10 << 20]])[..8 << 20]);
+    cache.cluster.eventually("room for another client", || {
+        cache.connect().mget::<_, Vec<Vec<u8>>>(vec!["large"; 30]).ok()
+    });
+    assert!(cache.info("evicted_clients") > 0);
+}
+
+#[test]
 fn idle_subscribers_and_blocked_clients_are_not_stalled() {
     let cache = Cache::start(116, 1, "");
     let name = "k".repeat(8 << 20);
@@ -229,8 +278,15 @@ fn idle_subscribers_and_blocked_clients_are_not_stalled() {
     };
     let _subscribers: Vec<_> = (0..9).map(subscribe).collect();
     let _blocked = cache.hoarders(9, &request(&format!("BLPOP {name} 0")));
-    // This client stalls later than the others would.
     let _stalled = cache.hoarders(1, &request(&format!("MGET{}", " large".repeat(900))));
+    cache.unharmed_until("the reply", || {
+        let list = cache.cluster.call::<String>(0, "CLIENT LIST").unwrap();
+        let mut sizes = list.split(' ').filter_map(|field| field.strip_prefix("tot-mem=")?.parse().ok());
+        sizes.any(|bytes: u64| bytes > BUDGET_BYTES) && cache.info("blocked_clients") == 9
+    });
+    std::thread::sleep(PAUSE);
+    // At the limit, stalled clients keep only half of it.
+    cache.limit_clients(cache.info("mem_clients_normal") - BUDGET_BYTES);
     cache.unharmed_until("a closed client", || cache.info("evicted_clients") > 0);
     assert_eq!(cache.info("evicted_clients"), 1);
     assert!(cache.info("mem_clients_normal") > 2 * BUDGET_BYTES);

@@ -118,9 +118,8 @@ pub(super) const PROTOCOL: &[Field] = &[
     Field {
         path: "maxmemory_clients",
         about: "The memory that all clients of this node may hold, in addition to maxmemory. Above it, the \
-                largest are closed. A percentage is a share of maxmemory, and 0 means no limit. auto is a \
-                quarter of maxmemory, but at least 64MiB and at most an eighth of the available memory, \
-                and lets clients that keep sending or reading exceed it while memory is free. CONFIG SET \
+                largest are closed. A percentage is a share of maxmemory, and 0 means no limit. auto \
+                closes clients only when the memory of the machine or container runs short. CONFIG SET \
                 maxmemory-clients changes it.",
         accepts: Accepts::Other("auto, a size such as 1GiB, a percentage from 1% to 100%, or 0"),
         set: |draft, text| put(&mut draft.config.maxmemory_clients, MaxMemory::parse_for_clients(text)?),
