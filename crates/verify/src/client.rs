@@ -2,7 +2,7 @@
 //! Every outcome is done, refused or unknown.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use consort_client::connection::{Connection, Login};
@@ -36,23 +36,21 @@ pub struct Target {
     ack: Option<String>,
     /// The start of the run. Times in the history are microseconds since then.
     pub started: Instant,
-    /// When the workload ends.
-    until: Arc<AtomicU64>,
+    is_over: Arc<AtomicBool>,
     /// While it is set, the workloads of merged keyspaces start no operation.
     pub holds_merged: Arc<AtomicBool>,
 }
 
 impl Target {
-    /// Starts a run whose workload lasts `length` microseconds.
-    pub fn new(addresses: Vec<String>, login: Login, length: u64) -> Target {
-        let until = Arc::new(AtomicU64::new(length));
+    /// Starts a run whose workload lasts until [`Target::end`].
+    pub fn new(addresses: Vec<String>, login: Login) -> Target {
         Target {
             addresses,
             login,
             level: None,
             ack: None,
             started: Instant::now(),
-            until,
+            is_over: Arc::default(),
             holds_merged: Arc::default(),
         }
     }
@@ -80,15 +78,11 @@ impl Target {
     }
 
     pub fn is_over(&self) -> bool {
-        self.now() >= self.until.load(Ordering::Relaxed)
+        self.is_over.load(Ordering::Relaxed)
     }
 
     pub fn end(&self) {
-        self.until.store(0, Ordering::Relaxed);
-    }
-
-    pub fn extend(&self, until: u64) {
-        self.until.fetch_max(until, Ordering::Relaxed);
+        self.is_over.store(true, Ordering::Relaxed);
     }
 
     /// Microseconds since the run began.

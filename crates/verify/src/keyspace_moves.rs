@@ -76,7 +76,7 @@ impl MovingKeyspace {
     }
 
     /// Call it once the workload has ended and the faults are healed.
-    pub async fn verdict(self) -> Verdict {
+    pub async fn verdict(self, skipped: &mut Vec<String>) -> Verdict {
         let results = self.tasks.join_all().await;
         let mut violations: Vec<String> = results.into_iter().filter_map(Result::err).collect();
         let deadline = Instant::now() + SETTLE_TIMEOUT;
@@ -92,6 +92,7 @@ impl MovingKeyspace {
             false => invalid("keyspace move", violations.join("\n")),
         };
         let moves = self.shared.moves.load(SeqCst);
+        skipped.extend((moves == 0).then(|| "changes of strategy: none finished during the run".into()));
         let increments: u64 = self.shared.counters.iter().map(|one| one.acknowledged.load(SeqCst)).sum();
         let check = format!("counters stay exact through {moves} changes of strategy");
         simple_verdict(&check, "keyspace moves", finding, increments as usize)

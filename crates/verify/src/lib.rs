@@ -3,7 +3,7 @@
 //! Clients run workloads on every keyspace over ordinary connections while faults are injected, and every
 //! request and reply is recorded. Then all faults are healed, the final state is read, and each keyspace is
 //! checked against its guarantees by the `check` crate, which is independent of the replication code. A run
-//! succeeds only if every guarantee held.
+//! succeeds only if every check that ran is valid, and it names the faults and checks that did not run.
 #![allow(clippy::disallowed_methods)]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
@@ -150,6 +150,8 @@ fn minutes(text: &str) -> Result<f64, String> {
 const TICK: Duration = Duration::from_millis(50);
 /// The minimum time that the workload continues after an upgrade step has begun.
 const UPGRADE_MARGIN: Duration = Duration::from_secs(10);
+/// How long the workload continues after a fault that ends late.
+const FAULT_MARGIN: Duration = Duration::from_secs(1);
 const LIST_LOST_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A violated guarantee is not an `Err`; it gives exit code 1.
@@ -407,7 +409,7 @@ async fn test(
     ));
 
     let mut until = length.as_micros() as u64;
-    let target = Arc::new(Target::new(addresses, login, until));
+    let target = Arc::new(Target::new(addresses, login));
     let mut loads = start_load(options, seed, &target, &keyspaces, local, is_consort);
     let primaries: Vec<String> = keyspaces
         .iter()
@@ -437,13 +439,19 @@ async fn test(
     injector.holds_merged = target.holds_merged.clone();
     injector.round_trip = options.topology.rtt.unwrap_or_default();
     let mut last_progress = Instant::now();
-    while !target.is_over() || upgrade::is_pending(&plan) {
-        // An upgrade must complete under load, however long its steps take.
+    while !*interrupted.borrow() {
+        // Every planned fault runs for its full length and under load, however late it is.
+        let has_faults = !plan.is_empty() || injector.is_active();
+        if !has_faults && target.now() >= until {
+            break;
+        }
         if upgrade::is_pending(&plan) {
             until = until.max(target.now() + UPGRADE_MARGIN.as_micros() as u64);
-            target.extend(until);
         }
         injector.step(&mut plan, &mut |line| screen.print(&line)).await;
+        if has_faults {
+            until = until.max(target.now() + FAULT_MARGIN.as_micros() as u64);
+        }
         if last_progress.elapsed() > Duration::from_millis(500) {
             last_progress = Instant::now();
             let done: u64 = loads.iter().map(|load| load.recorder.done()).sum();
@@ -453,11 +461,9 @@ async fn test(
                 injector.describe_active()
             ));
         }
-        if *interrupted.borrow() {
-            target.end();
-        }
         tokio::time::sleep(TICK).await;
     }
+    target.end();
     screen.print(&format!("{:>7.1} s  healing all faults", target.now() as f64 / 1e6));
     injector.heal(&mut |line| screen.print(&line)).await;
     let mut fault_records = std::mem::take(&mut injector.records);
@@ -476,7 +482,7 @@ async fn test(
     let final_read = async {
         let heal_start = Instant::now();
         if let Some(moving) = moving {
-            settled_verdicts.push(moving.verdict().await);
+            settled_verdicts.push(moving.verdict(&mut left_out).await);
         }
         if let Some(feeds) = feeds {
             settled_verdicts.push(feeds.verdict().await);
@@ -510,10 +516,9 @@ async fn test(
     let Some((((recovered, version), healed_in, evidence), restored)) = read_result else {
         return Err("interrupted".into());
     };
-    let skip = |reason: String| {
-        screen.print(&format!("not checked: {reason}"));
-        left_out.push(reason);
-    };
+    let idle = settled_verdicts.iter().filter(|verdict| verdict.operations == 0);
+    left_out.extend(idle.map(|verdict| format!("{}: no operation succeeded", verdict.workload)));
+    let skip = |reason| left_out.push(reason);
     let status_verdicts = alarms.map(|alarms| alarms.verdicts(alarms_end, &failures(&loads), skip));
     screen.print("checking");
     let check_start = Instant::now();
@@ -548,10 +553,7 @@ async fn test(
     );
     verdicts.extend(residency.and_then(residency::Watcher::verdict));
     match restored {
-        Some(backup::Outcome::Skipped(reason)) => {
-            screen.print(&format!("the backup is not checked: {reason}"));
-            left_out.push(format!("the backup: {reason}"));
-        }
+        Some(backup::Outcome::Skipped(reason)) => left_out.push(format!("the backup: {reason}")),
         Some(outcome) => verdicts.extend(backup::check(&outcome, &mut results, &settled, &fault_records)),
         None => {}
     }

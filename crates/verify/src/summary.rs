@@ -64,6 +64,7 @@ pub fn summarise(run: &Run, out: &Path) {
             verdict.check
         ));
     }
+    run.skipped.iter().for_each(|reason| terminal::line(format_args!("  skipped  {reason}")));
     for checked in &run.keyspaces {
         if let count @ 1.. = report::unchecked(&checked.verdicts) {
             let (name, all) = (checked.name(), checked.recorder.lock().all.len());

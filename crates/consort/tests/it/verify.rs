@@ -53,18 +53,19 @@ fn local_cluster_keeps_its_guarantees_under_faults() {
     ]);
     let text = output_text(&output);
     assert!(output.status.success(), "{text}");
-    assert!(text.contains("every guarantee held"), "{text}");
-    assert!(text.contains("the backup shows one moment") || text.contains("not finish in time"), "{text}");
+    assert!(text.contains("the backup shows one moment"), "{text}");
     let report = fs::read_to_string(folder.join("report.json")).expect("a report");
     let report: Json = serde_json::from_str(&report).expect("JSON");
-    assert_eq!(report["held"], true, "{text}");
+    // A failover may be refused during another fault, and a busy machine may leave a check without evidence.
+    let is_complete = report["left_out"].as_array().expect("a list").is_empty();
+    let headline = if is_complete { "every guarantee held" } else { "incomplete: no violation was found" };
+    assert!(report["held"] == is_complete && text.contains(headline), "{text}");
+    let planned = fs::read_to_string(folder.join("plan.json")).expect("a plan").matches("at_ms").count();
     assert!(report["operations"].as_u64().expect("a number") > 5_000, "{text}");
-    assert!(report["faults"].as_array().expect("faults").len() >= 2, "{text}");
+    assert!(report["faults"].as_array().expect("faults").len() >= planned.max(2), "{text}");
     assert!(report["verdicts"]["valid"].as_u64().expect("a number") > 60, "{text}");
     let page = fs::read_to_string(folder.join("report.html")).expect("a page");
-    assert!(
-        page.contains("every guarantee held") && page.contains("<svg") && !page.contains("http://localhost")
-    );
+    assert!(page.contains(headline) && page.contains("<svg") && !page.contains("http://localhost"));
     assert!(!folder.join("nodes").exists(), "the nodes' folders are removed after a successful run");
 
     // Checking the history files gives the same verdicts. They omit keys with permitted write loss.
@@ -132,11 +133,18 @@ fn slow_failover_fails_the_check_of_availability() {
     let options = "verify --minutes 3s --seed 2 --rate 50 --base-port 27400 --keyspaces default --workloads writes \
                    --set timing.election_timeout=8s --set timing.request_timeout=30s";
     let files = ["--plan", plan.to_str().expect("a path"), "--out", out];
-    let output = consort(&Vec::from_iter(options.split_whitespace().chain(files)));
-    let text = output_text(&output);
-    let has_failed = !output.status.success() && text.contains("needlessly unavailable");
-    let is_overloaded = text.contains("this machine stalled") || text.contains("(no reply in time)");
-    assert!(has_failed || is_overloaded, "{text}");
+    let mut reports = String::new();
+    for _ in 0..5 {
+        let output = consort(&Vec::from_iter(options.split_whitespace().chain(files)));
+        let text = output_text(&output);
+        assert!(!text.contains("every guarantee held"), "{text}");
+        // A busy machine is a reason to repeat the run, but never to pass.
+        if !text.contains("availability is not checked") {
+            return assert!(!output.status.success() && text.contains("needlessly unavailable"), "{text}");
+        }
+        reports += &text;
+    }
+    panic!("availability was never checked:\n{reports}");
 }
 
 #[test]

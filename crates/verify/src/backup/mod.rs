@@ -24,8 +24,8 @@ use crate::plan::Planned;
 use crate::workload::{self, FinalState, Histories, SharedHistories};
 
 /// The most that the backup adds to a run.
-const TIME_LIMIT: Duration = Duration::from_secs(14);
-/// After this, another node is asked.
+const TIME_LIMIT: Duration = Duration::from_secs(120);
+/// After this, another node is asked, as long as the workload runs.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(12);
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// Lets a fault take effect before the backup begins.
@@ -113,7 +113,8 @@ async fn take(binary: PathBuf, folder: PathBuf, target: Arc<Target>) -> Result<T
         let _ = std::fs::remove_dir_all(&folder);
         let (began, is_last) = (target.now(), target.is_over());
         let address = &target.addresses[attempt % target.addresses.len()];
-        let result = timeout(ATTEMPT_TIMEOUT, run(&binary, &["create", "--addr", address], &folder)).await;
+        let limit = if is_last { TIME_LIMIT } else { ATTEMPT_TIMEOUT };
+        let result = timeout(limit, run(&binary, &["create", "--addr", address], &folder)).await;
         match result.unwrap_or_else(|_| Err("timed out".into())) {
             Ok(warnings) => {
                 let has_all_replicas = !warnings.lines().any(lists_nodes);
@@ -162,7 +163,8 @@ async fn restore(
     keyspaces: Vec<(String, SharedHistories)>,
 ) -> Result<Vec<FinalState>, String> {
     run(binary, &["restore", "--adapt", "--addr", &second.nodes[0].client], folder).await?;
-    let (target, mut states) = (Arc::new(Target::new(second.clients(), Login::default(), 0)), Vec::new());
+    let (target, mut states) = (Arc::new(Target::new(second.clients(), Login::default())), Vec::new());
+    target.end();
     for (prefix, histories) in keyspaces {
         // Reading a state adds reads to the other histories, so it gets a copy without them.
         let copy = SharedHistories::default();

@@ -24,6 +24,8 @@ use crate::record::slot_of;
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(23);
 /// A cluster that needs longer for a round of probes without any fault is overloaded.
 const BASELINE: Duration = Duration::from_millis(1_500);
+/// How long such rounds are repeated, before the fault runs without its check.
+const BASELINE_TIMEOUT: Duration = Duration::from_secs(12);
 const SNAPSHOT_WAIT: Duration = Duration::from_secs(2);
 const SLOW_SYNC_US: i64 = 3_000_000;
 /// Milliseconds with and without the fault: both shorter and longer than failure detection takes.
@@ -168,7 +170,7 @@ impl FaultInjector<'_> {
         if probes.is_empty() {
             return Err("no keyspace can do without that node".into());
         }
-        let deadline = Instant::now() + 3 * BASELINE;
+        let deadline = Instant::now() + BASELINE_TIMEOUT;
         loop {
             let until = Instant::now() + BASELINE + self.round_trip * SETTLE_ROUND_TRIPS as u32;
             let waits = probe::run_all(&probes, self.started, until, false).await;

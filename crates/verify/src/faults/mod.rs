@@ -57,7 +57,7 @@ pub struct FaultRecord {
 /// How long a node may take to recover, or a member to be removed.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 const ADMIN_TIMEOUT: Duration = Duration::from_secs(8);
-const FAILOVER_TIMEOUT: Duration = Duration::from_secs(3);
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// How long a link is cut before the node is killed. Too short to trigger failure detection.
 const KILL_AHEAD_WINDOW: Duration = Duration::from_millis(200);
@@ -91,7 +91,7 @@ pub struct FaultInjector<'a> {
     pub transient_violations: Vec<String>,
     /// The simulated round trip between regions.
     pub round_trip: Duration,
-    /// The checks that could not be made, with reasons.
+    /// The faults and checks that did not run, with reasons.
     pub skipped: Vec<String>,
     pub rot: Rot,
     /// Pauses the workloads of merged keyspaces.
@@ -147,6 +147,10 @@ impl<'a> FaultInjector<'a> {
         self.started.elapsed().as_micros() as u64
     }
 
+    pub fn is_active(&self) -> bool {
+        !self.active.is_empty()
+    }
+
     pub fn describe_active(&self) -> String {
         let texts: Vec<String> = self.active.iter().map(|active| active.planned.fault.to_string()).collect();
         texts.join("; ")
@@ -168,6 +172,10 @@ impl<'a> FaultInjector<'a> {
         };
         while plan.first().is_some_and(|planned| may_begin(&self.active, planned, self.now() / 1000)) {
             let mut planned = plan.remove(0);
+            if self.cluster.is_none() && !matches!(planned.fault, Fault::User { .. }) {
+                self.skipped.push(format!("the fault \"{}\": it needs a local cluster", planned.fault));
+                continue;
+            }
             let due_ms = planned.end_ms();
             if let Fault::Lasting { kind, node, controller } = planned.fault {
                 // Only an edited plan has other faults at this time.
@@ -188,6 +196,7 @@ impl<'a> FaultInjector<'a> {
             let from = if ends_late { self.now() } else { before };
             if let Some(note) = &note {
                 log(format!("           {note}"));
+                self.skipped.push(format!("the fault \"{}\", or a part of it: {note}", planned.fault));
             }
             // Faults are healed in reverse order.
             let index = if planned.fault == Fault::Keyspaces { 0 } else { self.active.len() };
@@ -614,6 +623,7 @@ impl<'a> FaultInjector<'a> {
                 if cluster.nodes[node].exit_status().is_some() {
                     return self.start(node, StartMode::Normal).await;
                 }
+                self.skipped.push(format!("the fault \"{fault}\": no fsync was attempted"));
                 Err("no fsync was attempted during the fault".into())
             }
             Fault::KillSlow { node, .. } => {

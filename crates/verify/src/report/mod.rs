@@ -29,7 +29,7 @@ pub struct Run {
     pub length_us: u64,
     pub plan: Vec<Planned>,
     pub faults: Vec<FaultRecord>,
-    /// The tests that were skipped, with reasons.
+    /// The planned faults and checks that did not run, with reasons.
     pub skipped: Vec<String>,
     pub keyspaces: Vec<CheckedKeyspace>,
     pub cluster: Vec<Verdict>,
@@ -55,15 +55,24 @@ impl Run {
         (count_of("valid"), count_of("invalid"), count_of("unknown"))
     }
 
-    /// Whether every guarantee held. False if nothing was checked or any verdict is unknown.
+    /// Whether something was checked, and every verdict is valid.
     pub fn passed(&self) -> bool {
         matches!(self.count(), (1.., 0, 0))
+    }
+
+    /// Whether the run passed, with all that was planned.
+    pub fn held(&self) -> bool {
+        self.passed() && self.skipped.is_empty()
     }
 
     pub fn summary(&self) -> String {
         match self.count() {
             (0, 0, 0) => "nothing could be checked".to_owned(),
-            (_, 0, 0) => "every guarantee held".to_owned(),
+            _ if self.held() => "every guarantee held".to_owned(),
+            (_, 0, 0) => format!(
+                "incomplete: no violation was found, but {} of the planned faults and checks did not run",
+                self.skipped.len()
+            ),
             (_, 0, unknown) => format!("no guarantee was violated, {unknown} could not be decided"),
             (valid, broken, unknown) => {
                 format!("{broken} of {} checks found a violated guarantee", valid + broken + unknown)
@@ -209,7 +218,7 @@ pub fn write(run: &Run, folder: &Path) -> Result<(), String> {
 fn as_json(run: &Run) -> Json {
     let (valid, invalid, unknown) = run.count();
     json!({
-        "held": run.passed(),
+        "held": run.held(),
         "command": run.command,
         "seed": run.seed,
         "version": run.version,

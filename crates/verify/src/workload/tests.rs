@@ -35,7 +35,7 @@ fn flaky(request: &str) -> Option<&'static str> {
 #[test]
 fn session_restarts_after_a_broken_connection() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    let target = Arc::new(Target::new(vec![server(flaky)], Login::default(), 1_000_000));
+    let target = Arc::new(Target::new(vec![server(flaky)], Login::default()));
     let load = Load {
         target: target.clone(),
         prefix: String::new(),
@@ -73,7 +73,7 @@ fn strict(request: &str) -> Option<&'static str> {
 #[test]
 fn delete_avoids_cross_slot_commands() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    let target = Arc::new(Target::new(vec![server(strict)], Login::default(), 1_000_000));
+    let target = Arc::new(Target::new(vec![server(strict)], Login::default()));
     let keys = ["k:{1}a", "k:{1}b", "k:{2}a", "k:c"].map(str::to_owned);
     runtime.block_on(delete(&target, &keys)).expect("the keys are deleted");
 }

@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::{Bytes, BytesMut};
 use consort_resp::{Limits, RequestDecoder, encode_request};
 use consort_testing::Client;
+use serde_json::json;
 
 use super::harness::{Dev, Folder, eventually, free_base_port, send, signal};
 
@@ -85,6 +86,34 @@ fn external_cluster_is_checked_and_left_unchanged() {
     assert!(!fault.exists(), "the fault is undone");
     assert_eq!(keys().as_deref(), Some(":0"));
     assert_eq!(dev.stop(), Some(0));
+}
+
+#[test]
+#[ignore = "long: ./test verify"]
+fn late_faults_run_and_missing_ones_are_reported() {
+    let (folder, out, base) = (Folder::new("late"), Folder::new("late-report"), free_base_port(1));
+    let dev = Dev::run(&mut Dev::command(&folder, base, 1), &folder);
+    let (node, plan) = (dev.wait_until_ready().remove(0).client, out.path().join("given.json"));
+    let run = |faults: serde_json::Value| {
+        fs::write(&plan, faults.to_string()).expect("a plan");
+        let options = ["--minutes", "3s", "--workloads", "writes", "--plan"];
+        let output = verify(&node, out.path()).args(options).arg(&plan).output().expect("it runs");
+        let report = fs::read(out.path().join("report.json")).expect("a report");
+        let report: serde_json::Value = serde_json::from_slice(&report).expect("JSON");
+        (String::from_utf8_lossy(&output.stdout).into_owned(), report)
+    };
+    let custom = |at_ms: u64, begin: &str, end: &str| json!({"at_ms": at_ms, "lasts_ms": 300, "fault": "user", "name": "x", "begin": begin, "end": end});
+    // Undoing the first fault outlasts the planned time.
+    let (text, report) =
+        run(json!([custom(0, "true", "sleep 3"), custom(500, "true", "true"), custom(1000, "true", "true")]));
+    assert!(text.contains(" 3 faults") && text.contains("every guarantee held"), "{text}");
+    let time = |field: &str| report["faults"][2][field].as_f64().expect("a time") / 1e6;
+    assert!(time("until") - time("from") > 0.2 && report["seconds"].as_f64() > Some(time("to")), "{report}");
+
+    let kill = json!({"at_ms": 500, "lasts_ms": 300, "fault": "kill", "node": 0});
+    let (text, report) = run(json!([custom(0, "false", "true"), kill]));
+    assert!(text.contains("2 of the planned faults and checks did not run"), "{text}");
+    assert!(!text.contains("every guarantee held") && report["held"] == false, "{text}");
 }
 
 /// Starts a proxy to `port` that applies `change` to each command with this `name`. Returns its address.

@@ -32,7 +32,7 @@ pub fn page(run: &Run) -> String {
     let headline = run.summary();
     let class = match run.count() {
         (_, 1.., _) => "invalid",
-        _ if run.passed() => "valid",
+        _ if run.held() => "valid",
         _ => "unknown",
     };
     let mut page = format!(
