@@ -220,7 +220,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
         &[
             "encryption format progress spool store time",
             "arguments dataset inventory",
-            "replay",
+            "incarnation plain_text replay",
             "resume retention source",
             "read redis write",
             "base",

@@ -161,13 +161,16 @@ impl Schedule {
     }
 
     fn filter(&mut self, batch: Batch) -> Batch {
+        if batch.cut.is_some() {
+            return batch;
+        }
         self.bytes += batch.records.iter().map(Bytes::len).sum::<usize>();
         let is_due = self.bytes >= self.due_bytes || self.since.elapsed() >= MAX_CHECKPOINT_INTERVAL;
         let may_store = |bytes: &Bytes| {
             !self.is_encrypted
                 || backup::Checkpoint::decode(bytes).is_some_and(|decoded| !decoded.names_keys())
         };
-        let checkpoint = batch.checkpoint.filter(|_| is_due && batch.cut.is_none()).filter(may_store);
+        let checkpoint = batch.checkpoint.filter(|_| is_due).filter(may_store);
         if checkpoint.is_some() {
             let due_bytes = (2 * self.due_bytes).min(MAX_CHECKPOINT_BYTES);
             *self = Schedule { due_bytes, ..Schedule::new(self.is_encrypted) };

@@ -20,7 +20,7 @@ use crate::redis::{self, Destination, Written};
 use crate::source::{ATTEMPTS, Backoff, Failure, Nodes, Stream, warn_of_missing};
 use crate::store::{Access, Store};
 use crate::time::{format_duration, format_time};
-use crate::write;
+use crate::{plain_text, write};
 
 #[derive(clap::Args, Debug)]
 pub(crate) struct Create {
@@ -59,6 +59,9 @@ pub async fn run(options: Create) -> Result<ExitCode, String> {
         Format::Consort => {
             let destination = Store::open(&options.destination, options.access)?;
             let nodes = Nodes::connect(&options.cluster).await?;
+            if let Some(warning) = plain_text::warning(&destination, &nodes.cluster, &recipients).await {
+                terminal::error(format_args!("warning: {warning}"));
+            }
             let base = Base {
                 nodes: &nodes,
                 destination: &destination,
@@ -147,14 +150,18 @@ pub fn save(
     recipients_file: Option<PathBuf>,
     cluster: &str,
     mut batches: mpsc::Receiver<Batch>,
+    warn: impl FnOnce(String),
 ) -> Result<(String, u64), String> {
     let destination = Store::open(destination, access)?;
     let recipients =
         Encrypt { recipients_file: Vec::from_iter(recipients_file), ..Encrypt::default() }.load()?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let next = async || batches.recv().await.ok_or_else(|| Failure::Temporary("the stream has ended".into()));
+    let runtime = runtime.map_err(|error| format!("cannot start the async runtime: {error}"))?;
+    if let Some(warning) = runtime.block_on(plain_text::warning(&destination, cluster, &recipients)) {
+        warn(warning);
+    }
     let written = runtime
-        .map_err(|error| format!("cannot start the async runtime: {error}"))?
         .block_on(write::base(
             &destination,
             &recipients,

@@ -31,7 +31,7 @@ use crate::source::{Backoff, Failure, Nodes, Stream, warn_of_missing};
 use crate::store::{Access, Store, blocking};
 use crate::time::{format_time, now_ms, parse_duration};
 use crate::write::{self, Queued, Written};
-use crate::{inventory, retention};
+use crate::{incarnation, inventory, plain_text, retention};
 
 /// With 4 MiB in a chunk, this bounds the queue to 256 MiB.
 const QUEUED_CHUNKS: usize = 64;
@@ -71,6 +71,9 @@ pub(crate) struct Follow {
     pub access: Access,
     #[command(flatten)]
     pub encrypt: Encrypt,
+    /// Go on in plain text, although the latest backup in DEST is encrypted
+    #[arg(help_heading = "Encryption", long, conflicts_with_all = ["recipient", "recipients_file"])]
+    pub no_encryption: bool,
 }
 
 /// A condition that is set once and can be awaited.
@@ -137,6 +140,13 @@ pub async fn run(options: Follow) -> Result<ExitCode, String> {
 impl Follower {
     async fn follow(&self) -> Result<(), String> {
         self.destination.create().await?;
+        let is_plain = self.recipients.is_empty() && !self.options.no_encryption;
+        if is_plain
+            && let Err(reason) = plain_text::check_follow(&self.destination, &self.nodes.cluster).await
+        {
+            self.nodes.report(None).await;
+            return Err(format!("the backup failed: {reason}"));
+        }
         let mut next = self.begin(None).await?;
         let mut backoff = Backoff::default();
         while let Some(Begun { written, stream, base_age }) = next {
@@ -391,6 +401,14 @@ impl Follower {
             for backup in retention::expired(&backups, &self.nodes.cluster, now_ms, retain_ms) {
                 retention::delete(backup).await?;
                 log(format_args!("deleted {}", backup.store));
+            }
+            for incarnation in incarnation::same(&backups) {
+                let last = incarnation.into_iter().rfind(|it| retention::is_managed(it, &self.nodes.cluster));
+                if let Some(last) = last.filter(|last| last.complete().is_some_and(|it| it.time_ms < now_ms))
+                {
+                    let folder = self.destination.child(&last.root);
+                    log(format_args!("keeping {folder}: it may be the last of an earlier incarnation"));
+                }
             }
             Ok::<_, String>(())
         };

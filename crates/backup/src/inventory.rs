@@ -1,6 +1,7 @@
 //! The backups in a store, as far as names and manifests tell, and the choice among them.
 
 use chrono::NaiveDateTime;
+use consort_replication::backup;
 use futures_util::{StreamExt, TryStreamExt, stream};
 
 use crate::format::manifest::{self, Manifest};
@@ -37,6 +38,8 @@ pub struct Backup {
     pub root: String,
     /// What a continuation follows, from the backup's base on.
     pub earlier: Result<Vec<Part>, String>,
+    /// The ids of the cluster's data folders, if the backup has an intact checkpoint.
+    pub folder_ids: Option<Vec<u64>>,
     folders: Vec<String>,
 }
 
@@ -68,7 +71,11 @@ impl Backup {
             }),
             false => Ok(None),
         };
+        let id = manifest.iter().flatten().next().map_or(&name, |manifest| &manifest.id);
+        let has_checkpoint = files.iter().any(|file| file.name == checkpoint::NAME);
+        let folder_ids = if has_checkpoint { folder_ids(&store, id).await } else { None };
         Backup {
+            folder_ids,
             root: name.clone(),
             name,
             store,
@@ -208,6 +215,11 @@ impl Backup {
     }
 }
 
+async fn folder_ids(store: &Store, id: &str) -> Option<Vec<u64>> {
+    let bytes = store.get(checkpoint::NAME, checkpoint::MAX_BYTES).await.ok()?;
+    Some(backup::Checkpoint::decode(&checkpoint::Checkpoint::decode(id, &bytes)?.stream)?.folders)
+}
+
 fn last_cut_ms(objects: &[Name]) -> Option<u64> {
     objects.iter().rev().find_map(|name| name.cut_ms())
 }
@@ -247,12 +259,7 @@ pub fn select<'a>(store: &Store, backups: &'a [Backup], to_ms: Option<u64>) -> R
         ));
     }
     let to_ms = to_ms.unwrap_or(u64::MAX);
-    let points = || backups.iter().filter_map(|backup| Some((backup, backup.intended_points()?)));
-    // Of two backups that reach equally far, the later base has fewer changes to replay.
-    let best = points()
-        .filter(|(_, (first_ms, _))| *first_ms <= to_ms)
-        .max_by_key(|(_, (first_ms, last_ms))| (to_ms.min(*last_ms), *first_ms));
-    if let Some((best, (first_ms, _))) = best {
+    if let Some((best, (first_ms, _))) = latest(backups.iter(), to_ms) {
         // Start times have whole seconds and come from another clock, so the order of the two is unknown.
         let is_rival = |other: &&Backup| {
             let started_ms = other.started_ms().unwrap_or(0);
@@ -260,8 +267,8 @@ pub fn select<'a>(store: &Store, backups: &'a [Backup], to_ms: Option<u64>) -> R
         };
         return Ok(backups.iter().find(is_rival).unwrap_or(best));
     }
-    Err(match (points().map(|(_, (first_ms, _))| first_ms).min(), backups.last()) {
-        (Some(earliest_ms), _) => format!(
+    Err(match (backups.iter().filter_map(Backup::intended_points).min(), backups.last()) {
+        (Some((earliest_ms, _)), _) => format!(
             "{store} has no restore point at or before {}; the earliest is {}",
             format_time(to_ms),
             format_time(earliest_ms)
@@ -269,4 +276,13 @@ pub fn select<'a>(store: &Store, backups: &'a [Backup], to_ms: Option<u64>) -> R
         (None, Some(backup)) => backup.incomplete_error(),
         (None, None) => format!("there is no backup in {store}"),
     })
+}
+
+/// The backup that comes closest to `to_ms`, and its intended points.
+pub fn latest<'a>(backups: impl Iterator<Item = &'a Backup>, to_ms: u64) -> Option<(&'a Backup, (u64, u64))> {
+    // Of two backups that reach equally far, the later base has fewer changes to replay.
+    backups
+        .filter_map(|backup| Some((backup, backup.intended_points()?)))
+        .filter(|(_, (first_ms, _))| *first_ms <= to_ms)
+        .max_by_key(|(_, (first_ms, last_ms))| (to_ms.min(*last_ms), *first_ms))
 }

@@ -4,12 +4,12 @@
 //! |---|---|
 //! | `store` | folders and S3 |
 //! | `format` | objects and manifests |
-//! | `encryption` | keys, and objects as age files |
+//! | `encryption`, `plain_text` | keys, objects as age files, and writers that have lost their keys |
 //! | `source` | the backup stream of a cluster |
 //! | `write`, `read` | a stream to objects, and objects to records |
 //! | `base` | a copy of a cluster that outlasts a restart of the command |
 //! | `replay`, `spool` | records to keys, and the temporary files that keep its memory bounded |
-//! | `inventory`, `retention` | the backups in a store, and which to use or delete |
+//! | `inventory`, `incarnation`, `retention` | the backups in a store, and which to use or delete |
 //! | `arguments`, `dataset` | what the subcommands share: arguments, and the input of a restore |
 //! | `redis` | RDB and append-only files |
 //! | `cli` and the rest | `consort backup`, one module for each subcommand |
@@ -24,8 +24,10 @@ pub mod dataset;
 pub mod encryption;
 mod follow;
 pub mod format;
+mod incarnation;
 mod inventory;
 mod list;
+mod plain_text;
 pub mod progress;
 mod read;
 pub mod redis;

@@ -6,7 +6,9 @@ use consort_client::terminal;
 use indicatif::HumanBytes;
 use serde::Serialize;
 
+use crate::encryption::Identities;
 use crate::format::manifest::Origin;
+use crate::incarnation;
 use crate::inventory::{self, Backup};
 use crate::store::{Access, Store};
 use crate::time::{format_duration, format_time};
@@ -35,6 +37,8 @@ struct Row {
     location: String,
     state: &'static str,
     cluster: Option<String>,
+    /// Counts the incarnations of the cluster that have backups here, from 1.
+    incarnation: Option<usize>,
     origin: Option<Origin>,
     /// The first and the last restore point.
     from: Option<String>,
@@ -59,7 +63,7 @@ pub struct Gap {
 pub async fn run(options: List) -> Result<ExitCode, String> {
     let store = Store::open(&options.location, options.access)?;
     store.check().await?;
-    let report = Report::new(&inventory::scan(&store).await?);
+    let report = Report::new(&inventory::scan(&store).await?).await;
     if options.json {
         terminal::lines(serde_json::to_string_pretty(&report).map_err(|error| error.to_string())?);
     } else if report.backups.is_empty() {
@@ -72,7 +76,7 @@ pub async fn run(options: List) -> Result<ExitCode, String> {
 
 impl Report {
     /// `backups` are ordered by their first restore point.
-    pub fn new(backups: &[Backup]) -> Report {
+    pub async fn new(backups: &[Backup]) -> Report {
         let mut gaps = Vec::new();
         let mut covered = std::collections::BTreeMap::new();
         for (manifest, (first_ms, last_ms)) in backups.iter().filter_map(|b| b.complete().zip(b.points())) {
@@ -88,12 +92,20 @@ impl Report {
             }
             *until_ms = last_ms.max(*until_ms);
         }
-        Report { backups: backups.iter().map(Row::new).collect(), gaps }
+        let incarnations = incarnation::distinct(backups, &Identities::default()).await;
+        let number = |backup: &Backup| {
+            let cluster = &backup.complete()?.cluster;
+            let is_of_cluster = |other: &&Backup| other.complete().is_some_and(|it| it.cluster == *cluster);
+            let mut own = incarnations.iter().filter(|all| all.iter().any(is_of_cluster));
+            Some(own.position(|all| all.iter().any(|other| other.root == backup.root))? + 1)
+        };
+        Report { backups: backups.iter().map(|backup| Row::new(backup, number(backup))).collect(), gaps }
     }
 
     fn lines(&self) -> Vec<String> {
         let mut table = vec![["BACKUP", "CLUSTER", "FROM", "TO", "SIZE", "STATE"].map(String::from)];
         let mut gaps: Vec<&Gap> = self.gaps.iter().collect();
+        let mut seen = std::collections::BTreeSet::new();
         for row in &self.backups {
             let ends_here = |gap: &mut &Gap| {
                 row.from.as_ref() == Some(&gap.to) && row.cluster.as_ref() == Some(&gap.cluster)
@@ -104,6 +116,9 @@ impl Report {
             }
             let [cluster, from, to] =
                 [&row.cluster, &row.from, &row.to].map(|text| text.as_deref().unwrap_or("-"));
+            if row.incarnation > Some(1) && seen.insert((cluster, row.incarnation)) {
+                table.push(["-", cluster, "-", "-", "-", "founded again"].map(String::from));
+            }
             let size = HumanBytes(row.bytes).to_string();
             let state =
                 format!("{}{}", row.state, if row.recipients.is_empty() { "" } else { " (encrypted)" });
@@ -122,7 +137,7 @@ impl Report {
 }
 
 impl Row {
-    fn new(backup: &Backup) -> Row {
+    fn new(backup: &Backup, incarnation: Option<usize>) -> Row {
         let (manifest, points, error) = (backup.complete(), backup.points(), backup.damage());
         Row {
             name: backup.name.clone(),
@@ -133,6 +148,7 @@ impl Row {
                 (None, None) => "incomplete",
             },
             cluster: manifest.map(|manifest| manifest.cluster.clone()),
+            incarnation,
             origin: manifest.map(|manifest| manifest.origin),
             from: points.map(|(first_ms, _)| format_time(first_ms)),
             to: points.map(|(_, last_ms)| format_time(last_ms)),

@@ -8,6 +8,7 @@ use crate::dataset::Dataset;
 use crate::encryption::{self, Identities};
 use crate::format::frames::{Decoder, Frame};
 use crate::format::object::{self, Name};
+use crate::incarnation;
 use crate::inventory::{self, Backup, Part};
 use crate::progress::Progress;
 use crate::replay::{Error, SortedReplay};
@@ -29,7 +30,7 @@ pub async fn open(
     to_ms: Option<u64>,
 ) -> Result<(Dataset, u64), String> {
     let backups = inventory::scan(store).await?;
-    let backup = inventory::select(store, &backups, to_ms)?;
+    let backup = incarnation::select(store, &backups, identities, to_ms).await?;
     check_key(backup, identities)?;
     let (dataset, time_ms) =
         replay(backup, identities, to_ms, SortedReplay::into_dataset).await.map_err(|error| match backups

@@ -6,7 +6,10 @@ use std::path::{Path, PathBuf};
 use age::secrecy::ExposeSecret;
 use age::{pq, x25519};
 use bytes::Bytes;
-use consort_replication::backup::{Batch, CutSummary};
+use consort_core::NodeId;
+use consort_replication::Version;
+use consort_replication::backup::{self, Batch, CutSummary};
+use consort_replication::catalogue::{Catalogue, Change, Member, MemberState, Settings};
 use consort_testing::Folder;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -19,7 +22,7 @@ use crate::progress::Progress;
 use crate::source::Failure;
 use crate::store::Store;
 use crate::time::{DAY_MS, now_ms};
-use crate::{inventory, list, read, resume, retention, write};
+use crate::{incarnation, inventory, list, plain_text, read, resume, retention, write};
 
 /// A destination whose times count from the start of the test, as those in folder names must.
 struct Destination {
@@ -28,6 +31,8 @@ struct Destination {
     parent: Folder,
     recipients: Recipients,
     identities: Identities,
+    /// `None` for backups without a checkpoint.
+    folder_ids: Option<Vec<u64>>,
 }
 
 fn batch(record: impl Into<Bytes>, time_ms: Option<u64>) -> Batch {
@@ -39,7 +44,14 @@ impl Destination {
     fn new() -> Destination {
         let parent = Folder::new("backup");
         let (recipients, identities) = Default::default();
-        Destination { path: parent.join("backups"), start_ms: now_ms(), parent, recipients, identities }
+        Destination {
+            path: parent.join("backups"),
+            start_ms: now_ms(),
+            parent,
+            recipients,
+            identities,
+            folder_ids: None,
+        }
     }
 
     fn key_file(&self, text: &str) -> Vec<PathBuf> {
@@ -54,6 +66,12 @@ impl Destination {
 
     fn decrypt_with(&mut self, keys: &str) -> Result<(), String> {
         Decrypt { identity_file: self.key_file(keys) }.load().map(|identities| self.identities = identities)
+    }
+
+    fn checkpoint(&self) -> Option<Bytes> {
+        let mut checkpoint = backup::Checkpoint::new(&Catalogue::default());
+        checkpoint.folders = self.folder_ids.clone()?;
+        Some(checkpoint.encode())
     }
 
     fn store(&self) -> Store {
@@ -74,7 +92,8 @@ impl Destination {
     /// Writes a base at `first`, and an object for each list of later cuts. A record is its cut's time.
     async fn backup(&self, origin: Origin, first: u64, changes: &[&[u64]]) -> PathBuf {
         let batch = |time: u64| batch(time.to_string(), Some(self.start_ms + time));
-        let written = self.base("c", origin, vec![batch(first)]).await.unwrap();
+        let base = Batch { checkpoint: self.checkpoint(), ..batch(first) };
+        let written = self.base("c", origin, vec![base]).await.unwrap();
         for (cuts, sequence) in changes.iter().zip(1..) {
             let mut encoder = Encoder::default();
             cuts.iter().for_each(|time| write::append(&mut encoder, &batch(*time)));
@@ -92,7 +111,7 @@ impl Destination {
         let id = folder.file_name().unwrap().to_str().unwrap();
         fs::write(
             folder.join(checkpoint::NAME),
-            Checkpoint { follower: 1, objects, stream: "s".into() }.encode(id),
+            Checkpoint { follower: 1, objects, stream: self.checkpoint().unwrap() }.encode(id),
         )
         .unwrap();
         let from = resume::find(&self.store(), "c", &self.recipients.hints).await?.unwrap();
@@ -109,7 +128,8 @@ impl Destination {
             records.push(record);
             Ok(())
         };
-        read::records(inventory::select(&store, &backups, to_ms)?, &self.identities, to_ms, collect).await?;
+        let backup = incarnation::select(&store, &backups, &self.identities, to_ms).await?;
+        read::records(backup, &self.identities, to_ms, collect).await?;
         Ok(records)
     }
 
@@ -170,7 +190,7 @@ async fn time_selects_the_last_cut_before_it() {
     }
     assert_eq!(destination.text(None).await.unwrap(), "30");
     assert!(destination.text(Some(9)).await.unwrap_err().contains("the earliest is"));
-    let report = list::Report::new(&inventory::scan(&destination.store()).await.unwrap());
+    let report = list::Report::new(&inventory::scan(&destination.store()).await.unwrap()).await;
     assert_eq!(report.gaps.iter().map(|gap| gap.duration_ms).collect::<Vec<_>>(), [13]);
 
     destination.base("other", Origin::Create, vec![batch("x", Some(1))]).await.unwrap();
@@ -243,7 +263,7 @@ async fn forged_headers_with_valid_checksums_are_refused() {
 
 #[tokio::test]
 async fn retention_keeps_every_retained_time_restorable() {
-    let destination = Destination::new();
+    let destination = Destination { folder_ids: Some(vec![1]), ..Destination::new() };
     let created = destination.backup(Origin::Create, 1, &[]).await;
     let first = destination.backup(Origin::Follow, 3, &[&[4], &[6]]).await;
     destination.backup(Origin::Follow, 5, &[&[7, 8]]).await;
@@ -269,6 +289,67 @@ async fn retention_keeps_every_retained_time_restorable() {
     assert!(!interrupted.exists() && created.exists());
     assert_eq!(files(&first), [first.join("notes")]);
     assert_eq!(destination.text(None).await.unwrap(), "12 14");
+}
+
+#[tokio::test]
+async fn each_incarnation_keeps_its_last_backup_and_none_is_chosen_silently() {
+    let (mut destination, mut folders) = (Destination::new(), Vec::new());
+    // The first incarnation replaces all its nodes in turn. The third has not registered its folders yet.
+    for (ids, time) in [(&[1, 2][..], 10), (&[2, 3], 20), (&[3, 4], 30), (&[5], 40), (&[5], 50), (&[], 60)] {
+        destination.folder_ids = Some(ids.to_vec());
+        folders.push(destination.backup(Origin::Follow, time, &[]).await);
+    }
+    assert_eq!(destination.text(Some(39)).await.unwrap(), "30");
+    assert!(destination.text(Some(40)).await.unwrap_err().contains("2 incarnations"));
+    assert_eq!(destination.prune(2 * DAY_MS, 1).await, 3);
+    for kept in [2, 4, 5] {
+        destination.expect_error(&folders[kept], "3 incarnations").await;
+    }
+}
+
+#[tokio::test]
+async fn incarnation_outlasts_all_its_nodes_from_version_4() {
+    let members = |format| {
+        let (name, client, peer, zone) = Default::default();
+        [(NodeId(1), Member { name, client, peer, zone, weight: 1, state: MemberState::Active, format })]
+    };
+    for version in [Version::V3, Version::V4] {
+        let settings = Settings { replication_factor: 1, ..Settings::default() };
+        let mut catalogue = Catalogue { version, ..Catalogue::genesis(members(1).into(), 1, settings) };
+        let mut destination = Destination::new();
+        for format in 1..4 {
+            catalogue.members = members(format).into();
+            destination.folder_ids = Some(backup::Checkpoint::new(&catalogue).folders);
+            destination.backup(Origin::Create, format, &[]).await;
+            let report = Change::LastBackup(catalogue.last_backup.after(Some(format), format));
+            catalogue = report.apply(&catalogue).unwrap().0;
+        }
+        assert_eq!(destination.text(None).await.is_ok(), version == Version::V4);
+    }
+}
+
+#[tokio::test]
+async fn backup_without_a_checkpoint_is_replaced_only_by_its_renewal() {
+    let mut destination = Destination::new();
+    let renewed = destination.backup(Origin::Follow, 10, &[&[21]]).await;
+    destination.backup(Origin::Follow, 20, &[&[25]]).await;
+    destination.folder_ids = Some(vec![1]);
+    destination.backup(Origin::Follow, 30, &[]).await;
+    assert_eq!((destination.prune(2 * DAY_MS, 1).await, renewed.exists()), (1, false));
+    assert_eq!(destination.text(None).await.unwrap(), "30");
+}
+
+#[tokio::test]
+async fn damaged_or_unfinished_backup_still_shows_its_encryption() {
+    let mut destination = Destination::new();
+    destination.encrypt_to(&key_pair().0).unwrap();
+    let manifest = destination.backup(Origin::Follow, 10, &[]).await.join("manifest.json");
+    let check = async |cluster| plain_text::check_follow(&destination.store(), cluster).await;
+    assert_eq!(check("other").await, Ok(()));
+    fs::write(&manifest, "damaged").unwrap();
+    assert!(check("c").await.unwrap_err().contains("is encrypted"));
+    fs::remove_file(&manifest).unwrap();
+    assert!(check("c").await.unwrap_err().contains("is encrypted"));
 }
 
 /// The public and the secret key.
@@ -368,6 +449,7 @@ async fn continuations_follow_their_checkpoints_and_expire_with_their_backup() {
     let (mut destination, (public, secret)) = (Destination::new(), key_pair());
     destination.encrypt_to(&public).unwrap();
     destination.decrypt_with(&secret).unwrap();
+    destination.folder_ids = Some(vec![1]);
     let root = destination.backup(Origin::Follow, 10, &[&[20], &[30]]).await;
     assert!(
         destination.continuation(&root, 4, 40).await.unwrap_err().contains("changes-00000003 is missing")

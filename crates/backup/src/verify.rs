@@ -8,7 +8,7 @@ use crate::arguments::Source;
 use crate::redis::{self, Selected};
 use crate::replay::SortedReplay;
 use crate::time::{format_time, now_ms};
-use crate::{inventory, read};
+use crate::{incarnation, inventory, read};
 
 /// Checks every backup, or with `--to` the one that a restore would use.
 pub async fn run(source: Source) -> Result<ExitCode, String> {
@@ -24,7 +24,7 @@ pub async fn run(source: Source) -> Result<ExitCode, String> {
     let (store, identities) = (source.store()?, source.decrypt.load()?);
     let backups = inventory::scan(&store).await?;
     let chosen = match source.to.is_some() || backups.iter().all(|backup| backup.manifest == Ok(None)) {
-        true => std::slice::from_ref(inventory::select(&store, &backups, source.to)?),
+        true => std::slice::from_ref(incarnation::select(&store, &backups, &identities, source.to).await?),
         false => &backups,
     };
     let mut failures = 0;

@@ -6,6 +6,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::sync::mpsc;
 
 use crate::encryption::Recipients;
+use crate::format::checkpoint::{self, Checkpoint};
 use crate::format::frames::{Chunk, Encoder};
 use crate::format::manifest::{self, Continues, Manifest, Origin};
 use crate::format::object::{self, Name};
@@ -13,7 +14,7 @@ use crate::inventory::{self, Backup};
 use crate::progress::Progress;
 use crate::retention;
 use crate::source::Failure;
-use crate::store::{Store, blocking};
+use crate::store::{Store, blocking, random};
 
 const CONCURRENT_WRITES: usize = 4;
 const COMPRESSION_NICENESS: i32 = 10;
@@ -46,7 +47,10 @@ pub async fn base(
     progress: Progress,
     mut next: impl AsyncFnMut() -> Result<Batch, Failure>,
 ) -> Result<Written, Failure> {
-    let next = async || Ok(Batch { checkpoint: None, ..next().await? });
+    let next = async || {
+        let batch = next().await?;
+        Ok(Batch { checkpoint: batch.checkpoint.filter(|_| batch.cut.is_some()), ..batch })
+    };
     let draft = Draft::create(destination, recipients, cluster, origin).await?;
     draft.complete(recipients, progress, next, async |_, _| {}).await
 }
@@ -66,8 +70,8 @@ impl Draft {
         Ok(Draft { folder, manifest, bytes: 0 })
     }
 
-    /// Adds the batches up to the first cut, or else deletes the folder. `on_stored` gets each batch's
-    /// checkpoint once the objects before it are stored, and their number.
+    /// Adds the batches up to the first cut, or else deletes the folder. `on_stored` gets each earlier
+    /// batch's checkpoint once the objects before it are stored, and their number.
     pub async fn complete(
         &self,
         recipients: &Recipients,
@@ -79,11 +83,17 @@ impl Draft {
             let (sender, receiver) = mpsc::channel(1);
             let (cut, stored) =
                 tokio::join!(receive(next, sender, progress), upload(self, recipients, receiver, on_stored));
-            let ((objects, bytes), CutSummary { time_ms, missing, .. }) =
+            let ((objects, mut bytes), (CutSummary { time_ms, missing, .. }, last)) =
                 (stored.map_err(Failure::Permanent)?, cut?);
             let manifest = Manifest { time_ms, objects, ..self.manifest.clone() };
+            // It identifies the incarnation, so it precedes the manifest. A continuation has its backup's.
+            if let Some(stream) = last.filter(|_| manifest.continues.is_none()) {
+                let encoded = Checkpoint { follower: random(), objects, stream }.encode(&manifest.id);
+                bytes += encoded.len() as u64;
+                self.folder.put(checkpoint::NAME, encoded).await.map_err(Failure::Permanent)?;
+            }
             let encoded = manifest.encode();
-            let bytes = bytes + encoded.len() as u64;
+            bytes += encoded.len() as u64;
             self.folder.put(manifest::NAME, encoded).await.map_err(Failure::Permanent)?;
             Ok(Written { folder: self.folder.clone(), manifest, bytes, missing })
         }
@@ -102,11 +112,12 @@ impl Draft {
     }
 }
 
+/// Returns the cut and its checkpoint.
 async fn receive(
     mut next: impl AsyncFnMut() -> Result<Batch, Failure>,
     chunks: mpsc::Sender<Queued>,
     progress: Progress,
-) -> Result<CutSummary, Failure> {
+) -> Result<(CutSummary, Option<Bytes>), Failure> {
     let closed = || Failure::Permanent("the upload has stopped".into());
     let mut encoder = Encoder::default();
     loop {
@@ -116,6 +127,7 @@ async fn receive(
         if batch.cut.is_some() || batch.checkpoint.is_some() {
             encoder.flush();
         }
+        let last = batch.checkpoint.take_if(|_| batch.cut.is_some());
         let mut full = std::iter::from_fn(|| encoder.next_chunk()).peekable();
         while let Some(chunk) = full.next() {
             chunks
@@ -124,7 +136,7 @@ async fn receive(
                 .map_err(|_| closed())?;
         }
         if let Some(cut) = batch.cut {
-            return Ok(cut);
+            return Ok((cut, last));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The object from which a restarted `follow` continues. A restore does not need it.
+//! The object from which a restarted `follow` continues. It also identifies the cluster's incarnation.
 //!
 //! It is never encrypted, because `follow` has no secret key. It holds log positions, but no keys or values.
 

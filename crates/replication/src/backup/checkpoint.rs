@@ -19,8 +19,9 @@ const VERSION: u8 = 1;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoint {
     pub(super) epoch: u64,
-    /// The random numbers of the members' data folders, which tell clusters of the same name apart.
-    pub(super) folders: Vec<u64>,
+    /// The random numbers of the members' data folders and [`Catalogue::first_folder`], which tell clusters
+    /// of the same name apart.
+    pub folders: Vec<u64>,
     /// The time of the stream's last cut.
     pub(super) cut_ms: Option<u64>,
     pub(super) groups: BTreeMap<PartitionId, GroupCheckpoint>,
@@ -42,7 +43,7 @@ impl Checkpoint {
         let folders = catalogue.members.values().map(|member| member.format).filter(|format| *format != 0);
         Checkpoint {
             epoch: catalogue.epoch,
-            folders: folders.collect(),
+            folders: folders.chain(catalogue.first_folder).collect(),
             cut_ms: None,
             groups: BTreeMap::new(),
         }

@@ -126,7 +126,7 @@ impl Record {
                 || matches!(record, Group(_) | ReplicaSet(_) | ReadReplicas(_) | LastBackup | ScanRestarts)
                 || matches!(
                     record,
-                    Regions | WitnessNodes | FormerCopies | BackupCheckpoints | MoveCheckpoint
+                    Regions | WitnessNodes | FormerCopies | BackupCheckpoints | MoveCheckpoint | FirstFolder
                 )
         };
         let records =

@@ -365,6 +365,11 @@ impl Change {
             Change::LastBackup(last) => {
                 catalogue.last_backup = *last;
                 touched.insert(Record::LastBackup);
+                if catalogue.version >= Version::V4 && catalogue.first_folder.is_none() {
+                    let mut formats = catalogue.members.values().map(|member| member.format);
+                    catalogue.first_folder = formats.find(|format| *format != 0);
+                    touched.extend(catalogue.first_folder.map(|_| Record::FirstFolder));
+                }
                 Ok(())
             }
             Change::Finalize { to, supported } => upgrade::finalize(catalogue, touched, *to, supported),

@@ -124,6 +124,8 @@ pub struct Catalogue {
     /// The keyspace notifications to publish, as `notify-keyspace-events` flags.
     pub notification_filter: String,
     pub last_backup: LastBackup,
+    /// A member's format id at the first backup. It identifies the cluster after all members are replaced.
+    pub first_folder: Option<u64>,
     /// The region of each member that has one. A former member stays until the next change of a region.
     pub regions: BTreeMap<NodeId, String>,
     /// The members that vote, but serve no clients and never stay leader.

@@ -37,6 +37,7 @@ pub enum Record {
     User(Bytes),
     Passwords,
     LastBackup,
+    FirstFolder,
     BackupCheckpoints,
     MoveCheckpoint,
     Regions,
@@ -84,6 +85,7 @@ impl Record {
             Growth | RaftGroup(_) | WitnessNodes | RegionPolicy(_) => crate::model::version::Version::V2,
             FormerCopies | Feeds | Gathered | ScanRestarts => crate::model::version::Version::V3,
             Version => crate::model::version::Version::V2,
+            FirstFolder => crate::model::version::Version::V4,
         }
     }
 
@@ -111,6 +113,7 @@ impl Record {
             Record::BackupCheckpoints => key.put_slice(b"backup-checkpoints"),
             Record::MoveCheckpoint => key.put_slice(b"move-checkpoint"),
             Record::LastBackup => key.put_slice(b"last-backup"),
+            Record::FirstFolder => key.put_slice(b"first-folder"),
             Record::Version => key.put_slice(b"version"),
             Record::Group(PartitionId(number)) => key.put_slice(format!("group/{number:08x}").as_bytes()),
             Record::RaftGroup(PartitionId(number)) => key.put_slice(format!("raft/{number:08x}").as_bytes()),
@@ -170,6 +173,7 @@ impl Record {
             b"backup-checkpoints" => Record::BackupCheckpoints,
             b"move-checkpoint" => Record::MoveCheckpoint,
             b"last-backup" => Record::LastBackup,
+            b"first-folder" => Record::FirstFolder,
             b"version" => Record::Version,
             _ => {
                 let (kind, rest) = key.split_at(key.iter().position(|&byte| byte == b'/')? + 1);
@@ -217,6 +221,7 @@ impl Record {
             Record::ScanRestarts => (catalogue.scan_restarts > 0).then(|| encode(&catalogue.scan_restarts)),
             Record::Group(number) => catalogue.groups.primary(*number).map(encode_group),
             Record::RaftGroup(number) => catalogue.groups.raft(*number).map(encode),
+            Record::FirstFolder => catalogue.first_folder.as_ref().map(encode),
             Record::ReplicaSet(number) => catalogue.groups.merged(*number).map(encode),
             Record::ReadReplicas(number) => catalogue.read_replicas.get(number).map(encode),
             Record::KeyspacesNumbered => {
@@ -278,6 +283,7 @@ impl Record {
             Record::Feeds,
             Record::Passwords,
             Record::LastBackup,
+            Record::FirstFolder,
             Record::BackupCheckpoints,
             Record::MoveCheckpoint,
             Record::Regions,
@@ -464,6 +470,7 @@ pub fn load(table: &Table) -> Result<Catalogue, RecordError> {
             Record::BackupCheckpoints => catalogue.checkpoints.backups = decode(&record, bytes)?,
             Record::MoveCheckpoint => catalogue.checkpoints.keyspace_move = decode(&record, bytes)?,
             Record::LastBackup => catalogue.last_backup = decode(&record, bytes)?,
+            Record::FirstFolder => catalogue.first_folder = Some(decode(&record, bytes)?),
             Record::Version => catalogue.version = decode(&record, bytes)?,
             Record::RaftGroup(number) => {
                 catalogue.groups.insert(*number, GroupRecord::Raft(decode(&record, bytes)?));

@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use consort_replication::backup::Checkpoint;
 use consort_replication::catalogue::{Catalogue, Change};
 use consort_replication::model::refusal::Refusal;
 use consort_resp::Value;
@@ -44,8 +45,11 @@ async fn write(worker: &Rc<Worker>) -> Result<(String, u64), OpError> {
         .map_err(|error| Refusal::generic(format!("cannot start the backup's thread: {error}")))?;
     let streamed = async move {
         loop {
-            let batch = stream.next().await?;
+            let mut batch = stream.next().await?;
             let cut = batch.cut.clone();
+            // Nothing continues from this checkpoint. It only identifies the cluster.
+            let catalogue = cut.as_ref().and_then(|_| context.cluster.state().catalogue.clone());
+            batch.checkpoint = catalogue.map(|catalogue| Checkpoint::new(&catalogue).encode());
             if let Some(cut) = cut.as_ref().filter(|cut| !cut.missing.is_empty()) {
                 let nodes = cut.missing.join(", ");
                 tracing::warn!(nodes, "the backup lacks any writes that only these unreachable nodes hold");

@@ -48,7 +48,7 @@ fn backups_are_private_reported_and_checked() {
     let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
     let folder = &files(&destination)[0];
     assert_eq!([mode(Path::new(&destination)), mode(folder)], [0o700; 2]);
-    assert_eq!(files(folder).iter().map(|file| mode(file)).collect::<Vec<_>>(), [0o600; 2]);
+    assert_eq!(files(folder).iter().map(|file| mode(file)).collect::<Vec<_>>(), [0o600; 3]);
 
     for backup in tool.list(&destination)["backups"].as_array().unwrap() {
         let name = backup["name"].as_str().unwrap();

@@ -55,7 +55,15 @@ fn every_writer_encrypts_and_readers_need_the_key() {
         }
         assert_eq!(call::<String>(&cluster, 0, "GET key"), "value");
     }
-    tool.run(&["create", &created]).unwrap();
+    for flags in [&[][..], &["--new-base"]] {
+        let mut refused = tool.spawn(&cluster, &[&["follow", &followed], flags].concat());
+        assert!(!refused.wait().success() && refused.output().contains("--no-encryption"));
+    }
+    assert_eq!(tool.states(&followed), ["complete"]);
+    wait_for_info(&cluster, 0, "backup_last_failed", "1");
+    tool.spawn(&cluster, &["follow", &followed, "--no-encryption"]).wait_for("created");
+    tool.spawn(&cluster, &["follow", &followed]).wait_for("continued in");
+    assert!(tool.run(&["create", &created]).unwrap().contains("is not encrypted, unlike"));
     let printed = tool.run(&["verify", &created, "--identity-file", &right]).unwrap();
     assert_eq!(["is intact", "is not encrypted"].map(|text| printed.matches(text).count()), [2, 1]);
 }

@@ -5,6 +5,7 @@ mod create;
 mod encrypted;
 mod feeds;
 mod follow;
+mod incarnations;
 mod large_collections;
 mod recorded;
 mod redis_files;
