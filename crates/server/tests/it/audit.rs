@@ -35,6 +35,7 @@ fn administrative_commands_are_recorded_unless_they_only_ask() {
         "PSYNC ? -1",
     ] {
         let mut client = cluster.client(0);
+        client.call_until_ok("REPLCONF capa eof");
         client.call_until_success(line);
         eventually(line, || {
             let recorded = commands(&cluster);

@@ -33,6 +33,8 @@ pub(crate) const ROWS: &[Command] = &[
     ),
     Command::server("idempotent", -3)
         .flags("write noscript", "transaction")
+        // Its command names the keys, and has values that must stay out of the log.
+        .audited(false)
         .docs("0.1.0", "Depends on the command", "Runs a write at most once per token.")
         .arguments(&[
             A::new("token", ArgumentKind::String),
