@@ -247,7 +247,7 @@ fn entries_after_an_omitted_list_apply_to_what_lscan_reads() {
     let cluster = Cluster::start(1, "partitions = 1");
     let client = &mut cluster.client(0);
     ok(client, "KEYSPACE FEED k: TO out");
-    client.call_args(&[b"RPUSH", b"k:l", &vec![b'x'; 17 << 20], b"a", b"b", b"c", b"d", b"e", b"f", b"g"]);
+    client.call_args(&[b"RPUSH", b"k:l", &vec![b'x'; 16 << 20], b"a", b"b", b"c", b"d", b"e", b"f", b"g"]);
     let mut writes = [
         "LPOP k:l",
         "LINSERT k:l BEFORE b y",

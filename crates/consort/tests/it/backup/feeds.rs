@@ -46,10 +46,11 @@ fn reader_gets_a_gap_and_the_changes_after_a_restore() {
     assert_mentions(&restore(&target, &backup, &["--dry-run"]).unwrap(), &["would resume the feed"]);
     let options = "resumed the feed from 'k:' to 'out' (MAXBYTES 1048576 ON-FULL refuse VALUES both)";
     assert_mentions(&restore(&target, &backup, &[]).unwrap(), &[options]);
+    // A second run writes the keys again, and leaves the feeds running.
     restore(&target, &backup, &[]).unwrap();
     run_all(&target, &["SET k:1 b"]);
     for (database, last) in &mut readers {
-        assert_eq!(read(&target, *database, last), ["gap k:", "set k:1"]);
+        assert_eq!(read(&target, *database, last), ["gap k:", "restore k:1", "set k:1"]);
     }
     run_all(&target, &["KEYSPACE FEED k: TO out INITIAL"; 2]);
     assert_eq!(read(&target, 0, &mut readers[0].1), ["resync k:", "initial k:1"]);
