@@ -19,7 +19,7 @@ fn start() -> Cluster {
 }
 
 fn script(body: &str, keys: &str) -> String {
-    format!("EVAL {} {} {keys}", format!("{NOW} {body}").replace(' ', "--[[]]"), keys.split(' ').count())
+    format!("EVAL {} {} {keys}", format!("{NOW} {body}").replace(' ', "\t"), keys.split(' ').count())
 }
 
 fn eval(client: &mut Client, body: &str, keys: &str) -> Vec<i64> {
