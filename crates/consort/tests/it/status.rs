@@ -109,6 +109,9 @@ fn assert_probes_pass(cluster: &Cluster, nodes: &[usize], command: &str, seconds
 /// a loaded machine must cause none.
 fn idle() -> Cluster {
     let cluster = started_with(&["--bootstrap", "--set", "timing.election_timeout=1500ms"]);
+    until_ok(&cluster, 0, "KEYSPACE CREATE m: STRATEGY multi-primary");
+    until_ok(&cluster, 0, "SET m:k v");
+    wait_until_healthy(&cluster, 0);
     wait_until_leading(&cluster, 1);
     // The log syncs its last records within this time.
     std::thread::sleep(Duration::from_secs(2));
@@ -134,8 +137,8 @@ fn disks_that_all_hang_fail_no_probe() {
 fn a_full_leader_keeps_serving_reads_if_the_idle_disks_are_full_too() {
     let cluster = idle();
     (0..3).for_each(|node| drop(cluster.request(node, "CONSORT FAULT DISK FULL").unwrap()));
-    // Only the leader's log finds out.
-    cluster.request(0, "BGREWRITEAOF").unwrap();
+    // Only the leader's log finds out, because this write is stored before it is sent.
+    cluster.request(0, "SET m:k w").unwrap_err();
     eventually("the followers' logs", || {
         let info = format!("{:?}", cluster.request(1, "INFO consort")?)
             + &format!("{:?}", cluster.request(2, "INFO consort")?);

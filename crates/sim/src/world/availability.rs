@@ -51,8 +51,14 @@ impl World {
             .flat_map(|node| (0..self.scenario.partitions).map(move |partition| (node, partition)))
         {
             let key = self.key_in(PartitionId(partition), "available");
-
-            for text in [format!("incr {key}"), format!("get {key}")] {
+            // A read may wait for a pending write of its key, which is never stored if no disk works.
+            let read = match partial.outage {
+                Some(Outage::AllDisksFull | Outage::AllDisksHung) => {
+                    self.key_in(PartitionId(partition), "unwritten")
+                }
+                _ => key.clone(),
+            };
+            for text in [format!("incr {key}"), format!("get {read}")] {
                 let words = text.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
                 self.availability.probes.push(Probe {
                     node,
