@@ -32,25 +32,24 @@ fn eval(client: &mut Client, body: &str, keys: &str) -> Vec<i64> {
 fn keys_with_one_deadline_expire_together() {
     let cluster = start();
     let mut client = cluster.client(0);
-    let set = "for _, key in ipairs(KEYS) do redis.call('set', key, 1, 'pxat', now + 120) end return {}";
-    // It restores the deadline, so that it can be repeated until that has passed.
-    let persist = "local kept = 0 for _, key in ipairs(KEYS) do \
-        local at = redis.call('pexpiretime', key) kept = kept + redis.call('persist', key) \
-        redis.call('pexpireat', key, at) end return {kept}";
-    for round in 0..20 {
-        eval(&mut client, set, KEYS);
-        loop {
-            let found = if round % 2 == 0 {
-                let values = client.call(&format!("MGET {KEYS}"));
-                elements(&values).iter().filter(|value| **value != Value::Null).count() as i64
-            } else {
-                eval(&mut client, persist, KEYS)[0]
-            };
-            if found == 0 {
-                break;
+    // Sets of twelve keys expire in quick succession, so that one does while a command is on its way.
+    let keys = (0..100).flat_map(|set| KEYS.split(' ').map(move |tag| format!("{{{tag}}}{set}")));
+    let keys = Vec::from_iter(keys).join(" ");
+    let set = "for i, key in ipairs(KEYS) do \
+        redis.call('set', key, 1, 'pxat', now + 100 + 4 * math.ceil(i / 12)) end return {}";
+    let persist = "local kept = {} for i, key in ipairs(KEYS) do kept[i] = redis.call('persist', key) end \
+        return kept";
+    for _ in 0..4 {
+        eval(&mut client, set, &keys);
+        let mut has_first = |command: String| {
+            let reply = client.call(&command);
+            for set in elements(&reply).chunks(12) {
+                assert!(set.iter().all(|value| *value == set[0]), "{set:?}");
             }
-            assert_eq!(found, 12, "round {round}");
-        }
+            elements(&reply)[0] != Value::Null
+        };
+        while has_first(format!("MGET {keys}")) {}
+        has_first(script(persist, &keys));
     }
 }
 
