@@ -82,6 +82,8 @@ pub struct Execution<'a> {
     commands: &'a [(&'static Command, &'a [Bytes])],
     watches: &'a [Watch],
     has_checked_watches: bool,
+    /// The calls of [`Execution::advance`].
+    advances: u64,
     /// Its time stays once a command has used it here, so that each run repeats the last.
     stamp: Stamp,
     /// Of the steps.
@@ -104,6 +106,7 @@ impl<'a> Execution<'a> {
             commands,
             watches,
             has_checked_watches: false,
+            advances: 0,
             stamp,
             validity: Validity { from_ms: stamp.time_ms, until_ms: u64::MAX },
             valid_until_ms: Cell::new(u64::MAX),
@@ -129,16 +132,31 @@ impl<'a> Execution<'a> {
         if self.valid_until_ms.get() == u64::MAX {
             self.stamp.time_ms = self.time_ms();
         }
+        // After the first round trip, the repeated steps can share the second. Later restarts wait for the
+        // end, when all locks are held, so that one is enough for most.
+        self.advances += 1;
+        if self.advances == 2 && self.is_outdated() {
+            return self.restart();
+        }
         match self.run_commands(groups) {
-            // Restarting only at the end, with all locks held, makes one restart enough for most.
-            Progress::Done(_) if self.time_ms() > self.validity.until_ms.min(self.valid_until_ms.get()) => {
-                self.trace.get_mut().restart();
-                (self.validity.until_ms, self.valid_until_ms) = (u64::MAX, Cell::new(u64::MAX));
-                (self.has_checked_watches, self.begins_by_growing) = (false, false);
-                Progress::Restarted
+            Progress::Done(_) if self.is_outdated() => {
+                self.trace.get_mut().has_ended_before = true;
+                self.restart()
             }
             progress => progress,
         }
+    }
+
+    fn is_outdated(&self) -> bool {
+        self.time_ms() > self.validity.until_ms.min(self.valid_until_ms.get())
+    }
+
+    fn restart(&mut self) -> Progress {
+        self.trace.get_mut().restart();
+        self.replies.clear();
+        (self.validity.until_ms, self.valid_until_ms) = (u64::MAX, Cell::new(u64::MAX));
+        (self.has_checked_watches, self.begins_by_growing) = (false, false);
+        Progress::Restarted
     }
 
     fn run_commands(&mut self, groups: &dyn Groups) -> Progress {
@@ -230,6 +248,6 @@ impl Remote for Run<'_> {
 
     fn is_repeating(&self) -> bool {
         let trace = self.divider.trace.borrow();
-        trace.is_repeating() || trace.has_restarted()
+        trace.is_repeating() || trace.has_ended_before
     }
 }

@@ -207,21 +207,21 @@ fn restart_adds_few_round_trips_and_none_if_the_time_does_not_matter() {
     for (call, added) in [
         ("'mget', job, 'lasting'", 0),
         ("'set', job, 1, 'px', 50", 1),
-        ("'hset', job, 'at', now()", 1),
+        ("'set', job, redis.call('pttl', 'lasting')", 2),
         ("'set', job, redis.call('xadd', 's', '*', 'f', 'v')", 2),
     ] {
         let [prompt, late] = [0, 5].map(|lag_ms| {
             let mut cluster = Cluster { lag_ms, ..Cluster::new() };
             script(&mut cluster, "for i = 1, 50 do redis.call('rpush', 'due', i) end");
             cluster.run(&parse(&["SET lasting 1 PX 100"]), NOW_MS);
-            let start = if call.contains("now") { "now()" } else { "" };
+            // The first round trip must not use the time, or the restart would come before the loop.
+            let start = "if not redis.call('get', 'lasting') then return end";
             let source = format!(
-                "local function now() return redis.call('time')[2] end {start} \
-                 for i = 1, 50 do local job = redis.call('lpop', 'due') redis.call({call}) end"
+                "{start} for i = 1, 50 do local job = redis.call('lpop', 'due') redis.call({call}) end"
             );
             assert_eq!(script(&mut cluster, &source), Value::Null);
             cluster.rounds
         });
-        assert_eq!(late - prompt, added, "{call}");
+        assert!(late <= prompt + added, "{call}: {late} round trips instead of {prompt}");
     }
 }

@@ -57,6 +57,8 @@ pub(super) struct Trace {
     guesses: usize,
     /// The replies to the steps of the finished commands.
     history: Vec<(Subject, Value)>,
+    /// Whether all commands have run before a restart, so that scripts have written their log lines.
+    pub has_ended_before: bool,
     /// Set after a restart.
     predictions: Option<Predictions>,
 }
@@ -68,12 +70,11 @@ impl Trace {
 
     /// Discards all steps, in their groups too.
     pub fn restart(&mut self) {
-        let predictions = Some(Predictions::new(std::mem::take(&mut self.history)));
-        *self = Trace { predictions, ..Trace::new(self.max_guesses) };
-    }
-
-    pub fn has_restarted(&self) -> bool {
-        self.predictions.is_some()
+        let Trace { mut history, steps, replies, reached, typical, max_guesses, has_ended_before, .. } =
+            std::mem::take(self);
+        history.extend(steps.iter().map(subject_of).zip(replies.into_iter().map(|reply| reply.value)));
+        let predictions = Some(Predictions::new(history));
+        *self = Trace { predictions, reached, typical, has_ended_before, ..Trace::new(max_guesses) };
     }
 
     /// Begins a run. Fails if the replies take too much memory.
