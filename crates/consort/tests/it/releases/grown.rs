@@ -31,9 +31,7 @@ const BACKED_UP: [&str; 4] = [
 ];
 
 fn start(cluster: &mut Cluster, node: usize, mode: &[&str]) {
-    let (client, peer) = (cluster.client_address(node), cluster.peer_address(node));
-    let settings =
-        format!("partitions=auto membership.split_after=1s listen.client={client} listen.peer={peer}");
+    let settings = "partitions=auto workers=1 membership.split_after=1s";
     let settings = settings.split(' ').flat_map(|setting| ["--set", setting]);
     cluster.start(node, &Vec::from_iter(settings.chain(mode.iter().copied())));
 }
@@ -62,10 +60,14 @@ fn follow(cluster: &Cluster, began: &str, write: &str) {
 fn record() {
     let (binary, release) = (&super::released_binary(), &release());
     assert!(!release.join(ARCHIVE).exists(), "a recorded release must not be overwritten");
-    let mut cluster = Cluster::with_nodes(binary, NODES - 1);
+    let mut cluster = Cluster::with_nodes(binary, NODES);
+    let all_nodes = fs::read_to_string(cluster.config()).unwrap();
+    fs::write(cluster.config(), all_nodes.rsplit_once("[[nodes]]").unwrap().0).unwrap();
     (0..NODES - 1).for_each(|node| start(&mut cluster, node, &["--bootstrap"]));
     cluster.run("RPUSH queue:due a b");
     cluster.run("LMOVE queue:due job:taken LEFT LEFT");
+    (0..NODES - 1).for_each(|node| expect(&cluster, node, &["DBSIZE => 2"]));
+    fs::write(cluster.config(), all_nodes).unwrap();
     let seed = cluster.peer_address(0);
     start(&mut cluster, NODES - 1, &["--join", &seed]);
     eventually("the split", || {
@@ -99,6 +101,9 @@ fn leave_an_intent_and_a_backlog(cluster: &Cluster) {
     let home = (0..NODES).find(|node| cluster.log(*node).contains("became the leader keyspace=\"own:\""));
     let (home, other) = home.map(|home| (home, (home + 1) % NODES)).unwrap();
     fs::write(cluster.folder.join(HOME_FILE), name(home)).unwrap();
+    let members = cluster.run("NODE LIST").into_sequence().unwrap();
+    let others = members.iter().filter(|member| text(field(member, "name")) != name(home));
+    let others = Vec::from_iter(others.map(|member| text(field(member, "id"))));
     cluster.request(home, "CONSORT FAULT DISK SLOW 2000").unwrap();
     // The node hands over the groups that have other replicas.
     (0..3).for_each(|_| drop(cluster.request(other, "SET own:slow 1")));
@@ -106,7 +111,6 @@ fn leave_an_intent_and_a_backlog(cluster: &Cluster) {
         // The token makes the first key's group the home group.
         scope.spawn(|| cluster.request(other, TRANSACTION).unwrap_err());
         std::thread::sleep(Duration::from_secs(1));
-        let others = Vec::from_iter((0..NODES).filter(|node| *node != home).map(name));
         cluster.request(home, &format!("CONSORT FAULT CUT {}", others.join(" "))).unwrap();
     });
     cluster.request(other, "SET fed:waiting 4").unwrap();
