@@ -8,6 +8,7 @@ private network namespaces.
 """
 
 import asyncio
+import contextlib
 import os
 import re
 import signal
@@ -50,18 +51,21 @@ def narrow(node: int, mbit: int, inbound: bool = False) -> None:
 
 
 class Cluster:
-    def __init__(self, binary: str, folder: Path) -> None:
+    def __init__(self, binary: str, folder: Path, is_proxied: bool) -> None:
         self.folder = folder
         self.idle: list[list[Connection]] = [[] for _ in NODES]
         self.errors: Counter[str] = Counter()
         self.writes = 0
         entry = '[[nodes]]\nname = "n{0}"\npeer = "10.0.0.{1}:7100"\nclient = "10.0.1.{1}:7000"\n'
+        if is_proxied:
+            entry = entry.replace("{1}:7100", "100:710{0}")
         head = f'cluster = "narrow"\npassword = "secret"\npeer_secret = "{os.urandom(16).hex()}"\n'
         (folder / "consort.toml").write_text(head + "".join(entry.format(node, node + 1) for node in NODES))
         self.processes = [self.start(binary, node) for node in NODES]
 
     def start(self, binary: str, node: int) -> subprocess.Popen[bytes]:
         flags = f"server --bootstrap --stop-with-stdin --config consort.toml --name n{node} --data n{node}"
+        flags += f" --set listen.peer=10.0.0.{node + 1}:7100"
         with (self.folder / f"n{node}.log").open("w") as log:
             command = ["ip", "netns", "exec", f"n{node}", binary, *flags.split()]
             return subprocess.Popen(command, cwd=self.folder, stdin=subprocess.PIPE, stdout=log, stderr=log)
@@ -156,7 +160,8 @@ async def multi_primary(cluster: Cluster) -> None:
     for node in NODES:
         narrow(node, RATE_MBIT)
     began = time.monotonic()
-    served = sum(await cluster.offer([0], [480] + [28] * 10))
+    served = sum(await asyncio.gather(*(cluster.write(0) for _ in range(480))))
+    served += sum(await cluster.offer([0], [28] * 10))
     assert served == cluster.writes, "writes have failed"
     for node in NODES:
         await cluster.until(node, f"EXISTS k:{cluster.writes}", ":1")
@@ -190,14 +195,49 @@ async def frozen_node(cluster: Cluster) -> None:
         assert reply == "+OK", f"{strategy}: {reply}"
 
 
+async def slow_proxy(cluster: Cluster) -> None:
+    """The peers' proxy needs 150 ms for each new connection, and holds up one node's bytes for 3 s."""
+    acceptor, is_whole, connections, victim = asyncio.Lock(), asyncio.Event(), 0, 0
+
+    async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, ends: list[int]) -> None:
+        with contextlib.suppress(OSError), contextlib.closing(writer):
+            while data := await reader.read(1 << 16):
+                if victim in ends:
+                    await is_whole.wait()
+                writer.write(data)
+
+    async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        nonlocal connections
+        connections += 1
+        ends = [int(writer.get_extra_info("peername")[0][-1]) - 1, writer.get_extra_info("sockname")[1] - 7100]
+        with contextlib.suppress(OSError, asyncio.CancelledError), contextlib.closing(writer):
+            async with acceptor:
+                await asyncio.sleep(delay)
+            onward = await asyncio.open_connection(f"10.0.0.{ends[1] + 1}", 7100)
+            await asyncio.gather(copy(reader, onward[1], ends), copy(onward[0], writer, ends))
+
+    delay = 0.0
+    is_whole.set()
+    for node in NODES:
+        await asyncio.start_server(accept, "10.0.0.100", 7100 + node)
+    victim = await cluster.create("raft GROUPS 1")
+    delay, connections = 0.15, 0
+    is_whole.clear()
+    asyncio.get_running_loop().call_later(3, is_whole.set)
+    served = await cluster.offer(list(NODES), [6] * 12, patience=2)
+    print(f"  {connections} new connections")
+    assert served[-4:] == [6] * 4, "the cluster has not recovered"
+    assert connections < 60, "probes have piled up"
+
+
 Case = Callable[[Cluster], Awaitable[None]]
-CASES: list[Case] = [burst, large_values, multi_primary, narrow_replica, narrow_leader, frozen_node]
+CASES: list[Case] = [burst, large_values, multi_primary, narrow_replica, narrow_leader, frozen_node, slow_proxy]
 
 
 async def run_case(binary: str, case: Case) -> None:
     build_network()
     with tempfile.TemporaryDirectory() as folder:
-        cluster = Cluster(binary, Path(folder))
+        cluster = Cluster(binary, Path(folder), case is slow_proxy)
         try:
             await case(cluster)
         except (AssertionError, TimeoutError) as error:
