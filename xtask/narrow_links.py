@@ -140,7 +140,7 @@ async def burst(cluster: Cluster) -> None:
     before = cluster.elections()
     for node in NODES:
         narrow(node, RATE_MBIT)
-    served = await cluster.offer(list(NODES), [28] + [100] * 6 + [28] * 9, tries=3, patience=2)
+    served = await cluster.offer(list(NODES), [28] + [100] * 6 + [28] * 10, tries=3, patience=2)
     assert served[-4:] == [28] * 4, "the cluster has not recovered"
     assert cluster.elections() == before, "the leader has changed"
 
@@ -158,10 +158,10 @@ async def large_values(cluster: Cluster) -> None:
 async def multi_primary(cluster: Cluster) -> None:
     await cluster.create("multi-primary")
     for node in NODES:
-        narrow(node, RATE_MBIT)
+        narrow(node, 10)
     began = time.monotonic()
-    served = sum(await asyncio.gather(*(cluster.write(0) for _ in range(480))))
-    served += sum(await cluster.offer([0], [28] * 10))
+    served = sum(await asyncio.gather(*(cluster.write(0) for _ in range(240))))
+    served += sum(await cluster.offer([0], [14] * 10))
     assert served == cluster.writes, "writes have failed"
     for node in NODES:
         await cluster.until(node, f"EXISTS k:{cluster.writes}", ":1")
@@ -227,7 +227,7 @@ async def slow_proxy(cluster: Cluster) -> None:
     served = await cluster.offer(list(NODES), [6] * 12, patience=2)
     print(f"  {connections} new connections")
     assert served[-4:] == [6] * 4, "the cluster has not recovered"
-    assert connections < 60, "probes have piled up"
+    assert connections < 45, "probes have piled up"
 
 
 Case = Callable[[Cluster], Awaitable[None]]

@@ -66,6 +66,8 @@ struct Line {
     in_turn: VecDeque<Place>,
     /// Served before the others, and from the end.
     newest: Vec<u64>,
+    /// Whether a write has run out of time since the line was last empty.
+    has_overflowed: bool,
 }
 
 #[derive(Debug)]
@@ -80,13 +82,21 @@ struct Place {
 struct Waiting {
     /// With the time at which each arrived.
     requests: VecDeque<(Request, Time)>,
-    /// A pipelined request's timeout starts when its turn comes, as long as the group completes writes.
+    /// A pipelined request's timeout starts when the connection's previous write is done.
     advanced_at: Time,
 }
 
 impl Waiting {
     fn deadline(&self) -> Option<Time> {
         self.requests.front().map(|(request, arrived)| request.deadline + self.advanced_at.since(*arrived))
+    }
+
+    /// Whether the first request has at most so many eighths of its timeout left.
+    fn is_late(&self, eighths: u32, now: Time) -> bool {
+        let timeout = self.requests.front().map(|(request, arrived)| request.deadline.since(*arrived));
+        self.deadline()
+            .zip(timeout)
+            .is_some_and(|(deadline, timeout)| deadline <= now + timeout / 8 * eighths)
     }
 
     fn pop(&mut self) -> Option<Request> {
@@ -113,7 +123,7 @@ impl Line {
     fn is_too_long(&self, timeout: Duration, now: Time) -> bool {
         let is_slow = |first: &Place| {
             let waited = now.since(first.since);
-            waited >= timeout / 8 && waited * self.in_turn.len() as u32 / first.number >= timeout * 7 / 8
+            waited >= timeout / 8 && waited * self.in_turn.len() as u32 / first.number >= timeout * 3 / 4
         };
         !self.newest.is_empty() || self.in_turn.front().is_some_and(is_slow)
     }
@@ -177,6 +187,7 @@ impl Admission {
         if matches!(reply, Reply::Done(_)) {
             line.window.on_completed(bytes, now);
             line.completed_at = now;
+            self.waiting.entry(connection).and_modify(|waiting| waiting.advanced_at = now);
         } else {
             line.window.on_failed(bytes);
         }
@@ -205,7 +216,7 @@ impl Admission {
                     line.newest.pop().or_else(|| line.in_turn.pop_front().map(|place| place.connection))
             {
                 let mut waiting = self.waiting.remove(&connection).expect("it was in a line");
-                waiting.advanced_at = waiting.advanced_at.max(line.completed_at);
+                line.has_overflowed &= !line.is_empty();
                 admitted.extend(waiting.pop().inspect(|request| self.count(request)));
                 classes
                     .extend(self.advance(connection, waiting, admitted, now).filter(|next| *next != class));
@@ -233,18 +244,29 @@ impl Admission {
 
     /// Takes the requests that have waited too long, and forgets old measurements.
     fn take_expired(&mut self, admitted: &mut Vec<Request>, span: Duration, now: Time) -> Vec<RequestId> {
-        let is_late = |waiting: &Waiting| waiting.deadline().is_some_and(|deadline| deadline <= now);
-        let late = BTreeMap::from_iter(self.waiting.extract_if(.., |_, waiting| is_late(waiting)));
+        // A write that is admitted needs some time too, or its outcome would be unknown.
+        let mut late = BTreeMap::from_iter(self.waiting.extract_if(.., |_, waiting| waiting.is_late(1, now)));
+        // Those that newer ones have overtaken have little chance, and late retries would prolong the overload.
+        for connection in self.lines.values().filter(|line| line.has_overflowed).flat_map(|line| &line.newest)
+        {
+            if self.waiting.get(connection).is_some_and(|waiting| waiting.is_late(7, now)) {
+                late.extend(self.waiting.remove_entry(connection));
+            }
+        }
         self.answered_at.retain(|_, at| now <= *at + CONTINUES_WITHIN);
         self.lines.retain(|_, line| {
+            let length = line.in_turn.len() + line.newest.len();
             line.in_turn.retain(|place| !late.contains_key(&place.connection));
             line.newest.retain(|connection| !late.contains_key(connection));
+            line.has_overflowed |= line.in_turn.len() + line.newest.len() < length;
+            line.has_overflowed &= !line.is_empty();
             line.window.room(0, span, now);
             !line.is_empty() || !line.window.is_idle() || now < line.completed_at + FORGET_AFTER
         });
         let mut expired = Vec::new();
         for (connection, mut waiting) in late {
-            while is_late(&waiting) {
+            expired.extend(waiting.pop().map(|request| request.id));
+            while waiting.is_late(1, now) {
                 expired.extend(waiting.pop().map(|request| request.id));
             }
             self.advance(connection, waiting, admitted, now);

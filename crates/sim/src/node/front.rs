@@ -297,6 +297,18 @@ impl Frontend {
         self.worker.pending.borrow_mut().values_mut().for_each(|(_, deadline)| *deadline = *deadline + delay);
     }
 
+    /// On congested links, the timeout of a pipelined request starts when the one before it is done.
+    pub fn restart_timeouts_behind(&mut self, done: RequestId, now: Now) {
+        let client_of =
+            |to: &ReplyTo| if let ReplyTo::Connection(target) = to { Some(target.client) } else { None };
+        let mut pending = self.worker.pending.borrow_mut();
+        let Some(client) = pending.get(&done).and_then(|(to, _)| client_of(to)) else { return };
+        self.worker.now.set(now.time);
+        for (_, deadline) in pending.values_mut().filter(|(to, _)| client_of(to) == Some(client)) {
+            *deadline = consort_session::node::Node::deadline(&*self.worker).max(*deadline);
+        }
+    }
+
     pub fn check_overdue(&self, now: Now) -> Result<(), Violation> {
         match self.worker.pending.borrow().iter().find(|(_, (_, deadline))| *deadline + OVERDUE < now.time) {
             None => Ok(()),

@@ -108,8 +108,12 @@ impl World {
         to: (usize, u64, RequestId),
         reply: &Reply,
     ) -> Result<(), Violation> {
-        let Some((sent_at, tries)) = self.load.pending.remove(&to) else { return Ok(()) };
         let Some(load) = self.scenario.load.clone() else { return Ok(()) };
+        let now = self.nodes[to.0].now(self.at);
+        if let (Some(process), Reply::Done(_)) = (self.process(to.0, to.1), reply) {
+            process.frontend.restart_timeouts_behind(to.2, now);
+        }
+        let Some((sent_at, tries)) = self.load.pending.remove(&to) else { return Ok(()) };
         match reply {
             Reply::Done(_) => {
                 let is_forwarded = self.leader_under_load().is_some_and(|leader| leader != to.0);

@@ -152,6 +152,16 @@ fn reopen(binary: &Path, release: &Path, finalizes: bool, released: &BTreeSet<St
     cluster.run("DEL half");
     succeed(cluster.tool("backup restore encrypted --identity-file identity --keyspace half"));
     expect(&cluster, 0, &["GET half => newer"]);
+    if binary == this_binary() {
+        let marks = [
+            "KEYSPACE INFO job: | origin => [growth]",
+            "KEYSPACE INFO \"\" | excluded_by_growth => [[job: queue:]]",
+        ];
+        expect(&cluster, 0, &marks);
+        assert!(
+            cluster.request(0, "KEYSPACE CREATE job: STRATEGY raft").unwrap_err().contains("0.3.0 made it")
+        );
+    }
     interface::survey_replies(&cluster, REPLIES, released)
 }
 
