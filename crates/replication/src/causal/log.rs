@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use consort_data::crdt::{Change, Dot, VersionVector};
+use consort_data::crdt::{Change, DeltaChunk, Dot, VersionVector};
 
 use super::unpersisted_keys::UnpersistedKeys;
 
@@ -70,9 +70,9 @@ impl Log {
         self.unpersisted_keys.insert(index, changes);
     }
 
-    /// Records that the entry at `index` may have changed any key.
-    pub fn record_any_change(&mut self, index: u64) {
-        self.unpersisted_keys.insert_all(index);
+    /// `index` is that of the end marker.
+    pub fn record_delta(&mut self, index: u64, pieces: &[DeltaChunk]) {
+        self.unpersisted_keys.insert_delta(index, pieces);
     }
 
     /// The last entry that changed `key` and is not durable yet; 0 if there is none.

@@ -4,13 +4,15 @@ use std::collections::VecDeque;
 use std::collections::btree_map::{BTreeMap, Entry};
 
 use consort_data::Position;
-use consort_data::crdt::Change;
+use consort_data::crdt::{Change, DeltaChunk};
 use consort_data::table::position_of;
 
 /// For a mutation with this many changes, one sorted list is much cheaper than an insertion per key.
 const MIN_LISTED_CHANGES: usize = 64;
 /// A lookup searches every list.
 const MAX_LISTS: usize = 8;
+/// Listing the keys of a larger delta would take longer than a sync.
+const MAX_DELTA_CHANGES: usize = 1 << 14;
 
 /// Keys that share a position wait for each other.
 #[derive(Debug, Default)]
@@ -28,7 +30,20 @@ impl UnpersistedKeys {
     pub fn insert(&mut self, index: u64, changes: &[Change]) {
         let positions =
             changes.chunk_by(|one, next| one.key() == next.key()).map(|run| position_of(run[0].key()));
-        if changes.len() >= MIN_LISTED_CHANGES && self.lists.len() < MAX_LISTS {
+        self.insert_positions(index, changes.len(), positions);
+    }
+
+    pub fn insert_delta(&mut self, index: u64, pieces: &[DeltaChunk]) {
+        let changes: usize = pieces.iter().map(DeltaChunk::len).sum();
+        if changes > MAX_DELTA_CHANGES {
+            return self.insert_all(index);
+        }
+        let entries = pieces.iter().flat_map(DeltaChunk::borrowed_entries);
+        self.insert_positions(index, changes, entries.map(|entry| position_of(entry.change().key())));
+    }
+
+    fn insert_positions(&mut self, index: u64, changes: usize, positions: impl Iterator<Item = Position>) {
+        if changes >= MIN_LISTED_CHANGES && self.lists.len() < MAX_LISTS {
             let mut list: Vec<Position> = positions.collect();
             list.sort_unstable();
             return self.lists.push_back((index, list));
@@ -39,7 +54,7 @@ impl UnpersistedKeys {
         }
     }
 
-    pub fn insert_all(&mut self, index: u64) {
+    fn insert_all(&mut self, index: u64) {
         self.all_keys = index;
     }
 

@@ -139,6 +139,8 @@ fn regression_seeds_pass() {
         (Focus::Scrub, 810_005_230),
         // The check of alarms overlooked the hold-down of a flapping link.
         (Focus::Relays, 810_007_569),
+        // A delta that a hung disk could not store held up the reads of all keys.
+        (Focus::Probes, 134),
         // A late message from a removed node kept an idle group awake.
         (Focus::Pipelines, 820_000_022),
         // Busy keys kept a move's checkpoint from advancing.

@@ -163,7 +163,7 @@ impl Causal {
         new.iter().for_each(|piece| self.clock.observe(piece.latest()));
         let end = DeltaEnd { pieces: new.len(), vector: vector.clone() };
         let index = self.append(Coverage::Delta(vector.clone()), end.encode());
-        self.log.record_any_change(index);
+        self.log.record_delta(index, &new);
         self.retained.append_pieces(new, &vector, index);
         self.repairs.completed += 1;
         self.effects.events.push(Event::Repaired { from, with_state: false });
