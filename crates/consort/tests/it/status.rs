@@ -109,10 +109,10 @@ fn assert_probes_pass(cluster: &Cluster, nodes: &[usize], command: &str, seconds
 /// a loaded machine must cause none.
 fn idle() -> Cluster {
     let cluster = started_with(&["--bootstrap", "--set", "timing.election_timeout=1500ms"]);
+    wait_until_leading(&cluster, 1);
     until_ok(&cluster, 0, "KEYSPACE CREATE m: STRATEGY multi-primary");
     until_ok(&cluster, 0, "SET m:k v");
     wait_until_healthy(&cluster, 0);
-    wait_until_leading(&cluster, 1);
     // The log syncs its last records within this time.
     std::thread::sleep(Duration::from_secs(2));
     cluster

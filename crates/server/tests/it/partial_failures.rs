@@ -47,12 +47,16 @@ pub fn alarms(cluster: &Cluster, node: usize) -> String {
 
 fn assert_leader_is_relieved(fault: &str, extra: &str) {
     let (cluster, admin) = start(extra);
-    let serves = || http::get(("127.0.0.1", admin[0]), "/health/serving").unwrap().status() == Some(200);
-    assert!(serves());
+    let passes = |path| http::get(("127.0.0.1", admin[0]), path).unwrap().status() == Some(200);
+    assert!(passes("/health/serving"));
+    // A node that reaches no peer keeps its clients, because it still serves `m:`.
+    let keeps_clients = fault.starts_with("CUT");
     assert_eq!(cluster.client(0).call(&format!("CONSORT FAULT {fault}")), Value::OK);
     eventually("the alarm", || {
         ["SET k v", "SET s:k v"].iter().for_each(|write| drop(cluster.client(1).call(write)));
-        alarms(&cluster, 1).contains("node n0 is unfit") && !serves()
+        alarms(&cluster, 1).contains("node n0 is unfit")
+            && !passes("/health/ready")
+            && passes("/health/serving") == keeps_clients
     });
     eventually("other leaders", || {
         cluster.client(1).call("SET m:k v");
