@@ -99,8 +99,9 @@ struct Peer {
     /// The forwards received from each (incarnation, shard). Earlier incarnations are kept, since
     /// their messages may still be in flight.
     accepted: BTreeMap<(u64, u8), Arrivals>,
-    /// The latest generation of forwards that was bounced, by incarnation, shard and partition.
-    bounced: BTreeMap<(u64, u8, PartitionId), u64>,
+    /// The latest generation of forwards that was bounced and their connections, by incarnation, shard and
+    /// partition.
+    bounced: BTreeMap<(u64, u8, PartitionId), (u64, BTreeSet<u64>)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -204,14 +205,19 @@ impl Peers {
         sequence: u64,
         partition: PartitionId,
         generation: u64,
+        connection: u64,
     ) {
         if let Some(peer) = self.peers.get_mut(&node) {
             let latest = peer.bounced.entry((incarnation, sender_shard(sequence), partition)).or_default();
-            *latest = generation.max(*latest);
+            if generation > latest.0 {
+                *latest = (generation, BTreeSet::new());
+            }
+            latest.1.insert(connection);
         }
     }
 
-    /// Whether an earlier forward of this generation was bounced, in which case this one must be too.
+    /// Whether an earlier forward of this generation was bounced, in which case this one must be too. A weak
+    /// read names its connection, because it needs no leader and others may be bounced in every generation.
     pub fn was_bounced(
         &self,
         node: NodeId,
@@ -219,10 +225,15 @@ impl Peers {
         sequence: u64,
         partition: PartitionId,
         generation: u64,
+        weak_reader: Option<u64>,
     ) -> bool {
         let peer = self.peers.get(&node);
-        peer.and_then(|peer| peer.bounced.get(&(incarnation, sender_shard(sequence), partition)))
-            .is_some_and(|&latest| generation <= latest)
+        peer.and_then(|peer| peer.bounced.get(&(incarnation, sender_shard(sequence), partition))).is_some_and(
+            |(latest, connections)| {
+                generation < *latest
+                    || (generation == *latest && weak_reader.is_none_or(|it| connections.contains(&it)))
+            },
+        )
     }
 
     pub fn is_alive(&self, node: NodeId, now: Time) -> bool {

@@ -229,7 +229,7 @@ impl Shard {
             return;
         }
         if let Requester::Remote { node, incarnation, sequence, generation, .. } = work.requester {
-            self.peers.record_bounce(node, incarnation, sequence, partition, generation);
+            self.peers.record_bounce(node, incarnation, sequence, partition, generation, work.connection);
             return forward::answer_not_leader(node, incarnation, sequence, leader, &mut self.outbox);
         }
         let work = self.with_local_position(partition, work);
@@ -324,7 +324,8 @@ impl Shard {
         if let Some(refusal) = self.recovery_refusal(partition, &work.call) {
             return self.outbox.answers.push((work.requester, refusal));
         }
-        if self.peers.was_bounced(node, incarnation, sequence, partition, generation)
+        let weak_reader = work.weak_level().map(|_| work.connection);
+        if self.peers.was_bounced(node, incarnation, sequence, partition, generation, weak_reader)
             || !self
                 .replicas
                 .get(partition)

@@ -11,7 +11,7 @@
 //! A request that was sent back or has no server yet also waits, with the flow's later requests behind it,
 //! until none is in flight. A node that sent one request back must not serve the next, even if it has become
 //! leader in between. So forwards carry a generation, and once one is sent back, so is the rest of its
-//! generation.
+//! generation, except for the weak reads of other connections.
 
 mod failover;
 mod hedge;
