@@ -16,7 +16,8 @@ use crate::{Bug, Fetch, Message, Raft, SnapshotMeta};
 const THROTTLE_LAG_ENTRIES: u64 = 256;
 /// The maximum payload of a throttled append, since the member's node and disk also serve other groups.
 const THROTTLED_APPEND_BYTES: usize = 64 << 10;
-/// The maximum payload of a probe, to a near and a distant member. Each heartbeat that overtakes it repeats it.
+/// The maximum payload of a probe, to a near and a distant member. Each heartbeat that overtakes it repeats
+/// it.
 const PROBE_BYTES: usize = 64 << 10;
 const DISTANT_PROBE_BYTES: usize = 4 << 10;
 

@@ -246,7 +246,8 @@ impl Admission {
     fn take_expired(&mut self, admitted: &mut Vec<Request>, span: Duration, now: Time) -> Vec<RequestId> {
         // A write that is admitted needs some time too, or its outcome would be unknown.
         let mut late = BTreeMap::from_iter(self.waiting.extract_if(.., |_, waiting| waiting.is_late(1, now)));
-        // Those that newer ones have overtaken have little chance, and late retries would prolong the overload.
+        // Those that newer ones have overtaken have little chance, and late retries would prolong the
+        // overload.
         for connection in self.lines.values().filter(|line| line.has_overflowed).flat_map(|line| &line.newest)
         {
             if self.waiting.get(connection).is_some_and(|waiting| waiting.is_late(7, now)) {

@@ -154,6 +154,8 @@ fn regression_seeds_pass() {
         // `EXPLAIN` counted on a primary that could not be confirmed, and on an empty replica.
         (Focus::Promises, 300),
         (Focus::Promises, 369),
+        // Weak reads were sent back with the writes of other connections.
+        (Focus::Promises, 133),
         // A split parted a pipeline that was in flight.
         (Focus::Transactions, 10),
         // A recovery ignored the target of a move that had stalled for the survivor itself.

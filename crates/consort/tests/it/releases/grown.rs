@@ -17,7 +17,8 @@ use super::{contents, fixtures, interface, lines, this_binary, write_lines};
 
 const ARCHIVE: &str = "grown.tar.gz";
 const INTERFACE: &str = "grown-interface.txt";
-/// Names the node with the only replica of `own:`, which has the transaction's decision and the feed's stream.
+/// Names the node with the only replica of `own:`, which has the transaction's decision and the feed's
+/// stream.
 const HOME_FILE: &str = "home";
 const NODES: usize = 4;
 const REPLIES: &[&str] =

@@ -1,7 +1,7 @@
 //! The control lane: the reverse direction of the connection that a peer dialed.
 //!
-//! It carries pings and, on a distant or congested link, heartbeats, votes and acknowledgements. Being another
-//! TCP stream than the data, it waits neither for bulk data nor for its retransmissions.
+//! It carries pings and, on a distant or congested link, heartbeats, votes and acknowledgements. Being
+//! another TCP stream than the data, it waits neither for bulk data nor for its retransmissions.
 
 use std::sync::Arc;
 

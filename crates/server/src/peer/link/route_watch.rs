@@ -69,7 +69,8 @@ pub fn confirm_loss<S: Sink>(sink: &Rc<S>, link: &Arc<Link>) {
 
 fn start_probe<S: Sink>(sink: &Rc<S>, link: &Arc<Link>, route: Route) {
     // Handshakes must not pile up on a node or proxy that is silent because it is overloaded. A direct probe
-    // whose packets are dropped costs nothing, and repeating it finds a peer that returns before a relay does.
+    // whose packets are dropped costs nothing, and repeating it finds a peer that returns before a relay
+    // does.
     let is_under_way = match route {
         Route::Direct => Arc::strong_count(&link.unanswered) > 1,
         _ => link.probes.lock().contains(&route),
