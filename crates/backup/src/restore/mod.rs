@@ -119,11 +119,8 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
     })?;
     plan.report(&options, "restored", &loader, &kept);
     terminal::line(format_args!("finished in {:.1} s", started.elapsed().as_secs_f64()));
-    failed_feeds.iter().for_each(|failure| terminal::line(format_args!("{failure}")));
-    if !failed_feeds.is_empty() && !options.adapt {
-        return Err(
-            "the data is restored, but not every feed runs: start the others with KEYSPACE FEED".into()
-        );
+    for failure in failed_feeds {
+        terminal::line(format_args!("warning: {failure}; start it with KEYSPACE FEED"));
     }
     match is_strict && kept.count > 0 {
         true => Err("clients wrote some keys during the restore: pass --replace to overwrite them".into()),

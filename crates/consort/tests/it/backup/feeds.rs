@@ -67,7 +67,9 @@ fn restore_names_the_feeds_that_it_does_not_resume() {
         assert_eq!(call::<u64>(&target, 0, "XLEN out"), 1);
     }
     run_all(&target, &["KEYSPACE FEED o TO covering"]);
-    let failure = restore(&target, &backup, &["--replace"]).unwrap_err();
-    assert_mentions(&failure, &["cannot resume the feed", "stream of another", "created the user 'app'"]);
-    assert_mentions(&restore(&target, &backup, &["--adapt"]).unwrap(), &["cannot resume the feed"]);
+    let printed = restore(&target, &backup, &["--replace"]).unwrap();
+    assert_mentions(
+        &printed,
+        &["warning: cannot resume the feed", "stream of another", "created the user 'app'"],
+    );
 }
