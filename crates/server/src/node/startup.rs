@@ -241,7 +241,7 @@ mod tests {
         let mut expected = founding_catalogue(&config, identity.partitions).placement();
         expected.version = Version::default();
         expected.scan_generation = Default::default();
-        expected.zones.clear();
+        expected.zones = Default::default();
         expected.active.clear();
         assert_eq!(founding, Some(expected));
         for start in [StartMode::Normal, StartMode::Bootstrap, StartMode::Join(Address::loopback(1))] {
