@@ -30,7 +30,7 @@ const MAX_MARKERS: usize = 1024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Queue {
     pub delay: Duration,
-    /// The rate at which it drains, once that is measured.
+    /// The rate at which it drains, once it has stood for a second. A pause of either node is no such queue.
     pub bytes_per_second: Option<u64>,
 }
 
@@ -59,6 +59,13 @@ pub enum LinkTest {
 pub struct Congestion(pub BTreeMap<(NodeId, NodeId), Queue>);
 
 impl Congestion {
+    /// The size of the shortest standing queue.
+    pub fn standing_bytes(&self) -> usize {
+        let bytes =
+            |queue: &Queue| Some(u128::from(queue.bytes_per_second?) * queue.delay.as_millis() / 1000);
+        self.0.values().filter_map(bytes).min().unwrap_or(0) as usize
+    }
+
     /// The longest delay between the selected nodes.
     pub fn among(&self, is_selected: impl Fn(NodeId) -> bool) -> Duration {
         let links = self.0.iter().filter(|((from, to), _)| is_selected(*from) && is_selected(*to));
@@ -76,7 +83,8 @@ pub struct QueueMeter {
     returned_at: Time,
     /// The late bytes since the rate was last measured, and the time that the link spent on them.
     drained: (usize, Duration),
-    bytes_per_second: Option<u64>,
+    /// The last two measurements, if no marker has been on time since.
+    rates: [Option<u64>; 2],
     marked_at: Time,
     unmarked_bytes: usize,
     delivers_until: Time,
@@ -110,14 +118,14 @@ impl QueueMeter {
     pub fn on_returned(&mut self, marker: Time, now: Time) {
         while let Some((sent_at, bytes)) = self.markers.pop_front_if(|(sent_at, _)| *sent_at <= marker) {
             let began = std::mem::replace(&mut self.returned_at, now).max(sent_at);
-            self.drained = match now.since(sent_at) >= BYPASSED_FROM + self.round_trip {
-                true => (self.drained.0 + bytes, self.drained.1 + now.since(began)),
-                false => Default::default(),
-            };
+            match now.since(sent_at) >= BYPASSED_FROM + self.round_trip {
+                true => self.drained = (self.drained.0 + bytes, self.drained.1 + now.since(began)),
+                false => (self.drained, self.rates) = Default::default(),
+            }
         }
         if self.drained.1 >= TARGET_DELAY * 2 {
             let (bytes, took) = std::mem::take(&mut self.drained);
-            self.bytes_per_second = Some(bytes as u64 * 1000 / took.as_millis() as u64);
+            self.rates = [Some(bytes as u64 * 1000 / took.as_millis() as u64), self.rates[0]];
         }
         self.on_delivery(now);
     }
@@ -143,8 +151,13 @@ impl QueueMeter {
             self.peak = (delay.max(self.peak.0.saturating_sub(now.since(self.peak.1))), now);
         }
         let is_congested = !self.peak.0.is_zero() && now < self.peak.1 + REPORT_TTL;
-        self.bytes_per_second.take_if(|_| !is_congested);
-        is_congested.then_some(Queue { delay: self.peak.0, bytes_per_second: self.bytes_per_second })
+        if !is_congested {
+            self.rates = [None; 2];
+        }
+        is_congested.then_some(Queue {
+            delay: self.peak.0,
+            bytes_per_second: self.rates[1].and(self.rates[0].max(self.rates[1])),
+        })
     }
 }
 
@@ -168,6 +181,18 @@ mod tests {
             meter.on_returned(marker, at(1000));
             assert!(!meter.is_bypassed(at(1000)));
             assert_eq!(meter.report(at(1000) + REPORT_TTL), None);
+        }
+    }
+
+    #[test]
+    fn only_a_standing_queue_has_a_rate() {
+        let (narrow, paused): (fn(u64) -> u64, _) = (|sent| 200 + sent * 2, |sent: u64| sent.max(1900));
+        for (returned_at, expected) in [(narrow, Some(500_000)), (paused, None)] {
+            let mut meter = QueueMeter::default();
+            let sent = (0..1000).step_by(100);
+            sent.clone().for_each(|ms| assert!(meter.on_send(100_000, at(ms)).is_some()));
+            sent.take(9).for_each(|ms| meter.on_returned(at(ms), at(returned_at(ms))));
+            assert_eq!(meter.report(at(1900)).unwrap().bytes_per_second, expected);
         }
     }
 

@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use consort_core::{NodeId, Time};
 
+use super::congestion::Congestion;
+
 /// A node does much better than an unfit one if its delays are shorter by this factor.
 pub(crate) const MUCH_BETTER_FACTOR: u32 = 4;
 /// Outlasts the stalls of a starved node.
@@ -21,8 +23,6 @@ const FIRST_HOLD_DOWN: Duration = Duration::from_secs(8);
 const MAX_HOLD_DOWN: Duration = Duration::from_secs(120);
 /// Failures are forgotten this long after their hold-down.
 const FAILURE_TTL: Duration = Duration::from_secs(60);
-/// Outlasts the report of a single delay.
-const NARROW_AFTER: Duration = super::congestion::REPORT_TTL.saturating_mul(2);
 const MAX_ELECTION_TIME: Duration = Duration::from_secs(2);
 const FLAPPING_FAILURES: u32 = 3;
 /// Signs of failure that are closer together belong to one failure.
@@ -112,8 +112,8 @@ pub(crate) struct FitnessView {
     failures: BTreeMap<NodeId, Failures>,
     /// The nodes that have just lost a leadership, and when.
     deposed: BTreeMap<NodeId, Time>,
-    /// Since when the links from this node have been congested.
-    congested: BTreeMap<NodeId, Time>,
+    /// The congested links from this node, and whether each has a standing queue.
+    congested: BTreeMap<NodeId, bool>,
 }
 
 impl FitnessView {
@@ -157,8 +157,9 @@ impl FitnessView {
         }
     }
 
-    pub fn record_congestion(&mut self, receivers: impl Iterator<Item = NodeId>, now: Time) {
-        self.congested = receivers.map(|node| (node, *self.congested.get(&node).unwrap_or(&now))).collect();
+    pub fn record_congestion(&mut self, me: NodeId, congestion: &Congestion) {
+        let own = congestion.0.iter().filter(|((from, _), _)| *from == me);
+        self.congested = own.map(|((_, to), queue)| (*to, queue.bytes_per_second.is_some())).collect();
     }
 
     pub fn has_congested_link(&self) -> bool {
@@ -166,9 +167,8 @@ impl FitnessView {
     }
 
     /// Whether the link to `node` cannot carry what that to `other` carries with ease.
-    pub fn is_narrower(&self, node: NodeId, other: NodeId, now: Time) -> bool {
-        self.congested.get(&node).is_some_and(|since| now >= *since + NARROW_AFTER)
-            && !self.congested.contains_key(&other)
+    pub fn is_narrower(&self, node: NodeId, other: NodeId) -> bool {
+        self.congested.get(&node) == Some(&true) && !self.congested.contains_key(&other)
     }
 
     /// For a node that has restarted, which is how operators repair one.

@@ -65,8 +65,7 @@ impl Replica {
         let others =
             || awaited.iter().flat_map(|group| &group.configuration.in_sync).filter(|node| **node != me);
         unfit_members.retain(|node| {
-            view.is_worse(*node, me)
-                || others().any(|other| is_up(*other) && view.is_narrower(*node, *other, now))
+            view.is_worse(*node, me) || others().any(|other| is_up(*other) && view.is_narrower(*node, *other))
         });
         if !is_unfit && unfit_members.is_empty() {
             self.unfit_terms = UnfitTerms::default();

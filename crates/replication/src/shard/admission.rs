@@ -279,8 +279,7 @@ impl Admission {
 impl Shard {
     pub(super) fn on_congestion(&mut self, congestion: &Congestion, now: Now) {
         self.outbox.congestion.clone_from(congestion);
-        let own = congestion.0.keys().filter(|(from, _)| *from == self.options.node);
-        self.outbox.fitness.record_congestion(own.map(|(_, to)| *to), now.time);
+        self.outbox.fitness.record_congestion(self.options.node, congestion);
         self.review_admission(now);
     }
 
@@ -291,11 +290,18 @@ impl Shard {
 
     /// Runs with each round of heartbeats and each report of congestion.
     pub(super) fn review_admission(&mut self, now: Now) {
-        let (span, least) = (self.window_span(), self.options.min_window_bytes);
+        let span = self.window_span();
         self.outbox.window_span = span;
         let is_limited =
             !self.outbox.congestion.0.is_empty() && !planted!(self.options.raft, Bug::AllWritesAdmitted);
         self.admission.limits = is_limited.then(|| {
+            // Other traffic may keep a queue long. Writes may then have half of it, however long they take.
+            let windows =
+                self.placement.members.len() * self.options.shard_count as usize * self.admission.lines.len();
+            let least = self
+                .options
+                .min_window_bytes
+                .max(self.outbox.congestion.standing_bytes() / 2 / windows.max(1));
             // Small writes have no measurements to start from.
             let distant = extra_window_bytes(self.peers.distances().farthest(self.options.node, |_| true));
             let serves_newest = !planted!(self.options.raft, Bug::OldestWritesServed);

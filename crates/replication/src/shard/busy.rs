@@ -10,6 +10,7 @@ use crate::contract::watchdog::BusyPeriod;
 
 impl Shard {
     pub(super) fn on_peer_busy(&mut self, node: NodeId, elapsed: Duration, now: Now) {
+        self.fitness.link_tests.on_busy_worker(now.time);
         self.peers.record_busy(node, now.time);
         self.forwards.postpone_deadlines(Some(node), elapsed);
         self.admission.postpone_deadlines(elapsed);
@@ -25,6 +26,7 @@ impl Shard {
         let pause = self.peers.on_own_pause(period, now.time);
         self.forwards.postpone_deadlines(None, pause);
         self.admission.postpone_deadlines(pause);
+        self.fitness.link_tests.on_busy_worker(now.time);
         self.fitness.meter.on_pause(pause);
         self.replicas.all_ordered_mut().for_each(|(_, replica)| replica.on_own_pause(pause, now));
         self.replicas.all_merged_mut().for_each(|(_, replica)| replica.postpone_deadlines(pause));

@@ -25,7 +25,6 @@ const INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct LinkTests {
-    congested_since: Option<Time>,
     next_at: Time,
     turn: usize,
     /// The size of the transfer that has made this node unfit.
@@ -35,6 +34,13 @@ pub(super) struct LinkTests {
 }
 
 impl LinkTests {
+    /// A long command delays markers too.
+    pub fn on_busy_worker(&mut self, now: Time) {
+        if self.failed_bytes.is_none() {
+            self.next_at = self.next_at.max(now + REPORT_TTL);
+        }
+    }
+
     pub fn condition(&self) -> Option<Condition> {
         self.failed_bytes.map(|_| Condition { cause: Some(Cause::LinkSlow), delay_ms: OWN_TIME_MS })
     }
@@ -47,8 +53,7 @@ impl Shard {
         // Late markers say nothing about the link of a node that waits for its processor.
         let own_delay = Duration::from_millis(self.outbox.fitness.condition(me).delay_ms.into());
         let own = || self.outbox.congestion.0.iter().filter(|((from, _), _)| *from == me);
-        let slow = own().filter(|(_, queue)| queue.delay >= (TARGET_DELAY / 2).max(own_delay * 2));
-        tests.congested_since = (slow.count() >= 2).then(|| tests.congested_since.unwrap_or(now));
+        let slow = own().filter(|(_, queue)| queue.delay >= (TARGET_DELAY / 2).max(own_delay * 3));
         if now < tests.next_at || self.options.shard_index != 0 {
             return;
         }
@@ -60,7 +65,7 @@ impl Shard {
             if let Some(turn) = tests.turn.checked_rem(peers.len()).filter(|_| own().next().is_none()) {
                 self.on_link_test(me, LinkTest::Request { to: peers[turn], bytes }, now);
             }
-        } else if tests.congested_since.is_some_and(|since| now >= since + REPORT_TTL)
+        } else if slow.count() >= 2
             && let Some(rate) = own().map(|(_, queue)| queue.bytes_per_second).sum::<Option<u64>>()
             && let bytes @ ..=MAX_BYTES = (rate * u64::from(OWN_TIME_MS) / 1000).max(MIN_BYTES)
             && let [from, to, ..] = Vec::from_iter(own().map(|((_, to), _)| *to).filter(is_near))[..]
