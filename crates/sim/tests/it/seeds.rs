@@ -203,8 +203,11 @@ fn backups_are_cut_under_faults() {
 fn rolling_upgrades_roll_back_and_finalize_under_faults() {
     let mut counters = Counters::default();
     let mut finalized_from = std::collections::BTreeSet::new();
-    for seed in 1..=8 {
+    for seed in 1..=24 {
         let scenario = Scenario::from_seed_focused(seed, Focus::Upgrades);
+        if seed > 8 && scenario.upgrades_from.is_some_and(|version| finalized_from.contains(&version.0)) {
+            continue;
+        }
         let outcome = consort_sim::run(&scenario, false);
         assert_eq!(outcome.violation, None, "seed {seed}");
         counters.merge(&outcome.counters);
@@ -212,7 +215,7 @@ fn rolling_upgrades_roll_back_and_finalize_under_faults() {
             finalized_from.extend(scenario.upgrades_from.map(|version| version.0));
         }
     }
-    assert_eq!(finalized_from, [1, 2].into());
+    assert_eq!(finalized_from, [1, 2, 3].into());
     for name in
         ["upgrade.upgraded", "upgrade.rolled_back", "upgrade.finalization_refused", "upgrade.finalized"]
     {

@@ -70,8 +70,7 @@ fn released_data_is_intact_before_and_after_finalization() {
         cluster.start_all();
         contents::expect(&cluster, &expected);
         contents::expect(&cluster, &["NODE UPGRADE STATUS | state => [finalized]".into()]);
-        let was_spread = !["691f990", "4816f7e"].iter().any(|earlier| release.ends_with(earlier));
-        assert_ne!(cluster.log(0).contains("changed the number of workers or their groups"), was_spread);
+        assert!(cluster.log(0).contains("changed the number of workers or their groups"));
         contents::expect_writable(&cluster);
     }
 }

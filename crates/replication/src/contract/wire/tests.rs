@@ -433,6 +433,10 @@ fn fixtures() -> Vec<(Message, &'static str)> {
             })),
             "011e0d01020304050607010304080161",
         ),
+        (Message::LinkTest(LinkTest::Request { to: NodeId(2), bytes: 3 }), "012003000203"),
+        (Message::LinkTest(LinkTest::Transfer { id: 2, padding: "a".into() }), "01200401020161"),
+        (Message::LinkTest(LinkTest::Received { id: 2 }), "0120020202"),
+        (Message::LinkTest(LinkTest::Passed { bytes: 2 }), "0120020302"),
         (Message::KeysRead { partition: PartitionId(1), positions: vec![2] }, "011901010200000000000000"),
         (
             Message::Usage(Box::new(crate::model::memory_limit::UsageReport {
