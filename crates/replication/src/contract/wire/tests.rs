@@ -11,6 +11,7 @@ use proptest::prelude::*;
 use super::{Message, SnapshotAck, SnapshotChunk, decode, encode};
 use crate::causal;
 use crate::causal::{Round, state};
+use crate::model::congestion::LinkTest;
 use crate::model::fitness::{Cause, Condition};
 use crate::model::outcomes::{OutcomeQuery, Outcomes};
 use crate::model::version::Version;
