@@ -48,7 +48,7 @@ impl Shard {
     pub(super) fn review_fitness(&mut self, late: Duration, silent: &[NodeId], now: Now) {
         self.fitness.meter.on_late_timer(late, now.time);
         if self.placement.version >= Version::V3 {
-            self.test_links(now.time);
+            self.test_links(late, now.time);
             self.report_condition(now.time);
         }
         let view = &mut self.outbox.fitness;

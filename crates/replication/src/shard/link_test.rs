@@ -4,15 +4,16 @@
 //! asks one peer to time a transfer to another. If that is much faster, this node is unfit until it passes
 //! the same test: being idle proves nothing. Only the first shard takes part.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use consort_core::{NodeId, Time, planted};
 use consort_raft::Bug;
-use consort_raft::distance::allowance;
+use consort_raft::distance::{Distances, allowance};
 
 use super::Shard;
 use crate::contract::wire::Message;
-use crate::model::congestion::{LinkTest, REPORT_TTL, TARGET_DELAY};
+use crate::model::congestion::{LinkTest, REPORT_TTL};
 use crate::model::fitness::{Cause, Condition, MUCH_BETTER_FACTOR};
 
 /// The transfer has as many bytes as this node sends in this time, which limits what it costs an equal peer.
@@ -21,12 +22,17 @@ const PEER_TIME: Duration = Duration::from_millis((OWN_TIME_MS / MUCH_BETTER_FAC
 /// A token bucket would pass fewer at once. A node that sends more may be short of processor time instead.
 const MIN_BYTES: u64 = 128 << 10;
 const MAX_BYTES: u64 = 8 << 20;
+const MIN_DELAY: Duration = Duration::from_millis(125);
+/// The time between the tests of an unfit node.
 const INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct LinkTests {
     next_at: Time,
     turn: usize,
+    /// The tests requested during this congestion, and the distances before its queues added to them.
+    requests: u32,
+    distances: Arc<Distances>,
     /// The size of the transfer that has made this node unfit.
     failed_bytes: Option<u64>,
     /// The running transfer: when it began, its size, and who wants the result.
@@ -34,7 +40,7 @@ pub(super) struct LinkTests {
 }
 
 impl LinkTests {
-    /// A long command delays markers too.
+    /// A worker that is busy or waits for the processor delays markers too.
     pub fn on_busy_worker(&mut self, now: Time) {
         if self.failed_bytes.is_none() {
             self.next_at = self.next_at.max(now + REPORT_TTL);
@@ -47,17 +53,21 @@ impl LinkTests {
 }
 
 impl Shard {
-    /// Runs with each round of heartbeats.
-    pub(super) fn test_links(&mut self, now: Time) {
+    /// Runs with each round of heartbeats, which was `late`.
+    pub(super) fn test_links(&mut self, late: Duration, now: Time) {
         let (me, tests) = (self.options.node, &mut self.fitness.link_tests);
-        // Late markers say nothing about the link of a node that waits for its processor.
-        let own_delay = Duration::from_millis(self.outbox.fitness.condition(me).delay_ms.into());
         let own = || self.outbox.congestion.0.iter().filter(|((from, _), _)| *from == me);
-        let slow = own().filter(|(_, queue)| queue.delay >= (TARGET_DELAY / 2).max(own_delay * 3));
+        if own().next().is_none() {
+            (tests.distances, tests.requests) = (self.peers.distances().clone(), 0);
+        }
+        if late >= MIN_DELAY / 2 {
+            tests.on_busy_worker(now);
+        }
         if now < tests.next_at || self.options.shard_index != 0 {
             return;
         }
-        let is_near = |node: &NodeId| self.peers.distances().farthest(me, |other| other == *node).is_zero();
+        let slow = own().filter(|(_, queue)| queue.delay >= MIN_DELAY);
+        let is_near = |node: &NodeId| tests.distances.farthest(me, |other| other == *node).is_zero();
         if let Some(bytes) = tests.failed_bytes {
             let members = self.placement.members.iter().copied();
             let peers = Vec::from_iter(members.filter(|node| self.peers.is_responsive(*node, now)));
@@ -70,7 +80,8 @@ impl Shard {
             && let bytes @ ..=MAX_BYTES = (rate * u64::from(OWN_TIME_MS) / 1000).max(MIN_BYTES)
             && let [from, to, ..] = Vec::from_iter(own().map(|((_, to), _)| *to).filter(is_near))[..]
         {
-            tests.next_at = now + INTERVAL;
+            tests.requests = (tests.requests + 1).min(5);
+            tests.next_at = now + Duration::from_secs(1 << tests.requests);
             self.outbox.send(from, Message::LinkTest(LinkTest::Request { to, bytes }));
         }
     }
