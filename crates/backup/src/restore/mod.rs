@@ -191,7 +191,7 @@ impl Restore {
         if dataset.combines_slots {
             let effect = match keeps_one_partition {
                 true => "this cluster will not split by itself".into(),
-                false => format!("those that need one slot fail in these {partitions} partitions"),
+                false => format!("they are slower in these {partitions} partitions, and may fail"),
             };
             findings.notes.push(format!("commands combined slots in the backup's cluster: {effect}"));
         }
