@@ -143,7 +143,7 @@ fn detects_every_bug_of_a_session() {
             MessageAfterUnsubscribe => (Focus::PubSub, "pub/sub", 1),
             FormerSubscriberCounted => (Focus::PubSub, "receivers", 1),
             MissedSubscriptionsIgnored => (Focus::PubSub, "receivers", 3),
-            InvalidationOvertakesReply => (Focus::Tracking, "own write", 1),
+            InvalidationOvertakesReply => (Focus::Tracking, "tracking", 1),
             InvalidationAwaitsPipeline => (Focus::Tracking, "own write", 1),
             PipelineOvertakesAcrossGroups => (Focus::Transactions, "transactions", 4),
             OlderReadIndexAccepted => (Focus::Pipelines, "pipelined read", 5),
