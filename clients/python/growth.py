@@ -16,7 +16,7 @@ import redis
 import rq
 import single_redis as programs
 from celery import Celery
-from common import NODES, run, same, true, until
+from common import NODES, run, same, until
 
 HOST, PORT = NODES[1]
 URL = f"redis://{HOST}:{PORT}/0"

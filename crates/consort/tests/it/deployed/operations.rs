@@ -9,7 +9,7 @@ use super::workstation::Workstation;
 use crate::clients::tools;
 
 /// The pages and sections whose commands are not run. Those of any other section must be.
-const NOT_RUN: [&str; 24] = [
+const NOT_RUN: [&str; 25] = [
     // Other ways to install and secure a cluster.
     "install.md",
     "kubernetes.md",
@@ -32,6 +32,7 @@ const NOT_RUN: [&str; 24] = [
     "membership.md: Survive more failures",
     "partitions.md: Choose the number of groups",
     // These need faults that other tests cause.
+    "backup.md: After a total loss",
     "change-strategy.md: Go on without a node",
     "failover.md: Force a failover",
     "failover.md: Recover lost writes",
