@@ -113,7 +113,7 @@ impl Causal {
         let mut lacking: Vec<_> = newest_first.filter(is_late).collect();
         lacking.reverse();
         let lacking_since = lacking.first().map_or(now.time, |entry| entry.at);
-        let batch = super::ship::first_batch(lacking.into_iter(), self.options.batch_bytes);
+        let batch = super::ship::first_batch(lacking.into_iter(), self.options.message_bytes(1));
         // Large mutations may still be on a narrow link, and so may their repair at the next query.
         let intervals = batch.iter().map(|bytes| bytes.len()).sum::<usize>() / BYTES_PER_INTERVAL;
         let transmission = (READ_REPAIR_INTERVAL * intervals as u32).min(self.options.resend_after);

@@ -9,7 +9,7 @@ use consort_raft::distance::extra_window_bytes;
 use consort_raft::window::Window;
 
 use super::retention::LoggedMutation;
-use super::{Bug, Causal, MAX_RESEND_TIMEOUT, Message, ReplicaProgress};
+use super::{Bug, Causal, MAX_RESEND_TIMEOUT, Message, Options, ReplicaProgress};
 
 /// The least window of a peer, to which its distance adds.
 const WINDOW_BYTES: usize = 1 << 20;
@@ -38,6 +38,17 @@ impl InFlight {
             self.window.on_failed(bytes);
         }
         self.has_backlog = false;
+    }
+}
+
+impl Options {
+    /// The size limit of a message, which during congestion is that of so many small ones. Relays and read
+    /// repairs pass the window, and may only repeat what is on its way.
+    pub(super) fn message_bytes(&self, while_congested: usize) -> usize {
+        match self.queue_delay.is_zero() {
+            true => self.batch_bytes,
+            false => self.batch_bytes.min(CONGESTED_BATCH_BYTES * while_congested),
+        }
     }
 }
 
@@ -171,9 +182,9 @@ impl Causal {
             return;
         }
         let mut up_to = durable.min(peer.durable.get(own_origin).saturating_add(window));
-        let (min_bytes, batch_bytes) = match self.options.queue_delay.is_zero() {
-            true => (WINDOW_BYTES + extra_window_bytes(self.options.round_trip), self.options.batch_bytes),
-            false => (CONGESTED_WINDOW_BYTES, self.options.batch_bytes.min(CONGESTED_BATCH_BYTES)),
+        let min_bytes = match self.options.queue_delay.is_zero() {
+            true => WINDOW_BYTES + extra_window_bytes(self.options.round_trip),
+            false => CONGESTED_WINDOW_BYTES,
         };
         let room = peer.in_flight.window.room(min_bytes, self.options.window_span, now.time);
         peer.in_flight.has_backlog = room == 0;
@@ -187,7 +198,8 @@ impl Causal {
         entries.reverse();
         let (mut rest, mut all_bytes) = (&entries[..], 0);
         while !rest.is_empty() && all_bytes < room {
-            let batch = first_batch(rest.iter().copied(), batch_bytes.clamp(1, room - all_bytes));
+            let batch =
+                first_batch(rest.iter().copied(), self.options.message_bytes(1).clamp(1, room - all_bytes));
             let bytes = batch.iter().map(Bytes::len).sum();
             peer.in_flight.window.on_send(bytes);
             peer.in_flight.messages.push_back((rest[batch.len() - 1].dot.counter, bytes));
@@ -231,7 +243,7 @@ impl Causal {
                 && entry.index <= self.log.persisted()
                 && !peer.durable.covers(entry.dot)
         });
-        let batch = first_batch(entries, self.options.batch_bytes);
+        let batch = first_batch(entries, self.options.message_bytes(16));
         if !batch.is_empty() {
             peer.exposed.iter_mut().for_each(|exposed| exposed.merge(&self.vector));
             peer.relay_at = peer.relay_at.max(now.time + relay_after);
