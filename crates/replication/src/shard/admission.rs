@@ -28,6 +28,8 @@ const LARGE_WRITE_BYTES: usize = 1 << 10;
 const OVERHEAD_BYTES: usize = 64;
 /// A connection that writes again this soon after a reply slows down by itself, so it is not new.
 const CONTINUES_WITHIN: Duration = Duration::from_millis(10);
+/// Longer ones come from failovers, and say nothing about the next write.
+const MAX_LATENCY: Duration = Duration::from_secs(1);
 const FORGET_AFTER: Duration = Duration::from_secs(10);
 
 const OVERLOADED: Refusal = Refusal::constant(
@@ -43,8 +45,8 @@ pub(super) struct Admission {
     /// `None` while no link is congested.
     limits: Option<Limits>,
     lines: BTreeMap<Class, Line>,
-    /// With the size and the connection of each.
-    in_flight: BTreeMap<RequestId, (Class, usize, u64)>,
+    /// With the size, the connection and the start of each.
+    in_flight: BTreeMap<RequestId, (Class, usize, u64, Time)>,
     /// Each of these connections is in the line of its first request.
     waiting: BTreeMap<u64, Waiting>,
     answered_at: BTreeMap<u64, Time>,
@@ -63,6 +65,8 @@ struct Limits {
 struct Line {
     window: Window,
     completed_at: Time,
+    /// How long its recent writes have taken.
+    latency: Duration,
     in_turn: VecDeque<Place>,
     /// Served before the others, and from the end.
     newest: Vec<u64>,
@@ -123,7 +127,7 @@ impl Line {
     fn is_too_long(&self, timeout: Duration, now: Time) -> bool {
         let is_slow = |first: &Place| {
             let waited = now.since(first.since);
-            waited >= timeout / 8 && waited * self.in_turn.len() as u32 / first.number >= timeout * 3 / 4
+            waited >= timeout / 8 && waited * self.in_turn.len() as u32 / first.number >= timeout * 5 / 8
         };
         !self.newest.is_empty() || self.in_turn.front().is_some_and(is_slow)
     }
@@ -160,7 +164,7 @@ impl Admission {
             let Some((class, _)) = classify(&request, 0) else { return Some(request) };
             let line = self.lines.entry(class).or_default();
             if line.is_empty() && line.has_room(class.1, self.limits, now) {
-                self.count(&request);
+                self.count(&request, now);
                 return Some(request);
             }
             let is_new = self.answered_at.get(&connection).is_none_or(|at| *at + CONTINUES_WITHIN < now);
@@ -174,19 +178,20 @@ impl Admission {
         None
     }
 
-    fn count(&mut self, request: &Request) {
+    fn count(&mut self, request: &Request, now: Time) {
         let Some((class, bytes)) = classify(request, 0) else { return };
         self.lines.entry(class).or_default().window.on_send(bytes);
-        self.in_flight.insert(request.id, (class, bytes, request.connection));
+        self.in_flight.insert(request.id, (class, bytes, request.connection, now));
     }
 
     #[inline]
     pub fn on_reply(&mut self, id: RequestId, reply: &Reply, now: Time) {
-        let Some((class, bytes, connection)) = self.in_flight.remove(&id) else { return };
+        let Some((class, bytes, connection, began)) = self.in_flight.remove(&id) else { return };
         let line = self.lines.entry(class).or_default();
         if matches!(reply, Reply::Done(_)) {
             line.window.on_completed(bytes, now);
             line.completed_at = now;
+            line.latency = now.since(began).max(line.latency * 7 / 8).min(MAX_LATENCY);
             self.waiting.entry(connection).and_modify(|waiting| waiting.advanced_at = now);
         } else {
             line.window.on_failed(bytes);
@@ -217,7 +222,7 @@ impl Admission {
             {
                 let mut waiting = self.waiting.remove(&connection).expect("it was in a line");
                 line.has_overflowed &= !line.is_empty();
-                admitted.extend(waiting.pop().inspect(|request| self.count(request)));
+                admitted.extend(waiting.pop().inspect(|request| self.count(request, now)));
                 classes
                     .extend(self.advance(connection, waiting, admitted, now).filter(|next| *next != class));
             }
@@ -245,7 +250,10 @@ impl Admission {
     /// Takes the requests that have waited too long, and forgets old measurements.
     fn take_expired(&mut self, admitted: &mut Vec<Request>, span: Duration, now: Time) -> Vec<RequestId> {
         // A write that is admitted needs some time too, or its outcome would be unknown.
-        let mut late = BTreeMap::from_iter(self.waiting.extract_if(.., |_, waiting| waiting.is_late(1, now)));
+        let occupied = self.lines.values().filter(|line| !line.is_empty());
+        let done_at = now + occupied.map(|line| line.latency).max().unwrap_or_default();
+        let mut late =
+            BTreeMap::from_iter(self.waiting.extract_if(.., |_, waiting| waiting.is_late(1, done_at)));
         // Those that newer ones have overtaken have little chance, and late retries would prolong the
         // overload.
         for connection in self.lines.values().filter(|line| line.has_overflowed).flat_map(|line| &line.newest)
@@ -267,7 +275,7 @@ impl Admission {
         let mut expired = Vec::new();
         for (connection, mut waiting) in late {
             expired.extend(waiting.pop().map(|request| request.id));
-            while waiting.is_late(1, now) {
+            while waiting.is_late(1, done_at) {
                 expired.extend(waiting.pop().map(|request| request.id));
             }
             self.advance(connection, waiting, admitted, now);
