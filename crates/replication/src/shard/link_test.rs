@@ -30,6 +30,8 @@ const INTERVAL: Duration = Duration::from_secs(10);
 pub(super) struct LinkTests {
     next_at: Time,
     turn: usize,
+    /// After a clearly slow transfer, further ones would only add to the load.
+    declines_until: Time,
     /// The tests requested during this congestion, and the distances before its queues added to them.
     requests: u32,
     distances: Arc<Distances>,
@@ -90,7 +92,9 @@ impl Shard {
         let (me, tests) = (self.options.node, &mut self.fitness.link_tests);
         match test {
             // Under a load that all share, nobody adds to it.
-            LinkTest::Request { .. } if self.outbox.fitness.has_congested_link() => {}
+            LinkTest::Request { .. }
+                if self.outbox.fitness.has_congested_link() || (from != me && now < tests.declines_until) => {
+            }
             LinkTest::Request { to, bytes } => {
                 tests.timed = Some((now, bytes, from));
                 // A link may compress.
@@ -111,6 +115,8 @@ impl Shard {
                     tests.failed_bytes.take_if(|_| now.since(began) <= PEER_TIME * 2 + distance);
                 } else if now.since(began) <= PEER_TIME || planted!(self.options.raft, Bug::IdleLinkTrusted) {
                     self.outbox.send(asker, Message::LinkTest(LinkTest::Passed { bytes }));
+                } else if now.since(began) >= PEER_TIME * 3 {
+                    tests.declines_until = now + INTERVAL * 3;
                 }
             }
             LinkTest::Passed { bytes } => tests.failed_bytes = Some(bytes),
