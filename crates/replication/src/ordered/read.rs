@@ -720,8 +720,7 @@ impl Replica {
 
     fn evaluate_at(&mut self, mut work: Work, clock_ms: u64, now: Now, outbox: &mut Outbox) {
         // A split that is only proposed came after the read, and so may later writes of its connection.
-        let may_delete = self.state.table().next_expiry_ms().is_some_and(|at| at <= clock_ms);
-        if may_delete || work.partition_count < self.state.split().partition_count {
+        if work.partition_count < self.state.split().partition_count {
             let Some(owned) = self.check_ownership(work, outbox) else { return };
             work = owned;
         }
@@ -747,6 +746,11 @@ impl Replica {
             // Earlier writes may have been prepared before the key expired, so the read must be ordered after
             // them.
             return self.read(Work { ordered: true, ..work.into_strong() }, now, outbox);
+        }
+        if !due.is_empty() {
+            // Their deletion would follow a proposed split.
+            let Some(owned) = self.check_ownership(work, outbox) else { return };
+            work = owned;
         }
         // Writes that came after this read already treat the key as expired. Expired keys that none of them
         // covers are deleted now, after all of them.

@@ -156,6 +156,8 @@ fn regression_seeds_pass() {
         (Focus::Promises, 369),
         // Weak reads were sent back with the writes of other connections.
         (Focus::Promises, 133),
+        // Another key had expired, so a split sent reads back behind the later writes of their pipeline.
+        (Focus::Pipelines, 1_232_000_386),
         // A split parted a pipeline that was in flight.
         (Focus::Transactions, 10),
         // A recovery ignored the target of a move that had stalled for the survivor itself.
