@@ -1,6 +1,6 @@
 //! Differential testing: runs Consort's consensus core and TiKV's (the `raft` crate, 0.7.0) through the same
 //! seeded cases. Wherever Raft prescribes the behaviour, both must agree. Deliberate differences are marked
-//! in the code and counted (`docs/decisions/0007-differential-oracle.md`).
+//! in the code and counted (`docs/design/testing.md`).
 //!
 //! Usage: `cargo run --release -- [--seeds N] [--first-seed S] [--bug NAME]`. With a bug planted in Consort's
 //! core, the run succeeds if a difference is detected.

@@ -1,4 +1,5 @@
-//! A model of the commit protocol of decision 0092, for one attempt with a home group and two participants.
+//! A model of the commit protocol of `docs/design/transactions.md`, for one attempt with a home group and two
+//! participants.
 //!
 //! Each group is one linearizable process that may lose its memory. A request arrives at most once, at any
 //! later time, and its reply may be lost. The coordinator may stop after any step.

@@ -1,5 +1,5 @@
-//! Encryption with age (decision 0088). Writers have only public keys, the *recipients*. Readers need one of
-//! their secret keys, an *identity*.
+//! Encryption with age (`docs/design/backups.md`). Writers have only public keys, the *recipients*. Readers
+//! need one of their secret keys, an *identity*.
 //!
 //! No message quotes a line of a key file or a rejected argument, since either may be a secret key.
 

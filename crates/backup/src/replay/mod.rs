@@ -1,4 +1,4 @@
-//! Replays a backup's records in bounded memory, with the result of a [`Replay`] (decision 0087).
+//! Replays a backup's records in bounded memory, with the result of a [`Replay`] (`docs/design/backups.md`).
 //!
 //! `split` divides the records into *pieces* that each concern one key. They are sorted by key on disk, and
 //! `rebuild` applies them to one value at a time.

@@ -1,4 +1,4 @@
-//! Selectors, which describe the elements of a large removal without listing them (decision 0070).
+//! Selectors, which describe the elements of a large removal without listing them (`docs/design/values.md`).
 //!
 //! ```text
 //! kind (1 byte), criterion (1 byte), operand block, then for each range: first block, last block

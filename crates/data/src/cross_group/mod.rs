@@ -1,4 +1,4 @@
-//! Commands whose keys lie in several groups (decision 0092).
+//! Commands whose keys lie in several groups (`docs/design/transactions.md`).
 //!
 //! A coordinator's [`Execution`] turns commands into [`Step`]s, each for one group. That group takes the
 //! step's [locks](LockSet) and runs it in its [`Share`] of the transaction.

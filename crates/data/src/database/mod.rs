@@ -1,4 +1,4 @@
-//! Numbered databases (decision 0045).
+//! Numbered databases (`docs/design/values.md`).
 //!
 //! All databases share the tables. A client names a key by its database and its *name*; everything between
 //! the connection and the reply uses the *stored key*:

@@ -1,4 +1,5 @@
-//! Change feeds (decision 0091): entries that describe mutations, and the keys that store them.
+//! Change feeds (`docs/design/change-feeds.md`): entries that describe mutations, and the keys that store
+//! them.
 //!
 //! `changes` describes a write, and `values` the current state of keys. Entries travel as a *batch*: packed
 //! elements, each with a flag for the end of a transaction as its name and an entry's fields as its value.

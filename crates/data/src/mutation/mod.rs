@@ -29,7 +29,7 @@
 //! `Delete` (so that no expiry outlives it). [`prepare`](crate::prepare()) guarantees both.
 //!
 //! The exception is `Rename`, which reads its former key. The later state must hold that key as it was at
-//! some time before the rename (decision 0054).
+//! some time before the rename (`docs/design/storage.md`).
 
 use bytes::{BufMut, Bytes, BytesMut};
 

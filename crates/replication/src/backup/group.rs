@@ -152,7 +152,7 @@ impl GroupReader {
         self.read_at = now + self.pause;
     }
 
-    /// Whether `batch` renames a value that the slices so far may lack (decision 0054).
+    /// Whether `batch` renames a value that the slices so far may lack (`docs/design/storage.md`).
     pub fn is_invalidated_by(&self, batch: &TapBatch) -> bool {
         !self.is_merged
             && self.next_slice.is_some()

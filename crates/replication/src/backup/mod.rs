@@ -1,4 +1,5 @@
-//! Online backups: a stream of records that copies the cluster and then follows its changes (decision 0040).
+//! Online backups: a stream of records that copies the cluster and then follows its changes
+//! (`docs/design/backups.md`).
 //!
 //! The [`Coordinator`] reads every group through a [tap](crate::model::tap) and emits [`Record`]s in
 //! [`Batch`]es. About once a second it adds a [`Cut`]. The records from the start of the stream up to any cut

@@ -1,4 +1,4 @@
-//! Which catalogues a node must remember having read. Decision 0025 has the reasons.
+//! Which catalogues a node must remember having read. `docs/design/catalogue.md` has the reasons.
 
 use super::Catalogue;
 use crate::model::placement::Family;

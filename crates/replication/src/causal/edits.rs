@@ -1,4 +1,5 @@
-//! Delivery of edits, which only a replica that holds their base version can apply (decision 0063).
+//! Delivery of edits, which only a replica that holds their base version can apply
+//! (`docs/design/multi-primary.md`).
 //!
 //! The log holds an edit only if it was applied to its base, so recovery can replay it. A replica that lacks
 //! the base discards the mutation and fetches a delta, in which the donor has resolved all edits.

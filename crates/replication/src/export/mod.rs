@@ -1,5 +1,5 @@
 //! Export: a copy of the keys followed by their changes, as the single stream that a Redis replica expects
-//! (decision 0031).
+//! (`docs/design/redis-migration.md`).
 //!
 //! Each group has its own log, so there is no total order of writes to export. Values are exported instead:
 //! the [`Export`] polls each group's leader for the keys written since the last poll, and then fetches their

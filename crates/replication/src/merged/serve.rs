@@ -467,7 +467,7 @@ impl Replica {
         if let Some(refusal) = oom.filter(|_| must_refuse(&prepared, reported)) {
             return refuse(work, refusal, outbox);
         }
-        // A fallback node must not hold edits (decision 0063).
+        // A fallback node must not hold edits (`docs/design/multi-primary.md`).
         let is_sloppy = self.replica_set.leaderless.is_some_and(|options| options.sloppy);
         let edits = match &prepared.mutation {
             Some(mutation) if outbox.locations.version >= Version::V2 && !is_sloppy => causal.plan_edits(

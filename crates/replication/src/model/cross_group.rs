@@ -1,5 +1,5 @@
-//! The requests of a transaction across `raft` groups, and which calls need one. Decision 0092 has the
-//! protocol. All of it needs cluster version 3.
+//! The requests of a transaction across `raft` groups, and which calls need one.
+//! `docs/design/transactions.md` has the protocol. All of it needs cluster version 3.
 
 use std::collections::BTreeSet;
 

@@ -5,7 +5,7 @@
 //! to `exact_at`. Mutations are absolute, so applying all entries after `index` to the slices gives the exact
 //! state from `exact_at` on. The file is finished only once the local log is durable up to `exact_at`.
 //!
-//! A rename is not absolute, so its value is saved just before it is applied (decision 0054).
+//! A rename is not absolute, so its value is saved just before it is applied (`docs/design/storage.md`).
 
 use std::collections::BTreeSet;
 

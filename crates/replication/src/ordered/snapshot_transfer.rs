@@ -5,7 +5,7 @@
 //! another offer. A new leader resumes its predecessor's transfer if its log still reaches that snapshot's
 //! index: the slices may come from any later state, as long as all entries since are applied after them. The
 //! log from the snapshot's index on is kept during the transfer, so among concurrent writes only a rename
-//! forces a restart (decision 0054).
+//! forces a restart (`docs/design/storage.md`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

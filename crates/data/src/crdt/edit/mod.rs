@@ -1,4 +1,4 @@
-//! Edits: writes to a large string that are logged as the changed ranges (decision 0063).
+//! Edits: writes to a large string that are logged as the changed ranges (`docs/design/multi-primary.md`).
 //!
 //! A [`Change::Edit`] is a compressed `Put`: its value is that of an earlier version, its *base*, with some
 //! ranges overwritten. It merges exactly like that `Put`, but only a table that holds the base can apply it.

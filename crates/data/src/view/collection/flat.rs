@@ -1,4 +1,5 @@
-//! A copy of a collection with a layer's writes applied, which is read like the table's (decision 0081).
+//! A copy of a collection with a layer's writes applied, which is read like the table's
+//! (`docs/design/writes.md`).
 //!
 //! A read through the layers may pass over any number of their writes, so it counts its steps. Once these
 //! have cost as much as a copy, the layer makes one and keeps it up to date. The copy shares its unchanged

@@ -10,7 +10,7 @@
 //! - A step of the local clock is cancelled until a majority confirms it. This protects a node that is
 //!   isolated or reaches only one peer, and covers the time until the next heartbeat.
 //!
-//! See decision 0035.
+//! See `docs/design/writes.md`.
 
 use std::time::Duration;
 

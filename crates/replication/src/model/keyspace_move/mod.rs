@@ -1,5 +1,5 @@
 //! A keyspace move as the shards see it: which keys move where, and the seal that fences the old groups.
-//! Decision 0060 has the protocol.
+//! `docs/design/keyspace-moves.md` has the protocol.
 //!
 //! Every request carries the [`Placement::keyspaces_numbered`] with which it was routed, and every decision
 //! about a move raises that count. A *seal* is a count that a replica has stored. Until the replica has read
