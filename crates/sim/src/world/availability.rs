@@ -60,7 +60,7 @@ impl World {
             };
             for text in [format!("incr {key}"), format!("get {read}")] {
                 let words = text.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
-                self.availability.probes.push(Probe {
+                self.oracles.availability.probes.push(Probe {
                     node,
                     words,
                     pending: None,
@@ -72,27 +72,32 @@ impl World {
     }
 
     pub(super) fn on_probe_turn(&mut self) -> Result<(), Violation> {
-        let Some(partial) = self.scenario.partial.clone().filter(|_| self.stage == Stage::Break) else {
+        let Some(partial) = self.scenario.partial.clone().filter(|_| self.stages.current == Stage::Break)
+        else {
             return Ok(());
         };
         self.queue.push(self.at + TURN, Event::ProbeTurn);
-        if self.at >= partial.at && self.availability.terms.is_none() {
+        if self.at >= partial.at && self.oracles.availability.terms.is_none() {
             let groups: Vec<_> =
                 self.operator.newest().placement().all().chain([consort_core::CATALOGUE]).collect();
-            self.availability.terms =
-                Some(groups.into_iter().map(|group| (group, self.leaders.latest_term(group))).collect());
+            self.oracles.availability.terms = Some(
+                groups.into_iter().map(|group| (group, self.oracles.leaders.latest_term(group))).collect(),
+            );
             let faulty = self.begin_lasting_faults(&partial.faults);
-            self.availability.probes.retain(|probe| partial.balancer || !faulty.contains(&probe.node));
-            self.availability.faulty = faulty;
+            self.oracles
+                .availability
+                .probes
+                .retain(|probe| partial.balancer || !faulty.contains(&probe.node));
+            self.oracles.availability.faulty = faulty;
             partial.outage.into_iter().for_each(|outage| self.begin_outage(outage));
         }
-        (0..self.availability.probes.len()).for_each(|index| self.send_probe(index));
+        (0..self.oracles.availability.probes.len()).for_each(|index| self.send_probe(index));
         self.check_full_nodes()?;
         self.check_served(&partial).and_then(|()| self.check_churn(&partial))
     }
 
     fn send_probe(&mut self, index: usize) {
-        let probe = &mut self.availability.probes[index];
+        let probe = &mut self.oracles.availability.probes[index];
         let (node, generation, now) =
             (probe.node, self.nodes[probe.node].generation, self.nodes[probe.node].now(self.at));
         let is_due = probe.pending.is_none() && self.at >= probe.served_at + TURN;
@@ -108,7 +113,7 @@ impl World {
     }
 
     pub(super) fn on_probe_reply(&mut self, node: usize, id: RequestId, reply: &Reply) {
-        let mut probes = self.availability.probes.iter_mut();
+        let mut probes = self.oracles.availability.probes.iter_mut();
         let Some(probe) = probes.find(|probe| (probe.node, probe.pending) == (node, Some(id))) else {
             return;
         };
@@ -123,7 +128,7 @@ impl World {
     }
 
     pub(super) fn is_healthy(&self, node: usize) -> bool {
-        !self.availability.faulty.contains(&node)
+        !self.oracles.availability.faulty.contains(&node)
     }
 
     /// How many of the node's readers and writers have been served within the last `period`.
@@ -131,7 +136,7 @@ impl World {
         let is_served = |probe: &&Probe| {
             probe.node == node && (probe.served_at..probe.served_at + period).contains(&self.at)
         };
-        self.availability.probes.iter().filter(is_served).count()
+        self.oracles.availability.probes.iter().filter(is_served).count()
     }
 
     fn check_served(&self, Partial { faults, outage, .. }: &Partial) -> Result<(), Violation> {
@@ -145,6 +150,7 @@ impl World {
             Some(Outage::SitesApart | Outage::TwoCrashed) => false,
         };
         let Some(probe) = self
+            .oracles
             .availability
             .probes
             .iter()
@@ -165,8 +171,8 @@ impl World {
         let allowed = (faults.iter().filter(|fault| **fault != LastingFault::AllDisksSlow).count()
             + usize::from(outage.is_some()))
             * MAX_CHANGES_PER_FAULT;
-        for &(group, term) in self.availability.terms.iter().flatten() {
-            let changes = self.leaders.changes_since(group, term);
+        for &(group, term) in self.oracles.availability.terms.iter().flatten() {
+            let changes = self.oracles.leaders.changes_since(group, term);
             if changes > allowed {
                 let text =
                     format!("with {faults:?}, group {:x} has changed its leader {changes} times", group.0);

@@ -110,13 +110,13 @@ fn violation(text: String) -> Violation {
 
 impl World {
     pub(super) fn start_backups(&mut self) {
-        let at = self.backup.random.between(0, self.scenario.breaks_until / 4);
+        let at = self.workloads.backup.random.between(0, self.scenario.breaks_until / 4);
         self.schedule_backup_turn(at);
     }
 
     fn schedule_backup_turn(&mut self, at: TrueTime) {
-        if at < self.backup.turn_at {
-            self.backup.turn_at = at;
+        if at < self.workloads.backup.turn_at {
+            self.workloads.backup.turn_at = at;
             self.queue.push(at, Event::BackupTurn);
         }
     }
@@ -127,10 +127,10 @@ impl World {
             return;
         };
         // The child of a split may not be in the placement yet.
-        for group in process.placement.all().chain(self.splits.keys().copied()) {
+        for group in process.placement.all().chain(self.topology.splits.keys().copied()) {
             let Some(index) = process.shard.applied(group) else { continue };
             let Some(term) = process.shard.term_at(group, index) else { continue };
-            let reached = self.backup.reached.entry(group).or_default();
+            let reached = self.workloads.backup.reached.entry(group).or_default();
             if reached.last().is_none_or(|(last, _)| *last < (term, index)) {
                 reached.push(((term, index), self.events));
             }
@@ -138,13 +138,15 @@ impl World {
     }
 
     pub(super) fn on_backup_turn(&mut self) -> Result<(), Violation> {
-        if self.at != self.backup.turn_at || matches!(self.stage, Stage::Rest | Stage::Over) {
+        if self.at != self.workloads.backup.turn_at
+            || matches!(self.stages.current, Stage::Rest | Stage::Over)
+        {
             return Ok(());
         }
-        self.backup.turn_at = TrueTime::MAX;
+        self.workloads.backup.turn_at = TrueTime::MAX;
         if self.scenario.resumption.is_some()
-            && self.stage == Stage::Break
-            && self.backup.absence.0 <= self.at
+            && self.stages.current == Stage::Break
+            && self.workloads.backup.absence.0 <= self.at
         {
             self.stop_backup_tool();
         }
@@ -154,8 +156,9 @@ impl World {
         };
         // A removed node serves no clients, and an operator sometimes starts anew.
         let members = self.member_nodes();
-        let stays = self.backup.random.below(10_000) > 0 || self.stage != Stage::Break;
+        let stays = self.workloads.backup.random.below(10_000) > 0 || self.stages.current != Stage::Break;
         let stream = self
+            .workloads
             .backup
             .stream
             .take()
@@ -165,14 +168,14 @@ impl World {
             self.poll_backup(&mut stream);
             self.consume_backup(&mut stream)?;
             wake_at = wake_at.min(stream.coordinator.wake_at().0);
-            self.backup.stream = Some(stream);
+            self.workloads.backup.stream = Some(stream);
         }
         self.schedule_backup_turn(wake_at.max(self.at + 1));
         Ok(())
     }
 
     fn stop_backup_tool(&mut self) {
-        let backup = &mut self.backup;
+        let backup = &mut self.workloads.backup;
         let back_at = self.at + backup.random.below(4 * SECOND);
         backup.absence = (back_at + backup.random.between(SECOND, 4 * SECOND), back_at);
         (backup.stream, backup.received) = (None, backup.stored.clone());
@@ -180,10 +183,10 @@ impl World {
 
     /// The checkpoint expires at the end of the run, so that the other oracles see the replicas release it.
     fn report_checkpoint(&mut self, node: usize, checkpoint: &Checkpoint) {
-        let change = if self.stage == Stage::Break {
+        let change = if self.stages.current == Stage::Break {
             checkpoint.keep(1, 0)
         } else {
-            self.backup.is_kept = false;
+            self.workloads.backup.is_kept = false;
             Change::BackupCheckpoint(1, None)
         };
         let (generation, now) = (self.nodes[node].generation, self.nodes[node].now(self.at));
@@ -196,11 +199,11 @@ impl World {
 
     fn store_batch(&mut self, node: usize, batch: &Batch) {
         let Some(checkpoint) = batch.checkpoint.as_deref().and_then(Checkpoint::decode) else { return };
-        let backup = &mut self.backup;
+        let backup = &mut self.workloads.backup;
         backup.records.extend_from_slice(&batch.records);
         backup.received = Some((checkpoint.clone(), backup.records.len()));
         if batch.cut.is_some()
-            && (backup.stored.is_none() || self.stage != Stage::Break || backup.random.chance(500))
+            && (backup.stored.is_none() || self.stages.current != Stage::Break || backup.random.chance(500))
         {
             // A replica may have trimmed its log before it learnt of the first positions.
             backup.is_kept =
@@ -211,25 +214,26 @@ impl World {
     }
 
     fn begin_stream(&mut self, members: &[usize]) -> Option<Stream> {
-        if self.at < self.backup.absence.1 && self.stage == Stage::Break {
+        if self.at < self.workloads.backup.absence.1 && self.stages.current == Stage::Break {
             return None;
         }
-        let node = *self.backup.random.pick(members);
+        let node = *self.workloads.backup.random.pick(members);
         let catalogue = self.nodes[node].process.as_ref()?.shard.catalogue()?.clone();
-        let (reader, mut replay) = (self.backup.random.next(), Replay::new());
-        let mut coordinator = match (self.scenario.resumption, self.backup.received.clone()) {
+        let (reader, mut replay) = (self.workloads.backup.random.next(), Replay::new());
+        let mut coordinator = match (self.scenario.resumption, self.workloads.backup.received.clone()) {
             (None, _) => Coordinator::new(reader, catalogue),
             (Some(_), None) => {
                 let start = Checkpoint::new(&catalogue);
-                self.backup.records.clear();
+                self.workloads.backup.records.clear();
                 self.report_checkpoint(node, &start);
                 Coordinator::resume(reader, catalogue, start)
             }
             (Some(_), Some((checkpoint, count))) => {
                 // The server confirms its catalogue first.
                 (catalogue.epoch == self.operator.newest().epoch).then_some(())?;
-                self.backup.records.truncate(count);
-                self.backup
+                self.workloads.backup.records.truncate(count);
+                self.workloads
+                    .backup
                     .records
                     .iter()
                     .for_each(|record| replay.apply(record).expect("it was applied before"));
@@ -263,8 +267,10 @@ impl World {
                 matches!(&call, Call::Admin(Admin::Tap(tap)) if matches!(tap.verb, TapVerb::Mark { .. }));
             if is_mark && group == PartitionId(0) {
                 self.counters.add("backup.attempts");
-                let (ordered, merged) =
-                    (self.last_acknowledged.clone(), self.merged.acknowledged_up_to().clone());
+                let (ordered, merged) = (
+                    self.oracles.acknowledged.last.clone(),
+                    self.oracles.merged.acknowledged_up_to().clone(),
+                );
                 stream.attempt = Acknowledged { at: self.at, ordered, merged };
             }
             let Some(process) = self.process(node, generation) else { break };
@@ -277,6 +283,7 @@ impl World {
     /// Ignores replies that do not belong to the backup.
     pub(super) fn on_backup_reply(&mut self, (node, generation, id): (usize, u64, RequestId), reply: &Reply) {
         let stream = self
+            .workloads
             .backup
             .stream
             .as_mut()
@@ -301,30 +308,30 @@ impl World {
         });
         if outcome.is_err() {
             self.counters.add("backup.ended");
-            self.backup.stream = None;
+            self.workloads.backup.stream = None;
         }
         self.schedule_backup_turn(self.at + 1);
     }
 
     fn consume_backup(&mut self, stream: &mut Stream) -> Result<(), Violation> {
         for (group, LogPosition { term, index }) in std::mem::take(&mut stream.received) {
-            if self.logs.term_at(group, index) != Some(term) && !self.scenario.has_forced_failover() {
+            if self.oracles.logs.term_at(group, index) != Some(term) && !self.scenario.has_forced_failover() {
                 return Err(violation(format!(
                     "entry {index} of {:x} in term {term} is not stable",
                     group.0
                 )));
             }
         }
-        if self.stage == Stage::Break && self.backup.random.below(2000) == 0 {
-            stream.stalled_until = self.at + self.backup.random.between(SECOND, 8 * SECOND);
+        if self.stages.current == Stage::Break && self.workloads.backup.random.below(2000) == 0 {
+            stream.stalled_until = self.at + self.workloads.backup.random.between(SECOND, 8 * SECOND);
         }
         while stream.coordinator.has_batch()
-            && (stream.stalled_until <= self.at || self.stage != Stage::Break)
+            && (stream.stalled_until <= self.at || self.stages.current != Stage::Break)
         {
             let batch = stream.coordinator.take_batch();
             // Merged replicas list their changes in memory, so restarts during an absence can lose them.
             let must_continue = self.scenario.resumption == Some(Resumption::Routine)
-                && self.backup.is_kept
+                && self.workloads.backup.is_kept
                 && !self.scenario.merged;
             if let Some(group) = batch.copied_again.first().filter(|_| must_continue) {
                 return Err(Violation::new("resumption", format!("the backup copies {group} again")));
@@ -356,12 +363,12 @@ impl World {
 
     fn check_cut(&mut self, cut: &Cut, acknowledged: &Acknowledged) -> Result<(), Violation> {
         self.log(|| format!("backup is cut: {cut:?}"));
-        self.counters.add(if self.stage == Stage::Break {
+        self.counters.add(if self.stages.current == Stage::Break {
             "backup.cuts_under_faults"
         } else {
             "backup.cuts"
         });
-        self.backup.cut_at = acknowledged.at;
+        self.workloads.backup.cut_at = acknowledged.at;
         // A primary deposed by force may not know it yet.
         let is_forced = self.counters.get("fault.force") > 0;
         let mut lifetimes = Vec::new();
@@ -375,8 +382,12 @@ impl World {
                         format!("{:x} is cut at {:?}, but {last:?} was acknowledged", group.0, mark.position);
                     return Err(violation(text));
                 }
-                self.digests.on_digest(BACKUP, *group, index, mark.digest)?;
-                lifetimes.push((self.backup.lifetime(*group, mark.position), group.0, mark.position));
+                self.oracles.digests.on_digest(BACKUP, *group, index, mark.digest)?;
+                lifetimes.push((
+                    self.workloads.backup.lifetime(*group, mark.position),
+                    group.0,
+                    mark.position,
+                ));
             }
         }
         let last_begun = lifetimes.iter().map(|((began, _), ..)| *began).max();
@@ -393,7 +404,7 @@ impl World {
         acknowledged: &Acknowledged,
     ) -> Result<(), Violation> {
         let vector = VersionVector::from_iter(mark.vector.iter().copied());
-        let (table, _) = self.merged.state_of(group, &vector).map_err(violation)?;
+        let (table, _) = self.oracles.merged.state_of(group, &vector).map_err(violation)?;
         if table.digest() != mark.digest {
             return Err(violation(format!("the state of {:x} is not the result of {vector:?}", group.0)));
         }
@@ -412,7 +423,7 @@ impl World {
     /// Whether a cut has begun and succeeded in this stage.
     pub(super) fn backup_is_current(&self) -> bool {
         !self.scenario.backups
-            || (self.backup.cut_at >= self.stage_began
+            || (self.workloads.backup.cut_at >= self.stages.began
                 && self.operator.newest().checkpoints.backups.is_empty())
     }
 }

@@ -34,17 +34,18 @@ impl World {
     /// Runs twice a second, like the server's sampling.
     pub(super) fn check_balancer(&mut self) -> Result<(), Violation> {
         let partial = self.scenario.partial.as_ref();
-        let Some(partial) = partial.filter(|partial| partial.balancer && self.stage == Stage::Break) else {
+        let Some(partial) = partial.filter(|partial| partial.balancer && self.stages.current == Stage::Break)
+        else {
             return Ok(());
         };
         let (is_shared, is_judged) =
             (partial.outage.is_some(), (partial.at..self.scenario.breaks_until).contains(&self.at));
         let is_constant = !partial.faults.iter().any(|fault| fault.is_intermittent());
         let running = Vec::from_iter((0..self.nodes.len()).filter(|node| self.is_running(*node)));
-        let before = std::mem::take(&mut self.balancer.admitted);
+        let before = std::mem::take(&mut self.oracles.balancer.admitted);
         let mut reports = Vec::new();
         for &node in &running {
-            let mut probes = self.balancer.probes.remove(&node).unwrap_or_default();
+            let mut probes = self.oracles.balancer.probes.remove(&node).unwrap_or_default();
             let now = self.nodes[node].now(self.at).time;
             // A node that fails its probe has no clients to learn from.
             if before.contains(&node) && self.requests_served(node, INTERVAL) > 0 {
@@ -53,8 +54,8 @@ impl World {
             let (serving, live, report) = self
                 .observe(node, |seen| (probes.serving(seen, now), probes.live(seen, now), seen.report()))
                 .expect("the node runs");
-            self.balancer.probes.insert(node, probes);
-            self.balancer.admitted.extend(serving.is_ok().then_some(node));
+            self.oracles.balancer.probes.insert(node, probes);
+            self.oracles.balancer.admitted.extend(serving.is_ok().then_some(node));
             reports.push((node, report));
             if let Some(reason) = live.err().filter(|_| is_shared || self.is_healthy(node)) {
                 return Err(Violation::new("liveness", format!("a restart cannot help: {reason}")));
@@ -67,7 +68,7 @@ impl World {
 
         let served = running.iter().map(|node| (*node, self.requests_served(*node, SERVED_FOR)));
         let (admitted, rejected): (BTreeMap<_, _>, BTreeMap<_, _>) =
-            served.partition(|(node, _)| self.balancer.admitted.contains(node));
+            served.partition(|(node, _)| self.oracles.balancer.admitted.contains(node));
         let (inside, outside) = (admitted.values().sum::<usize>(), rejected.values().sum::<usize>());
         let best = admitted.values().copied().max().unwrap_or(0);
         let is_worse = inside * rejected.len() < outside * admitted.len();
@@ -84,8 +85,9 @@ impl World {
             ("a node passes although only others serve", keeps_failed, REMOVAL_DUE),
         ] {
             if !holds {
-                self.balancer.complaints.remove(complaint);
-            } else if self.at >= *self.balancer.complaints.entry(complaint).or_insert(self.at) + limit {
+                self.oracles.balancer.complaints.remove(complaint);
+            } else if self.at >= *self.oracles.balancer.complaints.entry(complaint).or_insert(self.at) + limit
+            {
                 let text = format!("{complaint}: by node index, {admitted:?} pass and {rejected:?} fail");
                 return Err(Violation::new("balancer", text));
             }
@@ -99,7 +101,8 @@ impl World {
         for (from, report) in reports.iter().filter(|(from, _)| (from + round).is_multiple_of(2)) {
             for (to, _) in reports.iter().filter(|(to, _)| to != from) {
                 if self.link_works((*from, *to)) {
-                    self.balancer
+                    self.oracles
+                        .balancer
                         .reports
                         .entry(*to)
                         .or_default()

@@ -40,14 +40,14 @@ impl World {
         self.counters.add(counter);
 
         let partition = PartitionId::of_keyspace(u16::from(self.scenario.acknowledgement.is_some()), 0);
-        if !self.scenario.is_only_busy() || self.leaders.latest(partition) != Some(id) {
+        if !self.scenario.is_only_busy() || self.oracles.leaders.latest(partition) != Some(id) {
             return;
         }
         let expect = |is_kept| {
             FaultEnd::CheckLeadership(Expectation {
                 node: id,
                 partition,
-                term: self.leaders.latest_term(partition),
+                term: self.oracles.leaders.latest_term(partition),
                 is_kept,
             })
         };
@@ -106,7 +106,7 @@ impl World {
 
     pub(super) fn check_leadership(&mut self, expected: &Expectation) -> Result<(), Violation> {
         let Expectation { node, partition, term, is_kept } = *expected;
-        if is_kept == (self.leaders.latest_term(partition) == term) {
+        if is_kept == (self.oracles.leaders.latest_term(partition) == term) {
             self.counters.add(if is_kept { "busy.leadership_kept" } else { "busy.failed_over" });
             return Ok(());
         }

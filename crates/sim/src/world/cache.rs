@@ -89,11 +89,11 @@ fn draw_command(random: &mut Random) -> String {
 impl World {
     /// Sends a few commands through a random node. Their replies are not checked.
     pub(super) fn on_cache_turn(&mut self) {
-        if !matches!(self.stage, Stage::Break | Stage::Calm) {
+        if !matches!(self.stages.current, Stage::Break | Stage::Calm) {
             return;
         }
         let members = self.member_nodes();
-        let random = &mut self.cache.random;
+        let random = &mut self.workloads.cache.random;
         self.queue.push(self.at + random.between(1, 80) * MILLISECOND, Event::CacheTurn);
         let node = *random.pick(&members);
         let commands: Vec<String> = (0..random.between(1, 8)).map(|_| draw_command(random)).collect();
@@ -137,7 +137,7 @@ impl World {
                 return Err(Violation::new("eviction", text));
             }
         }
-        self.cache.proposed.insert((node, partition, index), (applied, keys));
+        self.workloads.cache.proposed.insert((node, partition, index), (applied, keys));
         Ok(())
     }
 
@@ -147,18 +147,22 @@ impl World {
             let at = |index| (node, *partition, index);
             let keys =
                 if entry.kind == EntryKind::Normal { keys_written(&entry.payload) } else { Vec::new() };
-            let proposed = self.cache.proposed.remove(&at(entry.index));
+            let proposed = self.workloads.cache.proposed.remove(&at(entry.index));
             if let Some((applied, _)) = proposed.filter(|(_, evicted)| *evicted == keys) {
                 self.counters.add("check.evictions");
-                let mut pending =
-                    self.cache.logged.range(at(applied + 1)..at(entry.index)).flat_map(|(_, keys)| keys);
+                let mut pending = self
+                    .workloads
+                    .cache
+                    .logged
+                    .range(at(applied + 1)..at(entry.index))
+                    .flat_map(|(_, keys)| keys);
                 if let Some(key) = pending.find(|key| keys.contains(key)) {
                     let text =
                         format!("{key:?} is evicted at entry {} while a write to it is pending", entry.index);
-                    self.pending_violation.get_or_insert(Violation::new("eviction", text));
+                    self.oracles.pending_violation.get_or_insert(Violation::new("eviction", text));
                 }
             }
-            self.cache.logged.insert(at(entry.index), keys);
+            self.workloads.cache.logged.insert(at(entry.index), keys);
         }
     }
 

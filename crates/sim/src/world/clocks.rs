@@ -13,8 +13,7 @@ impl World {
     pub(super) fn step_wall_clocks(&mut self, count: usize, lasts: TrueTime) {
         let (first, offset_ms) = (self.pick_node(), *self.random.pick(&STEPS_MS));
         for node in first..first + count {
-            let (node, number) = (node % self.nodes.len(), self.next_fault);
-            self.next_fault += 1;
+            let (node, number) = (node % self.nodes.len(), self.faults.next_number());
             let id = self.nodes[node].id.0;
             self.log(|| format!("#{number} node {id}'s wall clock is off by {offset_ms} ms"));
             self.nodes[node].clock.set_wall_offset(offset_ms);

@@ -40,7 +40,7 @@ fn draw_command(random: &mut Random) -> String {
 
 impl World {
     pub(super) fn on_collection_turn(&mut self) {
-        if self.stage != Stage::Break {
+        if self.stages.current != Stage::Break {
             return;
         }
         let mut random = Random::for_stream(self.scenario.chance, self.at);

@@ -9,8 +9,8 @@ use consort_replication::contract::wire;
 use consort_replication::model::placement::Family;
 use consort_replication::model::replica_set::Leaderless;
 
+use super::World;
 use super::operator::Members;
-use super::{Event, World};
 use crate::clock::MILLISECOND;
 use crate::node::front::Effects;
 use crate::oracle::Violation;
@@ -36,7 +36,7 @@ impl World {
         if matches!(event, ShardEvent::Orphan(_)) {
             self.follow_frontend(node, Vec::new());
         }
-        if self.disaster.has_struck() && self.on_event_after_loss(node, &event)? {
+        if self.procedures.disaster.has_struck() && self.on_event_after_loss(node, &event)? {
             return Ok(());
         }
         match event {
@@ -46,10 +46,13 @@ impl World {
                 return Err(Violation::new("digest", text));
             }
             ShardEvent::Proposed { partition, index, term, incarnation, connection } => {
-                self.moving_clients.counters.on_proposed((incarnation, connection), (partition, index, term));
+                self.workloads
+                    .moving_clients
+                    .counters
+                    .on_proposed((incarnation, connection), (partition, index, term));
             }
             ShardEvent::QuorumRoundStarted { partition, round } => {
-                self.merged.on_round_started(id, partition, round)
+                self.oracles.merged.on_round_started(id, partition, round)
             }
             ShardEvent::Covered { partition, round, needed, vector } => {
                 self.counters.add("quorum.covered");
@@ -70,7 +73,7 @@ impl World {
                 if strict {
                     self.counters.add("check.quorum_reads");
                     let is_lost = |origin| self.has_lost_replica(partition, origin);
-                    self.merged.on_round_completed(id, partition, round, &vector, is_lost)?;
+                    self.oracles.merged.on_round_completed(id, partition, round, &vector, is_lost)?;
                 }
             }
             ShardEvent::Causal { event: causal::Event::HintsFull { .. }, .. } => {
@@ -93,15 +96,15 @@ impl World {
                 if let Some(process) = &mut self.nodes[node].process {
                     process.immediate_wakes = 0;
                 }
-                if self.logs.is_void((partition, index, term)) {
+                if self.oracles.logs.is_void((partition, index, term)) {
                     // The replica has not yet learned of the forced failover.
                     self.counters.add("forced.void_applied");
                     touched.retain(|(touched, _)| *touched != partition);
-                    self.logs.on_void(id, partition, index);
+                    self.oracles.logs.on_void(id, partition, index);
                     return Ok(());
                 }
-                let latest_term = self.leaders.latest_term(partition);
-                self.logs.on_applied(id, partition, index, term, hash, latest_term)?;
+                let latest_term = self.oracles.leaders.latest_term(partition);
+                self.oracles.logs.on_applied(id, partition, index, term, hash, latest_term)?;
                 match touched.iter_mut().find(|(touched, _)| *touched == partition) {
                     Some((_, highest)) => *highest = index,
                     None => touched.push((partition, index)),
@@ -111,7 +114,7 @@ impl World {
                 self.counters.add("raft.leases");
                 let (nodes, index_of, at) = (&self.nodes, &self.index_of, self.at);
                 let local = |other| index_of.get(&other).map(|&index: &usize| nodes[index].clock.local(at));
-                self.leases.on_lease(partition, id, term, until, at, &local)?;
+                self.oracles.leases.on_lease(partition, id, term, until, at, &local)?;
             }
             ShardEvent::DigestMismatch { partition, index, peer, .. } => {
                 let text = format!(
@@ -124,8 +127,7 @@ impl World {
                 if !outgoing.is_empty() {
                     self.counters.add("raft.joint");
                 }
-                let newest = self.proposed_members.entry(partition).or_default();
-                *newest = index.max(*newest);
+                self.topology.on_proposed(partition, index);
                 if committed {
                     self.counters.add("raft.membership_changed");
                     if outgoing.is_empty() {
@@ -150,8 +152,8 @@ impl World {
             ShardEvent::SnapshotInstalled { partition, index } => {
                 self.counters.add("raft.snapshot_installed");
                 touched.retain(|(touched, _)| *touched != partition);
-                self.logs.on_installed(id, partition, index)?;
-                self.digests.on_loaded(id, partition, self.logs.highest(partition));
+                self.oracles.logs.on_installed(id, partition, index)?;
+                self.oracles.digests.on_loaded(id, partition, self.oracles.logs.highest(partition));
                 self.on_snapshot_transfer(partition, true);
                 self.lose_quorum_if_inexact(node, partition);
             }
@@ -179,7 +181,7 @@ impl World {
             ShardEvent::ChildCreated { partition } => {
                 self.counters.add("split.born");
                 self.extend_move();
-                self.logs.on_split_child(id, partition);
+                self.oracles.logs.on_split_child(id, partition);
                 touched.push((partition, consort_replication::CHILD_FIRST_INDEX));
             }
             ShardEvent::ControllerProposed(_) => self.counters.add("catalogue.steered"),
@@ -188,8 +190,8 @@ impl World {
             ShardEvent::KeyspaceEvents(_) | ShardEvent::Changed(..) | ShardEvent::UnseenWrite(_) => {}
             ShardEvent::Opened { partition } => {
                 self.counters.add("catalogue.opened");
-                self.logs.on_opened(id, partition);
-                self.digests.on_loaded(id, partition, self.logs.highest(partition));
+                self.oracles.logs.on_opened(id, partition);
+                self.oracles.digests.on_loaded(id, partition, self.oracles.logs.highest(partition));
             }
             ShardEvent::Lost { entries, .. } => {
                 self.counters.add_many("primary.lost_entries", entries);
@@ -197,7 +199,7 @@ impl World {
             }
             ShardEvent::LostUnlisted { partition, .. } => {
                 self.counters.add("primary.lost_unlisted");
-                self.unlisted.insert(partition);
+                self.oracles.acknowledged.on_unlisted(partition);
             }
             ShardEvent::Acknowledged { partition, index, term, ack_level } => {
                 self.on_acknowledged(node, partition, (index, term), ack_level)?;
@@ -205,7 +207,7 @@ impl World {
             ShardEvent::Dropped { partition } => {
                 self.counters.add("catalogue.given_up");
                 self.extend_move();
-                self.leases.on_not_leading(partition, id);
+                self.oracles.leases.on_not_leading(partition, id);
                 touched.retain(|(touched, _)| *touched != partition);
             }
         }
@@ -221,20 +223,20 @@ impl World {
     ) -> Result<(), Violation> {
         let id = self.nodes[node].id;
         if role != Role::Leader {
-            self.leases.on_not_leading(partition, id);
+            self.oracles.leases.on_not_leading(partition, id);
             return Ok(());
         }
         let Some(process) = &self.nodes[node].process else { return Ok(()) };
         let incarnation = process.incarnation;
         let status = process.shard.status().into_iter().find(|status| status.partition == partition);
-        if self.leaders.on_leader(partition, term, id, incarnation)? {
+        if self.oracles.leaders.on_leader(partition, term, id, incarnation)? {
             self.counters.add("raft.elections");
             self.on_elected(node);
             match status {
-                Some(status) if self.forced.get(&partition).is_some_and(|forced| *forced <= term) => {
+                Some(status) if self.oracles.forced.get(&partition).is_some_and(|forced| *forced <= term) => {
                     self.on_forced_leader(node, partition, term, status.last_index)?;
                 }
-                Some(status) => self.logs.on_leader(id, partition, term, status.last_index)?,
+                Some(status) => self.oracles.logs.on_leader(id, partition, term, status.last_index)?,
                 None => {}
             }
         }
@@ -254,7 +256,7 @@ impl World {
             if process.shard.applied(partition) != Some(index) {
                 continue;
             }
-            if self.digests.on_digest(id, partition, index, table.digest())? {
+            if self.oracles.digests.on_digest(id, partition, index, table.digest())? {
                 self.counters.add("check.digests_compared");
             }
         }
@@ -264,16 +266,7 @@ impl World {
     pub(super) fn on_frontend_effects(&mut self, node: usize, generation: u64, effects: Effects) {
         effects.counted.into_iter().for_each(|name| self.counters.add(name));
         for (connection, bytes) in effects.answers {
-            if let Some(&client) = self.connection_clients.get(&connection) {
-                // A connection delivers its bytes in order.
-                let at = self.at + self.clients[client].random.between(20_000, 300_000);
-                let last = self.last_answer.entry(connection).or_default();
-                let at = at.max(*last + 1);
-                *last = at;
-                self.queue.push(at, Event::ToClient { client, connection, bytes });
-            } else {
-                self.answer_program(connection, bytes);
-            }
+            self.answer(connection, bytes);
         }
         self.count_blocking_pops(&effects.requests);
         self.follow_frontend(node, effects.published);
@@ -294,13 +287,14 @@ impl World {
             match write {
                 Write::Append { partition, entry } => {
                     if self.scenario.merged && !partition.is_raft() && partition.hinted_group().is_none() {
-                        let result = self.merged.on_logged(*partition, &entry.payload);
-                        self.pending_violation = self.pending_violation.take().or(result.err());
+                        let result = self.oracles.merged.on_logged(*partition, &entry.payload);
+                        self.oracles.pending_violation =
+                            self.oracles.pending_violation.take().or(result.err());
                     }
                     if !partition.is_raft()
                         && (self.scenario.relaxed || self.scenario.has_forced_failover() || counts_regions)
                     {
-                        self.copies.on_written(id, *partition, entry);
+                        self.oracles.copies.on_written(id, *partition, entry);
                     }
                     let last = process.last_written.insert(*partition, entry.index).unwrap_or(0);
                     if entry.index <= last {

@@ -37,7 +37,7 @@ pub struct Follower {
 
 impl World {
     pub(super) fn on_export_turn(&mut self) -> Result<(), Violation> {
-        if matches!(self.stage, Stage::Rest | Stage::Over) {
+        if matches!(self.stages.current, Stage::Rest | Stage::Over) {
             return Ok(());
         }
         let pause = self.random.between(MILLISECOND, 40 * MILLISECOND);
@@ -45,45 +45,45 @@ impl World {
         let is_gone = |(node, generation, _): &(usize, u64, RequestId)| {
             self.nodes[*node].generation != *generation || self.nodes[*node].process.is_none()
         };
-        for request in self.follower.in_flight.keys().copied().filter(is_gone).collect::<Vec<_>>() {
+        for request in self.workloads.follower.in_flight.keys().copied().filter(is_gone).collect::<Vec<_>>() {
             self.on_export_reply(request, &Reply::Unknown("the node crashed".into()))?;
         }
         // It stays with one node for some seconds, and so on one side of a network partition.
-        if self.nodes[self.follower.node].process.is_none() || self.random.chance(5) {
+        if self.nodes[self.workloads.follower.node].process.is_none() || self.random.chance(5) {
             let members = self.member_nodes();
-            self.follower.node = *self.random.pick(&members);
+            self.workloads.follower.node = *self.random.pick(&members);
             self.interrupt_export();
         }
-        let node = self.follower.node;
+        let node = self.workloads.follower.node;
         let (generation, now) = (self.nodes[node].generation, self.nodes[node].now(self.at));
         let Some(process) = &self.nodes[node].process else { return Ok(()) };
         // It learns of catalogue changes late, as a node cut off from the catalogue would.
         let is_newest = process.placement.epoch >= self.operator.newest().epoch;
         if is_newest && self.random.chance(100) {
             let placed = (process.placement.clone(), Time(self.at));
-            if let Follower { export: None, checkpoint: Some(checkpoint), .. } = &self.follower {
-                self.follower.export =
+            if let Follower { export: None, checkpoint: Some(checkpoint), .. } = &self.workloads.follower {
+                self.workloads.follower.export =
                     Export::resume(vec!["*".into()], usize::MAX, placed.clone(), checkpoint);
-                match self.follower.export {
+                match self.workloads.follower.export {
                     Some(_) => self.counters.add("export.resumed"),
                     None => self.end_export(End::Keyspaces),
                 }
             }
-            let outcome = match &mut self.follower.export {
+            let outcome = match &mut self.workloads.follower.export {
                 Some(export) => export.update_placement(placed),
                 None => Export::new(vec!["*".into()], usize::MAX, placed).map(|export| {
-                    self.follower.export = Some(export);
+                    self.workloads.follower.export = Some(export);
                 }),
             };
             outcome.unwrap_or_else(|end| self.end_export(end));
         }
         let (has_room, mut steps) = (self.random.chance(800), Vec::new());
-        let Some(export) = &mut self.follower.export else { return Ok(()) };
+        let Some(export) = &mut self.workloads.follower.export else { return Ok(()) };
         for (group, call) in export.poll(Time(self.at), has_room, &mut steps) {
             let Some(process) = self.process(node, generation) else { break };
             let request = process.frontend.request(group, call, now);
-            let acknowledged = self.last_acknowledged.get(&group).copied().unwrap_or_default();
-            self.follower.in_flight.insert((node, generation, request.id), (group, acknowledged));
+            let acknowledged = self.oracles.acknowledged.last.get(&group).copied().unwrap_or_default();
+            self.workloads.follower.in_flight.insert((node, generation, request.id), (group, acknowledged));
             self.enqueue(node, generation, Input::Request(request));
         }
         self.apply_export_steps(steps)
@@ -95,7 +95,9 @@ impl World {
         request: (usize, u64, RequestId),
         reply: &Reply,
     ) -> Result<(), Violation> {
-        let Some((group, acknowledged)) = self.follower.in_flight.remove(&request) else { return Ok(()) };
+        let Some((group, acknowledged)) = self.workloads.follower.in_flight.remove(&request) else {
+            return Ok(());
+        };
         let answer = ExportReply::from_reply(reply);
         self.log(|| format!("export receives from group {:x}: {answer:?}", group.0));
         if let Some(ExportReply::Batch(batch)) = answer
@@ -109,7 +111,9 @@ impl World {
             );
             return Err(Violation::new("export", text));
         }
-        let (Some(export), mut steps) = (&mut self.follower.export, Vec::new()) else { return Ok(()) };
+        let (Some(export), mut steps) = (&mut self.workloads.follower.export, Vec::new()) else {
+            return Ok(());
+        };
         let outcome = export.handle_reply(group, reply, Time(self.at), &mut steps);
         self.apply_export_steps(steps)?;
         outcome.unwrap_or_else(|end| self.end_export(end));
@@ -118,10 +122,11 @@ impl World {
 
     /// As when the connection breaks. An export without a checkpoint stays, so that long copies finish.
     fn interrupt_export(&mut self) {
-        let Follower { export, checkpoint: Some(checkpoint), in_flight, .. } = &mut self.follower else {
+        let Follower { export, checkpoint: Some(checkpoint), in_flight, .. } = &mut self.workloads.follower
+        else {
             return;
         };
-        let Some(export) = export.take_if(|_| self.stage == Stage::Break) else { return };
+        let Some(export) = export.take_if(|_| self.stages.current == Stage::Break) else { return };
         in_flight.clear();
         checkpoint.latest = Some(export.latest_positions());
         if planted!(self.scenario.raft(), Bug::ExportResumesTooLate) {
@@ -136,13 +141,16 @@ impl World {
             End::RolledBack => "export.ended_taken_back",
             End::Keyspaces | End::Merged | End::TooLarge | End::TooSlow => "export.ended_otherwise",
         });
-        self.follower = Follower { node: self.follower.node, ..Follower::default() };
+        self.workloads.follower = Follower { node: self.workloads.follower.node, ..Follower::default() };
     }
 
     fn apply_export_steps(&mut self, steps: Vec<Step>) -> Result<(), Violation> {
         for step in steps {
             match step {
-                Step::Key(key, _) if !self.follower.is_copied && self.follower.keys.contains_key(&key) => {
+                Step::Key(key, _)
+                    if !self.workloads.follower.is_copied
+                        && self.workloads.follower.keys.contains_key(&key) =>
+                {
                     return Err(Violation::new(
                         "export",
                         format!("{key:?} appears twice in the initial copy"),
@@ -150,23 +158,24 @@ impl World {
                 }
                 Step::Key(key, Some(dumped)) => {
                     self.counters.add("export.values");
-                    self.follower.keys.insert(key, dumped);
+                    self.workloads.follower.keys.insert(key, dumped);
                 }
                 Step::Key(key, None) => {
                     self.counters.add("export.deletions");
-                    self.follower.keys.remove(&key);
+                    self.workloads.follower.keys.remove(&key);
                 }
                 Step::Copied => {
                     self.counters.add("export.copies");
-                    self.follower.is_copied = true;
+                    self.workloads.follower.is_copied = true;
                 }
                 Step::Complete(at) => {
-                    self.follower.complete_at = at;
+                    self.workloads.follower.complete_at = at;
                     // The saved checkpoint is seldom the latest.
                     if self.at.is_multiple_of(4)
-                        && let Some(checkpoint) = self.follower.export.as_ref().and_then(Export::checkpoint)
+                        && let Some(checkpoint) =
+                            self.workloads.follower.export.as_ref().and_then(Export::checkpoint)
                     {
-                        self.follower.checkpoint = Some(checkpoint);
+                        self.workloads.follower.checkpoint = Some(checkpoint);
                     }
                 }
                 Step::Consistent => {}
@@ -181,7 +190,7 @@ impl World {
         if !self.scenario.exports {
             return Ok(true);
         }
-        if self.follower.complete_at < Time(self.stage_began) {
+        if self.workloads.follower.complete_at < Time(self.stages.began) {
             return Ok(false);
         }
         let (placement, mut cluster_keys) = (self.operator.newest().placement(), BTreeMap::new());
@@ -195,10 +204,10 @@ impl World {
             }
         }
         let is_persistent = |dumped: &&Dumped| dumped.expire_at_ms.is_none();
-        for key in cluster_keys.keys().chain(self.follower.keys.keys()) {
+        for key in cluster_keys.keys().chain(self.workloads.follower.keys.keys()) {
             let (expected, actual) = (
                 cluster_keys.get(key).filter(is_persistent),
-                self.follower.keys.get(key).filter(is_persistent),
+                self.workloads.follower.keys.get(key).filter(is_persistent),
             );
             if expected != actual {
                 return Err(Violation::new(

@@ -1,5 +1,7 @@
 //! Injects faults and ends them.
 
+use std::collections::BTreeMap;
+
 use consort_core::{CATALOGUE, NodeId, PartitionId};
 use consort_replication::contract::Input;
 use consort_replication::model::request::{Admin, Call};
@@ -25,20 +27,39 @@ pub enum FaultEnd {
     CheckLeadership(super::busy::Expectation),
 }
 
+/// The faults in progress.
+#[derive(Debug, Default)]
+pub(super) struct Faults {
+    /// The node that the scenario names for the fault that is beginning.
+    pub target: Option<usize>,
+    pub ends: BTreeMap<u64, FaultEnd>,
+    last_number: u64,
+    /// If set, the next node to be elected crashes for this long.
+    crash_next_leader: Option<TrueTime>,
+    /// If set, the next node to send a snapshot crashes for this long.
+    crash_next_sender: Option<TrueTime>,
+}
+
+impl Faults {
+    pub fn next_number(&mut self) -> u64 {
+        self.last_number += 1;
+        self.last_number
+    }
+}
+
 impl World {
     pub(super) fn on_fault(&mut self, index: usize) -> Result<(), Violation> {
         let PlannedFault { fault, lasts, node, chance, .. } = self.scenario.faults[index];
         let world_random = std::mem::replace(&mut self.random, Random::new(chance));
-        self.target = node.map(|node| node - 1);
+        self.faults.target = node.map(|node| node - 1);
         let result = self.begin_fault(fault, lasts);
-        self.target = None;
+        self.faults.target = None;
         self.random = world_random;
         result
     }
 
     fn begin_fault(&mut self, fault: Fault, lasts: TrueTime) -> Result<(), Violation> {
-        let number = self.next_fault;
-        self.next_fault += 1;
+        let number = self.faults.next_number();
         self.story.mark(self.at, 3, fault as u64);
         match fault {
             Fault::Crash
@@ -69,8 +90,8 @@ impl World {
                 self.operator.request(change);
             }
             Fault::LinkBad => self.degrade_links(number, lasts),
-            Fault::CrashNewLeader => self.crash_next_leader = Some(lasts),
-            Fault::CrashSender => self.crash_next_sender = Some(lasts),
+            Fault::CrashNewLeader => self.faults.crash_next_leader = Some(lasts),
+            Fault::CrashSender => self.faults.crash_next_sender = Some(lasts),
             Fault::Force => self.appoint_by_force(),
             Fault::Pause => {
                 let node = if self.random.chance(700) { self.pick_leader() } else { self.pick_node() };
@@ -151,7 +172,7 @@ impl World {
             Fault::Finalize => self.finalize_upgrade(),
             Fault::LoseQuorum => self.plan_loss_of_quorum(lasts),
             Fault::Rest => {
-                self.rest_until = self.at + lasts;
+                self.clients.rest_until(self.at + lasts);
                 if lasts > MINUTE {
                     self.operator.abandon_placements();
                 }
@@ -159,12 +180,12 @@ impl World {
             Fault::Move => self.request_move(),
             Fault::CrashSource | Fault::CrashDestination | Fault::CrashCatalogueLeader => {
                 let victim = match fault {
-                    Fault::CrashSource => self.moved.map(|moved| moved.source),
-                    Fault::CrashDestination => self.moved.map(|moved| moved.destination),
-                    _ => self.leaders.latest(CATALOGUE),
+                    Fault::CrashSource => self.topology.moved.map(|moved| moved.source),
+                    Fault::CrashDestination => self.topology.moved.map(|moved| moved.destination),
+                    _ => self.oracles.leaders.latest(CATALOGUE),
                 };
-                self.target = victim.and_then(|id| self.index_of.get(&id).copied());
-                if self.target.is_some() {
+                self.faults.target = victim.and_then(|id| self.index_of.get(&id).copied());
+                if self.faults.target.is_some() {
                     self.crash(number, lasts, Fault::Crash);
                 }
             }
@@ -173,12 +194,12 @@ impl World {
     }
 
     pub(super) fn schedule_fault_end(&mut self, number: u64, after: TrueTime, end: FaultEnd) {
-        self.fault_ends.insert(number, end);
+        self.faults.ends.insert(number, end);
         self.queue.push(self.at + after, Event::EndFault { number });
     }
 
     pub(super) fn on_fault_end(&mut self, number: u64) -> Result<(), Violation> {
-        match self.fault_ends.remove(&number) {
+        match self.faults.ends.remove(&number) {
             Some(end) => self.end_fault(number, end),
             None => Ok(()),
         }
@@ -237,10 +258,10 @@ impl World {
             // A forward that was overtaken is dropped, and a cut needs a whole burst of them to arrive.
             self.network.stop_reordering();
         }
-        self.rest_until = 0;
-        (self.crash_next_leader, self.crash_next_sender) = (None, None);
-        self.fault_ends.retain(|_, end| !matches!(end, FaultEnd::CheckLeadership(_)));
-        let numbers: Vec<u64> = self.fault_ends.keys().copied().collect();
+        self.clients.rest_until(0);
+        (self.faults.crash_next_leader, self.faults.crash_next_sender) = (None, None);
+        self.faults.ends.retain(|_, end| !matches!(end, FaultEnd::CheckLeadership(_)));
+        let numbers: Vec<u64> = self.faults.ends.keys().copied().collect();
         for number in numbers {
             self.queue.push(self.at, Event::EndFault { number });
         }
@@ -256,7 +277,7 @@ impl World {
 
     pub(super) fn pick_node(&mut self) -> usize {
         let drawn = self.random.index(self.nodes.len());
-        self.target.unwrap_or(drawn)
+        self.faults.target.unwrap_or(drawn)
     }
 
     /// The target node, or else the leader of a random partition, or else a random node.
@@ -265,12 +286,12 @@ impl World {
         let partition =
             PartitionId::of_keyspace(u16::from(self.scenario.acknowledgement.is_some()), partition);
         let partition = self.raft_group_for(partition);
-        let leader = self.leaders.latest(partition).and_then(|id| self.index_of.get(&id).copied());
-        self.target.or(leader).unwrap_or_else(|| self.pick_node())
+        let leader = self.oracles.leaders.latest(partition).and_then(|id| self.index_of.get(&id).copied());
+        self.faults.target.or(leader).unwrap_or_else(|| self.pick_node())
     }
 
     fn put_target_first(&self, order: &mut [usize]) {
-        if let Some(position) = order.iter().position(|&node| Some(node) == self.target) {
+        if let Some(position) = order.iter().position(|&node| Some(node) == self.faults.target) {
             order.swap(0, position);
         }
     }
@@ -284,7 +305,7 @@ impl World {
             Fault::CrashLeader => victims = vec![self.pick_leader()],
             Fault::CrashOthers => {
                 let (partition, replicas) = self.partition_or_group(0);
-                let leader = self.leaders.latest(partition);
+                let leader = self.oracles.leaders.latest(partition);
                 victims.retain(|&node| {
                     let id = self.nodes[node].id;
                     replicas.contains(&id) && Some(id) != leader
@@ -312,8 +333,7 @@ impl World {
             true => self.schedule_fault_end(number, lasts, FaultEnd::Start(victims)),
             false => {
                 for node in victims {
-                    let (number, after) = (self.next_fault, self.random.between(lasts / 4, lasts));
-                    self.next_fault += 1;
+                    let (number, after) = (self.faults.next_number(), self.random.between(lasts / 4, lasts));
                     self.schedule_fault_end(number, after, FaultEnd::Start(vec![node]));
                 }
             }
@@ -321,7 +341,7 @@ impl World {
     }
 
     pub(super) fn on_elected(&mut self, node: usize) {
-        if let Some(lasts) = self.crash_next_leader.take() {
+        if let Some(lasts) = self.faults.crash_next_leader.take() {
             let after = self.nodes[node].random.below(40 * MILLISECOND);
             let generation = self.nodes[node].generation;
             self.queue.push(self.at + after, Event::CrashElected { node, generation, lasts });
@@ -330,11 +350,11 @@ impl World {
 
     /// Called when a transfer begins and when it is installed.
     pub(super) fn on_snapshot_transfer(&mut self, partition: PartitionId, is_done: bool) {
-        let leader = self.leaders.latest(partition).and_then(|id| self.index_of.get(&id).copied());
+        let leader = self.oracles.leaders.latest(partition).and_then(|id| self.index_of.get(&id).copied());
         let Some(node) = leader.filter(|_| !partition.is_raft()) else { return };
         // Half of the crashes happen at the start. No random draw, so that existing seeds keep their runs.
         let is_now = |lasts: &mut TrueTime| is_done || (*lasts / MILLISECOND).is_multiple_of(2);
-        if let Some(lasts) = self.crash_next_sender.take_if(is_now) {
+        if let Some(lasts) = self.faults.crash_next_sender.take_if(is_now) {
             let after = self.nodes[node].random.below(2 * MILLISECOND);
             let generation = self.nodes[node].generation;
             self.queue.push(self.at + after, Event::CrashElected { node, generation, lasts });
@@ -430,8 +450,7 @@ impl World {
 
     pub(super) fn schedule_restart(&mut self, node: usize, after: TrueTime) {
         self.nodes[node].down_faults += 1;
-        let number = self.next_fault;
-        self.next_fault += 1;
+        let number = self.faults.next_number();
         self.schedule_fault_end(number, after, FaultEnd::Start(vec![node]));
     }
 
@@ -467,8 +486,8 @@ impl World {
         let number = self.random.below(u64::from(self.scenario.partitions)) as u16;
         let (partition, replicas) = self.partition_or_group(number);
         let drawn = *self.random.pick(&replicas);
-        let to = self.target.map_or(drawn, |target| self.nodes[target].id);
-        self.target = None;
+        let to = self.faults.target.map_or(drawn, |target| self.nodes[target].id);
+        self.faults.target = None;
         let node = self.pick_leader();
         let (generation, now) = (self.nodes[node].generation, self.nodes[node].now(self.at));
         let Some(process) = self.process(node, generation) else { return };
@@ -482,15 +501,11 @@ impl World {
     /// The other nodes must hold everything: all disks are intact and no membership change is in progress.
     pub(super) fn can_lose_a_disk(&self) -> bool {
         let is_intact = |node: &crate::node::Node| !node.lying && !node.corrupted && !node.disk_lost;
-        // A pending change may leave fewer copies than the last committed membership.
-        let is_pending = |(partition, proposed): (&PartitionId, &u64)| {
-            self.members.get(partition).is_none_or(|(committed, _)| committed < proposed)
-        };
         self.nodes.iter().all(is_intact)
             // A recent request to shrink the in-sync set may still be granted after the disk is lost.
-            && (self.scenario.acknowledgement.is_none() || self.at > self.removal_requested_at + 4 * SECOND)
-            && !self.proposed_members.iter().any(is_pending)
-            && self.operator.unsettled(&self.members).is_none()
+            && (self.scenario.acknowledgement.is_none() || self.at > self.topology.removal_requested_at + 4 * SECOND)
+            && !self.topology.is_changing()
+            && self.operator.unsettled(&self.topology.members).is_none()
             && self.is_loss_repaired()
     }
 
@@ -516,7 +531,7 @@ impl World {
         let victim = &mut self.nodes[node];
         victim.id = new;
         (victim.disk, victim.checkpoint) = (consort_storage::MemoryDisk::new(), None);
-        self.merged.on_loss(old, self.removed_nodes().len());
+        self.oracles.merged.on_loss(old, self.removed_nodes().len());
         let victim = &mut self.nodes[node];
         (victim.lying, victim.corrupted, victim.disk_lost) = (false, false, false);
         self.request_replacement(node, old);

@@ -28,15 +28,15 @@ pub(super) struct Feeds {
 impl World {
     pub(super) fn schedule_feed_turn(&mut self, at: TrueTime) {
         if matches!(self.scenario.program, Some(Program::Feed | Program::MergedFeed))
-            && self.feeds.turn_at.is_none_or(|turn_at| at < turn_at)
+            && self.workloads.feeds.turn_at.is_none_or(|turn_at| at < turn_at)
         {
-            self.feeds.turn_at = Some(at);
+            self.workloads.feeds.turn_at = Some(at);
             self.queue.push(at, Event::FeedTurn);
         }
     }
 
     pub(super) fn on_feed_turn(&mut self) {
-        if self.feeds.turn_at.take_if(|at| *at == self.at).is_none() {
+        if self.workloads.feeds.turn_at.take_if(|at| *at == self.at).is_none() {
             return;
         }
         self.schedule_feed_turn(self.at + TURN_INTERVAL);
@@ -54,9 +54,9 @@ impl World {
             _ => None,
         };
         drop((shared, tables));
-        let change = change.filter(|_| self.feeds.change_at <= self.at).map(Change::Feed);
+        let change = change.filter(|_| self.workloads.feeds.change_at <= self.at).map(Change::Feed);
         if change.is_some() {
-            self.feeds.change_at = self.at + TURN_INTERVAL;
+            self.workloads.feeds.change_at = self.at + TURN_INTERVAL;
         }
         (0..self.nodes.len()).for_each(|node| self.poll_feed_relay(node, change.as_ref()));
     }
@@ -71,7 +71,7 @@ impl World {
         let Some(catalogue) = shard.catalogue().filter(|known| known.epoch == placement.epoch) else {
             return;
         };
-        let (relay, tickets) = self.feeds.relays.entry((node, generation)).or_default();
+        let (relay, tickets) = self.workloads.feeds.relays.entry((node, generation)).or_default();
         relay.planted = self.scenario.raft().planted;
         let leads = &|group| shard.leader(group) == Some(id);
         let is_alive = &|node| !shard.silent(now.time).contains_key(&node);
@@ -95,7 +95,7 @@ impl World {
     }
 
     pub(super) fn on_feed_reply(&mut self, (node, generation, id): (usize, u64, RequestId), reply: &Reply) {
-        let Some((relay, tickets)) = self.feeds.relays.get_mut(&(node, generation)) else { return };
+        let Some((relay, tickets)) = self.workloads.feeds.relays.get_mut(&(node, generation)) else { return };
         if let Some(ticket) = tickets.remove(&id) {
             relay.handle_reply(ticket, reply, Time(self.at));
             self.log(|| format!("feed relay receives for {ticket:?}: {reply:?}"));

@@ -57,7 +57,7 @@ impl World {
     pub(super) fn begin_run(&mut self, node: usize) {
         let node = &self.nodes[node];
         let Some(process) = node.process.as_ref().filter(|_| self.scenario.copies_folders()) else { return };
-        let folder = self.folders.folders.entry(node.id).or_default();
+        let folder = self.procedures.folders.folders.entry(node.id).or_default();
         let run = folder.history.next(process.incarnation, vec![process.store.recovered_sequence()]);
         folder.history.insert(run);
         folder.generation = node.generation;
@@ -70,14 +70,14 @@ impl World {
 
     pub(super) fn store_seen(&mut self) {
         for node in self.nodes.iter().filter(|node| node.process.is_some()) {
-            if let Some(folder) = self.folders.folders.get_mut(&node.id) {
+            if let Some(folder) = self.procedures.folders.folders.get_mut(&node.id) {
                 folder.stored = folder.known.clone();
             }
         }
     }
 
     pub(super) fn mark(&self, node: usize) -> Option<Mark> {
-        let run = self.folders.folders.get(&self.nodes[node].id)?.history.latest();
+        let run = self.procedures.folders.folders.get(&self.nodes[node].id)?.history.latest();
         Some(Mark { run, worker: 0, sequence: self.nodes[node].process.as_ref()?.store.durable_sequence() })
     }
 
@@ -92,12 +92,12 @@ impl World {
         let Some(mark) = mark.filter(|_| self.nodes[to].process.is_some() && from != id) else {
             return Ok(true);
         };
-        let last = self.folders.folders[&id].handshakes.get(&from);
+        let last = self.procedures.folders.folders[&id].handshakes.get(&from);
         let is_connected = last.is_some_and(|(_, position)| position.incarnation == incarnation);
         if !is_connected && !self.shake_hands(id, from, incarnation)? {
             return Ok(false);
         }
-        let known = &mut self.folders.folders.entry(id).or_default().known;
+        let known = &mut self.procedures.folders.folders.entry(id).or_default().known;
         if !known.seen.is_admitted(from, incarnation) {
             return Ok(false);
         }
@@ -113,15 +113,15 @@ impl World {
             return Ok(false);
         };
         let violation = |text| Violation::new("folders", format!("node {} {text} node {}", id.0, from.0));
-        let (sender, sequence) = (&self.folders.folders[&from], process.store.durable_sequence());
+        let (sender, sequence) = (&self.procedures.folders.folders[&from], process.store.durable_sequence());
         // As after a fast restart, whose old connections are still open.
         let probe = Probe { answers: vec![incarnation], hears_earlier: true };
-        let report = self.folders.folders[&id].known.seen.report(from, incarnation, &probe);
+        let report = self.procedures.folders.folders[&id].known.seen.report(from, incarnation, &probe);
         let report = report.filter(|report| sender.history.check(report, &[sequence]).is_ok());
         let report = report.ok_or_else(|| violation("rejects the intact folder of"))?;
         let position = Position { run: sender.history.latest(), incarnation, sequences: vec![sequence] };
         let (progress, shared) = ((sender.generation, sequence), sender.known.clone());
-        let Folder { known, handshakes, .. } = self.folders.folders.entry(id).or_default();
+        let Folder { known, handshakes, .. } = self.procedures.folders.folders.entry(id).or_default();
         known.seen.admit(from, &report, position.clone());
         known.heard.insert(from, progress);
         known.seen.merge(shared.seen.records());
@@ -142,7 +142,8 @@ impl World {
 
     pub(super) fn copy_folders(&mut self) {
         for node in self.nodes.iter().filter(|node| !node.lying && !node.corrupted && !node.disk_lost) {
-            let Some(Folder { history, generation, .. }) = self.folders.folders.get(&node.id) else {
+            let Some(Folder { history, generation, .. }) = self.procedures.folders.folders.get(&node.id)
+            else {
                 continue;
             };
             let disk = node.disk.copy();
@@ -155,7 +156,7 @@ impl World {
             let is_running = node.process.is_some();
             self.counters.add(if is_running { "folders.copied_running" } else { "folders.copied_stopped" });
             let copy = FolderCopy { disk, history: history.clone(), generation: *generation };
-            self.folders.copies.insert(node.id, copy);
+            self.procedures.folders.copies.insert(node.id, copy);
         }
     }
 
@@ -163,7 +164,7 @@ impl World {
     /// puts the current folder back.
     pub(super) fn restore_folder(&mut self, node: usize, lasts: TrueTime) {
         let id = self.nodes[node].id;
-        if self.nodes[node].process.is_none() || !self.folders.copies.contains_key(&id) {
+        if self.nodes[node].process.is_none() || !self.procedures.folders.copies.contains_key(&id) {
             return;
         }
         let may_lose_writes = self.scenario.acknowledgement == Some(Acknowledgement::Async)
@@ -174,17 +175,21 @@ impl World {
             self.nodes[node].disk_lost = true;
         }
         self.kill_node(node, false);
-        self.folders.restored.insert(id);
+        self.procedures.folders.restored.insert(id);
         self.schedule_restart(node, lasts);
     }
 
     pub(super) fn start_if_restored(&mut self, node: usize) -> Result<(), Violation> {
-        if self.folders.restored.remove(&self.nodes[node].id) { self.start_copy(node) } else { Ok(()) }
+        if self.procedures.folders.restored.remove(&self.nodes[node].id) {
+            self.start_copy(node)
+        } else {
+            Ok(())
+        }
     }
 
     pub(super) fn start_copy(&mut self, node: usize) -> Result<(), Violation> {
         let id = self.nodes[node].id;
-        let Some(mut copy) = self.folders.copies.remove(&id) else { return Ok(()) };
+        let Some(mut copy) = self.procedures.folders.copies.remove(&id) else { return Ok(()) };
         self.log(|| format!("a process starts on a copy of the folder of node {}", id.0));
         let (recovered, mut position) = self.run_alone(&mut copy)?;
         while self.random.chance(400) {
@@ -195,7 +200,7 @@ impl World {
             if index == node || peer.process.is_none() {
                 continue;
             }
-            let known = &self.folders.folders[&peer.id].known;
+            let known = &self.procedures.folders.folders[&peer.id].known;
             let hears_earlier = original.is_some() && !self.network.is_cut((node, index));
             let answer = original.filter(|_| hears_earlier && !self.network.is_cut((index, node)));
             let probe = Probe { answers: answer.into_iter().collect(), hears_earlier };

@@ -51,7 +51,7 @@ impl World {
             let holders = if former.witnesses.is_empty() { &former.in_sync } else { &former.witnesses };
             holders.iter().any(|holder| !next.witnesses.contains(holder))
         };
-        self.forced.extend(terms_raised(before, after).into_iter().filter(skips_holder));
+        self.oracles.forced.extend(terms_raised(before, after).into_iter().filter(skips_holder));
     }
 
     /// Fails if the leader's copy is empty while others had data, which returning replicas would discard.
@@ -62,20 +62,21 @@ impl World {
         term: u64,
         last_index: u64,
     ) -> Result<(), Violation> {
-        self.forced.remove(&partition);
+        self.oracles.forced.remove(&partition);
         let Some(process) = &self.nodes[node].process else { return Ok(()) };
         let log: Vec<Option<u64>> =
             (1..=last_index).map(|index| process.shard.term_at(partition, index)).collect();
-        if log.iter().all(|entry_term| *entry_term == Some(term)) && self.logs.highest(partition) > 0 {
+        if log.iter().all(|entry_term| *entry_term == Some(term)) && self.oracles.logs.highest(partition) > 0
+        {
             let id = self.nodes[node].id.0;
             let text =
                 format!("node {id} was appointed with an empty copy of {:x} in term {term}", partition.0);
             return Err(Violation::new("forced failover", text));
         }
         self.counters.add("forced.leaders");
-        if let Some(first) = self.logs.on_forced(partition, term, log) {
+        if let Some(first) = self.oracles.logs.on_forced(partition, term, log) {
             self.counters.add("forced.lost_applied");
-            self.digests.forget(partition, first);
+            self.oracles.digests.forget(partition, first);
         }
         Ok(())
     }

@@ -66,7 +66,7 @@ impl World {
             let is_current = process.shard.catalogue().is_some_and(|known| known.epoch == placement.epoch);
             for (group, key) in settled_markers(process, &markers) {
                 if is_current && placement.keyspace_of(key) == group.keyspace() {
-                    let earlier = &mut self.disaster.earlier;
+                    let earlier = &mut self.procedures.disaster.earlier;
                     earlier
                         .first_owners
                         .entry(key.clone())

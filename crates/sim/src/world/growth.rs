@@ -63,23 +63,23 @@ impl World {
             return;
         }
         let request = process.frontend.request(PartitionId(0), cross_slot_call(kind), now);
-        self.growth.pending.insert((node, generation, request.id));
+        self.procedures.growth.pending.insert((node, generation, request.id));
         self.enqueue(node, generation, Input::Request(Request { partition_count: 1, ..request }));
     }
 
     pub(super) fn on_cross_slot_reply(&mut self, request: (usize, u64, RequestId), reply: &Reply) {
-        if !self.growth.pending.remove(&request) {
+        if !self.procedures.growth.pending.remove(&request) {
             return;
         }
         self.log(|| format!("a cross-slot request is answered with {reply:?}"));
         match reply {
             Reply::Done(value) if !value.is_error() => {
                 self.counters.add("growth.served");
-                self.growth.was_served = true;
+                self.procedures.growth.was_served = true;
             }
             Reply::Refused(refusal) if refusal.code() == Some(ErrorCode::CrossSlot) => {
                 self.counters.add("growth.refused");
-                self.growth.was_refused = true;
+                self.procedures.growth.was_refused = true;
             }
             _ => {}
         }
@@ -95,29 +95,32 @@ impl World {
         }
         // A program's transactions are also checked through a series of splits.
         let is_kept_whole = catalogue.has_outgrown_one_partition() && !catalogue.splits_automatically();
-        if is_kept_whole && self.scenario.program.is_some() && self.stage == Stage::Break {
-            self.growth.is_requested = true;
+        if is_kept_whole && self.scenario.program.is_some() && self.stages.current == Stage::Break {
+            self.procedures.growth.is_requested = true;
             self.operator.request([Change::Partitions(12)]);
             return Ok(());
         }
-        if self.growth.is_requested {
+        if self.procedures.growth.is_requested {
             return Ok(());
         }
         if catalogue.members.len() + catalogue.removed.len() == self.scenario.founders() {
-            self.growth.joined_at = self.at;
+            self.procedures.growth.joined_at = self.at;
         } else if catalogue.members.values().any(|member| member.state == MemberState::Leaving) {
-            self.growth.left_at.get_or_insert(self.at);
+            self.procedures.growth.left_at.get_or_insert(self.at);
         }
-        if catalogue.partitions_wanted > 1 && !std::mem::replace(&mut self.growth.has_split, true) {
+        if catalogue.partitions_wanted > 1 && !std::mem::replace(&mut self.procedures.growth.has_split, true)
+        {
             self.counters.add("growth.split");
-            let stayed_ms = (self.growth.left_at.unwrap_or(self.at) - self.growth.joined_at) / MILLISECOND;
+            let stayed_ms = (self.procedures.growth.left_at.unwrap_or(self.at)
+                - self.procedures.growth.joined_at)
+                / MILLISECOND;
             // The controller's clock may run fast.
             if stayed_ms < self.scenario.split_after_ms.unwrap_or(0) * 9 / 10 {
                 let text = format!("the cluster splits for a member that was additional for {stayed_ms} ms");
                 return Err(Violation::new("growth", text));
             }
         }
-        let text = match self.growth {
+        let text = match self.procedures.growth {
             Growth { was_served: true, has_split: true, .. } => "is served, and the cluster splits by itself",
             Growth { was_refused: true, has_split: false, .. } => "is refused, but no split is decided",
             _ => return Ok(()),

@@ -14,7 +14,7 @@ impl World {
         {
             for payload in mutations {
                 self.counters.add("hints.told");
-                self.merged.on_sent(*partition, payload)?;
+                self.oracles.merged.on_sent(*partition, payload)?;
             }
         }
         Ok(())
@@ -34,7 +34,7 @@ impl World {
             return true;
         }
         let newest = self.operator.newest();
-        let (acknowledged, removed) = self.merged.at_loss();
+        let (acknowledged, removed) = self.oracles.merged.at_loss();
         let everywhere = |partition: &PartitionId| {
             let Some(group) = newest.groups.merged(*partition) else { return true };
             group.members.keys().all(|id| {
@@ -48,20 +48,20 @@ impl World {
 
     /// A removed node counts as a lost disk.
     pub(super) fn check_disks(&mut self) -> Result<(), Violation> {
-        if self.scenario.leaderless.is_none() || self.disaster.has_struck() {
+        if self.scenario.leaderless.is_none() || self.procedures.disaster.has_struck() {
             return Ok(());
         }
         let newest = self.operator.newest().clone();
         let removed = self.removed_nodes();
-        if self.merged.at_loss().1 != removed.len() {
+        if self.oracles.merged.at_loss().1 != removed.len() {
             for node in &removed {
-                self.merged.on_loss(*node, removed.len());
+                self.oracles.merged.on_loss(*node, removed.len());
             }
         }
         for (partition, group) in newest.groups.all_merged() {
             for node in &self.nodes {
                 let Some(process) = &node.process else {
-                    self.merged.on_down(node.id, partition);
+                    self.oracles.merged.on_down(node.id, partition);
                     continue;
                 };
                 let is_member = group.members.contains_key(&node.id);
@@ -70,9 +70,9 @@ impl World {
                 let reporter = (node.id, node.generation, self.at);
                 let has_more =
                     (is_member && durable.is_none()) || process.shard.has_unopened_hints(partition);
-                self.merged.on_disk(reporter, (partition, has_more), durable, hinted);
+                self.oracles.merged.on_disk(reporter, (partition, has_more), durable, hinted);
             }
-            self.merged.check_disks(partition)?;
+            self.oracles.merged.check_disks(partition)?;
             self.counters.add("check.disks");
         }
         for node in &self.nodes {

@@ -51,8 +51,8 @@ impl World {
 
     /// Returns the operator's next change, until it has taken effect.
     pub(super) fn step_towards_purge(&mut self) -> Option<MoveChange> {
-        match (self.purge, self.move_stage()) {
-            _ if !self.disaster.is_due() => {}
+        match (self.procedures.purge, self.move_stage()) {
+            _ if !self.procedures.disaster.is_due() => {}
             (Script::Adopting, None) => {
                 let catalogue = self.operator.newest();
                 let Some(keyspace) = catalogue.keyspaces.get(PREFIX.as_bytes()) else {
@@ -62,9 +62,9 @@ impl World {
                     }));
                 };
                 let source = catalogue.group_ids(keyspace.policy.number()).next()?;
-                let leaders = [self.leaders.latest(source)?, self.leaders.latest(TARGET)?];
+                let leaders = [self.oracles.leaders.latest(source)?, self.oracles.leaders.latest(TARGET)?];
                 let survivor = *catalogue.members.keys().find(|node| !leaders.contains(node))?;
-                self.purge = Script::Lagging { survivor, source, since: self.at };
+                self.procedures.purge = Script::Lagging { survivor, source, since: self.at };
             }
             (Script::Lagging { since, .. }, None) if self.at >= since + LAG => {
                 return Some(order(Policy::Raft));
@@ -82,8 +82,8 @@ impl World {
 
     /// Whether the network loses this message for the script.
     pub(super) fn is_withheld_for_purge(&mut self, to: NodeId, message: &Message) -> bool {
-        match (self.purge, message) {
-            _ if !self.disaster.is_due() => false,
+        match (self.procedures.purge, message) {
+            _ if !self.procedures.disaster.is_due() => false,
             (Script::PurgeSent { survivor, .. }, _) => to == survivor,
             (
                 Script::Lagging { survivor, source, .. },
@@ -93,7 +93,7 @@ impl World {
                 let is_cleaning =
                     *partition == TARGET && matches!(self.move_stage(), Some(Stage::Cleaning { .. }));
                 if is_cleaning && keys.any(|key| key.starts_with(PREFIX.as_bytes())) {
-                    self.purge = Script::PurgeSent { survivor, at: self.at };
+                    self.procedures.purge = Script::PurgeSent { survivor, at: self.at };
                 }
                 *partition == source
             }

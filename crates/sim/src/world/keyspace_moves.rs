@@ -115,27 +115,30 @@ fn unrelated_change(catalogue: &Catalogue) -> Change {
 impl World {
     pub(super) fn schedule_mover_turn(&mut self, at: TrueTime) {
         // The mover also salvages the former copies of splits.
-        if (self.scenario.keyspace_moves || self.disaster.has_struck()) && at < self.keyspace_moves.turn_at {
-            self.keyspace_moves.turn_at = at;
+        if (self.scenario.keyspace_moves || self.procedures.disaster.has_struck())
+            && at < self.procedures.keyspace_moves.turn_at
+        {
+            self.procedures.keyspace_moves.turn_at = at;
             self.queue.push(at, Event::MoverTurn);
         }
     }
 
     pub(super) fn on_mover_turn(&mut self) {
-        if self.at != self.keyspace_moves.turn_at {
+        if self.at != self.procedures.keyspace_moves.turn_at {
             return;
         }
-        self.keyspace_moves.turn_at = TrueTime::MAX;
+        self.procedures.keyspace_moves.turn_at = TrueTime::MAX;
         self.schedule_mover_turn(self.at + 100 * MILLISECOND);
         self.observe_move_progress();
         let has_keys = self.scenario.resumption.is_none() || self.at >= super::long_moves::FIRST_MOVE_AT;
-        if self.stage == Stage::Break && self.scenario.interrupts_purge {
+        if self.stages.current == Stage::Break && self.scenario.interrupts_purge {
             if let Some(change) = self.step_towards_purge() {
-                self.keyspace_moves.change = Some((self.at, Change::KeyspaceMove(Box::new(change))));
+                self.procedures.keyspace_moves.change =
+                    Some((self.at, Change::KeyspaceMove(Box::new(change))));
                 // The movers wait, so that no switch overtakes a cancellation.
                 return self.submit_keyspace_change();
             }
-        } else if self.stage == Stage::Break && self.scenario.keyspace_moves && has_keys {
+        } else if self.stages.current == Stage::Break && self.scenario.keyspace_moves && has_keys {
             self.lose_quorum_during_move();
             self.plan_keyspace_change();
             self.submit_keyspace_change();
@@ -146,21 +149,21 @@ impl World {
     /// A turn follows every reply to the mover, so this reaches each step of a switch.
     fn lose_quorum_during_move(&mut self) {
         let active = self.operator.newest().keyspace_moves.active.as_ref();
-        let (counter, per_mille) = match active.filter(|_| self.disaster.is_due()).map(|active| active.stage)
-        {
-            Some(MoveStage::Copying) => ("keyspace.quorum_lost_copying", 5),
-            Some(MoveStage::Switching { .. }) => ("keyspace.quorum_lost_switching", 80),
-            Some(MoveStage::Cleaning { .. }) => ("keyspace.quorum_lost_cleaning", 150),
-            None => return,
-        };
-        if self.keyspace_moves.random.chance(per_mille) {
+        let (counter, per_mille) =
+            match active.filter(|_| self.procedures.disaster.is_due()).map(|active| active.stage) {
+                Some(MoveStage::Copying) => ("keyspace.quorum_lost_copying", 5),
+                Some(MoveStage::Switching { .. }) => ("keyspace.quorum_lost_switching", 80),
+                Some(MoveStage::Cleaning { .. }) => ("keyspace.quorum_lost_cleaning", 150),
+                None => return,
+            };
+        if self.procedures.keyspace_moves.random.chance(per_mille) {
             self.counters.add(counter);
             self.lose_quorum(None);
         }
     }
 
     fn plan_keyspace_change(&mut self) {
-        let (catalogue, state) = (self.operator.newest(), &mut self.keyspace_moves);
+        let (catalogue, state) = (self.operator.newest(), &mut self.procedures.keyspace_moves);
         let (moves, random) = (&catalogue.keyspace_moves, &mut state.random);
         if std::mem::replace(&mut state.seen_switch, moves.switched_at) != moves.switched_at {
             self.counters.add("keyspace.switched");
@@ -212,14 +215,15 @@ impl World {
     }
 
     fn submit_keyspace_change(&mut self) {
-        let Some((_, change)) = self.keyspace_moves.change.take_if(|(at, _)| *at <= self.at) else {
+        let Some((_, change)) = self.procedures.keyspace_moves.change.take_if(|(at, _)| *at <= self.at)
+        else {
             return self.schedule_mover_turn(
-                self.keyspace_moves.change.as_ref().map_or(TrueTime::MAX, |(at, _)| *at),
+                self.procedures.keyspace_moves.change.as_ref().map_or(TrueTime::MAX, |(at, _)| *at),
             );
         };
         self.log(|| format!("operator requests {change:?}"));
         let members = self.member_nodes();
-        let node = *self.keyspace_moves.random.pick(&members);
+        let node = *self.procedures.keyspace_moves.random.pick(&members);
         let (generation, now) = (self.nodes[node].generation, self.nodes[node].now(self.at));
         let Some(process) = self.process(node, generation) else { return };
         if let Some(Ok(Some(call))) = process.shard.catalogue().map(|known| change.call(known)) {
@@ -229,7 +233,7 @@ impl World {
     }
 
     fn poll_mover(&mut self, node: usize) {
-        let (machine, state) = (&mut self.nodes[node], &mut self.keyspace_moves);
+        let (machine, state) = (&mut self.nodes[node], &mut self.procedures.keyspace_moves);
         let (id, generation, now) = (machine.id, machine.generation, machine.now(self.at));
         let process = machine.process.as_mut().filter(|process| process.shard.leader(CATALOGUE) == Some(id));
         let Some(process) =
@@ -266,7 +270,10 @@ impl World {
     }
 
     pub(super) fn on_mover_reply(&mut self, (node, generation, id): (usize, u64, RequestId), reply: &Reply) {
-        let Some((mover, tickets)) = self.keyspace_moves.movers.get_mut(&(node, generation)) else { return };
+        let Some((mover, tickets)) = self.procedures.keyspace_moves.movers.get_mut(&(node, generation))
+        else {
+            return;
+        };
         if let Some(ticket) = tickets.remove(&id) {
             mover.handle_reply(ticket, reply, Time(self.at));
             self.log(|| format!("mover receives for {ticket:?}: {reply:?}"));

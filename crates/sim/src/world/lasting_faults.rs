@@ -30,7 +30,7 @@ impl World {
         let mut healthy: Vec<usize> = (0..self.nodes.len()).collect();
         for &fault in faults {
             self.random.shuffle(&mut healthy);
-            let controller = self.leaders.latest(CATALOGUE).map_or(0, |id| self.index_of[&id]);
+            let controller = self.oracles.leaders.latest(CATALOGUE).map_or(0, |id| self.index_of[&id]);
             let likely = [self.pick_leader(), self.pick_leader(), controller, healthy[0]];
             let victim = *self.random.pick(&likely);
             healthy.sort_by_key(|node| *node != victim);
@@ -58,8 +58,7 @@ impl World {
         match outage {
             Outage::SitesApart => {
                 let (left, right) = nodes.split_at(nodes.len() / 2);
-                self.network.add(self.next_fault, Effect::Cut(links_between(left, right)));
-                self.next_fault += 1;
+                self.network.add(self.faults.next_number(), Effect::Cut(links_between(left, right)));
             }
             Outage::TwoCrashed => {
                 let partition = &self.operator.newest().partitions[0];
@@ -120,8 +119,7 @@ impl World {
     }
 
     fn begin_lasting_fault(&mut self, fault: LastingFault, node: usize, peer: usize) {
-        let (number, lasts) = (self.next_fault, self.scenario.breaks_until.saturating_sub(self.at));
-        self.next_fault += 1;
+        let (number, lasts) = (self.faults.next_number(), self.scenario.breaks_until.saturating_sub(self.at));
         let others = (0..self.nodes.len()).filter(|other| *other != node);
         let (inbound, outbound): (Vec<Link>, Vec<Link>) =
             others.map(|other| ((other, node), (node, other))).unzip();
@@ -161,22 +159,22 @@ impl World {
             }
             LastingFault::Stuck => self.begin_long_batch(number, node, lasts, false),
             LastingFault::MemoryFull => {
-                self.target = Some(node);
+                self.faults.target = Some(node);
                 self.fill_memory(number, lasts);
-                self.target = None;
+                self.faults.target = None;
             }
         }
     }
 
     pub(super) fn on_intermittent(&mut self, fault: Intermittent) {
-        if self.stage != Stage::Break {
+        if self.stages.current != Stage::Break {
             return;
         }
         let period = match &fault {
             Intermittent::Cut(links) => {
                 let longest = *self.random.pick(&[700, 5000]);
-                let (number, lasts) = (self.next_fault, self.random.between(100, longest) * MILLISECOND);
-                self.next_fault += 1;
+                let (number, lasts) =
+                    (self.faults.next_number(), self.random.between(100, longest) * MILLISECOND);
                 self.log(|| format!("#{number} cuts {links:?} for {} ms", lasts / MILLISECOND));
                 self.network.add(number, Effect::Cut(links.clone()));
                 self.schedule_fault_end(number, lasts, FaultEnd::Network);

@@ -39,13 +39,14 @@ pub(super) struct LoadClients {
 impl World {
     pub(super) fn on_load_turn(&mut self) -> Result<(), Violation> {
         let Some(load) = self.scenario.load.clone() else { return Ok(()) };
-        if self.stage != Stage::Break {
+        if self.stages.current != Stage::Break {
             return if load.is_judged { self.check_throughput(&load) } else { Ok(()) };
         }
-        if self.load.attempts == 0 {
+        if self.workloads.load.attempts == 0 {
             let groups = Vec::from_iter(self.operator.newest().placement().all().chain([CATALOGUE]));
-            self.load.terms = groups.into_iter().map(|it| (it, self.leaders.latest_term(it))).collect();
-            self.load.value = vec![b'v'; load.value_bytes as usize].into();
+            self.workloads.load.terms =
+                groups.into_iter().map(|it| (it, self.oracles.leaders.latest_term(it))).collect();
+            self.workloads.load.value = vec![b'v'; load.value_bytes as usize].into();
             self.narrow_links.carried_bytes = 0;
             self.narrow_links.faulty = self.leader_under_load().and_then(|leader| match load.narrow {
                 Narrow::All => None,
@@ -57,7 +58,8 @@ impl World {
         let interval = load.value_bytes * MILLISECOND * 100 / (load.bytes_per_ms * percent).max(1);
         self.queue.push(self.at + interval, Event::LoadTurn);
         self.send_write(&load, 1);
-        let late = self.load.pending.values_mut().filter(|(sent_at, _)| sent_at + load.patience < self.at);
+        let late =
+            self.workloads.load.pending.values_mut().filter(|(sent_at, _)| sent_at + load.patience < self.at);
         for attempt in Vec::from_iter(late.filter_map(|(sent_at, tries)| Some((*sent_at, tries.take()?)))) {
             self.retry_write(&load, attempt, "its client gave up")?;
         }
@@ -65,8 +67,8 @@ impl World {
     }
 
     fn send_write(&mut self, load: &Load, tries: u32) {
-        self.load.attempts += 1;
-        let number = self.load.attempts;
+        self.workloads.load.attempts += 1;
+        let number = self.workloads.load.attempts;
         let node = ((number % load.entries.max(1) as u64 + self.scenario.chance) % 3) as usize;
         let node = (node + usize::from(self.narrow_links.faulty == Some(node))) % 3;
         let keys = if load.is_judged { 1000 } else { 2 };
@@ -75,7 +77,7 @@ impl World {
         let Some(process) = &mut self.nodes[node].process else { return };
         let placement = &process.placement;
         let group = placement.group_at(placement.location_of(&key));
-        let arguments = vec![Bytes::from_static(b"set"), key, self.load.value.clone()];
+        let arguments = vec![Bytes::from_static(b"set"), key, self.workloads.load.value.clone()];
         let command = Command::lookup(&arguments[0]).expect("a command");
         let call = Call::Command { command, arguments, token: None };
         let mut request =
@@ -83,7 +85,7 @@ impl World {
         request.connection = u64::MAX / 4 + number;
         (request.partition_count, request.keyspaces) =
             (placement.partition_count(), placement.keyspaces_numbered);
-        self.load.pending.insert((node, generation, request.id), (self.at, Some(tries)));
+        self.workloads.load.pending.insert((node, generation, request.id), (self.at, Some(tries)));
         self.enqueue(node, generation, Input::Request(request));
     }
 
@@ -97,7 +99,7 @@ impl World {
             let text = format!("a write of {} ms failed without overload: {why}", sent_at / MILLISECOND);
             return Err(Violation::new("overload", text));
         }
-        if tries < TRIES && self.stage == Stage::Break {
+        if tries < TRIES && self.stages.current == Stage::Break {
             self.send_write(load, tries + 1);
         }
         Ok(())
@@ -113,12 +115,13 @@ impl World {
         if let (Some(process), Reply::Done(_)) = (self.process(to.0, to.1), reply) {
             process.frontend.restart_timeouts_behind(to.2, now);
         }
-        let Some((sent_at, tries)) = self.load.pending.remove(&to) else { return Ok(()) };
+        let Some((sent_at, tries)) = self.workloads.load.pending.remove(&to) else { return Ok(()) };
         match reply {
             Reply::Done(_) => {
                 let is_forwarded = self.leader_under_load().is_some_and(|leader| leader != to.0);
-                self.load.needed_bytes += load.value_bytes * (2 + u64::from(is_forwarded));
-                self.load.served_in_burst += u64::from(tries.is_some() && SHEDDING.contains(&self.at));
+                self.workloads.load.needed_bytes += load.value_bytes * (2 + u64::from(is_forwarded));
+                self.workloads.load.served_in_burst +=
+                    u64::from(tries.is_some() && SHEDDING.contains(&self.at));
                 Ok(())
             }
             // A failover may leave outcomes unknown.
@@ -134,14 +137,14 @@ impl World {
     fn leader_under_load(&self) -> Option<usize> {
         let groups = self.operator.newest().placement();
         let group = groups.group_at(groups.location_of(b"load"));
-        self.index_of.get(&self.leaders.latest(group)?).copied()
+        self.index_of.get(&self.oracles.leaders.latest(group)?).copied()
     }
 
     fn check_calm(&self, load: &Load) -> Result<(), Violation> {
         let allowed = usize::from(load.narrow == Narrow::FromLeader);
         let has_changed =
-            |(group, term): &&(PartitionId, u64)| self.leaders.changes_since(*group, *term) > allowed;
-        if let Some((group, _)) = self.load.terms.iter().find(has_changed) {
+            |(group, term): &&(PartitionId, u64)| self.oracles.leaders.changes_since(*group, *term) > allowed;
+        if let Some((group, _)) = self.workloads.load.terms.iter().find(has_changed) {
             return Err(Violation::new("churn", format!("load has cost group {:x} its leader", group.0)));
         }
         match self.narrow_links.longest_queue(self.at) {
@@ -151,11 +154,11 @@ impl World {
     }
 
     fn check_throughput(&self, load: &Load) -> Result<(), Violation> {
-        let (carried, needed) = (self.narrow_links.carried_bytes, self.load.needed_bytes);
+        let (carried, needed) = (self.narrow_links.carried_bytes, self.workloads.load.needed_bytes);
         let possible = (SHEDDING.end - SHEDDING.start) / MILLISECOND * load.bytes_per_ms / load.value_bytes;
         let possible =
             if load.narrow == Narrow::All { possible } else { possible * load.burst_percent / 100 };
-        let text = match self.load.served_in_burst {
+        let text = match self.workloads.load.served_in_burst {
             served if load.burst_percent > 100 && served * 10 < possible * 8 => {
                 format!("{served} writes were served while {possible} were possible")
             }

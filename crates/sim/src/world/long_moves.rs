@@ -32,7 +32,7 @@ impl World {
         let active = catalogue.keyspace_moves.active.as_ref().filter(|active| active.is_undecided());
         let current = active
             .map(|active| (active.attempt, active.retries, active.progress.keys, active.progress.bytes));
-        let before = std::mem::replace(&mut self.long_moves.seen, current);
+        let before = std::mem::replace(&mut self.procedures.long_moves.seen, current);
         let (Some(active), Some((attempt, retries, keys, bytes))) = (active, before) else { return };
         if active.attempt != attempt && !catalogue.checkpoints.keyspace_move.sources.is_empty() {
             self.counters.add("keyspace.resumed");
@@ -44,13 +44,17 @@ impl World {
         if active.retries >= retries.max(1) && lost_bytes > UNSAVED_BYTES && !is_exempt {
             self.counters.add("keyspace.set_back");
             let text = format!("at {} ns the move fell back from {keys} keys: {active:?}", self.at);
-            self.long_moves.setback.get_or_insert(text);
+            self.procedures.long_moves.setback.get_or_insert(text);
         }
     }
 
     pub(super) fn check_move_progress(&self) -> Result<(), Violation> {
-        let setback =
-            self.long_moves.setback.clone().filter(|_| self.scenario.resumption == Some(Resumption::Routine));
+        let setback = self
+            .procedures
+            .long_moves
+            .setback
+            .clone()
+            .filter(|_| self.scenario.resumption == Some(Resumption::Routine));
         setback.map_or(Ok(()), |text| Err(Violation::new("resumption", text)))
     }
 }

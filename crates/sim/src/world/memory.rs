@@ -40,14 +40,14 @@ impl World {
         let node = self.pick_node();
         let id = self.nodes[node].id.0;
         self.log(|| format!("#{number} node {id}'s memory is full for {} ms", lasts / MILLISECOND));
-        *self.memory.faults.entry(node).or_default() += 1;
-        self.memory.first_full_at.get_or_insert(self.at);
+        *self.procedures.memory.faults.entry(node).or_default() += 1;
+        self.procedures.memory.first_full_at.get_or_insert(self.at);
         self.counters.add("memory.full");
         self.schedule_fault_end(number, lasts, FaultEnd::FreeMemory(node));
     }
 
     pub(super) fn free_memory(&mut self, node: usize) {
-        self.memory.faults.entry(node).and_modify(|faults| *faults -= 1);
+        self.procedures.memory.faults.entry(node).and_modify(|faults| *faults -= 1);
     }
 
     /// Plays the worker's part, at every tick.
@@ -55,11 +55,11 @@ impl World {
         if !self.scenario.memory {
             return;
         }
-        self.memory.ticks += 1;
+        self.procedures.memory.ticks += 1;
         let is_lasting = self.scenario.partial.is_some();
         let limit_bytes = if is_lasting { ROOMY_LIMIT_BYTES } else { LIMIT_BYTES };
         for node in 0..self.nodes.len() {
-            let is_full = self.memory.faults.get(&node).is_some_and(|faults| *faults > 0);
+            let is_full = self.procedures.memory.faults.get(&node).is_some_and(|faults| *faults > 0);
             // In half of the runs the nodes stay near their limit, so that merged replicas drop their tables.
             let is_near =
                 !is_lasting && self.scenario.chance.is_multiple_of(2) && self.at < self.scenario.breaks_until;
@@ -76,7 +76,7 @@ impl World {
             let (generation, usage) = (self.nodes[node].generation, MemoryUsage { used_bytes, limit_bytes });
             self.enqueue(node, generation, Input::Memory(usage));
             self.on_memory_report(node, self.nodes[node].id, usage);
-            if (self.memory.ticks + node as u64).is_multiple_of(SHORTEN_LOGS_EVERY)
+            if (self.procedures.memory.ticks + node as u64).is_multiple_of(SHORTEN_LOGS_EVERY)
                 && self.at < self.scenario.breaks_until
             {
                 self.enqueue(node, generation, Input::ShortenLogs { bytes: 1 });
@@ -86,21 +86,22 @@ impl World {
 
     pub(super) fn on_memory_report(&mut self, node: usize, from: NodeId, usage: MemoryUsage) {
         let (key, at) = ((node, self.nodes[node].generation, from), self.at);
-        let series = self.memory.reports.remove(&key).filter(|(_, last)| at <= last + MAX_REPORT_GAP);
+        let series =
+            self.procedures.memory.reports.remove(&key).filter(|(_, last)| at <= last + MAX_REPORT_GAP);
         if usage.is_full() && self.nodes[node].process.is_some() {
-            self.memory.reports.insert(key, (series.map_or(at, |(first, _)| first), at));
+            self.procedures.memory.reports.insert(key, (series.map_or(at, |(first, _)| first), at));
         }
     }
 
     /// A full node for which no write is refused must not receive those writes.
     pub(super) fn check_full_nodes(&mut self) -> Result<(), Violation> {
-        for &index in self.memory.faults.keys() {
+        for &index in self.procedures.memory.faults.keys() {
             let node = &self.nodes[index];
             let shard = node.process.as_ref().map(|process| &process.shard);
             let Some(shard) = shard.filter(|shard| {
                 shard.unfit(node.now(self.at).time).get(&node.id) == Some(&Cause::MemoryFull)
             }) else {
-                self.memory.unfit.remove(&index);
+                self.procedures.memory.unfit.remove(&index);
                 continue;
             };
             let is_ordered = |group| group != CATALOGUE && shard.causal(group).is_none();
@@ -110,7 +111,7 @@ impl World {
                 .filter(|status| is_ordered(status.partition))
                 .map(|status| status.applied)
                 .sum();
-            let (since, before) = self.memory.unfit.entry(index).or_insert((self.at, entries));
+            let (since, before) = self.procedures.memory.unfit.entry(index).or_insert((self.at, entries));
             self.counters.add("check.full_node_paused");
             if std::mem::replace(before, entries) < entries && self.at > *since + HANDOVER {
                 return Err(Violation::new(
@@ -126,7 +127,8 @@ impl World {
     /// later one seem to continue an earlier one. Half of the wait allows for fast clocks.
     pub(super) fn check_oom(&self) -> Result<(), Violation> {
         let wait = EVICTION_WAIT.as_millis() as u64 * MILLISECOND / 2;
-        match self.scenario.cache.is_some() && self.memory.first_full_at.is_some_and(|at| self.at < at + wait)
+        match self.scenario.cache.is_some()
+            && self.procedures.memory.first_full_at.is_some_and(|at| self.at < at + wait)
         {
             true => {
                 Err(Violation::new("memory", "a write was refused without waiting for eviction".to_owned()))
@@ -142,7 +144,7 @@ impl World {
         }
         self.counters.add("check.growing_writes");
         let knows = |node: usize, full: NodeId| {
-            let series = self.memory.reports.get(&(node, self.nodes[node].generation, full));
+            let series = self.procedures.memory.reports.get(&(node, self.nodes[node].generation, full));
             series.is_some_and(|(first, last)| *first < sent && self.at <= last + MAX_REPORT_GAP)
         };
         match self.nodes.iter().find(|full| (0..self.nodes.len()).all(|node| knows(node, full.id))) {

@@ -47,24 +47,26 @@ mod scrub;
 mod sites;
 mod stages;
 mod status;
+mod topology;
 mod upgrade;
+mod workloads;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use consort_core::{NodeId, PartitionId};
-use consort_raft::group::Acknowledgement;
 use consort_replication::Placement;
 use consort_replication::contract::Input;
 use consort_replication::model::runs::Mark;
 
-use self::faults::FaultEnd;
-use self::operator::{Members, Operator};
-use self::stages::Stage;
+use self::clients::Clients;
+use self::faults::{FaultEnd, Faults};
+use self::operator::Operator;
+use self::stages::{Stage, Stages};
+use self::topology::{Move, Topology};
+use self::workloads::Workloads;
 use crate::checks::History;
-use crate::client::Client;
-use crate::client::intent::Intent;
 use crate::clock::{Clock, MILLISECOND, SECOND, TrueTime};
 use crate::counters::Counters;
 use crate::network::Network;
@@ -178,110 +180,86 @@ enum Event {
     Tick,
 }
 
-#[derive(Clone, Copy, Debug)]
-struct Move {
-    source: NodeId,
-    destination: NodeId,
-    /// The number of events before it began.
-    first_event: u64,
-    /// The number of events at its latest step.
-    last_event: u64,
-}
-
 #[derive(Debug)]
 pub struct World {
     scenario: Scenario,
     /// For everything not owned by a node, link or client. A fault substitutes its own while it begins.
     random: Random,
-    target: Option<usize>,
     at: TrueTime,
     events: u64,
     queue: Queue<Event>,
+    stages: Stages,
     nodes: Vec<Node>,
     index_of: BTreeMap<NodeId, usize>,
     next_node_id: u64,
     /// The mapping of slots to partitions, and their initial placement.
     placement: Arc<Placement>,
     narrow_links: narrow_links::NarrowLinks,
-    load: load::LoadClients,
     network: Network,
     routes: routes::Routes,
-    availability: availability::Availability,
-    balancer: balancer::Balancer,
-    printed: printed::Printed,
-    clients: Vec<Client>,
-    next_connection: u64,
-    next_unique: u64,
-    /// The replicas that have quiesced since the clients stopped.
-    quiesced: BTreeSet<(NodeId, PartitionId)>,
-    connection_clients: BTreeMap<u64, usize>,
-    /// When the latest bytes on each connection reach the client.
-    last_answer: BTreeMap<u64, TrueTime>,
-    rest_until: TrueTime,
-    /// If set, the next node to be elected crashes for this long.
-    crash_next_leader: Option<TrueTime>,
-    /// If set, the next node to send a snapshot crashes for this long.
-    crash_next_sender: Option<TrueTime>,
-    /// Client operations for the later stages, each optionally bound to a node.
-    tasks: VecDeque<(Option<usize>, Intent)>,
-    stage: Stage,
-    stage_began: TrueTime,
-    stage_ends: TrueTime,
-    fault_ends: BTreeMap<u64, FaultEnd>,
-    next_fault: u64,
-    /// Each partition's latest permanently committed membership, and its index.
-    members: BTreeMap<PartitionId, (u64, Members)>,
-    /// The index of each partition's latest membership on any replica, committed or not.
-    proposed_members: BTreeMap<PartitionId, u64>,
+    clients: Clients,
+    workloads: Workloads,
+    faults: Faults,
     operator: Operator,
-    rolling: rolling::RollingRebuild,
-    /// The parent of each split child, and the index of the split.
-    splits: BTreeMap<PartitionId, (PartitionId, u64)>,
-    /// The move that a [`Fault::Move`](crate::scenario::Fault::Move) began, or the first split.
-    moved: Option<Move>,
+    procedures: Procedures,
+    topology: Topology,
+    oracles: Oracles,
+    pub counters: Counters,
+    pub story: Story,
+}
+
+#[derive(Debug, Default)]
+struct Oracles {
     /// A violation found where it could not be returned.
     pending_violation: Option<Violation>,
     leaders: Leaders,
     /// The sum of the partitions' terms, once distant sites have settled.
     settled_terms: Option<u64>,
-    merged: MergedOracle,
-    separation: SeparationOracle,
-    /// By group, index and term.
-    acknowledged: BTreeMap<(PartitionId, u64, u64), Option<Acknowledgement>>,
-    /// Term and index.
-    last_acknowledged: BTreeMap<PartitionId, (u64, u64)>,
-    /// Every write that each node has listed as lost, with its keys. A removed node's list is discarded.
-    listed_lost: BTreeMap<NodeId, BTreeMap<(PartitionId, u64, u64), Vec<String>>>,
     /// The term of each group's forced failover, until a leader of that or a later term appears.
     forced: BTreeMap<PartitionId, u64>,
-    /// Groups with lost writes that cannot be listed because the logs were trimmed.
-    unlisted: BTreeSet<PartitionId>,
-    /// When a replica last requested that another be removed from the in-sync set.
-    removal_requested_at: TrueTime,
+    merged: MergedOracle,
+    separation: SeparationOracle,
+    acknowledged: promises::AcknowledgedWrites,
     copies: Copies,
     logs: Logs,
     leases: Leases,
     digests: Digests,
     history: History,
-    follower: export::Follower,
-    cache: cache::Cache,
+    availability: availability::Availability,
+    balancer: balancer::Balancer,
+    printed: printed::Printed,
+}
+
+/// Faults and operator actions that take several steps.
+#[derive(Debug)]
+struct Procedures {
+    rolling: rolling::RollingRebuild,
     growth: growth::Growth,
     purge: interrupted_purge::Script,
     folders: folders::Folders,
     scrub: scrub::Scrub,
-    backup: backup::Backup,
     keyspace_moves: keyspace_moves::KeyspaceMoves,
     long_moves: long_moves::LongMoves,
-    feeds: feeds::Feeds,
-    moving_clients: moving_clients::MovingClients,
-    program: Option<program::RunningProgram>,
-    /// The pending timers of the program (`None`) and of the frontends.
-    timers: BTreeSet<(TrueTime, Option<usize>)>,
     upgrade: upgrade::Upgrade,
     disaster: recovery::Disaster,
     memory: memory::Memory,
-    pub counters: Counters,
-    pub story: Story,
+}
+
+impl Procedures {
+    fn new(scenario: &Scenario) -> Procedures {
+        Procedures {
+            rolling: Default::default(),
+            growth: Default::default(),
+            purge: Default::default(),
+            folders: Default::default(),
+            scrub: Default::default(),
+            keyspace_moves: keyspace_moves::KeyspaceMoves::new(scenario.chance),
+            long_moves: Default::default(),
+            upgrade: Default::default(),
+            disaster: Default::default(),
+            memory: Default::default(),
+        }
+    }
 }
 
 impl World {
@@ -296,85 +274,26 @@ impl World {
             node
         };
         let nodes = ids.iter().map(new).collect();
-        let members = placement.raft_records().map(|(partition, place)| {
-            let mut voters = place.replicas.clone();
-            voters.sort_unstable();
-            (partition, (0, Members { voters, learners: Vec::new() }))
-        });
-        let members = members.collect();
-        let placement = Arc::new(placement);
-        let clients =
-            (0..scenario.clients as u64).map(|number| Client::new(stream(CLIENT_STREAMS + number))).collect();
         let world = World {
-            narrow_links: Default::default(),
-            load: Default::default(),
-            network: Network::new(scenario.network.clone(), stream(NETWORK_STREAM).next()),
-            routes: routes::Routes::default(),
-            availability: availability::Availability::default(),
-            balancer: balancer::Balancer::default(),
-            printed: printed::Printed::default(),
-            stage_began: 0,
-            stage_ends: scenario.breaks_until,
             random: stream(WORLD_STREAM),
-            target: None,
             at: 0,
             events: 0,
             queue: Queue::default(),
+            stages: Stages::new(scenario.breaks_until),
             nodes,
             index_of: ids.iter().enumerate().map(|(index, &id)| (id, index)).collect(),
             next_node_id: ids.len() as u64 + 1,
-            placement,
-            clients,
-            next_connection: 1,
-            next_unique: 1,
-            quiesced: BTreeSet::new(),
-            connection_clients: BTreeMap::new(),
-            last_answer: BTreeMap::new(),
-            rest_until: 0,
-            crash_next_leader: None,
-            crash_next_sender: None,
-            tasks: VecDeque::new(),
-            stage: Stage::Break,
-            fault_ends: BTreeMap::new(),
-            next_fault: 1,
-            members,
-            proposed_members: BTreeMap::new(),
+            topology: Topology::new(&placement),
+            placement: Arc::new(placement),
+            narrow_links: Default::default(),
+            network: Network::new(scenario.network.clone(), stream(NETWORK_STREAM).next()),
+            routes: routes::Routes::default(),
+            clients: Clients::new(&scenario),
+            workloads: Workloads::new(&scenario),
+            faults: Faults::default(),
             operator,
-            rolling: rolling::RollingRebuild::default(),
-            splits: BTreeMap::new(),
-            moved: None,
-            pending_violation: None,
-            leaders: Leaders::default(),
-            settled_terms: None,
-            merged: MergedOracle::default(),
-            separation: SeparationOracle::default(),
-            acknowledged: BTreeMap::new(),
-            last_acknowledged: BTreeMap::new(),
-            listed_lost: BTreeMap::new(),
-            forced: BTreeMap::new(),
-            unlisted: BTreeSet::new(),
-            removal_requested_at: 0,
-            copies: Copies::default(),
-            logs: Logs::default(),
-            leases: Leases::default(),
-            digests: Digests::default(),
-            history: History::default(),
-            follower: export::Follower::default(),
-            cache: cache::Cache::new(scenario.chance),
-            growth: growth::Growth::default(),
-            purge: interrupted_purge::Script::default(),
-            folders: folders::Folders::default(),
-            scrub: scrub::Scrub::default(),
-            backup: backup::Backup::new(scenario.chance),
-            feeds: feeds::Feeds::default(),
-            keyspace_moves: keyspace_moves::KeyspaceMoves::new(scenario.chance),
-            long_moves: Default::default(),
-            moving_clients: moving_clients::MovingClients::new(scenario.chance),
-            program: program::RunningProgram::of(&scenario),
-            timers: BTreeSet::new(),
-            upgrade: upgrade::Upgrade::default(),
-            disaster: recovery::Disaster::default(),
-            memory: memory::Memory::default(),
+            procedures: Procedures::new(&scenario),
+            oracles: Oracles::default(),
             counters: Counters::default(),
             story: Story::new(keep_story),
             scenario,
@@ -390,7 +309,7 @@ impl World {
     }
 
     pub fn moved(&self) -> Option<std::ops::Range<u64>> {
-        self.moved.map(|moved| moved.first_event..moved.last_event)
+        self.topology.moved.map(|moved| moved.first_event..moved.last_event)
     }
 
     pub fn run(&mut self) -> Result<(), Violation> {
@@ -399,10 +318,7 @@ impl World {
                 self.start_node(node)?;
             }
         }
-        for client in 0..self.clients.len() {
-            let at = self.clients[client].random.between(MILLISECOND, 500 * MILLISECOND);
-            self.queue.push(at, Event::ClientTurn { client });
-        }
+        self.start_clients();
         let mut after_event = BTreeMap::new();
         for (index, planned) in self.scenario.faults.iter().enumerate() {
             match planned.after_event {
@@ -415,34 +331,8 @@ impl World {
         if self.scenario.relays {
             self.queue.push(MILLISECOND, Event::RoutesTurn);
         }
-        if self.scenario.load.is_some() {
-            self.queue.push(MILLISECOND, Event::CongestionTurn);
-            self.queue.push(crate::scenario::Load::BEGINS_AT, Event::LoadTurn);
-        }
-        if self.scenario.renames {
-            self.queue.push(MILLISECOND, Event::RenameTurn);
-        }
-        if self.scenario.collections {
-            self.queue.push(MILLISECOND, Event::CollectionTurn);
-        }
-        if self.scenario.edits {
-            self.queue.push(MILLISECOND, Event::EditTurn);
-        }
-        if self.scenario.cache.is_some() {
-            self.queue.push(MILLISECOND, Event::CacheTurn);
-        }
-        if self.scenario.exports {
-            let at = self.random.between(0, self.scenario.breaks_until / 2);
-            self.queue.push(at, Event::ExportTurn);
-        }
-        self.schedule_feed_turn(1);
-        if self.scenario.keyspace_moves {
-            self.queue.push(MILLISECOND, Event::MovingClientsTurn);
-        }
-        if self.scenario.backups {
-            self.start_backups();
-        }
-        while self.stage != Stage::Over {
+        self.start_workloads();
+        while self.stages.current != Stage::Over {
             let Some((at, event)) = self.queue.pop() else { break };
             debug_assert!(at >= self.at);
             self.events += 1;
@@ -456,23 +346,23 @@ impl World {
             if let Some(index) = after_event.remove(&self.events) {
                 self.on_fault(index)?;
             }
-            if let Some(violation) = self.pending_violation.take() {
+            if let Some(violation) = self.oracles.pending_violation.take() {
                 return Err(violation);
             }
         }
-        if self.disaster.has_struck() {
+        if self.procedures.disaster.has_struck() {
             return self.check_recovery();
         }
         self.check_moved_counters()?;
         self.check_move_progress()?;
         let lost_keys = self.check_acknowledged_writes()?;
-        self.history.forget(&lost_keys);
+        self.oracles.history.forget(&lost_keys);
         if self.scenario.merged {
             // Merged keyspaces are not linearizable.
-            self.history.check_sessions()?;
+            self.oracles.history.check_sessions()?;
             return self.check_merged();
         }
-        self.history.check(&mut self.counters)
+        self.oracles.history.check(&mut self.counters)
     }
 
     fn handle(&mut self, event: Event) -> Result<(), Violation> {

@@ -65,13 +65,13 @@ fn draw_name(random: &mut Random) -> Name {
 
 impl World {
     pub(super) fn on_moving_clients_turn(&mut self) {
-        if !matches!(self.stage, Stage::Break | Stage::Calm) {
+        if !matches!(self.stages.current, Stage::Break | Stage::Calm) {
             return;
         }
         let (members, newest) = (self.member_nodes(), self.operator.newest());
-        let MovingClients { random, counters, in_flight, tokens } = &mut self.moving_clients;
+        let MovingClients { random, counters, in_flight, tokens } = &mut self.workloads.moving_clients;
         self.queue.push(self.at + random.between(1, 15) * MILLISECOND, Event::MovingClientsTurn);
-        if self.disaster.is_in_progress() {
+        if self.procedures.disaster.is_in_progress() {
             return;
         }
         let is_merged = |(key, _): &Name| {
@@ -129,11 +129,11 @@ impl World {
         request: (usize, u64, RequestId),
         reply: &Reply,
     ) -> Result<(), Violation> {
-        let Some((name, sender, expected)) = self.moving_clients.in_flight.remove(&request) else {
+        let Some((name, sender, expected)) = self.workloads.moving_clients.in_flight.remove(&request) else {
             return Ok(());
         };
         self.log(|| format!("{expected:?} of {name:?} at {request:?} gets {reply:?}"));
-        let MovingClients { counters, tokens, .. } = &mut self.moving_clients;
+        let MovingClients { counters, tokens, .. } = &mut self.workloads.moving_clients;
         match (expected, reply) {
             (Expected::Increment { keyspace, token }, _) => {
                 counters.on_reply(&name, sender, keyspace, reply);
@@ -151,7 +151,7 @@ impl World {
 
     /// A lost quorum may lose any increment so far, and its token. None may count twice.
     pub(super) fn forget_moving_increments(&mut self) {
-        let MovingClients { counters, in_flight, tokens, .. } = &mut self.moving_clients;
+        let MovingClients { counters, in_flight, tokens, .. } = &mut self.workloads.moving_clients;
         counters.forget_acknowledged();
         in_flight.clear();
         tokens.clear();
@@ -159,7 +159,8 @@ impl World {
 
     /// Once the cluster has converged, every replica of a counter's group has it, and no other.
     pub(super) fn check_moved_counters(&self) -> Result<(), Violation> {
-        let (placement, counters) = (self.operator.newest().placement(), &self.moving_clients.counters);
+        let (placement, counters) =
+            (self.operator.newest().placement(), &self.workloads.moving_clients.counters);
         let shards = self.nodes.iter().filter_map(|node| Some(&node.process.as_ref()?.shard));
         for (shard, group) in shards.flat_map(|shard| placement.all().map(move |group| (shard, group))) {
             let merged =

@@ -63,7 +63,8 @@ impl World {
             return;
         }
         let end = if load.narrow == Narrow::FromLeader { link.0 } else { link.1 };
-        let is_narrow = self.stage == Stage::Break && self.narrow_links.faulty.is_none_or(|node| node == end);
+        let is_narrow =
+            self.stages.current == Stage::Break && self.narrow_links.faulty.is_none_or(|node| node == end);
         let takes = if is_narrow { bytes as u64 * MILLISECOND / load.bytes_per_ms.max(1) } else { 0 };
         lane.free_at = lane.free_at.max(self.at) + takes + 1;
         *arrival = lane.free_at.max(*arrival);

@@ -27,7 +27,7 @@ impl World {
     }
 
     pub(super) fn start_node(&mut self, node: usize) -> Result<(), Violation> {
-        if self.nodes[node].outside && !self.disaster.has_returned(self.nodes[node].id) {
+        if self.nodes[node].outside && !self.procedures.disaster.has_returned(self.nodes[node].id) {
             return Ok(());
         }
         self.start_if_restored(node)?;
@@ -43,7 +43,7 @@ impl World {
         options.snapshot_log_bytes = self.scenario.snapshot_log_bytes;
         options.replay_from = if self.scenario.consensus.quick_start { 1 } else { u64::MAX };
         options.announce_applied = true;
-        options.rebuild_pending = self.rolling.asked.contains_key(&node);
+        options.rebuild_pending = self.procedures.rolling.asked.contains_key(&node);
         options.commit_delay = Duration::from_nanos(self.scenario.consensus.commit_delay);
         options.ship_interval = Duration::from_nanos(self.scenario.consensus.ship_interval);
         options.hot_reads = self.scenario.hot_reads;
@@ -115,13 +115,13 @@ impl World {
         self.log(|| {
             format!("node {} starts (generation {generation}, {} entries recovered)", id.0, summary.entries)
         });
-        self.logs.on_start(id);
+        self.oracles.logs.on_start(id);
         self.begin_run(node);
         if self.scenario.relaxed {
-            self.copies.on_start(id, &summary.groups, self.operator.newest());
+            self.oracles.copies.on_start(id, &summary.groups, self.operator.newest());
         }
         for &partition in &self.nodes[node].partitions.clone() {
-            self.digests.on_loaded(id, partition, self.logs.highest(partition));
+            self.oracles.digests.on_loaded(id, partition, self.oracles.logs.highest(partition));
         }
         self.nodes[node].corrupted = false;
         self.restore_fence(node);
@@ -143,17 +143,12 @@ impl World {
         victim.disk_lost |= power_lost && victim.lying;
         victim.losses += u64::from(power_lost);
         let id = victim.id;
-        self.leases.on_crash(id);
+        self.oracles.leases.on_crash(id);
         self.story.mark(self.at, 2, id.0);
         self.log(|| {
             format!("node {} crashes ({})", id.0, if power_lost { "power lost" } else { "process only" })
         });
-        for connection in process.frontend.open_connections() {
-            if let Some(&client) = self.connection_clients.get(&connection) {
-                let at = self.at + self.clients[client].random.between(50_000, 2 * MILLISECOND);
-                self.queue.push(at, Event::ConnectionLost { client, connection });
-            }
-        }
+        self.break_connections(process.frontend.open_connections());
         for other in 0..self.nodes.len() {
             if other != node && self.nodes[other].random.chance(600) {
                 let at = self.at + self.nodes[other].random.between(50_000, 5 * MILLISECOND);
@@ -262,7 +257,7 @@ impl World {
         if process.immediate_wakes > MAX_IMMEDIATE_WAKES {
             let partition = process.shard.wakes_first();
             let text = format!("node {id} keeps waking without making progress: {partition:?}");
-            self.pending_violation.get_or_insert(Violation::new("spin", text));
+            self.oracles.pending_violation.get_or_insert(Violation::new("spin", text));
             return;
         }
         process.wake_at = at;
@@ -303,18 +298,19 @@ impl World {
                         ..
                     }) = &message
                     {
-                        self.removal_requested_at = self.at;
+                        self.topology.removal_requested_at = self.at;
                     }
-                    let is_checked = !self.disaster.is_of_lost_group(self.nodes[node].id, &message);
+                    let is_checked =
+                        !self.procedures.disaster.is_of_lost_group(self.nodes[node].id, &message);
                     if let wire::Message::Causal { partition, message } = &message
                         && let causal::Message::Mutations(all) = &**message
                         && is_checked
                     {
                         for payload in all {
-                            self.merged.on_sent(*partition, payload)?;
+                            self.oracles.merged.on_sent(*partition, payload)?;
                         }
                     }
-                    self.disaster.check_sent(self.nodes[node].id, to)?;
+                    self.procedures.disaster.check_sent(self.nodes[node].id, to)?;
                     if is_checked {
                         self.on_hint_sent(&message)?;
                     }
@@ -552,7 +548,7 @@ impl World {
             self.log(|| format!("node {id}: {text}"));
             if self.nodes[node].sync_fails.is_none() && !self.nodes[node].corrupted {
                 let text = format!("node {id} stops although no disk fault was injected: {text}");
-                self.pending_violation.get_or_insert(Violation::new("storage", text));
+                self.oracles.pending_violation.get_or_insert(Violation::new("storage", text));
             }
             self.kill_node(node, false);
             self.nodes[node].losses += 1;

@@ -352,10 +352,10 @@ impl World {
     fn start_joining(&mut self, waiting: usize) -> Change {
         let node = self.nodes[waiting].id;
         self.nodes[waiting].outside = false;
-        self.fault_ends.insert(self.next_fault, super::FaultEnd::Start(vec![waiting]));
+
         self.nodes[waiting].down_faults += 1;
-        self.queue.push(self.at, super::Event::EndFault { number: self.next_fault });
-        self.next_fault += 1;
+        let number = self.faults.next_number();
+        self.schedule_fault_end(number, 0, super::FaultEnd::Start(vec![waiting]));
         Change::Join { node, member: member(node, self.nodes.len()), replaces: None }
     }
 
@@ -455,11 +455,11 @@ impl World {
             return;
         }
         self.counters.add("fault.split");
-        if self.moved.is_none() {
+        if self.topology.moved.is_none() {
             // These are the victims of faults that crash a node during the split.
             let source = record.replicas[0];
             let destination = record.replicas.last().copied().unwrap_or(source);
-            self.moved =
+            self.topology.moved =
                 Some(Move { source, destination, first_event: self.events, last_event: self.events });
         }
         self.log(|| format!("operator requests {change:?}"));
@@ -474,7 +474,7 @@ impl World {
         index: u64,
     ) -> Result<(), Violation> {
         self.extend_move();
-        let known = *self.splits.entry(child).or_insert((partition, index));
+        let known = *self.topology.splits.entry(child).or_insert((partition, index));
         if known == (partition, index) {
             return Ok(());
         }
@@ -500,17 +500,18 @@ impl World {
         let source = *self.random.pick(replicas);
         let others: Vec<NodeId> =
             catalogue.members.keys().copied().filter(|node| !replicas.contains(node)).collect();
-        let target = self.target.map(|node| self.nodes[node].id);
+        let target = self.faults.target.map(|node| self.nodes[node].id);
         let Some(destination) = target.or(others.first().copied()) else { return };
         let to = replicas.iter().map(|&node| if node == source { destination } else { node }).collect();
         let change = Change::Place(vec![(partition, to)]);
         self.log(|| format!("operator requests {change:?}"));
-        self.moved = Some(Move { source, destination, first_event: self.events, last_event: self.events });
+        self.topology.moved =
+            Some(Move { source, destination, first_event: self.events, last_event: self.events });
         self.operator.pending.push(change);
     }
 
     pub(super) fn extend_move(&mut self) {
-        if let Some(moved) = &mut self.moved {
+        if let Some(moved) = &mut self.topology.moved {
             moved.last_event = self.events;
         }
     }
@@ -552,7 +553,7 @@ impl World {
             return;
         }
         // After the fault phase only joins and registrations are kept, and the controller decides the rest.
-        let is_healed = self.stage != super::Stage::Break;
+        let is_healed = self.stages.current != super::Stage::Break;
         operator.pending.retain(|change| {
             is_open(change) && (!is_healed || matches!(change, Change::Join { .. } | Change::Region { .. }))
         });
@@ -578,12 +579,17 @@ impl World {
         self.counters.add("catalogue.read");
         self.check_region_outage(&catalogue)?;
         // The founders of a group are not in its log.
-        for (group, record) in
-            catalogue.groups.all_raft().filter(|_| self.scenario.keyspace_moves || self.disaster.has_struck())
+        for (group, record) in catalogue
+            .groups
+            .all_raft()
+            .filter(|_| self.scenario.keyspace_moves || self.procedures.disaster.has_struck())
         {
             let mut voters = record.founders.clone();
             voters.sort_unstable();
-            self.members.entry(group).or_insert_with(|| (0, Members { voters, learners: Vec::new() }));
+            self.topology
+                .members
+                .entry(group)
+                .or_insert_with(|| (0, Members { voters, learners: Vec::new() }));
         }
         let operator = &mut self.operator;
         let epoch = catalogue.epoch;
@@ -647,9 +653,9 @@ impl World {
 
     /// Records a permanently committed membership.
     pub(super) fn on_members(&mut self, partition: PartitionId, index: u64, members: Members) {
-        if self.members.get(&partition).is_none_or(|(known, _)| *known < index) {
+        if self.topology.members.get(&partition).is_none_or(|(known, _)| *known < index) {
             self.counters.add("fault.members_changed");
-            self.members.insert(partition, (index, members));
+            self.topology.members.insert(partition, (index, members));
         }
     }
 

@@ -66,15 +66,15 @@ impl RunningProgram {
 
 impl World {
     pub(super) fn program_is_running(&self) -> bool {
-        self.program.as_ref().is_some_and(|program| program.task.is_some())
+        self.workloads.program.as_ref().is_some_and(|program| program.task.is_some())
     }
 
     pub(super) fn program_io(&self) -> Option<Rc<Io>> {
-        self.program.as_ref().map(|program| program.io.clone())
+        self.workloads.program.as_ref().map(|program| program.io.clone())
     }
 
     fn set_program_timer(&mut self, at: TrueTime, node: Option<usize>) {
-        let timers = &mut self.timers;
+        let timers = &mut self.workloads.timers;
         timers.retain(|(due, _)| *due > self.at);
         if at != TrueTime::MAX && !timers.iter().any(|(due, owner)| *owner == node && *due <= at) {
             timers.insert((at, node));
@@ -121,11 +121,11 @@ impl World {
     }
 
     fn run_program(&mut self) -> Checked {
-        let Some(RunningProgram { task, io, .. }) = &mut self.program else { return Ok(()) };
+        let Some(RunningProgram { task, io, .. }) = &mut self.workloads.program else { return Ok(()) };
         let io = io.clone();
         let mut shared = io.shared.borrow_mut();
         (shared.at, shared.wake_at) = (self.at, TrueTime::MAX);
-        shared.is_stopping = !matches!(self.stage, Stage::Break | Stage::Calm);
+        shared.is_stopping = !matches!(self.stages.current, Stage::Break | Stage::Calm);
         shared.stalled_at.resize(self.nodes.len(), 0);
         for (stalled_at, node) in shared.stalled_at.iter_mut().zip(&self.nodes) {
             if node.paused_until > self.at || node.slow_faults + node.full_faults > 0 {

@@ -1,9 +1,9 @@
 //! Checks the guarantees for acknowledged writes: by mode in `primary-replica` keyspaces, and in merged
 //! keyspaces.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use consort_core::{PartitionId, Role};
+use consort_core::{NodeId, PartitionId, Role};
 use consort_data::crdt::Dot;
 use consort_raft::group::Acknowledgement;
 use consort_replication::model::placement::Family;
@@ -12,12 +12,31 @@ use super::World;
 use crate::oracle::Violation;
 use crate::scenario::Fault;
 
+#[derive(Debug, Default)]
+pub(super) struct AcknowledgedWrites {
+    /// The term and index of each group's latest.
+    pub last: BTreeMap<PartitionId, (u64, u64)>,
+    /// By group, index and term.
+    by_primaries: BTreeMap<(PartitionId, u64, u64), Option<Acknowledgement>>,
+    /// Every write that each node has listed as lost, with its keys. A removed node's list is discarded.
+    listed_lost: BTreeMap<NodeId, BTreeMap<(PartitionId, u64, u64), Vec<String>>>,
+    /// Groups with lost writes that cannot be listed because the logs were trimmed.
+    unlisted: BTreeSet<PartitionId>,
+}
+
+impl AcknowledgedWrites {
+    pub fn on_unlisted(&mut self, group: PartitionId) {
+        self.unlisted.insert(group);
+    }
+}
+
 impl World {
     /// A removed replica's unreplicated writes are lost, but a rolling rebuild is no excuse.
     pub(super) fn has_lost_replica(&self, partition: PartitionId, origin: u64) -> bool {
         let replica_set = self.operator.newest().groups.merged(partition);
         replica_set.is_some_and(|set| set.origins().all(|(_, other)| other != origin))
-            && (self.rolling.rebuilt == 0 || self.rolling.rebuilt < self.removed_nodes().len())
+            && (self.procedures.rolling.rebuilt == 0
+                || self.procedures.rolling.rebuilt < self.removed_nodes().len())
     }
 
     pub(super) fn on_acknowledged(
@@ -27,7 +46,7 @@ impl World {
         (index, term): (u64, u64),
         ack_level: Option<Acknowledgement>,
     ) -> Result<(), Violation> {
-        let last = self.last_acknowledged.entry(partition).or_default();
+        let last = self.oracles.acknowledged.last.entry(partition).or_default();
         *last = (term, index).max(*last);
         self.check_printed_copies(node, (partition, index, term))?;
         self.check_acknowledging_regions(partition, (index, term))?;
@@ -44,7 +63,11 @@ impl World {
                 && matches!(ack_level, Some(Acknowledgement::SemiSync(copies)) if copies > 0);
             let may_be_lost = || self.scenario.faults.iter().any(|planned| planned.fault == Fault::Rebuild);
             if survives || !may_be_lost() {
-                self.merged.on_acknowledged(partition, Dot { origin: term, counter: index }, survives);
+                self.oracles.merged.on_acknowledged(
+                    partition,
+                    Dot { origin: term, counter: index },
+                    survives,
+                );
             }
             return Ok(());
         }
@@ -52,16 +75,16 @@ impl World {
         if ack_level.is_some() {
             self.counters.add("primary.demands_met");
         }
-        self.acknowledged.insert((partition, index, term), ack_level);
+        self.oracles.acknowledged.by_primaries.insert((partition, index, term), ack_level);
         self.check_copies(node, (partition, index, term), ack_level)?;
-        let latest = self.leaders.latest_term(partition);
+        let latest = self.oracles.leaders.latest_term(partition);
         // A deposed primary may still acknowledge: the last copy may precede the successor's consulting that
         // member, or it may have learned that the successor has the write. A write that every in-sync member
         // held before any followed the successor survives, however late its acknowledgements.
         let leads = |process: &crate::node::Process| {
             let statuses = process.shard.status();
             let found = statuses.iter().find(|status| status.partition == partition);
-            let holders = self.copies.holders(&(partition, index, term));
+            let holders = self.oracles.copies.holders(&(partition, index, term));
             let all_hold = |group: &consort_raft::group::Group| {
                 group.configuration.in_sync.iter().all(|node| holders.contains(node))
             };
@@ -121,7 +144,7 @@ impl World {
         }
         // Options change during a run, so check only the scenario's mode and the request's own level.
         let in_sync = &group.configuration.in_sync;
-        let holders = self.copies.holders(&entry_id);
+        let holders = self.oracles.copies.holders(&entry_id);
         let needed = match (ack_level, self.scenario.acknowledgement) {
             (Some(Acknowledgement::SemiSync(copies)), _) => copies as usize + 1,
             (Some(Acknowledgement::Sync), _) if in_sync.iter().all(|node| holders.contains(node)) => 1,
@@ -148,12 +171,16 @@ impl World {
             for node in &self.nodes {
                 let replica = node.process.as_ref().and_then(|process| process.shard.causal(partition));
                 if let Some(replica) = replica {
-                    self.merged.check_replica(node.id, partition, self.scenario.bounded, replica)?;
+                    self.oracles.merged.check_replica(node.id, partition, self.scenario.bounded, replica)?;
                     self.counters.add("check.merged_states");
                     if self.scenario.outlasts_partitions {
                         let log_bytes = self.scenario.snapshot_log_bytes;
-                        let kept =
-                            self.separation.check((node.id, partition), replica, log_bytes, self.at)?;
+                        let kept = self.oracles.separation.check(
+                            (node.id, partition),
+                            replica,
+                            log_bytes,
+                            self.at,
+                        )?;
                         self.counters.add_many("check.conflicts_kept", kept as u64);
                         self.counters.add_many("merged.truncated", u64::from(replica.is_truncated()));
                     }
@@ -171,19 +198,19 @@ impl World {
                 let replica = node.process.as_ref().and_then(|process| process.shard.causal(partition));
                 if let Some(replica) = replica {
                     let is_lost = |origin| self.has_lost_replica(partition, origin);
-                    self.merged.check_acknowledged(partition, replica, is_lost)?;
+                    self.oracles.merged.check_acknowledged(partition, replica, is_lost)?;
                 }
             }
         }
-        self.merged.check_refused(&self.history.refused)?;
-        self.counters.add_many("check.refused_absent", self.history.refused.len() as u64);
-        self.counters.add_many("check.acknowledged_kept", self.merged.acknowledged() as u64);
+        self.oracles.merged.check_refused(&self.oracles.history.refused)?;
+        self.counters.add_many("check.refused_absent", self.oracles.history.refused.len() as u64);
+        self.counters.add_many("check.acknowledged_kept", self.oracles.merged.acknowledged() as u64);
         Ok(())
     }
 
     pub(super) fn record_lost_lists(&mut self, node: usize) {
         let Some(process) = &self.nodes[node].process else { return };
-        let listed = self.listed_lost.entry(self.nodes[node].id).or_default();
+        let listed = self.oracles.acknowledged.listed_lost.entry(self.nodes[node].id).or_default();
         for (partition, lost) in process.shard.lost() {
             for lost in lost {
                 let keys = consort_replication::model::payload::keys_written(&lost.payload);
@@ -202,7 +229,9 @@ impl World {
             for (partition, lost) in process.shard.lost() {
                 for lost in lost {
                     let entry_id = (partition, lost.index, lost.term);
-                    if lost.acknowledged == Some(false) && self.acknowledged.contains_key(&entry_id) {
+                    if lost.acknowledged == Some(false)
+                        && self.oracles.acknowledged.by_primaries.contains_key(&entry_id)
+                    {
                         let text = format!("{entry_id:?} was acknowledged but is listed as unacknowledged");
                         return Err(Violation::new("lost writes", text));
                     }
@@ -214,7 +243,7 @@ impl World {
         }
         if let Some((partition, index, term)) = listed
             .iter()
-            .find(|(partition, index, term)| self.logs.term_at(*partition, *index) == Some(*term))
+            .find(|(partition, index, term)| self.oracles.logs.term_at(*partition, *index) == Some(*term))
         {
             let text = format!(
                 "entry {index} of {:x} in term {term} is listed as lost but is in the log",
@@ -224,37 +253,40 @@ impl World {
         }
         // A removed node's list is lost with it.
         let removed = self.nodes.iter().filter(|node| node.outside);
-        for (entry_id, written) in removed.filter_map(|node| self.listed_lost.get(&node.id)).flatten() {
+        for (entry_id, written) in
+            removed.filter_map(|node| self.oracles.acknowledged.listed_lost.get(&node.id)).flatten()
+        {
             listed.insert(*entry_id);
             keys.extend(written.iter().cloned());
         }
         let is_lost = |entry_id: &&(PartitionId, u64, u64)| {
-            self.logs.term_at(entry_id.0, entry_id.1) != Some(entry_id.2)
+            self.oracles.logs.term_at(entry_id.0, entry_id.1) != Some(entry_id.2)
         };
-        let gone = self.copies.gone().filter(|(entry_id, _)| is_lost(entry_id));
+        let gone = self.oracles.copies.gone().filter(|(entry_id, _)| is_lost(entry_id));
         let gone: BTreeSet<String> = gone.flat_map(|(_, keys)| keys.iter().cloned()).collect();
         let may_be_lost = self.scenario.acknowledgement == Some(Acknowledgement::Async);
-        for (&(partition, index, term), ack_level) in &self.acknowledged {
-            if self.logs.term_at(partition, index) == Some(term) {
+        for (&(partition, index, term), ack_level) in &self.oracles.acknowledged.by_primaries {
+            if self.oracles.logs.term_at(partition, index) == Some(term) {
                 self.counters.add("check.acknowledged_kept");
                 continue;
             }
-            if self.copies.is_gone(&(partition, index, term)) {
+            if self.oracles.copies.is_gone(&(partition, index, term)) {
                 self.counters.add("check.acknowledged_gone_with_machines");
                 continue;
             }
             // A term's first entry can answer a retry, but writes nothing and so is never listed.
-            if !self.copies.writes_anything(&(partition, index, term)) {
+            if !self.oracles.copies.writes_anything(&(partition, index, term)) {
                 continue;
             }
             let is_listed = listed.contains(&(partition, index, term));
-            if self.logs.was_void((partition, index, term)) {
+            if self.oracles.logs.was_void((partition, index, term)) {
                 if is_listed {
                     self.counters.add("check.acknowledged_listed_after_force");
                     continue;
                 }
                 // A removed node's log is lost too.
-                if self.unlisted.contains(&partition) || !self.removed_nodes().is_empty() {
+                if self.oracles.acknowledged.unlisted.contains(&partition) || !self.removed_nodes().is_empty()
+                {
                     self.counters.add("check.acknowledged_unlisted_after_force");
                     continue;
                 }
@@ -272,7 +304,8 @@ impl World {
         // In other modes no listed write was acknowledged, so clients cannot have seen them.
         let keys = if may_be_lost { keys } else { BTreeSet::new() };
         // Clients may have read void writes, whether or not they were listed or acknowledged.
-        let void = self.copies.written().filter(|(entry_id, _)| self.logs.was_void(**entry_id));
+        let void =
+            self.oracles.copies.written().filter(|(entry_id, _)| self.oracles.logs.was_void(**entry_id));
         let void = void.flat_map(|(_, keys)| keys);
         Ok(keys.iter().chain(&gone).chain(void).map(|key| tag_of(key)).collect())
     }

@@ -25,7 +25,7 @@ impl World {
             self.reclaim_journal(node, None);
             if random.chance(300) {
                 // After the faults, space must return without an operator.
-                let on_demand = self.stage == Stage::Break && random.chance(200);
+                let on_demand = self.stages.current == Stage::Break && random.chance(200);
                 self.enqueue(node, self.nodes[node].generation, Input::Reclaim { on_demand });
             }
         }

@@ -142,14 +142,16 @@ impl World {
     /// chance.
     pub(super) fn plan_loss_of_quorum(&mut self, patience: TrueTime) {
         match patience {
-            0 => self.lose_quorum(self.target),
-            _ => self.disaster.due_at = Some(self.at + patience),
+            0 => self.lose_quorum(self.faults.target),
+            _ => self.procedures.disaster.due_at = Some(self.at + patience),
         }
     }
 
     pub(super) fn lose_quorum_if_inexact(&mut self, node: usize, partition: PartitionId) {
         let is_inexact = |process: &crate::node::Process| !process.shard.is_complete(partition);
-        if self.disaster.due_at.is_some() && self.nodes[node].process.as_ref().is_some_and(is_inexact) {
+        if self.procedures.disaster.due_at.is_some()
+            && self.nodes[node].process.as_ref().is_some_and(is_inexact)
+        {
             self.lose_quorum(Some(node));
         }
     }
@@ -177,16 +179,16 @@ impl World {
         let known = survivors.iter().filter_map(|&node| self.nodes[node].process.as_ref()?.shard.catalogue());
         self.operator.forget_after(known.map(|catalogue| catalogue.epoch).max().unwrap_or(0));
         let placement = self.operator.newest().placement();
-        self.members.retain(|partition, _| placement.has(*partition));
-        (self.logs, self.digests) = Default::default();
-        let (markers, random) = (self.disaster.markers, Some(Random::new(self.random.next())));
-        self.disaster = Disaster {
+        self.topology.members.retain(|partition, _| placement.has(*partition));
+        (self.oracles.logs, self.oracles.digests) = Default::default();
+        let (markers, random) = (self.procedures.disaster.markers, Some(Random::new(self.random.next())));
+        self.procedures.disaster = Disaster {
             phase: Phase::Recovering,
             recovery,
             lost: members,
             markers,
-            leaders_before: std::mem::take(&mut self.leaders),
-            earlier: std::mem::take(&mut self.disaster.earlier),
+            leaders_before: std::mem::take(&mut self.oracles.leaders),
+            earlier: std::mem::take(&mut self.procedures.disaster.earlier),
             random,
             ..Disaster::default()
         };
@@ -196,8 +198,8 @@ impl World {
 
     /// Does what the server does with `recovery.toml` at each start.
     pub(super) fn restore_fence(&mut self, node: usize) {
-        if self.disaster.fenced.contains(&self.nodes[node].id) {
-            self.deliver_order(node, &Order::Fence(self.disaster.recovery.dead.clone()));
+        if self.procedures.disaster.fenced.contains(&self.nodes[node].id) {
+            self.deliver_order(node, &Order::Fence(self.procedures.disaster.recovery.dead.clone()));
         }
     }
 
@@ -208,14 +210,16 @@ impl World {
             ShardEvent::Applied { .. } => {
                 self.nodes[node].process.iter_mut().for_each(|process| process.immediate_wakes = 0);
             }
-            ShardEvent::Role { term, .. } if self.disaster.is_dead(id) && generation(*term) > 0 => {
+            ShardEvent::Role { term, .. }
+                if self.procedures.disaster.is_dead(id) && generation(*term) > 0 =>
+            {
                 return Err(Violation::new("old majority", format!("node {} has learned term {term}", id.0)));
             }
-            _ if self.disaster.is_dead(id) => {}
+            _ if self.procedures.disaster.is_dead(id) => {}
             ShardEvent::Role { partition, term, role: Role::Leader, .. } => {
                 // A forced log may be shorter than the one whose memberships are known.
-                if generation(*term) > generation(self.leaders.latest_term(*partition)) {
-                    self.members.remove(partition);
+                if generation(*term) > generation(self.oracles.leaders.latest_term(*partition)) {
+                    self.topology.members.remove(partition);
                 }
                 return Ok(false);
             }
@@ -233,8 +237,10 @@ impl World {
         if !self.scenario.faults.iter().any(|planned| planned.fault == Fault::LoseQuorum) {
             return Ok(());
         }
-        match self.disaster.phase {
-            Phase::Intact if self.disaster.due_at.is_some_and(|at| self.at >= at) => self.lose_quorum(None),
+        match self.procedures.disaster.phase {
+            Phase::Intact if self.procedures.disaster.due_at.is_some_and(|at| self.at >= at) => {
+                self.lose_quorum(None)
+            }
             Phase::Intact => {
                 self.write_marker("live", self.member_nodes());
                 self.follow_markers();
@@ -246,26 +252,28 @@ impl World {
             }
             Phase::Recovered(until) if self.at >= until => self.rebuild_lost_nodes()?,
             Phase::Rebuilding
-                if self.stage != Stage::Break && self.operator.unsettled(&self.members).is_none() =>
+                if self.stages.current != Stage::Break
+                    && self.operator.unsettled(&self.topology.members).is_none() =>
             {
-                self.disaster.phase = Phase::Rebuilt;
+                self.procedures.disaster.phase = Phase::Rebuilt;
             }
             _ => {}
         }
-        if self.disaster.has_struck() {
+        if self.procedures.disaster.has_struck() {
             self.operator.admit_removed();
         }
-        let is_fenced = |node: &usize| self.disaster.fenced.contains(&self.nodes[*node].id);
-        let may_return = match self.disaster.phase {
+        let is_fenced = |node: &usize| self.procedures.disaster.fenced.contains(&self.nodes[*node].id);
+        let may_return = match self.procedures.disaster.phase {
             Phase::Recovering | Phase::Recovered(_) => self.member_nodes().iter().all(is_fenced),
             _ => false,
         };
-        if may_return && !self.disaster.returned.is_empty() {
-            self.write_marker("old", self.disaster.lost.clone());
-        } else if may_return && self.disaster.chance(200) {
-            self.disaster.returned = self.disaster.lost.iter().map(|node| self.nodes[*node].id).collect();
+        if may_return && !self.procedures.disaster.returned.is_empty() {
+            self.write_marker("old", self.procedures.disaster.lost.clone());
+        } else if may_return && self.procedures.disaster.chance(200) {
+            self.procedures.disaster.returned =
+                self.procedures.disaster.lost.iter().map(|node| self.nodes[*node].id).collect();
             self.counters.add("recovery.old_majority_returned");
-            for node in self.disaster.lost.clone() {
+            for node in self.procedures.disaster.lost.clone() {
                 if self.nodes[node].down_faults == 0 {
                     self.start_node(node)?;
                 }
@@ -275,9 +283,9 @@ impl World {
     }
 
     fn write_marker(&mut self, side: &str, nodes: Vec<usize>) {
-        self.disaster.markers += 1;
-        let key = self.marker(side, self.disaster.markers);
-        let turn = (self.disaster.markers as usize).checked_rem(nodes.len());
+        self.procedures.disaster.markers += 1;
+        let key = self.marker(side, self.procedures.disaster.markers);
+        let turn = (self.procedures.disaster.markers as usize).checked_rem(nodes.len());
         let Some(node) = turn.map(|turn| nodes[turn]) else { return };
         let (generation, now) = (self.nodes[node].generation, self.nodes[node].now(self.at));
         let Some(process) = self.process(node, generation) else { return };
@@ -294,12 +302,12 @@ impl World {
     }
 
     pub(super) fn live_markers(&self) -> Vec<Bytes> {
-        (1..=self.disaster.markers).map(|number| self.marker("live", number)).collect()
+        (1..=self.procedures.disaster.markers).map(|number| self.marker("live", number)).collect()
     }
 
     fn collect_markers(&mut self) {
         let markers = self.live_markers();
-        for node in self.nodes.iter().filter(|node| self.disaster.fenced.contains(&node.id)) {
+        for node in self.nodes.iter().filter(|node| self.procedures.disaster.fenced.contains(&node.id)) {
             let Some(process) = &node.process else { continue };
             let statuses = process.shard.status();
             for (group, key) in settled_markers(process, &markers) {
@@ -311,20 +319,25 @@ impl World {
                     continue;
                 }
                 if process.shard.applied(group).is_some() && !process.shard.is_complete(group) {
-                    self.disaster.held_inexactly.entry((node.id, group)).or_default().insert(key.clone());
+                    self.procedures
+                        .disaster
+                        .held_inexactly
+                        .entry((node.id, group))
+                        .or_default()
+                        .insert(key.clone());
                 } else {
-                    self.disaster.held.entry(key.clone()).or_insert(node.id);
+                    self.procedures.disaster.held.entry(key.clone()).or_insert(node.id);
                 }
             }
         }
     }
 
     fn drive_recovery(&mut self) -> Result<(), Violation> {
-        let mut orders = std::mem::take(&mut self.disaster.delayed);
-        if self.disaster.chance(30) {
-            let Recovery { dead, planted, .. } = self.disaster.recovery.clone();
-            self.disaster.recovery = Recovery::new(dead);
-            self.disaster.recovery.planted = planted;
+        let mut orders = std::mem::take(&mut self.procedures.disaster.delayed);
+        if self.procedures.disaster.chance(30) {
+            let Recovery { dead, planted, .. } = self.procedures.disaster.recovery.clone();
+            self.procedures.disaster.recovery = Recovery::new(dead);
+            self.procedures.disaster.recovery.planted = planted;
             self.counters.add("recovery.interrupted");
         }
         let survey = |node: usize| {
@@ -337,30 +350,30 @@ impl World {
             None => Ok(Step::Continue("a survivor is down", Vec::new())),
             Some(surveys) if surveys.is_empty() => Err(Obstacle::NoCatalogue),
             Some(surveys) => {
-                if self.disaster.fenced.is_empty() {
+                if self.procedures.disaster.fenced.is_empty() {
                     let newest = surveys.iter().filter_map(Survey::catalogue).max_by_key(|known| known.epoch);
-                    self.disaster.earlier.plan =
-                        newest.map(|known| (self.disaster.recovery.plan(&surveys), known.placement()));
+                    self.procedures.disaster.earlier.plan = newest
+                        .map(|known| (self.procedures.disaster.recovery.plan(&surveys), known.placement()));
                 }
-                self.disaster.recovery.next(&surveys)
+                self.procedures.disaster.recovery.next(&surveys)
             }
         };
         self.log(|| format!("recovery: {step:?}"));
         match step {
-            Ok(Step::Done) if self.disaster.fenced.is_empty() => {
+            Ok(Step::Done) if self.procedures.disaster.fenced.is_empty() => {
                 self.counters.add("recovery.not_needed");
-                self.stage = Stage::Over;
+                self.stages.current = Stage::Over;
             }
             Ok(Step::Done) => {
                 self.counters.add("recovery.done");
-                self.disaster.phase = Phase::Recovered(self.at + OLD_MAJORITY_RUNS);
+                self.procedures.disaster.phase = Phase::Recovered(self.at + OLD_MAJORITY_RUNS);
             }
             Ok(Step::Continue(_, next)) => {
                 for order in next {
                     self.check_order(&order)?;
-                    match (self.disaster.chance(100), self.disaster.chance(200)) {
+                    match (self.procedures.disaster.chance(100), self.procedures.disaster.chance(200)) {
                         (true, _) => {}
-                        (_, true) => self.disaster.delayed.push(order),
+                        (_, true) => self.procedures.disaster.delayed.push(order),
                         _ => orders.push(order),
                     }
                 }
@@ -369,7 +382,7 @@ impl World {
             Err(Obstacle::NoCatalogue | Obstacle::IncompleteCatalogue(_)) => {
                 // The survivors had only just joined, or had been removed.
                 self.counters.add("recovery.impossible");
-                self.stage = Stage::Over;
+                self.stages.current = Stage::Over;
             }
             Err(obstacle) => return Err(Violation::new("recovery", format!("{obstacle:?}"))),
         }
@@ -395,11 +408,11 @@ impl World {
         };
         let process = self.nodes[self.index_of[to]].process.as_ref();
         if matches!(action, Action::Force { .. })
-            && *last_term < self.disaster.leaders_before.latest_term(*partition)
+            && *last_term < self.procedures.disaster.leaders_before.latest_term(*partition)
             && let Some(shard) = process.map(|process| &process.shard)
         {
             // No survivor can tell whether the lost leader acknowledged these entries or replaced them.
-            let excused = self.moving_clients.counters.excuse_refused(|&(group, index, term)| {
+            let excused = self.workloads.moving_clients.counters.excuse_refused(|&(group, index, term)| {
                 group == *partition
                     && shard.applied(group) < Some(index)
                     && shard.term_at(group, index) == Some(term)
@@ -408,10 +421,11 @@ impl World {
         }
         let has_other_copy = self.nodes.iter().any(|node| {
             let is_complete = |process: &crate::node::Process| process.shard.is_complete(*partition);
-            self.disaster.fenced.contains(&node.id) && node.process.as_ref().is_some_and(is_complete)
+            self.procedures.disaster.fenced.contains(&node.id)
+                && node.process.as_ref().is_some_and(is_complete)
         });
         if matches!(action, Action::Discard) && has_other_copy {
-            self.disaster.held_inexactly.remove(&(*to, *partition));
+            self.procedures.disaster.held_inexactly.remove(&(*to, *partition));
         }
         self.counters.add(match action {
             Action::Discard => "recovery.discarded",
@@ -435,17 +449,20 @@ impl World {
     }
 
     fn on_finish(&mut self, finish: &Finish) {
-        if self.disaster.last_common_keyspace.is_none() {
+        if self.procedures.disaster.last_common_keyspace.is_none() {
             let last = finish.keyspaces_numbered.max(self.operator.newest().keyspaces_numbered);
-            self.disaster.last_common_keyspace = Some(last);
-            self.merged.forget_keyspaces_after(last);
+            self.procedures.disaster.last_common_keyspace = Some(last);
+            self.oracles.merged.forget_keyspaces_after(last);
         }
         // A `primary-replica` group discards a replica by leaving it out.
         for (group, primary, kept) in &finish.primaries {
             let process = self.nodes[self.index_of[primary]].process.as_ref();
             if process.is_some_and(|process| process.shard.is_complete(*group)) {
                 let stays = |node: &NodeId| node == primary || kept.contains(node);
-                self.disaster.held_inexactly.retain(|(node, held), _| held != group || stays(node));
+                self.procedures
+                    .disaster
+                    .held_inexactly
+                    .retain(|(node, held), _| held != group || stays(node));
             }
         }
     }
@@ -457,27 +474,28 @@ impl World {
         assert!(order.is_valid_for(id), "{order:?}");
         process.shard.recover(order, now);
         if matches!(order, Order::Fence(_)) {
-            self.disaster.fenced.insert(id);
+            self.procedures.disaster.fenced.insert(id);
         }
         self.enqueue(node, generation, Input::Wake);
     }
 
     fn rebuild_lost_nodes(&mut self) -> Result<(), Violation> {
-        (self.disaster.phase, self.disaster.returned) = (Phase::Rebuilding, BTreeSet::new());
+        (self.procedures.disaster.phase, self.procedures.disaster.returned) =
+            (Phase::Rebuilding, BTreeSet::new());
         let catalogue = self.operator.newest().clone();
         // This includes a survivor whose admission was lost.
         let unlisted = self
             .member_nodes()
             .into_iter()
             .filter(|node| !catalogue.members.contains_key(&self.nodes[*node].id));
-        let nodes: Vec<usize> = unlisted.chain(self.disaster.lost.clone()).collect();
+        let nodes: Vec<usize> = unlisted.chain(self.procedures.disaster.lost.clone()).collect();
         for node in nodes {
             let is_member = catalogue.members.contains_key(&self.nodes[node].id);
             self.kill_node(node, true);
             self.lose_disk(node);
             // A joining node receives the list of removed nodes.
             if !is_member {
-                self.disaster.fenced.insert(self.nodes[node].id);
+                self.procedures.disaster.fenced.insert(self.nodes[node].id);
             }
             if self.nodes[node].down_faults == 0 {
                 self.start_node(node)?;
@@ -487,7 +505,7 @@ impl World {
     }
 
     pub(super) fn check_recovery(&mut self) -> Result<(), Violation> {
-        if self.disaster.is_in_progress() {
+        if self.procedures.disaster.is_in_progress() {
             return Ok(());
         }
         let placement = self.operator.newest().placement();
@@ -496,23 +514,27 @@ impl World {
             let partition = placement.group_at(placement.location_of(key));
             shards().any(|shard| holds(shard, partition, key))
         };
-        let inexact = self.disaster.held_inexactly.iter();
+        let inexact = self.procedures.disaster.held_inexactly.iter();
         let inexact = inexact.flat_map(|((node, _), keys)| keys.iter().map(move |key| (key, node)));
-        if let Some((key, holder)) = self.disaster.held.iter().chain(inexact).find(|(key, _)| !exists(key)) {
+        if let Some((key, holder)) =
+            self.procedures.disaster.held.iter().chain(inexact).find(|(key, _)| !exists(key))
+        {
             return Err(Violation::new(
                 "survivors' writes",
                 format!("node {} held {key:?}, which is lost", holder.0),
             ));
         }
-        if let Some(key) = (1..=self.disaster.markers).map(|number| self.marker("old", number)).find(exists) {
+        if let Some(key) =
+            (1..=self.procedures.disaster.markers).map(|number| self.marker("old", number)).find(exists)
+        {
             return Err(Violation::new("old majority", format!("{key:?} has reached the recovered cluster")));
         }
-        self.disaster.earlier.check(exists)?;
+        self.procedures.disaster.earlier.check(exists)?;
         self.check_moved_counters()?;
-        self.counters.add_many("check.markers_kept", self.disaster.held.len() as u64);
+        self.counters.add_many("check.markers_kept", self.procedures.disaster.held.len() as u64);
         match self.scenario.merged {
             true => self.check_merged_replicas(),
-            false => self.history.check(&mut self.counters),
+            false => self.oracles.history.check(&mut self.counters),
         }
     }
 }

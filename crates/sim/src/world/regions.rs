@@ -76,7 +76,7 @@ impl World {
                 && !partition.is_raft()
             {
                 let text = format!("node {id} stores data of {:x} outside its regions", partition.0);
-                self.pending_violation.get_or_insert(Violation::new("residency", text));
+                self.oracles.pending_violation.get_or_insert(Violation::new("residency", text));
             }
         }
     }
@@ -92,7 +92,7 @@ impl World {
             return Ok(());
         }
         self.counters.add("check.acknowledging_regions");
-        let holders = self.copies.holders(&(partition, index, term));
+        let holders = self.oracles.copies.holders(&(partition, index, term));
         let holds = |(_, node): &(usize, &crate::node::Node)| match &node.process {
             _ if !self.scenario.merged => holders.contains(&node.id) || !self.operator.is_founder(node.id),
             Some(process) => (process.shard.causal(partition)).map_or(

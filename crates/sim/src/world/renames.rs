@@ -27,7 +27,7 @@ fn draw_command(tag: u64, random: &mut Random) -> String {
 
 impl World {
     pub(super) fn on_rename_turn(&mut self) {
-        if self.stage != Stage::Break {
+        if self.stages.current != Stage::Break {
             return;
         }
         let mut random = Random::for_stream(self.scenario.chance, self.at);

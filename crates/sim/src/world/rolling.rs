@@ -51,46 +51,55 @@ pub(super) struct RollingRebuild {
 
 impl World {
     pub(super) fn begin_rolling_rebuild(&mut self, waits_for_moves: bool) {
-        if self.rolling.queue.is_empty() {
+        if self.procedures.rolling.queue.is_empty() {
             let mut order = self.member_nodes();
             self.random.shuffle(&mut order);
-            (self.rolling.queue, self.rolling.waits_for_moves) = (order.into(), waits_for_moves);
+            (self.procedures.rolling.queue, self.procedures.rolling.waits_for_moves) =
+                (order.into(), waits_for_moves);
         }
     }
 
     pub(super) fn step_rolling_rebuild(&mut self) -> Result<(), Violation> {
         self.check_rebuilt_copies()?;
         self.withdraw_requests();
-        let Some(&node) = self.rolling.queue.front() else { return Ok(()) };
+        let Some(&node) = self.procedures.rolling.queue.front() else { return Ok(()) };
         let newest = self.operator.newest().clone();
-        if self.rolling.ids.take_if(|(_, new)| newest.removed.contains_key(new)).is_some() {
+        if self.procedures.rolling.ids.take_if(|(_, new)| newest.removed.contains_key(new)).is_some() {
             self.counters.add("rolling.withdrawn");
-            self.rolling.retry_at = self.rolling.retry_at.min(self.at + ADMISSION_TIMEOUT);
-            if self.rolling.stopped_at.is_some() {
+            self.procedures.rolling.retry_at =
+                self.procedures.rolling.retry_at.min(self.at + ADMISSION_TIMEOUT);
+            if self.procedures.rolling.stopped_at.is_some() {
                 self.ask(node);
             }
         }
-        if let Some((_, new)) = self.rolling.ids.filter(|(_, new)| newest.members.contains_key(new)) {
+        if let Some((_, new)) =
+            self.procedures.rolling.ids.filter(|(_, new)| newest.members.contains_key(new))
+        {
             self.discard_disk(node, new);
-        } else if let Some(since) = self.rolling.stopped_at {
-            match self.at < since + ADMISSION_TIMEOUT && self.stage == Stage::Break {
-                true if self.rolling.is_delayed => {}
-                true => self.request_admission(node, self.rolling.ids),
+        } else if let Some(since) = self.procedures.rolling.stopped_at {
+            match self.at < since + ADMISSION_TIMEOUT && self.stages.current == Stage::Break {
+                true if self.procedures.rolling.is_delayed => {}
+                true => self.request_admission(node, self.procedures.rolling.ids),
                 false => {
-                    let delay =
-                        if self.rolling.is_delayed { self.rolling_random().below(MAX_DELAY) } else { 0 };
-                    self.rolling.retry_at = self.at + delay + ADMISSION_TIMEOUT;
+                    let delay = if self.procedures.rolling.is_delayed {
+                        self.rolling_random().below(MAX_DELAY)
+                    } else {
+                        0
+                    };
+                    self.procedures.rolling.retry_at = self.at + delay + ADMISSION_TIMEOUT;
                     self.release(node);
                 }
             }
         } else if self.nodes[node].outside {
-            self.rolling.queue.pop_front();
-            self.rolling.ids = None;
-        } else if self.stage == Stage::Break && self.at >= self.rolling.retry_at {
+            self.procedures.rolling.queue.pop_front();
+            self.procedures.rolling.ids = None;
+        } else if self.stages.current == Stage::Break && self.at >= self.procedures.rolling.retry_at {
             self.stop_for_rebuild(node);
-        } else if self.stage == Stage::Break && self.at + ADMISSION_TIMEOUT / 2 >= self.rolling.retry_at {
+        } else if self.stages.current == Stage::Break
+            && self.at + ADMISSION_TIMEOUT / 2 >= self.procedures.rolling.retry_at
+        {
             self.counters.add("rolling.late_requests");
-            self.request_admission(node, self.rolling.ids);
+            self.request_admission(node, self.procedures.rolling.ids);
         }
         Ok(())
     }
@@ -102,12 +111,12 @@ impl World {
     /// The ids of former members, without those that the catalogue lists because they were withdrawn.
     pub(super) fn removed_nodes(&self) -> Vec<NodeId> {
         let removed = self.operator.newest().removed.keys().copied();
-        removed.filter(|id| !self.rolling.unadmitted.contains(id)).collect()
+        removed.filter(|id| !self.procedures.rolling.unadmitted.contains(id)).collect()
     }
 
     /// Has each running node with an `asked.toml` withdraw its request.
     fn withdraw_requests(&mut self) {
-        for (node, requested) in self.rolling.asked.clone() {
+        for (node, requested) in self.procedures.rolling.asked.clone() {
             let (id, generation, now) =
                 (self.nodes[node].id, self.nodes[node].generation, self.nodes[node].now(self.at));
             let Some(process) = self.process(node, generation) else { continue };
@@ -115,7 +124,7 @@ impl World {
             let input = match (Change::WithdrawRebuild { node: id, requested }).call(catalogue) {
                 Ok(Some(call)) => Input::Request(process.frontend.request(CATALOGUE, call, now)),
                 Ok(None) => {
-                    self.rolling.asked.remove(&node);
+                    self.procedures.rolling.asked.remove(&node);
                     Input::RebuildWithdrawn
                 }
                 Err(_) => continue,
@@ -126,18 +135,18 @@ impl World {
 
     /// Resumes the node's undecided request, or draws a new id.
     fn ask(&mut self, node: usize) {
-        let (_, new) = *self.rolling.ids.get_or_insert_with(|| {
+        let (_, new) = *self.procedures.rolling.ids.get_or_insert_with(|| {
             self.next_node_id += 1;
             (self.nodes[node].id, NodeId(self.next_node_id - 1))
         });
-        self.rolling.asked.insert(node, new);
-        self.rolling.unadmitted.insert(new);
+        self.procedures.rolling.asked.insert(node, new);
+        self.procedures.rolling.unadmitted.insert(new);
     }
 
     fn stop_for_rebuild(&mut self, node: usize) {
         let Some(process) = &self.nodes[node].process else { return };
         let Some(catalogue) = process.shard.catalogue() else { return };
-        if self.rolling.waits_for_moves && !catalogue.pending_moves(&|_| true).is_empty() {
+        if self.procedures.rolling.waits_for_moves && !catalogue.pending_moves(&|_| true).is_empty() {
             return;
         }
         // `--rebuild` is refused while the node has writes that no other replica holds.
@@ -155,9 +164,9 @@ impl World {
             }
         }
         self.ask(node);
-        self.rolling.is_delayed = self.rolling_random().chance(300);
+        self.procedures.rolling.is_delayed = self.rolling_random().chance(300);
         self.log(|| format!("node {} is stopped for a rebuild", id.0));
-        (self.rolling.held, self.rolling.stopped_at) = (held, Some(self.at));
+        (self.procedures.rolling.held, self.procedures.rolling.stopped_at) = (held, Some(self.at));
         self.kill_node(node, false);
         self.nodes[node].down_faults += 1;
     }
@@ -197,9 +206,9 @@ impl World {
         self.kill_node(node, false);
         self.index_of.remove(&old);
         self.index_of.insert(new, node);
-        self.rolling.asked.remove(&node);
-        self.rolling.unadmitted.remove(&new);
-        self.merged.on_loss(old, self.removed_nodes().len());
+        self.procedures.rolling.asked.remove(&node);
+        self.procedures.rolling.unadmitted.remove(&new);
+        self.oracles.merged.on_loss(old, self.removed_nodes().len());
         let rebuilt = &mut self.nodes[node];
         (rebuilt.id, rebuilt.disk) = (new, consort_storage::MemoryDisk::new());
         self.operator.format(rebuilt);
@@ -208,7 +217,7 @@ impl World {
 
     fn discard_disk(&mut self, node: usize, new: NodeId) {
         self.replace_disk(node, new);
-        let rolling = &mut self.rolling;
+        let rolling = &mut self.procedures.rolling;
         let held = std::mem::take(&mut rolling.held);
         rolling.required.extend(held.into_iter().map(|(partition, vector)| ((new, partition), vector)));
         rolling.queue.pop_front();
@@ -217,7 +226,7 @@ impl World {
     }
 
     fn release(&mut self, node: usize) {
-        if self.rolling.stopped_at.take().is_some() {
+        if self.procedures.rolling.stopped_at.take().is_some() {
             self.nodes[node].down_faults -= 1;
         }
         if self.nodes[node].process.is_none() {
@@ -226,12 +235,12 @@ impl World {
     }
 
     fn check_rebuilt_copies(&mut self) -> Result<(), Violation> {
-        if self.rolling.required.is_empty() {
+        if self.procedures.rolling.required.is_empty() {
             return Ok(());
         }
         let catalogue = self.operator.newest().clone();
         let moves = catalogue.pending_moves(&|_| true);
-        for ((id, partition), required) in self.rolling.required.clone() {
+        for ((id, partition), required) in self.procedures.rolling.required.clone() {
             let is_listed = moves.iter().any(|pending| pending.partition == partition);
             let process = self.index_of.get(&id).and_then(|&node| self.nodes[node].process.as_ref());
             let replica = process.and_then(|process| process.shard.causal(partition));
@@ -244,7 +253,7 @@ impl World {
                 return Err(Violation::new("complete copies", text));
             }
             self.counters.add("check.rebuilt_copies");
-            self.rolling.required.remove(&(id, partition));
+            self.procedures.rolling.required.remove(&(id, partition));
         }
         Ok(())
     }

@@ -151,7 +151,7 @@ impl World {
         };
         if !allows(relay) && allows(self.nodes[from].id) && allows(self.nodes[to].id) && is_fixed() {
             let text = format!("node {} relays group {:x} outside its regions", relay.0, partition.0);
-            self.pending_violation.get_or_insert(Violation::new("residency", text));
+            self.oracles.pending_violation.get_or_insert(Violation::new("residency", text));
         }
     }
 }

@@ -55,9 +55,9 @@ impl World {
                     .rot(&file.name, from..to, 1 << self.random.below(8))
                     .expect("it exists");
                 self.log(|| format!("node {id}: {} rots from {from} to {to}", file.name));
-                self.scrub.rotted.insert((node, file.name.clone()));
+                self.procedures.scrub.rotted.insert((node, file.name.clone()));
             }
-            self.scrub.crashes.extend((crash_within > 0).then_some((node, crash_within)));
+            self.procedures.scrub.crashes.extend((crash_within > 0).then_some((node, crash_within)));
         }
     }
 
@@ -94,7 +94,9 @@ impl World {
         for event in events {
             self.log(|| format!("node {id}: {event:?}"));
             match event {
-                DamageEvent::Found(damage) if !self.scrub.rotted.contains(&(node, damage.file.clone())) => {
+                DamageEvent::Found(damage)
+                    if !self.procedures.scrub.rotted.contains(&(node, damage.file.clone())) =>
+                {
                     return Err(Violation::new("scrub", format!("node {id} wrongly reports that {damage}")));
                 }
                 DamageEvent::Found(_) => self.crash_during_repair(node, random),
@@ -105,13 +107,11 @@ impl World {
     }
 
     fn crash_during_repair(&mut self, node: usize, random: &mut Random) {
-        if let Some(within) = self.scrub.crashes.remove(&node).filter(|_| self.stage == Stage::Break) {
-            self.next_fault += 1;
-            self.schedule_fault_end(
-                self.next_fault - 1,
-                random.below(within),
-                FaultEnd::RestartCorrupted(node),
-            );
+        if let Some(within) =
+            self.procedures.scrub.crashes.remove(&node).filter(|_| self.stages.current == Stage::Break)
+        {
+            let number = self.faults.next_number();
+            self.schedule_fault_end(number, random.below(within), FaultEnd::RestartCorrupted(node));
         }
     }
 
@@ -154,9 +154,9 @@ impl World {
         for group in self.operator.newest().groups.ids(Family::Merged) {
             match process.shard.causal(group).map(|replica| replica.own_writes()) {
                 Some((written, replicated)) if replicated < written => {
-                    self.scrub.unreplicated.insert((node, group))
+                    self.procedures.scrub.unreplicated.insert((node, group))
                 }
-                Some(_) => self.scrub.unreplicated.remove(&(node, group)),
+                Some(_) => self.procedures.scrub.unreplicated.remove(&(node, group)),
                 None => continue,
             };
         }
@@ -164,11 +164,11 @@ impl World {
 
     /// Whether rot excuses a failed start.
     pub(super) fn has_rot(&self, node: usize) -> bool {
-        self.scrub.restarted_at.is_none() && !self.nodes[node].disk.rotten_files().is_empty()
+        self.procedures.scrub.restarted_at.is_none() && !self.nodes[node].disk.rotten_files().is_empty()
     }
 
     pub(super) fn names_rotten_file(&self, node: usize, error: &str) -> bool {
-        self.scrub.rotted.iter().any(|(holder, file)| *holder == node && error.starts_with(file))
+        self.procedures.scrub.rotted.iter().any(|(holder, file)| *holder == node && error.starts_with(file))
     }
 
     pub(super) fn on_damage_at_start(&mut self, node: usize, text: &str) {
@@ -178,35 +178,35 @@ impl World {
         // As in `Focus::Primary`, these promise too little after the loss of a disk.
         let may_lose_disk =
             !self.scenario.relaxed && self.scenario.acknowledgement != Some(Acknowledgement::Async);
-        let is_replicated = self.scrub.unreplicated.iter().all(|(holder, _)| *holder != node);
+        let is_replicated = self.procedures.scrub.unreplicated.iter().all(|(holder, _)| *holder != node);
         let asks = self.nodes[node].random.chance(500) && may_lose_disk && is_replicated;
-        if asks && !self.scrub.requests.contains_key(&node) {
+        if asks && !self.procedures.scrub.requests.contains_key(&node) {
             let new = NodeId(self.next_node_id);
             self.next_node_id += 1;
-            self.scrub.requests.insert(node, new);
-            self.rolling.asked.insert(node, new);
-            self.rolling.unadmitted.insert(new);
+            self.procedures.scrub.requests.insert(node, new);
+            self.procedures.rolling.asked.insert(node, new);
+            self.procedures.rolling.unadmitted.insert(new);
         }
         self.nodes[node].down_faults += 1;
-        self.scrub.waiting.insert(node, self.at + if asks { 2 * SECOND } else { 0 });
+        self.procedures.scrub.waiting.insert(node, self.at + if asks { 2 * SECOND } else { 0 });
     }
 
     fn follow_request(&mut self, node: usize) {
         let mut is_asking = false;
-        if let Some(&new) = self.scrub.requests.get(&node) {
+        if let Some(&new) = self.procedures.scrub.requests.get(&node) {
             if self.operator.newest().members.contains_key(&new) {
-                self.scrub.requests.remove(&node);
+                self.procedures.scrub.requests.remove(&node);
                 self.replace_disk(node, new);
                 self.nodes[node].checkpoint = None;
                 self.schedule_restart(node, 0);
             } else if self.operator.newest().removed.contains_key(&new) {
-                self.scrub.requests.remove(&node);
+                self.procedures.scrub.requests.remove(&node);
             } else {
-                is_asking = self.scrub.waiting.get(&node).is_some_and(|until| self.at < *until);
+                is_asking = self.procedures.scrub.waiting.get(&node).is_some_and(|until| self.at < *until);
                 self.request_admission(node, is_asking.then_some((self.nodes[node].id, new)));
             }
         }
-        if !is_asking && self.scrub.waiting.remove(&node).is_some() {
+        if !is_asking && self.procedures.scrub.waiting.remove(&node).is_some() {
             self.nodes[node].disk.undo_rot();
             self.nodes[node].down_faults -= 1;
             self.schedule_restart(node, 0);
@@ -215,10 +215,10 @@ impl World {
 
     /// Returns true once the nodes have run for a while after that restart.
     pub(super) fn restart_all_once_repaired(&mut self) -> Result<bool, Violation> {
-        if let Some(at) = self.scrub.restarted_at {
+        if let Some(at) = self.procedures.scrub.restarted_at {
             return Ok(self.at >= at + CALM);
         }
-        if self.at < self.stage_began + CALM {
+        if self.at < self.stages.began + CALM {
             return Ok(false);
         }
         let unrepaired = self.nodes.iter().filter(|node| !node.outside).find_map(|node| {
@@ -229,11 +229,11 @@ impl World {
             failure.map(|StoreError(text)| format!("node {}: {text}", node.id.0))
         });
         match unrepaired {
-            Some(text) if self.at > self.stage_began + PROGRESS_BOUND => {
+            Some(text) if self.at > self.stages.began + PROGRESS_BOUND => {
                 return Err(Violation::new("scrub", text));
             }
             Some(_) => return Ok(false),
-            None => self.scrub.restarted_at = Some(self.at),
+            None => self.procedures.scrub.restarted_at = Some(self.at),
         }
         for node in 0..self.nodes.len() {
             self.kill_node(node, !self.scenario.relaxed);

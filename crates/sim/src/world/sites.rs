@@ -34,12 +34,14 @@ impl World {
     pub(super) fn check_distant_leaders(&mut self) -> Result<(), Violation> {
         let scenario = &self.scenario;
         let is_calm = scenario.faults.is_empty() && scenario.network == Profile::reliable();
-        if scenario.sites.is_none() || !is_calm || self.at < SETTLED_AT || self.stage != Stage::Break {
+        if scenario.sites.is_none() || !is_calm || self.at < SETTLED_AT || self.stages.current != Stage::Break
+        {
             return Ok(());
         }
-        let terms =
-            (0..scenario.partitions).map(|number| self.leaders.latest_term(PartitionId(number))).sum();
-        match *self.settled_terms.get_or_insert(terms) == terms {
+        let terms = (0..scenario.partitions)
+            .map(|number| self.oracles.leaders.latest_term(PartitionId(number)))
+            .sum();
+        match *self.oracles.settled_terms.get_or_insert(terms) == terms {
             true => Ok(()),
             false => {
                 Err(Violation::new("distance", "a leader was elected although nothing failed".to_owned()))

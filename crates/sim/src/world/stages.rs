@@ -1,6 +1,8 @@
 //! The stages of a run, and the goal that each must reach before its deadline.
 
-use consort_core::PartitionId;
+use std::collections::BTreeSet;
+
+use consort_core::{NodeId, PartitionId};
 use consort_replication::model::placement::Family;
 
 use super::{Event, PROGRESS_BOUND, World};
@@ -29,6 +31,21 @@ pub enum Stage {
 pub(super) const CALM: TrueTime = 3 * SECOND;
 const TICK: TrueTime = 100 * MILLISECOND;
 
+#[derive(Debug)]
+pub(super) struct Stages {
+    pub current: Stage,
+    pub began: TrueTime,
+    pub ends: TrueTime,
+    /// The replicas that have quiesced since the clients stopped.
+    quiesced: BTreeSet<(NodeId, PartitionId)>,
+}
+
+impl Stages {
+    pub fn new(breaks_until: TrueTime) -> Stages {
+        Stages { current: Stage::Break, began: 0, ends: breaks_until, quiesced: BTreeSet::new() }
+    }
+}
+
 impl World {
     pub(super) fn on_tick(&mut self) -> Result<(), Violation> {
         self.queue.push(self.at + TICK, Event::Tick);
@@ -50,13 +67,15 @@ impl World {
             self.report_distances();
             self.check_distant_leaders()?;
         }
-        let idle = self.clients.iter().all(crate::client::Client::is_idle);
-        let reached = match self.stage {
-            Stage::Calm if self.disaster.has_struck() => !self.disaster.is_in_progress(),
+        let idle = self.clients.busy().next().is_none();
+        let reached = match self.stages.current {
+            Stage::Calm if self.procedures.disaster.has_struck() => {
+                !self.procedures.disaster.is_in_progress()
+            }
             Stage::Calm if self.scenario.scrubs() => self.restart_all_once_repaired()?,
-            Stage::Break | Stage::Calm => self.at >= self.stage_ends,
+            Stage::Break | Stage::Calm => self.at >= self.stages.ends,
             Stage::Drain => idle && !self.program_is_running(),
-            Stage::Probe | Stage::Audit => idle && self.tasks.is_empty(),
+            Stage::Probe | Stage::Audit => idle && !self.clients.has_tasks(),
             Stage::Converge => {
                 self.differences().is_none() && self.backup_is_current() && self.export_is_complete()?
             }
@@ -69,23 +88,23 @@ impl World {
         };
         if reached {
             self.next_stage();
-        } else if self.at > self.stage_ends {
+        } else if self.at > self.stages.ends {
             return Err(Violation::new("progress", self.describe_stall()));
         }
         Ok(())
     }
 
     fn next_stage(&mut self) {
-        self.stage = match self.stage {
+        self.stages.current = match self.stages.current {
             Stage::Break => {
                 self.heal();
                 Stage::Calm
             }
             Stage::Calm => Stage::Drain,
             Stage::Drain => {
-                if self.disaster.has_struck() {
+                if self.procedures.disaster.has_struck() {
                     // Clients have seen writes that are lost.
-                    self.history = Default::default();
+                    self.oracles.history = Default::default();
                 }
                 self.plan_probes();
                 Stage::Probe
@@ -98,8 +117,8 @@ impl World {
             Stage::Converge => Stage::Rest,
             Stage::Rest | Stage::Over => Stage::Over,
         };
-        let duration = match self.stage {
-            Stage::Calm if self.disaster.has_struck() => super::recovery::RECOVERY_BOUND,
+        let duration = match self.stages.current {
+            Stage::Calm if self.procedures.disaster.has_struck() => super::recovery::RECOVERY_BOUND,
             Stage::Calm if self.scenario.scrubs() => 2 * PROGRESS_BOUND,
             Stage::Calm => CALM,
             // Leaders keep their logs until the cursors of the backup's streams time out.
@@ -110,8 +129,8 @@ impl World {
             Stage::Rest => PROGRESS_BOUND + 4 * MILLISECOND * self.max_keys(),
             _ => PROGRESS_BOUND,
         };
-        (self.stage_began, self.stage_ends) = (self.at, self.at + duration);
-        let stage = self.stage;
+        (self.stages.began, self.stages.ends) = (self.at, self.at + duration);
+        let stage = self.stages.current;
         self.log(|| format!("==== {stage:?}"));
     }
 
@@ -129,16 +148,16 @@ impl World {
         for node in self.member_nodes() {
             for partition in 0..partitions {
                 let key = self.key_in(PartitionId(partition), &format!("probe{node}"));
-                self.next_unique += 1;
+                let value = self.clients.unique_value();
                 let (write, read) = match self.scenario.bounded {
                     true => (Intent::Change { key: key.clone(), amount: 1 }, None),
                     false => {
-                        let write = Intent::Set { key: key.clone(), value: self.next_unique, ttl_ms: None };
+                        let write = Intent::Set { key: key.clone(), value, ttl_ms: None };
                         (write, Some(Intent::Get { key }))
                     }
                 };
-                self.tasks.push_back((Some(node), write));
-                self.tasks.extend(read.map(|read| (Some(node), read)));
+                self.clients.assign(Some(node), write);
+                read.into_iter().for_each(|read| self.clients.assign(Some(node), read));
             }
         }
     }
@@ -152,7 +171,7 @@ impl World {
     }
 
     fn plan_audit(&mut self) {
-        let [registers, counters, lists, queues] = self.history.keys();
+        let [registers, counters, lists, queues] = self.oracles.history.keys();
         let members = self.member_nodes();
         let node = |random: &mut crate::random::Random| Some(members[random.index(members.len())]);
         for key in registers {
@@ -161,22 +180,22 @@ impl World {
                 false if self.scenario.bounded => Intent::ReadCounter { key },
                 false => Intent::Get { key },
             };
-            self.tasks.push_back((node(&mut self.random), intent));
+            self.clients.assign(node(&mut self.random), intent);
         }
         for key in counters {
-            self.tasks.push_back((node(&mut self.random), Intent::ReadCounter { key }));
+            self.clients.assign(node(&mut self.random), Intent::ReadCounter { key });
         }
         for key in lists {
-            self.tasks.push_back((node(&mut self.random), Intent::ReadList { key }));
+            self.clients.assign(node(&mut self.random), Intent::ReadList { key });
         }
         for key in queues {
-            self.tasks.push_back((node(&mut self.random), Intent::ReadQueue { key }));
+            self.clients.assign(node(&mut self.random), Intent::ReadQueue { key });
         }
     }
 
     /// Why the cluster has not converged, if it has not.
     fn differences(&self) -> Option<String> {
-        if let Some(text) = self.operator.unsettled(&self.members) {
+        if let Some(text) = self.operator.unsettled(&self.topology.members) {
             return Some(text);
         }
         // The clients have stopped, so no partition is hot.
@@ -209,8 +228,8 @@ impl World {
         for node in &self.nodes {
             for status in node.process.iter().flat_map(|process| process.shard.status()) {
                 if status.quiesced {
-                    self.quiesced.insert((node.id, status.partition));
-                } else if !self.quiesced.contains(&(node.id, status.partition)) {
+                    self.stages.quiesced.insert((node.id, status.partition));
+                } else if !self.stages.quiesced.contains(&(node.id, status.partition)) {
                     unquiesced_replica = Some(format!(
                         "group {:08x} has not quiesced at node {}",
                         status.partition.0, node.id.0
@@ -277,17 +296,17 @@ impl World {
     }
 
     fn describe_stall(&mut self) -> String {
-        let mut text = format!("stage {:?} missed its deadline", self.stage);
-        for (number, client) in self.clients.iter().enumerate().filter(|(_, client)| !client.is_idle()) {
+        let mut text = format!("stage {:?} missed its deadline", self.stages.current);
+        for (number, client) in self.clients.busy() {
             text.push_str(&format!("\n    client {number} is running {}", client.describe()));
         }
         if self.program_is_running() {
             text.push_str("\n    the program has not ended");
         }
-        if self.stage == Stage::Converge && !matches!(self.export_is_complete(), Ok(true)) {
+        if self.stages.current == Stage::Converge && !matches!(self.export_is_complete(), Ok(true)) {
             text.push_str("\n    the export is not complete");
         }
-        if self.stage == Stage::Converge && !self.backup_is_current() {
+        if self.stages.current == Stage::Converge && !self.backup_is_current() {
             text.push_str("\n    the backup has no new cut");
         }
         if let Some(missing) =

@@ -82,7 +82,8 @@ impl World {
     /// Runs once a second.
     pub(super) fn check_hidden_faults(&mut self) -> Result<(), Violation> {
         use LastingFault::*;
-        let Some(partial) = self.scenario.partial.as_ref().filter(|_| self.stage == Stage::Break) else {
+        let Some(partial) = self.scenario.partial.as_ref().filter(|_| self.stages.current == Stage::Break)
+        else {
             return Ok(());
         };
         // The other faults come and go, or need the probes of a whole node.
@@ -114,7 +115,7 @@ impl World {
         for node in self.member_nodes() {
             // A link that has flapped stays indirect for longer, and its alarm is then true.
             let is_held_down = self.scenario.breaks_until + self.hold_down_of(node) + PROBE_TIME
-                > self.stage_began + END_DUE;
+                > self.stages.began + END_DUE;
             let lacks_nodes = self.lacks_nodes_for_copies();
             let must_end = |alarm: &&Alarm| match alarm.kind {
                 AlarmKind::LinkIndirect => !is_held_down,
@@ -122,7 +123,7 @@ impl World {
                 _ => true,
             };
             match self.alarms_of(node).iter().find(must_end) {
-                Some(alarm) if self.at > self.stage_began + END_DUE => {
+                Some(alarm) if self.at > self.stages.began + END_DUE => {
                     return Err(Violation::new("status", format!("{alarm:?} outlasts the recovery")));
                 }
                 Some(_) => return Ok(false),
@@ -160,8 +161,9 @@ impl World {
 
     /// `None` if the node is down.
     pub(super) fn observe<T>(&mut self, node: usize, read: impl FnOnce(&Observations<'_>) -> T) -> Option<T> {
-        let is_breaking = self.stage == Stage::Break;
-        let peers = self.balancer.reports.get(&node).filter(|_| is_breaking).cloned().unwrap_or_default();
+        let is_breaking = self.stages.current == Stage::Break;
+        let peers =
+            self.oracles.balancer.reports.get(&node).filter(|_| is_breaking).cloned().unwrap_or_default();
         let is_disk_stalled = is_breaking
             && self.nodes[node].hung_since.is_some_and(|since| self.at >= since + DISK_STALLED_AFTER);
         let (me, now, routes) =

@@ -24,21 +24,21 @@ pub(super) struct Upgrade {
 
 impl World {
     fn binary_of(&self, node: usize) -> Version {
-        let is_new = !self.scenario.upgrades || self.upgrade.upgraded.contains(&node);
+        let is_new = !self.scenario.upgrades || self.procedures.upgrade.upgraded.contains(&node);
         if is_new { Version::NEWEST } else { self.scenario.upgrades_from.unwrap_or_default() }
     }
 
     /// Upgrades are favoured, so that runs reach finalization.
     pub(super) fn swap_binary(&mut self, lasts: TrueTime) {
-        let old = (0..self.nodes.len()).find(|node| !self.upgrade.upgraded.contains(node));
+        let old = (0..self.nodes.len()).find(|node| !self.procedures.upgrade.upgraded.contains(node));
         let drawn = self.pick_node();
         let node = old.filter(|_| self.random.chance(700)).unwrap_or(drawn);
-        if self.upgrade.upgraded.insert(node) {
+        if self.procedures.upgrade.upgraded.insert(node) {
             self.counters.add("upgrade.upgraded");
-        } else if self.upgrade.is_finalizing {
+        } else if self.procedures.upgrade.is_finalizing {
             return;
         } else {
-            self.upgrade.upgraded.remove(&node);
+            self.procedures.upgrade.upgraded.remove(&node);
             self.counters.add("upgrade.rolled_back");
         }
         let (id, version) = (self.nodes[node].id.0, self.binary_of(node));
@@ -76,11 +76,11 @@ impl World {
                 let request = process.frontend.request(CATALOGUE, call, now);
                 self.enqueue(via, generation, Input::Request(request));
                 self.log(|| "an operator finalizes the upgrade".into());
-                self.upgrade.is_finalizing = true;
+                self.procedures.upgrade.is_finalizing = true;
                 // The server rejects old binaries from now on, so nodes that join later get the new one.
                 let joining =
                     (0..self.nodes.len()).filter(|node| !known.members.contains_key(&self.nodes[*node].id));
-                self.upgrade.upgraded.extend(joining);
+                self.procedures.upgrade.upgraded.extend(joining);
             }
             Ok(None) => {}
             Err(_) => self.counters.add("upgrade.finalization_refused"),

@@ -29,7 +29,7 @@ impl World {
         }
         for write in &batch.writes {
             if let Write::Append { partition, entry } = write {
-                let holders = self.printed.copies.logged.entry((*partition, entry.index, entry.term));
+                let holders = self.oracles.printed.copies.logged.entry((*partition, entry.index, entry.term));
                 holders.or_default().insert(self.nodes[node].id);
             }
         }
@@ -37,22 +37,22 @@ impl World {
 
     pub(super) fn record_disk(&mut self, node: usize) {
         let Some(process) = &self.nodes[node].process else { return };
-        for &group in self.printed.keys.keys() {
+        for &group in self.oracles.printed.keys.keys() {
             let durable = process.shard.causal(group).map(|replica| replica.durable().clone());
             let disk = (durable.unwrap_or_default(), process.shard.hinted(group));
-            self.printed.copies.disks.insert((self.nodes[node].id, group), disk);
+            self.oracles.printed.copies.disks.insert((self.nodes[node].id, group), disk);
         }
     }
 
     fn holders(&self, write @ (group, index, term): EntryId) -> BTreeSet<NodeId> {
         let (Holders { logged, disks, .. }, dot) =
-            (&self.printed.copies, Dot { origin: term, counter: index });
+            (&self.oracles.printed.copies, Dot { origin: term, counter: index });
         let holders = self.nodes.iter().filter(|node| {
             let shard = node.process.as_ref().map(|process| &process.shard);
             if !self.scenario.merged {
                 // An entry may also arrive within a snapshot.
                 return logged.get(&write).is_some_and(|nodes| nodes.contains(&node.id))
-                    || (self.logs.term_at(group, index) == Some(term)
+                    || (self.oracles.logs.term_at(group, index) == Some(term)
                         && shard.and_then(|shard| shard.applied(group)) >= Some(index));
             }
             disks
@@ -72,10 +72,10 @@ impl World {
         node: usize,
         write @ (group, index, term): EntryId,
     ) -> Result<(), Violation> {
-        if !self.printed.keys.contains_key(&group) {
+        if !self.oracles.printed.keys.contains_key(&group) {
             return Ok(());
         }
-        self.printed.copies.latest.insert((group, term), index);
+        self.oracles.printed.copies.latest.insert((group, term), index);
         let known = self.nodes[node].process.as_ref().and_then(|process| process.shard.catalogue().cloned());
         known.map_or(Ok(()), |catalogue| self.check_holders(&catalogue, write))
     }
@@ -83,8 +83,8 @@ impl World {
     /// A newer catalogue's promise covers the earlier writes too. Reads show those lost in a failover.
     pub(super) fn recheck_printed_copies(&mut self) -> Result<(), Violation> {
         let newest = self.operator.newest().clone();
-        for ((group, term), index) in self.printed.copies.latest.clone() {
-            if self.scenario.merged || self.leaders.latest_term(group) == term {
+        for ((group, term), index) in self.oracles.printed.copies.latest.clone() {
+            if self.scenario.merged || self.oracles.leaders.latest_term(group) == term {
                 self.check_holders(&newest, (group, index, term))?;
             }
         }

@@ -79,29 +79,30 @@ fn explained(catalogue: &Catalogue, fault: &Fault) -> Explanation {
 
 impl World {
     pub(super) fn step_printed(&mut self) -> Result<(), Violation> {
-        let is_running = matches!(self.stage, Stage::Break | Stage::Calm) && self.at >= 2 * SECOND;
+        let is_running = matches!(self.stages.current, Stage::Break | Stage::Calm) && self.at >= 2 * SECOND;
         let Some(promises) = self.scenario.promises.clone().filter(|_| is_running) else { return Ok(()) };
-        if self.printed.keys.is_empty() {
+        if self.oracles.printed.keys.is_empty() {
             let placement = self.operator.newest().placement();
             let keys = (0..64).map(|number| Bytes::from(format!("printed.{number}")));
-            self.printed.keys =
+            self.oracles.printed.keys =
                 keys.map(|key| (placement.group_at(placement.location_of(&key)), key)).collect();
         }
         self.recheck_printed_copies()?;
-        if self.stage == Stage::Break {
-            if self.at >= promises.alters_at && !std::mem::replace(&mut self.printed.is_altered, true) {
+        if self.stages.current == Stage::Break {
+            if self.at >= promises.alters_at && !std::mem::replace(&mut self.oracles.printed.is_altered, true)
+            {
                 let change = promises.alteration.clone().map(|alteration| self.change_for(alteration));
                 self.counters.add_many("printed.altered", change.is_some().into());
                 self.operator.request(change);
             }
-            if self.at >= promises.fails_at && self.printed.injected.is_none() {
+            if self.at >= promises.fails_at && self.oracles.printed.injected.is_none() {
                 self.inject(&promises);
             }
             self.step_outcomes(&promises)?;
         }
-        self.printed.turns += 1;
-        for group in Vec::from_iter(self.printed.keys.keys().copied()) {
-            self.probe(self.printed.turns % self.nodes.len(), group, Operation::Write);
+        self.oracles.printed.turns += 1;
+        for group in Vec::from_iter(self.oracles.printed.keys.keys().copied()) {
+            self.probe(self.oracles.printed.turns % self.nodes.len(), group, Operation::Write);
         }
         Ok(())
     }
@@ -133,11 +134,10 @@ impl World {
             Fault::Partitioned(ids(&hit), ids(&spared))
         };
         self.log(|| format!("{fault:?} begins"));
-        self.printed.injected =
+        self.oracles.printed.injected =
             Some(Injected { fault, catalogue: self.operator.newest().clone(), at: self.at });
         // The fault ends with the stage.
-        let number = self.next_fault;
-        self.next_fault += 1;
+        let number = self.faults.next_number();
         if !promises.crashes {
             return self.network.add(number, Effect::Cut(links_between(&hit, &spared)));
         }
@@ -146,7 +146,7 @@ impl World {
             self.kill_node(node, true);
             self.nodes[node].down_faults += 1;
         }
-        self.fault_ends.insert(number, FaultEnd::Start(hit));
+        self.faults.ends.insert(number, FaultEnd::Start(hit));
     }
 
     /// Returns the probe's number, unless the node serves no clients.
@@ -155,8 +155,8 @@ impl World {
         let (id, generation, now) =
             (self.nodes[node].id, self.nodes[node].generation, self.nodes[node].now(self.at));
         let process = self.nodes[node].process.as_mut().filter(|_| !catalogue.witness_nodes.contains(&id))?;
-        self.printed.probes += 1;
-        let (number, key) = (self.printed.probes, self.printed.keys[&group].clone());
+        self.oracles.printed.probes += 1;
+        let (number, key) = (self.oracles.printed.probes, self.oracles.printed.keys[&group].clone());
         let (arguments, consistency): (Vec<Bytes>, _) = match operation {
             Operation::Write => (vec!["sadd".into(), key, number.to_string().into()], None),
             Operation::Read(level) => (vec!["smembers".into(), key], level),
@@ -170,18 +170,18 @@ impl World {
             RequestOptions { consistency, wants_position: consistency.is_some(), ..Default::default() }
                 .boxed();
         let probe = Probe { node, group, operation, number, at: self.at, catalogue };
-        self.printed.pending.insert((node, generation, request.id), probe);
+        self.oracles.printed.pending.insert((node, generation, request.id), probe);
         self.enqueue(node, generation, Input::Request(request));
         Some(number)
     }
 
     pub(super) fn on_printed_reply(&mut self, sent: Sent, reply: &Reply) -> Result<(), Violation> {
-        let Some(probe) = self.printed.pending.remove(&sent) else { return Ok(()) };
-        self.printed.outcomes.on_reply(probe.number, reply);
+        let Some(probe) = self.oracles.printed.pending.remove(&sent) else { return Ok(()) };
+        self.oracles.printed.outcomes.on_reply(probe.number, reply);
         match (probe.operation, reply) {
             (Operation::Write, Reply::Done(value)) if !value.is_error() => {
                 let group = probe.group;
-                self.printed.written.push((probe, self.at));
+                self.oracles.printed.written.push((probe, self.at));
                 // Replicas outside the write's quorum are most likely to lack it now.
                 let reader = self.random.index(self.nodes.len());
                 self.probe(reader, group, Operation::Read(None));

@@ -53,16 +53,16 @@ impl Outcomes {
 
 impl World {
     pub(super) fn step_outcomes(&mut self, promises: &Promises) -> Result<(), Violation> {
-        let Some(injected) = &self.printed.injected else { return Ok(()) };
+        let Some(injected) = &self.oracles.printed.injected else { return Ok(()) };
         let (fault, before, due) =
             (injected.fault.clone(), injected.catalogue.clone(), injected.at + ADAPTED_AFTER);
-        if self.at >= due && !std::mem::replace(&mut self.printed.outcomes.has_begun, true) {
+        if self.at >= due && !std::mem::replace(&mut self.oracles.printed.outcomes.has_begun, true) {
             (0..self.nodes.len()).for_each(|node| self.begin_trials(node, &fault));
         }
         if self.at < due + ANSWERED_WITHIN {
             return Ok(());
         }
-        for trial in std::mem::take(&mut self.printed.outcomes.trials) {
+        for trial in std::mem::take(&mut self.oracles.printed.outcomes.trials) {
             self.check_trial(&trial, &trial.catalogue, &fault)?;
             // A prediction knows neither of later commands nor of replacements.
             if promises.alteration.is_none() && promises.replace_after_ms == 0 {
@@ -75,7 +75,7 @@ impl World {
     fn begin_trials(&mut self, node: usize, fault: &Fault) {
         let known = self.nodes[node].process.as_ref().and_then(|process| process.shard.catalogue().cloned());
         let Some(catalogue) = known else { return };
-        for group in Vec::from_iter(self.printed.keys.keys().copied()) {
+        for group in Vec::from_iter(self.oracles.printed.keys.keys().copied()) {
             // Connections are spread over the replicas, whose local quorums may differ.
             let set = catalogue
                 .groups
@@ -88,7 +88,7 @@ impl World {
                 if self.predicted(&trial, &catalogue, fault).is_some() {
                     trial.probes.extend((0..connections).filter_map(|_| self.probe(node, group, operation)));
                 }
-                self.printed.outcomes.trials.extend((!trial.probes.is_empty()).then_some(trial));
+                self.oracles.printed.outcomes.trials.extend((!trial.probes.is_empty()).then_some(trial));
             }
         }
     }
@@ -105,13 +105,13 @@ impl World {
                 &side.levels.iter().find(|(name, _)| level.name().starts_with(name))?.1
             }
         };
-        answers.at(consort_data::slot::key_slot(&self.printed.keys[&trial.group]))
+        answers.at(consort_data::slot::key_slot(&self.oracles.printed.keys[&trial.group]))
     }
 
     fn check_trial(&mut self, trial: &Trial, catalogue: &Catalogue, fault: &Fault) -> Result<(), Violation> {
         let predicted = self.predicted(trial, catalogue, fault);
         let replies =
-            Vec::from_iter(trial.probes.iter().map(|probe| self.printed.outcomes.replies.get(probe)));
+            Vec::from_iter(trial.probes.iter().map(|probe| self.oracles.printed.outcomes.replies.get(probe)));
         let is_served = replies.iter().all(|reply| matches!(reply, Some(Ok(()))));
         self.counters.add(if is_served { "printed.served" } else { "printed.refused" });
         if is_served != (predicted == Some(Answer::Refused)) {

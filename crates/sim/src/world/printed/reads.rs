@@ -33,7 +33,7 @@ impl World {
             }
             _ => self.is_said_to_cross(write, read),
         };
-        let mut missed = (self.printed.written.iter())
+        let mut missed = (self.oracles.printed.written.iter())
             .filter(|(write, at)| {
                 write.group == read.group && *at <= read.at && !seen.contains(&write.number)
             })
@@ -62,18 +62,18 @@ impl World {
             explained(&injected.catalogue, &injected.fault).loss == Loss::Possible
         };
         acknowledged_at < self.scenario.breaks_until
-            && self.printed.injected.as_ref().is_some_and(admits_loss)
+            && self.oracles.printed.injected.as_ref().is_some_and(admits_loss)
     }
 
     /// Whether `EXPLAIN` does not call the read possibly stale, although the write was made on another side.
     fn is_said_to_cross(&self, write: &Probe, read: &Probe) -> bool {
-        let Some(injected) = &self.printed.injected else { return false };
-        let slot = consort_data::slot::key_slot(&self.printed.keys[&read.group]);
+        let Some(injected) = &self.oracles.printed.injected else { return false };
+        let slot = consort_data::slot::key_slot(&self.oracles.printed.keys[&read.group]);
         let is_fresh = |side: &Side| {
             side.nodes.contains(&self.nodes[read.node].id) && side.reads.at(slot) == Some(Answer::Accepted)
         };
         write.at >= injected.at
-            && self.stage == Stage::Break
+            && self.stages.current == Stage::Break
             && self.network.is_cut((write.node, read.node))
             && [&read.catalogue, self.operator.newest()]
                 .iter()
