@@ -9,7 +9,7 @@ use super::workstation::Workstation;
 use crate::clients::tools;
 
 /// The pages and sections whose commands are not run. Those of any other section must be.
-const NOT_RUN: [&str; 25] = [
+const NOT_RUN: [&str; 24] = [
     // Other ways to install and secure a cluster.
     "install.md",
     "kubernetes.md",
@@ -38,8 +38,6 @@ const NOT_RUN: [&str; 25] = [
     "failover.md: Recover lost writes",
     "membership.md: Remove a dead node",
     "recovery.md: From a data folder",
-    // `backup.md` has the same commands.
-    "recovery.md: Back up and restore",
 ];
 
 #[test]
