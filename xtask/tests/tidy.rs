@@ -1,5 +1,5 @@
 //! Repository style checks: file length, module headers, no unfinished-work markers, no machine-specific
-//! paths or hosts, and no broken links.
+//! paths or hosts, no broken links, and the length of the manual.
 //!
 //! They cover every file that git tracks or would track.
 
@@ -9,6 +9,10 @@ use std::process::Command;
 
 /// The maximum length of a Rust file, in lines. Aim for less than half of it.
 const MAX_FILE_LINES: usize = 900;
+/// All pages in `docs/` together have fewer words than this, as `wc -w` counts them.
+const MANUAL_WORD_LIMIT: usize = 100_000;
+/// Each release in the changelog has fewer words than this.
+const RELEASE_WORD_LIMIT: usize = 1_500;
 
 struct File {
     /// Relative to the repository root, with `/` separators.
@@ -55,6 +59,29 @@ fn files_are_not_too_long() {
         "file too long; split it by topic",
         long.map(|(lines, path)| format!("{path}: {lines} lines")).collect(),
     );
+}
+
+#[test]
+fn manual_is_not_too_long() {
+    let is_page = |file: &File| file.path.starts_with("docs/") && file.path.ends_with(".md");
+    let words: usize = files().into_iter().filter(is_page).map(|page| word_count(&page.text)).sum();
+    assert!(words > 0, "the manual is in docs/");
+    assert!(words < MANUAL_WORD_LIMIT, "docs/ has {words} words; keep it under {MANUAL_WORD_LIMIT}");
+}
+
+#[test]
+fn releases_in_the_changelog_are_not_too_long() {
+    let text = fs::read_to_string(root().join("CHANGELOG.md")).unwrap();
+    let releases: Vec<&str> = text.split("\n## ").skip(1).collect();
+    assert!(!releases.is_empty(), "each release has a second-level heading");
+    for release in releases {
+        let (name, words) = (release.lines().next().unwrap(), word_count(release));
+        assert!(words < RELEASE_WORD_LIMIT, "{name} has {words} words; keep it under {RELEASE_WORD_LIMIT}");
+    }
+}
+
+fn word_count(text: &str) -> usize {
+    text.split_whitespace().count()
 }
 
 #[test]
