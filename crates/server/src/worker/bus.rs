@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
-use consort_core::{CATALOGUE, NodeId};
+use consort_core::NodeId;
 use consort_data::database;
 use consort_data::events::{KeyspaceEvent, NotificationFilter};
 use consort_data::reply_memory::memory_of;
@@ -165,49 +165,7 @@ impl Sink for Worker {
                 inboxes[owner].push(Delivery::Input(input));
             }
         };
-        if inboxes.len() == 1 {
-            return send_to(0, message);
-        }
-        match message {
-            Message::Many(messages) => {
-                let mut by_owner: Vec<Vec<_>> = vec![Vec::new(); inboxes.len()];
-                for (partition, message) in messages {
-                    by_owner[node.owner(partition)].push((partition, message));
-                }
-                for (owner, messages) in by_owner.into_iter().enumerate() {
-                    if !messages.is_empty() {
-                        send_to(owner, Message::Many(messages));
-                    }
-                }
-            }
-            Message::Usage(_)
-            | Message::NodeHeartbeat { .. }
-            | Message::Memory(_)
-            | Message::Busy { .. }
-            | Message::Fitness { .. } => (0..inboxes.len()).for_each(|owner| send_to(owner, message.clone())),
-            Message::Forwarded { sequence, .. } => {
-                // The low byte is the requesting shard's `Options::shard_index`.
-                let owner = (sequence & 0xff) as usize;
-                if owner < inboxes.len() {
-                    send_to(owner, message);
-                }
-            }
-            Message::Raft { partition, .. }
-            | Message::Forward { partition, .. }
-            | Message::Causal { partition, .. }
-            | Message::KeysRead { partition, .. }
-            | Message::Digest { partition, .. } => send_to(node.owner(partition), message),
-            Message::LinkTest(_) => send_to(0, message),
-            Message::OutcomeQuery(query) => send_to(node.owner(query.partition), message),
-            Message::Outcomes(ref outcomes) => {
-                send_to(usize::from(outcomes.query.shard) % inboxes.len(), message)
-            }
-            Message::SnapshotChunk(ref chunk) => send_to(node.owner(chunk.partition), message),
-            Message::SnapshotAck(ref ack) => send_to(node.owner(ack.partition), message),
-            Message::Members(_) | Message::Reconfigure(_) | Message::CrossSlotUses(_) => {
-                send_to(node.owner(CATALOGUE), message)
-            }
-        }
+        message.route(inboxes.len(), |group| node.owner(group), send_to);
     }
 
     fn on_publication(&self, publication: &Publication) {

@@ -2,32 +2,38 @@
 //! the server's worker: it feeds the shard batches of inputs, writes its log records, syncs them in the
 //! background and reports completion.
 
+pub mod disk_queue;
 mod experience;
 pub mod front;
 mod host;
+mod routing;
+pub mod shards;
 pub mod store;
+mod thread;
+pub mod throttle;
 mod worker;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use consort_core::{Batch, CATALOGUE, NodeId, Now, PartitionId, Time, Write, planted};
 use consort_raft::{Bug, HardState};
 use consort_replication::Placement;
 use consort_replication::catalogue::Catalogue;
+use consort_replication::contract::Input;
 use consort_replication::contract::options::Options;
 use consort_replication::contract::recovered::advance_commit;
 use consort_replication::contract::watchdog::{BusyPeriod, Watchdog};
-use consort_replication::contract::{Input, Output};
+use consort_replication::model::shard_layout::ShardLayout;
 use consort_replication::shard::Shard;
 use consort_storage::MemoryDisk;
 use front::Frontend;
+use shards::Shards;
 use store::Store;
+pub use thread::Thread;
 
-use crate::clock::{Clock, TrueTime, true_wall_ms};
+use crate::clock::{Clock, TrueTime};
 use crate::random::Random;
-
-const MAX_BATCH_INPUTS: usize = 32;
 
 #[derive(Debug)]
 pub struct Node {
@@ -41,6 +47,10 @@ pub struct Node {
     pub outside: bool,
     /// Outlives its processes.
     pub disk: MemoryDisk,
+    pub disk_queue: disk_queue::DiskQueue,
+    /// The worker that has stored each group, and so recovers it.
+    pub stored_by: BTreeMap<PartitionId, u8>,
+    pub throttle: throttle::Throttle,
     /// The catalogue checkpoint, with the index and term of its entry.
     pub checkpoint: Option<(Arc<Catalogue>, (u64, u64))>,
     pub clock: Clock,
@@ -74,19 +84,19 @@ pub struct Node {
 #[derive(Debug)]
 pub struct Process {
     pub incarnation: u64,
-    pub shard: Shard,
+    pub shard: Shards,
     pub store: Store,
     pub frontend: Frontend,
     pub experience: experience::Experience,
     pub placement: Arc<Placement>,
-    inbox: Vec<Input>,
-    pub step_scheduled: bool,
+    pub threads: Vec<Thread>,
+    layout: ShardLayout,
+    /// Of the first worker.
     pub long_batch: Option<LongBatch>,
-    pub wake_at: TrueTime,
-    /// Numbers the scheduled wake-ups; only the latest is valid.
-    pub wake_number: u64,
-    /// Consecutive ones only.
-    pub immediate_wakes: u64,
+    /// Peers' messages, which the first worker passes on between its batches.
+    pub received: Vec<Input>,
+    /// The workers share one log. These are its unsynced batches, each with its worker and its number there.
+    unsynced: VecDeque<(u64, usize, u64)>,
     /// The error of the wall clock at its latest step.
     pub wall_error_ms: i64,
     pub synced: u64,
@@ -164,20 +174,31 @@ impl Node {
         let incarnation = options.incarnation;
         let placement = start.placement.clone();
         let frontend = Frontend::new(&options, placement.clone(), start.planted_session);
-        let shard =
-            Shard::new(options, start.placement, self.partitions.clone(), recovered, self.clock.now(at));
+        let layout = options.shard_layout.clone();
+        let owner = |group: PartitionId| {
+            let placed = || layout.shard_of(group, options.shard_count, &placement);
+            self.stored_by.get(&group).copied().unwrap_or_else(placed)
+        };
+        let new_shard = |shard_index: u8| {
+            let held = self.partitions.iter().copied().filter(|group| owner(*group) == shard_index).collect();
+            let found = recovered.extract_if(.., |found| owner(found.partition) == shard_index).collect();
+            let options =
+                Options { shard_index, seed: options.seed ^ u64::from(shard_index), ..options.clone() };
+            Shard::new(options, placement.clone(), held, found, self.clock.now(at))
+        };
+        let shard = Shards((0..options.shard_count).map(new_shard).collect());
+        let threads = (0..options.shard_count).map(|_| Thread::new(&options)).collect();
         self.process = Some(Process {
             incarnation,
             shard,
             store,
             frontend,
             placement,
-            inbox: Vec::new(),
-            step_scheduled: false,
+            threads,
+            layout,
             long_batch: None,
-            wake_at: TrueTime::MAX,
-            wake_number: 0,
-            immediate_wakes: 0,
+            received: Vec::new(),
+            unsynced: VecDeque::new(),
             wall_error_ms: 0,
             synced: 0,
             syncing: false,
@@ -199,50 +220,5 @@ impl Node {
 
     pub fn now(&self, at: TrueTime) -> Now {
         self.clock.now(at)
-    }
-}
-
-impl Process {
-    pub fn enqueue(&mut self, input: Input) {
-        self.inbox.push(input);
-    }
-
-    pub fn is_idle(&self) -> bool {
-        self.inbox.is_empty()
-    }
-
-    pub fn step(&mut self, now: Now, at: TrueTime) -> Vec<Output> {
-        self.wall_error_ms = now.wall_ms as i64 - true_wall_ms(at) as i64;
-        self.run_batch(now, self.waiting_inputs())
-    }
-
-    /// The size of the next batch.
-    pub fn waiting_inputs(&self) -> usize {
-        self.inbox.len().min(MAX_BATCH_INPUTS)
-    }
-
-    pub fn end_long_batch(&mut self, now: Now, at: TrueTime) -> Vec<Output> {
-        let Some(batch) = self.long_batch.take() else { return self.step(now, at) };
-        let mut outputs = self.step_inputs(batch.began, batch.inputs);
-        self.shard.finish_late(batch.began, now.time, &mut outputs);
-        if let Some(period) = batch.period {
-            self.inbox.iter_mut().for_each(|input| period.postpone(input, now.time));
-            self.inbox.insert(0, Input::Busy(period));
-        }
-        outputs
-    }
-
-    fn run_batch(&mut self, now: Now, count: usize) -> Vec<Output> {
-        let mut outputs = self.step_inputs(now, count);
-        self.shard.finish(now, &mut outputs);
-        outputs
-    }
-
-    fn step_inputs(&mut self, now: Now, count: usize) -> Vec<Output> {
-        let mut outputs = Vec::new();
-        for input in self.inbox.drain(..count) {
-            self.shard.step(now, input, &mut outputs);
-        }
-        outputs
     }
 }

@@ -128,6 +128,7 @@ impl Scenario {
             edits: false,
             collections: false,
             load: None,
+            resources: None,
             sites: None,
             regions: None,
             promises: None,

@@ -81,7 +81,7 @@ consort_core::enum_with_all! {
         Relays,
         /// Two or three sites are far apart, with narrow links that stall.
         Sites,
-        /// Links are narrow, and clients offer more writes than they carry.
+        /// Clients offer more than the links, the disks or the processors can do.
         Load,
         /// A keyspace of any strategy is placed by region, while regions fail and its placement changes.
         Regions,
@@ -119,6 +119,8 @@ consort_core::enum_with_all! {
         Probes,
         /// The time of transactions across groups, among the faults of `Transactions`.
         Time,
+        /// Nodes have several workers, finite disks and throttled processors, among any strategy's faults.
+        Workers,
     }
 }
 
@@ -153,6 +155,7 @@ impl Scenario {
             Focus::Streams => scenario = Scenario::draw_with_program(Program::StreamQueue, random),
             Focus::Wait => scenario = Scenario::draw_with_program(Program::Waits, random),
             Focus::PubSub => scenario = Scenario::draw_with_program(Program::Channels, random),
+            Focus::Workers => scenario = Scenario::draw_with_workers(random),
             Focus::Time => scenario = Scenario::draw_with_time(random),
             Focus::Transactions => scenario = Scenario::draw_with_transactions(random),
             Focus::Feeds => scenario = Scenario::draw_with_feed(random),

@@ -1,22 +1,29 @@
-//! Scenarios of [`Focus::Load`]: narrow links, and more writes than they carry.
+//! Scenarios of [`Focus::Load`]: more requests than the links, the disks or the processors can serve.
 
 use consort_raft::group::Acknowledgement;
 use consort_replication::model::replica_set::{Conflict, Leaderless, Level};
 use serde::{Deserialize, Serialize};
 
-use super::{Focus, Scenario, milliseconds};
+use super::{Focus, Resources, Scenario, milliseconds};
 use crate::clock::{MILLISECOND, SECOND, TrueTime};
 use crate::network::Profile;
 use crate::random::Random;
 
-/// Clients that write on a schedule, whatever became of their earlier writes, and try each three times.
+/// Bytes per millisecond.
+const WIDE_LINK: u64 = 100_000;
+
+/// Clients that send on a schedule, whatever became of their earlier requests, and try each three times.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Load {
+    #[serde(default)]
+    pub limit: Limit,
+    #[serde(default)]
+    pub requests: Requests,
     /// The rate of a narrow link.
     pub bytes_per_ms: u64,
     pub value_bytes: u64,
-    /// The offered load in percent of that rate, outside the burst and during it.
+    /// The offered load in percent of what the limit allows, outside the burst and during it.
     pub usual_percent: u64,
     pub burst_percent: u64,
     pub narrow: Narrow,
@@ -29,7 +36,26 @@ pub struct Load {
     pub is_judged: bool,
 }
 
-/// Which links are narrow. If they are those of one node, the clients use the others.
+/// The resource that runs out first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Limit {
+    #[default]
+    Link,
+    Disk,
+    Processor,
+}
+
+/// If the processor is the limit, each kind looks up [`Load::COSTLY_LOOKUPS`] keys.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Requests {
+    #[default]
+    Writes,
+    Reads,
+    /// Each reads and writes.
+    Transactions,
+}
+
+/// Whose links or disks are narrow, or whose processor is throttled. Clients avoid a single such node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Narrow {
     All,
@@ -38,6 +64,7 @@ pub enum Narrow {
 }
 
 impl Load {
+    pub const COSTLY_LOOKUPS: u64 = 50;
     /// By this time leaderships have moved to where they stay.
     pub const BEGINS_AT: TrueTime = 6 * SECOND;
     pub const BURST: std::ops::Range<TrueTime> = 8 * SECOND..16 * SECOND;
@@ -47,6 +74,8 @@ impl Scenario {
     pub(super) fn draw_with_load(random: &mut Random) -> Scenario {
         use Focus::{Leaderless as Quorums, Merged, Pipelines, Primary, Reads, Splits, Transactions};
         let mut load = Load {
+            limit: Limit::Link,
+            requests: Requests::Writes,
             bytes_per_ms: 1000,
             value_bytes: *random.pick(&[5_000, 20_000]),
             usual_percent: 58,
@@ -59,7 +88,11 @@ impl Scenario {
         if !load.is_judged {
             let base = *random.pick(&[Merged, Pipelines, Primary, Quorums, Reads, Splits, Transactions]);
             (load.bytes_per_ms, load.value_bytes, load.burst_percent) = (300, 40_000, 120);
-            return Scenario { load: Some(load), ..Scenario::draw_focused(base, random) };
+            let mut scenario = Scenario::draw_focused(base, random);
+            if random.chance(500) && scenario.supports_workers() {
+                scenario.draw_limit(&mut load, random);
+            }
+            return Scenario { load: Some(load), ..scenario };
         }
         let mut scenario = Scenario::draw(random);
         (scenario.nodes, scenario.replication_factor, scenario.partitions, scenario.clients) = (3, 3, 1, 2);
@@ -94,6 +127,46 @@ impl Scenario {
             load.narrow = *random.pick(&[Narrow::ToFollower, Narrow::FromLeader]);
             (load.burst_percent, load.patience) = (160, 3 * SECOND);
         }
+        scenario.draw_limit(&mut load, random);
         Scenario { load: Some(load), ..scenario }
+    }
+
+    /// Turns a load of writes on narrow links into any other.
+    fn draw_limit(&mut self, load: &mut Load, random: &mut Random) {
+        use Requests::{Reads, Transactions, Writes};
+        let mut resources = Resources::ample(random.between(1, 3) as u8);
+        let has_burst = load.burst_percent > 100;
+        let limits = [Limit::Link, Limit::Disk, Limit::Processor];
+        load.limit = *random.pick(&limits[..if has_burst { 3 } else { 2 }]);
+        load.requests = *random.pick(&[Writes, Writes, Transactions, Reads]);
+        if load.requests == Reads && (load.limit == Limit::Disk || load.narrow != Narrow::All || !has_burst) {
+            load.requests = Transactions;
+        }
+        if load.limit != Limit::Link && load.is_judged && self.merged && has_burst {
+            // Only its links let `multi-primary` accept more than it can finish.
+            (load.usual_percent, load.burst_percent) = (58, *random.pick(&[210, 400, 1000]));
+        }
+        match load.limit {
+            Limit::Link => {}
+            Limit::Disk => resources.disk_bytes_per_ms = std::mem::replace(&mut load.bytes_per_ms, WIDE_LINK),
+            Limit::Processor => {
+                resources.key_cost = *random.pick(&[100_000, 300_000]);
+                (load.bytes_per_ms, load.value_bytes) = (WIDE_LINK, 100);
+                if load.narrow != Narrow::All {
+                    load.burst_percent = load.usual_percent;
+                }
+            }
+        }
+        self.resources = Some(resources);
+    }
+
+    /// The time for which one request occupies the resource that is the limit.
+    pub(crate) fn service_time(&self, load: &Load) -> TrueTime {
+        let resources = self.resources.unwrap_or(Resources::ample(1));
+        match load.limit {
+            Limit::Link => load.value_bytes * MILLISECOND / load.bytes_per_ms.max(1),
+            Limit::Disk => load.value_bytes * MILLISECOND / resources.disk_bytes_per_ms.max(1),
+            Limit::Processor => resources.key_cost * (Load::COSTLY_LOOKUPS + 1),
+        }
     }
 }

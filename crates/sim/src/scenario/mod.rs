@@ -24,6 +24,7 @@ mod promises;
 mod protocols;
 mod recovery;
 mod regions;
+mod resources;
 mod resumption;
 mod schedules;
 mod scrub;
@@ -34,10 +35,11 @@ pub(crate) use busy::{BUSY_LIMIT, FAILOVER_TIME};
 use consort_raft::group::Acknowledgement;
 use consort_replication::model::replica_set::Leaderless;
 pub use focus::Focus;
-pub use load::{Load, Narrow};
+pub use load::{Limit, Load, Narrow, Requests};
 pub use partial::{LastingFault, Outage, Partial};
 pub use promises::{Alteration, Promises};
 pub use regions::Regions;
+pub use resources::Resources;
 pub use resumption::Resumption;
 use serde::{Deserialize, Serialize};
 pub use text::ParseError;
@@ -146,6 +148,8 @@ pub enum Fault {
     /// Files of several running nodes are damaged. If `lasts` is set, each of them crashes within that time
     /// after it has found the damage.
     Rot,
+    /// A process, preferably a leader's, runs for only 5 ms in every 100.
+    Throttle,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -331,6 +335,8 @@ pub struct Scenario {
     pub regions: Option<Regions>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub load: Option<Load>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resources: Option<Resources>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub partial: Option<Partial>,
     #[serde(default, skip_serializing_if = "Option::is_none")]

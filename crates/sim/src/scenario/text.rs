@@ -40,6 +40,7 @@ impl Scenario {
                 format!("partitions must be 1 to {MAX_PARTITIONS}"),
             ),
             (self.founders > nodes, "founders must not exceed nodes".to_owned()),
+            (self.resources.is_some_and(|has| has.workers == 0), "workers must not be 0".to_owned()),
             (
                 !(1..=nodes).contains(&self.replication_factor),
                 "replication_factor must be 1 to the number of nodes".to_owned(),

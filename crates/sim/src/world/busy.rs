@@ -31,7 +31,7 @@ impl World {
         else {
             return;
         };
-        let inputs = process.waiting_inputs();
+        let inputs = process.threads[0].waiting_inputs();
         process.long_batch =
             Some(LongBatch { began, inputs, ends_at: at + lasts, is_computing, watchdog, period: None });
         self.queue.push(at, Event::Watchdog { node, generation });
@@ -99,7 +99,7 @@ impl World {
     }
 
     /// Any request may be waiting for the busy node.
-    fn excuse_delay(&mut self, delay: Duration) {
+    pub(super) fn excuse_delay(&mut self, delay: Duration) {
         let processes = self.nodes.iter_mut().filter_map(|node| node.process.as_mut());
         processes.for_each(|process| process.frontend.excuse_delay(delay));
     }

@@ -261,7 +261,7 @@ impl World {
         }
         let now = self.nodes[node].now(self.at);
         if let Some(process) = self.process(node, generation) {
-            let shard = process.long_batch.is_none().then_some(&mut process.shard);
+            let shard = process.is_free().then_some(&mut *process.shard);
             let effects = process.frontend.on_bytes(connection, &bytes, (shard, now));
             self.on_frontend_effects(node, generation, effects);
         }

@@ -94,7 +94,8 @@ impl World {
             ShardEvent::Applied { partition, index, term, hash } => {
                 self.counters.add("raft.applied");
                 if let Some(process) = &mut self.nodes[node].process {
-                    process.immediate_wakes = 0;
+                    let worker = process.owner(partition);
+                    process.threads[worker].immediate_wakes = 0;
                 }
                 if self.oracles.logs.is_void((partition, index, term)) {
                     // The replica has not yet learned of the forced failover.
@@ -170,6 +171,7 @@ impl World {
                     process.placement = Arc::new(catalogue.placement());
                     process.frontend.on_placement(&process.placement);
                 }
+                self.share_placement(node);
                 self.check_catalogue_version(&catalogue)?;
                 self.on_catalogue(node, catalogue)?;
                 self.schedule_mover_turn(self.at + 1);

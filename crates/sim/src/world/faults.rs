@@ -105,6 +105,10 @@ impl World {
                 let node = if self.random.chance(800) { self.pick_leader() } else { self.pick_node() };
                 self.begin_long_batch(number, node, lasts, fault == Fault::Busy);
             }
+            Fault::Throttle => {
+                let node = if self.random.chance(700) { self.pick_leader() } else { self.pick_node() };
+                self.throttle(node, lasts);
+            }
             Fault::DiskSlow => {
                 let node = self.pick_node();
                 self.nodes[node].slow_faults += 1;
@@ -266,6 +270,7 @@ impl World {
             self.queue.push(self.at, Event::EndFault { number });
         }
         for node in &mut self.nodes {
+            node.disk_queue.bytes_per_ms = 0;
             node.paused_until = node.paused_until.min(self.at + MILLISECOND);
             if let Some(batch) = node.process.as_mut().and_then(|process| process.long_batch.as_mut()) {
                 batch.ends_at = self.at;

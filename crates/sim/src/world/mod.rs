@@ -14,6 +14,7 @@ mod cache;
 mod clients;
 mod clocks;
 mod collections;
+mod disks;
 mod edits;
 mod effects;
 mod export;
@@ -49,6 +50,8 @@ mod stages;
 mod status;
 mod topology;
 mod upgrade;
+mod watchdogs;
+mod workers;
 mod workloads;
 
 use std::collections::BTreeMap;
@@ -65,12 +68,14 @@ use self::faults::{FaultEnd, Faults};
 use self::operator::Operator;
 use self::stages::{Stage, Stages};
 use self::topology::{Move, Topology};
+use self::workers::WorkerId;
 use self::workloads::Workloads;
 use crate::checks::History;
 use crate::clock::{Clock, MILLISECOND, SECOND, TrueTime};
 use crate::counters::Counters;
 use crate::network::Network;
 use crate::node::Node;
+use crate::node::disk_queue::DiskQueue;
 use crate::oracle::Violation;
 use crate::oracle::copies::Copies;
 use crate::oracle::digests::Digests;
@@ -108,13 +113,16 @@ enum Event {
         number: u64,
         done: bool,
     },
-    Step {
+    /// A read or a snapshot write of one worker completes.
+    Transferred(WorkerId, Input),
+    Step(WorkerId),
+    /// The watchdog checks the workers of a node whose steps take time.
+    CheckWorkers {
         node: usize,
         generation: u64,
     },
     Wake {
-        node: usize,
-        generation: u64,
+        worker: WorkerId,
         number: u64,
     },
     /// The watchdog checks a worker that is in a long batch.
@@ -381,9 +389,14 @@ impl World {
                 self.on_synced(node, generation, number, done);
                 Ok(())
             }
-            Event::Step { node, generation } => self.on_step(node, generation),
-            Event::Wake { node, generation, number } => {
-                self.on_wake(node, generation, number);
+            Event::Transferred(worker, input) => {
+                self.enqueue_for(worker, input);
+                Ok(())
+            }
+            Event::Step(worker) => self.on_step(worker),
+            Event::CheckWorkers { node, generation } => self.check_workers(node, generation),
+            Event::Wake { worker, number } => {
+                self.on_wake(worker, number);
                 Ok(())
             }
             Event::ToNode { node, generation, connection, bytes } => {
@@ -468,6 +481,12 @@ fn new_node(id: NodeId, scenario: &Scenario, mut random: Random) -> Node {
         format: None,
         outside: false,
         disk: consort_storage::MemoryDisk::new(),
+        disk_queue: scenario
+            .resources
+            .map(|has| DiskQueue::new(has.disk_bytes_per_ms, has.disk_buffer_bytes))
+            .unwrap_or_default(),
+        stored_by: BTreeMap::new(),
+        throttle: Default::default(),
         checkpoint: None,
         clock: Clock::new(0, consort_core::Time(random.below(1 << 40)), rate, skew),
         random,

@@ -1,24 +1,20 @@
-//! Handles node events: message delivery, input batches, disk completions, and process starts and crashes.
+//! Handles node events: message delivery, the outputs of batches, and process starts and crashes.
 
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use consort_core::{Batch, NodeId, SnapshotWrite, Urgency};
+use consort_core::NodeId;
 use consort_raft as raft;
 use consort_raft::group::{Reconfiguration, ReconfigurationRequest};
 use consort_replication::causal;
 use consort_replication::contract::{Input, Output, wire};
+use consort_replication::model::shard_layout::{ShardLayout, Spread};
 
-use super::{Event, World};
-use crate::clock::{MILLISECOND, TrueTime};
+use super::{Event, WorkerId, World};
+use crate::clock::MILLISECOND;
+use crate::node::StartOptions;
 use crate::node::store::StoreError;
-use crate::node::{Node, StartOptions};
 use crate::oracle::Violation;
-
-/// Keeps a shard that always requests an immediate wake-up from stopping virtual time.
-const WAKE_GAP: TrueTime = 20_000;
-/// More consecutive immediate wake-ups than this, with nothing applied, count as a busy loop.
-const MAX_IMMEDIATE_WAKES: u64 = 1_000;
 
 impl World {
     pub(super) fn process(&mut self, node: usize, generation: u64) -> Option<&mut crate::node::Process> {
@@ -49,6 +45,11 @@ impl World {
         options.hot_reads = self.scenario.hot_reads;
         options.split_after = Duration::from_millis(self.scenario.split_after_ms.unwrap_or(0));
         options.orders_pipelines = self.scenario.program.is_some_and(crate::program::Program::spans_groups);
+        if let Some(resources) = self.scenario.resources {
+            let spread = Spread { founded: self.scenario.partitions, separated: Default::default() };
+            (options.shard_count, options.shard_layout) =
+                (resources.workers, ShardLayout::Spread(spread.into()));
+        }
         if self.scenario.slow_splits {
             options.split_step_keys = 1 + node % 3;
         }
@@ -124,6 +125,9 @@ impl World {
             self.oracles.digests.on_loaded(id, partition, self.oracles.logs.highest(partition));
         }
         self.nodes[node].corrupted = false;
+        if self.scenario.resources.is_some() {
+            self.queue.push(self.at, Event::CheckWorkers { node, generation });
+        }
         self.restore_fence(node);
         Ok(())
     }
@@ -182,116 +186,20 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn enqueue(&mut self, node: usize, generation: u64, input: Input) {
-        if let Some(process) = self.process(node, generation) {
-            if let Input::Request(request) = &input {
-                process.experience.on_request(request);
-            }
-            process.enqueue(input);
-            self.schedule_step(node, generation);
-        }
-    }
-
-    fn schedule_step(&mut self, node: usize, generation: u64) {
-        let after = self.nodes[node].random.between(2_000, 80_000);
-        let at = (self.at + after).max(self.nodes[node].paused_until);
-        if let Some(process) = self.process(node, generation)
-            && !process.step_scheduled
-        {
-            process.step_scheduled = true;
-            self.queue.push(at, Event::Step { node, generation });
-        }
-    }
-
-    pub(super) fn on_step(&mut self, node: usize, generation: u64) -> Result<(), Violation> {
-        let (now, paused_until) = (self.nodes[node].now(self.at), self.nodes[node].paused_until);
-        let at = self.at;
-        let Some(process) = self.process(node, generation) else { return Ok(()) };
-        if paused_until > at {
-            self.queue.push(paused_until, Event::Step { node, generation });
-            return Ok(());
-        }
-        if process.long_batch.is_some() {
-            return Ok(());
-        }
-        let outputs = process.step(now, at);
-        self.end_step(node, generation, outputs)
-    }
-
-    pub(super) fn end_long_batch(&mut self, node: usize, generation: u64) -> Result<(), Violation> {
-        let (now, at) = (self.nodes[node].now(self.at), self.at);
-        let Some(process) = self.process(node, generation) else { return Ok(()) };
-        let outputs = process.end_long_batch(now, at);
-        self.end_step(node, generation, outputs)
-    }
-
-    fn end_step(&mut self, node: usize, generation: u64, outputs: Vec<Output>) -> Result<(), Violation> {
-        let Some(process) = self.process(node, generation) else { return Ok(()) };
-        process.step_scheduled = false;
-        let more = !process.is_idle();
-        if process.shard.delays_writes() {
-            self.counters.add("client.anticipated");
-        }
+    pub(super) fn on_outputs(&mut self, worker: WorkerId, outputs: Vec<Output>) -> Result<(), Violation> {
+        let WorkerId { node, generation, .. } = worker;
         self.observe_for_program(node, &outputs);
-        self.on_outputs(node, generation, outputs)?;
-        self.follow_frontend(node, Vec::new());
-        if self.process(node, generation).is_some() {
-            if more {
-                self.schedule_step(node, generation);
-            }
-            self.start_sync(node, generation);
-            self.schedule_wake(node, generation);
-        }
-        Ok(())
-    }
-
-    fn schedule_wake(&mut self, node: usize, generation: u64) {
-        let from = self.at + WAKE_GAP;
-        let (id, clock) = (self.nodes[node].id.0, self.nodes[node].clock.clone());
-        let Some(process) = self.process(node, generation) else { return };
-        let at = clock.true_at(process.shard.wake_at(), from);
-        if at == process.wake_at {
-            return;
-        }
-        process.immediate_wakes = if at == from { process.immediate_wakes + 1 } else { 0 };
-        if process.immediate_wakes > MAX_IMMEDIATE_WAKES {
-            let partition = process.shard.wakes_first();
-            let text = format!("node {id} keeps waking without making progress: {partition:?}");
-            self.oracles.pending_violation.get_or_insert(Violation::new("spin", text));
-            return;
-        }
-        process.wake_at = at;
-        process.wake_number += 1;
-        let number = process.wake_number;
-        if at != TrueTime::MAX {
-            self.queue.push(at, Event::Wake { node, generation, number });
-        }
-    }
-
-    /// Needed after a change of the clock's rate.
-    pub(super) fn reschedule_wake(&mut self, node: usize) {
-        let generation = self.nodes[node].generation;
-        if let Some(process) = self.process(node, generation) {
-            process.wake_at = 0;
-            self.schedule_wake(node, generation);
-        }
-    }
-
-    pub(super) fn on_wake(&mut self, node: usize, generation: u64, number: u64) {
-        let Some(process) = self.process(node, generation) else { return };
-        if process.wake_number == number {
-            process.wake_at = 0;
-            self.enqueue(node, generation, Input::Wake);
-        }
-    }
-
-    fn on_outputs(&mut self, node: usize, generation: u64, outputs: Vec<Output>) -> Result<(), Violation> {
         let mut touched = Vec::new();
         for output in outputs {
             if self.process(node, generation).is_none() {
                 return Ok(());
             }
             match output {
+                Output::Send { to, message }
+                    if to == self.nodes[node].id && self.scenario.resources.is_some() =>
+                {
+                    self.send_locally(worker, message)
+                }
                 Output::Send { to, message } => {
                     if let wire::Message::Reconfigure(ReconfigurationRequest {
                         reconfiguration: Reconfiguration::Remove(_) | Reconfiguration::Suspect,
@@ -324,16 +232,20 @@ impl World {
                         self.send(node, to, &message);
                     }
                 }
-                Output::Persist(batch) => self.on_persist(node, generation, batch),
+                Output::Persist(batch) => self.on_persist(worker, batch),
                 Output::Fetch { partition, from, to, max_bytes } => {
                     self.counters.add("raft.fetch");
                     let Some(process) = self.process(node, generation) else { return Ok(()) };
                     match process.store.fetch(partition, from, to, max_bytes) {
                         Ok(entries) => {
                             let usual = self.random.between(50_000, 3 * MILLISECOND);
-                            let at = self.at + self.slowed(node, usual);
-                            let input = Input::Fetched { partition, from, entries };
-                            self.queue.push(at, Event::Completed { node, generation, input });
+                            let disk = &mut self.nodes[node].disk_queue;
+                            disk.transfer(entries.iter().map(|entry| entry.payload.len()).sum(), self.at);
+                            let at = self.at + disk.until_empty(self.at) + self.slowed(node, usual);
+                            self.queue.push(
+                                at,
+                                Event::Transferred(worker, Input::Fetched { partition, from, entries }),
+                            );
                         }
                         Err(error) => self.on_disk_result(node, Err(error)),
                     }
@@ -344,7 +256,7 @@ impl World {
                     match process.store.read_snapshot(partition, snapshot, offset) {
                         Ok(Some(input)) => {
                             let at = self.at + self.sync_time(node);
-                            self.queue.push(at, Event::Completed { node, generation, input });
+                            self.queue.push(at, Event::Transferred(worker, input));
                         }
                         // The table is dropped by now, so the file is the node's only copy, as at a start.
                         Err(StoreError(text)) if self.names_rotten_file(node, &text) => {
@@ -355,7 +267,7 @@ impl World {
                         result => self.on_disk_result(node, result.map(drop)),
                     }
                 }
-                Output::Snapshot(write) => self.on_snapshot_write(node, generation, write),
+                Output::Snapshot(write) => self.on_snapshot_write(worker, write),
                 Output::Restore { partition, segment, entries } => {
                     self.restore_entries(node, partition, segment, entries)
                 }
@@ -373,7 +285,7 @@ impl World {
                     self.on_moving_client_reply((node, generation, id), &reply)?;
                     let now = self.nodes[node].now(self.at);
                     let Some(process) = self.process(node, generation) else { return Ok(()) };
-                    let shard = process.long_batch.is_none().then_some(&mut process.shard);
+                    let shard = process.is_free().then_some(&mut *process.shard);
                     let effects = process.frontend.on_reply(id, (reply, position), (shard, now))?;
                     self.on_frontend_effects(node, generation, effects);
                 }
@@ -426,133 +338,6 @@ impl World {
         for at in delivery.arrival.into_iter().chain(delivery.copy) {
             let frame = frame.clone();
             self.queue.push(at, Event::Deliver { to: target, identity: to, from, incarnation, frame, mark });
-        }
-    }
-
-    fn on_persist(&mut self, node: usize, generation: u64, batch: Batch) {
-        self.observe_writes(node, &batch);
-        // The worker syncs non-urgent writes after an unspecified delay.
-        let mut later = |from, to| if batch.notify_written { self.random.between(from, to) } else { 0 };
-        let relaxed_by = self.at + later(1, 900) * MILLISECOND;
-        let written_at = self.at + later(20_000, 500_000);
-        let by = match batch.urgency {
-            Urgency::Immediate => None,
-            Urgency::Soon => Some(self.at + self.random.between(0, 50) * MILLISECOND),
-            Urgency::Relaxed => Some(relaxed_by),
-        };
-        let (number, notify_written) = (batch.number, batch.notify_written);
-        let Some(process) = self.process(node, generation) else { return };
-        process.sync_by = process.sync_by.zip(by).map(|(before, by)| before.min(by));
-        let result = process.store.write(batch);
-        let is_written = process.store.written >= number;
-        let (is_direct, refused) =
-            (process.store.has_direct_write(), std::mem::take(&mut process.store.direct_write_refused));
-        if is_direct {
-            self.counters.add("log.written_past_the_journal");
-        }
-        if refused {
-            self.counters.add("log.refused_past_the_journal");
-        }
-        if notify_written && is_written && result.is_ok() {
-            self.counters.add("log.written_before_durable");
-            let input = Input::Written { number };
-            self.queue.push(written_at, Event::Completed { node, generation, input });
-        }
-        self.on_disk_result(node, result);
-        self.report_disk_space(node, generation);
-    }
-
-    fn on_snapshot_write(&mut self, node: usize, generation: u64, write: SnapshotWrite) {
-        let Some(process) = self.process(node, generation) else { return };
-        match process.store.snapshot(write) {
-            Ok(None) => {}
-            Ok(Some(input)) => {
-                let at = self.at + self.sync_time(node);
-                self.queue.push(at, Event::Completed { node, generation, input });
-            }
-            Err(error) => self.on_disk_result(node, Err(error)),
-        }
-        self.report_disk_space(node, generation);
-    }
-
-    pub(super) fn report_disk_space(&mut self, node: usize, generation: u64) {
-        let Some(process) = self.process(node, generation) else { return };
-        let full = process.store.is_full();
-        if full == process.reported_full {
-            return;
-        }
-        process.reported_full = full;
-        let id = self.nodes[node].id.0;
-        self.log(|| format!("node {id}: the disk {}", if full { "is full" } else { "has space again" }));
-        if full {
-            self.counters.add("disk.full");
-        }
-        self.enqueue(node, generation, Input::Disk { full });
-    }
-
-    pub(super) fn retry_full_disk(&mut self, node: usize) {
-        let generation = self.nodes[node].generation;
-        let Some(process) = self.process(node, generation) else { return };
-        if !process.reported_full {
-            return;
-        }
-        let result = process.store.retry_held_back();
-        self.on_disk_result(node, result);
-        self.report_disk_space(node, generation);
-        self.start_sync(node, generation);
-    }
-
-    fn sync_time(&mut self, node: usize) -> TrueTime {
-        let (low, high) = self.scenario.sync_time[node];
-        let Node { random, slow_faults: slow, .. } = &mut self.nodes[node];
-        let usual = random.between(low, high);
-        let slow = if *slow > 0 { random.between(20, 400) * MILLISECOND } else { 0 };
-        self.slowed(node, usual) + slow
-    }
-
-    /// Data may become durable at the start or the end of a sync; a node cannot tell, so both occur.
-    fn start_sync(&mut self, node: usize, generation: u64) {
-        let duration = self.sync_time(node);
-        let early = self.nodes[node].random.chance(500);
-        let at = self.at + duration;
-        let Some(process) = self.process(node, generation) else { return };
-        if process.syncing || process.store.written == process.synced {
-            return;
-        }
-        if process.sync_by.is_some_and(|by| at < by) {
-            return;
-        }
-        process.syncing = true;
-        process.sync_by = Some(TrueTime::MAX);
-        let number = process.store.written;
-        let result = if early { process.store.sync() } else { Ok(()) };
-        self.queue.push(at, Event::Synced { node, generation, number, done: early });
-        self.on_disk_result(node, result)
-    }
-
-    pub(super) fn on_synced(&mut self, node: usize, generation: u64, number: u64, done: bool) {
-        let Some(process) = self.process(node, generation) else { return };
-        let result = if done { Ok(()) } else { process.store.sync() };
-        if result.is_ok() {
-            process.syncing = false;
-            process.synced = number;
-            self.enqueue(node, generation, Input::Persisted { number });
-            self.start_sync(node, generation);
-        }
-        self.on_disk_result(node, result);
-    }
-
-    pub(super) fn on_disk_result(&mut self, node: usize, result: Result<(), StoreError>) {
-        if let Err(StoreError(text)) = result {
-            let id = self.nodes[node].id.0;
-            self.log(|| format!("node {id}: {text}"));
-            if self.nodes[node].sync_fails.is_none() && !self.nodes[node].corrupted {
-                let text = format!("node {id} stops although no disk fault was injected: {text}");
-                self.oracles.pending_violation.get_or_insert(Violation::new("storage", text));
-            }
-            self.kill_node(node, false);
-            self.nodes[node].losses += 1;
-            self.on_sync_failed(node);
         }
     }
 }

@@ -208,7 +208,10 @@ impl World {
         let id = self.nodes[node].id;
         match event {
             ShardEvent::Applied { .. } => {
-                self.nodes[node].process.iter_mut().for_each(|process| process.immediate_wakes = 0);
+                self.nodes[node]
+                    .process
+                    .iter_mut()
+                    .for_each(|process| process.threads[0].immediate_wakes = 0);
             }
             ShardEvent::Role { term, .. }
                 if self.procedures.disaster.is_dead(id) && generation(*term) > 0 =>

@@ -12,6 +12,7 @@ pub(crate) mod call;
 mod causal;
 mod fields;
 mod raft;
+mod route;
 mod since;
 #[cfg(test)]
 mod tests;

@@ -1,0 +1,66 @@
+//! The finite disks and processors of a scenario, and the scenarios of [`Focus::Workers`].
+
+use serde::{Deserialize, Serialize};
+
+use super::schedules::frequent_faults;
+use super::{Fault, Focus, Scenario, milliseconds};
+use crate::clock::TrueTime;
+use crate::random::Random;
+
+/// What each node has. Without it a node has one worker, and neither bytes nor steps take time.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Resources {
+    /// Each has a shard and a processor.
+    pub workers: u8,
+    pub disk_bytes_per_ms: u64,
+    /// A write returns once at most this much is waiting for the disk. A sync waits for all of it.
+    pub disk_buffer_bytes: u64,
+    /// The processor time for one input.
+    #[serde(with = "milliseconds")]
+    pub step_cost: TrueTime,
+    /// The processor time for each key that a command looks up, and for each write.
+    #[serde(with = "milliseconds")]
+    pub key_cost: TrueTime,
+}
+
+impl Resources {
+    /// More than any load needs.
+    pub(super) fn ample(workers: u8) -> Resources {
+        Resources {
+            workers,
+            disk_bytes_per_ms: 200_000,
+            disk_buffer_bytes: 256 << 10,
+            step_cost: 3_000,
+            key_cost: 2_000,
+        }
+    }
+}
+
+impl Scenario {
+    /// The simulator's own backups, moves, recoveries and lasting faults know only a node's first worker.
+    pub(super) fn supports_workers(&self) -> bool {
+        !self.backups && !self.keyspace_moves && self.partial.is_none()
+    }
+
+    pub(super) fn draw_with_workers(random: &mut Random) -> Scenario {
+        use Focus::{
+            Elections, Leaderless, Merged, Moves, Primary, Reads, Relaxed, Sloppy, Splits, Transactions,
+        };
+        let bases =
+            [Elections, Leaderless, Merged, Moves, Primary, Reads, Relaxed, Sloppy, Splits, Transactions];
+        let mut scenario = std::iter::repeat_with(|| Scenario::draw_focused(*random.pick(&bases), random))
+            .find(Scenario::supports_workers)
+            .expect("it is endless");
+        scenario.resources = Some(Resources {
+            disk_bytes_per_ms: *random.pick(&[1_000, 200_000]),
+            disk_buffer_bytes: *random.pick(&[0, 256 << 10]),
+            key_cost: *random.pick(&[2_000, 300_000]),
+            ..Resources::ample(random.between(2, 4) as u8)
+        });
+        let throttles = frequent_faults(&[Fault::Throttle], (300, 4000), scenario.breaks_until, random);
+        scenario.faults.extend(throttles.into_iter().step_by(8));
+        scenario.faults.sort_by_key(|planned| planned.at);
+        scenario
+    }
+}

@@ -1,0 +1,71 @@
+//! Feeds the shipped watchdog the processor time of each worker, as the server's watchdog thread does.
+
+use consort_replication::contract::watchdog::WorkerProgress;
+use consort_replication::contract::{Input, wire};
+
+use super::{Event, World};
+use crate::clock::{MILLISECOND, TrueTime};
+use crate::oracle::Violation;
+
+impl World {
+    pub(super) fn throttle(&mut self, node: usize, lasts: TrueTime) {
+        let id = self.nodes[node].id.0;
+        self.log(|| format!("node {id} is throttled for {} ms", lasts / MILLISECOND));
+        self.nodes[node].throttle.0 = self.at..(self.at + lasts).min(self.scenario.breaks_until);
+        self.counters.add("fault.throttle");
+    }
+
+    pub(super) fn check_workers(&mut self, node: usize, generation: u64) -> Result<(), Violation> {
+        let machine = &mut self.nodes[node];
+        let (from, now) = (machine.id, machine.now(self.at).time);
+        let Some(process) = machine.process.as_mut().filter(|_| machine.generation == generation) else {
+            return Ok(());
+        };
+        let runs_at = machine.throttle.next_run(self.at.max(machine.paused_until)).start;
+        if runs_at > self.at {
+            self.queue.push(runs_at, Event::CheckWorkers { node, generation });
+            return Ok(());
+        }
+        let interval = process.threads[0].watchdog.interval();
+        self.queue.push(self.at + interval.as_nanos() as TrueTime, Event::CheckWorkers { node, generation });
+        let (version, incarnation) = (process.placement.version, process.incarnation);
+        let (mut notice, mut reports) = (None, Vec::new());
+        for (index, shard) in process.shard.0.iter().enumerate() {
+            let thread = &mut process.threads[index];
+            let due_at =
+                if thread.unsent.is_some() { thread.began } else { shard.wake_at().max(thread.ended) };
+            let progress =
+                WorkerProgress { due_at, used: thread.take_used(&machine.throttle, self.at), version };
+            let busy = thread.watchdog.check(progress, now);
+            reports.extend(thread.watchdog.check_stuck(index as u8, progress, now));
+            let Some((message, period)) = busy else { continue };
+            notice.get_or_insert(message);
+            // The first worker receives the messages of all.
+            let paused =
+                process.threads.iter_mut().enumerate().filter(|(other, _)| index == 0 || *other == index);
+            paused.for_each(|(_, thread)| thread.busy = Some(period));
+        }
+        reports.extend(process.threads[0].watchdog.check_starved(version));
+        for message in reports {
+            self.counters.add("busy.stuck_reports");
+            self.send_to_peers(node, &message)?;
+            for worker in self.workers_of(node) {
+                self.enqueue_for(worker, Input::Message { from, incarnation, message: message.clone() });
+            }
+        }
+        let Some(notice) = notice else { return Ok(()) };
+        self.counters.add("busy.notices");
+        if let wire::Message::Busy { elapsed_ms } = notice {
+            self.excuse_delay(std::time::Duration::from_millis(elapsed_ms.into()));
+        }
+        self.workers_of(node).for_each(|worker| self.schedule_step(worker));
+        self.send_to_peers(node, &notice)
+    }
+
+    fn send_to_peers(&mut self, node: usize, message: &wire::Message) -> Result<(), Violation> {
+        for other in (0..self.nodes.len()).filter(|other| *other != node) {
+            self.send(node, self.nodes[other].id, message);
+        }
+        self.check_message_version(node, message)
+    }
+}
