@@ -19,9 +19,10 @@ use transient::TransientKeyspaces;
 pub use wipe::WipeTimes;
 
 use crate::availability::Observed;
+use crate::client::Target;
 use crate::cluster::{Cluster, StartMode};
 use crate::faultfile::HostFault;
-use crate::keyspaces::LostWrite;
+use crate::keyspaces::{Keyspace, LostWrite};
 use crate::plan::{Fault, Planned};
 use crate::prediction;
 use crate::prediction::Prediction;
@@ -73,8 +74,6 @@ pub struct FaultInjector<'a> {
     primary_keyspaces: Vec<String>,
     /// The prefix of every keyspace, and whether its sessions move between nodes.
     all_keyspaces: Vec<(String, bool)>,
-    /// The keyspace that may be altered, with the options that alter and restore it.
-    alter: Option<(String, [Vec<String>; 2])>,
     joined: usize,
     /// Lost writes that were listed before a disk was wiped, with their keyspace.
     pub saved_lost_writes: BTreeSet<(String, LostWrite)>,
@@ -90,12 +89,12 @@ pub struct FaultInjector<'a> {
     transient: Option<TransientKeyspaces>,
     pub transient_violations: Vec<String>,
     /// The simulated round trip between regions.
-    pub round_trip: Duration,
+    round_trip: Duration,
     /// The faults and checks that did not run, with reasons.
     pub skipped: Vec<String>,
     pub rot: Rot,
     /// Pauses the workloads of merged keyspaces.
-    pub holds_merged: Arc<AtomicBool>,
+    holds_merged: Arc<AtomicBool>,
     /// Of the fault that is beginning.
     wipe: WipeTimes,
 }
@@ -114,19 +113,19 @@ struct ActiveFault {
 impl<'a> FaultInjector<'a> {
     pub fn new(
         cluster: Option<&'a mut Cluster>,
-        started: std::time::Instant,
-        primary_keyspaces: Vec<String>,
-        all_keyspaces: Vec<(String, bool)>,
-        alter: Option<(String, [Vec<String>; 2])>,
+        target: &Target,
+        keyspaces: &[Keyspace],
+        round_trip: Duration,
     ) -> FaultInjector<'a> {
+        let with_primaries = keyspaces.iter().filter(|keyspace| keyspace.has_primaries);
+        let all = keyspaces.iter().map(|keyspace| (keyspace.prefix.clone(), keyspace.freshness.is_some()));
         FaultInjector {
             cluster,
-            started,
+            started: target.started,
             active: Vec::new(),
             records: Vec::new(),
-            primary_keyspaces,
-            all_keyspaces,
-            alter,
+            primary_keyspaces: with_primaries.map(|keyspace| keyspace.prefix.clone()).collect(),
+            all_keyspaces: all.collect(),
             joined: 0,
             saved_lost_writes: BTreeSet::new(),
             corrupted: 0,
@@ -135,10 +134,10 @@ impl<'a> FaultInjector<'a> {
             partitioned: None,
             transient: None,
             transient_violations: Vec::new(),
-            round_trip: Duration::ZERO,
+            round_trip,
             skipped: Vec::new(),
             rot: Rot::default(),
-            holds_merged: Arc::default(),
+            holds_merged: target.holds_merged.clone(),
             wipe: WipeTimes::default(),
         }
     }
@@ -544,7 +543,7 @@ impl<'a> FaultInjector<'a> {
             }
             Fault::Drain { node, other } => self.drain(&[node, other]).await,
             Fault::MoveBack { node, late_ms } => self.move_back(node, late_ms).await,
-            Fault::Alter => self.alter(0).await,
+            Fault::Alter => self.alter(false).await,
             Fault::Swap { node, upgrades } => self.swap(node, upgrades).await,
             Fault::Finalize => self.finalize().await,
             Fault::Keyspaces => {
@@ -674,7 +673,7 @@ impl<'a> FaultInjector<'a> {
                 self.reactivate(node).await?;
                 self.wait_recovered().await
             }
-            Fault::Alter => self.alter(1).await,
+            Fault::Alter => self.alter(true).await,
             Fault::Swap { .. } => self.after_swap().await,
             Fault::Finalize => self.wait_recovered().await,
             // Awaited in `end`.
@@ -805,14 +804,16 @@ impl<'a> FaultInjector<'a> {
         result
     }
 
-    async fn alter(&self, which: usize) -> Result<(), String> {
-        let Some((prefix, settings)) = &self.alter else { return Ok(()) };
-        let mut command = vec!["KEYSPACE", "ALTER", prefix];
-        command.extend(settings[which].iter().map(String::as_str));
+    async fn alter(&self, restores: bool) -> Result<(), String> {
+        let Some(prefix) = self.primary_keyspaces.iter().find(|prefix| *prefix == "semi:") else {
+            return Ok(());
+        };
+        let level: &[&str] = if restores { &["semi-sync", "1"] } else { &["sync"] };
+        let command = [&["KEYSPACE", "ALTER", prefix, "ACK"], level].concat();
         let deadline = Instant::now() + RECOVERY_TIMEOUT;
         loop {
             match self.send_admin_to_any(&command).await {
-                Err(_) if which == 1 && Instant::now() < deadline => {
+                Err(_) if restores && Instant::now() < deadline => {
                     tokio::time::sleep(Duration::from_millis(500)).await;
                 }
                 result => return result,

@@ -1,0 +1,106 @@
+//! Starts the local cluster that the options describe, and creates its keyspaces.
+
+use std::path::Path;
+
+use consort_resp::redact;
+
+use crate::cluster::{Cluster, ClusterSpec};
+use crate::screen::Screen;
+use crate::{Options, PeerFraming, convergence, faultfile, is_wanted, keyspaces, residency, transactions};
+
+pub async fn start(
+    options: &Options,
+    framing: PeerFraming,
+    seed: u64,
+    folder: &Path,
+    left_out: &mut Vec<String>,
+    screen: &Screen,
+) -> Result<Cluster, String> {
+    let folder = std::fs::canonicalize(folder).map_err(|error| format!("cannot read the folder: {error}"))?;
+    let preload = match faultfile::compile(&folder, options.binary.is_none()) {
+        Ok(library) => Some(library),
+        Err(reason) => {
+            left_out.push(format!("disk and clock faults: {reason}"));
+            None
+        }
+    };
+    let binary = match &options.binary {
+        Some(binary) => binary.clone(),
+        None => {
+            std::env::current_exe().map_err(|error| format!("cannot find the current executable: {error}"))?
+        }
+    };
+    // Small limits, so that snapshots, splits and moves happen within minutes.
+    let mut settings: Vec<String> =
+        ["partitions=6", "storage.snapshot_log_bytes=256KiB", "storage.segment_bytes=1MiB"]
+            .map(str::to_owned)
+            .to_vec();
+    // Two workers exercise the case where one has newer state than the other.
+    settings.push(format!("workers={}", 1 + seed % 2));
+    settings.extend(options.topology.setting());
+    settings.extend(transactions::order_setting(options));
+    let field = |setting: &str| consort_parse::word(setting.split('=').next().unwrap_or_default());
+    settings.retain(|default| options.set.iter().all(|custom| field(custom) != field(default)));
+    settings.extend(options.set.iter().cloned());
+    let pairs = options.environment.iter().map(|pair| {
+        let (name, value) = pair
+            .split_once('=')
+            .ok_or_else(|| format!("--env is \"{}\"; accepted: NAME=VALUE", redact::value(pair)))?;
+        Ok((name.to_owned(), value.to_owned()))
+    });
+    let spec = ClusterSpec {
+        framing,
+        binary,
+        previous: options.upgrade_from.clone(),
+        folder: &folder,
+        nodes: options.topology.nodes(),
+        regions: options.topology.regions()?,
+        base_port: options.base_port,
+        settings,
+        environment: pairs.collect::<Result<_, String>>()?,
+        preload,
+        machines: options.power_cuts,
+    };
+    screen.print(&format!("starting {} nodes in {}", options.topology.nodes(), folder.display()));
+    let mut cluster = Cluster::start(spec)?;
+    match prepare(options, &mut cluster).await {
+        Ok(()) => Ok(cluster),
+        Err(reason) => {
+            let logs: Vec<String> = cluster.nodes.iter().map(|node| node.log_tail()).collect();
+            cluster.stop().await;
+            Err(format!("the cluster did not become ready: {reason}\n{}", logs.join("\n")))
+        }
+    }
+}
+
+async fn prepare(options: &Options, cluster: &mut Cluster) -> Result<(), String> {
+    convergence::wait(cluster.nodes.len(), || cluster.statuses()).await?;
+    // A single node has no replica to acknowledge a write.
+    let possible = |prefix: &str| {
+        (options.topology.nodes() > 1 || !["semi:", "relaxed:"].contains(&prefix))
+            && (options.topology.nodes() > 3 || prefix != keyspaces::SLOPPY)
+    };
+    let wanted = |prefix: &str| is_wanted(&options.keyspaces, prefix) && possible(prefix);
+    keyspaces::create(&cluster.nodes[0].client, &wanted).await?;
+    convergence::wait(cluster.nodes.len(), || cluster.statuses()).await.map(|_| ())
+}
+
+/// Creates the keyspaces with `REGIONS`, if there are regions, and starts to watch their replicas.
+pub async fn place_keyspaces(
+    options: &Options,
+    seed: u64,
+    cluster: &Cluster,
+    left_out: &mut Vec<String>,
+) -> Result<Option<residency::Watcher>, String> {
+    let regions = options.topology.regions()?;
+    let mut placed = residency::plan(&regions, seed);
+    if placed.is_empty() && !regions.is_empty() {
+        left_out.push("keyspaces with REGIONS: they need three nodes and two regions".into());
+    }
+    placed.retain(|keyspace| is_wanted(&options.keyspaces, keyspace.prefix));
+    for keyspace in &mut placed {
+        keyspace.create(cluster).await?;
+        convergence::wait(cluster.nodes.len(), || cluster.statuses()).await?;
+    }
+    Ok((!placed.is_empty()).then(|| residency::Watcher::start(placed, cluster.members.subscribe())))
+}
