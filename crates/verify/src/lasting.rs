@@ -1,4 +1,5 @@
-//! The kinds of lasting fault: one node, link or client half works, and the others must keep serving.
+//! The kinds of lasting fault: one node, link or client half works, and the others must keep serving; or all
+//! are overloaded for a while, and must recover.
 
 use std::time::Duration;
 
@@ -22,10 +23,12 @@ pub enum Lasting {
     StalledClient,
     Rot,
     FullMemory,
+    Narrow,
+    Burst,
 }
 
 impl Lasting {
-    pub const ALL: [Lasting; 12] = [
+    pub const ALL: [Lasting; 14] = [
         Lasting::Link,
         Lasting::OneWay,
         Lasting::Deaf,
@@ -38,6 +41,8 @@ impl Lasting {
         Lasting::StalledClient,
         Lasting::Rot,
         Lasting::FullMemory,
+        Lasting::Narrow,
+        Lasting::Burst,
     ];
 
     pub fn kind(self) -> &'static str {
@@ -54,6 +59,8 @@ impl Lasting {
             Lasting::StalledClient => "stalled client",
             Lasting::Rot => "bit rot",
             Lasting::FullMemory => "memory full",
+            Lasting::Narrow => "narrow link",
+            Lasting::Burst => "burst",
         }
     }
 
@@ -71,6 +78,8 @@ impl Lasting {
             Lasting::StalledClient => format!("a client of {node} stops reading its replies"),
             Lasting::Rot => format!("a bit flips in each snapshot of {node} and {other}"),
             Lasting::FullMemory => format!("the memory of {node} is full, but not of data"),
+            Lasting::Narrow => format!("the links from {node} are too narrow for the load"),
+            Lasting::Burst => format!("all links are narrow, and a burst of writes hits {node}"),
         }
     }
 
@@ -78,8 +87,13 @@ impl Lasting {
         matches!(self, Lasting::FullDisk | Lasting::HungDisk | Lasting::SlowDisk)
     }
 
+    /// How long the load exceeds what the whole cluster can serve. The bound applies from then on.
+    pub fn excess(self) -> Duration {
+        Duration::from_secs(if self == Lasting::Burst { 4 } else { 0 })
+    }
+
     /// How long the clients of healthy nodes may go unserved.
     pub fn bound(self) -> Duration {
-        Duration::from_secs(if self.is_of_disk() { 5 } else { 3 })
+        Duration::from_secs(if self.is_of_disk() || self == Lasting::Burst { 5 } else { 3 })
     }
 }

@@ -28,7 +28,7 @@ pub struct LinkFault {
     pub delay: Duration,
     /// The maximum random extra delay per chunk. Order is preserved.
     pub jitter: Duration,
-    /// The bandwidth limit; 0 means unlimited.
+    /// The bandwidth that the link's connections share; 0 means unlimited.
     pub bytes_per_second: u64,
     /// Flips a bit in one of this many chunks; 0 disables it.
     pub corrupt_one_of: u64,
@@ -122,9 +122,28 @@ pub struct Proxies {
     _alive: watch::Sender<()>,
 }
 
+/// The use of one link.
+#[derive(Debug, Default)]
+struct Traffic {
+    bytes: u64,
+    busy_until: Option<Instant>,
+}
+
+impl Traffic {
+    /// Returns when these bytes may leave, if the link is narrow.
+    fn reserve(&mut self, now: Instant, bytes: usize, bytes_per_second: u64) -> Option<Instant> {
+        self.bytes += bytes as u64;
+        let start = (bytes_per_second > 0).then(|| self.busy_until.unwrap_or(now).max(now - TIMER_SLACK));
+        self.busy_until =
+            start.map(|start| start + Duration::from_nanos(bytes as u64 * 1_000_000_000 / bytes_per_second));
+        start
+    }
+}
+
 struct Shared {
     framing: PeerFraming,
     faults: Mutex<BTreeMap<Pair, LinkFault>>,
+    traffic: Mutex<BTreeMap<Pair, Traffic>>,
     /// Wakes the connections that wait behind a cut. Nodes that look for a route open hundreds.
     changed: Notify,
     /// Counts the requests to reset all connections, and those of each pair.
@@ -149,6 +168,7 @@ impl Proxies {
         let shared = Shared {
             framing,
             faults: Mutex::default(),
+            traffic: Mutex::default(),
             changed: Notify::new(),
             drops: watch::channel((0, BTreeMap::new())).0,
             listeners: Mutex::default(),
@@ -207,6 +227,11 @@ impl Proxies {
         self.runtime.clone()
     }
 
+    /// The most bytes that any link has carried since the previous call.
+    pub fn take_busiest_link_bytes(&self) -> u64 {
+        lock(&self.shared.traffic).values_mut().map(|link| std::mem::take(&mut link.bytes)).max().unwrap_or(0)
+    }
+
     pub fn corrupted(&self) -> u64 {
         self.shared.corrupted.load(Ordering::Relaxed)
     }
@@ -241,7 +266,9 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const QUEUE_CHUNKS: usize = 256;
 const CHUNK_BYTES: usize = 64 << 10;
 /// The number of writes per second on a throttled link.
-const WRITES_PER_SECOND: usize = 50;
+const WRITES_PER_SECOND: usize = 100;
+/// A throttled link catches up after a timer that is this late, so that it keeps its rate.
+const TIMER_SLACK: Duration = Duration::from_millis(25);
 
 async fn serve(shared: Arc<Shared>, backend: Backend, mut stream: TcpStream) {
     let mut first = Vec::new();
@@ -365,11 +392,16 @@ async fn deliver(
             let rate = shared.fault(pair).bytes_per_second;
             let max_bytes = if rate == 0 { rest.len() } else { (rate as usize / WRITES_PER_SECOND).max(1) };
             let (now, after) = rest.split_at(max_bytes.min(rest.len()));
+            let start = lock(&shared.traffic).entry(pair.clone()).or_default().reserve(
+                Instant::now(),
+                now.len(),
+                rate,
+            );
+            if let Some(start) = start {
+                tokio::time::sleep_until(start).await;
+            }
             if writer.write_all(now).await.is_err() {
                 return;
-            }
-            if rate > 0 {
-                tokio::time::sleep(Duration::from_secs_f64(now.len() as f64 / rate as f64)).await;
             }
             rest = after;
         }
@@ -385,6 +417,16 @@ mod tests {
         frame.resize(header, 7);
         frame.extend_from_slice(body);
         frame
+    }
+
+    #[test]
+    fn narrow_link_keeps_its_rate_and_saves_up_little() {
+        let (mut link, start) = (Traffic::default(), Instant::now());
+        let at = |milliseconds| start + Duration::from_millis(milliseconds);
+        for (now, leaves) in [(0, 0), (0, 10), (0, 20), (35, 30), (1_000, 975)] {
+            assert_eq!(link.reserve(at(now), 10, 1_000), Some(at(leaves)));
+        }
+        assert_eq!(link.reserve(at(1_000), 10, 0), None);
     }
 
     #[test]

@@ -84,7 +84,7 @@ impl Probe {
 }
 
 /// Follows one redirect, for clusters with `redirect = "always"`.
-async fn request(connection: &mut Connection, command: &[&str]) -> Result<Value, String> {
+pub async fn request(connection: &mut Connection, command: &[&str]) -> Result<Value, String> {
     let reply = connection.request(command, TIMEOUT).await?;
     let Value::Error(text) = &reply else { return Ok(reply) };
     let Some(address) = moved_to(text) else { return Ok(reply) };

@@ -10,6 +10,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, sleep_until};
 
+use super::overload::Overload;
 use super::{FaultInjector, FaultRecord, send_admin};
 use crate::availability::probe::{self, Probe};
 use crate::availability::{Observed, stalls};
@@ -55,30 +56,43 @@ impl FaultInjector<'_> {
         let unhealthy = match lasting {
             // A relay may not carry a keyspace outside its regions.
             Lasting::Link | Lasting::OneWay if !cluster.regions().is_empty() => vec![node, other],
-            Lasting::Link | Lasting::OneWay | Lasting::StalledClient | Lasting::Rot => Vec::new(),
+            Lasting::Link | Lasting::OneWay | Lasting::StalledClient | Lasting::Rot | Lasting::Burst => {
+                Vec::new()
+            }
             _ => vec![node],
         };
         let (folder, proxies, tags) =
             (cluster.folder().to_owned(), cluster.proxies.runtime(), hash_tags(&statuses));
+        let overload = match lasting {
+            Lasting::Narrow | Lasting::Burst if require_version(4, &statuses).is_ok() => Some(
+                Overload::prepare(cluster, tag_led_by(&cluster.nodes[node].name, &statuses, &tags)).await,
+            ),
+            _ => None,
+        };
         let probes = match settled {
             Ok(()) => self.probes(node, &unhealthy, &tags).await,
             Err(reason) => Err(reason),
         };
 
         let distance = self.round_trip * SETTLE_ROUND_TRIPS as u32;
-        let (started, from, end) = (self.started, self.now(), Instant::now() + length + distance);
+        let (started, from, probed_from) = (self.started, self.now(), Instant::now() + lasting.excess());
+        let end = probed_from + length + distance;
+        let probing = async {
+            sleep_until(probed_from.into()).await;
+            probe::run_all(probes.as_deref().unwrap_or_default(), started, end, true).await
+        };
         log(format!("{:>7.1} s  {what}", from as f64 / 1e6));
         let (held, stalls, waits) = tokio::join!(
-            self.hold(lasting, node, other, &tags, end),
+            self.hold(lasting, node, other, &tags, overload, end),
             stalls::watch(&folder, proxies, started, end),
-            probe::run_all(probes.as_deref().unwrap_or_default(), started, end, true),
+            probing,
         );
-        let until = (end - started).as_micros() as u64;
+        let [probed_from, until] = [probed_from, end].map(|time| (time - started).as_micros() as u64);
         let observed = probes.and(held).and_then(|()| {
             let stalls = stalls.map_err(|error| format!("cannot watch this machine's disk: {error}"))?;
             let observed =
                 Observed { bound_us: (lasting.bound() + distance).as_micros() as u64, waits, stalls };
-            match observed.exceeds_bound(observed.charged_us((from, until))) {
+            match observed.exceeds_bound(observed.charged_us((probed_from, until))) {
                 true => Ok(observed),
                 false => Err("this machine stalled, or the fault was too short".to_owned()),
             }
@@ -119,7 +133,7 @@ impl FaultInjector<'_> {
             loop {
                 let statuses =
                     crate::convergence::wait_under_load(cluster.nodes.len(), || cluster.statuses()).await?;
-                require_version_3(&statuses)?;
+                require_version(3, &statuses)?;
                 let keyspaces =
                     crate::keyspaces::fetch(address, &Default::default()).await?.unwrap_or_default();
                 let mut led =
@@ -189,6 +203,7 @@ impl FaultInjector<'_> {
         node: usize,
         other: usize,
         tags: &[String],
+        overload: Option<Overload>,
         end: Instant,
     ) -> Result<(), String> {
         let cycle = match (lasting, &self.cluster) {
@@ -200,6 +215,14 @@ impl FaultInjector<'_> {
                 let filled = send_admin(address, &["CONSORT", "FAULT", "MEMORY", "FULL"]).await;
                 sleep_until(end.into()).await;
                 return send_admin(address, &["CONSORT", "FAULT", "HEAL"]).await.and(filled).map(drop);
+            }
+            (Lasting::Narrow | Lasting::Burst, Some(cluster)) => {
+                let overload = overload.ok_or("it is promised from cluster version 4")?;
+                match lasting {
+                    Lasting::Burst => overload.burst(cluster, end).await,
+                    _ => overload.narrow_node(cluster, node, end).await,
+                }
+                return Ok(());
             }
             (Lasting::Rot, _) => return self.damage_snapshots([node, other], end).await,
             (Lasting::Flapping, _) => &FLAPS_MS[..],
@@ -219,7 +242,7 @@ impl FaultInjector<'_> {
     async fn damage_snapshots(&mut self, nodes: [usize; 2], end: Instant) -> Result<(), String> {
         let Some(cluster) = &self.cluster else { return Ok(()) };
         // Until then a node may run a release that does not scrub.
-        require_version_3(&cluster.statuses().await)?;
+        require_version(3, &cluster.statuses().await)?;
         for node in nodes {
             // A young node has no snapshots yet.
             send_admin(&cluster.nodes[node].client, &["BGREWRITEAOF"]).await?;
@@ -250,15 +273,19 @@ impl FaultInjector<'_> {
                 Some(cluster) => cluster.nodes[node].resume().await,
                 None => {}
             },
-            Lasting::StalledClient | Lasting::Rot | Lasting::FullMemory => {}
+            Lasting::StalledClient
+            | Lasting::Rot
+            | Lasting::FullMemory
+            | Lasting::Narrow
+            | Lasting::Burst => {}
         }
     }
 }
 
-fn require_version_3(statuses: &[Status]) -> Result<(), String> {
-    match statuses.iter().all(|status| status.counter("cluster_version") >= 3) {
+fn require_version(version: u64, statuses: &[Status]) -> Result<(), String> {
+    match statuses.iter().all(|status| status.counter("cluster_version") >= version) {
         true => Ok(()),
-        false => Err("it is promised from cluster version 3".into()),
+        false => Err(format!("it is promised from cluster version {version}")),
     }
 }
 
@@ -286,6 +313,14 @@ fn hash_tags(statuses: &[Status]) -> Vec<String> {
         tags.find(|tag| slots.contains(&slot_of(&["GET", tag]).into()))
     };
     partitions.filter_map(|partition| tag_in(partition.first_slot..=partition.last_slot)).collect()
+}
+
+/// The one of the [`hash_tags`] whose partition the node leads, or else any.
+fn tag_led_by<'a>(node: &str, statuses: &[Status], tags: &'a [String]) -> &'a str {
+    let led = statuses.iter().find(|status| status.node == node).and_then(|status| {
+        status.partitions.iter().position(|partition| partition.leader.as_ref() == Some(&status.id))
+    });
+    tags.get(led.unwrap_or(0)).map_or("", String::as_str)
 }
 
 /// Limits the node's memory, asks for large values of every partition, and reads no reply.

@@ -1,6 +1,7 @@
 //! Executes a fault plan: starts each fault when it is due and undoes it when its time is up.
 
 mod lasting;
+mod overload;
 mod targeted;
 mod transient;
 mod upgrade;
