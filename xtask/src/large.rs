@@ -83,7 +83,12 @@ fn settled(large: &LargeCluster) -> bool {
     records.iter().zip(&planned).all(|(record, to)| record.moving_to.is_empty() && record.replicas == *to)
 }
 
-pub fn run(arguments: &Arguments) -> Result<(), String> {
+/// At their leaders, and at any node.
+pub fn messages_per_write(nodes: u64, partitions: u32) -> Result<[f64; 2], String> {
+    Ok(measure_writes(&mut start(&Arguments { nodes, partitions, moves_at_once: 10, seconds: 10 })?))
+}
+
+fn start(arguments: &Arguments) -> Result<LargeCluster, String> {
     let Arguments { nodes, partitions, moves_at_once, seconds } = *arguments;
     let settings =
         Settings { replication_factor: 3, replace_after_ms: 10_000, moves_at_once, move_bytes_per_second: 0 };
@@ -104,13 +109,23 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
     let counts = large.run_for(Duration::from_secs(u64::from(seconds)));
     let phase = Phase { seconds: f64::from(seconds), cpu_time: started.elapsed(), counts };
     phase.print("idle", nodes);
+    Ok(large)
+}
+
+fn measure_writes(large: &mut LargeCluster) -> [f64; 2] {
     let idle = large.run_for(WRITE_TIME).messages;
-    for (goes_to_leader, place) in [(true, "their leaders"), (false, "any node")] {
+    [(true, "their leaders"), (false, "any node")].map(|(goes_to_leader, place)| {
         large.write(WRITES, goes_to_leader);
         let TrafficCounts { messages, done, .. } = large.run_for(WRITE_TIME);
         let per_write = messages.saturating_sub(idle) as f64 / done as f64;
         println!("{done} of {WRITES} writes in a second, at {place}: {per_write:.1} more messages per write");
-    }
+        per_write
+    })
+}
+
+pub fn run(arguments: &Arguments) -> Result<(), String> {
+    let (mut large, nodes) = (start(arguments)?, arguments.nodes);
+    measure_writes(&mut large);
 
     let epoch = large.catalogue().epoch;
     let new = large.join();

@@ -40,7 +40,7 @@ enum Task {
     Bench(bench::Arguments),
     /// Measures the seconds without writes that each fault costs Consort, etcd and Valkey (needs root).
     Outages(bench::OutageArguments),
-    /// Measures the figures of docs/benchmarks.md, and rewrites its tables and chart (needs root).
+    /// Measures the figures of docs/benchmarks.md, and rewrites its tables and charts (needs root).
     BenchPage(bench::PageArguments),
     /// Counts the instructions per write, which do not depend on machine load (needs valgrind).
     Instructions(instructions::Arguments),
@@ -61,7 +61,7 @@ enum Task {
     /// One process of the hardware-limit server; started by `bench`.
     #[command(hide = true)]
     BenchLimit(bench::LimitArguments),
-    /// One fault in one cluster; started by `outages`.
+    /// One fault or load in one cluster; started by `outages` and `bench-page`.
     #[command(hide = true)]
     OutageCase(bench::CaseArguments),
 }

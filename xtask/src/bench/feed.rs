@@ -19,7 +19,8 @@ const DELIVERIES: usize = 500;
 const PAUSE: Duration = Duration::from_millis(4);
 const PLACES: [(&str, &str); 2] = [("the keys' group", "changes"), ("another group", "apart:changes")];
 
-pub fn measure(folder: &Path, program: &Path) -> Result<(), String> {
+/// Returns a Markdown table.
+pub fn measure(folder: &Path, program: &Path) -> Result<String, String> {
     let supervisor = Supervisor::new(folder)?;
     let watched = System::peer(&supervisor, Peer::Etcd, Route::Leader, KEYS, None)?;
     let watch = watch_delay(watched.addresses()[0])?;
@@ -30,10 +31,7 @@ pub fn measure(folder: &Path, program: &Path) -> Result<(), String> {
     let address = system.addresses()[0];
     let mut client = Client::connect(address)?;
     client.call(&["KEYSPACE", "CREATE", "apart:", "STRATEGY", "raft", "GROUPS", "1"])?;
-    println!("\nA change feed; an etcd watch delivers in {watch:.2} ms\n");
-    println!(
-        "| Stream in | `SET` rate, to no feed | With pipeline 16 | Delivery | To an etcd watch |\n|---|---|---|---|---|"
-    );
+    let mut table = "| Stream in | `SET` rate, to no feed | With pipeline 16 | Delivery | To an etcd watch |\n|---|---|---|---|---|\n".to_owned();
     for (place, stream) in PLACES {
         let mut feed =
             |more: &[&str]| client.call(&[&["KEYSPACE", "FEED", "bench:", "TO", stream], more].concat());
@@ -49,10 +47,11 @@ pub fn measure(folder: &Path, program: &Path) -> Result<(), String> {
             ratios[index].push(with / rate(&system, pipeline, ROUND)?);
         }
         let [single, pipelined] = ratios.map(median);
-        println!("| {place} | {single:.2} | {pipelined:.2} | {delay:.2} ms | {:.2} |", delay / watch);
+        table +=
+            &format!("| {place} | {single:.2} | {pipelined:.2} | {delay:.2} ms | {:.2} |\n", delay / watch);
         client.call(&["DEL", stream])?;
     }
-    Ok(())
+    Ok(table)
 }
 
 fn median(mut values: Vec<f64>) -> f64 {

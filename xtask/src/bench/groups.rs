@@ -18,7 +18,8 @@ const ROUNDS: usize = 3;
 const ROUND: Duration = Duration::from_secs(2);
 const JOBS: u32 = 3000;
 
-pub fn measure(folder: &Path, program: &Path) -> Result<(), String> {
+/// Returns a Markdown table.
+pub fn measure(folder: &Path, program: &Path) -> Result<String, String> {
     let supervisor = Supervisor::new(folder)?;
     let start = |name, settings| {
         System::consort_nodes(3, &supervisor, name, program, Route::Leader, KEYS, Keyspace::Raft, settings)
@@ -26,13 +27,13 @@ pub fn measure(folder: &Path, program: &Path) -> Result<(), String> {
     let one = start("one", "partitions = 1")?;
     let twelve = start("twelve", "partitions = 12")?;
     let ordered = start("ordered", "partitions = 12\nordered_pipelines = 'yes'")?;
-    println!("\n| Per second | One partition | Twelve | Ratio |\n|---|---|---|---|");
-    let compare = |name: &str, other: &System, rate: &dyn Fn(&System) -> Result<f64, String>| {
+    let mut table = "| Per second | One partition | Twelve | Ratio |\n|---|---|---|---|\n".to_owned();
+    let mut compare = |name: &str, other: &System, rate: &dyn Fn(&System) -> Result<f64, String>| {
         let rounds = (0..ROUNDS).map(|_| Ok((rate(&one)?, rate(other)?)));
         let mut rounds = rounds.collect::<Result<Vec<_>, String>>()?;
         rounds.sort_by(|left, right| (left.1 / left.0).total_cmp(&(right.1 / right.0)));
         let (before, after) = rounds[ROUNDS / 2];
-        println!("| {name} | {before:.0} | {after:.0} | {:.2} |", after / before);
+        table += &format!("| {name} | {before:.0} | {after:.0} | {:.2} |\n", after / before);
         Ok::<_, String>(())
     };
     compare("`SET`", &twelve, &|system| sets(system, 1))?;
@@ -55,7 +56,8 @@ pub fn measure(folder: &Path, program: &Path) -> Result<(), String> {
     let mut client = Client::connect(ordered.addresses()[0])?;
     client.call(&["FLUSHALL"])?;
     client.call(&["KEYSPACE", "CREATE", "bull:", "STRATEGY", "raft", "GROUPS", "1"])?;
-    compare("BullMQ jobs in a group of their own", &ordered, &jobs)
+    compare("BullMQ jobs in a group of their own", &ordered, &jobs)?;
+    Ok(table)
 }
 
 fn sets(system: &System, pipeline: usize) -> Result<f64, String> {

@@ -31,6 +31,7 @@ const ROUNDS: usize = 8;
 const TIMEOUT: Duration = Duration::from_secs(300);
 const SLOTS: i64 = 16_384;
 
+/// Returns the throughput of six nodes as a multiple of that of three.
 pub fn measure(
     folder: &Path,
     program: &Path,
@@ -38,7 +39,7 @@ pub fn measure(
     node_share: u64,
     pipeline: usize,
     route: Route,
-) -> Result<(), String> {
+) -> Result<f64, String> {
     println!(
         "\nGrowing from three nodes to six: SET of 64 bytes, {CONNECTIONS} connections, pipeline {pipeline}, {KEYS} keys, to {route:?}"
     );
@@ -56,7 +57,7 @@ pub fn measure(
         Client::connect(first)?.call(&["NODE", "SETTING", "move-bytes-per-second", speed])?;
     }
     let (stop, polls) = (AtomicBool::new(false), AtomicU64::new(0));
-    thread::scope(|scope| {
+    let gain = thread::scope(|scope| {
         let poll = scope.spawn(|| poll_slots(first, &stop, &polls));
         let result = rounds(&supervisor, &mut system, &mut shares, program, pipeline, route);
         stop.store(true, Relaxed);
@@ -64,7 +65,7 @@ pub fn measure(
         result
     })?;
     println!("  CLUSTER SLOTS was polled {} times and always covered every slot", polls.load(Relaxed));
-    Ok(())
+    Ok(gain)
 }
 
 fn rounds(
@@ -74,7 +75,7 @@ fn rounds(
     program: &Path,
     pipeline: usize,
     route: Route,
-) -> Result<(), String> {
+) -> Result<f64, String> {
     let first = system.addresses()[0];
     let round = |system: &mut System, seed| {
         if route == Route::Leader {
@@ -106,8 +107,9 @@ fn rounds(
     }
     println!("{}", Row::new("during", &during)?.line(Some(&base)));
     let after = (0..ROUNDS).map(|seed| round(system, seed as u64)).collect::<Result<Vec<_>, _>>()?;
-    println!("{}", Row::new("after", &after)?.line(Some(&base)));
-    Ok(())
+    let after = Row::new("after", &after)?;
+    println!("{}", after.line(Some(&base)));
+    Ok(after.per_second / base.per_second)
 }
 
 struct Row {

@@ -3,7 +3,7 @@
 //!
 //! It uses one thread and `epoll`, to take as little CPU as possible from the servers on the same machine. An
 //! operation's latency runs from handing its batch to the kernel until reading its reply. Open-loop load,
-//! where requests arrive regardless of reply speed, is not measured.
+//! where requests arrive regardless of reply speed, is in `outage/overload.rs`.
 
 use std::io::{self, Read, Write};
 use std::net::SocketAddr;

@@ -236,10 +236,10 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
         failover::measure(&folder, program, &arguments.keyspaces, times)?;
     }
     if let (true, Some(program)) = (arguments.groups, &program) {
-        groups::measure(&folder, program)?;
+        print!("\n{}", groups::measure(&folder, program)?);
     }
     if let (true, Some(program)) = (arguments.feed, &program) {
-        feed::measure(&folder, program)?;
+        print!("\n{}", feed::measure(&folder, program)?);
     }
     if let (true, Some(program)) = (arguments.keyspace_move, &program) {
         keyspace_move::measure(&folder, program)?;

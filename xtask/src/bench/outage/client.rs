@@ -1,4 +1,4 @@
-//! The client of one healthy machine. It sends writes at a fixed rate whether or not earlier ones have been
+//! The client of one healthy machine. It sends writes on a schedule whether or not earlier ones have been
 //! answered, so the result does not depend on a client library's timeouts.
 
 use std::io::{Read, Write};
@@ -8,6 +8,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
+use consort_core::Random;
 use consort_resp::Value;
 use consort_testing::Client;
 use consort_testing::client::text_of;
@@ -18,7 +19,9 @@ use crate::bench::keys::{Key, key};
 use crate::bench::wire::etcd::{Etcd, NOT_FOUND};
 use crate::bench::wire::{Operation, Wire};
 
-const INTERVAL: Duration = Duration::from_millis(100);
+/// The largest value that fits one HTTP/2 frame to etcd.
+pub const LARGE_VALUE_BYTES: usize = 16_000;
+const READ_BACK_PAUSE: Duration = Duration::from_millis(100);
 const TIMEOUT: Duration = Duration::from_secs(3);
 const READ_BACK_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -27,8 +30,35 @@ type Failure = Box<dyn std::error::Error>;
 pub struct Writer {
     product: Product,
     node: usize,
-    value: Vec<u8>,
+    value_bytes: usize,
+    /// Whether Valkey must have each write on a replica. The writer's node must then be the master.
+    pub waits_for_replica: bool,
     idle: Mutex<Vec<Connection>>,
+}
+
+pub struct Acknowledged {
+    pub number: u32,
+    pub due: Instant,
+    pub at: Instant,
+}
+
+/// Starts so many writes in each second after `from`, and numbers them from 1.
+pub fn offer(from: Instant, rates: &[u32], write: impl Fn(u32) -> bool + Sync) -> Vec<Acknowledged> {
+    let times = (0..).zip(rates).flat_map(|(second, &rate)| {
+        (0..rate)
+            .map(move |turn| from + Duration::from_secs(second) + Duration::from_secs(turn.into()) / rate)
+    });
+    let (sender, all) = std::sync::mpsc::channel();
+    thread::scope(|scope| {
+        for (number, due) in (1..).zip(times) {
+            thread::sleep(due.saturating_duration_since(Instant::now()));
+            let (sender, write) = (&sender, &write);
+            scope.spawn(move || {
+                write(number).then(|| sender.send(Acknowledged { number, due, at: Instant::now() }))
+            });
+        }
+    });
+    all.try_iter().collect()
 }
 
 enum Connection {
@@ -40,7 +70,7 @@ enum Connection {
 
 impl Writer {
     pub fn new(product: Product, node: usize, value_bytes: usize) -> Writer {
-        Writer { product, node, value: vec![b'x'; value_bytes], idle: Mutex::default() }
+        Writer { product, node, value_bytes, waits_for_replica: false, idle: Mutex::default() }
     }
 
     fn key(&self, number: u32) -> Key {
@@ -51,6 +81,7 @@ impl Writer {
         let address = socket(self.node, CLIENT_PORT);
         Ok(match self.product {
             Product::Consort | Product::ConsortSync => Connection::Resp(Client::over(open(address)?)),
+            Product::Valkey if self.waits_for_replica => Connection::Resp(Client::over(open(address)?)),
             Product::Valkey => {
                 Connection::Sentinel(Client::over(open(socket(self.node, SECOND_PORT))?), None)
             }
@@ -64,45 +95,48 @@ impl Writer {
         })
     }
 
+    /// Random bytes, so that no system gains by compression.
+    fn value(&self, number: u32) -> Vec<u8> {
+        let mut random = Random::new(u64::from(number) * NODES as u64 + self.node as u64);
+        let mut value = Vec::with_capacity(self.value_bytes);
+        while value.len() < self.value_bytes {
+            value.extend_from_slice(&random.draw().to_le_bytes());
+        }
+        value
+    }
+
+    /// Each number has its own key.
     pub fn write(&self, number: u32) -> Result<(), String> {
         let idle = || self.idle.lock().expect("no writer panics");
         let write = || -> Result<(), Failure> {
             let reused = idle().pop();
             let mut connection = reused.map_or_else(|| self.connect(Operation::Set), Ok)?;
-            connection.request(&self.key(number), Some(&self.value))?;
+            connection.request(&self.key(number), Some(&self.value(number)))?;
+            if let (true, Connection::Resp(master)) = (self.waits_for_replica, &mut connection)
+                && !matches!(master.try_call("WAIT 1 0")?, Value::Integer(1..))
+            {
+                return Err("no replica has the write".into());
+            }
             idle().push(connection);
             Ok(())
         };
         write().map_err(|error| error.to_string())
     }
 
-    /// Writes a new key each time. Returns the number and time of each acknowledged write.
-    pub fn write_until(&self, end: Instant) -> Vec<(u32, Instant)> {
-        let (acknowledged, all) = std::sync::mpsc::channel();
-        thread::scope(|scope| {
-            for number in (1..).take_while(|_| Instant::now() < end) {
-                let acknowledged = &acknowledged;
-                scope.spawn(move || self.write(number).map(|()| acknowledged.send((number, Instant::now()))));
-                thread::sleep(INTERVAL);
-            }
-        });
-        all.try_iter().collect()
-    }
-
     /// Returns `None` if the system serves no reads.
-    pub fn count_missing(&self, writes: &[(u32, Instant)]) -> Option<usize> {
+    pub fn count_missing(&self, writes: &[Acknowledged]) -> Option<usize> {
         let count = || -> Result<usize, Failure> {
             let mut connection = self.connect(Operation::Get)?;
             writes
                 .iter()
-                .map(|(number, _)| Ok(usize::from(!connection.request(&self.key(*number), None)?)))
+                .map(|write| Ok(usize::from(!connection.request(&self.key(write.number), None)?)))
                 .sum()
         };
         let deadline = Instant::now() + READ_BACK_TIMEOUT;
         while Instant::now() < deadline {
             match count() {
                 Ok(missing) => return Some(missing),
-                Err(_) => thread::sleep(INTERVAL),
+                Err(_) => thread::sleep(READ_BACK_PAUSE),
             }
         }
         None

@@ -8,6 +8,7 @@ use std::{env, fs};
 
 use clap::ValueEnum;
 use consort_resp::Value;
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::machines::{NODES, address, command_on};
 use crate::bench::children::{Server, Supervisor, wait_until};
@@ -21,7 +22,7 @@ pub const MASTER_NAME: &str = "bench";
 /// Consort's preferred leader takes over within this time.
 const STABLE_FOR: Duration = Duration::from_secs(6);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Serialize, serde::Deserialize)]
 pub enum Product {
     Consort,
     ConsortSync,
@@ -143,10 +144,11 @@ impl Cluster {
         })
     }
 
-    /// The process ids, separated by spaces.
-    pub fn processes_on(&self, node: usize) -> String {
-        Vec::from_iter(self.servers.iter().skip(node).step_by(NODES).map(|server| server.id().to_string()))
-            .join(" ")
+    pub fn signal(&self, node: usize, signal: Signal) -> Result<(), String> {
+        self.servers.iter().skip(node).step_by(NODES).try_for_each(|server| {
+            let pid = Pid::from_raw(server.id() as i32).ok_or("no process id")?;
+            kill_process(pid, signal).map_err(|error| format!("n{node}: {error}"))
+        })
     }
 
     pub fn ran_out_of_space(&self, node: usize) -> bool {

@@ -1,4 +1,4 @@
-//! The faults. Each hits the leader's machine from outside, in the same way for every system.
+//! The faults. Each hits one machine from outside, in the same way for every system.
 
 use std::fs::{self, File};
 use std::io::{self, Read};
@@ -8,27 +8,33 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use clap::ValueEnum;
+use rustix::process::Signal;
 
+use super::client::LARGE_VALUE_BYTES;
 use super::cluster::{CLIENT_PORT, Cluster, SECOND_PORT};
-use super::machines::{DISK_BYTES, NODES, address, command_on, disk, finish};
+use super::machines::{DISK_BYTES, Direction, NODES, address, command_on, disk, finish, narrow};
 use crate::bench::keys::VALUE_BYTES;
 
 /// In milliseconds; longer than any run.
 const FOR_EVER: u64 = u32::MAX as u64;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, serde::Serialize, serde::Deserialize)]
 pub enum Fault {
     None,
     Kill,
     Pause,
     Starved,
+    Throttled,
     Isolate,
     Link,
     Inbound,
     Flapping,
+    Narrow,
     FullDisk,
     HungDisk,
     SlowDisk,
+    SlowFollower,
+    NarrowFollower,
 }
 
 impl Fault {
@@ -38,23 +44,43 @@ impl Fault {
             Fault::Kill => "`kill -9` of the leader",
             Fault::Pause => "The leader is paused",
             Fault::Starved => "It runs for 20 ms after each pause of 0.8 s",
+            Fault::Throttled => "It runs for 5 ms in every 100, under 100 writes/s",
             Fault::Isolate => "It is cut off from its peers",
             Fault::Link => "Its link to one follower is cut",
             Fault::Inbound => "A firewall drops its peers' connections to it",
             Fault::Flapping => "Its links are down for 2 s of every 4",
+            Fault::Narrow => "It can send 10 Mbit/s, under 1 MB/s",
             Fault::FullDisk => "Its disk is full",
             Fault::HungDisk => "Its disk hangs",
             Fault::SlowDisk => "Its disk works for 20 ms after each pause of 2 s",
+            Fault::SlowFollower => "A follower's disk does so after each 250 ms",
+            Fault::NarrowFollower => "A follower can receive 10 Mbit/s, under 1.6 MB/s",
         }
     }
 
     pub fn is_of_disk(self) -> bool {
-        matches!(self, Fault::FullDisk | Fault::HungDisk | Fault::SlowDisk)
+        matches!(self, Fault::FullDisk | Fault::HungDisk | Fault::SlowDisk | Fault::SlowFollower)
     }
 
-    /// A full disk matters only once the space that a server has reserved is used up.
-    pub fn value_bytes(self) -> usize {
-        if self == Fault::FullDisk { 16_000 } else { VALUE_BYTES }
+    pub fn hits_follower(self) -> bool {
+        matches!(self, Fault::SlowFollower | Fault::NarrowFollower)
+    }
+
+    /// Whether writes may be slow or fail in part, with no gap between them.
+    pub fn degrades(self) -> bool {
+        self.hits_follower() || matches!(self, Fault::Throttled | Fault::Narrow)
+    }
+
+    /// The writes per second of each of the two clients, and the bytes of a value.
+    pub fn load(self) -> (u32, usize) {
+        match self {
+            // A full disk matters only once the space that a server has reserved is used up.
+            Fault::FullDisk => (10, LARGE_VALUE_BYTES),
+            Fault::Narrow => (31, LARGE_VALUE_BYTES),
+            Fault::NarrowFollower => (50, LARGE_VALUE_BYTES),
+            Fault::Throttled => (50, VALUE_BYTES),
+            _ => (10, VALUE_BYTES),
+        }
     }
 
     /// Keeps the fault in place until `end`, and then undoes it, except for a kill.
@@ -66,6 +92,8 @@ impl Fault {
         };
         let (on_ms, off_ms) = match self {
             Fault::Starved => (800, 20),
+            Fault::Throttled => (95, 5),
+            Fault::SlowFollower => (250, 20),
             Fault::Flapping => (2_000, 2_000),
             Fault::SlowDisk => (2_000, 20),
             // Takes any space that the server frees.
@@ -73,8 +101,10 @@ impl Fault {
             _ => (FOR_EVER, 0),
         };
         let meanwhile = || wait(on_ms);
-        let signal = |name| {
-            finish(Command::new("sh").arg("-c").arg(format!("kill -{name} {}", cluster.processes_on(node))))
+        let limit = |direction| {
+            narrow(node, direction, Some(10))?;
+            meanwhile();
+            narrow(node, direction, None)
         };
         let [next, last] = [1, 2].map(|step| address((node + step) % NODES));
         let cut = |peers: &str| {
@@ -89,13 +119,15 @@ impl Fault {
         while Instant::now() < end {
             match self {
                 Fault::None => meanwhile(),
-                Fault::Kill => signal("KILL").map(|()| meanwhile())?,
-                Fault::Pause | Fault::Starved => {
-                    signal("STOP")?;
+                Fault::Kill => cluster.signal(node, Signal::KILL).map(|()| meanwhile())?,
+                Fault::Pause | Fault::Starved | Fault::Throttled => {
+                    cluster.signal(node, Signal::STOP)?;
                     meanwhile();
-                    signal("CONT")?;
+                    cluster.signal(node, Signal::CONT)?;
                 }
                 Fault::Isolate | Fault::Flapping => cut(&peers)?,
+                Fault::Narrow => limit(Direction::Outbound)?,
+                Fault::NarrowFollower => limit(Direction::Inbound)?,
                 Fault::Link => cut(&next.to_string())?,
                 Fault::Inbound => {
                     let rule = format!("ip saddr {peers} tcp dport {{ {CLIENT_PORT}, {SECOND_PORT} }} drop;");
@@ -104,7 +136,7 @@ impl Fault {
                 Fault::FullDisk => fill(node)
                     .map(|()| meanwhile())
                     .map_err(|error| format!("cannot fill the disk: {error}"))?,
-                Fault::HungDisk | Fault::SlowDisk => {
+                Fault::HungDisk | Fault::SlowDisk | Fault::SlowFollower => {
                     freeze(node, meanwhile).map_err(|error| format!("fsfreeze: {error}"))?
                 }
             }

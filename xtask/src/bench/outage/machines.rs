@@ -37,6 +37,26 @@ pub fn create() -> Result<(), String> {
     Ok(())
 }
 
+#[derive(Clone, Copy)]
+pub enum Direction {
+    Outbound,
+    Inbound,
+}
+
+/// Limits what a machine sends to the other two, or receives from them. `None` lifts the limit.
+pub fn narrow(node: usize, direction: Direction, mbit: Option<u32>) -> Result<(), String> {
+    let (tc, device, peer) = match direction {
+        Direction::Outbound => (format!("tc -n n{node}"), "eth0".to_owned(), "dst"),
+        Direction::Inbound => ("tc".to_owned(), format!("port{node}"), "src"),
+    };
+    let Some(mbit) = mbit else { return run(&format!("{tc} qdisc delete dev {device} root")) };
+    // `htb` only tells the machines' packets from the clients', which bypass the limit.
+    run(&format!("{tc} qdisc add dev {device} root handle 1: htb"))?;
+    run(&format!("{tc} class add dev {device} parent 1: classid 1:1 htb rate 1gbit"))?;
+    run(&format!("{tc} qdisc add dev {device} parent 1:1 tbf rate {mbit}mbit burst 32kb latency 50ms"))?;
+    run(&format!("{tc} filter add dev {device} protocol ip u32 match ip {peer} 192.0.2.0/30 flowid 1:1"))
+}
+
 /// The folder for a machine's data. It is in memory, because on one real disk the cases would stall each
 /// other.
 pub fn create_folder(node: usize, on_own_disk: bool) -> Result<PathBuf, String> {
