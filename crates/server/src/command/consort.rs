@@ -46,10 +46,11 @@ pub(super) const CONSORT: Container = Container {
             name: "fault",
             arity: -2,
             usage: "FAULT [CUT <node> [...] [IN | OUT] | DELAY <milliseconds> <node> [...] | \
-                 DISK [FULL | NOGROW | HANG | FAIL | SLOW <milliseconds> | OK] | MEMORY FULL | \
+                    NARROW <bytes-per-second> [<node> ...] | \
+                    DISK [FULL | NOGROW | HANG | FAIL | SLOW <milliseconds> | OK] | MEMORY FULL | \
                     HEAL [<node> ...]]",
-            about: "Drop or delay traffic to and from nodes, break the disk, fill the memory, or list the \
-                    injected faults. Requires development.faults.",
+            about: "Drop, delay or limit traffic between nodes, break the disk, fill the memory, or list \
+                    the injected faults. Requires development.faults.",
             run: fault,
         },
         Subcommand {
@@ -136,8 +137,10 @@ fn fault(call: &mut Call<'_>) -> Action {
         return disk_fault(call).unwrap_or_else(|error| error).into();
     }
     let state = call.context.cluster.state();
+    let peers = call.context.link_faults.names.lock().clone();
+    let peer_at = |at: usize| peers.get(&*call.text(at)).map_or_else(|| node(call, at, &state), |id| Ok(*id));
     let others = |from: usize, to: usize| -> Result<Vec<NodeId>, Value> {
-        let named: Vec<NodeId> = (from..to).map(|at| node(call, at, &state)).collect::<Result<_, Value>>()?;
+        let named: Vec<NodeId> = (from..to).map(peer_at).collect::<Result<_, Value>>()?;
         match named.contains(&state.myself) {
             true => Err(error("ERR a node cannot inject faults on a link to itself")),
             false => Ok(named),
@@ -157,6 +160,14 @@ fn fault(call: &mut Call<'_>) -> Action {
             let delay = fault_delay_ms(call, 3)?;
             let nodes = others(4, end)?;
             nodes.iter().for_each(|peer| call.context.link_faults.for_peer(*peer).delay(delay as u32));
+            Ok(nodes)
+        }
+        () if call.is(2, "narrow") && end > 3 => {
+            let rate = consort_parse::size(&call.text(3)).ok().filter(|rate| i64::try_from(*rate).is_ok());
+            let rate =
+                rate.ok_or_else(|| error("ERR the rate must be a number of bytes per second, or 0"))?;
+            let nodes = if end == 4 { peers.values().copied().collect() } else { others(4, end)? };
+            nodes.iter().for_each(|peer| call.context.link_faults.for_peer(*peer).narrow(rate));
             Ok(nodes)
         }
         () if end == 4 && call.is(2, "memory") && call.is(3, "full") => {
@@ -190,6 +201,7 @@ fn fault(call: &mut Call<'_>) -> Action {
                     ("sends_nothing", Value::Boolean(fault.drops_outgoing())),
                     ("hears_nothing", Value::Boolean(fault.drops_incoming())),
                     ("delay_ms", integer(fault.delay_ms())),
+                    ("bytes_per_second", integer(fault.bytes_per_second())),
                 ])
             };
             let faults =

@@ -41,6 +41,7 @@ mod memory;
 mod metrics;
 mod migrate;
 mod multi_primary;
+mod narrow_links;
 mod notifications;
 mod order;
 mod partial;

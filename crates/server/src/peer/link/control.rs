@@ -4,6 +4,7 @@
 //! another TCP stream than the data, it waits neither for bulk data nor for its retransmissions.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
 use consort_tls::WriteHalf;
@@ -12,6 +13,8 @@ use crate::base::sync::Mutex;
 use crate::state::link_faults::LinkFault;
 
 const QUEUE_BYTES: usize = 1 << 20;
+/// On a narrowed link this lane borrows from the data lane, because it has no timer to wait with.
+const AHEAD_OF_DATA: Duration = Duration::from_millis(200);
 
 #[derive(Debug)]
 pub struct ControlLane {
@@ -34,8 +37,10 @@ impl ControlLane {
             unsent.extend_from_slice(frames);
         }
         while !unsent.is_empty()
-            && let Ok(sent @ 1..) = self.writer.write_now(&unsent)
+            && let room @ 1.. = self.fault.room(AHEAD_OF_DATA)
+            && let Ok(sent @ 1..) = self.writer.write_now(&unsent[..room.min(unsent.len())])
         {
+            self.fault.spend(sent);
             unsent.advance(sent);
         }
         has_room

@@ -204,7 +204,8 @@ impl Link {
         if queue.frames.is_empty() {
             // Write directly: the link's task would only run after all client replies are sent. The task gets
             // any remainder, and will hit any error again.
-            let sent = queue.idle.as_ref().and_then(|idle| idle.try_write(frames).ok()).unwrap_or(0);
+            let idle = queue.idle.as_ref().filter(|_| !self.fault.is_narrow());
+            let sent = idle.and_then(|idle| idle.try_write(frames).ok()).unwrap_or(0);
             self.count_sent(sent, stats);
             if sent == frames.len() {
                 recycle(frames);
@@ -231,7 +232,8 @@ impl Link {
         if frames.len() + frame.len() <= QUEUE_BYTES {
             frames.extend_from_slice(frame);
         }
-        let sent = idle.as_ref().and_then(|idle| idle.write_now(frames).ok());
+        let sent =
+            idle.as_ref().filter(|_| !self.fault.is_narrow()).and_then(|idle| idle.write_now(frames).ok());
         frames.advance(sent.unwrap_or(0));
         if !frames.is_empty() {
             self.notify.notify_one();
@@ -388,6 +390,7 @@ impl Peers {
             link.closed.store(true, Ordering::Release);
             link.notify.notify_one();
         }
+        *self.faults.names.lock() = next.iter().map(|(id, link)| (link.name.clone(), *id)).collect();
         *links = next;
         self.version.fetch_add(1, Ordering::Release);
         self.changed.notify_one();
@@ -419,7 +422,7 @@ impl Peers {
     fn send_on_lane(&self, to: Option<NodeId>, body: &[u8], is_control: bool) {
         let (frame, links) = ([&header(body)[..], body].concat(), self.links.read());
         for (_, link) in links.iter().filter(|(id, _)| to.is_none_or(|to| to == *id)) {
-            let is_separate = is_control && link.separates_control();
+            let is_separate = is_control && (link.separates_control() || link.fault.is_narrow());
             if link.is_usable() && !(is_separate && link.push_control(&frame)) {
                 link.push_now(&frame);
             }

@@ -26,6 +26,7 @@ use crate::state::or_fail;
 
 const MIN_BACKOFF: Duration = Duration::from_millis(20);
 const MAX_BACKOFF: Duration = Duration::from_millis(100);
+const NARROW_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const TRIAL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Keeps a task running for every link, including those added later.
@@ -223,6 +224,20 @@ pub async fn try_handshakes<S: Sink>(sink: Rc<S>) {
     }
 }
 
+/// Writes no faster than an injected fault allows.
+async fn write(writer: &mut WriteHalf, mut bytes: &[u8], link: &Link) -> io::Result<()> {
+    while !bytes.is_empty() {
+        let (allowed, rest) = bytes.split_at(link.fault.room(Duration::ZERO).min(bytes.len()));
+        if allowed.is_empty() {
+            tokio::time::sleep(NARROW_POLL_INTERVAL).await;
+        }
+        link.fault.spend(allowed.len());
+        writer.write_all(allowed).await?;
+        bytes = rest;
+    }
+    Ok(())
+}
+
 /// Writes the link's queued frames until the connection breaks.
 pub(super) async fn send(mut writer: WriteHalf, link: &Link, stats: &Stats) -> io::Error {
     /// Closes the connection however this task ends.
@@ -245,7 +260,7 @@ pub(super) async fn send(mut writer: WriteHalf, link: &Link, stats: &Stats) -> i
             let low_priority = link.take(&mut frames);
             let marker = low_priority.as_ref().and_then(|frame| link.marker_after(frame.len()));
             for bytes in [Some(&frames), low_priority.as_ref(), marker.as_ref()].into_iter().flatten() {
-                if let Err(error) = writer.write_all(bytes).await {
+                if let Err(error) = write(&mut writer, bytes, link).await {
                     return error;
                 }
                 link.count_sent(bytes.len(), stats);

@@ -1,0 +1,47 @@
+//! Links that `CONSORT FAULT NARROW` limits.
+
+use std::time::{Duration, Instant};
+
+use consort_resp::Value;
+
+use crate::support::client::bulk;
+use crate::support::{Cluster, eventually};
+
+/// Compression would make the values small.
+const FAULTS: &str = "partitions = 1\ndevelopment.faults = 'yes'\npeer_compression = 'no'";
+
+/// Two nodes with the `multi-primary` keyspaces `a:` and `b:`.
+fn start() -> Cluster {
+    let cluster = Cluster::start(2, FAULTS);
+    for prefix in ["a:", "b:"] {
+        cluster.client(0).call_until_ok(&format!("KEYSPACE CREATE {prefix} STRATEGY multi-primary"));
+        cluster.client(0).call_until_ok(&format!("SET {prefix} 1"));
+        eventually("the first key", || cluster.client(1).call(&format!("GET {prefix}")) == bulk("1"));
+    }
+    cluster
+}
+
+#[test]
+fn value_takes_as_long_as_the_rate_says() {
+    let cluster = start();
+    let (mut sender, mut receiver) = (cluster.client(0), cluster.client(1));
+    for wrong in ["", " -1", " fast", " 1 n0", " 1 n9"] {
+        assert!(matches!(sender.call(&format!("CONSORT FAULT NARROW{wrong}")), Value::Error(_)), "{wrong}");
+    }
+    assert_eq!(sender.call("CONSORT FAULT NARROW 100000"), Value::OK);
+    let began = Instant::now();
+    sender.call_until_ok(&format!("SET a:large {}", "v".repeat(60_000)));
+    eventually("the value", || receiver.call("EXISTS a:large") == Value::Integer(1));
+    assert!(began.elapsed() > Duration::from_millis(500));
+}
+
+#[test]
+fn faults_know_a_joined_node_by_name() {
+    let mut cluster = Cluster::start(1, FAULTS);
+    let joined = cluster.add("");
+    cluster.join(joined, 0);
+    cluster.wait_until_member(joined);
+    for fault in ["NARROW 1MiB n1", "DELAY 1 n1", "CUT n1", "HEAL n1"] {
+        assert_eq!(cluster.client(0).call(&format!("CONSORT FAULT {fault}")), Value::OK, "{fault}");
+    }
+}
