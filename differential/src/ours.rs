@@ -61,8 +61,8 @@ impl Ours {
         starts: u64,
     ) -> Raft {
         let snapshot = SnapshotMeta { membership: membership(members), ..SnapshotMeta::default() };
-        let options =
-            Options { planted: PLANTED.get(), max_apply_entries: u64::MAX / 2, ..Options::default() };
+        let planted = PLANTED.get().map(Bug::id);
+        let options = Options { planted, max_apply_entries: u64::MAX / 2, ..Options::default() };
         let initial = Initial { hard_state: state, snapshot, entries: log.into_iter().collect(), applied: 0 };
         Raft::new(NodeId(id), PartitionId(0), options, initial, id << 32 | starts, now)
     }

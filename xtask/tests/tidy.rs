@@ -258,7 +258,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
     (
         "replication",
         &[
-            "causal",
+            "bug causal",
             "model",
             "catalogue",
             "recovery",

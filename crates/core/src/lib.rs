@@ -15,6 +15,7 @@ mod time;
 pub use entry::{Entry, EntryKind, PersistToken};
 pub use ids::{CATALOGUE, NodeId, PartitionId};
 pub use packed::{Packed, Packer, Payloads, Run};
+pub use planted::BugId;
 pub use random::Random;
 pub use record::{Batch, Lost, RELAXED_SYNC, SnapshotProgress, SnapshotWrite, Urgency, Watch, Write};
 pub use recovered::{Recovered, SnapshotState};

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use consort_core::{Entry, NodeId, Packed, PersistToken, Urgency, Write, planted};
+use consort_core::{BugId, Entry, NodeId, Packed, PersistToken, Urgency, Write, planted};
 use serde::{Deserialize, Serialize};
 
 use crate::group::Reconfiguration;
@@ -189,7 +189,8 @@ pub struct Options {
     /// How many times this node has restarted without its unsynced data, after a machine crash or a disk
     /// failure (`primary::relaxed_durability`).
     pub losses: u64,
-    pub planted: Option<Bug>,
+    /// A [`Bug`], or one of a crate that builds on this one.
+    pub planted: Option<BugId>,
 }
 
 impl Options {

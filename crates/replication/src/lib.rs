@@ -7,6 +7,7 @@
 //! Consensus is in the `consort-raft` crate.
 
 pub mod backup;
+pub mod bug;
 pub mod causal;
 pub mod model;
 

@@ -9,6 +9,7 @@
 //! Start with `world` (the event loop), `node` (one process and its disk), `scenario` (the fault schedule),
 //! `oracle` and `checks` (the checkers), and `counters` (coverage).
 
+pub mod bug;
 mod checks;
 mod client;
 mod clock;
@@ -28,8 +29,6 @@ mod task;
 mod world;
 
 pub use client::workload::Workload;
-#[cfg(feature = "planted-bugs")]
-pub use consort_raft::Bug;
 #[cfg(feature = "planted-bugs")]
 pub use consort_replication::causal::Bug as MergedBug;
 pub use counters::Counters;

@@ -91,7 +91,7 @@ fn a_vote_survives_a_restart() {
 
 #[test]
 fn unadmitted_replica_does_not_vote() {
-    for planted in [None, Some(Bug::UnadmittedVotes)] {
+    for planted in [None, Some(Bug::UnadmittedVotes.id())] {
         let mut group = Group::with_options(3, Options { planted, ..Options::default() });
         group.replicas.get_mut(&3).expect("a replica").state.unadmitted = true;
         group.restart(3);

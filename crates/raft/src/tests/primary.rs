@@ -225,7 +225,7 @@ fn admission_requires_the_current_configuration_version() {
         "it restarted empty and lost what it had acknowledged"
     );
     assert!(is_admitted_with(&mut harness, current, 1));
-    let mut planted = start(Some(Bug::AdmitsWithStaleConfiguration));
+    let mut planted = start(Some(Bug::AdmitsWithStaleConfiguration.id()));
     assert!(is_admitted_with(&mut planted, current - 1, 1), "the planted bug is detected");
 }
 

@@ -12,9 +12,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use consort_core::{CATALOGUE, PartitionId, Time, planted};
+use consort_core::{BugId, CATALOGUE, PartitionId, Time, planted};
 use consort_data::Command;
-use consort_raft::Bug;
 use consort_resp::Value;
 
 use super::batch::{Batch, CutSummary, Progress};
@@ -22,6 +21,7 @@ use super::checkpoint::Checkpoint;
 use super::cut::{Attempt, Phase};
 use super::group::{GroupReader, InFlight};
 use super::record::Record;
+use crate::bug::Bug;
 use crate::catalogue::{self, Catalogue};
 use crate::model::request::{Admin, Call, Reply};
 use crate::model::tap::{READER_TIMEOUT, TapReply, TapRequest, TapVerb};
@@ -89,7 +89,7 @@ pub struct Coordinator {
     record_bytes: usize,
     copied_again: Vec<String>,
     wake_at: Time,
-    pub planted: Option<Bug>,
+    pub planted: Option<BugId>,
 }
 
 impl Coordinator {

@@ -8,10 +8,11 @@
 use std::time::Duration;
 
 use consort_core::{Time, planted};
-use consort_raft::{Bug, Options};
+use consort_raft::Options;
 
 use super::Input;
 use super::wire::Message;
+use crate::bug::Bug;
 use crate::model::fitness::{Cause, Condition};
 use crate::model::version::Version;
 

@@ -8,10 +8,10 @@ mod source;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use consort_core::{CATALOGUE, NodeId, PartitionId, Time, planted};
-use consort_raft::Bug;
+use consort_core::{BugId, CATALOGUE, NodeId, PartitionId, Time, planted};
 
 use self::source::Source;
+use crate::bug::Bug;
 use crate::catalogue::{Catalogue, Change, FeedChange};
 use crate::model::feed::{Feed, FeedLag, FeedReply, FeedRequest, FeedState, FeedStatus, FeedVerb};
 use crate::model::placement::Placement;
@@ -53,7 +53,7 @@ pub struct FeedRelay {
     feeds: BTreeMap<u64, Relayed>,
     last_number: u64,
     wake_at: Time,
-    pub planted: Option<Bug>,
+    pub planted: Option<BugId>,
 }
 
 #[derive(Debug, Default)]

@@ -13,11 +13,11 @@ use consort_data::crdt::{ChangedKeys, VersionVector};
 use consort_data::feed::{Capture, values};
 use consort_data::slot::SLOTS;
 use consort_data::{Position, View};
-use consort_raft::Bug;
 use consort_resp::Value;
 use serde::{Deserialize, Serialize};
 
 use super::Replica;
+use crate::bug::Bug;
 use crate::contract::outbox::{Outbox, Requester};
 use crate::model::checkpoint::to_pairs;
 use crate::model::feed::{Feed, FeedBatch, FeedReply, FeedRequest, FeedState, FeedVerb, decode, encode};

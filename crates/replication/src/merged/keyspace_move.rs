@@ -9,9 +9,9 @@ use consort_data::crdt::VersionVector;
 use consort_data::moving::{self, LateWrite, Replay};
 use consort_data::prepare::merged::move_changes;
 use consort_data::{Mutation, View};
-use consort_raft::Bug;
 
 use super::{Replica, SEAL_TOKEN, SILENT_AFTER};
+use crate::bug::Bug;
 use crate::contract::outbox::{Outbox, Requester, Work};
 use crate::model::checkpoint::{GroupPosition, to_pairs};
 use crate::model::former_copies::SalvageTarget;

@@ -9,10 +9,10 @@ use consort_core::{NodeId, planted};
 use consort_data::crdt::MergedTable;
 use consort_data::defrag::Defragmenter;
 use consort_data::table::DefragCursor;
-use consort_raft::Bug;
 use consort_resp::ErrorCode;
 
 use super::Replica;
+use crate::bug::Bug;
 use crate::contract::outbox::Outbox;
 use crate::model::memory::{MemoryUsage, oom_refusal};
 use crate::model::refusal::Refusal;

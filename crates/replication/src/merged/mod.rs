@@ -50,6 +50,7 @@ use self::membership::Membership;
 use self::serve::PendingReplies;
 use self::snapshot::Snapshots;
 use self::tap::Tap;
+use crate::bug::Bug;
 use crate::causal;
 use crate::causal::{Causal, Message};
 use crate::contract::event::Event;
@@ -164,8 +165,7 @@ impl Replica {
         self.follow_feeds(placement);
         let (regions, keyspace) = (&placement.regions, self.partition.keyspace());
         let may_hold_hints = |node: &NodeId| {
-            regions.allows(keyspace, *node)
-                || planted!(self.options.raft, consort_raft::Bug::HintsLeaveRegions)
+            regions.allows(keyspace, *node) || planted!(self.options.raft, Bug::HintsLeaveRegions)
         };
         self.sloppy.set_eligible(placement.active.iter().copied().filter(may_hold_hints).collect());
         self.regions = regions.quorum(keyspace);

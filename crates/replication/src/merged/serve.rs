@@ -18,7 +18,6 @@ use consort_data::events::{KeyspaceEvent, NotificationFilter};
 use consort_data::prepare::merged::Prepared;
 use consort_data::reply_memory::HeldReply;
 use consort_data::{Answer, Stamp, View, crdt, events};
-use consort_raft::Bug;
 use consort_raft::group::Acknowledgement;
 use consort_resp::{ErrorCode, Value};
 
@@ -26,6 +25,7 @@ use super::Replica;
 use super::escrow::{EscrowShortfall, counter_loader, has_earlier_loads};
 use super::flush::{Flushes, large_flush, parts_of};
 use super::relayed::Relayed;
+use crate::bug::Bug;
 use crate::contract::Output;
 use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Requester, Work, is_read_only};

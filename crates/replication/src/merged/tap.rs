@@ -15,9 +15,9 @@ use bytes::{Bytes, BytesMut};
 use consort_core::{NodeId, Now, Time, planted};
 use consort_data::Cursor;
 use consort_data::crdt::{CrdtKind, ElementName, MergedTable, Names, VersionVector};
-use consort_raft::Bug;
 
 use super::Replica;
+use crate::bug::Bug;
 use crate::causal::Causal;
 use crate::contract::outbox::{Outbox, Requester};
 use crate::model::checkpoint::to_pairs;

@@ -7,9 +7,10 @@
 
 use std::collections::BTreeMap;
 
-use consort_core::{NodeId, planted};
-use consort_raft::Bug;
+use consort_core::{BugId, NodeId, planted};
 use serde::{Deserialize, Serialize};
+
+use crate::bug::Bug;
 
 /// A position in an earlier run than these cannot be checked, and is accepted.
 pub const KEPT_RUNS: u64 = 64;
@@ -74,7 +75,7 @@ pub struct Probe {
 #[derive(Clone, Debug, Default)]
 pub struct History {
     runs: BTreeMap<u64, Run>,
-    pub planted: Option<Bug>,
+    pub planted: Option<BugId>,
 }
 
 impl History {
@@ -122,7 +123,7 @@ impl History {
 #[derive(Clone, Debug, Default)]
 pub struct Seen {
     peers: BTreeMap<NodeId, Position>,
-    pub planted: Option<Bug>,
+    pub planted: Option<BugId>,
 }
 
 impl Seen {

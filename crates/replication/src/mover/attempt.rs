@@ -15,16 +15,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use consort_core::{CATALOGUE, NodeId, PartitionId, Time, planted};
+use consort_core::{BugId, CATALOGUE, NodeId, PartitionId, Time, planted};
 use consort_data::crdt::VersionVector;
 use consort_data::slot::{SLOTS, key_slot};
 use consort_data::table::slot_of;
 use consort_data::{Mutation, MutationBuilder};
-use consort_raft::Bug;
 
 use super::checkpoint::Checkpointer;
 use super::layout::{Cluster, Group, Layout};
 use super::round::{Address, Request, Round};
+use crate::bug::Bug;
 use crate::catalogue::{KeyspaceMove, MoveChange, MoveProgress};
 use crate::model::keyspace_move::{MoveBatch, MoveReply, MoveRequest, MoveVerb, Stage, Token};
 use crate::model::request::{Admin, Call};
@@ -89,7 +89,7 @@ pub(super) struct Attempt {
     catch_up_rounds: u32,
     has_probed: bool,
     paused_at: Option<Time>,
-    planted: Option<Bug>,
+    planted: Option<BugId>,
 }
 
 fn first_of(group: &Group) -> Address {
@@ -105,7 +105,7 @@ impl Attempt {
         cluster: &Cluster<'_>,
         layout: Layout,
         number: u16,
-        planted: Option<Bug>,
+        planted: Option<BugId>,
         now: Time,
     ) -> Attempt {
         let mut attempt = Attempt {

@@ -17,8 +17,7 @@ mod tests;
 
 use std::time::Duration;
 
-use consort_core::{CATALOGUE, NodeId, PartitionId, Random, Time, planted};
-use consort_raft::Bug;
+use consort_core::{BugId, CATALOGUE, NodeId, PartitionId, Random, Time, planted};
 pub use round::Ticket;
 
 use self::attempt::Attempt;
@@ -27,6 +26,7 @@ use self::release::Releases;
 use self::round::Round;
 use self::salvage::Salvaging;
 use self::stall::Stalls;
+use crate::bug::Bug;
 use crate::catalogue::{Catalogue, Change, KeyspaceMove, MAX_RETRIES, MoveChange, MoveProgress, Refusal};
 use crate::model::keyspace_move::{MoveReply, Stage};
 use crate::model::placement::Placement;
@@ -56,7 +56,7 @@ pub struct Mover {
     proposed: (u64, Time),
     report_at: Time,
     wake_at: Time,
-    pub planted: Option<Bug>,
+    pub planted: Option<BugId>,
 }
 
 impl Mover {

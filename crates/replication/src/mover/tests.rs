@@ -38,8 +38,13 @@ fn pauses(holder: Option<NodeId>, planted: Option<Bug>) -> bool {
     let (placement, active) = (catalogue.placement(), catalogue.keyspace_moves.active.as_ref().unwrap());
     let cluster =
         Cluster { node: NodeId(1), catalogue: &catalogue, placement: &placement, is_alive: &|_| true };
-    let mut attempt =
-        Attempt::new(&cluster, cluster.layout(active, false).unwrap(), 1, planted, Time::default());
+    let mut attempt = Attempt::new(
+        &cluster,
+        cluster.layout(active, false).unwrap(),
+        1,
+        planted.map(Bug::id),
+        Time::default(),
+    );
     (0..20).map(|seconds| Time::default() + Duration::from_secs(seconds)).any(|now| {
         for (ticket, _, call) in attempt.round.take_due(now) {
             let Call::Admin(Admin::Move(request)) = call else { panic!("{call:?}") };

@@ -3,9 +3,9 @@
 use consort_core::{Entry, EntryKind, Now, planted};
 use consort_data::table::Hint;
 use consort_data::{Table, View};
-use consort_raft::Bug;
 
 use super::Replica;
+use crate::bug::Bug;
 use crate::contract::event::Event;
 use crate::contract::footprint::ENTRY_OVERHEAD_BYTES;
 use crate::contract::outbox::{LogOutcome, Outbox};

@@ -10,10 +10,10 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use consort_core::{CATALOGUE, Now, Time, planted};
-use consort_raft::Bug;
 use consort_resp::ErrorCode;
 
 use super::Replica;
+use crate::bug::Bug;
 use crate::contract::outbox::{Outbox, Work};
 use crate::model::cross_slot::{
     CrossSlotPolicy, CrossSlotUses, IMPORT, KeySummary, has_script, recorded_name, survives_split,

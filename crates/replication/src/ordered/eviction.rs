@@ -14,9 +14,9 @@ use consort_data::eviction::{Coldness, RestoredAccesses};
 use consort_data::feed::Cause;
 use consort_data::table::{AccountingRules, Usage, position_of};
 use consort_data::{Command, Mutation, MutationBuilder, Operation, Position, Prepared, events, route};
-use consort_raft::Bug;
 
 use super::Replica;
+use crate::bug::Bug;
 use crate::contract::event::Event;
 use crate::contract::outbox::Outbox;
 use crate::contract::wire::Message;

@@ -14,9 +14,9 @@ use consort_data::rdb::Dumped;
 use consort_data::slot::{SLOTS, key_slot};
 use consort_data::table::{first_position, slot_of};
 use consort_data::{Mutation, Position};
-use consort_raft::Bug;
 
 use super::Replica;
+use crate::bug::Bug;
 use crate::contract::Output;
 use crate::contract::outbox::Outbox;
 use crate::model::export::{

@@ -9,11 +9,11 @@
 use std::time::Duration;
 
 use consort_core::{NodeId, Time, planted};
-use consort_raft::Bug;
 use consort_raft::distance::allowance;
 use consort_raft::group::Acknowledgement;
 
 use super::Replica;
+use crate::bug::Bug;
 use crate::model::fitness::{Cause, FitnessView};
 
 /// The time for a transfer doubles at most this often.

@@ -7,10 +7,10 @@ use consort_core::{EntryKind, Now, planted};
 use consort_data::moving::{self, Rules};
 use consort_data::slot::key_slot;
 use consort_data::{Mutation, Operation, Pending, View};
-use consort_raft::Bug;
 
 use super::Replica;
 use super::snapshot::Trailer;
+use crate::bug::Bug;
 use crate::contract::outbox::Outbox;
 use crate::model::former_copies::{KeptBatch, SalvageTarget};
 use crate::model::keyspace_move::{MoveReply, MoveRequest, MoveVerb, batch_bytes};

@@ -8,9 +8,9 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use consort_core::{Entry, EntryKind, planted};
-use consort_raft::Bug;
 
 use super::Replica;
+use crate::bug::Bug;
 use crate::catalogue::generation;
 use crate::contract::footprint::ENTRY_OVERHEAD_BYTES;
 use crate::contract::options::Options;

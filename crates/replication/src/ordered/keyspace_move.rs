@@ -9,10 +9,10 @@ use consort_core::{Entry, EntryKind, Lost, Now, Time, Watch, planted};
 use consort_data::moving::{Reader, Scope};
 use consort_data::table::KEY_OVERHEAD_BYTES;
 use consort_data::{Mutation, View};
-use consort_raft::Bug;
 
 use super::Replica;
 use super::move_resumption::LogScan;
+use crate::bug::Bug;
 use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Requester, Work, is_read};
 use crate::model::checkpoint::GroupPosition;

@@ -4,9 +4,9 @@ use consort_core::{CATALOGUE, NodeId, Time, planted};
 use consort_data::Prepared;
 use consort_data::defrag::Defragmenter;
 use consort_data::table::DefragCursor;
-use consort_raft::Bug;
 
 use super::Replica;
+use crate::bug::Bug;
 use crate::contract::outbox::{Outbox, Work};
 use crate::model::memory::{MemoryUsage, oom_refusal, padding_bytes};
 use crate::model::refusal::Refusal;

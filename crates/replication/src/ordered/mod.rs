@@ -83,6 +83,7 @@ use self::tap::Tap;
 use self::transactions::Transactions;
 use self::undo::UndoLog;
 use self::watch::Watched;
+use crate::bug::Bug;
 use crate::contract::Output;
 use crate::contract::event::Event;
 use crate::contract::options::{Options, sweep_at};
@@ -392,11 +393,8 @@ impl Replica {
         self.reroute_reads_if_lagging(now.time, outbox);
         self.transfer_wake(now, outbox);
         let ignored = FitnessView::default();
-        let fitness = if planted!(self.options.raft, raft::Bug::UnfitNodePreferred) {
-            &ignored
-        } else {
-            &outbox.fitness
-        };
+        let fitness =
+            if planted!(self.options.raft, Bug::UnfitNodePreferred) { &ignored } else { &outbox.fitness };
         self.leadership.wake(&mut self.raft, now.time, alive, fitness);
     }
 

@@ -3,9 +3,9 @@
 
 use consort_core::{Entry, planted};
 use consort_data::Mutation;
-use consort_raft::Bug;
 
 use super::Replica;
+use crate::bug::Bug;
 use crate::contract::Output;
 use crate::contract::outbox::Outbox;
 use crate::model::checkpoint::{GroupPosition, SourceCheckpoint};

@@ -1,9 +1,9 @@
 //! Finds another node's logged replies in the part of the log that is in memory.
 
 use consort_core::{EntryKind, NodeId, planted};
-use consort_raft::Bug;
 
 use super::Replica;
+use crate::bug::Bug;
 use crate::model::export::LogPosition;
 use crate::model::outcomes::{OutcomeQuery, Outcomes};
 use crate::model::payload::{Payload, process_id};

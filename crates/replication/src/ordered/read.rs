@@ -36,6 +36,7 @@ use consort_raft::Raft;
 use consort_resp::Value;
 
 use super::{Replica, retry_unknown};
+use crate::bug::Bug;
 use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Requester, Work};
 use crate::model::consistency::{Consistency, SessionPosition};
@@ -89,7 +90,7 @@ impl Freshness {
                 let age = now.since(as_of);
                 // Refresh early, so that the next read need not wait.
                 self.wanted |= age > max_age / 2 && requested_before(max_age / 2);
-                (age <= max_age || planted!(options, consort_raft::Bug::BoundIgnored)) && covers_session
+                (age <= max_age || planted!(options, Bug::BoundIgnored)) && covers_session
             }
         }
     }
@@ -511,7 +512,7 @@ impl Replica {
         if !self.state.is_exact() || !is_member {
             return false;
         }
-        let covers_session = planted!(self.options.raft, consort_raft::Bug::SessionIgnored)
+        let covers_session = planted!(self.options.raft, Bug::SessionIgnored)
             || position.is_none_or(|position| {
                 position.is_covered_by(self.state.applied_term(), self.state.applied())
             });

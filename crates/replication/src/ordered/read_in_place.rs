@@ -6,9 +6,9 @@ use consort_core::{Now, Time, planted};
 use consort_data::View;
 use consort_data::events::NotificationFilter;
 use consort_data::read_run::{self, Output, Read};
-use consort_raft::Bug;
 
 use super::Replica;
+use crate::bug::Bug;
 use crate::contract::outbox::Outbox;
 
 impl Replica {

@@ -17,6 +17,7 @@ use consort_core::{NodeId, Now, PartitionId, Time, Write, planted};
 use consort_raft::{HardState, Membership, Raft};
 
 use super::Replica;
+use crate::bug::Bug;
 use crate::catalogue::Report;
 use crate::contract::outbox::Outbox;
 use crate::model::placement::{PartitionPlacement, ReadReplica};
@@ -176,12 +177,12 @@ impl Replica {
 
     /// Whether this replica, which the catalogue no longer wants, may safely discard its data.
     pub fn may_be_dropped(&self) -> bool {
-        if planted!(self.options.raft, consort_raft::Bug::DroppedTooEarly) {
+        if planted!(self.options.raft, Bug::DroppedTooEarly) {
             return true;
         }
         let is_recorded =
             |placement: &PartitionPlacement| placement.settled_at >= self.raft.membership_index();
-        if planted!(self.options.raft, consort_raft::Bug::DroppedByRecord)
+        if planted!(self.options.raft, Bug::DroppedByRecord)
             && self.reconfiguration.placement().is_some_and(is_recorded)
         {
             return true;

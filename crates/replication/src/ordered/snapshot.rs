@@ -14,13 +14,14 @@ use consort_core::{Entry, Now, PartitionId, SnapshotWrite, planted};
 use consort_data::table::{EntrySlices, position_of};
 use consort_data::{Cursor, Mutation, Table};
 use consort_raft::group::Group;
-use consort_raft::{Bug, Raft, SnapshotMeta};
+use consort_raft::{Raft, SnapshotMeta};
 
 use super::Replica;
 use super::idempotency::Tokens;
 use super::split::SplitState;
 use super::state::StateMachine;
 use super::undo::UndoLog;
+use crate::bug::Bug;
 use crate::contract::Output;
 use crate::contract::event::Event;
 use crate::contract::footprint::Footprint;

@@ -15,13 +15,14 @@ use consort_core::{CATALOGUE, NodeId, Now, PartitionId, SnapshotWrite, Time, pla
 use consort_data::{Cursor, Position, Table};
 use consort_raft::distance::allowance;
 use consort_raft::throttle::Throttle;
-use consort_raft::{Bug, Raft, SnapshotMeta};
+use consort_raft::{Raft, SnapshotMeta};
 
 use super::Replica;
 use super::catch_up::CatchUp;
 use super::chunk_window::ChunkWindow;
 use super::snapshot::{Trailer, slice_bytes};
 use super::snapshot_load::Loading;
+use crate::bug::Bug;
 use crate::contract::Output;
 use crate::contract::event::Event;
 use crate::contract::outbox::Outbox;

@@ -37,6 +37,7 @@ use consort_resp::ErrorCode;
 use super::Replica;
 use super::snapshot::{Trailer, slice_bytes};
 use super::transactions::Transactions;
+use crate::bug::Bug;
 use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Requester, Work};
 use crate::model::cross_group::Joined;
@@ -245,7 +246,7 @@ impl Replica {
         if self.owns_all_routed(work.partition_count) {
             return Some(work);
         }
-        if planted!(self.options.raft, consort_raft::Bug::ServesChildKeys) {
+        if planted!(self.options.raft, Bug::ServesChildKeys) {
             return Some(work);
         }
         let (first, last) = self.state.split().slots.unwrap_or((0, u16::MAX));
@@ -462,7 +463,7 @@ impl Replica {
     }
 
     pub(super) fn is_needed_by_children(&self) -> bool {
-        if planted!(self.options.raft, consort_raft::Bug::SnapshotBeforeChildIsDurable) {
+        if planted!(self.options.raft, Bug::SnapshotBeforeChildIsDurable) {
             return false;
         }
         self.splits.has_pending_children()
@@ -470,7 +471,7 @@ impl Replica {
 
     /// The highest index up to which an unsettled split allows the log to be trimmed.
     pub(super) fn needed_for_split(&self) -> u64 {
-        if planted!(self.options.raft, consort_raft::Bug::SplitForgottenTooEarly) {
+        if planted!(self.options.raft, Bug::SplitForgottenTooEarly) {
             return u64::MAX;
         }
         if self.state.split().unsettled { self.state.split().split_at - 1 } else { u64::MAX }
@@ -484,7 +485,7 @@ impl Replica {
     /// Starts a new child: requests a snapshot, so that it becomes durable by itself, and campaigns at once
     /// if `leads`.
     pub fn start_as_child(&mut self, leads: bool, now: Now) {
-        if !planted!(self.options.raft, consort_raft::Bug::SnapshotBeforeChildIsDurable) {
+        if !planted!(self.options.raft, Bug::SnapshotBeforeChildIsDurable) {
             let is_large = self.state.table().bytes() > 4 * slice_bytes(&self.options) as u64;
             match is_large {
                 true => self.splits.snapshot_at = Some(now.time + FIRST_SNAPSHOT_DELAY),

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use consort_core::{Entry, Now, Time, planted};
-use consort_raft::Bug;
 use consort_resp::{ErrorCode, Value};
 
 use super::Replica;
+use crate::bug::Bug;
 use crate::contract::Output;
 use crate::contract::outbox::{Outbox, Work};
 use crate::model::export::LogPosition;

@@ -8,8 +8,8 @@ use consort_data::events::KeyspaceEvent;
 use consort_data::feed::Cause;
 use consort_data::table::LARGE_VALUE_BYTES;
 use consort_data::{Counts, Mutation, Prepared, Stamp, View};
+use consort_raft::ProposeRefused;
 use consort_raft::group::Acknowledgement;
-use consort_raft::{Bug, ProposeRefused};
 use consort_resp::{ErrorCode, Value};
 
 use super::acks::check_ack_level;
@@ -17,6 +17,7 @@ use super::feed::FeedRoom;
 use super::proposals::Proposal;
 use super::read::PendingRead;
 use super::{Replica, TOKEN_BYTES};
+use crate::bug::Bug;
 use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Requester, Work, is_read_only};
 use crate::contract::wire::call::{decode_value, encode_value};

@@ -25,8 +25,8 @@ mod tests;
 
 use std::collections::BTreeSet;
 
-use consort_core::{CATALOGUE, NodeId, PartitionId};
-use consort_raft::{Bug, Membership};
+use consort_core::{BugId, CATALOGUE, NodeId, PartitionId};
+use consort_raft::Membership;
 pub use plan::{LostGroup, Plan, shortfalls};
 pub use survey::{Action, CopySurvey, LogSurvey, MissedSplit, Order, Survey, decode, encode};
 
@@ -38,7 +38,7 @@ pub struct Recovery {
     pub dead: BTreeSet<NodeId>,
     /// The epoch of the last step, once it is ordered. Nodes may join right after it.
     final_epoch: Option<u64>,
-    pub planted: Option<Bug>,
+    pub planted: Option<BugId>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

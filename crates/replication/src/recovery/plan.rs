@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 
 use consort_core::{CATALOGUE, NodeId, PartitionId, planted};
-use consort_raft::Bug;
 use consort_raft::group::Acknowledgement;
 use consort_resp::Escaped;
 
 use super::salvage::Candidate;
 use super::survey::{Survey, encode};
 use super::survivors::Survivors;
+use crate::bug::Bug;
 use crate::catalogue::Catalogue;
 use crate::model::placement::Family;
 use crate::model::policy::Policy;

@@ -1,10 +1,10 @@
 //! Keeps a recovery within the `REGIONS` of each keyspace.
 
 use consort_core::planted;
-use consort_raft::Bug;
 use consort_resp::Escaped;
 
 use super::survivors::Survivors;
+use crate::bug::Bug;
 
 impl Survivors<'_> {
     pub fn is_any_in_regions(&self, keyspace: u16) -> bool {

@@ -6,10 +6,10 @@ use std::collections::BTreeSet;
 
 use consort_core::{NodeId, PartitionId, planted};
 use consort_data::moving::Scope;
-use consort_raft::Bug;
 
 use super::survey::CopySurvey;
 use super::survivors::Survivors;
+use crate::bug::Bug;
 use crate::catalogue::{GroupRecord, MoveOrder, Successor, first_of_generation, generation};
 use crate::model::former_copies::{PastMove, Salvage, SalvagedCopy, Selection, overlap};
 use crate::model::placement::Placement;

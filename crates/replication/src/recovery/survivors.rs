@@ -3,12 +3,13 @@
 
 use std::cmp::Reverse;
 
-use consort_core::{CATALOGUE, NodeId, PartitionId, planted};
+use consort_core::{BugId, CATALOGUE, NodeId, PartitionId, planted};
+use consort_raft::Membership;
 use consort_raft::group::Configuration;
 use consort_raft::quorum::joint_agrees;
-use consort_raft::{Bug, Membership};
 
 use super::survey::{LogSurvey, Survey};
+use crate::bug::Bug;
 use crate::catalogue::{Catalogue, generation};
 use crate::model::placement::{Family, Placement};
 use crate::model::replica_set::ReplicaSet;
@@ -22,11 +23,11 @@ pub(super) struct Survivors<'a> {
     /// The newest catalogue that any of them has loaded; empty if none has.
     pub catalogue: Catalogue,
     pub placement: Placement,
-    pub planted: Option<Bug>,
+    pub planted: Option<BugId>,
 }
 
 impl<'a> Survivors<'a> {
-    pub fn new(surveys: &'a [Survey], planted: Option<Bug>) -> Survivors<'a> {
+    pub fn new(surveys: &'a [Survey], planted: Option<BugId>) -> Survivors<'a> {
         let newest = surveys.iter().filter_map(Survey::catalogue).max_by_key(|catalogue| catalogue.epoch);
         let mut surveys: Vec<&Survey> = surveys.iter().collect();
         surveys.sort_by_key(|survey| survey.node);

@@ -11,12 +11,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use consort_core::{CATALOGUE, Now, PartitionId, Time, planted};
-use consort_raft::Bug;
 use consort_raft::distance::extra_window_bytes;
 use consort_raft::window::Window;
 use consort_resp::ErrorCode;
 
 use super::Shard;
+use crate::bug::Bug;
 use crate::contract::outbox::{Requester, is_read_only};
 use crate::model::congestion::{Congestion, TARGET_DELAY};
 use crate::model::refusal::Refusal;

@@ -5,6 +5,7 @@ use consort_core::{CATALOGUE, Now, Time, planted};
 
 use super::Shard;
 use super::replica::Replicas;
+use crate::bug::Bug;
 use crate::causal::hlc::MedianClock;
 use crate::model::cluster_clock::{ClockStatus, ClusterClock, OWN_CLOCK_AFTER, TOLERANCE_MS};
 use crate::ordered;
@@ -66,7 +67,7 @@ impl Shard {
     /// Replaces the local wall clock with cluster time. Replicas see no other.
     pub(super) fn cluster_time(&mut self, local: Now) -> Now {
         let now = self.clocks.cluster.read(local);
-        if planted!(self.options.raft, consort_raft::Bug::OwnClockTrusted) { local } else { now }
+        if planted!(self.options.raft, Bug::OwnClockTrusted) { local } else { now }
     }
 
     pub(super) fn compare_clocks(&mut self) {
@@ -94,8 +95,7 @@ impl Shard {
 
     /// Leaders serve only while the clock is usable. Schedules every replica when that changes.
     pub(super) fn refresh_clock_usable(&mut self) {
-        let usable = self.clocks.cluster.is_usable()
-            || planted!(self.options.raft, consort_raft::Bug::OwnClockTrusted);
+        let usable = self.clocks.cluster.is_usable() || planted!(self.options.raft, Bug::OwnClockTrusted);
         if std::mem::replace(&mut self.clocks.is_usable, usable) != usable {
             self.touch_ordered();
         }

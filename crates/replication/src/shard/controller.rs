@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use consort_core::{CATALOGUE, NodeId, Now, PartitionId, Time, planted};
-use consort_raft as raft;
 use consort_raft::group::{Reconfiguration, ReconfigurationRequest};
 
 use super::Shard;
 use super::liveness::Peers;
 use super::region_outages::RegionOutages;
+use crate::bug::Bug;
 use crate::catalogue::{Catalogue, Change, ControllerInput, MemberState, Report, StableMembers};
 use crate::contract::event::Event;
 use crate::contract::options::Options;
@@ -184,7 +184,7 @@ impl Controller {
         if let Some(change) = catalogue.record_of(&self.cross_slot_uses) {
             return Some(change);
         }
-        if planted!(options.raft, raft::Bug::CrossSlotRecordLost)
+        if planted!(options.raft, Bug::CrossSlotRecordLost)
             && self.cross_slot_uses.is_empty()
             && catalogue.has_outgrown_one_partition()
         {
@@ -193,13 +193,13 @@ impl Controller {
         let read_load = self.read_load(now);
         let silent_for =
             |node| if node == options.node { Duration::ZERO } else { peers.silent_for(node, now) };
-        if !planted!(options.raft, raft::Bug::RegionOutageReplaced) {
+        if !planted!(options.raft, Bug::RegionOutageReplaced) {
             self.outages.observe(catalogue, &silent_for, now);
         }
         let unplaced;
         let mut catalogue = catalogue;
         let has_silent = || catalogue.members.values().any(|member| member.state == MemberState::Silent);
-        if planted!(options.raft, raft::Bug::RepairLeavesRegions) && has_silent() {
+        if planted!(options.raft, Bug::RepairLeavesRegions) && has_silent() {
             unplaced = Catalogue { region_policies: BTreeMap::new(), ..catalogue.clone() };
             catalogue = &unplaced;
         }
@@ -218,7 +218,7 @@ impl Controller {
             silent_for: &silent_for,
             since_region_outage: &|node| self.outages.since(node, now),
             have_members_stayed: self.stable_members.observe(catalogue, now) >= options.split_after
-                || planted!(options.raft, raft::Bug::SplitDuringReplacement),
+                || planted!(options.raft, Bug::SplitDuringReplacement),
             has_contact: &|node| node == options.node || peers.has_been_heard(node),
             is_worse: &|node, other| {
                 is_alive(other) && !fails_again(other) && (fails_again(node) || fitness.is_worse(node, other))
@@ -373,7 +373,7 @@ impl Shard {
     pub(super) fn propose(&mut self, change: Change, base: &Catalogue, now: Now) {
         let call = match change.call(base) {
             Ok(Some(Call::Transaction { commands, .. }))
-                if planted!(self.options.raft, raft::Bug::ChangeOfAnyEpoch) =>
+                if planted!(self.options.raft, Bug::ChangeOfAnyEpoch) =>
             {
                 Call::Transaction { commands, watches: Vec::new() }
             }

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use consort_core::{NodeId, Now, PartitionId, Time, planted};
-use consort_raft::Bug;
 
 use super::Shard;
 use super::condition::ConditionMeter;
 use super::memory_fault::MemoryFault;
+use crate::bug::Bug;
 use crate::contract::outbox::Work;
 use crate::contract::wire::Message;
 use crate::model::fitness::{Cause, Condition};

@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use consort_core::{CATALOGUE, Now, PartitionId, planted};
 use consort_data::slot::SLOTS;
 use consort_data::{KeyLocator, Mutation};
-use consort_raft::Bug;
 
 use super::Shard;
 use super::replica::Replica;
+use crate::bug::Bug;
 use crate::contract::event::Event;
 use crate::contract::outbox::Outbox;
 use crate::model::former_copies::SalvagedCopy;

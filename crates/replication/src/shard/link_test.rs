@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use consort_core::{NodeId, Time, planted};
-use consort_raft::Bug;
 use consort_raft::distance::{Distances, allowance};
 
 use super::Shard;
+use crate::bug::Bug;
 use crate::contract::wire::Message;
 use crate::model::congestion::{LinkTest, REPORT_TTL};
 use crate::model::fitness::{Cause, Condition, MUCH_BETTER_FACTOR};

@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use consort_core::{CATALOGUE, NodeId, Time, planted};
-use consort_raft::Bug;
 
 use super::Shard;
+use crate::bug::Bug;
 use crate::contract::wire::Message;
 use crate::model::fitness::Cause;
 use crate::model::memory::MemoryUsage;

@@ -53,7 +53,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use consort_core::{NodeId, Now, PartitionId, Time, planted};
-use consort_raft as raft;
 
 use self::arrivals::Arrival;
 use self::clock::Clocks;
@@ -71,6 +70,7 @@ use self::replica::{Replica, Replicas};
 use self::routing::Router;
 use self::schedule::Schedule;
 use self::splits::PendingChildren;
+use crate::bug::Bug;
 use crate::contract::options::Options;
 use crate::contract::outbox::{DurabilityBarrier, Outbox, Requester};
 use crate::contract::recovered::Recovered;
@@ -170,7 +170,7 @@ impl Shard {
         let has_catalogue = !placement.catalogue.is_empty() || shard.options.checkpoint_epoch > 0;
         // A replica can lead before the catalogue is read, which may turn out to have an eviction policy.
         shard.outbox.memory.evicts =
-            has_catalogue && !planted!(shard.options.raft, raft::Bug::OomBeforePolicyIsKnown);
+            has_catalogue && !planted!(shard.options.raft, Bug::OomBeforePolicyIsKnown);
         shard.update_peers(&placement, now);
         for found in initial {
             let (partition, options) = (found.partition, shard.options.clone());
@@ -293,14 +293,11 @@ impl Shard {
                     return;
                 }
                 let arrival = self.peers.on_forward(from, incarnation, sequence);
-                if arrival == Arrival::Overtaken
-                    && !planted!(self.options.raft, raft::Bug::OvertakenForwardDropped)
+                if arrival == Arrival::Overtaken && !planted!(self.options.raft, Bug::OvertakenForwardDropped)
                 {
                     let refusal = Refusal::Overtaken;
                     self.outbox.send(from, forward::refuse_forward(incarnation, sequence, &refusal));
-                } else if arrival == Arrival::InOrder
-                    || planted!(self.options.raft, raft::Bug::DuplicateApply)
-                {
+                } else if arrival == Arrival::InOrder || planted!(self.options.raft, Bug::DuplicateApply) {
                     let requester = Requester::Remote {
                         node: from,
                         incarnation,
@@ -416,7 +413,7 @@ impl Shard {
     }
 
     fn on_peer_lost(&mut self, node: NodeId, now: Now) {
-        if planted!(self.options.raft, raft::Bug::ForwardResentOnNewRoute) {
+        if planted!(self.options.raft, Bug::ForwardResentOnNewRoute) {
             self.forwards.resend_all(node, now.time);
         }
         self.forwards.on_link_lost(node, now.time, &mut self.outbox);

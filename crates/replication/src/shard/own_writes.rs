@@ -12,9 +12,9 @@ use consort_core::{CATALOGUE, PartitionId, Time, planted};
 use consort_data::Command;
 use consort_data::route::keys_of;
 use consort_data::script::is_script_command;
-use consort_raft::Bug;
 
 use super::Shard;
+use crate::bug::Bug;
 use crate::contract::Output;
 use crate::contract::event::{Event, Unlisted, UnseenWrite};
 use crate::contract::outbox::{Work, is_read_only};

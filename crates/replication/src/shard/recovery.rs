@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use consort_core::{NodeId, Now, PartitionId, Time, planted};
 
 use super::Shard;
+use crate::bug::Bug;
 use crate::catalogue::Change;
 use crate::contract::Output;
 use crate::model::replica_set::ReplicaSet;
@@ -20,8 +21,7 @@ pub(super) struct Fence {
 
 impl Shard {
     pub(super) fn is_fenced(&self, node: NodeId) -> bool {
-        self.fence.nodes.contains(&node)
-            && !planted!(self.options.raft, consort_raft::Bug::OldMajorityReadmitted)
+        self.fence.nodes.contains(&node) && !planted!(self.options.raft, Bug::OldMajorityReadmitted)
     }
 
     pub(super) fn drop_fenced(&self, outputs: &mut Vec<Output>) {

@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consort_core::{CATALOGUE, NodeId, Now, PartitionId, Time, planted};
-use consort_raft::Bug;
 use consort_resp::ErrorCode;
 
 use super::replica::Replica;
 use super::short_path::SeparatedSets;
 use super::{Shard, forward};
+use crate::bug::Bug;
 use crate::contract::Output;
 use crate::contract::options::SWEEP_INTERVAL;
 use crate::contract::outbox::{Requester, Work, is_read};

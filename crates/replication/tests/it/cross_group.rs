@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use consort_core::{NodeId, PartitionId, Time};
 use consort_data::cross_group::Step;
-use consort_raft::Bug;
+use consort_replication::bug::Bug;
 use consort_replication::export::{self, Export};
 use consort_replication::model::cross_group::{
     AttemptId, FinalShare, Run, RunReply, TransactionRequest, Verb,
@@ -19,7 +19,7 @@ const SHARE: FinalShare = FinalShare { valid_steps: 1, begins_by_growing: true }
 const PREPARE: Verb = Verb::Prepare { share: SHARE, home: OTHER };
 
 fn start(planted: Option<Bug>) -> (Cluster, NodeId) {
-    let mut cluster = Cluster::with(3, |options| options.raft.planted = planted);
+    let mut cluster = Cluster::with(3, |options| options.raft.planted = planted.map(Bug::id));
     cluster.set_version(Version::V3);
     let leader = cluster.leader();
     (cluster, leader)

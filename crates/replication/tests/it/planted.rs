@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use consort_core::PartitionId;
-use consort_raft::Bug;
+use consort_replication::bug::Bug;
 use consort_replication::model::placement::Split;
 
 use crate::fill;
@@ -14,7 +14,7 @@ use crate::support::{Cluster, ok};
 #[test]
 fn replica_that_the_catalogue_omits_is_kept_until_its_group_removes_it() {
     for planted in [None, Some(Bug::DroppedByRecord), Some(Bug::DroppedTooEarly)] {
-        let mut cluster = Cluster::with(3, |options| options.raft.planted = planted);
+        let mut cluster = Cluster::with(3, |options| options.raft.planted = planted.map(Bug::id));
         let omitted = cluster.follower();
         assert_eq!(cluster.execute(omitted, &["SET", "key", "value"]), ok());
         let others: Vec<_> = cluster.ids().into_iter().filter(|id| *id != omitted).collect();
@@ -30,7 +30,7 @@ fn replica_that_the_catalogue_omits_is_kept_until_its_group_removes_it() {
 fn split_stays_in_the_log_until_the_catalogue_has_the_child() {
     for planted in [None, Some(Bug::SplitForgottenTooEarly)] {
         let mut cluster = Cluster::with(3, |options| {
-            (options.raft.planted, options.snapshot_log_bytes) = (planted, 10_000);
+            (options.raft.planted, options.snapshot_log_bytes) = (planted.map(Bug::id), 10_000);
         });
         let leader = cluster.leader();
         // Only the last slot moves, so the parent keeps the keys.

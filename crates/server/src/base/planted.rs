@@ -1,10 +1,11 @@
 //! Planted bugs, selected one at a time by the environment variable `CONSORT_PLANTED`. They include the
-//! core's ([`consort_raft::Bug`], [`consort_replication::causal::Bug`]) and those that need a whole node. A
-//! normal build ignores the variable.
+//! core's ([`consort_raft::Bug`], [`Bug`], [`causal::Bug`]) and those that need a whole node. A normal
+//! build ignores the variable.
 
 use std::sync::OnceLock;
 
-use consort_raft::Bug;
+use consort_core::BugId;
+use consort_replication::bug::Bug;
 use consort_replication::causal;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,8 +40,8 @@ fn name() -> &'static str {
     NAME.get_or_init(|| std::env::var("CONSORT_PLANTED").unwrap_or_default())
 }
 
-pub fn bug() -> Option<Bug> {
-    Bug::ALL.into_iter().find(|bug| format!("{bug:?}") == name())
+pub fn bug() -> Option<BugId> {
+    consort_raft::Bug::ids().chain(Bug::ids()).find(|bug| bug.0 == name())
 }
 
 pub fn merged_bug() -> Option<causal::Bug> {

@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use consort_core::{Batch, CATALOGUE, NodeId, Now, PartitionId, Time, Write, planted};
-use consort_raft::{Bug, HardState};
+use consort_raft::HardState;
 use consort_replication::Placement;
 use consort_replication::catalogue::Catalogue;
 use consort_replication::contract::Input;
@@ -32,6 +32,7 @@ use shards::Shards;
 use store::Store;
 pub use thread::Thread;
 
+use crate::bug::Bug;
 use crate::clock::{Clock, TrueTime};
 use crate::random::Random;
 

@@ -207,7 +207,8 @@ pub struct Scenario {
     pub alarm: Option<String>,
     #[cfg(feature = "planted-bugs")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub planted: Option<consort_raft::Bug>,
+    #[serde(deserialize_with = "crate::bug::deserialize")]
+    pub planted: Option<consort_core::BugId>,
     #[cfg(feature = "planted-bugs")]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub planted_merged: Option<consort_replication::causal::Bug>,

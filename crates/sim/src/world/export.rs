@@ -10,7 +10,6 @@ use bytes::Bytes;
 use consort_core::{PartitionId, Time, planted};
 use consort_data::KeyLocator;
 use consort_data::rdb::Dumped;
-use consort_raft::Bug;
 use consort_replication::Reply;
 use consort_replication::contract::Input;
 use consort_replication::export::{Checkpoint, Export, Step};
@@ -19,6 +18,7 @@ use consort_replication::model::request::RequestId;
 
 use super::stages::Stage;
 use super::{Event, World};
+use crate::bug::Bug;
 use crate::clock::MILLISECOND;
 use crate::oracle::Violation;
 

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use consort_core::{Time, planted};
-use consort_raft::Bug;
 use consort_replication::contract::{Input, wire};
 use consort_replication::model::congestion::{Congestion, QueueMeter, REPORT_INTERVAL};
 
 use super::{Event, Stage, World};
+use crate::bug::Bug;
 use crate::clock::{MILLISECOND, TrueTime};
 use crate::network::{Delivery, Link};
 use crate::scenario::Narrow;

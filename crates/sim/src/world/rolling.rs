@@ -14,11 +14,11 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use consort_core::{CATALOGUE, NodeId, PartitionId, planted};
 use consort_data::crdt::VersionVector;
-use consort_raft::Bug;
 use consort_replication::catalogue::Change;
 use consort_replication::contract::Input;
 
 use super::{Stage, World};
+use crate::bug::Bug;
 use crate::clock::{SECOND, TrueTime};
 use crate::oracle::Violation;
 use crate::random::Random;

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use consort_core::{NodeId, Time, planted};
-use consort_raft::Bug;
 use consort_replication::contract::{Input, wire};
 use consort_replication::model::route::{Action, POLL_INTERVAL, Route, RouteSelector};
 
 use super::{Event, World};
+use crate::bug::Bug;
 use crate::clock::TrueTime;
 use crate::network::{Delivery, Link};
 use crate::oracle::Violation;

@@ -6,7 +6,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use consort_core::{Entry, NodeId, PartitionId, planted};
-use consort_raft::Bug;
 use consort_raft::group::Acknowledgement;
 use consort_replication::model::placement::Family;
 use consort_storage::DamageEvent;
@@ -15,6 +14,7 @@ use consort_storage::log::is_segment;
 use super::faults::FaultEnd;
 use super::stages::CALM;
 use super::{PROGRESS_BOUND, Stage, World};
+use crate::bug::Bug;
 use crate::clock::{MILLISECOND, SECOND, TrueTime};
 use crate::node::store::StoreError;
 use crate::oracle::Violation;

@@ -65,7 +65,7 @@ impl World {
         let mut supported: BTreeMap<NodeId, Version> =
             (0..self.nodes.len()).filter(is_reachable).map(reported).collect();
         #[cfg(feature = "planted-bugs")]
-        if self.scenario.planted == Some(consort_raft::Bug::FinalizeIgnoresAbsent) {
+        if self.scenario.planted == Some(crate::bug::Bug::FinalizeIgnoresAbsent.id()) {
             self.nodes.iter().for_each(|node| _ = supported.entry(node.id).or_insert(Version::NEWEST));
         }
         let (generation, now) = (self.nodes[via].generation, self.nodes[via].now(self.at));

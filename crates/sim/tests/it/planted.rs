@@ -1,7 +1,9 @@
 //! Planted bugs that a few ordinary seeds expose, which shows that the simulator can still detect them. Bugs
 //! that take hundreds of seeds have stored scenarios instead; [`keep_a_scenario`] records one.
 
-use consort_raft::Bug;
+use consort_core::BugId;
+use consort_raft::Bug as RaftBug;
+use consort_replication::bug::Bug;
 use consort_replication::causal::Bug as MergedBug;
 use consort_replication::health::Bug as HealthBug;
 use consort_session::bug::Bug as SessionBug;
@@ -11,7 +13,7 @@ use consort_sim::{Focus, Outage, Scenario, Violation};
 enum Sabotage {
     /// Syncs return without making anything durable.
     SyncsLie,
-    Consensus(Bug),
+    Consensus(BugId),
     Merged(MergedBug),
     Session(SessionBug),
     Health(HealthBug),
@@ -74,27 +76,31 @@ fn detects_ignored_syncs() {
 #[ignore = "long: ./test simulator"]
 fn detects_vote_without_log_check() {
     let oracles = ["leader completeness", "state machine safety", "panic"];
-    assert_detected(Sabotage::Consensus(Bug::VoteWithoutLogCheck), 20, &oracles);
+    assert_detected(Sabotage::Consensus(RaftBug::VoteWithoutLogCheck.id()), 20, &oracles);
 }
 
 #[test]
 #[ignore = "long: ./test simulator"]
 fn detects_append_without_consistency_check() {
     let oracles = ["state machine safety", "leader completeness", "digest", "panic"];
-    assert_detected(Sabotage::Consensus(Bug::AppendWithoutCheck), 200, &oracles);
+    assert_detected(Sabotage::Consensus(RaftBug::AppendWithoutCheck.id()), 200, &oracles);
 }
 
 #[test]
 #[ignore = "long: ./test simulator"]
 fn detects_overlong_lease() {
-    assert_detected(Sabotage::Consensus(Bug::LeaseTooLong), 40, &["lease", "register", "counter", "list"]);
+    assert_detected(
+        Sabotage::Consensus(RaftBug::LeaseTooLong.id()),
+        40,
+        &["lease", "register", "counter", "list"],
+    );
 }
 
 #[test]
 #[ignore = "long: ./test simulator"]
 fn detects_duplicate_execution() {
     let oracles = ["counter", "list", "queue", "read your writes", "register", "idempotence"];
-    assert_detected(Sabotage::Consensus(Bug::DuplicateApply), 10, &oracles);
+    assert_detected(Sabotage::Consensus(Bug::DuplicateApply.id()), 10, &oracles);
 }
 
 /// The element removed by the second pop reaches no client.
@@ -102,7 +108,7 @@ fn detects_duplicate_execution() {
 #[ignore = "long: ./test simulator"]
 fn detects_duplicate_pop() {
     let seen = (1..=10).find_map(|seed| {
-        let mut scenario = scenario(seed, None, Sabotage::Consensus(Bug::DuplicateApply));
+        let mut scenario = scenario(seed, None, Sabotage::Consensus(Bug::DuplicateApply.id()));
         (scenario.workload.queue_per_mille, scenario.workload.token_per_mille) = (1000, 0);
         consort_sim::run(&scenario, false).violation
     });
@@ -112,13 +118,17 @@ fn detects_duplicate_pop() {
 #[test]
 #[ignore = "long: ./test simulator"]
 fn detects_token_known_only_to_the_leader() {
-    assert_detected(Sabotage::Consensus(Bug::TokenLost), 20, &["counter", "list", "queue", "idempotence"]);
+    assert_detected(
+        Sabotage::Consensus(Bug::TokenLost.id()),
+        20,
+        &["counter", "list", "queue", "idempotence"],
+    );
 }
 
 #[test]
 #[ignore = "long: ./test simulator"]
 fn detects_expiry_by_follower_clocks() {
-    assert_detected(Sabotage::Consensus(Bug::ExpiryByFollower), 10, &["digest"]);
+    assert_detected(Sabotage::Consensus(Bug::ExpiryByFollower.id()), 10, &["digest"]);
 }
 
 #[test]
@@ -215,7 +225,7 @@ fn keep_a_scenario() {
         "" => None,
         name => Some(name.parse().expect("FOCUS names a focus")),
     };
-    let consensus = Bug::ALL.into_iter().find(|known| format!("{known:?}") == bug);
+    let consensus = consort_sim::bug::named(&bug);
     let merged = MergedBug::ALL.into_iter().find(|known| format!("{known:?}") == bug);
     let sabotage = consensus.map(Sabotage::Consensus).or(merged.map(Sabotage::Merged));
     let sabotage = sabotage.expect("BUG names a planted bug");
@@ -248,7 +258,7 @@ fn keep_a_scenario() {
 #[test]
 #[ignore = "long: ./test simulator"]
 fn shrinking_preserves_the_failure() {
-    let long = scenario(3, None, Sabotage::Consensus(Bug::ExpiryByFollower));
+    let long = scenario(3, None, Sabotage::Consensus(Bug::ExpiryByFollower.id()));
     let before = consort_sim::run(&long, false).violation.expect("the scenario fails");
     let budget = consort_sim::ShrinkBudget { runs: 150, tries: 2 };
     let minimal = consort_sim::shrink(&long, budget, |_, _| ()).expect("the scenario fails");
@@ -287,5 +297,12 @@ fn focused_seeds_pass() {
 #[test]
 #[ignore = "long: ./test simulator"]
 fn detects_field_expiry_by_follower_clocks() {
-    assert_detected_in(Some(Focus::Fields), Sabotage::Consensus(Bug::ExpiryByFollower), 10, &["digest"]);
+    assert_detected_in(Some(Focus::Fields), Sabotage::Consensus(Bug::ExpiryByFollower.id()), 10, &["digest"]);
+}
+
+#[test]
+fn no_two_crates_give_a_bug_the_same_name() {
+    for bug in consort_sim::bug::all() {
+        assert_eq!(consort_sim::bug::all().filter(|other| *other == bug).count(), 1, "{bug:?}");
+    }
 }

@@ -9,27 +9,29 @@
 
 use std::path::PathBuf;
 
-use consort_raft::Bug;
+use consort_core::BugId;
+use consort_raft::Bug as RaftBug;
+use consort_replication::bug::Bug;
 use consort_replication::causal::Bug as MergedBug;
 use consort_sim::Scenario;
 
 /// Bugs without a stored scenario. Raft's own tests detect most of them, and `cargo xtask mutants` detects
 /// `VoteNotPersisted`. The tests of `consort-replication` detect the first seven.
-const UNDETECTED: [Bug; 14] = [
-    Bug::DeposedHomeDecides,
-    Bug::CommitAfterAbort,
-    Bug::ServesWithoutMovedKeys,
-    Bug::MoveIgnoresHints,
-    Bug::DroppedTooEarly,
-    Bug::DroppedByRecord,
-    Bug::SplitForgottenTooEarly,
-    Bug::AdmitsWithStaleConfiguration,
-    Bug::OwnVoteBeforeDurable,
-    Bug::VoteNotPersisted,
-    Bug::CommitOfEarlierTerm,
-    Bug::NoPromiseAfterRestart,
-    Bug::MembershipNotReverted,
-    Bug::SnapshotDropsSuffix,
+const UNDETECTED: [BugId; 14] = [
+    Bug::DeposedHomeDecides.id(),
+    Bug::CommitAfterAbort.id(),
+    Bug::ServesWithoutMovedKeys.id(),
+    Bug::MoveIgnoresHints.id(),
+    Bug::DroppedTooEarly.id(),
+    Bug::DroppedByRecord.id(),
+    Bug::SplitForgottenTooEarly.id(),
+    RaftBug::AdmitsWithStaleConfiguration.id(),
+    RaftBug::OwnVoteBeforeDurable.id(),
+    RaftBug::VoteNotPersisted.id(),
+    RaftBug::CommitOfEarlierTerm.id(),
+    RaftBug::NoPromiseAfterRestart.id(),
+    RaftBug::MembershipNotReverted.id(),
+    RaftBug::SnapshotDropsSuffix.id(),
 ];
 
 /// The same for merged replicas. Unit tests detect them. The simulator misses these bugs because:
@@ -143,10 +145,10 @@ fn scripted_scenario_needs_no_lucky_seed() {
 
 #[test]
 fn every_planted_bug_has_a_scenario_or_is_listed_as_undetected() {
-    let covered: Vec<Bug> =
+    let covered: Vec<BugId> =
         stored_scenarios().into_iter().filter_map(|(_, scenario)| scenario.planted).collect();
-    let uncovered: Vec<Bug> =
-        Bug::ALL.into_iter().filter(|bug| !covered.contains(bug) && !UNDETECTED.contains(bug)).collect();
+    let uncovered: Vec<BugId> =
+        consort_sim::bug::all().filter(|bug| !covered.contains(bug) && !UNDETECTED.contains(bug)).collect();
     assert!(uncovered.is_empty(), "no scenario shows {uncovered:?}");
     let covered: Vec<MergedBug> =
         stored_scenarios().into_iter().filter_map(|(_, scenario)| scenario.planted_merged).collect();

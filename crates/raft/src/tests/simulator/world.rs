@@ -85,7 +85,7 @@ impl World {
             early_timeouts: 10,
             quiesce_after: Duration::from_millis(200),
             losses: 0,
-            planted: bug,
+            planted: bug.map(Bug::id),
         };
         let voters = 1 + random.below(5);
         let first = Membership { voters: (1..=voters.max(3)).map(NodeId).collect(), ..Membership::default() };

@@ -15,11 +15,11 @@ use consort_data::feed::{Capture, Cause, Entries, values};
 use consort_data::moving::Scope;
 use consort_data::slot::{SLOTS, key_slot};
 use consort_data::{Kind, Mutation, MutationBuilder, Operation, Prepared, View, database};
-use consort_raft::Bug;
 use consort_resp::ErrorCode;
 
 use self::requests::Requests;
 use super::Replica;
+use crate::bug::Bug;
 use crate::catalogue::generation;
 use crate::contract::outbox::Outbox;
 use crate::model::feed::{Feed, FeedState};

@@ -9,9 +9,9 @@ use consort_data::feed::backlog::{Backlog, BatchId};
 use consort_data::feed::stream::{FeedStream, is_batch};
 use consort_data::feed::values;
 use consort_data::{MutationBuilder, View};
-use consort_raft::Bug;
 
 use super::{Replica, append, is_full};
+use crate::bug::Bug;
 use crate::catalogue::generation;
 use crate::contract::outbox::{Outbox, Requester, Work};
 use crate::model::feed::{FeedBatch, FeedLag, FeedReply, FeedRequest, FeedStatus, FeedVerb, decode, encode};

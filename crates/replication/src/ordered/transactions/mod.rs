@@ -20,7 +20,6 @@ use consort_core::{Now, PartitionId, Time, planted};
 use consort_data::cross_group::records::{self, Records};
 use consort_data::cross_group::{LockSet, Share, lock_of};
 use consort_data::{Mutation, MutationBuilder, View, database};
-use consort_raft::Bug;
 use consort_resp::ErrorCode;
 
 use self::intent::Intent;
@@ -28,6 +27,7 @@ use self::locks::Locks;
 use self::time::{AttemptTime, LastUses};
 use self::waiting::Waiting;
 use super::Replica;
+use crate::bug::Bug;
 use crate::contract::event::Event;
 use crate::contract::outbox::Outbox;
 use crate::model::cross_group::{AttemptId, Orphan};

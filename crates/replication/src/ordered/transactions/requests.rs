@@ -9,12 +9,12 @@ use consort_data::cross_group::records::Records;
 use consort_data::cross_group::{Change, LockSet, Share, Step, replay};
 use consort_data::slot::key_slot;
 use consort_data::{Mutation, MutationBuilder, Prepared, SingleLocation, View};
-use consort_raft::Bug;
 use consort_resp::{ErrorCode, Value};
 
 use super::Attempt;
 use super::intent::Intent;
 use super::time::AttemptTime;
+use crate::bug::Bug;
 use crate::contract::outbox::{Outbox, Work};
 use crate::contract::wire::call::decode_value;
 use crate::model::cross_group::{AttemptId, FinalShare, Run, RunReply, TransactionRequest, Verb};

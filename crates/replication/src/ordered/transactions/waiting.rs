@@ -10,10 +10,10 @@ use consort_core::{Now, Time, planted};
 use consort_data::cross_group::LockSet;
 use consort_data::cross_group::records::Records;
 use consort_data::{KeyLocator, View};
-use consort_raft::Bug;
 
 use super::intent::Intent;
 use super::locks::Locks;
+use crate::bug::Bug;
 use crate::contract::outbox::{Outbox, Work, is_read};
 use crate::model::cross_group::AttemptId;
 use crate::model::keyspace_move::KEYS_MOVED;

@@ -22,10 +22,10 @@ use bytes::Bytes;
 use consort_core::{CATALOGUE, NodeId, Now, Time, planted};
 use consort_data::table::{AccountingRules, Usage};
 use consort_data::{Eviction, KeyLocator};
-use consort_raft::Bug;
 
 use self::budget::Budget;
 use super::Shard;
+use crate::bug::Bug;
 use crate::contract::wire::Message;
 use crate::model::memory::{MemoryUsage, REPORT_TTL};
 use crate::model::memory_limit::{Headroom, UsageReport};

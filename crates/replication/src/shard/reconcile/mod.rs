@@ -19,6 +19,7 @@ use consort_raft::group::{Configuration, Group};
 
 use super::replica::Replica;
 use super::{Shard, splits};
+use crate::bug::Bug;
 use crate::catalogue::Catalogue;
 use crate::contract::Output;
 use crate::contract::event::Event;
@@ -439,8 +440,7 @@ impl Shard {
     /// other voter has stored state, because it was admitted before its promotion.
     fn is_initial_member(&self, partition: PartitionId, placed: &PartitionPlacement) -> bool {
         self.placement.parent_of(partition).is_some()
-            && (placed.settled_at <= 1
-                || !planted!(self.options.raft, consort_raft::Bug::MissedSplitCostsVote))
+            && (placed.settled_at <= 1 || !planted!(self.options.raft, Bug::MissedSplitCostsVote))
             && placed.replicas.contains(&self.options.node)
     }
 

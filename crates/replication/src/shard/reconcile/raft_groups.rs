@@ -7,6 +7,7 @@
 use consort_core::{Now, planted};
 use consort_raft::HardState;
 
+use crate::bug::Bug;
 use crate::contract::event::Event;
 use crate::contract::recovered::is_dropped;
 use crate::model::placement::{PartitionPlacement, Placement, RaftGroup};
@@ -25,7 +26,7 @@ impl Shard {
                 continue;
             }
             let mut found = self.reconciler.take_recovered(partition);
-            let is_planted = planted!(self.options.raft, consort_raft::Bug::FoundersFromRecord);
+            let is_planted = planted!(self.options.raft, Bug::FoundersFromRecord);
             let founders = if is_planted { placed.wanted() } else { founders };
             if !founders.contains(&node) {
                 found.state.get_or_insert_with(|| HardState::default().after_drop().encode());

@@ -12,6 +12,7 @@ use consort_raft::group::{
 use consort_resp::Value;
 
 use super::*;
+use crate::bug::Bug;
 use crate::contract::options::Options;
 use crate::contract::wire::Message;
 use crate::contract::wire::call::{decode_call, encode_call, encode_value};
@@ -359,7 +360,7 @@ fn replica_is_not_dropped_by_a_record_older_than_its_membership() {
 
 /// The replies of a new replica to a read of the second of two moved keys: once it has the first, and once it
 /// has caught up. `None` if it forwards the read.
-fn reads_while_joining(planted: Option<consort_raft::Bug>) -> [Option<Reply>; 2] {
+fn reads_while_joining(planted: Option<Bug>) -> [Option<Reply>; 2] {
     use consort_data::crdt::{CrdtMutation, Dot, HybridTime, MergedTable};
     let origin = REPLICA_ID + 1;
     let vector = |counter| VersionVector::from_iter((counter > 0).then_some((origin, counter)));
@@ -382,7 +383,7 @@ fn reads_while_joining(planted: Option<consort_raft::Bug>) -> [Option<Reply>; 2]
         wants_report: false,
     });
     let mut node = Node { switched_at: 2, ..Node::new() };
-    node.shard.options.raft.planted = planted;
+    node.shard.options.raft.planted = planted.map(Bug::id);
     node.receive(OTHER, Message::NodeHeartbeat { stalled_ms: 0, wall_ms: 1000, is_unheard: false });
     node.open_beside(&[(OTHER, ReplicaSetMember { origin, joined: true, ..ReplicaSetMember::default() })]);
     [1, 2].map(|counter| {
@@ -398,6 +399,6 @@ fn reads_while_joining(planted: Option<consort_raft::Bug>) -> [Option<Reply>; 2]
 #[test]
 fn new_replica_does_not_serve_a_part_of_the_moved_keys() {
     assert_eq!(reads_while_joining(None), [None, Some(Reply::Done(Value::bulk("v")))]);
-    let planted = Some(consort_raft::Bug::ServesWithoutMovedKeys);
+    let planted = Some(Bug::ServesWithoutMovedKeys);
     assert_eq!(reads_while_joining(planted)[0], Some(Reply::Done(Value::Null)));
 }

@@ -10,6 +10,7 @@ use consort_raft::HardState;
 
 use super::Shard;
 use super::replica::Replica;
+use crate::bug::Bug;
 use crate::contract::event::Event;
 use crate::contract::outbox::Work;
 use crate::contract::recovered::{Recovered, SnapshotContent};
@@ -190,7 +191,7 @@ impl Shard {
             return Some((partition, work));
         }
         // The request's consistency level and session position were chosen for its former keyspace.
-        if !planted!(self.options.raft, consort_raft::Bug::ReroutedAcrossKeyspaces) {
+        if !planted!(self.options.raft, Bug::ReroutedAcrossKeyspaces) {
             work = self.check_keyspace_routing(partition, work)?;
         }
         if self.has_left_shard(partition, &work) {

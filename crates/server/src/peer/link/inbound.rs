@@ -358,7 +358,8 @@ impl<S: Sink> Inbound<S> {
         if let Received::Message(Message::Forward { sequence, .. }) = received {
             // The low byte is the sending shard's `Options::shard_index`.
             let last = &mut last_forwards[(sequence & 0xff) as usize];
-            if sequence <= *last && planted::bug() != Some(consort_raft::Bug::DuplicateApply) {
+            if sequence <= *last && planted::bug() != Some(consort_replication::bug::Bug::DuplicateApply.id())
+            {
                 return Ok(());
             }
             *last = sequence;
