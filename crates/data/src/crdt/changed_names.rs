@@ -4,12 +4,10 @@
 //! first and the current one, on any replica. That does not hold for a delta, which omits the elements that
 //! were written and removed within it: the list must start again after one.
 
-use std::collections::VecDeque;
-
 use bytes::{Buf, Bytes};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{CrdtKind, VersionVector};
+use super::{Backlog, CrdtKind, VersionVector};
 use crate::varint::{self, Reader};
 
 const CHUNK_BYTES: usize = 64 << 10;
@@ -17,11 +15,7 @@ const RECENT_SLOTS: usize = 1024;
 
 #[derive(Debug)]
 pub struct ChangedNames {
-    /// All changes after this state are listed.
-    base: VersionVector,
-    /// Each with the state after it.
-    chunks: VecDeque<(Bytes, VersionVector)>,
-    bytes: usize,
+    chunks: Backlog<Bytes>,
     open: Vec<u8>,
     /// Offsets in `open` by hash, so that a frequently changed element is listed once in a chunk.
     recent: Vec<u32>,
@@ -36,7 +30,7 @@ pub struct Names(Vec<Bytes>);
 
 impl ChangedNames {
     pub fn new(base: VersionVector) -> ChangedNames {
-        ChangedNames { base, chunks: VecDeque::new(), bytes: 0, open: Vec::new(), recent: Vec::new() }
+        ChangedNames { chunks: Backlog::new(base), open: Vec::new(), recent: Vec::new() }
     }
 
     pub(super) fn push(&mut self, key: &[u8], crdt_kind: CrdtKind, name: &[u8]) {
@@ -65,24 +59,20 @@ impl ChangedNames {
         ends_chunk: bool,
     ) {
         if self.open.len() > if ends_chunk { 0 } else { CHUNK_BYTES.min(max_bytes / 16) } {
-            self.bytes += self.open.len();
-            self.chunks
-                .push_back((std::mem::take(&mut self.open).into_boxed_slice().into(), current.clone()));
+            let chunk = Bytes::from(std::mem::take(&mut self.open).into_boxed_slice());
+            self.chunks.push(chunk.len(), chunk, current.clone());
             self.recent = Vec::new();
         }
-        while let Some((chunk, after)) =
-            self.chunks.pop_front_if(|(_, after)| self.bytes > max_bytes || unneeded.includes(after))
-        {
-            (self.bytes, self.base) = (self.bytes - chunk.len(), after);
-        }
+        self.chunks.trim(|chunks, oldest| {
+            chunks.bytes_from(oldest) > max_bytes || unneeded.includes(chunks.state_before(oldest + 1))
+        });
     }
 
     /// `None` if the list does not reach back to that state.
     pub fn since(&self, state: &VersionVector) -> Option<Names> {
-        let later =
-            self.chunks.iter().filter(|(_, after)| !state.includes(after)).map(|(chunk, _)| chunk.clone());
+        let later = (self.chunks.resume(state)?..).map_while(|number| self.chunks.get(number).cloned());
         let open = (!self.open.is_empty()).then(|| Bytes::copy_from_slice(&self.open));
-        state.includes(&self.base).then(|| Names(later.chain(open).collect()))
+        Some(Names(later.chain(open).collect()))
     }
 }
 

@@ -14,20 +14,20 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::table::{MergedTable, check};
 use super::view::{Scratch, visible_kind, visible_value};
 use super::{CrdtKind, Element, element, field_expiry};
-use crate::collection::{CollectionRef, Field, Kind};
+use crate::collection::{CollectionRef, Field};
 use crate::entry::ValueRef;
 use crate::errors::Malformed;
 use crate::item::{Item, ItemValue};
 use crate::mutation::MAX_STRING_BYTES;
 use crate::sketch;
-use crate::table::{Cursor, Marks};
+use crate::table::Cursor;
 use crate::varint::{self, Reader};
 
 /// A chunk of changes ends once it has this size.
 const CHUNK_BYTES: usize = 64 << 10;
 
 /// In place of a CRDT kind.
-const RANGE: u8 = 0x80;
+pub(super) const RANGE: u8 = 0x80;
 
 /// The changes since they were last taken.
 #[derive(Debug, Default)]
@@ -36,126 +36,7 @@ pub(super) struct RecordedChanges {
     bytes: usize,
 }
 
-/// The keys of the changed elements, in order and without immediate repeats.
-#[derive(Debug, Default)]
-pub struct ChangedKeys {
-    /// Each with a varint length.
-    packed: Vec<u8>,
-    last_at: usize,
-    /// A delta omits the elements that were written and removed within it.
-    pub has_delta: bool,
-}
-
-impl ChangedKeys {
-    fn push(&mut self, key: &[u8]) {
-        if self.key_at(self.last_at).is_none_or(|(last, _)| last != key) {
-            self.last_at = self.packed.len();
-            varint::put(&mut self.packed, key.len() as u64);
-            self.packed.extend_from_slice(key);
-        }
-    }
-
-    /// The key at an offset, and the offset of the next.
-    pub fn key_at(&self, offset: usize) -> Option<(&[u8], usize)> {
-        let mut reader = Reader::new(self.packed.get(offset..)?);
-        Some((reader.block().ok()?, self.packed.len() - reader.remaining()))
-    }
-
-    pub fn memory_bytes(&self) -> usize {
-        self.packed.capacity()
-    }
-}
-
-fn mark_element(marks: &mut Marks, key: &[u8], crdt_kind: CrdtKind, name: &[u8]) {
-    match crdt_kind {
-        CrdtKind::Escrow => {}
-        CrdtKind::Expiry => marks.mark_expiry(key),
-        CrdtKind::String => marks.mark(key),
-        CrdtKind::FieldExpiry => marks.mark_part(key, Some(Kind::Hash), name),
-        _ => marks.mark_part(key, crdt_kind.kind(), name),
-    }
-}
-
 impl MergedTable {
-    /// Starts or stops recording changes. Either discards those recorded so far.
-    pub fn record_changes(&mut self, is_on: bool) {
-        self.recorded = is_on.then(Box::default);
-    }
-
-    /// The size of the recorded changes; `None` if the table does not record them.
-    pub fn recorded_bytes(&self) -> Option<usize> {
-        self.recorded.as_ref().map(|recorded| recorded.bytes)
-    }
-
-    /// Takes the recorded changes, in chunks for [`MergedTable::load_changes`].
-    pub fn take_changes(&mut self) -> Vec<Bytes> {
-        self.recorded.as_deref_mut().map(std::mem::take).unwrap_or_default().into_chunks()
-    }
-
-    #[inline]
-    pub(super) fn record_change(&mut self, key: &[u8], crdt_kind: CrdtKind, name: &[u8]) {
-        self.changed_keys.iter_mut().for_each(|changed| changed.push(key));
-        if let Some(marks) = &mut self.marks {
-            mark_element(marks, key, crdt_kind, name);
-        }
-        if let Some(names) = &mut self.changed_names {
-            names.push(key, crdt_kind, name);
-        }
-        self.record_element(key, crdt_kind, name);
-    }
-
-    /// Records the element's current state, whether or not it has changed.
-    #[inline]
-    pub fn record_element(&mut self, key: &[u8], crdt_kind: CrdtKind, name: &[u8]) {
-        if let Some(mut recorded) = self.recorded.take() {
-            recorded.push(
-                crdt_kind as u8,
-                [key, name, self.element_bytes(key, crdt_kind, name).unwrap_or_default()],
-            );
-            self.recorded = Some(recorded);
-        }
-    }
-
-    /// Records a write to a string's encoded element.
-    pub(super) fn record_range(&mut self, key: &[u8], offset: usize, bytes: &[u8]) {
-        self.changed_keys.iter_mut().for_each(|changed| changed.push(key));
-        if let Some(marks) = &mut self.marks {
-            marks.mark(key);
-        }
-        if let Some(names) = &mut self.changed_names {
-            names.push(key, CrdtKind::String, b"");
-        }
-        if let Some(recorded) = &mut self.recorded {
-            let mut encoded_offset = Vec::new();
-            varint::put(&mut encoded_offset, offset as u64);
-            recorded.push(RANGE, [key, &encoded_offset, bytes]);
-        }
-    }
-
-    /// Records that all of the key's elements of one kind are about to be removed.
-    pub(super) fn record_removal(&mut self, key: &[u8], crdt_kind: CrdtKind) {
-        self.changed_keys.iter_mut().for_each(|changed| changed.push(key));
-        if let Some(marks) = &mut self.marks {
-            marks.mark(key);
-        }
-        if self.recorded.is_none() && self.changed_names.is_none() {
-            return;
-        }
-        let (mut recorded, mut names) = (self.recorded.take(), self.changed_names.take());
-        let mut record = |name: &[u8]| {
-            recorded.iter_mut().for_each(|recorded| recorded.push(crdt_kind as u8, [key, name, b""]));
-            names.iter_mut().for_each(|names| names.push(key, crdt_kind, name));
-        };
-        match self.table_of(crdt_kind).get(key).map(|entry| entry.value) {
-            Some(ValueRef::Collection(collection)) => {
-                collection.elements().for_each(|element| record(element.name));
-            }
-            Some(ValueRef::String(_)) => record(b""),
-            None => {}
-        }
-        (self.recorded, self.changed_names) = (recorded, names);
-    }
-
     /// On error, the earlier changes of the chunk have been applied.
     pub fn load_changes(&mut self, chunk: &[u8]) -> Result<(), Malformed> {
         let mut reader = Reader::new(chunk);
@@ -265,6 +146,10 @@ fn visible_item_value(
 }
 
 impl RecordedChanges {
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     pub fn into_chunks(self) -> Vec<Bytes> {
         self.chunks.into_iter().map(|chunk| chunk.into_boxed_slice().into()).collect()
     }

@@ -26,6 +26,7 @@
 //! are checked in `tests`.
 
 mod apply;
+mod backlog;
 pub mod bounded;
 pub mod change;
 mod changed_names;
@@ -39,22 +40,24 @@ pub mod element;
 pub(crate) mod field_expiry;
 mod fragments;
 mod merge;
+mod recorders;
 pub mod removals;
 mod summary;
 pub(crate) mod table;
 mod vector;
 pub(crate) mod view;
 
+pub use backlog::Backlog;
 pub use change::{Change, CrdtMutation};
 pub use changed_names::{ChangedNames, ElementName, Names};
 pub use conflicts::{Conflict, Conflicts};
-pub use copy::ChangedKeys;
 pub use delta::{Delta, DeltaCursor, DeltaEntry, DeltaGarbage};
 pub use delta_apply::{AmbiguousIncrement, ChunkWriter, DeltaChunk, resolve, resolve_chunks};
 pub use delta_codec::DeltaEntryWriter;
 pub use edit::{EditPlanner, Edits, edited_value};
 pub use element::{Contribution, CounterIncrement, Element, HybridTime, ObservedContribution, Version};
 pub use fragments::SliceLoader;
+pub use recorders::{ChangedKeys, Recorders};
 pub use table::MergedTable;
 pub use vector::{Dot, VersionVector};
 

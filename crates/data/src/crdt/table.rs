@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::change::Block;
-use super::copy::{ChangedKeys, RecordedChanges};
 use super::element::{
     self, CausalContext, CounterIncrement, Element, HybridTime, ObservedContribution, Version,
 };
+use super::recorders::{Part, Recorders};
 use super::summary::{SUMMARIZED_BYTES, Summaries};
 use super::view::{value_of, visible_kind};
 use super::{Change, Conflicts, CrdtKind, Dot, field_expiry};
@@ -22,7 +22,7 @@ use crate::database::KeyCounts;
 use crate::defrag::Defragmenter;
 use crate::entry::{Entry, ValueRef};
 use crate::errors::Malformed;
-use crate::table::{DefragCursor, ExpiryCursor, FrozenSlice, Marks, Position, Table, position_of};
+use crate::table::{DefragCursor, ExpiryCursor, FrozenSlice, Position, Table, position_of};
 
 pub(crate) const NEVER: u64 = u64::MAX;
 /// Marks an expiry value as a marker rather than a deadline (see [`created_after`]).
@@ -49,13 +49,7 @@ pub struct MergedTable {
     /// command checks. Invalidated when the key changes; not part of the replicated state.
     outlived: RefCell<BTreeMap<Bytes, bool>>,
     pub(super) summaries: Summaries,
-    /// Set while the table is being copied. Every function that changes an element records it.
-    pub(super) recorded: Option<Box<RecordedChanges>>,
-    /// Set while keys move to another keyspace. It records the same changes.
-    pub marks: Option<Box<Marks>>,
-    pub changed_names: Option<Box<super::ChangedNames>>,
-    /// Set while a change feed reads the table.
-    pub changed_keys: Option<ChangedKeys>,
+    pub recorders: Recorders,
 }
 
 impl MergedTable {
@@ -65,6 +59,10 @@ impl MergedTable {
 
     pub(crate) fn table_of(&self, crdt_kind: CrdtKind) -> &Table {
         &self.tables[crdt_kind as usize]
+    }
+
+    pub(super) fn table_and_recorders(&mut self, crdt_kind: CrdtKind) -> (&Table, &mut Recorders) {
+        (&self.tables[crdt_kind as usize], &mut self.recorders)
     }
 
     pub(super) fn table_mut(&mut self, crdt_kind: CrdtKind) -> &mut Table {
@@ -345,13 +343,7 @@ impl MergedTable {
     }
 
     pub(super) fn element_bytes(&self, key: &[u8], crdt_kind: CrdtKind, name: &[u8]) -> Option<&[u8]> {
-        match self.table_of(crdt_kind).get(key).map(|entry| entry.value) {
-            Some(ValueRef::String(bytes)) => Some(bytes),
-            Some(ValueRef::Collection(collection)) => {
-                collection.get(name).map(|value| crdt_kind.bytes_in(value))
-            }
-            None => None,
-        }
+        crdt_kind.element_in(self.table_of(crdt_kind), key, name)
     }
 
     pub fn elements(&self, key: &[u8]) -> Vec<(CrdtKind, Bytes, Element)> {
@@ -406,7 +398,7 @@ impl MergedTable {
             }
             Some(bytes)
         });
-        self.record_change(key, CrdtKind::String, b"");
+        self.record(key, CrdtKind::String, Part::Element(b""));
         true
     }
 
@@ -417,7 +409,7 @@ impl MergedTable {
             element.add(dot, addition);
             Some(CrdtKind::String.bytes_of(&element))
         });
-        self.record_change(key, CrdtKind::String, b"");
+        self.record(key, CrdtKind::String, Part::Element(b""));
     }
 
     /// Whether the key is absent or holds only a string without increments.
@@ -514,7 +506,7 @@ impl MergedTable {
 
     /// Removes all of the key's elements of one kind.
     pub(super) fn remove_all(&mut self, key: &[u8], crdt_kind: CrdtKind) {
-        self.record_removal(key, crdt_kind);
+        self.record(key, crdt_kind, Part::All);
         self.forget_outlived(key);
         self.summaries.remove(crdt_kind, key);
         self.tables[crdt_kind as usize].remove(key);
@@ -552,7 +544,7 @@ impl MergedTable {
                 self.remove_if_empty(key, crdt_kind);
             }
         }
-        self.record_change(key, crdt_kind, name);
+        self.record(key, crdt_kind, Part::Element(name));
     }
 
     /// Applies changes, in order, to the elements of one collection and stores them in one batch.
@@ -591,12 +583,8 @@ impl MergedTable {
             self.summaries.build(crdt_kind, key, table);
         }
         self.remove_if_empty(key, crdt_kind);
-        if self.recorded.is_some()
-            || self.marks.is_some()
-            || self.changed_names.is_some()
-            || self.changed_keys.is_some()
-        {
-            names.for_each(|name| self.record_change(key, crdt_kind, name));
+        if self.recorders.is_active() {
+            names.for_each(|name| self.record(key, crdt_kind, Part::Element(name)));
         }
     }
 
@@ -690,6 +678,16 @@ impl CrdtKind {
         }
         element.write(&mut bytes);
         bytes
+    }
+
+    /// The encoding of an element in this kind's table.
+    #[inline]
+    pub(super) fn element_in<'t>(self, table: &'t Table, key: &[u8], name: &[u8]) -> Option<&'t [u8]> {
+        match table.get(key).map(|entry| entry.value) {
+            Some(ValueRef::String(bytes)) => Some(bytes),
+            Some(ValueRef::Collection(collection)) => collection.get(name).map(|value| self.bytes_in(value)),
+            None => None,
+        }
     }
 
     /// Strips the score prefix, if any, from a stored value.

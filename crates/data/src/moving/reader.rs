@@ -28,7 +28,7 @@ const MIN_PARTED_BYTES: usize = 8 << 10;
 
 #[derive(Debug)]
 pub struct Reader {
-    /// Between reads, a merged table holds them in [`marks`](crate::crdt::MergedTable::marks).
+    /// Between reads, a merged table holds them in [`marks`](crate::crdt::Recorders::marks).
     pub marks: Marks,
     rules: Rules,
     max_bytes: usize,

@@ -44,7 +44,7 @@ impl Store {
             );
         }
         if !self.is_merged {
-            assert!(self.merged.marks.as_mut().is_none_or(|marks| marks.record(&mutation)));
+            assert!(self.merged.recorders.marks.as_mut().is_none_or(|marks| marks.record(&mutation)));
             return self.ordered.apply(&mutation).unwrap();
         }
         let prepared = Prepared { mutation: Some(mutation), ..Prepared::reply_only(Value::OK) };
@@ -73,15 +73,15 @@ impl Store {
 
     fn start_reading(&mut self, rules: Rules) {
         let mut reader = Reader::new(scope(), rules, 512);
-        self.merged.marks = Some(Box::new(std::mem::take(&mut reader.marks)));
+        self.merged.recorders.marks = Some(Box::new(std::mem::take(&mut reader.marks)));
         self.reader = Some(reader);
     }
 
     fn read(&mut self, is_sealed: bool, now_ms: u64) -> Batch {
         let mut reader = self.reader.take().unwrap();
-        reader.marks = *self.merged.marks.take().unwrap();
+        reader.marks = *self.merged.recorders.marks.take().unwrap();
         let batch = reader.read(&self.view(now_ms), is_sealed).unwrap();
-        self.merged.marks = Some(Box::new(std::mem::take(&mut reader.marks)));
+        self.merged.recorders.marks = Some(Box::new(std::mem::take(&mut reader.marks)));
         self.reader = Some(reader);
         if let Some(scan) = batch.scan.filter(|_| !self.skips_checkpoints) {
             self.checkpoint = Some((scan, Vec::new()));
@@ -105,7 +105,7 @@ impl Store {
             target.apply_move(deletions);
             from = next;
         }
-        self.merged.marks = Some(Box::new(std::mem::take(&mut reader.marks)));
+        self.merged.recorders.marks = Some(Box::new(std::mem::take(&mut reader.marks)));
         self.reader = Some(reader);
     }
 

@@ -427,22 +427,12 @@ impl Causal {
         self.table.record_changes(is_on);
     }
 
-    /// They go with the table when a peer's state replaces that.
-    pub fn move_marks(&mut self) -> &mut Option<Box<consort_data::table::Marks>> {
-        &mut self.table.marks
-    }
-
-    pub fn changed_keys(&mut self) -> &mut Option<consort_data::crdt::ChangedKeys> {
-        &mut self.table.changed_keys
+    pub fn recorders(&mut self) -> &mut consort_data::crdt::Recorders {
+        &mut self.table.recorders
     }
 
     pub fn record_element(&mut self, (key, crdt_kind, name): &consort_data::crdt::ElementName) {
         self.table.record_element(key, *crdt_kind, name);
-    }
-
-    /// With the current state.
-    pub fn changed_names(&mut self) -> (&mut Option<Box<consort_data::crdt::ChangedNames>>, &VersionVector) {
-        (&mut self.table.changed_names, &self.vector)
     }
 
     pub fn take_changes(&mut self) -> Vec<Bytes> {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consort_core::{Now, Time, planted};
-use consort_data::crdt::{ChangedKeys, VersionVector};
+use consort_data::crdt::{Backlog, ChangedKeys, VersionVector};
 use consort_data::feed::{Capture, values};
 use consort_data::slot::SLOTS;
 use consort_data::{Position, View};
@@ -43,12 +43,7 @@ pub(super) struct Feeds {
 struct History {
     /// Distinguishes it from those of other replicas and times.
     id: u64,
-    /// The number of discarded steps, and the vector after them.
-    start: u64,
-    base: VersionVector,
-    /// The changed keys, the vector after them, and the size of all steps so far.
-    steps: VecDeque<(ChangedKeys, VersionVector, usize)>,
-    total_bytes: usize,
+    steps: Backlog<ChangedKeys>,
     /// The numbers of the steps that [applied a delta](ChangedKeys::has_delta).
     deltas: VecDeque<u64>,
 }
@@ -115,40 +110,26 @@ impl Feeds {
 }
 
 impl History {
-    fn end(&self) -> u64 {
-        self.start + self.steps.len() as u64
-    }
-
-    fn vector_before(&self, step: u64) -> &VersionVector {
-        (step - self.start).checked_sub(1).map_or(&self.base, |index| &self.steps[index as usize].1)
-    }
-
     fn push(&mut self, keys: ChangedKeys, vector: &VersionVector, max_bytes: usize) {
-        self.total_bytes += keys.memory_bytes() + STEP_BYTES;
-        self.deltas.extend(keys.has_delta.then(|| self.end()));
-        self.steps.push_back((keys, vector.clone(), self.total_bytes));
-        while let Some((_, vector, _)) =
-            self.steps.pop_front_if(|(.., bytes)| self.total_bytes - *bytes > max_bytes)
-        {
-            (self.start, self.base) = (self.start + 1, vector);
-            self.deltas.pop_front_if(|step| *step < self.start);
-        }
+        self.deltas.extend(keys.has_delta.then(|| self.steps.end()));
+        self.steps.push(keys.memory_bytes() + STEP_BYTES, keys, vector.clone());
+        // The oldest step does not count, so that one of any size can be read.
+        self.steps.trim(|steps, oldest| steps.bytes_from(oldest + 1) > max_bytes);
+        while self.deltas.pop_front_if(|step| *step < self.steps.start()).is_some() {}
     }
 
     /// Where a cursor continues.
     fn place_of(&self, cursor: &Cursor) -> Option<(u64, u64, usize)> {
-        if cursor.place.0 == self.id && (self.start..=self.end()).contains(&cursor.place.1) {
+        if cursor.place.0 == self.id && self.steps.reaches(cursor.place.1) {
             return Some(cursor.place);
         }
-        let sent = from_vector(&cursor.sent);
-        let passed = self.steps.partition_point(|(_, vector, _)| sent.includes(vector));
-        sent.includes(&self.base).then_some((self.id, self.start + passed as u64, 0))
+        Some((self.id, self.steps.resume(&from_vector(&cursor.sent))?, 0))
     }
 
     /// Whether another replica has sent a state from within a delta at or after the step `from`.
     fn hides_changes(&self, from: u64, shown_elsewhere: &Vector) -> bool {
         self.deltas.iter().filter(|step| **step >= from).any(|step| {
-            let (before, after) = (self.vector_before(*step), self.vector_before(step + 1));
+            let (before, after) = (self.steps.state_before(*step), self.steps.state_before(step + 1));
             shown_elsewhere
                 .iter()
                 .any(|&(origin, counter)| before.get(origin) < counter.min(after.get(origin)))
@@ -158,17 +139,17 @@ impl History {
     /// Passes the next keys to `visit` while that returns true. Returns the size of the remaining steps.
     fn advance<'h>(&'h self, cursor: &mut Cursor, mut visit: impl FnMut(&'h [u8]) -> bool) -> usize {
         let ((_, step, offset), mut has_room, mut remaining) = (&mut cursor.place, true, 0);
-        while let Some((keys, _, bytes)) = self.steps.get((*step - self.start) as usize) {
+        while let Some(keys) = self.steps.get(*step) {
             match keys.key_at(*offset) {
                 None => (*step, *offset) = (*step + 1, 0),
                 Some((key, next)) if has_room => (has_room, *offset) = (visit(key), next),
                 Some(_) => {
-                    remaining = self.total_bytes - bytes + keys.memory_bytes() - *offset;
+                    remaining = self.steps.bytes_from(*step + 1) + keys.memory_bytes() - *offset;
                     break;
                 }
             }
         }
-        cursor.sent = to_pairs(self.vector_before(*step));
+        cursor.sent = to_pairs(self.steps.state_before(*step));
         remaining
     }
 }
@@ -186,7 +167,7 @@ impl Replica {
         delivered.retain(|id, _| feeds.iter().any(|own| own.0.id == *id && former.contains(own)));
         if feeds.is_empty() {
             self.feeds.history = History::default();
-            self.causal.iter_mut().for_each(|causal| *causal.changed_keys() = None);
+            self.causal.iter_mut().for_each(|causal| causal.recorders().keys = None);
         }
     }
 
@@ -250,11 +231,15 @@ impl Replica {
         let (first, last) = self.replica_set.slots;
         let max_bytes =
             self.options.snapshot_log_bytes as usize / 4 / usize::from(SLOTS / (last - first + 1));
-        match causal.changed_keys().replace(ChangedKeys::default()) {
+        match causal.recorders().keys.replace(ChangedKeys::default()) {
             // The feed is new, or a peer's state has replaced the table.
-            None => *history = History { id, base: causal.vector().clone(), ..History::default() },
+            None => {
+                *history =
+                    History { id, steps: Backlog::new(causal.vector().clone()), deltas: VecDeque::new() }
+            }
             Some(keys)
-                if keys.memory_bytes() == 0 && causal.vector() == history.vector_before(history.end()) => {}
+                if keys.memory_bytes() == 0
+                    && causal.vector() == history.steps.state_before(history.steps.end()) => {}
             Some(keys) => history.push(keys, causal.vector(), max_bytes.max(MIN_HISTORY_BYTES)),
         }
     }
@@ -288,7 +273,7 @@ impl Replica {
                 && self.replica_set.origins().all(|(_, other)| other != origin)
         };
         let known = read.cursor.as_ref().filter(|cursor| cursor.scopes == scopes);
-        let at_end = (history.id, history.end(), 0);
+        let at_end = (history.id, history.steps.end(), 0);
         let place = known.filter(|cursor| !cursor.shown.iter().any(is_lost)).and_then(|cursor| {
             let skips =
                 planted!(self.options.raft, Bug::FeedSkipsAtNewReplica) && cursor.place.0 != history.id;

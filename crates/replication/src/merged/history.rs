@@ -37,13 +37,14 @@ impl Replica {
     pub(super) fn finish_history(&mut self) {
         let Some(causal) = &mut self.causal else { return };
         let Some(unneeded) = self.history.unneeded.as_ref().filter(|_| causal.has_table()) else {
-            *causal.changed_names().0 = None;
+            causal.recorders().names = None;
             return;
         };
         let budget = self.options.snapshot_log_bytes.max(causal.table().bytes()) / BUDGET_DIVISOR;
-        let (names, current) = causal.changed_names();
-        let names = names.get_or_insert_with(|| Box::new(ChangedNames::new(current.clone())));
+        let (names, current) = (causal.recorders().names.take(), causal.vector());
+        let mut names = names.unwrap_or_else(|| Box::new(ChangedNames::new(current.clone())));
         names.trim(current, unneeded, budget as usize, std::mem::take(&mut self.history.has_new_checkpoint));
+        causal.recorders().names = Some(names);
     }
 
     /// `None` unless the replica has reached that state and knows all changes since.
@@ -52,7 +53,7 @@ impl Replica {
             self.causal.as_ref().filter(|causal| causal.has_table() && causal.vector().includes(state))?;
         match state.includes(causal.vector()) {
             true => Some(Names::default()),
-            false => causal.table().changed_names.as_ref()?.since(state),
+            false => causal.table().recorders.names.as_ref()?.since(state),
         }
     }
 }

@@ -110,7 +110,7 @@ impl Replica {
         state.may_hold_moved_keys = placement.switched_at > self.partition.keyspace();
         if state.session.take_if(|session| !session.is_current(placement)).is_some() {
             state.reader = None;
-            self.causal.iter_mut().for_each(|causal| *causal.move_marks() = None);
+            self.causal.iter_mut().for_each(|causal| causal.recorders().marks = None);
         }
     }
 
@@ -306,7 +306,7 @@ impl Replica {
         let reader = match &mut state.reader {
             Some(reader) => {
                 // Without marks, a peer's state has replaced the table.
-                let Some(marks) = causal.move_marks().take() else { return Some(MoveReply::Gone) };
+                let Some(marks) = causal.recorders().marks.take() else { return Some(MoveReply::Gone) };
                 reader.marks = *marks;
                 reader
             }
@@ -319,7 +319,7 @@ impl Replica {
         view.keeps_expired = placement.moves_expired_keys();
         let position = GroupPosition::Merged(to_pairs(causal.vector()));
         let batch = state.session.as_mut()?.read(reader, (&view, position), is_sealed);
-        *causal.move_marks() = Some(Box::new(std::mem::take(&mut reader.marks)));
+        causal.recorders().marks = Some(Box::new(std::mem::take(&mut reader.marks)));
         if is_sealed && state.session.as_ref()?.moving.is_forced {
             state.final_read = state.seal;
         }

@@ -8,13 +8,13 @@
 //! The applied state is always causally closed. Before it names one, the replica asks its peers what they
 //! hold and waits until it has applied that. It answers once the named state is durable.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use consort_core::{NodeId, Now, Time, planted};
 use consort_data::Cursor;
-use consort_data::crdt::{CrdtKind, ElementName, MergedTable, Names, VersionVector};
+use consort_data::crdt::{Backlog, CrdtKind, ElementName, MergedTable, Names, VersionVector};
 
 use super::Replica;
 use crate::bug::Bug;
@@ -42,10 +42,7 @@ const MIN_BUDGET_BYTES: u64 = 16 << 10;
 pub(super) struct Tap {
     /// The term of all positions. It distinguishes this recording from those of other replicas and times.
     id: u64,
-    /// The chunks of changes after the index `start`.
-    chunks: VecDeque<Bytes>,
-    start: u64,
-    bytes: usize,
+    chunks: Backlog<Bytes, ()>,
     /// For each reader, the index that it has reached and when it is forgotten.
     cursors: BTreeMap<u64, (u64, Time)>,
     marks: Vec<PendingMark>,
@@ -90,10 +87,9 @@ impl Tap {
     /// Returns the position of the table's current state.
     fn collect(&mut self, causal: &mut Causal) -> LogPosition {
         for chunk in causal.take_changes() {
-            self.bytes += chunk.len();
-            self.chunks.push_back(chunk);
+            self.chunks.push(chunk.len(), chunk, ());
         }
-        LogPosition { term: self.id, index: self.start + self.chunks.len() as u64 }
+        LogPosition { term: self.id, index: self.chunks.end() }
     }
 
     fn repeat_missed(&mut self, causal: &mut Causal, max_bytes: usize) {
@@ -114,11 +110,7 @@ impl Tap {
     /// Discards the chunks that every reader has, and the oldest beyond `budget`.
     fn trim(&mut self, budget: usize) {
         let needed = self.cursors.values().map(|(index, _)| *index).min().unwrap_or(u64::MAX);
-        while (self.start < needed || self.bytes > budget)
-            && let Some(chunk) = self.chunks.pop_front()
-        {
-            (self.start, self.bytes) = (self.start + 1, self.bytes - chunk.len());
-        }
+        self.chunks.trim(|chunks, oldest| oldest < needed || chunks.bytes_from(oldest) > budget);
     }
 }
 
@@ -237,21 +229,22 @@ impl Replica {
         let (tap, causal) = (self.tap.as_mut()?, self.causal.as_mut()?);
         let end = tap.collect(causal);
         let after = read.after.filter(|after| !mixes || after.term == tap.id).unwrap_or(end);
-        if after.term != tap.id || !(tap.start..=end.index).contains(&after.index) {
+        if after.term != tap.id || !tap.chunks.reaches(after.index) {
             return None;
         }
         tap.cursors.insert(reader, (after.index, now.time + READER_TIMEOUT));
         let (slice_bytes, max_bytes) = read.limits(self.options.snapshot_log_bytes);
         let is_repeating = !tap.missed.is_empty() && read.until.is_none();
-        let unread = tap.chunks.range((after.index - tap.start) as usize..);
-        if is_repeating && unread.map(Bytes::len).sum::<usize>() < max_bytes {
+        if is_repeating && tap.chunks.bytes_from(after.index) < max_bytes {
             tap.repeat_missed(causal, slice_bytes);
         }
         let end = tap.collect(causal);
         let last = end.index.min(read.until.unwrap_or(u64::MAX));
         let (mut position, mut changes, mut bytes) = (after, Vec::new(), 0);
-        while position.index < last && bytes < max_bytes {
-            let chunk = &tap.chunks[(position.index - tap.start) as usize];
+        while position.index < last
+            && bytes < max_bytes
+            && let Some(chunk) = tap.chunks.get(position.index)
+        {
             (position.index, bytes) = (position.index + 1, bytes + chunk.len());
             changes.push(chunk.clone());
         }

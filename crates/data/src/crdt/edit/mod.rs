@@ -16,6 +16,7 @@ use bytes::{BufMut, Bytes};
 use super::element::{self, CausalContext, HybridTime, ObservedContribution, Version};
 #[cfg(test)]
 use super::element::{Fault, fault};
+use super::recorders::Part;
 use super::{Change, CrdtKind, CrdtMutation, DeltaEntry, Dot, MergedTable};
 use crate::errors::Malformed;
 use crate::mutation::{MAX_STRING_BYTES, Mutation, Operation};
@@ -253,7 +254,7 @@ impl MergedTable {
         let shifted = ranges_in(ranges).map(|(offset, bytes)| (header.len() + offset, bytes));
         for (offset, bytes) in std::iter::once((0, &header[..])).chain(shifted) {
             self.strings_mut(key).set_range(key, offset, bytes);
-            self.record_range(key, offset, bytes);
+            self.record(key, CrdtKind::String, Part::Range(offset, bytes));
         }
         true
     }

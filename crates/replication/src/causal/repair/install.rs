@@ -156,8 +156,7 @@ impl Causal {
             self.log_pieces(&new);
         }
         let known = self.vector.clone();
-        self.table.changed_names = None;
-        self.table.changed_keys.iter_mut().for_each(|keys| keys.has_delta = true);
+        self.table.recorders.before_delta();
         self.table.apply_chunks(&new, |_, _| &known);
         self.vector.merge(&vector);
         new.iter().for_each(|piece| self.clock.observe(piece.latest()));
