@@ -4,6 +4,7 @@ mod entry;
 mod enum_with_all;
 pub mod histogram;
 mod ids;
+mod malformed;
 mod packed;
 mod planted;
 mod random;
@@ -14,6 +15,7 @@ mod time;
 
 pub use entry::{Entry, EntryKind, PersistToken};
 pub use ids::{CATALOGUE, NodeId, PartitionId};
+pub use malformed::Malformed;
 pub use packed::{Packed, Packer, Payloads, Run};
 pub use planted::BugId;
 pub use random::Random;

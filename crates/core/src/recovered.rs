@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 
-use crate::{Entry, Lost, Packed, PartitionId};
+use crate::{Entry, Lost, Malformed, Packed, PartitionId};
 
 /// The state machine that recovery loads snapshots into. Storage does not interpret chunks or entries.
 pub trait SnapshotState {
     /// Adds one chunk, or returns why it is malformed.
-    fn load(&mut self, chunk: &[u8]) -> Result<(), &'static str>;
+    fn load(&mut self, chunk: &[u8]) -> Result<(), Malformed>;
 
     /// The partition that `entry` creates, if it is a split.
     fn split_child(entry: &Entry) -> Option<PartitionId>;

@@ -1,11 +1,8 @@
 //! Error replies. Those that Redis 7 also has are copied verbatim, because clients match on them.
 //! [`Malformed`] is the error of the crate's decoders.
 
+pub use consort_core::Malformed;
 use consort_resp::Value;
-
-/// A malformed mutation or snapshot slice: a bug or corruption, never a client error.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Malformed(pub &'static str);
 
 pub(crate) const WRONG_TYPE: Value =
     text("WRONGTYPE Operation against a key holding the wrong kind of value");

@@ -94,7 +94,7 @@ impl<D: Disk> Source<D> {
         state: &mut impl SnapshotState,
     ) -> Result<(), OpenError> {
         let Some(finished) = self.stored[&partition.0].snapshot else { return Ok(()) };
-        snapshot::read(&self.disk, finished, |chunk| state.load(chunk).map_err(String::from)).map(drop)
+        snapshot::read(&self.disk, finished, |chunk| state.load(chunk)).map(drop)
     }
 
     /// Visits the partition's entries in order, whether they are committed or not.

@@ -9,6 +9,7 @@ mod reader;
 #[cfg(test)]
 mod tests;
 
+use std::fmt;
 use std::ops::RangeInclusive;
 
 use bytes::Bytes;
@@ -44,8 +45,41 @@ pub struct Rules {
     pub from_siblings: bool,
 }
 
+/// A key whose value the [`Rules`] do not allow.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Unmovable {
+    pub key: Bytes,
+    pub obstacle: Obstacle,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Obstacle {
+    Stream,
+    LongString,
+    NotCounter,
+    Expiry,
+    Siblings,
+}
+
+impl fmt::Display for Unmovable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let problem = match self.obstacle {
+            Obstacle::Stream => "is a stream, which multi-primary and leaderless keyspaces cannot hold",
+            Obstacle::LongString => {
+                "is a string above 32 MiB, which cannot move into a multi-primary or leaderless keyspace"
+            }
+            Obstacle::NotCounter => "is negative or not a number, which COUNTERS bounded does not allow",
+            Obstacle::Expiry => "has an expiry, which COUNTERS bounded does not allow",
+            Obstacle::Siblings => {
+                "has unresolved siblings: RESOLVE them, or first set CONFLICT lww to keep only the latest"
+            }
+        };
+        write!(f, "the key {} {problem}", database::describe(&self.key))
+    }
+}
+
 impl Rules {
-    fn check(self, key: &[u8], found: &Found<'_>, view: &View<'_>) -> Result<(), String> {
+    fn check(self, key: &[u8], found: &Found<'_>, view: &View<'_>) -> Result<(), Unmovable> {
         let has_siblings = || {
             view.merged().is_some_and(|table| {
                 let mut elements = [CrdtKind::String, CrdtKind::Hash]
@@ -55,25 +89,17 @@ impl Rules {
             })
         };
         let is_counter = |bytes: &[u8]| Packed { kind: None, bytes }.is_counter();
-        let problem = match found {
-            Found::Collection(found) if self.to_merged && found.kind == Kind::Stream => {
-                "is a stream, which multi-primary and leaderless keyspaces cannot hold"
-            }
+        let obstacle = match found {
+            Found::Collection(found) if self.to_merged && found.kind == Kind::Stream => Obstacle::Stream,
             Found::String(found) if self.to_merged && found.len() > MAX_MERGED_STRING_BYTES => {
-                "is a string above 32 MiB, which cannot move into a multi-primary or leaderless keyspace"
+                Obstacle::LongString
             }
-            Found::String(found) if self.to_bounded && !is_counter(&found.bytes()) => {
-                "is negative or not a number, which COUNTERS bounded does not allow"
-            }
-            _ if self.to_bounded && found.expire_at_ms().is_some() => {
-                "has an expiry, which COUNTERS bounded does not allow"
-            }
-            _ if self.from_siblings && has_siblings() => {
-                "has unresolved siblings: RESOLVE them, or first set CONFLICT lww to keep only the latest"
-            }
+            Found::String(found) if self.to_bounded && !is_counter(&found.bytes()) => Obstacle::NotCounter,
+            _ if self.to_bounded && found.expire_at_ms().is_some() => Obstacle::Expiry,
+            _ if self.from_siblings && has_siblings() => Obstacle::Siblings,
             _ => return Ok(()),
         };
-        Err(format!("the key {} {problem}", database::describe(key)))
+        Err(Unmovable { key: Bytes::copy_from_slice(key), obstacle })
     }
 }
 
@@ -174,7 +200,7 @@ pub fn measure(
     (scope, rules): (&Scope, Rules),
     from: Position,
     max_bytes: usize,
-) -> Result<(u64, u64, Option<Position>), String> {
+) -> Result<(u64, u64, Option<Position>), Unmovable> {
     let (mut keys, mut bytes, mut problem) = (0, 0, None);
     let next = page(view, scope, (from, max_bytes), |key, entry| {
         if let Some(found) = live_in_page(view, key, entry) {

@@ -13,7 +13,7 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use super::{Rules, Scope, has_siblings, live, live_in_page, page, values_of};
+use super::{Rules, Scope, Unmovable, has_siblings, live, live_in_page, page, values_of};
 use crate::collection::{Field, Kind, block};
 use crate::crdt::CrdtKind;
 use crate::load::Packed;
@@ -136,7 +136,7 @@ impl Reader {
 
     /// With `is_sealed`, clients no longer write, and large values get their expiries. Fails if a value
     /// cannot move, after which the reader is unusable.
-    pub fn read(&mut self, view: &View<'_>, is_sealed: bool) -> Result<Batch, String> {
+    pub fn read(&mut self, view: &View<'_>, is_sealed: bool) -> Result<Batch, Unmovable> {
         let (mut out, mut scan) = (MutationBuilder::new(), None);
         self.search_inherited(view);
         if self.pieces.is_empty() {
@@ -199,7 +199,7 @@ impl Reader {
         self.unfinished.extend(next.map(|next| (key, next)));
     }
 
-    fn read_changes(&mut self, view: &View<'_>, out: &mut MutationBuilder) -> Result<(), String> {
+    fn read_changes(&mut self, view: &View<'_>, out: &mut MutationBuilder) -> Result<(), Unmovable> {
         let (defers, mut deferred) = (self.owed_pages > 0 && self.marks.cursor.is_some(), Vec::new());
         while out.len() < self.max_bytes
             && self.backlog() == 0
@@ -223,7 +223,7 @@ impl Reader {
         Ok(())
     }
 
-    fn read_page(&mut self, view: &View<'_>, out: &mut MutationBuilder) -> Result<(), String> {
+    fn read_page(&mut self, view: &View<'_>, out: &mut MutationBuilder) -> Result<(), Unmovable> {
         let Some(from) = self.marks.cursor else { return Ok(()) };
         self.owed_pages = self.owed_pages.saturating_sub(1);
         let (mut problem, limit, backlog) = (None, out.len() + self.max_bytes, self.backlog());
@@ -242,7 +242,7 @@ impl Reader {
         found: Option<Found<'_>>,
         view: &View<'_>,
         out: &mut MutationBuilder,
-    ) -> Result<(), String> {
+    ) -> Result<(), Unmovable> {
         self.marks.large.remove(key);
         self.inherited.remove(key);
         let Some(found) = found else {
@@ -343,7 +343,7 @@ impl Reader {
     }
 
     /// Returns false if some are left for the next batch.
-    fn read_expiries(&mut self, view: &View<'_>, out: &mut MutationBuilder) -> Result<bool, String> {
+    fn read_expiries(&mut self, view: &View<'_>, out: &mut MutationBuilder) -> Result<bool, Unmovable> {
         let inherited = self.inherited.iter().filter(|key| !self.marks.large.contains_key(*key));
         let found = self
             .marks

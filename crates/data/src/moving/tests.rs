@@ -235,9 +235,18 @@ fn values_that_the_target_cannot_hold_are_named() {
     ] {
         let mut source = Store::new(false);
         source.run(write, 1);
-        assert!(measure(&source.view(1), (&scope(), bounded), 0, 512).unwrap_err().starts_with(problem));
         assert!(
-            Reader::new(scope(), bounded, 512).read(&source.view(1), false).unwrap_err().starts_with(problem)
+            measure(&source.view(1), (&scope(), bounded), 0, 512)
+                .unwrap_err()
+                .to_string()
+                .starts_with(problem)
+        );
+        assert!(
+            Reader::new(scope(), bounded, 512)
+                .read(&source.view(1), false)
+                .unwrap_err()
+                .to_string()
+                .starts_with(problem)
         );
         assert!(matches!(measure(&source.view(1), (&scope(), Rules::default()), 0, 512), Ok((1, _, None))));
     }

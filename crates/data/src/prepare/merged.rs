@@ -7,6 +7,7 @@
 //! An expired key appears absent but is not removed unless the command recreates it, because another replica
 //! may have extended its life. Purging it requires asking the other replicas first.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -65,14 +66,21 @@ impl Prepared {
     }
 }
 
+/// A value exceeds a limit of merged keyspaces.
+#[derive(Debug, PartialEq, Eq)]
+pub struct TooLarge {
+    /// The error that a client's command would get.
+    pub reply: Cow<'static, str>,
+}
+
 /// Converts a [load](crate::moving::load) or purge of a keyspace move, whose operations on one key are
-/// adjacent. Nothing counts as expired. Fails with the text of an error reply.
-pub fn move_changes(mutation: &Mutation, table: &MergedTable, dot: Dot) -> Result<Vec<Change>, String> {
+/// adjacent. Nothing counts as expired.
+pub fn move_changes(mutation: &Mutation, table: &MergedTable, dot: Dot) -> Result<Vec<Change>, TooLarge> {
     let mut draft = Draft::new(table, dot);
     reserve_changes(&mut draft.changes, mutation.0.len());
     draft.push_mutation(mutation, true);
     match draft.refusal {
-        Some(Value::Error(text)) => Err(text.into_owned()),
+        Some(Value::Error(text)) => Err(TooLarge { reply: text }),
         _ => Ok(draft.changes),
     }
 }

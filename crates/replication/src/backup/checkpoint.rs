@@ -3,6 +3,7 @@
 //! One that follows a cut names no keys.
 
 use std::collections::BTreeMap;
+use std::fmt;
 
 use bytes::Bytes;
 use consort_core::{NodeId, PartitionId};
@@ -62,15 +63,15 @@ impl Checkpoint {
     }
 
     /// Fails with the reason why a cluster with this current catalogue cannot continue the stream.
-    pub fn check(&self, catalogue: &Catalogue, now_ms: u64) -> Result<(), String> {
+    pub fn check(&self, catalogue: &Catalogue, now_ms: u64) -> Result<(), CannotResume> {
         if !catalogue.members.values().any(|member| self.folders.contains(&member.format)) {
-            return Err("the cluster has none of the data folders that it had at the checkpoint".into());
+            return Err(CannotResume::OtherCluster);
         }
         if catalogue.epoch < self.epoch || generation(catalogue.epoch) != generation(self.epoch) {
-            return Err("the cluster was recovered or restored after the checkpoint".into());
+            return Err(CannotResume::Recovered);
         }
         if self.cut_ms.is_some_and(|cut_ms| now_ms.saturating_sub(cut_ms) > MAX_ABSENCE.as_millis() as u64) {
-            return Err(format!("the checkpoint is more than {} minutes old", MAX_ABSENCE.as_secs() / 60));
+            return Err(CannotResume::Expired);
         }
         Ok(())
     }
@@ -88,6 +89,29 @@ impl Checkpoint {
         };
         let groups = self.groups.iter().map(|(id, group)| (*id, position(group))).collect();
         Change::BackupCheckpoint(id, Some(BackupPositions { reported_ms: now_ms, groups }))
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CannotResume {
+    OtherCluster,
+    Recovered,
+    Expired,
+}
+
+impl fmt::Display for CannotResume {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            CannotResume::OtherCluster => {
+                write!(f, "the cluster has none of the data folders that it had at the checkpoint")
+            }
+            CannotResume::Recovered => {
+                write!(f, "the cluster was recovered or restored after the checkpoint")
+            }
+            CannotResume::Expired => {
+                write!(f, "the checkpoint is more than {} minutes old", MAX_ABSENCE.as_secs() / 60)
+            }
+        }
     }
 }
 

@@ -22,7 +22,7 @@ mod replay;
 mod tests;
 
 pub use batch::{Batch, CutSummary, Progress};
-pub use checkpoint::Checkpoint;
+pub use checkpoint::{CannotResume, Checkpoint};
 pub use consort_data::{Item, ItemValue};
 pub use coordinator::{Coordinator, End, MAX_QUEUED_BATCHES};
 pub use record::{Cut, Record};

@@ -28,7 +28,7 @@ use crate::model::refusal;
 use crate::model::regions::RegionPolicy;
 use crate::model::replica_set::ReplicaSet;
 use crate::model::request::Call;
-use crate::model::version::Version;
+use crate::model::version::{Version, VersionTooOld};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Change {
@@ -156,6 +156,12 @@ pub enum Change {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Refusal(pub String);
+
+impl From<VersionTooOld> for Refusal {
+    fn from(error: VersionTooOld) -> Refusal {
+        Refusal(error.to_string())
+    }
+}
 
 impl From<Refusal> for refusal::Refusal {
     fn from(Refusal(reason): Refusal) -> refusal::Refusal {

@@ -52,7 +52,7 @@ pub(super) fn apply(
 }
 
 fn start(catalogue: &mut Catalogue, feed: &Feed) -> Result<(), Refusal> {
-    catalogue.version.require(Version::V3, "a change feed").map_err(Refusal)?;
+    catalogue.version.require(Version::V3, "a change feed")?;
     let FeedOptions { max_bytes, refuses, .. } = feed.options;
     if max_bytes < MIN_BYTES {
         return refuse(format!("MAXBYTES must be at least {MIN_BYTES}"));

@@ -225,7 +225,7 @@ impl Catalogue {
 
     /// The catalogue as it would be after the move, if no other came first.
     pub fn after_move(&self, order: &MoveOrder) -> Result<Catalogue, Refusal> {
-        self.version.require(Version::V2, "moving keys between keyspaces").map_err(Refusal)?;
+        self.version.require(Version::V2, "moving keys between keyspaces")?;
         let mut after = Catalogue { keyspace_moves: KeyspaceMoves::default(), ..self.clone() };
         let touched = &mut BTreeSet::new();
         let planned = plan(&mut after, touched, order.clone())?;

@@ -132,7 +132,7 @@ pub(super) fn set_memory_limit(
     if !limit.is_set() && !catalogue.memory_limits.contains_key(prefix) {
         return Ok(());
     }
-    catalogue.version.require(Version::V2, "a memory limit or eviction policy").map_err(Refusal)?;
+    catalogue.version.require(Version::V2, "a memory limit or eviction policy")?;
     if limit.max_bytes > MemoryLimit::MAX_BYTES {
         return refuse("MAXMEMORY is out of range");
     }
@@ -244,7 +244,7 @@ fn group_count(catalogue: &Catalogue, policy: &Policy) -> Result<u32, Refusal> {
     };
     if is_new {
         let feature = format!("GROUPS {groups} in a {} keyspace", policy.strategy().name());
-        catalogue.version.require(Version::V2, &feature).map_err(Refusal)?;
+        catalogue.version.require(Version::V2, &feature)?;
     }
     let may_grow = catalogue.growth.is_some() && partitions < DEFAULT_PARTITIONS;
     Ok(match policy {

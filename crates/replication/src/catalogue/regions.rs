@@ -183,7 +183,7 @@ impl Catalogue {
                 false => refuse("LEADER-REGION and ACK-REGIONS need REGIONS"),
             };
         }
-        self.version.require(Version::V2, "REGIONS").map_err(Refusal)?;
+        self.version.require(Version::V2, "REGIONS")?;
         check_strategy(policy, regions)?;
         let (by_region, former) = (self.nodes_by_region(), self.region_policy(policy));
         // A region that has lost nodes must not keep the other options from changing.

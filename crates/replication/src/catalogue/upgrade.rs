@@ -40,7 +40,7 @@ pub(super) fn check_records(catalogue: &Catalogue, touched: &BTreeSet<Record>) -
     touched
         .iter()
         .try_for_each(|record| catalogue.version.require(record.since(), "this change"))
-        .map_err(Refusal)
+        .map_err(Refusal::from)
 }
 
 #[cfg(test)]

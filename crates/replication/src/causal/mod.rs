@@ -55,7 +55,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use consort_core::{NodeId, Now, Time, planted};
+use consort_core::{Malformed, NodeId, Now, Time, planted};
 use consort_data::crdt::{CrdtMutation, Dot, HybridTime, MergedTable, VersionVector};
 use consort_data::defrag::Defragmenter;
 use consort_data::table::DefragCursor;
@@ -331,7 +331,7 @@ impl Causal {
         members: &[(NodeId, u64)],
         recovered: Recovered,
         now: Now,
-    ) -> Result<Causal, &'static str> {
+    ) -> Result<Causal, Malformed> {
         let mut causal = Causal {
             table: MergedTable::new(),
             clock: HybridClock::default(),
@@ -355,7 +355,7 @@ impl Causal {
             effects: Effects::default(),
             options,
         };
-        causal.recover(recovered, now)?;
+        causal.recover(recovered, now).map_err(Malformed)?;
         causal.effects = Effects::default();
         causal.log = Log::durable_up_to(causal.log.last_index(), causal.vector.clone());
         causal.set_members(members);

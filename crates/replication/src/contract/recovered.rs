@@ -19,7 +19,7 @@ pub enum SnapshotContent {
 }
 
 impl SnapshotState for SnapshotContent {
-    fn load(&mut self, chunk: &[u8]) -> Result<(), &'static str> {
+    fn load(&mut self, chunk: &[u8]) -> Result<(), Malformed> {
         if let (SnapshotContent::Table(table), true) = (&*self, is_chunk(chunk))
             && table.is_empty()
         {
@@ -36,7 +36,6 @@ impl SnapshotState for SnapshotContent {
             SnapshotContent::Table(table) => table.load(chunk),
             SnapshotContent::Merged(state) => state.load(chunk),
         }
-        .map_err(|Malformed(reason)| reason)
     }
 
     fn split_child(entry: &Entry) -> Option<PartitionId> {

@@ -22,7 +22,7 @@ use consort_resp::Escaped;
 
 pub use self::alarm::{Alarm, AlarmKind, describe_route, describe_unfit};
 pub use self::outcomes::{Activity, Failure, Outcomes};
-pub use self::probes::Probes;
+pub use self::probes::{ProbeFailure, Probes};
 use crate::catalogue::{Answer, Answers, Catalogue, Fault, Move, Side, explain_with_leaders, spare_nodes};
 use crate::contract::status::PartitionStatus;
 use crate::model::cluster_clock::ClockStatus;

@@ -4,6 +4,7 @@
 //! only to a peer that serves them better, and a disk causes a restart only if the others do without it.
 
 use std::collections::BTreeSet;
+use std::fmt;
 use std::time::Duration;
 
 use consort_core::{CATALOGUE, NodeId, PartitionId, Time, planted};
@@ -32,6 +33,30 @@ impl Since {
     }
 }
 
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ProbeFailure {
+    /// Describes the node's own fault.
+    Degraded(String),
+    TooFewReplicas,
+    NoWork {
+        node: String,
+        cause: Cause,
+        lasts: Duration,
+    },
+}
+
+impl fmt::Display for ProbeFailure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            ProbeFailure::Degraded(fault) => f.write_str(fault),
+            ProbeFailure::TooFewReplicas => f.write_str("too few replicas can be reached"),
+            ProbeFailure::NoWork { node, cause, lasts } => {
+                write!(f, "{}, for {} s", describe_unfit(node, *cause), lasts.as_secs())
+            }
+        }
+    }
+}
+
 /// Both probes measure how long a fault lasts, so they must be called about twice a second.
 #[derive(Debug, Default)]
 pub struct Probes {
@@ -50,10 +75,10 @@ impl Probes {
     }
 
     /// Whether a load balancer should send clients here, and otherwise why not.
-    pub fn serving(&mut self, seen: &Observations<'_>, now: Time) -> Result<(), String> {
+    pub fn serving(&mut self, seen: &Observations<'_>, now: Time) -> Result<(), ProbeFailure> {
         let (delay, degradation) = (seen.report_delay(), seen.degradation());
         if planted!(seen, Bug::ServingIgnoresPeers) {
-            return degradation.map_or(Ok(()), Err);
+            return degradation.map(ProbeFailure::Degraded).map_or(Ok(()), Err);
         }
         let is_starting = self.loaded.follow(seen.catalogue.is_some(), now) < delay && !self.is_serving;
         let is_worse = degradation.is_some() && (is_starting || seen.has_better_peer());
@@ -63,12 +88,12 @@ impl Probes {
         self.is_serving = !(is_worse && is_confirmed) && (has_succeeded || seen.serves_anything());
         match self.is_serving {
             true => Ok(()),
-            false => Err(degradation.unwrap_or_else(|| "too few replicas can be reached".into())),
+            false => Err(degradation.map_or(ProbeFailure::TooFewReplicas, ProbeFailure::Degraded)),
         }
     }
 
     /// Fails if the node has done no work for long, and a restart could help.
-    pub fn live(&mut self, seen: &Observations<'_>, now: Time) -> Result<(), String> {
+    pub fn live(&mut self, seen: &Observations<'_>, now: Time) -> Result<(), ProbeFailure> {
         let cause = seen.unfit.get(&seen.me).copied();
         let is_stalled = seen.is_disk_stalled || cause == Some(Cause::DiskStalled);
         let is_only_here = is_stalled && (seen.is_dispensable() || planted!(seen, Bug::LiveIgnoresPeers));
@@ -79,7 +104,7 @@ impl Probes {
             (Cause::Stuck, self.stuck.follow(is_stuck, now), MAX_STUCK),
         ];
         all.into_iter().find(|(_, lasts, limit)| lasts >= limit).map_or(Ok(()), |(cause, lasts, _)| {
-            Err(format!("{}, for {} s", describe_unfit(&seen.name(seen.me), cause), lasts.as_secs()))
+            Err(ProbeFailure::NoWork { node: seen.name(seen.me), cause, lasts })
         })
     }
 }

@@ -16,8 +16,8 @@ use crate::contract::outbox::{Outbox, Requester, Work};
 use crate::model::checkpoint::{GroupPosition, to_pairs};
 use crate::model::former_copies::SalvageTarget;
 use crate::model::keyspace_move::{
-    Admission, KEYS_MOVED, MoveReply, MoveRequest, MoveVerb, MovingKeys, Session, Stage, Vector, batch_bytes,
-    measure,
+    Admission, KEYS_MOVED, MoveBatch, MoveReply, MoveRequest, MoveVerb, MovingKeys, Session, Stage, Vector,
+    batch_bytes, measure,
 };
 use crate::model::payload::{Payload, keys_written};
 use crate::model::placement::Placement;
@@ -323,10 +323,10 @@ impl Replica {
         if is_sealed && state.session.as_ref()?.moving.is_forced {
             state.final_read = state.seal;
         }
-        Some(batch.map_or_else(MoveReply::Failed, |mut batch| {
-            batch.vector = to_pairs(causal.vector());
-            MoveReply::Batch(batch)
-        }))
+        Some(match batch {
+            Ok(batch) => MoveReply::Batch(MoveBatch { vector: to_pairs(causal.vector()), ..batch }),
+            Err(reason) => MoveReply::Failed(reason.to_string()),
+        })
     }
 
     /// Ignores escrow, because no client writes these keys here.
@@ -353,7 +353,7 @@ impl Replica {
         let (may_write, causal) = (self.is_serving() && !self.disk_full, self.causal.as_mut()?);
         let Some(mutation) = mutation else { return Some(reply) };
         match move_changes(&mutation, causal.table(), causal.next_dot()) {
-            Err(refusal) => Some(MoveReply::Failed(refusal)),
+            Err(too_large) => Some(MoveReply::Failed(too_large.reply.into_owned())),
             Ok(changes) if changes.is_empty() => Some(reply),
             _ if !may_write => Some(MoveReply::NotYet),
             Ok(changes) => {

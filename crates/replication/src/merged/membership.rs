@@ -379,7 +379,7 @@ impl Replica {
         options.is_sloppy = self.replica_set.leaderless.is_some_and(|options| options.sloppy);
         options.slice_bytes = options.slice_bytes.min(self.options.snapshot_log_bytes as usize);
         let mut causal = Causal::new(options, &members, causal::Recovered { state, log }, now)
-            .unwrap_or_else(|reason| panic!("group {:08x}: {reason}", self.partition.0));
+            .unwrap_or_else(|malformed| panic!("group {:08x}: {}", self.partition.0, malformed.0));
         causal.set_median_clock(self.clock.median());
         causal.set_disk_full(self.disk_full);
         causal.set_applied_version(self.membership.durable_version);

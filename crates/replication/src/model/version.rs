@@ -12,6 +12,8 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::refusal::Refusal;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Version(pub u16);
 
@@ -28,14 +30,11 @@ impl Version {
     /// The version of this binary, at which new clusters start.
     pub const NEWEST: Version = Version::V4;
 
-    pub fn require(self, needed: Version, feature: &str) -> Result<(), String> {
+    pub fn require(self, needed: Version, feature: &str) -> Result<(), VersionTooOld> {
         if self >= needed {
             return Ok(());
         }
-        Err(format!(
-            "{feature} needs cluster version {needed} and the active version is {self}: upgrade every node, \
-             then run NODE UPGRADE FINALIZE"
-        ))
+        Err(VersionTooOld { feature: feature.to_owned(), needed, active: self })
     }
 }
 
@@ -49,5 +48,30 @@ impl Default for Version {
 impl fmt::Display for Version {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
+    }
+}
+
+/// A feature waits for an upgrade to be finalized.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VersionTooOld {
+    pub feature: String,
+    pub needed: Version,
+    pub active: Version,
+}
+
+impl fmt::Display for VersionTooOld {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let VersionTooOld { feature, needed, active } = self;
+        write!(
+            f,
+            "{feature} needs cluster version {needed} and the active version is {active}: upgrade every node, \
+             then run NODE UPGRADE FINALIZE"
+        )
+    }
+}
+
+impl From<VersionTooOld> for Refusal {
+    fn from(error: VersionTooOld) -> Refusal {
+        Refusal::generic(error.to_string())
     }
 }

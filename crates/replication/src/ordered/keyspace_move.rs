@@ -294,7 +294,7 @@ impl Replica {
         let position = LogPosition { term: self.state.applied_term(), index: self.state.applied() };
         let mut batch = match session.read(reader, (&view, GroupPosition::Ordered(position)), is_sealed) {
             Ok(batch) => batch,
-            Err(reason) => return Some(MoveReply::Failed(reason)),
+            Err(reason) => return Some(MoveReply::Failed(reason.to_string())),
         };
         let mut bytes = 0;
         while let Some((token, reply)) = tokens.pop_front_if(|_| bytes < max_bytes) {

@@ -558,7 +558,13 @@ impl Parameter {
                 Some(Eviction::Never) => Ok(Checked::Eviction(Eviction::Never)),
                 Some(eviction) => {
                     // The catalogue checks this too, but only after the other parameters have been set.
-                    context.cluster.state().placement.version.require(Version::V2, "eviction")?;
+                    context
+                        .cluster
+                        .state()
+                        .placement
+                        .version
+                        .require(Version::V2, "eviction")
+                        .map_err(|error| error.to_string())?;
                     Ok(Checked::Eviction(eviction))
                 }
             },

@@ -190,7 +190,10 @@ async fn publish_eviction_policy(worker: Rc<Worker>) {
         return;
     }
     let build = |catalogue: &Catalogue| {
-        catalogue.version.require(Version::V2, "maxmemory_policy").map_err(Refusal::Uncoded)?;
+        catalogue
+            .version
+            .require(Version::V2, "maxmemory_policy")
+            .map_err(|error| Refusal::Uncoded(error.to_string()))?;
         let stored = catalogue.memory_limits.get(&b""[..]);
         Ok(Change::SetEviction(stored.map_or(configured, |limit| limit.eviction)))
     };

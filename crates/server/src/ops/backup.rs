@@ -64,9 +64,9 @@ impl Stream {
             }
             OpError::Refused(refusal) => refusal,
         })?;
-        catalogue.version.require(Version::V2, "a backup").map_err(Refusal::generic)?;
+        catalogue.version.require(Version::V2, "a backup")?;
         if start != Start::Plain {
-            catalogue.version.require(Version::V3, "resuming a backup").map_err(Refusal::generic)?;
+            catalogue.version.require(Version::V3, "resuming a backup")?;
         }
         let coordinator = match start {
             Start::Plain => Coordinator::new(random::number(), catalogue),
@@ -74,7 +74,9 @@ impl Stream {
                 Coordinator::resume(random::number(), catalogue.clone(), Checkpoint::new(&catalogue))
             }
             Start::From(checkpoint) => {
-                checkpoint.check(&catalogue, wall_clock_ms()).map_err(Refusal::generic)?;
+                checkpoint
+                    .check(&catalogue, wall_clock_ms())
+                    .map_err(|error| Refusal::generic(error.to_string()))?;
                 Coordinator::resume(random::number(), catalogue, *checkpoint)
             }
         };

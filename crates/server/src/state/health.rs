@@ -184,11 +184,11 @@ impl Monitor {
     }
 
     pub fn serving(&self, observed: &Observations<'_>) -> Result<(), String> {
-        self.probes.lock().serving(observed, now())
+        self.probes.lock().serving(observed, now()).map_err(|failure| failure.to_string())
     }
 
     pub fn live(&self, observed: &Observations<'_>) -> Result<(), String> {
-        self.probes.lock().live(observed, now())
+        self.probes.lock().live(observed, now()).map_err(|failure| failure.to_string())
     }
 
     /// Keeps the timers of both probes current, however rarely they are asked.

@@ -466,8 +466,6 @@ fn load<D: Disk, S: SnapshotState>(
     finished: Finished,
     mut content: S,
 ) -> Result<(u64, Bytes, S), OpenError> {
-    let (number, meta) = snapshot::read(disk, finished, |chunk| {
-        content.load(chunk).map_err(|reason| format!("malformed chunk: {reason}"))
-    })?;
+    let (number, meta) = snapshot::read(disk, finished, |chunk| content.load(chunk))?;
     Ok((number, meta, content))
 }

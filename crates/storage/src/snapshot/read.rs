@@ -1,6 +1,7 @@
 //! Reads a finished snapshot file frame by frame.
 
 use bytes::Bytes;
+use consort_core::Malformed;
 
 use super::format::{self, FOOTER_BYTES, FRAME_BYTES, HEADER_BYTES, HeaderError, Kind};
 use super::{Finished, finished_name};
@@ -13,7 +14,7 @@ use crate::verify::{HEAD_BYTES, Layout, Part};
 pub fn read<D: Disk>(
     disk: &D,
     finished: Finished,
-    mut load: impl FnMut(&[u8]) -> Result<(), String>,
+    mut load: impl FnMut(&[u8]) -> Result<(), Malformed>,
 ) -> Result<(u64, Bytes), OpenError> {
     let name = finished_name(finished);
     let file = disk.open(&name, false).map_err(Failure::during("open", &name))?;
@@ -69,7 +70,7 @@ pub fn read<D: Disk>(
         if frame.kind != Kind::Chunk as u32 {
             return Err(damage(offset, "the chunk is of an unknown kind"));
         }
-        load(&content).map_err(|reason| damage(offset, &reason))?;
+        load(&content).map_err(|Malformed(reason)| damage(offset, &format!("malformed chunk: {reason}")))?;
         total.update(&frame.crc.to_le_bytes());
         offset = end;
     }

@@ -316,8 +316,8 @@ fn snapshot_corruption_is_reported_at_any_offset() {
     }
     corrupt(&|bytes| bytes.push(0));
     corrupt(&|bytes| bytes.clear());
-    let refused = snapshot::read(&disk, finished, |_| Err("no".to_owned())).unwrap_err();
-    assert_eq!(refused.to_string(), format!("{name} is damaged at offset 64: no"));
+    let refused = snapshot::read(&disk, finished, |_| Err(consort_core::Malformed("no"))).unwrap_err();
+    assert_eq!(refused.to_string(), format!("{name} is damaged at offset 64: malformed chunk: no"));
 }
 
 /// Successive snapshots of one partition, with equally long chunks.

@@ -1,7 +1,9 @@
 //! Scrubbing finds whatever recovery would reject, and a repair keeps everything, wherever it is interrupted.
 
 use bytes::Bytes;
-use consort_core::{Batch, Entry, EntryKind, Lost, PartitionId, SnapshotState, SnapshotWrite, Watch, Write};
+use consort_core::{
+    Batch, Entry, EntryKind, Lost, Malformed, PartitionId, SnapshotState, SnapshotWrite, Watch, Write,
+};
 use consort_storage::journal::Options;
 use consort_storage::{DamageEvent, Disk, MemoryDisk};
 
@@ -15,7 +17,7 @@ const LAST: u64 = 40;
 struct Chunks(Vec<u8>);
 
 impl SnapshotState for Chunks {
-    fn load(&mut self, chunk: &[u8]) -> std::result::Result<(), &'static str> {
+    fn load(&mut self, chunk: &[u8]) -> std::result::Result<(), Malformed> {
         self.0.extend(chunk);
         Ok(())
     }

@@ -18,7 +18,7 @@ pub(crate) fn batch_bytes(snapshot_log_bytes: u64) -> usize {
 pub(crate) fn measure(view: &View<'_>, keys: (&Scope, Rules), from: Position) -> MoveReply {
     match moving::measure(view, keys, from, batch_bytes(u64::MAX)) {
         Ok((keys, bytes, next)) => MoveReply::Measured { keys, bytes, next },
-        Err(reason) => MoveReply::Failed(reason),
+        Err(reason) => MoveReply::Failed(reason.to_string()),
     }
 }
 
@@ -91,7 +91,7 @@ impl Session {
         reader: &mut Reader,
         (view, position): (&View<'_>, GroupPosition),
         is_sealed: bool,
-    ) -> Result<MoveBatch, String> {
+    ) -> Result<MoveBatch, moving::Unmovable> {
         let moving::Batch { operations, keys, cursor, is_current, scan, lagging_scan } =
             reader.read(view, is_sealed)?;
         if let Some(scan) = scan {

@@ -70,7 +70,7 @@ pub async fn report(worker: &Rc<Worker>, count: usize) -> Result<Value, OpError>
     let catalogue = worker.node.context.cluster.state().catalogue.clone();
     let catalogue = catalogue
         .ok_or_else(|| Refusal::new(ErrorCode::ClusterDown, "this node has not read the catalogue yet"))?;
-    catalogue.version.require(Version::V2, "KEYSPACE PREFIXES").map_err(Refusal::generic)?;
+    catalogue.version.require(Version::V2, "KEYSPACE PREFIXES").map_err(Refusal::from)?;
     let (recent, sizes) = tokio::join!(RecentCommands::collect(worker), sizes::sample(worker));
     let mut loads = Vec::from_iter(loads(&recent.samples, &sizes));
     let total = |part: fn(&Load) -> f64| loads.iter().map(|(_, load)| part(load)).sum::<f64>().max(1.0);
