@@ -16,8 +16,6 @@ pub const KEYSPACE_EXISTS: &str = "a keyspace with this prefix already exists";
 /// Starts the catalogue's message for a missing keyspace.
 pub const NOT_IN_CATALOGUE: &str = "there is no keyspace";
 
-/// The wording of cluster version 1.
-const KEYSPACE_EXISTS_V1: &str = "there is a keyspace of this prefix already";
 /// What follows differs between the versions of Redis.
 const HELLO_BEFORE_LOGIN: &str = "NOAUTH HELLO";
 const NO_KEYSPACE: &str = "no keyspace with prefix";
@@ -42,7 +40,6 @@ impl KnownError {
             _ if text == TLS_REQUIRED => KnownError::TlsRequired,
             _ if text == LOGIN_REQUIRED => KnownError::LoginRequired,
             _ if text.starts_with(HELLO_BEFORE_LOGIN) => KnownError::HelloBeforeLogin,
-            (ErrorCode::Generic, KEYSPACE_EXISTS_V1) => KnownError::KeyspaceExists,
             (ErrorCode::Generic, message) if message.starts_with(KEYSPACE_EXISTS) => {
                 KnownError::KeyspaceExists
             }
@@ -111,7 +108,6 @@ mod tests {
             ("NOAUTH Authentication required.", Some(KnownError::LoginRequired)),
             (hello, Some(KnownError::HelloBeforeLogin)),
             ("ERR a keyspace with this prefix already exists", Some(KnownError::KeyspaceExists)),
-            ("ERR there is a keyspace of this prefix already", Some(KnownError::KeyspaceExists)),
             ("ERR no keyspace with prefix 'a:'", Some(KnownError::NoKeyspace)),
             ("ERR there is no keyspace with the prefix 'a:'", Some(KnownError::NoKeyspace)),
             ("ERR there is no keyspace of the prefix 'a:'", Some(KnownError::NoKeyspace)),
