@@ -27,13 +27,13 @@ use consort_tls::{Detached, ReadHalf, Stream};
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
-use crate::base::polled::Polled;
 use crate::base::{allocator, charge};
 use crate::client::host::{Dispatch, ServerHost};
 use crate::client::input::Input;
 use crate::client::stall::StallTimer;
 use crate::ops::catalogue::wait_for_catalogue;
 use crate::ops::export;
+use crate::polled::Polled;
 use crate::state::client_memory::NEGLIGIBLE_BYTES;
 use crate::state::clients::Client;
 use crate::state::session::Session;

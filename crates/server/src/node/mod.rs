@@ -7,8 +7,6 @@ mod acceptor;
 mod assignment;
 mod auto;
 mod disk_probe;
-mod http;
-mod metrics;
 mod probes;
 mod rebuild;
 mod restart;
@@ -22,6 +20,8 @@ mod workers;
 
 use std::fmt;
 use std::sync::Arc;
+
+use consort_admin::http;
 
 use crate::config::Config;
 use crate::datadir::identity::StartMode;

@@ -43,7 +43,8 @@ mod tests {
     use super::*;
     use crate::config::{Secret, Sources, load};
     use crate::node::Node;
-    use crate::testing::{Folder, founder};
+    use consort_state::testing::founder;
+    use consort_testing::Folder;
 
     #[test]
     fn reload_applies_the_files_and_reports_settings_that_need_a_restart() {

@@ -213,7 +213,7 @@ mod tests {
     use crate::datadir::shard_folder;
 
     fn config(folder: &Path) -> Config {
-        let mut config = crate::testing::three_nodes();
+        let mut config = consort_config::testing::three_nodes();
         config.data = folder.to_path_buf();
         // Nothing can listen on this port.
         config.nodes.iter_mut().for_each(|node| node.peer.port = 0);
@@ -226,7 +226,7 @@ mod tests {
 
     #[tokio::test]
     async fn interrupted_format_is_repeated_and_used_folder_is_not_formatted() {
-        let folder = crate::testing::Folder::default();
+        let folder = consort_testing::Folder::default();
         let config = config(folder.path());
         let mut interrupted = Identity::new(&config, NodeId(7), 1);
         interrupted.rebuilding = true;
@@ -257,7 +257,7 @@ mod tests {
     /// Earlier releases founded every cluster with twelve partitions by default.
     #[tokio::test]
     async fn formatted_folder_keeps_its_partitions_when_the_setting_is_absent() {
-        let folder = crate::testing::Folder::default();
+        let folder = consort_testing::Folder::default();
         let unset = Config { partitions: None, ..config(folder.path()) };
         let twelve = Config { partitions: Some(12), ..unset.clone() };
         let founded = open(&twelve, StartMode::Bootstrap).await.unwrap().identity.founding_params();
@@ -272,7 +272,7 @@ mod tests {
 
     #[tokio::test]
     async fn founding_needs_at_least_as_many_nodes_as_replicas() {
-        let folder = crate::testing::Folder::default();
+        let folder = consort_testing::Folder::default();
         let config = Config { replication_factor: 5, ..config(folder.path()) };
         let refusal = open(&config, StartMode::Bootstrap).await.unwrap_err();
         assert!(refusal.contains("replication_factor is 5, but [[nodes]] has 3 entries"), "{refusal}");
@@ -280,7 +280,7 @@ mod tests {
 
     #[tokio::test]
     async fn unadmitted_node_keeps_its_data_and_open_folder_is_locked() {
-        let folder = crate::testing::Folder::default();
+        let folder = consort_testing::Folder::default();
         let config = config(folder.path());
         let opened = open(&config, StartMode::Bootstrap).await.unwrap();
         let refusal = open(&config, StartMode::Rebuild(None)).await.unwrap_err();
@@ -302,7 +302,7 @@ mod tests {
 
     #[tokio::test]
     async fn missing_shard_folder_or_log_requires_a_rebuild() {
-        let folder = crate::testing::Folder::default();
+        let folder = consort_testing::Folder::default();
         let config = config(folder.path());
         open(&config, StartMode::Bootstrap).await.unwrap();
         let shard = shard_folder(folder.path(), 0);
@@ -322,7 +322,7 @@ mod tests {
 
     #[tokio::test]
     async fn rebuild_ignores_damaged_files_and_keeps_data_until_admitted() {
-        let folder = crate::testing::Folder::default();
+        let folder = consort_testing::Folder::default();
         let config = config(folder.path());
         let identity = open(&config, StartMode::Bootstrap).await.unwrap().identity;
         let damaged = ["node.toml", "peers.toml", "asked.toml", "boot.toml", "catalogue.toml"];

@@ -65,7 +65,7 @@ pub fn spawn(worker: &Rc<Worker>, local: &LocalSet) {
     local.spawn_local(or_fail(node.clone(), crate::ops::keyspace_move::run(worker.clone())));
     local.spawn_local(or_fail(node.clone(), crate::ops::feed::run_relay(worker.clone())));
     for import in node.context.imports.load(&node.context.config.data) {
-        local.spawn_local(crate::ops::import::run(worker.clone(), import));
+        local.spawn_local(consort_import::run(worker.clone(), import));
     }
     let worker = worker.clone();
     local.spawn_local(async move {

@@ -10,7 +10,7 @@ use axum::routing::get;
 
 use crate::base::sync::Mutex;
 use crate::config::{Address, Config};
-use crate::node::http::{self, AdminServer};
+use consort_admin::http::{self, AdminServer};
 
 /// An unchanged reason is logged again after this long.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(30);

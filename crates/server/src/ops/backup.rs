@@ -7,6 +7,7 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use consort_admin::operation::Start;
 use consort_replication::Version;
 use consort_replication::backup::{Batch, Checkpoint, Coordinator, MAX_QUEUED_BATCHES};
 use consort_replication::catalogue::{Catalogue, Change};
@@ -27,14 +28,6 @@ const MAX_WAIT: Duration = Duration::from_millis(500);
 /// A stream that is not read for this long ends, because replicas keep changes for it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
-
-#[derive(Clone, Debug, PartialEq)]
-pub enum Start {
-    Plain,
-    /// The batches have checkpoints.
-    Resumable,
-    From(Box<Checkpoint>),
-}
 
 /// Dropping it ends the stream.
 #[derive(Debug)]

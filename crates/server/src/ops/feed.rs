@@ -3,14 +3,13 @@
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
+use consort_admin::operation::{FeedOrder, GivenOptions};
 use consort_data::Command;
 use consort_data::database::describe;
-use consort_data::feed::Values;
 use consort_replication::catalogue::{Catalogue, Change, FeedChange};
 use consort_replication::feed_relay::{Cluster, FeedRelay};
 use consort_replication::model::feed::{
-    DEFAULT_MAX_BYTES, Feed, FeedOptions, FeedReply, FeedRequest, FeedState, FeedStatus, FeedVerb,
+    Feed, FeedOptions, FeedReply, FeedRequest, FeedState, FeedStatus, FeedVerb,
 };
 use consort_replication::model::refusal::Refusal;
 use consort_replication::model::request::Call;
@@ -26,71 +25,22 @@ use crate::worker::Worker;
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FeedOrder {
-    pub prefix: Bytes,
-    pub target: Bytes,
-    /// `None` stops the feed.
-    pub options: Option<GivenOptions>,
-    /// Whether the user could start this feed with `ON-FULL refuse`.
-    pub may_refuse_writes: bool,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct GivenOptions {
-    pub max_bytes: Option<u64>,
-    pub values: Option<Values>,
-    pub has_initial: bool,
-    pub refuses: Option<bool>,
-}
-
-impl GivenOptions {
-    /// An existing feed keeps its other options. Eviction spares the stream, so it must leave room for keys.
-    fn resolve(self, target: &Bytes, catalogue: &Catalogue, maxmemory: u64) -> Result<FeedOptions, Refusal> {
-        let of_keyspace =
-            catalogue.keyspace_of(target).map(|(prefix, _)| catalogue.memory_limit(prefix).max_bytes);
-        let limit = of_keyspace.into_iter().chain([maxmemory]).filter(|limit| *limit > 0).min();
-        if let Some(limit) = limit.filter(|limit| self.max_bytes > Some(limit / 2)) {
-            return Err(Refusal::generic(format!(
-                "MAXBYTES may be at most half of the stream's memory limit, which is {limit} bytes"
-            )));
+pub async fn run(worker: &Worker, order: &FeedOrder, client: &Client) -> Result<Value, OpError> {
+    // The catalogue that is changed decides, because this node's copy may be behind.
+    let permit = |existing: &Feed| {
+        if order.may_refuse_writes || !existing.options.refuses {
+            return Ok(());
         }
-        let max_bytes = DEFAULT_MAX_BYTES.min(limit.unwrap_or(u64::MAX) / 8);
-        let existing = catalogue.feeds.iter().find(|feed| feed.target == target);
-        let base = existing.map_or(FeedOptions { max_bytes, ..FeedOptions::default() }, |feed| feed.options);
-        Ok(FeedOptions {
-            max_bytes: self.max_bytes.unwrap_or(base.max_bytes),
-            values: self.values.unwrap_or(base.values),
-            has_initial: self.has_initial || base.has_initial,
-            refuses: self.refuses.unwrap_or(base.refuses),
-        })
+        worker.node.context.log_denial(client, "key", "toplevel", order.prefix.clone(), client.names().user);
+        Err(Refusal::new(ErrorCode::NoPerm, "No permissions to access a key"))
+    };
+    let feed =
+        Feed::new(random::number(), order.prefix.clone(), order.target.clone(), FeedOptions::default());
+    match order.options {
+        Some(options) => start(worker, &feed, options, permit).await?,
+        None => stop(worker, &feed, permit).await?,
     }
-}
-
-impl FeedOrder {
-    pub async fn run(&self, worker: &Worker, client: &Client) -> Result<Value, OpError> {
-        // The catalogue that is changed decides, because this node's copy may be behind.
-        let permit = |existing: &Feed| {
-            if self.may_refuse_writes || !existing.options.refuses {
-                return Ok(());
-            }
-            worker.node.context.log_denial(
-                client,
-                "key",
-                "toplevel",
-                self.prefix.clone(),
-                client.names().user,
-            );
-            Err(Refusal::new(ErrorCode::NoPerm, "No permissions to access a key"))
-        };
-        let feed =
-            Feed::new(random::number(), self.prefix.clone(), self.target.clone(), FeedOptions::default());
-        match self.options {
-            Some(options) => start(worker, &feed, options, permit).await?,
-            None => stop(worker, &feed, permit).await?,
-        }
-        Ok(Value::OK)
-    }
+    Ok(Value::OK)
 }
 
 fn existing<'c>(feed: &Feed, catalogue: &'c Catalogue) -> Option<&'c Feed> {

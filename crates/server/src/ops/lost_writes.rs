@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use bytes::Bytes;
+use consort_admin::operation::LostAction;
 use consort_core::{NodeId, PartitionId, Watch};
 use consort_data::{Command, KeyLocator, database};
 use consort_replication::model::request::{Admin, Call, Reply};
@@ -22,22 +23,6 @@ use crate::worker::Worker;
 /// Replayed writes are removed from the list in batches of this size, because each removal rewrites the rest
 /// of the list.
 const DISCARD_BATCH: usize = 1000;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LostAction {
-    List,
-    /// Replay those whose keys are unchanged.
-    Replay,
-    Discard,
-}
-
-impl LostAction {
-    pub fn parse(word: &[u8]) -> Option<LostAction> {
-        [(&b"replay"[..], LostAction::Replay), (&b"discard"[..], LostAction::Discard)]
-            .into_iter()
-            .find_map(|(name, action)| word.eq_ignore_ascii_case(name).then_some(action))
-    }
-}
 
 #[derive(Clone, Debug, PartialEq)]
 struct ReportedWrite {

@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use consort_base::scan::pattern;
 use consort_core::{CATALOGUE, NodeId, PartitionId};
 use consort_data::database::{self, Selection};
 use consort_data::{Command, KeyLocation, KeyLocator, Route};
@@ -401,23 +402,4 @@ fn unexpected_reply(reply: &Value) -> OpError {
         Value::Error(text) => Refusal::decode(text),
         _ => Refusal::generic("cannot scan the keys: unexpected reply"),
     })
-}
-
-pub fn pattern(prefix: &[u8]) -> Bytes {
-    let special = |byte: &u8| matches!(byte, b'*' | b'?' | b'[' | b']' | b'\\' | b'^' | b'-');
-    let escape = |byte: &u8| special(byte).then_some(b'\\');
-    let literal = prefix.iter().flat_map(|byte| escape(byte).into_iter().chain([*byte]));
-    literal.chain([b'*']).collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn pattern_escapes_the_prefix() {
-        assert_eq!(pattern(b"a:[*]"), &b"a:\\[\\*\\]*"[..]);
-        assert_eq!(pattern(b"\xe2\x82:"), &b"\xe2\x82:*"[..]);
-        assert_eq!(pattern(b""), &b"*"[..]);
-    }
 }

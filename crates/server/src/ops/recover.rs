@@ -6,6 +6,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use consort_admin::operation::Recover;
 use consort_core::NodeId;
 use consort_replication::model::refusal::Refusal;
 use consort_replication::recovery::{self, Obstacle, Order, Plan, Recovery, Step, Survey};
@@ -25,18 +26,9 @@ const STEP_INTERVAL: Duration = Duration::from_millis(100);
 const WARN_AFTER: Duration = Duration::from_secs(5);
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
-/// `CONSORT RECOVER`: orders of a plan, or none for a survey.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Request {
-    pub plan: u64,
-    pub orders: Vec<Order>,
-}
-
-impl Request {
-    pub async fn run(self, worker: &Worker) -> Result<Value, OpError> {
-        let survey = carry_out(worker, self.orders, Some(self.plan)).await?;
-        Ok(Value::bulk(recovery::encode(&survey)))
-    }
+pub async fn run(worker: &Worker, request: Recover) -> Result<Value, OpError> {
+    let survey = carry_out(worker, request.orders, Some(request.plan)).await?;
+    Ok(Value::bulk(recovery::encode(&survey)))
 }
 
 /// Passes the orders to every shard, and surveys the node.

@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 
+use consort_admin::operation::Start;
 use consort_replication::backup::Checkpoint;
 use consort_replication::catalogue::{Catalogue, Change};
 use consort_replication::model::refusal::Refusal;
@@ -37,7 +38,7 @@ pub async fn run(worker: Rc<Worker>, in_background: bool) -> Result<Value, OpErr
 async fn write(worker: &Rc<Worker>) -> Result<(String, u64), OpError> {
     let context = &worker.node.context;
     let (writer, config) = (*context.saves.writer.get().expect("set at startup"), context.config.clone());
-    let stream = Stream::start(worker, super::backup::Start::Plain).await?;
+    let stream = Stream::start(worker, Start::Plain).await?;
     let ((batches, receiver), (done, written)) = (mpsc::channel(1), oneshot::channel());
     std::thread::Builder::new()
         .name("backup".into())

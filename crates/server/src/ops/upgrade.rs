@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use consort_admin::operation::Upgrade;
 use consort_core::NodeId;
 use consort_replication::Version;
 use consort_replication::catalogue::{Catalogue, Change};
@@ -18,35 +19,25 @@ use crate::ops::error::OpError;
 use crate::peer::link;
 use crate::worker::Worker;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Upgrade {
-    Status,
-    /// Activates this binary's version.
-    Finalize,
-}
-
-impl Upgrade {
-    pub async fn run(self, worker: &Rc<Worker>) -> Result<Value, OpError> {
-        let answers = probe_members(worker).await;
-        let supported: BTreeMap<NodeId, Version> =
-            answers.iter().filter_map(|(id, answer)| Some((*id, *answer.as_ref().ok()?))).collect();
-        let finalize = Change::Finalize { to: Version::NEWEST, supported };
-        if self == Upgrade::Finalize {
-            let catalogue = change_catalogue(worker, &|_| Ok(finalize.clone())).await?;
-            wait_until_applied(worker, catalogue.epoch).await;
-            return Ok(Value::OK);
-        }
-        let catalogue = worker.node.context.cluster.state().catalogue.clone();
-        let catalogue = catalogue.ok_or_else(|| {
-            Refusal::new(ErrorCode::ClusterDown, "this node has not read the catalogue yet")
-        })?;
-        let state = match finalize.apply(&catalogue) {
-            _ if catalogue.version >= Version::NEWEST => "finalized",
-            Ok(_) => "ready",
-            Err(_) => "waiting",
-        };
-        Ok(status(&catalogue, state, &answers))
+pub async fn run(worker: &Rc<Worker>, upgrade: Upgrade) -> Result<Value, OpError> {
+    let answers = probe_members(worker).await;
+    let supported: BTreeMap<NodeId, Version> =
+        answers.iter().filter_map(|(id, answer)| Some((*id, *answer.as_ref().ok()?))).collect();
+    let finalize = Change::Finalize { to: Version::NEWEST, supported };
+    if upgrade == Upgrade::Finalize {
+        let catalogue = change_catalogue(worker, &|_| Ok(finalize.clone())).await?;
+        wait_until_applied(worker, catalogue.epoch).await;
+        return Ok(Value::OK);
     }
+    let catalogue = worker.node.context.cluster.state().catalogue.clone();
+    let catalogue = catalogue
+        .ok_or_else(|| Refusal::new(ErrorCode::ClusterDown, "this node has not read the catalogue yet"))?;
+    let state = match finalize.apply(&catalogue) {
+        _ if catalogue.version >= Version::NEWEST => "finalized",
+        Ok(_) => "ready",
+        Err(_) => "waiting",
+    };
+    Ok(status(&catalogue, state, &answers))
 }
 
 /// Asks all members at once for the newest version that they support.

@@ -16,8 +16,8 @@ use consort_replication::contract::wire::Message;
 use consort_replication::model::congestion::Congestion;
 use consort_session::pubsub::Publication;
 
-use crate::base::polled::PolledSet;
 use crate::peer::link::Peers;
+use crate::polled::PolledSet;
 use crate::state::Shared;
 
 /// The local end of the links, which receives everything that peers send. The worker implements it.

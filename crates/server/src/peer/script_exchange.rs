@@ -18,9 +18,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+pub use consort_admin::peer_request::{Request, is_enabled};
 use consort_core::NodeId;
 use consort_data::script::sha1_hex;
-use consort_replication::Version;
 use consort_replication::model::refusal::Refusal;
 use consort_replication::model::request::Reply;
 use consort_resp::ErrorCode;
@@ -52,25 +52,6 @@ const COPY_PEERS: usize = 3;
 /// Messages are dropped while this much is queued for a peer.
 const QUEUED_BYTES: usize = 8 << 20;
 
-/// Postcard numbers the variants, so new ones go last.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Request {
-    Load(Vec<u8>),
-    Flush,
-    Fetch(Vec<Name>),
-    /// Send the loaded scripts whose names follow this one.
-    Page(Name),
-    /// `CLIENT PAUSE`, which also concerns every node and needs no order.
-    Pause {
-        duration_ms: u64,
-        is_all: bool,
-    },
-    Unpause,
-    Kill(ScriptKind),
-    Prefixes,
-    Clients(ClientQuery),
-}
-
 type Response = Vec<(Vec<u8>, Origin)>;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -85,12 +66,6 @@ type Waiters = BTreeMap<u64, UnboundedSender<(NodeId, Response)>>;
 pub(super) struct Pending {
     count: AtomicU64,
     waiters: Mutex<Waiters>,
-}
-
-/// Whether there are peers and all of them understand these messages.
-pub fn is_enabled(context: &Context) -> bool {
-    let state = context.cluster.state();
-    state.placement.version >= Version::V2 && state.nodes.len() > 1
 }
 
 /// Sends a request without a result to all peers and waits for those that are reachable.

@@ -37,9 +37,9 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::base::charge::TransitCharge;
 use crate::base::planted;
-use crate::base::polled::PolledSet;
 use crate::base::slab::Slab;
 use crate::peer::link::Outbox;
+use crate::polled::PolledSet;
 use crate::state::Shared;
 use crate::state::traffic::Rows;
 use crate::worker::bus::Bus;

@@ -85,10 +85,10 @@ pub(super) fn run_local(dispatch: &mut Dispatch, command: &'static Command, argu
             dispatch.defer_step(Step::Begin(action));
         }
         Action::Import(import) => {
-            reply_with(dispatch, crate::ops::import::start(dispatch.host.worker.clone(), import))
+            reply_with(dispatch, consort_import::start(dispatch.host.worker.clone(), import))
         }
         Action::StopImport(import) => {
-            reply_with(dispatch, crate::ops::import::record_stop(dispatch.host.worker.clone(), import))
+            reply_with(dispatch, consort_import::record_stop(dispatch.host.worker.clone(), import))
         }
         Action::Export(follower) => {
             // The export sends its own reply, and the audit trail must not wait for its end.
@@ -175,7 +175,10 @@ pub(super) fn begin_action(dispatch: &mut Dispatch, action: Action) {
             change_reply(changed.map(|()| Value::OK))
         }),
         Action::DryRun(builder) => {
-            reply_with(dispatch, async move { change_reply(command::dry_run(&worker, &builder).await) })
+            reply_with(
+                dispatch,
+                async move { change_reply(crate::ops::dry_run::run(&worker, &builder).await) },
+            )
         }
         Action::Users(edit) => reply_with(dispatch, async move {
             let reply = std::cell::Cell::new(Value::OK);
@@ -229,7 +232,9 @@ pub(super) fn begin_action(dispatch: &mut Dispatch, action: Action) {
         }),
         Action::Feed(order) => {
             let client = dispatch.host.session.client.clone();
-            reply_with(dispatch, async move { change_reply(order.run(&worker, &client).await) });
+            reply_with(dispatch, async move {
+                change_reply(crate::ops::feed::run(&worker, &order, &client).await)
+            });
         }
         Action::Feeds => reply_with(dispatch, async move {
             let feeds = crate::ops::feed::statuses(&worker).await;
@@ -244,7 +249,10 @@ pub(super) fn begin_action(dispatch: &mut Dispatch, action: Action) {
             );
         }
         Action::Upgrade(upgrade) => {
-            reply_with(dispatch, async move { change_reply(upgrade.run(&worker).await) });
+            reply_with(
+                dispatch,
+                async move { change_reply(crate::ops::upgrade::run(&worker, upgrade).await) },
+            );
         }
         Action::Save { in_background } => {
             reply_with(
@@ -253,7 +261,10 @@ pub(super) fn begin_action(dispatch: &mut Dispatch, action: Action) {
             );
         }
         Action::Recover(request) => {
-            reply_with(dispatch, async move { change_reply(request.run(&worker).await) });
+            reply_with(
+                dispatch,
+                async move { change_reply(crate::ops::recover::run(&worker, request).await) },
+            );
         }
         Action::SessionToken => {
             dispatch.collect_positions();

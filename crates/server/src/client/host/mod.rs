@@ -16,6 +16,7 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use bytes::Bytes;
+use consort_admin::operation::RedisReplica;
 use consort_core::PartitionId;
 use consort_data::database::Selection;
 use consort_data::registry::Kind;
@@ -36,7 +37,6 @@ use crate::command::Action;
 use crate::config::profile::Profile;
 use crate::config::{Redirect, ScanScope};
 use crate::ops::backup::ConnectionStream;
-use crate::ops::export::RedisReplica;
 use crate::state::clients::Client;
 use crate::state::session::Session;
 use crate::state::{Context, acl};

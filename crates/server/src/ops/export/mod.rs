@@ -19,7 +19,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
+use consort_admin::operation::{RedisReplica, number};
 use consort_core::{PartitionId, Time};
 use consort_replication::export::{Export, Step};
 use consort_replication::{Placement, Reply, Version};
@@ -32,9 +33,7 @@ use self::checkpoints::Checkpoints;
 use self::stream::Stream;
 use crate::base::charge::TransitCharge;
 use crate::ops::catalogue::confirmed_catalogue;
-use crate::state::acl::User;
 use crate::state::clients::Client;
-use crate::state::session::ReplconfOptions;
 use crate::worker::Worker;
 
 const UNSENT_BYTES: usize = 1 << 20;
@@ -44,23 +43,6 @@ const LOAD_TIMEOUT: Duration = Duration::from_secs(5);
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// A replica that is silent for this long is disconnected, like Redis' `repl-timeout`.
 const REPLICA_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// A replica to be served once its earlier commands are answered.
-#[derive(Debug, PartialEq)]
-pub struct RedisReplica {
-    pub options: ReplconfOptions,
-    /// Whether it sent `PSYNC` rather than `SYNC`.
-    pub wants_offset: bool,
-    /// The id of the stream that it wants to continue, and the number of bytes that it has.
-    pub position: Option<(String, u64)>,
-    pub user: Arc<User>,
-    /// The key patterns that the user may read.
-    pub patterns: Vec<Bytes>,
-}
-
-pub fn number(digits: &[u8]) -> Option<u64> {
-    std::str::from_utf8(digits).ok()?.parse().ok()
-}
 
 pub async fn serve(
     worker: &Rc<Worker>,

@@ -4,7 +4,8 @@ use tokio::net::TcpListener;
 
 use super::*;
 use crate::config::Config;
-use crate::testing::{Folder, founder};
+use consort_state::testing::founder;
+use consort_testing::Folder;
 
 fn bytes(magic: &[u8; 8], versions: (u16, u16), frame: &Frame) -> Vec<u8> {
     let mut bytes = magic.to_vec();
@@ -83,7 +84,7 @@ fn proof_is_bound_to_secret_purpose_and_transcript() {
 }
 
 fn node(folder: &Folder, name: &str, secret: Option<&str>) -> Shared {
-    let mut config: Config = crate::testing::three_nodes();
+    let mut config: Config = consort_config::testing::three_nodes();
     config.node = name.into();
     config.data = folder.path().to_path_buf();
     config.peer_secret = Secret::new(secret);
@@ -357,7 +358,7 @@ async fn nodes_connect_if_they_share_any_secret() {
         let flags = [("peer_secret_file".to_string(), path.display().to_string())];
         let loaded = crate::config::load(crate::config::Sources { flags: &flags, ..Default::default() });
         let (peer_secret, data) = (loaded.unwrap().config.peer_secret, folder.path().to_path_buf());
-        founder(Config { node: name.into(), data, peer_secret, ..crate::testing::three_nodes() })
+        founder(Config { node: name.into(), data, peer_secret, ..consort_config::testing::three_nodes() })
     };
     let peers = Peers::default();
     for (ours, theirs, connects) in

@@ -26,12 +26,12 @@ use super::outbound::connect;
 use super::{HANDSHAKE_TIMEOUT, Link, compression, configure_socket, congestion, folder_check, ping, route};
 use crate::base::charge::Charge;
 use crate::base::clock::monotonic_ms;
-use crate::base::polled::Polled;
 use crate::base::preauth::PreAuthPermit;
 use crate::base::{allocator, planted};
 use crate::peer::frame::{PUBLISH_TAG, long_client_frame, next_frame};
 use crate::peer::handshake::{Hello, Incoming, JoinRequest, Rejection};
 use crate::peer::{Sink, handshake, receivers, script_exchange};
+use crate::polled::Polled;
 use crate::state::link_faults::LinkFault;
 
 const READ_BYTES: usize = 256 << 10;

@@ -6,8 +6,10 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::thread::RECLAIM_INTERVAL;
 use super::*;
-use crate::testing::{Folder, founder, three_nodes};
 use crate::worker::inbox::Delivery;
+use consort_config::testing::three_nodes;
+use consort_state::testing::founder;
+use consort_testing::Folder;
 
 const SEGMENT_BYTES: u64 = 64 << 10;
 

@@ -1,0 +1,68 @@
+//! `SCRIPT`: the script cache, which the nodes share.
+
+use consort_resp::Value;
+
+use super::subcommand::{Container, row};
+use super::{Action, Call, bulk, error, syntax_error};
+use crate::peer_request::{self, Request};
+use crate::state::long_scripts::{NOT_BUSY, ScriptKind};
+use crate::state::scripts::Origin;
+
+pub(super) const SCRIPT: Container = Container {
+    name: "script",
+    subcommands: &[
+        row(
+            "exists",
+            -3,
+            "EXISTS <sha1> [<sha1> ...]",
+            "Report which of these scripts are in the cache.",
+            exists,
+        ),
+        row("flush", -2, "FLUSH [ASYNC|SYNC]", "Flush the script cache on all nodes.", flush),
+        row("kill", 2, "KILL", "Kill the script that keeps a node busy.", |call| {
+            kill(call, ScriptKind::Eval)
+        }),
+        row("load", 3, "LOAD <script>", "Load a script on all nodes without running it.", load),
+    ],
+    unsupported: &[("debug", "scripts run on the leader of their keys")],
+};
+
+pub(super) fn script(call: &mut Call<'_>) -> Action {
+    SCRIPT.run(call)
+}
+
+fn exists(call: &mut Call<'_>) -> Action {
+    let is_known = |name| Value::Integer(call.context.scripts.contains(name).into());
+    Value::Array(call.arguments[2..].iter().map(|name| is_known(name)).collect()).into()
+}
+
+fn flush(call: &mut Call<'_>) -> Action {
+    let is_mode = call.is(2, "async") || call.is(2, "sync");
+    if call.arguments.len() > 3 || call.arguments.len() == 3 && !is_mode {
+        return syntax_error().into();
+    }
+    call.context.scripts.flush();
+    broadcast(call, Request::Flush, Value::OK)
+}
+
+fn load(call: &mut Call<'_>) -> Action {
+    let text = &call.arguments[2];
+    if let Err(error) = consort_data::script::check(text) {
+        return error.into();
+    }
+    let digest = call.context.scripts.insert(text, Origin::Load);
+    broadcast(call, Request::Load(text.to_vec()), bulk(digest))
+}
+
+/// The other nodes are asked only if this one runs no long script.
+pub(super) fn kill(call: &Call<'_>, kind: ScriptKind) -> Action {
+    match call.context.long_scripts.kill(kind) {
+        Ok(()) => Value::OK.into(),
+        Err(NOT_BUSY) => broadcast(call, Request::Kill(kind), error(NOT_BUSY)),
+        Err(busy) => error(busy).into(),
+    }
+}
+
+fn broadcast(call: &Call<'_>, update: Request, reply: Value) -> Action {
+    if peer_request::is_enabled(call.context) { Action::Scripts(update, reply) } else { reply.into() }
+}

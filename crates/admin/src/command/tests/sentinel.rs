@@ -1,0 +1,62 @@
+//! Tests of `SENTINEL` and of standalone mode.
+
+use consort_core::Time;
+use consort_resp::Value;
+
+use super::{Fixture, array, field};
+use crate::state::cluster_view::testing::{load_catalogue, status};
+
+/// Node 1 of a cluster whose first partition is led by node 2.
+fn follower(flags: &[(&str, &str)]) -> Fixture {
+    let fixture = Fixture::new(flags);
+    let view = &fixture.context.cluster;
+    load_catalogue(view, view.state().nodes.clone());
+    view.set_status(vec![status(0, Some(2))], Time(0));
+    fixture
+}
+
+#[test]
+fn queries_describe_the_leader_as_the_master() {
+    let mut fixture = follower(&[("sentinel.name", "jobs")]);
+    let address = Value::Array(vec![Value::bulk("127.0.0.1"), Value::bulk("7002")]);
+    assert_eq!(fixture.reply("SENTINEL GET-MASTER-ADDR-BY-NAME jobs"), address);
+    let master = fixture.reply("SENTINEL master jobs");
+    for (name, value) in
+        [("name", "jobs"), ("port", "7002"), ("flags", "master"), ("num-other-sentinels", "2")]
+    {
+        assert_eq!(field(&master, name), &Value::bulk(value), "{name}");
+    }
+    assert_eq!(array(&fixture.reply("SENTINEL masters")), [master]);
+    for (query, expected) in
+        [("replicas", ["7001", "7003"]), ("slaves", ["7001", "7003"]), ("sentinels", ["7002", "7003"])]
+    {
+        let nodes = fixture.reply(&format!("SENTINEL {query} jobs"));
+        let ports: Vec<Value> = array(&nodes).iter().map(|node| field(node, "port").clone()).collect();
+        assert_eq!(ports, expected.map(Value::bulk), "{query}");
+    }
+    assert_eq!(fixture.text("SENTINEL myid"), fixture.text("CLUSTER MYID"));
+    assert_eq!(array(&fixture.reply("ROLE"))[0], Value::bulk("master"), "every node takes writes");
+}
+
+#[test]
+fn other_names_are_unknown() {
+    let mut fixture = follower(&[]);
+    assert_eq!(fixture.reply("SENTINEL get-master-addr-by-name MyMaster"), Value::NullArray);
+    for query in ["master", "replicas", "sentinels", "ckquorum"] {
+        assert_eq!(fixture.error(&format!("SENTINEL {query} other")), "ERR No such master with that name");
+    }
+    assert_eq!(follower(&[("sentinel.name", "")]).reply("SENTINEL masters"), Value::Array(Vec::new()));
+}
+
+#[test]
+fn standalone_mode_leaves_no_sign_of_a_cluster() {
+    let mut fixture = follower(&[("redis_mode", "standalone")]);
+    let info = fixture.text("INFO");
+    assert!(info.contains("redis_mode:standalone\r\n") && info.contains("cluster_enabled:0\r\n"), "{info}");
+    assert_eq!(field(&fixture.reply("HELLO"), "mode"), &Value::bulk("standalone"));
+    assert_eq!(field(&fixture.reply("CONFIG GET cluster-enabled"), "cluster-enabled"), &Value::bulk("no"));
+    for command in ["CLUSTER NODES", "CLUSTER SLOTS", "CLUSTER SHARDS", "CLUSTER INFO"] {
+        assert_eq!(fixture.error(command), "ERR This instance has cluster support disabled");
+    }
+    assert!(!fixture.reply("CLUSTER PARTITIONS").is_error());
+}

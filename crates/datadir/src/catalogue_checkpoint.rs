@@ -1,0 +1,188 @@
+//! The catalogue checkpoint, which lets a node serve after a restart when no catalogue majority is reachable.
+//!
+//! A node learns the keyspaces from its own catalogue replica. After a restart that replica only reaches the
+//! commit index recorded in its log, which may be behind what the node had applied. Keys of a missing
+//! keyspace would then be read and written in the wrong place. So `catalogue.toml` in the data folder records
+//! the applied position, and is durable before any change that [needs it](Catalogue::needs_checkpoint)
+//! applies.
+//!
+//! The replica can be advanced to that position without help from peers (`advance_commit`). The
+//! node is then no staler than one that kept running through a network partition. Other changes, which may be
+//! frequent, are checkpointed periodically: a replica whose role has changed since does not serve until the
+//! catalogue is available.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fs, io};
+
+use consort_core::CATALOGUE;
+use consort_replication::catalogue::Catalogue;
+use consort_replication::contract::recovered::Recovered;
+use serde::{Deserialize, Serialize};
+
+use crate::base::small_file::SmallFile;
+use crate::base::sync::Mutex;
+use crate::datadir::identity::hexadecimal;
+
+const FILE_BYTES: usize = 256;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Position {
+    #[serde(with = "hexadecimal")]
+    epoch: u64,
+    /// The index of the log entry that produced this epoch.
+    #[serde(with = "hexadecimal")]
+    index: u64,
+    #[serde(with = "hexadecimal")]
+    term: u64,
+}
+
+#[derive(Debug)]
+pub struct CatalogueCheckpoint {
+    at_start: Position,
+    state: Mutex<State>,
+    /// The file and its epoch. They have their own lock, so that a periodic write does not block the worker.
+    file: Mutex<(SmallFile, u64)>,
+}
+
+#[derive(Debug)]
+struct State {
+    /// The catalogue whose keyspaces the file covers.
+    catalogue: Option<Arc<Catalogue>>,
+    /// The newest position, possibly not yet written.
+    latest: Position,
+}
+
+pub fn path(data: &Path) -> PathBuf {
+    data.join("catalogue.toml")
+}
+
+impl CatalogueCheckpoint {
+    pub fn open(data: &Path) -> Result<CatalogueCheckpoint, String> {
+        let file = path(data);
+        let at_start = match fs::read_to_string(&file) {
+            Ok(text) => {
+                toml::from_str(&text).map_err(|error| format!("{} is damaged: {error}", file.display()))?
+            }
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Position::default(),
+            Err(error) => return Err(format!("cannot read {}: {error}", file.display())),
+        };
+        let text = toml::to_string(&at_start).map_err(|error| error.to_string())?;
+        let file = SmallFile::open(&file, FILE_BYTES, &text)?;
+        let state = State { catalogue: None, latest: at_start };
+        Ok(CatalogueCheckpoint {
+            at_start,
+            state: Mutex::new(state),
+            file: Mutex::new((file, at_start.epoch)),
+        })
+    }
+
+    /// The minimum epoch that the local catalogue must reach to cover what the node used before it stopped,
+    /// or `None` if it had never loaded a catalogue.
+    pub fn epoch(&self) -> Option<u64> {
+        (self.at_start.epoch > 0).then_some(self.at_start.epoch)
+    }
+
+    /// Marks the checkpointed catalogue entry as committed, even if the log's commit index is behind.
+    pub fn restore_commit(&self, recovered: &mut [Recovered]) {
+        let Position { index, term, .. } = self.at_start;
+        let catalogue = recovered.iter_mut().find(|found| found.partition == CATALOGUE);
+        catalogue
+            .into_iter()
+            .for_each(|found| consort_replication::contract::recovered::advance_commit(found, index, term));
+    }
+
+    /// Records that the node is about to use `catalogue`, produced by the log entry at `index` and `term`.
+    pub fn record(&self, catalogue: &Arc<Catalogue>, (index, term): (u64, u64)) -> Result<(), String> {
+        let mut state = self.state.lock();
+        if catalogue.epoch < state.latest.epoch {
+            // Still replaying towards the checkpoint.
+            return Ok(());
+        }
+        state.latest = Position { epoch: catalogue.epoch, index, term };
+        if state.catalogue.as_ref().is_some_and(|checkpointed| !catalogue.needs_checkpoint(checkpointed)) {
+            return Ok(());
+        }
+        drop(state);
+        self.flush()?;
+        self.state.lock().catalogue = Some(catalogue.clone());
+        Ok(())
+    }
+
+    /// Makes the latest recorded position durable.
+    pub fn flush(&self) -> Result<(), String> {
+        let (file, written_epoch) = &mut *self.file.lock();
+        let latest = self.state.lock().latest;
+        if latest.epoch > *written_epoch {
+            file.write(&toml::to_string(&latest).map_err(|error| error.to_string())?)?;
+            *written_epoch = latest.epoch;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use consort_raft::HardState;
+
+    use super::*;
+    use consort_testing::Folder;
+
+    #[test]
+    fn checkpoint_survives_a_restart() {
+        let folder = Folder::default();
+        let checkpoint = CatalogueCheckpoint::open(folder.path()).unwrap();
+        assert_eq!(checkpoint.epoch(), None);
+        let mut catalogue = Catalogue { epoch: 5, ..Catalogue::default() };
+        checkpoint.record(&Arc::new(catalogue.clone()), (7, 2)).unwrap();
+        // This change does not affect where keys belong.
+        catalogue.epoch = 6;
+        checkpoint.record(&Arc::new(catalogue.clone()), (8, 2)).unwrap();
+        assert_eq!(
+            CatalogueCheckpoint::open(folder.path()).unwrap().at_start,
+            Position { epoch: 5, index: 7, term: 2 }
+        );
+        checkpoint.flush().unwrap();
+        assert_eq!(
+            CatalogueCheckpoint::open(folder.path()).unwrap().at_start,
+            Position { epoch: 6, index: 8, term: 2 }
+        );
+        (catalogue.epoch, catalogue.keyspaces_numbered) = (7, 1);
+        checkpoint.record(&Arc::new(catalogue.clone()), (9, 2)).unwrap();
+        let checkpoint = CatalogueCheckpoint::open(folder.path()).unwrap();
+        assert_eq!(
+            (checkpoint.at_start, checkpoint.epoch()),
+            (Position { epoch: 7, index: 9, term: 2 }, Some(7))
+        );
+        // An older catalogue seen during replay does not overwrite the checkpoint.
+        catalogue.epoch = 3;
+        checkpoint.record(&Arc::new(catalogue), (5, 1)).unwrap();
+        assert_eq!(CatalogueCheckpoint::open(folder.path()).unwrap().epoch(), Some(7));
+    }
+
+    #[test]
+    fn mismatched_log_is_not_marked_committed() {
+        let folder = Folder::default();
+        let checkpoint = CatalogueCheckpoint::open(folder.path()).unwrap();
+        let catalogue = Catalogue { epoch: 5, ..Catalogue::default() };
+        checkpoint.record(&Arc::new(catalogue), (2, 3)).unwrap();
+        let checkpoint = CatalogueCheckpoint::open(folder.path()).unwrap();
+        let committed = |terms: &[u64]| {
+            let entries = terms.iter().zip(1..).map(|(term, index)| consort_core::Entry {
+                index,
+                term: *term,
+                kind: consort_core::EntryKind::Normal,
+                payload: bytes::Bytes::new(),
+            });
+            let state = HardState { term: 4, commit: 1, ..HardState::default() };
+            let mut found = Recovered::empty(CATALOGUE);
+            (found.entries, found.state) = (entries.collect(), Some(state.encode()));
+            let mut found = [found];
+            checkpoint.restore_commit(&mut found);
+            HardState::decode(found[0].state.as_ref().unwrap()).unwrap().commit
+        };
+        assert_eq!(committed(&[3, 3, 4]), 2);
+        assert_eq!(committed(&[3, 4]), 1, "the entry has another term");
+        assert_eq!(committed(&[3]), 1, "the entry is missing");
+    }
+}

@@ -1,0 +1,57 @@
+//! The node's data folder: its identity and the small files beside the logs.
+#![allow(clippy::disallowed_methods)]
+
+pub mod catalogue_checkpoint;
+pub mod damage;
+pub mod first_start;
+pub mod format;
+pub mod identity;
+pub mod imports;
+pub mod permissions;
+pub mod rebuild;
+pub mod recovery;
+pub mod removal;
+pub mod reshard;
+pub mod roster;
+pub mod runs;
+pub mod shard_marker;
+pub mod unclean_shutdown;
+pub mod verdict;
+pub mod version;
+
+use std::path::{Path, PathBuf};
+
+use consort_core::NodeId;
+use consort_replication::Placement;
+use consort_storage::FolderLock;
+
+use crate::datadir::catalogue_checkpoint::CatalogueCheckpoint;
+use crate::datadir::identity::Identity;
+use crate::datadir::recovery::RecoveryFile;
+use crate::datadir::roster::Roster;
+
+#[derive(Debug)]
+pub struct DataFolder {
+    pub identity: Identity,
+    pub roster: Roster,
+    /// The cluster's initial placement, if this node is a founder.
+    pub founding: Option<Placement>,
+    /// The number of times the node may have lost unsynced writes ([`crate::datadir::unclean_shutdown`]).
+    pub losses: u64,
+    pub checkpoint: CatalogueCheckpoint,
+    pub recovery: RecoveryFile,
+    /// The new id of a rebuild that this node asked for, and that the cluster may still admit.
+    pub pending_rebuild: Option<NodeId>,
+    /// Keeps other processes out of the folder.
+    pub lock: FolderLock,
+}
+
+/// The folder that holds a worker's log and snapshots.
+pub fn shard_folder(data: &Path, index: usize) -> PathBuf {
+    data.join(format!("shard-{index}"))
+}
+
+// The former paths of these modules.
+use crate as datadir;
+use consort_base as base;
+use consort_config as config;

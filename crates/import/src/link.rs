@@ -1,0 +1,243 @@
+//! A connection to the source: login, heartbeats and offset queries.
+
+use std::time::Duration;
+
+use bytes::BytesMut;
+use consort_resp::{ErrorCode, Limits, Value, ValueDecoder, encode_request};
+use consort_tls::{ReadHalf, Stream, WriteHalf};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+
+use super::job::{Interruption, Job};
+use super::read_timeout::TimeoutReader;
+use crate::config::tls::Tls;
+use crate::state::imports::Endpoint;
+use crate::state::imports::source::{self, Credentials};
+
+pub const ACK_INTERVAL: Duration = Duration::from_secs(1);
+/// A source that is silent for this long is considered lost. Redis pings its replicas every 10 s.
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
+pub const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_LINE_BYTES: u64 = 64 << 10;
+
+pub type SourceReader = BufReader<TimeoutReader<ReadHalf>>;
+
+/// The settings for connections to the source's servers.
+#[derive(Clone, Default)]
+pub struct Dialer {
+    pub credentials: Credentials,
+    tls: Option<Tls>,
+    /// The hosts in the URL. Clusters and sentinels announce IP addresses, which certificates rarely list,
+    /// so a certificate for one of these is accepted too.
+    hosts: Vec<String>,
+}
+
+impl Dialer {
+    pub fn new(job: &Job) -> Dialer {
+        let source = &job.import.definition.source;
+        Dialer {
+            credentials: source.credentials.clone(),
+            tls: source.tls.then(|| job.worker.node().context.config.tls.clone()),
+            hosts: source.endpoints.iter().map(|endpoint| endpoint.host.clone()).collect(),
+        }
+    }
+
+    async fn connect(&self, endpoint: &Endpoint) -> std::io::Result<Stream> {
+        let socket = TcpStream::connect((endpoint.host.as_str(), endpoint.port)).await?;
+        let Some(tls) = &self.tls else { return Ok(socket.into()) };
+        let connector = tls.remote().await?;
+        tokio::time::timeout(READ_TIMEOUT, connector.connect(socket, &endpoint.host, &self.hosts)).await?
+    }
+}
+
+pub struct SourceLink {
+    pub reader: SourceReader,
+    pub writer: WriteHalf,
+}
+
+impl SourceLink {
+    /// Connects and logs in.
+    pub async fn open(endpoint: &Endpoint, dialer: &Dialer) -> Result<SourceLink, Interruption> {
+        let (reader, writer) = dialer.connect(endpoint).await?.into_split();
+        let reader = BufReader::with_capacity(256 << 10, TimeoutReader::new(reader, READ_TIMEOUT));
+        let mut link = SourceLink { reader, writer };
+        if let Some(login) = dialer.credentials.login() {
+            let answer = link.request(&login).await?;
+            if !answer.starts_with('+') {
+                // A server without `AUTH` repeats the arguments of the unknown command.
+                let shown = answer.split(", with args").next().unwrap_or_default();
+                let shown = shown.replace(login[login.len() - 1], "(redacted)");
+                let text = format!("the source rejected the login: {shown}");
+                return Err(if source::is_permanent_login_error(&answer) {
+                    Interruption::Failed(text)
+                } else {
+                    Interruption::Broken(text)
+                });
+            }
+        }
+        Ok(link)
+    }
+
+    /// Returns the first line of the reply.
+    pub async fn request(&mut self, words: &[&str]) -> Result<String, Interruption> {
+        let mut out = BytesMut::new();
+        encode_request(words, &mut out);
+        self.writer.write_all(&out).await?;
+        read_line(&mut self.reader).await
+    }
+
+    /// Runs a command whose reply is a string.
+    pub async fn text(&mut self, words: &[&str]) -> Result<String, Interruption> {
+        match self.query(words).await? {
+            Value::Bulk(text) => Ok(String::from_utf8_lossy(&text).into_owned()),
+            _ => Err(Interruption::Failed(format!("the source's reply to {} is not a string", words[0]))),
+        }
+    }
+
+    pub async fn query(&mut self, words: &[&str]) -> Result<Value, Interruption> {
+        let (mut decoder, mut buffer) = (ValueDecoder::new(Limits::default()), BytesMut::new());
+        encode_request(words, &mut buffer);
+        self.writer.write_all(&buffer.split()).await?;
+        loop {
+            match decoder
+                .decode(&mut buffer)
+                .map_err(|error| Interruption::Failed(format!("the source: {error}")))?
+            {
+                Some(Value::Error(text)) => {
+                    let is_permanent = match ErrorCode::split(&text) {
+                        Some((ErrorCode::NoAuth | ErrorCode::NoPerm, _)) => true,
+                        // Redis has no code for an unknown command or master.
+                        Some((ErrorCode::Generic, message)) => {
+                            message.starts_with("unknown") || message.starts_with("No such")
+                        }
+                        _ => false,
+                    };
+                    let reason = format!("the source refuses {}, which an import needs: {text}", words[0]);
+                    return Err(if is_permanent {
+                        Interruption::Failed(reason)
+                    } else {
+                        Interruption::Broken(reason)
+                    });
+                }
+                Some(reply) => return Ok(reply),
+                None if self.reader.read_buf(&mut buffer).await? == 0 => {
+                    return Err(Interruption::Broken("the source closed the connection".into()));
+                }
+                None => {}
+            }
+        }
+    }
+
+    /// The source's current replication offset. Fails if it reports a different replication ID.
+    pub async fn offset(&mut self, replication_id: &str) -> Result<u64, Interruption> {
+        let info = self.text(&["INFO", "replication"]).await?;
+        if field(&info, "master_replid").is_some_and(|other| other != replication_id) {
+            return Err(Interruption::Broken(
+                "its replication ID differs from the one being followed".into(),
+            ));
+        }
+        let offset = field(&info, "master_repl_offset").and_then(|offset| offset.parse().ok());
+        offset.ok_or_else(|| Interruption::Broken("its INFO has no master_repl_offset".into()))
+    }
+}
+
+pub fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {
+    info.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))
+}
+
+/// Reads a line without its terminator, skipping empty lines, which are heartbeats.
+pub async fn read_line(reader: &mut SourceReader) -> Result<String, Interruption> {
+    loop {
+        let mut bytes = Vec::new();
+        let mut limited = (&mut *reader).take(MAX_LINE_BYTES);
+        if limited.read_until(b'\n', &mut bytes).await? == 0 {
+            return Err(Interruption::Broken("the source closed the connection".into()));
+        }
+        let text = String::from_utf8_lossy(&bytes).trim_end().to_owned();
+        if !text.is_empty() {
+            return Ok(text);
+        }
+    }
+}
+
+/// Runs `work` while sending `heartbeat` to the source every second, because a source disconnects a replica
+/// that is silent for a minute.
+pub async fn with_heartbeats<T>(
+    writer: &mut (impl AsyncWrite + Unpin),
+    heartbeat: &[u8],
+    work: impl Future<Output = T>,
+) -> T {
+    let heartbeats = async {
+        loop {
+            tokio::time::sleep(ACK_INTERVAL).await;
+            if writer.write_all(heartbeat).await.is_err() {
+                // Let the work finish; the next read reports the broken connection.
+                return std::future::pending().await;
+            }
+        }
+    };
+    tokio::select! {
+        biased;
+        done = work => done,
+        never = heartbeats => never,
+    }
+}
+
+/// The source's current offset, which covers every write that it has acknowledged. Uses a separate
+/// connection, because a source does not reply to its replicas.
+pub async fn source_offset(
+    endpoint: &Endpoint,
+    dialer: &Dialer,
+    replication_id: &str,
+) -> Result<u64, String> {
+    let query = async { SourceLink::open(endpoint, dialer).await?.offset(replication_id).await };
+    let reason = match tokio::time::timeout(QUERY_TIMEOUT, query).await {
+        Ok(Ok(offset)) => return Ok(offset),
+        Ok(Err(Interruption::Broken(reason) | Interruption::Failed(reason))) => reason,
+        _ => "it is not responding".into(),
+    };
+    Err(format!("cannot get the source's offset: {reason}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+
+    use super::*;
+
+    fn block_on<T>(future: impl Future<Output = T>) -> T {
+        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
+    }
+
+    #[test]
+    fn heartbeats_are_sent_while_busy() {
+        block_on(async {
+            let (mut writer, mut source) = tokio::io::duplex(64);
+            with_heartbeats(&mut writer, b"alive", tokio::time::sleep(ACK_INTERVAL * 3 / 2)).await;
+            drop(writer);
+            let mut received = String::new();
+            source.read_to_string(&mut received).await.unwrap();
+            assert_eq!(received, "alive");
+        });
+    }
+
+    #[test]
+    fn offset_is_reported_only_for_the_followed_replication_id() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let endpoint = Endpoint::parse(&listener.local_addr().unwrap().to_string(), 0).unwrap();
+        let offset = |id| block_on(source_offset(&endpoint, &Dialer::default(), id));
+        std::thread::spawn(move || {
+            let info = "# Replication\r\nrole:master\r\nmaster_replid:abc\r\nmaster_replid2:000\r\n\
+                        master_repl_offset:1234\r\nsecond_repl_offset:-1\r\n";
+            let info = format!("${}\r\n{info}\r\n", info.len());
+            for answer in [info.clone(), info, "-NOPERM no permissions\r\n".to_owned()] {
+                let mut connection = listener.accept().unwrap().0;
+                let _ = connection.read(&mut [0; 100]);
+                connection.write_all(answer.as_bytes()).unwrap();
+            }
+        });
+        assert_eq!(offset("abc"), Ok(1234));
+        assert!(offset("abd").unwrap_err().contains("replication ID differs"));
+        assert!(offset("abc").unwrap_err().contains("NOPERM"));
+    }
+}
