@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -45,8 +46,22 @@ struct LongScript {
     is_killed: bool,
 }
 
+/// A kill that found no script here and waits for the other nodes.
+#[derive(Debug)]
+pub struct PendingKill {
+    kind: ScriptKind,
+    has_killed: AtomicBool,
+}
+
+impl PendingKill {
+    pub fn has_killed(&self) -> bool {
+        self.has_killed.load(Ordering::Relaxed)
+    }
+}
+
 #[derive(Debug, Default)]
 pub struct LongScripts {
+    pending_kills: Mutex<Vec<Weak<PendingKill>>>,
     by_worker: Mutex<BTreeMap<usize, LongScript>>,
     is_stopping: AtomicBool,
 }
@@ -59,10 +74,26 @@ impl LongScripts {
             kind: ScriptKind::of(script),
             function_call: script.function_call.map(<[Bytes]>::to_vec),
             elapsed: script.elapsed,
-            is_killed: false,
+            is_killed: self.take_pending_kills(ScriptKind::of(script)),
         });
         known.elapsed = script.elapsed;
         known.is_killed || self.is_stopping.load(Ordering::Relaxed)
+    }
+
+    /// Until it is dropped, the result kills the next script that becomes long. That script could otherwise
+    /// occupy the worker that has to answer the kill.
+    pub fn kill_next(&self, kind: ScriptKind) -> Arc<PendingKill> {
+        let kill = Arc::new(PendingKill { kind, has_killed: AtomicBool::new(false) });
+        let mut pending = self.pending_kills.lock();
+        pending.retain(|other| other.strong_count() > 0);
+        pending.push(Arc::downgrade(&kill));
+        kill
+    }
+
+    fn take_pending_kills(&self, kind: ScriptKind) -> bool {
+        let pending = self.pending_kills.lock();
+        let of_kind = pending.iter().filter_map(Weak::upgrade).filter(|kill| kill.kind == kind);
+        of_kind.filter(|kill| !kill.has_killed.swap(true, Ordering::Relaxed)).count() > 0
     }
 
     pub fn remove(&self, worker: usize) {

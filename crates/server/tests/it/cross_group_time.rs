@@ -120,6 +120,22 @@ fn killed_script_does_not_start_again() {
 }
 
 #[test]
+fn kill_that_waits_for_peers_ends_a_script_that_begins_meanwhile() {
+    let cluster = Cluster::start(3, "partitions = 1\ndevelopment.faults = 'yes'");
+    let (mut client, mut operator) = (cluster.client(0), cluster.client(0));
+    client.call_until_success("DBSIZE");
+    client.call_until_ok("CLIENT CONSISTENCY eventual");
+    operator.call_until_ok("CONSORT FAULT DELAY 400 n1");
+    operator.send(&request("SCRIPT KILL")).unwrap();
+    std::thread::sleep(std::time::Duration::from_millis(50));
+    client.send(&request("EVAL_RO while\ttrue\tdo\tend 1 k")).unwrap();
+    if operator.read().unwrap() != Value::OK {
+        operator.call_until_ok("SCRIPT KILL");
+    }
+    assert!(is_error(&client.read().unwrap(), "ERR Script killed"));
+}
+
+#[test]
 fn cluster_version_3_runs_transactions_without_a_shared_time() {
     let cluster = Cluster::start_at_version(3, 3, "partitions = 12");
     let mut client = cluster.client(0);

@@ -205,7 +205,7 @@ pub(super) fn begin_action(dispatch: &mut Dispatch, action: Action) {
         Action::Functions(edit) => {
             reply_with(dispatch, async move { change_reply(scripts::change_libraries(&worker, edit).await) });
         }
-        Action::Scripts(update, reply) => reply_with(dispatch, scripts::broadcast(worker, update, reply)),
+        Action::Scripts(update, reply) => scripts::broadcast(dispatch, update, reply),
         Action::QueryClients(query) => {
             let caller = dispatch.host.session.client.clone();
             if query.kills(&caller) {

@@ -14,6 +14,7 @@ use consort_resp::{ErrorCode, Value};
 use consort_session::dispatch::Scripts;
 use consort_session::tracking::TrackingState;
 
+use super::actions::reply_with;
 use super::{Dispatch, ServerHost};
 use crate::base::clock::wall_clock_ms;
 use crate::command::denial_message;
@@ -49,13 +50,19 @@ pub(super) async fn change_libraries(worker: &Worker, edit: Edit) -> Result<Valu
     Ok(reply.into_inner())
 }
 
-pub(super) async fn broadcast(worker: Rc<Worker>, update: Request, reply: Value) -> Reply {
-    match update {
-        Request::Kill(kind) if script_exchange::kill(&*worker, kind).await => return Reply::Done(Value::OK),
-        Request::Kill(_) => {}
-        update => script_exchange::broadcast(&*worker, update).await,
-    }
-    Reply::Done(reply)
+pub(super) fn broadcast(dispatch: &mut Dispatch, update: Request, reply: Value) {
+    let worker = dispatch.host.worker.clone();
+    let Request::Kill(kind) = update else {
+        return reply_with(dispatch, async move {
+            script_exchange::broadcast(&*worker, update).await;
+            Reply::Done(reply)
+        });
+    };
+    let local = worker.node.context.long_scripts.kill_next(kind);
+    reply_with(dispatch, async move {
+        let has_killed = script_exchange::kill(&*worker, kind).await || local.has_killed();
+        Reply::Done(if has_killed { Value::OK } else { reply })
+    });
 }
 
 fn digests_in(arguments: &[Bytes]) -> &[Bytes] {
