@@ -82,6 +82,23 @@ impl Cluster {
         assert!(tar.expect("tar is installed").success());
     }
 
+    /// Sets the wall clocks of the nodes and tools that start from now on, with `verify`'s preloaded library.
+    pub fn set_clocks(&self, time: std::time::SystemTime) {
+        use std::time::{SystemTime, UNIX_EPOCH};
+        let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../verify/src/preload.c");
+        let mut compiler = Command::new("cc");
+        compiler.args(["-shared", "-fPIC", "-o"]).arg(self.folder.join("preload.so")).args([source, "-ldl"]);
+        assert!(compiler.status().expect("a C compiler runs").success());
+        let nanoseconds = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap().as_nanos() as i64;
+        let offset = nanoseconds(time) - nanoseconds(SystemTime::now());
+        fs::write(self.folder.join("faults"), [&offset.to_le_bytes()[..], &[0; 48]].concat()).unwrap();
+    }
+
+    fn clock_variables(&self) -> impl Iterator<Item = (&'static str, PathBuf)> {
+        let files = [("LD_PRELOAD", "preload.so"), ("VERIFY_FAULTS", "faults")];
+        files.map(|(name, file)| (name, self.folder.join(file))).into_iter().filter(|(_, path)| path.exists())
+    }
+
     /// Archives these entries of the cluster's folder.
     pub fn pack(&self, archive: &Path, entries: &[&str]) {
         // Tests open data folders as if after a reboot, also on the recording machine.
@@ -104,6 +121,7 @@ impl Cluster {
             .args(["--addr", &self.client_address(0)])
             .current_dir(self.folder.path());
         command.env_clear().envs(self.password.map(|password| ("CONSORT_PASSWORD", password)));
+        command.envs(self.clock_variables());
         command
     }
 
@@ -137,6 +155,7 @@ impl Cluster {
         let log = fs::OpenOptions::new().create(true).append(true).open(log).unwrap();
         let mut command = Command::new(&self.binary);
         command.args(["server", "--stop-with-stdin", "--name", &name(node)]).args(flags);
+        command.envs(self.clock_variables());
         command.arg("--config").arg(self.config()).arg("--data").arg(self.folder.join(name(node)));
         command.args(["--set", &format!("admin.listen={}", self.admin_address(node))]);
         self.children[node] =

@@ -121,6 +121,9 @@ fn leave_an_intent_and_a_backlog(cluster: &Cluster) {
 fn reopen(binary: &Path, release: &Path, finalizes: bool, released: &BTreeSet<String>) -> BTreeSet<String> {
     let mut cluster = Cluster::with_nodes(binary, NODES);
     cluster.extract(&release.join(ARCHIVE));
+    // A backup can be continued only for an hour.
+    let recorded = fs::metadata(cluster.folder.join(HOME_FILE)).unwrap().modified().unwrap();
+    cluster.set_clocks(recorded + Duration::from_secs(30));
     let home = node_named(&fs::read_to_string(cluster.folder.join(HOME_FILE)).unwrap());
     (0..NODES).filter(|node| *node != home).for_each(|node| start(&mut cluster, node, &[]));
     let other = (home + 1) % NODES;
