@@ -44,12 +44,7 @@ impl Replica {
     fn apply(&mut self, mut entry: Entry, hint: Option<Hint>, now: Now, outbox: &mut Outbox) {
         assert_eq!(entry.index, self.state.applied() + 1, "entries are applied in order, each once");
         self.snapshots.grow_log(entry.payload.len() as u64 + ENTRY_OVERHEAD_BYTES);
-        if self.history.grow(entry.index, entry.payload.len() as u64 + ENTRY_OVERHEAD_BYTES, &self.options) {
-            self.compact();
-        }
-        if let Some(tap) = &mut self.tap {
-            tap.grow_log(entry.payload.len() as u64 + ENTRY_OVERHEAD_BYTES);
-        }
+        self.charge_readers(entry.index, entry.payload.len() as u64 + ENTRY_OVERHEAD_BYTES);
         let hash = if self.options.announce_applied { hash_of(entry.term, &entry.payload) } else { 0 };
         let payload = (entry.kind == EntryKind::Normal).then(|| self.take_payload(&mut entry));
         let (partition, index, term) = (self.partition, entry.index, entry.term);
@@ -149,9 +144,7 @@ impl Replica {
             );
         }
         if let Some(mutation) = &payload.mutation {
-            if let Some(changes) = &mut self.changes {
-                changes.record(entry.index, mutation, now.time);
-            }
+            self.readers.on_applied(entry.index, mutation, now.time);
             if self.options.notification_filter.reports_changes() {
                 outbox.event(Event::Changed(mutation.clone(), author));
             }

@@ -11,7 +11,7 @@ use consort_data::table::KEY_OVERHEAD_BYTES;
 use consort_data::{Mutation, View};
 
 use super::Replica;
-use super::move_resumption::LogScan;
+use super::readers::LogScan;
 use crate::bug::Bug;
 use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Requester, Work, is_read};
@@ -34,8 +34,6 @@ pub(super) struct KeyspaceMove {
     pub session: Option<Session>,
     pub reader: Option<Box<Reader>>,
     pub scan: Option<LogScan>,
-    /// The first index of a disk read, which may outlast the scan that began it.
-    pub fetching: Option<u64>,
     /// The idempotency tokens that the target lacks.
     tokens: VecDeque<Token>,
     /// Replies with the index that must be stable first, and their deadlines.

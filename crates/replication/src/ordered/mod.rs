@@ -22,20 +22,18 @@ mod chunk_window;
 mod cross_slot;
 mod digests;
 mod eviction;
-mod export;
 mod feed;
 mod fitness;
 mod former_copies;
-mod history;
 mod idempotency;
 mod keyspace_move;
 mod leadership;
 mod memory;
-mod move_resumption;
 mod outcomes;
 mod proposals;
 mod read;
 mod read_in_place;
+mod readers;
 mod reconfiguration;
 mod recovery;
 mod snapshot;
@@ -43,7 +41,6 @@ mod snapshot_load;
 mod snapshot_transfer;
 pub(crate) mod split;
 mod state;
-mod tap;
 mod transactions;
 mod undo;
 mod watch;
@@ -65,21 +62,19 @@ use self::blocking::BlockedClients;
 use self::cross_slot::CrossSlot;
 use self::digests::Digests;
 use self::eviction::Evictions;
-use self::export::Changes;
 use self::feed::Feeds;
 use self::fitness::UnfitTerms;
 use self::former_copies::FormerCopy;
-use self::history::History;
 use self::keyspace_move::KeyspaceMove;
 use self::leadership::Leadership;
 use self::proposals::Proposals;
 use self::read::Reads;
+use self::readers::Readers;
 use self::reconfiguration::Reconfiguration;
 use self::snapshot::Snapshots;
 use self::snapshot_transfer::Transfers;
 use self::split::Splits;
 use self::state::StateMachine;
-use self::tap::Tap;
 use self::transactions::Transactions;
 use self::undo::UndoLog;
 use self::watch::Watched;
@@ -109,10 +104,7 @@ pub(crate) struct Replica {
     acks: Acks,
     blocked: BlockedClients,
     watched: Watched,
-    /// Tracked on the leader while an export polls it.
-    changes: Option<Changes>,
-    tap: Option<Box<Tap>>,
-    history: History,
+    readers: Readers,
     undo: UndoLog,
     digests: Digests,
     evictions: Evictions,
@@ -164,9 +156,9 @@ impl Replica {
             Some((_, SnapshotContent::TableWithKept(_, kept))) => FormerCopy::recovered(kept.clone()),
             _ => FormerCopy::default(),
         };
-        let mut history = History::new(&recovered, &options);
+        let mut readers = Readers::new(&recovered, &options);
         let (mut state, mut initial) = StateMachine::recover(recovered, placement, now.time);
-        history.recovered_starts = Some((log_start, state.applied()));
+        readers.on_recovered(log_start, state.applied());
         let (snapshot_bytes, is_untrimmed) = (state.table().bytes(), log_start < state.applied());
         let mut preferred = placement.and_then(|placement| placement.replicas.first().copied());
         if let Some(Group { configuration, .. }) = group {
@@ -193,9 +185,7 @@ impl Replica {
             acks: Acks::new(options.announce_applied.then_some(partition)),
             blocked: BlockedClients::default(),
             watched: Watched::new(seed),
-            changes: None,
-            tap: None,
-            history,
+            readers,
             undo: UndoLog::default(),
             digests: Digests::default(),
             evictions: Evictions::new(seed),
@@ -256,15 +246,6 @@ impl Replica {
 
     pub fn written(&mut self, token: consort_core::PersistToken) {
         self.raft.written(token);
-    }
-
-    pub fn fetched(&mut self, from: u64, entries: Vec<consort_core::Entry>, now: Now, outbox: &mut Outbox) {
-        if let Some(entries) = self.tap_fetched(from, entries, now, outbox)
-            && let Some(entries) = self.move_fetched(from, entries, outbox)
-            && let Some(entries) = self.export_fetched(from, entries, now.time, outbox)
-        {
-            self.raft.fetched(from, entries, now.time);
-        }
     }
 
     pub fn suspect(&mut self, node: NodeId, now: Now) {
@@ -388,7 +369,6 @@ impl Replica {
         if self.next_sweep <= now.time {
             self.sweep(now, outbox);
         }
-        self.changes.take_if(|changes| changes.expires_at() <= now.time);
         self.expire_readers(now.time);
         self.reroute_reads_if_lagging(now.time, outbox);
         self.transfer_wake(now, outbox);
@@ -406,8 +386,7 @@ impl Replica {
         at = at.min(self.acks.wake_at()).min(self.blocked.wake_at()).min(self.reads.wake_at(&self.raft));
         at = at.min(self.transfers.wake_at(&self.raft)).min(self.reconfiguration.wake_at(&self.raft));
         at = at.min(self.leadership.wake_at(&self.raft, now.time));
-        at = at.min(self.changes.as_ref().map_or(Time::NEVER, Changes::expires_at));
-        at = at.min(self.tap.as_deref().map_or(Time::NEVER, Tap::wake_at));
+        at = at.min(self.readers.wake_at());
         at =
             at.min(self.evictions.wake_at()).min(self.cross_slot.wake_at()).min(self.keyspace_move.wake_at());
         at = at.min(self.feeds.wake_at()).min(self.transactions.wake_at().max(now.time));
@@ -466,9 +445,7 @@ impl Replica {
             let view = consort_data::View::new(self.state.table(), Some(self.proposals.pending()), 0);
             self.blocked.finish(&view, now.time, outbox);
         }
-        if self.tap.is_some() {
-            self.finish_tap(now, outbox);
-        }
+        self.finish_readers(now, outbox);
         self.keyspace_move.answer_stable(self.raft.stable().min(self.state.applied()), now.time, outbox);
         self.share_reads(now, outbox);
         if !self.reconfiguration.is_settled(&self.raft) {
@@ -620,10 +597,7 @@ impl Replica {
         self.blocked.step_down(outbox);
         self.proposals.step_down();
         self.watched.forget();
-        self.changes = None;
-        if let Some(tap) = &mut self.tap {
-            tap.step_down(outbox);
-        }
+        self.readers.step_down(outbox);
         self.transfers.step_down();
         self.splits.step_down();
         self.keyspace_move.step_down(outbox);

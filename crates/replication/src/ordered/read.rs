@@ -427,7 +427,7 @@ impl Replica {
         }
         // A read that finds an expired key proposes its deletion, which must wait for a cut.
         let may_expire = || self.state.table().next_expiry_ms().is_some_and(|at| at <= self.clock_ms(now));
-        if !self.is_serving() || (self.is_held(now.time) && may_expire()) {
+        if !self.is_serving() || (self.readers.holds_writes(now.time) && may_expire()) {
             return self.parked.push(work);
         }
         if self.transactions.has_locks() {

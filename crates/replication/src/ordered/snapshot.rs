@@ -388,7 +388,7 @@ impl Replica {
         if is_due {
             self.snapshots.is_untrimmed = false;
             self.raft.repeat_trim();
-            self.history.trim(self.raft.log_start());
+            self.readers.on_trimmed(self.raft.log_start());
         }
         is_due
     }
@@ -400,7 +400,7 @@ impl Replica {
 
     /// Trims the log as far as it may. Returns true if a new snapshot would be the first to cover `index`.
     pub fn trim_damaged(&mut self, index: u64) -> bool {
-        self.history.on_damaged(index.max(self.raft.log_start()));
+        self.readers.on_damaged(index.max(self.raft.log_start()));
         self.repeat_trim();
         self.compact();
         let covered = self.snapshots.durable_index.max(self.raft.log_start());
@@ -431,14 +431,9 @@ impl Replica {
     /// split or reader still needs.
     pub(super) fn compact(&mut self) {
         let needed = self.needed_for_split().min(self.transfers.needed_after()).min(self.needed_by_readers());
-        let index = self
-            .snapshots
-            .durable_index
-            .min(needed)
-            .min(self.needed_by_checkpoints())
-            .min(self.raft.stable());
+        let index = self.snapshots.durable_index.min(needed).min(self.raft.stable());
         if index > self.raft.log_start() {
-            self.history.trim(index);
+            self.readers.on_trimmed(index);
             self.raft.compact(index);
         }
     }

@@ -131,7 +131,7 @@ impl Replica {
 
     /// Whether a write must wait for a cut, or until earlier ones are applied or held by the in-sync members.
     pub(super) fn must_delay_writes(&self, now: Now) -> bool {
-        if self.is_held(now.time) {
+        if self.readers.holds_writes(now.time) {
             return true;
         }
         let limit = || self.raft.group().map_or(u64::MAX, |group| group.policy.max_lag_bytes);
@@ -291,7 +291,7 @@ impl Replica {
     /// A logged rename restarts the copies of the table that are being sent, so meanwhile values that easily
     /// fit in an entry are copied.
     fn min_rename_bytes(&self) -> usize {
-        match self.transfers.is_sending() || self.tap.as_ref().is_some_and(|tap| tap.is_copying()) {
+        match self.transfers.is_sending() || self.readers.is_copying() {
             true => self.options.max_payload_bytes / 2,
             false => LARGE_VALUE_BYTES,
         }

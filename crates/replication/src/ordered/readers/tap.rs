@@ -12,9 +12,8 @@ use bytes::BytesMut;
 use consort_core::{Entry, Now, Time, planted};
 use consort_resp::{ErrorCode, Value};
 
-use super::Replica;
+use super::log::{Reader, Rest};
 use crate::bug::Bug;
-use crate::contract::Output;
 use crate::contract::outbox::{Outbox, Work};
 use crate::model::export::LogPosition;
 use crate::model::refusal::Refusal;
@@ -22,13 +21,14 @@ use crate::model::request::Reply;
 use crate::model::tap::{
     Mark, READER_TIMEOUT, SliceCursor, TapBatch, TapRead, TapReply, TapRequest, TapVerb,
 };
+use crate::ordered::Replica;
 
 /// No request holds proposals for longer.
 const MAX_HOLD: Duration = Duration::from_secs(1);
 /// A cursor holds back this multiple of the log size at which a snapshot is due.
 const BUDGET_FACTOR: u64 = 4;
 
-const NOT_SERVING: Refusal =
+pub(super) const NOT_SERVING: Refusal =
     Refusal::constant(ErrorCode::TryAgain, "the leader is new or has changed, nothing was done");
 const NOT_HELD: Refusal = Refusal::constant(
     ErrorCode::TryAgain,
@@ -37,14 +37,15 @@ const NOT_HELD: Refusal = Refusal::constant(
 const NOT_STABLE: Refusal =
     Refusal::constant(ErrorCode::Timeout, "the log entries are not on enough disks yet, nothing was done");
 
+/// A request, the id of its reader, and what it reads.
+pub(super) type WaitingRead = (Work, u64, TapRead);
+
 /// Exists while there are readers.
 #[derive(Debug, Default)]
 pub(super) struct Tap {
     cursors: BTreeMap<u64, Cursor>,
     /// The size of the entries applied since the tap was created.
     log_bytes: u64,
-    /// The first index of each disk read in progress, and the request that waits for it.
-    fetches: Vec<(u64, Option<(Work, u64, TapRead)>)>,
     /// Replies that wait until their position is stable.
     unstable: Vec<(Work, LogPosition, Value)>,
     hold: Option<Hold>,
@@ -70,13 +71,17 @@ struct Hold {
     marks: Vec<(Work, u64)>,
 }
 
-fn refuse(work: Work, refusal: Refusal, outbox: &mut Outbox) {
+pub(super) fn refuse(work: Work, refusal: Refusal, outbox: &mut Outbox) {
     outbox.answers.push((work.requester, Reply::Refused(refusal)));
 }
 
 impl Tap {
     pub fn grow_log(&mut self, bytes: u64) {
         self.log_bytes += bytes;
+    }
+
+    pub fn holds_writes(&self, now: Time) -> bool {
+        self.hold.as_ref().is_some_and(|hold| now < hold.until && !hold.readers.is_empty())
     }
 
     pub fn is_copying(&self) -> bool {
@@ -92,31 +97,35 @@ impl Tap {
 
     /// Cursors stay, because leadership may return.
     pub fn step_down(&mut self, outbox: &mut Outbox) {
-        let fetching =
-            self.fetches.iter_mut().filter_map(|(_, waiting)| waiting.take()).map(|(work, ..)| work);
         let marks = self.hold.take().into_iter().flat_map(|hold| hold.marks).map(|(work, _)| work);
-        for work in fetching.chain(marks).chain(self.unstable.drain(..).map(|(work, ..)| work)) {
+        for work in marks.chain(self.unstable.drain(..).map(|(work, ..)| work)) {
             refuse(work, NOT_SERVING, outbox);
         }
     }
 
     fn is_idle(&self) -> bool {
-        self.cursors.is_empty() && self.fetches.is_empty() && self.unstable.is_empty() && self.hold.is_none()
+        self.cursors.is_empty() && self.unstable.is_empty() && self.hold.is_none()
     }
 }
 
 impl Replica {
-    pub(super) fn on_tap(&mut self, work: Work, request: TapRequest, now: Now, outbox: &mut Outbox) {
+    pub(in crate::ordered) fn on_tap(
+        &mut self,
+        work: Work,
+        request: TapRequest,
+        now: Now,
+        outbox: &mut Outbox,
+    ) {
         if !self.is_serving() {
             return refuse(work, NOT_SERVING, outbox);
         }
         match request.verb {
             TapVerb::Read(read) | TapVerb::ReadAnywhere(read, _) => {
-                self.read_tap(work, (request.reader, read), None, now, outbox)
+                self.read_tap((work, request.reader, read), None, now, outbox)
             }
             TapVerb::Mark { hold_ms, .. } => self.hold(work, request.reader, hold_ms, now, outbox),
             TapVerb::Release => {
-                if let Some(hold) = self.tap.as_mut().and_then(|tap| tap.hold.as_mut()) {
+                if let Some(hold) = self.readers.tap.as_mut().and_then(|tap| tap.hold.as_mut()) {
                     hold.readers.retain(|reader| *reader != request.reader);
                 }
                 let position = LogPosition { term: self.raft.term(), index: self.raft.commit() };
@@ -125,20 +134,16 @@ impl Replica {
         }
     }
 
-    /// Whether proposals must wait for a cut.
-    #[inline]
-    pub(super) fn is_held(&self, now: Time) -> bool {
-        let hold = self.tap.as_ref().and_then(|tap| tap.hold.as_ref());
-        hold.is_some_and(|hold| now < hold.until && !hold.readers.is_empty())
-    }
-
     fn hold(&mut self, work: Work, reader: u64, hold_ms: u32, now: Now, outbox: &mut Outbox) {
         if planted!(self.options.raft, Bug::BackupCutByClock) {
             let mark = TapReply::Mark(self.mark(now.wall_ms, now));
             return outbox.answers.push((work.requester, Reply::Done(mark.to_value())));
         }
         // Requests that one hold delayed run before the next hold begins.
-        if !self.parked.is_empty() && !self.is_held(now.time) && !self.awaits_eviction(now.time, outbox) {
+        if !self.parked.is_empty()
+            && !self.readers.holds_writes(now.time)
+            && !self.awaits_eviction(now.time, outbox)
+        {
             return refuse(
                 work,
                 Refusal::try_again("writes are waiting at the leader, nothing was done"),
@@ -146,7 +151,7 @@ impl Replica {
             );
         }
         let until = now.time + Duration::from_millis(hold_ms.into()).min(MAX_HOLD);
-        let tap = self.tap.get_or_insert_default();
+        let tap = self.readers.tap.get_or_insert_default();
         let hold = tap.hold.get_or_insert_with(|| Hold { until, readers: Vec::new(), marks: Vec::new() });
         hold.readers.push(reader);
         hold.marks.push((work, now.wall_ms));
@@ -165,36 +170,17 @@ impl Replica {
         }
     }
 
-    /// Returns the entries if they are not meant for the tap.
-    pub(super) fn tap_fetched(
-        &mut self,
-        from: u64,
-        entries: Vec<Entry>,
-        now: Now,
-        outbox: &mut Outbox,
-    ) -> Option<Vec<Entry>> {
-        let fetches = self.tap.as_mut().map(|tap| &mut tap.fetches);
-        let fetch = fetches.and_then(|fetches| fetches.extract_if(.., |(first, _)| *first == from).next());
-        match fetch {
-            None => return Some(entries),
-            Some((_, None)) => {}
-            Some((_, Some((work, ..)))) if !self.is_serving() => refuse(work, NOT_SERVING, outbox),
-            Some((_, Some((work, reader, read)))) => {
-                self.read_tap(work, (reader, read), Some(entries), now, outbox);
-            }
-        }
-        None
-    }
-
     /// `fetched` is the result of a disk read that this request started.
-    fn read_tap(
+    pub(super) fn read_tap(
         &mut self,
-        work: Work,
-        (reader, read): (u64, TapRead),
-        fetched: Option<Vec<Entry>>,
+        (work, reader, read): WaitingRead,
+        fetched: Option<&[Entry]>,
         now: Now,
         outbox: &mut Outbox,
     ) {
+        if !self.is_serving() {
+            return refuse(work, NOT_SERVING, outbox);
+        }
         let applied = LogPosition { term: self.state.applied_term(), index: self.state.applied() };
         let after = read.after.unwrap_or(applied);
         if !self.has_applied(after) {
@@ -203,15 +189,14 @@ impl Replica {
         }
         let (slice_bytes, max_bytes) = read.limits(self.options.snapshot_log_bytes);
         let last = applied.index.min(read.until.unwrap_or(u64::MAX));
-        let (position, changes, bytes) = self.changes_after(after, last, fetched.as_deref(), max_bytes);
+        let (changes, progress) = self.read_log(after, last, fetched, max_bytes);
+        let (position, bytes) = (progress.position, progress.bytes);
         self.move_cursor(reader, after.index, if position == applied { u64::MAX } else { bytes }, now.time);
         if position == after && after.index < last {
-            if fetched.is_some() || after.index < self.history_start() {
-                return self.confirm(work, TapReply::Gone.to_value(), 0, now, outbox);
-            }
-            let (from, to) = (after.index + 1, last.min(self.raft.durable_index()));
-            outbox.outputs.push(Output::Fetch { partition: self.partition, from, to, max_bytes });
-            return self.tap.get_or_insert_default().fetches.push((from, Some((work, reader, read))));
+            return match self.continue_read(Reader::Backup, progress, outbox) {
+                Rest::Fetching => self.readers.fetches.wait((work, reader, read)),
+                _ => self.confirm(work, TapReply::Gone.to_value(), 0, now, outbox),
+            };
         }
         let table = self.state.table();
         let slice = read.slice.filter(|_| position == applied).map(|from| {
@@ -220,7 +205,7 @@ impl Replica {
             (out.freeze(), next.map(|next| SliceCursor::new(0, next)))
         });
         if let Some((_, next)) = &slice
-            && let Some(cursor) = self.tap.as_mut().and_then(|tap| tap.cursors.get_mut(&reader))
+            && let Some(cursor) = self.readers.tap.as_mut().and_then(|tap| tap.cursors.get_mut(&reader))
         {
             cursor.is_copying = next.is_some();
         }
@@ -230,12 +215,16 @@ impl Replica {
         if position.index > self.raft.stable() {
             self.raft.request_sync();
         }
-        self.tap.get_or_insert_default().unstable.push((work, position, TapReply::Batch(batch).to_value()));
+        self.readers.tap.get_or_insert_default().unstable.push((
+            work,
+            position,
+            TapReply::Batch(batch).to_value(),
+        ));
     }
 
     /// The cursor stays before the entries that are being sent, because the reply may be lost.
     fn move_cursor(&mut self, reader: u64, index: u64, read_bytes: u64, now: Time) {
-        let tap = self.tap.get_or_insert_default();
+        let tap = self.readers.tap.get_or_insert_default();
         let before = tap.cursors.get(&reader).map_or(tap.log_bytes, |cursor| cursor.log_bytes);
         let log_bytes = before.saturating_add(read_bytes).min(tap.log_bytes);
         let is_copying = tap.cursors.get(&reader).is_some_and(|cursor| cursor.is_copying);
@@ -244,17 +233,16 @@ impl Replica {
     }
 
     /// The highest index up to which the readers within their budget allow the log to be trimmed.
-    pub(super) fn needed_by_readers(&self) -> u64 {
-        let Some(tap) = &self.tap else { return u64::MAX };
-        let budget =
-            self.options.snapshot_log_bytes.max(self.state.table().bytes()).saturating_mul(BUDGET_FACTOR);
+    pub(super) fn needed_by_cursors(&self) -> u64 {
+        let Some(tap) = &self.readers.tap else { return u64::MAX };
+        let budget = self.log_budget(BUDGET_FACTOR);
         let within = tap.cursors.values().filter(|cursor| tap.log_bytes - cursor.log_bytes <= budget);
         within.map(|cursor| cursor.index).min().unwrap_or(u64::MAX)
     }
 
     /// Forgets readers that have stopped asking.
-    pub(super) fn expire_readers(&mut self, now: Time) {
-        let Some(tap) = &mut self.tap else { return };
+    pub(super) fn expire_cursors(&mut self, now: Time) {
+        let Some(tap) = &mut self.readers.tap else { return };
         if tap.cursors.extract_if(.., |_, cursor| cursor.expires_at <= now).count() > 0 {
             self.compact();
         }
@@ -262,8 +250,8 @@ impl Replica {
 
     /// Sends the replies that have become certain or have timed out.
     pub(super) fn finish_tap(&mut self, now: Now, outbox: &mut Outbox) {
-        let is_held = self.is_held(now.time);
-        let Some(mut tap) = self.tap.take() else { return };
+        let is_held = self.readers.holds_writes(now.time);
+        let Some(mut tap) = self.readers.tap.take() else { return };
         // An open intent may belong to a transaction that has committed in another group.
         let has_intents = tap.hold.is_some()
             && self.transactions.has_intents()
@@ -290,6 +278,6 @@ impl Replica {
                 tap.unstable.push((work, position, reply));
             }
         }
-        self.tap = Some(tap).filter(|tap| !tap.is_idle());
+        self.readers.tap = Some(tap).filter(|tap| !tap.is_idle());
     }
 }

@@ -15,13 +15,13 @@ use consort_data::slot::{SLOTS, key_slot};
 use consort_data::table::{first_position, slot_of};
 use consort_data::{Mutation, Position};
 
-use super::Replica;
+use super::log::{Reader, Rest};
 use crate::bug::Bug;
-use crate::contract::Output;
 use crate::contract::outbox::Outbox;
 use crate::model::export::{
     End, ExportBatch, ExportReply, ExportRequest, KEY_OVERHEAD_BYTES, LogPosition, MAX_VALUE_BYTES, Page,
 };
+use crate::ordered::Replica;
 
 const RETENTION: Duration = Duration::from_secs(30);
 const MAX_TRACKED_BYTES: usize = 8 << 20;
@@ -104,7 +104,7 @@ impl Changes {
 
 impl Replica {
     /// The replica must be a serving leader. `None` while it reads its log.
-    pub(super) fn export(
+    pub(in crate::ordered) fn export(
         &mut self,
         request: &ExportRequest,
         now: Now,
@@ -167,14 +167,14 @@ impl Replica {
         if !is_in_log || known.index > self.state.applied() {
             return Some(Err(End::RolledBack));
         }
-        let changes = self.changes.get_or_insert_with(|| Changes::new(self.state.applied()));
+        let changes = self.readers.export.get_or_insert_with(|| Changes::new(self.state.applied()));
         changes.expires_at = now + RETENTION;
         if (changes.earliest..changes.after).contains(&known.index) {
             let new = || Backfill { start: known.index, reached: known, found: Changes::new(known.index) };
             changes.backfill.get_or_insert_with(|| new().into());
             self.backfill(None, now, outbox);
         }
-        let changes = self.changes.as_ref()?;
+        let changes = self.readers.export.as_ref()?;
         match known.index {
             index if index >= changes.after => Some(Ok(changes.since(index))),
             index if index < changes.earliest => Some(Err(End::Behind)),
@@ -182,57 +182,33 @@ impl Replica {
         }
     }
 
-    /// Returns the entries if they are not meant for an export.
-    pub(super) fn export_fetched(
-        &mut self,
-        from: u64,
-        entries: Vec<Entry>,
-        now: Time,
-        outbox: &mut Outbox,
-    ) -> Option<Vec<Entry>> {
-        if self.history.export_fetch.take_if(|first| *first == from).is_none() {
-            return Some(entries);
+    pub(super) fn export_fetched(&mut self, from: u64, entries: &[Entry], now: Time, outbox: &mut Outbox) {
+        let backfill = self.readers.export.as_ref().and_then(|changes| changes.backfill.as_ref());
+        if backfill.is_some_and(|backfill| backfill.reached.index + 1 == from) {
+            self.backfill(Some(entries), now, outbox);
         }
-        if self.changes.as_ref()?.backfill.as_ref()?.reached.index + 1 == from {
-            self.backfill(Some(&entries), now, outbox);
-        }
-        None
     }
 
     fn backfill(&mut self, fetched: Option<&[Entry]>, now: Time, outbox: &mut Outbox) {
-        let Some(mut changes) = self.changes.take_if(|_| self.history.export_fetch.is_none()) else { return };
+        let Some(mut changes) = self.readers.export.take_if(|_| !self.readers.fetches.has(Reader::Export))
+        else {
+            return;
+        };
         if let Some(mut backfill) = changes.backfill.take() {
-            let (reached, mutations, _) =
-                self.changes_after(backfill.reached, changes.after, fetched, LOG_READ_BYTES);
-            mutations
-                .into_iter()
-                .for_each(|bytes| backfill.found.record(reached.index, &Mutation(bytes), now));
-            let (from, to) = (reached.index + 1, changes.after.min(self.raft.durable_index()));
-            let is_on_disk = from <= changes.after && self.raft.entry_at(from).is_none();
-            let is_unreadable =
-                reached.index < self.history_start() || (fetched.is_some() && reached == backfill.reached);
-            if (is_on_disk && is_unreadable)
-                || backfill.found.after > backfill.start
-                || backfill.found.bytes + changes.bytes > MAX_TRACKED_BYTES
-            {
-                changes.earliest = backfill.start + 1;
-            } else if from > changes.after {
-                changes.prepend(backfill.found);
-            } else {
-                backfill.reached = reached;
-                changes.backfill = Some(backfill);
-                if is_on_disk {
-                    self.history.export_fetch = Some(from);
-                    outbox.outputs.push(Output::Fetch {
-                        partition: self.partition,
-                        from,
-                        to,
-                        max_bytes: LOG_READ_BYTES,
-                    });
-                }
+            let (mutations, read) = self.read_log(backfill.reached, changes.after, fetched, LOG_READ_BYTES);
+            backfill.reached = read.position;
+            for bytes in mutations {
+                backfill.found.record(read.position.index, &Mutation(bytes), now);
+            }
+            let has_all_keys = backfill.found.after <= backfill.start
+                && backfill.found.bytes + changes.bytes <= MAX_TRACKED_BYTES;
+            match has_all_keys.then(|| self.continue_read(Reader::Export, read, outbox)) {
+                Some(Rest::Nothing) => changes.prepend(backfill.found),
+                Some(Rest::InMemory | Rest::Fetching) => changes.backfill = Some(backfill),
+                Some(Rest::Gone) | None => changes.earliest = backfill.start + 1,
             }
         }
-        self.changes = Some(changes);
+        self.readers.export = Some(changes);
     }
 
     /// Keys at the same position stay in one page, because the next page starts after all of them.

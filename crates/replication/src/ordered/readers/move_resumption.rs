@@ -4,19 +4,19 @@
 use consort_core::{Entry, planted};
 use consort_data::Mutation;
 
-use super::Replica;
+use super::log::{Reader, Rest};
 use crate::bug::Bug;
-use crate::contract::Output;
 use crate::contract::outbox::Outbox;
 use crate::model::checkpoint::{GroupPosition, SourceCheckpoint};
 use crate::model::export::LogPosition;
 use crate::model::keyspace_move::{MoveReply, batch_bytes};
+use crate::ordered::Replica;
 
 /// The entries that are read at a time, as a multiple of a batch.
 const BATCHES_PER_STEP: usize = 4;
 
 #[derive(Clone, Copy, Debug)]
-pub(super) enum LogScan {
+pub(in crate::ordered) enum LogScan {
     /// The session itself sees the entries after `last`.
     Reading {
         after: LogPosition,
@@ -29,7 +29,7 @@ pub(super) enum LogScan {
 
 impl Replica {
     /// `None` until the log has been read. Each repetition of the request reads more.
-    pub(super) fn resume_move(
+    pub(in crate::ordered) fn resume_move(
         &mut self,
         from: &GroupPosition,
         source: Option<&SourceCheckpoint>,
@@ -53,49 +53,31 @@ impl Replica {
         Some(MoveReply::Resumable(is_resumable))
     }
 
-    /// Returns the entries if they are not meant for the move.
-    pub(super) fn move_fetched(
-        &mut self,
-        from: u64,
-        entries: Vec<Entry>,
-        outbox: &mut Outbox,
-    ) -> Option<Vec<Entry>> {
-        if self.keyspace_move.fetching.take_if(|first| *first == from).is_none() {
-            return Some(entries);
-        }
+    pub(super) fn move_fetched(&mut self, from: u64, entries: &[Entry], outbox: &mut Outbox) {
         if matches!(self.keyspace_move.scan, Some(LogScan::Reading { after, .. }) if after.index + 1 == from)
         {
-            self.scan_log(Some(&entries), outbox);
+            self.scan_log(Some(entries), outbox);
         }
-        None
     }
 
     fn scan_log(&mut self, fetched: Option<&[Entry]>, outbox: &mut Outbox) {
-        let (Some(LogScan::Reading { after, last }), None) =
-            (self.keyspace_move.scan, self.keyspace_move.fetching)
+        let (Some(LogScan::Reading { after, last }), false) =
+            (self.keyspace_move.scan, self.readers.fetches.has(Reader::Move))
         else {
             return;
         };
         let max_bytes = BATCHES_PER_STEP * batch_bytes(self.options.snapshot_log_bytes);
-        let (position, changes, _) = self.changes_after(after, last, fetched, max_bytes);
+        let (changes, read) = self.read_log(after, last, fetched, max_bytes);
         let overlooks = planted!(self.options.raft, Bug::MoveResumesWithoutChanges);
         let names_keys =
             changes.into_iter().map(Mutation).all(|mutation| match &mut self.keyspace_move.reader {
                 Some(reader) => overlooks || reader.marks.record(&mutation),
                 None => mutation.operations().flatten().all(|operation| operation.key().is_some()),
             });
-        let (from, to) = (position.index + 1, last.min(self.raft.durable_index()));
-        let is_on_disk = from <= last && self.raft.entry_at(from).is_none();
-        let is_gone =
-            is_on_disk && (position.index < self.history_start() || (fetched.is_some() && position == after));
-        if !names_keys || is_gone || from > last {
-            self.keyspace_move.scan = Some(LogScan::Ended { is_resumable: names_keys && !is_gone });
-            return;
-        }
-        self.keyspace_move.scan = Some(LogScan::Reading { after: position, last });
-        if is_on_disk {
-            self.keyspace_move.fetching = Some(from);
-            outbox.outputs.push(Output::Fetch { partition: self.partition, from, to, max_bytes });
-        }
+        self.keyspace_move.scan =
+            Some(match names_keys.then(|| self.continue_read(Reader::Move, read, outbox)) {
+                Some(Rest::InMemory | Rest::Fetching) => LogScan::Reading { after: read.position, last },
+                rest => LogScan::Ended { is_resumable: rest == Some(Rest::Nothing) },
+            });
     }
 }
