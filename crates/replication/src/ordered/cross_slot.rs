@@ -9,17 +9,20 @@ use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use consort_core::{CATALOGUE, Now, Time, planted};
+use consort_core::{CATALOGUE, Now, PartitionId, Time, planted};
 use consort_resp::ErrorCode;
 
 use super::Replica;
+use super::detour::Detour;
 use crate::bug::Bug;
+use crate::contract::options::Options;
 use crate::contract::outbox::{Outbox, Work};
 use crate::model::cross_slot::{
     CrossSlotPolicy, CrossSlotUses, IMPORT, KeySummary, has_script, recorded_name, survives_split,
 };
+use crate::model::placement::Placement;
 use crate::model::refusal::Refusal;
-use crate::model::request::Reply;
+use crate::model::request::{Call, Reply};
 use crate::model::version::Version;
 
 /// How often uses are sent to the controller until the catalogue has them.
@@ -41,7 +44,100 @@ pub(super) struct CrossSlot {
     report_at: Time,
 }
 
+/// The name under which the request is recorded if its keys span slots; `None` if it needs no check.
+#[inline]
+fn tracked_name(work: &Work, group: PartitionId, placement: &Placement) -> Option<&'static str> {
+    if matches!(placement.cross_slot, CrossSlotPolicy::Untracked) {
+        return None;
+    }
+    let follows_splits =
+        group.is_raft() || placement.groups.get(&group).is_some_and(|group| group.policy.groups == 0);
+    let is_tracked = follows_splits && group != CATALOGUE && work.partition_count > 0;
+    recorded_name(&work.call).filter(|_| is_tracked && !work.options.is_coalesced)
+}
+
 impl CrossSlot {
+    /// Checks the keys that the request names.
+    #[inline]
+    pub fn admit(
+        &mut self,
+        work: &Work,
+        group: PartitionId,
+        placement: &Placement,
+        options: &Options,
+    ) -> Result<(), Detour> {
+        if self.held_connections.contains(&work.connection) {
+            return Err(Detour::FollowCrossSlot);
+        }
+        let Some(name) = tracked_name(work, group, placement) else { return Ok(()) };
+        // If a further split parts the keys, the request becomes a transaction across groups.
+        if work.partition_count > 1 && placement.version >= Version::V3 {
+            return Ok(());
+        }
+        let is_split = work.partition_count > 1 || placement.cross_slot == CrossSlotPolicy::Refused;
+        // An import that knows of a split has checked its commands against it.
+        if (is_split && survives_split(name)) || (work.partition_count > 1 && name == IMPORT) {
+            return Ok(());
+        }
+        let keys = self.keys.get_mut();
+        keys.clear();
+        keys.add_call(&work.call);
+        self.check_keys(name, placement, options)
+    }
+
+    /// Starts collecting the keys of a request's scripts, if they could reach beyond one slot.
+    #[inline]
+    pub fn observe_script(&mut self, work: &Work, group: PartitionId, placement: &Placement, is_split: bool) {
+        self.is_observing_script = tracked_name(work, group, placement).is_some()
+            && has_script(&work.call)
+            && placement.partition_count() == 1
+            && !is_split;
+        if self.is_observing_script {
+            let keys = self.keys.get_mut();
+            keys.clear();
+            keys.add_call(&work.call);
+        }
+    }
+
+    /// Checks the keys that the request's scripts accessed.
+    #[inline]
+    pub fn admit_script(
+        &mut self,
+        call: &Call,
+        placement: &Placement,
+        options: &Options,
+    ) -> Result<(), Detour> {
+        match std::mem::take(&mut self.is_observing_script).then(|| recorded_name(call)) {
+            Some(Some(name)) => self.check_keys(name, placement, options),
+            _ => Ok(()),
+        }
+    }
+
+    fn check_keys(&mut self, name: &str, placement: &Placement, options: &Options) -> Result<(), Detour> {
+        let CrossSlot { keys, unrecorded, .. } = self;
+        let keys = keys.get_mut();
+        if !keys.spans_slots() {
+            return Ok(());
+        }
+        match &placement.cross_slot {
+            CrossSlotPolicy::Untracked => Ok(()),
+            CrossSlotPolicy::Allowed(recorded) => {
+                let new = keys.prefixes().filter(|prefix| !recorded.covers(name, prefix));
+                new.for_each(|prefix| unrecorded.insert(name, prefix));
+                Ok(())
+            }
+            CrossSlotPolicy::Refused if planted!(options.raft, Bug::CrossSlotDuringGrowth) => Ok(()),
+            CrossSlotPolicy::Refused => Err(SPLITTING.into()),
+            CrossSlotPolicy::Undecided => {
+                keys.prefixes().for_each(|prefix| unrecorded.insert(name, prefix));
+                if planted!(options.raft, Bug::CrossSlotBeforeRecord) {
+                    return Ok(());
+                }
+                Err(Detour::AwaitCrossSlot)
+            }
+        }
+    }
+
     pub fn script_keys(&self) -> Option<&RefCell<KeySummary>> {
         self.is_observing_script.then_some(&self.keys)
     }
@@ -67,101 +163,16 @@ impl CrossSlot {
         timed_out
     }
 
-    fn hold(&mut self, work: Work) {
+    pub fn hold(&mut self, work: Work) {
         self.held_connections.insert(work.connection);
         self.held.push(work);
     }
 }
 
 impl Replica {
-    /// The name under which the request is recorded if its keys span slots; `None` if it needs no check.
-    fn tracked_name(&self, work: &Work, outbox: &Outbox) -> Option<&'static str> {
-        if matches!(outbox.locations.cross_slot, CrossSlotPolicy::Untracked) {
-            return None;
-        }
-        let follows_splits = self.partition.is_raft()
-            || outbox.locations.groups.get(&self.partition).is_some_and(|group| group.policy.groups == 0);
-        let is_tracked = follows_splits && self.partition != CATALOGUE && work.partition_count > 0;
-        recorded_name(&work.call).filter(|_| is_tracked && !work.options.is_coalesced)
-    }
-
-    /// Checks the keys that the request names, and returns it if it may proceed.
-    #[inline]
-    pub(super) fn check_cross_slot(&mut self, work: Work, now: Now, outbox: &mut Outbox) -> Option<Work> {
-        if self.cross_slot.held_connections.contains(&work.connection) {
-            self.cross_slot.hold(work);
-            return None;
-        }
-        let Some(name) = self.tracked_name(&work, outbox) else { return Some(work) };
-        // If a further split parts the keys, the request becomes a transaction across groups.
-        if work.partition_count > 1 && outbox.locations.version >= Version::V3 {
-            return Some(work);
-        }
-        let is_split = work.partition_count > 1 || outbox.locations.cross_slot == CrossSlotPolicy::Refused;
-        // An import that knows of a split has checked its commands against it.
-        if (is_split && survives_split(name)) || (work.partition_count > 1 && name == IMPORT) {
-            return Some(work);
-        }
-        let keys = self.cross_slot.keys.get_mut();
-        keys.clear();
-        keys.add_call(&work.call);
-        self.check_keys(name, work, now, outbox)
-    }
-
-    /// Starts collecting the keys of a request's scripts, if they could reach beyond one slot.
-    pub(super) fn observe_script_keys(&mut self, work: &Work, outbox: &Outbox) {
-        self.cross_slot.is_observing_script = self.tracked_name(work, outbox).is_some()
-            && has_script(&work.call)
-            && outbox.locations.partition_count() == 1
-            && !self.is_split();
-        if self.cross_slot.is_observing_script {
-            let keys = self.cross_slot.keys.get_mut();
-            keys.clear();
-            keys.add_call(&work.call);
-        }
-    }
-
-    /// Checks the keys that the request's scripts accessed, and returns it if their result may be used.
-    #[inline]
-    pub(super) fn check_script_keys(&mut self, work: Work, now: Now, outbox: &mut Outbox) -> Option<Work> {
-        match std::mem::take(&mut self.cross_slot.is_observing_script).then(|| recorded_name(&work.call)) {
-            Some(Some(name)) => self.check_keys(name, work, now, outbox),
-            _ => Some(work),
-        }
-    }
-
-    fn check_keys(&mut self, name: &str, work: Work, now: Now, outbox: &mut Outbox) -> Option<Work> {
-        let CrossSlot { keys, unrecorded, .. } = &mut self.cross_slot;
-        let keys = keys.get_mut();
-        if !keys.spans_slots() {
-            return Some(work);
-        }
-        match &outbox.locations.cross_slot {
-            CrossSlotPolicy::Untracked => Some(work),
-            CrossSlotPolicy::Allowed(recorded) => {
-                let new = keys.prefixes().filter(|prefix| !recorded.covers(name, prefix));
-                new.for_each(|prefix| unrecorded.insert(name, prefix));
-                Some(work)
-            }
-            CrossSlotPolicy::Refused if planted!(self.options.raft, Bug::CrossSlotDuringGrowth) => Some(work),
-            CrossSlotPolicy::Refused => {
-                outbox.answers.push((work.requester, Reply::Refused(SPLITTING)));
-                None
-            }
-            CrossSlotPolicy::Undecided => {
-                keys.prefixes().for_each(|prefix| unrecorded.insert(name, prefix));
-                if planted!(self.options.raft, Bug::CrossSlotBeforeRecord) {
-                    return Some(work);
-                }
-                self.hold_cross_slot(work, now, outbox);
-                None
-            }
-        }
-    }
-
-    fn hold_cross_slot(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
+    pub(super) fn hold_cross_slot(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
         if self.raft.is_leader() {
-            self.note_deadline(work.deadline, now.time);
+            self.gate.note_deadline(work.deadline, now.time);
             return self.cross_slot.hold(work);
         }
         // Earlier reads of the connection must not see a later state than this request.

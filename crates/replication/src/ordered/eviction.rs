@@ -258,7 +258,7 @@ impl Replica {
 
     /// Returns what a prepared write adds to limited keyspaces, or its refusal if it may grow a full one.
     #[inline]
-    pub(super) fn admit(
+    pub(super) fn check_limits(
         &mut self,
         call: &Call,
         prepared: &Prepared,

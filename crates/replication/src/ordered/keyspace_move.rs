@@ -5,12 +5,13 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use consort_core::{Entry, EntryKind, Lost, Now, Time, Watch, planted};
+use consort_core::{Entry, EntryKind, Lost, Now, PartitionId, Time, Watch, planted};
 use consort_data::moving::{Reader, Scope};
 use consort_data::table::KEY_OVERHEAD_BYTES;
 use consort_data::{Mutation, View};
 
 use super::Replica;
+use super::detour::Detour;
 use super::readers::LogScan;
 use crate::bug::Bug;
 use crate::contract::event::Event;
@@ -61,6 +62,16 @@ impl KeyspaceMove {
         outbox
             .answers
             .extend(self.unstable.drain(..).map(|(requester, ..)| (requester, MoveReply::NotYet.to_reply())));
+    }
+
+    /// Ends the session if a client's write disturbs the keys that it has loaded.
+    #[inline]
+    pub fn on_prepared(&mut self, group: PartitionId, mutation: Option<&Mutation>) {
+        if let (Some(session), Some(mutation)) = (&self.session, mutation)
+            && session.moving.is_disturbed(group, mutation)
+        {
+            self.end_session();
+        }
     }
 
     #[inline]
@@ -132,9 +143,9 @@ impl Replica {
         if planted!(self.options.raft, Bug::SealOnlyInCatalogue) { 0 } else { self.state.seal() }
     }
 
-    /// Returns the request unless its keys have moved, or may have.
+    /// Turns a request away if its keys have moved, or may have.
     #[inline]
-    pub(super) fn check_seal(&self, work: Work, outbox: &mut Outbox) -> Option<Work> {
+    pub(super) fn check_seal(&self, work: &Work, outbox: &Outbox) -> Result<(), Detour> {
         let is_exempt = planted!(self.options.raft, Bug::ReadAfterSeal) && is_read(&work.call);
         let seal = if is_exempt { 0 } else { self.seal() };
         // A request must not overtake one of its connection that was just sent back.
@@ -145,32 +156,19 @@ impl Replica {
                 })
         };
         match outbox.locations.admission(self.partition, seal, &work.call, work.keyspace_count) {
-            Admission::Serve if !must_follow(outbox) => return Some(work),
-            Admission::Serve | Admission::Wait => outbox.redirected.push((self.partition, work, None)),
-            Admission::Moved => outbox.answers.push((work.requester, Reply::Refused(KEYS_MOVED))),
+            Admission::Serve if !must_follow(outbox) => Ok(()),
+            Admission::Serve | Admission::Wait => Err(Detour::Redirect(None)),
+            Admission::Moved => Err(KEYS_MOVED.into()),
         }
-        None
     }
 
     pub fn has_requests_for(&self, moving: &MovingKeys) -> bool {
-        self.parked
+        self.gate
+            .parked()
             .iter()
             .chain(self.reads.waiting())
             .chain(self.transactions.waiting.requests())
             .any(|work| moving.concerns(&work.call))
-    }
-
-    #[inline]
-    pub(super) fn check_loaded_keys(&mut self, mutation: Option<&Mutation>) {
-        let state = &mut self.keyspace_move;
-        if state
-            .session
-            .as_ref()
-            .zip(mutation)
-            .is_some_and(|(session, mutation)| session.moving.is_disturbed(self.partition, mutation))
-        {
-            state.end_session();
-        }
     }
 
     pub(super) fn on_move(&mut self, work: &Work, request: &MoveRequest, now: Now, outbox: &mut Outbox) {

@@ -6,11 +6,12 @@ use consort_data::defrag::Defragmenter;
 use consort_data::table::DefragCursor;
 
 use super::Replica;
+use super::detour::Detour;
 use crate::bug::Bug;
-use crate::contract::outbox::{Outbox, Work};
+use crate::contract::outbox::Outbox;
 use crate::model::memory::{MemoryUsage, oom_refusal, padding_bytes};
 use crate::model::refusal::Refusal;
-use crate::model::request::{Call, Reply};
+use crate::model::request::Call;
 
 impl Replica {
     /// The replica of this group that is shortest of memory, if any is near its limit. The catalogue is
@@ -21,6 +22,11 @@ impl Replica {
             return None;
         }
         outbox.memory.highest(|node| self.has_replica_on(node))
+    }
+
+    #[inline]
+    pub(super) fn is_out_of_memory(&self, outbox: &Outbox) -> bool {
+        self.memory_pressure(outbox).is_some_and(|(_, usage)| usage.is_full())
     }
 
     pub fn defragment(&mut self, from: DefragCursor, defrag: &mut Defragmenter) -> Option<DefragCursor> {
@@ -41,16 +47,16 @@ impl Replica {
 
     /// Handles a write that would grow a full replica. Later writes queue behind a waiting one, which keeps
     /// pipelines in order.
-    pub(super) fn delay_or_refuse(&mut self, work: Work, refusal: Refusal, now: Time, outbox: &mut Outbox) {
+    pub(super) fn delay_or_refuse(&self, now: Time, outbox: &Outbox) -> Detour {
         match self.awaits_eviction(now, outbox) {
-            true => self.parked.push(work),
-            false => outbox.answers.push((work.requester, Reply::Refused(refusal))),
+            true => Detour::Park,
+            false => self.oom_refusal(outbox).expect("a replica is full").into(),
         }
     }
 
     /// A paused follower accepts no entries. A leader goes on until it has handed over.
     pub fn set_paused(&mut self, is_paused: bool) {
-        self.raft.set_disk_full(self.disk_full || (is_paused && !self.raft.is_leader()));
+        self.raft.set_disk_full(self.gate.is_disk_full() || (is_paused && !self.raft.is_leader()));
     }
 
     /// Lowers the bytes of entries that may be on their way to each follower's disk.
@@ -77,6 +83,7 @@ impl Replica {
 
     /// The usage of the fullest replica, if a call's scripts should get `OOM` errors from their commands.
     /// They must not if the call will wait for eviction, or if its reply would be stored for retries.
+    #[inline]
     pub(super) fn usage_for_scripts(&self, call: &Call, now: Time, outbox: &Outbox) -> Option<MemoryUsage> {
         let (_, usage) = self.memory_pressure(outbox)?;
         (usage.is_full() && call.token().is_none() && !self.awaits_eviction(now, outbox)).then_some(usage)

@@ -6,8 +6,8 @@
 //! known to include everything committed when the read arrived. Expiry is also a write: a key exists until
 //! its deletion commits.
 //!
-//! [`Replica`] composes parts whose fields are private to their modules. Start reading at `write`, `apply`
-//! and `read`.
+//! [`Replica`] composes parts whose fields are private to their modules. Start reading at `write` and
+//! `read`.
 //!
 //! Invariants: clients never see uncommitted data. A request leaves in exactly one way: it is answered
 //! through [`Outbox::answers`], or returned unchanged through [`Outbox::redirected`], which is allowed only
@@ -15,16 +15,18 @@
 
 mod acks;
 mod admin;
-mod apply;
 mod blocking;
 mod catch_up;
 mod chunk_window;
 mod cross_slot;
+mod detour;
 mod digests;
 mod eviction;
+mod expiry;
 mod feed;
 mod fitness;
 mod former_copies;
+mod gate;
 mod idempotency;
 mod keyspace_move;
 mod leadership;
@@ -65,6 +67,7 @@ use self::eviction::Evictions;
 use self::feed::Feeds;
 use self::fitness::UnfitTerms;
 use self::former_copies::FormerCopy;
+use self::gate::Gate;
 use self::keyspace_move::KeyspaceMove;
 use self::leadership::Leadership;
 use self::proposals::Proposals;
@@ -77,11 +80,10 @@ use self::split::Splits;
 use self::state::StateMachine;
 use self::transactions::Transactions;
 use self::undo::UndoLog;
-use self::watch::Watched;
 use crate::bug::Bug;
 use crate::contract::Output;
 use crate::contract::event::Event;
-use crate::contract::options::{Options, sweep_at};
+use crate::contract::options::Options;
 use crate::contract::outbox::{Outbox, Work};
 use crate::contract::recovered::{Recovered, SnapshotContent};
 use crate::contract::status::{FamilyStatus, OrderedStatus, PartitionStatus};
@@ -99,11 +101,11 @@ pub(crate) struct Replica {
     raft: Raft,
 
     state: StateMachine,
+    gate: Gate,
     proposals: Proposals,
     reads: Reads,
     acks: Acks,
     blocked: BlockedClients,
-    watched: Watched,
     readers: Readers,
     undo: UndoLog,
     digests: Digests,
@@ -120,18 +122,7 @@ pub(crate) struct Replica {
     cross_slot: CrossSlot,
     transactions: Transactions,
 
-    /// Requests received by a leader that is not serving, because it is still applying earlier terms' entries
-    /// or is transferring leadership, and writes that wait for a cut, for lagging replicas or for eviction.
-    parked: Vec<Work>,
-    next_sweep: Time,
-    /// Whether cluster time is known. Until then a leader could expire keys by a wrong clock.
-    clock_usable: bool,
-    /// The time of the last entry that a read logged during a pause. Keys that had expired by then were
-    /// reported absent without being deleted, and must stay absent.
-    hidden_until_ms: u64,
-    disk_full: bool,
     seed: u64,
-    announced_lease: Time,
     effects: Option<Box<Effects>>,
 }
 
@@ -180,11 +171,11 @@ impl Replica {
             partition,
             raft,
             state,
-            proposals: Proposals::default(),
+            gate: Gate::new(),
+            proposals: Proposals::new(seed),
             reads: Reads::default(),
             acks: Acks::new(options.announce_applied.then_some(partition)),
             blocked: BlockedClients::default(),
-            watched: Watched::new(seed),
             readers,
             undo: UndoLog::default(),
             digests: Digests::default(),
@@ -200,26 +191,17 @@ impl Replica {
             former,
             cross_slot: CrossSlot::default(),
             transactions: Transactions::default(),
-            parked: Vec::new(),
-            next_sweep: Time::NEVER,
-            clock_usable: true,
-            hidden_until_ms: 0,
-            disk_full: false,
             seed,
-            announced_lease: Time::default(),
             effects: None,
             options,
         }
     }
 
     pub fn handle(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
-        self.note_deadline(work.deadline, now.time);
-        if self.transactions.waiting.precedes(&work) {
-            return self.transactions.waiting.follow(work, now);
+        self.gate.note_deadline(work.deadline, now.time);
+        if let Err(detour) = self.admit_request(&work, outbox) {
+            return self.divert(work, detour, now, outbox);
         }
-        let Some(work) = self.check_seal(work, outbox) else { return };
-        let Some(work) = self.check_ownership(work, outbox) else { return };
-        let Some(work) = self.check_cross_slot(work, now, outbox) else { return };
         match &work.call {
             Call::Command { command, .. } if command.is_read() => self.read(work, now, outbox),
             Call::Fingerprint { .. } => self.read(work, now, outbox),
@@ -256,32 +238,6 @@ impl Replica {
     pub fn on_peer_busy(&mut self, node: NodeId, now: Now) -> bool {
         self.raft.on_peer_busy(node, now.time);
         self.raft.leader() == Some(node) || self.raft.is_leader()
-    }
-
-    pub fn on_own_pause(&mut self, pause: Duration, now: Now) {
-        self.raft.on_own_pause(pause, now.time);
-        let parked = self
-            .parked
-            .iter_mut()
-            .map(|work| &mut work.deadline)
-            .chain(self.transactions.waiting.deadlines());
-        let waiting = self.proposals.deadlines().chain(self.reads.deadlines()).chain(self.acks.deadlines());
-        parked.chain(waiting).for_each(|deadline| *deadline = *deadline + pause);
-    }
-
-    pub fn set_disk_full(&mut self, full: bool) {
-        let keeps_entries = self.needed_by_checkpoints() < u64::MAX;
-        self.disk_full = full;
-        self.raft.set_disk_full(full);
-        if keeps_entries {
-            self.compact();
-        }
-    }
-
-    /// The catalogue does not wait for cluster time: its keys never expire, and it defines which clocks
-    /// count.
-    pub fn set_clock_usable(&mut self, usable: bool) {
-        self.clock_usable = usable || self.partition == CATALOGUE;
     }
 
     pub fn newest_stamp_ms(&self) -> u64 {
@@ -347,7 +303,7 @@ impl Replica {
     /// leadership.
     pub fn is_serving(&self) -> bool {
         self.raft.is_leader()
-            && self.clock_usable
+            && self.gate.is_clock_usable()
             && !self.raft.is_transferring()
             && !self.raft.is_suspended()
             && self.state.applied_term() == self.raft.term()
@@ -366,7 +322,7 @@ impl Replica {
         if self.raft.wake_at() <= now.time {
             self.raft.tick(now.time);
         }
-        if self.next_sweep <= now.time {
+        if self.gate.next_sweep() <= now.time {
             self.sweep(now, outbox);
         }
         self.expire_readers(now.time);
@@ -380,9 +336,9 @@ impl Replica {
 
     pub fn wake_at(&self, now: Now) -> Time {
         if self.is_loading() {
-            return self.next_sweep;
+            return self.gate.next_sweep();
         }
-        let mut at = self.raft.wake_at().min(self.next_sweep).min(self.splits.wake_at());
+        let mut at = self.raft.wake_at().min(self.gate.next_sweep()).min(self.splits.wake_at());
         at = at.min(self.acks.wake_at()).min(self.blocked.wake_at()).min(self.reads.wake_at(&self.raft));
         at = at.min(self.transfers.wake_at(&self.raft)).min(self.reconfiguration.wake_at(&self.raft));
         at = at.min(self.leadership.wake_at(&self.raft, now.time));
@@ -460,24 +416,6 @@ impl Replica {
         self.compare_on_quiesce(outbox);
         self.take_snapshot(outbox);
         self.announce_lease(now, outbox);
-    }
-
-    /// Reports the lease to the oracles, which check that leases never overlap. A reported lease that is
-    /// released early, for a transfer, is reported as ending now.
-    fn announce_lease(&mut self, now: Now, outbox: &mut Outbox) {
-        if !self.options.announce_applied {
-            return;
-        }
-        let until = match self.raft.has_lease(now.time) {
-            true => self.raft.lease_until(),
-            false if self.announced_lease > now.time => now.time,
-            false => return,
-        };
-        if until != self.announced_lease {
-            let (partition, term) = (self.partition, self.raft.term());
-            self.announced_lease = until;
-            outbox.event(Event::Lease { partition, term, until });
-        }
     }
 
     /// Returns true if resumed requests may have caused proposals.
@@ -562,12 +500,12 @@ impl Replica {
             more |= self.on_read_index(ticket, answer.ok(), now, outbox);
         }
         if self.is_serving()
-            && !self.parked.is_empty()
+            && !self.gate.parked().is_empty()
             && !self.must_delay_writes(now)
             && !self.awaits_eviction(now.time, outbox)
         {
             more = true;
-            for work in std::mem::take(&mut self.parked) {
+            for work in self.gate.take_parked() {
                 self.handle(work, now, outbox);
             }
         }
@@ -596,7 +534,6 @@ impl Replica {
         self.acks.step_down(outbox);
         self.blocked.step_down(outbox);
         self.proposals.step_down();
-        self.watched.forget();
         self.readers.step_down(outbox);
         self.transfers.step_down();
         self.splits.step_down();
@@ -607,7 +544,7 @@ impl Replica {
         let may_drop = self.raft.is_appointed();
         self.transactions.step_down();
         let locked_out = self.transactions.waiting.take_until(Time::NEVER);
-        for work in self.parked.drain(..).chain(self.cross_slot.take_held()).chain(locked_out) {
+        for work in self.gate.take_parked().into_iter().chain(self.cross_slot.take_held()).chain(locked_out) {
             // As in `abandon_work`: the read may have to observe entries that this replica is about to drop.
             let work = match work.weak_level() {
                 Some(_) if may_drop => Work { ordered: true, ..work.into_strong() },
@@ -616,40 +553,6 @@ impl Replica {
             outbox.redirected.push((self.partition, work, leader));
         }
         self.reads.step_down(self.partition, &self.raft, outbox);
-    }
-
-    fn note_deadline(&mut self, deadline: Time, now: Time) {
-        if deadline != Time::NEVER {
-            self.next_sweep = self.next_sweep.min(sweep_at(deadline, now));
-        }
-    }
-
-    /// Answers requests past their deadline. A proposal's outcome is unknown; any other request had no
-    /// effect.
-    fn sweep(&mut self, now: Now, outbox: &mut Outbox) {
-        let has_proposals = self.proposals.time_out(now.time, outbox);
-        let is_done =
-            |work: &Work| work.call.token().is_some_and(|token| self.state.tokens().reply(token).is_some());
-        for work in self.transactions.waiting.take_until(now.time) {
-            let reply =
-                if is_done(&work) { retry_unknown() } else { work.timeout_reply(transactions::STILL_LOCKED) };
-            outbox.answers.push((work.requester, reply));
-        }
-        let held = self.cross_slot.take_timed_out(now.time);
-        for work in self.parked.extract_if(.., |work| work.deadline <= now.time).chain(held) {
-            match is_done(&work) {
-                true => outbox.answers.push((work.requester, retry_unknown())),
-                false => outbox.timed_out.push((self.partition, work)),
-            }
-        }
-        let first = self.reads.time_out(self.partition, now.time, outbox);
-        let waiting = has_proposals
-            || !self.parked.is_empty()
-            || self.cross_slot.is_holding()
-            || !self.transactions.waiting.is_empty()
-            || first.is_some();
-        self.next_sweep =
-            if waiting { sweep_at(first.unwrap_or(Time::NEVER), now.time) } else { Time::NEVER };
     }
 
     pub fn status(&self, version: Version) -> PartitionStatus {

@@ -9,6 +9,7 @@ use consort_data::reply_memory::HeldReply;
 use consort_data::{Mutation, Pending, Table};
 use consort_raft::group::{Acknowledgement, Group, PrimaryReplica};
 
+use super::watch::Watched;
 use crate::contract::outbox::{Outbox, Requester};
 use crate::model::payload::Payload;
 use crate::model::refusal::Refusal;
@@ -30,7 +31,7 @@ pub(super) struct Proposal {
     pub has_several_entries: bool,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Proposals {
     /// In log order. They outlive leadership: the outcome is known once an entry at the same index is
     /// applied.
@@ -39,10 +40,25 @@ pub(super) struct Proposals {
     pending: Pending,
     /// Their idempotency tokens, each with its index (leader only).
     tokens: BTreeMap<Bytes, u64>,
+    /// Which of the keys under `WATCH` they have written (leader only).
+    watched: Watched,
     buffer: BytesMut,
 }
 
 impl Proposals {
+    pub fn new(seed: u64) -> Proposals {
+        let (queue, pending, tokens, buffer) = Default::default();
+        Proposals { queue, pending, tokens, watched: Watched::new(seed), buffer }
+    }
+
+    pub fn watch(&mut self, keys: &[Bytes]) {
+        self.watched.watch(keys);
+    }
+
+    pub fn watched(&self) -> &Watched {
+        &self.watched
+    }
+
     pub fn pending(&self) -> &Pending {
         &self.pending
     }
@@ -63,6 +79,7 @@ impl Proposals {
     /// briefly retains.
     pub fn record_mutation(&mut self, index: u64, mutation: &Mutation, table: &Table, group: Option<&Group>) {
         self.pending.record(index, mutation);
+        self.watched.record(index, mutation);
         let is_ahead = |policy: &&PrimaryReplica| policy.acknowledgement != Acknowledgement::Sync;
         // A table within the limit can be removed entirely without exceeding it.
         if let Some(policy) = group.map(|group| &group.policy).filter(is_ahead)
@@ -121,6 +138,7 @@ impl Proposals {
     pub fn step_down(&mut self) {
         self.pending.clear();
         self.tokens.clear();
+        self.watched.forget();
     }
 
     /// Answers the proposals up to `index`, whose outcome this replica will never learn.

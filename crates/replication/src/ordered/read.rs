@@ -206,9 +206,17 @@ pub(super) struct Reads {
     freshness: Freshness,
     /// Weak reads since the last load sample.
     weak_count: u32,
+    /// The time of the last entry that a read logged during a pause. Keys that had expired by then were
+    /// reported absent without being deleted, and must stay absent.
+    hidden_until_ms: u64,
+    announced_lease: Time,
 }
 
 impl Reads {
+    pub fn hide_expired(&mut self, until_ms: u64) {
+        self.hidden_until_ms = until_ms;
+    }
+
     pub fn has_open(&self) -> bool {
         !self.open.is_empty()
     }
@@ -391,7 +399,7 @@ impl Reads {
 }
 
 impl Replica {
-    pub(super) fn read(&mut self, mut work: Work, now: Now, outbox: &mut Outbox) {
+    pub(super) fn read(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
         // Only the leader tracks writes to watched keys, including pending ones.
         let watches = matches!(work.call, Call::Fingerprint { .. });
         let is_sequenced = work.ordered || watches || matches!(work.requester, Requester::Remote { .. });
@@ -408,8 +416,8 @@ impl Replica {
             }
         }
         let ordered = is_sequenced && work.weak_level().is_none();
-        if ordered && !self.parked.is_empty() {
-            return self.parked.push(work);
+        if ordered && !self.gate.parked().is_empty() {
+            return self.gate.park(work);
         }
         if ordered && !self.raft.is_leader() {
             return outbox.redirected.push((self.partition, work, self.raft.leader()));
@@ -428,14 +436,15 @@ impl Replica {
         // A read that finds an expired key proposes its deletion, which must wait for a cut.
         let may_expire = || self.state.table().next_expiry_ms().is_some_and(|at| at <= self.clock_ms(now));
         if !self.is_serving() || (self.readers.holds_writes(now.time) && may_expire()) {
-            return self.parked.push(work);
+            return self.gate.park(work);
         }
-        if self.transactions.has_locks() {
-            let Some(unlocked) = self.check_locks(work, now) else { return };
-            work = unlocked;
+        if self.transactions.has_locks()
+            && let Err(detour) = self.check_locks(&work.call, now)
+        {
+            return self.divert(work, detour, now, outbox);
         }
         if let Call::Fingerprint { keys } = &work.call {
-            self.watched.watch(keys);
+            self.proposals.watch(keys);
         }
         let clock_ms = self.clock_ms(now);
         // Later requests must not see an earlier time, even if the clock goes back.
@@ -467,7 +476,7 @@ impl Replica {
     }
 
     fn has_waiting(&self, connection: u64) -> bool {
-        self.parked.iter().chain(self.reads.waiting()).any(|work| work.connection == connection)
+        self.gate.parked().iter().chain(self.reads.waiting()).any(|work| work.connection == connection)
     }
 
     pub fn has_weak_reads(&self) -> bool {
@@ -588,6 +597,24 @@ impl Replica {
         }
     }
 
+    /// Reports the lease to the oracles, which check that leases never overlap. A reported lease that is
+    /// released early, for a transfer, is reported as ending now.
+    pub(super) fn announce_lease(&mut self, now: Now, outbox: &mut Outbox) {
+        if !self.options.announce_applied {
+            return;
+        }
+        let until = match self.raft.has_lease(now.time) {
+            true => self.raft.lease_until(),
+            false if self.reads.announced_lease > now.time => now.time,
+            false => return,
+        };
+        if until != self.reads.announced_lease {
+            let (partition, term) = (self.partition, self.raft.term());
+            self.reads.announced_lease = until;
+            outbox.event(Event::Lease { partition, term, until });
+        }
+    }
+
     fn awaits_snapshot(&self) -> bool {
         !self.raft.is_leader() && self.transfers.is_receiving()
     }
@@ -696,8 +723,10 @@ impl Replica {
 
     /// Evaluates a read whose read index has been applied.
     fn evaluate(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
-        let Some(work) = self.check_seal(work, outbox) else { return };
-        let Some(work) = self.check_ownership(work, outbox) else { return };
+        let check_split = |()| self.splits.admit(&work, self.state.split(), &self.options, outbox);
+        if let Err(detour) = self.check_seal(&work, outbox).and_then(check_split) {
+            return self.divert(work, detour, now, outbox);
+        }
         let answer = self.answer(&work.call, self.clock_ms(now), now);
         if answer.expired.is_empty() && !self.meets_intent(&work.call) {
             self.notify_key_misses(&work.call, self.clock_ms(now), outbox);
@@ -719,11 +748,12 @@ impl Replica {
         }
     }
 
-    fn evaluate_at(&mut self, mut work: Work, clock_ms: u64, now: Now, outbox: &mut Outbox) {
+    fn evaluate_at(&mut self, work: Work, clock_ms: u64, now: Now, outbox: &mut Outbox) {
         // A split that is only proposed came after the read, and so may later writes of its connection.
-        if work.partition_count < self.state.split().partition_count {
-            let Some(owned) = self.check_ownership(work, outbox) else { return };
-            work = owned;
+        if work.partition_count < self.state.split().partition_count
+            && let Err(detour) = self.splits.admit(&work, self.state.split(), &self.options, outbox)
+        {
+            return self.divert(work, detour, now, outbox);
         }
         self.notify_key_misses(&work.call, clock_ms, outbox);
         let answer = self.answer(&work.call, clock_ms, now);
@@ -748,10 +778,11 @@ impl Replica {
             // them.
             return self.read(Work { ordered: true, ..work.into_strong() }, now, outbox);
         }
-        if !due.is_empty() {
-            // Their deletion would follow a proposed split.
-            let Some(owned) = self.check_ownership(work, outbox) else { return };
-            work = owned;
+        // Their deletion would follow a proposed split.
+        if !due.is_empty()
+            && let Err(detour) = self.splits.admit(&work, self.state.split(), &self.options, outbox)
+        {
+            return self.divert(work, detour, now, outbox);
         }
         // Writes that came after this read already treat the key as expired. Expired keys that none of them
         // covers are deleted now, after all of them.
@@ -761,10 +792,10 @@ impl Replica {
             let expiry_of = |key: &Bytes| self.state.table().get(key)?.expire_at_ms;
             return match due
                 .iter()
-                .all(|key| expiry_of(key).is_some_and(|at_ms| at_ms <= self.hidden_until_ms))
+                .all(|key| expiry_of(key).is_some_and(|at_ms| at_ms <= self.reads.hidden_until_ms))
             {
                 true => self.confirm(work, reply, pending.unwrap_or(0), now, outbox),
-                false => self.propose(work, Prepared::reply_only(reply), None, clock_ms, now, outbox),
+                false => self.propose_entry(work, Prepared::reply_only(reply), None, clock_ms, now, outbox),
             };
         }
         if due
@@ -779,7 +810,14 @@ impl Replica {
                     self.with_feed_entries(Cause::Expiry, mutation, (clock_ms, now), &outbox.locations)
                 };
                 let mutation = removal.mutation.map(with_entries);
-                self.propose(work, Prepared { reply, mutation, ..removal }, None, clock_ms, now, outbox);
+                self.propose_entry(
+                    work,
+                    Prepared { reply, mutation, ..removal },
+                    None,
+                    clock_ms,
+                    now,
+                    outbox,
+                );
             }
             None => self.confirm(work, reply, pending.unwrap_or(0), now, outbox),
         }
@@ -790,7 +828,7 @@ impl Replica {
     pub(super) fn time_before_expiry<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) -> u64 {
         let entries = keys.filter_map(|key| self.state.table().get(key));
         let expiries = entries.flat_map(|entry| [entry.expire_at_ms, entry.field_expiry_ms()]).flatten();
-        expiries.min().unwrap_or_default().saturating_sub(1).max(self.hidden_until_ms)
+        expiries.min().unwrap_or_default().saturating_sub(1).max(self.reads.hidden_until_ms)
     }
 
     fn answer(&mut self, call: &Call, clock_ms: u64, now: Now) -> Answer {
@@ -805,7 +843,11 @@ impl Replica {
             Call::Command { command, arguments, .. } => consort_data::answer(command, arguments, &view, seed),
             Call::Fingerprint { keys } => {
                 let fingerprint = |key: &Bytes| {
-                    consort_data::watch::begin(key, self.watched.mark(key, self.state.applied()), &view)
+                    consort_data::watch::begin(
+                        key,
+                        self.proposals.watched().mark(key, self.state.applied()),
+                        &view,
+                    )
                 };
                 let fingerprints = keys.iter().map(|key| fingerprint(key).to_le_bytes());
                 let fingerprints = fingerprints

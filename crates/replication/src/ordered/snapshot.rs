@@ -298,7 +298,7 @@ impl Replica {
         self.transfers.abort_if_overtaken(self.state.applied(), self.partition, outbox);
         // A snapshot that returns space is tried even on a full disk.
         let is_due = (self.snapshots.footprint.take_request() && self.snapshots.writing.is_none())
-            || (self.snapshots.is_due(self.state.table(), &self.options) && !self.disk_full);
+            || (self.snapshots.is_due(self.state.table(), &self.options) && !self.gate.is_disk_full());
         // A local snapshot is useless while another one is being received.
         if is_due
             && !self.is_needed_by_children()

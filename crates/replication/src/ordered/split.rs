@@ -35,10 +35,12 @@ use consort_raft::{Membership, SnapshotMeta};
 use consort_resp::ErrorCode;
 
 use super::Replica;
+use super::detour::Detour;
 use super::snapshot::{Trailer, slice_bytes};
 use super::transactions::Transactions;
 use crate::bug::Bug;
 use crate::contract::event::Event;
+use crate::contract::options::Options;
 use crate::contract::outbox::{Outbox, Requester, Work};
 use crate::model::cross_group::Joined;
 use crate::model::cross_slot::KeySummary;
@@ -51,6 +53,9 @@ use crate::model::split::{CHILD_FIRST_INDEX, ChildState};
 const STEP_INTERVAL: Duration = Duration::from_millis(2);
 /// Clients wait for the syncs of a child's election, which a large snapshot would slow.
 const FIRST_SNAPSHOT_DELAY: Duration = Duration::from_millis(200);
+
+const SPLIT_MEANWHILE: Refusal =
+    Refusal::constant(ErrorCode::TryAgain, "a partition was split meanwhile, nothing was done in it");
 
 /// The effect of splits on a partition. Part of the replicated state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -160,9 +165,7 @@ impl KeyLocator for ConservativeLocations<'_> {
     }
 
     fn location_of(&self, key: &[u8]) -> KeyLocation {
-        if self.transactions.has_locks() {
-            self.transactions.script.locks.borrow_mut().add_written(key);
-        }
+        self.transactions.on_script_key(key);
         let location = self.placement.location_of(key);
         if let Some(accessed) = self.accessed.filter(|_| location.keyspace == 0) {
             accessed.borrow_mut().add_key(key);
@@ -172,12 +175,14 @@ impl KeyLocator for ConservativeLocations<'_> {
 
     fn hands_over(&self, key: &[u8], is_prefix: bool) -> bool {
         let is_joined = self.placement.elects(self.group) && Joined(self.placement).contains(key, is_prefix);
-        self.transactions.script.needs_other_groups.update(|needs| needs || is_joined);
+        if is_joined {
+            self.transactions.on_foreign_key();
+        }
         is_joined
     }
 
     fn location_of_prefix(&self, prefix: &[u8]) -> Option<KeyLocation> {
-        self.transactions.script.locks.borrow_mut().is_whole |= self.transactions.has_locks();
+        self.transactions.on_script_prefix();
         if self.is_split {
             return has_tag(prefix).then(|| self.location_of(prefix));
         }
@@ -190,8 +195,7 @@ impl KeyLocator for ConservativeLocations<'_> {
 }
 
 pub(crate) fn refuse_after_split(requester: Requester, outbox: &mut Outbox) {
-    let refusal = Refusal::try_again("a partition was split meanwhile, nothing was done in it");
-    outbox.answers.push((requester, Reply::Refused(refusal)));
+    outbox.answers.push((requester, Reply::Refused(SPLIT_MEANWHILE)));
 }
 
 /// This replica's progress in splitting its partition. Not replicated.
@@ -213,7 +217,53 @@ pub(super) struct Splits {
     snapshot_at: Option<Time>,
 }
 
+/// Checks the keys against the applied splits, and one that is proposed at this slot.
+#[cold]
+fn check_slots(
+    work: &Work,
+    state: &SplitState,
+    proposed: Option<u16>,
+    options: &Options,
+    outbox: &Outbox,
+) -> Result<(), Detour> {
+    if planted!(options.raft, Bug::ServesChildKeys) {
+        return Ok(());
+    }
+    let (first, last) = state.slots.unwrap_or((0, u16::MAX));
+    let last = proposed.map_or(last, |first_slot| last.min(first_slot - 1));
+    // Coalesced `SET`s that were just sent back may write keys that stay here.
+    let precedes = |other: &Work| {
+        other.options.is_coalesced && other.connection == work.connection && other.arrival < work.arrival
+    };
+    let must_follow = || outbox.redirected.iter().any(|(_, other, _)| precedes(other));
+    match destination_of(&work.call, &|slot| u32::from((first..=last).contains(&slot))) {
+        // It could overtake an earlier command of its connection for the child, or be overtaken by a
+        // later one.
+        Destination::Group(1) if work.keeps_order(options.orders_pipelines, &outbox.locations) => {
+            Err(Detour::Redirect(None))
+        }
+        Destination::Group(1) | Destination::Any if !must_follow() => Ok(()),
+        Destination::Multiple if !work.options.is_coalesced => Err(SPLIT_MEANWHILE.into()),
+        _ => Err(Detour::Redirect(None)),
+    }
+}
+
 impl Splits {
+    /// Turns a request away if a split has moved its keys, or is about to.
+    #[inline]
+    pub fn admit(
+        &self,
+        work: &Work,
+        state: &SplitState,
+        options: &Options,
+        outbox: &Outbox,
+    ) -> Result<(), Detour> {
+        if work.partition_count >= state.partition_count && self.proposed.is_none() {
+            return Ok(());
+        }
+        check_slots(work, state, self.proposed, options, outbox)
+    }
+
     pub fn is_wanted(&self) -> bool {
         self.wanted.is_some()
     }
@@ -241,34 +291,6 @@ impl Splits {
 }
 
 impl Replica {
-    /// Returns the request if its keys belong here. If a split has moved them, reroutes or refuses it.
-    pub(super) fn check_ownership(&self, work: Work, outbox: &mut Outbox) -> Option<Work> {
-        if self.owns_all_routed(work.partition_count) {
-            return Some(work);
-        }
-        if planted!(self.options.raft, Bug::ServesChildKeys) {
-            return Some(work);
-        }
-        let (first, last) = self.state.split().slots.unwrap_or((0, u16::MAX));
-        let last = self.splits.proposed.map_or(last, |first_slot| last.min(first_slot - 1));
-        // Coalesced `SET`s that were just sent back may write keys that stay here.
-        let precedes = |other: &Work| {
-            other.options.is_coalesced && other.connection == work.connection && other.arrival < work.arrival
-        };
-        let must_follow = || outbox.redirected.iter().any(|(_, other, _)| precedes(other));
-        match destination_of(&work.call, &|slot| u32::from((first..=last).contains(&slot))) {
-            // It could overtake an earlier command of its connection for the child, or be overtaken by a
-            // later one.
-            Destination::Group(1) if work.keeps_order(self.options.orders_pipelines, &outbox.locations) => {
-                outbox.redirected.push((self.partition, work, None))
-            }
-            Destination::Group(1) | Destination::Any if !must_follow() => return Some(work),
-            Destination::Multiple if !work.options.is_coalesced => refuse_after_split(work.requester, outbox),
-            _ => outbox.redirected.push((self.partition, work, None)),
-        }
-        None
-    }
-
     /// Whether every key that was routed here with this partition count belongs here.
     #[inline]
     pub(super) fn owns_all_routed(&self, partition_count: u32) -> bool {
@@ -276,6 +298,7 @@ impl Replica {
     }
 
     /// Whether a split has involved this partition, or has been proposed.
+    #[inline]
     pub(super) fn is_split(&self) -> bool {
         self.splits.proposed.is_some() || self.state.split().slots.is_some()
     }
@@ -325,7 +348,7 @@ impl Replica {
         if self.splits.wanted.is_none() && !self.state.split().unsettled {
             return;
         }
-        if !self.is_serving() || self.splits.proposed.is_some() || self.disk_full {
+        if !self.is_serving() || self.splits.proposed.is_some() || self.gate.is_disk_full() {
             return;
         }
         if self.state.split().unsettled {

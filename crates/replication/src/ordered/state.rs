@@ -16,10 +16,10 @@ use consort_data::table::{AccountingRules, Hint, Malformed, Position, slot_of};
 use consort_data::{Inverse, Mutation, Table};
 use consort_raft::{HardState, Initial, SnapshotMeta};
 
-use super::apply::hash_of;
 use super::idempotency::Tokens;
 use super::snapshot::Trailer;
 use super::split::SplitState;
+use super::write::hash_of;
 use crate::contract::event::Event;
 use crate::contract::footprint::ENTRY_OVERHEAD_BYTES;
 use crate::contract::options::Options;

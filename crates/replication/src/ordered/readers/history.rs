@@ -100,7 +100,7 @@ impl Replica {
     /// The highest index up to which the checkpoints within their budget allow the log to be trimmed.
     pub(in crate::ordered) fn needed_by_checkpoints(&self) -> u64 {
         if self.readers.history.checkpoints.is_empty()
-            || self.disk_full
+            || self.gate.is_disk_full()
             || planted!(self.options.raft, Bug::LogTrimmedPastCheckpoint)
         {
             return u64::MAX;

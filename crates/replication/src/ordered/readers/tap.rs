@@ -140,7 +140,7 @@ impl Replica {
             return outbox.answers.push((work.requester, Reply::Done(mark.to_value())));
         }
         // Requests that one hold delayed run before the next hold begins.
-        if !self.parked.is_empty()
+        if !self.gate.parked().is_empty()
             && !self.readers.holds_writes(now.time)
             && !self.awaits_eviction(now.time, outbox)
         {

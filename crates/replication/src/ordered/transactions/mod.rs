@@ -61,7 +61,7 @@ pub(super) struct Transactions {
     pub resolved_index: u64,
     drains_until: Time,
     upkeep_at: Time,
-    pub script: ScriptKeys,
+    script: ScriptKeys,
 }
 
 #[derive(Debug)]
@@ -82,16 +82,39 @@ struct Attempt {
 
 /// What the scripts of an ordinary request have accessed.
 #[derive(Debug, Default)]
-pub(super) struct ScriptKeys {
+struct ScriptKeys {
     /// Collected only while keys are locked.
-    pub locks: RefCell<LockSet>,
-    pub needs_other_groups: Cell<bool>,
+    locks: RefCell<LockSet>,
+    needs_other_groups: Cell<bool>,
 }
 
 impl Transactions {
     #[inline]
     pub fn has_locks(&self) -> bool {
         !self.attempts.is_empty()
+    }
+
+    /// Whether the keys that the last request's scripts computed need a check.
+    #[inline]
+    pub fn has_computed_keys(&self) -> bool {
+        self.has_locks() || self.script.needs_other_groups.get()
+    }
+
+    /// A script accesses this key.
+    pub fn on_script_key(&self, key: &[u8]) {
+        if self.has_locks() {
+            self.script.locks.borrow_mut().add_written(key);
+        }
+    }
+
+    /// A script may access any key under a prefix.
+    pub fn on_script_prefix(&self) {
+        self.script.locks.borrow_mut().is_whole |= self.has_locks();
+    }
+
+    /// A script needs a key of another group.
+    pub fn on_foreign_key(&self) {
+        self.script.needs_other_groups.set(true);
     }
 
     pub fn is_locked(&self, key: &[u8]) -> bool {

@@ -64,7 +64,7 @@ impl Replica {
         outbox: &mut Outbox,
     ) {
         if !self.is_serving() {
-            return self.parked.push(work);
+            return self.gate.park(work);
         }
         self.record_keys();
         let time_ms = time_ms.filter(|_| !planted!(self.options.raft, Bug::GroupUsesOwnTime));
@@ -118,7 +118,7 @@ impl Replica {
             }
             Ok(Outcome::Propose(prepared, token)) => {
                 let (index, growth) = (self.raft.last_index() + 1, self.growth_of(&prepared));
-                self.propose(work, *prepared, token, self.clock_ms(now), now, outbox);
+                self.propose_entry(work, *prepared, token, self.clock_ms(now), now, outbox);
                 if self.raft.last_index() >= index {
                     self.record_growth(index, growth, outbox);
                     self.on_proposed(id, verb, now);
@@ -208,7 +208,12 @@ impl Replica {
         let mut view = self.share_view(time_ms, now, &outbox.locations);
         (view.ahead_ms, view.valid_until_ms) = (time.ahead_ms, Some(&valid_until_ms));
         let is_unchanged = |watch: &Watch| {
-            consort_data::watch::is_unchanged(watch, self.watched.mark(&watch.key, u64::MAX), &view, time_ms)
+            consort_data::watch::is_unchanged(
+                watch,
+                self.proposals.watched().mark(&watch.key, u64::MAX),
+                &view,
+                time_ms,
+            )
         };
         let (replies, counts) = share.run(&run.steps, (&view, seed), &is_unchanged);
         drop(view);
@@ -289,7 +294,7 @@ impl Replica {
         }
         let call = Call::Transaction { commands: Vec::new(), watches: Vec::new() };
         self.reserve_padding(&call, &prepared, now.time, outbox)?;
-        self.admit(&call, &prepared, now, outbox)?;
+        self.check_limits(&call, &prepared, now, outbox)?;
         self.add_feed_entries(&mut prepared, (true, FeedRoom::Checked), now, &outbox.locations)?;
         Ok(prepared)
     }
@@ -326,7 +331,7 @@ impl Replica {
             return Err(LOCKS_LOST);
         }
         let mut prepared = self.check_share(id, share, now, outbox)?;
-        self.check_loaded_keys(prepared.mutation.as_ref());
+        self.keyspace_move.on_prepared(self.partition, prepared.mutation.as_ref());
         prepared.reply = reply.and_then(|reply| decode_value(&reply)).unwrap_or(Value::OK);
         if !others.is_empty() {
             let ([_, decisions], view) = (self.record_keys(), self.pending_view(0));
@@ -366,7 +371,7 @@ impl Replica {
             prepared = replay(&changes, &view, &stamp);
         }
         prepared.mutation = prepared.mutation.and_then(|mutation| self.within_own_slots(mutation));
-        self.check_loaded_keys(prepared.mutation.as_ref());
+        self.keyspace_move.on_prepared(self.partition, prepared.mutation.as_ref());
         self.add_feed_entries(&mut prepared, (true, FeedRoom::Reserved), now, &outbox.locations)?;
         let view = self.pending_view(0);
         let mutation =

@@ -20,6 +20,7 @@ use crate::model::keyspace_move::KEYS_MOVED;
 use crate::model::refusal::Refusal;
 use crate::model::request::{Call, Reply};
 use crate::ordered::Replica;
+use crate::ordered::detour::Detour;
 
 #[derive(Debug, Default)]
 pub(in crate::ordered) struct Waiting {
@@ -69,7 +70,7 @@ impl Waiting {
     }
 
     /// An attempt has one request at a time in each group.
-    pub(super) fn insert(&mut self, id: AttemptId, work: Work, locks: LockSet) {
+    pub fn insert(&mut self, id: AttemptId, work: Work, locks: LockSet) {
         self.wanted.add(id, &locks);
         self.connections.insert(work.connection);
         self.requests.insert(id, (work, locks));
@@ -130,44 +131,37 @@ impl Replica {
         false
     }
 
-    /// On the leader: returns an ordinary request unless it must wait for the keys that it names.
+    /// On the leader: makes an ordinary request wait for the keys that it names.
     #[cold]
-    pub(in crate::ordered) fn check_locks(&mut self, work: Work, now: Now) -> Option<Work> {
-        let locks = locks_of(&work.call, &self.pending_view(self.clock_ms(now)));
-        self.wait_for(locks, work, now)
+    pub(in crate::ordered) fn check_locks(&mut self, call: &Call, now: Now) -> Result<(), Detour> {
+        let locks = locks_of(call, &self.pending_view(self.clock_ms(now)));
+        self.wait_for(locks, call, now)
     }
 
-    fn wait_for(&mut self, locks: LockSet, work: Work, now: Now) -> Option<Work> {
+    fn wait_for(&mut self, locks: LockSet, call: &Call, now: Now) -> Result<(), Detour> {
         let age = self.transactions.waiting.age(now);
-        if !self.must_wait(age, &work.call, &locks) {
+        if !self.must_wait(age, call, &locks) {
             // A script may return its time with what it has read, and a read may find a key expired.
-            if !is_read(&work.call) || locks.keys.iter().any(|(_, has_expired)| *has_expired) {
+            if !is_read(call) || locks.keys.iter().any(|(_, has_expired)| *has_expired) {
                 let clock_ms = self.clock_ms(now);
                 self.transactions.record_use(&locks, clock_ms);
             }
-            return Some(work);
+            return Ok(());
         }
-        self.transactions.waiting.insert(age, work, locks);
-        None
+        Err(Detour::AwaitLocks(age, locks))
     }
 
-    /// Returns a prepared request unless its scripts have computed keys that are locked or elsewhere.
+    /// Turns a prepared request away if its scripts have computed keys that are locked or elsewhere.
     #[cold]
-    pub(in crate::ordered) fn check_computed_keys(
-        &mut self,
-        work: Work,
-        now: Now,
-        outbox: &mut Outbox,
-    ) -> Option<Work> {
+    pub(in crate::ordered) fn check_computed_keys(&mut self, call: &Call, now: Now) -> Result<(), Detour> {
         let locks = self.transactions.script.locks.take();
         if self.transactions.script.needs_other_groups.take() {
-            outbox.answers.push((work.requester, Reply::Refused(Refusal::NeedsOtherGroups)));
-            return None;
+            return Err(Refusal::NeedsOtherGroups.into());
         }
         if planted!(self.options.raft, Bug::ComputedKeyIgnoresLock) {
-            return Some(work);
+            return Ok(());
         }
-        self.wait_for(locks, work, now)
+        self.wait_for(locks, call, now)
     }
 
     /// On any replica: whether the applied state may lack a committed transaction's write to a key of the
