@@ -23,6 +23,8 @@ pub(crate) struct ChildState {
     pub placement: PartitionPlacement,
     /// Whether this node leads the parent, and so should lead the child at first.
     pub leads: bool,
+    /// The time in the split's entry.
+    pub time_ms: u64,
 }
 
 pub(crate) fn child_in(entry: &Entry) -> Option<PartitionId> {

@@ -20,7 +20,8 @@
 //!
 //! An expired key counts as absent only once its deletion is committed. A read that finds one on the leader
 //! proposes the deletion and is answered when it commits; a follower reroutes the read to the leader.
-//! During a pause the leader logs only its time instead, which no later leader's time undercuts.
+//! During a pause the leader logs only its time instead, which no later leader's time undercuts. A split
+//! that is proposed while the read waits serves the same purpose.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -35,6 +36,7 @@ use consort_data::{Answer, Counts, Prepared, View, events};
 use consort_raft::Raft;
 use consort_resp::Value;
 
+use super::split::check_slots;
 use super::{Replica, retry_unknown};
 use crate::bug::Bug;
 use crate::contract::event::Event;
@@ -206,15 +208,15 @@ pub(super) struct Reads {
     freshness: Freshness,
     /// Weak reads since the last load sample.
     weak_count: u32,
-    /// The time of the last entry that a read logged during a pause. Keys that had expired by then were
-    /// reported absent without being deleted, and must stay absent.
+    /// The time of the last split, or of the last entry that a read logged during a pause. Keys that had
+    /// expired by then may have been reported absent without being deleted, and must stay absent.
     hidden_until_ms: u64,
     announced_lease: Time,
 }
 
 impl Reads {
     pub fn hide_expired(&mut self, until_ms: u64) {
-        self.hidden_until_ms = until_ms;
+        self.hidden_until_ms = self.hidden_until_ms.max(until_ms);
     }
 
     pub fn has_open(&self) -> bool {
@@ -751,7 +753,7 @@ impl Replica {
     fn evaluate_at(&mut self, work: Work, clock_ms: u64, now: Now, outbox: &mut Outbox) {
         // A split that is only proposed came after the read, and so may later writes of its connection.
         if work.partition_count < self.state.split().partition_count
-            && let Err(detour) = self.splits.admit(&work, self.state.split(), &self.options, outbox)
+            && let Err(detour) = check_slots(&work, self.state.split(), None, &self.options, outbox)
         {
             return self.divert(work, detour, now, outbox);
         }
@@ -778,7 +780,13 @@ impl Replica {
             // them.
             return self.read(Work { ordered: true, ..work.into_strong() }, now, outbox);
         }
-        // Their deletion would follow a proposed split.
+        if !due.is_empty() && self.splits.logs_time(clock_ms) {
+            // A deletion could miss keys that have left, and a rerouted read would see later writes of its
+            // pipeline. The split's time keeps the keys expired instead.
+            outbox.count(self.partition, answer.counts);
+            return self.confirm(work, answer.reply, self.raft.last_index(), now, outbox);
+        }
+        // Their deletion would follow a split that was proposed before the read.
         if !due.is_empty()
             && let Err(detour) = self.splits.admit(&work, self.state.split(), &self.options, outbox)
         {

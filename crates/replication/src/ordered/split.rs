@@ -208,6 +208,8 @@ pub(super) struct Splits {
     next_step_at: Option<Time>,
     /// The first slot that a proposed split moves to the child.
     proposed: Option<u16>,
+    /// The time in that split's entry.
+    proposed_ms: u64,
     child_has_record: bool,
     /// Whether the entry that settles the split has been proposed.
     settling: bool,
@@ -219,7 +221,7 @@ pub(super) struct Splits {
 
 /// Checks the keys against the applied splits, and one that is proposed at this slot.
 #[cold]
-fn check_slots(
+pub(super) fn check_slots(
     work: &Work,
     state: &SplitState,
     proposed: Option<u16>,
@@ -274,6 +276,11 @@ impl Splits {
 
     pub fn is_proposed(&self) -> bool {
         self.proposed.is_some()
+    }
+
+    /// Whether a proposed split logs this time or a later one, which then holds for both partitions.
+    pub fn logs_time(&self, time_ms: u64) -> bool {
+        self.is_proposed() && time_ms <= self.proposed_ms
     }
 
     /// Whether a proposed split moves the key to the child.
@@ -373,7 +380,7 @@ impl Replica {
         if self.drain_transactions(false, now.time)
             && self.propose_split_record(SplitRecord::Split { child, first_slot, slots }, now)
         {
-            self.splits.proposed = Some(first_slot);
+            (self.splits.proposed, self.splits.proposed_ms) = (Some(first_slot), self.clock_ms(now));
         }
     }
 
@@ -387,7 +394,7 @@ impl Replica {
     pub(super) fn apply_split_record(
         &mut self,
         split_record: SplitRecord,
-        index: u64,
+        (index, time_ms): (u64, u64),
         now: Now,
         outbox: &mut Outbox,
     ) {
@@ -400,11 +407,12 @@ impl Replica {
             }
             SplitRecord::Split { child, first_slot, slots } => {
                 self.splits.proposed = None;
+                self.reads.hide_expired(time_ms);
                 let meta = self.raft.meta_at(index).expect("the entry being applied is in the log");
                 // Ignore a duplicate from a leader that did not know of the first split, and a split that
                 // would include departing members.
                 if child.0 >= self.state.split().partition_count && !meta.membership.is_joint() {
-                    self.split(child, first_slot, slots, &meta.membership, index, now, outbox);
+                    self.split(child, first_slot, slots, &meta.membership, (index, time_ms), now, outbox);
                 }
             }
         }
@@ -416,7 +424,7 @@ impl Replica {
         first_slot: u16,
         (first, last): (u16, u16),
         membership: &Membership,
-        index: u64,
+        (index, time_ms): (u64, u64),
         now: Now,
         outbox: &mut Outbox,
     ) {
@@ -477,6 +485,7 @@ impl Replica {
                 moving_to: Vec::new(),
             },
             leads,
+            time_ms,
         });
     }
 
@@ -507,7 +516,8 @@ impl Replica {
 
     /// Starts a new child: requests a snapshot, so that it becomes durable by itself, and campaigns at once
     /// if `leads`.
-    pub fn start_as_child(&mut self, leads: bool, now: Now) {
+    pub fn start_as_child(&mut self, leads: bool, split_ms: u64, now: Now) {
+        self.reads.hide_expired(split_ms);
         if !planted!(self.options.raft, Bug::SnapshotBeforeChildIsDurable) {
             let is_large = self.state.table().bytes() > 4 * slice_bytes(&self.options) as u64;
             match is_large {

@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
-use consort_core::NodeId;
+use consort_core::{NodeId, PartitionId};
+use consort_data::slot::key_slot;
 use consort_raft::group::Acknowledgement;
-use consort_replication::Reply;
+use consort_replication::model::placement::Split;
+use consort_replication::{Reply, Version};
 use consort_resp::Value;
 
-use crate::support::{Cluster, bulk, ok};
+use crate::support::{Cluster, bulk, command, ok};
 
 #[test]
 fn key_expires_on_all_replicas_at_once() {
@@ -86,4 +88,33 @@ fn key_that_expired_during_a_pause_stays_absent() {
     cluster.set_paused(false);
     cluster.run_for(Duration::from_secs(2));
     assert_eq!(cluster.shard(leader).status()[0].keys, 0);
+}
+
+#[test]
+fn read_that_meets_an_expired_key_during_a_split_keeps_its_place_in_the_pipeline() {
+    // The split moves both keys, only the expired one, or neither.
+    assert!(key_slot(b"b") < key_slot(b"a"));
+    for first_slot in [key_slot(b"b"), key_slot(b"a"), key_slot(b"a") + 1] {
+        let mut cluster = Cluster::with(3, |options| options.orders_pipelines = true);
+        cluster.set_version(Version::V3);
+        let leader = cluster.leader();
+        assert_eq!(cluster.execute(leader, &["SET", "b", "first"]), ok());
+        let applied = cluster.shard(leader).status()[0].applied;
+        cluster.ids().into_iter().for_each(|id| cluster.set_disk_stuck(id, true));
+        let pipeline = ["SET b earlier", "SET a expired PX 1", "MGET a b", "SET b later"];
+        let [.., read, write] = pipeline.map(|line| {
+            let id = cluster.send(leader, command(&Vec::from_iter(line.split(' ')), None), true);
+            cluster.run_for(Duration::from_millis(10));
+            id
+        });
+        cluster.split(Split { parent: PartitionId(0), child: PartitionId(1), first_slot });
+        cluster.run_for(Duration::from_millis(50));
+        let status = &cluster.shard(leader).status()[0];
+        assert_eq!((status.applied, status.last_index), (applied, applied + 4), "the split is proposed");
+
+        cluster.ids().into_iter().for_each(|id| cluster.set_disk_stuck(id, false));
+        let expected = Value::Array(vec![Value::Null, Value::Bulk("earlier".into())]);
+        assert_eq!(cluster.wait(read), Reply::Done(expected), "split at slot {first_slot}");
+        assert_eq!(cluster.wait(write), ok());
+    }
 }

@@ -220,7 +220,6 @@ impl Cluster {
     }
 
     /// Orders a split, but never records its child.
-    #[cfg(feature = "planted-bugs")]
     pub fn split(&mut self, split: consort_replication::model::placement::Split) {
         Arc::make_mut(&mut self.placement).split = Some(split);
         self.place(|_| {});

@@ -107,7 +107,7 @@ impl Replica {
             );
         }
         if let Some(split_record) = payload.split_record {
-            self.apply_split_record(split_record, entry.index, now, outbox);
+            self.apply_split_record(split_record, (entry.index, payload.time_ms), now, outbox);
         }
         if let Some((token, reply)) = &payload.token {
             self.proposals.forget_token(token);
