@@ -490,12 +490,9 @@ impl Node {
     }
 }
 
-/// Whether a log line reports a peer message of an unknown kind or version. Upgrade runs also read the logs
-/// of the first release, whose wording is the second pair.
+/// Whether a log line reports a peer message of an unknown kind or version.
 fn reports_unreadable_message(line: &str) -> bool {
-    [("peer connection closed", "unknown "), ("connection ended", "not known")]
-        .iter()
-        .any(|(event, reason)| line.contains(event) && line.contains(reason))
+    line.contains("peer connection closed") && line.contains("unknown ")
 }
 
 #[cfg(test)]
@@ -503,10 +500,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unreadable_messages_are_recognised_in_both_wordings() {
+    fn unreadable_messages_are_recognised() {
         let current = |reason| format!("inbound peer connection closed peer=\"n2\" reason=\"{reason}\"");
         assert!(reports_unreadable_message(&current("unknown message kind")));
         assert!(!reports_unreadable_message(&current("closed by the peer")));
-        assert!(reports_unreadable_message("a peer's connection ended: a kind of message that is not known"));
     }
 }

@@ -100,8 +100,8 @@ pub fn explain_args(fault: &Fault, names: &[String], regions: &[String]) -> Opti
             let named = names.iter().enumerate().filter(|(node, _)| on_first_side(*node) == wanted);
             named.map(|(_, name)| name.clone()).collect()
         };
-        // The first release does not accept `PARTITIONED`.
-        let words = [vec!["IF".into()], side(true), vec!["|".into()], side(false), vec!["PARTED".into()]];
+        let words =
+            [vec!["IF".into()], side(true), vec!["|".into()], side(false), vec!["PARTITIONED".into()]];
         words.concat()
     };
     match fault {
@@ -297,8 +297,8 @@ mod tests {
     fn builds_arguments_and_parses_replies() {
         let regions = ["eu", "us", "ap"].map(str::to_owned);
         let words = |fault: &Fault| explain_args(fault, &names(), &regions).map(|words| words.join(" "));
-        assert_eq!(words(&Fault::Isolate { node: 1 }).as_deref(), Some("IF n2 | n1 n3 PARTED"));
-        assert_eq!(words(&Fault::Halves { node: 2, size: 2 }).as_deref(), Some("IF n1 n3 | n2 PARTED"));
+        assert_eq!(words(&Fault::Isolate { node: 1 }).as_deref(), Some("IF n2 | n1 n3 PARTITIONED"));
+        assert_eq!(words(&Fault::Halves { node: 2, size: 2 }).as_deref(), Some("IF n1 n3 | n2 PARTITIONED"));
         assert_eq!(words(&Fault::Kill { node: 0 }).as_deref(), Some("IF NODE n1 FAILS"));
         assert_eq!(
             words(&Fault::CutRegion { region: "us".into() }).as_deref(),

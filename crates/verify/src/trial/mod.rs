@@ -128,15 +128,9 @@ impl Trial<'_> {
             .iter_mut()
             .for_each(|keyspace| keyspace.on_every_node = keyspace.replicas >= addresses.len());
         keyspaces.retain(|keyspace| is_wanted(&options.keyspaces, &keyspace.prefix));
-        let is_version_1 = match cluster.filter(|_| options.upgrade_from.is_some()) {
-            Some(cluster) => {
-                cluster.statuses().await.iter().all(|status| status.counter("cluster_version") < 2)
-            }
-            None => false,
-        };
-        // Backups need cluster version 2, and one of an external cluster would copy its users' data.
-        let has_backup = cluster.is_some() && !is_version_1;
-        // Moves need the same version, and their check needs a second copy of each write.
+        // A backup of an external cluster would copy its users' data.
+        let has_backup = cluster.is_some();
+        // The check of moves needs a second copy of each write.
         let has_moves = has_backup
             && options.topology.nodes() >= 3
             && is_wanted(&options.keyspaces, keyspace_moves::PREFIX);

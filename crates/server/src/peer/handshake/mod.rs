@@ -17,7 +17,7 @@
 //! member's `Proof`, and receives the members once it is admitted.
 //!
 //! The challenge keeps a stranger from collecting a [proof] to guess the secret against. It is left out
-//! without a secret, and for a binary of cluster version 1 until version 2 is active.
+//! without a secret.
 //!
 //! With TLS, these frames follow its handshake, and each side's certificate must list its name.
 //!
@@ -57,6 +57,9 @@ const MAGIC: &[u8; 8] = b"consort\0";
 const VERSIONS: (u16, u16) = (Version::OLDEST.0 + PROTOCOL_OFFSET, Version::NEWEST.0 + PROTOCOL_OFFSET);
 /// Cluster version 1 is peer protocol 18.
 const PROTOCOL_OFFSET: u16 = 17;
+/// Later binaries may still run at cluster version 1, but that release's handshake had no challenge.
+const FIRST_RELEASE: &str =
+    "release 0.1.0 cannot run beside this one: stop all nodes, and start them with the new binary";
 const MAX_FRAME_BYTES: usize = 64 << 10;
 /// The limit for frames with the member list, which are accepted only from a node that this one dialed.
 const MAX_MEMBERS_FRAME_BYTES: usize = 16 << 20;
@@ -122,7 +125,7 @@ pub enum Rebuilds {
 pub struct Joined {
     pub layout: FoundingParams,
     pub members: MemberList,
-    /// The active cluster version, so that the node refuses the old handshake from its first moment. It
+    /// The active cluster version, so that the node refuses older binaries from its first moment. It
     /// travels in the frame header, as the oldest version that the sender speaks.
     #[serde(skip)]
     pub version: Version,
@@ -150,9 +153,6 @@ pub(super) enum Frame {
     },
     Challenge {
         nonce: [u8; 32],
-        /// The newest cluster version that the sender supports; it travels in the frame header.
-        #[serde(skip)]
-        newest: Version,
     },
     Joined(Box<Joined>),
     /// `wiped` is set if the other side's disk was wiped, and holds the sender's proof.
@@ -160,7 +160,7 @@ pub(super) enum Frame {
         wiped: Option<Vec<u8>>,
         reason: String,
     },
-    /// The answer to a challenge from a binary of cluster version 2 or later.
+    /// The answer to a challenge.
     Proofs(Vec<Vec<u8>>),
     /// The answer to a [probe](crate::peer::probe).
     Status(Box<Status>),
@@ -242,7 +242,7 @@ pub async fn dial(
     write(stream, &Frame::Hello(ours.clone())).await?;
     let secrets = node.context.config.peer_secret.accepted();
     let mut reply = read(stream).await?;
-    if let Frame::Challenge { nonce, .. } = reply {
+    if let Frame::Challenge { nonce } = reply {
         let proofs = make_proofs(&secrets, ProofPurpose::Challenged, &challenge_transcript(&ours, &nonce));
         write(stream, &Frame::Proofs(proofs)).await?;
         reply = read(stream).await?;
@@ -327,7 +327,7 @@ pub async fn accept(stream: &mut Stream, node: &Shared) -> Result<Incoming, Reje
         }
         other => return Err(unexpected(other)),
     };
-    let secret = match challenge_dialer(stream, node, &secrets, &theirs).await? {
+    let secret = match challenge_dialer(stream, &secrets, &theirs).await? {
         Ok(secret) => secret,
         Err(refusal) => return Err(refuse(stream, refusal, Vec::new()).await),
     };
@@ -365,15 +365,11 @@ pub async fn accept(stream: &mut Stream, node: &Shared) -> Result<Incoming, Reje
 /// Returns the secret for the rest of the handshake.
 async fn challenge_dialer<'a>(
     stream: &mut Stream,
-    node: &Shared,
     secrets: &'a [String],
     theirs: &Hello,
 ) -> Result<Result<Option<&'a str>, Refusal>, Rejection> {
-    let Some(current) = secrets.first() else { return Ok(Ok(None)) };
-    if theirs.newest < Version::V2 {
-        // Anyone can claim to be an old binary, so the claim must be refused before a proof is sent.
-        let admitted = node.version.admits(&theirs.identity.name, theirs.newest);
-        return Ok(admitted.map(|()| Some(current.as_str())).map_err(Refusal::from));
+    if secrets.is_empty() {
+        return Ok(Ok(None));
     }
     let transcript = challenge_transcript(theirs, &send_challenge(stream).await?);
     match read(stream).await? {
@@ -385,7 +381,7 @@ async fn challenge_dialer<'a>(
 async fn send_challenge(stream: &mut Stream) -> Result<[u8; 32], Rejection> {
     let mut nonce = [0; 32];
     random::fill(&mut nonce);
-    write(stream, &Frame::Challenge { nonce, newest: Version::NEWEST }).await?;
+    write(stream, &Frame::Challenge { nonce }).await?;
     Ok(nonce)
 }
 
@@ -414,18 +410,13 @@ async fn send_request(
     random::fill(&mut nonce);
     let encoded_request = postcard::to_allocvec(&request).unwrap_or_default();
     write(stream, &Frame::Join { request: Box::new(request), nonce }).await?;
-    let (challenge, newest) = match read(stream).await? {
-        Frame::Challenge { nonce, newest } => (nonce, newest),
+    let challenge = match read(stream).await? {
+        Frame::Challenge { nonce } => nonce,
         other => return Err(unexpected(other)),
     };
     let (transcript, secrets) = ([&nonce[..], &challenge, &encoded_request].concat(), secret.accepted());
     if secrets.is_empty() {
         write(stream, &Frame::Proof(Vec::new())).await?;
-    } else if newest < Version::V2 {
-        // A new node cannot know the cluster's version, so an exception would be open to any impostor.
-        let reason =
-            "this member's release cannot prove that it has `peer_secret`; join through an upgraded one";
-        return Err(Rejection::WeRefused(reason.into()));
     } else {
         write(stream, &Frame::Proofs(make_proofs(&secrets, ProofPurpose::Joiner, &transcript))).await?;
         let proof = match read(stream).await? {
@@ -492,8 +483,10 @@ async fn accept_join(
     let encoded_request = postcard::to_allocvec(request).unwrap_or_default();
     let transcript = [&nonce[..], &challenge, &encoded_request].concat();
     let secret = match read(stream).await? {
-        // From a node without a secret or of cluster version 1, which expects no proof in return.
-        Frame::Proof(proof) => shared_secret(secrets, ProofPurpose::Dialer, &transcript, &[proof]),
+        // From a node without a secret, which expects no proof in return.
+        Frame::Proof(proof) if proof.is_empty() => {
+            shared_secret(secrets, ProofPurpose::Joiner, &transcript, &[proof])
+        }
         Frame::Proofs(proofs) => {
             let secret = shared_secret(secrets, ProofPurpose::Joiner, &transcript, &proofs);
             if let Ok(secret) = secret {
@@ -669,11 +662,13 @@ fn decode(bytes: &[u8]) -> Result<Frame, String> {
     }
     let mut frame = postcard::from_bytes(body).map_err(|_| "a handshake frame is malformed")?;
     let newest = Version(high - PROTOCOL_OFFSET);
+    if newest == Version::V1 {
+        return Err(FIRST_RELEASE.into());
+    }
     match &mut frame {
         Frame::Hello(hello) | Frame::Welcome(hello, _) => hello.newest = newest,
         Frame::Join { request, .. } => request.newest = newest,
         Frame::Joined(joined) => joined.version = Version(low.max(VERSIONS.0) - PROTOCOL_OFFSET),
-        Frame::Challenge { newest: theirs, .. } => *theirs = newest,
         _ => {}
     }
     Ok(frame)

@@ -272,9 +272,7 @@ async fn dialer_gets_no_proof_before_it_gives_one() {
         let dialing = async {
             let ours = Hello { nonce: [0; 32], ..hello(&other) };
             write(&mut dialer, &Frame::Hello(ours.clone())).await.unwrap();
-            let Frame::Challenge { nonce, .. } = read(&mut dialer).await.unwrap() else {
-                panic!("no challenge")
-            };
+            let Frame::Challenge { nonce } = read(&mut dialer).await.unwrap() else { panic!("no challenge") };
             if secret != "replay" {
                 let transcript = challenge_transcript(&ours, &nonce);
                 replayed = make_proofs(&[secret.into()], ProofPurpose::Challenged, &transcript);
@@ -293,25 +291,17 @@ async fn dialer_gets_no_proof_before_it_gives_one() {
 }
 
 #[tokio::test]
-async fn old_handshake_is_accepted_only_until_version_2_is_active() {
+async fn first_release_is_refused_at_any_cluster_version_and_gets_no_proof() {
     let folders = [Folder::default(), Folder::default()];
     let (member, old) = (node(&folders[0], "n1", Some("secret")), node(&folders[1], "n2", Some("secret")));
     for active in [Version::V1, Version::V2] {
         member.version.follow(active, folders[0].path());
         let (mut dialer, mut acceptor) = connection().await;
-        let dialing = async {
-            let ours = hello(&old);
-            write_v1(&mut dialer, &Frame::Hello(ours.clone())).await;
-            let reply = read(&mut dialer).await.unwrap();
-            if let Frame::Welcome(theirs, _) = &reply {
-                let proof = make_proof(Some("secret"), ProofPurpose::Dialer, &transcript(&ours, theirs));
-                write_v1(&mut dialer, &Frame::Proof(proof)).await;
-            }
-            reply
-        };
-        let (accepted, reply) = tokio::join!(accept(&mut acceptor, &member), dialing);
-        assert_eq!(accepted.is_ok(), active == Version::V1, "{accepted:?}");
-        assert_eq!(matches!(reply, Frame::Refused { wiped: None, .. }), active == Version::V2, "{reply:?}");
+        write_v1(&mut dialer, &Frame::Hello(hello(&old))).await;
+        let rejection = accept(&mut acceptor, &member).await.unwrap_err();
+        assert_eq!(rejection, Rejection::WeRefused(FIRST_RELEASE.into()));
+        drop(acceptor);
+        assert!(matches!(read(&mut dialer).await, Err(Rejection::Network(_))));
     }
 }
 
@@ -324,9 +314,9 @@ async fn joining_node_refuses_a_member_that_proves_nothing() {
         members: other.roster.content(),
         version: Version::V1,
     };
-    let challenge = Frame::Challenge { nonce: [1; 32], newest: Version::NEWEST };
+    let challenge = Frame::Challenge { nonce: [1; 32] };
     for (behaviour, expected) in
-        [("old", "join through an upgraded one"), ("silent", "unexpected"), ("echo", "`peer_secret` differs")]
+        [("old", FIRST_RELEASE), ("silent", "unexpected"), ("echo", "`peer_secret` differs")]
     {
         let (mut dialer, mut member) = connection().await;
         let answering = async {
