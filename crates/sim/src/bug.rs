@@ -17,8 +17,6 @@ consort_core::planted_bugs! {
         RepairForgetsVote,
         /// A node that finds damage at startup is rebuilt whether or not its groups have other copies.
         DamagedCopiesAllDiscarded,
-        /// Heartbeats wait behind the data on a congested link.
-        HeartbeatBehindData,
         /// A node outside a keyspace's regions relays between two of its replicas.
         RelayLeavesRegions,
     }
@@ -26,7 +24,10 @@ consort_core::planted_bugs! {
 
 /// The bugs that a scenario's `planted` can name.
 pub fn all() -> impl Iterator<Item = BugId> {
-    consort_raft::Bug::ids().chain(consort_replication::bug::Bug::ids()).chain(Bug::ids())
+    consort_raft::Bug::ids()
+        .chain(consort_replication::bug::Bug::ids())
+        .chain(consort_link::Bug::ids())
+        .chain(Bug::ids())
 }
 
 pub fn named(name: &str) -> Option<BugId> {

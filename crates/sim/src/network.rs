@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use crate::clock::{MILLISECOND, TrueTime};
+use crate::clock::TrueTime;
 use crate::random::Random;
 use crate::scenario::milliseconds;
 
@@ -72,6 +72,23 @@ pub struct Sites {
 impl Sites {
     pub fn are_apart(&self, (from, to): Link) -> bool {
         from % self.count != to % self.count
+    }
+}
+
+/// What links cost beside their rate.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Links {
+    /// The buffer of a narrow link, in which its lanes wait for each other.
+    pub buffer_bytes: usize,
+    /// With relays: all connections pass one proxy, whose only thread needs this long for each new one.
+    #[serde(with = "milliseconds")]
+    pub connection_cost: TrueTime,
+}
+
+impl Links {
+    pub fn is_default(&self) -> bool {
+        *self == Links::default()
     }
 }
 
@@ -145,22 +162,13 @@ impl Network {
     }
 
     /// Adds the way between two sites to a delivery.
-    pub fn cross(
-        &mut self,
-        sites: &Sites,
-        link: Link,
-        delivery: &mut Delivery,
-        bytes: usize,
-        is_control: bool,
-    ) {
+    pub fn cross(&mut self, sites: &Sites, link: Link, delivery: &mut Delivery, is_control: bool) {
         let state = self.links.get_mut(&link).filter(|_| sites.are_apart(link));
         let Some(LinkState { random, lanes, .. }) = state else { return };
         let lane = &mut lanes[usize::from(is_control)];
-        let transmission =
-            if is_control { 1 } else { bytes as u64 * MILLISECOND / sites.bytes_per_ms.max(1) };
         for arrival in delivery.arrival.iter_mut().chain(&mut delivery.copy) {
             let stall = if random.chance(sites.stall_per_mille) { 2 * sites.round_trip } else { 0 };
-            *lane = (*arrival + sites.round_trip / 2 + stall).max(*lane) + transmission;
+            *lane = (*arrival + sites.round_trip / 2 + stall).max(*lane) + 1;
             *arrival = *lane;
         }
     }

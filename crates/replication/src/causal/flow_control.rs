@@ -21,6 +21,8 @@ pub(super) const MAX_WINDOW: usize = 32;
 
 #[derive(Debug)]
 pub(super) struct FlowControl {
+    /// How long data now waits on the link. It rises sharply when clients take their share.
+    pub queue_delay: Duration,
     window: usize,
     in_flight: VecDeque<SentPiece>,
     /// The end of the last piece presumed lost.
@@ -43,6 +45,7 @@ impl Default for FlowControl {
     fn default() -> FlowControl {
         let (timeout, min_round_trip) = (INITIAL_TIMEOUT, Duration::MAX);
         FlowControl {
+            queue_delay: Duration::ZERO,
             window: INITIAL_WINDOW,
             in_flight: VecDeque::new(),
             lost_up_to: 0,
@@ -89,7 +92,11 @@ impl FlowControl {
             }
             self.timeout = (round_trip * 3).clamp(MIN_TIMEOUT, MAX_TIMEOUT);
         }
-        if self.in_flight.front().is_some_and(|piece| piece.sent_at + self.timeout <= now) {
+        if self
+            .in_flight
+            .front()
+            .is_some_and(|piece| piece.sent_at + self.timeout + self.queue_delay * 2 <= now)
+        {
             let last = self.in_flight.drain(..).next_back().map_or(0, |piece| piece.end);
             self.lost_up_to = self.lost_up_to.max(last);
             self.timeout = (self.timeout * 2).min(MAX_TIMEOUT);

@@ -21,7 +21,7 @@ use consort_raft::distance::{Distances, allowance};
 use super::arrivals::{Arrival, Arrivals};
 use crate::contract::outbox::Outbox;
 use crate::contract::watchdog::BusyPeriod;
-use crate::contract::wire::Message;
+use crate::contract::wire::{Message, forward_series};
 use crate::model::version::Version;
 
 /// Peers that are not near get one heartbeat in this many.
@@ -98,10 +98,10 @@ struct Peer {
     is_member: bool,
     /// The forwards received from each (incarnation, shard). Earlier incarnations are kept, since
     /// their messages may still be in flight.
-    accepted: BTreeMap<(u64, u8), Arrivals>,
+    accepted: BTreeMap<(u64, u16), Arrivals>,
     /// The latest generation of forwards that was bounced and their connections, by incarnation, shard and
     /// partition.
-    bounced: BTreeMap<(u64, u8, PartitionId), (u64, BTreeSet<u64>)>,
+    bounced: BTreeMap<(u64, u16, PartitionId), (u64, BTreeSet<u64>)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -195,7 +195,7 @@ impl Peers {
 
     pub fn on_forward(&mut self, node: NodeId, incarnation: u64, sequence: u64) -> Arrival {
         let Some(peer) = self.peers.get_mut(&node) else { return Arrival::Repeated };
-        peer.accepted.entry((incarnation, sender_shard(sequence))).or_default().record(sequence)
+        peer.accepted.entry((incarnation, forward_series(sequence))).or_default().record(sequence)
     }
 
     pub fn record_bounce(
@@ -208,7 +208,7 @@ impl Peers {
         connection: u64,
     ) {
         if let Some(peer) = self.peers.get_mut(&node) {
-            let latest = peer.bounced.entry((incarnation, sender_shard(sequence), partition)).or_default();
+            let latest = peer.bounced.entry((incarnation, forward_series(sequence), partition)).or_default();
             if generation > latest.0 {
                 *latest = (generation, BTreeSet::new());
             }
@@ -228,12 +228,11 @@ impl Peers {
         weak_reader: Option<u64>,
     ) -> bool {
         let peer = self.peers.get(&node);
-        peer.and_then(|peer| peer.bounced.get(&(incarnation, sender_shard(sequence), partition))).is_some_and(
-            |(latest, connections)| {
+        peer.and_then(|peer| peer.bounced.get(&(incarnation, forward_series(sequence), partition)))
+            .is_some_and(|(latest, connections)| {
                 generation < *latest
                     || (generation == *latest && weak_reader.is_none_or(|it| connections.contains(&it)))
-            },
-        )
+            })
     }
 
     pub fn is_alive(&self, node: NodeId, now: Time) -> bool {
@@ -409,12 +408,6 @@ impl Peers {
     pub fn wake_at(&self) -> Time {
         self.next_heartbeat
     }
-}
-
-/// The index of the sending shard, which is the low byte of a sequence. Each shard numbers its forwards
-/// separately.
-pub(crate) fn sender_shard(sequence: u64) -> u8 {
-    sequence as u8
 }
 
 #[cfg(test)]

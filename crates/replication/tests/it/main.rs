@@ -15,7 +15,6 @@ mod notifications;
 #[cfg(feature = "planted-bugs")]
 mod planted;
 mod reads;
-mod routes;
 mod support;
 
 use std::time::Duration;

@@ -16,6 +16,9 @@ use crate::base::planted;
 pub const HEADER_BYTES: usize = 12;
 /// The first byte of a frame that holds a pub/sub message instead of a [`Message`].
 pub const PUBLISH_TAG: u8 = 0xca;
+/// From cluster version 4 on: begins a frame with a stream's number and a length. That many bytes follow the
+/// frame and continue the stream, whose own frames have checksums.
+pub const PIECE_TAG: u8 = 0xd3;
 /// Frames up to this length are copied out of the read buffer so that it can be reused. Fresh memory costs
 /// more than the copy, because the kernel zeroes it.
 const COPY_BYTES: usize = 64 << 10;
@@ -34,12 +37,24 @@ pub fn long_client_frame(buffer: &[u8]) -> Option<usize> {
     (length > OWN_BUFFER_BYTES && is_for_client(buffer.get(HEADER_BYTES..)?)).then_some(HEADER_BYTES + length)
 }
 
+/// If [`next_frame`] has left the start of a frame, and enough for [`long_client_frame`], the rest's size.
+pub fn missing_bytes(buffer: &[u8]) -> usize {
+    let length = buffer.first_chunk().filter(|_| buffer.len() >= HEADER_BYTES + 2);
+    length.map_or(0, |length| HEADER_BYTES + u32::from_le_bytes(*length) as usize - buffer.len())
+}
+
 pub fn put_frame(message: &Message, bytes: &mut BytesMut) {
     let start = bytes.len();
     bytes.extend_from_slice(&[0; HEADER_BYTES]);
     wire::encode(message, bytes);
     let header = header(&bytes[start + HEADER_BYTES..]);
     bytes[start..start + HEADER_BYTES].copy_from_slice(&header);
+}
+
+pub fn piece_header(stream: u8, piece: &[u8]) -> Vec<u8> {
+    let [a, b, c, d] = (piece.len() as u32).to_le_bytes();
+    let body = [PIECE_TAG, stream, a, b, c, d];
+    [&header(&body)[..], &body].concat()
 }
 
 pub fn header(message: &[u8]) -> [u8; HEADER_BYTES] {

@@ -145,6 +145,7 @@ impl Scenario {
             most_clocks_right: false,
             no_leases: false,
             relays: false,
+            links: Default::default(),
             partial: None,
             faults: schedule(breaks_until, wall_trusted, random),
             breaks_until,

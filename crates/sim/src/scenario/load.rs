@@ -128,6 +128,7 @@ impl Scenario {
             (load.burst_percent, load.patience) = (160, 3 * SECOND);
         }
         scenario.draw_limit(&mut load, random);
+        scenario.links.buffer_bytes = *random.pick(&[0, 10_000, 50_000]);
         Scenario { load: Some(load), ..scenario }
     }
 

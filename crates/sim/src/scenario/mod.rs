@@ -47,7 +47,7 @@ pub(crate) use text::milliseconds;
 
 use crate::client::workload::Workload;
 use crate::clock::TrueTime;
-use crate::network::{Profile, Sites};
+use crate::network::{Links, Profile, Sites};
 use crate::program::Program;
 
 /// A fault or an operator action. Its target is chosen when it starts.
@@ -322,6 +322,8 @@ pub struct Scenario {
     /// Links change their routes around cuts. Without this the protocols meet every cut unmasked.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub relays: bool,
+    #[serde(default, skip_serializing_if = "Links::is_default")]
+    pub links: Links,
     /// The end of the fault phase, after which everything is healed.
     #[serde(with = "text::milliseconds")]
     pub breaks_until: TrueTime,

@@ -144,6 +144,9 @@ impl Scenario {
             scenario.faults.push(planned(Fault::CutRing, at, lasts, random));
         }
         scenario.faults.sort_by_key(|planned| planned.at);
+        // A proxy needs up to 900 ms to connect all links.
+        let links = (scenario.nodes * (scenario.nodes - 1)).max(6) as u64;
+        scenario.links.connection_cost = *random.pick(&[0, 0, 200, 900]) * MILLISECOND / links;
         scenario
     }
 }

@@ -176,6 +176,10 @@ enum Event {
     CacheTurn,
     LoadTurn,
     CongestionTurn,
+    MarkerReturned {
+        link: crate::network::Link,
+        marker: consort_core::Time,
+    },
     RenameTurn,
     EditTurn,
     CollectionTurn,
@@ -339,6 +343,9 @@ impl World {
         if self.scenario.relays {
             self.queue.push(MILLISECOND, Event::RoutesTurn);
         }
+        if self.scenario.load.is_some() || self.scenario.sites.is_some() {
+            self.queue.push(MILLISECOND, Event::CongestionTurn);
+        }
         self.start_workloads();
         while self.stages.current != Stage::Over {
             let Some((at, event)) = self.queue.pop() else { break };
@@ -428,6 +435,10 @@ impl World {
             }
             Event::ExportTurn => self.on_export_turn(),
             Event::LoadTurn => self.on_load_turn(),
+            Event::MarkerReturned { link, marker } => {
+                self.on_marker_returned(link, marker);
+                Ok(())
+            }
             Event::CongestionTurn => {
                 self.report_congestion();
                 Ok(())

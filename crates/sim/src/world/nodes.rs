@@ -297,11 +297,11 @@ impl World {
     }
 
     pub(super) fn send(&mut self, node: usize, to: NodeId, message: &wire::Message) {
-        if let Some(parts) = self.separate_lanes(message) {
-            return parts.iter().for_each(|part| self.send(node, to, part));
-        }
         let from = self.nodes[node].id;
         let Some(&target) = self.index_of.get(&to) else { return };
+        if let Some(parts) = self.divide((node, target), message) {
+            return parts.iter().for_each(|part| self.send(node, to, part));
+        }
         let Some(process) = &self.nodes[node].process else { return };
         let incarnation = process.incarnation;
         let mut bytes = BytesMut::new();
@@ -316,9 +316,8 @@ impl World {
         }
         let mut delivery = self.carry((node, target), message, frame.len());
         if let Some(sites) = &self.scenario.sites {
-            self.network.cross(sites, (node, target), &mut delivery, frame.len(), message.is_control());
+            self.network.cross(sites, (node, target), &mut delivery, message.is_control());
         }
-        self.transmit((node, target), &mut delivery, frame.len(), message.is_control());
         if delivery.cut {
             self.counters.add("message.cut");
         } else if delivery.arrival.is_none() {
@@ -335,9 +334,11 @@ impl World {
             self.counters.add("primary.granted_in_doubt");
         }
         let mark = self.mark(node);
-        for at in delivery.arrival.into_iter().chain(delivery.copy) {
-            let frame = frame.clone();
-            self.queue.push(at, Event::Deliver { to: target, identity: to, from, incarnation, frame, mark });
+        let event =
+            || Event::Deliver { to: target, identity: to, from, incarnation, frame: frame.clone(), mark };
+        if let Some(arrival) = delivery.arrival {
+            let deliveries = [arrival].into_iter().chain(delivery.copy).map(|at| (at, event()));
+            self.transmit((node, target), message, frame.len(), deliveries);
         }
     }
 }

@@ -37,7 +37,6 @@ impl Workloads {
 impl World {
     pub(super) fn start_workloads(&mut self) {
         if self.scenario.load.is_some() {
-            self.queue.push(MILLISECOND, Event::CongestionTurn);
             self.queue.push(crate::scenario::Load::BEGINS_AT, Event::LoadTurn);
         }
         if self.scenario.renames {

@@ -239,6 +239,7 @@ impl Causal {
                 match outgoing.slice.as_mut().filter(|slice| slice.from == cursor) {
                     Some(slice) => {
                         let received = if read_id == slice.number { received } else { 0 };
+                        outgoing.flow.queue_delay = self.options.queue_delay;
                         if outgoing.flow.on_ack(received, now.time) {
                             slice.sent = received as usize;
                         }
@@ -318,6 +319,7 @@ impl Causal {
         let delta_id = if planted!(self.options, Bug::DeltasMixed) { *number } else { delta_id };
         let received = if delta_id == *number { received as usize } else { 0 };
         delta.received = received;
+        flow.queue_delay = self.options.queue_delay;
         if flow.on_ack(received as u64, now.time) {
             delta.sent = received;
         }

@@ -118,6 +118,15 @@ pub enum Message {
     },
 }
 
+/// From cluster version 4 on: set in the `sequence` of a forward that those of clients may overtake.
+pub const BACKGROUND_FORWARD: u64 = 1 << 63;
+
+/// The forwards of one series must arrive in order. It is below 512, and names the priority and the sending
+/// shard, which is the low byte of a sequence.
+pub fn forward_series(sequence: u64) -> u16 {
+    u16::from(sequence as u8) | u16::from(sequence & BACKGROUND_FORWARD != 0) << 8
+}
+
 /// Covers the replies to most writes. Longer ones could fill the link and delay heartbeats.
 const MAX_CONTROL_REPLY_BYTES: usize = 32;
 

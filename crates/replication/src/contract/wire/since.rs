@@ -22,6 +22,7 @@ impl Message {
             }
             Message::Causal { message, .. } => causal_since(message),
             Message::Reconfigure(request) => reconfiguration_since(&request.reconfiguration),
+            Message::Forward { sequence, .. } if sequence & super::BACKGROUND_FORWARD != 0 => Version::V4,
             Message::Forward { call, .. } => super::call::options_since(call),
             Message::Memory(_) | Message::CrossSlotUses(_) | Message::Busy { .. } => Version::V2,
             Message::Usage(_) | Message::KeysRead { .. } => Version::V2,

@@ -36,7 +36,7 @@ use crate::contract::wire::call::{decode_call, decode_value, encode_call, encode
 use crate::model::consistency::SessionPosition;
 use crate::model::export::LogPosition;
 use crate::model::refusal::{Refusal, Uncertainty};
-use crate::model::request::Reply;
+use crate::model::request::{Admin, Call, Reply};
 use crate::model::version::Version;
 
 /// The largest value that fits into a message along with its header.
@@ -104,6 +104,8 @@ struct Flow {
     waiting: usize,
     to: NodeId,
     generation: u64,
+    /// Whether its requests in flight have [`wire::BACKGROUND_FORWARD`].
+    is_background: bool,
     /// The number of requests sent since the flow was last idle.
     sent_count: u64,
     /// Whether a hedged read is in flight. Nothing more is sent until one replica replies.
@@ -131,6 +133,7 @@ struct Sent {
     applied: u64,
     /// Whether the target's process or link was lost, so that no reply is expected.
     is_lost: bool,
+    is_background: bool,
     queried_since: Option<Time>,
     /// For how long the target has been busy since the request was sent.
     busy_for: Duration,
@@ -147,6 +150,7 @@ impl Sent {
             twin: None,
             applied: 0,
             is_lost: false,
+            is_background: false,
             queried_since: None,
             busy_for: Duration::ZERO,
         }
@@ -307,23 +311,30 @@ impl Forwards {
         if flow.in_flight == 0 {
             // This request already carries the session position of all earlier replies.
             (flow.to, flow.generation, flow.sent_count) = (to, current, 0);
+            flow.is_background = !outbox.congestion.0.is_empty()
+                && outbox.locations.version >= Version::V4
+                && matches!(
+                    work.call,
+                    Call::Admin(Admin::Move(_) | Admin::Tap(_) | Admin::Feed(_) | Admin::Export(_))
+                );
         }
         flow.in_flight += 1;
         flow.sent_count += 1;
         flow.mixed |= !is_weak;
-        let generation = flow.generation;
+        let (generation, is_background) = (flow.generation, flow.is_background);
         let mut hedge_at = Time::NEVER;
         if is_weak {
             self.budget = (self.budget + HEDGE_PERCENT).min(MAX_HEDGE_BURST * 100);
             hedge_at = now + self.loads.hedge_delay();
         }
-        let sent = Sent { hedge_at, applied, ..Sent::new(partition, to, work, now) };
+        let sent = Sent { hedge_at, applied, is_background, ..Sent::new(partition, to, work, now) };
         self.send(sent, (receiver_incarnation, generation), outbox);
     }
 
     /// Sends a request that is already counted in its flow.
     fn send(&mut self, sent: Sent, (incarnation, generation): (u64, u64), outbox: &mut Outbox) -> u64 {
-        let sequence = (self.next << 8) | u64::from(self.shard_index);
+        let priority = if sent.is_background { wire::BACKGROUND_FORWARD } else { 0 };
+        let sequence = (self.next << 8) | priority | u64::from(self.shard_index);
         self.next += 1;
         let Work { call, options, .. } = &sent.work;
         let call = match has_long_script(call) && outbox.locations.version >= Version::V3 {

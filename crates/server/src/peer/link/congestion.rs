@@ -3,12 +3,10 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use bytes::BytesMut;
 use consort_core::{NodeId, Time};
-use consort_replication::model::congestion::{Congestion, Queue, QueueMeter, REPORT_INTERVAL, REPORT_TTL};
-use tokio::sync::Notify;
+use consort_replication::model::congestion::{Congestion, Queue, REPORT_INTERVAL, REPORT_TTL};
 
 use super::Link;
 use super::ping::Frame;
@@ -18,39 +16,17 @@ use crate::peer::Sink;
 /// In a larger cluster, the peers take turns.
 const REPORTS_PER_INTERVAL: usize = 16;
 
-#[derive(Debug, Default)]
-pub struct LinkLoad {
-    pub meter: QueueMeter,
-    /// Wakes [`watch_congestion`]. No markers are sent without it.
-    pub watcher: Option<Arc<Notify>>,
-    /// The peer's own congested links, and until when that counts.
-    reported: (Vec<(NodeId, Queue)>, Time),
-}
+/// A peer's own congested links, and until when that counts.
+pub type Reported = (Vec<(NodeId, Queue)>, Time);
 
 pub fn now() -> Time {
     Time::default() + monotonic()
 }
 
 impl Link {
-    /// The frame that must follow these bytes on the data lane, if any.
-    pub(super) fn marker_after(&self, bytes: usize) -> Option<BytesMut> {
-        let LinkLoad { meter, watcher, .. } = &mut *self.load.lock();
-        let watcher = watcher.as_ref()?;
-        let marker = meter.on_send(bytes, now())?;
-        watcher.notify_one();
-        Some(Frame::Marker(marker.0).encode())
-    }
-
-    /// Whether control messages take the control lane.
-    pub(super) fn separates_control(&self) -> bool {
-        let meter = &self.load.lock().meter;
-        self.is_distant.load(Ordering::Relaxed) || (meter.is_measuring() && meter.is_bypassed(now()))
-    }
-
     pub(super) fn on_congested(&self, links: Vec<(NodeId, Queue)>) {
-        let mut load = self.load.lock();
-        load.reported = (links, now() + REPORT_TTL / 2);
-        load.watcher.iter().for_each(|watcher| watcher.notify_one());
+        *self.reported.lock() = (links, now() + REPORT_TTL / 2);
+        self.marked.notify_one();
     }
 }
 
@@ -63,9 +39,15 @@ pub async fn watch_congestion<S: Sink>(sink: Rc<S>) {
         let (links, now) = (peers.links(), now());
         let (mut congestion, mut own, mut is_measuring) = (Congestion::default(), Vec::new(), false);
         for link in &links {
-            let LinkLoad { meter, reported: (theirs, until), .. } = &mut *link.load.lock();
-            is_measuring |= meter.is_measuring();
-            own.extend(meter.report(now).map(|queue| (link.id, queue)));
+            if link.queue.lock().sender.is_measuring() {
+                is_measuring = true;
+                // This makes up for a lost marker.
+                if link.is_usable() {
+                    link.push(&mut BytesMut::new(), &sink.node().context.stats);
+                }
+            }
+            own.extend(link.queue.lock().sender.report(now).map(|queue| (link.id, queue)));
+            let (theirs, until) = &*link.reported.lock();
             let current = theirs.iter().filter(|_| now < *until);
             congestion.0.extend(current.map(|(to, queue)| ((link.id, *to), *queue)));
         }

@@ -1,7 +1,7 @@
 //! The accepting side of a link: reads frames and passes them to the [`Sink`].
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::TcpStream as StdStream;
 use std::pin::pin;
@@ -28,7 +28,7 @@ use crate::base::charge::Charge;
 use crate::base::clock::monotonic_ms;
 use crate::base::preauth::PreAuthPermit;
 use crate::base::{allocator, planted};
-use crate::peer::frame::{PUBLISH_TAG, long_client_frame, next_frame};
+use crate::peer::frame::{PIECE_TAG, PUBLISH_TAG, long_client_frame, missing_bytes, next_frame};
 use crate::peer::handshake::{Hello, Incoming, JoinRequest, Rejection};
 use crate::peer::{Sink, handshake, receivers, script_exchange};
 use crate::polled::Polled;
@@ -150,21 +150,65 @@ pub(super) async fn read_frames<S: Sink>(
         control,
         link: None,
         read_bytes,
-        buffer: BytesMut::with_capacity(read_bytes),
+        lane: FrameBuffer { bytes: BytesMut::with_capacity(read_bytes), ..FrameBuffer::default() },
+        streams: BTreeMap::new(),
+        piece: (0, 0),
         fault: sink.node().context.link_faults.for_peer(hello.identity.node()),
         hop_fault: sink.node().context.link_faults.for_peer(hop),
         ack_at_ms: u64::MAX,
         delayed: Rc::default(),
         peers_version: sink.peers().version.load(Ordering::Acquire),
-        last_forwards: Box::new([0; 256]),
-        buffer_charge: Charge::default(),
-        dropped_bytes: 0,
+        last_forwards: Box::new([0; 512]),
         error: None,
     }));
     sink.polled().insert(Rc::<RefCell<Inbound<S>>>::downgrade(&inbound));
     inbound.borrow_mut().attach();
     let ended = std::future::poll_fn(|cx| inbound.borrow_mut().poll(cx)).await;
     ended.err().unwrap_or_else(|| io::Error::new(io::ErrorKind::UnexpectedEof, "closed by the peer"))
+}
+
+/// Received bytes that are not a whole frame yet.
+#[derive(Default)]
+struct FrameBuffer {
+    bytes: BytesMut,
+    charge: Charge,
+    /// The rest of a frame that does not fit into memory.
+    dropped_bytes: usize,
+}
+
+impl FrameBuffer {
+    fn next_frame(&mut self) -> io::Result<Option<Bytes>> {
+        if self.dropped_bytes > 0 {
+            let dropped = self.dropped_bytes.min(self.bytes.len());
+            self.bytes.advance(dropped);
+            self.dropped_bytes -= dropped;
+        }
+        next_frame(&mut self.bytes)
+    }
+
+    /// Gives a long frame for a client its own buffer. The sender cannot know whether it fits here.
+    fn reserve_client_frame(&mut self, sink: &impl Sink, hello: &Hello, spare_bytes: usize) {
+        let Some(frame_bytes) = long_client_frame(&self.bytes) else { return self.charge.set(0) };
+        let (context, bytes) = (&sink.node().context, frame_bytes + spare_bytes);
+        if self.charge.bytes() == bytes {
+            return;
+        }
+        self.charge.set(0);
+        // Whatever one request can write can be read.
+        let is_small = frame_bytes <= 2 * context.config.limits.request_bytes;
+        if context.client_memory.make_room_for_message(frame_bytes) || is_small {
+            self.bytes.reserve(bytes - self.bytes.len());
+            return self.charge.set(bytes);
+        }
+        tracing::warn!(
+            peer = hello.identity.name,
+            frame_bytes,
+            "dropped a reply that does not fit into memory"
+        );
+        context.stats.peer_drops.add(1);
+        self.dropped_bytes = frame_bytes - self.bytes.len();
+        self.bytes.clear();
+    }
 }
 
 /// The connection on which a peer sends.
@@ -175,7 +219,11 @@ struct Inbound<S> {
     control: Option<Arc<ControlLane>>,
     link: Option<Arc<Link>>,
     read_bytes: usize,
-    buffer: BytesMut,
+    lane: FrameBuffer,
+    /// The messages that arrive in pieces, by stream.
+    streams: BTreeMap<u8, FrameBuffer>,
+    /// The stream of the latest piece, and how many of its bytes are still to come.
+    piece: (u8, usize),
     fault: Arc<LinkFault>,
     /// A cut applies to one hop, and a delay to the peer on any route.
     hop_fault: Arc<LinkFault>,
@@ -183,12 +231,9 @@ struct Inbound<S> {
     ack_at_ms: u64,
     delayed: Rc<DelayQueue>,
     peers_version: u64,
-    /// The highest sequence forwarded by each shard of the peer. A busy worker refuses forwards without its
+    /// The highest sequence of each [`wire::forward_series`]. A busy worker refuses forwards without its
     /// shard, which is safe only if it never gets one twice.
-    last_forwards: Box<[u64; 256]>,
-    buffer_charge: Charge,
-    /// The rest of a frame that does not fit into memory.
-    dropped_bytes: usize,
+    last_forwards: Box<[u64; 512]>,
     /// An error found while a script ran.
     error: Option<io::Error>,
 }
@@ -198,8 +243,8 @@ impl<S: Sink> Polled for RefCell<Inbound<S>> {
         let Some(mut inbound) = self.try_borrow_mut().ok().filter(|inbound| inbound.error.is_none()) else {
             return;
         };
-        let Inbound { stream, buffer, .. } = &mut *inbound;
-        let count = stream.read_now(&mut [0; READ_BYTES / 4], buffer);
+        let Inbound { stream, lane, .. } = &mut *inbound;
+        let count = stream.read_now(&mut [0; READ_BYTES / 4], &mut lane.bytes);
         if count > 0 {
             inbound.error = inbound.on_read(count).err();
         }
@@ -212,10 +257,10 @@ impl<S: Sink> Inbound<S> {
         self.error.take().map_or(Ok(()), Err)?;
         loop {
             // The buffer grows only while a long frame is incomplete; otherwise its memory is reused.
-            if self.buffer.capacity() - self.buffer.len() < self.read_bytes / 4 {
-                self.buffer.reserve(self.read_bytes);
+            if self.lane.bytes.capacity() - self.lane.bytes.len() < self.read_bytes / 4 {
+                self.lane.bytes.reserve(self.read_bytes);
             }
-            let count = ready!(pin!(self.stream.read_buf(&mut self.buffer)).poll(cx))?;
+            let count = ready!(pin!(self.stream.read_buf(&mut self.lane.bytes)).poll(cx))?;
             if count == 0 {
                 return Poll::Ready(Ok(()));
             }
@@ -248,20 +293,16 @@ impl<S: Sink> Inbound<S> {
             link.received_ms.store(now_ms, Ordering::Relaxed);
             link.traffic_bytes.fetch_add(count as u64, Ordering::Relaxed);
         }
-        let dropped = self.dropped_bytes.min(self.buffer.len());
-        self.buffer.advance(dropped);
-        self.dropped_bytes -= dropped;
-        while let Some(frame) = next_frame(&mut self.buffer)? {
-            if let [compression::TAG, body @ ..] = &frame[..] {
-                let mut frames = compression::decompress(body)?;
-                while let Some(frame) = next_frame(&mut frames)? {
-                    self.on_frame(frame)?;
-                }
+        self.continue_piece()?;
+        while let Some(frame) = self.lane.next_frame()? {
+            if let [PIECE_TAG, stream, a, b, c, d] = frame[..] {
+                self.piece = (stream, u32::from_le_bytes([a, b, c, d]) as usize);
+                self.continue_piece()?;
             } else {
-                self.on_frame(frame)?;
+                self.unpack(frame)?;
             }
         }
-        self.reserve_client_frame();
+        self.lane.reserve_client_frame(&*self.sink, &self.hello, self.read_bytes);
         if let Some(control) =
             self.control.as_ref().filter(|_| now_ms >= self.ack_at_ms && !self.hop_fault.drops_incoming())
         {
@@ -271,28 +312,35 @@ impl<S: Sink> Inbound<S> {
         Ok(())
     }
 
-    /// Gives a long frame for a client its own buffer. The sender cannot know whether it fits here.
-    fn reserve_client_frame(&mut self) {
-        let Some(frame_bytes) = long_client_frame(&self.buffer) else { return self.buffer_charge.set(0) };
-        let (context, bytes) = (&self.sink.node().context, frame_bytes + self.read_bytes);
-        if self.buffer_charge.bytes() == bytes {
-            return;
+    /// Moves what has arrived of a piece to its stream.
+    fn continue_piece(&mut self) -> io::Result<()> {
+        let (stream, count) = (self.piece.0, self.piece.1.min(self.lane.bytes.len()));
+        if count == 0 {
+            return Ok(());
         }
-        self.buffer_charge.set(0);
-        // Whatever one request can write can be read.
-        let is_small = frame_bytes <= 2 * context.config.limits.request_bytes;
-        if context.client_memory.make_room_for_message(frame_bytes) || is_small {
-            self.buffer.reserve(bytes - self.buffer.len());
-            return self.buffer_charge.set(bytes);
+        let mut buffer = self.streams.remove(&stream).unwrap_or_default();
+        buffer.bytes.extend_from_slice(&self.lane.bytes[..count]);
+        self.lane.bytes.advance(count);
+        self.piece.1 -= count;
+        while let Some(frame) = buffer.next_frame()? {
+            self.unpack(frame)?;
         }
-        tracing::warn!(
-            peer = self.hello.identity.name,
-            frame_bytes,
-            "dropped a reply that does not fit into memory"
-        );
-        context.stats.peer_drops.add(1);
-        self.dropped_bytes = frame_bytes - self.buffer.len();
-        self.buffer.clear();
+        buffer.reserve_client_frame(&*self.sink, &self.hello, 0);
+        if !buffer.bytes.is_empty() || buffer.dropped_bytes > 0 {
+            // Growing step by step would copy the frame again, and leave it unused memory to hold.
+            buffer.bytes.reserve(missing_bytes(&buffer.bytes));
+            self.streams.insert(stream, buffer);
+        }
+        Ok(())
+    }
+
+    fn unpack(&mut self, frame: Bytes) -> io::Result<()> {
+        let [compression::TAG, body @ ..] = &frame[..] else { return self.on_frame(frame) };
+        let mut frames = compression::decompress(body)?;
+        while let Some(frame) = next_frame(&mut frames)? {
+            self.on_frame(frame)?;
+        }
+        Ok(())
     }
 
     /// Handles a frame about the connection itself.
@@ -302,12 +350,10 @@ impl<S: Sink> Inbound<S> {
             (ping::Frame::AckRequest, Some(_)) => self.ack_at_ms = 0,
             (ping::Frame::Ack, None) => {
                 link.selector.lock().on_heard(self.sink.node().clock.time());
-                link.load.lock().meter.on_delivery(congestion::now());
+                link.queue.lock().sender.on_delivery(congestion::now());
             }
             (ping::Frame::Marker(_), Some(control)) => _ = control.push(&frame.encode()),
-            (ping::Frame::Marker(marker), None) => {
-                link.load.lock().meter.on_returned(Time(*marker), congestion::now())
-            }
+            (ping::Frame::Marker(marker), None) => link.on_returned(Time(*marker)),
             (ping::Frame::CallBack, None) => {
                 let sink = self.sink.clone();
                 tokio::task::spawn_local(async move {
@@ -356,8 +402,7 @@ impl<S: Sink> Inbound<S> {
             ),
         };
         if let Received::Message(Message::Forward { sequence, .. }) = received {
-            // The low byte is the sending shard's `Options::shard_index`.
-            let last = &mut last_forwards[(sequence & 0xff) as usize];
+            let last = &mut last_forwards[usize::from(wire::forward_series(sequence))];
             if sequence <= *last && planted::bug() != Some(consort_replication::bug::Bug::DuplicateApply.id())
             {
                 return Ok(());

@@ -16,16 +16,14 @@ use tokio::io::AsyncWriteExt;
 use super::inbound::read_frames;
 use super::route_watch::{confirm_loss, until_rerouted};
 use super::{HANDSHAKE_TIMEOUT, Link, folder_check, hexadecimal, open, recycle, route};
-use crate::base::random;
 use crate::base::stats::Stats;
 use crate::config::Address;
+use crate::peer::frame::piece_header;
 use crate::peer::handshake::{Hello, Rejection};
 use crate::peer::{Sink, handshake};
 use crate::state::names::node_name;
 use crate::state::or_fail;
 
-const MIN_BACKOFF: Duration = Duration::from_millis(20);
-const MAX_BACKOFF: Duration = Duration::from_millis(100);
 const NARROW_POLL_INTERVAL: Duration = Duration::from_millis(2);
 const TRIAL_INTERVAL: Duration = Duration::from_secs(3);
 
@@ -47,18 +45,13 @@ pub async fn run_links<S: Sink>(sink: Rc<S>) {
 /// Keeps a peer connected for as long as it is a member and the node runs.
 async fn run_link<S: Sink>(sink: Rc<S>, link: Arc<Link>) {
     let node = sink.node();
-    let mut backoff = MIN_BACKOFF;
     let mut last_reason = String::new();
-    let mut is_rerouted = false;
     link.selector.lock().on_heard(node.clock.time());
     for attempt in 0.. {
         if link.closed.load(Ordering::Acquire) {
             return;
         }
-        let route = link.selector.lock().route();
-        // On a slow route, late answers to other probes would end the attempt before it could succeed.
-        let was_probed = std::mem::take(&mut is_rerouted);
-        let probe_time = link.probe_times.lock().remove(&route).filter(|_| was_probed).unwrap_or_default();
+        let route = link.selector.lock().on_dial(node.clock.time());
         let may_stop = route != Route::Reverse;
         let connecting = async {
             let connected = match route {
@@ -67,29 +60,25 @@ async fn run_link<S: Sink>(sink: Rc<S>, link: Arc<Link>) {
             };
             link.has_answered.fetch_or(!matches!(connected, Err(Rejection::Network(_))), Ordering::AcqRel);
             let (mut stream, hello) = connected?;
-            link.selector.lock().on_heard(node.clock.time());
-            *link.checking.lock() = Some(route);
+            link.selector.lock().on_handshake(node.clock.time());
             folder_check::dial(node, &mut stream, &hello, may_stop).await.map(|()| (stream, hello))
         };
         let checked = tokio::select! {
             biased;
-            () = until_rerouted(&sink, &link, probe_time) => None,
+            () = until_rerouted(&sink, &link) => None,
             checked = connecting => Some(checked),
         };
-        *link.checking.lock() = None;
         let Some(checked) = checked else {
             tracing::info!(peer = link.name, "abandoned an attempt to connect");
-            is_rerouted = true;
             continue;
         };
         match checked {
             Ok((stream, hello)) => {
-                backoff = MIN_BACKOFF;
                 last_reason.clear();
                 node.context.stats.peer_connects.add(1);
                 let hop = if let Route::Via(relay) = route { relay } else { link.id };
                 *link.hop_fault.write() = node.context.link_faults.for_peer(hop);
-                link.selector.lock().on_heard(node.clock.time());
+                link.selector.lock().on_connected(node.clock.time());
                 node.context.cluster.set_route(link.id, route);
                 link.reset();
                 link.connected.store(true, Ordering::Release);
@@ -106,12 +95,13 @@ async fn run_link<S: Sink>(sink: Rc<S>, link: Arc<Link>) {
                     link.push_now(&super::ping::Frame::AckRequest.encode());
                 }
                 let (reader, writer) = stream.into_split();
+                let mut is_rerouted = false;
                 let error = tokio::select! {
                     biased;
                     error = send(writer, &link, &node.context.stats) => error,
                     error = read_frames(&sink, reader, None, Rc::new(hello.clone()), hop) => error,
                     error = folder_check::superseded(node, &link, &hello) => error,
-                    () = until_rerouted(&sink, &link, Duration::ZERO) => {
+                    () = until_rerouted(&sink, &link) => {
                         is_rerouted = true;
                         io::Error::other("the link changes its route")
                     }
@@ -139,14 +129,9 @@ async fn run_link<S: Sink>(sink: Rc<S>, link: Arc<Link>) {
             confirm_loss(&sink, &link);
             node.context.cluster.set_alive(link.id, false);
         }
-        link.selector.lock().on_closed(node.clock.time());
-        tokio::time::sleep(jittered(backoff)).await;
-        backoff = (backoff * 2).min(MAX_BACKOFF);
+        let pause = link.selector.lock().on_closed(node.clock.time());
+        _ = tokio::time::timeout(pause, link.replaced.notified()).await;
     }
-}
-
-fn jittered(backoff: Duration) -> Duration {
-    backoff.mul_f64(0.75 + 0.5 * (random::number() >> 11) as f64 / (1u64 << 53) as f64)
 }
 
 pub(super) async fn connect(
@@ -159,7 +144,8 @@ pub(super) async fn connect(
         link.address(attempt).ok_or_else(|| Rejection::Network("the peer's address is unknown".into()))?;
     let attempt = async {
         let stream = open(&address, &sink.node().context.config.tls).await?;
-        let _unanswered = probe_only.then(|| link.unanswered.clone());
+        // A probe tries all addresses, so it must not wait for a dial to one of several.
+        let _unanswered = (probe_only || link.candidates().len() == 1).then(|| link.unanswered.clone());
         introduce(sink, link, stream, &address, probe_only).await
     };
     match tokio::time::timeout(HANDSHAKE_TIMEOUT, attempt).await {
@@ -208,7 +194,8 @@ pub async fn try_handshakes<S: Sink>(sink: Rc<S>) {
         tokio::time::sleep(TRIAL_INTERVAL).await;
         let links = sink.peers().links();
         for (index, link) in links.iter().enumerate() {
-            if index != turn % links.len() && !rejections.lock().contains_key(&link.id) {
+            let is_due = index == turn % links.len() || rejections.lock().contains_key(&link.id);
+            if !is_due || link.is_unanswered() {
                 continue;
             }
             let rejection = match connect(&*sink, link, turn / links.len(), true).await {
@@ -257,16 +244,19 @@ pub(super) async fn send(mut writer: WriteHalf, link: &Link, stats: &Stats) -> i
         }
         writer = link.queue.lock().idle.take().expect("only this task takes it");
         loop {
-            let low_priority = link.take(&mut frames);
-            let marker = low_priority.as_ref().and_then(|frame| link.marker_after(frame.len()));
-            for bytes in [Some(&frames), low_priority.as_ref(), marker.as_ref()].into_iter().flatten() {
+            let chunk = link.take(&mut frames);
+            let header =
+                chunk.as_ref().filter(|it| it.is_piece).map(|it| piece_header(it.stream.number(), &it.bytes));
+            let marker = chunk.as_ref().and_then(|it| it.marker).map(|marker| link.marker_frame(marker));
+            let (header, body) = (header.as_deref(), chunk.as_ref().map(|it| &it.bytes[..]));
+            for bytes in [Some(&frames[..]), header, body, marker.as_deref()].into_iter().flatten() {
                 if let Err(error) = write(&mut writer, bytes, link).await {
                     return error;
                 }
                 link.count_sent(bytes.len(), stats);
             }
             recycle(&mut frames);
-            if low_priority.is_none() {
+            if chunk.is_none() {
                 link.queue.lock().taken_charge.set(0);
                 break;
             }

@@ -9,13 +9,14 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use consort_core::NodeId;
+use consort_link::round_trip::{Recent, RoundTrip};
+use consort_link::sender::Path;
 use consort_raft::distance::{Distances, allowance};
 use consort_replication::Version;
 use consort_replication::model::congestion::Queue;
 use serde::{Deserialize, Serialize};
 
 use super::Link;
-use super::round_trip::{Recent, RoundTrip};
 use crate::base::clock::{monotonic, monotonic_ms};
 use crate::peer::Sink;
 use crate::peer::frame::header;
@@ -153,9 +154,6 @@ pub async fn measure_links<S: Sink>(sink: Rc<S>) {
         if node.version.get() < Version::V2 {
             continue;
         }
-        if node.version.get() >= Version::V4 {
-            links.iter().for_each(|link| link.load.lock().watcher = Some(peers.marked.clone()));
-        }
         let turns = links.len().div_ceil(PINGS_PER_INTERVAL).max(1);
         let stalled_after = STALLED_AFTER + INTERVAL * 2 * (turns as u32 - 1);
         let distance = |link: &Arc<Link>| Some((link.id, classify(node, link, stalled_after)?));
@@ -228,7 +226,11 @@ fn classify(node: &Shared, link: &Link, stalled_after: Duration) -> Option<Durat
     let is_distant = distance.is_some_and(|distance| !distance.is_zero());
     let delivers = measurements.delivered_at.is_some_and(|at| monotonic() < at + stalled_after);
     link.compresses.store(is_distant && config.peer_compression, Ordering::Relaxed);
-    link.load.lock().meter.round_trip = distance.unwrap_or_default();
-    link.is_distant.store(is_distant && delivers, Ordering::Relaxed);
+    link.queue.lock().sender.path = Path {
+        has_flow_control: node.version.get() >= Version::V4,
+        is_distant: is_distant && delivers,
+        round_trip: distance.unwrap_or_default(),
+        lateness: measurements.round_trip.lateness(),
+    };
     distance
 }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use consort_core::NodeId;
-use consort_replication::model::route::{POLL_INTERVAL, Route};
+use consort_link::route::{POLL_INTERVAL, Route};
 use consort_tls::Stream;
 use futures_util::future::select_ok;
 use tokio::io::{BufReader, copy_buf};

@@ -1,12 +1,12 @@
-//! Runs a link's [`RouteSelector`](consort_replication::model::route::RouteSelector).
+//! Runs a link's [`RouteSelector`](consort_link::route::RouteSelector).
 
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
 use consort_core::NodeId;
+use consort_link::route::{Action, POLL_INTERVAL, Relay, Route};
 use consort_replication::Version;
-use consort_replication::model::route::{Action, POLL_INTERVAL, Route};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
@@ -22,8 +22,8 @@ const LARGE_CLUSTER_ALLOWANCE: Duration = Duration::from_millis(800);
 /// The relays that are asked whether a peer is down.
 const CONFIRMING_RELAYS: usize = 3;
 
-/// Returns when the link should connect again, on the selector's route. `delay` extends its timeouts.
-pub async fn until_rerouted<S: Sink>(sink: &Rc<S>, link: &Arc<Link>, delay: Duration) {
+/// Returns when the link should connect again, on the selector's route.
+pub async fn until_rerouted<S: Sink>(sink: &Rc<S>, link: &Arc<Link>) {
     let node = sink.node();
     loop {
         let now = node.clock.time();
@@ -32,8 +32,10 @@ pub async fn until_rerouted<S: Sink>(sink: &Rc<S>, link: &Arc<Link>, delay: Dura
         }
         let is_large = sink.peers().links.read().len() > MAX_CLOSELY_WATCHED;
         let extra = if is_large { LARGE_CLUSTER_ALLOWANCE } else { Duration::ZERO };
-        let allowance = link.allowance() + extra + delay;
-        let action = link.selector.lock().poll(allowance, || relays(node, link.id), now);
+        let is_failing = |relay| sink.peers().get(relay).is_none_or(|it| it.selector.lock().is_failing());
+        let relay = |node| Relay { node, is_failing: is_failing(node) };
+        let relays = || relays(node, link.id).into_iter().map(relay).collect();
+        let action = link.selector.lock().poll(link.allowance() + extra, link.is_unanswered(), relays, now);
         match action {
             Some(Action::Reconnect) => return,
             Some(Action::Probe(routes)) => {
@@ -68,34 +70,12 @@ pub fn confirm_loss<S: Sink>(sink: &Rc<S>, link: &Arc<Link>) {
 }
 
 fn start_probe<S: Sink>(sink: &Rc<S>, link: &Arc<Link>, route: Route) {
-    // Handshakes must not pile up on a node or proxy that is silent because it is overloaded. A direct probe
-    // whose packets are dropped costs nothing, and repeating it finds a peer that returns before a relay
-    // does.
-    let is_under_way = match route {
-        Route::Direct => Arc::strong_count(&link.unanswered) > 1,
-        _ => link.probes.lock().contains(&route),
-    };
-    if is_under_way {
-        return;
-    }
-    link.probes.lock().push(route);
     let (sink, link) = (sink.clone(), link.clone());
     tokio::task::spawn_local(async move {
         let began = sink.node().clock.time();
-        if route::probe(&*sink, &link, route).await {
-            let now = sink.node().clock.time();
-            link.probe_times.lock().insert(route, now.since(began));
-            // The peer may need seconds for the check, and would need them again on a new connection.
-            if *link.checking.lock() == Some(route) {
-                link.selector.lock().on_heard(now);
-            } else {
-                link.selector.lock().on_probe_answered(route, now);
-            }
-        }
-        let mut probes = link.probes.lock();
-        if let Some(at) = probes.iter().position(|other| *other == route) {
-            probes.swap_remove(at);
-        }
+        let is_answered = route::probe(&*sink, &link, route).await;
+        let now = sink.node().clock.time();
+        link.selector.lock().on_probe_ended(route, is_answered.then(|| now.since(began)), now);
     });
 }
 

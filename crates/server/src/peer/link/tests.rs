@@ -1,10 +1,12 @@
 //! Tests of framing and of the per-peer queues.
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use consort_core::CATALOGUE;
+use consort_link::sender::SMALL_BYTES;
 use tokio::io::AsyncReadExt;
 
 use super::outbound::send;
+use super::queue::QUEUE_BYTES;
 use super::*;
 use crate::peer::frame::next_frame;
 
@@ -102,7 +104,7 @@ fn large_replies_are_queued_separately() {
     }
     let (mut others, mut answers) = (BytesMut::new(), Vec::new());
     while let Some(answer) = link.take(&mut others) {
-        answers.push(answer);
+        answers.push(answer.bytes);
         if answers.len() == 1 {
             assert_eq!(frames(&mut others).unwrap().len(), 3, "all ordinary frames go with the first reply");
         }
@@ -128,7 +130,7 @@ fn large_message_without_room_is_dropped_alone() {
         routing_counts: 0,
         call,
     };
-    for length in [10, LARGE_MESSAGE_BYTES, 10] {
+    for length in [10, SMALL_BYTES, 10] {
         outbox.send(NodeId(2), &forward(Bytes::from(vec![0; length])), &stats);
     }
     outbox.flush(&stats);
@@ -180,7 +182,7 @@ async fn heartbeats_to_a_distant_peer_overtake_data_and_appends_do_not() {
     let (peers, stats, mut outbox) = (Peers::default(), Stats::default(), Outbox::default());
     let link = link_to_n2(&peers);
     link.connected.store(true, Ordering::Release);
-    link.is_distant.store(true, Ordering::Release);
+    link.queue.lock().sender.path.is_distant = true;
     *link.control.lock() = Arc::downgrade(&lane);
     outbox.refresh(&peers, &stats);
     let heartbeat = Heartbeat { term: 1, round: 2, commit: 0, quiesced: false };
@@ -208,5 +210,8 @@ async fn heartbeats_to_a_distant_peer_overtake_data_and_appends_do_not() {
     link.take(&mut data);
     let decoded = |mut bytes| Vec::from_iter(frames(&mut bytes).unwrap().into_iter().flat_map(wire::decode));
     assert_eq!(decoded(control), [many(&[&heartbeat])]);
-    assert_eq!(decoded(data), [many(&[&append]), many(&[&heartbeat])]);
+    assert_eq!(
+        decoded(data),
+        [Message::Raft { partition: CATALOGUE, message: append.clone() }, many(&[&heartbeat])]
+    );
 }

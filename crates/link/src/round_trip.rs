@@ -35,6 +35,7 @@ pub struct RoundTrip {
     distance: Option<Duration>,
     backlog: Duration,
     backlog_at: Duration,
+    lateness: Duration,
 }
 
 impl RoundTrip {
@@ -47,6 +48,7 @@ impl RoundTrip {
     /// `lateness` is the sum of the longest recent delays of both nodes' timers.
     pub fn add(&mut self, sample: Duration, lateness: Duration) {
         self.samples.add(sample);
+        self.lateness = lateness;
         let (measured, before) = (self.measured().unwrap_or(sample), self.distance.unwrap_or_default());
         // Routers typically buffer one round trip of data in each direction.
         let queueing = if self.backlog >= LOADED_FROM { before * 2 } else { Duration::ZERO };
@@ -57,6 +59,11 @@ impl RoundTrip {
         } else if has_risen || measured < before - before / 8 {
             self.distance = Some(measured);
         }
+    }
+
+    /// See [`Path::lateness`](crate::sender::Path::lateness). It includes a round trip that may be distance.
+    pub fn lateness(&self) -> Duration {
+        self.lateness + self.measured().filter(|_| self.distance.is_none()).unwrap_or_default()
     }
 
     pub fn measured(&self) -> Option<Duration> {
