@@ -315,6 +315,21 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: 'consort_overloaded{job="consort",instance="n1",resource="disk"}'
+        values: 1x60
+      - series: 'consort_overloaded{job="consort",instance="n1",resource="link"}'
+        values: 0x60
+    alert_rule_test:
+      - eval_time: 40m
+        alertname: ConsortOverloaded
+        exp_alerts:
+          - exp_labels: {severity: warning, job: consort, instance: n1, resource: disk}
+            exp_annotations:
+              summary: "Work waits for the disk of n1."
+              runbook: docs/runbook.md#consortoverloaded
+
+  - interval: 1m
+    input_series:
       - series: 'consort_disk_full{job="consort",instance="n1"}'
         values: 1x60
       - series: 'consort_disk_full{job="consort-ok",instance="n1"}'

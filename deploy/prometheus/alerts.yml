@@ -123,6 +123,15 @@ groups:
           summary: "{{ $labels.instance }} is up but cannot work properly."
           runbook: docs/runbook.md#consortnodeunfit
 
+      - alert: ConsortOverloaded
+        expr: consort_overloaded > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Work waits for the {{ $labels.resource }} of {{ $labels.instance }}."
+          runbook: docs/runbook.md#consortoverloaded
+
       - alert: ConsortPeerRejected
         expr: consort_alarm{name="ConsortPeerRejected"} > 0
         for: 1m

@@ -166,6 +166,10 @@ consort_core::planted_bugs! {
         OldestWritesServed,
         /// Requests that have waited for admission run in reverse order.
         AdmittedOutOfOrder,
+        /// A write that has waited beyond its deadline is still proposed.
+        ExpiredWriteProposed,
+        /// A worker runs requests in the order of their arrival, however long they take.
+        UnfairTurns,
         /// A peer counts as faster because its link is idle.
         IdleLinkTrusted,
         /// The watchdog sends notices however long a worker is busy.

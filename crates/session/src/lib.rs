@@ -22,4 +22,5 @@ pub mod state;
 mod testing;
 pub mod tracking;
 pub mod transaction;
+pub mod transaction_gate;
 pub mod wait_list;

@@ -17,6 +17,7 @@ use crate::pubsub::{Channels, Push};
 use crate::replies::{ReplySlot, SharedPipeline, Sink};
 use crate::short_path::RemoteReads;
 use crate::tracking::{LocalReplicas, Registry, Tracking};
+use crate::transaction_gate::TransactionGate;
 use crate::wait_list::WaitLists;
 
 /// The version of the placement that a request was routed with.
@@ -109,6 +110,8 @@ pub trait Node: Debug + 'static {
     ) -> impl Future<Output = Reply>;
 
     fn wait_lists(&self) -> &WaitLists;
+
+    fn transaction_gate(&self) -> &TransactionGate;
 
     fn channels(&self) -> &Arc<Channels<ClientOf<Self>>>;
 

@@ -32,6 +32,7 @@ pub fn observe<'a>(context: &'a Context, state: &'a ClusterState) -> Observation
         replicas: state.statuses().collect(),
         unreachable: state.out_of_contact(),
         unfit: state.unfit(),
+        overloaded: state.overloaded_by_worker.values().flatten().copied().collect(),
         peers,
         round_trip: state.nodes.iter().filter_map(|node| state.round_trip(node.id)).max().unwrap_or_default(),
         routes: state.indirect_routes().collect(),

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use consort_replication::Version;
 use consort_replication::contract::status::PartitionStatus;
+use consort_replication::model::admission::Resource;
 use consort_resp::Escaped;
 use consort_session::pubsub::ChannelKind;
 
@@ -254,6 +255,9 @@ fn health(out: &mut Encoder<'_>, context: &Context, state: &ClusterState) {
     let is_raised = |kind| alarms.iter().any(|alarm| alarm.kind == kind);
     let rows = AlarmKind::ALL.map(|kind| (vec![("name", kind.name())], is_raised(kind)));
     out.gauges("alarm", "1 while this node has an alarm of this name.", rows);
+    let rows =
+        Resource::ALL.map(|it| (vec![("resource", it.name().to_owned())], observed.overloaded.contains(&it)));
+    out.gauges("overloaded", "1 while work keeps waiting for this resource of the node.", rows);
     out.gauge(
         "tolerated_failures",
         "Further nodes that may fail before a keyspace refuses commands.",

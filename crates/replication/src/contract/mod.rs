@@ -3,7 +3,7 @@
 //! ```text
 //! Input  : Request | Message | Persisted | Written | Fetched | SnapshotWritten | SnapshotFailed
 //!        | Disk | Reclaim | Memory | PeerLost | Placement | AppliedEpoch | RebuildWithdrawn | Wake
-//!        | ShortenLogs | SnapshotRead | Busy | Distances | Damaged
+//!        | ShortenLogs | SnapshotRead | Busy | Distances | Damaged | Turn | Closed
 //! Output : Send | Persist | Fetch | Snapshot | ReadSnapshot | Reclaim | Restore | Reply | Event
 //! ```
 //!
@@ -134,6 +134,15 @@ pub enum Input {
     Distances(Arc<consort_raft::distance::Distances>),
     /// The queueing delays of the links have changed. They affect only admission, windows and resends.
     Congestion(Arc<crate::model::congestion::Congestion>),
+    /// From [`Shard::next_turn`](crate::Shard::next_turn): runs a request of this connection.
+    Turn {
+        from: Option<NodeId>,
+        connection: u64,
+    },
+    /// A client of this node has closed its connection while one command was unanswered.
+    Closed {
+        connection: u64,
+    },
     Wake,
 }
 

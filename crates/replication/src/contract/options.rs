@@ -56,7 +56,7 @@ pub struct Options {
     pub split_after: Duration,
     /// The keys that a replica visits in one step of preparing a split.
     pub split_step_keys: usize,
-    /// The bytes of writes that each group may have in flight however congested the links are.
+    /// The bytes of requests that each group may have in flight however long they take.
     pub min_window_bytes: usize,
     /// Whether pipelines keep their order across groups although the cluster was not founded small.
     pub orders_pipelines: bool,

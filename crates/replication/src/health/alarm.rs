@@ -23,6 +23,7 @@ consort_core::enum_with_all! {
         LinkIndirect,
         DiskFull,
         OutOfMemory,
+        Overloaded,
         FileDamaged,
         ClockSkew,
         ReplicasDiverged,
@@ -139,6 +140,12 @@ impl Observations<'_> {
         }
         if self.is_memory_full {
             raise(AlarmKind::OutOfMemory, format!("node {me}: memory is full (maxmemory)"));
+        }
+        for resource in &self.overloaded {
+            raise(
+                AlarmKind::Overloaded,
+                format!("node {me} is overloaded: work waits for its {}", resource.name()),
+            );
         }
         if self.damaged_files > 0 {
             raise(AlarmKind::FileDamaged, format!("node {me} has damaged files that await repair"));

@@ -25,6 +25,7 @@ pub use self::outcomes::{Activity, Failure, Outcomes};
 pub use self::probes::{ProbeFailure, Probes};
 use crate::catalogue::{Answer, Answers, Catalogue, Fault, Move, Side, explain_with_leaders, spare_nodes};
 use crate::contract::status::PartitionStatus;
+use crate::model::admission::Resource;
 use crate::model::cluster_clock::ClockStatus;
 use crate::model::feed::FeedStatus;
 use crate::model::fitness::Cause;
@@ -77,6 +78,8 @@ pub struct Observations<'a> {
     /// Why that probe fails, unless the disk is full.
     pub disk_error: Option<String>,
     pub is_memory_full: bool,
+    /// This node's resources for which work keeps waiting.
+    pub overloaded: BTreeSet<Resource>,
     pub damaged_files: u64,
     pub feeds: BTreeMap<u64, FeedStatus>,
     pub failures: Vec<Failure>,

@@ -1,5 +1,6 @@
 //! The plain data that every layer uses: placement, policies, consistency levels and requests.
 
+pub mod admission;
 pub mod checkpoint;
 pub mod cluster_clock;
 pub mod congestion;

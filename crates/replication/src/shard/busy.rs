@@ -13,7 +13,7 @@ impl Shard {
         self.fitness.link_tests.on_busy_worker(now.time);
         self.peers.record_busy(node, now.time);
         self.forwards.postpone_deadlines(Some(node), elapsed);
-        self.admission.postpone_deadlines(elapsed);
+        self.admission.postpone_deadlines(elapsed, now.time);
         for (partition, replica) in self.replicas.all_ordered_mut() {
             if replica.on_peer_busy(node, now) && !replica.is_quiesced() {
                 self.schedule.touch(partition);
@@ -25,7 +25,7 @@ impl Shard {
     pub(super) fn on_own_pause(&mut self, period: BusyPeriod, now: Now) {
         let pause = self.peers.on_own_pause(period, now.time);
         self.forwards.postpone_deadlines(None, pause);
-        self.admission.postpone_deadlines(pause);
+        self.admission.postpone_deadlines(pause, now.time);
         self.fitness.link_tests.on_busy_worker(now.time);
         self.fitness.meter.on_pause(pause);
         self.replicas.all_ordered_mut().for_each(|(_, replica)| replica.on_own_pause(pause, now));

@@ -50,6 +50,7 @@ impl Shard {
         self.barrier.flush(&mut self.outbox, outputs);
         if let [.., Output::Persist(batch)] = &outputs[emitted..] {
             self.fitness.meter.on_batch(batch, now.time);
+            self.admission.disk.on_batch(batch, now.time);
         }
         self.drop_fenced(outputs);
         self.assign_drops_to_batch();

@@ -145,13 +145,13 @@ impl Shard {
             own_writes: own_writes::OwnWrites::default(),
             parted: parted::PartedPipelines::default(),
             group_commit: GroupCommit::new(&options),
+            admission: admission::Admission::new(&options),
             options,
             placement: placement.clone(),
             replicas: Replicas::default(),
             schedule: Schedule::new(now.time),
             clocks: Clocks::new(now),
             peers,
-            admission: admission::Admission::default(),
             router: Router::new(&placement),
             barrier: DurabilityBarrier::default(),
             outbox: Outbox::new(placement.clone()),
@@ -192,12 +192,9 @@ impl Shard {
     pub fn step(&mut self, now: Now, input: Input, outputs: &mut Vec<Output>) {
         let now = self.cluster_time(now);
         match input {
-            Input::Request(request) if self.admission.concerns(&request) => {
-                if let Some(request) = self.admission.admit(request, now.time) {
-                    self.on_request(request, now);
-                }
-            }
-            Input::Request(request) => self.on_request(request, now),
+            Input::Request(request) => self.admit(request, now),
+            Input::Turn { .. } => self.on_turn(now),
+            Input::Closed { connection } => self.admission.on_closed(connection, now.time),
             Input::Message { from, incarnation, message } => self.on_message(from, incarnation, message, now),
             Input::Persisted { number } => self.on_persisted(number, now),
             Input::Written { number } => self.on_written(number),
@@ -316,6 +313,7 @@ impl Shard {
             }
             Message::Forwarded { sequence, sender_incarnation, outcome, value, position } => {
                 if sender_incarnation == self.options.incarnation {
+                    self.admission.on_forwarded(value.len(), now.time);
                     let (answer, outbox) = ((&value, &position), &mut self.outbox);
                     self.forwards.on_forwarded(from, sequence, outcome, answer, now.time, outbox);
                 }
@@ -383,6 +381,7 @@ impl Shard {
     fn on_persisted(&mut self, number: u64, now: Now) {
         self.fitness.meter.on_persisted(number, now.time);
         let released = self.barrier.persisted(number);
+        self.admission.disk.on_persisted(number, now.time);
         for (partition, token) in released.tokens {
             self.with(partition, |replica, _| replica.persisted(token, now));
         }
@@ -471,7 +470,7 @@ impl Shard {
         if heartbeats_late.is_some() {
             self.review_admission(now);
         } else if self.admission.wake_at() <= now.time {
-            self.continue_admission(Vec::new(), now);
+            self.continue_admission(now);
         }
         if self.schedule.is_hand_over_due(now.time) {
             self.hand_over(now);

@@ -301,7 +301,7 @@ impl Shard {
         mut call: Bytes,
         now: Now,
     ) {
-        let Requester::Remote { node, incarnation, sequence, generation, .. } = requester else { return };
+        let Requester::Remote { node, incarnation, sequence, .. } = requester else { return };
         let arrival = self.next_arrival();
         let scripts = take_scripts(&mut call);
         let work = forward::decode_forward(requester, partition, routing, call, arrival, now.time);
@@ -318,6 +318,13 @@ impl Shard {
         if scripts.is_some_and(|new| !self.forwards.received_scripts.restore(sender, new, &mut work.call)) {
             return self.send_to_leader(partition, work, self.leader(partition), now);
         }
+        self.admit_forward(partition, work, now);
+    }
+
+    pub(super) fn serve_forward(&mut self, partition: PartitionId, work: Work, now: Now) {
+        let Requester::Remote { node, incarnation, sequence, generation, .. } = work.requester else {
+            return;
+        };
         if let Some(node) = Shard::target_node(&work.call) {
             return self.on_request_for_node(partition, work, node, now);
         }

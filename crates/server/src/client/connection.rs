@@ -336,7 +336,11 @@ impl Connection {
             if !awaits_input && !watches_for_close && !buffers_input {
                 return Poll::Pending; // woken by the pipeline, or by the stream if it is not flushed
             }
-            match self.poll_read(cx) {
+            let read = self.poll_read(cx);
+            if matches!(read, Poll::Ready(Ok(0) | Err(_))) && self.pipeline.borrow().in_flight() == 1 {
+                self.worker.on_closed(self.client.id);
+            }
+            match read {
                 Poll::Pending => {
                     // Only this task can release the input's memory once its commands are answered.
                     if awaits_input && flushed && self.input.shared_bytes() == 0 {

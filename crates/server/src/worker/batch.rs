@@ -59,6 +59,16 @@ const RETAINED_DELIVERIES: usize = 4096;
 /// dead.
 const MAX_BATCH_TIME: Duration = Duration::from_millis(50);
 
+impl State {
+    /// Queues the shard's next turn if nothing else is left.
+    fn has_input(&mut self) -> bool {
+        if self.inputs.is_empty() {
+            self.inputs.extend(self.shard.next_turn());
+        }
+        !self.inputs.is_empty()
+    }
+}
+
 impl Worker {
     /// Runs until the node stops. Must be awaited on the worker's own `LocalSet`.
     pub async fn drive(self: Rc<Self>) {
@@ -75,7 +85,13 @@ impl Worker {
             self.bus.pulses[self.index].set_due_at(wake_at.max(self.node.clock.time()));
             match self.node.clock.instant_of(wake_at) {
                 // Let this batch's output be sent before the next batch, which may be long.
-                Some(instant) if instant <= Instant::now() => tokio::task::yield_now().await,
+                Some(instant) if instant <= Instant::now() => {
+                    tokio::task::yield_now().await;
+                    // That has polled the sockets. Their input should not wait for another turn.
+                    if self.state.borrow().shard.has_turns() {
+                        tokio::task::yield_now().await;
+                    }
+                }
                 Some(instant) => {
                     if alarm.is_elapsed() || wake_at < alarm_at {
                         alarm.as_mut().reset(tokio::time::Instant::from_std(instant));
@@ -128,25 +144,28 @@ impl Worker {
         }
         self.check_logs(state, now.time);
         state.shard.set_paused(self.node.context.pause.is_active());
-        let began = Instant::now();
-        let is_late = || began.elapsed() > MAX_BATCH_TIME;
-        while !state.inputs.is_empty() && !is_late() {
+        let mut time = self.node.clock.time();
+        let late_at = time + MAX_BATCH_TIME;
+        state.shard.begin_batch(time);
+        while time <= late_at && state.has_input() {
             for turn in (0..Table::PREFETCH_BATCH).cycle() {
                 if turn == 0 && state.inputs.len() > 1 {
                     state.shard.prefetch(state.inputs.iter());
                 }
-                let Some(input) = state.inputs.pop_front() else { break };
+                let Some(input) = state.inputs.pop_front().or_else(|| state.shard.next_turn()) else { break };
                 counts.publish();
                 self.report_memory(state, now);
                 state.replies.before_step(&input, &self.node.context);
                 state.shard.step(now, input, &mut state.outputs);
-                if state.replies.after_step(counts.pending_bytes().max(0) as usize) || is_late() {
+                time = self.node.clock.time();
+                state.shard.end_step(time);
+                if state.replies.after_step(counts.pending_bytes().max(0) as usize) || time > late_at {
                     break;
                 }
             }
             state.replies.set_limits(None, &self.node.context);
-            match is_late() {
-                true => state.shard.finish_late(now, self.node.clock.time(), &mut state.outputs),
+            match time > late_at {
+                true => state.shard.finish_late(now, time, &mut state.outputs),
                 false => state.shard.finish(now, &mut state.outputs),
             }
             self.node.context.stats.add_counts(state.shard.take_counts());
@@ -154,6 +173,8 @@ impl Worker {
             state.replies.on_dispatch();
             self.dispatch_outputs(state);
             state.inputs.extend(state.written.take().map(|number| Input::Written { number }));
+            time = self.node.clock.time();
+            state.shard.end_step(time);
         }
         state.replies.end_batch();
         self.flush_to_workers(state);
@@ -166,7 +187,7 @@ impl Worker {
         if state.handing_over {
             self.bus.handed_over[self.index].store(state.shard.leads_none(), Ordering::Release);
         }
-        if !state.inputs.is_empty() {
+        if !state.inputs.is_empty() || state.shard.has_turns() {
             return now.time;
         }
         let next_publish = if state.dirty { state.published + PUBLISH_INTERVAL } else { Time::NEVER };
@@ -442,6 +463,7 @@ impl Worker {
         self.node.context.cluster.set_clock(self.index, state.shard.clock_status());
         self.node.context.cluster.set_silent(self.index, state.shard.silent(now));
         self.node.context.cluster.set_unfit(self.index, state.shard.unfit(now));
+        self.node.context.cluster.set_overloaded(self.index, state.shard.overloaded());
         if self.index == 0 {
             // Every shard knows the totals.
             self.node.context.cluster.set_keyspace_usage(state.shard.keyspace_usage());

@@ -61,6 +61,7 @@ impl ShardReplies {
             Input::Message { from, message: Message::Forward { connection, call, .. }, .. } => {
                 (Some((Some(*from), *connection)), STREAM_REPLY_BYTES.max(4 * call.len()))
             }
+            Input::Turn { from, connection } => (Some((*from, *connection)), usize::MAX),
             Input::Message { message: Message::Forwarded { value, .. }, .. } => {
                 self.undispatched_bytes += value.len();
                 (None, usize::MAX)

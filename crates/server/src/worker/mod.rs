@@ -32,6 +32,7 @@ use consort_replication::contract::{Input, Output};
 use consort_replication::model::request::{Call, Reply, Request, RequestId, RequestOptions};
 use consort_replication::{Placement, Shard};
 use consort_session::node::{ReplyTarget, Routed};
+use consort_session::transaction_gate::TransactionGate;
 use consort_session::wait_list::WaitLists;
 use tokio::sync::{Notify, oneshot};
 
@@ -168,6 +169,7 @@ pub struct Worker {
     /// keep their order.
     queues_in_inbox: Cell<bool>,
     wait_lists: WaitLists,
+    transaction_gate: TransactionGate,
     connections: RefCell<BTreeMap<u64, SharedPipeline>>,
 }
 
@@ -224,6 +226,7 @@ impl Worker {
             busy_error: Cell::new(None),
             queues_in_inbox: Cell::new(false),
             wait_lists: WaitLists::default(),
+            transaction_gate: TransactionGate::default(),
             connections: RefCell::default(),
         })
     }
@@ -355,6 +358,14 @@ impl Worker {
             return self.inbox.push(Delivery::Input(input));
         }
         self.state.borrow_mut().inputs.push_back(input);
+        self.schedule();
+    }
+
+    /// Tells the shards that a client may have given up its command.
+    pub fn on_closed(&self, connection: u64) {
+        for batch in &mut self.state.borrow_mut().for_workers {
+            batch.other.push(Delivery::Input(Input::Closed { connection }));
+        }
         self.schedule();
     }
 

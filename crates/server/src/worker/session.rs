@@ -12,6 +12,7 @@ use consort_session::publish::Publisher;
 use consort_session::pubsub::{Channels, Push};
 use consort_session::short_path::RemoteReads;
 use consort_session::tracking::Tracking;
+use consort_session::transaction_gate::TransactionGate;
 use consort_session::wait_list::WaitLists;
 
 use super::{ReplyTo, Worker};
@@ -94,6 +95,10 @@ impl Node for Worker {
 
     fn wait_lists(&self) -> &WaitLists {
         &self.wait_lists
+    }
+
+    fn transaction_gate(&self) -> &TransactionGate {
+        &self.transaction_gate
     }
 
     fn channels(&self) -> &Arc<Channels<Client>> {

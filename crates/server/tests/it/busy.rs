@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use consort_resp::Value;
 
+use crate::partial_failures::alarms;
 use crate::support::client::{bulk, elements, error_of, field, is_error};
 use crate::support::{Client, Cluster, eventually, request_of};
 
@@ -171,4 +172,36 @@ fn requests_from_other_workers_get_busy() {
     }
     assert_eq!(clients[1].call("SCRIPT KILL"), Value::OK);
     assert!(error_of(&reply(&mut clients[0])).contains("killed by user"));
+}
+
+#[test]
+fn pipelines_of_scripts_slow_down_and_let_others_pass() {
+    const SCRIPTS: usize = 1000;
+    const SLOW: &str = "if redis.call('EXISTS', KEYS[1]) == 1 then return 0 end \
+                        local ends = os.clock() + 0.015 while os.clock() < ends do end return 1";
+    let cluster = start_with_keyspaces(&format!("workers = 3\n{SETTINGS}"), &["n: STRATEGY raft GROUPS 1"]);
+    let mut clients = Vec::from_iter((0..3).map(|node| cluster.client(node)));
+    for client in &mut clients {
+        // The alarm takes longer than this timeout.
+        assert_eq!(client.call("CONFIG SET request-timeout 2500 lua-time-limit 0"), Value::OK);
+    }
+    for client in &mut clients {
+        send(client, &["SCRIPT", "LOAD", SLOW]);
+        let Value::Bulk(hash) = reply(client) else { panic!("the script was not loaded") };
+        client
+            .send(&request_of(&[b"EVALSHA", &hash, b"1", b"stop"]).repeat(SCRIPTS))
+            .expect("it is connected");
+    }
+    let is_overloaded = || (0..3).any(|node| alarms(&cluster, node).contains("work waits for its processor"));
+    eventually("the alarm", is_overloaded);
+    for node in 0..3 {
+        assert_eq!(cluster.client(node).call("SET n:k neighbour"), Value::OK);
+    }
+    assert_eq!(cluster.client(0).call("SET stop 1"), Value::OK);
+    for client in &mut clients {
+        let mut replies = Vec::from_iter((0..SCRIPTS).map(|_| reply(client)));
+        replies.dedup();
+        assert_eq!(replies, [1, 0].map(Value::Integer), "each has had turns, and was overtaken");
+    }
+    eventually("the end of the alarm", || !is_overloaded());
 }

@@ -3,6 +3,7 @@
 //! A coordinator stores nothing. `attempt` runs the commands under locks and commits them, and `outcome`
 //! finishes a transaction whose reply or coordinator was lost.
 
+mod admission;
 mod attempt;
 mod outcome;
 
@@ -15,6 +16,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consort_data::KeyLocator;
+use consort_data::reply_memory::memory_of;
+use consort_replication::model::admission::OVERLOADED;
 use consort_replication::model::cross_group::{AttemptId, Joined};
 use consort_replication::model::refusal::Refusal;
 use consort_replication::model::request::{Call, Reply, RequestOptions};
@@ -58,7 +61,7 @@ impl<N: Node> Coordinator<N> {
     pub async fn run(&self, job: &Job, until_ms: u64, is_wanted: &dyn Fn() -> bool) -> Reply {
         let (node, began_ms) = (&*self.node, self.node.cluster_ms());
         let (mut may_be_direct, mut hold_ms, mut delay_ms) = (!job.was_refused, MIN_HOLD_MS, 0);
-        let mut reason = TIMED_OUT;
+        let (mut reason, mut permit) = (TIMED_OUT, None);
         while node.now_ms() < until_ms {
             node.await_keys(&job.call).await;
             let (placement, started_ms) = (node.placement(), node.now_ms());
@@ -73,6 +76,14 @@ impl<N: Node> Coordinator<N> {
                     ));
                 }
                 (Call::Fingerprint { keys }, None) => self.watch(keys).await,
+                (call, None) if permit.is_none() => {
+                    permit = admission::admit(node, self.client, call, until_ms).await;
+                    if permit.is_none() {
+                        return Reply::Refused(OVERLOADED);
+                    }
+                    // The placement may have changed meanwhile.
+                    continue;
+                }
                 (_, None) => {
                     let number = self.attempts.replace(self.attempts.get() + 1);
                     let id = AttemptId {
@@ -86,6 +97,9 @@ impl<N: Node> Coordinator<N> {
                         .await
                 }
             };
+            if let (Reply::Done(value), Some(permit)) = (&reply, &mut permit) {
+                permit.reply_bytes = Some(memory_of(value));
+            }
             match reply {
                 Reply::Refused(refusal) if refusal.invites_retry() || refusal.needs_transaction() => {
                     reason = refusal

@@ -127,14 +127,17 @@ impl Node {
             thread.report_busy(period, now, at);
         }
         let mut outputs = Vec::new();
+        shard.begin_batch(now.time);
         while !thread.is_late()
-            && let Some((input, _)) = thread.inbox.pop_front()
+            && let Some(input) =
+                thread.inbox.pop_front().map(|(input, _)| input).or_else(|| shard.next_turn())
         {
             if let Input::Placement(placement) = &input {
                 thread.applied_epoch = Some(placement.epoch);
             }
             shard.step(now, input, &mut outputs);
             thread.charge(shard, costs, &self.throttle);
+            shard.end_step(self.clock.local(thread.batch.end));
         }
         match thread.is_late() {
             true => shard.finish_late(now, self.clock.local(thread.batch.end), &mut outputs),

@@ -25,6 +25,7 @@ use consort_session::pubsub::{ChannelKind, Channels, Publication, Push};
 use consort_session::receivers::{self, Receivers};
 use consort_session::replies::Sink;
 use consort_session::tracking::{LocalReplicas, Registry, Tracking};
+use consort_session::transaction_gate::TransactionGate;
 use consort_session::wait_list::WaitLists;
 
 use crate::task::Task;
@@ -50,6 +51,7 @@ pub struct Worker {
     pub spawned: RefCell<Vec<Task<'static>>>,
     pub bus: Arc<Bus>,
     wait_lists: WaitLists,
+    transaction_gate: TransactionGate,
     tracking: Tracking<NoRedirects>,
 }
 
@@ -80,6 +82,7 @@ impl Worker {
             spawned: RefCell::default(),
             bus: Arc::new(Bus { channels: Arc::new(channels), ..Bus::default() }),
             wait_lists: WaitLists::default(),
+            transaction_gate: TransactionGate::default(),
             tracking,
         }
     }
@@ -218,6 +221,10 @@ impl Node for Worker {
 
     fn wait_lists(&self) -> &WaitLists {
         &self.wait_lists
+    }
+
+    fn transaction_gate(&self) -> &TransactionGate {
+        &self.transaction_gate
     }
 
     fn channels(&self) -> &Arc<Channels<SimClient>> {

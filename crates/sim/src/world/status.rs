@@ -177,6 +177,7 @@ impl World {
             replicas: statuses.iter().filter(|status| status.partition != CATALOGUE).collect(),
             unreachable: shard.silent(now).into_keys().chain(shard.unheard_by(now)).collect(),
             unfit: shard.unfit(now),
+            overloaded: shard.0.iter().flat_map(|shard| shard.overloaded()).collect(),
             routes,
             peers,
             is_disk_stalled,

@@ -124,7 +124,8 @@ impl World {
         let Some(process) = self.process(node, generation) else { return Ok(()) };
         let thread = &mut process.threads[index];
         thread.step_scheduled = false;
-        let more = thread.waits_since().is_some() || thread.busy.is_some();
+        let more =
+            thread.waits_since().is_some() || thread.busy.is_some() || process.shard.0[index].has_turns();
         let applied =
             thread.applied_epoch.take().map(|epoch| Input::AppliedEpoch { shard: index as u8, epoch });
         let received = std::mem::take(&mut process.received);

@@ -20,6 +20,7 @@ use consort_replication::Placement;
 use consort_replication::catalogue::Catalogue;
 use consort_replication::contract::status::PartitionStatus;
 use consort_replication::merged::leaderless::hints::HintsStatus;
+use consort_replication::model::admission::Resource;
 use consort_replication::model::cluster_clock::ClockStatus;
 use consort_replication::model::feed::FeedStatus;
 use consort_replication::model::fitness::Cause;
@@ -62,6 +63,7 @@ pub struct ClusterState {
     pub silent: BTreeMap<usize, BTreeMap<NodeId, Duration>>,
     /// The peers that this node hears, but that do not hear it.
     pub unheard_by: BTreeSet<NodeId>,
+    pub overloaded_by_worker: BTreeMap<usize, BTreeSet<Resource>>,
     /// By worker: the unfit nodes.
     pub unfit_by_worker: BTreeMap<usize, BTreeMap<NodeId, Cause>>,
     /// The route of each link's latest connection.
@@ -423,6 +425,13 @@ impl ClusterView {
     pub fn set_unfit(&self, worker: usize, unfit: BTreeMap<NodeId, Cause>) {
         self.change(|state| {
             state.unfit_by_worker.insert(worker, unfit);
+            false
+        });
+    }
+
+    pub fn set_overloaded(&self, worker: usize, resources: BTreeSet<Resource>) {
+        self.change(|state| {
+            state.overloaded_by_worker.insert(worker, resources);
             false
         });
     }

@@ -33,6 +33,7 @@ use crate::contract::outbox::{Outbox, Requester, Work, is_read};
 use crate::contract::wire;
 use crate::contract::wire::Message;
 use crate::contract::wire::call::{decode_call, decode_value, encode_call, encode_value};
+use crate::model::admission::LONG_WAIT;
 use crate::model::consistency::SessionPosition;
 use crate::model::export::LogPosition;
 use crate::model::refusal::{Refusal, Uncertainty};
@@ -118,6 +119,8 @@ struct Flow {
     position: Option<SessionPosition>,
     /// The arrival number of the latest answered request. A delayed earlier one must not see a newer state.
     answered: u64,
+    /// When the latest request was done.
+    done_at: Time,
 }
 
 #[derive(Debug)]
@@ -137,6 +140,8 @@ struct Sent {
     queried_since: Option<Time>,
     /// For how long the target has been busy since the request was sent.
     busy_for: Duration,
+    /// The start of its timeout.
+    timed_from: Time,
 }
 
 impl Sent {
@@ -153,6 +158,7 @@ impl Sent {
             is_background: false,
             queried_since: None,
             busy_for: Duration::ZERO,
+            timed_from: at,
         }
     }
 }
@@ -421,6 +427,7 @@ impl Forwards {
         if let Some(flow) = stream.flows.get_mut(&work.connection) {
             flow.answered = flow.answered.max(work.arrival);
             flow.position = merge_positions(flow.position.take(), position.clone());
+            flow.done_at = if outcome == DONE { now } else { flow.done_at };
         }
         if let (Requester::Local { id, .. }, Some(position)) = (work.requester, position) {
             outbox.positions.insert(id, position);
@@ -461,15 +468,30 @@ impl Forwards {
     /// Extends the deadlines of the requests in flight to one node, or to any.
     pub fn postpone_deadlines(&mut self, to: Option<NodeId>, by: Duration) {
         for sent in self.sent.values_mut().filter(|sent| to.is_none_or(|to| to == sent.to)) {
-            sent.work.deadline = sent.work.deadline + by;
+            (sent.work.deadline, sent.timed_from) = (sent.work.deadline + by, sent.timed_from + by);
             if to.is_some() {
                 sent.busy_for += by;
             }
         }
     }
 
+    /// A pipelined request's timeout starts when the one before it is done.
+    fn restart_timeouts(&mut self) {
+        for sent in self.sent.values_mut() {
+            let flow =
+                self.streams.get(&sent.partition).and_then(|stream| stream.flows.get(&sent.work.connection));
+            if let Some(flow) = flow.filter(|flow| flow.answered < sent.work.arrival)
+                && flow.done_at >= sent.timed_from + LONG_WAIT
+            {
+                sent.work.deadline = sent.work.deadline + flow.done_at.since(sent.timed_from);
+                sent.timed_from = flow.done_at;
+            }
+        }
+    }
+
     /// Answers requests past their deadline. `why` describes a partition's state.
     pub fn sweep(&mut self, now: Time, why: &dyn Fn(PartitionId) -> String, outbox: &mut Outbox) {
+        self.restart_timeouts();
         for (&partition, stream) in &mut self.streams {
             let late: Vec<Work> =
                 stream.queue.extract_if(.., |_, work| work.deadline <= now).map(|(_, work)| work).collect();
