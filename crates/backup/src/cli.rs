@@ -8,6 +8,7 @@ use crate::arguments::Source;
 use crate::create::{self, Create};
 use crate::follow::{self, Follow};
 use crate::list::{self, List};
+use crate::source::Failure;
 use crate::{inventory, restore, verify};
 
 #[derive(Args, Debug)]
@@ -37,18 +38,20 @@ enum Command {
     Restore(restore::Options),
 }
 
-pub async fn run(mut options: Options) -> Result<ExitCode, String> {
+/// The subcommands retry what is temporary themselves.
+pub async fn run(mut options: Options) -> Result<ExitCode, Failure> {
     if let Command::Verify(source) | Command::Restore(restore::Options { source, .. }) = &mut options.command
     {
-        resolve_name(source).await?;
+        resolve_name(source).await.map_err(Failure::Permanent)?;
     }
-    match options.command {
+    let result = match options.command {
         Command::Restore(options) => restore::run(options).await,
         Command::Create(options) => create::run(options).await,
         Command::Follow(options) => follow::run(options).await,
         Command::List(options) => list::run(options).await,
         Command::Verify(source) => verify::run(source).await,
-    }
+    };
+    result.map_err(Failure::Permanent)
 }
 
 /// A backup's name has the time at which its copy began. That precedes its restore points, so as a plain time

@@ -151,25 +151,25 @@ pub fn save(
     cluster: &str,
     mut batches: mpsc::Receiver<Batch>,
     warn: impl FnOnce(String),
-) -> Result<(String, u64), String> {
-    let destination = Store::open(destination, access)?;
-    let recipients =
-        Encrypt { recipients_file: Vec::from_iter(recipients_file), ..Encrypt::default() }.load()?;
+) -> Result<(String, u64), Failure> {
+    let destination = Store::open(destination, access).map_err(Failure::Permanent)?;
+    let recipients = Encrypt { recipients_file: Vec::from_iter(recipients_file), ..Encrypt::default() }
+        .load()
+        .map_err(Failure::Permanent)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let next = async || batches.recv().await.ok_or_else(|| Failure::Temporary("the stream has ended".into()));
-    let runtime = runtime.map_err(|error| format!("cannot start the async runtime: {error}"))?;
+    let runtime =
+        runtime.map_err(|error| Failure::Temporary(format!("cannot start the async runtime: {error}")))?;
     if let Some(warning) = runtime.block_on(plain_text::warning(&destination, cluster, &recipients)) {
         warn(warning);
     }
-    let written = runtime
-        .block_on(write::base(
-            &destination,
-            &recipients,
-            cluster,
-            (Origin::Save, None),
-            Progress::hidden(),
-            next,
-        ))
-        .map_err(|failure| failure.to_string())?;
+    let written = runtime.block_on(write::base(
+        &destination,
+        &recipients,
+        cluster,
+        (Origin::Save, None),
+        Progress::hidden(),
+        next,
+    ))?;
     Ok((written.folder.to_string(), written.manifest.time_ms))
 }

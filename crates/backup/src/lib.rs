@@ -13,6 +13,8 @@
 //! | `arguments`, `dataset` | what the subcommands share: arguments, and the input of a restore |
 //! | `redis` | RDB and append-only files |
 //! | `cli` and the rest | `consort backup`, one module for each subcommand |
+//!
+//! `dataset`, `format`, `redis` and `replay` are public only for the fuzzer.
 #![allow(clippy::disallowed_methods)]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
@@ -21,7 +23,7 @@ mod base;
 pub mod cli;
 mod create;
 pub mod dataset;
-pub mod encryption;
+mod encryption;
 mod follow;
 pub mod format;
 mod incarnation;
@@ -32,17 +34,19 @@ pub mod progress;
 mod read;
 pub mod redis;
 pub mod replay;
-pub mod restore;
+mod restore;
 mod resume;
 mod retention;
 mod source;
 mod spool;
-pub mod store;
+mod store;
 pub mod time;
 mod verify;
 mod write;
 
 pub use create::save;
+pub use source::Failure;
+pub use store::Access;
 
 #[cfg(test)]
 mod tests;

@@ -47,6 +47,8 @@ impl fmt::Display for Failure {
     }
 }
 
+impl std::error::Error for Failure {}
+
 /// Pauses that double from a quarter of a second to ten seconds.
 #[derive(Default)]
 pub struct Backoff(Duration);

@@ -1,5 +1,6 @@
 //! Times and durations as people type and read them. A time is in milliseconds since the Unix epoch.
 
+use std::fmt;
 use std::time::Duration;
 
 use chrono::{
@@ -68,23 +69,49 @@ pub fn format_duration(mut ms: u64) -> String {
 }
 
 /// Parses a positive duration, such as `500ms`, `1h30m` or `7 days`.
-pub fn parse_duration(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     let accepted = "accepted: a duration from 1ms to 100 years, such as 5s, 10m, 6h or 7d";
     let duration = consort_parse::duration(text).map_err(|reason| format!("{accepted} ({reason})"))?;
     let range = Duration::from_millis(1)..Duration::from_millis(36_500 * DAY_MS);
     range.contains(&duration).then_some(duration).ok_or_else(|| accepted.into())
 }
 
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum InvalidTime {
+    Syntax,
+    Zone(String),
+    Future { time_ms: u64 },
+}
+
+impl fmt::Display for InvalidTime {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Syntax => f.write_str(ACCEPTED_TIMES),
+            Self::Zone(zone) => write!(
+                f,
+                "the time zone {zone} is ambiguous or unknown; write its offset instead, such as -06:00 or +05:30"
+            ),
+            Self::Future { time_ms } => write!(
+                f,
+                "{} is in the future; for a local time, add the date and offset, as in 2026-03-14T09:30:00+01:00",
+                format_time(*time_ms)
+            ),
+        }
+    }
+}
+
+impl std::error::Error for InvalidTime {}
+
 /// A time without an offset is UTC.
-pub fn parse_time(text: &str) -> Result<u64, String> {
+pub fn parse_time(text: &str) -> Result<u64, InvalidTime> {
     parse_time_at(text, now_ms())
 }
 
-fn parse_time_at(text: &str, now_ms: u64) -> Result<u64, String> {
+fn parse_time_at(text: &str, now_ms: u64) -> Result<u64, InvalidTime> {
     let text = text.trim().trim_matches(['"', '\'', '[', ']']).to_ascii_lowercase();
     // Cluster time may be ahead of this machine's, so the form in which it is printed may be in the future.
     if let Some(time) = with_offset(&text) {
-        return time.timestamp_millis().try_into().map_err(|_| ACCEPTED_TIMES.into());
+        return time.timestamp_millis().try_into().map_err(|_| InvalidTime::Syntax);
     }
     let time_ms = if text == "now" {
         Some(now_ms)
@@ -99,11 +126,8 @@ fn parse_time_at(text: &str, now_ms: u64) -> Result<u64, String> {
             .or_else(|| without_offset(&local, date_time(now_ms).date_naive()));
         time.and_then(|time| (time.and_utc().timestamp_millis() - i64::from(offset_s) * 1000).try_into().ok())
     };
-    match time_ms.ok_or(ACCEPTED_TIMES)? {
-        future if future > now_ms => Err(format!(
-            "{} is in the future; for a local time, add the date and offset, as in 2026-03-14T09:30:00+01:00",
-            format_time(future)
-        )),
+    match time_ms.ok_or(InvalidTime::Syntax)? {
+        future if future > now_ms => Err(InvalidTime::Future { time_ms: future }),
         time_ms => Ok(time_ms),
     }
 }
@@ -135,14 +159,14 @@ fn with_offset(text: &str) -> Option<DateTime<FixedOffset>> {
 }
 
 /// Returns the text without its time zone and weekday, and the zone's offset in seconds.
-fn split_zone(text: &str) -> Result<(String, i32), String> {
+fn split_zone(text: &str) -> Result<(String, i32), InvalidTime> {
     // JavaScript and mail headers explain the offset in parentheses.
     let (text, comment) = text.split_once(" (").unwrap_or((text, ""));
     let (mut kept, mut offset_s, mut zone) = (Vec::new(), None, None);
     for word in text.split_whitespace().map(|word| word.trim_end_matches(',')) {
         let offset = word.trim_start_matches("gmt").trim_start_matches("utc");
         if offset.starts_with(['+', '-']) && offset_s.is_none() {
-            let time = with_offset(&format!("2000-01-01 00:00 {offset}")).ok_or(ACCEPTED_TIMES)?;
+            let time = with_offset(&format!("2000-01-01 00:00 {offset}")).ok_or(InvalidTime::Syntax)?;
             offset_s = Some(time.offset().local_minus_utc());
         } else if (3..=5).contains(&word.len())
             && word.bytes().all(|byte| byte.is_ascii_alphabetic())
@@ -161,15 +185,13 @@ fn split_zone(text: &str) -> Result<(String, i32), String> {
     }
     let offset_s = match (offset_s, zone) {
         (Some(offset_s), _) => offset_s,
-        (None, _) if !comment.is_empty() => return Err(ACCEPTED_TIMES.into()),
+        (None, _) if !comment.is_empty() => return Err(InvalidTime::Syntax),
         (None, None) => 0,
         (None, Some(zone)) => match ZONES.iter().find(|(names, _)| names.split(' ').any(|name| name == zone))
         {
             Some((_, minutes)) => minutes * 60,
             None => {
-                return Err(format!(
-                    "the time zone {zone} is ambiguous or unknown; write its offset instead, such as -06:00 or +05:30"
-                ));
+                return Err(InvalidTime::Zone(zone));
             }
         },
     };
@@ -230,12 +252,12 @@ mod tests {
         for text in
             ["", "ago", "10m", "20260314", "14.03.2026", "2026-02-30", "1969-01-01", "99999w ago", "é"]
         {
-            assert!(parse_time_at(text, NOW_MS).unwrap_err().starts_with("accepted"), "{text}");
+            assert!(parse_time_at(text, NOW_MS).unwrap_err().to_string().starts_with("accepted"), "{text}");
         }
         for text in
             ["13:00", "1773489601", "1773489600.001", "20260315T000000Z", "Sat Mar 14 09:00:00 EDT 2026"]
         {
-            assert!(parse_time_at(text, NOW_MS).unwrap_err().contains("in the future"), "{text}");
+            assert!(parse_time_at(text, NOW_MS).unwrap_err().to_string().contains("in the future"), "{text}");
         }
         assert_eq!(parse_time_at(&format_time(NOW_MS + 1), NOW_MS), Ok(NOW_MS + 1));
     }
@@ -279,9 +301,9 @@ mod tests {
         for text in
             ["03/04/2026 20:30", "03/04/26 20:30", "Wed 08:30", "Wed 08:30 am", "08:30 (CET)", "1772656205.x"]
         {
-            assert!(parse(text).unwrap_err().starts_with("accepted"), "{text}");
+            assert!(parse(text).unwrap_err().to_string().starts_with("accepted"), "{text}");
         }
-        assert!(parse("Wed Mar  4 20:30:05 IST 2026").unwrap_err().contains("IST is ambiguous"));
+        assert!(parse("Wed Mar  4 20:30:05 IST 2026").unwrap_err().to_string().contains("IST is ambiguous"));
     }
 
     #[test]

@@ -5,6 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use crate::Anomaly;
+
 /// The fields of an entry, or the elements of a key. A string is one element with an empty name.
 pub type Fields = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -49,15 +51,15 @@ impl Replay {
     }
 
     /// Of the entries of other databases, only the number is checked.
-    pub fn apply(&mut self, entry: &Fields, database: &[u8]) -> Result<(), String> {
+    pub fn apply(&mut self, entry: &Fields, database: &[u8]) -> Result<(), Anomaly> {
         let field = |name: &str| entry.get(name.as_bytes()).map_or(&[][..], Vec::as_slice);
         self.sequence += 1;
         if number(field("seq")) != Some(self.sequence) || field("event") == b"gap" {
-            return Err(format!(
+            return Err(Anomaly::NotExactlyOnce(format!(
                 "entries are missing or repeated: number {} is {}",
                 self.sequence,
                 show(entry)
-            ));
+            )));
         }
         if ![database, b"*"].contains(&field("db")) {
             return Ok(());
@@ -98,7 +100,7 @@ impl Replay {
             && !is_repeat
             && replaced != *(if field("event") == b"initial" { &new } else { &old })
         {
-            return Err(format!("{} does not follow {}", show(entry), show(&replaced)));
+            return Err(Anomaly::Order(format!("{} does not follow {}", show(entry), show(&replaced))));
         }
         (key.is_known, key.may_expire_again) = (key.is_known || is_whole, is_merged && new.is_empty());
         key.elements.extend(new);
@@ -106,16 +108,16 @@ impl Replay {
     }
 
     /// `stored` is empty for an absent key.
-    pub fn compare(&self, key: &[u8], stored: &Fields) -> Result<(), String> {
+    pub fn compare(&self, key: &[u8], stored: &Fields) -> Result<(), Anomaly> {
         let replayed = self.keys.get(key).map(|key| key.elements.clone()).unwrap_or_default();
         match replayed == *stored {
             true => Ok(()),
-            false => Err(format!(
+            false => Err(Anomaly::NotExactlyOnce(format!(
                 "{} is {}, but the feed gives {}",
                 key.escape_ascii(),
                 show(stored),
                 show(&replayed)
-            )),
+            ))),
         }
     }
 }

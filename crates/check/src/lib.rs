@@ -21,6 +21,7 @@
 //! * [`format`](mod@format): history formats: our JSON lines, Jepsen's etcd logs and Porcupine's key-value
 //!   logs.
 
+mod anomaly;
 pub mod causal;
 pub mod convergent;
 pub mod counters;
@@ -42,6 +43,7 @@ pub mod serial;
 mod text;
 mod values;
 
+pub use anomaly::Anomaly;
 pub use finding::{Counterexample, Finding};
 pub use history::{History, Operation, OperationId, Outcome};
 pub use linearizable::{Budget, Failure, Verdict, check};

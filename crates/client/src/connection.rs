@@ -29,21 +29,52 @@ pub struct Login {
     pub tls: consort_tls::Flags,
 }
 
+/// Why a tool reaches no node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ConnectError {
+    /// The flags or their files are invalid, so no node was tried.
+    Arguments(String),
+    Unreachable {
+        failures: Vec<OpenError>,
+        tried_defaults: bool,
+    },
+}
+
+impl fmt::Display for ConnectError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Arguments(reason) => f.write_str(reason),
+            Self::Unreachable { failures, tried_defaults } => {
+                let hint =
+                    tried_defaults.then(|| "specify a node of the cluster with --addr HOST:PORT".into());
+                f.write_str(&Vec::from_iter(failures.iter().map(OpenError::to_string).chain(hint)).join("\n"))
+            }
+        }
+    }
+}
+
+impl std::error::Error for ConnectError {}
+
+impl From<ConnectError> for String {
+    fn from(error: ConnectError) -> String {
+        error.to_string()
+    }
+}
+
 /// Connects to the node that `--addr` names, or to a default one. Also returns its address.
-pub async fn connect(requested: Option<&str>, login: &Login) -> Result<(String, Connection), String> {
+pub async fn connect(requested: Option<&str>, login: &Login) -> Result<(String, Connection), ConnectError> {
     // A problem with a file is not a problem of each address.
-    crate::password::candidates(login)?;
-    login.tls.connector()?;
+    crate::password::candidates(login).map_err(ConnectError::Arguments)?;
+    login.tls.connector().map_err(|error| ConnectError::Arguments(error.into()))?;
     let addresses: Vec<&str> = requested.map_or(DEFAULT_ADDRESSES.to_vec(), |address| vec![address]);
     let mut failures = Vec::new();
     for address in addresses {
         match Connection::open(address, login, CONNECT_TIMEOUT).await {
             Ok(connection) => return Ok((address.to_string(), connection)),
-            Err(failure) => failures.push(failure.to_string()),
+            Err(failure) => failures.push(failure),
         }
     }
-    let hint = if requested.is_none() { "\nspecify a node of the cluster with --addr HOST:PORT" } else { "" };
-    Err(failures.join("\n") + hint)
+    Err(ConnectError::Unreachable { failures, tried_defaults: requested.is_none() })
 }
 
 async fn start_tls(
@@ -117,6 +148,34 @@ impl From<OpenError> for String {
     }
 }
 
+/// Why a request got no reply. It may have taken effect.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RequestError {
+    TimedOut { command: String, timeout: Duration },
+    Closed,
+    Lost(String),
+    Malformed(String),
+}
+
+impl fmt::Display for RequestError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::TimedOut { command, timeout } => write!(f, "no reply to {command} within {timeout:?}"),
+            Self::Closed => f.write_str("the connection was closed"),
+            Self::Lost(reason) => write!(f, "connection lost: {reason}"),
+            Self::Malformed(reason) => write!(f, "the reply is not valid RESP: {reason}"),
+        }
+    }
+}
+
+impl std::error::Error for RequestError {}
+
+impl From<RequestError> for String {
+    fn from(error: RequestError) -> String {
+        error.to_string()
+    }
+}
+
 /// A RESP3 connection.
 #[derive(Debug)]
 pub struct Connection {
@@ -125,8 +184,8 @@ pub struct Connection {
     buffer: BytesMut,
 }
 
-fn broken(error: std::io::Error) -> String {
-    format!("connection lost: {error}")
+fn broken(error: std::io::Error) -> RequestError {
+    RequestError::Lost(error.to_string())
 }
 
 impl Connection {
@@ -159,7 +218,7 @@ impl Connection {
                 (None, "") => vec!["HELLO", "3"],
                 _ => vec!["HELLO", "3", "AUTH", user.unwrap_or("default"), password],
             };
-            let Value::Error(error) = connection.request(&hello, timeout).await? else {
+            let Value::Error(error) = connection.request(&hello, timeout).await.map_err(String::from)? else {
                 return Ok(connection);
             };
             let address = address.to_owned();
@@ -173,7 +232,7 @@ impl Connection {
     }
 
     /// An error reply is `Ok`. After an `Err` the connection must not be used again.
-    pub async fn request(&mut self, command: &[&str], timeout: Duration) -> Result<Value, String> {
+    pub async fn request(&mut self, command: &[&str], timeout: Duration) -> Result<Value, RequestError> {
         self.request_bytes(command, timeout).await
     }
 
@@ -182,13 +241,13 @@ impl Connection {
         &mut self,
         command: &[impl AsRef<[u8]>],
         timeout: Duration,
-    ) -> Result<Value, String> {
+    ) -> Result<Value, RequestError> {
         match tokio::time::timeout(timeout, self.exchange(command)).await {
             Ok(result) => result,
-            Err(_) => Err(format!(
-                "no reply to {} within {timeout:?}",
-                String::from_utf8_lossy(command[0].as_ref())
-            )),
+            Err(_) => Err(RequestError::TimedOut {
+                command: String::from_utf8_lossy(command[0].as_ref()).into(),
+                timeout,
+            }),
         }
     }
 
@@ -207,22 +266,22 @@ impl Connection {
         replies
     }
 
-    async fn exchange(&mut self, command: &[impl AsRef<[u8]>]) -> Result<Value, String> {
+    async fn exchange(&mut self, command: &[impl AsRef<[u8]>]) -> Result<Value, RequestError> {
         let mut request = BytesMut::new();
         encode_request(command, &mut request);
         self.stream.write_all(&request).await.map_err(broken)?;
         self.receive().await
     }
 
-    async fn receive(&mut self) -> Result<Value, String> {
+    async fn receive(&mut self) -> Result<Value, RequestError> {
         loop {
             match self.decoder.decode(&mut self.buffer) {
                 Ok(Some(value)) => return Ok(value),
                 Ok(None) => {}
-                Err(error) => return Err(format!("the reply is not valid RESP: {error}")),
+                Err(error) => return Err(RequestError::Malformed(error.to_string())),
             }
             if self.stream.read_buf(&mut self.buffer).await.map_err(broken)? == 0 {
-                return Err("the connection was closed".into());
+                return Err(RequestError::Closed);
             }
         }
     }

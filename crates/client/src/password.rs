@@ -35,7 +35,7 @@ pub fn flags(login: &Login) -> (bool, bool) {
 
 fn read(path: &Path) -> Result<Vec<String>, String> {
     /// A pipe, as from `<(command)`, can be read only once.
-    static PIPED: OnceLock<Result<Vec<String>, String>> = OnceLock::new();
+    static PIPED: OnceLock<Result<Vec<String>, secret_file::Error>> = OnceLock::new();
     let passwords = match path.metadata() {
         Ok(found) if !found.is_file() => PIPED.get_or_init(|| secret_file::read(path)).clone(),
         _ => secret_file::read(path),

@@ -1,12 +1,39 @@
 //! The parsed reply to `CONSORT STATUS`.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::time::Duration;
 
 use consort_resp::Value;
 use serde::Serialize;
 
-use crate::connection::Connection;
+use crate::connection::{Connection, RequestError};
+
+/// Why a [`query`] failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum QueryError {
+    Unanswered(RequestError),
+    Refused { subcommand: String, error: String },
+    Unreadable { subcommand: String },
+}
+
+impl fmt::Display for QueryError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unanswered(error) => error.fmt(f),
+            Self::Refused { subcommand, error } => write!(f, "CONSORT {subcommand} failed: {error}"),
+            Self::Unreadable { subcommand } => write!(f, "cannot parse the reply to CONSORT {subcommand}"),
+        }
+    }
+}
+
+impl std::error::Error for QueryError {}
+
+impl From<QueryError> for String {
+    fn from(error: QueryError) -> String {
+        error.to_string()
+    }
+}
 
 /// A node's view of the cluster.
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -156,8 +183,9 @@ pub async fn query<T>(
     subcommand: &str,
     timeout: Duration,
     parse: impl Fn(&Value) -> Option<T>,
-) -> Result<T, String> {
-    let reply = connection.request(&["CONSORT", subcommand], timeout).await?;
+) -> Result<T, QueryError> {
+    let reply =
+        connection.request(&["CONSORT", subcommand], timeout).await.map_err(QueryError::Unanswered)?;
     parse_reply(&reply, subcommand, parse)
 }
 
@@ -166,15 +194,15 @@ pub fn parse_reply<T>(
     reply: &Value,
     subcommand: &str,
     parse: impl Fn(&Value) -> Option<T>,
-) -> Result<T, String> {
+) -> Result<T, QueryError> {
     if let Value::Error(text) = reply {
-        return Err(format!("CONSORT {subcommand} failed: {text}"));
+        return Err(QueryError::Refused { subcommand: subcommand.into(), error: text.to_string() });
     }
-    parse(reply).ok_or_else(|| format!("cannot parse the reply to CONSORT {subcommand}"))
+    parse(reply).ok_or_else(|| QueryError::Unreadable { subcommand: subcommand.into() })
 }
 
 impl Status {
-    pub async fn fetch(connection: &mut Connection, timeout: Duration) -> Result<Status, String> {
+    pub async fn fetch(connection: &mut Connection, timeout: Duration) -> Result<Status, QueryError> {
         query(connection, "STATUS", timeout, Status::parse).await
     }
 

@@ -7,7 +7,7 @@ use consort_parse::Address;
 use rustix::process::{Pid, test_kill_process};
 use serde::Deserialize;
 
-use crate::connection::{self, Connection, Login};
+use crate::connection::{self, ConnectError, Connection, Login};
 
 #[derive(clap::Args, Clone, Debug, Default)]
 pub struct Target {
@@ -45,19 +45,24 @@ pub fn trust_dev_cluster(address: &str, login: &mut Login) {
 
 impl Target {
     /// Also returns the address that answered. Adds the CA of a `consort dev --tls` to `login`.
-    pub async fn connect(&self, login: &mut Login) -> Result<(String, Connection), String> {
+    pub async fn connect(&self, login: &mut Login) -> Result<(String, Connection), ConnectError> {
         let nodes = match (&self.dev, &self.addr) {
             (Some(folder), _) => running_nodes(folder).ok_or_else(|| {
-                format!("no consort dev is running in {}, or it is not ready yet", folder.display())
+                ConnectError::Arguments(format!(
+                    "no consort dev is running in {}, or it is not ready yet",
+                    folder.display()
+                ))
             })?,
             (None, Some(text)) => {
                 let shown = consort_resp::redact::value(text);
                 let address = crate::url::apply(text, login)
-                    .map_err(|reason| format!("--addr is \"{shown}\"; {reason}"))?;
+                    .map_err(|reason| ConnectError::Arguments(format!("--addr is \"{shown}\"; {reason}")))?;
                 trust_dev_cluster(&address, login);
                 return connection::connect(Some(&address), login).await;
             }
-            (None, None) => match discover(&std::env::current_dir().unwrap_or_default())? {
+            (None, None) => match discover(&std::env::current_dir().unwrap_or_default())
+                .map_err(ConnectError::Arguments)?
+            {
                 Some(nodes) => nodes,
                 None => return connection::connect(None, login).await,
             },
@@ -66,11 +71,11 @@ impl Target {
         for node in nodes {
             node.trust(login);
             match connection::connect(Some(&node.client), login).await {
-                Ok(connected) => return Ok(connected),
-                Err(failure) => failures.push(failure),
+                Err(ConnectError::Unreachable { failures: more, .. }) => failures.extend(more),
+                result => return result,
             }
         }
-        Err(failures.join("\n"))
+        Err(ConnectError::Unreachable { failures, tried_defaults: false })
     }
 }
 

@@ -1,5 +1,6 @@
 //! The options that give a local cluster its nodes and regions, in `consort dev` and `consort verify`.
 
+use std::fmt;
 use std::time::Duration;
 
 use clap::Args;
@@ -18,6 +19,26 @@ pub struct Topology {
     /// Simulated round trip between regions, such as 80ms
     #[arg(long, value_name = "DURATION", requires = "regions", value_parser = round_trip)]
     pub rtt: Option<Duration>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CountMismatch {
+    in_regions: usize,
+    nodes: u16,
+}
+
+impl fmt::Display for CountMismatch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "--regions has {} nodes and --nodes is {}; they must agree", self.in_regions, self.nodes)
+    }
+}
+
+impl std::error::Error for CountMismatch {}
+
+impl From<CountMismatch> for String {
+    fn from(error: CountMismatch) -> String {
+        error.to_string()
+    }
 }
 
 /// Names with their numbers of nodes.
@@ -65,12 +86,12 @@ impl Topology {
     }
 
     /// The region of each node, in order. Empty without `--regions`.
-    pub fn regions(&self) -> Result<Vec<String>, String> {
+    pub fn regions(&self) -> Result<Vec<String>, CountMismatch> {
         let repeat = |(name, count): &(String, u16)| std::iter::repeat_n(name.clone(), usize::from(*count));
         let (regions, nodes): (Vec<String>, u16) = (self.counts().flat_map(repeat).collect(), self.nodes());
         match regions.len() {
             count if count == 0 || count == usize::from(nodes) => Ok(regions),
-            count => Err(format!("--regions has {count} nodes and --nodes is {nodes}; they must agree")),
+            count => Err(CountMismatch { in_regions: count, nodes }),
         }
     }
 
@@ -95,8 +116,11 @@ mod tests {
 
     #[test]
     fn nodes_are_dealt_in_order() {
-        let deal =
-            |text: &str, nodes| Topology { nodes, regions: Some(Regions::parse(text)?), rtt: None }.regions();
+        let deal = |text: &str, nodes| {
+            Topology { nodes, regions: Some(Regions::parse(text)?), rtt: None }
+                .regions()
+                .map_err(String::from)
+        };
         assert_eq!(deal("us=2, eu=1", Some(3)).unwrap(), ["us", "us", "eu"]);
         assert_eq!(deal("us=3,eu=2", None).unwrap().len(), 5);
         assert!(deal("us=5,eu=5", None).is_err());

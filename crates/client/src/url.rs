@@ -1,5 +1,7 @@
 //! A node's client address as people give it to a tool: `host:port`, or the URL that their programs use.
 
+use std::fmt;
+
 use consort_parse::Address;
 use consort_parse::url::{percent_decode, scheme_has_tls};
 
@@ -9,8 +11,38 @@ use crate::{password, terminal};
 const ACCEPTED: &str = "accepted: host:port or redis[s]://[user:password@]host[:port][/0]";
 const DEFAULT_PORT: u16 = 6379;
 
-/// Returns `host:port`, and adds a URL's credentials and TLS to `login`. The error never quotes `text`.
-pub fn apply(text: &str, login: &mut Login) -> Result<String, String> {
+/// It never quotes the text, which may hold a password.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum InvalidUrl {
+    Syntax,
+    Address(consort_parse::Invalid),
+    Options,
+    Escape,
+}
+
+impl fmt::Display for InvalidUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Syntax => f.write_str(ACCEPTED),
+            Self::Address(reason) => write!(f, "{ACCEPTED} ({reason})"),
+            Self::Options => {
+                write!(f, "{ACCEPTED} (replace the options after '?' by flags, such as --cacert)")
+            }
+            Self::Escape => f.write_str("in the URL's user and password, write '%' as %25"),
+        }
+    }
+}
+
+impl std::error::Error for InvalidUrl {}
+
+impl From<InvalidUrl> for String {
+    fn from(error: InvalidUrl) -> String {
+        error.to_string()
+    }
+}
+
+/// Returns `host:port`, and adds a URL's credentials and TLS to `login`.
+pub fn apply(text: &str, login: &mut Login) -> Result<String, InvalidUrl> {
     let (address, database) = parse(text, login)?;
     if database != 0 {
         terminal::error(format_args!(
@@ -21,35 +53,32 @@ pub fn apply(text: &str, login: &mut Login) -> Result<String, String> {
 }
 
 /// Validates an argument for a later [`apply`].
-pub fn checked(text: &str) -> Result<String, String> {
+pub fn checked(text: &str) -> Result<String, InvalidUrl> {
     parse(text, &mut Login::default()).map(|_| text.into())
 }
 
 /// Also returns the database.
-fn parse(text: &str, login: &mut Login) -> Result<(String, u32), String> {
-    let dial = |text: &str| {
-        Address::to_dial(text)
-            .map(|address| address.to_string())
-            .map_err(|reason| format!("{ACCEPTED} ({reason})"))
-    };
+fn parse(text: &str, login: &mut Login) -> Result<(String, u32), InvalidUrl> {
+    let dial =
+        |text: &str| Address::to_dial(text).map(|address| address.to_string()).map_err(InvalidUrl::Address);
     let text = text.trim().trim_matches(['"', '\'']).trim_end_matches('/');
     let Some((scheme, rest)) = text.split_once("://") else { return Ok((dial(text)?, 0)) };
-    login.tls.tls |= scheme_has_tls(scheme).ok_or(ACCEPTED)?;
+    login.tls.tls |= scheme_has_tls(scheme).ok_or(InvalidUrl::Syntax)?;
     let (credentials, rest) = rest.rsplit_once('@').unwrap_or(("", rest));
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
     // Each client library has its own options, and ignoring `ssl=true` would expose the password.
     if !query.split('&').all(|option| option.is_empty() || option.starts_with("protocol=")) {
-        return Err(format!("{ACCEPTED} (replace the options after '?' by flags, such as --cacert)"));
+        return Err(InvalidUrl::Options);
     }
     let (host, database) = rest.split_once('/').unwrap_or((rest, ""));
     let has_port =
         host.contains(':') && !host.ends_with(']') || host.bytes().all(|byte| byte.is_ascii_digit());
     let address = if has_port { dial(host) } else { dial(&format!("{host}:{DEFAULT_PORT}")) }?;
-    let database = if database.is_empty() { 0 } else { database.parse().map_err(|_| ACCEPTED)? };
+    let database = if database.is_empty() { 0 } else { database.parse().map_err(|_| InvalidUrl::Syntax)? };
     // As in `redis-cli`, a single word is the password.
     let (user, secret) = credentials.split_once(':').unwrap_or(("", credentials));
     let decoded = percent_decode(user).zip(percent_decode(secret));
-    let (user, secret) = decoded.ok_or("in the URL's user and password, write '%' as %25")?;
+    let (user, secret) = decoded.ok_or(InvalidUrl::Escape)?;
     // Flags override the URL, which overrides the environment.
     let is_same_user = user.is_empty() || *login.user.get_or_insert_with(|| user.clone()) == user;
     if is_same_user && !secret.is_empty() && password::flags(login) == (false, false) {
@@ -62,7 +91,7 @@ fn parse(text: &str, login: &mut Login) -> Result<(String, u32), String> {
 mod tests {
     use super::*;
 
-    fn applied(text: &str, mut login: Login) -> Result<String, String> {
+    fn applied(text: &str, mut login: Login) -> Result<String, InvalidUrl> {
         let address = apply(text, &mut login)?;
         let parts = [Some(address), login.user, login.password, login.tls.tls.then(|| "tls".into())];
         Ok(parts.into_iter().flatten().collect::<Vec<_>>().join(" "))

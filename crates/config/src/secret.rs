@@ -55,7 +55,7 @@ impl Secret {
         let lines = match path.metadata() {
             // A pipe can be read only once, and opening it again could wait forever.
             Ok(found) if !found.is_file() => Err("is not a regular file".into()),
-            _ => secret_file::read(path),
+            _ => secret_file::read(path).map_err(|error| error.to_string()),
         };
         let lines =
             lines.map_err(|reason| format!("{name}_file {} {reason}", Printable(&path.to_string_lossy())))?;

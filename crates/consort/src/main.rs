@@ -102,10 +102,10 @@ fn release_freed_memory_at_once() {
     }
 }
 
-fn in_runtime(work: impl Future<Output = Result<ExitCode, String>>) -> Result<ExitCode, String> {
+fn in_runtime<E: ToString>(work: impl Future<Output = Result<ExitCode, E>>) -> Result<ExitCode, String> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .map_err(|error| format!("cannot start the async runtime: {error}"))?;
-    runtime.block_on(work)
+    runtime.block_on(work).map_err(|error| error.to_string())
 }

@@ -178,11 +178,12 @@ fn notify_systemd(states: &[NotifyState<'_>]) {
 }
 
 const WRITE_BACKUP: consort_server::BackupWriter = |config, batches| {
-    let access = consort_backup::store::Access { instance_credentials: config.backup.instance_credentials };
+    let access = consort_backup::Access { instance_credentials: config.backup.instance_credentials };
     let destination = config.backup.destination.as_deref().unwrap_or_default();
     let warn = |reason: String| tracing::warn!(reason, "backup.recipients_file is not set");
     let recipients_file = config.backup.recipients_file.clone();
     consort_backup::save(destination, access, recipients_file, &config.cluster, batches, warn)
+        .map_err(|failure| failure.to_string())
 };
 
 /// The allocator returns freed memory to the system only during a later call. Without this task, a node that

@@ -6,6 +6,8 @@ use rustls::CertificateError;
 use rustls::pki_types::UnixTime;
 use x509_parser::extensions::GeneralName;
 
+use crate::Defect;
+
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificate {
     /// `None` unless the subject has exactly one.
@@ -68,19 +70,14 @@ impl Certificate {
 
     /// Checks that the holder may act as the node `name`, or as some node. Wildcards name no node. The error
     /// completes "the certificate ...".
-    pub fn check_node(&self, name: Option<&str>) -> Result<(), String> {
+    pub fn check_node(&self, name: Option<&str>) -> Result<(), Defect> {
         if !self.lists_both_uses {
-            return Err("is not a node's: it needs the extended key usages serverAuth and clientAuth".into());
+            return Err(Defect::LacksNodeUsages);
         }
         if self.dns_names.iter().any(|listed| name.is_none_or(|name| name == listed)) {
             return Ok(());
         }
-        let node = name.map_or("a node".into(), |name| format!("the node '{}'", name.escape_debug()));
-        let listed = self.dns_names.join(", ");
-        Err(format!(
-            "does not name {node}: its DNS subject alternative names are [{}]",
-            listed.escape_debug()
-        ))
+        Err(Defect::OtherName { wanted: name.map(str::to_owned), listed: self.dns_names.clone() })
     }
 }
 

@@ -4,6 +4,66 @@ use std::{fmt, io};
 
 use rustls::{AlertDescription as Alert, CertificateError, Error};
 
+/// Why certificates cannot be loaded or issued.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SetupError {
+    /// A file cannot be read or written.
+    Access(String),
+    /// A certificate or key is not usable.
+    Contents(String),
+    /// A flag or name is not accepted.
+    Argument(String),
+}
+
+impl fmt::Display for SetupError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Self::Access(text) | Self::Contents(text) | Self::Argument(text)) = self;
+        f.write_str(text)
+    }
+}
+
+impl std::error::Error for SetupError {}
+
+impl From<SetupError> for String {
+    fn from(error: SetupError) -> String {
+        error.to_string()
+    }
+}
+
+/// Why a certificate is rejected. Its text completes "the certificate ...".
+#[derive(Clone, Debug, PartialEq)]
+pub enum Defect {
+    Missing,
+    LacksNodeUsages,
+    OtherName { wanted: Option<String>, listed: Vec<String> },
+    Unverified(Error),
+}
+
+impl fmt::Display for Defect {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Missing => f.write_str("is missing"),
+            Self::LacksNodeUsages => {
+                f.write_str("is not a node's: it needs the extended key usages serverAuth and clientAuth")
+            }
+            Self::OtherName { wanted, listed } => {
+                let node = wanted
+                    .as_ref()
+                    .map_or("a node".into(), |name| format!("the node '{}'", name.escape_debug()));
+                let listed = listed.join(", ");
+                write!(
+                    f,
+                    "does not name {node}: its DNS subject alternative names are [{}]",
+                    listed.escape_debug()
+                )
+            }
+            Self::Unverified(error) => f.write_str(&defect(error)),
+        }
+    }
+}
+
+impl std::error::Error for Defect {}
+
 #[derive(Debug)]
 struct TlsError(String);
 

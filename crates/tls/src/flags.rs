@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::{Authorities, Connector, File, Identity, system_roots};
+use crate::{Authorities, Connector, File, Identity, SetupError, system_roots};
 
 #[derive(clap::Args, Clone, Debug, Default)]
 pub struct Flags {
@@ -33,24 +33,24 @@ impl Flags {
     }
 
     /// Reads the files. Call it for each connection, so that a long-running tool follows a renewal.
-    pub fn connector(&self) -> Result<Option<Connector>, String> {
+    pub fn connector(&self) -> Result<Option<Connector>, SetupError> {
         if !self.is_on() {
             return Ok(None);
         }
-        let identity = match (&self.cert, &self.cert_key) {
-            (None, None) => None,
-            (None, Some(_)) => return Err("--key needs --cert".into()),
-            (Some(cert), Some(key)) => {
-                Some(Identity::parse(&File::read("--cert", cert)?, &File::read("--key", key)?)?)
-            }
-            (Some(cert), None) => {
-                let both = File::read("--cert", cert)?;
-                Some(
-                    Identity::parse(&both, &both)
-                        .map_err(|reason| format!("{reason}, and --key is not given"))?,
-                )
-            }
-        };
+        let identity =
+            match (&self.cert, &self.cert_key) {
+                (None, None) => None,
+                (None, Some(_)) => return Err(SetupError::Argument("--key needs --cert".into())),
+                (Some(cert), Some(key)) => {
+                    Some(Identity::parse(&File::read("--cert", cert)?, &File::read("--key", key)?)?)
+                }
+                (Some(cert), None) => {
+                    let both = File::read("--cert", cert)?;
+                    Some(Identity::parse(&both, &both).map_err(|reason| {
+                        SetupError::Contents(format!("{reason}, and --key is not given"))
+                    })?)
+                }
+            };
         let authorities = match &self.cacert {
             Some(path) => Authorities::parse(&File::read("--cacert", path)?)?,
             None => system_roots().clone(),

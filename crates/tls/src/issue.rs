@@ -16,7 +16,7 @@ use rustls::pki_types::DnsName;
 use time::{Duration, OffsetDateTime};
 
 use crate::certificate::date;
-use crate::{File, Identity};
+use crate::{File, Identity, SetupError};
 
 /// Allows for machines whose clocks are behind.
 const BACKDATING: Duration = Duration::days(1);
@@ -39,7 +39,7 @@ pub struct Issued {
 }
 
 impl Request<'_> {
-    pub fn ca(&self) -> Result<Issued, String> {
+    pub fn ca(&self) -> Result<Issued, SetupError> {
         let key = KeyPair::generate().map_err(failed)?;
         // Verifiers look up an issuer by name, and two CAs are trusted during a rotation.
         let id: String = key.public_key_raw()[1..5].iter().map(|byte| format!("{byte:02x}")).collect();
@@ -50,9 +50,11 @@ impl Request<'_> {
     }
 
     /// `hosts` are the DNS names and IP addresses that clients dial.
-    pub fn node(&self, name: &str, hosts: &[String]) -> Result<Issued, String> {
+    pub fn node(&self, name: &str, hosts: &[String]) -> Result<Issued, SetupError> {
         if !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte)) {
-            return Err(format!("the node's name is {name:?}; accepted: letters, digits, '.', '_' or '-'"));
+            return Err(SetupError::Argument(format!(
+                "the node's name is {name:?}; accepted: letters, digits, '.', '_' or '-'"
+            )));
         }
         // No user's name has a space, so a node's certificate logs nobody in.
         let mut params = self.params(&format!("node {name:.59}"));
@@ -67,7 +69,7 @@ impl Request<'_> {
         self.sign(name, params)
     }
 
-    pub fn client(&self, user: &str) -> Result<Issued, String> {
+    pub fn client(&self, user: &str) -> Result<Issued, SetupError> {
         let mut params = self.params(user);
         params.extended_key_usages = vec![ClientAuth];
         self.sign(user, params)
@@ -84,35 +86,40 @@ impl Request<'_> {
         params
     }
 
-    fn sign(&self, name: &str, mut params: CertificateParams) -> Result<Issued, String> {
+    fn sign(&self, name: &str, mut params: CertificateParams) -> Result<Issued, SetupError> {
         if !(1..=MAX_NAME_CHARACTERS).contains(&name.chars().count())
             || name.contains(|letter: char| letter == '/' || letter.is_whitespace() || letter.is_control())
             || name.eq_ignore_ascii_case("ca")
         {
-            return Err(format!(
+            return Err(SetupError::Argument(format!(
                 "the name is {name:?}; accepted: 1 to 64 characters without spaces or '/', except \"ca\""
-            ));
+            )));
         }
         let [ca_path, key_path] = self.paths("ca");
         if matches!(ca_path.try_exists(), Ok(false)) {
-            return Err(format!(
+            return Err(SetupError::Access(format!(
                 "there is no CA in {0}; create one with: consort cert ca --dir {0}",
                 self.folder.display()
-            ));
+            )));
         }
         let (ca_file, key_file) = (File::read("the CA", &ca_path)?, File::read("the key", &key_path)?);
         let ca = Identity::parse(&ca_file, &key_file)?;
         let ca_expiry = OffsetDateTime::from_unix_timestamp(ca.certificate.expiry as i64).map_err(failed)?;
         if !ca.certificate.is_ca {
-            return Err(format!(
+            return Err(SetupError::Contents(format!(
                 "{ca_file} may not sign certificates: it lacks the basic constraint CA:TRUE"
-            ));
+            )));
         } else if ca_expiry <= OffsetDateTime::now_utc() {
-            return Err(format!("{ca_file} expired on {}", date(ca.certificate.expiry)));
+            return Err(SetupError::Contents(format!(
+                "{ca_file} expired on {}",
+                date(ca.certificate.expiry)
+            )));
         }
         params.not_after = params.not_after.min(ca_expiry);
         let ca_key = KeyPair::try_from(&key_file.key()?).map_err(|_| {
-            format!("{key_file} must be PKCS #8; convert it with: openssl pkey -in FILE -out NEW")
+            SetupError::Contents(format!(
+                "{key_file} must be PKCS #8; convert it with: openssl pkey -in FILE -out NEW"
+            ))
         })?;
         let issuer = Issuer::from_ca_cert_der(&ca.key.cert[0], ca_key).map_err(failed)?;
         let key = KeyPair::generate().map_err(failed)?;
@@ -129,28 +136,33 @@ impl Request<'_> {
         params: &CertificateParams,
         pem: &str,
         pair: &KeyPair,
-    ) -> Result<Issued, String> {
+    ) -> Result<Issued, SetupError> {
         let [certificate, key] = self.paths(name);
         if let Some(path) = [&certificate, &key].into_iter().find(|path| !self.replace && path.exists()) {
-            return Err(format!("{} already exists; replace it with --force", path.display()));
+            return Err(SetupError::Argument(format!(
+                "{} already exists; replace it with --force",
+                path.display()
+            )));
         }
         fs::create_dir_all(self.folder)
             .and_then(|()| write(&key, &pair.serialize_pem(), 0o600))
             .and_then(|()| write(&certificate, pem, 0o644))
-            .map_err(|error| format!("cannot write to {}: {error}", self.folder.display()))?;
+            .map_err(|error| {
+                SetupError::Access(format!("cannot write to {}: {error}", self.folder.display()))
+            })?;
         Ok(Issued { certificate, key, expiry: date(params.not_after.unix_timestamp() as u64) })
     }
 }
 
-fn alternative_name(host: &str) -> Result<SanType, String> {
+fn alternative_name(host: &str) -> Result<SanType, SetupError> {
     if let Ok(address) = host.trim_matches(['[', ']']).parse() {
         return Ok(SanType::IpAddress(address));
     }
     match DnsName::try_from(host.strip_prefix("*.").unwrap_or(host)) {
         Ok(_) => host.trim_end_matches('.').try_into().map(SanType::DnsName).map_err(failed),
-        Err(_) => {
-            Err(format!("--host is {host:?}; accepted: an IP address or an ASCII DNS name, without a port"))
-        }
+        Err(_) => Err(SetupError::Argument(format!(
+            "--host is {host:?}; accepted: an IP address or an ASCII DNS name, without a port"
+        ))),
     }
 }
 
@@ -164,6 +176,6 @@ fn write(path: &Path, text: &str, mode: u32) -> io::Result<()> {
     fs::rename(temporary, path)
 }
 
-fn failed(error: impl std::fmt::Display) -> String {
-    format!("cannot create the certificate: {error}")
+fn failed(error: impl std::fmt::Display) -> SetupError {
+    SetupError::Contents(format!("cannot create the certificate: {error}"))
 }

@@ -16,7 +16,7 @@ mod trust;
 pub use accept::{Acceptor, ClientCertificates, begins_with_tls, refuse};
 pub use certificate::Certificate;
 pub use connect::{Connector, system_roots};
-pub use error::is_tls_error;
+pub use error::{Defect, SetupError, is_tls_error};
 pub use flags::Flags;
 pub use pem::File;
 pub use stream::{Detached, ReadHalf, Stream, WriteHalf};

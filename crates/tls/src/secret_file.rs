@@ -3,41 +3,70 @@
 //! The first line is the current secret. During a rotation a second line holds another one that is also
 //! accepted. Errors never quote the contents.
 
+use std::fmt;
 use std::fs::File;
 use std::io::Read;
 use std::path::Path;
 
 const MAX_BYTES: usize = 16 << 10;
 
-/// Returns one or two secrets. The error does not name the file.
-pub fn read(path: &Path) -> Result<Vec<String>, String> {
+/// Its text follows the name of the file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Error {
+    Unreadable(String),
+    TooLarge,
+    NotText,
+    Empty,
+    Comment,
+    TooManyLines(usize),
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Unreadable(reason) => write!(f, "cannot be read: {reason}"),
+            Self::TooLarge => write!(f, "is larger than {} KiB", MAX_BYTES >> 10),
+            Self::NotText => f.write_str("is not UTF-8 text; create a secret with: openssl rand -hex 32"),
+            Self::Empty => f.write_str("is empty"),
+            Self::Comment => {
+                f.write_str("has a line that looks like a comment; every line is a secret, so remove it")
+            }
+            Self::TooManyLines(count) => {
+                write!(f, "has {count} lines; accepted: one secret, or two during a rotation")
+            }
+        }
+    }
+}
+
+impl std::error::Error for Error {}
+
+/// Returns one or two secrets.
+pub fn read(path: &Path) -> Result<Vec<String>, Error> {
     let mut bytes = Vec::new();
     File::open(path)
         .and_then(|file| file.take(MAX_BYTES as u64 + 1).read_to_end(&mut bytes))
-        .map_err(|error| format!("cannot be read: {error}"))?;
+        .map_err(|error| Error::Unreadable(error.to_string()))?;
     parse(&bytes)
 }
 
-fn parse(bytes: &[u8]) -> Result<Vec<String>, String> {
+fn parse(bytes: &[u8]) -> Result<Vec<String>, Error> {
     if bytes.len() > MAX_BYTES {
-        return Err(format!("is larger than {} KiB", MAX_BYTES >> 10));
+        return Err(Error::TooLarge);
     }
     let is_text = |text: &String| text.chars().all(|letter| !letter.is_control() || letter.is_whitespace());
     let text = decode(bytes).filter(is_text);
-    let text = text.ok_or("is not UTF-8 text; create a secret with: openssl rand -hex 32")?;
+    let text = text.ok_or(Error::NotText)?;
     // Joining two files leaves a byte order mark on the second line.
     let is_padding = |letter: char| letter.is_whitespace() || letter == '\u{feff}';
     let lines = text.split(['\n', '\r']).map(|line| line.trim_matches(is_padding));
     let mut lines: Vec<&str> = lines.filter(|line| !line.is_empty()).collect();
     lines.dedup();
     match lines[..] {
-        [] => Err("is empty".into()),
+        [] => Err(Error::Empty),
         // Anyone could guess a comment, and it would be accepted as a secret.
-        [_, _] if lines.iter().any(|line| line.starts_with("# ")) => {
-            Err("has a line that looks like a comment; every line is a secret, so remove it".into())
-        }
+        [_, _] if lines.iter().any(|line| line.starts_with("# ")) => Err(Error::Comment),
         [_] | [_, _] => Ok(lines.into_iter().map(str::to_owned).collect()),
-        _ => Err(format!("has {} lines; accepted: one secret, or two during a rotation", lines.len())),
+        _ => Err(Error::TooManyLines(lines.len())),
     }
 }
 
@@ -80,9 +109,9 @@ mod tests {
             (b"hunter2\nb\nc", "has 3 lines"),
             (&[b'x'; MAX_BYTES + 1], "is larger than 16 KiB"),
         ] {
-            let error = parse(bytes).unwrap_err();
+            let error = parse(bytes).unwrap_err().to_string();
             assert!(error.starts_with(expected) && !error.contains("hunter"), "{error}");
         }
-        assert!(read(Path::new("no such file")).unwrap_err().starts_with("cannot be read: "));
+        assert!(read(Path::new("no such file")).unwrap_err().to_string().starts_with("cannot be read: "));
     }
 }

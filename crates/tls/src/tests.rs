@@ -97,7 +97,7 @@ fn unusable_files_are_explained() {
         (&cert.replacen("MII", "AAA", 1), &key, "damaged certificate"),
         ("0\x02\x01", &key, "is not PEM"),
     ] {
-        let error = Identity::parse(&file(cert), &file(key)).unwrap_err();
+        let error = Identity::parse(&file(cert), &file(key)).unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     }
 }
@@ -123,11 +123,13 @@ fn only_exact_names_with_both_usages_identify_a_node() {
 fn issuing_protects_the_ca_and_never_outlasts_it() {
     let ca = Ca::new("issue");
     let request = Request { folder: &ca.folder, days: 999, replace: false };
-    assert!(request.ca().unwrap_err().contains("already exists"));
+    assert!(request.ca().unwrap_err().to_string().contains("already exists"));
     for name in ["ca", "", "a/b", "a b"] {
-        assert!(Request { replace: true, ..request }.client(name).unwrap_err().contains("accepted"));
+        assert!(
+            Request { replace: true, ..request }.client(name).unwrap_err().to_string().contains("accepted")
+        );
     }
-    assert!(request.node("n3", &["db:6379".into()]).unwrap_err().contains("without a port"));
+    assert!(request.node("n3", &["db:6379".into()]).unwrap_err().to_string().contains("without a port"));
     let key = request.client("bob").unwrap().key;
     assert_eq!(std::os::unix::fs::MetadataExt::mode(&key.metadata().unwrap()) & 0o777, 0o600);
     assert_eq!(ca.identity("bob").expiry, ca.authorities().expiry);

@@ -9,7 +9,7 @@ use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 
-use crate::{Certificate, File, error};
+use crate::{Certificate, Defect, File, SetupError, error};
 
 #[allow(deprecated, reason = "ring lacks post-quantum key exchange, but builds with gcc alone")]
 pub static PROVIDER: LazyLock<Arc<CryptoProvider>> =
@@ -26,14 +26,15 @@ pub struct Identity {
 
 impl Identity {
     /// The chain may be in any order.
-    pub fn parse(certificates: &File, key: &File) -> Result<Identity, String> {
+    pub fn parse(certificates: &File, key: &File) -> Result<Identity, SetupError> {
         let mut chain = certificates.certificates()?;
         let signer = PROVIDER.key_provider.load_private_key(key.key()?).map_err(|_| {
-            format!("{key} is not a supported key; accepted: ECDSA P-256 or P-384, Ed25519, RSA of 2048 to 4096 bits")
+            SetupError::Contents(format!("{key} is not a supported key; accepted: ECDSA P-256 or P-384, Ed25519, RSA of 2048 to 4096 bits"))
         })?;
         let public_key = signer.public_key().map(|key| key.to_vec());
         let leaf = chain.iter().position(|(_, parsed)| Some(&parsed.public_key) == public_key.as_ref());
-        let leaf = leaf.ok_or_else(|| format!("{key} is not the key of {certificates}"))?;
+        let leaf =
+            leaf.ok_or_else(|| SetupError::Contents(format!("{key} is not the key of {certificates}")))?;
         chain[..=leaf].rotate_right(1);
         let (chain, mut parsed): (Vec<_>, Vec<_>) = chain.into_iter().unzip();
         let expiry = parsed.iter().map(|parsed| parsed.expiry).min().unwrap_or(0);
@@ -44,11 +45,10 @@ impl Identity {
         })
     }
 
-    /// Checks that a client which trusts `authorities` accepts this server now. The error completes "the
-    /// certificate ...".
-    pub fn check_server(&self, authorities: &Authorities) -> Result<(), String> {
+    /// Checks that a client which trusts `authorities` accepts this server now.
+    pub fn check_server(&self, authorities: &Authorities) -> Result<(), Defect> {
         let verified = authorities.verify_server(&self.key.cert[0], &self.key.cert[1..], UnixTime::now());
-        verified.map_err(|failure| error::defect(&failure))
+        verified.map_err(Defect::Unverified)
     }
 
     pub fn allows_client_use(&self) -> bool {
@@ -71,13 +71,13 @@ pub struct Authorities {
 }
 
 impl Authorities {
-    pub fn parse(file: &File) -> Result<Authorities, String> {
+    pub fn parse(file: &File) -> Result<Authorities, SetupError> {
         let (mut roots, mut expiry) = (RootCertStore::empty(), u64::MAX);
         let listed = file.certificates()?;
         for (der, parsed) in &listed {
-            roots
-                .add(der.clone())
-                .map_err(|failure| format!("a certificate in {file} {}", error::defect(&failure)))?;
+            roots.add(der.clone()).map_err(|failure| {
+                SetupError::Contents(format!("a certificate in {file} {}", error::defect(&failure)))
+            })?;
             expiry = expiry.min(parsed.expiry);
         }
         Ok(Authorities { expiry, roots: Arc::new(roots), listed: listed.into() })

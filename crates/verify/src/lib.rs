@@ -41,6 +41,7 @@ mod trial;
 mod upgrade;
 mod workload;
 
+use std::fmt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -137,31 +138,58 @@ fn minutes(text: &str) -> Result<f64, String> {
     (0.0..=525_600.0).contains(&minutes).then_some(minutes).ok_or_else(|| accepted.into())
 }
 
+/// Why a run has no verdict.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Error {
+    /// The options are invalid, or the local cluster did not start.
+    Setup(String),
+    /// The run began, but could not be completed.
+    Aborted(String),
+    /// The folder of the report cannot be written.
+    Output(String),
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Self::Setup(text) | Self::Aborted(text) | Self::Output(text)) = self;
+        f.write_str(text)
+    }
+}
+
+impl std::error::Error for Error {}
+
 /// A violated guarantee is not an `Err`; it gives exit code 1.
-pub async fn run(mut options: Options, framing: PeerFraming) -> Result<ExitCode, String> {
+pub async fn run(mut options: Options, framing: PeerFraming) -> Result<ExitCode, Error> {
     for address in &mut options.cluster {
-        *address = consort_client::url::apply(address, &mut options.login)?;
+        *address = consort_client::url::apply(address, &mut options.login)
+            .map_err(|error| Error::Setup(error.into()))?;
     }
     if let Some(address) = options.cluster.first() {
         consort_client::target::trust_dev_cluster(address, &mut options.login);
     } else if options.login.tls.is_on() {
-        return Err("TLS needs --cluster: the local cluster's network faults must read the traffic".into());
+        return Err(Error::Setup(
+            "TLS needs --cluster: the local cluster's network faults must read the traffic".into(),
+        ));
     }
     raise_file_limit();
     let seed = options.seed.unwrap_or_else(new_seed);
     let screen = Screen::detect();
     std::fs::create_dir_all(&options.out)
-        .map_err(|error| format!("cannot write {}: {error}", options.out.display()))?;
+        .map_err(|error| Error::Output(format!("cannot write {}: {error}", options.out.display())))?;
     let mut skipped = Vec::new();
     let data = options.out.join("nodes");
     let is_local = options.cluster.is_empty();
-    let _lock = if is_local { Some(folder::recreate(&data)?) } else { None };
+    let _lock = if is_local { Some(folder::recreate(&data).map_err(Error::Output)?) } else { None };
     let mut cluster = match is_local {
-        true => Some(local::start(&options, framing, seed, &data, &mut skipped, &screen).await?),
+        true => Some(
+            local::start(&options, framing, seed, &data, &mut skipped, &screen)
+                .await
+                .map_err(Error::Setup)?,
+        ),
         false => None,
     };
     // A frozen node does not exit with this process, so an interrupted run must stop its nodes too.
-    let mut signals = Signals::listen()?;
+    let mut signals = Signals::listen().map_err(Error::Setup)?;
     let (interrupt, interrupted) = watch::channel(false);
     let outcome = {
         let trial = Trial {
@@ -197,10 +225,10 @@ pub async fn run(mut options: Options, framing: PeerFraming) -> Result<ExitCode,
     // Unmount the disk images before their folders are removed.
     drop(cluster);
     let run = match outcome {
-        Ok(result) => result?,
+        Ok(result) => result.map_err(Error::Aborted)?,
         Err(code) => return Ok(ExitCode::from(code)),
     };
-    report::write(&run, &options.out)?;
+    report::write(&run, &options.out).map_err(Error::Output)?;
     if is_local && run.passed() && !options.keep {
         let _ = std::fs::remove_dir_all(&data);
     }

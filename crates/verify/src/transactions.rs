@@ -61,7 +61,7 @@ impl Transactions {
         let done = history.iter().filter(|it| matches!(it.outcome, Outcome::Done(..))).count();
         let finding = match final_values(&self.target, &history)
             .await
-            .and_then(|values| serial::check(&history, &values))
+            .and_then(|values| Ok(serial::check(&history, &values)?))
         {
             Ok(()) => Finding::Valid,
             Err(violation) => invalid("strict serializability", violation),

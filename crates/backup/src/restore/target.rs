@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use consort_client::connection::{Connection, Login, OpenError};
+use consort_client::connection::{Connection, Login, OpenError, RequestError};
 use consort_client::status::{Node, Status, parse_reply};
 use consort_resp::{ErrorCode, Value};
 
@@ -30,6 +30,12 @@ struct Unanswered {
 impl From<String> for Unanswered {
     fn from(reason: String) -> Unanswered {
         Unanswered { reason, is_login_refused: false }
+    }
+}
+
+impl From<RequestError> for Unanswered {
+    fn from(error: RequestError) -> Unanswered {
+        error.to_string().into()
     }
 }
 
@@ -169,7 +175,7 @@ impl Link<'_> {
         let reply = connection.request(&["CONSORT", "STATUS"], CONNECT_TIMEOUT).await?;
         let is_login_refused = reply.error_code().is_some_and(ErrorCode::is_login_refused);
         let status = parse_reply(&reply, "STATUS", Status::parse)
-            .map_err(|reason| Unanswered { reason, is_login_refused })?;
+            .map_err(|error| Unanswered { reason: error.into(), is_login_refused })?;
         // From here, an address that a node advertises may lead to another cluster, such as a local one.
         if !self.target.has_member(&status) {
             return Err(format!("{address} is a node of another cluster").into());

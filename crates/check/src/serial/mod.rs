@@ -8,6 +8,8 @@ mod workload;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::Anomaly;
+
 pub use self::workload::Plan;
 
 /// The length of an appended id.
@@ -38,7 +40,7 @@ pub fn keys(history: &[Transaction]) -> BTreeSet<String> {
 }
 
 /// `values` must have been read after every transaction had taken effect or failed for good.
-pub fn check(history: &[Transaction], values: &BTreeMap<String, String>) -> Result<(), String> {
+pub fn check(history: &[Transaction], values: &BTreeMap<String, String>) -> Result<(), Anomaly> {
     let by_id: BTreeMap<u64, usize> = history.iter().zip(0..).map(|(it, index)| (it.id, index)).collect();
     let (mut writers, mut versions) = (BTreeMap::<&str, Vec<usize>>::new(), BTreeMap::new());
     for (key, value) in values {
@@ -46,10 +48,15 @@ pub fn check(history: &[Transaction], values: &BTreeMap<String, String>) -> Resu
         for id in value.as_bytes().chunks(ID_BYTES).map(String::from_utf8_lossy) {
             let writer = id.parse().ok().and_then(|id| by_id.get(&id).copied());
             let writer = writer.filter(|index| history[*index].accesses.contains(&(key.clone(), true)));
-            let writer = writer.ok_or_else(|| format!("{key} holds {id:?}, which nobody has appended"))?;
+            let writer = writer.ok_or_else(|| {
+                Anomaly::Unexplained(format!("{key} holds {id:?}, which nobody has appended"))
+            })?;
             writers.push(writer);
             if versions.insert((writer, &key[..]), writers.len()).is_some() {
-                return Err(format!("{:?} took effect twice in {key}", history[writer]));
+                return Err(Anomaly::NotExactlyOnce(format!(
+                    "{:?} took effect twice in {key}",
+                    history[writer]
+                )));
             }
         }
     }
@@ -60,10 +67,14 @@ pub fn check(history: &[Transaction], values: &BTreeMap<String, String>) -> Resu
         let written = transaction.accesses.iter().filter(|(_, writes)| *writes);
         let kept = BTreeSet::from_iter(written.map(|(key, _)| versions.contains_key(&(index, &key[..]))));
         let (replied, lengths) = match &transaction.outcome {
-            _ if kept.len() > 1 => return Err(format!("{transaction:?} took effect in part")),
-            Outcome::Refused if kept.contains(&true) => return Err(format!("{transaction:?} took effect")),
+            _ if kept.len() > 1 => {
+                return Err(Anomaly::NotExactlyOnce(format!("{transaction:?} took effect in part")));
+            }
+            Outcome::Refused if kept.contains(&true) => {
+                return Err(Anomaly::Unexplained(format!("{transaction:?} took effect")));
+            }
             Outcome::Done(_, lengths) if lengths.len() != transaction.accesses.len() => {
-                return Err(format!("{transaction:?} has a malformed reply"));
+                return Err(Anomaly::Unexplained(format!("{transaction:?} has a malformed reply")));
             }
             Outcome::Done(replied, lengths) => (*replied, lengths),
             Outcome::Refused | Outcome::Unknown => continue,
@@ -71,7 +82,9 @@ pub fn check(history: &[Transaction], values: &BTreeMap<String, String>) -> Resu
         for ((key, writes), length) in transaction.accesses.iter().zip(lengths) {
             let (writers, version) = (&writers[&key[..]], length / ID_BYTES);
             if version > writers.len() || (*writes && versions.get(&(index, &key[..])) != Some(&version)) {
-                return Err(format!("{transaction:?} saw a value of {key} that was lost"));
+                return Err(Anomaly::NotExactlyOnce(format!(
+                    "{transaction:?} saw a value of {key} that was lost"
+                )));
             }
             if !writes {
                 edges.extend(writers[..version].last().map(|earlier| (*earlier, index)));
@@ -92,7 +105,9 @@ pub fn check(history: &[Transaction], values: &BTreeMap<String, String>) -> Resu
     }
     let Some(cycle) = find_cycle(history.len() + replies.len() + 1, &edges) else { return Ok(()) };
     let cycle = Vec::from_iter(cycle.into_iter().filter_map(|index| history.get(index)));
-    Err(format!("each of these transactions precedes the next, and the last the first: {cycle:?}"))
+    Err(Anomaly::Order(format!(
+        "each of these transactions precedes the next, and the last the first: {cycle:?}"
+    )))
 }
 
 fn find_cycle(nodes: usize, edges: &[(usize, usize)]) -> Option<Vec<usize>> {

@@ -98,7 +98,7 @@ fn move_line(keyspace: &Value) -> Option<String> {
 
 impl Catalogue {
     pub async fn fetch(connection: &mut Connection, timeout: Duration) -> Result<Catalogue, String> {
-        query(connection, "CATALOGUE", timeout, Catalogue::parse).await
+        Ok(query(connection, "CATALOGUE", timeout, Catalogue::parse).await?)
     }
 
     fn parse(reply: &Value) -> Option<Catalogue> {

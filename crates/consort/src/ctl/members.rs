@@ -36,7 +36,7 @@ impl Members {
         let (parse, words) = (&parse, &command[..2].join(" "));
         let asked = self.0.iter_mut().map(|(name, link)| async move {
             let reply = match link {
-                Ok(connection) => connection.request(command, REQUEST_TIMEOUT).await,
+                Ok(connection) => connection.request(command, REQUEST_TIMEOUT).await.map_err(String::from),
                 Err(reason) => Err(reason.clone()),
             };
             let parsed = match reply {

@@ -28,9 +28,9 @@ pub enum Kind {
     Timeout = 4,
 }
 
-impl From<String> for Failure {
-    fn from(message: String) -> Failure {
-        Failure { kind: Kind::Failed, message }
+impl<E: Into<String>> From<E> for Failure {
+    fn from(error: E) -> Failure {
+        Failure { kind: Kind::Failed, message: error.into() }
     }
 }
 

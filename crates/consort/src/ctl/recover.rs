@@ -75,7 +75,7 @@ impl Members {
                 Err(error) => return Err(refused(&error.to_string())),
                 Ok(mut connection) => {
                     let status = Status::fetch(&mut connection, REQUEST_TIMEOUT).await;
-                    let status = status.map_err(|reason| refused(&reason))?;
+                    let status = status.map_err(|error| refused(&error.to_string()))?;
                     if status.id == node.id {
                         listed.extend(status.nodes);
                         members.survivors.insert(member, connection);

@@ -1,6 +1,6 @@
 //! Sends administrative commands, and tells a refusal from an unknown outcome.
 
-use consort_client::connection::Connection;
+use consort_client::connection::{Connection, RequestError};
 use consort_resp::{ErrorCode, Value};
 
 use super::ADMIN_TIMEOUT;
@@ -15,7 +15,7 @@ pub async fn change(connection: &mut Connection, command: &[&str]) -> Result<Val
     outcome(connection.request(command, ADMIN_TIMEOUT).await)
 }
 
-pub fn outcome(reply: Result<Value, String>) -> Result<Value, Failure> {
+pub fn outcome(reply: Result<Value, RequestError>) -> Result<Value, Failure> {
     match reply {
         Ok(Value::Error(text)) => {
             let kind =
@@ -23,7 +23,7 @@ pub fn outcome(reply: Result<Value, String>) -> Result<Value, Failure> {
             Err(Failure { kind, message: text.into_owned() })
         }
         Ok(reply) => Ok(reply),
-        Err(message) => Err(Failure { kind: Kind::Unknown, message }),
+        Err(error) => Err(Failure { kind: Kind::Unknown, message: error.into() }),
     }
 }
 
@@ -36,7 +36,7 @@ mod tests {
         let replies = [
             Ok(Value::Error("CLUSTERDOWN no majority".into())),
             Ok(Value::Error("UNKNOWN timed out".into())),
-            Err("connection lost".to_owned()),
+            Err(RequestError::Closed),
         ];
         assert_eq!(replies.map(|reply| outcome(reply).unwrap_err().kind as u8), [1, 3, 3]);
     }

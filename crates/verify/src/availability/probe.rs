@@ -88,5 +88,5 @@ pub async fn request(connection: &mut Connection, command: &[&str]) -> Result<Va
     let reply = connection.request(command, TIMEOUT).await?;
     let Value::Error(text) = &reply else { return Ok(reply) };
     let Some(address) = moved_to(text) else { return Ok(reply) };
-    Connection::open(address, &Login::default(), TIMEOUT).await?.request(command, TIMEOUT).await
+    Ok(Connection::open(address, &Login::default(), TIMEOUT).await?.request(command, TIMEOUT).await?)
 }

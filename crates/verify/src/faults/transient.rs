@@ -166,6 +166,6 @@ impl Keyspace<'_> {
     async fn request(&self, index: usize, command: &[&str]) -> Result<Value, String> {
         let mut connection =
             Connection::open(self.node(index), &Login::default(), Duration::from_secs(1)).await?;
-        connection.request(command, REQUEST_TIMEOUT).await
+        Ok(connection.request(command, REQUEST_TIMEOUT).await?)
     }
 }

@@ -292,7 +292,7 @@ pub async fn accept_transport(socket: TcpStream, tls: &Tls) -> Option<Stream> {
 async fn check_certificate(stream: &mut Stream, name: Option<&str>) -> Result<(), Rejection> {
     let checked = match stream.certificate() {
         Some(certificate) => certificate.check_node(name),
-        None if stream.is_tls() => Err("is missing".into()),
+        None if stream.is_tls() => Err(consort_tls::Defect::Missing),
         None => Ok(()),
     };
     match checked {
