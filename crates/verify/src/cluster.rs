@@ -11,12 +11,13 @@ use std::fmt::Write as _;
 use std::fs;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::{ExitStatus, Stdio};
+use std::process::ExitStatus;
 use std::time::Duration;
 
 use consort_client::connection::{Connection, Login};
+use consort_client::node_process::NodeProcess;
 use consort_client::status::Status;
-use tokio::process::{Child, Command};
+use rustix::process::Signal;
 use tokio::sync::watch;
 
 use crate::faultfile::{FaultFile, HostFault};
@@ -47,7 +48,7 @@ pub struct Node {
     faults: FaultFile,
     /// The simulated machine, if power cuts are enabled.
     machine: Option<Machine>,
-    child: Option<Child>,
+    child: Option<NodeProcess>,
     paused: bool,
 }
 
@@ -254,9 +255,7 @@ impl Cluster {
         let environment = self.environment.clone();
         let node = &mut self.nodes[index];
         let failed = |error: std::io::Error| format!("cannot start {}: {error}", node.name);
-        let open = || fs::OpenOptions::new().create(true).append(true).open(node.folder.join("log"));
-        let mut command = Command::new(binary);
-        command.args(["server", "--stop-with-stdin", "--config"]).arg(node.folder.join("consort.toml"));
+        let mut command = NodeProcess::command(&binary, &node.folder.join("consort.toml"));
         let join = seed.iter().flat_map(|at| ["--join", at]);
         match mode {
             StartMode::Bootstrap => command.arg("--bootstrap"),
@@ -264,26 +263,14 @@ impl Cluster {
             StartMode::Rebuild => command.arg("--rebuild").args(join),
             StartMode::Join => command.args(join),
         };
-        // A node must be configured by its own file: an inherited CONSORT_NAME would apply to all nodes.
-        let variables = std::env::vars_os().map(|(name, _)| name);
-        variables.filter(|name| name.to_string_lossy().starts_with("CONSORT_")).for_each(|name| {
-            command.env_remove(name);
-        });
         if let Some(library) = preload {
             command.env("LD_PRELOAD", library).env("VERIFY_FAULTS", &node.faults.path);
         }
         if let Some(machine) = &node.machine {
             command.env("VERIFY_BOOT_ID", &machine.boot);
         }
-        let child = command
-            .envs(environment)
-            .stdin(Stdio::piped())
-            .stdout(open().map_err(failed)?)
-            .stderr(open().map_err(failed)?)
-            .process_group(0)
-            .kill_on_drop(true)
-            .spawn()
-            .map_err(failed)?;
+        command.envs(environment).kill_on_drop(true);
+        let child = NodeProcess::start(&mut command, &node.folder.join("log")).map_err(failed)?;
         (node.child, node.paused) = (Some(child), false);
         Ok(())
     }
@@ -339,10 +326,10 @@ impl Cluster {
     /// Stops all nodes, killing any that do not exit in time.
     pub async fn stop(&mut self) {
         for node in &mut self.nodes {
-            node.resume().await;
+            node.resume();
             node.set_fault(HostFault::SyncSlow(0));
             if let Some(child) = &mut node.child {
-                drop(child.stdin.take());
+                child.request_stop();
             }
         }
         for node in &mut self.nodes {
@@ -395,7 +382,7 @@ impl Node {
 
     pub async fn kill(&mut self) {
         if let Some(mut child) = self.child.take() {
-            let _ = child.kill().await;
+            child.kill().await;
         }
         self.paused = false;
     }
@@ -403,7 +390,7 @@ impl Node {
     /// Stops the node gracefully, and kills it if that times out.
     pub async fn stop(&mut self) {
         if let Some(child) = &mut self.child {
-            drop(child.stdin.take());
+            child.request_stop();
         }
         let _ = self.wait(STOP_TIMEOUT).await;
         self.kill().await;
@@ -411,39 +398,34 @@ impl Node {
 
     /// Waits up to `timeout` for the process to exit on its own.
     pub async fn wait(&mut self, timeout: Duration) -> Option<ExitStatus> {
-        let child = self.child.as_mut()?;
-        // `wait` would close stdin, which makes the node stop.
-        let input = child.stdin.take();
-        let exit_status = tokio::time::timeout(timeout, child.wait()).await;
-        child.stdin = input;
-        let status = exit_status.ok()?.ok()?;
+        let status = self.child.as_mut()?.wait_until(tokio::time::Instant::now() + timeout).await?;
         self.child = None;
         Some(status)
     }
 
     /// Returns the exit status if the process has exited on its own.
     pub fn exit_status(&mut self) -> Option<ExitStatus> {
-        let status = self.child.as_mut()?.try_wait().ok()??;
+        let status = self.child.as_mut()?.exit_status()?;
         self.child = None;
         Some(status)
     }
 
     pub async fn pause(&mut self) {
         if !self.paused {
-            self.paused = self.signal("STOP").await;
+            self.paused = self.signal(Signal::STOP);
+            // The other threads run until the one that gets the signal is scheduled.
+            tokio::time::sleep(Duration::from_millis(2)).await;
         }
     }
 
-    pub async fn resume(&mut self) {
+    pub fn resume(&mut self) {
         if std::mem::replace(&mut self.paused, false) {
-            self.signal("CONT").await;
+            self.signal(Signal::CONT);
         }
     }
 
-    async fn signal(&self, name: &str) -> bool {
-        let Some(pid) = self.child.as_ref().and_then(Child::id) else { return false };
-        let sent = Command::new("kill").args([format!("-{name}"), pid.to_string()]).status().await;
-        sent.is_ok_and(|status| status.success())
+    fn signal(&self, signal: Signal) -> bool {
+        self.child.as_ref().is_some_and(|child| child.signal(signal).is_ok())
     }
 
     pub fn set_fault(&self, fault: HostFault) {

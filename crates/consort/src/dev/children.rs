@@ -1,10 +1,9 @@
 //! Runs the nodes as child processes.
 
-use std::fs::OpenOptions;
-use std::process::{ExitStatus, Stdio};
+use std::process::ExitStatus;
 use std::time::Duration;
 
-use tokio::process::{Child, Command};
+use consort_client::node_process::NodeProcess;
 
 use super::layout::{Layout, NodeLayout};
 
@@ -13,7 +12,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 /// The child processes, in node order.
 #[derive(Debug)]
 pub struct Children {
-    children: Vec<(String, Child)>,
+    children: Vec<(String, NodeProcess)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,11 +31,7 @@ impl Children {
 
     pub fn state(&mut self, index: usize) -> Option<ChildState> {
         let (_, child) = self.children.get_mut(index)?;
-        match (child.try_wait(), child.id()) {
-            (Ok(Some(status)), _) => Some(ChildState::Exited(status)),
-            (_, Some(pid)) => Some(ChildState::Running(pid)),
-            _ => None,
-        }
+        child.exit_status().map(ChildState::Exited).or(child.id().map(ChildState::Running))
     }
 
     pub fn kill(&mut self, index: usize) -> Result<(), String> {
@@ -60,13 +55,13 @@ impl Children {
     /// to be killed.
     pub async fn stop(mut self) -> Vec<String> {
         for (_, child) in &mut self.children {
-            drop(child.stdin.take());
+            child.request_stop();
         }
         let deadline = tokio::time::Instant::now() + STOP_TIMEOUT;
         let mut killed = Vec::new();
         for (name, child) in &mut self.children {
-            if tokio::time::timeout_at(deadline, child.wait()).await.is_err() {
-                let _ = child.kill().await;
+            if child.wait_until(deadline).await.is_none() {
+                child.kill().await;
                 killed.push(name.clone());
             }
         }
@@ -74,23 +69,7 @@ impl Children {
     }
 }
 
-fn start(layout: &Layout, node: &NodeLayout) -> Result<Child, String> {
-    let failed = |error: std::io::Error| format!("cannot start {}: {error}", node.name);
-    let log = OpenOptions::new().create(true).append(true).open(node.log()).map_err(failed)?;
-    let error_log = log.try_clone().map_err(failed)?;
-    let mut command = Command::new(&layout.program);
-    // A node must be configured by its own file: an inherited CONSORT_NAME would apply to all nodes.
-    let variables = std::env::vars_os().map(|(name, _)| name);
-    variables.filter(|name| name.to_string_lossy().starts_with("CONSORT_")).for_each(|name| {
-        command.env_remove(name);
-    });
-    command
-        .args(["server", "--bootstrap", "--stop-with-stdin", "--config"])
-        .arg(node.config())
-        .stdin(Stdio::piped())
-        .stdout(log)
-        .stderr(error_log)
-        .process_group(0)
-        .spawn()
-        .map_err(failed)
+fn start(layout: &Layout, node: &NodeLayout) -> Result<NodeProcess, String> {
+    NodeProcess::start(NodeProcess::command(&layout.program, &node.config()).arg("--bootstrap"), &node.log())
+        .map_err(|error| format!("cannot start {}: {error}", node.name))
 }

@@ -270,7 +270,7 @@ impl FaultInjector<'_> {
             Lasting::SlowDisk => self.set_host_fault(node, sync_takes(SLOW_SYNC_US)),
             Lasting::Starved => match &mut self.cluster {
                 Some(cluster) if on => cluster.nodes[node].pause().await,
-                Some(cluster) => cluster.nodes[node].resume().await,
+                Some(cluster) => cluster.nodes[node].resume(),
                 None => {}
             },
             Lasting::StalledClient

@@ -221,7 +221,7 @@ impl<'a> FaultInjector<'a> {
             let frozen = (now - active.planned.at_ms) % (frozen_ms + between_ms) < frozen_ms;
             match frozen {
                 true => cluster.nodes[node].pause().await,
-                false => cluster.nodes[node].resume().await,
+                false => cluster.nodes[node].resume(),
             }
         }
     }
@@ -233,7 +233,7 @@ impl<'a> FaultInjector<'a> {
         if let Some(cluster) = &mut self.cluster {
             cluster.proxies.heal();
             for node in &mut cluster.nodes {
-                node.resume().await;
+                node.resume();
                 for fault in [
                     HostFault::WallClock(0),
                     HostFault::Drift(0),
@@ -592,7 +592,7 @@ impl<'a> FaultInjector<'a> {
             }
             Fault::Pause { node } | Fault::Stutter { node, .. } => {
                 if let Some(cluster) = &mut self.cluster {
-                    cluster.nodes[node].resume().await;
+                    cluster.nodes[node].resume();
                 }
                 Ok(())
             }
