@@ -4,13 +4,17 @@
 #![allow(clippy::disallowed_methods)]
 
 pub mod client;
+mod daemon;
 mod folder;
 pub mod http;
+pub mod nodes;
 mod ports;
 mod process;
+pub mod redis;
 mod wait;
 
 pub use client::Client;
+pub use daemon::{Daemon, log_tail};
 pub use folder::Folder;
 pub use ports::{ephemeral_ports, free_base_port, free_ports, is_free};
 pub use process::{Process, signal, try_signal};

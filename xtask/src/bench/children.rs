@@ -7,15 +7,16 @@
 //! be reused.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
 use std::io::{BufRead, Write};
 use std::net::TcpListener;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdin, Command, Stdio};
+use std::process::{Child, ChildStdin, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use std::{env, io, thread};
+use std::{env, fs, io, thread};
+
+use consort_testing::{Daemon, try_signal};
 
 /// Starts servers and ensures their cleanup. Clones share one reaper.
 #[derive(Clone)]
@@ -31,9 +32,8 @@ struct Reaper {
 
 /// A server process; killed when dropped.
 pub struct Server {
-    child: Child,
-    name: String,
-    log: PathBuf,
+    daemon: Daemon,
+    id: u32,
     reaper: Arc<Mutex<Reaper>>,
 }
 
@@ -62,68 +62,46 @@ impl Supervisor {
     }
 
     pub fn start(&self, name: &str, command: &mut Command) -> Result<Server, String> {
-        let log = self.folder.join(format!("{name}.log"));
-        let output = File::options().create(true).append(true).open(&log);
-        let output = output.map_err(|error| format!("{}: {error}", log.display()))?;
-        let errors = output.try_clone().map_err(|error| format!("{}: {error}", log.display()))?;
-        let child = command
-            .stdin(Stdio::null())
-            .stdout(output)
-            .stderr(errors)
-            .process_group(0)
-            .spawn()
-            .map_err(|error| format!("{name} ({}): {error}", command.get_program().to_string_lossy()))?;
-        lock(&self.reaper).send("process", &child.id().to_string())?;
-        Ok(Server { child, name: name.into(), log, reaper: self.reaper.clone() })
+        let mut daemon = Daemon::new(self.folder.join(format!("{name}.log")));
+        let started = daemon.try_start(command.stdin(Stdio::null()).process_group(0));
+        started.map_err(|error| format!("{name} ({}): {error}", command.get_program().to_string_lossy()))?;
+        lock(&self.reaper).send("process", &daemon.pid().to_string())?;
+        Ok(Server { id: daemon.pid(), daemon, reaper: self.reaper.clone() })
     }
 }
 
 impl Server {
     pub fn id(&self) -> u32 {
-        self.child.id()
+        self.id
     }
 
     pub fn check(&mut self) -> Result<(), String> {
-        match self.child.try_wait() {
-            Ok(None) => Ok(()),
-            Ok(Some(status)) => Err(format!("{} exited ({status}):\n{}", self.name, tail(&self.log))),
-            Err(error) => Err(format!("{}: {error}", self.name)),
-        }
+        self.daemon.exit_status().map_or(Ok(()), |status| Err(self.exited(status)))
     }
 
     pub fn log(&self) -> String {
-        String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned()
+        self.daemon.log()
     }
 
     pub fn log_tail(&self) -> String {
-        tail(&self.log)
+        self.daemon.log_tail()
     }
-}
 
-impl Server {
     pub fn stop(mut self) -> Result<(), String> {
-        const TIMEOUT: Duration = Duration::from_secs(30);
-        let signalled = Command::new("sh").args(["-c", &format!("kill -TERM {}", self.id())]).status();
-        signalled.map_err(|error| format!("{}: {error}", self.name))?;
-        let started = Instant::now();
-        while started.elapsed() < TIMEOUT {
-            match self.child.try_wait() {
-                Ok(Some(status)) if status.success() => return Ok(()),
-                Ok(None) => thread::sleep(Duration::from_millis(20)),
-                Ok(Some(_)) => return self.check(),
-                Err(error) => return Err(format!("{}: {error}", self.name)),
-            }
-        }
-        Err(format!("{} did not stop:\n{}", self.name, tail(&self.log)))
+        self.daemon.signal("-TERM");
+        let status = self.daemon.wait();
+        if status.success() { Ok(()) } else { Err(self.exited(status)) }
+    }
+
+    fn exited(&self, status: ExitStatus) -> String {
+        format!("a server exited ({status}):\n{}", self.log_tail())
     }
 }
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // Both calls fail only if the process is already gone.
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-        let _ = lock(&self.reaper).send("gone", &self.child.id().to_string());
+        self.daemon.kill();
+        let _ = lock(&self.reaper).send("gone", &self.id.to_string());
     }
 }
 
@@ -152,9 +130,8 @@ pub fn run_reaper() -> Result<(), String> {
             _ => return Err(format!("keeper: unexpected line {line:?}")),
         };
     }
-    for id in &processes {
-        // Use the shell's builtin `kill`, since the program is not installed everywhere.
-        let _ = Command::new("sh").args(["-c", &format!("kill -KILL {id} 2>/dev/null")]).status();
+    for id in processes.iter().filter_map(|id| id.parse().ok()) {
+        try_signal("-KILL", id);
     }
     for folder in &folders {
         remove(folder);
@@ -174,13 +151,6 @@ fn remove(folder: &Path) {
 
 fn lock(reaper: &Mutex<Reaper>) -> std::sync::MutexGuard<'_, Reaper> {
     reaper.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
-}
-
-fn tail(log: &Path) -> String {
-    let text = fs::read(log).unwrap_or_default();
-    let text = String::from_utf8_lossy(&text);
-    let lines: Vec<&str> = text.lines().collect();
-    lines[lines.len().saturating_sub(20)..].join("\n")
 }
 
 pub fn free_ports(count: usize) -> Result<Vec<u16>, String> {

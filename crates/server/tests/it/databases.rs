@@ -4,7 +4,6 @@ use consort_resp::Value;
 use consort_server::StartMode;
 
 use crate::support::client::{field, text_of};
-use crate::support::process::Node;
 use crate::support::redis::{Redis, content};
 use crate::support::{Client, Cluster, eventually, request};
 
@@ -102,7 +101,7 @@ fn databases_are_isolated_in_every_strategy_and_survive_crashes() {
         KEYSPACE DROP new: new:",
     );
 
-    cluster.nodes.iter_mut().for_each(Node::kill);
+    cluster.nodes.iter_mut().for_each(|node| node.kill());
     cluster.nodes.iter_mut().for_each(|node| node.start(StartMode::Normal));
     cluster.wait_until_serving(1);
     for (database, name, read, value) in
@@ -250,11 +249,11 @@ fn conflicts_are_listed_and_restored_in_their_database() {
     clients.iter_mut().for_each(|client| client.call_until_ok("SET m:ready v"));
     // Both writes wait in the sockets, so they are usually concurrent.
     let log = eventually("a conflict", || {
-        cluster.nodes[..2].iter().for_each(Node::pause);
+        cluster.nodes[..2].iter().for_each(|node| node.pause());
         for (client, value) in clients.iter_mut().zip(["one", "two"]) {
             client.send(&request(&format!("SET m:k {value}"))).unwrap();
         }
-        cluster.nodes[..2].iter().for_each(Node::resume);
+        cluster.nodes[..2].iter().for_each(|node| node.resume());
         clients.iter_mut().for_each(|client| drop(client.read().unwrap()));
         clients[0].call("WAIT 2 1000");
         match clients[0].call("CONFLICTS LOG m:") {

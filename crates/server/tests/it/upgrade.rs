@@ -49,7 +49,7 @@ fn finalize_from(version: u16) {
         cluster.nodes.iter().all(|node| folder_version(node) == NEWEST + 1).then_some(())
     });
 
-    cluster.nodes.iter_mut().for_each(Node::kill);
+    cluster.nodes.iter_mut().for_each(|node| node.kill());
     cluster.nodes.iter_mut().for_each(|node| node.start(StartMode::Normal));
     cluster.wait_until_serving(1);
     let mut client = cluster.client(1);

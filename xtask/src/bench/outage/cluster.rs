@@ -1,13 +1,14 @@
 //! Starts each system on three machines, with only the settings that say where its nodes are.
 
+use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
-use std::{env, fs};
 
 use clap::ValueEnum;
 use consort_resp::Value;
+use consort_testing::nodes;
 use rustix::process::{Pid, Signal, kill_process};
 
 use super::machines::{NODES, address, command_on};
@@ -165,13 +166,10 @@ fn write(file: PathBuf, text: &str) -> Result<PathBuf, String> {
 fn consort(node: usize, folder: &Path, program: &Path) -> Result<Command, String> {
     let mut text = format!("cluster = \"bench\"\nname = \"n{node}\"\ndata = {:?}\n", folder.join("data"));
     for node in 0..NODES {
-        let (client, peer) = (socket(node, CLIENT_PORT), socket(node, SECOND_PORT));
-        text += &format!("[[nodes]]\nname = \"n{node}\"\nclient = \"{client}\"\npeer = \"{peer}\"\n");
+        text += &nodes::entry(&format!("n{node}"), address(node), CLIENT_PORT, SECOND_PORT);
     }
     let mut command = command_on(node, program);
-    for (name, _) in env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("CONSORT_")) {
-        command.env_remove(name);
-    }
+    nodes::clear_settings(&mut command);
     command.args(["server", "--bootstrap", "--config"]).arg(write(folder.join("consort.toml"), &text)?);
     Ok(command)
 }

@@ -1,14 +1,15 @@
 //! Consort: nodes started as an operator would, with a configuration file each and `--bootstrap`.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
-use std::{env, fs};
 
 use consort_data::slot::SLOTS;
 use consort_resp::Value;
+use consort_testing::nodes;
 
 use super::super::children::{Server, Supervisor, free_ports, wait_until};
 use super::super::keys::keys_of;
@@ -26,21 +27,15 @@ pub fn start(
 ) -> Result<System, String> {
     let ports = free_ports(2 * count)?;
     let (clients, peers) = ports.split_at(count);
-    let nodes: String = (0..count)
-        .map(|index| {
-            let (client, peer) = (clients[index], peers[index]);
-            format!(
-                "\n[[nodes]]\nname = \"n{index}\"\nclient = \"127.0.0.1:{client}\"\npeer = \"127.0.0.1:{peer}\"\n"
-            )
-        })
-        .collect();
+    let entry = |index| nodes::entry(&format!("n{index}"), "127.0.0.1", clients[index], peers[index]);
+    let nodes: String = (0..count).map(entry).collect();
     let (mut commands, mut rebuild) = (Vec::new(), None);
     for index in 0..count {
         let folder = supervisor.folder(&format!("{name}-{index}"))?;
         let file = folder.join("consort.toml");
         let data = folder.join("data");
         let text = format!(
-            "cluster = \"bench\"\nname = \"n{index}\"\ndata = {data:?}\nlog = \"warn\"\n{settings}{nodes}"
+            "cluster = \"bench\"\nname = \"n{index}\"\ndata = {data:?}\nlog = \"warn\"\n{settings}\n{nodes}"
         );
         fs::write(&file, text).map_err(|error| format!("{}: {error}", file.display()))?;
         commands.push(server(program, &file, "--bootstrap"));
@@ -111,9 +106,7 @@ pub fn join(
 fn server(program: &Path, file: &Path, start: &str) -> Command {
     let mut command = Command::new(program);
     // Measure the defaults: do not inherit settings from the shell.
-    for (name, _) in env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("CONSORT_")) {
-        command.env_remove(name);
-    }
+    nodes::clear_settings(&mut command);
     command.arg("server").arg("--config").arg(file).arg(start);
     command
 }

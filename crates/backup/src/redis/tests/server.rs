@@ -1,33 +1,15 @@
-//! A real Redis or Valkey on a Unix socket, in a folder of its own.
+//! A real Redis or Valkey that loads and writes the files of a folder.
 
-use std::collections::BTreeSet;
-use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use bytes::Bytes;
 use consort_resp::Value;
-use consort_testing::{Client, Folder, Process};
+use consort_testing::redis::Redis;
+pub use consort_testing::redis::programs;
+use consort_testing::{Client, Folder};
 
 use super::words;
-
-/// Says so if there are none.
-pub fn programs() -> BTreeSet<PathBuf> {
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let candidates = std::env::split_paths(&path)
-        .flat_map(|folder| ["redis-server", "valkey-server"].map(|name| folder.join(name)));
-    // Debian's link leads to a program that acts according to its name.
-    let mut targets = BTreeSet::new();
-    let found: BTreeSet<_> =
-        candidates.filter(|path| path.canonicalize().is_ok_and(|target| targets.insert(target))).collect();
-    if found.is_empty() {
-        let is_required = std::env::var_os("CONSORT_REQUIRE_CLIENTS").is_some_and(|value| !value.is_empty());
-        assert!(!is_required, "redis-server is not on the PATH");
-        println!("skipped: redis-server is not on the PATH");
-    }
-    found
-}
 
 pub fn folder_with(files: &[(&str, &[u8])]) -> Folder {
     let folder = Folder::new("redis");
@@ -37,32 +19,18 @@ pub fn folder_with(files: &[(&str, &[u8])]) -> Folder {
 
 pub struct Server {
     pub program: PathBuf,
-    client: Client<UnixStream>,
-    _process: Process,
+    client: Client,
+    _redis: Redis,
 }
 
 impl Server {
     /// `None` if the program exits, as it does on files that it cannot load.
     pub fn start(program: &Path, folder: &Folder, options: &str) -> Option<Server> {
-        let socket = folder.join("socket");
-        let mut command = Command::new(program);
-        command.args(["--port", "0", "--save", "", "--appendfsync", "no", "--sanitize-dump-payload", "yes"]);
-        command
-            .arg("--dir")
-            .arg(folder.path())
-            .arg("--unixsocket")
-            .arg(&socket)
-            .args(options.split_whitespace());
-        let mut process = Process::spawn(command.stdout(Stdio::null()));
-        while process.try_wait().unwrap().is_none() {
-            if let Ok(mut client) = UnixStream::connect(&socket).map(Client::over)
-                && client.try_call("DBSIZE").is_ok_and(|reply| !reply.is_error())
-            {
-                return Some(Server { program: program.into(), client, _process: process });
-            }
-            std::thread::sleep(Duration::from_millis(5));
-        }
-        None
+        let mut arguments =
+            vec!["--appendfsync", "no", "--sanitize-dump-payload", "yes", "--dir", folder.to_str().unwrap()];
+        arguments.extend(options.split_whitespace());
+        let redis = Redis::try_start(&[program.to_str().unwrap()], &arguments).ok()?;
+        Some(Server { program: program.into(), client: redis.client(), _redis: redis })
     }
 
     pub fn request(&mut self, arguments: &[Bytes]) -> Value {

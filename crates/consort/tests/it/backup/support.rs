@@ -1,6 +1,6 @@
 //! Runs `consort backup`, and fills a cluster with keys of all four strategies.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use consort_testing::Process;
+use consort_testing::Daemon;
 use redis::FromRedisValue;
 
 use crate::clients::cluster::Cluster;
@@ -44,11 +44,7 @@ impl Tool {
     pub fn spawn(&self, cluster: &Cluster, arguments: &[&str]) -> Running {
         static COUNT: AtomicU32 = AtomicU32::new(0);
         let log = cluster.folder().join(format!("backup-{}.log", COUNT.fetch_add(1, Ordering::Relaxed)));
-        let file = File::create(&log).unwrap();
-        Running {
-            child: Process::spawn(self.command(arguments).stdout(file.try_clone().unwrap()).stderr(file)),
-            log,
-        }
+        Running(Daemon::spawn(&mut self.command(arguments), log))
     }
 
     pub fn list(&self, location: &str) -> serde_json::Value {
@@ -78,14 +74,11 @@ impl Tool {
 }
 
 /// A background `consort backup`, killed when dropped.
-pub struct Running {
-    child: Process,
-    log: PathBuf,
-}
+pub struct Running(Daemon);
 
 impl Running {
     pub fn output(&self) -> String {
-        fs::read_to_string(&self.log).unwrap()
+        self.0.log()
     }
 
     pub fn wait_for(&self, text: &str) {
@@ -93,7 +86,7 @@ impl Running {
     }
 
     pub fn wait(&mut self) -> ExitStatus {
-        eventually("the exit", || self.child.try_wait().unwrap().ok_or_else(|| self.output()))
+        eventually("the exit", || self.0.exit_status().ok_or_else(|| self.output()))
     }
 
     /// Waits for the exit, and returns the highest resident size in bytes.
@@ -102,14 +95,14 @@ impl Running {
         // A process that has ended lacks the field.
         let read = || {
             thread::sleep(Duration::from_millis(10));
-            let status = fs::read_to_string(format!("/proc/{}/status", self.child.id())).ok()?;
+            let status = fs::read_to_string(format!("/proc/{}/status", self.0.pid())).ok()?;
             status.split_once("VmHWM:")?.1.split_whitespace().next()?.parse::<u64>().ok()
         };
         std::iter::from_fn(read).last().unwrap_or(0) << 10
     }
 
     pub fn signal(&self, name: &str) {
-        self.child.signal(name);
+        self.0.signal(name);
     }
 
     pub fn interrupt(&self) {
@@ -119,15 +112,6 @@ impl Running {
     pub fn terminate(&mut self) {
         self.interrupt();
         assert!(self.wait().success(), "{}", self.output());
-    }
-}
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        self.child.kill();
-        if thread::panicking() {
-            eprintln!("--- {}\n{}", self.log.display(), self.output());
-        }
     }
 }
 

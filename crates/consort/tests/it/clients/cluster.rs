@@ -4,17 +4,18 @@ use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::thread;
 use std::time::{Duration, Instant};
-use std::{env, thread};
 
-use consort_testing::{Folder, Process, free_base_port, try_signal};
+use consort_testing::{Daemon, Folder, eventually, free_base_port, log_tail, try_signal};
+
+use crate::local_cluster::harness::{Dev, NodeEntry};
 
 const NODES: u16 = 3;
-const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running `consort dev`, stopped and removed on drop. If the test fails, its folder is kept for the logs.
 pub struct Cluster {
-    dev: Process,
+    dev: Daemon,
     folder: Folder,
     nodes: Vec<Node>,
 }
@@ -54,32 +55,19 @@ impl Cluster {
 
     fn start_nodes(test: &str, nodes: u16, options: &[&str]) -> Self {
         let folder = Folder::within(Path::new(env!("CARGO_TARGET_TMPDIR")), test).kept_on_failure();
-        let output = File::create(folder.join("dev.log")).unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_consort"));
-        for (name, _) in env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("CONSORT_")) {
-            command.env_remove(name);
-        }
         // A test may add nodes.
-        let base_port = free_base_port(2 * NODES);
-        command.args(["dev", "--nodes", &nodes.to_string(), "--base-port", &base_port.to_string()]);
-        command.arg("--data").arg(folder.path()).args(options);
+        let mut command = Dev::command(&folder, free_base_port(2 * NODES), nodes);
+        command.args(options);
         if !options.iter().any(|option| option.starts_with("partitions=")) {
             command.args(["--set", "partitions=12"]);
         }
-        command.stdin(Stdio::null()).stdout(output.try_clone().unwrap()).stderr(output);
-        let dev = Process::spawn(&mut command);
+        let dev = Daemon::spawn(&mut command, folder.join("dev.log"));
         let mut cluster = Cluster { dev, folder, nodes: Vec::new() };
-        let started = Instant::now();
-        while cluster.nodes.is_empty() {
-            let ended = cluster.dev.try_wait().unwrap();
-            assert!(
-                ended.is_none() && started.elapsed() < READY_TIMEOUT,
-                "the cluster is not ready ({ended:?})\n{}",
-                cluster.logs()
-            );
-            thread::sleep(Duration::from_millis(20));
-            cluster.nodes = read_nodes(&cluster.folder);
-        }
+        let entries = eventually("the cluster", || {
+            assert_eq!(cluster.dev.exit_status(), None, "consort dev has exited");
+            NodeEntry::read_all(&cluster.folder)
+        });
+        cluster.nodes = entries.iter().map(|entry| Node { client: entry.client.parse().unwrap() }).collect();
         cluster
     }
 
@@ -123,18 +111,16 @@ impl Cluster {
     }
 
     pub fn logs(&self) -> String {
-        let node_logs = (1..=NODES).map(|number| self.folder.join(format!("n{number}")).join("log"));
-        let logs = std::iter::once(self.folder.join("dev.log")).chain(node_logs);
-        logs.map(|path| format!("--- {}\n{}\n", path.display(), tail(&path))).collect()
+        (1..=NODES).map(|number| log_tail(&self.folder.join(format!("n{number}/log")))).collect()
     }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
         let nodes = process_ids(&self.folder);
-        try_signal("-TERM", self.dev.id());
+        try_signal("-TERM", self.dev.pid());
         let started = Instant::now();
-        while matches!(self.dev.try_wait(), Ok(None)) && started.elapsed() < Duration::from_secs(20) {
+        while self.dev.exit_status().is_none() && started.elapsed() < Duration::from_secs(20) {
             thread::sleep(Duration::from_millis(10));
         }
         self.dev.kill();
@@ -148,27 +134,11 @@ impl Drop for Cluster {
     }
 }
 
-fn read_nodes_json(folder: &Path) -> Vec<serde_json::Value> {
-    let text = fs::read_to_string(folder.join("nodes.json")).unwrap_or_default();
-    serde_json::from_str(&text).unwrap_or_default()
-}
-
-fn read_nodes(folder: &Path) -> Vec<Node> {
-    let address = |entry: &serde_json::Value| entry["client"].as_str()?.parse().ok();
-    read_nodes_json(folder).iter().filter_map(|entry| Some(Node { client: address(entry)? })).collect()
-}
-
 fn process_ids(folder: &Path) -> Vec<u32> {
-    read_nodes_json(folder).iter().filter_map(|entry| u32::try_from(entry["pid"].as_u64()?).ok()).collect()
+    NodeEntry::read_all(folder).into_iter().flatten().filter_map(|entry| entry.pid).collect()
 }
 
 fn is_node_of(id: u32, folder: &Path) -> bool {
     let command = fs::read(format!("/proc/{id}/cmdline")).unwrap_or_default();
     String::from_utf8_lossy(&command).contains(&*folder.to_string_lossy())
-}
-
-fn tail(path: &Path) -> String {
-    let text = String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
-    let lines: Vec<&str> = text.lines().collect();
-    lines[lines.len().saturating_sub(30)..].join("\n")
 }

@@ -21,6 +21,11 @@ pub struct NodeEntry {
 }
 
 impl NodeEntry {
+    pub fn read_all(data: &Path) -> Option<Vec<NodeEntry>> {
+        let text = std::fs::read_to_string(data.join("nodes.json")).ok()?;
+        Some(serde_json::from_str(&text).expect("nodes.json is never partial"))
+    }
+
     pub fn restart(&self) -> Process {
         self.restart_with("", Path::new("/dev/null"))
     }
@@ -38,12 +43,13 @@ impl NodeEntry {
 /// A running `consort dev`. It is killed on drop, which also stops its nodes.
 pub struct Dev {
     child: Process,
-    nodes_json: PathBuf,
+    data: PathBuf,
 }
 
 impl Dev {
     pub fn command(folder: &Folder, base_port: u16, nodes: u16) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_consort"));
+        consort_testing::nodes::clear_settings(&mut command);
         command.args(["dev", "--base-port", &base_port.to_string(), "--nodes", &nodes.to_string()]);
         command.arg("--data").arg(folder.path()).stdin(Stdio::null());
         command
@@ -60,16 +66,15 @@ impl Dev {
     /// `data` is the folder that the command uses.
     pub fn run_in(command: &mut Command, data: &Path) -> Dev {
         let child = Process::spawn(command.stdout(Stdio::null()));
-        Dev { child, nodes_json: data.join("nodes.json") }
+        Dev { child, data: data.to_owned() }
     }
 
     pub fn nodes(&self) -> Option<Vec<NodeEntry>> {
-        let text = std::fs::read_to_string(&self.nodes_json).ok()?;
-        Some(serde_json::from_str(&text).expect("nodes.json is never partial"))
+        NodeEntry::read_all(&self.data)
     }
 
     pub fn wait_until_ready(&self) -> Vec<NodeEntry> {
-        eventually("nodes.json is written", || self.nodes_json.exists());
+        eventually("nodes.json is written", || self.nodes().is_some());
         self.nodes().expect("nodes.json exists")
     }
 

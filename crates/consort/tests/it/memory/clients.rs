@@ -25,8 +25,8 @@ struct Cache {
 
 impl Cache {
     /// The limit leaves less room than the budget, so client memory that counted as data would evict keys.
-    fn start(number: u8, nodes: usize, settings: &str) -> Cache {
-        let cluster = Cluster::uncapped(number, nodes, settings);
+    fn start(nodes: usize, settings: &str) -> Cache {
+        let cluster = Cluster::uncapped(nodes, settings);
         let mut fill = redis::pipe();
         for key in 0..KEYS {
             fill.set(key, &[b'v'; 1000][..]).ignore();
@@ -111,7 +111,7 @@ impl Cache {
 
 #[test]
 fn unread_replies_through_a_follower_cost_no_keys() {
-    let cache = Cache::start(112, 3, "[timing]\nelection_timeout = \"2s\"\nrequest_timeout = \"60s\"");
+    let cache = Cache::start(3, "[timing]\nelection_timeout = \"2s\"\nrequest_timeout = \"60s\"");
     let mut client = cache.connect();
     client.send_packed_command(&request("GET large").repeat(3000)).unwrap();
     cache.unharmed_until("unread replies", || cache.info("mem_clients_normal") > BUDGET_BYTES / 4);
@@ -137,7 +137,7 @@ fn unread_replies_through_a_follower_cost_no_keys() {
 
 #[test]
 fn every_kind_of_client_memory_counts() {
-    let cache = Cache::start(113, 1, "workers = 2\npartitions = 1");
+    let cache = Cache::start(1, "workers = 2\npartitions = 1");
     let long = "x".repeat(LARGE_BYTES);
     let numbered = |command: &str| {
         (0..40).flat_map(|number| request(&format!("{command} {number}{long}"))).collect::<Vec<_>>()
@@ -177,7 +177,7 @@ fn every_kind_of_client_memory_counts() {
 
 #[test]
 fn only_a_configured_budget_limits_clients_that_keep_up() {
-    let cache = Cache::start(114, 1, "");
+    let cache = Cache::start(1, "");
     let (mut client, long) = (cache.connect(), vec![b'x'; LARGE_BYTES]);
     let mut echoes = redis::pipe();
     for _ in 0..1200 {
@@ -199,10 +199,8 @@ fn only_a_configured_budget_limits_clients_that_keep_up() {
 
 #[test]
 fn reply_far_above_the_default_budget_is_served() {
-    let (cluster, large) = (
-        Cluster::launch(115, 2, "partitions = 1\ntiming.election_timeout = '1s'", true),
-        vec![b'v'; 1 << 20],
-    );
+    let (cluster, large) =
+        (Cluster::launch(2, "partitions = 1\ntiming.election_timeout = '1s'", true), vec![b'v'; 1 << 20]);
     cluster.eventually("the value", || cluster.connect(0)?.set::<_, _, ()>("large", &large).ok());
     cluster.eventually("the preferred leader", || cluster.info(0, "partitions_led").filter(|led| *led > 0));
     let read = |node, mebibytes| {
@@ -231,7 +229,7 @@ fn reply_far_above_the_default_budget_is_served() {
 
 #[test]
 fn clients_may_pause_while_memory_is_free() {
-    let cache = Cache::start(119, 1, "");
+    let cache = Cache::start(1, "");
     cache.cluster.call::<()>(0, "CONFIG SET maxmemory 256mb").unwrap();
     let unfinished = request_of(&[b"EXISTS", &vec![0; 10 << 20]]);
     let mut senders = cache.hoarders(9, &unfinished[..8 << 20]);
@@ -250,7 +248,7 @@ fn clients_may_pause_while_memory_is_free() {
 
 #[test]
 fn stalled_clients_are_closed_when_memory_runs_short() {
-    let cache = Cache { cluster: Cluster::launch(120, 1, "partitions = 1", true), nodes: 1, node: 0 };
+    let cache = Cache { cluster: Cluster::launch(1, "partitions = 1", true), nodes: 1, node: 0 };
     if cache.cluster.cgroups[0].is_none() {
         return;
     }
@@ -269,7 +267,7 @@ fn stalled_clients_are_closed_when_memory_runs_short() {
 
 #[test]
 fn idle_subscribers_and_blocked_clients_are_not_stalled() {
-    let cache = Cache::start(116, 1, "");
+    let cache = Cache::start(1, "");
     let name = "k".repeat(8 << 20);
     let subscribe = |_| {
         let mut client = Client::over(TcpStream::connect(cache.cluster.address(0)).unwrap());
@@ -294,7 +292,7 @@ fn idle_subscribers_and_blocked_clients_are_not_stalled() {
 
 #[test]
 fn blocked_clients_of_a_follower_cost_the_leader_no_keys() {
-    let cache = Cache::start(118, 2, "partitions = 1\ntiming.election_timeout = '2s'");
+    let cache = Cache::start(2, "partitions = 1\ntiming.election_timeout = '2s'");
     let blocked = cache.hoarders(18, &request(&format!("BLPOP {} 0", "k".repeat(4 << 20))));
     let held_by_leader = || cache.cluster.info(0, "mem_not_counted_for_evict");
     cache.unharmed_until("the wait list", || {
@@ -306,7 +304,7 @@ fn blocked_clients_of_a_follower_cost_the_leader_no_keys() {
 
 #[test]
 fn scripts_and_unread_streams_cost_no_keys() {
-    let cache = Cache::start(117, 1, "partitions = 1");
+    let cache = Cache::start(1, "partitions = 1");
     let holds = |kind, bytes| cache.unharmed_until(kind, || cache.info("mem_not_counted_for_evict") > bytes);
     let (mut client, comment) = (cache.connect(), "-".repeat(1_000_000));
     for number in 0..32 {

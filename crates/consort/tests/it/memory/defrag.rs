@@ -38,7 +38,7 @@ fn scatter(
 #[test]
 fn growing_values_stay_near_maxmemory() {
     const LIMIT_BYTES: u64 = 256 << 20;
-    let cluster = Cluster::uncapped(110, 1, "maxmemory = \"256mb\"");
+    let cluster = Cluster::uncapped(1, "maxmemory = \"256mb\"");
     let mut connection = cluster.connect(0).unwrap();
     for bytes in [1500, 2000, 2800, 3800, 5000] {
         let lines = [&format!("SET {bytes}:# @")[..], &format!("DEL {bytes}:#")];
@@ -68,7 +68,7 @@ fn every_type_of_value_is_moved() {
         (["SET m:s# @", "DEL m:s#"], "GET m:s#", 5200),
         (["HSET m:hash # @", "HDEL m:hash #"], "HGET m:hash #", 6200),
     ];
-    let cluster = Cluster::uncapped(111, 1, "workers = 2\npartitions = 2\nactivedefrag = false");
+    let cluster = Cluster::uncapped(1, "workers = 2\npartitions = 2\nactivedefrag = false");
     cluster.call::<()>(0, "KEYSPACE CREATE m: STRATEGY multi-primary GROUPS 2").unwrap();
     cluster.eventually("the keyspace", || cluster.call::<()>(0, "SET m:ready 1"));
     let mut connection = cluster.connect(0).unwrap();

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use consort_testing::{Folder, Process, Wait};
+use consort_testing::{Daemon, Folder, Wait, nodes};
 
 const CAP_BYTES: u64 = 400 << 20;
 const NODES: usize = 3;
@@ -54,42 +54,37 @@ struct Cluster {
     folder: Folder,
     /// A unique loopback address, so that the fixed ports do not collide with other tests.
     host: String,
-    children: [Option<Process>; NODES],
+    daemons: [Daemon; NODES],
     cgroups: [Option<Cgroup>; NODES],
     slow_disk: Option<Cgroup>,
     is_capped: bool,
 }
 
 impl Cluster {
-    fn start(number: u8) -> Cluster {
-        Cluster::launch(number, NODES, "partitions = 12", true)
+    fn start() -> Cluster {
+        Cluster::launch(NODES, "partitions = 12", true)
     }
 
     /// Returns once all nodes serve.
-    fn uncapped(number: u8, count: usize, settings: &str) -> Cluster {
-        let cluster = Cluster::launch(number, count, settings, false);
+    fn uncapped(count: usize, settings: &str) -> Cluster {
+        let cluster = Cluster::launch(count, settings, false);
         (0..count).for_each(|node| cluster.eventually("a read", || cluster.call::<()>(node, "DBSIZE")));
         cluster
     }
 
-    fn launch(number: u8, count: usize, settings: &str, is_capped: bool) -> Cluster {
-        let process = std::process::id();
+    fn launch(count: usize, settings: &str, is_capped: bool) -> Cluster {
         let folder = Folder::new("memory").kept_on_failure();
         let name = folder.file_name().unwrap().display().to_string();
-        let host = format!("127.{}.{}.{number}", 1 + process / 256 % 254, process % 256);
+        let host = nodes::unique_host();
         let cap = || ["memory.limit_in_bytes", "memory.max"].map(|file| (file, CAP_BYTES.to_string()));
         let cgroups = std::array::from_fn(|node| {
             is_capped.then(|| Cgroup::create("memory", &format!("{name}-{node}"), cap()))?
         });
-        let entry = |node| {
-            format!(
-                "[[nodes]]\nname = \"n{node}\"\nclient = \"{host}:640{node}\"\npeer = \"{host}:650{node}\"\n"
-            )
-        };
+        let entry = |node| nodes::entry(&format!("n{node}"), &host, 6400 + node as u16, 6500 + node as u16);
         let nodes: String = (0..count).map(entry).collect();
         fs::write(folder.join("consort.toml"), format!("{settings}\n{nodes}")).unwrap();
-        let mut cluster =
-            Cluster { folder, host, children: Default::default(), cgroups, slow_disk: None, is_capped };
+        let daemons = std::array::from_fn(|node| Daemon::new(folder.join(format!("n{node}.log"))));
+        let mut cluster = Cluster { folder, host, daemons, cgroups, slow_disk: None, is_capped };
         (0..count).for_each(|node| cluster.start_node(node));
         cluster
     }
@@ -107,14 +102,12 @@ impl Cluster {
             }
         };
         let name = format!("n{node}");
-        let log = fs::File::options().create(true).append(true).open(self.folder.join(format!("{name}.log")));
         command.args([env!("CARGO_BIN_EXE_consort"), "server", "--bootstrap", "--stop-with-stdin"]);
         command.args(["--set", "development.processors=1"]);
         command
             .args(["--config", "consort.toml", "--name", &name, "--data", &name])
             .current_dir(self.folder.path());
-        command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log.unwrap());
-        self.children[node] = Some(Process::spawn(&mut command));
+        self.daemons[node].start(command.stdin(Stdio::piped()));
     }
 
     /// Throttles the writes of a running node, where the system allows it.
@@ -128,14 +121,14 @@ impl Cluster {
         // In the unified hierarchy this names the group that already caps the node's memory.
         let name = format!("{}-{node}", self.folder.file_name().unwrap().display());
         self.slow_disk = Cgroup::create("blkio", &name, limits);
-        let pid = self.children[node].as_ref().expect("the node was started").id().to_string();
+        let pid = self.daemons[node].pid().to_string();
         if self.slow_disk.as_ref().is_none_or(|group| fs::write(group.0.join("cgroup.procs"), pid).is_err()) {
             println!("the disk cannot be throttled: the node catches up at full speed");
         }
     }
 
     fn kill(&mut self, node: usize) {
-        self.children[node] = None;
+        self.daemons[node].kill();
     }
 
     fn address(&self, node: usize) -> String {
@@ -160,7 +153,7 @@ impl Cluster {
 
     /// A size that the kernel reports for a node, which must be running.
     fn status_bytes(&self, node: usize, field: &str) -> u64 {
-        let pid = self.children[node].as_ref().expect("the node was started").id();
+        let pid = self.daemons[node].pid();
         let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
         let size = status.lines().find_map(|line| line.strip_prefix(field)?.split_whitespace().nth(1));
         size.unwrap_or_else(|| panic!("node {node} died")).parse::<u64>().unwrap() << 10
@@ -176,7 +169,7 @@ impl Cluster {
     fn eventually<T>(&self, description: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
         Wait { timeout_secs: 180, pause_ms: 10 }.until(description, || {
             let result = attempt();
-            for node in (0..NODES).filter(|node| self.children[*node].is_some()) {
+            for node in (0..NODES).filter(|node| self.daemons[*node].is_started()) {
                 self.peak_bytes(node);
             }
             result

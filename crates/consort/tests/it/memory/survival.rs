@@ -37,8 +37,8 @@ fn wait_until_equal(cluster: &Cluster) -> u64 {
     })
 }
 
-fn fill_and_restart(number: u8, strategy: &str) -> Cluster {
-    let mut cluster = Cluster::start(number);
+fn fill_and_restart(strategy: &str) -> Cluster {
+    let mut cluster = Cluster::start();
     let create = format!("KEYSPACE CREATE k: STRATEGY {strategy}");
     cluster.eventually("the keyspace", || {
         // An attempt that failed may still have taken effect.
@@ -68,8 +68,8 @@ fn fill_and_restart(number: u8, strategy: &str) -> Cluster {
     cluster
 }
 
-fn survives(number: u8, strategy: &str) {
-    let mut cluster = fill_and_restart(number, strategy);
+fn survives(strategy: &str) {
+    let mut cluster = fill_and_restart(strategy);
     cluster.kill(2);
     cluster.eventually("a read", || cluster.call::<u64>(0, "DBSIZE").filter(|keys| *keys > 0));
     cluster.eventually("the flush", || cluster.call::<()>(0, "FLUSHALL"));
@@ -87,32 +87,32 @@ fn survives(number: u8, strategy: &str) {
 #[test]
 #[ignore = "long: ./test survival"]
 fn raft_survives_a_memory_cap() {
-    survives(101, "raft");
+    survives("raft");
 }
 
 /// One group holds all data, so its snapshot does not fit beside the table that it replaces.
 #[test]
 #[ignore = "long: ./test survival"]
 fn primary_replica_survives_a_memory_cap() {
-    survives(102, "primary-replica ACK sync GROUPS 1");
+    survives("primary-replica ACK sync GROUPS 1");
 }
 
 #[test]
 #[ignore = "long: ./test survival"]
 fn multi_primary_survives_a_memory_cap() {
-    survives(103, "multi-primary");
+    survives("multi-primary");
 }
 
 #[test]
 #[ignore = "long: ./test survival"]
 fn leaderless_survives_a_memory_cap() {
-    survives(104, "leaderless");
+    survives("leaderless");
 }
 
 #[test]
 #[ignore = "long: ./test survival"]
 fn clients_cannot_exhaust_a_memory_cap() {
-    let cluster = Cluster::start(105);
+    let cluster = Cluster::start();
     if cluster.cgroups.iter().any(Option::is_none) {
         return println!("without a cap, the default limit on clients follows the machine's memory");
     }

@@ -4,10 +4,9 @@ use std::fs;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use consort_testing::{Folder, Process, Wait};
+use consort_testing::{Daemon, Folder, Wait, nodes};
 use redis::Value;
 
 pub const NODES: usize = 5;
@@ -30,7 +29,7 @@ pub struct Cluster {
     pub password: Option<&'static str>,
     /// A unique loopback address, so that the fixed ports do not collide with other tests.
     host: String,
-    children: [Option<Process>; NODES],
+    daemons: [Daemon; NODES],
     pub folder: Folder,
 }
 
@@ -55,13 +54,11 @@ impl Cluster {
 
     /// A cluster of only the first `count` nodes.
     pub fn with_nodes(binary: &Path, count: usize) -> Cluster {
-        static COUNT: AtomicU32 = AtomicU32::new(1);
-        let (process, number) = (std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
         let folder = Folder::new("release").kept_on_failure();
-        let host = format!("127.{}.{}.{number}", 1 + process / 256 % 254, process % 256);
+        let host = nodes::unique_host();
         drop(TcpListener::bind((host.as_str(), 0)).expect("all of 127.0.0.0/8 is loopback"));
-        let cluster =
-            Cluster { binary: binary.to_owned(), folder, password: None, host, children: Default::default() };
+        let daemons = std::array::from_fn(|node| Daemon::new(folder.join(format!("{}.log", name(node)))));
+        let cluster = Cluster { binary: binary.to_owned(), folder, password: None, host, daemons };
         let entry = |node: usize| {
             let (client, peer) = (cluster.client_address(node), cluster.peer_address(node));
             format!("[[nodes]]\nname = \"{}\"\nclient = \"{client}\"\npeer = \"{peer}\"\n", name(node))
@@ -151,15 +148,12 @@ impl Cluster {
     }
 
     pub fn start(&mut self, node: usize, flags: &[&str]) {
-        let log = self.folder.join(format!("{}.log", name(node)));
-        let log = fs::OpenOptions::new().create(true).append(true).open(log).unwrap();
         let mut command = Command::new(&self.binary);
         command.args(["server", "--stop-with-stdin", "--name", &name(node)]).args(flags);
         command.envs(self.clock_variables());
         command.arg("--config").arg(self.config()).arg("--data").arg(self.folder.join(name(node)));
         command.args(["--set", &format!("admin.listen={}", self.admin_address(node))]);
-        self.children[node] =
-            Some(Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log)));
+        self.daemons[node].start(command.stdin(Stdio::piped()));
     }
 
     pub fn start_all(&mut self) {
@@ -171,27 +165,24 @@ impl Cluster {
     }
 
     pub fn is_running(&self, node: usize) -> bool {
-        self.children[node].is_some()
+        self.daemons[node].is_started()
     }
 
     pub fn kill(&mut self, node: usize) {
-        self.children[node] = None;
+        self.daemons[node].kill();
     }
 
     pub fn signal(&self, node: usize, signal: &str) {
-        self.children[node].as_ref().expect("the node was started").signal(signal);
+        self.daemons[node].signal(signal);
     }
 
     /// Waits for the process to exit by itself.
     pub fn wait(&mut self, node: usize) -> std::process::ExitStatus {
-        let child = self.children[node].as_mut().expect("the node was started");
-        let status = eventually("an exit", || child.try_wait().unwrap().ok_or(name(node)));
-        self.children[node] = None;
-        status
+        self.daemons[node].wait()
     }
 
     pub fn log(&self, node: usize) -> String {
-        fs::read_to_string(self.folder.join(format!("{}.log", name(node)))).unwrap_or_default()
+        self.daemons[node].log()
     }
 
     pub fn kill_all(&mut self) {

@@ -1,17 +1,14 @@
 //! Starts and connects to a real Redis server.
 
-use std::io::ErrorKind;
-use std::net::TcpStream;
-use std::process::{Command, Stdio};
-
 use bytes::Bytes;
 use consort_resp::Value;
-use consort_testing::{Client, Process, ephemeral_ports, eventually};
+use consort_testing::Client;
+use consort_testing::redis::Redis as Server;
 
 /// A connection to a private Redis server, which is stopped when the first connection is dropped.
 pub struct Redis {
     /// Set only on the first connection.
-    _process: Option<Process>,
+    _server: Option<Server>,
     port: u16,
     client: Client,
 }
@@ -38,35 +35,16 @@ impl Redis {
     }
 
     fn start_program(program: &std::path::Path) -> Option<Redis> {
-        let [port] = ephemeral_ports();
-        let process = Command::new(program)
-            .args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--save", "", "--appendonly", "no"])
-            .args(["--hz", "1", "--dir"])
-            .arg(std::env::temp_dir())
-            .stdout(Stdio::null())
-            .spawn();
-        let process = match process {
-            Ok(child) => Process(child),
-            Err(error) if error.kind() == ErrorKind::NotFound => {
-                let required =
-                    std::env::var_os("CONSORT_REQUIRE_CLIENTS").is_some_and(|value| !value.is_empty());
-                assert!(!required, "redis-server is not on the PATH");
-                println!("skipped: redis-server is not on the PATH");
-                return None;
-            }
-            Err(error) => panic!("failed to start redis-server: {error}"),
-        };
-        let stream = eventually("redis-server", || TcpStream::connect(("127.0.0.1", port)).ok());
-        Some(Redis { _process: Some(process), ..Redis::from_stream(stream, port) })
-    }
-
-    fn from_stream(stream: TcpStream, port: u16) -> Redis {
-        stream.set_nodelay(true).expect("set TCP_NODELAY");
-        Redis { _process: None, port, client: Client::over(stream) }
+        let server = Server::start_program(&[program.to_str()?], &["--hz", "1"])?;
+        Some(Redis { port: server.port, client: server.client(), _server: Some(server) })
     }
 
     pub fn connect(&self) -> Redis {
-        Redis::from_stream(TcpStream::connect(("127.0.0.1", self.port)).expect("connect to Redis"), self.port)
+        Redis {
+            _server: None,
+            port: self.port,
+            client: Client::connect(self.port).expect("connect to Redis"),
+        }
     }
 
     pub fn request(&mut self, arguments: &[Bytes]) -> Value {

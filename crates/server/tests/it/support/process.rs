@@ -1,13 +1,14 @@
 //! Nodes as child processes.
 
 use std::fs;
-use std::path::PathBuf;
-use std::process::{Command, ExitStatus, Stdio};
+use std::ops::{Deref, DerefMut};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
 use consort_resp::Value;
 use consort_server::StartMode;
 use consort_server::config::{Address, Sources, load};
-use consort_testing::{Folder, Process, free_ports};
+use consort_testing::{Daemon, Folder, free_ports, nodes};
 
 use super::client::{elements, field};
 use super::{Client, eventually};
@@ -71,69 +72,52 @@ pub struct Node {
     pub peer: u16,
     folder: PathBuf,
     config: PathBuf,
-    child: Option<Process>,
+    daemon: Daemon,
     pub environment: Vec<(&'static str, PathBuf)>,
     /// A command that executes the node's command line, which is appended to it.
     pub launcher: Vec<String>,
 }
 
+fn entry(index: usize, ports: &[u16]) -> String {
+    nodes::entry(&format!("n{index}"), "127.0.0.1", ports[0], ports[1])
+}
+
 impl Node {
+    fn prepare(parent: &Path, index: usize, ports: &[u16], settings: &str) -> Node {
+        let name = format!("n{index}");
+        let folder = parent.join(&name);
+        fs::create_dir_all(&folder).expect("create a temporary folder");
+        let (config, data) = (folder.join("consort.toml"), folder.join("data"));
+        let text =
+            format!("cluster = \"test\"\nname = \"{name}\"\ndata = \"{}\"\n{settings}", data.display());
+        fs::write(&config, text).expect("the configuration can be written");
+        let daemon = Daemon::new(folder.join("log")).without_stdout();
+        let (environment, launcher) = Default::default();
+        Node { name, port: ports[0], peer: ports[1], folder, config, daemon, environment, launcher }
+    }
+
     pub fn start(&mut self, start: StartMode) {
-        assert!(self.child.is_none(), "the node is already running");
+        assert!(!self.is_started(), "the node is already running");
         let start = mode_name(start);
-        let log = fs::OpenOptions::new().create(true).append(true).open(self.log_path()).expect("a log file");
         let mut words: Vec<PathBuf> = self.launcher.iter().map(PathBuf::from).collect();
         words.push(std::env::current_exe().expect("this program has a path"));
-        let child = Command::new(&words[0])
+        let mut command = Command::new(&words[0]);
+        command
             .args(&words[1..])
             .args(["--exact", "node_process", "--ignored", "--nocapture", "--test-threads", "1"])
             .env(CONFIG, &self.config)
             .env(START, start)
             .envs(self.environment.iter().cloned())
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(log)
-            .spawn()
-            .expect("the process starts");
-        self.child = Some(Process(child));
-    }
-
-    pub fn pid(&self) -> u32 {
-        self.child.as_ref().expect("the node is running").id()
-    }
-
-    pub fn kill(&mut self) {
-        self.child = None;
+            .stdin(Stdio::null());
+        self.daemon.start(&mut command);
     }
 
     pub fn terminate(&mut self) {
         self.signal("-TERM");
     }
 
-    pub fn pause(&self) {
-        self.signal("-STOP");
-    }
-
-    pub fn resume(&self) {
-        self.signal("-CONT");
-    }
-
-    fn signal(&self, signal: &str) {
-        self.child.as_ref().expect("the node is running").signal(signal);
-    }
-
-    /// Waits for the process to exit by itself.
-    pub fn wait(&mut self) -> ExitStatus {
-        let mut child = self.child.take().expect("the node is running");
-        eventually("the process to exit", || child.try_wait().expect("wait for the process"))
-    }
-
     pub fn data(&self) -> PathBuf {
         self.folder.join("data")
-    }
-
-    pub fn log(&self) -> String {
-        fs::read_to_string(self.log_path()).unwrap_or_default()
     }
 
     pub fn reconfigure(&self, from: &str, to: &str) {
@@ -153,9 +137,19 @@ impl Node {
     pub fn client(&self) -> Client {
         eventually("a connection", || Client::connect(self.port).ok())
     }
+}
 
-    fn log_path(&self) -> PathBuf {
-        self.folder.join("log")
+impl Deref for Node {
+    type Target = Daemon;
+
+    fn deref(&self) -> &Daemon {
+        &self.daemon
+    }
+}
+
+impl DerefMut for Node {
+    fn deref_mut(&mut self) -> &mut Daemon {
+        &mut self.daemon
     }
 }
 
@@ -173,61 +167,22 @@ impl Cluster {
         let extra = if sets_partitions { extra.to_owned() } else { format!("partitions = 12\n{extra}") };
         let folder = Folder::new("cluster").kept_on_failure();
         let ports = free_ports(count * 2);
-        let list: String = (0..count)
-            .map(|index| {
-                let (client, peer) = (ports[index * 2], ports[index * 2 + 1]);
-                format!(
-                    "[[nodes]]\nname = \"n{index}\"\nclient = \"127.0.0.1:{client}\"\npeer = \"127.0.0.1:{peer}\"\n"
-                )
-            })
-            .collect();
-        let nodes = (0..count).map(|index| {
-            let name = format!("n{index}");
-            let folder = folder.join(&name);
-            fs::create_dir_all(&folder).expect("create a temporary folder");
-            let config = folder.join("consort.toml");
-            let data = folder.join("data");
-            let head = format!("cluster = \"test\"\nname = \"{name}\"\ndata = \"{}\"\n", data.display());
-            fs::write(&config, format!("{head}{extra}\n{list}")).expect("the configuration can be written");
-            Node {
-                name,
-                port: ports[index * 2],
-                peer: ports[index * 2 + 1],
-                folder,
-                config,
-                child: None,
-                environment: Vec::new(),
-                launcher: Vec::new(),
-            }
-        });
+        let list: String = ports.chunks(2).enumerate().map(|(index, ports)| entry(index, ports)).collect();
+        let settings = format!("{extra}\n{list}");
+        let nodes =
+            ports.chunks(2).enumerate().map(|(index, ports)| Node::prepare(&folder, index, ports, &settings));
         Cluster { nodes: nodes.collect(), folder }
     }
 
     /// Prepares another node, whose configuration lists only itself. Returns its index.
     pub fn add(&mut self, extra: &str) -> usize {
-        let index = self.nodes.len();
-        let name = format!("n{index}");
-        let folder = self.folder.join(&name);
-        fs::create_dir_all(&folder).expect("create a temporary folder");
-        let (config, data) = (folder.join("consort.toml"), folder.join("data"));
-        let ports = free_ports(2);
-        let (client, peer) = (ports[0], ports[1]);
-        let text = format!(
-            "cluster = \"test\"\nname = \"{name}\"\ndata = \"{}\"\n{extra}\n[[nodes]]\nname = \"{name}\"\n\
-             client = \"127.0.0.1:{client}\"\npeer = \"127.0.0.1:{peer}\"\n",
-            data.display()
-        );
-        fs::write(&config, text).expect("the configuration can be written");
-        self.nodes.push(Node {
-            name,
-            port: client,
-            peer,
-            folder,
-            config,
-            child: None,
-            environment: Vec::new(),
-            launcher: Vec::new(),
-        });
+        let (index, ports) = (self.nodes.len(), free_ports(2));
+        self.nodes.push(Node::prepare(
+            &self.folder,
+            index,
+            &ports,
+            &format!("{extra}\n{}", entry(index, &ports)),
+        ));
         index
     }
 
@@ -281,7 +236,7 @@ impl Cluster {
         let description = format!("node {node} serving every partition; see {}", self.folder.display());
         eventually(&description, || {
             let node = &mut self.nodes[node];
-            let ended = node.child.as_mut().and_then(|child| child.try_wait().ok().flatten());
+            let ended = node.exit_status();
             assert!(ended.is_none(), "{} ended: {}", node.name, node.log());
             let mut client = Client::connect(node.port).ok()?;
             matches!(client.try_call("DBSIZE"), Ok(Value::Integer(_))).then_some(())
@@ -325,21 +280,5 @@ impl Cluster {
 
     pub fn client(&self, node: usize) -> Client {
         self.nodes[node].client()
-    }
-}
-
-impl Drop for Cluster {
-    fn drop(&mut self) {
-        for node in &mut self.nodes {
-            node.kill();
-        }
-        if std::thread::panicking() {
-            for node in &self.nodes {
-                let log = node.log();
-                let tail: Vec<&str> = log.lines().rev().take(15).collect();
-                eprintln!("--- {} in {}", node.name, self.folder.display());
-                tail.iter().rev().for_each(|line| eprintln!("{line}"));
-            }
-        }
     }
 }

@@ -1,92 +1,12 @@
-//! A real Redis beside the cluster, and a comparable dump of either one's data. Without `redis-server` on the
-//! PATH a test prints a notice and passes, unless `CONSORT_REQUIRE_CLIENTS` is set.
+//! A real Redis beside the cluster, and a comparable dump of either one's data.
 
 use std::collections::BTreeMap;
-use std::io::ErrorKind;
-use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::process::Command;
 
 use consort_resp::Value;
-use consort_testing::{Process, free_ports};
+pub use consort_testing::redis::Redis;
 
-use super::{Client, eventually};
-
-pub struct Redis {
-    process: Process,
-    pub port: u16,
-}
-
-impl Redis {
-    /// Returns `None` if Redis is not installed and the test should be skipped.
-    pub fn start(arguments: &[&str]) -> Option<Redis> {
-        Redis::start_program(&["redis-server"], arguments)
-    }
-
-    /// Starts every Redis and Valkey on the PATH.
-    pub fn start_all() -> Vec<Redis> {
-        let path = std::env::var_os("PATH").unwrap_or_default();
-        let programs = std::env::split_paths(&path)
-            .flat_map(|folder| ["redis-server", "valkey-server"].map(|name| folder.join(name)));
-        let mut targets = std::collections::BTreeSet::new();
-        let distinct = programs.filter(|path| path.canonicalize().is_ok_and(|target| targets.insert(target)));
-        let all: Vec<_> =
-            distinct.filter_map(|program| Redis::start_program(&[program.to_str()?], &[])).collect();
-        if all.is_empty() { Redis::start(&[]).into_iter().collect() } else { all }
-    }
-
-    /// `program` may be followed by the arguments that have to come first.
-    pub fn start_program(program: &[&str], arguments: &[&str]) -> Option<Redis> {
-        // Another test may have taken the port meanwhile; Redis then exits and the next port is tried.
-        let redis = (0..20).find_map(|_| {
-            let port = free_ports(1)[0];
-            let spawned = Command::new(program[0])
-                .args(&program[1..])
-                .args([
-                    "--port",
-                    &port.to_string(),
-                    "--bind",
-                    "127.0.0.1",
-                    "--save",
-                    "",
-                    "--appendonly",
-                    "no",
-                ])
-                .args(["--repl-diskless-sync-delay", "0", "--dir"])
-                .arg(std::env::temp_dir())
-                .args(["--dbfilename", &format!("consort-test-{port}.rdb")])
-                .args(arguments)
-                .stdout(Stdio::null())
-                .spawn();
-            let mut redis = match spawned {
-                Ok(child) => Redis { process: Process(child), port },
-                Err(error) if error.kind() == ErrorKind::NotFound => return Some(None),
-                Err(error) => panic!("redis-server does not start: {error}"),
-            };
-            let is_up = eventually("redis-server to listen or exit", || match redis.process.try_wait() {
-                Ok(None) => Client::connect(port).ok().map(|_| true),
-                _ => Some(false),
-            });
-            std::thread::sleep(Duration::from_millis(100));
-            let is_running = is_up && matches!(redis.process.try_wait(), Ok(None));
-            is_running.then_some(Some(redis))
-        });
-        let redis = redis.expect("a port for redis-server");
-        if redis.is_none() {
-            let is_required = std::env::var("CONSORT_REQUIRE_CLIENTS").is_ok();
-            assert!(!is_required, "there is no redis-server on the PATH");
-            println!("skipped: there is no redis-server on the PATH");
-        }
-        redis
-    }
-
-    pub fn signal(&self, name: &str) {
-        self.process.signal(&format!("-{name}"));
-    }
-
-    pub fn client(&self) -> Client {
-        Client::connect(self.port).expect("redis-server accepts connections")
-    }
-}
+use super::Client;
 
 /// The servers on the PATH that have field expiry: Redis from version 8 and Valkey from version 9.
 pub fn newer_programs() -> Vec<String> {
@@ -106,14 +26,6 @@ pub fn newer_programs() -> Vec<String> {
         println!("skipped: there is no Redis 8 or Valkey 9 on the PATH");
     }
     by_version.into_values().collect()
-}
-
-impl Drop for Redis {
-    fn drop(&mut self) {
-        self.process.kill();
-        let file = format!("consort-test-{}.rdb", self.port);
-        let _ = std::fs::remove_file(std::env::temp_dir().join(file));
-    }
 }
 
 /// The value of each key with the prefix, and whether it expires. An error reply takes the place of the

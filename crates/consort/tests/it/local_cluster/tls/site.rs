@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use consort_client::connection::{Connection, Login};
 use consort_resp::Value;
-use consort_testing::Process;
+use consort_testing::Daemon;
 use consort_tls::Flags;
 
 use super::super::harness::{Folder, eventually, free_base_port};
@@ -15,7 +15,7 @@ use super::super::harness::{Folder, eventually, free_base_port};
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 pub struct Site {
-    pub processes: BTreeMap<u16, Process>,
+    pub processes: BTreeMap<u16, Daemon>,
     pub folder: Folder,
     pub base: u16,
     founders: u16,
@@ -65,9 +65,9 @@ impl Site {
     /// Replaces any process of this number.
     pub fn spawn(&mut self, number: u16, line: &str) {
         self.processes.remove(&number);
-        let log = fs::File::create(self.folder.path().join(format!("{number}.log"))).unwrap();
-        let child = self.command(line).stdout(log.try_clone().unwrap()).stderr(log).spawn();
-        self.processes.insert(number, Process(child.expect(line)));
+        let log = format!("{number}.log");
+        self.write(&log, "");
+        self.processes.insert(number, Daemon::spawn(&mut self.command(line), self.folder.join(log)));
     }
 
     pub fn start(&mut self, node: u16, settings: &str) {
@@ -94,7 +94,7 @@ impl Site {
     }
 
     pub fn wait_for_success(&mut self, number: u16) {
-        let status = self.processes.remove(&number).unwrap().wait().unwrap();
+        let status = self.processes.remove(&number).unwrap().wait();
         assert!(status.success(), "{}", self.read(&format!("{number}.log")));
     }
 
