@@ -148,6 +148,25 @@ fn slow_failover_fails_the_check_of_availability() {
 }
 
 #[test]
+#[ignore = "long: ./test verify"]
+fn cluster_recovers_from_a_burst_and_a_narrow_link() {
+    let folder = Folder::new("overload");
+    let (out, plan) = (folder.to_str().expect("a path"), folder.join("given.json"));
+    let given = r#"[{"at_ms": 0, "lasts_ms": 8000, "fault": "lasting", "kind": "burst", "node": 0},
+                    {"at_ms": 8000, "lasts_ms": 7000, "fault": "lasting", "kind": "narrow", "node": 0}]"#;
+    fs::write(&plan, given).expect("a plan");
+    let options = "verify --minutes 3s --seed 2 --rate 100 --base-port 27600 --workloads writes \
+                   --keyspaces default,sync,multi,peers";
+    let files = ["--plan", plan.to_str().expect("a path"), "--out", out];
+    let output = consort(&Vec::from_iter(options.split_whitespace().chain(files)));
+    let text = output_text(&output);
+    assert!(output.status.success(), "{text}");
+    let excused = text.matches("availability is not checked").count();
+    assert_eq!(text.matches("the longest wait was").count() + excused, 2, "{text}");
+    assert!(!text.contains("it is promised from"), "{text}");
+}
+
+#[test]
 fn invalid_history_fails_the_check() {
     let folder = Folder::new("check");
     let path = folder.join("stale.jsonl");
