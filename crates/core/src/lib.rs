@@ -12,6 +12,7 @@ mod record;
 mod recovered;
 mod role;
 mod time;
+pub mod timing;
 
 pub use entry::{Entry, EntryKind, PersistToken};
 pub use ids::{CATALOGUE, NodeId, PartitionId};

@@ -3,8 +3,7 @@
 //! A node learns the keyspaces from its own catalogue replica. After a restart that replica only reaches the
 //! commit index recorded in its log, which may be behind what the node had applied. Keys of a missing
 //! keyspace would then be read and written in the wrong place. So `catalogue.toml` in the data folder records
-//! the applied position, and is durable before any change that [needs it](Catalogue::needs_checkpoint)
-//! applies.
+//! the applied position, and is durable before any change that needs it applies.
 //!
 //! The replica can be advanced to that position without help from peers (`advance_commit`). The
 //! node is then no staler than one that kept running through a network partition. Other changes, which may be
@@ -12,11 +11,9 @@
 //! catalogue is available.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::{fs, io};
 
 use consort_core::CATALOGUE;
-use consort_replication::catalogue::Catalogue;
 use consort_replication::contract::recovered::Recovered;
 use serde::{Deserialize, Serialize};
 
@@ -40,17 +37,10 @@ pub(super) struct Position {
 #[derive(Debug)]
 pub struct CatalogueCheckpoint {
     at_start: Position,
-    state: Mutex<State>,
-    /// The file and its epoch. They have their own lock, so that a periodic write does not block the worker.
-    file: Mutex<(SmallFile, u64)>,
-}
-
-#[derive(Debug)]
-struct State {
-    /// The catalogue whose keyspaces the file covers.
-    catalogue: Option<Arc<Catalogue>>,
     /// The newest position, possibly not yet written.
-    latest: Position,
+    latest: Mutex<Position>,
+    /// The file and its epoch. They have their own lock, so that a write does not block the worker.
+    file: Mutex<(SmallFile, u64)>,
 }
 
 pub fn path(data: &Path) -> PathBuf {
@@ -69,10 +59,9 @@ impl CatalogueCheckpoint {
         };
         let text = toml::to_string(&at_start).map_err(|error| error.to_string())?;
         let file = SmallFile::open(&file, FILE_BYTES, &text)?;
-        let state = State { catalogue: None, latest: at_start };
         Ok(CatalogueCheckpoint {
             at_start,
-            state: Mutex::new(state),
+            latest: Mutex::new(at_start),
             file: Mutex::new((file, at_start.epoch)),
         })
     }
@@ -92,27 +81,18 @@ impl CatalogueCheckpoint {
             .for_each(|found| consort_replication::contract::recovered::advance_commit(found, index, term));
     }
 
-    /// Records that the node is about to use `catalogue`, produced by the log entry at `index` and `term`.
-    pub fn record(&self, catalogue: &Arc<Catalogue>, (index, term): (u64, u64)) -> Result<(), String> {
-        let mut state = self.state.lock();
-        if catalogue.epoch < state.latest.epoch {
-            // Still replaying towards the checkpoint.
-            return Ok(());
+    /// Notes the log entry that produced `epoch`. A start replays older ones first, which are ignored.
+    pub fn record(&self, epoch: u64, (index, term): (u64, u64)) {
+        let mut latest = self.latest.lock();
+        if epoch > latest.epoch {
+            *latest = Position { epoch, index, term };
         }
-        state.latest = Position { epoch: catalogue.epoch, index, term };
-        if state.catalogue.as_ref().is_some_and(|checkpointed| !catalogue.needs_checkpoint(checkpointed)) {
-            return Ok(());
-        }
-        drop(state);
-        self.flush()?;
-        self.state.lock().catalogue = Some(catalogue.clone());
-        Ok(())
     }
 
     /// Makes the latest recorded position durable.
     pub fn flush(&self) -> Result<(), String> {
         let (file, written_epoch) = &mut *self.file.lock();
-        let latest = self.state.lock().latest;
+        let latest = *self.latest.lock();
         if latest.epoch > *written_epoch {
             file.write(&toml::to_string(&latest).map_err(|error| error.to_string())?)?;
             *written_epoch = latest.epoch;
@@ -133,11 +113,9 @@ mod tests {
         let folder = Folder::default();
         let checkpoint = CatalogueCheckpoint::open(folder.path()).unwrap();
         assert_eq!(checkpoint.epoch(), None);
-        let mut catalogue = Catalogue { epoch: 5, ..Catalogue::default() };
-        checkpoint.record(&Arc::new(catalogue.clone()), (7, 2)).unwrap();
-        // This change does not affect where keys belong.
-        catalogue.epoch = 6;
-        checkpoint.record(&Arc::new(catalogue.clone()), (8, 2)).unwrap();
+        checkpoint.record(5, (7, 2));
+        checkpoint.flush().unwrap();
+        checkpoint.record(6, (8, 2));
         assert_eq!(
             CatalogueCheckpoint::open(folder.path()).unwrap().at_start,
             Position { epoch: 5, index: 7, term: 2 }
@@ -147,16 +125,16 @@ mod tests {
             CatalogueCheckpoint::open(folder.path()).unwrap().at_start,
             Position { epoch: 6, index: 8, term: 2 }
         );
-        (catalogue.epoch, catalogue.keyspaces_numbered) = (7, 1);
-        checkpoint.record(&Arc::new(catalogue.clone()), (9, 2)).unwrap();
+        checkpoint.record(7, (9, 2));
+        checkpoint.flush().unwrap();
         let checkpoint = CatalogueCheckpoint::open(folder.path()).unwrap();
         assert_eq!(
             (checkpoint.at_start, checkpoint.epoch()),
             (Position { epoch: 7, index: 9, term: 2 }, Some(7))
         );
         // An older catalogue seen during replay does not overwrite the checkpoint.
-        catalogue.epoch = 3;
-        checkpoint.record(&Arc::new(catalogue), (5, 1)).unwrap();
+        checkpoint.record(3, (5, 1));
+        checkpoint.flush().unwrap();
         assert_eq!(CatalogueCheckpoint::open(folder.path()).unwrap().epoch(), Some(7));
     }
 
@@ -164,8 +142,8 @@ mod tests {
     fn mismatched_log_is_not_marked_committed() {
         let folder = Folder::default();
         let checkpoint = CatalogueCheckpoint::open(folder.path()).unwrap();
-        let catalogue = Catalogue { epoch: 5, ..Catalogue::default() };
-        checkpoint.record(&Arc::new(catalogue), (2, 3)).unwrap();
+        checkpoint.record(5, (2, 3));
+        checkpoint.flush().unwrap();
         let checkpoint = CatalogueCheckpoint::open(folder.path()).unwrap();
         let committed = |terms: &[u64]| {
             let entries = terms.iter().zip(1..).map(|(term, index)| consort_core::Entry {

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, io};
 
@@ -87,8 +88,10 @@ fn hexadecimal_text(id: u64) -> String {
 pub struct Roster {
     path: PathBuf,
     content: Mutex<MemberList>,
-    /// Held during a write. It is taken under the lock of `content`, so lists are written in order.
+    /// Held during a write. It is taken before `content`, whose readers must never wait for the disk.
     writing: Mutex<()>,
+    /// Keeps repeated handshakes from each leaving a thread behind on a hung disk.
+    admitting: Arc<tokio::sync::Mutex<()>>,
     /// The latest list is not written yet. The node carries on, so that a full or hung disk does not stop it,
     /// and would relearn the list from peers after a restart.
     is_unsaved: AtomicBool,
@@ -134,6 +137,7 @@ impl Roster {
             path,
             content: Mutex::default(),
             writing: Mutex::default(),
+            admitting: Arc::default(),
             is_unsaved: AtomicBool::new(false),
             changed: Notify::new(),
         }
@@ -145,15 +149,47 @@ impl Roster {
 
     /// Durably replaces the member list.
     pub fn replace(&self, next: MemberList) -> Result<(), String> {
-        let mut content = self.content.lock();
-        self.save(&next)?;
-        *content = next;
+        let _writing = self.writing.lock();
+        self.write(&next)?;
+        *self.content.lock() = next;
         Ok(())
     }
 
     /// Checks a peer's identity. A newly learned format id is durable when this returns.
     pub fn admit(&self, peer: &Identity) -> Result<Admission, IdentityMismatch> {
-        let mut content = self.content.lock();
+        let _writing = self.writing.lock();
+        if self.check(peer)? == Admission::Recognized {
+            return Ok(Admission::Recognized);
+        }
+        let learn = |list: &mut MemberList| {
+            let record = list.nodes.get_mut(&peer.name);
+            if let Some(record) = record.filter(|record| (record.node, record.format) == (peer.node, 0)) {
+                record.format = peer.format;
+            }
+        };
+        let mut next = self.content();
+        learn(&mut next);
+        self.write(&next).map_err(IdentityMismatch::Disk)?;
+        learn(&mut self.content.lock());
+        // The catalogue may have changed the list during the write.
+        self.check(peer).map(|_| Admission::New)
+    }
+
+    /// Like [`Roster::admit`], but another thread waits for the disk.
+    pub async fn admit_async(self: &Arc<Self>, peer: &Identity) -> Result<Admission, IdentityMismatch> {
+        if self.check(peer)? == Admission::Recognized {
+            return Ok(Admission::Recognized);
+        }
+        let (turn, roster, peer) = (self.admitting.clone().lock_owned().await, self.clone(), peer.clone());
+        let admitted = tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            roster.admit(&peer)
+        });
+        admitted.await.map_err(|error| IdentityMismatch::Disk(error.to_string()))?
+    }
+
+    fn check(&self, peer: &Identity) -> Result<Admission, IdentityMismatch> {
+        let content = self.content.lock();
         let (name, id) = (&peer.name, hexadecimal_text(peer.node));
         if content.removed.contains(&id) {
             return Err(IdentityMismatch::Removed(Denial::removed(name, &id)));
@@ -173,12 +209,6 @@ impl Roster {
                 record.format, peer.format
             )));
         }
-        let mut next = content.clone();
-        if let Some(record) = next.nodes.get_mut(name) {
-            record.format = peer.format;
-        }
-        self.save(&next).map_err(IdentityMismatch::Disk)?;
-        *content = next;
         Ok(Admission::New)
     }
 
@@ -213,23 +243,16 @@ impl Roster {
 
     /// Makes an adopted list durable, without blocking the roster's readers.
     pub fn flush(&self) -> Result<(), String> {
-        let content = self.content.lock();
+        let _writing = self.writing.lock();
         if !self.is_unsaved.swap(false, Ordering::Relaxed) {
             return Ok(());
         }
-        let (_writing, latest) = (self.writing.lock(), content.clone());
-        drop(content);
-        self.write(&latest).inspect_err(|_| self.is_unsaved.store(true, Ordering::Relaxed))
+        self.write(&self.content()).inspect_err(|_| self.is_unsaved.store(true, Ordering::Relaxed))
     }
 
     fn save_later(&self) {
         self.is_unsaved.store(true, Ordering::Relaxed);
         self.changed.notify_one();
-    }
-
-    fn save(&self, content: &MemberList) -> Result<(), String> {
-        let _writing = self.writing.lock();
-        self.write(content)
     }
 
     fn write(&self, content: &MemberList) -> Result<(), String> {

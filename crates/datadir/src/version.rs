@@ -27,12 +27,9 @@ impl ActiveVersion {
     }
 
     /// Follows the catalogue. The version never falls: a start replays older catalogues first.
-    pub fn follow(&self, version: Version, folder: &Path) {
+    pub fn follow(&self, version: Version) {
         if self.active.fetch_max(version.0, Ordering::AcqRel) < version.0 {
             tracing::info!(%version, "the cluster version is active; older binaries are refused");
-            if let Err(reason) = self.save(folder) {
-                tracing::warn!(reason, "the cluster version could not be saved; retrying");
-            }
         }
     }
 

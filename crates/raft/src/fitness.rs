@@ -17,7 +17,7 @@ pub struct Fitness {
     pub is_unfit: bool,
     /// The unfit members that do much worse than this node.
     pub unfit_members: Vec<NodeId>,
-    /// The members that have failed again and again, and only just recovered.
+    /// The members that only just look fit, and are likely to fail again.
     pub flapping_members: Vec<NodeId>,
     /// Whether this node hears so few others that the silence of a member says nothing about that member.
     pub is_out_of_contact: bool,

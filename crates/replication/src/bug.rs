@@ -182,6 +182,12 @@ consort_core::planted_bugs! {
         UnfitNodePreferred,
         /// An unfit leader hands over to a node that is just as slow.
         FitnessNotCompared,
+        /// A node that was throttled under load counts as fit once it is idle.
+        IdleNodeTrusted,
+        /// A node stays fit although its disk is much slower than its peers'.
+        SlowDiskTolerated,
+        /// A shard acts on a catalogue before its checkpoint is durable.
+        CheckpointNotAwaited,
         /// A leader whose disk has failed hands over without knowing that the others can store their votes.
         HandoverToFullDisks,
         /// A full node keeps accepting entries after it has let its peers go on without it.

@@ -8,6 +8,7 @@ use std::thread::Thread;
 use std::time::Duration;
 
 use bytes::Bytes;
+use consort_core::timing::PROBE_STALLED_AFTER;
 use consort_core::{NodeId, Time};
 use consort_replication::health::{
     Activity, AlarmKind, Bug, Failure, Observations, Outcomes, PeerReport, Probes,
@@ -21,7 +22,6 @@ use crate::base::stats::Counter;
 use crate::base::sync::Mutex;
 use crate::state::traffic::{Class, Scope, Traffic};
 
-const DISK_STALLED_AFTER_MS: u64 = 3000;
 /// Just below the time between the two questions of `consort ctl node can-stop`.
 const DISK_DOUBTFUL_AFTER_MS: u64 = 800;
 
@@ -74,6 +74,8 @@ pub struct Monitor {
     pub disk_probe_thread: OnceLock<Thread>,
     /// When the first disk probe began that has not succeeded yet; otherwise 0.
     disk_probe_since_ms: Counter,
+    /// How long the latest disk probe took, until the shards are told.
+    pub disk_probe_took: Mutex<Option<Duration>>,
     disk_error: Mutex<Option<DiskError>>,
     probes: Mutex<Probes>,
 }
@@ -151,7 +153,7 @@ impl Monitor {
     }
 
     pub fn is_disk_stalled(&self) -> bool {
-        age_ms(&self.disk_probe_since_ms) >= DISK_STALLED_AFTER_MS
+        self.disk_probe_wait() >= PROBE_STALLED_AFTER
             || matches!(self.disk_error(), Some(DiskError::Other(_)))
     }
 
@@ -174,6 +176,7 @@ impl Monitor {
             _ => DiskError::Other(error.to_string()),
         });
         if !matches!(found, Some(DiskError::Other(_))) {
+            *self.disk_probe_took.lock() = Some(self.disk_probe_wait());
             self.disk_probe_since_ms.set(0);
         }
         *self.disk_error.lock() = found;

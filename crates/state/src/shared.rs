@@ -42,7 +42,7 @@ pub struct Shared {
     pub identity: Identity,
     pub shard_layout: ShardLayout,
     pub version: ActiveVersion,
-    pub roster: Roster,
+    pub roster: Arc<Roster>,
     pub runs: Runs,
     /// How many times the node has lost unsynced data ([`crate::datadir::unclean_shutdown`]).
     pub losses: u64,
@@ -51,7 +51,7 @@ pub struct Shared {
     /// The latest placement, needed to find the worker of a partition created by a split.
     latest_placement: RwLock<Arc<Placement>>,
     /// A catalogue epoch obtained after this node started; earlier state may be stale. [`u64::MAX`] until
-    /// known. Without a catalogue majority, this is the checkpoint's epoch.
+    /// known. Without a catalogue majority, this is the checkpoint's epoch. A stalled checkpoint raises it.
     pub startup_epoch: AtomicU64,
     pub checkpoint: CatalogueCheckpoint,
     pub recovery: RecoveryFile,
@@ -100,7 +100,7 @@ impl Shared {
             context,
             version: ActiveVersion::from_identity(&identity),
             identity,
-            roster,
+            roster: Arc::new(roster),
             latest_placement: RwLock::new(Arc::new(placement.clone())),
             first_placement: Arc::new(placement),
             startup_epoch: AtomicU64::new(u64::MAX),
@@ -117,6 +117,19 @@ impl Shared {
         }
     }
 
+    /// Makes durable what must be before the node acts on `catalogue`. It blocks, so no worker may call it.
+    pub fn store_checkpoint(&self, catalogue: &Catalogue, read_at: (u64, u64)) -> Result<(), String> {
+        if catalogue.removed.contains_key(&self.identity.node()) {
+            return Ok(());
+        }
+        self.version.follow(catalogue.version);
+        if let Err(reason) = self.version.save(&self.context.config.data) {
+            tracing::warn!(reason, "the cluster version could not be saved; retrying");
+        }
+        self.checkpoint.record(catalogue.epoch, read_at);
+        self.checkpoint.flush()
+    }
+
     /// Applies a new catalogue read by one of this node's shards. Returns the resulting placement, or `None`
     /// if the node must stop.
     pub fn apply_catalogue(&self, catalogue: &Arc<Catalogue>, read_at: (u64, u64)) -> Option<Arc<Placement>> {
@@ -126,12 +139,9 @@ impl Shared {
             self.fail_with(Fatal { reason, is_removed: true });
             return None;
         }
-        self.version.follow(catalogue.version, &self.context.config.data);
+        self.version.follow(catalogue.version);
         self.roster.follow(catalogue);
-        if let Err(reason) = self.checkpoint.record(catalogue, read_at) {
-            self.fail(reason);
-            return None;
-        }
+        self.checkpoint.record(catalogue.epoch, read_at);
         let view = |(id, member): (&NodeId, &Member)| NodeView {
             id: *id,
             name: member.name.clone(),

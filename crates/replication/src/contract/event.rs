@@ -108,6 +108,9 @@ pub enum Event {
     },
     /// The local catalogue changed, as of this log entry (index, term).
     Catalogue(Arc<Catalogue>, (u64, u64)),
+    /// The node must durably record the position and the cluster version of this catalogue. The shard keeps
+    /// to the previous one until [`Input::Checkpointed`](super::Input).
+    CheckpointNeeded(Arc<Catalogue>, (u64, u64)),
     ControllerProposed(Box<Change>),
     /// An empty replica of the partition was created here.
     Opened {

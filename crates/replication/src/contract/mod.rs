@@ -89,6 +89,12 @@ pub enum Input {
     DiskProbe {
         pending: std::time::Duration,
     },
+    /// Such a sync has ended. Of the fast ones, only the first after a slow one is reported.
+    DiskProbed {
+        took: std::time::Duration,
+    },
+    /// The checkpoint that [`Event::CheckpointNeeded`] asked for is durable.
+    Checkpointed,
     /// The node's memory use or limit has changed noticeably.
     Memory(MemoryUsage),
     /// Returns the disk space of deleted and overwritten data. The worker sends it at regular intervals, and

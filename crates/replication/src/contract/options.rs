@@ -78,6 +78,8 @@ pub struct Options {
     pub rebuild_pending: bool,
     /// The epoch of the catalogue checkpoint at the start, or 0. The node may have acted on that catalogue.
     pub checkpoint_epoch: u64,
+    /// Whether checkpoints take time, so that the shard must ask for them and wait.
+    pub awaits_checkpoints: bool,
     /// Whether to report every applied entry, for the simulator's oracles.
     pub announce_applied: bool,
     pub planted: Option<crate::causal::Bug>,
@@ -131,6 +133,7 @@ impl Options {
             trim_step: Arc::default(),
             rebuild_pending: false,
             checkpoint_epoch: 0,
+            awaits_checkpoints: false,
             announce_applied: false,
             planted: None,
             founding: None,

@@ -7,13 +7,15 @@
 
 use std::time::Duration;
 
+use consort_core::timing::HEARTBEAT;
 use consort_core::{Time, planted};
 use consort_raft::Options;
 
 use super::Input;
 use super::wire::Message;
 use crate::bug::Bug;
-use crate::model::fitness::{Cause, Condition};
+use crate::model::delay::Waits;
+use crate::model::fitness::{Cause, Condition, WHOLE_PROCESS};
 use crate::model::version::Version;
 
 /// A worker is stuck once it has been overdue without a notice for this many election timeouts.
@@ -24,10 +26,8 @@ const BLOCKED_SHARE_DIVISOR: u32 = 100;
 const STARVED_SHARE_DIVISOR: u32 = 20;
 /// The same if a check comes this many intervals late, because the whole process is throttled.
 const THROTTLED_FACTOR: u32 = 5;
-/// The process is starved after this many such checks in a row.
-const STARVED_AFTER_CHECKS: u32 = 3;
-/// No worker has this number, so none replaces the watchdog's report with its own.
-const WHOLE_PROCESS: u8 = u8::MAX;
+/// A write needs the processor to be received, to be logged and to be answered.
+const TURNS_PER_WRITE: u32 = 3;
 
 /// A period in which a worker was busy. Its shard must get it as [`Input::Busy`] before any other input.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -64,8 +64,6 @@ pub struct Watchdog {
     period: BusyPeriod,
     notified_at: Time,
     checked_at: Option<Time>,
-    /// The number of throttled checks in a row, and the longest time between them.
-    throttled: (u32, Duration),
     /// When the overdue batch was due, and the number of checks for which it has had no notice.
     overdue: (Time, u32),
     /// When the latest batch was due, and the processor time that it has had.
@@ -80,7 +78,6 @@ impl Watchdog {
             period: BusyPeriod::default(),
             notified_at: Time(0),
             checked_at: None,
-            throttled: Default::default(),
             overdue: (Time(0), 0),
             used: (Time(0), Duration::ZERO),
         }
@@ -102,16 +99,9 @@ impl Watchdog {
             .then_some(Message::Fitness { shard, condition: Condition::stopped(Cause::Stuck) })
     }
 
-    /// Follows each [`Watchdog::check`]. A starved worker needs seconds to finish a batch and report that
-    /// itself.
-    pub fn check_starved(&self, version: Version) -> Option<Message> {
-        let (count, longest) = self.throttled;
-        let condition = Condition {
-            cause: Some(Cause::Starved),
-            delay_ms: longest.as_millis().try_into().unwrap_or(u32::MAX),
-        };
-        (count >= STARVED_AFTER_CHECKS && version >= Version::V3)
-            .then_some(Message::Fitness { shard: WHOLE_PROCESS, condition })
+    /// Whether the latest check sent a notice for a command that would be long on any processor.
+    fn covers_long_command(&self) -> bool {
+        self.checked_at == Some(self.notified_at) && self.used.1 >= self.options.heartbeat_interval
     }
 
     /// Returns the notice for all peers, if one is due.
@@ -121,9 +111,6 @@ impl Watchdog {
         self.used = (worker.due_at, earlier + worker.used);
         let gap = now.since(self.checked_at.replace(now).unwrap_or(now));
         let is_throttled = gap > self.interval().max(worker.used) * THROTTLED_FACTOR;
-        let (count, longest) = self.throttled;
-        self.throttled =
-            if is_throttled { (count.saturating_add(1), longest.max(gap)) } else { Default::default() };
         let is_computing = !is_throttled
             && worker.used > self.interval() / BLOCKED_SHARE_DIVISOR
             && self.used.1 >= late / STARVED_SHARE_DIVISOR;
@@ -144,6 +131,47 @@ impl Watchdog {
         }
         let elapsed = now.since(std::mem::replace(&mut self.notified_at, now).max(worker.due_at));
         Some((Message::Busy { elapsed_ms: elapsed.as_millis() as u32 }, self.period))
+    }
+}
+
+/// Measures how long the whole process waits for the processor, from the lateness of the watchdog's checks.
+/// Load makes the workers late too, but not the watchdog. And a starved worker needs seconds to report.
+#[derive(Debug)]
+pub struct ProcessorMeter {
+    waits: Waits,
+    checked_at: Option<Time>,
+    reported: (Condition, Time),
+}
+
+impl Default for ProcessorMeter {
+    fn default() -> ProcessorMeter {
+        ProcessorMeter { waits: Waits::new(TURNS_PER_WRITE), checked_at: None, reported: Default::default() }
+    }
+}
+
+impl ProcessorMeter {
+    /// Follows each round of [`Watchdog::check`]. Returns a report for all shards of all nodes, if one is due.
+    pub fn check<'a>(
+        &mut self,
+        workers: impl IntoIterator<Item = &'a Watchdog>,
+        version: Version,
+        now: Time,
+    ) -> Option<Message> {
+        let gap = now.since(self.checked_at.replace(now).unwrap_or(now));
+        // A long command uses up any quota, and a failover would lose its result.
+        let late = |worker: &Watchdog| match worker.covers_long_command() {
+            true => Duration::ZERO,
+            false => gap.saturating_sub(worker.interval()),
+        };
+        self.waits.add(workers.into_iter().map(late).min()?, now);
+        let condition =
+            Condition::new(self.waits.is_lasting(now).then_some(Cause::Starved), self.waits.delay(now));
+        let (reported, reported_at) = self.reported;
+        let is_due = [condition, reported] != [Condition::default(); 2] && now >= reported_at + HEARTBEAT;
+        (is_due && version >= Version::V3).then(|| {
+            self.reported = (condition, now);
+            Message::Fitness { shard: WHOLE_PROCESS, condition }
+        })
     }
 }
 
@@ -176,14 +204,29 @@ mod tests {
     }
 
     #[test]
+    fn long_command_under_a_quota_is_not_starvation() {
+        let mut watchdog = Watchdog::new(Options::default(), Duration::from_secs(30));
+        let mut meter = ProcessorMeter::default();
+        let worker = WorkerProgress { due_at: at(0), used: Duration::from_millis(20), version: Version::V3 };
+        for now in (1..50).map(|turn| at(turn * 100)) {
+            assert!(watchdog.check(worker, now).is_some());
+            assert_eq!(meter.check([&watchdog], Version::V3, now), None);
+        }
+    }
+
+    #[test]
     fn throttled_worker_does_not_count_as_busy() {
         let mut watchdog = Watchdog::new(Options::default(), Duration::from_secs(30));
+        let mut meter = ProcessorMeter::default();
         for turn in 1..20 {
             // The process runs for 20 ms in every 255, and a batch takes three such turns.
             let due_at = at(turn / 3 * 3 * 255);
             let worker = WorkerProgress { due_at, used: Duration::from_millis(20), version: Version::V3 };
             assert_eq!(watchdog.check(worker, at((turn + 1) * 255)), None, "turn {turn}");
-            assert_eq!(watchdog.check_starved(Version::V3).is_some(), turn > 3, "turn {turn}");
+            let report = meter.check([&watchdog], Version::V3, at((turn + 1) * 255));
+            let is_starved =
+                matches!(report, Some(Message::Fitness { condition, .. }) if condition.cause.is_some());
+            assert_eq!(is_starved, turn > 3, "turn {turn}");
         }
     }
 }

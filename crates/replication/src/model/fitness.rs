@@ -21,6 +21,12 @@ const STUCK_TTL: Duration = Duration::from_millis(500);
 /// doubles with each further failure.
 const FIRST_HOLD_DOWN: Duration = Duration::from_secs(8);
 const MAX_HOLD_DOWN: Duration = Duration::from_secs(120);
+/// A throttled process looks fit whenever it is idle, so it is not preferred as a leader for much longer. This
+/// time doubles too.
+const THROTTLED_HOLD_DOWN: Duration = Duration::from_secs(600);
+const MAX_THROTTLED_DOUBLINGS: u32 = 7;
+/// The watchdog reports under this number. No worker has it, so none replaces that report with its own.
+pub(crate) const WHOLE_PROCESS: u8 = u8::MAX;
 /// Failures are forgotten this long after their hold-down.
 const FAILURE_TTL: Duration = Duration::from_secs(60);
 const MAX_ELECTION_TIME: Duration = Duration::from_secs(2);
@@ -72,16 +78,20 @@ impl Cause {
 pub struct Condition {
     /// `None` if it is fit.
     pub cause: Option<Cause>,
-    /// The longest recent wait for the disk or the processor.
+    /// The longest recent wait for the disk, the processor or a narrow link.
     pub delay_ms: u32,
 }
 
 impl Condition {
+    pub(crate) fn new(cause: Option<Cause>, delay: Duration) -> Condition {
+        Condition { cause, delay_ms: delay.as_millis().try_into().unwrap_or(u32::MAX) }
+    }
+
     pub const fn stopped(cause: Cause) -> Condition {
         Condition { cause: Some(cause), delay_ms: u32::MAX }
     }
 
-    fn is_much_worse_than(self, other: Condition) -> bool {
+    pub(crate) fn is_much_worse_than(self, other: Condition) -> bool {
         self.cause.is_some()
             && !other.cause.is_some_and(Cause::blocks_requests)
             && self.delay_ms / MUCH_BETTER_FACTOR >= other.delay_ms
@@ -104,12 +114,31 @@ impl Failures {
     }
 }
 
+/// What a process showed when it was last throttled.
+#[derive(Clone, Copy, Debug, Default)]
+struct Throttled {
+    delay_ms: u32,
+    seen_at: Time,
+    doublings: u32,
+    /// Until this time the same load is throttling some node.
+    load_until: Time,
+}
+
+impl Throttled {
+    fn hold_down(self) -> Duration {
+        THROTTLED_HOLD_DOWN * (1 << self.doublings.min(MAX_THROTTLED_DOUBLINGS))
+    }
+}
+
 /// One shard's view of the nodes, including its own.
 #[derive(Debug, Default)]
 pub(crate) struct FitnessView {
     /// By node and shard, with the time at which each expires.
     reports: BTreeMap<(NodeId, u8), (Condition, Time)>,
     failures: BTreeMap<NodeId, Failures>,
+    throttled: BTreeMap<NodeId, Throttled>,
+    /// When each slow node last did much worse than this one.
+    outdone: BTreeMap<NodeId, Time>,
     /// The nodes that have just lost a leadership, and when.
     deposed: BTreeMap<NodeId, Time>,
     /// The congested links from this node, and whether each has a standing queue.
@@ -123,6 +152,40 @@ impl FitnessView {
             true => self.reports.remove(&(node, shard)),
             false => self.reports.insert((node, shard), (condition, now + ttl)),
         };
+    }
+
+    /// Remembers the slow nodes, for the times when a lull or noise hides the difference.
+    pub fn remember_slow(&mut self, me: NodeId, worse_than_most: &BTreeMap<NodeId, Cause>, now: Time) {
+        let unfit = self.unfit();
+        self.outdone.retain(|node, at| unfit.contains_key(node) && now < *at + FAILURE_TTL);
+        for (node, _) in unfit.into_iter().filter(|(_, cause)| !cause.blocks_requests()) {
+            if self.is_worse(node, me) {
+                self.outdone.insert(node, now);
+            }
+            let Some((Condition { cause: Some(_), delay_ms }, _)) = self.reports.get(&(node, WHOLE_PROCESS))
+            else {
+                continue;
+            };
+            if worse_than_most.contains_key(&node) {
+                let entry =
+                    self.throttled.entry(node).or_insert(Throttled { seen_at: now, ..Default::default() });
+                entry.doublings += u32::from(now >= entry.seen_at + entry.hold_down());
+                (entry.delay_ms, entry.seen_at) = (*delay_ms, now);
+            }
+            for other in self.throttled.values_mut().filter(|other| other.delay_ms > 0) {
+                other.load_until = now + FIRST_HOLD_DOWN;
+            }
+        }
+    }
+
+    /// Whether a node is still slow, and has recently done much worse than this one.
+    pub fn was_outdone(&self, node: NodeId) -> bool {
+        self.outdone.contains_key(&node)
+    }
+
+    /// Whether a node may look fit only because it has lost its load.
+    pub fn was_throttled(&self, node: NodeId, now: Time) -> bool {
+        self.throttled.get(&node).is_some_and(|throttled| now < throttled.seen_at + throttled.hold_down())
     }
 
     /// Records that a node is silent or unfit.
@@ -175,10 +238,17 @@ impl FitnessView {
     pub fn forget(&mut self, node: NodeId) {
         self.reports.retain(|(other, _), _| *other != node);
         self.failures.remove(&node);
+        self.throttled.remove(&node);
     }
 
     pub fn expire(&mut self, now: Time) {
         self.reports.retain(|_, (_, until)| now < *until);
+        self.throttled.retain(|_, throttled| {
+            if now >= throttled.load_until {
+                throttled.delay_ms = 0;
+            }
+            now < throttled.seen_at + throttled.hold_down() * 2
+        });
         self.failures.retain(|_, failures| now < failures.last_at + failures.hold_down() + FAILURE_TTL);
     }
 
@@ -206,11 +276,16 @@ impl FitnessView {
 
     /// Whether `node` is unfit and `other`, if it is up, does much better.
     pub fn is_worse(&self, node: NodeId, other: NodeId) -> bool {
-        self.condition(node).is_much_worse_than(self.condition(other))
+        let (own, mut theirs) = (self.condition(node), self.condition(other));
+        if let (Some(Cause::Starved), Some(throttled)) = (own.cause, self.throttled.get(&other)) {
+            theirs.delay_ms = theirs.delay_ms.max(throttled.delay_ms);
+        }
+        own.is_much_worse_than(theirs)
     }
 
     /// Whether a node is fit, and has been for its hold-down time or for `at_most`.
     pub fn is_stable(&self, node: NodeId, at_most: Duration, now: Time) -> bool {
+        let at_most = if self.was_throttled(node, now) { Duration::MAX } else { at_most };
         let has_waited = |failures: &Failures| now >= failures.last_at + failures.hold_down().min(at_most);
         self.condition(node).cause.is_none() && self.failures.get(&node).is_none_or(has_waited)
     }
@@ -219,7 +294,9 @@ impl FitnessView {
     pub fn has_recovered(&self, node: NodeId, now: Time) -> bool {
         let is_steady =
             |failures: &Failures| now >= failures.interrupted_at + failures.hold_down().min(FIRST_HOLD_DOWN);
-        self.is_stable(node, Duration::MAX, now) && self.failures.get(&node).is_none_or(is_steady)
+        self.is_stable(node, Duration::MAX, now)
+            && self.failures.get(&node).is_none_or(is_steady)
+            && !self.was_throttled(node, now)
     }
 
     /// The nodes that are likely to fail again within seconds.

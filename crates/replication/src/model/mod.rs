@@ -7,6 +7,7 @@ pub mod congestion;
 pub mod consistency;
 pub mod cross_group;
 pub mod cross_slot;
+pub(crate) mod delay;
 pub mod export;
 pub mod feed;
 pub mod fitness;

@@ -57,9 +57,23 @@ impl Replica {
     /// Returns true if the replica may have something to do.
     pub fn follow_fitness(&mut self, view: &FitnessView, is_up: &dyn Fn(NodeId) -> bool, now: Time) -> bool {
         let me = self.options.node;
-        let can_relieve = |unfit, node| (node == me || is_up(node)) && view.is_worse(unfit, node);
+        let members = self.raft.membership().members();
+        let live = || members.iter().copied().filter(|node| *node == me || is_up(*node));
+        let better = |unfit| live().filter(move |node| view.is_worse(unfit, *node));
+        let is_untried = |unfit, node| {
+            view.condition(unfit).cause != Some(Cause::Starved) || !view.was_throttled(node, now)
+        };
+        // A load that has throttled half of the members would do the same to the rest.
+        let blames_load = |unfit| {
+            view.condition(unfit).cause == Some(Cause::Starved)
+                && live().any(|node| node != unfit && view.was_throttled(node, now))
+                && (better(unfit).count() * 2 < live().count()
+                    || !better(unfit).any(|node| is_untried(unfit, node)))
+        };
+        let can_relieve =
+            |unfit, node| (node == me || is_up(node)) && view.is_worse(unfit, node) && !blames_load(unfit);
         let is_unfit = self.raft.could_continue_with(|node| can_relieve(me, node));
-        let mut unfit_members = self.raft.membership().members();
+        let mut unfit_members = members.clone();
         // Only `ACK sync` makes every write wait for the narrowest link.
         let awaited = self.raft.group().filter(|group| group.policy.acknowledgement == Acknowledgement::Sync);
         let others =
@@ -72,7 +86,8 @@ impl Replica {
         }
         let fitness = self.raft.fitness_mut();
         (fitness.is_unfit, fitness.unfit_members) = (is_unfit, unfit_members);
-        fitness.flapping_members = view.flapping(now).collect();
+        fitness.flapping_members =
+            view.flapping(now).chain(live().filter(|node| view.was_outdone(*node))).collect();
         if self.is_loading() || planted!(self.options.raft, Bug::UnfitLeaderStays) {
             return false;
         }
@@ -96,7 +111,8 @@ impl Replica {
             if is_probing { DISK_REPORT_TIME + allowance(self.raft.round_trip()) } else { Duration::ZERO };
         match (leader == me, unfit_for < transfer_time.max(limit)) {
             (true, true) => {
-                self.leadership.transfer_to_best(&mut self.raft, now, &|node| can_relieve(me, node))
+                let is_successor = |node| can_relieve(me, node) && is_untried(me, node);
+                self.leadership.transfer_to_best(&mut self.raft, now, &is_successor)
             }
             (true, false) => self.raft.resign(now),
             (false, false) if self.raft.is_appointed() && self.raft.is_in_sync() => {

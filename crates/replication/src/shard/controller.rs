@@ -341,7 +341,10 @@ impl Shard {
         let known = self.catalogue().cloned();
         let epoch = known.as_ref().map_or(0, |catalogue| catalogue.epoch);
         let is_pending = |(base, deadline)| base == epoch && now.time < deadline;
-        if !replica.is_serving() || self.controller.pending_change.is_some_and(is_pending) {
+        if !replica.is_serving()
+            || self.awaits_checkpoint()
+            || self.controller.pending_change.is_some_and(is_pending)
+        {
             return;
         }
         let change = match &known {

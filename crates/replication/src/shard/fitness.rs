@@ -25,6 +25,8 @@ pub(super) struct OwnFitness {
     pub link_tests: super::link_test::LinkTests,
     pub memory: MemoryFault,
     reports_until: Time,
+    /// Whether a peer has done much better since the present slowness began.
+    is_outdone: bool,
     /// Whether the replicas were last told of an unfit or flapping node.
     knew_unfit: bool,
 }
@@ -51,8 +53,12 @@ impl Shard {
             self.test_links(late, now.time);
             self.report_condition(now.time);
         }
+        let worse_than_most = self.unfit(now.time);
         let view = &mut self.outbox.fitness;
         view.expire(now.time);
+        if !planted!(self.options.raft, Bug::IdleNodeTrusted) {
+            view.remember_slow(self.options.node, &worse_than_most, now.time);
+        }
         view.record_short_outages(|node| self.peers.resumed_at(node), now.time);
         let unfit = view.unfit();
         let has_failed = |node: &&NodeId| {
@@ -83,9 +89,23 @@ impl Shard {
         }
     }
 
+    /// Slowness is a fault only once a peer does much better. It then stays one until it ends.
+    fn compared_condition(&mut self, now: Time) -> Condition {
+        let own = self.fitness.meter.condition(now);
+        let mut peers = self.placement.members.iter().filter(|node| self.peers.is_alive(**node, now));
+        self.fitness.is_outdone = own.cause.is_some()
+            && !planted!(self.options.raft, Bug::SlowDiskTolerated)
+            && (self.fitness.is_outdone
+                || peers.any(|peer| own.is_much_worse_than(self.outbox.fitness.condition(*peer))));
+        Condition {
+            cause: own.cause.filter(|cause| cause.blocks_requests() || self.fitness.is_outdone),
+            ..own
+        }
+    }
+
     fn report_condition(&mut self, now: Time) {
         let (me, shard) = (self.options.node, self.options.shard_index);
-        let mut condition = self.fitness.meter.condition(now);
+        let mut condition = self.compared_condition(now);
         // Peers cannot see that a node hears nothing, so it must extend its own hold-down after a short gap.
         let is_held_down = !self.outbox.fitness.is_stable(me, Duration::MAX, now);
         if self.peers.is_isolated(self.peers_for_majority(), is_held_down, now) {

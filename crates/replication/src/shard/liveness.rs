@@ -369,8 +369,13 @@ impl Peers {
         self.is_alive(node, now) && self.peers.get(&node).is_some_and(|peer| peer.is_deaf_to_us)
     }
 
-    pub fn record_clock(&mut self, node: NodeId, wall_ms: u64, now: Time) {
+    /// A heartbeat that has waited on a link looks like a clock that fell behind. `queued` excuses that, and
+    /// twice over, because its report is late too.
+    pub fn record_clock(&mut self, node: NodeId, wall_ms: u64, queued: Duration, now: Time) {
         if let Some(peer) = self.peers.get_mut(&node) {
+            let expected = |last: Now| last.wall_ms.saturating_add(now.since(last.time).as_millis() as u64);
+            let latest = wall_ms.saturating_add((queued.as_millis() as u64).saturating_mul(2));
+            let wall_ms = peer.clock.map_or(wall_ms, expected).clamp(wall_ms, latest);
             peer.clock = Some(Now { time: now, wall_ms });
         }
     }
@@ -437,6 +442,20 @@ mod tests {
             peers.wake(at(Time(0) + Duration::from_millis(100) * tenths), Version::V3, &mut outbox);
         }
         assert_eq!(peers.members(), 1, "a late message does not bring it back for good");
+    }
+
+    #[test]
+    fn only_the_queue_of_a_link_excuses_a_clock_that_falls_behind() {
+        for (wall_ms, queued_ms, offset_ms) in
+            [(8500, 1000, 0), (8500, 0, -1500), (1000, 1000, -7000), (12_000, 1000, 2000)]
+        {
+            let mut peers = Peers::new(Duration::from_millis(100), Duration::from_millis(500), Time(0));
+            let (node, now) = (NodeId(2), Time(0) + Duration::from_secs(10));
+            peers.on_message(node, 7, Time(0));
+            peers.record_clock(node, 0, Duration::ZERO, Time(0));
+            peers.record_clock(node, wall_ms, Duration::from_millis(queued_ms), now);
+            assert_eq!(peers.clock_offsets(now), [offset_ms]);
+        }
     }
 
     #[test]

@@ -215,6 +215,8 @@ impl Shard {
                 self.touch_ordered();
             }
             Input::DiskProbe { pending } => self.fitness.meter.on_probe(pending, now.time),
+            Input::DiskProbed { took } => self.fitness.meter.on_sync(took, now.time),
+            Input::Checkpointed => self.on_checkpointed(),
             Input::Memory(usage) => self.on_memory(usage, now),
             Input::Reclaim { on_demand } => self.on_reclaim(on_demand),
             Input::Damaged { snapshots, lost_writes, entries, segment } => {
@@ -265,7 +267,8 @@ impl Shard {
             Message::NodeHeartbeat { stalled_ms, wall_ms, is_unheard } => {
                 self.peers.record_unheard(from, is_unheard);
                 self.peers.record_stall(from, stalled_ms, now.time);
-                self.peers.record_clock(from, wall_ms, now.time);
+                let queued = self.outbox.congestion.among(|node| node == from || node == self.options.node);
+                self.peers.record_clock(from, wall_ms, queued, now.time);
                 self.compare_clocks();
             }
             Message::Busy { elapsed_ms } => {

@@ -45,6 +45,7 @@ impl Shard {
             plan: None,
             hears: self.placement.members.iter().copied().filter(is_heard).collect(),
             is_busy: now.time < self.fence.settles_at
+                || self.awaits_checkpoint()
                 || self.pending_children.awaits_any()
                 || self.reconciler.is_dropping_any(),
             disk_full: self.disk_full,

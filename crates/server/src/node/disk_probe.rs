@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use consort_core::timing::NOTICEABLE_DELAY;
 use consort_replication::contract::Input;
 
 use crate::state::Context;
@@ -53,13 +54,19 @@ pub fn start(context: &Context) {
 /// Tells the shards of a slow or failing probe, so that an idle node gives up its leaderships before a write
 /// needs them.
 pub async fn report(worker: Rc<Worker>) {
-    let mut was_slow = false;
+    let (mut was_slow, mut took_before) = (false, Duration::ZERO);
     loop {
         tokio::time::sleep(REPORT_INTERVAL).await;
         let pending = worker.node.context.health.disk_probe_wait();
         let is_slow = pending >= REPORT_INTERVAL;
         if std::mem::replace(&mut was_slow, is_slow) || is_slow {
             worker.bus.broadcast(|| Delivery::Input(Input::DiskProbe { pending }));
+        }
+        let took = worker.node.context.health.disk_probe_took.lock().take();
+        if let Some(took) = took
+            && std::mem::replace(&mut took_before, took).max(took) >= NOTICEABLE_DELAY
+        {
+            worker.bus.broadcast(|| Delivery::Input(Input::DiskProbed { took }));
         }
     }
 }

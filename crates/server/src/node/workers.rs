@@ -245,6 +245,7 @@ fn make_shard(index: usize, node: &Shared, recovered: Vec<Recovered>) -> Shard {
         copy_for_client: crate::base::charge::copy_for_client,
         rebuild_pending: node.pending_rebuild.is_some(),
         founding: founding_catalogue(node),
+        awaits_checkpoints: true,
         checkpoint_epoch: node.checkpoint.epoch().unwrap_or(0),
         planted: planted::merged_bug(),
         ..Options::new(node.identity.node(), node.context.incarnation, random::number())

@@ -107,9 +107,9 @@ pub async fn wait_until_applied(worker: &Worker, epoch: u64) {
     // This includes the local node, whose other workers may lag.
     let wait_for = |node| async move {
         let call = || Call::Admin(Admin::Epoch { node });
-        // A frozen node keeps its connections, and answers nothing.
+        // A frozen node keeps its connections, and answers nothing. One with a stalled disk refuses keys.
         let fell_silent = || async {
-            while state().is_reachable(node) {
+            while state().is_reachable(node) && !state().has_stalled_disk(node) {
                 tokio::time::sleep(CATALOGUE_POLL_INTERVAL).await;
             }
         };
@@ -137,7 +137,9 @@ pub async fn wait_until_applied(worker: &Worker, epoch: u64) {
 pub async fn wait_until_counted(worker: &Worker, prefix: &[u8]) {
     let state = || worker.node.context.cluster.state();
     let is_missing = |group: &ReplicaSet, node: &NodeId| {
-        state().is_reachable(*node) && !group.counted().any(|counted| counted == *node)
+        state().is_reachable(*node)
+            && !state().has_stalled_disk(*node)
+            && !group.counted().any(|counted| counted == *node)
     };
     let placement = worker.placement();
     let number = placement.keyspace_of(prefix);

@@ -365,6 +365,11 @@ impl Worker {
                                 self.invalidate(state, context.tracking.on_placement(&before, &placement));
                             }
                         }
+                        Event::CheckpointNeeded(catalogue, read_at) => {
+                            tokio::task::spawn_local(
+                                self.clone().store_checkpoint(catalogue.clone(), *read_at),
+                            );
+                        }
                         Event::Dropped { partition } => self.node.context.cluster.clear_status(*partition),
                         Event::Orphan(orphan) => {
                             tokio::task::spawn_local(finish_orphan(self.clone(), (**orphan).clone()));

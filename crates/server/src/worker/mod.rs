@@ -8,6 +8,7 @@ pub mod account;
 pub mod audited;
 mod batch;
 pub mod bus;
+mod checkpoint;
 mod defrag;
 mod events;
 pub mod inbox;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use consort_core::Time;
 use consort_replication::contract::Input;
-use consort_replication::contract::watchdog::{BusyPeriod, Watchdog, WorkerProgress};
+use consort_replication::contract::watchdog::{BusyPeriod, ProcessorMeter, Watchdog, WorkerProgress};
 use consort_replication::contract::wire::Message;
 use consort_replication::model::fitness::Cause;
 
@@ -70,6 +70,7 @@ pub async fn watch(
         .into_iter()
         .map(|clock| (clock, Duration::ZERO, Watchdog::new(options.clone(), limit)))
         .collect();
+    let mut processor = ProcessorMeter::default();
     loop {
         tokio::time::sleep(watched[0].2.interval()).await;
         let version = node.context.cluster.state().placement.version;
@@ -94,7 +95,8 @@ pub async fn watch(
                 bus.inboxes[paused].wake();
             }
         }
-        if let Some(message) = watched[0].2.check_starved(version) {
+        let watchdogs = watched.iter().map(|(_, _, watchdog)| watchdog);
+        if let Some(message) = processor.check(watchdogs, version, node.clock.time()) {
             bus.peers.send_message_now(None, &message);
             let (from, incarnation) = (node.identity.node(), node.context.incarnation);
             for inbox in &bus.inboxes {

@@ -171,3 +171,11 @@ fn replies_queued_for_one_client_do_not_refuse_the_reads_of_others() {
     }
     assert!(queued_bytes() < Some(48 << 20), "the greedy client was not limited");
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn node_turns_huge_pages_off() {
+    let cluster = Cluster::start(1, "");
+    let status = std::fs::read_to_string(format!("/proc/{}/status", cluster.nodes[0].pid())).unwrap();
+    assert!(status.contains("THP_enabled:\t0"), "{status}");
+}

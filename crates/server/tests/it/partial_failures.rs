@@ -1,5 +1,8 @@
 //! A node or link half works. With the fault still in place, the healthy nodes serve every strategy.
 
+use std::thread::sleep;
+use std::time::Duration;
+
 use consort_resp::Value;
 use consort_server::StartMode;
 use consort_testing::{free_ports, http};
@@ -96,7 +99,7 @@ fn command_that_has_only_read_the_catalogue_is_not_unknown_when_its_leader_hangs
     }
 }
 
-/// A new user must be in the catalogue checkpoint before it applies, so the worker waits for the disk.
+/// A new user must be in the catalogue checkpoint before it applies, which holds up no worker.
 #[test]
 fn leader_that_hangs_in_its_checkpoint_is_relieved() {
     let (cluster, _) = start("");
@@ -111,7 +114,67 @@ fn leader_that_hangs_in_its_checkpoint_is_relieved() {
         elements(&cluster.client(2).call("ACL USERS")).contains(&bulk("new"))
     });
     assert_served(&cluster, &[1, 2]);
-    eventually("the alarm", || alarms(&cluster, 1).contains("node n0 is unfit"));
+    eventually("the alarm", || alarms(&cluster, 1).contains("node n0 is unfit (disk-stalled)"));
+    let mut hung = cluster.client(0);
+    eventually("the refusal", || {
+        cluster.nodes[0].log().contains("keys are refused until the catalogue is stored")
+    });
+    assert!(hung.call("GET m:0").is_error());
+    assert!(!elements(&hung.call("ACL USERS")).contains(&bulk("new")));
+    assert_eq!(hung.call("CONSORT FAULT DISK OK"), Value::OK);
+    eventually("the stored user", || elements(&hung.call("ACL USERS")).contains(&bulk("new")));
+    assert_served(&cluster, &[0]);
+}
+
+#[test]
+fn node_answers_while_its_new_cluster_version_waits_for_the_disk() {
+    let cluster = Cluster::start_at_version(3, 3, SETTINGS);
+    (0..3).for_each(|node| cluster.wait_until_member(node));
+    let mut hung = cluster.client(2);
+    assert_eq!(hung.call("CONSORT FAULT DISK HANG"), Value::OK);
+    cluster.client(0).call_until_success("CONSORT UPGRADE FINALIZE");
+    eventually("the refusal", || {
+        cluster.nodes[2].log().contains("keys are refused until the catalogue is stored")
+    });
+    assert_eq!(hung.call("CONSORT FAULT DISK OK"), Value::OK);
+    hung.call_until_ok("SET k v");
+}
+
+#[test]
+fn replica_that_syncs_in_250_ms_stays_out_of_the_in_sync_set_until_it_is_fast() {
+    let (cluster, _) = start("");
+    let in_sync = || field(&cluster.client(0).call("KEYSPACE INFO s:"), "in_sync_at_least").clone();
+    assert_eq!(cluster.client(2).call("CONSORT FAULT DISK SLOW 250"), Value::OK);
+    eventually("the removal", || {
+        cluster.client(0).call("SET s:k v");
+        alarms(&cluster, 0).contains("node n2 is unfit (disk-slow)") && in_sync() == Value::Integer(2)
+    });
+    // It catches up as soon as the writes end.
+    sleep(Duration::from_secs(4));
+    assert_ne!(in_sync(), Value::Integer(3));
+    assert_eq!(cluster.client(2).call("CONSORT FAULT DISK OK"), Value::OK);
+    eventually("its return", || in_sync() == Value::Integer(3));
+}
+
+#[test]
+fn throttled_leader_is_relieved() {
+    let (cluster, _) = start("");
+    std::thread::scope(|scope| {
+        let observer = scope.spawn(|| {
+            eventually("the alarm", || alarms(&cluster, 1).contains("node n0 is unfit (starved)"));
+            eventually("other leaders", || {
+                let roles = [1, 2].map(|node| cluster.roles_and_terms(node));
+                (0..3).all(|group| roles.iter().any(|roles| roles[group][0] == bulk("leader")))
+            });
+            assert_served(&cluster, &[1, 2]);
+        });
+        while !observer.is_finished() {
+            cluster.nodes[0].pause();
+            sleep(Duration::from_millis(95));
+            cluster.nodes[0].resume();
+            sleep(Duration::from_millis(5));
+        }
+    });
 }
 
 #[test]
@@ -150,7 +213,7 @@ fn full_node_does_not_empty_a_cache() {
     eventually("the alarm", || alarms(&cluster, 1).contains("memory-full"));
     client.call_until_ok("SET k v");
     // Eviction would take a quarter of the keys each second.
-    std::thread::sleep(std::time::Duration::from_secs(3));
+    sleep(Duration::from_secs(3));
     let keys = client.call_until_success("DBSIZE");
     assert!(matches!(keys, Value::Integer(500..)), "{keys:?}");
 }

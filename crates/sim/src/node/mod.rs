@@ -23,7 +23,7 @@ use consort_replication::catalogue::Catalogue;
 use consort_replication::contract::Input;
 use consort_replication::contract::options::Options;
 use consort_replication::contract::recovered::advance_commit;
-use consort_replication::contract::watchdog::{BusyPeriod, Watchdog};
+use consort_replication::contract::watchdog::{BusyPeriod, ProcessorMeter, Watchdog};
 use consort_replication::model::shard_layout::ShardLayout;
 use consort_replication::shard::Shard;
 use consort_storage::MemoryDisk;
@@ -105,6 +105,8 @@ pub struct Process {
     /// The deadline for syncing written batches; `None` means at once.
     pub sync_by: Option<TrueTime>,
     pub reported_full: bool,
+    pub processor: ProcessorMeter,
+    pub quota: Option<throttle::Quota>,
     /// The last entry written for each partition.
     pub last_written: BTreeMap<PartitionId, u64>,
 }
@@ -205,6 +207,8 @@ impl Node {
             syncing: false,
             sync_by: Some(TrueTime::MAX),
             reported_full: false,
+            processor: ProcessorMeter::default(),
+            quota: None,
             experience: Default::default(),
             last_written: BTreeMap::new(),
         });
@@ -213,10 +217,14 @@ impl Node {
 
     /// Writes only the checkpoints that the server must write, not its periodic ones.
     pub fn on_catalogue(&mut self, catalogue: &Arc<Catalogue>, read_at: (u64, u64)) {
-        let is_due = |last: &Catalogue| catalogue.epoch > last.epoch && catalogue.needs_checkpoint(last);
-        if self.checkpoint.as_ref().is_none_or(|(last, _)| is_due(last)) {
+        if self.lacks_checkpoint(catalogue) {
             self.checkpoint = Some((catalogue.clone(), read_at));
         }
+    }
+
+    pub fn lacks_checkpoint(&self, catalogue: &Catalogue) -> bool {
+        let is_due = |last: &Catalogue| catalogue.epoch > last.epoch && catalogue.needs_checkpoint(last);
+        self.checkpoint.as_ref().is_none_or(|(last, _)| is_due(last))
     }
 
     pub fn now(&self, at: TrueTime) -> Now {

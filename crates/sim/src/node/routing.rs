@@ -50,7 +50,7 @@ impl Process {
                 .batches_up_to(number)
                 .map(|(worker, number)| (worker, Input::Written { number }))
                 .collect(),
-            Input::AppliedEpoch { .. } => vec![(self.owner(CATALOGUE), input)],
+            Input::AppliedEpoch { .. } | Input::Checkpointed => vec![(self.owner(CATALOGUE), input)],
             Input::Disk { full } => to_all(&|| Input::Disk { full }),
             Input::DiskProbe { pending } => to_all(&|| Input::DiskProbe { pending }),
             Input::PeerLost { node } => to_all(&|| Input::PeerLost { node }),

@@ -41,6 +41,23 @@ impl Throttle {
     }
 }
 
+/// Throttles a process only while it uses up its time, as a cgroup does. It acts one period late.
+#[derive(Debug, Default)]
+pub struct Quota {
+    period: TrueTime,
+    used: TrueTime,
+}
+
+impl Quota {
+    pub fn charge(&mut self, used: TrueTime, throttle: &mut Throttle, at: TrueTime) {
+        self.used += used;
+        if std::mem::replace(&mut self.period, at / PERIOD) != at / PERIOD {
+            let is_spent = std::mem::take(&mut self.used) >= QUOTA;
+            throttle.0 = at..if is_spent { at + 2 * PERIOD } else { at };
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -34,6 +34,9 @@ pub struct Load {
     pub patience: TrueTime,
     /// Among faults only safety is judged, and windows are tiny, so that all kinds of requests wait.
     pub is_judged: bool,
+    /// Whether every node has a quota of processor time, so that the load throttles whichever leads.
+    #[serde(default, skip_serializing_if = "super::is_zero")]
+    pub has_quotas: bool,
 }
 
 /// The resource that runs out first.
@@ -83,6 +86,7 @@ impl Scenario {
             narrow: Narrow::All,
             entries: random.between(1, 3) as usize,
             patience: *random.pick(&[1, 2, 10]) * SECOND,
+            has_quotas: false,
             is_judged: random.chance(650),
         };
         if !load.is_judged {

@@ -165,7 +165,17 @@ impl World {
             ShardEvent::Hedged { .. } => self.counters.add("forward.hedged"),
             ShardEvent::Rerouted { .. } => self.counters.add("forward.taken_elsewhere"),
             ShardEvent::SnapshotTaken { .. } => self.counters.add("raft.snapshot_taken"),
+            ShardEvent::CheckpointNeeded(catalogue, read_at) => {
+                // The file and its folder are synced.
+                let (at, generation) = (self.at + 2 * self.sync_time(node), self.nodes[node].generation);
+                self.queue.push(at, super::Event::Checkpointed { node, generation, catalogue, read_at });
+            }
             ShardEvent::Catalogue(catalogue, read_at) => {
+                if self.scenario.resources.is_some() && self.nodes[node].lacks_checkpoint(&catalogue) {
+                    let text =
+                        format!("node {} acts on epoch {} before its checkpoint", id.0, catalogue.epoch);
+                    return Err(Violation::new("checkpoint", text));
+                }
                 self.nodes[node].on_catalogue(&catalogue, read_at);
                 if let Some(process) = &mut self.nodes[node].process {
                     process.placement = Arc::new(catalogue.placement());

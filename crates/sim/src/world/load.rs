@@ -81,13 +81,20 @@ impl LoadClients {
 
 impl World {
     /// Leaves the limit to the faulty node, if there is one.
-    fn single_out(&mut self, limit: Limit) {
+    fn single_out(&mut self, load: &Load) {
         let Some(faulty) = self.narrow_links.faulty else { return };
-        match limit {
+        match load.limit {
             Limit::Link => {}
             Limit::Disk => {
                 let others = self.nodes.iter_mut().enumerate().filter(|(node, _)| *node != faulty);
                 others.for_each(|(_, node)| node.disk_queue.bytes_per_ms *= 100);
+            }
+            Limit::Processor if load.has_quotas || self.scenario.chance.is_multiple_of(2) => {
+                let limited =
+                    self.nodes.iter_mut().enumerate().filter(|(node, _)| load.has_quotas || *node == faulty);
+                for process in limited.filter_map(|(_, node)| node.process.as_mut()) {
+                    process.quota = Some(Default::default());
+                }
             }
             Limit::Processor => self.throttle(faulty, self.scenario.breaks_until),
         }
@@ -109,7 +116,7 @@ impl World {
                 Narrow::ToFollower => Some((leader + 1 + self.scenario.chance as usize / 3 % 2) % 3),
                 Narrow::FromLeader => Some(leader),
             });
-            self.single_out(load.limit);
+            self.single_out(&load);
         }
         let percent = if Load::BURST.contains(&self.at) { load.burst_percent } else { load.usual_percent };
         let interval = self.scenario.service_time(&load) * 100 / percent.max(1);
@@ -124,7 +131,7 @@ impl World {
             self.workloads.load.queues_checked_at = self.at;
             self.check_queues(&load)?;
         }
-        if load.is_judged { self.check_calm(&load) } else { Ok(()) }
+        if load.is_judged || load.has_quotas { self.check_calm(&load) } else { Ok(()) }
     }
 
     fn send_request(&mut self, load: &Load, tries: u32) {

@@ -60,6 +60,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use consort_core::{NodeId, PartitionId};
 use consort_replication::Placement;
+use consort_replication::catalogue::Catalogue;
 use consort_replication::contract::Input;
 use consort_replication::model::runs::Mark;
 
@@ -120,6 +121,12 @@ enum Event {
     CheckWorkers {
         node: usize,
         generation: u64,
+    },
+    Checkpointed {
+        node: usize,
+        generation: u64,
+        catalogue: Arc<Catalogue>,
+        read_at: (u64, u64),
     },
     Wake {
         worker: WorkerId,
@@ -387,6 +394,13 @@ impl World {
                     return Ok(());
                 }
                 self.on_deliver(to, identity, from, incarnation, frame)
+            }
+            Event::Checkpointed { node, generation, catalogue, read_at } => {
+                if self.process(node, generation).is_some() {
+                    self.nodes[node].checkpoint = Some((catalogue, read_at));
+                    self.enqueue(node, generation, Input::Checkpointed);
+                }
+                Ok(())
             }
             Event::Completed { node, generation, input } => {
                 self.enqueue(node, generation, input);

@@ -38,6 +38,7 @@ impl World {
         }
         options.snapshot_log_bytes = self.scenario.snapshot_log_bytes;
         options.replay_from = if self.scenario.consensus.quick_start { 1 } else { u64::MAX };
+        options.awaits_checkpoints = self.scenario.resources.is_some();
         options.announce_applied = true;
         options.rebuild_pending = self.procedures.rolling.asked.contains_key(&node);
         options.commit_delay = Duration::from_nanos(self.scenario.consensus.commit_delay);

@@ -60,6 +60,7 @@ impl World {
         self.tick_program((self.at / TICK).is_multiple_of(10))?;
         if (self.at / TICK).is_multiple_of(10) {
             self.check_hidden_faults()?;
+            self.check_slow_disk()?;
         }
         if (self.at / TICK).is_multiple_of(5) {
             self.check_balancer()?;

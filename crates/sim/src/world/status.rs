@@ -106,6 +106,24 @@ impl World {
         }
     }
 
+    /// A single disk that is always slow has an alarm, and its node stays out of the in-sync sets.
+    pub(super) fn check_slow_disk(&mut self) -> Result<(), Violation> {
+        let is_due = self.scenario.partial.as_ref().is_some_and(|partial| {
+            partial.faults == [LastingFault::DiskSlow]
+                && (partial.at + ALARM_DUE..self.scenario.breaks_until).contains(&self.at)
+        });
+        let is_slow = |node: &usize| {
+            is_due && self.slowed(*node, self.scenario.sync_time[*node].0) >= 200 * MILLISECOND
+        };
+        let Some(node) = (0..self.nodes.len()).find(is_slow) else { return Ok(()) };
+        let (id, placement) = (self.nodes[node].id, self.operator.newest().placement());
+        let is_awaited = placement.groups.values().any(|group| group.configuration.in_sync.contains(&id));
+        match is_awaited || !self.alarms_of(node).iter().any(|alarm| alarm.kind == AlarmKind::NodeUnfit) {
+            true => Err(Violation::new("status", format!("slow node {} is in sync or has no alarm", id.0))),
+            false => Ok(()),
+        }
+    }
+
     /// Whether all alarms have ended. Call it once the replicas have converged.
     pub(super) fn alarms_have_ended(&mut self) -> Result<bool, Violation> {
         let is_running = |id| self.nodes.iter().any(|node| node.id == id && node.process.is_some());

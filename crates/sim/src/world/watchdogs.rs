@@ -29,13 +29,14 @@ impl World {
         let interval = process.threads[0].watchdog.interval();
         self.queue.push(self.at + interval.as_nanos() as TrueTime, Event::CheckWorkers { node, generation });
         let (version, incarnation) = (process.placement.version, process.incarnation);
-        let (mut notice, mut reports) = (None, Vec::new());
+        let (mut notice, mut reports, mut used) = (None, Vec::new(), 0);
         for (index, shard) in process.shard.0.iter().enumerate() {
             let thread = &mut process.threads[index];
             let due_at =
                 if thread.unsent.is_some() { thread.began } else { shard.wake_at().max(thread.ended) };
             let progress =
                 WorkerProgress { due_at, used: thread.take_used(&machine.throttle, self.at), version };
+            used += progress.used.as_nanos() as TrueTime;
             let busy = thread.watchdog.check(progress, now);
             reports.extend(thread.watchdog.check_stuck(index as u8, progress, now));
             let Some((message, period)) = busy else { continue };
@@ -45,7 +46,11 @@ impl World {
                 process.threads.iter_mut().enumerate().filter(|(other, _)| index == 0 || *other == index);
             paused.for_each(|(_, thread)| thread.busy = Some(period));
         }
-        reports.extend(process.threads[0].watchdog.check_starved(version));
+        if let Some(quota) = process.quota.as_mut().filter(|_| self.at < self.scenario.breaks_until) {
+            quota.charge(used, &mut machine.throttle, self.at);
+        }
+        let watchdogs = process.threads.iter().map(|thread| &thread.watchdog);
+        reports.extend(process.processor.check(watchdogs, version, now));
         for message in reports {
             self.counters.add("busy.stuck_reports");
             self.send_to_peers(node, &message)?;

@@ -153,6 +153,10 @@ impl ClusterState {
         self.unfit_by_worker.values().flatten().map(|(node, cause)| (*node, *cause)).collect()
     }
 
+    pub fn has_stalled_disk(&self, node: NodeId) -> bool {
+        self.unfit_by_worker.values().any(|unfit| unfit.get(&node) == Some(&Cause::DiskStalled))
+    }
+
     /// The connected peers that this node cannot dial directly.
     pub fn indirect_routes(&self) -> impl Iterator<Item = (NodeId, Route)> {
         let routes = self.routes.iter().map(|(node, route)| (*node, *route));

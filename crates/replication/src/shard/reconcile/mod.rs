@@ -6,6 +6,7 @@
 //! ([`Replica::may_be_dropped`](crate::ordered)): its log is emptied, its term and vote are kept, and once
 //! that is durable its snapshots are deleted.
 
+mod checkpoint;
 mod raft_groups;
 mod stored;
 
@@ -35,6 +36,7 @@ const DROP_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) struct Reconciler {
     /// Set only on the shard that holds the catalogue.
     catalogue: Option<Arc<Catalogue>>,
+    pending: Option<checkpoint::Pending>,
     /// How long this node waits for the current catalogue after starting.
     catalogue_deadline: Option<Time>,
     /// When to reload the catalogue after that wait. A timer is needed because its replica may be quiesced by
@@ -53,6 +55,7 @@ impl Reconciler {
     pub fn new(dropped: BTreeMap<PartitionId, Recovered>) -> Reconciler {
         Reconciler {
             catalogue: None,
+            pending: None,
             catalogue_deadline: None,
             reload_at: Time::NEVER,
             dropped,
@@ -501,6 +504,11 @@ impl Shard {
 
     /// Reloads the local catalogue if it has changed, and returns true if so.
     pub(super) fn read_catalogue(&mut self, now: Now) -> bool {
+        let has_adopted = self.adopt_checkpointed(now);
+        (!self.awaits_checkpoint() && self.read_newest_catalogue(now)) || has_adopted
+    }
+
+    fn read_newest_catalogue(&mut self, now: Now) -> bool {
         let Some(replica) = self.replicas.ordered(CATALOGUE).filter(|replica| replica.is_exact()) else {
             return false;
         };
@@ -530,11 +538,7 @@ impl Shard {
             }
         }
         self.reconciler.reload_at = Time::NEVER;
-        self.reconciler.catalogue = Some(catalogue.clone());
-        self.controller.on_new_catalogue(now.time);
-        self.set_placement(Arc::new(catalogue.placement()), now);
-        self.outbox.event(Event::Catalogue(catalogue, read_at));
-        true
+        self.adopt_or_checkpoint(catalogue, read_at, now)
     }
 }
 

@@ -253,7 +253,10 @@ pub async fn dial(
         Ok(secret) => secret,
         Err(refusal) => return Err(refuse(stream, refusal, Vec::new()).await),
     };
-    let checked = check_name(&theirs, expected).and_then(|()| check_peer(node, &theirs));
+    let checked = match check_name(&theirs, expected) {
+        Ok(()) => check_peer(node, &theirs).await,
+        refused => refused,
+    };
     if let Err(refusal) = checked {
         let proof = make_proof(secret, ProofPurpose::DialerRefuses, &transcript);
         return Err(refuse(stream, refusal, proof).await);
@@ -347,8 +350,10 @@ pub async fn accept(stream: &mut Stream, node: &Shared) -> Result<Incoming, Reje
             }));
         }
     };
-    let checked = check_proof(secret, ProofPurpose::Dialer, &transcript, &proof)
-        .and_then(|()| check_peer(node, &theirs));
+    let checked = match check_proof(secret, ProofPurpose::Dialer, &transcript, &proof) {
+        Ok(()) => check_peer(node, &theirs).await,
+        refused => refused,
+    };
     if let Err(refusal) = checked {
         let proof = make_proof(secret, ProofPurpose::AcceptorRefuses, &transcript);
         return Err(refuse(stream, refusal, proof).await);
@@ -569,7 +574,7 @@ fn check_name(theirs: &Hello, expected: &str) -> Result<(), Refusal> {
 }
 
 /// Checks that the peer is acceptable, and durably records anything new about it.
-fn check_peer(node: &Shared, theirs: &Hello) -> Result<(), Refusal> {
+async fn check_peer(node: &Shared, theirs: &Hello) -> Result<(), Refusal> {
     let (ours, identity) = (&node.identity, &theirs.identity);
     ours.founding_params().check_same(&identity.founding_params())?;
     if is_fenced_out(node, theirs) {
@@ -580,7 +585,7 @@ fn check_peer(node: &Shared, theirs: &Hello) -> Result<(), Refusal> {
     if identity.name == ours.name || identity.node == ours.node {
         return Err(format!("two nodes claim to be '{}'", identity.name).into());
     }
-    match node.roster.admit(identity) {
+    match node.roster.admit_async(identity).await {
         Ok(_) => Ok(()),
         Err(IdentityMismatch::Wiped(reason)) => Err(Refusal { wiped: true, unknown_peer: false, reason }),
         Err(IdentityMismatch::Removed(denial)) => {

@@ -24,6 +24,7 @@ pub fn record(event: &Event, context: &Context, catalogue: Option<&Catalogue>) -
         Event::Applied { .. }
         | Event::Proposed { .. }
         | Event::Lease { .. }
+        | Event::CheckpointNeeded(..)
         | Event::Acknowledged { .. }
         | Event::QuorumRoundStarted { .. }
         | Event::Covered { .. }
