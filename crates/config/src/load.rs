@@ -5,6 +5,8 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use consort_core::timing::{ELECTION_TIMEOUT, HEARTBEAT, REQUEST_TIMEOUT};
+
 use super::field::{Draft, Field, env_name, fields};
 use super::{
     Address, Config, Hints, Limits, Membership, NodeConfig, Storage, Timing, Tokens, file, nodes, redact,
@@ -122,9 +124,9 @@ fn defaults() -> Config {
             idle_timeout: Duration::ZERO,
         },
         timing: Timing {
-            election_timeout: Duration::from_millis(300),
-            heartbeat: Duration::from_millis(60),
-            request_timeout: Duration::from_secs(4),
+            election_timeout: ELECTION_TIMEOUT,
+            heartbeat: HEARTBEAT,
+            request_timeout: REQUEST_TIMEOUT,
             busy_reply_threshold: Duration::from_secs(5),
             busy_timeout: Duration::from_secs(30),
             commit_delay: consort_replication::contract::options::Options::COMMIT_DELAY,

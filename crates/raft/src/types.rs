@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use consort_core::timing::{ELECTION_TIMEOUT, HEARTBEAT};
 use consort_core::{BugId, Entry, NodeId, Packed, PersistToken, Urgency, Write, planted};
 use serde::{Deserialize, Serialize};
 
@@ -205,8 +206,8 @@ impl Options {
 impl Default for Options {
     fn default() -> Self {
         Options {
-            election_timeout: Duration::from_millis(300),
-            heartbeat_interval: Duration::from_millis(60),
+            election_timeout: ELECTION_TIMEOUT,
+            heartbeat_interval: HEARTBEAT,
             clock_drift_ppm: 50_000,
             lease_reads: true,
             max_append_bytes: 1 << 20,

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use consort_core::timing::MAX_CUT_HOLD;
 use consort_core::{BugId, CATALOGUE, PartitionId, Time, planted};
 use consort_data::Command;
 use consort_resp::Value;
@@ -29,7 +30,6 @@ use crate::model::tap::{READER_TIMEOUT, TapReply, TapRequest, TapVerb};
 const CUT_INTERVAL: Duration = Duration::from_secs(1);
 /// The limit of a hold. It doubles after an attempt that outlasted it, up to the maximum.
 const MIN_HOLD: Duration = Duration::from_millis(50);
-const MAX_HOLD: Duration = Duration::from_millis(800);
 const MIN_RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// The pause after an attempt is at least this multiple of the time for which it held proposals.
 const PAUSE_PER_HOLD: u32 = 4;
@@ -291,7 +291,7 @@ impl Coordinator {
                 let held = attempt.held_at.take().map_or(Duration::ZERO, |at| now.since(at));
                 attempt.phase = Phase::Draining;
                 self.attempt_at = now + CUT_INTERVAL.max(held.min(self.hold) * PAUSE_PER_HOLD);
-                self.hold = (2 * held).clamp(MIN_HOLD, MAX_HOLD);
+                self.hold = (2 * held).clamp(MIN_HOLD, MAX_CUT_HOLD);
                 self.advance_attempt(now);
             }
             Phase::Draining if self.groups.iter().all(is_drained) => self.emit_cut(),
@@ -454,7 +454,7 @@ impl Coordinator {
         let held = attempt.held_at.map_or(Duration::ZERO, |at| now.since(at)).min(self.hold);
         self.attempt_at = now + MIN_RETRY_PAUSE.max(held * PAUSE_PER_HOLD);
         if held == self.hold {
-            self.hold = (2 * self.hold).min(MAX_HOLD);
+            self.hold = (2 * self.hold).min(MAX_CUT_HOLD);
         }
         let (since, count) = self.failures.get_or_insert((now, 0));
         *count += 1;

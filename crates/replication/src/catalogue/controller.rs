@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use consort_core::timing::{PRIMARY_SILENCE_LIMIT, REPLICA_SILENT_AFTER};
 use consort_core::{CATALOGUE, NodeId, PartitionId};
 use consort_raft::group::{Configuration, PrimaryReplica, Reconfiguration, ReconfigurationRequest};
 
@@ -114,10 +115,6 @@ pub(crate) fn next_change_after(
         .filter(has_effect)
 }
 
-/// If the controller has had no message from a primary for this long, one in-sync member's suspicion is
-/// enough to depose it.
-const PRIMARY_SILENCE_LIMIT: Duration = Duration::from_millis(800);
-
 /// Handles the requests of all `primary-replica` groups in one change, since groups are independent.
 fn next_configurations(input: &ControllerInput<'_>) -> Option<Change> {
     let mut decided: BTreeMap<PartitionId, Configuration> = BTreeMap::new();
@@ -136,10 +133,6 @@ fn next_configurations(input: &ControllerInput<'_>) -> Option<Change> {
     }
     (!decided.is_empty()).then(|| Change::Configure(decided.into_iter().collect()))
 }
-
-/// A merged replica may be excluded once it has been silent for this long, or if it reports that it is unfit
-/// or cannot accept mutations.
-const REPLICA_SILENCE_LIMIT: Duration = Duration::from_secs(2);
 
 /// Handles the requests of merged replicas and moves replica sets towards their desired nodes.
 fn next_replica_sets(input: &ControllerInput<'_>) -> Option<Change> {
@@ -173,7 +166,7 @@ fn next_replica_sets(input: &ControllerInput<'_>) -> Option<Change> {
                 Reconfiguration::Claim(claim) => next.claim(request.from, claim),
                 Reconfiguration::Exclude(node)
                     if node != request.from
-                        && (silent_for(node) >= REPLICA_SILENCE_LIMIT
+                        && (silent_for(node) >= REPLICA_SILENT_AFTER
                             || reports_full(node)
                             || (input.is_worse)(node, request.from)) =>
                 {

@@ -11,10 +11,11 @@
 //! removal and not applied here. For a reachable origin that ends with its next report. An absent origin adds
 //! no contributions here, so the contexts are bounded by the counters that existed when it left.
 
+use consort_core::timing::REPLICA_SILENT_AFTER;
 use consort_core::{NodeId, Now, Time, planted};
 use consort_data::crdt::{Dot, VersionVector};
 
-use super::{Bug, Causal, Peer, SILENT_AFTER};
+use super::{Bug, Causal, Peer};
 
 #[derive(Debug, Default)]
 pub(super) struct Absence {
@@ -81,13 +82,13 @@ impl Causal {
         let is_over = self.retained_log_bytes() > self.absence.limit_bytes?;
         if !(is_over || self.is_truncated())
             || self.repairs.is_receiving()
-            || now.time < self.absence.started_at + SILENT_AFTER
+            || now.time < self.absence.started_at + REPLICA_SILENT_AFTER
             || planted!(self.options, Bug::AbsentPeersAwaited)
         {
             return None;
         }
         let is_skipped = |node: NodeId, peer: &Peer| {
-            let is_absent = !peer.is_live(SILENT_AFTER, now) || self.is_stalled(node, peer, now);
+            let is_absent = !peer.is_live(REPLICA_SILENT_AFTER, now) || self.is_stalled(node, peer, now);
             let needs_state = peer.has_reported && !peer.durable.includes(&self.retained.base);
             is_absent && !self.repairs.is_sending_to(node) && (is_over || needs_state)
         };

@@ -55,6 +55,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use consort_core::timing::REPLICA_SILENT_AFTER;
 use consort_core::{Malformed, NodeId, Now, Time, planted};
 use consort_data::crdt::{CrdtMutation, Dot, HybridTime, MergedTable, VersionVector};
 use consort_data::defrag::Defragmenter;
@@ -257,8 +258,6 @@ struct Peer {
     unrecorded: bool,
 }
 
-/// A peer that has sent nothing for this long may be down.
-const SILENT_AFTER: Duration = Duration::from_secs(2);
 /// A message that has not arrived after this time is presumed lost, however slow the link.
 const MAX_RESEND_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -269,7 +268,7 @@ impl Peer {
     }
 
     fn is_silent(&self, now: Now) -> bool {
-        self.has_reported && !self.is_live(SILENT_AFTER, now)
+        self.has_reported && !self.is_live(REPLICA_SILENT_AFTER, now)
     }
 
     fn is_live(&self, within: Duration, now: Now) -> bool {

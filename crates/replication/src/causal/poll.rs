@@ -7,10 +7,11 @@
 
 use std::collections::BTreeMap;
 
+use consort_core::timing::REPLICA_SILENT_AFTER;
 use consort_core::{NodeId, Now, planted};
 use consort_data::crdt::VersionVector;
 
-use super::{Bug, Causal, Message, PollReply, Round, SILENT_AFTER};
+use super::{Bug, Causal, Message, PollReply, Round};
 
 pub type PollReplies = BTreeMap<NodeId, PollReply>;
 
@@ -101,7 +102,7 @@ impl Causal {
     /// Starts to track what is sent to peers that have fallen silent. They may have anything from before.
     pub(super) fn track_exposure(&mut self, now: Now) {
         for (node, peer) in &mut self.peers {
-            match peer.is_live(SILENT_AFTER, now) || self.repairs.is_sending_to(*node) {
+            match peer.is_live(REPLICA_SILENT_AFTER, now) || self.repairs.is_sending_to(*node) {
                 true => peer.exposed = None,
                 false => drop(peer.exposed.get_or_insert_with(|| self.vector.clone())),
             }

@@ -3,13 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use consort_core::timing::REPLICA_SILENT_AFTER;
 use consort_core::{Now, planted};
 use consort_data::Position;
 use consort_data::crdt::{Change, CrdtMutation, Dot, HybridTime, removals};
 use consort_data::table::position_of;
 
 use super::hlc::MedianClock;
-use super::{Bug, Causal, Peer, SILENT_AFTER};
+use super::{Bug, Causal, Peer};
 
 /// Peers' samples arrive late, so even a correct clock appears slightly ahead of the median. This is below
 /// the delay before expired keys are deleted, so a write that finds a key deleted has a later timestamp than
@@ -103,7 +104,7 @@ impl Causal {
     fn note_unshared(&mut self, mutation: &CrdtMutation, now: Now) {
         let Dot { origin, counter } = mutation.dot;
         let is_out_of_reach = |peer: &Peer| {
-            !peer.is_live(SILENT_AFTER, now)
+            !peer.is_live(REPLICA_SILENT_AFTER, now)
                 && counter > peer.durable.get(origin).saturating_add(self.options.window)
         };
         let is_alone = !self.peers.is_empty() && self.peers.values().all(is_out_of_reach);

@@ -8,6 +8,7 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
+use consort_core::timing::FAILURE_GAP;
 use consort_core::{Time, planted};
 use consort_resp::ErrorCode;
 
@@ -16,8 +17,6 @@ use super::{Bug, describe_keyspace};
 const LASTING: Duration = Duration::from_secs(2);
 /// A series ends this long after its last failure if anything has succeeded since.
 const GAP_WITH_SUCCESS: Duration = Duration::from_millis(1500);
-/// Outlasts the default request timeout, for which a client may wait between two failures.
-const GAP: Duration = Duration::from_secs(6);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Activity {
@@ -62,7 +61,7 @@ struct Series {
 
 impl Series {
     fn has_ended(&self, now: Time) -> bool {
-        now.since(self.last_at) >= if self.has_succeeded_since { GAP_WITH_SUCCESS } else { GAP }
+        now.since(self.last_at) >= if self.has_succeeded_since { GAP_WITH_SUCCESS } else { FAILURE_GAP }
     }
 }
 

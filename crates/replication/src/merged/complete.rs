@@ -6,10 +6,11 @@
 
 use std::collections::BTreeMap;
 
+use consort_core::timing::REPLICA_SILENT_AFTER;
 use consort_core::{NodeId, Now, Time, planted};
 use consort_data::crdt::VersionVector;
 
-use super::{Replica, SILENT_AFTER};
+use super::Replica;
 
 #[derive(Debug, Default)]
 pub(super) struct Completion {
@@ -41,7 +42,7 @@ impl Replica {
         }
         let Some(causal) = &self.causal else { return false };
         let Completion { targets, since, active, .. } = &mut self.completion;
-        let has_listened = *since.get_or_insert(now.time) + SILENT_AFTER <= now.time;
+        let has_listened = *since.get_or_insert(now.time) + REPLICA_SILENT_AFTER <= now.time;
         let is_leaderless = self.replica_set.leaderless.is_some();
         let (mut covered, mut skipped, mut pending, mut has_source) = (1, 0, false, false);
         for (node, origin) in self.replica_set.origins().filter(|(node, _)| *node != self.options.node) {
@@ -53,7 +54,8 @@ impl Replica {
             if target.is_some_and(|target| causal.durable().includes(target)) {
                 covered += 1;
                 has_source |= member.is_complete();
-            } else if is_dispensable && has_listened && !causal.is_peer_live(node, SILENT_AFTER, now) {
+            } else if is_dispensable && has_listened && !causal.is_peer_live(node, REPLICA_SILENT_AFTER, now)
+            {
                 skipped += 1;
             } else {
                 pending = true;
@@ -69,7 +71,7 @@ impl Replica {
     pub fn hand_over(&mut self, now: Now) {
         let Some(causal) = &self.causal else { return };
         let mut others = self.replica_set.staying(self.options.node);
-        self.completion.stopping |= others.any(|node| causal.is_peer_live(node, SILENT_AFTER, now));
+        self.completion.stopping |= others.any(|node| causal.is_peer_live(node, REPLICA_SILENT_AFTER, now));
     }
 
     /// Returns true if the node is stopping with writes that no other replica holds yet.

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
+use consort_core::timing::REPLICA_SILENT_AFTER;
 use consort_core::{NodeId, Now, Time};
 use consort_data::crdt::Change;
 use consort_data::crdt::bounded::{ALL, escrow, print};
@@ -26,8 +27,6 @@ use crate::model::request::{Call, Reply};
 
 const ESCROW_TIMEOUT: Duration = Duration::from_secs(2);
 const REQUEST_RETRY: Duration = Duration::from_millis(150);
-/// A peer that has sent nothing for this long is not asked for escrow.
-const SILENT_AFTER: Duration = Duration::from_secs(2);
 /// Per counter.
 const MAX_WAITING: usize = 10_000;
 
@@ -111,7 +110,7 @@ pub(super) fn counter_loader(replica_set: &ReplicaSet, call: &Call, changes: &[C
 /// replica that was removed or rebuilt may have sent its last writes to any one of them.
 pub(super) fn has_earlier_loads(replica_set: &ReplicaSet, causal: &Causal, origin: u64, now: Now) -> bool {
     let has_all_of = |node| {
-        let held = causal.held_by(node).filter(|_| causal.is_peer_live(node, SILENT_AFTER, now));
+        let held = causal.held_by(node).filter(|_| causal.is_peer_live(node, REPLICA_SILENT_AFTER, now));
         held.is_some_and(|held| held.iter().all(|dot| dot.origin >= origin || causal.vector().covers(dot)))
     };
     let is_first = origin == 1;
@@ -143,7 +142,7 @@ impl Replica {
 
     fn escrow_refusal(&self, key: &Bytes, missing: i128, now: Now) -> Option<Refusal> {
         let causal = self.causal.as_ref()?;
-        let reached = causal.escrow_holders(key, SILENT_AFTER, now);
+        let reached = causal.escrow_holders(key, REPLICA_SILENT_AFTER, now);
         let all = escrow(key, causal.table());
         let others =
             all.iter().filter(|(origin, share)| Some(*origin) != self.membership.origin() && *share > 0);
@@ -178,7 +177,7 @@ impl Replica {
         counter.requested_at.retain(|_, at| *at + REQUEST_RETRY > now.time);
         let waiting = counter.waiting.iter();
         let mut missing = waiting.fold(0i128, |sum, waiting| sum.saturating_add(waiting.missing));
-        for (node, share) in causal.escrow_holders(key, SILENT_AFTER, now) {
+        for (node, share) in causal.escrow_holders(key, REPLICA_SILENT_AFTER, now) {
             if missing <= 0 {
                 break;
             }

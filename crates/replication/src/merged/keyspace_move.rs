@@ -4,13 +4,14 @@
 
 use std::sync::Arc;
 
+use consort_core::timing::REPLICA_SILENT_AFTER;
 use consort_core::{Lost, NodeId, Now, Time, Watch, planted};
 use consort_data::crdt::VersionVector;
 use consort_data::moving::{self, LateWrite, Replay};
 use consort_data::prepare::merged::move_changes;
 use consort_data::{Mutation, View};
 
-use super::{Replica, SEAL_TOKEN, SILENT_AFTER};
+use super::{Replica, SEAL_TOKEN};
 use crate::bug::Bug;
 use crate::contract::outbox::{Outbox, Requester, Work};
 use crate::model::checkpoint::{GroupPosition, to_pairs};
@@ -197,7 +198,7 @@ impl Replica {
         let is_cleaning =
             session.is_some_and(|session| matches!(session.moving.stage, Stage::Cleaning { .. }));
         let is_awaited = |node: NodeId| {
-            causal.is_peer_live(node, SILENT_AFTER, now)
+            causal.is_peer_live(node, REPLICA_SILENT_AFTER, now)
                 && causal.held_by(node).is_none_or(|held| !held.includes(written))
         };
         let is_held = is_local

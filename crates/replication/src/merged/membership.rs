@@ -5,10 +5,11 @@
 
 use std::time::Duration;
 
+use consort_core::timing::REPLICA_SILENT_AFTER;
 use consort_core::{NodeId, Now, PersistToken, Random, Time, Write, planted};
 use consort_raft::group::{Reconfiguration, ReconfigurationRequest};
 
-use super::{Replica, SILENT_AFTER, STATE_TOKEN, STATE_VERSION, VERSION_TOKEN};
+use super::{Replica, STATE_TOKEN, STATE_VERSION, VERSION_TOKEN};
 use crate::causal;
 use crate::causal::Causal;
 use crate::contract::footprint::{ENTRY_OVERHEAD_BYTES, Footprint};
@@ -329,7 +330,7 @@ impl Replica {
             member.leaving && self.replica_set.members.get(node).is_some_and(|entry| entry.leaving)
         };
         if let Some(node) = causal
-            .exclusion_candidate(SILENT_AFTER, max_retained, now)
+            .exclusion_candidate(REPLICA_SILENT_AFTER, max_retained, now)
             .filter(|node| !member.excluded && !both_leave(node))
         {
             self.request_reconfiguration(Reconfiguration::Exclude(node), now, outbox);

@@ -66,8 +66,6 @@ use crate::model::placement::Placement;
 use crate::model::replica_set::{ReplicaSet, ReplicaSetMember};
 use crate::model::version::Version;
 
-/// A replica that is silent for this long may be excluded if much is retained for it.
-const SILENT_AFTER: Duration = Duration::from_secs(2);
 /// The token of a state record with a new replica id.
 const STATE_TOKEN: PersistToken = PersistToken(u64::MAX);
 /// The token of a state record with a new replica set version.

@@ -1,12 +1,12 @@
 //! Applies `ACK-REGIONS` to merged writes. Only members count, because a fallback node's hints are not a
 //! copy.
 
+use consort_core::timing::QUORUM_REACHABLE_FOR;
 use consort_core::{NodeId, Now};
 use consort_data::crdt::Dot;
 use consort_raft::regions::RegionQuorum;
 use consort_resp::ErrorCode;
 
-use super::leaderless::quorum::REACHABLE_FOR;
 use super::{Causal, Replica};
 use crate::model::refusal::Refusal;
 use crate::model::replica_set::ReplicaSet;
@@ -26,8 +26,9 @@ impl Replica {
     /// The error for a write that could not reach enough regions.
     pub(super) fn region_refusal(&self, now: Now) -> Option<Refusal> {
         let causal = self.causal.as_ref()?;
-        let is_reachable =
-            |node: &NodeId| *node == self.options.node || causal.is_peer_live(*node, REACHABLE_FOR, now);
+        let is_reachable = |node: &NodeId| {
+            *node == self.options.node || causal.is_peer_live(*node, QUORUM_REACHABLE_FOR, now)
+        };
         let reachable =
             self.regions.shortfall(self.replica_set.members.keys().copied().filter(is_reachable))?;
         Some(Refusal::new(

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use consort_core::timing::REPLICA_SILENT_AFTER;
 use consort_core::{NodeId, Now, Time, planted};
 use consort_data::Cursor;
 use consort_data::crdt::{Backlog, CrdtKind, ElementName, MergedTable, Names, VersionVector};
@@ -32,8 +33,6 @@ use crate::model::tap::{
 const QUERY_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a mark waits for a peer that seems reachable. After that the peer counts as missing.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
-/// A peer that has sent nothing for this long gets one query.
-const SILENT_AFTER: Duration = Duration::from_secs(2);
 /// The least budget for changes, for snapshot thresholds smaller than a few writes.
 const MIN_BUDGET_BYTES: u64 = 16 << 10;
 
@@ -281,8 +280,9 @@ impl Replica {
                 missing.clear();
             }
             let waited = now.time.since(pending.began.time);
-            let is_awaited =
-                |node: &NodeId| waited < QUERY_INTERVAL || causal.is_peer_live(*node, SILENT_AFTER, now);
+            let is_awaited = |node: &NodeId| {
+                waited < QUERY_INTERVAL || causal.is_peer_live(*node, REPLICA_SILENT_AFTER, now)
+            };
             if waited < CATCH_UP_TIMEOUT && missing.iter().any(is_awaited) {
                 if pending.query_at <= now.time {
                     pending.query_at = now.time + QUERY_INTERVAL;

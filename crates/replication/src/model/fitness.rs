@@ -7,19 +7,16 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use consort_core::timing::{FIRST_HOLD_DOWN, FITNESS_REPORT_TTL};
 use consort_core::{NodeId, Time};
 
 use super::congestion::Congestion;
 
 /// A node does much better than an unfit one if its delays are shorter by this factor.
 pub(crate) const MUCH_BETTER_FACTOR: u32 = 4;
-/// Outlasts the stalls of a starved node.
-const REPORT_TTL: Duration = Duration::from_secs(4);
 /// The watchdog does not report that a worker runs again.
 const STUCK_TTL: Duration = Duration::from_millis(500);
-/// After its second failure a node regains leaderships only once it has worked for this long. The time
-/// doubles with each further failure.
-const FIRST_HOLD_DOWN: Duration = Duration::from_secs(8);
+/// The hold-down doubles with each further failure, up to this.
 const MAX_HOLD_DOWN: Duration = Duration::from_secs(120);
 /// A throttled process looks fit whenever it is idle, so it is not preferred as a leader for much longer. This
 /// time doubles too.
@@ -147,7 +144,7 @@ pub(crate) struct FitnessView {
 
 impl FitnessView {
     pub fn record(&mut self, node: NodeId, shard: u8, condition: Condition, now: Time) {
-        let ttl = if condition.cause == Some(Cause::Stuck) { STUCK_TTL } else { REPORT_TTL };
+        let ttl = if condition.cause == Some(Cause::Stuck) { STUCK_TTL } else { FITNESS_REPORT_TTL };
         match condition == Condition::default() {
             true => self.reports.remove(&(node, shard)),
             false => self.reports.insert((node, shard), (condition, now + ttl)),

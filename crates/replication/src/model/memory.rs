@@ -8,19 +8,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use consort_core::timing::EVICTION_WAIT;
 use consort_core::{NodeId, Time};
 use consort_data::{Operation, Prepared};
 use consort_resp::ErrorCode;
 
 use crate::model::refusal::Refusal;
 use crate::model::request::Call;
-
-/// How long a peer's report counts. It outlasts the stalls that peers tolerate in a live node.
-pub const REPORT_TTL: Duration = Duration::from_secs(3);
-
-/// How long after a node became full writes wait for eviction. Shorter than the request timeout, so that
-/// clients get the reason.
-pub const EVICTION_WAIT: Duration = Duration::from_secs(2);
 
 /// Less padding than this is treated like any other small write.
 const MIN_PADDING_BYTES: u64 = 64 << 10;

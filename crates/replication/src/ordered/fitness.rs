@@ -8,6 +8,7 @@
 
 use std::time::Duration;
 
+use consort_core::timing::DISK_REPORT_TIME;
 use consort_core::{NodeId, Time, planted};
 use consort_raft::distance::allowance;
 use consort_raft::group::Acknowledgement;
@@ -19,8 +20,6 @@ use crate::model::fitness::{Cause, FitnessView};
 /// The time for a transfer doubles at most this often.
 const MAX_DOUBLINGS: u32 = 6;
 const FORGET_AFTER: Duration = Duration::from_secs(3);
-/// Followers that cannot store an entry have reported that within this time.
-const DISK_REPORT_TIME: Duration = Duration::from_secs(2);
 
 /// The terms that an unfit node has led in close succession.
 #[derive(Debug, Default)]

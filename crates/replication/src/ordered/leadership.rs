@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use consort_core::timing::FIRST_HOLD_DOWN;
 use consort_core::{NodeId, Role, Time};
 use consort_raft::group::Configuration;
 use consort_raft::{Message, Raft};
@@ -18,8 +19,6 @@ const URGENT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// replicas may start slightly later.
 const EAGER_CAMPAIGN_INTERVAL: Duration = Duration::from_millis(20);
 const EAGER_CAMPAIGN_PERIOD: Duration = Duration::from_secs(1);
-/// The longest hold-down of a node that would lead better than this one, rather than being merely preferred.
-const SHORT_HOLD_DOWN: Duration = Duration::from_secs(8);
 
 #[derive(Debug)]
 pub(super) struct Leadership {
@@ -133,7 +132,7 @@ impl Leadership {
                 && alive(*node)
                 && caught_up
                 && !fitness.is_worse(*node, self.node)
-                && (is_required || fitness.is_stable(*node, SHORT_HOLD_DOWN, now))
+                && (is_required || fitness.is_stable(*node, FIRST_HOLD_DOWN, now))
                 && !has_left(node)
                 && raft.membership().voters.contains(node)
         };

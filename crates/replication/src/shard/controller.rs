@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use consort_core::timing::{READ_RATE_TTL, READ_RATE_WARM_UP};
 use consort_core::{CATALOGUE, NodeId, Now, PartitionId, Time, planted};
 use consort_raft::group::{Reconfiguration, ReconfigurationRequest};
 
@@ -29,9 +30,6 @@ use crate::{catalogue, ordered};
 const CONTROLLER_INTERVAL: Duration = Duration::from_millis(250);
 /// A change that is not applied within this time is computed again.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
-const READ_RATE_TTL: Duration = Duration::from_secs(3);
-/// The time after which a new controller has received all read rates.
-const WARM_UP: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct Controller {
@@ -134,7 +132,7 @@ impl Controller {
             let sum = totals.entry(*partition).or_default();
             *sum = sum.saturating_add(*rate);
         }
-        (now.since(since) >= WARM_UP).then_some(totals)
+        (now.since(since) >= READ_RATE_WARM_UP).then_some(totals)
     }
 
     /// Whether to hold back claims and joins until all members of the new merged groups have asked. A change

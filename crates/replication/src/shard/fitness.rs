@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use consort_core::timing::{ABANDON_AFTER, REPEAT_RECOVERY_FOR};
 use consort_core::{NodeId, Now, PartitionId, Time, planted};
 
 use super::Shard;
@@ -13,11 +14,6 @@ use crate::contract::outbox::Work;
 use crate::contract::wire::Message;
 use crate::model::fitness::{Cause, Condition};
 use crate::model::version::Version;
-
-/// The end of a condition is repeated for this long, since some peers get a heartbeat only once a second.
-const REPEAT_RECOVERY_FOR: Duration = Duration::from_millis(1200);
-/// How long a request may wait for a failed node once another one serves its group.
-const ABANDON_AFTER: Duration = Duration::from_millis(1200);
 
 #[derive(Debug, Default)]
 pub(super) struct OwnFitness {

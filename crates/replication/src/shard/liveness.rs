@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use consort_core::timing::{FAR_INTERVAL_FACTOR, MAX_GRACE_PERIOD, MAX_MINORITY_GRACE_PERIOD};
 use consort_core::{NodeId, Now, PartitionId, Time};
 use consort_raft::distance::{Distances, allowance};
 
@@ -24,8 +25,6 @@ use crate::contract::watchdog::BusyPeriod;
 use crate::contract::wire::{Message, forward_series};
 use crate::model::version::Version;
 
-/// Peers that are not near get one heartbeat in this many.
-const FAR_INTERVAL_FACTOR: u32 = 8;
 /// The number of (incarnation, shard) records per peer above which those of earlier incarnations are dropped.
 const MAX_SEQUENCE_RECORDS: usize = 1024;
 /// A late message from a former member makes it a peer for this long.
@@ -34,9 +33,6 @@ const NON_MEMBER_TTL: Duration = Duration::from_secs(30);
 /// Stalls shorter than the failure timeout divided by this are not reported.
 const STALL_THRESHOLD_DIVISOR: u32 = 4;
 const STALL_TTL: Duration = Duration::from_secs(60);
-const MAX_GRACE_PERIOD: Duration = Duration::from_secs(3);
-/// The limit while only a minority of the nodes stalls. The others should then replace them, not wait.
-const MAX_MINORITY_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// A period in which a live shard sent nothing.
 #[derive(Clone, Copy, Debug, Default)]

@@ -3,11 +3,12 @@
 
 use std::collections::BTreeSet;
 
+use consort_core::timing::MEMORY_REPORT_TTL;
 use consort_core::{NodeId, Now, Time};
 
 use super::Shard;
 use crate::contract::wire::Message;
-use crate::model::memory::{MemoryUsage, REPORT_TTL};
+use crate::model::memory::MemoryUsage;
 use crate::model::version::Version;
 
 /// The part of `maxmemory` that a node's unwritten log entries may take, over all its ordered groups.
@@ -26,7 +27,7 @@ impl Shard {
     }
 
     pub(super) fn on_peer_memory(&mut self, node: NodeId, usage: MemoryUsage, now: Now) {
-        self.record_pressure(node, usage, now.time, now.time + REPORT_TTL);
+        self.record_pressure(node, usage, now.time, now.time + MEMORY_REPORT_TTL);
         self.fitness.memory.record(node, usage);
         self.answer_memory_report(node, usage);
     }

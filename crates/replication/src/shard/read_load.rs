@@ -6,15 +6,14 @@
 //! few seconds counts as lightly loaded.
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
+use consort_core::timing::READ_RATE_INTERVAL;
 use consort_core::{Now, PartitionId, Time};
 use consort_raft::group::{Reconfiguration, ReconfigurationRequest};
 
 use super::Shard;
 use crate::ordered;
 
-const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
 /// Rates below the hot threshold divided by this are not reported.
 const REPORT_THRESHOLD_DIVISOR: u32 = 8;
 
@@ -35,7 +34,7 @@ impl ReadLoad {
     pub fn arm(&mut self, now: Time) {
         if self.next_at == Time::NEVER {
             self.measured_at = now;
-            self.next_at = now + MEASURE_INTERVAL;
+            self.next_at = now + READ_RATE_INTERVAL;
         }
     }
 

@@ -4,11 +4,12 @@ use std::ops::Range;
 use std::time::Duration;
 
 use consort_core::NodeId;
+use consort_core::timing::EVICTION_WAIT;
 use consort_data::Eviction;
 use consort_data::table::KEY_OVERHEAD_BYTES;
 use consort_replication::Reply;
 use consort_replication::contract::event::Event;
-use consort_replication::model::memory::{EVICTION_WAIT, MemoryUsage};
+use consort_replication::model::memory::MemoryUsage;
 use consort_replication::model::memory_limit::MemoryLimit;
 
 use crate::support::{Cluster, bulk, command, integer, ok};

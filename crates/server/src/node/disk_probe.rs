@@ -7,14 +7,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use consort_core::timing::NOTICEABLE_DELAY;
+use consort_core::timing::{DISK_PROBE_INTERVAL, NOTICEABLE_DELAY};
 use consort_replication::contract::Input;
 
 use crate::state::Context;
 use crate::worker::Worker;
 use crate::worker::inbox::Delivery;
 
-const INTERVAL: Duration = Duration::from_secs(2);
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 /// Below this, each probe takes a new file, because a full disk still overwrites a block.
 const LOW_SPACE_BYTES: u64 = 1 << 20;
@@ -41,8 +40,8 @@ pub fn start(context: &Context) {
             *health.free_disk_bytes.lock() = free;
             drop(health);
             let parked_at = Instant::now();
-            std::thread::park_timeout(INTERVAL);
-            is_woken = parked_at.elapsed() < INTERVAL;
+            std::thread::park_timeout(DISK_PROBE_INTERVAL);
+            is_woken = parked_at.elapsed() < DISK_PROBE_INTERVAL;
         }
     };
     match std::thread::Builder::new().name("disk-probe".into()).spawn(run) {

@@ -4,10 +4,11 @@
 
 use std::collections::BTreeMap;
 
+use consort_core::timing::EVICTION_WAIT;
 use consort_core::{CATALOGUE, NodeId};
 use consort_replication::contract::Input;
 use consort_replication::model::fitness::Cause;
-use consort_replication::model::memory::{EVICTION_WAIT, MemoryUsage};
+use consort_replication::model::memory::MemoryUsage;
 
 use super::World;
 use super::faults::FaultEnd;

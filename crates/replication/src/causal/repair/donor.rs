@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use consort_core::timing::{REPAIR_TIMEOUT, REPLICA_SILENT_AFTER};
 use consort_core::{NodeId, Now, Time, planted};
 use consort_data::crdt::{ChunkWriter, HybridTime, VersionVector};
 use consort_data::table::FrozenSlice;
@@ -10,9 +11,8 @@ use consort_data::table::FrozenSlice;
 use crate::causal::flow_control::FlowControl;
 use crate::causal::message::{PieceBody, RepairKind, RepairRequest};
 use crate::causal::state::{CONFLICTS, Cursor, slice_tag};
-use crate::causal::{Bug, Causal, Message, Peer, SILENT_AFTER};
+use crate::causal::{Bug, Causal, Message, Peer};
 
-const RECEIVER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Building a delta is slow, so this replica's own request goes first and peers build in parallel.
 const SEND_FIRST_DELAY: Duration = Duration::from_millis(5);
 /// How long to wait for other returning peers that need the same delta, to avoid building it twice.
@@ -104,14 +104,13 @@ struct OutgoingDelta {
 
 impl Causal {
     pub(super) fn outgoing_at(&self) -> Time {
-        let expiries =
-            self.repairs.outgoing.values().map(|outgoing| outgoing.requested_at + RECEIVER_TIMEOUT);
+        let expiries = self.repairs.outgoing.values().map(|outgoing| outgoing.requested_at + REPAIR_TIMEOUT);
         expiries.fold(self.build_delta_at(), Time::min)
     }
 
     /// Sends the pieces that were waiting for durability, and builds the deltas that are due.
     pub(super) fn advance_outgoing(&mut self, now: Now) {
-        self.repairs.outgoing.retain(|_, outgoing| outgoing.requested_at + RECEIVER_TIMEOUT > now.time);
+        self.repairs.outgoing.retain(|_, outgoing| outgoing.requested_at + REPAIR_TIMEOUT > now.time);
         if self.repairs.saves_memory && !self.repairs.outgoing.is_empty() {
             self.free_delivered();
         }
@@ -172,8 +171,9 @@ impl Causal {
 
     /// Until when lagging peers may fetch their deltas first, if the local repair arrived at `since`.
     pub(super) fn peers_served_at(&self, since: Time) -> Time {
-        let is_reachable =
-            |peer: &Peer| peer.has_reported && (peer.quiesced || peer.last_message_at + SILENT_AFTER > since);
+        let is_reachable = |peer: &Peer| {
+            peer.has_reported && (peer.quiesced || peer.last_message_at + REPLICA_SILENT_AFTER > since)
+        };
         let served_at = |(node, peer): (&NodeId, &Peer)| match self.repairs.outgoing.get(node) {
             Some(outgoing) if outgoing.is_delivered() => since,
             Some(outgoing) => outgoing.requested_at + PEER_TRANSFER_WAIT,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use consort_core::timing::REPAIR_TIMEOUT;
 use consort_core::{NodeId, Now, Time, planted};
 use consort_data::crdt::{CrdtKind, DeltaChunk, VersionVector};
 use consort_data::table::Malformed;
@@ -17,8 +18,6 @@ pub(super) const REQUEST_RETRY: Duration = Duration::from_millis(300);
 const SUSPECTED_DONOR_TIMEOUT: Duration = Duration::from_secs(3);
 /// A delta is cheap to fetch again, and quorum reads may be waiting for it.
 const FAILED_DONOR_TIMEOUT: Duration = Duration::from_millis(500);
-/// For a donor that is not suspected; a piece may take long on a slow link.
-const DONOR_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long missing mutations may be in flight before a repair starts.
 const IN_FLIGHT_GRACE: Duration = Duration::from_millis(100);
 
@@ -136,7 +135,7 @@ impl Causal {
         let timeout = match () {
             () if is_replaceable && incoming.state.is_none() => FAILED_DONOR_TIMEOUT,
             () if is_replaceable || donor.suspected => SUSPECTED_DONOR_TIMEOUT,
-            () => DONOR_TIMEOUT,
+            () => REPAIR_TIMEOUT,
         };
         incoming.last_piece_at + timeout <= now.time
     }

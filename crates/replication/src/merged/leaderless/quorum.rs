@@ -19,6 +19,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use consort_core::timing::QUORUM_REACHABLE_FOR;
 use consort_core::{NodeId, Now, Time, planted};
 use consort_data::Command;
 use consort_data::crdt::VersionVector;
@@ -36,7 +37,6 @@ use crate::model::request::{Call, Reply};
 
 /// The interval at which a query is repeated to peers that have not replied or hold mutations missing here.
 const QUERY_RETRY: Duration = Duration::from_millis(25);
-pub(crate) const REACHABLE_FOR: Duration = Duration::from_millis(1500);
 
 #[derive(Debug, Default)]
 pub(crate) struct Rounds {
@@ -250,8 +250,9 @@ impl Replica {
         let causal = self.causal.as_ref()?;
         self.quorums(level).find_map(|QuorumSize { scope, replicas }| {
             let counted = || self.localities.counted(&self.replica_set, scope);
-            let is_live =
-                |node: &NodeId| *node != self.options.node && causal.is_peer_live(*node, REACHABLE_FOR, now);
+            let is_live = |node: &NodeId| {
+                *node != self.options.node && causal.is_peer_live(*node, QUORUM_REACHABLE_FOR, now)
+            };
             let is_usable = |node: &NodeId| {
                 causal.has_fallback(*node)
                     && self.localities.includes(scope, *node)

@@ -14,13 +14,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use consort_core::timing::FALLBACK_AFTER;
 use consort_core::{NodeId, Now, Time, planted};
 
 use crate::merged::Replica;
 
-/// A replica gets a fallback node after this much silence. That is before it counts as unreachable, so that
-/// no request is refused in between.
-const SILENT_AFTER: Duration = Duration::from_millis(1000);
 /// A fallback node that sends nothing for this long is skipped.
 const FALLBACK_TIMEOUT: Duration = Duration::from_millis(1500);
 const SKIP_FOR: Duration = Duration::from_secs(10);
@@ -72,7 +70,7 @@ impl Replica {
         *check_at = now.time + CHECK_INTERVAL;
         let peers: Vec<NodeId> = self.replica_set.counted().filter(|node| *node != me).collect();
         let (present, silent): (Vec<NodeId>, Vec<NodeId>) =
-            peers.into_iter().partition(|node| causal.is_peer_live(*node, SILENT_AFTER, now));
+            peers.into_iter().partition(|node| causal.is_peer_live(*node, FALLBACK_AFTER, now));
         silent_since.retain(|node, _| silent.contains(node));
         silent.iter().for_each(|node| {
             silent_since.entry(*node).or_insert(now.time);

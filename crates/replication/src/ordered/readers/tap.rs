@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use consort_core::timing::MAX_PROPOSAL_HOLD;
 use consort_core::{Entry, Now, Time, planted};
 use consort_resp::{ErrorCode, Value};
 
@@ -23,8 +24,6 @@ use crate::model::tap::{
 };
 use crate::ordered::Replica;
 
-/// No request holds proposals for longer.
-const MAX_HOLD: Duration = Duration::from_secs(1);
 /// A cursor holds back this multiple of the log size at which a snapshot is due.
 const BUDGET_FACTOR: u64 = 4;
 
@@ -150,7 +149,7 @@ impl Replica {
                 outbox,
             );
         }
-        let until = now.time + Duration::from_millis(hold_ms.into()).min(MAX_HOLD);
+        let until = now.time + Duration::from_millis(hold_ms.into()).min(MAX_PROPOSAL_HOLD);
         let tap = self.readers.tap.get_or_insert_default();
         let hold = tap.hold.get_or_insert_with(|| Hold { until, readers: Vec::new(), marks: Vec::new() });
         hold.readers.push(reader);

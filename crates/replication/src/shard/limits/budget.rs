@@ -8,11 +8,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use consort_core::timing::MEMORY_REPORT_TTL;
 use consort_core::{PartitionId, Time};
 use consort_data::eviction::Coldness;
 use consort_data::table::Usage;
 
-use crate::model::memory::REPORT_TTL;
 use crate::model::memory_limit::{MemoryLimit, Share};
 
 /// A [ramp](Budget::start_ramp) falls by this part of its height at most once per interval.
@@ -36,7 +36,7 @@ pub(super) struct Group {
 impl Group {
     /// A silent group's keys still count, but others evict in its place.
     fn can_evict(&self, now: Time) -> bool {
-        !self.share.is_paused && now.since(self.updated_at) < REPORT_TTL
+        !self.share.is_paused && now.since(self.updated_at) < MEMORY_REPORT_TTL
     }
 
     /// The coldest part that is not charged yet, and its size.
@@ -78,7 +78,7 @@ impl Budget {
     /// Records a report from another shard. Returns true if nothing recent was known of the group.
     pub fn on_remote(&mut self, share: Share, now: Time) -> bool {
         let known = self.groups.get(&share.partition);
-        let recent = known.filter(|known| now.since(known.updated_at) < REPORT_TTL);
+        let recent = known.filter(|known| now.since(known.updated_at) < MEMORY_REPORT_TTL);
         let is_news = recent.is_none();
         if recent.is_none_or(|known| known.led_since.is_none() && known.share.term <= share.term) {
             self.correct_parent(&share);
@@ -248,8 +248,8 @@ mod tests {
         assert_eq!((owed(&mut within, NOW), within.headroom(NOW)), (vec![0, 100], Some(1000)));
         assert_eq!(budget(1000, [paused(2100)]).headroom(NOW), Some(-100));
         let mut silent = budget(1000, [share(0, 900, &[9])]);
-        silent.on_remote(share(1, 200, &[1]), NOW + REPORT_TTL);
-        assert_eq!(owed(&mut silent, NOW + REPORT_TTL), [0, 100]);
+        silent.on_remote(share(1, 200, &[1]), NOW + MEMORY_REPORT_TTL);
+        assert_eq!(owed(&mut silent, NOW + MEMORY_REPORT_TTL), [0, 100]);
     }
 
     #[test]

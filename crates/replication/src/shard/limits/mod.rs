@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use consort_core::timing::MEMORY_REPORT_TTL;
 use consort_core::{CATALOGUE, NodeId, Now, Time, planted};
 use consort_data::table::{AccountingRules, Usage};
 use consort_data::{Eviction, KeyLocator};
@@ -27,7 +28,7 @@ use self::budget::Budget;
 use super::Shard;
 use crate::bug::Bug;
 use crate::contract::wire::Message;
-use crate::model::memory::{MemoryUsage, REPORT_TTL};
+use crate::model::memory::MemoryUsage;
 use crate::model::memory_limit::{Headroom, UsageReport};
 use crate::model::placement::Placement;
 
@@ -77,7 +78,7 @@ impl Limits {
 
     pub fn on_report(&mut self, from: NodeId, report: UsageReport, now: Time) {
         // A node's shards learn of a catalogue at different times, and reports may be reordered.
-        let known = self.heard.get(&from).filter(|heard| now.since(heard.at) < REPORT_TTL);
+        let known = self.heard.get(&from).filter(|heard| now.since(heard.at) < MEMORY_REPORT_TTL);
         if known.is_none_or(|known| known.epoch <= report.epoch) {
             self.heard.insert(from, Heard { at: now, epoch: report.epoch, memory: report.memory });
         }
@@ -96,7 +97,7 @@ impl Limits {
 
     fn recent(&self, now: Time) -> impl Iterator<Item = (NodeId, Heard)> {
         let all = self.heard.iter().map(|(node, heard)| (*node, *heard));
-        all.filter(move |(_, heard)| now.since(heard.at) < REPORT_TTL)
+        all.filter(move |(_, heard)| now.since(heard.at) < MEMORY_REPORT_TTL)
     }
 }
 
@@ -169,7 +170,7 @@ impl Shard {
                     let group = budget.groups.get(&partition).filter(|group| group.share.term == share.term);
                     let since = group.and_then(|group| group.led_since).unwrap_or(now.time);
                     let is_recent =
-                        |heard: &Heard| heard.at >= since && now.time.since(heard.at) < REPORT_TTL;
+                        |heard: &Heard| heard.at >= since && now.time.since(heard.at) < MEMORY_REPORT_TTL;
                     let has_reported =
                         |voter: &&NodeId| **voter == node || limits.heard.get(voter).is_some_and(is_recent);
                     let voters = &replica.membership().voters;
