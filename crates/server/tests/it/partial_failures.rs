@@ -6,6 +6,7 @@ use std::time::Duration;
 use consort_resp::Value;
 use consort_server::StartMode;
 use consort_testing::{free_ports, http};
+use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::admin::start_with_admin_ports;
 use crate::support::client::{bulk, elements, field, is_error, text_of};
@@ -132,7 +133,7 @@ fn node_answers_while_its_new_cluster_version_waits_for_the_disk() {
     (0..3).for_each(|node| cluster.wait_until_member(node));
     let mut hung = cluster.client(2);
     assert_eq!(hung.call("CONSORT FAULT DISK HANG"), Value::OK);
-    cluster.client(0).call_until_success("CONSORT UPGRADE FINALIZE");
+    cluster.client(0).call_until_success("NODE UPGRADE FINALIZE");
     eventually("the refusal", || {
         cluster.nodes[2].log().contains("keys are refused until the catalogue is stored")
     });
@@ -168,10 +169,11 @@ fn throttled_leader_is_relieved() {
             });
             assert_served(&cluster, &[1, 2]);
         });
+        let pid = Pid::from_raw(cluster.nodes[0].pid() as i32).unwrap();
         while !observer.is_finished() {
-            cluster.nodes[0].pause();
+            kill_process(pid, Signal::STOP).unwrap();
             sleep(Duration::from_millis(95));
-            cluster.nodes[0].resume();
+            kill_process(pid, Signal::CONT).unwrap();
             sleep(Duration::from_millis(5));
         }
     });
