@@ -52,5 +52,13 @@ consort_core::enum_with_all! {
         ReadIndexOutlivesPipeline,
         /// A command overtakes the one pipelined before it, which goes to another group.
         PipelineOvertakesAcrossGroups,
+        /// The commands of a limited user take the short path, which checks no permissions.
+        ShortPathIgnoresPermissions,
+        /// `EXEC` relies on the permissions with which its commands were queued.
+        ExecIgnoresRevocation,
+        /// The short path always uses database 0.
+        ShortPathIgnoresDatabase,
+        /// A `SELECT` in a transaction does not affect the commands queued behind it.
+        QueuedSelectIgnored,
     }
 }

@@ -40,6 +40,7 @@ impl<H: Host> Dispatch<H> {
         arguments: Vec<Bytes>,
     ) {
         if command.name == "select"
+            && !planted!(self.options, Bug::QueuedSelectIgnored)
             && let Ok(database) = self.host.selection(0).unwrap_or_default().resolve(&arguments[1])
         {
             self.transaction.database = Some(database);
@@ -77,6 +78,7 @@ impl<H: Host> Dispatch<H> {
         let permitted = self
             .transaction
             .queued_commands()
+            .filter(|_| !planted!(self.options, Bug::ExecIgnoresRevocation))
             .try_for_each(|(command, arguments)| self.permit(command, &unqualified(command, arguments)));
         self.host.on_exec(&self.transaction);
         let selects = self.transaction.selects();

@@ -71,6 +71,7 @@ impl<H: Host> Dispatch<H> {
             *first_row.get_or_insert(row) == row
         };
         let (database, max_commands) = (self.host.database(), self.options.in_flight);
+        let database = if planted!(self.options, Bug::ShortPathIgnoresDatabase) { 0 } else { database };
         let mut path = ShortPath { placement: &placement, limits: *limits, database, max_commands, accepts };
         if is_write {
             // A failed attempt is not repeated in this turn: with many partitions, nearly all would fail.
@@ -197,7 +198,7 @@ impl<H: Host> Dispatch<H> {
     /// Whether the general path would do nothing but route the command, whatever its key.
     fn is_plain(&self, command: &Command, now_ms: u64) -> bool {
         let session = self.host.state();
-        self.host.admits_all(now_ms)
+        (self.host.admits_all(now_ms) || planted!(self.options, Bug::ShortPathIgnoresPermissions))
             && session.reply_mode == ReplyMode::On
             && session.tracking.is_none()
             && self.host.consistency().is_none()

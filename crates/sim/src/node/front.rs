@@ -8,6 +8,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use consort_acl::User;
 use consort_core::{NodeId, Now, PartitionId, Time};
 use consort_replication::contract::options::Options;
 use consort_replication::contract::status::PartitionStatus;
@@ -207,6 +208,11 @@ impl Frontend {
     }
 
     pub fn on_event(&self, event: &Event) {
+        if let Event::Catalogue(catalogue, _) = event {
+            let users =
+                catalogue.users.iter().map(|(name, record)| (name.clone(), User::from_record(record)));
+            self.worker.users.replace(users.collect());
+        }
         if let Event::Orphan(orphan) = event {
             self.worker.spawn(finish_orphan(self.worker.clone(), (**orphan).clone()));
             self.worker.wake_at.set(self.worker.now.get());

@@ -1,4 +1,4 @@
-//! The simulator's side of a connection: no users, and only the server commands that its clients send.
+//! The simulator's side of a connection: its user, and only the server commands that its clients send.
 
 use std::convert::Infallible;
 use std::rc::Rc;
@@ -8,9 +8,12 @@ use std::sync::atomic::Ordering;
 use bytes::Bytes;
 use consort_data::Command;
 use consort_data::database::Selection;
+use consort_data::route::unqualified;
+use consort_data::script::{ScriptEnvelope, UserPermissions, is_script_command};
 use consort_replication::Placement;
 use consort_replication::model::consistency::Consistency;
-use consort_resp::{Limits, Protocol, Value};
+use consort_replication::model::refusal::Refusal;
+use consort_resp::{ErrorCode, Limits, Protocol, Value};
 use consort_session::dispatch::{Admission, Diagnostics, Dispatch, Host, Scripts};
 use consort_session::node::Node;
 use consort_session::short_path::Taken;
@@ -19,13 +22,18 @@ use consort_session::tracking::{TrackingMode, TrackingState};
 
 use super::worker::{SimClient, Worker};
 
+pub const DATABASES: u16 = 100;
+
 #[derive(Debug)]
 pub struct SimHost {
     worker: Rc<Worker>,
     client: Arc<SimClient>,
     state: SessionState,
     consistency: Option<Consistency>,
-    database: u16,
+    /// `None` before the first `SELECT`.
+    database: Option<u16>,
+    /// `None` stands for the default user, who may do everything.
+    user: Option<Bytes>,
     /// Whether the client ignores `CLIENT CONSISTENCY`.
     is_plain: bool,
     pub orders_pipelines: bool,
@@ -41,7 +49,8 @@ impl SimHost {
             client,
             state: SessionState::default(),
             consistency: None,
-            database: 0,
+            database: None,
+            user: None,
             is_plain,
             orders_pipelines: false,
             counted: Vec::new(),
@@ -68,7 +77,11 @@ impl SimHost {
                 self.state.protocol = Protocol::Resp3;
                 self.client.is_resp3.store(true, Ordering::Relaxed);
             }
-            "select" => self.database = u16::from(arguments[1] == "1"),
+            "select" => self.database = String::from_utf8_lossy(&arguments[1]).parse().ok(),
+            "auth" if self.worker.users.borrow().contains_key(&arguments[1]) => {
+                self.user = Some(arguments[1].clone())
+            }
+            "auth" => return Value::error("WRONGPASS no such user"),
             "ping" => return Value::Simple("PONG".into()),
             name => unreachable!("no simulated client sends {name}"),
         }
@@ -101,11 +114,11 @@ impl Host for SimHost {
     }
 
     fn database(&self) -> u16 {
-        self.database
+        self.database.unwrap_or(0)
     }
 
     fn selection(&self, database: u16) -> Option<Selection> {
-        (database > 0).then(|| Selection { database, count: 2, aliases: Vec::new() })
+        self.database.map(|_| Selection { database, count: DATABASES, aliases: Vec::new() })
     }
 
     fn run_local(dispatch: &mut Dispatch<Self>, command: &'static Command, arguments: Vec<Bytes>) {
@@ -121,6 +134,15 @@ impl Host for SimHost {
         Some(dispatch.host.run(command, arguments))
     }
 
+    fn admit(
+        dispatch: &mut Dispatch<Self>,
+        command: &'static Command,
+        arguments: &[Bytes],
+    ) -> Result<(), Value> {
+        command.check_arity(arguments)?;
+        dispatch.host.permit(command, arguments, false)
+    }
+
     fn run_step(_dispatch: &mut Dispatch<Self>, step: Infallible) {
         match step {}
     }
@@ -131,9 +153,35 @@ impl Host for SimHost {
     }
 }
 
-impl Admission for SimHost {}
+fn denial(worker: &Worker, user: &Bytes, command: &'static Command, arguments: &[Bytes]) -> Option<Refusal> {
+    let permitted = worker.users.borrow()[user].permits(command, arguments);
+    permitted.is_err().then(|| Refusal::new(ErrorCode::NoPerm, "denied"))
+}
 
-impl Scripts for SimHost {}
+impl Admission for SimHost {
+    fn permit(&self, command: &'static Command, arguments: &[Bytes], _: bool) -> Result<(), Value> {
+        let denial = self.user.as_ref().and_then(|user| denial(&self.worker, user, command, arguments));
+        denial.map_or(Ok(()), |refusal| Err(Value::error(refusal.to_string())))
+    }
+
+    fn permit_later(&self) -> impl Fn(&'static Command, &[Bytes]) -> Option<Refusal> + use<> {
+        let (worker, user) = (self.worker.clone(), self.user.clone());
+        move |command, arguments| denial(&worker, user.as_ref()?, command, &unqualified(command, arguments))
+    }
+
+    fn admits_all(&self, _now_ms: u64) -> bool {
+        self.user.as_ref().is_none_or(|user| self.worker.users.borrow()[user].is_unlimited())
+    }
+}
+
+impl Scripts for SimHost {
+    fn attach_key_rules(&self, command: &'static Command, arguments: &mut [Bytes]) {
+        let Some(name) = self.user.clone().filter(|_| is_script_command(command)) else { return };
+        let selectors = self.worker.users.borrow()[&name].script_selectors();
+        let user = Some(UserPermissions { name, selectors });
+        arguments[1] = ScriptEnvelope { user, ..ScriptEnvelope::decode(&arguments[1]) }.encode();
+    }
+}
 
 impl Diagnostics for SimHost {
     type Row = ();

@@ -28,6 +28,7 @@ use consort_replication::model::shard_layout::ShardLayout;
 use consort_replication::shard::Shard;
 use consort_storage::MemoryDisk;
 use front::Frontend;
+pub use host::DATABASES;
 use shards::Shards;
 use store::Store;
 pub use thread::Thread;

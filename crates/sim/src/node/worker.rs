@@ -10,6 +10,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Poll;
 use std::time::Duration;
 
+use bytes::Bytes;
+use consort_acl::User;
 use consort_core::{NodeId, Now, PartitionId, Time};
 use consort_raft::group::Acknowledgement;
 use consort_replication::contract::options::Options;
@@ -44,6 +46,8 @@ pub struct Worker {
     pub placement: RefCell<Arc<Placement>>,
     pub statuses: RefCell<Arc<[Option<PartitionStatus>]>>,
     pub unheard_by: RefCell<BTreeSet<NodeId>>,
+    /// Those of the catalogue that the node has read last.
+    pub users: RefCell<BTreeMap<Bytes, User>>,
     next_request: Cell<u64>,
     /// With their deadlines.
     pub pending: RefCell<BTreeMap<RequestId, (ReplyTo, Time)>>,
@@ -76,6 +80,7 @@ impl Worker {
             placement: RefCell::new(placement),
             statuses: RefCell::default(),
             unheard_by: RefCell::default(),
+            users: RefCell::default(),
             next_request: Cell::new(0),
             pending: RefCell::default(),
             requests: RefCell::default(),

@@ -43,6 +43,8 @@ pub struct Shared {
     /// The attempts of `BLPOP` on all nodes.
     pub blocking_pops: u64,
     pub feed: super::feed::SharedFeed,
+    /// The rules that an operator is to give the limited user.
+    pub user_rules: Option<String>,
     numbered: u64,
 }
 

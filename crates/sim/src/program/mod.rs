@@ -3,8 +3,10 @@
 
 mod caches;
 mod channels;
+mod databases;
 mod feed;
 pub mod io;
+pub mod permissions;
 mod pipelines;
 mod queues;
 mod receivers;
@@ -40,6 +42,8 @@ pub enum Program {
     /// Keys move only between `raft` keyspaces.
     Transactions,
     Time,
+    Permissions,
+    Databases,
 }
 
 pub type Checked = Result<(), Violation>;
@@ -76,6 +80,8 @@ impl Program {
             Program::Pipelines => pipelines::run(&io).await,
             Program::Feed | Program::MergedFeed => feed::run(&io, self == Program::MergedFeed).await,
             Program::Transactions => transactions::run(&io).await,
+            Program::Permissions => permissions::run(&io).await,
+            Program::Databases => databases::run(&io).await,
             Program::Time => time::run(&io).await,
             Program::Caches => caches::run(&io).await,
         }

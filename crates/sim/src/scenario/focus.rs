@@ -121,6 +121,10 @@ consort_core::enum_with_all! {
         Time,
         /// Nodes have several workers, finite disks and throttled processors, among any strategy's faults.
         Workers,
+        /// A user with limited permissions, which an operator keeps changing.
+        Permissions,
+        /// One key name in several numbered databases.
+        Databases,
     }
 }
 
@@ -156,6 +160,8 @@ impl Scenario {
             Focus::Wait => scenario = Scenario::draw_with_program(Program::Waits, random),
             Focus::PubSub => scenario = Scenario::draw_with_program(Program::Channels, random),
             Focus::Workers => scenario = Scenario::draw_with_workers(random),
+            Focus::Permissions => scenario = Scenario::draw_with_program(Program::Permissions, random),
+            Focus::Databases => scenario = Scenario::draw_with_program(Program::Databases, random),
             Focus::Time => scenario = Scenario::draw_with_time(random),
             Focus::Transactions => scenario = Scenario::draw_with_transactions(random),
             Focus::Feeds => scenario = Scenario::draw_with_feed(random),

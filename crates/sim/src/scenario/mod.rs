@@ -327,6 +327,9 @@ pub struct Scenario {
     /// The end of the fault phase, after which everything is healed.
     #[serde(with = "text::milliseconds")]
     pub breaks_until: TrueTime,
+    /// In a file: the faults recur at this interval, so that one run has many tries at a narrow race.
+    #[serde(default, with = "text::milliseconds", skip_serializing_if = "is_zero")]
+    pub repeat_every: TrueTime,
     /// Each node's usual range. Large differences make an entry durable on one node long before another.
     #[serde(with = "text::ranges")]
     pub sync_time: Vec<(TrueTime, TrueTime)>,
@@ -356,7 +359,15 @@ fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
 /// Keeps any two clocks within the configured drift bound.
 pub const RATE_ERROR_PPM: i64 = 24_000;
 
+/// Some settings of the cluster are remainders of `chance`, all by divisors of this.
+const SETTINGS_PERIOD: u64 = 720;
+
 impl Scenario {
+    /// The same settings and faults, with other delays and client operations. Number 0 is the scenario.
+    pub fn variation(&self, number: u64) -> Scenario {
+        Scenario { chance: self.chance.wrapping_add(number * SETTINGS_PERIOD), ..self.clone() }
+    }
+
     pub fn is_sloppy(&self) -> bool {
         self.leaderless.is_some_and(|options| options.sloppy)
     }

@@ -26,9 +26,22 @@ impl Scenario {
     }
 
     pub fn from_text(text: &str) -> Result<Scenario, ParseError> {
-        let scenario: Scenario = toml::from_str(text).map_err(|error| ParseError(error.to_string()))?;
+        let mut scenario: Scenario = toml::from_str(text).map_err(|error| ParseError(error.to_string()))?;
         scenario.check()?;
+        scenario.repeat_faults();
         Ok(scenario)
+    }
+
+    fn repeat_faults(&mut self) {
+        let (period, script) = (std::mem::take(&mut self.repeat_every), self.faults.clone());
+        for round in 1..=self.breaks_until.checked_div(period).unwrap_or(0) {
+            let again = script.iter().map(|fault| super::PlannedFault {
+                at: fault.at + round * period,
+                chance: fault.chance + round,
+                ..*fault
+            });
+            self.faults.extend(again.filter(|fault| fault.at < self.breaks_until));
+        }
     }
 
     fn check(&self) -> Result<(), ParseError> {
@@ -38,6 +51,10 @@ impl Scenario {
             (
                 !(1..=MAX_PARTITIONS).contains(&self.partitions),
                 format!("partitions must be 1 to {MAX_PARTITIONS}"),
+            ),
+            (
+                (1..crate::clock::MILLISECOND).contains(&self.repeat_every),
+                "repeat_every must be 1 or more".to_owned(),
             ),
             (self.founders > nodes, "founders must not exceed nodes".to_owned()),
             (self.resources.is_some_and(|has| has.workers == 0), "workers must not be 0".to_owned()),

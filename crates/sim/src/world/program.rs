@@ -6,10 +6,11 @@ use std::rc::Rc;
 use std::task::Poll;
 
 use bytes::Bytes;
-use consort_core::{NodeId, Write};
+use consort_core::{CATALOGUE, NodeId, Write};
 use consort_data::{Command, KeyLocator, View};
+use consort_replication::catalogue::Change;
 use consort_replication::model::request::Call;
-use consort_replication::{Event as ShardEvent, Output, Request};
+use consort_replication::{Event as ShardEvent, Input, Output, Request};
 use consort_resp::Value;
 
 use super::stages::Stage;
@@ -19,7 +20,7 @@ use crate::network::Profile;
 use crate::node::Process;
 use crate::node::front::BusMessage;
 use crate::program::io::Io;
-use crate::program::{Checked, Program};
+use crate::program::{Checked, Program, permissions};
 use crate::random::Random;
 use crate::scenario::Scenario;
 use crate::task::Task;
@@ -217,7 +218,26 @@ impl World {
                 self.follow_frontend(node, reports);
             }
         }
+        self.submit_user_rules();
         self.run_program()
+    }
+
+    /// Asks a random node to store the rules that the program wants, unless it knows them.
+    fn submit_user_rules(&mut self) {
+        let Some(rules) = self.program_io().and_then(|io| io.shared.borrow().user_rules.clone()) else {
+            return;
+        };
+        let node = self.pick_node();
+        let (generation, now) = (self.nodes[node].generation, self.nodes[node].now(self.at));
+        let (name, record) = (Bytes::from(permissions::USER), Bytes::from(rules));
+        if let Some(process) = self.process(node, generation)
+            && let Some(known) =
+                process.shard.catalogue().filter(|known| known.users.get(&name) != Some(&record))
+            && let Ok(Some(call)) = Change::Users([(name, Some(record))].into()).call(known)
+        {
+            let request = process.frontend.request(CATALOGUE, call, now);
+            self.enqueue(node, generation, Input::Request(request));
+        }
     }
 
     /// Shows a batch to the node's frontend, and notes which of the program's keys the node now holds.

@@ -133,49 +133,6 @@ fn detects_expiry_by_follower_clocks() {
 
 #[test]
 #[ignore = "long: ./test simulator"]
-fn detects_every_bug_of_a_session() {
-    use SessionBug::*;
-    let is_detected = |bug: SessionBug| {
-        // The search starts at a seed that has exposed the bug.
-        let (focus, oracle, first) = match bug {
-            UnknownPopRetried => (Focus::Streams, "job queue", 5),
-            PopsForClosedClient => (Focus::Blocking, "job queue", 4),
-            BlockedCommandOvertaken => (Focus::Blocking, "job queue", 1),
-            WaitsWithoutKeys => (Focus::Blocking, "wakeup", 1),
-            TimesOutAtRenewal => (Focus::Blocking, "timeout", 2),
-            RenewalLosesPlace | RetriesAtRenewal => (Focus::Blocking, "wakeup", 1),
-            WaitersNotResent => (Focus::Blocking, "wakeup", 5),
-            LastIdNotResolved => (Focus::Streams, "wakeup", 1),
-            WaitIgnoresFailover => (Focus::Wait, "wait", 9),
-            WaitAsksOneGroup => (Focus::Wait, "wait", 1),
-            PublishOvertakesWrite => (Focus::PubSub, "pub/sub", 1),
-            PublishesBeforeExec => (Focus::PubSub, "pub/sub", 1),
-            MessageAfterUnsubscribe => (Focus::PubSub, "pub/sub", 1),
-            FormerSubscriberCounted => (Focus::PubSub, "receivers", 1),
-            MissedSubscriptionsIgnored => (Focus::PubSub, "receivers", 3),
-            InvalidationOvertakesReply => (Focus::Tracking, "tracking", 1),
-            InvalidationAwaitsPipeline => (Focus::Tracking, "own write", 1),
-            PipelineOvertakesAcrossGroups => (Focus::Transactions, "transactions", 4),
-            OlderReadIndexAccepted => (Focus::Pipelines, "pipelined read", 5),
-            ReadIndexOutlivesPipeline => (Focus::Pipelines, "pipelined read", 5),
-            UnobservedKeysKept => (Focus::Tracking, "tracking", 4),
-            MissedChangesIgnored => (Focus::Tracking, "own write", 112),
-        };
-        let alarm = |seed| Some((seed, violation(seed, Some(focus), Sabotage::Session(bug))?));
-        let Some((seed, violation)) = (first..first + 100).find_map(alarm) else { return false };
-        println!("{bug:?} was detected in seed {seed}: {violation}");
-        // `seeds.rs` runs the first five without a bug.
-        if seed > 5 {
-            let control = consort_sim::run(&Scenario::from_seed_focused(seed, focus), false);
-            assert_eq!(control.violation, None, "seed {seed} of {focus:?} fails without the bug");
-        }
-        violation.oracle == oracle
-    };
-    assert_eq!(Vec::from_iter(SessionBug::ALL.into_iter().filter(|bug| !is_detected(*bug))), []);
-}
-
-#[test]
-#[ignore = "long: ./test simulator"]
 fn detects_a_status_that_hides_faults_or_never_recovers() {
     // `partial` hides its faults from clients, and `disk` fails their commands for long enough.
     for focus in [Some(Focus::Partial), Some(Focus::Disk)] {
@@ -227,7 +184,11 @@ fn keep_a_scenario() {
     };
     let consensus = consort_sim::bug::named(&bug);
     let merged = MergedBug::ALL.into_iter().find(|known| format!("{known:?}") == bug);
-    let sabotage = consensus.map(Sabotage::Consensus).or(merged.map(Sabotage::Merged));
+    let session = SessionBug::ALL.into_iter().find(|known| format!("{known:?}") == bug);
+    let sabotage = consensus
+        .map(Sabotage::Consensus)
+        .or(merged.map(Sabotage::Merged))
+        .or(session.map(Sabotage::Session));
     let sabotage = sabotage.expect("BUG names a planted bug");
     let seeds: u64 = variable("SEEDS").parse().unwrap_or(1000);
     let first: u64 = variable("FIRST").parse().unwrap_or(1);
@@ -243,9 +204,8 @@ fn keep_a_scenario() {
     )
     .unwrap();
     // Measure the detection rate, since unspecified details vary with the scenario's seed.
-    let first = minimal.chance;
     let seen = (0..200).filter(|offset| {
-        let scenario = Scenario { chance: first + offset, ..minimal.clone() };
+        let scenario = minimal.variation(*offset);
         consort_sim::run(&scenario, false).violation.is_some_and(|found| found.oracle == alarm.oracle)
     });
     println!("{bug}: detected with {} of 200 seeds; {} faults left", seen.count(), minimal.faults.len());
@@ -272,25 +232,6 @@ fn shrinking_preserves_the_failure() {
     assert_eq!(consort_sim::run(&again, false).trace, outcome.trace);
     let sound = Scenario { planted: None, ..long };
     assert!(consort_sim::shrink(&sound, budget, |_, _| ()).is_none(), "a passing scenario cannot be shrunk");
-}
-
-#[test]
-#[ignore = "long: ./test simulator"]
-fn focused_seeds_pass() {
-    for focus in [
-        Focus::Members,
-        Focus::Pauses,
-        Focus::Elections,
-        Focus::Moves,
-        Focus::Merged,
-        Focus::Leaderless,
-        Focus::Memory,
-    ] {
-        for seed in 1..=8 {
-            let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, focus), false);
-            assert_eq!(outcome.violation, None, "{focus:?}, seed {seed}");
-        }
-    }
 }
 
 /// This focus has no keys that expire.

@@ -2,10 +2,9 @@
 //! the bug planted, and the oracle that they name must report it. Without the bug the same scenario
 //! must pass.
 //!
-//! Unspecified details derive from a scenario's `chance` seed, so after a change to the product the
-//! bug may appear only with another seed; a few hundred are tried. `ONLY=TokenLost CHANCES=5000 cargo
-//! test --release -p consort-sim --test it -- each_planted_bug --ignored --nocapture` prints the first that
-//! works, to be written into the file.
+//! Any change of timing in the product gives a scenario another run, so its script must expose the bug in
+//! many of its variations, which are tried in turn. If one needs many, sharpen or repeat its faults rather
+//! than look for another `chance`. `ONLY=TokenLost` selects one scenario, and `FIRST=1` skips its stored run.
 
 use std::path::PathBuf;
 
@@ -64,11 +63,16 @@ const UNDETECTED_MERGED: [MergedBug; 14] = [
 const CONTROL_SEEDS: u64 = 2;
 
 fn stored_scenarios() -> Vec<(String, Scenario)> {
-    let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("scenarios");
+    scenarios_in("scenarios")
+}
+
+fn scenarios_in(folder: &str) -> Vec<(String, Scenario)> {
+    let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(folder);
     let mut stored_scenarios: Vec<(String, Scenario)> = std::fs::read_dir(&folder)
         .expect("the scenarios folder exists")
-        .map(|file| {
-            let path = file.expect("a file").path();
+        .map(|file| file.expect("a file").path())
+        .filter(|path| path.is_file())
+        .map(|path| {
             let text = std::fs::read_to_string(&path).expect("the file is readable");
             let name = path.file_stem().expect("a name").to_string_lossy().into_owned();
             let scenario = Scenario::from_text(&text).unwrap_or_else(|error| panic!("{name}: {error}"));
@@ -79,12 +83,14 @@ fn stored_scenarios() -> Vec<(String, Scenario)> {
     stored_scenarios
 }
 
-fn with_seed_offset(scenario: &Scenario, offset: u64) -> Scenario {
-    Scenario { chance: scenario.chance.wrapping_add(offset), ..scenario.clone() }
-}
-
 fn assert_passes_without_the_bug(name: &str, scenario: &Scenario) {
-    let sound = Scenario { planted: None, planted_merged: None, alarm: None, ..scenario.clone() };
+    let sound = Scenario {
+        planted: None,
+        planted_merged: None,
+        planted_session: None,
+        alarm: None,
+        ..scenario.clone()
+    };
     assert_eq!(consort_sim::run(&sound, false).violation, None, "{name}, chance {}", sound.chance);
 }
 
@@ -92,25 +98,28 @@ fn assert_passes_without_the_bug(name: &str, scenario: &Scenario) {
 #[ignore = "long: ./test simulator"]
 fn each_planted_bug_is_detected() {
     let chances: u64 = std::env::var("CHANCES").ok().and_then(|text| text.parse().ok()).unwrap_or(400);
+    let first: u64 = std::env::var("FIRST").ok().and_then(|text| text.parse().ok()).unwrap_or(0);
     let only = std::env::var("ONLY").ok();
     let mut undetected = Vec::new();
     for (name, scenario) in
         stored_scenarios().into_iter().filter(|(name, _)| only.as_ref().is_none_or(|only| only == name))
     {
         let Some(alarm) = &scenario.alarm else { continue };
-        let is_planted = scenario.planted.is_some() || scenario.planted_merged.is_some();
+        let is_planted = scenario.planted.is_some()
+            || scenario.planted_merged.is_some()
+            || scenario.planted_session.is_some();
         assert!(is_planted, "{name}: a violation is expected but no bug is planted");
         let raised = |offset: u64| {
-            let violation = consort_sim::run(&with_seed_offset(&scenario, offset), false).violation?;
+            let violation = consort_sim::run(&scenario.variation(offset), false).violation?;
             (violation.oracle == *alarm).then_some((offset, violation))
         };
-        match (0..chances).find_map(raised) {
+        match (first..first + chances).find_map(raised) {
             Some((offset, violation)) => {
                 // Otherwise the alarm could stem from a real defect. The next test covers the first seeds.
                 if offset >= CONTROL_SEEDS {
-                    assert_passes_without_the_bug(&name, &with_seed_offset(&scenario, offset));
+                    assert_passes_without_the_bug(&name, &scenario.variation(offset));
                 }
-                println!("{name}: with chance {}: {violation}", scenario.chance.wrapping_add(offset));
+                println!("{name}: in variation {offset}: {violation}");
             }
             None => undetected.push(name),
         }
@@ -123,8 +132,17 @@ fn each_planted_bug_is_detected() {
 fn scenarios_pass_without_the_planted_bug() {
     for (name, scenario) in stored_scenarios() {
         for offset in 0..CONTROL_SEEDS {
-            assert_passes_without_the_bug(&name, &with_seed_offset(&scenario, offset));
+            assert_passes_without_the_bug(&name, &scenario.variation(offset));
         }
+    }
+}
+
+/// The clusters, workloads and faults with which defects were once found.
+#[test]
+#[ignore = "long: ./test simulator"]
+fn regressions_pass() {
+    for (name, scenario) in scenarios_in("scenarios/regressions") {
+        assert_passes_without_the_bug(&name, &scenario);
     }
 }
 
@@ -134,7 +152,7 @@ fn scripted_scenario_needs_no_lucky_seed() {
     let (name, scenario) =
         stored_scenarios().into_iter().find(|(_, scenario)| scenario.interrupts_purge).unwrap();
     for offset in 0..CONTROL_SEEDS {
-        let violation = consort_sim::run(&with_seed_offset(&scenario, offset), false).violation;
+        let violation = consort_sim::run(&scenario.variation(offset), false).violation;
         assert_eq!(
             violation.map(|violation| violation.oracle.to_owned()),
             scenario.alarm,
@@ -150,6 +168,11 @@ fn every_planted_bug_has_a_scenario_or_is_listed_as_undetected() {
     let uncovered: Vec<BugId> =
         consort_sim::bug::all().filter(|bug| !covered.contains(bug) && !UNDETECTED.contains(bug)).collect();
     assert!(uncovered.is_empty(), "no scenario shows {uncovered:?}");
+    let covered =
+        Vec::from_iter(stored_scenarios().into_iter().filter_map(|(_, scenario)| scenario.planted_session));
+    for bug in consort_session::bug::Bug::ALL {
+        assert!(covered.contains(&bug), "no scenario shows {bug:?}");
+    }
     let covered: Vec<MergedBug> =
         stored_scenarios().into_iter().filter_map(|(_, scenario)| scenario.planted_merged).collect();
     let uncovered: Vec<MergedBug> = MergedBug::ALL

@@ -77,117 +77,6 @@ fn seed_is_deterministic_with_or_without_its_story() {
     );
 }
 
-/// Regression seeds that found bugs, now fixed. Changes to the product alter their runs, but these few are
-/// cheap enough to keep.
-#[test]
-#[ignore = "long: ./test simulator"]
-fn regression_seeds_pass() {
-    // The bugs that these seeds found:
-    // - A session took one replica's position as complete, because the replica queried for it had refused.
-    // - The leader answered the second of two pipelined reads while the first still waited locally for a
-    //   later position.
-    // - With five replicas, a read of four missed a write to three; a write whose only copy was left by two
-    //   departing replicas was missed.
-    // - A split child created after its partition had moved away was never dropped.
-    // - A former leader woke endlessly for a snapshot that it had been sending to a new member.
-    let failed = [
-        (Focus::Reads, 5023),
-        (Focus::Reads, 20954),
-        (Focus::Reads, 31451),
-        (Focus::Leaderless, 70401),
-        (Focus::Leaderless, 71325),
-        (Focus::Leaderless, 70816),
-        (Focus::Leaderless, 90011),
-        (Focus::Reads, 600_011),
-        (Focus::Reads, 600_352),
-        (Focus::Hot, 633_697),
-        (Focus::Hot, 635_874),
-        (Focus::Exports, 77),
-        (Focus::Exports, 2068),
-        // Two replicas leaving at the same time only requested each other's exclusion.
-        (Focus::Upgrades, 40),
-        // A starting node mistook a fast clock for the correct one.
-        (Focus::Clocks, 108),
-        (Focus::Clocks, 209),
-        // The child of a split's child was opened empty, so the recovery dropped its keys.
-        (Focus::Recovery, 100_006_057),
-        // A recovery overlooked a seal that was logged but not applied.
-        (Focus::Returns, 110_004_756),
-        // A dead leader's digest was compared with the state after a recovery.
-        (Focus::Returns, 300_001_764),
-        // A replica that was removed while its node was down stayed on disk.
-        (Focus::Scrub, 110_002_222),
-        // A backup's request to a full disk outlasted its deadline.
-        (Focus::Edits, 100_004_993),
-        // A follower that its leader did not hear sent no invalidations.
-        (Focus::Tracking, 100_003_245),
-        // Short periods of deafness did not extend a hold-down.
-        (Focus::Partial, 100_001_504),
-        // One that cost a leadership did not count as a failure.
-        (Focus::Partial, 300_004_208),
-        // A node that still missed heartbeats got its leaderships back.
-        (Focus::Partial, 610_000_220),
-        // The controller removed itself when it reduced the voters.
-        (Focus::Partial, 500_003_648),
-        // The check of disk space left out the conflict log.
-        (Focus::Scrub, 710_001_646),
-        // An `async` primary acknowledged a write after a command that outlasted its failover.
-        (Focus::Busy, 810_002_478),
-        // With a lag limit below the round trip, every write removed the replica that it waited for.
-        (Focus::Sites, 810_005_122),
-        // Each reordered chunk stalled a snapshot transfer.
-        (Focus::Scrub, 810_005_230),
-        // The check of alarms overlooked the hold-down of a flapping link.
-        (Focus::Relays, 810_007_569),
-        // A delta that a hung disk could not store held up the reads of all keys.
-        (Focus::Probes, 134),
-        // A late message from a removed node kept an idle group awake.
-        (Focus::Pipelines, 820_000_022),
-        // Busy keys kept a move's checkpoint from advancing.
-        (Focus::Resumption, 940_001_267),
-        // Forwarded reads waited for a write that too few in-sync members could not commit.
-        (Focus::Promises, 28),
-        // After `ALTER` to `SLOPPY yes`, writes were compacted before a fallback node had them.
-        (Focus::Promises, 131),
-        // Weak reads were forwarded only to replicas that could not join.
-        (Focus::Promises, 286),
-        // `EXPLAIN` counted on a primary that could not be confirmed, and on an empty replica.
-        (Focus::Promises, 300),
-        (Focus::Promises, 369),
-        // Weak reads were sent back with the writes of other connections.
-        (Focus::Promises, 133),
-        // Another key had expired, so a split sent reads back behind the later writes of their pipeline.
-        (Focus::Pipelines, 1_232_000_386),
-        // A split parted a pipeline that was in flight.
-        (Focus::Transactions, 10),
-        // A recovery ignored the target of a move that had stalled for the survivor itself.
-        (Focus::Returns, 900_000_186),
-        // A starting replica trimmed its log before it had read the backup's checkpoint.
-        (Focus::Resumption, 910_000_024),
-        // A push counted twice while it was applied, and woke a second client.
-        (Focus::Blocking, 720_000_001),
-        // `WAITAOF` left no time for its last groups.
-        (Focus::Wait, 100_007_851),
-        // A received snapshot replaced the log that held a child's only initial state.
-        (Focus::Renames, 1_000_006_244),
-        // A recovery committed a deposed leader's proposal: of a replica id, and of a move's switch.
-        (Focus::Returns, 1_000_006_005),
-        (Focus::Returns, 1_000_007_513),
-        // A `primary-replica` group discards an inexact snapshot for a complete replica.
-        (Focus::Recovery, 1_020_000_256),
-        // A recovery waited for a split, the split for an intent, and the intent for the recovery.
-        (Focus::Returns, 1_021_000_475),
-        // A new keyspace gets a number that only the lost majority had used.
-        (Focus::Returns, 1_021_001_408),
-        // The only survivor is a deposed leader, with a write that its successor refused.
-        (Focus::Returns, 1_021_002_083),
-    ];
-    for (focus, seed) in failed {
-        let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, focus), false);
-        assert!(outcome.violation.is_none(), "seed {seed}: {:?}", outcome.violation);
-    }
-}
-
 #[test]
 fn backups_are_cut_under_faults() {
     let mut counters = Counters::default();
@@ -321,6 +210,8 @@ fn programs_block_wait_subscribe_and_cache_under_faults() {
         (Focus::Time, &["check.read_times", "check.derived_times", "time.all_expired", "time.none_expired"]),
         (Focus::Pipelines, &["check.pipelined_reads", "client.shared_read_index"]),
         (Focus::Feeds, &["check.feed_replayed", "feed.initial", "feed.expired", "feed.flushed"]),
+        (Focus::Permissions, &["check.permissions", "check.revocations"]),
+        (Focus::Databases, &["check.databases"]),
         (Focus::Wait, &["check.waited_writes", "wait.enough", "wait.too_few"]),
         (Focus::PubSub, &["check.messages", "check.announced_writes", "check.scripts", "check.receivers"]),
         (
