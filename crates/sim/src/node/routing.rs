@@ -56,6 +56,7 @@ impl Process {
             Input::PeerLost { node } => to_all(&|| Input::PeerLost { node }),
             Input::Distances(distances) => to_all(&|| Input::Distances(distances.clone())),
             Input::Congestion(congestion) => to_all(&|| Input::Congestion(congestion.clone())),
+            Input::Closed { connection } => to_all(&|| Input::Closed { connection }),
             Input::Wake => to_all(&|| Input::Wake),
             input => panic!("scenarios with several workers do not support {input:?}"),
         }

@@ -150,6 +150,7 @@ impl Scenario {
             faults: schedule(breaks_until, wall_trusted, random),
             breaks_until,
             repeat_every: 0,
+            jitter: 0,
         };
         if scenario.chance.is_multiple_of(3) {
             // Derived without a random draw, so that existing seeds keep their scenarios.

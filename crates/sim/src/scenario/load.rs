@@ -32,6 +32,9 @@ pub struct Load {
     /// When a client gives up an attempt.
     #[serde(with = "milliseconds")]
     pub patience: TrueTime,
+    /// Whether it then closes its connection, as a client that shares none does.
+    #[serde(default)]
+    pub closes: bool,
     /// Among faults only safety is judged, and windows are tiny, so that all kinds of requests wait.
     pub is_judged: bool,
     /// Whether every node has a quota of processor time, so that the load throttles whichever leads.
@@ -78,6 +81,7 @@ impl Scenario {
         use Focus::{Leaderless as Quorums, Merged, Pipelines, Primary, Reads, Splits, Transactions};
         let mut load = Load {
             limit: Limit::Link,
+            closes: false,
             requests: Requests::Writes,
             bytes_per_ms: 1000,
             value_bytes: *random.pick(&[5_000, 20_000]),
@@ -162,6 +166,7 @@ impl Scenario {
                 }
             }
         }
+        load.closes = random.chance(500);
         self.resources = Some(resources);
     }
 

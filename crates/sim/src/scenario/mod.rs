@@ -221,6 +221,9 @@ pub struct Scenario {
     pub syncs_lie: bool,
     /// The seed for everything not specified here.
     pub chance: u64,
+    /// Changes only the delays and losses of messages.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub jitter: u64,
     pub nodes: usize,
     /// The number of founders, or 0 for all nodes. The others may join later.
     #[serde(default, skip_serializing_if = "is_zero")]
@@ -363,9 +366,11 @@ pub const RATE_ERROR_PPM: i64 = 24_000;
 const SETTINGS_PERIOD: u64 = 720;
 
 impl Scenario {
-    /// The same settings and faults, with other delays and client operations. Number 0 is the scenario.
+    /// The same settings and faults, with other delays. Odd numbers also change what clients and operators
+    /// choose. Number 0 is the scenario itself.
     pub fn variation(&self, number: u64) -> Scenario {
-        Scenario { chance: self.chance.wrapping_add(number * SETTINGS_PERIOD), ..self.clone() }
+        let chance = self.chance.wrapping_add(number % 2 * number * SETTINGS_PERIOD);
+        Scenario { chance, jitter: self.jitter + number, ..self.clone() }
     }
 
     pub fn is_sloppy(&self) -> bool {

@@ -1,6 +1,6 @@
 //! The clients of a [`Load`], and its oracle: overload slows or refuses the excess, and nothing else.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
@@ -38,6 +38,8 @@ pub(super) struct LoadClients {
     pending: BTreeMap<(usize, u64, RequestId), (TrueTime, Option<u32>)>,
     /// When each request was done, and whether its client was still waiting.
     done: Vec<(TrueTime, bool)>,
+    /// When the client of each request gives up, and its connection.
+    timeouts: VecDeque<(TrueTime, (usize, u64, RequestId), u64)>,
     queues_checked_at: TrueTime,
     /// The bytes that the writes that ran had to take to other nodes.
     needed_bytes: u64,
@@ -122,16 +124,28 @@ impl World {
         let interval = self.scenario.service_time(&load) * 100 / percent.max(1);
         self.queue.push(self.at + interval, Event::LoadTurn);
         self.send_request(&load, 1);
-        let late =
-            self.workloads.load.pending.values_mut().filter(|(sent_at, _)| sent_at + load.patience < self.at);
-        for attempt in Vec::from_iter(late.filter_map(|(sent_at, tries)| Some((*sent_at, tries.take()?)))) {
-            self.retry_request(&load, attempt, "its client gave up")?;
-        }
+        self.give_up_late_requests(&load)?;
         if load.is_judged && self.at >= self.workloads.load.queues_checked_at + MAX_QUEUE / 20 {
             self.workloads.load.queues_checked_at = self.at;
             self.check_queues(&load)?;
         }
         if load.is_judged || load.has_quotas { self.check_calm(&load) } else { Ok(()) }
+    }
+
+    fn give_up_late_requests(&mut self, load: &Load) -> Result<(), Violation> {
+        while let Some((_, request, connection)) =
+            self.workloads.load.timeouts.pop_front_if(|(due, ..)| *due < self.at)
+        {
+            let pending = self.workloads.load.pending.get_mut(&request);
+            let Some(attempt) = pending.and_then(|(sent_at, tries)| Some((*sent_at, tries.take()?))) else {
+                continue;
+            };
+            if load.closes {
+                self.enqueue(request.0, request.1, Input::Closed { connection });
+            }
+            self.retry_request(load, attempt, "its client gave up")?;
+        }
+        Ok(())
     }
 
     fn send_request(&mut self, load: &Load, tries: u32) {
@@ -149,7 +163,9 @@ impl World {
         request.connection = u64::MAX / 4 + number;
         (request.partition_count, request.keyspaces) =
             (placement.partition_count(), placement.keyspaces_numbered);
-        self.workloads.load.pending.insert((node, generation, request.id), (self.at, Some(tries)));
+        let id = (node, generation, request.id);
+        self.workloads.load.timeouts.push_back((self.at + load.patience, id, request.connection));
+        self.workloads.load.pending.insert(id, (self.at, Some(tries)));
         self.enqueue(node, generation, Input::Request(request));
     }
 
@@ -289,7 +305,9 @@ impl World {
             let done = self.workloads.load.done.iter().filter(|(at, _)| period.contains(at));
             let (completed, served) =
                 (done.clone().count(), done.filter(|(_, is_awaited)| *is_awaited).count() as u64);
-            if served * 10 < possible * 8 {
+            // Until its line is too long, a node cannot know that clients have left without a sign.
+            let useful = if load.closes || period == LATE_BURST { served } else { completed as u64 };
+            if useful * 10 < possible * 8 {
                 let from = period.start / SECOND;
                 let text = format!(
                     "from {from} s, {served} of {completed} replies were in time, and {possible} possible"

@@ -305,7 +305,7 @@ impl World {
             topology: Topology::new(&placement),
             placement: Arc::new(placement),
             narrow_links: Default::default(),
-            network: Network::new(scenario.network.clone(), stream(NETWORK_STREAM).next()),
+            network: Network::new(scenario.network.clone(), stream(NETWORK_STREAM).next() ^ scenario.jitter),
             routes: routes::Routes::default(),
             clients: Clients::new(&scenario),
             workloads: Workloads::new(&scenario),
