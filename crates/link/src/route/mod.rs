@@ -25,6 +25,10 @@ const MIN_DIAL_PAUSE: Duration = Duration::from_millis(20);
 const MAX_DIAL_PAUSE: Duration = Duration::from_millis(100);
 /// Dials that are slow to fail take at most one part in this many of the time.
 const DIAL_TIME_PARTS: u32 = 4;
+/// The same for trial handshakes, and the limits of the mean pause between them.
+const TRIAL_TIME_PARTS: u32 = 50;
+const MIN_TRIAL_PAUSE: Duration = Duration::from_secs(3);
+const MAX_TRIAL_PAUSE: Duration = Duration::from_secs(10);
 /// How often [`RouteSelector::poll`] should be called while the connection is not known to work.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// An open connection is silent if it acknowledges nothing for this long.
@@ -40,6 +44,13 @@ const SILENT_AGAIN_WITHIN: Duration = Duration::from_secs(2);
 /// How long the direct route must work before a link returns to it. This doubles when it soon fails again.
 const MIN_HOLD_DOWN: Duration = Duration::from_secs(4);
 const MAX_HOLD_DOWN: Duration = Duration::from_secs(256);
+
+/// The pause after a handshake that only tests a working link and `took` this long, not counting distance.
+/// Such trials must not be what stalls a proxy, neither by their cost nor by coinciding.
+pub fn trial_pause(took: Duration, seed: u64) -> Duration {
+    let mean = (took * TRIAL_TIME_PARTS).clamp(MIN_TRIAL_PAUSE, MAX_TRIAL_PAUSE);
+    mean / 2 + Random::new(seed).duration_below(mean)
+}
 
 /// A node that may relay to the peer.
 #[derive(Clone, Copy, Debug)]

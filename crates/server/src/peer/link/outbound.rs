@@ -6,10 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use crate::base::clock::monotonic;
+use crate::base::random;
 use bytes::BytesMut;
+use consort_link::route::{Route, trial_pause};
 use consort_replication::Version;
 use consort_replication::health::describe_route;
-use consort_replication::model::route::Route;
 use consort_tls::{Stream, WriteHalf};
 use tokio::io::AsyncWriteExt;
 
@@ -25,7 +27,6 @@ use crate::state::names::node_name;
 use crate::state::or_fail;
 
 const NARROW_POLL_INTERVAL: Duration = Duration::from_millis(2);
-const TRIAL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Keeps a task running for every link, including those added later.
 pub async fn run_links<S: Sink>(sink: Rc<S>) {
@@ -190,17 +191,23 @@ pub async fn probe_version(sink: &impl Sink, link: &Link) -> Result<Version, Str
 /// certificate, which would otherwise show only at the next restart.
 pub async fn try_handshakes<S: Sink>(sink: Rc<S>) {
     let rejections = &sink.node().context.health.rejections;
+    let mut took = Duration::ZERO;
     for turn in 0usize.. {
-        tokio::time::sleep(TRIAL_INTERVAL).await;
+        tokio::time::sleep(trial_pause(std::mem::take(&mut took), random::number())).await;
         let links = sink.peers().links();
         for (index, link) in links.iter().enumerate() {
             let is_due = index == turn % links.len() || rejections.lock().contains_key(&link.id);
             if !is_due || link.is_unanswered() {
                 continue;
             }
+            let began = monotonic();
             let rejection = match connect(&*sink, link, turn / links.len(), true).await {
+                Ok(_) => {
+                    took = (monotonic() - began).saturating_sub(link.allowance());
+                    None
+                }
                 // Heartbeats show those faults.
-                Ok(_) | Err(Rejection::Network(_)) => None,
+                Err(Rejection::Network(_)) => None,
                 Err(rejection) => Some(rejection.to_string()),
             };
             match rejection {
