@@ -15,6 +15,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -52,7 +53,7 @@ def narrow(node: int, mbit: int, inbound: bool = False) -> None:
 
 class Cluster:
     def __init__(self, binary: str, folder: Path, is_proxied: bool) -> None:
-        self.folder = folder
+        self.binary, self.folder = binary, folder
         self.idle: list[list[Connection]] = [[] for _ in NODES]
         self.errors: Counter[str] = Counter()
         self.writes = 0
@@ -61,13 +62,13 @@ class Cluster:
             entry = entry.replace("{1}:7100", "100:710{0}")
         head = f'cluster = "narrow"\npassword = "secret"\npeer_secret = "{os.urandom(16).hex()}"\n'
         (folder / "consort.toml").write_text(head + "".join(entry.format(node, node + 1) for node in NODES))
-        self.processes = [self.start(binary, node) for node in NODES]
+        self.processes = [self.start(node, "--bootstrap") for node in NODES]
 
-    def start(self, binary: str, node: int) -> subprocess.Popen[bytes]:
-        flags = f"server --bootstrap --stop-with-stdin --config consort.toml --name n{node} --data n{node}"
+    def start(self, node: int, mode: str = "") -> subprocess.Popen[bytes]:
+        flags = f"server {mode} --stop-with-stdin --config consort.toml --name n{node} --data n{node}"
         flags += f" --set listen.peer=10.0.0.{node + 1}:7100"
-        with (self.folder / f"n{node}.log").open("w") as log:
-            command = ["ip", "netns", "exec", f"n{node}", binary, *flags.split()]
+        with (self.folder / f"n{node}.log").open("a") as log:
+            command = ["ip", "netns", "exec", f"n{node}", self.binary, *flags.split()]
             return subprocess.Popen(command, cwd=self.folder, stdin=subprocess.PIPE, stdout=log, stderr=log)
 
     async def call(self, node: int, command: str, *values: bytes, patience: float = 10) -> str:
@@ -156,19 +157,44 @@ async def large_values(cluster: Cluster) -> None:
 
 
 async def multi_primary(cluster: Cluster) -> None:
-    await cluster.create("multi-primary")
+    """Writes wait behind those of other groups, and acknowledgements behind the other writer's."""
+    await cluster.create("multi-primary GROUPS 3")
     for node in NODES:
-        narrow(node, 10)
+        narrow(node, 10, inbound=True)
     began = time.monotonic()
-    served = sum(await asyncio.gather(*(cluster.write(0) for _ in range(240))))
-    served += sum(await cluster.offer([0], [14] * 10))
+    # A burst of 12 MB, and then 56 % of the rate.
+    served = sum(await cluster.offer([0, 1], [480] + [28] * 10))
     assert served == cluster.writes, "writes have failed"
     for node in NODES:
-        await cluster.until(node, f"EXISTS k:{cluster.writes}", ":1")
-    statistics = "".join(run(f"tc -s -n n{node} qdisc show dev peer") for node in NODES)
+        for number in range(cluster.writes, cluster.writes - 60, -1):
+            await cluster.until(node, f"EXISTS k:{number}", ":1")
+    statistics = "".join(run(f"tc -s qdisc show dev peer{node}") for node in NODES)
     ratio = sum(map(int, re.findall(r"Sent (\d+)", statistics))) / (2 * served * VALUE_BYTES)
     print(f"  level after {time.monotonic() - began:.0f} s; the links carried {ratio:.2f} times the values")
     assert ratio < 1.2, "data was sent again"
+
+
+async def catch_up(cluster: Cluster) -> None:
+    """A follower lacks ten seconds' worth of its link, which its clients' replies need too."""
+    leader = await cluster.create("raft GROUPS 1")
+    follower, third = (leader + 1) % 3, (leader + 2) % 3
+    cluster.processes[follower].kill()
+    cluster.processes[follower].wait()
+    cluster.idle[follower].clear()
+    assert all([await cluster.write(leader, 500_000, tries=3) for _ in range(24)]), "writes have failed"
+    narrow(follower, 10, inbound=True)
+    cluster.processes[follower] = cluster.start(follower)
+    began = time.monotonic()
+    for _ in range(8):
+        # This reply is too long for the control lane.
+        await cluster.until(follower, "INCR k:1", "-ERR value is not an integer or out of range")
+        await asyncio.sleep(0.1)
+    carried = int(re.findall(r"Sent (\d+)", run(f"tc -s qdisc show dev peer{follower}"))[0])
+    print(f"  8 replies in {time.monotonic() - began:.1f} s, behind {carried / 1e6:.1f} MB")
+    assert carried < 10_000_000, "clients have waited for the catch-up"
+    cluster.processes[third].kill()
+    await cluster.until(leader, "SET k: 1", "+OK")
+    print(f"  caught up after {time.monotonic() - began:.0f} s")
 
 
 async def narrow_replica(cluster: Cluster) -> None:
@@ -196,43 +222,61 @@ async def frozen_node(cluster: Cluster) -> None:
         assert reply == "+OK", f"{strategy}: {reply}"
 
 
-async def slow_proxy(cluster: Cluster) -> None:
-    """The peers' proxy needs 150 ms for each new connection, and holds up one node's bytes for 3 s."""
-    acceptor, is_whole, connections, victim = asyncio.Lock(), asyncio.Event(), 0, 0
+class Proxy:
+    """Carries the peers' connections on one thread, which copies nothing while it opens a new one."""
 
-    async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, ends: list[int]) -> None:
+    def __init__(self) -> None:
+        self.connections = 0
+        self.seconds_per_connection = 0.0
+        self.cut_off: int | None = None
+        threading.Thread(target=lambda: asyncio.run(self.serve()), daemon=True).start()
+
+    async def serve(self) -> None:
+        servers = [await asyncio.start_server(self.accept, "10.0.0.100", 7100 + node) for node in NODES]
+        await servers[0].serve_forever()
+
+    def block(self) -> None:
+        self.connections += 1
+        time.sleep(self.seconds_per_connection)
+
+    async def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.block()
+        ends = [int(writer.get_extra_info("peername")[0][-1]) - 1, writer.get_extra_info("sockname")[1] - 7100]
+        with contextlib.suppress(OSError), contextlib.closing(writer):
+            onward = await asyncio.open_connection(f"10.0.0.{ends[1] + 1}", 7100)
+            await asyncio.gather(self.copy(reader, onward[1], ends), self.copy(onward[0], writer, ends))
+
+    async def copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, ends: list[int]) -> None:
         with contextlib.suppress(OSError), contextlib.closing(writer):
             while data := await reader.read(1 << 16):
-                if victim in ends:
-                    await is_whole.wait()
+                while self.cut_off in ends:
+                    await asyncio.sleep(0.02)
                 writer.write(data)
 
-    async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        nonlocal connections
-        connections += 1
-        ends = [int(writer.get_extra_info("peername")[0][-1]) - 1, writer.get_extra_info("sockname")[1] - 7100]
-        with contextlib.suppress(OSError, asyncio.CancelledError), contextlib.closing(writer):
-            async with acceptor:
-                await asyncio.sleep(delay)
-            onward = await asyncio.open_connection(f"10.0.0.{ends[1] + 1}", 7100)
-            await asyncio.gather(copy(reader, onward[1], ends), copy(onward[0], writer, ends))
 
-    delay = 0.0
-    is_whole.set()
-    for node in NODES:
-        await asyncio.start_server(accept, "10.0.0.100", 7100 + node)
-    victim = await cluster.create("raft GROUPS 1")
-    delay, connections = 0.15, 0
-    is_whole.clear()
-    asyncio.get_running_loop().call_later(3, is_whole.set)
+async def slow_proxy(cluster: Cluster) -> None:
+    """The peers' proxy needs 150 ms for each new connection, and holds up one node's bytes for 3 s."""
+    proxy = Proxy()
+    proxy.cut_off = await cluster.create("raft GROUPS 1")
+    proxy.seconds_per_connection, proxy.connections = 0.15, 0
+    asyncio.get_running_loop().call_later(3, setattr, proxy, "cut_off", None)
     served = await cluster.offer(list(NODES), [6] * 12, patience=2)
-    print(f"  {connections} new connections")
+    print(f"  {proxy.connections} new connections")
     assert served[-4:] == [6] * 4, "the cluster has not recovered"
-    assert connections < 45, "probes have piled up"
+    assert proxy.connections < 45, "probes have piled up"
 
 
 Case = Callable[[Cluster], Awaitable[None]]
-CASES: list[Case] = [burst, large_values, multi_primary, narrow_replica, narrow_leader, frozen_node, slow_proxy]
+CASES: list[Case] = [
+    burst,
+    large_values,
+    multi_primary,
+    catch_up,
+    narrow_replica,
+    narrow_leader,
+    frozen_node,
+    slow_proxy,
+]
 
 
 async def run_case(binary: str, case: Case) -> None:
