@@ -250,10 +250,12 @@ impl World {
             let unapplied: u64 =
                 statuses.map(|status| status.last_index.saturating_sub(status.applied)).sum();
             let unapplied = unapplied.saturating_sub(OTHER_ENTRIES) * self.scenario.service_time(load);
+            // Writes may wait for one faulty node until the others go on without it.
+            let paused = if load.narrow == Narrow::All { 0 } else { FAILOVER * load.burst_percent / 100 };
             for (place, queue) in [
                 ("a worker", self.at - oldest.unwrap_or(self.at)),
                 ("the disk", node.disk_queue.until_empty(self.at)),
-                ("the unapplied log", unapplied),
+                ("the unapplied log", unapplied.saturating_sub(paused)),
             ] {
                 if queue >= MAX_QUEUE {
                     let text = format!("{place} of node {} has queued {} ms", node.id.0, queue / MILLISECOND);
