@@ -28,6 +28,8 @@ const COUNT_READS_FOR: Duration = Duration::from_secs(10);
 const CALM_WINDOW_BYTES: usize = 4 << 20;
 /// What a request adds to its arguments on a link.
 const OVERHEAD_BYTES: usize = 64;
+/// A follower runs all reads that share a read index in one step, so the smallest window must hold few.
+const LONE_READ_OVERHEAD_BYTES: usize = 2 << 10;
 /// Slow disks and processors lengthen the windows by at most this much, in case load is what slows them.
 const MAX_EXTRA_SPAN: Duration = Duration::from_millis(1250);
 /// A resource is overloaded once work has waited for it for this long.
@@ -179,14 +181,15 @@ impl Shard {
 
     fn enter_gate(&mut self, request: Request, bytes: Option<usize>, now: Now) {
         let Request { id, connection, partition, deadline, ordered, .. } = request;
-        let kind = match bytes {
-            _ if is_read_only(&request.call) => Kind::Read { is_ordered: ordered },
-            Some(LARGE_REQUEST_BYTES..) => Kind::LargeWrite,
-            _ => Kind::SmallWrite,
+        let (kind, overhead) = match is_read_only(&request.call) {
+            true if ordered => (Kind::OrderedRead, OVERHEAD_BYTES),
+            true => (Kind::LoneRead, LONE_READ_OVERHEAD_BYTES),
+            false if bytes >= Some(LARGE_REQUEST_BYTES) => (Kind::LargeWrite, OVERHEAD_BYTES),
+            false => (Kind::SmallWrite, OVERHEAD_BYTES),
         };
         // A group that is known to be down refuses its requests early.
         let is_up = self.effective_deadline(partition, deadline, now.time) == deadline;
-        let class = bytes.filter(|_| is_up).map(|bytes| ((partition, kind), bytes + OVERHEAD_BYTES));
+        let class = bytes.filter(|_| is_up).map(|bytes| ((partition, kind), bytes + overhead));
         self.admission.gate.enter(Ticket { id: id.0, connection, class }, request, deadline, now.time);
         self.continue_admission(now);
     }

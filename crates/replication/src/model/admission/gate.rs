@@ -26,10 +26,9 @@ const FORGET_AFTER: Duration = Duration::from_secs(10);
 pub enum Kind {
     SmallWrite,
     LargeWrite,
-    /// An ordered one goes to the leader.
-    Read {
-        is_ordered: bool,
-    },
+    LoneRead,
+    /// It goes to the leader.
+    OrderedRead,
     Transaction,
 }
 
@@ -217,7 +216,7 @@ impl<T> Gate<T> {
     fn start(&mut self, Ticket { id, connection, class }: Ticket, charge: Charge, now: Time) {
         let Some((class, bytes)) = class else { return };
         let traffic = self.classes.entry(class).or_default();
-        let guess = if matches!(class.1, Kind::Read { .. }) { FIRST_REPLY_BYTES } else { 0 };
+        let guess = if class.1 == Kind::OrderedRead { FIRST_REPLY_BYTES } else { 0 };
         let bytes = bytes + traffic.reply_bytes.unwrap_or(guess);
         match charge {
             Charge::Line { is_pipelined } => traffic.windows[usize::from(is_pipelined)].on_send(bytes),
