@@ -22,7 +22,7 @@ use crate::bench::wire::{Operation, Wire};
 /// The largest value that fits one HTTP/2 frame to etcd.
 pub const LARGE_VALUE_BYTES: usize = 16_000;
 const READ_BACK_PAUSE: Duration = Duration::from_millis(100);
-const TIMEOUT: Duration = Duration::from_secs(3);
+pub const TIMEOUT: Duration = Duration::from_secs(3);
 const READ_BACK_TIMEOUT: Duration = Duration::from_secs(20);
 
 type Failure = Box<dyn std::error::Error>;

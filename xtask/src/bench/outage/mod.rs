@@ -152,9 +152,15 @@ fn run_all<T: DeserializeOwned + Send>(
     folder: &Path,
     show: fn(&T) -> String,
 ) -> Vec<Option<T>> {
-    let cases = cases.iter().flat_map(|case| products.iter().map(move |product| (*product, *case)));
-    let cases = Mutex::new(cases.enumerate());
-    let next = || cases.lock().ok()?.next().inspect(|_| thread::sleep(START_INTERVAL));
+    // Each wave has every case once, with the products in turn, so that the heavy ones do not run together.
+    let wave = |wave: usize| {
+        cases.iter().enumerate().map(move |(row, case)| {
+            let column = (row + wave) % products.len();
+            (row * products.len() + column, (products[column], *case))
+        })
+    };
+    let pending = Mutex::new((0..products.len()).flat_map(wave));
+    let next = || pending.lock().ok()?.next().inspect(|_| thread::sleep(START_INTERVAL));
     let run = |(index, (product, case))| {
         let result = spawn_case(product, case, program, folder);
         println!("  {case:?}, {product:?}: {}", result.as_ref().map_or_else(String::clone, show));

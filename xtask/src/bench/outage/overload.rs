@@ -1,7 +1,7 @@
 //! Completed against offered load, and the recovery from a burst.
 //!
-//! Narrow links are the limit. Every system then has the same capacity, and ten times as much takes so little
-//! processor time that neither the clients nor other cases compete with the servers.
+//! Narrow links are the limit. Every system then has the same capacity, and ten times as much takes little
+//! enough processor time for a few cases to run side by side.
 
 use std::path::Path;
 use std::thread;
@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
-use super::client::{Acknowledged, LARGE_VALUE_BYTES, Writer, offer};
+use super::client::{Acknowledged, LARGE_VALUE_BYTES, TIMEOUT, Writer, offer};
 use super::cluster::{Cluster, Product};
 use super::machines::{self, Direction, NODES};
 use super::{Case, Options, oversleeps_before, run_all};
@@ -19,7 +19,7 @@ use crate::bench::report::markdown_table;
 
 const PRODUCTS: [Product; 3] = [Product::Consort, Product::Etcd, Product::Valkey];
 const TITLES: [&str; 3] = ["Consort `raft`", "etcd", "Valkey with `WAIT 1`"];
-const MAX_SIDE_BY_SIDE: u32 = 6;
+const MAX_SIDE_BY_SIDE: u32 = 5;
 const LINK_MBIT: u32 = 8;
 /// The values per second that such a link carries to each of two followers, with the packets' headers.
 const CAPACITY: u32 = 30;
@@ -70,8 +70,11 @@ impl Load {
         })?;
         (0..NODES).try_for_each(|node| machines::narrow(node, Direction::Outbound, Some(LINK_MBIT)))?;
         let tries = if let Load::Burst { tries } = self { tries } else { 1 };
-        let write =
-            |number| (0..tries).any(|_| writers[number as usize % writers.len()].write(number).is_ok());
+        let attempt = |number: u32| {
+            let started = Instant::now();
+            writers[number as usize % writers.len()].write(number).is_ok() && started.elapsed() <= TIMEOUT
+        };
+        let write = |number| (0..tries).any(|_| attempt(number));
         let (from, rates, mut is_disturbed) = (Instant::now(), self.rates(), false);
         let acknowledged = thread::scope(|scope| {
             scope.spawn(|| is_disturbed = oversleeps_before(from + Duration::from_secs(rates.len() as u64)));
