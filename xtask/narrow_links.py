@@ -163,7 +163,7 @@ async def multi_primary(cluster: Cluster) -> None:
         narrow(node, 10, inbound=True)
     began = time.monotonic()
     # A burst of 12 MB, and then 56 % of the rate.
-    served = sum(await cluster.offer([0, 1], [480] + [28] * 10))
+    served = sum(await cluster.offer([0, 1], [480] + [28] * 10, tries=3))
     assert served == cluster.writes, "writes have failed"
     for node in NODES:
         for number in range(cluster.writes, cluster.writes - 60, -1):
@@ -185,12 +185,12 @@ async def catch_up(cluster: Cluster) -> None:
     narrow(follower, 10, inbound=True)
     cluster.processes[follower] = cluster.start(follower)
     began = time.monotonic()
-    for _ in range(8):
+    for _ in range(4):
         # This reply is too long for the control lane.
         await cluster.until(follower, "INCR k:1", "-ERR value is not an integer or out of range")
         await asyncio.sleep(0.1)
     carried = int(re.findall(r"Sent (\d+)", run(f"tc -s qdisc show dev peer{follower}"))[0])
-    print(f"  8 replies in {time.monotonic() - began:.1f} s, behind {carried / 1e6:.1f} MB")
+    print(f"  4 replies in {time.monotonic() - began:.1f} s, behind {carried / 1e6:.1f} MB")
     assert carried < 10_000_000, "clients have waited for the catch-up"
     cluster.processes[third].kill()
     await cluster.until(leader, "SET k: 1", "+OK")

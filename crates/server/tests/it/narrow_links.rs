@@ -58,7 +58,7 @@ fn faults_know_a_joined_node_by_name() {
     let mut cluster = Cluster::start(1, FAULTS);
     let joined = cluster.add("");
     cluster.join(joined, 0);
-    cluster.wait_until_member(joined);
+    cluster.wait_until_serving(joined);
     for fault in ["NARROW 1MiB n1", "DELAY 1 n1", "CUT n1", "HEAL n1"] {
         assert_eq!(cluster.client(0).call(&format!("CONSORT FAULT {fault}")), Value::OK, "{fault}");
     }
