@@ -211,6 +211,7 @@ async def narrow_leader(cluster: Cluster) -> None:
     served = await cluster.offer([node for node in NODES if node != leader], [40] * 25, patience=3)
     assert served[-4:] == [40] * 4, "writes have waited for the narrow link"
     assert len(cluster.elections()) == before + 1, "the leader has not changed once"
+    assert all("clock skew" not in log.read_text() for log in cluster.folder.glob("*.log")), "a clock alarm"
 
 
 async def frozen_node(cluster: Cluster) -> None:

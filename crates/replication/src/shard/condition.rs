@@ -71,10 +71,15 @@ impl ConditionMeter {
         self.sync_due_at.map_or(Duration::ZERO, |due_at| now.since(due_at))
     }
 
+    /// The usual length of the waits that keep recurring.
+    pub fn usual_delay(&self, now: Time) -> Duration {
+        self.syncs.delay(now).max(self.timers.delay(now))
+    }
+
     /// A healthy shard has nothing to report. A slow disk or processor is yet to be compared with the peers'.
     pub fn condition(&mut self, now: Time) -> Condition {
         let pending = Some(self.sync_wait(now)).filter(|wait| *wait >= NOTICEABLE_DELAY).unwrap_or_default();
-        let delay = pending.max(self.peak.delay(now)).max(self.syncs.delay(now)).max(self.timers.delay(now));
+        let delay = pending.max(self.peak.delay(now)).max(self.usual_delay(now));
         let cause = match () {
             () if pending >= LOG_STALLED_AFTER => Some(Cause::DiskStalled),
             () if self.probe_wait >= PROBE_STALLED_AFTER => Some(Cause::DiskStalled),

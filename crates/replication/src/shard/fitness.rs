@@ -88,11 +88,13 @@ impl Shard {
     /// Slowness is a fault only once a peer does much better. It then stays one until it ends.
     fn compared_condition(&mut self, now: Time) -> Condition {
         let own = self.fitness.meter.condition(now);
+        // On a noisy machine, one long wait would stand out among nodes that are all slow.
+        let usual = Condition::new(own.cause, self.fitness.meter.usual_delay(now));
         let mut peers = self.placement.members.iter().filter(|node| self.peers.is_alive(**node, now));
         self.fitness.is_outdone = own.cause.is_some()
             && !planted!(self.options.raft, Bug::SlowDiskTolerated)
             && (self.fitness.is_outdone
-                || peers.any(|peer| own.is_much_worse_than(self.outbox.fitness.condition(*peer))));
+                || peers.any(|peer| usual.is_much_worse_than(self.outbox.fitness.condition(*peer))));
         Condition {
             cause: own.cause.filter(|cause| cause.blocks_requests() || self.fitness.is_outdone),
             ..own

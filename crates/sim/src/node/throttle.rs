@@ -52,7 +52,9 @@ impl Quota {
     pub fn charge(&mut self, used: TrueTime, throttle: &mut Throttle, at: TrueTime) {
         self.used += used;
         if std::mem::replace(&mut self.period, at / PERIOD) != at / PERIOD {
-            let is_spent = std::mem::take(&mut self.used) >= QUOTA;
+            let is_spent = self.used >= QUOTA;
+            // The excess is owed, or a period without any turn would end the throttling.
+            self.used = self.used.saturating_sub(QUOTA).min(3 * QUOTA);
             throttle.0 = at..if is_spent { at + 2 * PERIOD } else { at };
         }
     }
