@@ -64,6 +64,10 @@ pub struct Watchdog {
     period: BusyPeriod,
     notified_at: Time,
     checked_at: Option<Time>,
+    /// The latest check at which the worker was idle or had run.
+    ran_at: Option<Time>,
+    /// The wait for the processor that ended before the latest check.
+    waited: Duration,
     /// When the overdue batch was due, and the number of checks for which it has had no notice.
     overdue: (Time, u32),
     /// When the latest batch was due, and the processor time that it has had.
@@ -78,6 +82,8 @@ impl Watchdog {
             period: BusyPeriod::default(),
             notified_at: Time(0),
             checked_at: None,
+            ran_at: None,
+            waited: Duration::ZERO,
             overdue: (Time(0), 0),
             used: (Time(0), Duration::ZERO),
         }
@@ -107,6 +113,10 @@ impl Watchdog {
     /// Returns the notice for all peers, if one is due.
     pub fn check(&mut self, worker: WorkerProgress, now: Time) -> Option<(Message, BusyPeriod)> {
         let late = now.since(worker.due_at);
+        // A cgroup's quota may stop the worker and spare the watchdog, which runs on another processor.
+        let is_waiting = self.used.0 == worker.due_at && late >= self.interval() && worker.used.is_zero();
+        let ran_at = if is_waiting { None } else { self.ran_at.replace(now) };
+        self.waited = now.since(ran_at.unwrap_or(now)).saturating_sub(self.interval());
         let earlier = if self.used.0 == worker.due_at { self.used.1 } else { Duration::ZERO };
         self.used = (worker.due_at, earlier + worker.used);
         let gap = now.since(self.checked_at.replace(now).unwrap_or(now));
@@ -134,18 +144,17 @@ impl Watchdog {
     }
 }
 
-/// Measures how long the whole process waits for the processor, from the lateness of the watchdog's checks.
-/// Load makes the workers late too, but not the watchdog. And a starved worker needs seconds to report.
+/// Measures how long the workers get no processor time at all. Load makes their timers late too, but causes
+/// no such waits. And a starved worker needs seconds to report.
 #[derive(Debug)]
 pub struct ProcessorMeter {
     waits: Waits,
-    checked_at: Option<Time>,
     reported: (Condition, Time),
 }
 
 impl Default for ProcessorMeter {
     fn default() -> ProcessorMeter {
-        ProcessorMeter { waits: Waits::new(TURNS_PER_WRITE), checked_at: None, reported: Default::default() }
+        ProcessorMeter { waits: Waits::new(TURNS_PER_WRITE), reported: Default::default() }
     }
 }
 
@@ -157,13 +166,11 @@ impl ProcessorMeter {
         version: Version,
         now: Time,
     ) -> Option<Message> {
-        let gap = now.since(self.checked_at.replace(now).unwrap_or(now));
         // A long command uses up any quota, and a failover would lose its result.
-        let late = |worker: &Watchdog| match worker.covers_long_command() {
-            true => Duration::ZERO,
-            false => gap.saturating_sub(worker.interval()),
-        };
-        self.waits.add(workers.into_iter().map(late).min()?, now);
+        let longest = workers.into_iter().try_fold(Duration::ZERO, |longest, worker| {
+            (!worker.covers_long_command()).then_some(longest.max(worker.waited))
+        });
+        self.waits.add(longest.unwrap_or_default(), now);
         let condition =
             Condition::new(self.waits.is_lasting(now).then_some(Cause::Starved), self.waits.delay(now));
         let (reported, reported_at) = self.reported;
@@ -201,6 +208,22 @@ mod tests {
         let busy = WorkerProgress { used: Duration::from_millis(800), ..busy };
         assert_eq!(watchdog.check(busy, at(2000)), notice(900, 1100), "peers may have suspected the node");
         assert_eq!(watchdog.check(busy, at(3001)), None);
+    }
+
+    #[test]
+    fn worker_without_turns_is_starved_but_one_on_a_shared_processor_is_not() {
+        for (checks_per_turn, expected) in [(1, false), (2, false), (3, true)] {
+            let mut watchdog = Watchdog::new(Options::default(), Duration::from_secs(30));
+            let mut meter = ProcessorMeter::default();
+            let is_starved = (1..50u64).any(|check| {
+                let used = Duration::from_millis(if check.is_multiple_of(checks_per_turn) { 5 } else { 0 });
+                let due_at = at(check / checks_per_turn * checks_per_turn * 30);
+                watchdog.check(WorkerProgress { due_at, used, version: Version::V3 }, at(check * 30));
+                let report = meter.check([&watchdog], Version::V3, at(check * 30));
+                matches!(report, Some(Message::Fitness { condition, .. }) if condition.cause.is_some())
+            });
+            assert_eq!(is_starved, expected, "{checks_per_turn}");
+        }
     }
 
     #[test]

@@ -55,7 +55,7 @@ impl Quota {
             let is_spent = self.used >= QUOTA;
             // The excess is owed, or a period without any turn would end the throttling.
             self.used = self.used.saturating_sub(QUOTA).min(3 * QUOTA);
-            throttle.0 = at..if is_spent { at + 2 * PERIOD } else { at };
+            throttle.0 = at - at % PERIOD..if is_spent { at + 2 * PERIOD } else { at };
         }
     }
 }

@@ -21,7 +21,10 @@ impl World {
         let Some(process) = machine.process.as_mut().filter(|_| machine.generation == generation) else {
             return Ok(());
         };
-        let runs_at = machine.throttle.next_run(self.at.max(machine.paused_until)).start;
+        let resumes_at = self.at.max(machine.paused_until);
+        // A cgroup shares out its quota by processor, and the watchdog's rarely uses up its share.
+        let runs_at =
+            if process.quota.is_some() { resumes_at } else { machine.throttle.next_run(resumes_at).start };
         if runs_at > self.at {
             self.queue.push(runs_at, Event::CheckWorkers { node, generation });
             return Ok(());
