@@ -119,7 +119,7 @@ pub enum Message {
 }
 
 /// From cluster version 4 on: set in the `sequence` of a forward that those of clients may overtake.
-pub const BACKGROUND_FORWARD: u64 = 1 << 63;
+pub const BACKGROUND_FORWARD: u64 = 1 << 60;
 
 /// The forwards of one series must arrive in order. It is below 512, and names the priority and the sending
 /// shard, which is the low byte of a sequence.
