@@ -164,6 +164,8 @@ pub(crate) struct Outbox {
     pub congestion: crate::model::congestion::Congestion,
     /// See [`Window`](consort_raft::window::Window).
     pub window_span: std::time::Duration,
+    /// How long acknowledgements wait for saturated disks.
+    pub disk_queue: std::time::Duration,
     pub headroom: Headroom,
     /// Whether `CLIENT PAUSE` is in force, during which expired keys are not deleted.
     pub is_paused: bool,

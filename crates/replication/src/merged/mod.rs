@@ -223,7 +223,10 @@ impl Replica {
         let is_member = |node| self.replica_set.members.contains_key(&node);
         if let Some(causal) = &mut self.causal {
             causal.set_round_trip(distances.farthest(self.options.node, is_member));
-            causal.set_congestion(outbox.congestion.among(is_member), outbox.window_span);
+            causal.set_congestion(
+                outbox.congestion.among(is_member).max(outbox.disk_queue),
+                outbox.window_span,
+            );
         }
     }
 

@@ -41,6 +41,8 @@ pub(super) struct Admission {
     turns: Turns<Task>,
     pub disk: DiskLoad,
     counts_reads_until: Time,
+    /// Since the last review.
+    had_long_batch: bool,
     /// The leader of each group at the gate, and the number of working nodes, at the last review.
     servers: BTreeMap<PartitionId, (Option<NodeId>, usize)>,
     /// Since when work has waited for each resource, and when it last did.
@@ -82,6 +84,7 @@ impl Admission {
             turns: Turns::new(options.raft.planted),
             disk: DiskLoad::default(),
             counts_reads_until: Time(0),
+            had_long_batch: false,
             servers: BTreeMap::new(),
             shortages: BTreeMap::new(),
         }
@@ -129,6 +132,11 @@ impl Shard {
     /// Has requests take turns once they have used their share of the batch. The worker must then call
     /// [`Shard::end_step`] after each step, and [`Shard::next_turn`] when it has no other input.
     pub fn begin_batch(&mut self, now: Time) {
+        // Replies carry the time at which their batch began, so the gate cannot see this wait.
+        if self.admission.turns.batch_time() >= LONG_WAIT {
+            self.admission.gate.on_long_wait(now);
+            self.admission.had_long_batch = true;
+        }
         self.admission.turns.begin_batch(now);
     }
 
@@ -254,6 +262,20 @@ impl Shard {
         self.outbox.answers.push(answer);
     }
 
+    /// A merged write is synced here before it is sent. If one sync took a whole window, this disk and those of
+    /// the peers would work in alternation.
+    pub(super) fn measure_sync(&mut self, number: u64, now: Time) {
+        let Admission { gate, disk, .. } = &mut self.admission;
+        disk.on_persisted(number, now);
+        let budgets = disk.sync_bytes(now).map_or_else(BTreeMap::new, |bytes| {
+            let merged = gate.groups().filter(|group| self.replicas.merged(*group).is_some());
+            merged
+                .flat_map(|group| [Kind::SmallWrite, Kind::LargeWrite].map(|kind| ((group, kind), bytes)))
+                .collect()
+        });
+        gate.set_budgets(budgets);
+    }
+
     pub(super) fn on_congestion(&mut self, congestion: &Congestion, now: Now) {
         self.outbox.congestion.clone_from(congestion);
         self.outbox.fitness.record_congestion(self.options.node, congestion);
@@ -278,6 +300,8 @@ impl Shard {
         self.outbox.window_span = TARGET_DELAY + allowance + slowness;
         let Admission { gate, disk, .. } = &mut self.admission;
         let most = if disk.is_saturated(now) { Duration::ZERO } else { MAX_EXTRA_SPAN };
+        self.outbox.disk_queue =
+            if disk.is_saturated(now) { self.outbox.fitness.longest_delay() } else { Duration::ZERO };
         // Other traffic may keep a queue long. Requests may then have half of it, however long they take.
         let windows =
             self.placement.members.len() * self.options.shard_count as usize * gate.groups().count();
@@ -311,7 +335,7 @@ impl Shard {
     }
 
     fn record_shortages(&mut self, now: Time) {
-        let Admission { gate, turns, disk, shortages, .. } = &mut self.admission;
+        let Admission { gate, turns, disk, shortages, had_long_batch, .. } = &mut self.admission;
         for resource in Resource::ALL {
             let is_short = match resource {
                 Resource::Link => (self.outbox.congestion.0.iter())
@@ -319,7 +343,9 @@ impl Shard {
                 Resource::Disk => {
                     disk.long_sync(now).is_some() && (disk.is_saturated(now) || gate.has_waiting())
                 }
-                Resource::Processor => turns.has_waiting(),
+                Resource::Processor => {
+                    (std::mem::take(had_long_batch) && gate.has_waiting()) || turns.has_waiting()
+                }
             };
             if is_short {
                 shortages.entry(resource).or_insert((now, now)).1 = now;

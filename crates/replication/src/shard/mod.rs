@@ -384,7 +384,7 @@ impl Shard {
     fn on_persisted(&mut self, number: u64, now: Now) {
         self.fitness.meter.on_persisted(number, now.time);
         let released = self.barrier.persisted(number);
-        self.admission.disk.on_persisted(number, now.time);
+        self.measure_sync(number, now.time);
         for (partition, token) in released.tokens {
             self.with(partition, |replica, _| replica.persisted(token, now));
         }

@@ -145,6 +145,7 @@ impl Node {
         }
         thread.charge(shard, costs, &self.throttle);
         thread.ended = self.clock.local(thread.batch.end);
+        shard.end_step(thread.ended);
         outputs
     }
 }

@@ -11,6 +11,8 @@ use super::LONG_WAIT;
 
 /// Completions that the worker takes together say nothing about the disk's rate.
 const MIN_SYNC: Duration = Duration::from_millis(1);
+/// Long enough to show saturation, and short enough that a window holds three.
+const TARGET_SYNC: Duration = Duration::from_millis(90);
 /// As long as the nodes' fitness reports remember a long sync.
 const SATURATED_FOR: Duration = Duration::from_secs(5);
 
@@ -51,6 +53,12 @@ impl DiskLoad {
     /// Whether the last long sync took long because of its size.
     pub fn is_saturated(&self, now: Time) -> bool {
         now < self.saturated_until
+    }
+
+    /// How much a saturated disk should get for each sync.
+    pub fn sync_bytes(&self, now: Time) -> Option<usize> {
+        let shortest = self.shortest_sync.filter(|_| self.is_saturated(now))?;
+        Some((self.best_bytes_per_ms * TARGET_SYNC.max(shortest * 8).as_millis()) as usize)
     }
 
     /// The length of the last sync if that was long, and has just ended.

@@ -69,6 +69,8 @@ pub struct Gate<T> {
     /// which may be rare, and one for the rest.
     samples: [Option<(u64, Time)>; 2],
     limited_until: Time,
+    /// See [`Gate::set_budgets`].
+    budgets: BTreeMap<Class, usize>,
     /// The lines that may have room.
     due: BTreeSet<LineId<Class>>,
     decided: VecDeque<(T, Verdict)>,
@@ -118,6 +120,7 @@ impl<T> Gate<T> {
             in_flight: BTreeMap::new(),
             samples: [None; 2],
             limited_until: Time(0),
+            budgets: BTreeMap::new(),
             due: BTreeSet::new(),
             decided: VecDeque::new(),
         }
@@ -193,7 +196,8 @@ impl<T> Gate<T> {
     fn has_room(&mut self, (class, is_pipelined): LineId<Class>, now: Time) -> bool {
         let (min_bytes, traffic) = (self.min_bytes(class.1, now), self.classes.entry(class).or_default());
         let span = self.limits.span + traffic.lowest_latency.unwrap_or_default();
-        traffic.windows[usize::from(is_pipelined)].room(min_bytes, span, now) > 0
+        let window = &mut traffic.windows[usize::from(is_pipelined)];
+        window.room(min_bytes, span, now) > 0 && (window.is_idle() || self.budgets.get(&class) != Some(&0))
     }
 
     /// Starts a connection's first request, unless it must wait.
@@ -218,6 +222,7 @@ impl<T> Gate<T> {
         let traffic = self.classes.entry(class).or_default();
         let guess = if class.1 == Kind::OrderedRead { FIRST_REPLY_BYTES } else { 0 };
         let bytes = bytes + traffic.reply_bytes.unwrap_or(guess);
+        self.budgets.entry(class).and_modify(|budget| *budget = budget.saturating_sub(bytes));
         match charge {
             Charge::Line { is_pipelined } => traffic.windows[usize::from(is_pipelined)].on_send(bytes),
             _ => traffic.following_bytes += bytes,
@@ -287,6 +292,20 @@ impl<T> Gate<T> {
         self.advance(request.connection, true, now);
     }
 
+    /// Limits the bytes that the lines of these classes release until the next call.
+    pub fn set_budgets(&mut self, budgets: BTreeMap<Class, usize>) {
+        for class in std::mem::replace(&mut self.budgets, budgets).into_keys() {
+            self.due.extend(
+                [(class, false), (class, true)].into_iter().filter(|line| self.queue.has_line(*line)),
+            );
+        }
+    }
+
+    /// Puts the windows in force.
+    pub fn on_long_wait(&mut self, now: Time) {
+        self.limited_until = now + LONG_WAIT_TTL;
+    }
+
     /// The groups with recent requests.
     pub fn groups(&self) -> impl Iterator<Item = PartitionId> {
         self.classes.keys().map(|(group, _)| *group)
@@ -305,6 +324,9 @@ impl<T> Gate<T> {
 
     /// Refuses what has no chance, and forgets old measurements. Call it several times a second.
     pub fn review(&mut self, now: Time) {
+        if self.has_waiting() && self.is_limited(now) {
+            self.on_long_wait(now);
+        }
         let needs = |class| self.classes.get(&class).map_or(Duration::ZERO, |traffic| traffic.recent_latency);
         for connection in self.queue.take_late(needs, now) {
             let ((_, item), _) = self.queue.pop(connection, now);

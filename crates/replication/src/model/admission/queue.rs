@@ -3,7 +3,7 @@
 //! Once a line is too long to be served in time, the newest connections go first. Otherwise every request
 //! would wait until its client has given up, and the retries would keep the line long for ever.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use consort_core::{BugId, Time, planted};
@@ -176,9 +176,15 @@ impl<K: Copy + Ord, T> Queue<K, T> {
         }
     }
 
-    /// Time that a node spends on a long command counts against no request.
+    /// Time that a node spends on a long command counts against no request, unless new ones flood its line.
     pub fn postpone_deadlines(&mut self, pause: Duration, now: Time) {
-        for waiting in self.waiting.values_mut() {
+        let flooded = self.lines.values().filter(|line| line.newest.len() > line.in_turn.len());
+        let excess: BTreeSet<u64> = flooded
+            .flat_map(|line| {
+                line.in_turn.iter().map(|place| place.connection).chain(line.newest.iter().copied())
+            })
+            .collect();
+        for (_, waiting) in self.waiting.iter_mut().filter(|(connection, _)| !excess.contains(connection)) {
             let arrivals = waiting.entries.iter_mut().map(|entry| &mut entry.arrived);
             arrivals.chain([&mut waiting.advanced_at]).for_each(|at| *at = now.min(*at + pause));
         }

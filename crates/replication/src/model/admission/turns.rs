@@ -20,7 +20,7 @@ const TURN: Duration = Duration::from_millis(2);
 const NANOS_PER_BYTE: u64 = 2;
 /// A long request delays all outputs of its batch, so it lets up to this many short batches go first.
 const MAX_DEFERRALS: u32 = 3;
-/// Covers the commit and the reply, which wait for other turns.
+/// Covers the commit and the reply, which also wait for a few other turns.
 const CONTINUES_WITHIN: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
@@ -56,6 +56,7 @@ struct Turn {
 
 #[derive(Clone, Copy, Debug)]
 struct Batch {
+    began: Time,
     /// The end of its latest step.
     time: Time,
     used_nanos: u64,
@@ -85,9 +86,14 @@ impl<T> Turns<T> {
         self.queue.first_of(connection).is_some()
     }
 
+    pub fn batch_time(&self) -> Duration {
+        self.batch.map_or(Duration::ZERO, |batch| batch.time.since(batch.began))
+    }
+
     pub fn begin_batch(&mut self, now: Time) {
         if !planted!(self.queue, Bug::UnfairTurns) {
-            self.batch = Some(Batch { time: now, used_nanos: 0, has_stepped: false, is_full: false });
+            self.batch =
+                Some(Batch { began: now, time: now, used_nanos: 0, has_stepped: false, is_full: false });
         }
     }
 
@@ -164,7 +170,7 @@ impl<T> Turns<T> {
     }
 
     fn continue_turn(&mut self, turn: Turn, now: Time) {
-        self.queue.on_served(turn.connection, CONTINUES_WITHIN, now);
+        self.queue.on_served(turn.connection, CONTINUES_WITHIN + turn.used * 4, now);
         self.current = Some(turn).filter(|turn| turn.used < TURN && self.holds(turn.connection));
         if self.current.is_none() {
             self.schedule(turn.line, Some(turn.used));
