@@ -84,7 +84,8 @@ pub struct RouteSelector {
     heard_at: Time,
     is_closed: bool,
     probe_at: Time,
-    probes: usize,
+    /// Counted so that the relays take turns.
+    relay_probes: usize,
     /// Whether probes were sent during this silence.
     is_probing: bool,
     /// The best route that has answered during this silence, and the time of the first answer.
@@ -133,7 +134,8 @@ impl RouteSelector {
     /// [`RouteSelector::on_closed`] or [`Action::Reconnect`].
     pub fn on_dial(&mut self, now: Time) -> Route {
         let probe_time = self.probe_times.remove(&self.route).filter(|_| !self.is_closed);
-        self.dial = Some(Dial { began: now, patience: probe_time.unwrap_or_default(), is_checking: false });
+        self.dial =
+            Some(Dial { began: now, patience: probe_time.unwrap_or_default() * 2, is_checking: false });
         self.route
     }
 
@@ -182,7 +184,9 @@ impl RouteSelector {
             return self.on_heard(now);
         }
         // An answer from before a silence does not show that the route works better than the connection.
-        if self.is_probing {
+        // Neither does one that was merely ahead of the dial in a queue.
+        let since = self.dial.filter(|_| route == self.route).map_or(self.heard_at, |dial| dial.began);
+        if self.is_probing && since + took <= now {
             self.found = Some(self.found.map_or((route, now), |(best, at)| (best.min(route), at)));
         }
         if route == Route::Direct {
@@ -207,11 +211,23 @@ impl RouteSelector {
         if let Action::Probe(routes) = &mut action
             && !planted!(self, Bug::ProbeWithoutBackoff)
         {
-            routes
-                .retain(|route| !(self.probed.contains(route) || (*route == Route::Direct && is_unanswered)));
-            self.probed.extend(routes.iter().filter(|route| **route != Route::Direct));
+            routes.retain(|route| self.try_begin_probe(*route, is_unanswered));
         }
         Some(action)
+    }
+
+    fn try_begin_probe(&mut self, route: Route, is_unanswered: bool) -> bool {
+        let is_under_way = match route {
+            Route::Direct => return !is_unanswered,
+            // That may be overload, to which each relay would add two connections.
+            Route::Via(_) if is_unanswered => self.probed.iter().any(|other| matches!(other, Route::Via(_))),
+            _ => self.probed.contains(&route),
+        };
+        if !is_under_way {
+            self.probed.push(route);
+            self.relay_probes += usize::from(route != Route::Reverse);
+        }
+        !is_under_way
     }
 
     fn next_action(
@@ -235,10 +251,11 @@ impl RouteSelector {
         let backoff =
             if planted!(self, Bug::ProbeWithoutBackoff) { Duration::ZERO } else { self.silent_for(now) / 4 };
         self.probe_at = now + self.jittered(backoff.clamp(MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL));
-        (self.probes, self.is_probing) = (self.probes + 1, true);
-        let relays = Vec::from_iter(relays().into_iter().filter(|it| !it.is_failing).map(|it| it.node));
-        let turns = relays.len().div_ceil(RELAYS_PER_PROBE).max(1);
-        let relays = relays.into_iter().skip(self.probes % turns).step_by(turns).map(Route::Via);
+        self.is_probing = true;
+        let mut relays = Vec::from_iter(relays().into_iter().filter(|it| !it.is_failing).map(|it| it.node));
+        let first = self.relay_probes.checked_rem(relays.len()).unwrap_or(0);
+        relays.rotate_left(first);
+        let relays = relays.into_iter().map(Route::Via).take(RELAYS_PER_PROBE);
         let direct = [Route::Direct, Route::Reverse]
             .into_iter()
             .filter(|_| self.is_closed || now >= self.avoids_direct_until);

@@ -50,7 +50,7 @@ fn connection_is_kept_if_its_own_node_stalls_twice() {
 }
 
 #[test]
-fn no_route_has_two_handshakes_under_way() {
+fn unanswered_probes_are_not_repeated() {
     let (mut selector, mut probed) = (RouteSelector::new(0, Time(0)), Vec::new());
     for now in (0..200).map(|poll| Time(0) + POLL_INTERVAL * poll) {
         if let Some(Action::Probe(routes)) = selector.poll(Duration::ZERO, !probed.is_empty(), relays, now) {
@@ -58,8 +58,21 @@ fn no_route_has_two_handshakes_under_way() {
         }
     }
     probed.sort();
-    let relayed = (1..=7).map(|node| Route::Via(NodeId(node)));
+    let relayed = (1..=3).map(|node| Route::Via(NodeId(node)));
     assert_eq!(probed, Vec::from_iter([Route::Direct, Route::Reverse].into_iter().chain(relayed)));
+}
+
+#[test]
+fn dial_is_abandoned_only_for_a_later_probe() {
+    let at = |ms| Time(0) + Duration::from_millis(ms);
+    for (took_ms, is_abandoned) in [(1500, false), (100, true)] {
+        let mut selector = RouteSelector::new(0, at(1000));
+        selector.on_dial(at(1000));
+        selector.poll(Duration::ZERO, true, relays, at(1900));
+        selector.on_probe_ended(Route::Reverse, Some(Duration::from_millis(took_ms)), at(2000));
+        let action = selector.poll(Duration::ZERO, true, relays, at(2500));
+        assert_eq!(action == Some(Action::Reconnect), is_abandoned);
+    }
 }
 
 #[test]
