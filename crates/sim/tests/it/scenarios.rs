@@ -115,8 +115,8 @@ fn each_planted_bug_is_detected() {
         };
         match (first..first + chances).find_map(raised) {
             Some((offset, violation)) => {
-                // Otherwise the alarm could stem from a real defect. The next test covers the first seeds.
-                if offset >= CONTROL_SEEDS {
+                // Otherwise the alarm could stem from a real defect. The next test covers the stored run.
+                if offset > 0 {
                     assert_passes_without_the_bug(&name, &scenario.variation(offset));
                 }
                 println!("{name}: in variation {offset}: {violation}");
@@ -131,8 +131,9 @@ fn each_planted_bug_is_detected() {
 #[ignore = "long: ./test simulator"]
 fn scenarios_pass_without_the_planted_bug() {
     for (name, scenario) in stored_scenarios() {
-        for offset in 0..CONTROL_SEEDS {
-            assert_passes_without_the_bug(&name, &scenario.variation(offset));
+        // Unlike a variation, the next seed also changes some settings.
+        for chance in scenario.chance..scenario.chance + CONTROL_SEEDS {
+            assert_passes_without_the_bug(&name, &Scenario { chance, ..scenario.clone() });
         }
     }
 }
