@@ -59,7 +59,7 @@ impl<N: Node> Coordinator<N> {
     /// Runs the job in its only group, or else across groups. It is retried until `until_ms`.
     /// A job that is no longer wanted once it has its locks is refused.
     pub async fn run(&self, job: &Job, until_ms: u64, is_wanted: &dyn Fn() -> bool) -> Reply {
-        let (node, began_ms) = (&*self.node, self.node.cluster_ms());
+        let (node, mut began_ms) = (&*self.node, self.node.cluster_ms());
         let (mut may_be_direct, mut hold_ms, mut delay_ms) = (!job.was_refused, MIN_HOLD_MS, 0);
         let (mut reason, mut permit) = (TIMED_OUT, None);
         while node.now_ms() < until_ms {
@@ -81,6 +81,8 @@ impl<N: Node> Coordinator<N> {
                     if permit.is_none() {
                         return Reply::Refused(OVERLOADED);
                     }
+                    // With the age of its arrival it would end the attempts that were admitted before it.
+                    began_ms = node.cluster_ms();
                     // The placement may have changed meanwhile.
                     continue;
                 }
