@@ -159,7 +159,7 @@ impl Default for ProcessorMeter {
 }
 
 impl ProcessorMeter {
-    /// Follows each round of [`Watchdog::check`]. Returns a report for all shards of all nodes, if one is due.
+    /// Follows each round of checks. Returns a report for all shards of all nodes, if one is due.
     pub fn check<'a>(
         &mut self,
         workers: impl IntoIterator<Item = &'a Watchdog>,

@@ -18,7 +18,7 @@ pub(crate) const MUCH_BETTER_FACTOR: u32 = 4;
 const STUCK_TTL: Duration = Duration::from_millis(500);
 /// The hold-down doubles with each further failure, up to this.
 const MAX_HOLD_DOWN: Duration = Duration::from_secs(120);
-/// A throttled process looks fit whenever it is idle, so it is not preferred as a leader for much longer. This
+/// A throttled process looks fit when idle, so it is not preferred as a leader for much longer. This
 /// time doubles too.
 const THROTTLED_HOLD_DOWN: Duration = Duration::from_secs(600);
 const MAX_THROTTLED_DOUBLINGS: u32 = 7;

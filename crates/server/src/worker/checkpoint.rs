@@ -27,7 +27,7 @@ impl Worker {
             biased;
             stored = &mut store => stored,
             () = stalled => {
-                // The author of the change stops waiting for this node, whose keyspaces or users are outdated.
+                // The change's author stops waiting for this node, whose keyspaces or users are outdated.
                 self.node.startup_epoch.fetch_max(epoch, Ordering::AcqRel);
                 tracing::warn!(epoch, "the disk has stalled; keys are refused until the catalogue is stored");
                 store.await
