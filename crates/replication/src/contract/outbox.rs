@@ -166,6 +166,7 @@ pub(crate) struct Outbox {
     pub window_span: std::time::Duration,
     /// How long acknowledgements wait for saturated disks.
     pub disk_queue: std::time::Duration,
+    pub quota: crate::model::admission::Quota,
     pub headroom: Headroom,
     /// Whether `CLIENT PAUSE` is in force, during which expired keys are not deleted.
     pub is_paused: bool,

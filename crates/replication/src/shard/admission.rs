@@ -28,8 +28,8 @@ const COUNT_READS_FOR: Duration = Duration::from_secs(10);
 const CALM_WINDOW_BYTES: usize = 4 << 20;
 /// What a request adds to its arguments on a link.
 const OVERHEAD_BYTES: usize = 64;
-/// A follower runs all reads that share a read index in one step, so the smallest window must hold few.
-const LONE_READ_OVERHEAD_BYTES: usize = 2 << 10;
+/// Requests that wait for a read index or a quorum run after their turn, so a small window must hold few.
+const DEFERRED_OVERHEAD_BYTES: usize = 2 << 10;
 /// Slow disks and processors lengthen the windows by at most this much, in case load is what slows them.
 const MAX_EXTRA_SPAN: Duration = Duration::from_millis(1250);
 /// A resource is overloaded once work has waited for it for this long.
@@ -130,13 +130,14 @@ impl Admission {
 
 impl Shard {
     /// Has requests take turns once they have used their share of the batch. The worker must then call
-    /// [`Shard::end_step`] after each step, and [`Shard::next_turn`] when it has no other input.
+    /// [`Shard::end_step`] after each step and finish, and [`Shard::next_turn`] when it has no other input.
     pub fn begin_batch(&mut self, now: Time) {
         // Replies carry the time at which their batch began, so the gate cannot see this wait.
         if self.admission.turns.batch_time() >= LONG_WAIT {
             self.admission.gate.on_long_wait(now);
             self.admission.had_long_batch = true;
         }
+        self.admission.had_long_batch |= self.outbox.quota.on_finished(self.admission.turns.last_step_time());
         self.admission.turns.begin_batch(now);
     }
 
@@ -191,10 +192,12 @@ impl Shard {
         let Request { id, connection, partition, deadline, ordered, .. } = request;
         let (kind, overhead) = match is_read_only(&request.call) {
             true if ordered => (Kind::OrderedRead, OVERHEAD_BYTES),
-            true => (Kind::LoneRead, LONE_READ_OVERHEAD_BYTES),
+            true => (Kind::LoneRead, DEFERRED_OVERHEAD_BYTES),
             false if bytes >= Some(LARGE_REQUEST_BYTES) => (Kind::LargeWrite, OVERHEAD_BYTES),
             false => (Kind::SmallWrite, OVERHEAD_BYTES),
         };
+        let is_costly = self.outbox.quota.is_small() && self.placement.is_merged(partition);
+        let overhead = if is_costly { DEFERRED_OVERHEAD_BYTES } else { overhead };
         // A group that is known to be down refuses its requests early.
         let is_up = self.effective_deadline(partition, deadline, now.time) == deadline;
         let class = bytes.filter(|_| is_up).map(|bytes| ((partition, kind), bytes + overhead));
@@ -262,8 +265,8 @@ impl Shard {
         self.outbox.answers.push(answer);
     }
 
-    /// A merged write is synced here before it is sent. If one sync took a whole window, this disk and those of
-    /// the peers would work in alternation.
+    /// A merged write is synced here before it is sent. If one sync took a whole window, this disk and those
+    /// of the peers would work in alternation.
     pub(super) fn measure_sync(&mut self, number: u64, now: Time) {
         let Admission { gate, disk, .. } = &mut self.admission;
         disk.on_persisted(number, now);

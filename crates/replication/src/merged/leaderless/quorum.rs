@@ -43,6 +43,8 @@ pub(crate) struct Rounds {
     next: Vec<PendingRequest>,
     in_flight: BTreeMap<u64, Round>,
     pub started: u64,
+    /// Set if the batch's quota may have left requests that are ready.
+    resume_at: Option<Time>,
     /// All writes acknowledged before this local time are applied here.
     as_of: Option<Time>,
     /// Caches that enough replicas were reachable at this instant for these read and write levels.
@@ -70,7 +72,7 @@ impl Rounds {
     }
 
     pub fn wake_at(&self) -> Time {
-        self.in_flight.values().map(|round| round.retry_at).min().unwrap_or(Time::NEVER)
+        self.in_flight.values().map(|round| round.retry_at).chain(self.resume_at).min().unwrap_or(Time::NEVER)
     }
 
     pub fn fail_pending(&mut self, outbox: &mut Outbox) {
@@ -282,6 +284,7 @@ impl Replica {
 
     /// Processes quorum replies, and starts a round for newly arrived requests.
     pub(crate) fn run_rounds(&mut self, now: Now, outbox: &mut Outbox) {
+        self.rounds.resume_at = None;
         let Some(causal) = &mut self.causal else { return };
         let replies = causal.take_quorum_replies();
         self.expiry.on_replies(&replies);
@@ -321,7 +324,7 @@ impl Replica {
     fn run_ready(&mut self, now: Now, outbox: &mut Outbox) {
         // No request may overtake a waiting one of the same connection.
         let mut blocked = BTreeSet::new();
-        let mut ready = Vec::new();
+        let (mut ready, mut room) = (Vec::new(), outbox.quota.limit());
         let mut in_flight = std::mem::take(&mut self.rounds.in_flight);
         for (&number, round) in &mut in_flight {
             let Some(causal) = &self.causal else { break };
@@ -351,7 +354,8 @@ impl Replica {
                     _ => is_enough(pending.level),
                 };
                 cached = Some((pending.level, enough));
-                let is_ready = enough && !blocked.contains(&pending.work.connection);
+                let is_ready = enough && room > 0 && !blocked.contains(&pending.work.connection);
+                room -= usize::from(is_ready);
                 if !is_ready {
                     blocked.insert(pending.work.connection);
                 }
@@ -365,6 +369,8 @@ impl Replica {
             }
         }
         self.rounds.in_flight = in_flight;
+        self.rounds.resume_at = (room == 0).then_some(now.time);
+        outbox.quota.on_run(ready.len());
         for (round, pending) in ready {
             if self.options.announce_applied
                 && let Some(level) = pending.level

@@ -7,6 +7,7 @@
 mod disk;
 mod gate;
 mod queue;
+mod quota;
 #[cfg(test)]
 mod tests;
 mod turns;
@@ -18,6 +19,7 @@ use consort_resp::ErrorCode;
 pub(crate) use self::disk::DiskLoad;
 pub use self::gate::{Class, Gate, Kind, Limits, Ticket};
 pub use self::queue::Verdict;
+pub(crate) use self::quota::Quota;
 pub(crate) use self::turns::Turns;
 use super::refusal::Refusal;
 

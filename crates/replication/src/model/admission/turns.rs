@@ -57,6 +57,7 @@ struct Turn {
 #[derive(Clone, Copy, Debug)]
 struct Batch {
     began: Time,
+    step_began: Time,
     /// The end of its latest step.
     time: Time,
     used_nanos: u64,
@@ -90,10 +91,20 @@ impl<T> Turns<T> {
         self.batch.map_or(Duration::ZERO, |batch| batch.time.since(batch.began))
     }
 
+    pub fn last_step_time(&self) -> Duration {
+        self.batch.map_or(Duration::ZERO, |batch| batch.time.since(batch.step_began))
+    }
+
     pub fn begin_batch(&mut self, now: Time) {
         if !planted!(self.queue, Bug::UnfairTurns) {
-            self.batch =
-                Some(Batch { began: now, time: now, used_nanos: 0, has_stepped: false, is_full: false });
+            self.batch = Some(Batch {
+                began: now,
+                step_began: now,
+                time: now,
+                used_nanos: 0,
+                has_stepped: false,
+                is_full: false,
+            });
         }
     }
 
@@ -159,7 +170,7 @@ impl<T> Turns<T> {
     pub fn end_step(&mut self, now: Time) {
         let Some(batch) = &mut self.batch else { return };
         let began = std::mem::replace(&mut batch.time, now);
-        batch.has_stepped = true;
+        (batch.has_stepped, batch.step_began) = (true, began);
         let Some(bytes) = self.running_bytes.take() else { return };
         let nanos = now.0.saturating_sub(began.0) + bytes as u64 * NANOS_PER_BYTE;
         batch.used_nanos += nanos;
