@@ -197,8 +197,8 @@ impl RouteSelector {
     }
 
     /// `allowance` extends the timeouts, as for a distant peer. `is_unanswered` says that a direct connection
-    /// is open and awaits its handshake. One whose packets are dropped costs nothing, and repeating it finds a
-    /// peer that returns before a relay does.
+    /// is open and awaits its handshake. One whose packets are dropped costs nothing, and repeating it finds
+    /// a peer that returns before a relay does.
     pub fn poll(
         &mut self,
         allowance: Duration,

@@ -35,22 +35,23 @@ fn value_takes_as_long_as_the_rate_says() {
     assert!(began.elapsed() > Duration::from_millis(500));
 }
 
-/// The link would need minutes for the large value.
+/// The link would need a minute for the large value.
 #[test]
 fn small_write_overtakes_the_large_value_of_another_keyspace() {
     let cluster = start();
     let (mut sender, mut receiver) = (cluster.client(0), cluster.client(1));
     let large: String = (0..1_000_000).map(|number| format!("{number:014},")).collect();
-    assert_eq!(sender.call("CONSORT FAULT NARROW 100000 n1"), Value::OK);
+    assert_eq!(sender.call("CONSORT FAULT NARROW 250000 n1"), Value::OK);
     // The link learns its rate from this one.
-    sender.call_until_ok(&format!("SET a:first {}", &large[..100_000]));
+    sender.call_until_ok(&format!("SET a:first {}", &large[..250_000]));
     eventually("the first value", || receiver.call("EXISTS a:first") == Value::Integer(1));
     sender.call_until_ok(&format!("SET a:large {large}"));
     sender.call_until_ok("SET b:small 1");
     eventually("the small value", || receiver.call("GET b:small") == bulk("1"));
     assert_eq!(receiver.call("EXISTS a:large"), Value::Integer(0));
     assert_eq!(sender.call("CONSORT FAULT NARROW 0"), Value::OK);
-    eventually("the large value", || receiver.call("GET a:large") == bulk(&large));
+    eventually("the large value", || receiver.call("EXISTS a:large") == Value::Integer(1));
+    assert!(receiver.call("GET a:large") == bulk(&large));
 }
 
 #[test]
