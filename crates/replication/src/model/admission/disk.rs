@@ -9,7 +9,7 @@ use consort_core::{Batch, Time, Urgency, Write};
 
 use super::LONG_WAIT;
 
-/// Completions that the worker takes together say nothing about the disk's rate.
+/// A shorter sync says nothing about the disk's rate.
 const MIN_SYNC: Duration = Duration::from_millis(1);
 /// Long enough to show saturation, and short enough that a window holds three.
 const TARGET_SYNC: Duration = Duration::from_millis(90);
@@ -41,7 +41,9 @@ impl DiskLoad {
         let bytes: usize = self.pending.drain(..count).map(|(_, bytes, _)| bytes).sum();
         let took = now.since(began.max(std::mem::replace(&mut self.synced_at, now)));
         let shortest = now.since(began).min(self.shortest_sync.unwrap_or(Duration::MAX));
-        let rate = if took < MIN_SYNC { 0 } else { bytes as u128 * 1000 / took.as_micros() };
+        // The disk may have begun during the previous sync, which would inflate the rate of a short one.
+        let spent = if took < LONG_WAIT { now.since(began) } else { took };
+        let rate = if spent < MIN_SYNC { 0 } else { bytes as u128 * 1000 / spent.as_micros() };
         (self.shortest_sync, self.last_sync) = (Some(shortest), took);
         self.best_bytes_per_ms = self.best_bytes_per_ms.max(rate);
         if took >= LONG_WAIT {
