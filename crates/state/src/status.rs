@@ -28,6 +28,7 @@ pub fn observe<'a>(context: &'a Context, state: &'a ClusterState) -> Observation
     Observations {
         me: state.myself,
         own_name: &context.config.node,
+        roster: state.nodes.iter().map(|node| (node.id, &*node.name)).collect(),
         catalogue: state.catalogue.as_deref(),
         replicas: state.statuses().collect(),
         unreachable: state.out_of_contact(),

@@ -58,6 +58,8 @@ pub struct PeerReport {
 pub struct Observations<'a> {
     pub me: NodeId,
     pub own_name: &'a str,
+    /// The names that are known before the catalogue is.
+    pub roster: BTreeMap<NodeId, &'a str>,
     /// `None` until the node has loaded one.
     pub catalogue: Option<&'a Catalogue>,
     /// The local replicas, except that of the catalogue.
@@ -128,7 +130,7 @@ impl<'a> Observations<'a> {
         match member {
             Some(member) => member.name.clone(),
             None if node == self.me => self.own_name.into(),
-            None => format!("{:016x}", node.0),
+            None => self.roster.get(&node).map_or_else(|| format!("{:016x}", node.0), |name| (*name).into()),
         }
     }
 
