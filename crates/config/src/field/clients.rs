@@ -263,9 +263,7 @@ pub(super) const LIMITS: &[Field] = &[
     Field {
         path: "limits.bulk_bytes",
         about: "The maximum size of a key or value. A command with a longer one gets an error. \
-             A write is sent to followers in one piece and delays the heartbeats behind it: at 1 Gbit/s, \
-             32MiB take as long as the default election timeout, which would trigger an election in every \
-             partition that the node leads.",
+             A write must reach a majority within timing.request_timeout, so narrow links limit its size too.",
         accepts: Accepts::Size("a size from 1KiB to 512MiB"),
         set: |draft, text| put(&mut draft.config.limits.bulk_bytes, size(text, 1 << 10, 512 << 20)? as usize),
         get: |config| quoted(&format_bytes(config.limits.bulk_bytes as u64)),

@@ -4,7 +4,7 @@ use std::fs;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use consort_testing::{Daemon, Folder, Wait, nodes};
 use redis::Value;
@@ -80,8 +80,7 @@ impl Cluster {
     }
 
     /// Sets the wall clocks of the nodes and tools that start from now on, with `verify`'s preloaded library.
-    pub fn set_clocks(&self, time: std::time::SystemTime) {
-        use std::time::{SystemTime, UNIX_EPOCH};
+    pub fn set_clocks(&self, time: SystemTime) {
         let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../verify/src/preload.c");
         let mut compiler = Command::new("cc");
         compiler.args(["-shared", "-fPIC", "-o"]).arg(self.folder.join("preload.so")).args([source, "-ldl"]);
