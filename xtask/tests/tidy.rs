@@ -281,7 +281,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
             "dispatch",
         ],
     ),
-    ("server", &["base config datadir state command polled", "peer", "worker", "ops", "client", "node"]),
+    ("server", &["polled", "peer", "worker", "ops", "client", "node"]),
 ];
 
 /// The line number and first segment of every path in `source` that starts at the crate root. `depth` is the

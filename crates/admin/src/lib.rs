@@ -11,11 +11,6 @@ pub mod operation;
 pub mod peer_request;
 pub mod session_token;
 
-// The former paths of these modules.
-use consort_base as base;
-use consort_config as config;
-use consort_state as state;
-
 #[cfg(test)]
 #[global_allocator]
 static ALLOCATOR: consort_base::allocator::CountingAllocator =

@@ -8,12 +8,11 @@
 use std::collections::BTreeMap;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use consort_config::Config;
 use consort_core::PartitionId;
 use consort_replication::model::consistency::SessionPosition;
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
-
-use crate::config::Config;
 
 const MAX_TOKEN_BYTES: usize = 1 << 20;
 const VERSION: u8 = 2;

@@ -84,7 +84,7 @@ pub(super) fn reset(is_enabled: bool, mut free: impl FnMut(*mut u8, Layout)) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::allocator::{defer_counts, reset_block_cache};
+    use crate::allocator::{defer_counts, reset_block_cache};
 
     #[test]
     fn blocks_are_reused_bounded_and_returned_without_changing_the_count() {

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::base::stats::Counter;
+use crate::stats::Counter;
 
 /// The inclusive upper bounds in microseconds. One more bucket holds all longer durations.
 pub const BOUNDS_MICROS: [u64; 15] = [

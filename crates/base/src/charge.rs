@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicIsize, Ordering};
 
 use bytes::Bytes;
 
-use crate::base::allocator;
-use crate::base::sync::Mutex;
+use crate::allocator;
+use crate::sync::Mutex;
 
 static IN_TRANSIT: AtomicIsize = AtomicIsize::new(0);
 

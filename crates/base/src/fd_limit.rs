@@ -3,7 +3,7 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::base::preauth::MAX_OPEN;
+use crate::preauth::MAX_OPEN;
 
 /// Descriptors reserved for the log, snapshots and listeners, two links to each of up to 64 peers, and
 /// unauthenticated connections on the peer and admin ports.

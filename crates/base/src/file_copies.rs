@@ -8,7 +8,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
 
-use crate::base::sync::Mutex;
+use crate::sync::Mutex;
 
 /// Locked while the file is written. `None` after a failed write, which may have left either version.
 type Content = Arc<Mutex<Option<Vec<u8>>>>;

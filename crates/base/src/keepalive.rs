@@ -7,7 +7,7 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
-use crate::base::stats::Counter;
+use crate::stats::Counter;
 
 /// Linux refuses longer times.
 pub const MAX_SECONDS: u64 = 32767;

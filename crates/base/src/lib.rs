@@ -17,11 +17,7 @@ pub mod planted;
 pub mod preauth;
 pub mod random;
 pub mod scan;
-pub mod slab;
 pub mod small_file;
 pub mod stats;
 pub mod sync;
 pub mod system_memory;
-
-// The former paths of these modules.
-use crate as base;

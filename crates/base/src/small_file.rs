@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-use crate::base::file_copies;
+use crate::file_copies;
 
 /// Keeps the file and its folder open, so that a write never depends on opening something.
 #[derive(Debug)]
@@ -71,8 +71,9 @@ fn cannot_write(path: &Path, error: &io::Error) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use consort_testing::Folder;
+
+    use super::*;
 
     #[test]
     fn overwrites_in_place_when_no_file_can_be_created() {

@@ -7,8 +7,8 @@ use std::time::Duration;
 use consort_core::histogram::{BUCKETS, Histogram, bucket_of};
 use consort_data::Counts;
 
-use crate::base::buckets::DurationBuckets;
-use crate::base::sync::Mutex;
+use crate::buckets::DurationBuckets;
+use crate::sync::Mutex;
 
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);

@@ -7,16 +7,14 @@
 //! [`validate`].
 #![allow(clippy::disallowed_methods)]
 
-use consort_data::database::Selection;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use consort_replication::catalogue::DEFAULT_PARTITIONS;
-
-use crate::base::log;
-pub use consort_acl::profile;
 use consort_acl::profile::Profile;
+use consort_base::log;
+use consort_data::database::Selection;
+use consort_replication::catalogue::DEFAULT_PARTITIONS;
 
 pub mod field;
 mod file;
@@ -37,7 +35,6 @@ pub mod tuning;
 pub mod units;
 mod validate;
 
-pub use self::nodes::is_valid_zone;
 pub use consort_parse::Address;
 pub use file::decode;
 pub use load::{ConfigError, Loaded, Sources, edit_distance, is_field, load};
@@ -45,6 +42,8 @@ pub use max_memory::MaxMemory;
 pub use nodes::MAX_WEIGHT;
 pub use redis_names::advice as redis_advice;
 pub use secret::Secret;
+
+pub use self::nodes::is_valid_zone;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeConfig {
@@ -382,7 +381,3 @@ impl Config {
 
 #[cfg(test)]
 mod tests;
-
-// The former paths of these modules.
-use crate as config;
-use consort_base as base;

@@ -5,6 +5,7 @@ use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use consort_base::aliases::CONFIG_FIELDS;
 use consort_core::timing::{ELECTION_TIMEOUT, HEARTBEAT, REQUEST_TIMEOUT};
 
 use super::field::{Draft, Field, env_name, fields};
@@ -12,7 +13,6 @@ use super::{
     Address, Config, Hints, Limits, Membership, NodeConfig, Storage, Timing, Tokens, file, nodes, redact,
     redis_names, validate,
 };
-use crate::base::aliases::CONFIG_FIELDS;
 
 /// The sources of values; each overrides the previous one.
 #[derive(Clone, Copy, Debug, Default)]
@@ -148,8 +148,8 @@ fn defaults() -> Config {
         },
         backup: super::Backup::default(),
         development: super::Development::default(),
-        log: crate::base::log::Filter::default(),
-        log_format: crate::base::log::Format::Text,
+        log: consort_base::log::Filter::default(),
+        log_format: consort_base::log::Format::Text,
     }
 }
 

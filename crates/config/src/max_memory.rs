@@ -2,8 +2,9 @@
 
 use std::fmt;
 
+use consort_base::system_memory;
+
 use super::units::{format_bytes, parse_bytes};
-use crate::base::system_memory;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MaxMemory {

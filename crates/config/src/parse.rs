@@ -2,8 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use consort_acl::profile::Profile;
+
 use super::Address;
-use super::profile::Profile;
 use super::units::{parse_bytes, parse_duration};
 
 pub(super) fn secret(text: &str) -> Option<Option<String>> {

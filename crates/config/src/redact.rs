@@ -31,7 +31,7 @@ pub(super) fn syntax_error(error: &toml::de::Error, text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use crate::config::{Sources, load};
+    use crate::{Sources, load};
 
     fn problems(sources: Sources<'_>) -> String {
         let text = load(sources).expect_err("the configuration is invalid").to_string();

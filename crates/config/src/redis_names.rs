@@ -154,7 +154,7 @@ pub(super) fn explain_file(text: &str) -> Option<Vec<String>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::field::fields;
+    use crate::field::fields;
 
     #[test]
     fn advice_names_only_existing_settings() {

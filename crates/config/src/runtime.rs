@@ -2,12 +2,13 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
-use crate::base::keepalive::Keepalive;
-use crate::base::log;
-use crate::base::stats::Counter;
-use crate::base::sync::RwLock;
-use crate::config::tuning::TuningValues;
-use crate::config::{Config, MaxMemory, Redirect, ScanScope};
+use consort_base::keepalive::Keepalive;
+use consort_base::log;
+use consort_base::stats::Counter;
+use consort_base::sync::RwLock;
+
+use crate::tuning::TuningValues;
+use crate::{Config, MaxMemory, Redirect, ScanScope};
 
 /// Initialized from the configuration and not persisted.
 #[derive(Debug, Default)]

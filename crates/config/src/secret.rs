@@ -4,12 +4,12 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use consort_base::sync::RwLock;
 use consort_resp::Printable;
 use consort_tls::secret_file;
 use sha2::{Digest, Sha256};
 
 use super::Config;
-use crate::base::sync::RwLock;
 
 /// Clones share the file's contents, so all see a reload.
 #[derive(Clone, Default)]
@@ -107,8 +107,9 @@ pub(super) fn read_files(config: &Config, problems: &mut Vec<String>) {
 mod tests {
     use std::fs;
 
-    use crate::config::{Config, Sources, load};
     use consort_testing::Folder;
+
+    use crate::{Config, Sources, load};
 
     fn load_from(variables: &[(&str, &str)]) -> Result<Config, String> {
         let environment: Vec<_> =

@@ -1,7 +1,7 @@
 //! Tests of configuration error messages and of the print-and-load round trip.
 
-use crate::config::field::fields;
-use crate::config::{Address, Config, ConfigError, Loaded, Sources, load};
+use crate::field::fields;
+use crate::{Address, Config, ConfigError, Loaded, Sources, load};
 
 const THREE_NODES: &str = r#"
 name = "n2"
@@ -328,7 +328,7 @@ fn every_field_is_documented_and_printable() {
 fn the_reference_in_the_docs_is_up_to_date() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/configuration.md");
     let defaults = load(Sources::default()).expect("valid").config;
-    let reference = crate::config::print::reference(&defaults);
+    let reference = crate::print::reference(&defaults);
     if std::env::var_os("CONSORT_WRITE_DOCS").is_some() {
         std::fs::write(path, &reference).expect("write the reference");
     }

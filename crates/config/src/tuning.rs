@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::base::sync::Mutex;
+use consort_base::sync::Mutex;
 
 #[derive(Debug)]
 pub struct Tuning {

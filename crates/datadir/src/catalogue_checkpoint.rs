@@ -13,13 +13,13 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use consort_base::small_file::SmallFile;
+use consort_base::sync::Mutex;
 use consort_core::CATALOGUE;
 use consort_replication::contract::recovered::Recovered;
 use serde::{Deserialize, Serialize};
 
-use crate::base::small_file::SmallFile;
-use crate::base::sync::Mutex;
-use crate::datadir::identity::hexadecimal;
+use crate::identity::hexadecimal;
 
 const FILE_BYTES: usize = 256;
 
@@ -104,9 +104,9 @@ impl CatalogueCheckpoint {
 #[cfg(test)]
 mod tests {
     use consort_raft::HardState;
+    use consort_testing::Folder;
 
     use super::*;
-    use consort_testing::Folder;
 
     #[test]
     fn checkpoint_survives_a_restart() {

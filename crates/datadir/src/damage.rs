@@ -4,12 +4,12 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
+use consort_config::Config;
 use serde::de::DeserializeOwned;
 
-use crate::config::Config;
-use crate::datadir::identity::Identity;
-use crate::datadir::roster::Roster;
-use crate::datadir::{catalogue_checkpoint, format, runs, shard_folder, shard_marker, unclean_shutdown};
+use crate::identity::Identity;
+use crate::roster::Roster;
+use crate::{catalogue_checkpoint, format, runs, shard_folder, shard_marker, unclean_shutdown};
 
 pub const MANUAL: &str = "docs/how-to/recovery.md#damaged-files";
 

@@ -12,6 +12,8 @@
 
 use std::{fs, io};
 
+use consort_base::clock::wall_clock_ms;
+use consort_config::{Config, MAX_WORKERS};
 use consort_core::{Batch, CATALOGUE, PartitionId, Write};
 use consort_raft::HardState;
 use consort_replication::catalogue::{Catalogue, Member, MemberState, Settings};
@@ -19,18 +21,14 @@ use consort_replication::{Placement, Version};
 use consort_storage::RealDisk;
 use consort_storage::journal::{Journal, Options};
 
-use crate::base::clock::wall_clock_ms;
-use crate::config::{Config, MAX_WORKERS};
-use crate::datadir::first_start::Formats;
-use crate::datadir::identity::{Identity, derived_id, replace_file};
-use crate::datadir::roster::{MemberList, Roster};
-use crate::datadir::{
-    catalogue_checkpoint, reshard, runs, shard_folder, shard_marker, unclean_shutdown, verdict,
-};
+use crate::first_start::Formats;
+use crate::identity::{Identity, derived_id, replace_file};
+use crate::roster::{MemberList, Roster};
+use crate::{catalogue_checkpoint, reshard, runs, shard_folder, shard_marker, unclean_shutdown, verdict};
 
 /// `partitions` is the count in the founder's identity, which the configuration no longer changes.
 pub fn founding_catalogue(config: &Config, partitions: u32) -> Catalogue {
-    let member = |node: &crate::config::NodeConfig| {
+    let member = |node: &consort_config::NodeConfig| {
         let member = Member {
             name: node.name.clone(),
             client: node.client.to_string(),

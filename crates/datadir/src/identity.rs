@@ -4,7 +4,7 @@
 //! needs a flag or `auto`, because a node that returned empty under its old identity could break that
 //! identity's promises (votes, acknowledged writes). `--bootstrap` founds a cluster. A node that lost its
 //! disk returns with `--rebuild` under a *new* identity and is admitted as a new member. Each formatting
-//! draws a random *format id*. Peers store it with the node id (see [`crate::datadir::roster`]) and reject a
+//! draws a random *format id*. Peers store it with the node id (see [`crate::roster`]) and reject a
 //! node whose disk was wiped without a rebuild.
 //!
 //! The founders are the nodes listed in a new cluster's configuration. That list determines the initial
@@ -20,13 +20,12 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use consort_base::{file_copies, random};
+use consort_config::{Address, Config, NodeConfig};
 use consort_core::{NodeId, PartitionId};
 use consort_replication::Version;
 use consort_replication::model::shard_layout::{ShardLayout, Spread};
 use serde::{Deserialize, Serialize};
-
-use crate::base::{file_copies, random};
-use crate::config::{Address, Config, NodeConfig};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum StartMode {

@@ -25,10 +25,10 @@ use consort_core::NodeId;
 use consort_replication::Placement;
 use consort_storage::FolderLock;
 
-use crate::datadir::catalogue_checkpoint::CatalogueCheckpoint;
-use crate::datadir::identity::Identity;
-use crate::datadir::recovery::RecoveryFile;
-use crate::datadir::roster::Roster;
+use crate::catalogue_checkpoint::CatalogueCheckpoint;
+use crate::identity::Identity;
+use crate::recovery::RecoveryFile;
+use crate::roster::Roster;
 
 #[derive(Debug)]
 pub struct DataFolder {
@@ -36,7 +36,7 @@ pub struct DataFolder {
     pub roster: Roster,
     /// The cluster's initial placement, if this node is a founder.
     pub founding: Option<Placement>,
-    /// The number of times the node may have lost unsynced writes ([`crate::datadir::unclean_shutdown`]).
+    /// The number of times the node may have lost unsynced writes ([`crate::unclean_shutdown`]).
     pub losses: u64,
     pub checkpoint: CatalogueCheckpoint,
     pub recovery: RecoveryFile,
@@ -50,8 +50,3 @@ pub struct DataFolder {
 pub fn shard_folder(data: &Path, index: usize) -> PathBuf {
     data.join(format!("shard-{index}"))
 }
-
-// The former paths of these modules.
-use crate as datadir;
-use consort_base as base;
-use consort_config as config;

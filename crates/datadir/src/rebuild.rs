@@ -16,7 +16,7 @@ const OLD_FILES: &str = "before-rebuild-";
 /// otherwise.
 pub fn mark_untracked(data: &Path) -> Result<(), String> {
     let failed = |error| format!("cannot write {}: {error}", data.join(UNREPLICATED).display());
-    crate::datadir::unclean_shutdown::after_first_release(data, || create_marker(data).map_err(failed))
+    crate::unclean_shutdown::after_first_release(data, || create_marker(data).map_err(failed))
 }
 
 fn create_marker(data: &Path) -> io::Result<()> {

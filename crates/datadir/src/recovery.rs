@@ -11,13 +11,13 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use consort_base::denial::{Denial, DenialKind};
+use consort_base::sync::Mutex;
 use consort_core::NodeId;
 use consort_replication::catalogue::Catalogue;
 use serde::{Deserialize, Serialize};
 
-use crate::base::denial::{Denial, DenialKind};
-use crate::base::sync::Mutex;
-use crate::datadir::identity::{hexadecimal, replace_file};
+use crate::identity::{hexadecimal, replace_file};
 
 pub const MANUAL: &str = "docs/how-to/lost-quorum.md";
 
@@ -177,8 +177,9 @@ fn read(path: &Path) -> Result<Option<String>, String> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use consort_testing::Folder;
+
+    use super::*;
 
     const NODE: NodeId = NodeId(u64::MAX);
 

@@ -8,7 +8,7 @@ use std::path::Path;
 
 use consort_core::NodeId;
 
-use crate::datadir::identity::replace_file;
+use crate::identity::replace_file;
 
 pub fn record(folder: &Path, node: NodeId) {
     if let Err(reason) = replace_file(&folder.join("removed"), format!("{:016x}\n", node.0).as_bytes()) {

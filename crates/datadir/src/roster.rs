@@ -11,15 +11,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{fs, io};
 
+use consort_base::denial::Denial;
+use consort_base::sync::Mutex;
+use consort_config::Config;
 use consort_core::NodeId;
 use consort_replication::catalogue::Catalogue;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
-use crate::base::denial::Denial;
-use crate::base::sync::Mutex;
-use crate::config::Config;
-use crate::datadir::identity::{Identity, derived_id, hexadecimal, replace_file};
+use crate::identity::{Identity, derived_id, hexadecimal, replace_file};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerRecord {
@@ -70,7 +70,7 @@ impl MemberList {
     }
 
     pub fn founders(config: &Config) -> MemberList {
-        let record = |node: &crate::config::NodeConfig| {
+        let record = |node: &consort_config::NodeConfig| {
             let id = derived_id(&config.cluster, &node.name).0;
             let (client, peer) = (node.client.to_string(), node.peer.to_string());
             (node.name.clone(), PeerRecord { node: id, format: 0, client, peer })

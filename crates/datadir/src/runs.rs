@@ -10,12 +10,12 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 
+use consort_base::file_copies;
 use consort_replication::model::runs::{History, KEPT_RUNS, Seen};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::base::file_copies;
-use crate::datadir::identity::replace_file;
+use crate::identity::replace_file;
 
 const RUNS: &str = "runs";
 const SEEN: &str = "seen";
@@ -110,10 +110,10 @@ fn read_slots<T: DeserializeOwned>(path: &Path, length: usize) -> Result<Vec<T>,
 
 #[cfg(test)]
 mod tests {
+    use consort_config::MAX_WORKERS;
     use consort_replication::model::runs::{Position, Report, Verdict};
 
     use super::*;
-    use crate::config::MAX_WORKERS;
 
     #[test]
     fn latest_runs_are_kept_and_a_torn_one_is_skipped() {

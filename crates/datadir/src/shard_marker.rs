@@ -9,12 +9,12 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use consort_config::Config;
 use consort_storage::log::is_segment;
 use serde::{Deserialize, Serialize};
 
-use crate::config::Config;
-use crate::datadir::identity::{Identity, hexadecimal, replace_file};
-use crate::datadir::shard_folder;
+use crate::identity::{Identity, hexadecimal, replace_file};
+use crate::shard_folder;
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Marker {

@@ -17,7 +17,7 @@ use std::{fs, io};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use crate::datadir::identity::replace_in_place;
+use crate::identity::replace_in_place;
 
 /// Linux's boot id. Without it, every start after an unclean shutdown counts as a loss.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
@@ -35,7 +35,7 @@ pub(super) struct BootRecord {
     stopped: bool,
     /// The number of times that unsynced writes may have been lost.
     losses: u64,
-    /// The last process kept the marker of [`crate::datadir::rebuild`] up to date. The first release does
+    /// The last process kept the marker of [`crate::rebuild`] up to date. The first release does
     /// not, and drops this field when it starts.
     #[serde(default)]
     tracks_writes: bool,
@@ -150,8 +150,9 @@ fn write(data: &Path, boot: &BootRecord) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use consort_testing::Folder;
+
+    use super::*;
 
     #[test]
     fn only_machine_crashes_count_as_losses() {

@@ -3,10 +3,10 @@
 use std::path::Path;
 use std::sync::atomic::{AtomicU16, Ordering};
 
+use consort_base::sync::Mutex;
 use consort_replication::Version;
 
-use crate::base::sync::Mutex;
-use crate::datadir::identity::Identity;
+use crate::identity::Identity;
 
 /// The highest cluster version that this node has seen active, kept in `node.toml` so that an older binary
 /// refuses to start on the data folder.

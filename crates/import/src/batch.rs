@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use consort_base::random;
 use consort_core::PartitionId;
 use consort_data::{Command, KeyLocator, Route, database};
 use consort_raft::group::Acknowledgement;
@@ -20,7 +21,6 @@ use consort_resp::{ErrorCode, Escaped, Value};
 use serde::{Deserialize, Serialize};
 
 use super::job::{Interruption, Job};
-use crate::base::random;
 
 /// A batch is sent once it has this many commands or bytes, so that it occupies a leader only briefly.
 const BATCH_COMMANDS: usize = 2000;

@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use consort_base::random;
+use consort_state::imports::{STOP_POLL_INTERVAL, Shard};
 use tokio::task::JoinHandle;
 
 use super::feed::{self, Control};
@@ -15,8 +17,6 @@ use super::job::{Interruption, Job};
 use super::link::{Dialer, source_offset};
 use super::local::{self, Local, word};
 use super::topology::{self, Primary, Topology};
-use crate::base::random;
-use crate::state::imports::{STOP_POLL_INTERVAL, Shard};
 
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
 /// How long slots must stay in place before shards are copied again, since resharding moves one at a time.

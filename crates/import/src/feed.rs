@@ -8,6 +8,8 @@ use std::cell::{Cell, RefCell};
 use std::path::PathBuf;
 use std::rc::Rc;
 
+use consort_datadir::imports as files;
+use consort_state::imports::{Endpoint, Phase, STOP_POLL_INTERVAL, Shard, ShardProgress};
 use serde::{Deserialize, Serialize};
 
 use super::batch::{Attempt, Batch, Writer};
@@ -15,8 +17,6 @@ use super::job::{Interruption, Job, blocking};
 use super::link::{Dialer, SourceLink, with_heartbeats};
 use super::translate::Translator;
 use super::{lag, local};
-use crate::datadir::imports as files;
-use crate::state::imports::{Endpoint, Phase, STOP_POLL_INTERVAL, Shard, ShardProgress};
 
 const FILE_VERSION: u8 = 1;
 

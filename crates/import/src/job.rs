@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use consort_data::database::Selection;
 use consort_data::rdb;
+use consort_datadir::imports as files;
 use consort_replication::Version;
+use consort_state::imports::{Import, Phase};
 
-use crate::datadir::imports as files;
-use crate::state::imports::{Import, Phase};
 use crate::worker::Worker;
 
 pub const RETRY_DELAY: Duration = Duration::from_millis(200);

@@ -6,11 +6,11 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use consort_state::imports::{Endpoint, Import};
 use tokio::time::{sleep, timeout};
 
 use super::job::Interruption;
 use super::link::{Dialer, QUERY_TIMEOUT, SourceLink};
-use crate::state::imports::{Endpoint, Import};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -38,13 +38,13 @@ mod worker;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use consort_datadir::imports as files;
 use consort_replication::model::refusal::Refusal;
 use consort_replication::model::request::Reply;
 use consort_resp::Value;
+use consort_state::imports::{Import, Phase};
 use job::{Interruption, Job, RETRY_DELAY, blocking};
 
-use crate::datadir::imports as files;
-use crate::state::imports::{Import, Phase};
 pub use crate::worker::Worker;
 
 /// Records a new import and starts it. Returns the reply to its command.
@@ -109,9 +109,3 @@ pub async fn run(worker: Rc<dyn Worker>, import: Arc<Import>) {
         tracing::warn!(reason, "cannot record the end of an import");
     }
 }
-
-// The former paths of these modules.
-use consort_base as base;
-use consort_config as config;
-use consort_datadir as datadir;
-use consort_state as state;

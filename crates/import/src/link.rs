@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use bytes::BytesMut;
+use consort_config::tls::Tls;
 use consort_resp::{ErrorCode, Limits, Value, ValueDecoder, encode_request};
+use consort_state::imports::Endpoint;
+use consort_state::imports::source::{self, Credentials};
 use consort_tls::{ReadHalf, Stream, WriteHalf};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
 use super::job::{Interruption, Job};
 use super::read_timeout::TimeoutReader;
-use crate::config::tls::Tls;
-use crate::state::imports::Endpoint;
-use crate::state::imports::source::{self, Credentials};
 
 pub const ACK_INTERVAL: Duration = Duration::from_secs(1);
 /// A source that is silent for this long is considered lost. Redis pings its replicas every 10 s.

@@ -4,16 +4,16 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use consort_base::scan;
+use consort_config::Config;
+use consort_config::tls::Port;
 use consort_resp::{Limits, Value, ValueDecoder, encode_request};
+use consort_state::{Shared, acl};
 use consort_tls::Stream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use super::job::Job;
-use crate::base::scan;
-use crate::config::Config;
-use crate::config::tls::Port;
-use crate::state::{Shared, acl};
 
 const READ_BYTES: usize = 64 << 10;
 const SCAN_COUNT: &str = "1000";

@@ -5,6 +5,8 @@ use std::hash::{BuildHasher, RandomState};
 use std::pin::pin;
 
 use bytes::Bytes;
+use consort_base::clock::monotonic_ms;
+use consort_state::imports::{Endpoint, Phase};
 use tokio::io::AsyncReadExt;
 
 use super::batch::{Attempt, Batch, Write};
@@ -15,8 +17,6 @@ use super::local::{self, Local, word};
 use super::rdb::{Item, RdbReader};
 use super::translate::Translator;
 use super::values::Values;
-use crate::base::clock::monotonic_ms;
-use crate::state::imports::{Endpoint, Phase};
 
 const MARK_BYTES: usize = 40;
 

@@ -4,7 +4,9 @@
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
+use consort_base::clock::monotonic_ms;
 use consort_resp::{Limits, RequestDecoder, encode_request};
+use consort_state::imports::{Endpoint, Phase, STOP_POLL_INTERVAL};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::batch::{Attempt, Batch};
@@ -13,8 +15,6 @@ use super::job::Interruption;
 use super::link::{ACK_INTERVAL, SourceLink, with_heartbeats};
 use super::local::{self, Local, decimal, word};
 use super::translate::Effect;
-use crate::base::clock::monotonic_ms;
-use crate::state::imports::{Endpoint, Phase, STOP_POLL_INTERVAL};
 
 const READ_BYTES: usize = 256 << 10;
 /// The average time between an import's batches unless it is behind. Each batch takes an idempotency token

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 
 use consort_data::slot::SLOTS;
 use consort_resp::Value;
+use consort_state::imports::source::Sentinel;
+use consort_state::imports::{Endpoint, Slots};
 
 use super::job::{Interruption, Job};
 use super::link::{Dialer, QUERY_TIMEOUT, SourceLink, field};
-use crate::state::imports::source::Sentinel;
-use crate::state::imports::{Endpoint, Slots};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Primary {

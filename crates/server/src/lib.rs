@@ -19,24 +19,18 @@ mod peer;
 mod polled;
 mod worker;
 
-pub use base::aliases::standard_name;
-pub use base::allocator::{CountingAllocator, set_page_release};
-pub use base::fd_limit::cap_max_clients;
-pub use base::log;
+pub use consort_base::aliases::standard_name;
+pub use consort_base::allocator::{CountingAllocator, set_page_release};
+pub use consort_base::fd_limit::cap_max_clients;
+pub use consort_base::log;
 pub use consort_config as config;
+pub use consort_datadir::identity::StartMode;
+pub use consort_state::audit::audit_kinds;
+pub use consort_state::saves::BackupWriter;
 pub use consort_storage::FolderLock;
-pub use datadir::identity::StartMode;
 pub use node::{Failure, Node, run};
 pub use peer::frame::HEADER_BYTES as PEER_HEADER_BYTES;
 pub use peer::handshake::dialer_name;
-pub use state::audit::audit_kinds;
-pub use state::saves::BackupWriter;
-
-// The former paths of these modules.
-use consort_admin::command;
-use consort_base as base;
-use consort_datadir as datadir;
-use consort_state as state;
 
 #[cfg(test)]
 #[global_allocator]

@@ -8,12 +8,12 @@ use std::net::SocketAddr;
 
 use bytes::Bytes;
 use chrono::{DateTime, SecondsFormat};
+use consort_base::clock::{monotonic_ms, wall_clock_ms};
+use consort_base::sync::Mutex;
 use consort_data::Command;
 use consort_resp::Escaped;
 
-use crate::base::clock::{monotonic_ms, wall_clock_ms};
-use crate::base::sync::Mutex;
-use crate::state::cluster_view::ClusterState;
+use crate::cluster_view::ClusterState;
 
 const EVENTS_PER_SOURCE: usize = 200;
 /// A source may record this many events at once, and then one per `REFILL_MS`.

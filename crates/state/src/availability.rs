@@ -4,6 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use consort_base::sync::Mutex;
+use consort_config::Config;
 use consort_core::{NodeId, PartitionId};
 use consort_replication::catalogue::{
     Answer, Catalogue, Explanation, Fault, Network, RegionLatency, Side, explain_with_leaders, latencies,
@@ -11,10 +13,8 @@ use consort_replication::catalogue::{
 use consort_replication::health::{Failure, Observations, describe_keyspace, describe_unfit};
 use consort_replication::model::fitness::Cause;
 
-use crate::base::sync::Mutex;
-use crate::config::Config;
-use crate::state::cluster_view::ClusterState;
-use crate::state::names::node_name;
+use crate::cluster_view::ClusterState;
+use crate::names::node_name;
 
 const MAX_EVENTS: usize = 100;
 

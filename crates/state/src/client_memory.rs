@@ -7,12 +7,13 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::base::allocator;
-use crate::base::charge::{self, Charge};
-use crate::base::stats::Counter;
-use crate::base::sync::Mutex;
-use crate::config::MaxMemory;
-use crate::state::clients::{Client, Clients};
+use consort_base::allocator;
+use consort_base::charge::{self, Charge};
+use consort_base::stats::Counter;
+use consort_base::sync::Mutex;
+use consort_config::MaxMemory;
+
+use crate::clients::{Client, Clients};
 
 /// Twice the default size of the largest request.
 const MIN_DEFAULT_BYTES: u64 = 64 << 20;

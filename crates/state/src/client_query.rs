@@ -4,15 +4,15 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use consort_base::clock::monotonic_ms;
 use consort_data::glob::Pattern;
 use consort_resp::Value;
 use consort_session::client::Unblock;
 use consort_session::pubsub::ChannelKind;
 use serde::{Deserialize, Serialize};
 
-use crate::base::clock::monotonic_ms;
-use crate::state::Context;
-use crate::state::clients::Client;
+use crate::Context;
+use crate::clients::Client;
 
 /// A peer format, so new variants go last.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,16 +6,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU16, AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
+use consort_base::charge::MeasuredCharge;
+use consort_base::clock::monotonic_ms;
+use consort_base::sync::Mutex;
 use consort_resp::Protocol;
 use consort_session::client::Unblock;
 use tokio::sync::Notify;
 
-use crate::base::charge::MeasuredCharge;
-use crate::base::clock::monotonic_ms;
-use crate::base::sync::Mutex;
-use crate::state::acl::{Credential, DEFAULT, Users};
-use crate::state::diagnostics::CommandId;
-use crate::state::session::Session;
+use crate::acl::{Credential, DEFAULT, Users};
+use crate::diagnostics::CommandId;
+use crate::session::Session;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Names {

@@ -8,7 +8,7 @@ use consort_core::{CATALOGUE, NodeId};
 use consort_replication::catalogue::{Catalogue, Move};
 use consort_replication::contract::status::PartitionStatus;
 
-use crate::state::cluster_view::ClusterState;
+use crate::cluster_view::ClusterState;
 
 /// The catalogue, unless it predates this node's admission and so does not list its copies.
 pub fn catalogue(state: &ClusterState) -> Option<&Catalogue> {

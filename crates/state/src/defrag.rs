@@ -5,11 +5,10 @@
 
 use std::time::Duration;
 
+use consort_base::stats::Counter;
+use consort_base::{allocator, system_memory};
+use consort_config::runtime::Settings;
 use tokio::sync::Notify;
-
-use crate::base::stats::Counter;
-use crate::base::{allocator, system_memory};
-use crate::config::runtime::Settings;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause after a pass or a release, unless the resident set is far above `maxmemory`.

@@ -8,6 +8,10 @@ use std::thread::Thread;
 use std::time::Duration;
 
 use bytes::Bytes;
+use consort_base::clock::{monotonic, monotonic_ms};
+use consort_base::planted::{self, Mutant};
+use consort_base::stats::Counter;
+use consort_base::sync::Mutex;
 use consort_core::timing::PROBE_STALLED_AFTER;
 use consort_core::{NodeId, Time};
 use consort_replication::health::{
@@ -16,11 +20,7 @@ use consort_replication::health::{
 use consort_resp::ErrorCode;
 use serde::{Deserialize, Serialize};
 
-use crate::base::clock::{monotonic, monotonic_ms};
-use crate::base::planted::{self, Mutant};
-use crate::base::stats::Counter;
-use crate::base::sync::Mutex;
-use crate::state::traffic::{Class, Scope, Traffic};
+use crate::traffic::{Class, Scope, Traffic};
 
 /// Just below the time between the two questions of `consort ctl node can-stop`.
 const DISK_DOUBTFUL_AFTER_MS: u64 = 800;

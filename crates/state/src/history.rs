@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use consort_base::buckets::Distribution;
+use consort_base::sync::Mutex;
 use serde::Serialize;
 
-use crate::base::buckets::Distribution;
-use crate::base::sync::Mutex;
-use crate::state::cluster_view::ClusterState;
-use crate::state::lag_history::LagHistory;
-use crate::state::traffic::{ByClass, Class, Scope, Traffic};
+use crate::cluster_view::ClusterState;
+use crate::lag_history::LagHistory;
+use crate::traffic::{ByClass, Class, Scope, Traffic};
 
 /// Each window's name and the time between its samples.
 const WINDOWS: [(&str, u64); 2] = [("5m", 1_000), ("1h", 12_000)];

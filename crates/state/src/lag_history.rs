@@ -7,10 +7,9 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use consort_base::sync::Mutex;
 use consort_core::{NodeId, PartitionId};
 use consort_replication::contract::status::PartitionStatus;
-
-use crate::base::sync::Mutex;
 
 /// A longer timeline is thinned, which leaves fewer marks than this even after years.
 const MAX_MARKS: usize = 512;

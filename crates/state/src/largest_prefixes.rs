@@ -1,9 +1,8 @@
 //! The largest key prefixes for the dashboard. Sampling them reads keys, so it happens only while it is open.
 
+use consort_base::sync::Mutex;
 use serde::Serialize;
 use tokio::sync::Notify;
-
-use crate::base::sync::Mutex;
 
 #[derive(Clone, Debug, Serialize)]
 pub struct Row {

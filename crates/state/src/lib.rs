@@ -45,12 +45,6 @@ pub mod traffic;
 pub use context::{ClusterReplies, Context};
 pub use shared::{Fatal, Shared, or_fail};
 
-// The former paths of these modules.
-use crate as state;
-use consort_base as base;
-use consort_config as config;
-use consort_datadir as datadir;
-
 #[cfg(test)]
 #[global_allocator]
 static ALLOCATOR: consort_base::allocator::CountingAllocator =

@@ -8,10 +8,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
+use consort_base::clock::monotonic;
+use consort_base::sync::Mutex;
 use consort_core::NodeId;
-
-use crate::base::clock::monotonic;
-use crate::base::sync::Mutex;
 
 /// A narrowed link passes this much of its time at once, which also makes up for late timers.
 const BURST: Duration = Duration::from_millis(10);

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use crate::base::sync::Mutex;
+use consort_base::sync::Mutex;
 
 const FREE_FAILURES: u32 = 10;
 const DELAY_PER_FAILURE: Duration = Duration::from_millis(100);

@@ -7,10 +7,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use consort_base::sync::Mutex;
 use consort_data::script::RunningScript;
 use serde::{Deserialize, Serialize};
-
-use crate::base::sync::Mutex;
 
 pub const NOT_BUSY: &str = "NOTBUSY No scripts in execution right now.";
 

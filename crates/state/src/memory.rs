@@ -7,14 +7,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use consort_base::allocator::{allocated_bytes, client_bytes, counted_bytes};
+use consort_base::disposer;
+use consort_base::stats::Counter;
+use consort_base::system_memory;
+use consort_config::runtime::Settings;
 use consort_data::disposal::Garbage;
 use consort_replication::model::memory::MemoryUsage;
-
-use crate::base::allocator::{allocated_bytes, client_bytes, counted_bytes};
-use crate::base::disposer;
-use crate::base::stats::Counter;
-use crate::base::system_memory;
-use crate::config::runtime::Settings;
 
 #[derive(Debug)]
 pub struct Memory {

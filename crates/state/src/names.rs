@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use consort_base::sync::Mutex;
 use consort_core::{CATALOGUE, NodeId, PartitionId, Role};
 use consort_replication::catalogue::{Catalogue, MemberState};
 use consort_resp::Escaped;
 
-use crate::base::sync::Mutex;
-use crate::state::cluster_view::ClusterState;
+use crate::cluster_view::ClusterState;
 
 /// Stands for all `raft` keyspaces, which share their partitions.
 pub const RAFT_KEYSPACES: &str = "(raft)";

@@ -4,9 +4,8 @@ use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use consort_base::clock::monotonic_ms;
 use tokio::sync::Notify;
-
-use crate::base::clock::monotonic_ms;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Paused {

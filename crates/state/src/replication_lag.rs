@@ -7,7 +7,7 @@ use bytes::Bytes;
 use consort_core::{NodeId, Role};
 use consort_raft::group::Acknowledgement;
 
-use crate::state::cluster_view::ClusterState;
+use crate::cluster_view::ClusterState;
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct LagReport {

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::base::sync::Mutex;
+use consort_base::sync::Mutex;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RewriteStatus {

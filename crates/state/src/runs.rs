@@ -3,10 +3,9 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use consort_base::sync::Mutex;
 use consort_replication::model::runs::{History, Mark, Position, Report, Seen, Verdict};
 use tokio::sync::{Notify, watch};
-
-use crate::base::sync::Mutex;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {

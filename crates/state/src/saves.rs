@@ -3,16 +3,16 @@
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use consort_base::stats::Stats;
+use consort_base::sync::Mutex;
+use consort_config::Config;
 use consort_replication::backup::Batch;
 use consort_replication::catalogue::LastBackup;
 use consort_replication::model::refusal::Refusal;
 use tokio::sync::mpsc::Receiver;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::base::stats::Stats;
-use crate::base::sync::Mutex;
-use crate::config::Config;
-use crate::state::cluster_view::ClusterState;
+use crate::cluster_view::ClusterState;
 
 /// Stores a stream, up to its first cut, at the configured destination. It blocks, and returns the backup's
 /// location and the time of the cut. The binary supplies it, so that the server does not depend on object

@@ -8,14 +8,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
 
 use bytes::Bytes;
+use consort_base::allocator;
+use consort_base::charge::Charge;
+use consort_base::sync::Mutex;
 use consort_data::Command;
 use consort_data::script::sha1_hex;
 use consort_resp::Value;
 use serde::{Deserialize, Serialize};
-
-use crate::base::allocator;
-use crate::base::charge::Charge;
-use crate::base::sync::Mutex;
 
 /// Memory for scripts from `SCRIPT LOAD`.
 const LOADED_BYTES: usize = 32 << 20;

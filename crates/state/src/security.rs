@@ -1,11 +1,12 @@
 //! Reloads the secret and TLS files, and lists the setup's weaknesses for the log and `CONSORT STATUS`.
 
-use crate::base::clock::wall_clock_ms;
-use crate::base::sync::Mutex;
-use crate::config::Config;
-use crate::config::tls::{Mode, Port};
-use crate::datadir::permissions;
-use crate::state::Context;
+use consort_base::clock::wall_clock_ms;
+use consort_base::sync::Mutex;
+use consort_config::Config;
+use consort_config::tls::{Mode, Port};
+use consort_datadir::permissions;
+
+use crate::Context;
 
 const MIN_SECRET_CHARACTERS: usize = 16;
 const EXPIRY_WARNING_DAYS: u64 = 14;
@@ -126,8 +127,9 @@ fn exposed_ports(config: &Config, is_open: bool) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
+    use consort_config::{Address, Secret};
+
     use super::*;
-    use crate::config::{Address, Secret};
 
     #[test]
     fn only_open_ports_beyond_loopback_are_reported() {

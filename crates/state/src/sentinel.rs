@@ -8,15 +8,15 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use consort_base::sync::Mutex;
+use consort_config::Address;
 use consort_core::{NodeId, PartitionId, Time};
 use consort_session::pubsub::Publication;
 use tokio::sync::broadcast;
 
-use crate::base::sync::Mutex;
-use crate::config::Address;
-use crate::state::Context;
-use crate::state::clients::Client;
-use crate::state::cluster_view::{ClusterState, NodeView};
+use crate::Context;
+use crate::clients::Client;
+use crate::cluster_view::{ClusterState, NodeView};
 
 /// How long a master that has fallen silent keeps the role. By then the link has another route, or the others
 /// have elected a leader.
@@ -167,8 +167,8 @@ impl Announcer {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::cluster_view::ClusterView;
-    use crate::state::cluster_view::testing::{load_catalogue, status, three_nodes};
+    use crate::cluster_view::ClusterView;
+    use crate::cluster_view::testing::{load_catalogue, status, three_nodes};
 
     fn name(view: &ClusterView) -> Option<String> {
         Announcer::default().observe("m", &view.state()).map(|master| master.name.clone())

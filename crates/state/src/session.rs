@@ -4,16 +4,16 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use consort_acl::profile::Profile;
 use consort_raft::group::Acknowledgement;
 use consort_replication::model::consistency::Consistency;
 use consort_replication::model::replica_set::Quorum;
 use consort_resp::Protocol;
 use consort_session::state::{ReplyMode, SessionState};
 
-use crate::config::profile::Profile;
-use crate::state::acl::{Credential, DEFAULT, User, Users};
-use crate::state::clients::{Client, Clients};
-use crate::state::diagnostics::CommandId;
+use crate::acl::{Credential, DEFAULT, User, Users};
+use crate::clients::{Client, Clients};
+use crate::diagnostics::CommandId;
 
 /// A connection's login state on a node whose users may be out of date.
 #[derive(Clone, Copy, Debug, Default)]

@@ -3,8 +3,19 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use consort_base::clock::Clock;
+use consort_base::denial::{Denial, DenialKind};
+use consort_base::sync::{Mutex, RwLock};
+use consort_base::{planted, random};
+use consort_config::{Address, Config};
 use consort_core::{NodeId, PartitionId};
 use consort_data::events::NotificationFilter;
+use consort_datadir::DataFolder;
+use consort_datadir::catalogue_checkpoint::CatalogueCheckpoint;
+use consort_datadir::identity::Identity;
+use consort_datadir::recovery::RecoveryFile;
+use consort_datadir::roster::Roster;
+use consort_datadir::version::ActiveVersion;
 use consort_replication::Placement;
 use consort_replication::catalogue::{Catalogue, Member};
 use consort_replication::model::cross_slot::CrossSlotPolicy;
@@ -12,21 +23,10 @@ use consort_replication::model::shard_layout::ShardLayout;
 use consort_storage::FolderLock;
 use tokio::sync::Notify;
 
-use crate::base::clock::Clock;
-use crate::base::denial::{Denial, DenialKind};
-use crate::base::sync::{Mutex, RwLock};
-use crate::base::{planted, random};
-use crate::config::{Address, Config};
-use crate::datadir::DataFolder;
-use crate::datadir::catalogue_checkpoint::CatalogueCheckpoint;
-use crate::datadir::identity::Identity;
-use crate::datadir::recovery::RecoveryFile;
-use crate::datadir::roster::Roster;
-use crate::datadir::version::ActiveVersion;
-use crate::state::Context;
-use crate::state::acl::Stage;
-use crate::state::cluster_view::{ClusterView, NodeView};
-use crate::state::runs::Runs;
+use crate::Context;
+use crate::acl::Stage;
+use crate::cluster_view::{ClusterView, NodeView};
+use crate::runs::Runs;
 
 /// The error that stops a node.
 #[derive(Clone, Debug)]
@@ -44,7 +44,7 @@ pub struct Shared {
     pub version: ActiveVersion,
     pub roster: Arc<Roster>,
     pub runs: Runs,
-    /// How many times the node has lost unsynced data ([`crate::datadir::unclean_shutdown`]).
+    /// How many times the node has lost unsynced data ([`consort_datadir::unclean_shutdown`]).
     pub losses: u64,
     /// The placement used until the catalogue is loaded. A founder's is the cluster's initial placement.
     pub first_placement: Arc<Placement>,

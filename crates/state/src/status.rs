@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use consort_base::allocator;
 use consort_replication::catalogue::Move;
 use consort_replication::health::{Alarm, AlarmKind, Observations};
 
-use crate::base::allocator;
-use crate::state::audit::Event;
-use crate::state::cluster_view::ClusterState;
-use crate::state::health::{DiskError, Summary, planted_bug};
-use crate::state::{Context, copies};
+use crate::audit::Event;
+use crate::cluster_view::ClusterState;
+use crate::health::{DiskError, Summary, planted_bug};
+use crate::{Context, copies};
 
 /// The limit on the alarms, and on the broken links, that a node tells its peers.
 const MAX_SHARED: usize = 16;

@@ -3,17 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use consort_config::Config;
 use consort_core::NodeId;
+use consort_datadir::catalogue_checkpoint::CatalogueCheckpoint;
+use consort_datadir::identity::{Identity, derived_id};
+use consort_datadir::roster::{MemberList, Roster};
+use consort_datadir::{DataFolder, format};
 use consort_replication::Placement;
 use consort_replication::catalogue::{Catalogue, Member, MemberState, Settings};
 
-use crate::config::Config;
-use crate::datadir::catalogue_checkpoint::CatalogueCheckpoint;
-use crate::datadir::identity::{Identity, derived_id};
-use crate::datadir::roster::{MemberList, Roster};
-use crate::datadir::{DataFolder, format};
-use crate::state::cluster_view::ClusterView;
-use crate::state::{Context, Shared};
+use crate::cluster_view::ClusterView;
+use crate::{Context, Shared};
 
 /// The state of a founder that has no logs yet.
 pub fn founder(config: Config) -> Shared {
@@ -23,7 +23,7 @@ pub fn founder(config: Config) -> Shared {
     let founding = Some(format::founding_catalogue(&config, identity.partitions).placement());
     let checkpoint = CatalogueCheckpoint::open(&config.data).unwrap();
     let lock = consort_storage::FolderLock::acquire(&config.data).unwrap();
-    let recovery = crate::datadir::recovery::RecoveryFile::open(&config.data, identity.node(), false, true);
+    let recovery = consort_datadir::recovery::RecoveryFile::open(&config.data, identity.node(), false, true);
     let recovery = recovery.expect("the folder is new");
     Shared::new(
         config,

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
+use consort_config::runtime::Settings;
 use consort_core::NodeId;
 use consort_replication::Placement;
 use consort_replication::contract::status::PartitionStatus;
 use consort_session::tracking::{LocalReplicas, Registry};
 
-use crate::config::runtime::Settings;
-use crate::state::client_memory::ClientMemory;
-use crate::state::clients::{Client, Clients};
-use crate::state::cluster_view::ClusterState;
+use crate::client_memory::ClientMemory;
+use crate::clients::{Client, Clients};
+use crate::cluster_view::ClusterState;
 
 #[derive(Debug)]
 pub struct Connections {

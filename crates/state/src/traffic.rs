@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use consort_base::buckets::{Distribution, DurationBuckets};
+use consort_base::sync::Mutex;
 use consort_data::route::longest_prefix;
 use consort_resp::ErrorCode;
 
-use crate::base::buckets::{Distribution, DurationBuckets};
-use crate::base::sync::Mutex;
-use crate::state::names::keyspace_name;
+use crate::names::keyspace_name;
 
 /// The number of keyspaces with a row of their own, including the default keyspace.
 const MAX_KEYSPACES: u8 = 100;

@@ -3,16 +3,16 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use consort_base::clock::wall_clock_ms;
 use consort_data::Command;
 use consort_replication::catalogue::{Catalogue, Change};
 use consort_resp::Value;
+use consort_state::acl;
+use consort_state::acl::{DEFAULT, Denied, LogEntry, User, Users};
+use consort_state::session::Session;
 
 use super::subcommand::{Container, row};
 use super::{Action, Call, Context, bulk, error, integer, lossy, map, parse_integer, simple, wrong_arity};
-use crate::base::clock::wall_clock_ms;
-use crate::state::acl;
-use crate::state::acl::{DEFAULT, Denied, LogEntry, User, Users};
-use crate::state::session::Session;
 
 pub(super) const ACL: Container = Container {
     name: "acl",
@@ -252,7 +252,7 @@ fn generate(call: &mut Call<'_>) -> Action {
     };
     let digits = bits.div_ceil(4);
     let mut bytes = vec![0; digits.div_ceil(2)];
-    crate::base::random::fill(&mut bytes);
+    consort_base::random::fill(&mut bytes);
     let mut password: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     password.truncate(digits);
     bulk(password).into()

@@ -1,6 +1,7 @@
 //! `BACKUP`: the commands behind `consort backup`. The server produces the stream.
 
 use bytes::Bytes;
+use consort_base::clock::wall_clock_ms;
 use consort_data::Command;
 use consort_replication::backup::Checkpoint;
 use consort_replication::catalogue::Change;
@@ -8,7 +9,6 @@ use consort_resp::Value;
 
 use super::subcommand::{Container, row};
 use super::{Action, Call, ChangeBuilder, error, parse_integer, syntax_error};
-use crate::base::clock::wall_clock_ms;
 use crate::operation::Start;
 
 pub(super) const BACKUP: Container = Container {

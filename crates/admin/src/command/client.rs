@@ -2,21 +2,21 @@
 
 use std::sync::atomic::Ordering;
 
+use consort_acl::profile::{parse_ack_level, parse_consistency, parse_quorum};
+use consort_base::clock::monotonic_ms;
 use consort_replication::Version;
 use consort_replication::model::consistency::{Consistency, MAX_BOUND_MS};
 use consort_replication::model::replica_set::Quorum;
 use consort_resp::Value;
 use consort_session::router::SessionHistory;
 use consort_session::state::{ReplyMode, ResumedAt};
+use consort_state::client_query::{ClientQuery, Filter};
 
 use super::subcommand::{Container, row};
 use super::{
     Action, Call, bulk, error, integer, lossy, not_an_integer, parse_integer, syntax_error, text, tracking,
 };
-use crate::base::clock::monotonic_ms;
-use crate::config::profile::{parse_ack_level, parse_consistency, parse_quorum};
 use crate::peer_request::{self, Request};
-use crate::state::client_query::{ClientQuery, Filter};
 
 pub(super) const CLIENT: Container = Container {
     name: "client",

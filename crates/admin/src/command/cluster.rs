@@ -1,15 +1,15 @@
 //! `CLUSTER`: the routing information for cluster clients. Consort places slots itself, so Redis' slot
 //! management subcommands are refused.
 
+use consort_config::ScanScope;
 use consort_core::{NodeId, PartitionId};
 use consort_data::slot::{SLOTS, key_slot};
 use consort_resp::Value;
+use consort_state::cluster_view::ClusterState;
 
 use super::cluster_replies::{cached, hex_id, line, primary_of};
 use super::subcommand::{Container, Subcommand};
 use super::{Action, Call, bulk, error, integer, lossy, map, not_an_integer, parse_integer, text};
-use crate::config::ScanScope;
-use crate::state::cluster_view::ClusterState;
 
 const AUTOMATIC_PLACEMENT: &str =
     "the cluster places slots and elects leaders automatically; see CONSORT HELP";
@@ -198,7 +198,7 @@ fn replicas(call: &mut Call<'_>) -> Action {
 fn links(call: &mut Call<'_>) -> Action {
     let state = call.context.cluster.state();
     let peers = state.nodes.iter().filter(|node| node.alive && node.id != state.myself);
-    let link = |node: &crate::state::cluster_view::NodeView| {
+    let link = |node: &consort_state::cluster_view::NodeView| {
         map([
             ("direction", bulk("to")),
             ("node", bulk(hex_id(node.id))),

@@ -11,10 +11,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use consort_core::NodeId;
 use consort_resp::Value;
+use consort_state::cluster_view::{ClusterState, NodeView, SlotRange};
+use consort_state::{ClusterReplies, Context};
 
 use super::{bulk, integer, map};
-use crate::state::cluster_view::{ClusterState, NodeView, SlotRange};
-use crate::state::{ClusterReplies, Context};
 
 pub fn cached(context: &Context) -> Arc<ClusterReplies> {
     let state = context.cluster.state();

@@ -1,10 +1,10 @@
 //! `SLOWLOG`, and Valkey's `COMMANDLOG`, which adds logs of large requests and replies.
 
 use consort_resp::Value;
+use consort_state::diagnostics::{SlowEntry, SlowLog};
 
 use super::subcommand::{Container, row};
 use super::{Action, Call, bulk, error, integer, parse_integer, wrong_arity};
-use crate::state::diagnostics::{SlowEntry, SlowLog};
 
 pub(super) const SLOWLOG: Container = Container {
     name: "slowlog",

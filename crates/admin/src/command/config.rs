@@ -7,21 +7,21 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use consort_base::stats::Counter;
+use consort_base::{fd_limit, log};
+use consort_config::runtime::Settings;
+use consort_config::tuning::{self, Tuning, integer_between, memory_value};
+use consort_config::{MaxMemory, Redirect, ScanScope, is_field, redis_advice};
 use consort_data::Eviction;
 use consort_data::events::NotificationFilter;
 use consort_data::glob::Pattern;
 use consort_parse::Invalid;
 use consort_replication::{Version, catalogue};
 use consort_resp::Value;
+use consort_state::diagnostics::CommandStats;
 
 use super::subcommand::{Container, Subcommand};
 use super::{Action, Call, Context, bulk, error, lossy, wrong_arity};
-use crate::base::stats::Counter;
-use crate::base::{fd_limit, log};
-use crate::config::runtime::Settings;
-use crate::config::tuning::{self, Tuning, integer_between, memory_value};
-use crate::config::{MaxMemory, Redirect, ScanScope, is_field, redis_advice};
-use crate::state::diagnostics::CommandStats;
 
 struct Parameter {
     name: &'static str,

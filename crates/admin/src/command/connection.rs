@@ -5,12 +5,12 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use consort_resp::{Protocol, Value, known_error};
+use consort_state::acl::{DEFAULT, User};
+use consort_state::sentinel::{listed_replicas, note_role_query, replica_of};
 
 use super::{
     Action, Call, REDIS_VERSION, bulk, error, integer, map, parse_integer, simple, syntax_error, wrong_arity,
 };
-use crate::state::acl::{DEFAULT, User};
-use crate::state::sentinel::{listed_replicas, note_role_query, replica_of};
 
 const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
 const NO_PASSWORD_YET: &str = "WRONGPASS this node does not know the cluster's password yet: set it in this \

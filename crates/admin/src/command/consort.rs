@@ -11,6 +11,10 @@ use consort_replication::model::placement::{PartitionPlacement, ReadReplica, Spl
 use consort_replication::model::request::Admin;
 use consort_replication::recovery;
 use consort_resp::Value;
+use consort_state::cluster_view::{ClusterState, NodeView};
+use consort_state::names::role_name;
+use consort_state::replication_lag::LagReport;
+use consort_state::status;
 use consort_storage::fault::{self as disk, DiskFault};
 
 use super::connection::uptime_ms;
@@ -20,10 +24,6 @@ use super::process::process;
 use super::subcommand::{Container, Subcommand};
 use super::{Action, Call, Context, bulk, error, integer, lossy, map};
 use crate::operation::Recover;
-use crate::state::cluster_view::{ClusterState, NodeView};
-use crate::state::names::role_name;
-use crate::state::replication_lag::LagReport;
-use crate::state::status;
 
 pub(super) const CONSORT: Container = Container {
     name: "consort",
@@ -91,7 +91,7 @@ pub(super) fn consort(call: &mut Call<'_>) -> Action {
 }
 
 fn events(call: &mut Call<'_>) -> Action {
-    let row = |event: crate::state::audit::Event| {
+    let row = |event: consort_state::audit::Event| {
         map([
             ("time_ms", integer(event.time_ms)),
             ("kind", bulk(event.kind)),
@@ -193,7 +193,7 @@ fn fault(call: &mut Call<'_>) -> Action {
         Err(error) => error.into(),
         Ok(_) if end > 2 => Value::OK.into(),
         Ok(_) => {
-            let row = |peer: NodeId, fault: &crate::state::link_faults::LinkFault| {
+            let row = |peer: NodeId, fault: &consort_state::link_faults::LinkFault| {
                 let name =
                     state.node(peer).map_or_else(|| format!("{:016x}", peer.0), |node| node.name.clone());
                 map([
@@ -354,7 +354,7 @@ fn status(call: &mut Call<'_>) -> Action {
         ("tolerated_failures", integer(tolerance.now)),
         ("configured_failures", integer(tolerance.configured)),
     ]);
-    let warnings = crate::state::security::warnings(context, context.users.is_open());
+    let warnings = consort_state::security::warnings(context, context.users.is_open());
     map([
         ("version", bulk(env!("CARGO_PKG_VERSION"))),
         ("cluster", bulk(context.config.cluster.as_str())),
@@ -367,10 +367,12 @@ fn status(call: &mut Call<'_>) -> Action {
         ("groups", Value::Array(state.groups.values().map(|status| group_entry(status, &state)).collect())),
         ("catalogue_epoch", integer(state.catalogue.as_ref().map_or(0, |catalogue| catalogue.epoch))),
         ("moves", moves_reply(&state).unwrap_or(Value::Array(Vec::new()))),
-        ("moves_known", Value::Boolean(crate::state::copies::catalogue(&state).is_some())),
+        ("moves_known", Value::Boolean(consort_state::copies::catalogue(&state).is_some())),
         (
             "keyspaces",
-            Value::Array(crate::state::replication_lag::reports(&state).iter().map(keyspace_entry).collect()),
+            Value::Array(
+                consort_state::replication_lag::reports(&state).iter().map(keyspace_entry).collect(),
+            ),
         ),
         ("counters", counters(context, &state, &observed)),
         ("warnings", Value::Array(warnings.into_iter().map(bulk).collect())),
@@ -471,7 +473,7 @@ fn counters(context: &Context, state: &ClusterState, observed: &Observations<'_>
         ("keys", integer(state.statuses().map(|status| status.keys).sum::<u64>())),
         ("data_bytes", integer(state.statuses().map(|status| status.bytes).sum::<u64>())),
         ("memory_bytes", integer(process.resident_bytes)),
-        ("used_memory_bytes", integer(crate::base::allocator::allocated_bytes())),
+        ("used_memory_bytes", integer(consort_base::allocator::allocated_bytes())),
         ("maxmemory_bytes", integer(context.settings.maxmemory_bytes.get())),
         ("memory_full", Value::Boolean(context.memory.usage().is_full())),
         ("clients", integer(context.clients.len())),

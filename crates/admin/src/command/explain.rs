@@ -4,17 +4,17 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use consort_base::clock::monotonic_ms;
+use consort_config::Config;
 use consort_core::NodeId;
 use consort_replication::catalogue::{Answer, Catalogue, Explanation, Fault, RegionLatency, Side};
 use consort_resp::{Value, known_error};
+use consort_state::availability::{current_fault, explain, latency, name};
+use consort_state::cluster_view::ClusterState;
+use consort_state::{Context, status};
 
 use super::node::no_catalogue;
 use super::{Action, Call, bulk, error, integer, lossy, map, memory_limit};
-use crate::base::clock::monotonic_ms;
-use crate::config::Config;
-use crate::state::availability::{current_fault, explain, latency, name};
-use crate::state::cluster_view::ClusterState;
-use crate::state::{Context, status};
 
 const SYNTAX: &str = "ERR syntax error: KEYSPACE EXPLAIN <prefix> [IF NODE|ZONE|REGION <name> [<name> ...] FAILS | IF <name> [...] | <name> [...] PARTITIONED], with a | between the two sides";
 

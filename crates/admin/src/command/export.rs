@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use consort_data::Command;
 use consort_resp::Value;
+use consort_state::clients::ExportProgress;
 
 use super::{Action, Call};
 use crate::operation::{RedisReplica, number};
-use crate::state::clients::ExportProgress;
 
 const MAX_REPLICAS: usize = 8;
 

@@ -6,11 +6,11 @@ use bytes::Bytes;
 use consort_data::glob;
 use consort_data::script::functions::{Function, Library};
 use consort_resp::Value;
+use consort_state::functions::{Edit, RestorePolicy};
+use consort_state::long_scripts::ScriptKind;
 
 use super::subcommand::{Container, row};
 use super::{Action, Call, bulk, error, integer, lossy, map, simple};
-use crate::state::functions::{Edit, RestorePolicy};
-use crate::state::long_scripts::ScriptKind;
 
 pub(super) const FUNCTION: Container = Container {
     name: "function",

@@ -7,9 +7,9 @@ use bytes::{Bytes, BytesMut};
 use consort_data::Command;
 use consort_replication::Version;
 use consort_resp::{Limits, Value, ValueDecoder};
+use consort_state::clients::Clients;
 
 use super::{Action, COMMANDS, Call, Context};
-use crate::state::clients::Clients;
 
 /// Returns `None` if the command cannot run in a script. The caller has checked its flags and permissions.
 pub fn run(context: &Context, command: &Command, arguments: &[Bytes]) -> Option<Value> {

@@ -5,24 +5,24 @@ use std::fmt::{Display, Write as _};
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use consort_base::aliases::{INFO_FIELDS, ROW_FIELDS};
+use consort_base::{allocator, system_memory};
+use consort_config::tls::{Mode, Port};
 use consort_core::PartitionId;
 use consort_replication::contract::status::{MergedStatus, PartitionStatus};
 use consort_replication::merged::leaderless::hints::HintsStatus;
 use consort_resp::Value;
 use consort_session::pubsub::ChannelKind;
+use consort_state::clients::ExportProgress;
+use consort_state::cluster_view::ClusterState;
+use consort_state::diagnostics::CommandTotals;
+use consort_state::replication_lag::LagReport;
+use consort_state::sentinel;
 
 use super::cluster_replies::hex_id;
 use super::connection::uptime_ms;
 use super::process::{operating_system, process};
 use super::{Action, Call, Context, REDIS_VERSION, text};
-use crate::base::aliases::{INFO_FIELDS, ROW_FIELDS};
-use crate::base::{allocator, system_memory};
-use crate::config::tls::{Mode, Port};
-use crate::state::clients::ExportProgress;
-use crate::state::cluster_view::ClusterState;
-use crate::state::diagnostics::CommandTotals;
-use crate::state::replication_lag::LagReport;
-use crate::state::sentinel;
 
 /// A section's lowercase name, its title, and the function that writes it.
 type Section = (&'static str, &'static str, fn(&mut Lines, &Context, &ClusterState));
@@ -143,7 +143,7 @@ fn server(lines: &mut Lines, context: &Context, state: &ClusterState) {
     };
     lines.add("run_id", run_id);
     lines.add("tcp_port", context.config.listen_client.port);
-    lines.add("server_time_usec", crate::base::clock::wall_clock_ms() * 1000);
+    lines.add("server_time_usec", consort_base::clock::wall_clock_ms() * 1000);
     lines.add("uptime_in_seconds", seconds);
     lines.add("uptime_in_days", seconds / 86_400);
     lines.add("hz", 10);
@@ -180,7 +180,7 @@ fn tls(lines: &mut Lines, context: &Context, _: &ClusterState) {
 
 fn clients(lines: &mut Lines, context: &Context, state: &ClusterState) {
     let all = context.clients.all();
-    let max_over_clients = |bytes: &dyn Fn(&crate::state::clients::Client) -> usize| {
+    let max_over_clients = |bytes: &dyn Fn(&consort_state::clients::Client) -> usize| {
         all.iter().map(|client| bytes(client)).max().unwrap_or(0)
     };
     lines.add("connected_clients", all.len());
@@ -461,7 +461,7 @@ fn consort(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("hints_bytes", hints().map(|status| status.bytes).sum::<u64>());
     let availability = super::explain::availability_counts(context, state);
     let (observed, moves) =
-        (crate::state::status::observe(context, state), crate::state::status::moves(state));
+        (consort_state::status::observe(context, state), consort_state::status::moves(state));
     lines.add("alarms", observed.alarms(&moves).len());
     lines.add("tolerated_failures", observed.tolerance(&moves).now);
     lines.add("unreachable_nodes", state.unreachable().count());
@@ -477,7 +477,7 @@ fn consort(lines: &mut Lines, context: &Context, state: &ClusterState) {
     for number in 0..state.placement.partitions.len() {
         partition(lines, state, PartitionId(number as u32));
     }
-    for report in crate::state::replication_lag::reports(state) {
+    for report in consort_state::replication_lag::reports(state) {
         primary_replica_row(lines, &report);
     }
     for status in state.groups.values() {
@@ -573,7 +573,7 @@ fn partition(lines: &mut Lines, state: &ClusterState, partition: PartitionId) {
     let row = format!(
         "role={},leader={},term={},commit={},applied={},last={},log_start={},keys={},bytes={},tokens={},\
          mismatches={},quiet={}",
-        crate::state::names::role_name(status.role),
+        consort_state::names::role_name(status.role),
         leader.as_deref().unwrap_or("none"),
         status.term,
         status.commit,

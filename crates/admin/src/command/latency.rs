@@ -5,10 +5,10 @@ use std::fmt::Write as _;
 use bytes::Bytes;
 use consort_core::histogram::Histogram;
 use consort_resp::Value;
+use consort_state::diagnostics::LatencyHistory;
 
 use super::subcommand::{Container, row};
 use super::{Action, Call, bulk, error, integer, text};
-use crate::state::diagnostics::LatencyHistory;
 
 const GRAPH_ROWS: u64 = 4;
 const GRAPH_COLUMNS: usize = 80;

@@ -1,14 +1,14 @@
 //! The keyspace options `MAXMEMORY` and `EVICT`, which all strategies share.
 
 use bytes::Bytes;
+use consort_acl::profile::keyword;
 use consort_data::Eviction;
 use consort_replication::catalogue::{Catalogue, Change};
 use consort_replication::model::memory_limit::MemoryLimit;
 use consort_resp::Value;
+use consort_state::cluster_view::ClusterState;
 
 use super::{bulk, error, integer};
-use crate::config::profile::keyword;
-use crate::state::cluster_view::ClusterState;
 
 /// Splits `MAXMEMORY <size>` and `EVICT <policy>` from the other options. The limit is `None` if both are
 /// omitted; if one is, it keeps its value from `current`.

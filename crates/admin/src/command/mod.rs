@@ -40,6 +40,7 @@ use std::sync::Arc;
 
 pub use acl::Edit;
 use bytes::Bytes;
+use consort_base::aliases::map;
 use consort_core::{NodeId, PartitionId};
 use consort_data::Command;
 use consort_replication::Version;
@@ -47,12 +48,10 @@ use consort_replication::catalogue::{Catalogue, Change};
 use consort_replication::model::request::Admin;
 use consort_resp::{Value, known_error};
 use consort_session::errors::lossy;
+use consort_state::client_query::ClientQuery;
+use consort_state::session::Session;
+use consort_state::{Context, functions};
 pub use keyspace::{compare_keyspace, describe_feed};
-
-use crate::base::aliases::map;
-use crate::state::client_query::ClientQuery;
-use crate::state::session::Session;
-use crate::state::{Context, functions};
 
 /// The Redis version reported to clients, which use it to detect features. redis-py and Jedis require 7.4 for
 /// client-side caching.
@@ -120,9 +119,9 @@ pub enum Action {
         prefix: Bytes,
         node: NodeId,
     },
-    Import(Arc<crate::state::imports::Import>),
+    Import(Arc<consort_state::imports::Import>),
     /// Replies once the import's stop request is on disk.
-    StopImport(Arc<crate::state::imports::Import>),
+    StopImport(Arc<consort_state::imports::Import>),
     /// `PSYNC`: stop taking commands and stream keys and their changes to the client.
     Export(crate::operation::RedisReplica),
     /// `CLUSTER COUNTKEYSINSLOT` and `GETKEYSINSLOT`, served from the local replica. Without one, the reply

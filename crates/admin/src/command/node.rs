@@ -3,22 +3,22 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use consort_acl::profile::keyword;
+use consort_base::aliases::NODE_SETTINGS;
+use consort_config::MAX_WEIGHT;
+use consort_config::units::Accepts;
 use consort_core::{NodeId, PartitionId};
 use consort_replication::catalogue::{
     Catalogue, Change, LIVENESS_WINDOW, Member, MemberState, Move, Settings,
 };
 use consort_resp::Value;
+use consort_state::cluster_view::ClusterState;
+use consort_state::names::state_name;
+use consort_state::{copies, status};
 
 use super::subcommand::{Container, Subcommand};
 use super::{Action, Call, ChangeBuilder, bulk, error, integer, lossy, map, parse_integer};
-use crate::base::aliases::NODE_SETTINGS;
-use crate::config::MAX_WEIGHT;
-use crate::config::profile::keyword;
-use crate::config::units::Accepts;
 use crate::operation::Upgrade;
-use crate::state::cluster_view::ClusterState;
-use crate::state::names::state_name;
-use crate::state::{copies, status};
 
 pub(super) const NODE: Container = Container {
     name: "node",

@@ -74,7 +74,7 @@ mod tests {
     fn reports_this_process_memory() {
         assert!(
             process().resident_bytes > 0
-                && crate::base::system_memory::total_bytes() > process().resident_bytes
+                && consort_base::system_memory::total_bytes() > process().resident_bytes
         );
     }
 }

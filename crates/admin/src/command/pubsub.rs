@@ -1,10 +1,10 @@
 //! `PUBSUB`: introspection of the subscriptions.
 
 use consort_data::glob::Pattern;
+use consort_state::client_query::ClientQuery;
 
 use super::subcommand::{Container, row};
 use super::{Action, Call, wrong_arity};
-use crate::state::client_query::ClientQuery;
 
 pub(super) const PUBSUB: Container = Container {
     name: "pubsub",

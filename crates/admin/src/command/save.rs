@@ -1,11 +1,11 @@
 //! `SAVE`, `BGSAVE` and `LASTSAVE`, which back up the whole cluster, and `BACKUP REPORT`.
 
+use consort_base::clock::wall_clock_ms;
 use consort_replication::Version;
 use consort_replication::catalogue::{Catalogue, Change};
 use consort_resp::Value;
 
 use super::{Action, Call, ChangeBuilder, error, integer, parse_integer, syntax_error};
-use crate::base::clock::wall_clock_ms;
 
 pub(super) fn save(call: &mut Call<'_>) -> Action {
     start(call, false)

@@ -1,12 +1,12 @@
 //! `SCRIPT`: the script cache, which the nodes share.
 
 use consort_resp::Value;
+use consort_state::long_scripts::{NOT_BUSY, ScriptKind};
+use consort_state::scripts::Origin;
 
 use super::subcommand::{Container, row};
 use super::{Action, Call, bulk, error, syntax_error};
 use crate::peer_request::{self, Request};
-use crate::state::long_scripts::{NOT_BUSY, ScriptKind};
-use crate::state::scripts::Origin;
 
 pub(super) const SCRIPT: Container = Container {
     name: "script",

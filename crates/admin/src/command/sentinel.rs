@@ -3,15 +3,15 @@
 
 use std::collections::BTreeSet;
 
+use consort_config::Address;
 use consort_core::NodeId;
 use consort_resp::Value;
+use consort_state::cluster_view::{ClusterState, NodeView};
+use consort_state::sentinel;
 
 use super::cluster_replies::hex_id;
 use super::subcommand::{Container, row};
 use super::{Action, Call, bulk, error, simple};
-use crate::config::Address;
-use crate::state::cluster_view::{ClusterState, NodeView};
-use crate::state::sentinel;
 
 const NO_MONITORING: &str = "the cluster monitors itself; its service name is the setting sentinel.name";
 const NO_SUCH_MASTER: &str = "ERR No such master with that name";

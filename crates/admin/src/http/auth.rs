@@ -8,8 +8,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-
-use crate::state::Context;
+use consort_state::Context;
 
 const CHALLENGE: &str = "Basic realm=\"Consort\", charset=\"UTF-8\"";
 const REFUSAL: &str = "this port requires admin_password, by Basic authentication or as a bearer token\n";

@@ -2,20 +2,19 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use consort_base::clock::{monotonic_ms, wall_clock_ms};
+use consort_config::Config;
 use consort_core::histogram::Histogram;
 use consort_data::Command;
 use consort_replication::catalogue::{Answer, Answers, Catalogue, Estimate, Fault};
 use consort_replication::health::{AlarmKind, Observations};
+use consort_state::availability::{current_fault, explain, latency};
+use consort_state::cluster_view::ClusterState;
+use consort_state::diagnostics::SlowEntry;
+use consort_state::health::Summary;
+use consort_state::lag_history::ReplicaLag;
+use consort_state::{Context, names, status};
 use serde_json::{Value, json};
-
-use crate::base::clock::{monotonic_ms, wall_clock_ms};
-use crate::config::Config;
-use crate::state::availability::{current_fault, explain, latency};
-use crate::state::cluster_view::ClusterState;
-use crate::state::diagnostics::SlowEntry;
-use crate::state::health::Summary;
-use crate::state::lag_history::ReplicaLag;
-use crate::state::{Context, names, status};
 
 const SLOW_ENTRIES: usize = 8;
 

@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-
-use crate::state::{Context, copies, status};
+use consort_state::{Context, copies, status};
 
 /// How long a node that has just started is not ready because it lacks a link.
 const LINK_GRACE_PERIOD: Duration = Duration::from_secs(5);

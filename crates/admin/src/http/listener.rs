@@ -6,13 +6,12 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use axum::serve::Listener;
+use consort_base::preauth::{PreAuthLimiter, PreAuthPermit};
+use consort_config::tls::{Port, Tls};
 use consort_tls::Stream;
 use futures_util::future::{BoxFuture, MaybeDone, maybe_done};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpListener;
-
-use crate::base::preauth::{PreAuthLimiter, PreAuthPermit};
-use crate::config::tls::{Port, Tls};
 
 const TLS_REQUIRED: &[u8] = b"HTTP/1.0 400 Bad Request\r\n\r\nthis port requires TLS; use https://\n";
 

@@ -19,13 +19,13 @@ use axum::response::{Html, IntoResponse, Response};
 use axum::routing::get;
 use axum::serve::ListenerExt;
 use axum::{Json, Router};
+use consort_base::clock::monotonic_ms;
+use consort_config::Config;
+use consort_state::Context;
 use tokio::sync::oneshot;
 
 use self::listener::LimitedListener;
-use crate::base::clock::monotonic_ms;
-use crate::config::Config;
 use crate::metrics;
-use crate::state::Context;
 
 /// The dashboard needs no build step and loads nothing from other hosts.
 const PAGE: &str = include_str!("page.html");
@@ -123,14 +123,14 @@ mod tests {
     use std::io::Read;
     use std::net::TcpStream;
 
+    use consort_config::Address;
+    use consort_config::testing::three_nodes;
+    use consort_state::testing::context_without_catalogue;
+    use consort_state::testing::load_catalogue;
     use consort_testing::{ephemeral_ports, http};
     use serde_json::Value;
 
     use super::*;
-    use crate::config::Address;
-    use consort_config::testing::three_nodes;
-    use consort_state::testing::context_without_catalogue;
-    use consort_state::testing::load_catalogue;
 
     fn http_get(address: &Address, path: &str) -> (u16, String) {
         let response = http::get_1_1((address.host.as_str(), address.port), path).expect("a response");
@@ -139,7 +139,7 @@ mod tests {
 
     /// The context of n1 in a three-node cluster, before it has loaded the catalogue.
     fn context(address: &Address) -> Context {
-        context_without_catalogue(crate::config::Config {
+        context_without_catalogue(consort_config::Config {
             listen_admin: Some(address.clone()),
             ..three_nodes()
         })

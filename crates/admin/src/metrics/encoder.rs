@@ -2,10 +2,9 @@
 
 use std::fmt;
 
+use consort_base::buckets::{BOUNDS_MICROS, Distribution};
 use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
-
-use crate::base::buckets::{BOUNDS_MICROS, Distribution};
 
 pub type Labels = Vec<(&'static str, String)>;
 

@@ -3,9 +3,9 @@
 use consort_data::database;
 use consort_replication::model::feed::{Feed, FeedStatus};
 use consort_resp::Escaped;
+use consort_state::cluster_view::ClusterState;
 
 use super::encoder::{Encoder, Labels};
-use crate::state::cluster_view::ClusterState;
 
 fn labels(feed: &Feed) -> Labels {
     let (database, name) = database::split(&feed.target);

@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use consort_core::histogram::Histogram;
 use consort_replication::catalogue::Catalogue;
+use consort_state::Context;
+use consort_state::cluster_view::ClusterState;
+use consort_state::lag_history::ReplicaLag;
+use consort_state::names::{RAFT_KEYSPACES, keyspace_name};
+use consort_state::status;
+use consort_state::traffic::{Class, Scope};
 
 use super::encoder::{Encoder, Labels};
 use super::node::peer_label;
-use crate::state::Context;
-use crate::state::cluster_view::ClusterState;
-use crate::state::lag_history::ReplicaLag;
-use crate::state::names::{RAFT_KEYSPACES, keyspace_name};
-use crate::state::status;
-use crate::state::traffic::{Class, Scope};
 
 pub fn encode(out: &mut Encoder<'_>, context: &Context, state: &ClusterState) {
     latency(out, context);

@@ -4,12 +4,12 @@
 use consort_core::Role;
 use consort_replication::catalogue::{Catalogue, Side};
 use consort_replication::contract::status::PartitionStatus;
+use consort_state::Context;
+use consort_state::cluster_view::ClusterState;
+use consort_state::status;
 
 use super::encoder::Encoder;
 use crate::command::info::section;
-use crate::state::Context;
-use crate::state::cluster_view::ClusterState;
-use crate::state::status;
 
 const HELP: &str = "Legacy series; see docs/metrics.md for its replacement.";
 

@@ -15,12 +15,12 @@ use std::sync::Arc;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get};
+use consort_state::Context;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, prometheus_text};
 use prometheus_client::registry::Registry;
 
 use self::encoder::Encoder;
-use crate::state::Context;
 
 pub fn route<S: Clone + Send + Sync + 'static>(context: &Context) -> MethodRouter<S> {
     let registry = Arc::new(registry(context));

@@ -2,21 +2,20 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use consort_base::allocator::{allocated_bytes, client_bytes};
+use consort_base::clock::wall_clock_ms;
+use consort_config::tls::Port;
 use consort_replication::Version;
 use consort_replication::contract::status::PartitionStatus;
+use consort_replication::health::AlarmKind;
 use consort_replication::model::admission::Resource;
 use consort_resp::Escaped;
 use consort_session::pubsub::ChannelKind;
-
-use consort_replication::health::AlarmKind;
+use consort_state::cluster_view::ClusterState;
+use consort_state::{Context, copies, status};
 
 use super::encoder::{Encoder, Labels};
-use crate::base::allocator::{allocated_bytes, client_bytes};
-use crate::base::clock::wall_clock_ms;
 use crate::command::process::process;
-use crate::config::tls::Port;
-use crate::state::cluster_view::ClusterState;
-use crate::state::{Context, copies, status};
 
 /// Scripts can invent error codes of any length.
 const MAX_CODE_BYTES: usize = 32;

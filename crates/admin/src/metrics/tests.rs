@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use consort_core::NodeId;
-
-use super::*;
-use crate::config::Config;
-use crate::state::cluster_view::testing::status;
+use consort_config::Config;
 use consort_config::testing::three_nodes;
+use consort_core::NodeId;
+use consort_state::cluster_view::testing::status;
 use consort_state::testing::context_without_catalogue;
 use consort_state::testing::load_catalogue;
+
+use super::*;
 
 fn read(path: &str) -> String {
     std::fs::read_to_string(format!("{}/../../{path}", env!("CARGO_MANIFEST_DIR"))).expect(path)
@@ -94,7 +94,7 @@ fn values_are_in_base_units() {
     ["WRONGTYPE x", "\"a\nb", &"A".repeat(100)].into_iter().for_each(|text| context.stats.error(text));
     let state = context.cluster.state();
     assert!(!scrape(&context).contains("\nconsort_backup_age_seconds "), "there is no backup");
-    context.saves.end(Some(crate::base::clock::wall_clock_ms() - 7_200_000), &state);
+    context.saves.end(Some(consort_base::clock::wall_clock_ms() - 7_200_000), &state);
     let text = scrape(&context);
     for line in [
         "consort_fsync_duration_seconds_bucket{le=\"0.001\"} 0\n",

@@ -147,7 +147,10 @@ mod tests {
 
     fn verdict(history: &[Transaction], a: &[u64], b: &[u64]) -> String {
         let value = |ids: &[u64]| ids.iter().map(|id| format!("{id:08}")).collect();
-        check(history, &[("a".into(), value(a)), ("b".into(), value(b))].into()).err().unwrap_or_default()
+        check(history, &[("a".into(), value(a)), ("b".into(), value(b))].into())
+            .err()
+            .map(|anomaly| anomaly.to_string())
+            .unwrap_or_default()
     }
 
     #[test]

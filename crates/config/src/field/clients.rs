@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use consort_base::keepalive;
 use consort_parse::{duration_in, number, word};
 
 use super::{Field, put, quoted};
-use crate::base::keepalive;
-use crate::config::parse::{between, name, secret, select_profiles, size, yes_or_no};
-use crate::config::units::{Accepts, format_bytes, format_duration, parse_duration};
-use crate::config::{MaxMemory, Redirect, ScanScope};
+use crate::parse::{between, name, secret, select_profiles, size, yes_or_no};
+use crate::units::{Accepts, format_bytes, format_duration, parse_duration};
+use crate::{MaxMemory, Redirect, ScanScope};
 
 pub(super) const PROTOCOL: &[Field] = &[
     Field {

@@ -6,9 +6,10 @@ mod operations;
 mod replication;
 mod security;
 
+use consort_base::aliases::CONFIG_FIELDS;
+
 use super::units::Accepts;
 use super::{Address, Config};
-use crate::base::aliases::CONFIG_FIELDS;
 
 #[derive(Debug)]
 pub struct Field {

@@ -5,10 +5,10 @@ use std::path::PathBuf;
 use consort_parse::{number, word};
 
 use super::{Field, put, quoted};
-use crate::config::nodes::is_valid_zone;
-use crate::config::parse::{between, listener, name, yes_or_no};
-use crate::config::units::Accepts;
-use crate::config::{Address, MAX_WORKERS, MaxMemory};
+use crate::nodes::is_valid_zone;
+use crate::parse::{between, listener, name, yes_or_no};
+use crate::units::Accepts;
+use crate::{Address, MAX_WORKERS, MaxMemory};
 
 const NAME: &str = "1 to 64 letters, digits, '.', '_' or '-'";
 const ADDRESS: &str = "an address such as 127.0.0.1:7000, [::1]:7000 or host.example:7000";

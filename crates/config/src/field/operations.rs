@@ -1,13 +1,13 @@
 //! Fields for logs, metrics, backups and test clusters.
 
+use consort_base::log;
 use consort_parse::{number, word};
 
 use super::security::quoted_path;
 use super::{Field, put, quoted};
-use crate::base::log;
-use crate::config::Address;
-use crate::config::parse::{between, duration, yes_or_no};
-use crate::config::units::{Accepts, format_duration};
+use crate::Address;
+use crate::parse::{between, duration, yes_or_no};
+use crate::units::{Accepts, format_duration};
 
 pub(super) const LOG: &[Field] = &[
     Field {

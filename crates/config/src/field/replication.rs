@@ -4,8 +4,8 @@ use consort_parse::number;
 use consort_replication::catalogue::LIVENESS_WINDOW;
 
 use super::{Field, put, quoted};
-use crate::config::parse::{between, duration, size};
-use crate::config::units::{Accepts, format_bytes, format_duration, parse_bytes, parse_duration};
+use crate::parse::{between, duration, size};
+use crate::units::{Accepts, format_bytes, format_duration, parse_bytes, parse_duration};
 
 pub(super) const TIMING: &[Field] = &[
     Field {

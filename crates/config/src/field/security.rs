@@ -3,9 +3,9 @@
 use std::path::PathBuf;
 
 use super::{Field, put, quoted};
-use crate::config::parse::secret;
-use crate::config::tls::{Mode, Port, parse_client_certificates};
-use crate::config::units::Accepts;
+use crate::parse::secret;
+use crate::tls::{Mode, Port, parse_client_certificates};
+use crate::units::Accepts;
 
 const TLS_MODE: &str = "auto, off, allowed, preferred or required";
 

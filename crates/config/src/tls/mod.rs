@@ -7,11 +7,11 @@ use std::fmt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use consort_base::sync::{Mutex, RwLock};
 use consort_tls::ClientCertificates;
 
 use self::certificates::Loaded;
 use self::ports::PortStats;
-use crate::base::sync::{Mutex, RwLock};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Port {

@@ -3,12 +3,12 @@
 use std::io;
 use std::time::Duration;
 
+use consort_base::clock::monotonic_ms;
 use consort_tls::{Connector, Detached, Stream, begins_with_tls, refuse, system_roots};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::{Mode, Port, Tls};
-use crate::base::clock::monotonic_ms;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Anyone can cause failures, so each port logs at most one in this time.

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 use consort_core::planted;
 use serde::{Deserialize, Serialize};
 
-use crate::datadir::identity::FoundingParams;
+use crate::identity::FoundingParams;
 
 /// The format id of each founder's data folder, by name.
 pub type Formats = BTreeMap<String, u64>;

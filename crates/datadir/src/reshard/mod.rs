@@ -17,13 +17,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use consort_config::{Config, MAX_WORKERS};
 use consort_core::{CATALOGUE, PartitionId};
 use consort_replication::Version;
 use consort_storage::snapshot;
 
-use crate::config::{Config, MAX_WORKERS};
-use crate::datadir::identity::{self, Identity};
-use crate::datadir::shard_folder;
+use crate::identity::{self, Identity};
+use crate::shard_folder;
 
 const STAGING_PREFIX: &str = "reshard-";
 

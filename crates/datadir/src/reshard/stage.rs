@@ -5,6 +5,7 @@ use std::fmt::Display;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use consort_config::Config;
 use consort_core::{CATALOGUE, PartitionId};
 use consort_data::Table;
 use consort_replication::catalogue::Lineage;
@@ -14,9 +15,8 @@ use consort_storage::transfer::Source;
 use consort_storage::{AppendError, Log, RealDisk};
 
 use super::sync;
-use crate::config::Config;
-use crate::datadir::identity::Identity;
-use crate::datadir::{runs, shard_folder, shard_marker};
+use crate::identity::Identity;
+use crate::{runs, shard_folder, shard_marker};
 
 struct OldShard {
     folder: PathBuf,

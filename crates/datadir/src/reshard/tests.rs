@@ -9,10 +9,10 @@ use consort_replication::Placement;
 use consort_replication::contract::recovered::{Recovered, SnapshotContent};
 use consort_storage::journal::Options;
 use consort_storage::{Journal, RealDisk};
+use consort_testing::Folder;
 
 use super::*;
-use crate::datadir::{format, shard_marker};
-use consort_testing::Folder;
+use crate::{format, shard_marker};
 
 const PARENT: PartitionId = PartitionId(3);
 const CHILD: PartitionId = PartitionId(4);

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use consort_data::Command;
 use consort_data::registry::Kind;
+use consort_state::imports::{Import, Slots};
 use normalize::{normalize, number};
 
 use super::batch::Write;
@@ -24,7 +25,6 @@ use super::job::Interruption;
 use super::local::word;
 use super::rdb::{self, Item};
 use super::values::Values;
-use crate::state::imports::{Import, Slots};
 
 /// Limit on skipped keys, since each one is kept in memory.
 const MAX_SKIPPED_KEYS: usize = 1_000_000;

@@ -6,9 +6,9 @@
 //! replicated although it did nothing.
 
 use bytes::Bytes;
+use consort_base::clock::wall_clock_ms;
 use consort_data::rdb::{self, Producer};
 
-use crate::base::clock::wall_clock_ms;
 use crate::expiry;
 use crate::local::word;
 

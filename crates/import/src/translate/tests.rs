@@ -1,9 +1,10 @@
 //! Examples of translated commands.
 
+use consort_base::clock::wall_clock_ms;
+use consort_state::imports::{Definition, Imports, Source};
+
 use super::*;
-use crate::base::clock::wall_clock_ms;
 use crate::expiry;
-use crate::state::imports::{Definition, Imports, Source};
 
 struct Harness(Translator, Arc<Import>);
 

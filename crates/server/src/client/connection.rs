@@ -8,7 +8,7 @@
 //! Backpressure: the number and size of commands in flight are limited, and no input is read while too many
 //! reply bytes are unsent. For a client that sends everything before reading, replies may accumulate up to a
 //! higher limit; if it still reads nothing for a while, it is disconnected. When the node's
-//! [budget](crate::state::client_memory) has no room for them, its requests are buffered instead, as long as
+//! [budget](consort_state::client_memory) has no room for them, its requests are buffered instead, as long as
 //! they are smaller. An oversized request gets an error and is skipped; a malformed one gets an error and
 //! closes the connection.
 
@@ -21,22 +21,22 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use consort_base::{allocator, charge};
 use consort_resp::{Limits, RequestDecoder};
 use consort_session::dispatch::{Progress, REPLY_BYTES};
+use consort_state::client_memory::NEGLIGIBLE_BYTES;
+use consort_state::clients::Client;
+use consort_state::session::Session;
 use consort_tls::{Detached, ReadHalf, Stream};
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
-use crate::base::{allocator, charge};
 use crate::client::host::{Dispatch, ServerHost};
 use crate::client::input::Input;
 use crate::client::stall::StallTimer;
 use crate::ops::catalogue::wait_for_catalogue;
 use crate::ops::export;
 use crate::polled::Polled;
-use crate::state::client_memory::NEGLIGIBLE_BYTES;
-use crate::state::clients::Client;
-use crate::state::session::Session;
 use crate::worker::Worker;
 use crate::worker::account::{self, Account};
 use crate::worker::replies::{SendReplies, SharedPipeline};

@@ -8,20 +8,19 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::{Bytes, BytesMut};
+use consort_admin::command::{self, Action, REDIS_VERSION};
+use consort_base::aliases::map;
+use consort_base::clock::monotonic_ms;
 use consort_data::Command;
 use consort_data::glob::Pattern;
 use consort_resp::{Limits, Protocol, RequestDecoder, Value};
 use consort_session::pubsub::{ChannelKind, Channels, Subscriptions};
+use consort_state::clients::Client;
+use consort_state::diagnostics::CommandId;
+use consort_state::session::Session;
+use consort_state::{Context, sentinel};
 use consort_tls::Stream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-
-use crate::base::aliases::map;
-use crate::base::clock::monotonic_ms;
-use crate::command::{self, Action, REDIS_VERSION};
-use crate::state::clients::Client;
-use crate::state::diagnostics::CommandId;
-use crate::state::session::Session;
-use crate::state::{Context, sentinel};
 
 const MAX_REQUEST_BYTES: usize = 4 << 10;
 /// More than Redis Sentinel has kinds of event.

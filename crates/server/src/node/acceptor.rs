@@ -8,20 +8,20 @@ use std::pin::pin;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use consort_base::clock::monotonic_ms;
+use consort_base::preauth::PreAuthLimiter;
+use consort_config::tls::{Mode, Port};
+use consort_config::{Address, Config};
 use consort_resp::known_error;
+use consort_state::session::Session;
+use consort_state::{Context, Shared, status};
 use consort_tls::Detached;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-use crate::base::clock::monotonic_ms;
-use crate::base::preauth::PreAuthLimiter;
 use crate::client::sentinel_port;
-use crate::config::tls::{Mode, Port};
-use crate::config::{Address, Config};
 use crate::node::workers::Workers;
-use crate::state::session::Session;
-use crate::state::{Context, Shared, status};
 use crate::worker::inbox::Accepted;
 
 const BACKLOG: u32 = 1024;

@@ -8,19 +8,19 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use consort_base::denial::DenialKind;
+use consort_base::preauth::{PreAuthLimiter, PreAuthPermit};
+use consort_config::tls::Port;
+use consort_config::{Address, Config};
+use consort_datadir::first_start::{Answer, Decision, EmptyNode, Formats, IF_LOST, Round};
+use consort_datadir::format;
+use consort_datadir::identity::{Identity, derived_id};
+use consort_datadir::roster::Roster;
 use futures_util::StreamExt;
 use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::base::denial::DenialKind;
-use crate::base::preauth::{PreAuthLimiter, PreAuthPermit};
-use crate::config::tls::Port;
-use crate::config::{Address, Config};
-use crate::datadir::first_start::{Answer, Decision, EmptyNode, Formats, IF_LOST, Round};
-use crate::datadir::format;
-use crate::datadir::identity::{Identity, derived_id};
-use crate::datadir::roster::Roster;
 use crate::node::acceptor;
 use crate::node::waiting::Waiting;
 use crate::peer::handshake::{Caller, Joined, Rebuilds, Rejection};

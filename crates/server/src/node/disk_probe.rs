@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use consort_core::timing::{DISK_PROBE_INTERVAL, NOTICEABLE_DELAY};
 use consort_replication::contract::Input;
+use consort_state::Context;
 
-use crate::state::Context;
 use crate::worker::Worker;
 use crate::worker::inbox::Delivery;
 

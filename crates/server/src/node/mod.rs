@@ -22,15 +22,15 @@ use std::fmt;
 use std::sync::Arc;
 
 use consort_admin::http;
+use consort_config::Config;
+use consort_datadir::identity::StartMode;
+use consort_datadir::removal;
+use consort_state::saves::BackupWriter;
+use consort_state::{Fatal, Shared};
 
-use crate::config::Config;
-use crate::datadir::identity::StartMode;
-use crate::datadir::removal;
 use crate::node::waiting::Waiting;
 use crate::node::workers::Workers;
 use crate::peer::probe;
-use crate::state::saves::BackupWriter;
-use crate::state::{Fatal, Shared};
 
 /// The reason why a node could not start or continue. The text tells the operator what to do.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,7 +52,7 @@ impl Node {
     /// Applies what can change without a restart. `config` has just been read again from its sources. A part
     /// that fails keeps its previous state, and does not keep the other parts from reloading.
     pub fn reload(&self, config: &Config) -> Result<(), Failure> {
-        crate::base::log::set_format(&self.0.identity.name, config.log_format);
+        consort_base::log::set_format(&self.0.identity.name, config.log_format);
         self.0.context.settings.set_log_filter(config.log.clone());
         let mut problems: Vec<String> = Vec::new();
         problems.extend(secrets::reload(&self.0.context, config));
@@ -77,8 +77,8 @@ pub async fn run(
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), Failure> {
     let mut shutdown = std::pin::pin!(shutdown);
-    crate::base::allocator::disable_huge_pages();
-    crate::datadir::permissions::restrict_if_empty(&config.data);
+    consort_base::allocator::disable_huge_pages();
+    consort_datadir::permissions::restrict_if_empty(&config.data);
     let restarts = config.auto && matches!(start, StartMode::Normal | StartMode::Join(_));
     let open = async {
         let waiting = Waiting::default();

@@ -1,4 +1,4 @@
-//! Keeps the safeguards of `--rebuild` ([`crate::datadir::rebuild`]) up to date while the node runs.
+//! Keeps the safeguards of `--rebuild` ([`consort_datadir::rebuild`]) up to date while the node runs.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -7,14 +7,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use consort_core::PartitionId;
+use consort_datadir::identity::Identity;
+use consort_datadir::rebuild::{old_files, record_unreplicated};
 use consort_replication::catalogue::Change;
 use consort_replication::contract::Input;
+use consort_state::cluster_view::ClusterState;
+use consort_state::{Shared, copies};
 
-use crate::datadir::identity::Identity;
-use crate::datadir::rebuild::{old_files, record_unreplicated};
 use crate::ops::catalogue::change_catalogue;
-use crate::state::cluster_view::ClusterState;
-use crate::state::{Shared, copies};
 use crate::worker::Worker;
 use crate::worker::inbox::Delivery;
 

@@ -7,13 +7,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use consort_datadir::{runs, verdict};
 use consort_replication::Version;
+use consort_state::Shared;
+use consort_state::runs::Phase;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
-
-use crate::datadir::{runs, verdict};
-use crate::state::Shared;
-use crate::state::runs::Phase;
 
 /// A killed process forgets what it has seen in this time. It applies to each page of the file, which bounds
 /// the work in a large cluster.

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
+use consort_base::file_copies;
+use consort_datadir::{damage, shard_folder};
+use consort_state::Shared;
 use consort_storage::DamageEvent;
 
-use crate::base::file_copies;
-use crate::datadir::{damage, shard_folder};
-use crate::state::Shared;
 use crate::worker::log_writer::LogHandle;
 
 /// Small, because a sync may queue behind a read in the device.

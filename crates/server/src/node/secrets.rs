@@ -1,10 +1,10 @@
-//! Follows the secret and TLS files, and logs each new [security warning](crate::state::security).
+//! Follows the secret and TLS files, and logs each new [security warning](consort_state::security).
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::config::Config;
-use crate::state::{Context, Shared, security};
+use consort_config::Config;
+use consort_state::{Context, Shared, security};
 
 /// The files are polled by path, because Kubernetes replaces a link to their folder and not the files.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -40,11 +40,12 @@ pub async fn watch(node: &Arc<Shared>) {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::config::{Secret, Sources, load};
-    use crate::node::Node;
+    use consort_config::{Secret, Sources, load};
     use consort_state::testing::founder;
     use consort_testing::Folder;
+
+    use super::*;
+    use crate::node::Node;
 
     #[test]
     fn reload_applies_the_files_and_reports_settings_that_need_a_restart() {

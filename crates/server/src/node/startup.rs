@@ -2,20 +2,20 @@
 
 use std::path::Path;
 
+use consort_config::Config;
 use consort_core::NodeId;
+use consort_datadir::catalogue_checkpoint::CatalogueCheckpoint;
+use consort_datadir::first_start::Formats;
+use consort_datadir::identity::{Identity, StartMode};
+use consort_datadir::recovery::{OpenError, RecoveryFile};
+use consort_datadir::roster::Roster;
+use consort_datadir::{
+    DataFolder, damage, format, rebuild, removal, reshard, shard_marker, unclean_shutdown, verdict,
+};
 use consort_replication::Version;
 use consort_replication::model::runs::Verdict;
 use consort_storage::FolderLock;
 
-use crate::config::Config;
-use crate::datadir::catalogue_checkpoint::CatalogueCheckpoint;
-use crate::datadir::first_start::Formats;
-use crate::datadir::identity::{Identity, StartMode};
-use crate::datadir::recovery::{OpenError, RecoveryFile};
-use crate::datadir::roster::Roster;
-use crate::datadir::{
-    DataFolder, damage, format, rebuild, removal, reshard, shard_marker, unclean_shutdown, verdict,
-};
 use crate::node::waiting::Waiting;
 use crate::node::{auto, restart};
 use crate::peer::handshake::Rebuilds;
@@ -203,14 +203,14 @@ mod tests {
     use std::fs;
     use std::time::Duration;
 
+    use consort_config::Address;
     use consort_core::CATALOGUE;
+    use consort_datadir::format::{finish_format, founding_catalogue};
+    use consort_datadir::roster::MemberList;
+    use consort_datadir::shard_folder;
     use consort_raft::HardState;
 
     use super::*;
-    use crate::config::Address;
-    use crate::datadir::format::{finish_format, founding_catalogue};
-    use crate::datadir::roster::MemberList;
-    use crate::datadir::shard_folder;
 
     fn config(folder: &Path) -> Config {
         let mut config = consort_config::testing::three_nodes();

@@ -13,13 +13,13 @@ use consort_replication::contract::Input;
 use consort_replication::model::refusal::Refusal;
 use consort_replication::model::request::{Call, Reply};
 use consort_resp::Value;
+use consort_state::{Shared, or_fail, sentinel};
 use tokio::task::LocalSet;
 
 use crate::ops::acl::{freshness, passwords};
 use crate::ops::catalogue::change_catalogue;
 use crate::ops::recover;
 use crate::peer::{link, script_exchange};
-use crate::state::{Shared, or_fail, sentinel};
 use crate::worker::Worker;
 use crate::worker::inbox::Delivery;
 
@@ -75,7 +75,7 @@ pub fn spawn(worker: &Rc<Worker>, local: &LocalSet) {
 
 /// Fetches the current epoch from the catalogue's leader. No keys are served until the local replica reaches
 /// it: a stale one may lack a keyspace, whose keys would then be read and written in the wrong place. Without
-/// a catalogue majority, the node falls back to its [checkpoint](crate::datadir::catalogue_checkpoint) after
+/// a catalogue majority, the node falls back to its [checkpoint](consort_datadir::catalogue_checkpoint) after
 /// a grace period.
 async fn fetch_startup_epoch(worker: Rc<Worker>) {
     let get = || {

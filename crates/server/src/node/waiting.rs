@@ -7,10 +7,9 @@ use std::time::{Duration, Instant};
 use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::get;
-
-use crate::base::sync::Mutex;
-use crate::config::{Address, Config};
 use consort_admin::http::{self, AdminServer};
+use consort_base::sync::Mutex;
+use consort_config::{Address, Config};
 
 /// An unchanged reason is logged again after this long.
 const REPEAT_INTERVAL: Duration = Duration::from_secs(30);

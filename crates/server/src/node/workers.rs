@@ -6,24 +6,24 @@ use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use consort_base::clock::ThreadClock;
+use consort_base::{planted, random};
 use consort_core::{CATALOGUE, PartitionId};
+use consort_datadir::{format, shard_folder, unclean_shutdown};
 use consort_raft as raft;
 use consort_replication::Shard;
 use consort_replication::catalogue::Catalogue;
 use consort_replication::contract::options::Options;
 use consort_replication::contract::recovered::Recovered;
 use consort_replication::recovery::Order;
+use consort_state::{Shared, or_fail};
 use tokio::sync::oneshot;
 use tokio::task::LocalSet;
 
-use crate::base::clock::ThreadClock;
-use crate::base::{planted, random};
 use crate::client::connection;
-use crate::datadir::{format, shard_folder, unclean_shutdown};
 use crate::node::assignment::Assignment;
 use crate::ops::admit::admit;
 use crate::peer::link;
-use crate::state::{Shared, or_fail};
 use crate::worker::bus::Bus;
 use crate::worker::inbox::{Accepted, Delivery};
 use crate::worker::log_writer::LogHandle;
@@ -160,7 +160,7 @@ fn run_worker(
     bus: Arc<Bus>,
     started: oneshot::Sender<Result<(LogHandle, ThreadClock), String>>,
 ) {
-    crate::base::allocator::batch_counts();
+    consort_base::allocator::batch_counts();
     let folder = shard_folder(&node.context.config.data, index);
     let opened = log_writer::open(node.clone(), bus.inboxes[index].clone(), index, &folder);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build();
@@ -182,7 +182,7 @@ fn run_worker(
     });
     let local = LocalSet::new();
     let worker = Worker::new(index, node.clone(), bus, shard, log.clone(), start_connection);
-    worker.supervise_scripts(crate::command::in_script::run);
+    worker.supervise_scripts(consort_admin::command::in_script::run);
     local.spawn_local(or_fail(node.clone(), worker.clone().watch_log(log)));
     local.spawn_local(or_fail(node.clone(), worker.clone().defragment()));
     local.spawn_local(or_fail(node.clone(), worker.clone().follow_keepalive()));
@@ -242,7 +242,7 @@ fn make_shard(index: usize, node: &Shared, recovered: Vec<Recovered>) -> Shard {
         ship_interval: config.timing.ship_interval,
         trim_step: node.context.settings.tuning.trim_step.clone(),
         notification_filter: node.context.notification_filter.clone(),
-        copy_for_client: crate::base::charge::copy_for_client,
+        copy_for_client: consort_base::charge::copy_for_client,
         rebuild_pending: node.pending_rebuild.is_some(),
         founding: founding_catalogue(node),
         awaits_checkpoints: true,

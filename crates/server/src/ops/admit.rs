@@ -1,12 +1,12 @@
 //! A member's side of a join or a rebuild: admits the node through the catalogue.
 
 use consort_core::NodeId;
+use consort_datadir::roster::MemberList;
+use consort_datadir::version::check_binary;
 use consort_replication::catalogue::{Catalogue, Change, Member, MemberState, generation};
 use consort_replication::model::refusal::Refusal;
 use consort_tls::Stream;
 
-use crate::datadir::roster::MemberList;
-use crate::datadir::version::check_binary;
 use crate::ops::catalogue::change_catalogue;
 use crate::peer::handshake;
 use crate::peer::handshake::{JoinRequest, Joined, Rebuilds};

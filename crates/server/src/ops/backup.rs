@@ -8,6 +8,9 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use consort_admin::operation::Start;
+use consort_base::charge::MeasuredCharge;
+use consort_base::clock::wall_clock_ms;
+use consort_base::random;
 use consort_replication::Version;
 use consort_replication::backup::{Batch, Checkpoint, Coordinator, MAX_QUEUED_BATCHES};
 use consort_replication::catalogue::{Catalogue, Change};
@@ -16,9 +19,6 @@ use consort_resp::Value;
 use tokio::sync::Notify;
 use tokio::task::{JoinHandle, JoinSet};
 
-use crate::base::charge::MeasuredCharge;
-use crate::base::clock::wall_clock_ms;
-use crate::base::random;
 use crate::ops::catalogue::{change_catalogue, confirmed_catalogue};
 use crate::ops::error::OpError;
 use crate::worker::Worker;

@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use consort_admin::operation::{FeedOrder, GivenOptions};
+use consort_base::random;
 use consort_data::Command;
 use consort_data::database::describe;
 use consort_replication::catalogue::{Catalogue, Change, FeedChange};
@@ -14,12 +15,11 @@ use consort_replication::model::feed::{
 use consort_replication::model::refusal::Refusal;
 use consort_replication::model::request::Call;
 use consort_resp::{ErrorCode, Escaped, Value};
+use consort_state::clients::Client;
 use tokio::task::JoinSet;
 
 use super::catalogue::{change_catalogue, wait_until_applied};
 use super::error::OpError;
-use crate::base::random;
-use crate::state::clients::Client;
 use crate::worker::Worker;
 
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);

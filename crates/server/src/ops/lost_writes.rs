@@ -10,13 +10,13 @@ use std::rc::Rc;
 
 use bytes::Bytes;
 use consort_admin::operation::LostAction;
+use consort_base::aliases::map;
 use consort_core::{NodeId, PartitionId, Watch};
 use consort_data::{Command, KeyLocator, database};
 use consort_replication::model::request::{Admin, Call, Reply};
 use consort_resp::Value;
 use consort_session::replies::partial;
 
-use crate::base::aliases::map;
 use crate::ops::error::OpError;
 use crate::worker::Worker;
 

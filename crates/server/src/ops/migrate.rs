@@ -8,6 +8,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use consort_config::tls::{Port, Tls};
 use consort_core::Watch;
 use consort_data::{Command, KeyLocator, MigrateOptions, database};
 use consort_replication::model::request::{Call, Reply, RequestOptions};
@@ -16,7 +17,6 @@ use consort_tls::Stream;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
-use crate::config::tls::{Port, Tls};
 use crate::worker::Worker;
 
 /// A batch of keys ends at either limit.

@@ -13,6 +13,7 @@ use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use consort_base::planted;
 use consort_base::scan::pattern;
 use consort_core::{CATALOGUE, NodeId, PartitionId};
 use consort_data::database::{self, Selection};
@@ -28,7 +29,6 @@ use consort_resp::Value;
 use consort_session::node::Routed;
 use futures_util::future::{join_all, try_join_all};
 
-use crate::base::planted;
 use crate::ops::catalogue::{change_catalogue, confirmed_catalogue, wait_until_applied, wait_until_counted};
 use crate::ops::error::OpError;
 use crate::ops::keyspace_move::preflight;

@@ -8,14 +8,14 @@ use std::time::{Duration, Instant};
 
 use consort_admin::operation::Recover;
 use consort_core::NodeId;
+use consort_datadir::recovery::{Force, MANUAL};
 use consort_replication::model::refusal::Refusal;
 use consort_replication::recovery::{self, Obstacle, Order, Plan, Recovery, Step, Survey};
 use consort_resp::Value;
+use consort_state::Shared;
 use tokio::sync::oneshot;
 
-use crate::datadir::recovery::{Force, MANUAL};
 use crate::ops::error::OpError;
-use crate::state::Shared;
 use crate::worker::Worker;
 use crate::worker::inbox::Delivery;
 

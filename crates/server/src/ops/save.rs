@@ -3,13 +3,13 @@
 use std::rc::Rc;
 
 use consort_admin::operation::Start;
+use consort_base::clock::wall_clock_ms;
 use consort_replication::backup::Checkpoint;
 use consort_replication::catalogue::{Catalogue, Change};
 use consort_replication::model::refusal::Refusal;
 use consort_resp::Value;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::base::clock::wall_clock_ms;
 use crate::ops::backup::Stream;
 use crate::ops::catalogue::change_catalogue;
 use crate::ops::error::OpError;

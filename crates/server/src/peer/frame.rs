@@ -7,11 +7,10 @@
 use std::io;
 
 use bytes::{Buf, Bytes, BytesMut};
+use consort_base::charge::charged;
+use consort_base::planted;
 use consort_replication::contract::wire;
 use consort_replication::contract::wire::Message;
-
-use crate::base::charge::charged;
-use crate::base::planted;
 
 pub const HEADER_BYTES: usize = 12;
 /// The first byte of a frame that holds a pub/sub message instead of a [`Message`].

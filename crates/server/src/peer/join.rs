@@ -2,18 +2,18 @@
 
 use std::time::Duration;
 
+use consort_base::clock::wall_clock_ms;
+use consort_base::denial::{Denial, DenialKind};
+use consort_base::random;
+use consort_config::{Address, Config};
 use consort_core::{CATALOGUE, NodeId};
+use consort_datadir::format::{finish_format, has_data};
+use consort_datadir::identity::Identity;
+use consort_datadir::rebuild;
+use consort_datadir::roster::Roster;
 use consort_raft::HardState;
 use consort_replication::Version;
 
-use crate::base::clock::wall_clock_ms;
-use crate::base::denial::{Denial, DenialKind};
-use crate::base::random;
-use crate::config::{Address, Config};
-use crate::datadir::format::{finish_format, has_data};
-use crate::datadir::identity::Identity;
-use crate::datadir::rebuild;
-use crate::datadir::roster::Roster;
 use crate::peer::handshake::{JoinRequest, Joined, Rebuilds, Rejection};
 use crate::peer::{handshake, link};
 

@@ -15,10 +15,10 @@ use consort_raft::distance::Distances;
 use consort_replication::contract::wire::Message;
 use consort_replication::model::congestion::Congestion;
 use consort_session::pubsub::Publication;
+use consort_state::Shared;
 
 use crate::peer::link::Peers;
 use crate::polled::PolledSet;
-use crate::state::Shared;
 
 /// The local end of the links, which receives everything that peers send. The worker implements it.
 pub trait Sink: 'static {

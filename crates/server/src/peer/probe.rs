@@ -1,19 +1,19 @@
-//! Probes, by which nodes find out whether their cluster exists ([`crate::datadir::first_start`]).
+//! Probes, by which nodes find out whether their cluster exists ([`consort_datadir::first_start`]).
 //!
 //! A probe is a join request for the cluster `?<name>`, which no cluster can be called. It is therefore
 //! dialed and authenticated like a join, and a member of an older release refuses it with its cluster's name.
 
 use std::time::Duration;
 
+use consort_base::denial::DenialKind;
+use consort_config::{Address, Config, NodeConfig};
+use consort_datadir::first_start::Answer;
 use consort_replication::Version;
+use consort_state::Shared;
 use futures_util::future::join_all;
 
-use crate::base::denial::DenialKind;
-use crate::config::{Address, Config, NodeConfig};
-use crate::datadir::first_start::Answer;
 use crate::peer::handshake::{JoinRequest, Rebuilds, Rejection};
 use crate::peer::{handshake, link};
-use crate::state::Shared;
 
 pub const TIMEOUT: Duration = Duration::from_secs(3);
 /// How often a member probes a founder that is not connected.

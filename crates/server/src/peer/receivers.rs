@@ -2,14 +2,14 @@
 
 use std::time::Duration;
 
+use consort_base::charge::Charge;
 use consort_core::NodeId;
 use consort_replication::Version;
 use consort_session::receivers::{Message, TICK_MS};
+use consort_state::Context;
 
-use crate::base::charge::Charge;
 use crate::peer::Sink;
 use crate::peer::link::Peers;
-use crate::state::Context;
 
 /// The first byte of a peer frame that holds a [`Message`].
 pub const FRAME_TAG: u8 = 0xcf;

@@ -19,23 +19,23 @@ use std::time::Duration;
 
 use bytes::Bytes;
 pub use consort_admin::peer_request::{Request, is_enabled};
+use consort_base::clock::monotonic_ms;
+use consort_base::sync::Mutex;
 use consort_core::NodeId;
 use consort_data::script::sha1_hex;
 use consort_replication::model::refusal::Refusal;
 use consort_replication::model::request::Reply;
 use consort_resp::ErrorCode;
+use consort_state::Context;
+use consort_state::client_query::{Answer, ClientQuery};
+use consort_state::long_scripts::ScriptKind;
+use consort_state::prefixes::Sample;
+use consort_state::scripts::{Name, Origin, Scripts};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::base::clock::monotonic_ms;
-use crate::base::sync::Mutex;
 use crate::peer::Sink;
-use crate::state::Context;
-use crate::state::client_query::{Answer, ClientQuery};
-use crate::state::long_scripts::ScriptKind;
-use crate::state::prefixes::Sample;
-use crate::state::scripts::{Name, Origin, Scripts};
 
 /// The first byte of a peer frame that holds a [`Message`].
 pub const FRAME_TAG: u8 = 0xcb;
@@ -203,7 +203,7 @@ pub fn on_frame(sink: &impl Sink, from: NodeId, frame: &[u8]) {
             }
         }
         Err(error) => {
-            let peer = crate::state::names::node_name(&sink.node().context.cluster.state(), from);
+            let peer = consort_state::names::node_name(&sink.node().context.cluster.state(), from);
             tracing::warn!(peer, %error, "dropped a malformed script message");
         }
     }

@@ -1,11 +1,12 @@
-//! Reports one connection's memory to the [budget](crate::state::client_memory).
+//! Reports one connection's memory to the [budget](consort_state::client_memory).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use crate::base::charge::Charge;
-use crate::state::client_memory::{ClientMemory, NEGLIGIBLE_BYTES};
-use crate::state::clients::Client;
+use consort_base::charge::Charge;
+use consort_state::client_memory::{ClientMemory, NEGLIGIBLE_BYTES};
+use consort_state::clients::Client;
+
 use crate::worker::replies::Pipeline;
 
 /// The task, session and registry entries of an idle connection.

@@ -5,11 +5,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use consort_data::Command;
 use consort_resp::{ErrorCode, Value};
-
-use crate::state::Context;
-use crate::state::audit::{self, Audit, Event};
-use crate::state::clients::Client;
-use crate::state::cluster_view::ClusterView;
+use consort_state::Context;
+use consort_state::audit::{self, Audit, Event};
+use consort_state::clients::Client;
+use consort_state::cluster_view::ClusterView;
 
 /// Records its commands when it is dropped, since a client may leave before the reply.
 #[derive(Debug)]

@@ -16,6 +16,8 @@ use std::rc::Rc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
+use consort_base::allocator;
+use consort_base::charge::TransitCharge;
 use consort_core::{CATALOGUE, PartitionId, Time, Urgency};
 use consort_data::Table;
 use consort_data::reply_memory::memory_of;
@@ -29,14 +31,12 @@ use consort_resp::Value;
 use consort_session::coordinator::finish_orphan;
 use consort_session::pubsub::Push;
 use consort_session::replies::Outcome;
+use consort_state::client_memory::NEGLIGIBLE_BYTES;
+use consort_state::clients::Client;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
 use super::{ReplyTo, State, Worker, account, events};
-use crate::base::allocator;
-use crate::base::charge::TransitCharge;
-use crate::state::client_memory::NEGLIGIBLE_BYTES;
-use crate::state::clients::Client;
 use crate::worker::inbox::{Delivery, KeysInSlot, RemoteRequest};
 use crate::worker::log_writer::{Job, LogHandle};
 use crate::worker::replies::SendReplies;

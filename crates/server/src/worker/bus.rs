@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use consort_base::charge::{self, TransitCharge};
 use consort_core::NodeId;
 use consort_data::database;
 use consort_data::events::{KeyspaceEvent, NotificationFilter};
@@ -15,15 +16,14 @@ use consort_replication::contract::wire::Message;
 use consort_resp::Value;
 use consort_session::publish::Publisher;
 use consort_session::pubsub::{ChannelKind, Publication, Push};
+use consort_state::Shared;
+use consort_state::clients::Client;
 
 use super::Worker;
 use super::watchdog::Pulse;
-use crate::base::charge::{self, TransitCharge};
 use crate::peer::Sink;
 use crate::peer::link::Peers;
 use crate::polled::PolledSet;
-use crate::state::Shared;
-use crate::state::clients::Client;
 use crate::worker::inbox::{Delivery, Inbox};
 
 /// Keyspace notifications are dropped once this much is queued for a peer, since every write may cause some.
@@ -90,7 +90,7 @@ impl Bus {
         }
     }
 
-    pub fn context(&self) -> &crate::state::Context {
+    pub fn context(&self) -> &consort_state::Context {
         &self.node.context
     }
 

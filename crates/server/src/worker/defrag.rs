@@ -1,10 +1,11 @@
-//! Runs the [defragmentation passes](crate::state::defrag) of one worker, in slices between its batches.
+//! Runs the [defragmentation passes](consort_state::defrag) of one worker, in slices between its batches.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use consort_base::allocator;
+
 use super::Worker;
-use crate::base::allocator;
 
 const SLICE: Duration = Duration::from_micros(500);
 /// A worker with long batches gets few turns, so its slices are longer.

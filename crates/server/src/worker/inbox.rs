@@ -6,6 +6,9 @@
 use std::net::TcpStream;
 use std::sync::Arc;
 
+use consort_base::charge::TransitCharge;
+use consort_base::preauth::PreAuthPermit;
+use consort_base::sync::Mutex;
 use consort_core::PartitionId;
 use consort_replication::Placement;
 use consort_replication::contract::Input;
@@ -14,14 +17,10 @@ use consort_replication::model::request::{Reply, Request};
 use consort_replication::recovery::{Order, Survey};
 use consort_session::pubsub::Push;
 use consort_session::short_path::RemoteReads;
+use consort_state::clients::Client;
+use consort_state::session::Session;
 use consort_tls::Detached;
 use tokio::sync::{Notify, oneshot};
-
-use crate::base::charge::TransitCharge;
-use crate::base::preauth::PreAuthPermit;
-use crate::base::sync::Mutex;
-use crate::state::clients::Client;
-use crate::state::session::Session;
 
 /// A request from another worker's connection.
 #[derive(Debug)]

@@ -3,17 +3,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use consort_base::allocator;
+use consort_base::charge::{self, TransitCharge};
 use consort_core::{NodeId, Now, Time};
 use consort_data::reply_memory;
 use consort_replication::contract::Input;
 use consort_replication::contract::wire::Message;
 use consort_replication::model::memory::MemoryUsage;
 use consort_replication::model::request::Call;
+use consort_state::Context;
 
 use super::{InFlight, State, Worker};
-use crate::base::allocator;
-use crate::base::charge::{self, TransitCharge};
-use crate::state::Context;
 
 const LOG_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Replies are dispatched once they reach this size, so that they count against their connections.

@@ -18,6 +18,7 @@ pub mod recorder;
 pub mod replies;
 mod script_host;
 mod session;
+mod slab;
 mod switch;
 pub mod watchdog;
 
@@ -28,6 +29,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use self::slab::Slab;
+use consort_base::charge::TransitCharge;
+use consort_base::planted;
 use consort_core::{PartitionId, Time};
 use consort_replication::contract::{Input, Output};
 use consort_replication::model::request::{Call, Reply, Request, RequestId, RequestOptions};
@@ -35,15 +39,12 @@ use consort_replication::{Placement, Shard};
 use consort_session::node::{ReplyTarget, Routed};
 use consort_session::transaction_gate::TransactionGate;
 use consort_session::wait_list::WaitLists;
+use consort_state::Shared;
+use consort_state::traffic::Rows;
 use tokio::sync::{Notify, oneshot};
 
-use crate::base::charge::TransitCharge;
-use crate::base::planted;
-use crate::base::slab::Slab;
 use crate::peer::link::Outbox;
 use crate::polled::PolledSet;
-use crate::state::Shared;
-use crate::state::traffic::Rows;
 use crate::worker::bus::Bus;
 use crate::worker::inbox::{Accepted, Delivery, Inbox, KeysInSlot, RemoteReply, RemoteRequest};
 use crate::worker::log_writer::{Job, LogHandle};

@@ -1,11 +1,12 @@
 //! Follows a connection's commands from arrival to reply, and adds them to the node's
-//! [diagnostics](crate::state::diagnostics) before the replies are sent.
+//! [diagnostics](consort_state::diagnostics) before the replies are sent.
 
 use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use consort_base::clock::wall_clock_ms;
 use consort_data::script::{CallCounts, Denial, ScriptReport};
 use consort_data::{Command, KeyLocator};
 use consort_replication::health::Outcomes;
@@ -13,13 +14,12 @@ use consort_resp::{ErrorCode, Value};
 use consort_session::short_path::Taken;
 use consort_session::tracking;
 use consort_session::tracking::ChangeMark;
+use consort_state::audit::Event;
+use consort_state::clients::Client;
+use consort_state::diagnostics::{CommandId, Completion, LatencyEvents, SlowCall, SlowLog, wire_size};
+use consort_state::traffic::{Class, Row};
+use consort_state::{Context, monitor};
 
-use crate::base::clock::wall_clock_ms;
-use crate::state::audit::Event;
-use crate::state::clients::Client;
-use crate::state::diagnostics::{CommandId, Completion, LatencyEvents, SlowCall, SlowLog, wire_size};
-use crate::state::traffic::{Class, Row};
-use crate::state::{Context, monitor};
 use crate::worker::Worker;
 use crate::worker::audited::Audited;
 use crate::worker::bus::Bus;

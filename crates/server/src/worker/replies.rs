@@ -5,12 +5,12 @@ use std::io::{self, ErrorKind};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use consort_base::stats::Stats;
 use consort_resp::Value;
 use consort_session::replies::Sink;
 use consort_tls::WriteHalf;
 use tokio::io::AsyncWrite;
 
-use crate::base::stats::Stats;
 use crate::worker::account::Account;
 use crate::worker::recorder::{Invocation, Recorder};
 

@@ -9,6 +9,7 @@ use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use consort_base::clock::monotonic;
 use consort_data::Command;
 use consort_data::script::{Abort, Host, RunningScript, set_host};
 use consort_replication::Version;
@@ -19,12 +20,11 @@ use consort_replication::model::request::Reply;
 use consort_replication::shard::refuse_forward;
 use consort_resp::{Escaped, Value};
 use consort_session::pubsub::ChannelKind;
+use consort_state::Context;
+use consort_state::long_scripts::ScriptKind;
 
 use super::Worker;
 use super::inbox::{Accepted, Delivery};
-use crate::base::clock::monotonic;
-use crate::state::Context;
-use crate::state::long_scripts::ScriptKind;
 
 /// A script can be killed after this long, or after the threshold if that is shorter.
 const LONG_SCRIPT: Duration = Duration::from_millis(100);

@@ -4,6 +4,7 @@ use std::cell::Ref;
 use std::sync::Arc;
 use std::time::Duration;
 
+use consort_base::clock::monotonic_ms;
 use consort_core::{NodeId, Now, PartitionId, Time};
 use consort_replication::model::request::{Call, Reply, RequestOptions};
 use consort_replication::{Placement, Shard};
@@ -14,12 +15,11 @@ use consort_session::short_path::RemoteReads;
 use consort_session::tracking::Tracking;
 use consort_session::transaction_gate::TransactionGate;
 use consort_session::wait_list::WaitLists;
+use consort_state::clients::Client;
+use consort_state::cluster_view::ClusterState;
+use consort_state::tracking::Connections;
 
 use super::{ReplyTo, Worker};
-use crate::base::clock::monotonic_ms;
-use crate::state::clients::Client;
-use crate::state::cluster_view::ClusterState;
-use crate::state::tracking::Connections;
 use crate::worker::inbox::Delivery;
 use crate::worker::replies::ClientSink;
 

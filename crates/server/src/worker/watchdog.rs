@@ -4,18 +4,18 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use consort_base::clock::ThreadClock;
+use consort_base::sync::Mutex;
 use consort_core::Time;
 use consort_replication::contract::Input;
 use consort_replication::contract::watchdog::{BusyPeriod, ProcessorMeter, Watchdog, WorkerProgress};
 use consort_replication::contract::wire::Message;
 use consort_replication::model::fitness::Cause;
+use consort_state::Shared;
 
 use super::bus::Bus;
 use super::inbox::Delivery;
 use super::{State, Worker};
-use crate::base::clock::ThreadClock;
-use crate::base::sync::Mutex;
-use crate::state::Shared;
 
 const OVERDUE: Duration = Duration::from_millis(100);
 

@@ -20,9 +20,9 @@ use bytes::Bytes;
 pub use consort_acl::{
     Denied, User, categories, commands_of, hash_password, needs_authentication, parse_rules,
 };
+use consort_base::sync::{Mutex, RwLock};
 
 use self::passwords::Passwords;
-use crate::base::sync::{Mutex, RwLock};
 
 /// The user of unauthenticated connections.
 pub const DEFAULT: &[u8] = b"default";
@@ -138,7 +138,7 @@ impl Users {
             current: AtomicBool::new(false),
             internal_password: {
                 let mut password = [0; 32];
-                crate::base::random::fill(&mut password);
+                consort_base::random::fill(&mut password);
                 password
             },
             log: Mutex::default(),

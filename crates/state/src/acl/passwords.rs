@@ -11,7 +11,7 @@ use consort_core::NodeId;
 use consort_replication::catalogue::Catalogue;
 
 use super::{DEFAULT, User};
-use crate::state::Context;
+use crate::Context;
 
 type Hash = [u8; 32];
 
@@ -74,7 +74,7 @@ mod tests {
     #[test]
     fn last_password_is_removed_only_on_command() {
         let mut catalogue =
-            crate::datadir::format::founding_catalogue(&consort_config::testing::three_nodes(), 1);
+            consort_datadir::format::founding_catalogue(&consort_config::testing::three_nodes(), 1);
         let ids: Vec<NodeId> = catalogue.members.keys().copied().collect();
         let (me, other, removed) = (ids[0], ids[1], NodeId(7));
         let mut wanted = |before: &[(NodeId, u8)], own: Option<u8>, is_withdrawn| {

@@ -11,6 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use consort_base::sync::Mutex;
+use consort_config::Address;
 use consort_core::histogram::Histogram;
 use consort_core::{NodeId, PartitionId, Time};
 use consort_data::slot::SLOTS;
@@ -26,9 +28,7 @@ use consort_replication::model::feed::FeedStatus;
 use consort_replication::model::fitness::Cause;
 use consort_replication::model::route::Route;
 
-use crate::base::sync::Mutex;
-use crate::config::Address;
-use crate::state::links::Links;
+use crate::links::Links;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeView {

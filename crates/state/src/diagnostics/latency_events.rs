@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use crate::base::clock::wall_clock_ms;
+use consort_base::clock::wall_clock_ms;
 
 /// As in Redis.
 const MAX_SAMPLES: usize = 160;

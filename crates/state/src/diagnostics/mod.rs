@@ -9,10 +9,9 @@ mod slow_log;
 pub mod wire_size;
 
 pub use command_stats::{CommandId, CommandStats, CommandTotals, Completion};
+use consort_base::sync::Mutex;
 pub use latency_events::{LatencyEvents, LatencyHistory};
 pub use slow_log::{SlowCall, SlowEntry, SlowLog};
-
-use crate::base::sync::Mutex;
 
 #[derive(Debug, Default)]
 pub struct Diagnostics {

@@ -5,12 +5,12 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use consort_base::clock::wall_clock_ms;
 use consort_data::Command;
 use consort_resp::{Limits, RequestDecoder};
 
-use crate::base::clock::wall_clock_ms;
-use crate::state::clients::Client;
-use crate::state::monitor;
+use crate::clients::Client;
+use crate::monitor;
 
 const MAX_ARGUMENT_BYTES: usize = 128;
 /// An entry outlives its client, whose name may take megabytes.

@@ -8,9 +8,9 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use consort_base::sync::Mutex;
 
 use super::{Edit, Registry, RestorePolicy};
-use crate::base::sync::Mutex;
 
 /// Enough for a `RESTORE ... FLUSH` that replaces the maximum of 100 libraries by 100 others.
 const MAX_CHANGES: usize = 200;

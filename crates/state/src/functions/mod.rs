@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use consort_base::sync::RwLock;
 use consort_data::Command;
 use consort_data::rdb::functions as payload;
 use consort_data::script::ScriptEnvelope;
@@ -17,8 +18,6 @@ use consort_data::script::functions::{Library, has_plain_name, load_library};
 use consort_replication::Version;
 use consort_replication::catalogue::{Catalogue, Change, Refusal, check_libraries};
 use consort_resp::Value;
-
-use crate::base::sync::RwLock;
 
 /// The first release cannot load a longer library.
 const MAX_VERSION_1_BYTES: usize = 64 << 10;

@@ -11,14 +11,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use consort_base::sync::Mutex;
+use consort_datadir::imports as files;
 use consort_replication::catalogue::Catalogue;
 use serde::{Deserialize, Serialize};
 
 pub use self::progress::{Phase, Progress, ShardProgress};
 pub use self::slots::Slots;
 pub use self::source::{Endpoint, Source};
-use crate::base::sync::Mutex;
-use crate::datadir::imports as files;
 
 pub const STOP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RECORD: &str = "import.json";

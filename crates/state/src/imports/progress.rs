@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
+use consort_base::aliases;
+use consort_base::clock::monotonic_ms;
 use consort_resp::Value;
 use serde::{Deserialize, Serialize};
 
 use super::Import;
-use crate::base::aliases;
-use crate::base::clock::monotonic_ms;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Phase {

@@ -11,11 +11,10 @@ mod uses;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
+use consort_base::sync::Mutex;
 pub use sampler::Sampler;
 use serde::{Deserialize, Serialize};
 pub use uses::{Span, Use};
-
-use crate::base::sync::Mutex;
 
 const MAX_PREFIX_BYTES: usize = 64;
 const MAX_PREFIXES: usize = 512;

@@ -1,18 +1,17 @@
 //! `KEYSPACE INFO`, `LIST` and `OF`: a keyspace's options, state and promise.
 
 use bytes::Bytes;
-
 use consort_core::histogram::Histogram;
 use consort_replication::catalogue::{Catalogue, local_scope, promise};
 use consort_replication::model::consistency::Consistency;
 use consort_replication::model::policy::{Keyspace, Policy};
 use consort_replication::model::replica_set::Replicas;
 use consort_resp::{Value, known_error};
+use consort_state::cluster_view::ClusterState;
 
 use super::no_such_keyspace;
 use crate::command::node::from_catalogue;
 use crate::command::{Action, Call, bulk, error, growth, integer, lossy, map, memory_limit};
-use crate::state::cluster_view::ClusterState;
 
 pub(super) fn info(call: &mut Call<'_>) -> Action {
     let requested = call.arguments[2].clone();

@@ -2,11 +2,11 @@
 
 use consort_replication::Version;
 use consort_replication::model::policy::StrategyKind;
+use consort_state::imports::{Definition, Source};
 
 use super::{no_such_keyspace, prefix};
 use crate::command::node::no_catalogue;
 use crate::command::{Action, Call, error, lossy};
-use crate::state::imports::{Definition, Source};
 
 pub(super) fn import(call: &mut Call<'_>) -> Action {
     let prefix = prefix(call);

@@ -1,6 +1,7 @@
 //! The options of `KEYSPACE CREATE` and `ALTER`. One table drives the check of their names and `HELP`.
 
 use bytes::Bytes;
+use consort_acl::profile::{keyword, parse_ack_level, parse_consistency, parse_quorum};
 use consort_data::Eviction;
 use consort_raft::group::{Acknowledgement, PrimaryReplica};
 use consort_replication::catalogue::MAX_GROUPS;
@@ -12,7 +13,6 @@ use consort_replication::model::replica_set::{
 use consort_resp::Value;
 
 use crate::command::{error, lossy};
-use crate::config::profile::{keyword, parse_ack_level, parse_consistency, parse_quorum};
 
 struct KeyspaceOption {
     name: &'static str,

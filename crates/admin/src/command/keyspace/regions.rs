@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use consort_acl::profile::keyword;
 use consort_replication::catalogue::Catalogue;
 use consort_replication::model::policy::{Policy, StrategyKind};
 use consort_replication::model::regions::RegionPolicy;
@@ -10,7 +11,6 @@ use consort_resp::Value;
 
 use super::options::{policy, strategy_of};
 use crate::command::{bulk, error, integer, lossy};
-use crate::config::profile::keyword;
 
 /// Parses the strategy's options together with the regions, which decide the number of replicas. Omitted
 /// options keep their `current` values. The regions are `None` for a new keyspace that names none.
@@ -75,7 +75,7 @@ fn parse_copies(text: &str) -> Result<BTreeMap<String, u32>, Value> {
     for part in text.split(',') {
         let parsed = part.split_once('=').and_then(|(name, count)| {
             let count: u16 = consort_parse::number(count.trim())?;
-            (count > 0 && crate::config::is_valid_zone(name.trim())).then(|| (name.trim(), count))
+            (count > 0 && consort_config::is_valid_zone(name.trim())).then(|| (name.trim(), count))
         });
         let is_new = parsed.filter(|(name, _)| !name.is_empty());
         if is_new.is_none_or(|(name, count)| copies.insert(name.to_owned(), u32::from(count)).is_some()) {

@@ -1,7 +1,8 @@
 //! Tests that commands report and accept standard names beside the released ones.
 
+use consort_state::cluster_view::testing::load_catalogue;
+
 use super::*;
-use crate::state::cluster_view::testing::load_catalogue;
 
 fn fixture() -> Fixture {
     let fixture = Fixture::new(&[]);

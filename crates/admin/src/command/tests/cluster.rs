@@ -5,11 +5,11 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use consort_core::NodeId;
 use consort_resp::Value;
+use consort_state::cluster_view::testing::status;
 
 use super::{Fixture, array, field};
 use crate::command::Action;
 use crate::command::cluster_replies::{cached, hex_id};
-use crate::state::cluster_view::testing::status;
 
 fn integer(value: &Value) -> i64 {
     match value {
@@ -168,7 +168,7 @@ fn host_names_appear_in_cluster_nodes() {
     let mut nodes = fixture.context.cluster.state().nodes.clone();
     let third = nodes.iter_mut().find(|node| node.id == NodeId(3)).expect("n3 exists");
     third.client.host = "node3.example".into();
-    crate::state::cluster_view::testing::load_catalogue(&fixture.context.cluster, nodes);
+    consort_state::cluster_view::testing::load_catalogue(&fixture.context.cluster, nodes);
     let text = fixture.text("CLUSTER NODES");
     assert!(text.contains(" node3.example:7003@8003,node3.example master - "), "{text}");
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use consort_config::{Sources, load};
 use consort_core::{NodeId, PartitionId};
 use consort_raft::group::{Acknowledgement, PrimaryReplica};
 use consort_replication::catalogue::{Change, MemberState};
@@ -14,12 +15,11 @@ use consort_replication::model::replica_set::{
 use consort_replication::model::request::Admin;
 use consort_resp::{Limits, Protocol, Value, ValueDecoder};
 use consort_session::state::ReplyMode;
+use consort_state::cluster_view::testing::{status, three_nodes};
+use consort_state::session::Session;
 
 use super::cluster_replies::hex_id;
 use super::{Action, COMMANDS, Call, Context};
-use crate::config::{Sources, load};
-use crate::state::cluster_view::testing::{status, three_nodes};
-use crate::state::session::Session;
 
 mod aliases;
 mod cluster;
@@ -502,7 +502,7 @@ fn admin_commands_fail_before_the_catalogue_is_loaded() {
 #[test]
 fn node_commands_resolve_and_change_members() {
     let mut fixture = Fixture::new(&[]);
-    crate::state::cluster_view::testing::load_catalogue(
+    consort_state::cluster_view::testing::load_catalogue(
         &fixture.context.cluster,
         fixture.context.cluster.state().nodes.clone(),
     );
@@ -572,7 +572,7 @@ fn create_multi_primary(conflict: Conflict, replicas: Replicas, counters: Counte
 #[test]
 fn keyspace_create_validates_options() {
     let mut fixture = Fixture::new(&[]);
-    crate::state::cluster_view::testing::load_catalogue(
+    consort_state::cluster_view::testing::load_catalogue(
         &fixture.context.cluster,
         fixture.context.cluster.state().nodes.clone(),
     );
@@ -701,7 +701,7 @@ fn keyspace_create_validates_options() {
 fn import_rejects_merged_keyspaces_and_overlapping_imports() {
     let mut fixture = Fixture::new(&[]);
     let view = fixture.context.cluster.clone();
-    let mut catalogue = (*crate::state::cluster_view::testing::catalogue(6)).clone();
+    let mut catalogue = (*consort_state::cluster_view::testing::catalogue(6)).clone();
     let options = MultiPrimary {
         conflict: Conflict::Lww,
         replicas: Replicas::Count(0),

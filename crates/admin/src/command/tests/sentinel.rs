@@ -2,9 +2,9 @@
 
 use consort_core::Time;
 use consort_resp::Value;
+use consort_state::cluster_view::testing::{load_catalogue, status};
 
 use super::{Fixture, array, field};
-use crate::state::cluster_view::testing::{load_catalogue, status};
 
 /// Node 1 of a cluster whose first partition is led by node 2.
 fn follower(flags: &[(&str, &str)]) -> Fixture {

@@ -5,7 +5,7 @@ use super::*;
 fn fixture() -> Fixture {
     let fixture = Fixture::new(&[]);
     let cluster = &fixture.context.cluster;
-    crate::state::cluster_view::testing::load_catalogue(cluster, cluster.state().nodes.clone());
+    consort_state::cluster_view::testing::load_catalogue(cluster, cluster.state().nodes.clone());
     fixture
 }
 

@@ -3,6 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use consort_admin::command;
+use consort_admin::command::Action;
 use consort_data::Command;
 use consort_replication::backup::Batch;
 use consort_replication::catalogue::Catalogue;
@@ -12,15 +14,13 @@ use consort_replication::model::request::{Call, Reply};
 use consort_resp::Value;
 use consort_session::dispatch::{COMMAND_OVERHEAD_BYTES, Diagnostics};
 use consort_session::replies::Finisher;
+use consort_state::acl;
 
 use super::{Dispatch, Step, admission, scripts};
-use crate::command;
-use crate::command::Action;
 use crate::ops::acl::passwords;
 use crate::ops::catalogue::{NOT_READ, change_catalogue, wait_until_applied};
 use crate::ops::error::OpError;
 use crate::peer::script_exchange::query_clients;
-use crate::state::acl;
 use crate::worker::inbox::{Delivery, KeysInSlot};
 
 /// Runs a command of kind `Server`.
@@ -33,7 +33,7 @@ pub(super) fn run_local(dispatch: &mut Dispatch, command: &'static Command, argu
     // Operators' tools and imports act on the errors.
     if dispatch.host.context().config.disconnect_on_failover
         && (matches!(command.name, "consort" | "keyspace" | "node" | "backup" | "acl")
-            || dispatch.host.session.client.names().user == crate::state::acl::INTERNAL_USER)
+            || dispatch.host.session.client.names().user == consort_state::acl::INTERNAL_USER)
     {
         dispatch.host.pipeline.borrow_mut().disconnects_on_failover = false;
     }
@@ -238,8 +238,9 @@ pub(super) fn begin_action(dispatch: &mut Dispatch, action: Action) {
         }
         Action::Feeds => reply_with(dispatch, async move {
             let feeds = crate::ops::feed::statuses(&worker).await;
-            let described =
-                feeds.iter().map(|(feed, status)| crate::command::describe_feed(feed, status.as_ref()));
+            let described = feeds
+                .iter()
+                .map(|(feed, status)| consort_admin::command::describe_feed(feed, status.as_ref()));
             Reply::Done(Value::Array(described.collect()))
         }),
         Action::Prefixes { count } => {

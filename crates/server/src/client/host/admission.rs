@@ -4,18 +4,18 @@ use std::pin::pin;
 use std::task::Poll;
 
 use bytes::Bytes;
+use consort_admin::command;
+use consort_admin::command::NO_CATALOGUE;
 use consort_data::route::unqualified;
 use consort_data::{Command, Eviction};
 use consort_replication::model::refusal::Refusal;
 use consort_replication::model::request::Reply;
 use consort_resp::{ErrorCode, Value};
 use consort_session::dispatch::{Admission, Host, changes_state, is_client_subcommand, subscribes};
+use consort_state::acl::needs_authentication;
+use consort_state::clients::Client;
 
 use super::{Dispatch, ServerHost};
-use crate::command;
-use crate::command::NO_CATALOGUE;
-use crate::state::acl::needs_authentication;
-use crate::state::clients::Client;
 
 const LOCKED: &str = "NOAUTH other members require a password and this node has none: set it in this node's configuration, \
      or run NODE UPGRADE FINALIZE";

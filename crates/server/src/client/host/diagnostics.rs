@@ -1,18 +1,18 @@
 //! Counts and times a connection's commands as they pass through dispatch.
 
 use bytes::Bytes;
+use consort_base::clock::wall_clock_ms;
 use consort_data::Command;
 use consort_data::registry::Kind;
 use consort_resp::{Limits, Value};
 use consort_session::dispatch::Diagnostics;
 use consort_session::short_path::Taken;
 use consort_session::transaction::Transaction;
+use consort_state::diagnostics::CommandId;
+use consort_state::monitor;
+use consort_state::traffic::{Class, Row};
 
 use super::ServerHost;
-use crate::base::clock::wall_clock_ms;
-use crate::state::diagnostics::CommandId;
-use crate::state::monitor;
-use crate::state::traffic::{Class, Row};
 use crate::worker::audited::Audited;
 use crate::worker::recorder::Invocation;
 

@@ -10,10 +10,10 @@ use consort_replication::model::keyspace_move::MovingKeys;
 use consort_replication::model::request::Reply;
 use consort_resp::Value;
 use consort_session::dispatch::Scripts;
+use consort_state::acl;
+use consort_state::pause::Paused;
 
 use super::Dispatch;
-use crate::state::acl;
-use crate::state::pause::Paused;
 
 /// How often a paused command checks whether its client has gone or the node is stopping.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);

@@ -1,4 +1,4 @@
-//! Notes which commands are used on which [key prefixes](crate::state::prefixes).
+//! Notes which commands are used on which [key prefixes](consort_state::prefixes).
 
 use std::cell::RefCell;
 
@@ -11,9 +11,9 @@ use consort_replication::merged::leaderless::is_conditional_write;
 use consort_resp::{Limits, PeekedRequest};
 use consort_session::short_path::Taken;
 use consort_session::transaction::Transaction;
+use consort_state::prefixes::{Sampler, Span, Use, first_segment, prefix_of};
 
 use super::ServerHost;
-use crate::state::prefixes::{Sampler, Span, Use, first_segment, prefix_of};
 
 /// The keys of one command or transaction that are looked at.
 const MAX_KEYS: usize = 16;

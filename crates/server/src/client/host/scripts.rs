@@ -1,9 +1,10 @@
 //! Prepares scripts for the leader of their keys, which has neither the script's digest nor the calling user.
 
 use std::cell::Cell;
-use std::rc::Rc;
 
 use bytes::Bytes;
+use consort_admin::command::denial_message;
+use consort_base::clock::wall_clock_ms;
 use consort_data::script::{ReportRequest, ScriptEnvelope, UserPermissions};
 use consort_data::{Command, script};
 use consort_replication::catalogue::Catalogue;
@@ -13,17 +14,15 @@ use consort_replication::model::version::Version;
 use consort_resp::{ErrorCode, Value};
 use consort_session::dispatch::Scripts;
 use consort_session::tracking::TrackingState;
+use consort_state::acl::Denied;
+use consort_state::functions::Edit;
 
 use super::actions::reply_with;
 use super::{Dispatch, ServerHost};
-use crate::base::clock::wall_clock_ms;
-use crate::command::denial_message;
 use crate::ops::catalogue::{change_catalogue, wait_until_applied};
 use crate::ops::error::OpError;
 use crate::peer::script_exchange;
 use crate::peer::script_exchange::Request;
-use crate::state::acl::Denied;
-use crate::state::functions::Edit;
 use crate::worker::Worker;
 use crate::worker::recorder::ReportedScripts;
 
@@ -125,7 +124,7 @@ impl Scripts for ServerHost {
         if needs_permissions {
             self.attach_key_rules(command, arguments);
         }
-        script::infer_key(command, arguments, wall_clock_ms(), crate::base::random::number)?;
+        script::infer_key(command, arguments, wall_clock_ms(), consort_base::random::number)?;
         if needs_permissions {
             // They may change before the script is sent, and must not affect an idempotency token.
             let envelope = ScriptEnvelope::decode(&arguments[1]);

@@ -9,12 +9,12 @@ use std::time::{Duration, Instant};
 
 use consort_replication::Version;
 use consort_replication::catalogue::Catalogue;
+use consort_state::Shared;
+use consort_state::acl::Stage;
+use consort_state::cluster_view::ClusterState;
 
 use super::probe;
 use crate::ops::catalogue::confirmed_catalogue;
-use crate::state::Shared;
-use crate::state::acl::Stage;
-use crate::state::cluster_view::ClusterState;
 use crate::worker::Worker;
 
 const STARTING_INTERVAL: Duration = Duration::from_millis(5);

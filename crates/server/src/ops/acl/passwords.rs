@@ -1,14 +1,14 @@
-//! Publishes this node's [password](crate::state::acl::passwords) in the catalogue.
+//! Publishes this node's [password](consort_state::acl::passwords) in the catalogue.
 
 use std::rc::Rc;
 use std::time::Duration;
 
 use consort_replication::Version;
 use consort_replication::catalogue::{Catalogue, Change};
+use consort_state::Shared;
 
 use crate::ops::catalogue::{change_catalogue, wait_until_applied};
 use crate::ops::error::OpError;
-use crate::state::Shared;
 use crate::worker::Worker;
 
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);

@@ -7,18 +7,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use consort_config::Address;
+use consort_config::tls::{Mode, Port, Tls};
 use consort_core::NodeId;
 use consort_replication::Version;
 use consort_resp::{ErrorCode, KnownError};
+use consort_state::Shared;
+use consort_state::acl::passwords;
 use consort_tls::Stream;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
-
-use crate::config::Address;
-use crate::config::tls::{Mode, Port, Tls};
-use crate::state::Shared;
-use crate::state::acl::passwords;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 const INTERVAL: Duration = Duration::from_secs(1);

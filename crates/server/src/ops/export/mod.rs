@@ -21,19 +21,19 @@ use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
 use consort_admin::operation::{RedisReplica, number};
+use consort_base::charge::TransitCharge;
 use consort_core::{PartitionId, Time};
 use consort_replication::export::{Export, Step};
 use consort_replication::{Placement, Reply, Version};
 use consort_resp::{Limits, RequestDecoder};
+use consort_state::clients::Client;
 use consort_tls::{ReadHalf, WriteHalf};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::task::JoinSet;
 
 use self::checkpoints::Checkpoints;
 use self::stream::Stream;
-use crate::base::charge::TransitCharge;
 use crate::ops::catalogue::confirmed_catalogue;
-use crate::state::clients::Client;
 use crate::worker::Worker;
 
 const UNSENT_BYTES: usize = 1 << 20;

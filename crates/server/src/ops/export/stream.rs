@@ -4,12 +4,12 @@ use std::collections::VecDeque;
 use std::time::Instant;
 
 use bytes::{Buf, Bytes, BytesMut};
+use consort_base::random;
 use consort_data::rdb::{Dumped, Snapshot};
 use consort_resp::encode_request;
+use consort_state::clients::ExportProgress;
 
 use super::{RedisReplica, UNSENT_BYTES, number};
-use crate::base::random;
-use crate::state::clients::ExportProgress;
 
 /// The maximum number of checkpoints.
 const MAX_UNACKNOWLEDGED: usize = 1000;
@@ -197,9 +197,10 @@ mod tests {
     use std::sync::Arc;
     use std::time::Duration;
 
+    use consort_state::acl::User;
+    use consort_state::session::ReplconfOptions;
+
     use super::*;
-    use crate::state::acl::User;
-    use crate::state::session::ReplconfOptions;
 
     #[test]
     fn replica_is_complete_only_up_to_its_acknowledged_offset() {

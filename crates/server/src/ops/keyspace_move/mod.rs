@@ -5,12 +5,12 @@ pub mod preflight;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
+use consort_base::random;
 use consort_replication::catalogue::KeyspaceMoves;
 use consort_replication::mover::Mover;
 use consort_resp::Escaped;
 use tokio::task::JoinSet;
 
-use crate::base::random;
 use crate::worker::Worker;
 
 /// How soon a new leader of the catalogue notices a move, and that a keyspace should follow a split.

@@ -1,4 +1,4 @@
-//! `KEYSPACE PREFIXES`: combines the nodes' [samples of commands](crate::state::prefixes) with a sample of
+//! `KEYSPACE PREFIXES`: combines the nodes' [samples of commands](consort_state::prefixes) with a sample of
 //! the keys.
 
 mod sizes;
@@ -17,11 +17,11 @@ use consort_replication::model::replica_set::{
     Conflict, Counters, Leaderless, Level, MultiPrimary, Replicas,
 };
 use consort_resp::{ErrorCode, Value};
+use consort_state::largest_prefixes::Row;
+use consort_state::prefixes::{MAX_CHILDREN, Sample, Use, first_segment, prefix_of};
 
 use crate::ops::error::OpError;
 use crate::peer::script_exchange::prefix_samples;
-use crate::state::largest_prefixes::Row;
-use crate::state::prefixes::{MAX_CHILDREN, Sample, Use, first_segment, prefix_of};
 use crate::worker::Worker;
 
 const DASHBOARD_ROWS: usize = 8;

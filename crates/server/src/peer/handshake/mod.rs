@@ -32,26 +32,26 @@ mod proof;
 use std::{fmt, io};
 
 use bytes::{BufMut, BytesMut};
+use consort_base::denial::Denial;
+use consort_base::random;
+use consort_config::tls::{Mode, Port, Tls};
+use consort_config::{Address, Config, Secret};
 use consort_core::NodeId;
+use consort_datadir::first_start::{Stage, Status};
+use consort_datadir::identity::{FoundingParams, Identity, derived_id};
+use consort_datadir::recovery::MANUAL;
+use consort_datadir::roster::{IdentityMismatch, MemberList};
 use consort_replication::Version;
 use consort_replication::catalogue::generation;
 use consort_replication::model::runs::{Position, Record, Report};
+use consort_state::Shared;
 use consort_tls::Stream;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use self::proof::{ProofPurpose, check_proof, make_proof, make_proofs, shared_secret};
-use crate::base::denial::Denial;
-use crate::base::random;
-use crate::config::tls::{Mode, Port, Tls};
-use crate::config::{Address, Config, Secret};
-use crate::datadir::first_start::{Stage, Status};
-use crate::datadir::identity::{FoundingParams, Identity, derived_id};
-use crate::datadir::recovery::MANUAL;
-use crate::datadir::roster::{IdentityMismatch, MemberList};
 use crate::peer::link::Peers;
-use crate::state::Shared;
 
 const MAGIC: &[u8; 8] = b"consort\0";
 const VERSIONS: (u16, u16) = (Version::OLDEST.0 + PROTOCOL_OFFSET, Version::NEWEST.0 + PROTOCOL_OFFSET);

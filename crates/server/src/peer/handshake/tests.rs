@@ -1,11 +1,11 @@
 //! Tests of handshake frames, proofs and trust.
 
+use consort_config::Config;
+use consort_state::testing::founder;
+use consort_testing::Folder;
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::config::Config;
-use consort_state::testing::founder;
-use consort_testing::Folder;
 
 fn bytes(magic: &[u8; 8], versions: (u16, u16), frame: &Frame) -> Vec<u8> {
     let mut bytes = magic.to_vec();
@@ -295,7 +295,7 @@ async fn first_release_is_refused_at_any_cluster_version_and_gets_no_proof() {
     let folders = [Folder::default(), Folder::default()];
     let (member, old) = (node(&folders[0], "n1", Some("secret")), node(&folders[1], "n2", Some("secret")));
     for active in [Version::V1, Version::V2] {
-        member.version.follow(active, folders[0].path());
+        member.version.follow(active);
         let (mut dialer, mut acceptor) = connection().await;
         write_v1(&mut dialer, &Frame::Hello(hello(&old))).await;
         let rejection = accept(&mut acceptor, &member).await.unwrap_err();
@@ -346,7 +346,7 @@ async fn nodes_connect_if_they_share_any_secret() {
         let path = folder.path().join("secret");
         std::fs::write(&path, lines).unwrap();
         let flags = [("peer_secret_file".to_string(), path.display().to_string())];
-        let loaded = crate::config::load(crate::config::Sources { flags: &flags, ..Default::default() });
+        let loaded = consort_config::load(consort_config::Sources { flags: &flags, ..Default::default() });
         let (peer_secret, data) = (loaded.unwrap().config.peer_secret, folder.path().to_path_buf());
         founder(Config { node: name.into(), data, peer_secret, ..consort_config::testing::three_nodes() })
     };

@@ -57,7 +57,7 @@ mod tests {
         assert!(decompress(&[0xff; 16]).is_err());
 
         let mut random = BytesMut::zeroed(1024);
-        crate::base::random::fill(&mut random);
+        consort_base::random::fill(&mut random);
         let mut frames = random.clone();
         compress(&mut frames);
         assert_eq!(frames, random);

@@ -5,12 +5,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use bytes::BytesMut;
+use consort_base::clock::monotonic;
 use consort_core::{NodeId, Time};
 use consort_replication::model::congestion::{Congestion, Queue, REPORT_INTERVAL, REPORT_TTL};
 
 use super::Link;
 use super::ping::Frame;
-use crate::base::clock::monotonic;
 use crate::peer::Sink;
 
 /// In a larger cluster, the peers take turns.

@@ -7,10 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
+use consort_base::sync::Mutex;
+use consort_state::link_faults::LinkFault;
 use consort_tls::WriteHalf;
-
-use crate::base::sync::Mutex;
-use crate::state::link_faults::LinkFault;
 
 const QUEUE_BYTES: usize = 1 << 20;
 /// On a narrowed link this lane borrows from the data lane, because it has no timer to wait with.

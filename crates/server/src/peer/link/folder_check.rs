@@ -18,21 +18,21 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use consort_base::clock::monotonic_ms;
+use consort_datadir::verdict;
 use consort_replication::Version;
 use consort_replication::model::runs::{Mark, Position, Probe, Record, Report, Verdict};
+use consort_state::Shared;
+use consort_state::runs::Phase;
 use consort_tls::Stream;
 use futures_util::future::join_all;
 use tokio::time::timeout;
 
 use super::outbound::connect;
 use super::{HANDSHAKE_TIMEOUT, Link};
-use crate::base::clock::monotonic_ms;
-use crate::datadir::verdict;
 use crate::peer::Sink;
 use crate::peer::frame::header;
 use crate::peer::handshake::{Frame, Hello, Rejection, read, unexpected, write};
-use crate::state::Shared;
-use crate::state::runs::Phase;
 
 pub const MARK_TAG: u8 = 0xd2;
 /// How long an address may delay a start if nothing shows that a node runs there.

@@ -26,10 +26,17 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::{BufMut, BytesMut};
+use consort_base::random;
+use consort_base::stats::{Counter, Stats};
+use consort_base::sync::{Mutex, RwLock};
+use consort_config::Address;
+use consort_config::tls::{Port, Tls};
 use consort_core::{NodeId, Time};
 use consort_link::route::{HANDSHAKE_TIMEOUT, RouteSelector};
 use consort_replication::contract::wire::{self, Message};
 use consort_session::pubsub::Publication;
+use consort_state::Shared;
+use consort_state::link_faults::{LinkFault, LinkFaults};
 use consort_tls::Stream;
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, oneshot};
@@ -39,16 +46,9 @@ pub use self::inbound::receive;
 pub use self::outbound::{probe_version, run_links, try_handshakes};
 pub use self::outbox::Outbox;
 pub use self::ping::measure_links;
-use crate::base::random;
-use crate::base::stats::{Counter, Stats};
-use crate::base::sync::{Mutex, RwLock};
-use crate::config::Address;
-use crate::config::tls::{Port, Tls};
 use crate::peer::frame::{HEADER_BYTES, PUBLISH_TAG, header};
 use crate::peer::handshake::Hello;
 use crate::peer::script_exchange;
-use crate::state::Shared;
-use crate::state::link_faults::{LinkFault, LinkFaults};
 
 const MAX_RETAINED_BYTES: usize = 1 << 20;
 /// A connection is considered broken if sent data stays unacknowledged for this long.

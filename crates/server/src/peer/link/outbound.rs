@@ -6,25 +6,25 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::base::clock::monotonic;
-use crate::base::random;
 use bytes::BytesMut;
+use consort_base::clock::monotonic;
+use consort_base::random;
+use consort_base::stats::Stats;
+use consort_config::Address;
 use consort_link::route::{Route, trial_pause};
 use consort_replication::Version;
 use consort_replication::health::describe_route;
+use consort_state::names::node_name;
+use consort_state::or_fail;
 use consort_tls::{Stream, WriteHalf};
 use tokio::io::AsyncWriteExt;
 
 use super::inbound::read_frames;
 use super::route_watch::{confirm_loss, until_rerouted};
 use super::{HANDSHAKE_TIMEOUT, Link, folder_check, hexadecimal, open, recycle, route};
-use crate::base::stats::Stats;
-use crate::config::Address;
 use crate::peer::frame::piece_header;
 use crate::peer::handshake::{Hello, Rejection};
 use crate::peer::{Sink, handshake};
-use crate::state::names::node_name;
-use crate::state::or_fail;
 
 const NARROW_POLL_INTERVAL: Duration = Duration::from_millis(2);
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use bytes::{Buf, BytesMut};
+use consort_base::stats::Stats;
 use consort_core::NodeId;
 use consort_link::sender::{self, SMALL_BYTES};
 use consort_link::stream::{Priority, Stream};
@@ -12,7 +13,6 @@ use consort_replication::model::runs::Mark;
 
 use super::queue::QUEUE_BYTES;
 use super::{Link, MAX_RETAINED_BYTES, Peers, folder_check, recycle};
-use crate::base::stats::Stats;
 use crate::peer::frame::{HEADER_BYTES, put_frame};
 
 /// Frames are compressed and sent once this much is buffered, because the peer needs a whole block.

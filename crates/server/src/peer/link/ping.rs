@@ -8,21 +8,21 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use consort_base::clock::{monotonic, monotonic_ms};
 use consort_core::NodeId;
 use consort_link::round_trip::{Recent, RoundTrip};
 use consort_link::sender::Path;
 use consort_raft::distance::{Distances, allowance};
 use consort_replication::Version;
 use consort_replication::model::congestion::Queue;
+use consort_state::Shared;
+use consort_state::health::Summary;
+use consort_state::links::{LinkBytes, RoundTrips};
 use serde::{Deserialize, Serialize};
 
 use super::Link;
-use crate::base::clock::{monotonic, monotonic_ms};
 use crate::peer::Sink;
 use crate::peer::frame::header;
-use crate::state::Shared;
-use crate::state::health::Summary;
-use crate::state::links::{LinkBytes, RoundTrips};
 
 pub const TAG: u8 = 0xd1;
 const INTERVAL: Duration = Duration::from_millis(250);

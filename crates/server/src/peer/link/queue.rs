@@ -3,6 +3,8 @@
 use std::sync::atomic::Ordering;
 
 use bytes::{Buf, BytesMut};
+use consort_base::charge::TransitCharge;
+use consort_base::stats::Stats;
 use consort_core::Time;
 use consort_link::sender::{Batch, Chunk, Sender};
 use consort_link::stream::{Priority, Stream};
@@ -10,8 +12,6 @@ use consort_tls::WriteHalf;
 
 use super::congestion::now;
 use super::{Link, ping, recycle};
-use crate::base::charge::TransitCharge;
-use crate::base::stats::Stats;
 
 /// The limit on the frames, and on the backlog of requests and replicated data.
 pub const QUEUE_BYTES: usize = 256 << 20;

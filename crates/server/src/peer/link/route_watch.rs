@@ -7,12 +7,12 @@ use std::time::Duration;
 use consort_core::NodeId;
 use consort_link::route::{Action, POLL_INTERVAL, Relay, Route};
 use consort_replication::Version;
+use consort_state::Shared;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 
 use super::{Link, ping, route};
 use crate::peer::Sink;
-use crate::state::Shared;
 
 /// A connection without an acknowledgement for this long asks for one.
 const IDLE_AFTER: Duration = Duration::from_millis(250);

@@ -3,9 +3,8 @@
 use consort_core::{CATALOGUE, NodeId, PartitionId};
 use consort_replication::catalogue::{Catalogue, Change, Repair};
 use consort_replication::model::replica_set::ReplicaSet;
-
-use crate::state::Context;
-use crate::state::names::{name_in, node_name, partition_name, state_name};
+use consort_state::Context;
+use consort_state::names::{name_in, node_name, partition_name, state_name};
 
 /// One change may cover all partitions of all keyspaces.
 const MAX_LISTED_PARTITIONS: usize = 12;

@@ -5,10 +5,10 @@ mod describe;
 use consort_core::{CATALOGUE, PartitionId, Role};
 use consort_replication::catalogue::Catalogue;
 use consort_replication::{Event, causal};
+use consort_state::names::{partition_name, role_name};
+use consort_state::{Context, audit};
 
 use self::describe::Describer;
-use crate::state::names::{partition_name, role_name};
-use crate::state::{Context, audit};
 
 /// Logs a line about a partition. The names are looked up only if the level is enabled.
 macro_rules! log {

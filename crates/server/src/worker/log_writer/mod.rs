@@ -25,17 +25,17 @@ use std::sync::{Arc, Condvar};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use consort_base::sync::Mutex;
 use consort_core::{Batch, Entry, PartitionId, RELAXED_SYNC, SnapshotWrite, Urgency, Write};
 use consort_data::Table;
+use consort_datadir::unclean_shutdown;
 use consort_replication::contract::recovered::{Recovered, SnapshotContent};
+use consort_state::Shared;
 use consort_storage::journal::{Journal, Options};
 use consort_storage::scrub::{Pass, Suspect};
 use consort_storage::{AppendError, DamageEvent, DirectWriter, Disk, OpenError, RealDisk};
 
 use self::thread::{LogThread, run_or_exit};
-use crate::base::sync::Mutex;
-use crate::datadir::unclean_shutdown;
-use crate::state::Shared;
 use crate::worker::inbox::Inbox;
 
 /// An `Urgency::Soon` batch is synced at once unless the last sync was within this interval, and otherwise
@@ -438,7 +438,7 @@ impl Queue {
 
 fn exit_process(folder: &str, error: &dyn std::fmt::Display) -> ! {
     tracing::error!(folder, %error, "the log failed; exiting");
-    crate::base::log::print(
+    consort_base::log::print(
         tracing::Level::ERROR,
         &format!("consort: {folder}: {error}: the log failed, so this process stops at once"),
     );

@@ -17,7 +17,7 @@ pub(super) const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs a log thread and exits the process if it panics: a node that no longer writes must not appear alive.
 pub(super) fn run_or_exit<D: Disk>(log: LogThread<D>) {
-    crate::base::allocator::batch_counts();
+    consort_base::allocator::batch_counts();
     let folder = log.writer.folder.clone();
     if catch_unwind(AssertUnwindSafe(|| log.run())).is_err() {
         exit_process(&folder, &"the log thread panicked, see the message above");
