@@ -102,6 +102,19 @@ pub enum Call {
 }
 
 impl Call {
+    /// The size of a client's commands; `None` for other calls.
+    #[inline]
+    pub fn argument_bytes(&self) -> Option<usize> {
+        let size = |arguments: &[Bytes]| arguments.iter().map(Bytes::len).sum::<usize>();
+        match self {
+            Call::Command { arguments, .. } => Some(size(arguments)),
+            Call::Transaction { commands, .. } => {
+                Some(commands.iter().map(|(_, arguments)| size(arguments)).sum())
+            }
+            Call::Fingerprint { .. } | Call::Admin(_) => None,
+        }
+    }
+
     /// A transaction with an idempotency token, for an ordered group at cluster version 2. Its first command
     /// is `IDEMPOTENT <token> <earlier>`, which no client can queue. The reply, which is stored with the
     /// token, is `OK` or an array of the first failed command's index and error text.

@@ -58,15 +58,7 @@ enum Task {
 /// `None` for what must not wait, because other work may depend on it.
 #[inline]
 fn size_of_call(partition: PartitionId, call: &Call) -> Option<usize> {
-    let size = |arguments: &[bytes::Bytes]| arguments.iter().map(|argument| argument.len()).sum::<usize>();
-    match call {
-        _ if partition == CATALOGUE => None,
-        Call::Command { arguments, .. } => Some(size(arguments)),
-        Call::Transaction { commands, .. } => {
-            Some(commands.iter().map(|(_, arguments)| size(arguments)).sum())
-        }
-        Call::Fingerprint { .. } | Call::Admin(_) => None,
-    }
+    call.argument_bytes().filter(|_| partition != CATALOGUE)
 }
 
 impl Admission {

@@ -17,6 +17,7 @@ mod failover;
 mod hedge;
 mod outcomes;
 mod scripts;
+mod sent_back;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -89,6 +90,7 @@ struct Stream {
     retry_at: Time,
     /// Whether a request of this generation was sent back.
     sent_back: bool,
+    large_sent_back: sent_back::SentBack,
     /// The leader named by the last node that sent a request back.
     hint: Option<NodeId>,
     /// The last node that sent a request back without naming a leader.
@@ -312,6 +314,9 @@ impl Forwards {
         self.next_sweep = self.next_sweep.min(sweep_at(work.deadline, now));
         let is_weak = work.weak_level().is_some();
         let stream = self.stream(partition);
+        if !is_weak && !stream.large_sent_back.try_send(to, &work.call, now) {
+            return self.wait(partition, work, now);
+        }
         let current = stream.generation;
         let flow = stream.flows.entry(work.connection).or_default();
         if flow.in_flight == 0 {
@@ -405,6 +410,7 @@ impl Forwards {
             NOT_LEADER => {
                 let hint =
                     <[u8; 8]>::try_from(&value[..]).ok().map(|bytes| NodeId(u64::from_le_bytes(bytes)));
+                stream.large_sent_back.record(from, &work.call, now);
                 stream.hint = hint.filter(|&leader| leader != from);
                 stream.node_to_avoid = stream.hint.is_none().then_some(from);
                 (stream.sent_back, stream.hinted_at, stream.last_write) = (true, now, None);
@@ -418,6 +424,7 @@ impl Forwards {
             }
             _ => Reply::Unknown(Uncertainty::decode(&text())),
         };
+        stream.large_sent_back.on_served(from);
         let position = SessionPosition::decode(position);
         if let Some(SessionPosition::Log { term, index }) = position
             && !is_read(&work.call)
