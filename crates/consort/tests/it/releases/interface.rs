@@ -83,6 +83,13 @@ pub fn stable(survey: impl Fn() -> BTreeSet<String>) -> BTreeSet<String> {
 /// Like [`survey`], for these commands, the tools and the routes in the present state.
 pub fn survey_replies(cluster: &Cluster, commands: &[&str], released: &BTreeSet<String>) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
+    // After a smooth start the dashboard has no event whose fields could be seen.
+    cluster.signal(1, "-STOP");
+    eventually("an event", || {
+        http(&cluster.admin_address(0), &mut found);
+        found.contains("json /api/state: events what").then_some(()).ok_or_else(String::new)
+    });
+    cluster.signal(1, "-CONT");
     eventually("the released interface", || {
         for command in commands {
             fields(&format!("reply {command}:"), &cluster.request(0, command)?, &mut found);

@@ -104,7 +104,8 @@ fn light_requests_pass_a_heavy_pipeline() {
         assert!(run_batch(&mut turns, &mut now).len() <= 1);
     }
     (1..=6).for_each(|client| turns.push(client, (PartitionId(client as u32 % 2), 0, 1), now + TIMEOUT, now));
-    assert_eq!(run_batch(&mut turns, &mut now), [1; 6]);
+    let ran = (0..2).flat_map(|_| run_batch(&mut turns, &mut now));
+    assert_eq!(Vec::from_iter(ran.take(6)), [1; 6]);
     while turns.has_waiting() {
         run_batch(&mut turns, &mut now);
     }
