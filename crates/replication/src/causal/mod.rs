@@ -252,6 +252,8 @@ struct Peer {
     last_report_version: u64,
     last_report_at: Option<Time>,
     relay_at: Time,
+    /// What the peer held at the last scan for relays, and what it has been relayed.
+    relayed: VersionVector,
     /// While it is silent, an upper bound on the mutations that it can have from this replica.
     exposed: Option<VersionVector>,
     /// Whether its membership is not yet durably recorded here.

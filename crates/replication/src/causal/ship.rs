@@ -236,14 +236,26 @@ impl Causal {
             // The peer is silent and needs a repair first.
             return;
         }
+        // A backlog that is arriving by itself would only share the peer's link with its copy.
+        let mut arriving = Vec::new();
+        if !self.options.queue_delay.is_zero() {
+            peer.relay_at = peer.relay_at.max(now.time + relay_after);
+            arriving
+                .extend(peer.durable.iter().filter(|dot| !peer.relayed.covers(*dot)).map(|dot| dot.origin));
+        }
+        peer.relayed.merge(&peer.durable);
         let late = self.retained.mutations().take_while(|entry| entry.at + relay_after <= now.time);
         let entries = late.filter(|entry| {
             entry.dot.origin != own_origin
                 && entry.dot.origin != peer.origin
                 && entry.index <= self.log.persisted()
                 && !peer.durable.covers(entry.dot)
+                && !arriving.contains(&entry.dot.origin)
         });
-        let batch = first_batch(entries, self.options.message_bytes(16));
+        let mut dots = Vec::new();
+        let batch =
+            first_batch(entries.inspect(|entry| dots.push(entry.dot)), self.options.message_bytes(16));
+        dots[..batch.len()].iter().for_each(|dot| peer.relayed.raise(dot.origin, dot.counter));
         if !batch.is_empty() {
             peer.exposed.iter_mut().for_each(|exposed| exposed.merge(&self.vector));
             peer.relay_at = peer.relay_at.max(now.time + relay_after);
