@@ -273,9 +273,13 @@ impl FitnessView {
 
     /// Whether `node` is unfit and `other`, if it is up, does much better.
     pub fn is_worse(&self, node: NodeId, other: NodeId) -> bool {
-        let (own, mut theirs) = (self.condition(node), self.condition(other));
+        let (own, theirs) = (self.condition(node), self.condition(other));
         if let (Some(Cause::Starved), Some(throttled)) = (own.cause, self.throttled.get(&other)) {
-            theirs.delay_ms = theirs.delay_ms.max(throttled.delay_ms);
+            // Only the processes' waits are comparable, because the workers' delays grow with a backlog.
+            let process = self.reports.get(&(node, WHOLE_PROCESS)).map_or(own, |(condition, _)| *condition);
+            if process.delay_ms / MUCH_BETTER_FACTOR < throttled.delay_ms {
+                return false;
+            }
         }
         own.is_much_worse_than(theirs)
     }

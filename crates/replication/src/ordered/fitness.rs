@@ -66,7 +66,7 @@ impl Replica {
         let blames_load = |unfit| {
             view.condition(unfit).cause == Some(Cause::Starved)
                 && live().any(|node| node != unfit && view.was_throttled(node, now))
-                && (better(unfit).count() * 2 < live().count()
+                && (better(unfit).count() * 2 <= live().filter(|node| *node != unfit).count()
                     || !better(unfit).any(|node| is_untried(unfit, node)))
         };
         let can_relieve =
