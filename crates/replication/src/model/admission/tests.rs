@@ -120,3 +120,15 @@ fn large_request_fills_a_batch() {
     turns.end_step(at(0));
     assert!(!turns.try_run(15 << 20));
 }
+
+#[test]
+fn requests_queue_after_one_that_has_ended_its_batch() {
+    let mut turns = Turns::<u64>::new(None);
+    turns.begin_batch(at(0));
+    assert!(turns.try_run(0));
+    turns.end_step(at(60));
+    turns.begin_batch(at(60));
+    assert!(!turns.try_run(0));
+    turns.begin_batch(at(61));
+    assert!(turns.try_run(0));
+}

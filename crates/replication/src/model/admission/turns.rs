@@ -14,6 +14,8 @@ use crate::bug::Bug;
 
 /// Long enough for thousands of ordinary commands, so that they never need to queue.
 const SLICE: Duration = Duration::from_millis(10);
+/// A worker ends a batch after this long, and may leave inputs for the next.
+const LONG_BATCH: Duration = Duration::from_millis(50);
 /// A connection keeps its turn for this long.
 const TURN: Duration = Duration::from_millis(2);
 /// Copying a request to the log and to peers takes time after its step.
@@ -63,6 +65,8 @@ struct Batch {
     used_nanos: u64,
     has_stepped: bool,
     is_full: bool,
+    /// Requests that each end a batch must queue here, or heartbeats would wait behind all of them.
+    follows_long_request: bool,
 }
 
 impl<T> Turns<T> {
@@ -104,6 +108,8 @@ impl<T> Turns<T> {
                 used_nanos: 0,
                 has_stepped: false,
                 is_full: false,
+                follows_long_request: self.batch.is_some_and(|last| last.is_full)
+                    && self.batch_time() >= LONG_BATCH,
             });
         }
     }
@@ -112,7 +118,10 @@ impl<T> Turns<T> {
     #[inline]
     pub fn try_run(&mut self, bytes: usize) -> bool {
         let Some(batch) = &self.batch else { return true };
-        let is_free = !batch.is_full && self.running_bytes.is_none() && self.queue.is_empty();
+        let is_free = !batch.is_full
+            && !batch.follows_long_request
+            && self.running_bytes.is_none()
+            && self.queue.is_empty();
         if is_free {
             self.running_bytes = Some(bytes);
         }
