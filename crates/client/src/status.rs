@@ -135,6 +135,8 @@ pub struct Node {
     pub region: String,
     /// From the reporting node.
     pub round_trip_us: Option<u64>,
+    /// Whether it is new, and the catalogue still lacks its zone and region.
+    pub registering: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -202,6 +204,11 @@ pub fn parse_reply<T>(
 }
 
 impl Status {
+    /// Whether the zone and region of a live node are not known yet.
+    pub fn awaits_registration(&self) -> bool {
+        self.nodes.iter().any(|node| node.registering && (node.alive || node.id == self.id))
+    }
+
     pub async fn fetch(connection: &mut Connection, timeout: Duration) -> Result<Status, QueryError> {
         query(connection, "STATUS", timeout, Status::parse).await
     }
@@ -306,6 +313,10 @@ impl Node {
             peer: text(field(value, "peer")?)?,
             region: field(value, "region").and_then(text).unwrap_or_default(),
             round_trip_us: field(value, "round_trip_us").and_then(number),
+            registering: matches!(
+                field(value, "registering"),
+                Some(Value::Boolean(true) | Value::Integer(1))
+            ),
             alive: number(field(value, "alive")?)? != 0,
         })
     }

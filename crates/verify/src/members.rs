@@ -76,6 +76,7 @@ mod tests {
             alive: true,
             region: String::new(),
             round_trip_us: None,
+            registering: false,
         };
         Status {
             warnings: Vec::new(),

@@ -400,6 +400,8 @@ fn keyspace_entry(report: &LagReport) -> Value {
 }
 
 fn node_entry(node: &NodeView, state: &ClusterState) -> Value {
+    let is_registering = (state.catalogue.as_ref())
+        .is_none_or(|catalogue| catalogue.members.get(&node.id).is_some_and(|member| member.format == 0));
     map([
         ("name", bulk(node.name.as_str())),
         ("id", id(node.id)),
@@ -420,6 +422,7 @@ fn node_entry(node: &NodeView, state: &ClusterState) -> Value {
             "round_trip_us",
             state.round_trip(node.id).map_or(Value::Null, |time| integer(time.as_micros() as u64)),
         ),
+        ("registering", Value::Boolean(is_registering)),
     ])
 }
 

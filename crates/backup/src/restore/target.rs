@@ -58,7 +58,13 @@ pub struct Target {
 impl Target {
     pub async fn connect(cluster: &Cluster, retry_for: Duration) -> Result<Target, String> {
         let (address, mut connection, login) = cluster.connect().await?;
-        let status = Status::fetch(&mut connection, REQUEST_TIMEOUT).await?;
+        let mut status = Status::fetch(&mut connection, REQUEST_TIMEOUT).await?;
+        // A new cluster serves keys a moment before it knows its regions.
+        let deadline = Instant::now() + retry_for.min(REQUEST_TIMEOUT);
+        while status.awaits_registration() && Instant::now() < deadline {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+            status = Status::fetch(&mut connection, REQUEST_TIMEOUT).await?;
+        }
         let others = status.nodes.iter().filter(|node| node.id != status.id);
         let mut nodes = vec![address];
         nodes.extend(others.map(|node| node.client.clone()));

@@ -84,7 +84,8 @@ impl Watch {
             let led = self.every_partition_has_a_leader();
             self.led_since = self.led_since.filter(|_| led).or(led.then(Instant::now));
             let timed_out = self.led_since.is_some_and(|since| since.elapsed() > BALANCE_TIMEOUT);
-            self.ready = led && (timed_out || self.every_node_leads()) && self.every_node_reads().await;
+            let is_settled = self.every_node_leads() && !self.statuses().any(Status::awaits_registration);
+            self.ready = led && (timed_out || is_settled) && self.every_node_reads().await;
         }
     }
 

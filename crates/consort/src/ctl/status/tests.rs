@@ -29,6 +29,7 @@ fn status(number: u64, leader: Option<u64>, replica: Replica) -> Status {
         alive: true,
         region: String::new(),
         round_trip_us: None,
+        registering: false,
     };
     Status {
         warnings: Vec::new(),
