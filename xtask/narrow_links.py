@@ -98,6 +98,16 @@ class Cluster:
             while await self.call(node, command) != expected:
                 await asyncio.sleep(0.1)
 
+    async def alarm(self, node: int, text: str) -> None:
+        """Returns once the node's status has this text."""
+        status = b""
+        while text.encode() not in status:
+            await asyncio.sleep(0.3)
+            reader, writer = await asyncio.open_connection(f"10.0.1.{node + 1}", 7000)
+            with contextlib.closing(writer):
+                writer.write(b"AUTH secret\r\nCONSORT STATUS\r\nQUIT\r\n")
+                status = await reader.read()
+
     def elections(self) -> list[tuple[str, int]]:
         """The log line and the node of each election for the keyspace, in order."""
         logs = [(self.folder / f"n{node}.log").read_text() for node in NODES]
@@ -141,12 +151,14 @@ class Cluster:
 
 
 async def burst(cluster: Cluster) -> None:
-    await cluster.create("raft GROUPS 1")
+    leader = await cluster.create("raft GROUPS 1")
+    alarm = asyncio.create_task(cluster.alarm(leader, "work waits for its link"))
     before = cluster.elections()
     for node in NODES:
         narrow(node, RATE_MBIT)
     served = await cluster.offer(list(NODES), [28] + [100] * 6 + [28] * 10, tries=3, patience=2)
     assert served[-4:] == [28] * 4, "the cluster has not recovered"
+    assert alarm.done() and not alarm.exception(), "no alarm has named the link"
     assert cluster.elections() == before, "the leader has changed"
 
 

@@ -22,7 +22,7 @@ const PEER_TIME: Duration = Duration::from_millis((OWN_TIME_MS / MUCH_BETTER_FAC
 /// A token bucket would pass fewer at once. A node that sends more may be short of processor time instead.
 const MIN_BYTES: u64 = 128 << 10;
 const MAX_BYTES: u64 = 8 << 20;
-const MIN_DELAY: Duration = Duration::from_millis(125);
+const BUSY_FROM: Duration = Duration::from_millis(60);
 /// The time between the tests of an unfit node.
 const INTERVAL: Duration = Duration::from_secs(10);
 
@@ -62,13 +62,12 @@ impl Shard {
         if own().next().is_none() {
             (tests.distances, tests.requests) = (self.peers.distances().clone(), 0);
         }
-        if late >= MIN_DELAY / 2 {
+        if late >= BUSY_FROM {
             tests.on_busy_worker(now);
         }
         if now < tests.next_at || self.options.shard_index != 0 {
             return;
         }
-        let slow = own().filter(|(_, queue)| queue.delay >= MIN_DELAY);
         let is_near = |node: &NodeId| tests.distances.farthest(me, |other| other == *node).is_zero();
         if let Some(bytes) = tests.failed_bytes {
             let members = self.placement.members.iter().copied();
@@ -77,24 +76,23 @@ impl Shard {
             if let Some(turn) = tests.turn.checked_rem(peers.len()).filter(|_| own().next().is_none()) {
                 self.on_link_test(me, LinkTest::Request { to: peers[turn], bytes }, now);
             }
-        } else if slow.count() >= 2
-            && let Some(rate) = own().map(|(_, queue)| queue.bytes_per_second).sum::<Option<u64>>()
+        } else if let Some(rate) = own().map(|(_, queue)| queue.bytes_per_second).sum::<Option<u64>>()
             && let bytes @ ..=MAX_BYTES = (rate * u64::from(OWN_TIME_MS) / 1000).max(MIN_BYTES)
             && let [from, to, ..] = Vec::from_iter(own().map(|((_, to), _)| *to).filter(is_near))[..]
         {
-            tests.requests = (tests.requests + 1).min(5);
             tests.next_at = now + Duration::from_secs(1 << tests.requests);
+            tests.requests = (tests.requests + 1).min(5);
             self.outbox.send(from, Message::LinkTest(LinkTest::Request { to, bytes }));
         }
     }
 
     pub(super) fn on_link_test(&mut self, from: NodeId, test: LinkTest, now: Time) {
         let (me, tests) = (self.options.node, &mut self.fitness.link_tests);
+        // The link to a narrow asker looks congested too, because its markers return through that queue.
+        let is_loaded = self.outbox.congestion.0.keys().any(|link| link.0 == me && link.1 != from);
         match test {
             // Under a load that all share, nobody adds to it.
-            LinkTest::Request { .. }
-                if self.outbox.fitness.has_congested_link() || (from != me && now < tests.declines_until) => {
-            }
+            LinkTest::Request { .. } if is_loaded || (from != me && now < tests.declines_until) => {}
             LinkTest::Request { to, bytes } => {
                 tests.timed = Some((now, bytes, from));
                 // A link may compress.
@@ -119,7 +117,9 @@ impl Shard {
                     tests.declines_until = now + INTERVAL * 3;
                 }
             }
-            LinkTest::Passed { bytes } => tests.failed_bytes = Some(bytes),
+            LinkTest::Passed { bytes } => {
+                (tests.failed_bytes, tests.next_at) = (Some(bytes), now + INTERVAL / 5)
+            }
         }
     }
 }
