@@ -42,6 +42,10 @@ impl Window {
         self.in_flight_bytes -= bytes;
     }
 
+    pub fn in_flight_bytes(&self) -> usize {
+        self.in_flight_bytes
+    }
+
     pub fn is_idle(&self) -> bool {
         self.in_flight_bytes == 0
     }

@@ -25,6 +25,7 @@ use consort_replication::Shard;
 use consort_replication::contract::event::Event;
 use consort_replication::contract::wire::Message;
 use consort_replication::contract::{Input, Output};
+use consort_replication::model::admission::MAX_BATCH_TIME;
 use consort_replication::model::consistency::SessionPosition;
 use consort_replication::model::request::{Reply, RequestId};
 use consort_resp::Value;
@@ -54,10 +55,6 @@ const MAX_SUBSCRIBER_BYTES: usize = 32 << 20;
 
 /// A burst of messages for subscribers must not enlarge the inbox for good.
 const RETAINED_DELIVERIES: usize = 4096;
-
-/// Inputs left after this time wait for the next batch, so that outputs go out before peers consider the node
-/// dead.
-const MAX_BATCH_TIME: Duration = Duration::from_millis(50);
 
 impl State {
     /// Queues the shard's next turn if nothing else is left.

@@ -7,17 +7,17 @@ use std::time::Duration;
 use consort_core::{Now, Time};
 use consort_replication::contract::options::Options;
 use consort_replication::contract::watchdog::{BusyPeriod, Watchdog};
+use consort_replication::model::admission;
 use consort_replication::{Input, Output, Shard};
 
 use super::throttle::Throttle;
 use super::{Node, Process};
-use crate::clock::{MILLISECOND, TrueTime, true_wall_ms};
+use crate::clock::{TrueTime, true_wall_ms};
 use crate::scenario::{BUSY_LIMIT, Resources};
 
 /// Ends a batch if steps take no time.
 const MAX_BATCH_INPUTS: usize = 32;
-/// As in the server.
-const MAX_BATCH_TIME: TrueTime = 50 * MILLISECOND;
+const MAX_BATCH_TIME: TrueTime = admission::MAX_BATCH_TIME.as_nanos() as TrueTime;
 
 #[derive(Debug)]
 pub struct Thread {

@@ -86,6 +86,34 @@ struct Traffic {
     completed_at: Time,
     recent_latency: Duration,
     lowest_latency: Option<Duration>,
+    peak: Peak,
+    flooded_until: Time,
+}
+
+/// The most bytes that have completed within one span, among the last few spans.
+///
+/// The smallest window can hold seconds of costly requests, and a latency that was first measured during an
+/// overload includes its queue. This bound assumes neither. Requests that only wait for other traffic
+/// complete together, so it does not shrink their window.
+#[derive(Debug, Default)]
+struct Peak {
+    bytes: [usize; 4],
+    ends_at: Time,
+}
+
+impl Peak {
+    fn add(&mut self, bytes: usize, span: Duration, now: Time) {
+        if now >= self.ends_at {
+            self.bytes.rotate_right(1);
+            (self.bytes[0], self.ends_at) = (0, now + span);
+        }
+        self.bytes[0] += bytes;
+    }
+
+    /// The extra quarter lets the window grow.
+    fn allows(&self, in_flight_bytes: usize) -> bool {
+        self.bytes.iter().any(|bytes| in_flight_bytes <= bytes + bytes / 4)
+    }
 }
 
 #[derive(Debug, Default)]
@@ -197,7 +225,12 @@ impl<T> Gate<T> {
         let (min_bytes, traffic) = (self.min_bytes(class.1, now), self.classes.entry(class).or_default());
         let span = self.limits.span + traffic.lowest_latency.unwrap_or_default();
         let window = &mut traffic.windows[usize::from(is_pipelined)];
-        window.room(min_bytes, span, now) > 0 && (window.is_idle() || self.budgets.get(&class) != Some(&0))
+        if self.queue.is_flooded((class, false)) {
+            traffic.flooded_until = now + LONG_WAIT_TTL;
+        }
+        (is_pipelined || now >= traffic.flooded_until || traffic.peak.allows(window.in_flight_bytes()))
+            && window.room(min_bytes, span, now) > 0
+            && (window.is_idle() || self.budgets.get(&class) != Some(&0))
     }
 
     /// Starts a connection's first request, unless it must wait.
@@ -284,6 +317,7 @@ impl<T> Gate<T> {
                 self.limited_until = now + LONG_WAIT_TTL;
             }
             (traffic.completed_at, connection.completed_at) = (now, now);
+            traffic.peak.add(request.bytes, self.limits.span, now);
             traffic.reply_bytes = Some(traffic.reply_bytes.map_or(bytes, |mean| (mean * 7 + bytes) / 8));
             traffic.recent_latency = latency.max(traffic.recent_latency * 7 / 8).min(MAX_LATENCY);
             traffic.lowest_latency = Some(latency.min(traffic.lowest_latency.unwrap_or(MAX_LATENCY)));

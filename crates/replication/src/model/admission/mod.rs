@@ -23,6 +23,9 @@ pub(crate) use self::quota::Quota;
 pub(crate) use self::turns::Turns;
 use super::refusal::Refusal;
 
+/// Inputs left after this time wait for a worker's next batch, so that outputs go out before peers consider
+/// the node dead.
+pub const MAX_BATCH_TIME: Duration = Duration::from_millis(50);
 /// A longer wait suggests a queue. It is well below the delay at which windows settle, so that they stay in
 /// force while they keep a resource busy.
 pub(crate) const LONG_WAIT: Duration = Duration::from_millis(80);

@@ -107,6 +107,11 @@ impl<K: Copy + Ord, T> Queue<K, T> {
         self.lines.contains_key(&line)
     }
 
+    /// Whether more requests wait in a line than can be served in time.
+    pub fn is_flooded(&self, line: LineId<K>) -> bool {
+        self.lines.get(&line).is_some_and(|line| !line.newest.is_empty() || line.has_overflowed)
+    }
+
     #[inline]
     pub fn first_of(&self, connection: u64) -> Option<&T> {
         self.waiting.get(&connection).map(|waiting| &waiting.entries[0].item)

@@ -9,13 +9,12 @@ use std::time::Duration;
 
 use consort_core::{BugId, PartitionId, Time, planted};
 
+use super::MAX_BATCH_TIME;
 use super::queue::{LineId, Queue, Verdict};
 use crate::bug::Bug;
 
 /// Long enough for thousands of ordinary commands, so that they never need to queue.
 const SLICE: Duration = Duration::from_millis(10);
-/// A worker ends a batch after this long, and may leave inputs for the next.
-const LONG_BATCH: Duration = Duration::from_millis(50);
 /// A connection keeps its turn for this long.
 const TURN: Duration = Duration::from_millis(2);
 /// Copying a request to the log and to peers takes time after its step.
@@ -109,7 +108,7 @@ impl<T> Turns<T> {
                 has_stepped: false,
                 is_full: false,
                 follows_long_request: self.batch.is_some_and(|last| last.is_full)
-                    && self.batch_time() >= LONG_BATCH,
+                    && self.batch_time() >= MAX_BATCH_TIME,
             });
         }
     }
