@@ -40,9 +40,7 @@ impl Raft {
             self.election.postpone(pause);
             return;
         };
-        for progress in leading.progress.values_mut() {
-            progress.last_reply_at = now.min(progress.last_reply_at + pause);
-        }
+        leading.postpone_silence(pause, now);
         if planted!(self.options, Bug::PauseExtendsLease) {
             leading.rounds.postpone_confirmed(pause);
         }

@@ -46,6 +46,12 @@ pub(super) struct LeaderState {
 }
 
 impl LeaderState {
+    pub fn postpone_silence(&mut self, pause: Duration, now: Time) {
+        for progress in self.progress.values_mut() {
+            progress.last_reply_at = now.min(progress.last_reply_at + pause);
+        }
+    }
+
     pub fn wake_at(&self) -> Time {
         let transfer = self.transfer.as_ref().map_or(Time::NEVER, |transfer| transfer.deadline);
         self.heartbeat_at.min(transfer)
@@ -189,30 +195,35 @@ impl Raft {
         Time(heard_at) + self.silence_timeout()
     }
 
+    /// Members cannot answer heartbeats that a stalled leader has not sent, so the stall is not their silence.
+    /// After a long one they have probably elected another. Leases depend on rounds and are unaffected.
+    fn discount_stall(&mut self, now: Time) {
+        let short = self.options.heartbeat_interval / 2..self.silence_timeout() * 3 / 2;
+        let checks_quorum = self.checks_quorum();
+        let Some(leading) = &mut self.leading else { return };
+        let stalled_for = now.since(leading.heartbeat_at);
+        if !checks_quorum || short.contains(&stalled_for) {
+            leading.postpone_silence(stalled_for, now);
+        }
+    }
+
     pub(super) fn on_leader_tick(&mut self, now: Time) {
         if self.quiescence.is_quiesced() {
             return;
         }
+        self.discount_stall(now);
         if now >= self.quorum_deadline() && self.checks_quorum() {
             self.become_follower(now);
             return;
         }
         self.abort_transfer_if_due(now);
-        let (next_heartbeat, checks_quorum) = (self.next_heartbeat(now), self.checks_quorum());
+        let next_heartbeat = self.next_heartbeat(now);
         let Some(leading) = &mut self.leading else { return };
         if now < leading.heartbeat_at {
             return;
         }
-        let stalled_for = now.since(leading.heartbeat_at);
         leading.heartbeat_at = next_heartbeat;
         leading.heartbeat_due = true;
-        if !checks_quorum {
-            // A stalled leader could not receive replies, so the stall does not count as silence. Leases
-            // depend on rounds and are unaffected.
-            for progress in leading.progress.values_mut() {
-                progress.last_reply_at = now.min(progress.last_reply_at + stalled_for);
-            }
-        }
         leading.progress.retain(|_, progress| progress.forget_at.is_none_or(|at| now < at));
         self.maintain_in_sync_set(now);
         self.quiesce_if_idle(now);
