@@ -49,13 +49,13 @@ pub struct Quota {
 }
 
 impl Quota {
-    pub fn charge(&mut self, used: TrueTime, throttle: &mut Throttle, at: TrueTime) {
+    pub fn charge(&mut self, used: TrueTime, throttle: &mut Throttle, at: TrueTime, ends_at: TrueTime) {
         self.used += used;
         if std::mem::replace(&mut self.period, at / PERIOD) != at / PERIOD {
             let is_spent = self.used >= QUOTA;
             // The excess is owed, or a period without any turn would end the throttling.
             self.used = self.used.saturating_sub(QUOTA).min(3 * QUOTA);
-            throttle.0 = at - at % PERIOD..if is_spent { at + 2 * PERIOD } else { at };
+            throttle.0 = at - at % PERIOD..if is_spent { ends_at } else { at };
         }
     }
 }

@@ -21,6 +21,8 @@ const REPLY_TIMEOUT: TrueTime = 6 * SECOND;
 pub struct Io {
     /// The scenario has no faults, so delays are bounded.
     pub is_calm: bool,
+    /// Joins are drawn as faults, so only the founders of a calm cluster ever run.
+    pub max_nodes: usize,
     pub random: RefCell<Random>,
     pub shared: RefCell<Shared>,
 }
@@ -108,7 +110,7 @@ impl Io {
         self.think(60).await;
         let id = FIRST_CONNECTION + self.unique();
         let mut shared = self.shared.borrow_mut();
-        let node = self.random.borrow_mut().index(shared.stalled_at.len());
+        let node = self.random.borrow_mut().index(shared.stalled_at.len()) % self.max_nodes;
         shared.connections.insert(id, Connection { node, ..Connection::default() });
         Socket { io: self, id, node, decoder: ValueDecoder::new(Limits::default()) }
     }

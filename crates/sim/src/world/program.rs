@@ -60,7 +60,8 @@ impl RunningProgram {
             && scenario.load.is_none()
             && scenario.network == Profile::reliable();
         let random = RefCell::new(Random::for_stream(scenario.chance, STREAM));
-        let io = Rc::new(Io { is_calm, random, shared: RefCell::default() });
+        let max_nodes = if is_calm && scenario.founders > 0 { scenario.founders } else { usize::MAX };
+        let io = Rc::new(Io { is_calm, max_nodes, random, shared: RefCell::default() });
         Some(RunningProgram { task: Some(Task::new(scenario.program?.run(io.clone()))), io })
     }
 }

@@ -50,7 +50,7 @@ impl World {
             paused.for_each(|(_, thread)| thread.busy = Some(period));
         }
         if let Some(quota) = process.quota.as_mut().filter(|_| self.at < self.scenario.breaks_until) {
-            quota.charge(used, &mut machine.throttle, self.at);
+            quota.charge(used, &mut machine.throttle, self.at, self.scenario.breaks_until);
         }
         let watchdogs = process.threads.iter().map(|thread| &thread.watchdog);
         reports.extend(process.processor.check(watchdogs, version, now));
