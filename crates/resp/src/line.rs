@@ -50,7 +50,18 @@ pub(crate) enum Length {
 /// Parses the length header whose type byte is at `start`.
 #[inline]
 pub(crate) fn length(bytes: &[u8], start: usize, resume_at: &mut usize, max_len: usize) -> Length {
-    // Fast path: nearly every header is a few digits that have arrived. Nine digits cannot overflow.
+    // Most headers have one or two digits.
+    match bytes.get(start..).and_then(|line| line.first_chunk()).filter(|_| max_len > 2) {
+        Some(&[_, ones @ b'0'..=b'9', b'\r', b'\n', _]) => Length::Parsed((ones - b'0').into(), start + 4),
+        Some(&[_, tens @ b'1'..=b'9', ones @ b'0'..=b'9', b'\r', b'\n']) => {
+            Length::Parsed(((tens - b'0') * 10 + (ones - b'0')).into(), start + 5)
+        }
+        _ => length_by_digits(bytes, start, resume_at, max_len),
+    }
+}
+
+fn length_by_digits(bytes: &[u8], start: usize, resume_at: &mut usize, max_len: usize) -> Length {
+    // Nine digits cannot overflow.
     let digits = bytes.get(start + 1..).unwrap_or_default();
     let mut value = 0_i64;
     let mut count = 0;

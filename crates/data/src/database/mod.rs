@@ -71,6 +71,7 @@ pub fn stored(database: u16, name: &Bytes) -> Bytes {
     }
 }
 
+#[inline]
 pub fn stored_slice(database: u16, name: &[u8]) -> Cow<'_, [u8]> {
     match database == 0 && !is_marked(name) {
         true => Cow::Borrowed(name),

@@ -741,6 +741,7 @@ impl MutationBuilder {
         self.block(key);
     }
 
+    #[inline]
     fn block(&mut self, bytes: &[u8]) {
         varint::put(&mut self.bytes, bytes.len() as u64);
         self.bytes.extend_from_slice(bytes);

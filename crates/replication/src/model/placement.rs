@@ -225,10 +225,12 @@ impl Placement {
         PartitionId(self.by_slot.get(after.saturating_sub(1)).copied().unwrap_or(0))
     }
 
+    #[inline]
     pub fn group_at(&self, location: KeyLocation) -> PartitionId {
-        if location.keyspace == 0 {
-            return self.partition_of(location.slot);
-        }
+        if location.keyspace == 0 { self.partition_of(location.slot) } else { self.own_group_at(location) }
+    }
+
+    fn own_group_at(&self, location: KeyLocation) -> PartitionId {
         // Group ids are in slot order.
         let groups = self
             .groups_of(location.keyspace)
@@ -394,7 +396,11 @@ impl Placement {
 }
 
 impl consort_data::KeyLocator for Placement {
+    #[inline]
     fn keyspace_of(&self, key: &[u8]) -> u16 {
+        if self.prefixes.is_empty() {
+            return 0;
+        }
         longest_prefix(&self.prefixes, key).map_or(0, |(_, number)| *number)
     }
 
