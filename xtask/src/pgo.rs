@@ -126,6 +126,7 @@ fn build(root: &Path, folder: &Path, host: &str, flags: &str) -> Result<PathBuf,
     let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let mut command = Command::new(cargo);
     command.current_dir(root).args(["build", "--release", "--package", "consort", "--target", host]);
+    command.arg("--locked").env("CARGO_PROFILE_RELEASE_LTO", "thin");
     run_checked(command.env("CARGO_ENCODED_RUSTFLAGS", flags).env("CARGO_TARGET_DIR", folder))?;
     Ok(folder.join(host).join("release/consort"))
 }
