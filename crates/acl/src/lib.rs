@@ -7,7 +7,7 @@ mod user;
 
 use consort_data::Command;
 pub use permissions::{Denied, categories, commands_of};
-pub use user::{User, hash_password, parse_rules};
+pub use user::{InvalidRule, User, hash_password, parse_rules};
 
 pub fn needs_authentication(command: &Command) -> bool {
     !matches!(command.name, "auth" | "hello" | "quit" | "reset")

@@ -11,6 +11,8 @@ use consort_raft::group::Acknowledgement;
 use consort_replication::model::consistency::Consistency;
 use consort_replication::model::replica_set::{Level, Quorum};
 
+use crate::InvalidRule;
+
 /// A set of overrides. `None` leaves the keyspace's option in force.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Profile {
@@ -37,7 +39,7 @@ impl Profile {
     }
 
     /// Applies one rule.
-    pub fn set(&mut self, rule: &[u8]) -> Result<(), String> {
+    pub fn set(&mut self, rule: &[u8]) -> Result<(), InvalidRule> {
         let text = std::str::from_utf8(rule).map_err(|_| "Syntax error")?;
         let (name, value) = text.split_once('=').ok_or("Syntax error")?;
         let rules: Vec<Bytes> =

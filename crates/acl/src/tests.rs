@@ -19,7 +19,7 @@ fn user(rules: &str) -> User {
 fn rule_error(rules: &str) -> String {
     let mut user = User::new();
     let mut results = rules.split(' ').map(|rule| user.set(rule.as_bytes()));
-    results.find_map(Result::err).expect("one rule is invalid")
+    results.find_map(Result::err).expect("one rule is invalid").0
 }
 
 fn check(user: &User, line: &str) -> Result<(), Denied> {

@@ -8,6 +8,7 @@
 //! `CLIENT QUORUM`.
 
 use std::collections::BTreeSet;
+use std::fmt;
 
 use bytes::Bytes;
 use consort_data::Command;
@@ -18,6 +19,24 @@ use super::permissions::{Denied, Permissions, channels_of};
 use crate::profile::Profile;
 
 type Hash = [u8; 32];
+
+/// Why a rule was rejected, for the client that sent it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct InvalidRule(pub String);
+
+impl fmt::Display for InvalidRule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for InvalidRule {}
+
+impl From<&str> for InvalidRule {
+    fn from(reason: &str) -> InvalidRule {
+        InvalidRule(reason.into())
+    }
+}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct User {
@@ -227,8 +246,8 @@ impl User {
 
     /// Applies one rule; a selector with its parentheses counts as one ([`parse_rules`]). Errors use Redis'
     /// wording where it has one.
-    pub fn set(&mut self, rule: &[u8]) -> Result<(), String> {
-        self.apply(rule, false)
+    pub fn set(&mut self, rule: &[u8]) -> Result<(), InvalidRule> {
+        self.apply(rule, false).map_err(InvalidRule)
     }
 
     fn apply(&mut self, rule: &[u8], lenient: bool) -> Result<(), String> {
@@ -283,7 +302,7 @@ impl User {
                     return Err("The password you are trying to remove from the user does not exist".into());
                 }
             }
-            _ => self.profile.set(rule)?,
+            _ => self.profile.set(rule).map_err(|invalid| invalid.0)?,
         }
         Ok(())
     }
@@ -297,8 +316,8 @@ impl Default for User {
 
 /// Groups words into rules. A selector spans the words from its opening parenthesis to the first word that
 /// ends in a closing one, as in Redis.
-pub fn parse_rules<W: AsRef<[u8]>>(words: &[W]) -> Result<Vec<Vec<u8>>, String> {
-    join_selectors(words, |word| word.ends_with(b")"))
+pub fn parse_rules<W: AsRef<[u8]>>(words: &[W]) -> Result<Vec<Vec<u8>>, InvalidRule> {
+    join_selectors(words, |word| word.ends_with(b")")).map_err(InvalidRule)
 }
 
 /// Like [`parse_rules`], for a [record](User::record). A stored selector always ends with a command rule, so

@@ -107,11 +107,11 @@ impl Dataset {
     }
 
     /// Each key may be inserted only once. It may have expired.
-    pub fn insert(&mut self, entry: Entry<'_>) -> Result<(), String> {
+    pub(crate) fn insert(&mut self, entry: Entry<'_>) -> Result<(), String> {
         Live::fields_at(entry, 0, 0).map_or(Ok(()), |live| self.insert_live(&live))
     }
 
-    pub fn insert_live(&mut self, live: &Live<'_>) -> Result<(), String> {
+    pub(crate) fn insert_live(&mut self, live: &Live<'_>) -> Result<(), String> {
         let Entry { key, value, expire_at_ms } = live.entry;
         let kind = if let ValueRef::Collection(collection) = value { collection.kind as u8 } else { 0 };
         let first = ((key.len() as u64) << 8) | u64::from(kind | expire_at_ms.map_or(0, |_| HAS_EXPIRY));
@@ -177,7 +177,7 @@ pub struct Keys<'a> {
 }
 
 impl Keys<'_> {
-    pub fn next_head(&mut self) -> Result<Option<Head>, String> {
+    pub(crate) fn next_head(&mut self) -> Result<Option<Head>, String> {
         if self.next == self.end {
             return Ok(None);
         }
@@ -195,7 +195,7 @@ impl Keys<'_> {
     }
 
     /// Reads the value of any key of the dataset.
-    pub fn item(&mut self, head: &Head) -> Result<Item, String> {
+    pub(crate) fn item(&mut self, head: &Head) -> Result<Item, String> {
         self.reader.offset = head.value_offset;
         let value = match (head.kind, self.reader.bytes(head.value_bytes)?) {
             (None, bytes) => ItemValue::String(bytes),

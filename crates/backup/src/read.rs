@@ -123,7 +123,7 @@ pub(crate) async fn records(
                 if let Some(identities) = identities {
                     object = identities.decrypt(&object)?;
                 }
-                object::decode(&id, name, &object)
+                object::decode(&id, name, &object).map_err(|error| error.to_string())
             };
             let chunk = blocking(decode).await;
             Ok::<_, String>((index, chunk.map_err(|reason| format!("{} {reason}", locate(index)))?))
@@ -137,7 +137,7 @@ pub(crate) async fn records(
     while let Some(chunk) = chunks.next().await {
         let (index, chunk) = chunk?;
         decoder.feed(&chunk);
-        while let Some(frame) = decoder.next_frame().map_err(|reason| damaged(index, reason))? {
+        while let Some(frame) = decoder.next_frame().map_err(|error| damaged(index, error.to_string()))? {
             match (frame, reached_ms) {
                 (Frame::Record(record), None) => apply(index, record)?,
                 (Frame::Cut { .. }, _) if index < first_own => {}

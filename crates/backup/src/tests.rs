@@ -381,7 +381,7 @@ fn a_manifest_without_encryption_keeps_the_bytes_of_format_1() {
 "#;
     assert_eq!(Manifest::decode(recorded.as_bytes()).unwrap().encode(), recorded);
     let relabelled = recorded.replace(r#""format": 1"#, r#""format": 2"#);
-    assert!(Manifest::decode(relabelled.as_bytes()).unwrap_err().contains("damaged"));
+    assert!(Manifest::decode(relabelled.as_bytes()).unwrap_err().to_string().contains("damaged"));
 }
 
 #[tokio::test]

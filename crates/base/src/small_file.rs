@@ -20,25 +20,26 @@ pub struct SmallFile {
 
 impl SmallFile {
     /// Opens the file, or creates it with the text `initial`.
-    pub fn open(path: &Path, length: usize, initial: &str) -> Result<SmallFile, String> {
-        let open = || {
-            let folder = File::open(path.parent().unwrap_or(Path::new(".")))?;
-            let file = match File::options().write(true).open(path) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                    let file = replace(path, &padded(initial, length))?;
-                    folder.sync_all()?;
-                    file
-                }
-                opened => opened?,
-            };
-            Ok(SmallFile { path: path.to_owned(), length, file, folder })
+    pub fn open(path: &Path, length: usize, initial: &str) -> io::Result<SmallFile> {
+        let folder = File::open(path.parent().unwrap_or(Path::new(".")))?;
+        let file = match File::options().write(true).open(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let file = replace(path, &padded(initial, length))?;
+                folder.sync_all()?;
+                file
+            }
+            opened => opened?,
         };
-        open().map_err(|error| cannot_write(path, &error))
+        Ok(SmallFile { path: path.to_owned(), length, file, folder })
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
     }
 
     /// Replaces the text durably: by renaming a new file over this one, or in place if none can be created.
-    pub fn write(&mut self, text: &str) -> Result<(), String> {
-        consort_storage::fault::before_sync().map_err(|error| cannot_write(&self.path, &error))?;
+    pub fn write(&mut self, text: &str) -> io::Result<()> {
+        consort_storage::fault::before_sync()?;
         let bytes = padded(text, self.length);
         let write = || match replace(&self.path, &bytes) {
             Ok(file) => {
@@ -47,7 +48,7 @@ impl SmallFile {
             }
             Err(_) => self.file.write_all_at(&bytes, 0).and_then(|()| self.file.sync_all()),
         };
-        file_copies::write(&self.path, &bytes, write).map_err(|error| cannot_write(&self.path, &error))
+        file_copies::write(&self.path, &bytes, write)
     }
 }
 
@@ -63,10 +64,6 @@ fn replace(path: &Path, bytes: &[u8]) -> io::Result<File> {
 
 fn padded(text: &str, length: usize) -> Vec<u8> {
     format!("{text:#<length$}").into_bytes()
-}
-
-fn cannot_write(path: &Path, error: &io::Error) -> String {
-    format!("cannot write {}: {error}", path.display())
 }
 
 #[cfg(test)]

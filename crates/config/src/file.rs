@@ -1,9 +1,9 @@
 //! Reads the configuration file as editors save it, and explains common mistakes in its syntax.
 
-use super::{redact, redis_names};
+use super::{ConfigError, redact, redis_names};
 
 /// Decodes UTF-8 or UTF-16, with or without a byte order mark. Comments may be in any encoding.
-pub fn decode(bytes: &[u8]) -> Result<String, String> {
+pub fn decode(bytes: &[u8]) -> Result<String, ConfigError> {
     let text = match bytes {
         [0xff, 0xfe, ..] | [1..=0xff, 0, ..] => utf16(bytes, u16::from_le_bytes)?,
         [0xfe, 0xff, ..] | [0, 1..=0xff, ..] => utf16(bytes, u16::from_be_bytes)?,
@@ -102,7 +102,7 @@ mod tests {
         let text = decode(b"# caf\xe9\nworkers = 2 # \xe9\n").expect("only comments");
         assert_eq!(parse(&text).expect("valid")["workers"].as_integer(), Some(2));
         assert_eq!(
-            decode(b"\npassword = '#\xe9'").unwrap_err(),
+            decode(b"\npassword = '#\xe9'").unwrap_err().to_string(),
             "line 2 is not UTF-8; save the file as UTF-8"
         );
     }

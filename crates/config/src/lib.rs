@@ -341,15 +341,17 @@ impl Config {
     }
 
     /// Checks that there are enough nodes to found a cluster. Does not apply to nodes that join or restart.
-    pub fn check_founding(&self) -> Result<(), String> {
+    pub fn check_founding(&self) -> Result<(), ConfigError> {
         if self.unlisted.is_some() {
-            return Err(format!("'{}' is not listed under [[nodes]], so it is not a founder", self.node));
+            return Err(
+                format!("'{}' is not listed under [[nodes]], so it is not a founder", self.node).into()
+            );
         }
         let (factor, nodes) = (self.replication_factor, self.nodes.len());
         match factor > nodes {
             true => Err(format!(
                 "replication_factor is {factor}, but [[nodes]] has {nodes} entries; accepted: 1 to {nodes}, or more nodes"
-            )),
+            ).into()),
             false => Ok(()),
         }
     }

@@ -44,6 +44,18 @@ impl fmt::Display for ConfigError {
 
 impl std::error::Error for ConfigError {}
 
+impl From<String> for ConfigError {
+    fn from(problem: String) -> ConfigError {
+        ConfigError(vec![problem])
+    }
+}
+
+impl From<ConfigError> for String {
+    fn from(error: ConfigError) -> String {
+        error.to_string()
+    }
+}
+
 /// Variables that the binary reads itself and that are not fields.
 const OTHER_VARIABLES: [&str; 5] =
     ["CONSORT_CONFIG", "CONSORT_ADDR", "CONSORT_CACERT", "CONSORT_CERT", "CONSORT_KEY"];

@@ -10,6 +10,7 @@ use consort_tls::secret_file;
 use sha2::{Digest, Sha256};
 
 use super::Config;
+use crate::ConfigError;
 
 /// Clones share the file's contents, so all see a reload.
 #[derive(Clone, Default)]
@@ -50,7 +51,7 @@ impl Secret {
 
     /// Reads the file, and returns whether the secrets changed. After an error they are unchanged. `name` is
     /// the setting without `_file`.
-    pub fn reload(&self, name: &str) -> Result<bool, String> {
+    pub fn reload(&self, name: &str) -> Result<bool, ConfigError> {
         let Some(path) = &self.file else { return Ok(false) };
         let lines = match path.metadata() {
             // A pipe can be read only once, and opening it again could wait forever.
@@ -98,7 +99,7 @@ pub(super) fn read_files(config: &Config, problems: &mut Vec<String>) {
                 "{name} and {name}_file are both set; set only one of them, also in the environment"
             ));
         } else if let Err(problem) = secret.reload(name) {
-            problems.push(problem);
+            problems.extend(problem.0);
         }
     }
 }
@@ -137,7 +138,7 @@ mod tests {
         let secret = config.peer_secret.clone();
         assert_eq!(secret.reload("s"), Ok(false));
         fs::write(&path, "").unwrap();
-        assert!(secret.reload("s").unwrap_err().ends_with("is empty"));
+        assert!(secret.reload("s").unwrap_err().to_string().ends_with("is empty"));
         assert!(secret.matches(b"hunter2") && !secret.matches(b""));
         fs::write(&path, "new\nhunter2").unwrap();
         assert_eq!(secret.reload("s"), Ok(true));

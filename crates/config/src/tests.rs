@@ -55,7 +55,7 @@ fn unlisted_node_takes_its_addresses_from_the_founders_pattern_or_its_listeners(
     let named = "db-0=db-0.db:6379/db-0.db:7379,db-1=db-1.db:6379/db-1.db:7379";
     let config = load_as(named, "0.0.0.0", "yes").expect("valid");
     assert_eq!((config.myself().peer.to_string().as_str(), config.nodes.len()), ("db-7.db:7379", 2));
-    assert!(config.check_founding().unwrap_err().contains("not a founder"));
+    assert!(config.check_founding().unwrap_err().to_string().contains("not a founder"));
     let printed = config.to_toml(false, true);
     assert_eq!(load(Sources { file: Some(("f", &printed)), ..Sources::default() }).unwrap().config, config);
     assert!(load_as(named, "0.0.0.0", "no").is_err());
@@ -259,7 +259,7 @@ fn replication_factor_is_checked_only_when_founding() {
     let alone = "replication_factor = 3\n[[nodes]]\nname = \"n4\"\nclient = \"a:1\"\npeer = \"a:2\"";
     let joiner = load(Sources { file: Some(("f", alone)), ..Sources::default() }).expect("valid").config;
     assert_eq!(
-        joiner.check_founding().expect_err("too few nodes"),
+        joiner.check_founding().expect_err("too few nodes").to_string(),
         "replication_factor is 3, but [[nodes]] has 1 entries; accepted: 1 to 1, or more nodes"
     );
 }

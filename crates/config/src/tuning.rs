@@ -4,6 +4,8 @@
 //! Set-up scripts and operators' tools set them, so `CONFIG SET` checks and remembers their values. A
 //! parameter that promises a visible behaviour does not belong here.
 
+use std::fmt;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -93,34 +95,64 @@ impl Tuning {
     }
 
     /// Returns the value as `CONFIG GET` shows it.
-    pub fn check(&self, value: &str) -> Result<String, String> {
+    pub fn check(&self, value: &str) -> Result<String, InvalidValue> {
         match self.accepted {
             Accepted::Between(low, high) => Ok(integer_between(value, low, high)?.to_string()),
             Accepted::Bytes => Ok(memory_value(value)?.to_string()),
             Accepted::Switch => {
-                let is_on = consort_parse::boolean(value).ok_or("argument must be 'yes' or 'no'")?;
+                let is_on = consort_parse::boolean(value).ok_or(InvalidValue::Switch)?;
                 Ok(if is_on { "yes" } else { "no" }.into())
             }
             Accepted::OneOf(words) => match words.iter().find(|word| **word == consort_parse::word(value)) {
                 Some(word) => Ok((*word).to_owned()),
-                None => Err(format!("argument(s) must be one of the following: {}", words.join(", "))),
+                None => Err(InvalidValue::Word(words)),
             },
         }
     }
 }
 
+/// Why `CONFIG SET` rejects a value, in Redis' wording.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum InvalidValue {
+    Integer,
+    Range(i64, i64),
+    Size(consort_parse::Invalid),
+    Switch,
+    Word(&'static [&'static str]),
+}
+
+impl fmt::Display for InvalidValue {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Integer => f.write_str("argument couldn't be parsed into an integer"),
+            Self::Range(low, high) => write!(f, "argument must be between {low} and {high} inclusive"),
+            Self::Size(reason) => write!(f, "argument must be a memory value ({reason})"),
+            Self::Switch => f.write_str("argument must be 'yes' or 'no'"),
+            Self::Word(words) => write!(f, "argument(s) must be one of the following: {}", words.join(", ")),
+        }
+    }
+}
+
+impl std::error::Error for InvalidValue {}
+
+impl From<InvalidValue> for String {
+    fn from(error: InvalidValue) -> String {
+        error.to_string()
+    }
+}
+
 /// Parses a value of `CONFIG SET`, with Redis' errors.
-pub fn integer_between(value: &str, low: i64, high: i64) -> Result<i64, String> {
+pub fn integer_between(value: &str, low: i64, high: i64) -> Result<i64, InvalidValue> {
     match consort_parse::number(value).or(value.parse().ok()) {
         Some(number) if (low..=high).contains(&number) => Ok(number),
-        Some(_) => Err(format!("argument must be between {low} and {high} inclusive")),
-        None => Err("argument couldn't be parsed into an integer".into()),
+        Some(_) => Err(InvalidValue::Range(low, high)),
+        None => Err(InvalidValue::Integer),
     }
 }
 
 /// Parses a size of `CONFIG SET`. The error begins with Redis' text.
-pub fn memory_value(value: &str) -> Result<u64, String> {
-    consort_parse::size(value).map_err(|reason| format!("argument must be a memory value ({reason})"))
+pub fn memory_value(value: &str) -> Result<u64, InvalidValue> {
+    consort_parse::size(value).map_err(InvalidValue::Size)
 }
 
 /// The values that `CONFIG SET` has changed.

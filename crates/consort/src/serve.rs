@@ -104,7 +104,7 @@ fn read_sources(sources: &ConfigArgs) -> Result<Loaded, String> {
         Some(path) => {
             let name = path.display().to_string();
             let text =
-                std::fs::read(path).map_err(|error| error.to_string()).and_then(|bytes| decode(&bytes));
+                std::fs::read(path).map_err(|error| error.to_string()).and_then(|bytes| Ok(decode(&bytes)?));
             let text = text.map_err(|reason| format!("cannot read {name}: {reason}"))?;
             Some((name, text))
         }

@@ -11,7 +11,6 @@
 //! catalogue is available.
 
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use consort_base::small_file::SmallFile;
 use consort_base::sync::Mutex;
@@ -20,6 +19,7 @@ use consort_replication::contract::recovered::Recovered;
 use serde::{Deserialize, Serialize};
 
 use crate::identity::hexadecimal;
+use crate::{Error, read_toml};
 
 const FILE_BYTES: usize = 256;
 
@@ -48,17 +48,11 @@ pub fn path(data: &Path) -> PathBuf {
 }
 
 impl CatalogueCheckpoint {
-    pub fn open(data: &Path) -> Result<CatalogueCheckpoint, String> {
-        let file = path(data);
-        let at_start = match fs::read_to_string(&file) {
-            Ok(text) => {
-                toml::from_str(&text).map_err(|error| format!("{} is damaged: {error}", file.display()))?
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Position::default(),
-            Err(error) => return Err(format!("cannot read {}: {error}", file.display())),
-        };
-        let text = toml::to_string(&at_start).map_err(|error| error.to_string())?;
-        let file = SmallFile::open(&file, FILE_BYTES, &text)?;
+    pub fn open(data: &Path) -> Result<CatalogueCheckpoint, Error> {
+        let path = path(data);
+        let at_start: Position = read_toml(&path)?.unwrap_or_default();
+        let text = toml::to_string(&at_start)?;
+        let file = SmallFile::open(&path, FILE_BYTES, &text).map_err(Error::io("write", &path))?;
         Ok(CatalogueCheckpoint {
             at_start,
             latest: Mutex::new(at_start),
@@ -90,11 +84,11 @@ impl CatalogueCheckpoint {
     }
 
     /// Makes the latest recorded position durable.
-    pub fn flush(&self) -> Result<(), String> {
+    pub fn flush(&self) -> Result<(), Error> {
         let (file, written_epoch) = &mut *self.file.lock();
         let latest = *self.latest.lock();
         if latest.epoch > *written_epoch {
-            file.write(&toml::to_string(&latest).map_err(|error| error.to_string())?)?;
+            file.write(&toml::to_string(&latest)?).map_err(Error::io("write", file.path()))?;
             *written_epoch = latest.epoch;
         }
         Ok(())

@@ -34,6 +34,7 @@ pub fn find(config: &Config, identity: &Identity) -> Option<String> {
         .err()
         .or_else(|| shard_marker::check(config, identity).err())
         .or_else(|| format::read_founding(config).err().filter(|_| !identity.joined))
+        .map(String::from)
         .or_else(|| malformed::<unclean_shutdown::BootRecord>(&unclean_shutdown::path(data)))
         .or_else(|| malformed::<catalogue_checkpoint::Position>(&catalogue_checkpoint::path(data)))
 }

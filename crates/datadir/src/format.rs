@@ -24,7 +24,9 @@ use consort_storage::journal::{Journal, Options};
 use crate::first_start::Formats;
 use crate::identity::{Identity, derived_id, replace_file};
 use crate::roster::{MemberList, Roster};
-use crate::{catalogue_checkpoint, reshard, runs, shard_folder, shard_marker, unclean_shutdown, verdict};
+use crate::{
+    Error, catalogue_checkpoint, reshard, runs, shard_folder, shard_marker, unclean_shutdown, verdict,
+};
 
 /// `partitions` is the count in the founder's identity, which the configuration no longer changes.
 pub fn founding_catalogue(config: &Config, partitions: u32) -> Catalogue {
@@ -53,12 +55,11 @@ fn founding_path(config: &Config) -> std::path::PathBuf {
     config.data.join("founding.toml")
 }
 
-pub fn read_founding(config: &Config) -> Result<Placement, String> {
+pub fn read_founding(config: &Config) -> Result<Placement, Error> {
     let path = founding_path(config);
-    let text =
-        fs::read_to_string(&path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+    let text = fs::read_to_string(&path).map_err(Error::io("read", &path))?;
     let read: Result<Placement, _> = toml::from_str(&text);
-    read.map(Placement::indexed).map_err(|error| format!("{} is damaged: {error}", path.display()))
+    read.map(Placement::indexed).map_err(Error::damaged(&path))
 }
 
 /// Every possible shard folder, because `workers` may have been higher when they were written.
@@ -67,23 +68,23 @@ fn shard_folders(config: &Config) -> impl Iterator<Item = std::path::PathBuf> {
 }
 
 /// Checks that a folder without a `node.toml` holds no data either.
-pub fn check_unused(config: &Config) -> Result<(), String> {
+pub fn check_unused(config: &Config) -> Result<(), Error> {
     for shard in shard_folders(config).chain(reshard::staging_folders(&config.data)) {
         if !shard_marker::is_unused(&shard)? {
-            return Err(format!(
+            return Err(Error::Refused(format!(
                 "{} is in use, but there is no node.toml beside it: this is not an empty data folder. Use \
                  another one, or start with --rebuild to discard it and fetch everything from the other \
                  nodes",
                 shard.display()
-            ));
+            )));
         }
     }
     Ok(())
 }
 
 /// Formats the folder of a founder. `formats` has the format ids on which the founders have agreed, if any.
-pub fn bootstrap(config: &Config, roster: &Roster, formats: &Formats) -> Result<Identity, String> {
-    config.check_founding()?;
+pub fn bootstrap(config: &Config, roster: &Roster, formats: &Formats) -> Result<Identity, Error> {
+    config.check_founding().map_err(|error| Error::Refused(error.into()))?;
     let id = derived_id(&config.cluster, &config.node);
     let mut identity = Identity::new(config, id, wall_clock_ms()).with_cluster_version(Version::NEWEST);
     identity.format = formats.get(&config.node).copied().unwrap_or(identity.format);
@@ -92,7 +93,7 @@ pub fn bootstrap(config: &Config, roster: &Roster, formats: &Formats) -> Result<
         record.format = formats.get(name).copied().unwrap_or(0);
     }
     let founding = founding_catalogue(config, identity.partitions).placement();
-    let text = toml::to_string(&founding).map_err(|error| format!("cannot encode the placement: {error}"))?;
+    let text = toml::to_string(&founding).map_err(Error::encoding("the placement"))?;
     identity.rebuilding = true;
     identity.save(&config.data)?;
     replace_file(&founding_path(config), text.as_bytes())?;
@@ -106,7 +107,7 @@ pub fn bootstrap(config: &Config, roster: &Roster, formats: &Formats) -> Result<
 /// Whether the shard folders hold data that other nodes may need. Unreadable data counts, because it may be
 /// repairable.
 pub fn has_data(config: &Config) -> bool {
-    shard_folders(config).any(|shard| shard_marker::is_unused(&shard) != Ok(true))
+    shard_folders(config).any(|shard| !matches!(shard_marker::is_unused(&shard), Ok(true)))
 }
 
 /// Replaces the shard folders with new ones that hold the initial states, and marks the identity as finished.
@@ -114,7 +115,7 @@ pub fn finish_format(
     config: &Config,
     mut identity: Identity,
     states: Vec<(PartitionId, HardState)>,
-) -> Result<Identity, String> {
+) -> Result<Identity, Error> {
     remove_data(config)?;
     // The identity may come from an interrupted attempt with another configuration.
     identity.workers = config.workers() as u32;
@@ -138,9 +139,9 @@ pub fn finish_format(
     Ok(identity)
 }
 
-fn write_states(config: &Config, index: usize, writes: Vec<Write>) -> Result<(), String> {
+fn write_states(config: &Config, index: usize, writes: Vec<Write>) -> Result<(), Error> {
     let folder = shard_folder(&config.data, index);
-    let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", folder.display());
+    let failed = |error: &dyn std::fmt::Display| Error::Other(format!("{}: {error}", folder.display()));
     let disk = RealDisk::open(&folder).map_err(|error| failed(&error))?;
     let options = Options { segment_bytes: config.storage.segment_bytes, ..Options::default() };
     let (mut journal, _) = Journal::open(disk, options, |_| {
@@ -152,21 +153,21 @@ fn write_states(config: &Config, index: usize, writes: Vec<Write>) -> Result<(),
     Ok(())
 }
 
-fn remove_data(config: &Config) -> Result<(), String> {
+fn remove_data(config: &Config) -> Result<(), Error> {
     let named = runs::FILES.into_iter().chain(verdict::FILES).map(|name| config.data.join(name));
     for file in named.chain([unclean_shutdown::path(&config.data), catalogue_checkpoint::path(&config.data)])
     {
         if let Err(error) = fs::remove_file(&file)
             && error.kind() != io::ErrorKind::NotFound
         {
-            return Err(format!("cannot remove {}: {error}", file.display()));
+            return Err(Error::io("remove", &file)(error));
         }
     }
     for folder in shard_folders(config) {
         match fs::remove_dir_all(&folder) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(format!("cannot remove {}: {error}", folder.display())),
+            Err(error) => return Err(Error::io("remove", &folder)(error)),
         }
     }
     Ok(())

@@ -27,6 +27,8 @@ use consort_replication::Version;
 use consort_replication::model::shard_layout::{ShardLayout, Spread};
 use serde::{Deserialize, Serialize};
 
+use crate::Error;
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum StartMode {
     /// The data folder must already be formatted, unless the setting `auto` is on.
@@ -123,45 +125,48 @@ impl Identity {
     }
 
     /// `None` if `folder` has no `node.toml`.
-    pub fn load(folder: &Path) -> Result<Option<Identity>, String> {
+    pub fn load(folder: &Path) -> Result<Option<Identity>, Error> {
         Identity::read(path(folder))
     }
 
-    pub fn load_pending(folder: &Path) -> Result<Option<Identity>, String> {
+    pub fn load_pending(folder: &Path) -> Result<Option<Identity>, Error> {
         Identity::read(pending_path(folder))
     }
 
-    fn read(path: PathBuf) -> Result<Option<Identity>, String> {
+    fn read(path: PathBuf) -> Result<Option<Identity>, Error> {
         let damaged = |error: &dyn std::fmt::Display| {
-            format!("{} is damaged or incomplete, which --rebuild repairs: {error}", path.display())
+            Error::Damaged(format!(
+                "{} is damaged or incomplete, which --rebuild repairs: {error}",
+                path.display()
+            ))
         };
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == io::ErrorKind::InvalidData => return Err(damaged(&error)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(format!("cannot read {}: {error}", path.display())),
+            Err(error) => return Err(Error::io("read", &path)(error)),
         };
         let Stored { identity, separated } = toml::from_str(&text).map_err(|error| damaged(&error))?;
         let identity = Identity { separated, ..identity };
         let (oldest, newest) = (layout_version(Version::OLDEST), layout_version(Version::NEWEST));
         if !(oldest..=newest).contains(&identity.version) {
-            return Err(format!(
+            return Err(Error::Refused(format!(
                 "{} is of version {}; this program understands versions {oldest} to {newest}",
                 path.display(),
                 identity.version
-            ));
+            )));
         }
         Ok(Some(identity))
     }
 
     /// Durably writes `node.toml`.
-    pub fn save(&self, folder: &Path) -> Result<(), String> {
+    pub fn save(&self, folder: &Path) -> Result<(), Error> {
         self.write(&path(folder))
     }
 
     /// Durably stores the identity of a pending join request. The existing `node.toml` stays valid until the
     /// node is admitted.
-    pub fn save_pending(&self, folder: &Path) -> Result<(), String> {
+    pub fn save_pending(&self, folder: &Path) -> Result<(), Error> {
         self.write(&pending_path(folder))
     }
 
@@ -169,21 +174,20 @@ impl Identity {
         let _ = fs::remove_file(pending_path(folder));
     }
 
-    fn write(&self, path: &Path) -> Result<(), String> {
+    fn write(&self, path: &Path) -> Result<(), Error> {
         let stored = Stored { identity: self.clone(), separated: self.separated.clone() };
-        let text =
-            toml::to_string(&stored).map_err(|error| format!("cannot encode the identity: {error}"))?;
+        let text = toml::to_string(&stored).map_err(Error::encoding("the identity"))?;
         replace_file(path, text.as_bytes())
     }
 
     /// Fails if a setting that is fixed at formatting differs from the configuration.
-    pub fn check(&self, config: &Config) -> Result<(), String> {
+    pub fn check(&self, config: &Config) -> Result<(), Error> {
         let differs = |field: &str, stored: &dyn std::fmt::Display, configured: &dyn std::fmt::Display| {
-            Err(format!(
+            Err(Error::Refused(format!(
                 "{}: the data folder was formatted with {field} = {stored}, the configuration says {configured}. \
                  Correct the configuration, or use another data folder",
                 path(&config.data).display()
-            ))
+            )))
         };
         if self.cluster != config.cluster {
             return differs("cluster", &self.cluster, &config.cluster);
@@ -215,7 +219,7 @@ pub struct FoundingParams {
 
 impl FoundingParams {
     /// The error names the first field that differs.
-    pub fn check_same(&self, other: &FoundingParams) -> Result<(), String> {
+    pub fn check_same(&self, other: &FoundingParams) -> Result<(), Error> {
         let fields = |params: &FoundingParams| {
             [
                 ("cluster", params.cluster.clone()),
@@ -227,13 +231,13 @@ impl FoundingParams {
         match fields(self).iter().zip(&fields(other)).find(|(ours, theirs)| ours != theirs) {
             None => Ok(()),
             // The default depends on the release and on `workers`, so both nodes may have left it unset.
-            Some((("partitions", ours), (_, theirs))) => Err(format!(
+            Some((("partitions", ours), (_, theirs))) => Err(Error::Refused(format!(
                 "`partitions` differs: {ours} on one node and {theirs} on the other. Found a new cluster with \
                  the same number on all nodes; a node that lost its data folder needs --rebuild"
-            )),
-            Some(((field, ours), (_, theirs))) => {
-                Err(format!("`{field}` differs: {ours} on one node and {theirs} on the other"))
-            }
+            ))),
+            Some(((field, ours), (_, theirs))) => Err(Error::Refused(format!(
+                "`{field}` differs: {ours} on one node and {theirs} on the other"
+            ))),
         }
     }
 }
@@ -281,7 +285,7 @@ pub fn derived_id(cluster: &str, name: &str) -> NodeId {
 }
 
 /// Replaces a file durably. A crash leaves either the old or the new contents.
-pub fn replace_file(path: &Path, bytes: &[u8]) -> Result<(), String> {
+pub(crate) fn replace_file(path: &Path, bytes: &[u8]) -> Result<(), Error> {
     let write = || -> io::Result<()> {
         let temporary = path.with_extension("new");
         let mut file = fs::File::create(&temporary)?;
@@ -292,13 +296,12 @@ pub fn replace_file(path: &Path, bytes: &[u8]) -> Result<(), String> {
         let folder = path.parent().unwrap_or(Path::new("."));
         fs::File::open(folder)?.sync_all()
     };
-    file_copies::write(path, bytes, write)
-        .map_err(|error| format!("cannot write {}: {error}", path.display()))
+    file_copies::write(path, bytes, write).map_err(Error::io("write", path))
 }
 
 /// Like [`replace_file`], for a text padded to a fixed `length` of less than a sector. If no temporary file
 /// can be written, as on a full disk, the file is overwritten in place.
-pub fn replace_in_place(path: &Path, text: &str, length: usize) -> Result<(), String> {
+pub(crate) fn replace_in_place(path: &Path, text: &str, length: usize) -> Result<(), Error> {
     let text = format!("{text}{}", "#".repeat(length.saturating_sub(text.len())));
     replace_file(path, text.as_bytes()).or_else(|reason| {
         let overwrite = || -> io::Result<()> {
@@ -333,48 +336,50 @@ mod tests {
     fn identity_round_trips_and_is_checked_against_config() {
         let folder = consort_testing::Folder::default();
         let config = consort_config::testing::three_nodes();
-        assert_eq!(Identity::load(folder.path()), Ok(None));
+        assert_eq!(Identity::load(folder.path()).unwrap(), None);
         let id = derived_id(&config.cluster, &config.node);
         let mut identity = Identity::new(&config, id, 5);
         identity.save(folder.path()).unwrap();
-        assert_eq!(Identity::load(folder.path()), Ok(Some(identity.clone())));
-        assert_eq!(identity.check(&config), Ok(()));
+        assert_eq!(Identity::load(folder.path()).unwrap(), Some(identity.clone()));
+        identity.check(&config).unwrap();
         let mut grown = config.clone();
         grown.nodes.push(NodeConfig { name: "n0".into(), ..config.nodes[0].clone() });
-        assert_eq!(identity.check(&grown), Ok(()), "the list matters only at founding");
+        identity.check(&grown).expect("the list matters only at founding");
         let mut moved = config.clone();
         moved.nodes[1].client.port += 1;
         moved.nodes.reverse();
-        assert_eq!(identity.check(&moved), Ok(()), "neither addresses nor their order matter");
+        identity.check(&moved).expect("neither addresses nor their order matter");
         identity.workers += 1;
-        assert_eq!(identity.check(&config), Ok(()));
+        identity.check(&config).unwrap();
         identity.cluster = "another".into();
-        assert!(identity.check(&config).unwrap_err().contains("cluster = another"));
+        assert!(identity.check(&config).unwrap_err().to_string().contains("cluster = another"));
     }
 
     #[test]
     fn errors_name_damage_and_unsupported_versions() {
         let folder = consort_testing::Folder::default();
         fs::write(path(folder.path()), "version = 1\ncluster = 7").unwrap();
-        assert!(Identity::load(folder.path()).unwrap_err().contains("node.toml is damaged"));
+        assert!(Identity::load(folder.path()).unwrap_err().to_string().contains("node.toml is damaged"));
         let config = consort_config::testing::three_nodes();
         let mut identity = Identity::new(&config, NodeId(1), 5);
         identity.version = 1;
         identity.save(folder.path()).unwrap();
-        assert!(Identity::load(folder.path()).unwrap_err().contains("version 1"));
+        assert!(Identity::load(folder.path()).unwrap_err().to_string().contains("version 1"));
     }
 
     #[test]
     fn founding_parameters_are_compared_field_by_field() {
         let config = consort_config::testing::three_nodes();
         let ours = Identity::new(&config, NodeId(1), 5).founding_params();
-        assert_eq!(ours.check_same(&ours), Ok(()));
+        ours.check_same(&ours).unwrap();
         let mut theirs = ours.clone();
         theirs.nodes.pop();
-        let refusal = ours.check_same(&theirs).unwrap_err();
+        let refusal = ours.check_same(&theirs).unwrap_err().to_string();
         assert_eq!(refusal, "`nodes` differs: n1, n2, n3 on one node and n1, n2 on the other");
         theirs.replication_factor = 2;
-        assert!(ours.check_same(&theirs).unwrap_err().contains("`replication_factor` differs: 3"));
+        assert!(
+            ours.check_same(&theirs).unwrap_err().to_string().contains("`replication_factor` differs: 3")
+        );
     }
 
     /// Running clusters depend on these values, so they must never change.

@@ -8,6 +8,8 @@ use std::path::{Path, PathBuf};
 
 use sha2::{Digest, Sha256};
 
+use crate::Error;
+
 const IMPORTS: &str = "imports";
 
 pub fn folder(data: &Path, prefix: &[u8]) -> PathBuf {
@@ -20,7 +22,7 @@ pub fn folders(data: &Path) -> Vec<PathBuf> {
 }
 
 /// Creates an empty folder in place of that of an earlier import.
-pub fn create(folder: &Path) -> Result<(), String> {
+pub fn create(folder: &Path) -> Result<(), Error> {
     let create = || -> io::Result<()> {
         if folder.exists() {
             fs::remove_dir_all(folder)?;
@@ -28,11 +30,11 @@ pub fn create(folder: &Path) -> Result<(), String> {
         DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
         folder.ancestors().skip(1).take(2).try_for_each(|parent| File::open(parent)?.sync_all())
     };
-    create().map_err(|error| format!("cannot create {}: {error}", folder.display()))
+    create().map_err(Error::io("create", folder))
 }
 
 /// Replaces a file durably.
-pub fn write(path: &Path, bytes: &[u8]) -> Result<(), String> {
+pub fn write(path: &Path, bytes: &[u8]) -> Result<(), Error> {
     let write = || -> io::Result<()> {
         let temporary = path.with_extension("new");
         let mut file =
@@ -42,7 +44,7 @@ pub fn write(path: &Path, bytes: &[u8]) -> Result<(), String> {
         fs::rename(&temporary, path)?;
         File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()
     };
-    write().map_err(|error| format!("cannot write {}: {error}", path.display()))
+    write().map_err(Error::io("write", path))
 }
 
 /// Removes the other files of the folder that holds `path`.

@@ -3,6 +3,7 @@
 
 pub mod catalogue_checkpoint;
 pub mod damage;
+mod error;
 pub mod first_start;
 pub mod format;
 pub mod identity;
@@ -20,12 +21,15 @@ pub mod verdict;
 pub mod version;
 
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use consort_core::NodeId;
 use consort_replication::Placement;
 use consort_storage::FolderLock;
+use serde::de::DeserializeOwned;
 
 use crate::catalogue_checkpoint::CatalogueCheckpoint;
+pub use crate::error::Error;
 use crate::identity::Identity;
 use crate::recovery::RecoveryFile;
 use crate::roster::Roster;
@@ -49,4 +53,16 @@ pub struct DataFolder {
 /// The folder that holds a worker's log and snapshots.
 pub fn shard_folder(data: &Path, index: usize) -> PathBuf {
     data.join(format!("shard-{index}"))
+}
+
+/// Returns `None` if the file does not exist.
+fn read_text(path: &Path) -> Result<Option<String>, Error> {
+    match fs::read_to_string(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        read => read.map(Some).map_err(Error::io("read", path)),
+    }
+}
+
+fn read_toml<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, Error> {
+    read_text(path)?.map(|text| toml::from_str(&text).map_err(Error::damaged(path))).transpose()
 }

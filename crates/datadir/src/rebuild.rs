@@ -9,14 +9,18 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use crate::Error;
+
 const UNREPLICATED: &str = "unreplicated";
 const OLD_FILES: &str = "before-rebuild-";
 
 /// Assumes that a folder last used by the first release has unreplicated writes, until the running node finds
 /// otherwise.
-pub fn mark_untracked(data: &Path) -> Result<(), String> {
-    let failed = |error| format!("cannot write {}: {error}", data.join(UNREPLICATED).display());
-    crate::unclean_shutdown::after_first_release(data, || create_marker(data).map_err(failed))
+pub fn mark_untracked(data: &Path) -> Result<(), Error> {
+    let marker = data.join(UNREPLICATED);
+    crate::unclean_shutdown::after_first_release(data, || {
+        create_marker(data).map_err(Error::io("write", &marker))
+    })
 }
 
 fn create_marker(data: &Path) -> io::Result<()> {
@@ -26,16 +30,16 @@ fn create_marker(data: &Path) -> io::Result<()> {
 }
 
 /// Refuses to rebuild a node that may hold the only copy of some writes.
-pub fn check_replicated(data: &Path) -> Result<(), String> {
+pub fn check_replicated(data: &Path) -> Result<(), Error> {
     if !data.join(UNREPLICATED).exists() {
         return Ok(());
     }
-    Err(format!(
+    Err(Error::Refused(format!(
         "this node may have multi-primary or leaderless writes that no other replica holds, and a rebuild \
          would lose them. Start it without --rebuild until the file {} is gone, and stop it with SIGTERM. \
          If it cannot start, remove that file to discard those writes",
         data.join(UNREPLICATED).display()
-    ))
+    )))
 }
 
 /// Moves the old files out of the way of the node with id `new_id`, if the disk has room for both. Calling

@@ -8,8 +8,8 @@
 //! Both files name the node's id, and mean nothing once the node is rebuilt.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use consort_base::denial::{Denial, DenialKind};
 use consort_base::sync::Mutex;
@@ -18,22 +18,9 @@ use consort_replication::catalogue::Catalogue;
 use serde::{Deserialize, Serialize};
 
 use crate::identity::{hexadecimal, replace_file};
+use crate::{Error, read_text, read_toml};
 
 pub const MANUAL: &str = "docs/how-to/lost-quorum.md";
-
-/// Why [`RecoveryFile::open`] failed.
-#[derive(Debug)]
-pub enum OpenError {
-    /// The node must not start again. Holds the stored reason.
-    FencedOut(String),
-    Other(String),
-}
-
-impl From<String> for OpenError {
-    fn from(reason: String) -> OpenError {
-        OpenError::Other(reason)
-    }
-}
 
 /// The state of `--force-new-cluster`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,26 +56,19 @@ pub struct RecoveryFile {
 impl RecoveryFile {
     /// `has_flag` tells whether `--force-new-cluster` is given, and `is_new` whether this start has formatted
     /// the folder. Fails if the node is fenced out.
-    pub fn open(
-        folder: &Path,
-        node: NodeId,
-        has_flag: bool,
-        is_new: bool,
-    ) -> Result<RecoveryFile, OpenError> {
+    pub fn open(folder: &Path, node: NodeId, has_flag: bool, is_new: bool) -> Result<RecoveryFile, Error> {
         let marker = folder.join("fenced");
-        match read(&marker)?.as_deref().and_then(|text| text.split_once('\n')) {
+        match read_text(&marker)?.as_deref().and_then(|text| text.split_once('\n')) {
             Some((id, reason)) if id == format!("{:016x}", node.0) => {
-                return Err(OpenError::FencedOut(format!("{}: {}", marker.display(), reason.trim_end())));
+                return Err(Error::FencedOut(format!("{}: {}", marker.display(), reason.trim_end())));
             }
             _ => drop(fs::remove_file(&marker)),
         }
         let path = folder.join("recovery.toml");
         let stored = match is_new {
             true => fs::remove_file(&path).ok().and(None),
-            false => read(&path)?,
+            false => read_toml::<Content>(&path)?,
         };
-        let stored = stored.map(|text| toml::from_str::<Content>(&text)).transpose();
-        let stored = stored.map_err(|error| format!("{} is damaged: {error}", path.display()))?;
         let node = Hexadecimal(node.0);
         let content =
             stored.filter(|stored| stored.node == node).unwrap_or(Content { node, ..Content::default() });
@@ -129,7 +109,7 @@ impl RecoveryFile {
     }
 
     /// Durably fences nodes for a plan, or without one for `--force-new-cluster`.
-    pub fn fence(&self, nodes: &BTreeSet<NodeId>, plan: Option<u64>) -> Result<(), String> {
+    pub fn fence(&self, nodes: &BTreeSet<NodeId>, plan: Option<u64>) -> Result<(), Error> {
         self.update(|content| {
             let old = content.fenced.iter().map(|node| NodeId(node.0));
             let all: BTreeSet<NodeId> = old.chain(nodes.iter().copied()).collect();
@@ -141,16 +121,16 @@ impl RecoveryFile {
         })
     }
 
-    pub fn set_force(&self, force: Force) -> Result<(), String> {
+    pub fn set_force(&self, force: Force) -> Result<(), Error> {
         self.update(|content| content.force_new_cluster = force)
     }
 
-    fn update(&self, change: impl FnOnce(&mut Content)) -> Result<(), String> {
+    fn update(&self, change: impl FnOnce(&mut Content)) -> Result<(), Error> {
         let mut content = self.content.lock();
         let mut next = content.clone();
         change(&mut next);
         if next != *content {
-            let text = toml::to_string(&next).map_err(|error| error.to_string())?;
+            let text = toml::to_string(&next)?;
             replace_file(&self.folder.join("recovery.toml"), text.as_bytes())?;
             *content = next;
         }
@@ -158,20 +138,12 @@ impl RecoveryFile {
     }
 
     /// Keeps this node from starting again, if a peer's final refusal says that it is fenced out.
-    pub fn record_refusal(&self, denial: &Denial) -> Result<(), String> {
+    pub fn record_refusal(&self, denial: &Denial) -> Result<(), Error> {
         let content = self.content.lock();
         if denial.kind != DenialKind::FencedOut {
             return Ok(());
         }
         replace_file(&self.folder.join("fenced"), format!("{:016x}\n{denial}\n", content.node.0).as_bytes())
-    }
-}
-
-fn read(path: &Path) -> Result<Option<String>, String> {
-    match fs::read_to_string(path) {
-        Ok(text) => Ok(Some(text)),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(format!("cannot read {}: {error}", path.display())),
     }
 }
 
@@ -205,7 +177,7 @@ mod tests {
         let open = |node| RecoveryFile::open(folder.path(), node, false, false);
         open(NODE).unwrap().record_refusal(&Denial::decode("its data folder was replaced")).unwrap();
         open(NODE).unwrap().record_refusal(&Denial::fenced_out("n2", MANUAL)).unwrap();
-        let Err(OpenError::FencedOut(reason)) = open(NODE) else { panic!("the node is not fenced out") };
+        let Err(Error::FencedOut(reason)) = open(NODE) else { panic!("the node is not fenced out") };
         assert!(reason.contains("node 'n2' was declared dead"));
         assert!(open(NodeId(7)).is_ok());
     }

@@ -12,7 +12,7 @@ use crate::identity::replace_file;
 
 pub fn record(folder: &Path, node: NodeId) {
     if let Err(reason) = replace_file(&folder.join("removed"), format!("{:016x}\n", node.0).as_bytes()) {
-        tracing::warn!(reason, "cannot record that this node was removed");
+        tracing::warn!(reason = reason.to_string(), "cannot record that this node was removed");
     }
 }
 

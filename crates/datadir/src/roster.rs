@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::{fs, io};
 
 use consort_base::denial::Denial;
 use consort_base::sync::Mutex;
@@ -20,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
 use crate::identity::{Identity, derived_id, hexadecimal, replace_file};
+use crate::{Error, read_toml};
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerRecord {
@@ -117,16 +117,9 @@ pub enum IdentityMismatch {
 }
 
 impl Roster {
-    pub fn load(folder: &Path) -> Result<Roster, String> {
+    pub fn load(folder: &Path) -> Result<Roster, Error> {
         let roster = Roster::empty(folder);
-        let path = &roster.path;
-        let content = match fs::read_to_string(path) {
-            Ok(text) => {
-                toml::from_str(&text).map_err(|error| format!("{} is damaged: {error}", path.display()))?
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => MemberList::default(),
-            Err(error) => return Err(format!("cannot read {}: {error}", path.display())),
-        };
+        let content = read_toml(&roster.path)?.unwrap_or_default();
         Ok(Roster { content: Mutex::new(content), ..roster })
     }
 
@@ -148,7 +141,7 @@ impl Roster {
     }
 
     /// Durably replaces the member list.
-    pub fn replace(&self, next: MemberList) -> Result<(), String> {
+    pub fn replace(&self, next: MemberList) -> Result<(), Error> {
         let _writing = self.writing.lock();
         self.write(&next)?;
         *self.content.lock() = next;
@@ -169,7 +162,7 @@ impl Roster {
         };
         let mut next = self.content();
         learn(&mut next);
-        self.write(&next).map_err(IdentityMismatch::Disk)?;
+        self.write(&next).map_err(|error| IdentityMismatch::Disk(error.into()))?;
         learn(&mut self.content.lock());
         // The catalogue may have changed the list during the write.
         self.check(peer).map(|_| Admission::New)
@@ -242,7 +235,7 @@ impl Roster {
     }
 
     /// Makes an adopted list durable, without blocking the roster's readers.
-    pub fn flush(&self) -> Result<(), String> {
+    pub fn flush(&self) -> Result<(), Error> {
         let _writing = self.writing.lock();
         if !self.is_unsaved.swap(false, Ordering::Relaxed) {
             return Ok(());
@@ -255,14 +248,16 @@ impl Roster {
         self.changed.notify_one();
     }
 
-    fn write(&self, content: &MemberList) -> Result<(), String> {
-        let text = toml::to_string(content).map_err(|error| format!("cannot encode the roster: {error}"))?;
+    fn write(&self, content: &MemberList) -> Result<(), Error> {
+        let text = toml::to_string(content).map_err(Error::encoding("the roster"))?;
         replace_file(&self.path, text.as_bytes())
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     fn identity(name: &str, node: u64, format: u64) -> Identity {

@@ -15,6 +15,7 @@ use consort_replication::model::runs::{History, KEPT_RUNS, Seen};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::Error;
 use crate::identity::replace_file;
 
 const RUNS: &str = "runs";
@@ -26,14 +27,14 @@ const MARK_BYTES: usize = 64;
 /// Not zero, so that a sparse copy keeps the space.
 const PADDING: u8 = b'#';
 
-pub fn load_history(data: &Path) -> Result<History, String> {
+pub fn load_history(data: &Path) -> Result<History, Error> {
     let mut history = History::default();
     read_slots(&data.join(RUNS), RUN_BYTES)?.into_iter().for_each(|run| history.insert(run));
     Ok(history)
 }
 
 /// Durably begins a run after logs that were recovered up to `ends`, and returns the new history.
-pub fn begin(data: &Path, incarnation: u64, ends: Vec<u64>) -> Result<History, String> {
+pub fn begin(data: &Path, incarnation: u64, ends: Vec<u64>) -> Result<History, Error> {
     let (path, mut history) = (data.join(RUNS), load_history(data)?);
     if history.latest() == 0 {
         replace_file(&path, &vec![PADDING; RUN_BYTES * KEPT_RUNS as usize])?;
@@ -49,20 +50,20 @@ pub fn begin(data: &Path, incarnation: u64, ends: Vec<u64>) -> Result<History, S
             file.write_all_at(&slot, offset as u64).and_then(|()| file.sync_data())
         })
     };
-    write().map_err(|error| format!("cannot write {}: {error}", path.display()))?;
+    write().map_err(Error::io("write", &path))?;
     history.insert(run);
     Ok(history)
 }
 
 /// Records where the logs end, before they are replaced by logs that count from the start.
-pub fn end_logs(data: &Path, ends: Vec<u64>) -> Result<(), String> {
+pub(crate) fn end_logs(data: &Path, ends: Vec<u64>) -> Result<(), Error> {
     if load_history(data)?.latest() > 0 {
         begin(data, 0, ends)?;
     }
     Ok(())
 }
 
-pub fn load_seen(data: &Path) -> Result<Seen, String> {
+pub fn load_seen(data: &Path) -> Result<Seen, Error> {
     read_slots(&data.join(SEEN), MARK_BYTES).map(Seen::from_records)
 }
 
@@ -96,7 +97,7 @@ fn slot(value: &impl Serialize, length: usize) -> Vec<u8> {
     bytes
 }
 
-fn read_slots<T: DeserializeOwned>(path: &Path, length: usize) -> Result<Vec<T>, String> {
+fn read_slots<T: DeserializeOwned>(path: &Path, length: usize) -> Result<Vec<T>, Error> {
     let decode = |slot: &[u8]| {
         let (body, sum) = slot.split_last_chunk()?;
         (crc32fast::hash(body) == u32::from_le_bytes(*sum)).then(|| postcard::from_bytes(body).ok())?
@@ -104,7 +105,7 @@ fn read_slots<T: DeserializeOwned>(path: &Path, length: usize) -> Result<Vec<T>,
     match fs::read(path) {
         Ok(bytes) => Ok(bytes.chunks_exact(length).filter_map(decode).collect()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        Err(error) => Err(format!("cannot read {}: {error}", path.display())),
+        Err(error) => Err(Error::io("read", path)(error)),
     }
 }
 

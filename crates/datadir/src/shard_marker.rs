@@ -14,7 +14,7 @@ use consort_storage::log::is_segment;
 use serde::{Deserialize, Serialize};
 
 use crate::identity::{Identity, hexadecimal, replace_file};
-use crate::shard_folder;
+use crate::{Error, shard_folder};
 
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Marker {
@@ -27,36 +27,34 @@ struct Marker {
 const NAMES: [&str; 2] = ["shard.toml", "shard.new"];
 
 /// Durably creates every shard's folder and marker.
-pub fn write(data: &Path, identity: &Identity) -> Result<(), String> {
+pub fn write(data: &Path, identity: &Identity) -> Result<(), Error> {
     for shard in 0..identity.workers {
         let folder = shard_folder(data, shard as usize);
         fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(&folder)
-            .map_err(|error| format!("cannot create {}: {error}", folder.display()))?;
+            .map_err(Error::io("create", &folder))?;
         let marker = Marker { format: identity.format, shard };
-        let text = toml::to_string(&marker).map_err(|error| format!("cannot encode a marker: {error}"))?;
+        let text = toml::to_string(&marker).map_err(Error::encoding("a marker"))?;
         replace_file(&path(&folder), text.as_bytes())?;
     }
     // Sync the folders' directory entries. Writing `node.toml` would do so too, but not in the required
     // order.
-    fs::File::open(data)
-        .and_then(|data| data.sync_all())
-        .map_err(|error| format!("cannot sync {}: {error}", data.display()))
+    fs::File::open(data).and_then(|data| data.sync_all()).map_err(Error::io("sync", data))
 }
 
 /// Checks that every shard's folder belongs to `identity`.
-pub fn check(config: &Config, identity: &Identity) -> Result<(), String> {
+pub fn check(config: &Config, identity: &Identity) -> Result<(), Error> {
     for shard in 0..identity.workers {
         let folder = shard_folder(&config.data, shard as usize);
         check_one(&folder, &Marker { format: identity.format, shard }).map_err(|reason| {
-            format!(
+            Error::Damaged(format!(
                 "{} does not belong to the node.toml beside it: {reason}. Starting without it would lose \
                  votes and acknowledged writes. Restore the folder; if it is lost, start this node with \
                  --rebuild",
                 folder.display()
-            )
+            ))
         })?;
     }
     Ok(())
@@ -88,7 +86,7 @@ fn check_one(folder: &Path, expected: &Marker) -> Result<(), String> {
 }
 
 /// Whether the folder is missing or holds only a marker, as after interrupted formatting.
-pub fn is_unused(folder: &Path) -> Result<bool, String> {
+pub(crate) fn is_unused(folder: &Path) -> Result<bool, Error> {
     let read = || -> io::Result<bool> {
         for entry in fs::read_dir(folder)? {
             let name = entry?.file_name();
@@ -100,7 +98,7 @@ pub fn is_unused(folder: &Path) -> Result<bool, String> {
     };
     match read() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(true),
-        result => result.map_err(|error| format!("cannot read {}: {error}", folder.display())),
+        result => result.map_err(Error::io("read", folder)),
     }
 }
 
@@ -124,14 +122,14 @@ mod tests {
         assert!(check(&config, &identity).is_err());
         write(&config.data, &identity).unwrap();
         let second = shard_folder(folder.path(), 1);
-        assert_eq!(is_unused(&second), Ok(true));
+        assert!(is_unused(&second).unwrap());
         let logs = [0, 1].map(|shard| shard_folder(folder.path(), shard).join("wal-00000001"));
         logs.iter().for_each(|log| fs::write(log, "entries").unwrap());
-        assert_eq!(is_unused(&second), Ok(false));
-        assert_eq!(check(&config, &identity), Ok(()));
+        assert!(!is_unused(&second).unwrap());
+        check(&config, &identity).unwrap();
 
         let refusal = |expected: &str| {
-            let text = check(&config, &identity).unwrap_err();
+            let text = check(&config, &identity).unwrap_err().to_string();
             assert!(
                 text.contains(expected) && text.contains("shard-1") && text.contains("--rebuild"),
                 "{text}"
@@ -147,11 +145,11 @@ mod tests {
         refusal("damaged");
         fs::remove_dir_all(&second).unwrap();
         refusal("the folder is missing");
-        assert_eq!(is_unused(&second), Ok(true));
+        assert!(is_unused(&second).unwrap());
 
         write(&config.data, &Identity::new(&config, NodeId(1), 5)).unwrap();
         assert!(
-            check(&config, &identity).unwrap_err().contains("of format"),
+            check(&config, &identity).unwrap_err().to_string().contains("of format"),
             "the marker has another format id"
         );
     }

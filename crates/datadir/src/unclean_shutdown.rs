@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use crate::identity::replace_in_place;
+use crate::{Error, read_toml};
 
 /// Linux's boot id. Without it, every start after an unclean shutdown counts as a loss.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
@@ -82,7 +83,10 @@ fn boot_id() -> String {
 }
 
 /// If the first release was the last to use this folder, calls `migrate` and records that it ran.
-pub fn after_first_release(data: &Path, migrate: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
+pub(crate) fn after_first_release(
+    data: &Path,
+    migrate: impl FnOnce() -> Result<(), Error>,
+) -> Result<(), Error> {
     // `record_start` reports a damaged file; a rebuild does not need it.
     let before =
         fs::read_to_string(path(data)).ok().and_then(|text| toml::from_str::<BootRecord>(&text).ok());
@@ -92,21 +96,12 @@ pub fn after_first_release(data: &Path, migrate: impl FnOnce() -> Result<(), Str
 }
 
 /// Durably records a start and returns the number of times this node may have lost unsynced writes.
-pub fn record_start(data: &Path) -> Result<u64, String> {
+pub fn record_start(data: &Path) -> Result<u64, Error> {
     record_start_on(data, boot_id(), Path::new(TMPFS_DIR))
 }
 
-fn record_start_on(data: &Path, current_boot: String, tmpfs: &Path) -> Result<u64, String> {
-    let file = path(data);
-    let before: BootRecord = match fs::read_to_string(&file) {
-        Ok(text) => {
-            toml::from_str(&text).map_err(|error| format!("{} is damaged: {error}", file.display()))?
-        }
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            BootRecord { stopped: true, ..BootRecord::default() }
-        }
-        Err(error) => return Err(format!("cannot read {}: {error}", file.display())),
-    };
+fn record_start_on(data: &Path, current_boot: String, tmpfs: &Path) -> Result<u64, Error> {
+    let before = read_toml(&path(data))?.unwrap_or(BootRecord { stopped: true, ..BootRecord::default() });
     let marker = failed_sync_marker(data);
     let is_marked = marker.exists();
     let tmpfs = tmpfs_id(tmpfs, &marker);
@@ -130,7 +125,7 @@ fn record_start_on(data: &Path, current_boot: String, tmpfs: &Path) -> Result<u6
 }
 
 /// Everything must have been synced. If this fails, the next start may assume a loss that did not happen.
-pub fn record_clean_shutdown(data: &Path, losses: u64) -> Result<(), String> {
+pub fn record_clean_shutdown(data: &Path, losses: u64) -> Result<(), Error> {
     write(data, &BootRecord::new(boot_id(), true, losses))
 }
 
@@ -139,12 +134,12 @@ pub fn record_failed_sync(data: &Path, losses: u64) {
     let marked = fs::write(failed_sync_marker(data), b"");
     let boot = BootRecord::new(String::new(), false, losses);
     if let (Err(error), Err(_)) = (write(data, &boot), marked) {
-        tracing::error!(error, "cannot record the failed sync");
+        tracing::error!(error = error.to_string(), "cannot record the failed sync");
     }
 }
 
-fn write(data: &Path, boot: &BootRecord) -> Result<(), String> {
-    let text = toml::to_string(boot).map_err(|error| error.to_string())?;
+fn write(data: &Path, boot: &BootRecord) -> Result<(), Error> {
+    let text = toml::to_string(boot)?;
     replace_in_place(&path(data), &text, FILE_BYTES)
 }
 
@@ -190,11 +185,11 @@ mod tests {
     #[test]
     fn file_is_overwritten_in_place_if_no_temporary_file_can_be_created() {
         let folder = Folder::default();
-        assert_eq!(record_start_on(folder.path(), "one".into(), folder.path()), Ok(0));
+        assert_eq!(record_start_on(folder.path(), "one".into(), folder.path()).unwrap(), 0);
         fs::create_dir(folder.path().join("boot.new")).unwrap();
-        assert_eq!(record_start_on(folder.path(), "another one".into(), folder.path()), Ok(1));
+        assert_eq!(record_start_on(folder.path(), "another one".into(), folder.path()).unwrap(), 1);
         record_clean_shutdown(folder.path(), 1).unwrap();
-        assert_eq!(record_start_on(folder.path(), "one".into(), folder.path()), Ok(1));
+        assert_eq!(record_start_on(folder.path(), "one".into(), folder.path()).unwrap(), 1);
         assert_eq!(fs::metadata(path(folder.path())).unwrap().len() as usize, FILE_BYTES);
     }
 
@@ -202,6 +197,6 @@ mod tests {
     fn error_names_the_damaged_file() {
         let folder = Folder::default();
         fs::write(path(folder.path()), "losses = many").unwrap();
-        assert!(record_start(folder.path()).unwrap_err().contains("boot.toml is damaged"));
+        assert!(record_start(folder.path()).unwrap_err().to_string().contains("boot.toml is damaged"));
     }
 }

@@ -7,6 +7,8 @@ use std::path::{Path, PathBuf};
 
 use consort_replication::model::runs::Verdict;
 
+use crate::Error;
+
 pub const FILES: [&str; 2] = ["outdated", "duplicate"];
 const MANUAL: &str = "docs/how-to/recovery.md";
 
@@ -24,9 +26,9 @@ pub fn load(data: &Path) -> Option<Verdict> {
     [Verdict::Duplicate, Verdict::Outdated].into_iter().find(|verdict| path(data, *verdict).exists())
 }
 
-pub fn remove(data: &Path, verdict: Verdict) -> Result<(), String> {
+pub fn remove(data: &Path, verdict: Verdict) -> Result<(), Error> {
     let path = path(data, verdict);
-    fs::remove_file(&path).map_err(|error| format!("cannot remove {}: {error}", path.display()))
+    fs::remove_file(&path).map_err(Error::io("remove", &path))
 }
 
 pub fn advice(data: &Path, verdict: Verdict) -> String {

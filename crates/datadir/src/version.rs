@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicU16, Ordering};
 use consort_base::sync::Mutex;
 use consort_replication::Version;
 
+use crate::Error;
 use crate::identity::Identity;
 
 /// The highest cluster version that this node has seen active, kept in `node.toml` so that an older binary
@@ -34,7 +35,7 @@ impl ActiveVersion {
     }
 
     /// Writes the active version to `node.toml` unless it is already there.
-    pub fn save(&self, folder: &Path) -> Result<(), String> {
+    pub fn save(&self, folder: &Path) -> Result<(), Error> {
         let mut saved = self.saved.lock();
         if saved.cluster_version() < self.get() {
             let raised = saved.clone().with_cluster_version(self.get());
@@ -44,18 +45,18 @@ impl ActiveVersion {
         Ok(())
     }
 
-    pub fn admits(&self, name: &str, newest: Version) -> Result<(), String> {
+    pub fn admits(&self, name: &str, newest: Version) -> Result<(), Error> {
         check_binary(self.get(), name, newest)
     }
 }
 
 /// Checks that a node whose binary supports up to `newest` may be part of the cluster.
-pub fn check_binary(active: Version, name: &str, newest: Version) -> Result<(), String> {
+pub fn check_binary(active: Version, name: &str, newest: Version) -> Result<(), Error> {
     if newest >= active {
         return Ok(());
     }
-    Err(format!(
+    Err(Error::Refused(format!(
         "cluster version {active} is active and the binary of node '{name}' supports only version {newest}: \
          upgrade it"
-    ))
+    )))
 }

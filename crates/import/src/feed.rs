@@ -166,7 +166,7 @@ impl Feed {
         let (database, writer) = (self.translator.database, self.writer.clone());
         let bytes = encode(&Saved { position, database, writer, batch: batch.cloned() });
         let path = self.path();
-        let write = move || files::write(&path, &bytes);
+        let write = move || files::write(&path, &bytes).map_err(String::from);
         job.retry(async || blocking(write.clone()).await).await
     }
 

@@ -61,7 +61,7 @@ impl Job {
     /// See [`Import::save`].
     pub async fn save(&self, end: Option<Phase>) -> Result<(), String> {
         let (import, data) = (self.import.clone(), self.worker.node().context.config.data.clone());
-        blocking(move || import.save(&data, end)).await
+        blocking(move || import.save(&data, end).map_err(String::from)).await
     }
 
     /// Repeats `attempt` until it succeeds or the import is stopped.

@@ -53,7 +53,7 @@ pub async fn start(worker: Rc<dyn Worker>, import: Arc<Import>) -> Reply {
     let started = tokio::task::spawn_local(async move {
         let job = Job { worker: worker.clone(), import: import.clone() };
         let folder = job.folder();
-        let created = blocking(move || files::create(&folder)).await;
+        let created = blocking(move || files::create(&folder).map_err(String::from)).await;
         if let Err(reason) = created.and(job.save(None).await) {
             import.update(|progress| progress.failure = Some(reason.clone()));
             let _ = job.save(Some(Phase::Failed)).await;

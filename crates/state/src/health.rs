@@ -15,7 +15,7 @@ use consort_base::sync::Mutex;
 use consort_core::timing::PROBE_STALLED_AFTER;
 use consort_core::{NodeId, Time};
 use consort_replication::health::{
-    Activity, AlarmKind, Bug, Failure, Observations, Outcomes, PeerReport, Probes,
+    Activity, AlarmKind, Bug, Failure, Observations, Outcomes, PeerReport, ProbeFailure, Probes,
 };
 use consort_resp::ErrorCode;
 use serde::{Deserialize, Serialize};
@@ -186,12 +186,12 @@ impl Monitor {
         self.disk_error.lock().clone()
     }
 
-    pub fn serving(&self, observed: &Observations<'_>) -> Result<(), String> {
-        self.probes.lock().serving(observed, now()).map_err(|failure| failure.to_string())
+    pub fn serving(&self, observed: &Observations<'_>) -> Result<(), ProbeFailure> {
+        self.probes.lock().serving(observed, now())
     }
 
-    pub fn live(&self, observed: &Observations<'_>) -> Result<(), String> {
-        self.probes.lock().live(observed, now()).map_err(|failure| failure.to_string())
+    pub fn live(&self, observed: &Observations<'_>) -> Result<(), ProbeFailure> {
+        self.probes.lock().live(observed, now())
     }
 
     /// Keeps the timers of both probes current, however rarely they are asked.

@@ -118,13 +118,17 @@ impl Shared {
     }
 
     /// Makes durable what must be before the node acts on `catalogue`. It blocks, so no worker may call it.
-    pub fn store_checkpoint(&self, catalogue: &Catalogue, read_at: (u64, u64)) -> Result<(), String> {
+    pub fn store_checkpoint(
+        &self,
+        catalogue: &Catalogue,
+        read_at: (u64, u64),
+    ) -> Result<(), consort_datadir::Error> {
         if catalogue.removed.contains_key(&self.identity.node()) {
             return Ok(());
         }
         self.version.follow(catalogue.version);
         if let Err(reason) = self.version.save(&self.context.config.data) {
-            tracing::warn!(reason, "the cluster version could not be saved; retrying");
+            tracing::warn!(reason = reason.to_string(), "the cluster version could not be saved; retrying");
         }
         self.checkpoint.record(catalogue.epoch, read_at);
         self.checkpoint.flush()
@@ -235,7 +239,7 @@ impl Shared {
     /// Stops the node because `peer` has rejected it for good.
     pub fn fail_rejected(&self, peer: &str, denial: &Denial) {
         if let Err(reason) = self.recovery.record_refusal(denial) {
-            tracing::warn!(reason, "cannot record that this node is fenced out");
+            tracing::warn!(reason = reason.to_string(), "cannot record that this node is fenced out");
         }
         let reason = format!("{peer} rejected this node: {denial}");
         self.fail_with(Fatal { reason, is_removed: denial.kind == DenialKind::Removed });

@@ -100,7 +100,7 @@ pub struct PeerFraming {
     /// The size of a message header, which starts with the length of the body.
     pub header_bytes: usize,
     /// Reads the dialing node's name from the first frame. Returns `None` until the frame is complete.
-    pub dialer: fn(&[u8]) -> Result<Option<String>, String>,
+    pub dialer: fn(&[u8]) -> std::io::Result<Option<String>>,
 }
 
 #[derive(Clone, Debug)]

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use consort_base::clock::wall_clock_ms;
 use consort_data::Command;
 use consort_replication::catalogue::{Catalogue, Change};
+use consort_replication::model::refusal::Refusal;
 use consort_resp::Value;
 use consort_state::acl;
 use consort_state::acl::{DEFAULT, Denied, LogEntry, User, Users};
@@ -80,7 +81,7 @@ pub enum Edit {
 
 impl Edit {
     /// Returns the catalogue change and the reply to send once it is applied.
-    pub fn change(&self, catalogue: &Catalogue, users: &Users) -> Result<(Change, Value), String> {
+    pub fn change(&self, catalogue: &Catalogue, users: &Users) -> Result<(Change, Value), Refusal> {
         match self {
             Edit::Set(name, rules) => {
                 let mut user = match catalogue.users.get(name) {
@@ -89,14 +90,14 @@ impl Edit {
                     None if name == DEFAULT => (*users.default_user()).clone(),
                     None => User::with_id(consort_base::random::number()),
                 };
-                for rule in acl::parse_rules(rules)? {
+                for rule in acl::parse_rules(rules).map_err(|invalid| Refusal::generic(invalid.0))? {
                     let rule = Bytes::from(rule);
-                    check_pattern(&rule)?;
+                    check_pattern(&rule).map_err(Refusal::generic)?;
                     user.set(&rule).map_err(|reason| {
-                        format!(
+                        Refusal::generic(format!(
                             "Error in ACL SETUSER modifier '{}': {reason}",
                             lossy(&redact_password(&rule))
-                        )
+                        ))
                     })?;
                 }
                 Ok((Change::Users(BTreeMap::from([(name.clone(), Some(user.record()))])), Value::OK))

@@ -437,7 +437,7 @@ fn set_checked(call: &Call<'_>) -> Result<Action, Value> {
         names.push(name);
         let value = std::str::from_utf8(&pair[1]).map_err(|_| failure(name, "argument is not text"))?;
         if let Some(tuning) = tuning {
-            tuned.push((tuning, tuning.check(value).map_err(failed)?));
+            tuned.push((tuning, tuning.check(value).map_err(String::from).map_err(failed)?));
         } else {
             let parameter = find(&pair[0])?;
             changes.push((parameter, parameter.check(value, call.context).map_err(failed)?));
@@ -540,8 +540,9 @@ impl Parameter {
                 Ok(Checked::Number(between(bytes, *low, *high)?))
             }
             Setter::MaxMemory => {
-                let invalid =
-                    || memory_value(value).err().unwrap_or("argument must be a memory value".into());
+                let invalid = || {
+                    memory_value(value).err().map_or("argument must be a memory value".into(), String::from)
+                };
                 Ok(Checked::Number(MaxMemory::parse(value).ok_or_else(invalid)?.bytes()))
             }
             Setter::LogLevel => log::Filter::parse(value).map(Checked::LogLevel).ok_or_else(|| {

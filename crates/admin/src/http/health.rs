@@ -9,10 +9,10 @@ use consort_state::{Context, copies, status};
 /// How long a node that has just started is not ready because it lacks a link.
 const LINK_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-fn respond(result: Result<(), String>, success: &'static str) -> Response {
+fn respond(result: Result<(), impl ToString>, success: &'static str) -> Response {
     match result {
         Ok(()) => success.into_response(),
-        Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, reason + "\n").into_response(),
+        Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, reason.to_string() + "\n").into_response(),
     }
 }
 
@@ -25,7 +25,10 @@ pub fn live(context: &Context) -> Response {
 pub fn serving(context: &Context) -> Response {
     let result = match context.config.witness {
         true => Err("this node is a witness".into()),
-        false => context.health.serving(&status::observe(context, &context.cluster.state())),
+        false => context
+            .health
+            .serving(&status::observe(context, &context.cluster.state()))
+            .map_err(|failure| failure.to_string()),
     };
     respond(result, "ready\n")
 }
@@ -46,7 +49,7 @@ fn check_ready(context: &Context, allows_outage: bool) -> Result<(), String> {
     }
     let (observed, mut moves) = (status::observe(context, &state), status::moves(&state));
     if allows_outage && observed.is_outage_shared() {
-        context.health.serving(&observed)?;
+        context.health.serving(&observed).map_err(|failure| failure.to_string())?;
         moves.retain(|pending| !observed.awaits_majority(pending));
     } else if let Some(reason) = observed.degradation() {
         return Err(reason);

@@ -20,7 +20,7 @@ use axum::routing::get;
 use axum::serve::ListenerExt;
 use axum::{Json, Router};
 use consort_base::clock::monotonic_ms;
-use consort_config::Config;
+use consort_config::{Config, ConfigError};
 use consort_state::Context;
 use tokio::sync::oneshot;
 
@@ -32,7 +32,7 @@ const PAGE: &str = include_str!("page.html");
 const CHARTS: &str = include_str!("charts.js");
 
 /// Starts the admin thread if `admin.listen` is set. It runs until the process exits.
-pub fn start(context: &Context) -> Result<(), String> {
+pub fn start(context: &Context) -> Result<(), ConfigError> {
     if serve(&context.config, router(context.clone()))?.is_some()
         && let Some(address) = &context.config.listen_admin
     {
@@ -56,7 +56,7 @@ impl AdminServer {
 }
 
 /// Serves `router` at `admin.listen`, if that is set.
-pub fn serve(config: &Config, router: Router) -> Result<Option<AdminServer>, String> {
+pub fn serve(config: &Config, router: Router) -> Result<Option<AdminServer>, ConfigError> {
     let Some(address) = config.listen_admin.clone() else { return Ok(None) };
     let fail = |error: std::io::Error| format!("admin.listen: cannot listen on {address}: {error}");
     let listener = TcpListener::bind((address.host.as_str(), address.port)).map_err(fail)?;
@@ -171,7 +171,10 @@ mod tests {
         let context = context(&address);
         start(&context).expect("the port is free");
         assert!(
-            start(&context).expect_err("the port is in use").starts_with("admin.listen: cannot listen on")
+            start(&context)
+                .expect_err("the port is in use")
+                .to_string()
+                .starts_with("admin.listen: cannot listen on")
         );
         assert_eq!(http_get(&address, "/health/live"), (200, "alive\n".into()));
         assert_eq!(http_get(&address, "/health/ready").0, 503, "the catalogue is not loaded");

@@ -6,6 +6,8 @@ use std::collections::VecDeque;
 
 use bytes::{Buf, Bytes, BytesMut};
 
+use crate::format::DecodeError;
+
 /// The most bytes in a chunk. Part of the format: readers refuse larger ones.
 pub const CHUNK_BYTES: usize = 4 << 20;
 /// Followed by the record's length and the record.
@@ -94,7 +96,7 @@ impl Decoder {
     }
 
     /// `None` if the next frame continues in a later chunk.
-    pub fn next_frame(&mut self) -> Result<Option<Frame>, String> {
+    pub fn next_frame(&mut self) -> Result<Option<Frame>, DecodeError> {
         let Some(mut header) = self.0.get(..HEADER_BYTES) else { return Ok(None) };
         match (header.get_u8(), header.get_u64_le()) {
             (CUT, time_ms) => {
@@ -117,7 +119,7 @@ impl Decoder {
                 }
                 Ok(Some(Frame::Record(record)))
             }
-            (kind, _) => Err(format!("a frame has the unknown kind {kind}")),
+            (kind, _) => Err(DecodeError::Damaged(format!("a frame has the unknown kind {kind}"))),
         }
     }
 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{CONTINUATION_VERSION, ENCRYPTED_VERSION, VERSION, check_version};
+use super::{CONTINUATION_VERSION, DecodeError, ENCRYPTED_VERSION, VERSION, check_version};
 
 pub const NAME: &str = "manifest.json";
 pub const MAX_BYTES: u64 = 64 << 10;
@@ -62,8 +62,8 @@ impl Manifest {
     }
 
     /// An error continues a sentence that begins with the manifest's name.
-    pub fn decode(bytes: &[u8]) -> Result<Manifest, String> {
-        let damaged = |error: serde_json::Error| format!("is damaged: {error}");
+    pub fn decode(bytes: &[u8]) -> Result<Manifest, DecodeError> {
+        let damaged = |error: serde_json::Error| DecodeError::Damaged(format!("is damaged: {error}"));
         let file: serde_json::Value = serde_json::from_slice(bytes).map_err(damaged)?;
         check_version(
             file["format"].as_u64().ok_or("is damaged: it names no format")?,

@@ -13,6 +13,8 @@ pub mod manifest;
 pub mod object;
 pub mod unfinished;
 
+use std::fmt;
+
 /// The version in manifests and objects. It also rises when the records gain a kind or change.
 pub const VERSION: u32 = 1;
 /// The version in the manifest of an encrypted backup, so that earlier releases ask for a newer one.
@@ -20,12 +22,39 @@ const ENCRYPTED_VERSION: u32 = 2;
 /// The version in the manifest of a continuation, encrypted or not.
 const CONTINUATION_VERSION: u32 = 3;
 
-fn check_version(version: u64, latest: u32) -> Result<(), String> {
+/// Why stored bytes cannot be read. The caller names the file.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum DecodeError {
+    /// Only another copy can help.
+    Damaged(String),
+    /// A newer release can read them.
+    TooNew { version: u64, latest: u32 },
+}
+
+impl fmt::Display for DecodeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Damaged(text) => f.write_str(text),
+            Self::TooNew { version, latest } => write!(
+                f,
+                "has format {version}, but this release reads only up to format {latest}; use a newer release"
+            ),
+        }
+    }
+}
+
+impl std::error::Error for DecodeError {}
+
+impl From<&str> for DecodeError {
+    fn from(text: &str) -> DecodeError {
+        DecodeError::Damaged(text.into())
+    }
+}
+
+fn check_version(version: u64, latest: u32) -> Result<(), DecodeError> {
     match version {
         0 => Err("is damaged: it has format 0".into()),
         _ if version <= u64::from(latest) => Ok(()),
-        _ => Err(format!(
-            "has format {version}, but this release reads only up to format {latest}; use a newer release"
-        )),
+        _ => Err(DecodeError::TooNew { version, latest }),
     }
 }

@@ -4,7 +4,7 @@ use bytes::{Buf, BufMut, Bytes};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::frames::{CHUNK_BYTES, Chunk};
-use super::{VERSION, check_version};
+use super::{DecodeError, VERSION, check_version};
 
 /// zstd grows incompressible input by less than 1 %.
 pub const MAX_BYTES: u64 = (CHUNK_BYTES + CHUNK_BYTES / 64) as u64;
@@ -78,12 +78,12 @@ pub fn encode(id: &str, sequence: u64, chunk: &Chunk) -> std::io::Result<Bytes> 
 }
 
 /// Returns the chunk's bytes. An error continues a sentence that begins with the object's name.
-pub fn decode(id: &str, name: Name, object: &[u8]) -> Result<Vec<u8>, String> {
+pub fn decode(id: &str, name: Name, object: &[u8]) -> Result<Vec<u8>, DecodeError> {
     if !object.starts_with(&MAGIC[..object.len().min(MAGIC.len())]) {
         return Err("is damaged: it does not begin like a backup object".into());
     }
     if object.len() < HEADER_BYTES + CHECKSUM_BYTES {
-        return Err(format!("is truncated: it has only {} bytes", object.len()));
+        return Err(DecodeError::Damaged(format!("is truncated: it has only {} bytes", object.len())));
     }
     let (content, mut checksum) = object.split_at(object.len() - CHECKSUM_BYTES);
     let (mut header, compressed) = content[MAGIC.len()..].split_at(HEADER_BYTES - MAGIC.len());
@@ -91,7 +91,7 @@ pub fn decode(id: &str, name: Name, object: &[u8]) -> Result<Vec<u8>, String> {
     if checksum.get_u64_le() != xxh3_64(content) {
         return Err(match compressed_bytes.saturating_sub(compressed.len()) {
             0 => "is damaged: its checksum is wrong".into(),
-            missing => format!("is truncated or damaged: {missing} bytes are missing"),
+            missing => DecodeError::Damaged(format!("is truncated or damaged: {missing} bytes are missing")),
         });
     }
     check_version(version.into(), VERSION)?;
@@ -105,7 +105,7 @@ pub fn decode(id: &str, name: Name, object: &[u8]) -> Result<Vec<u8>, String> {
         Name::Changes { .. } => Name::Changes { sequence, cut_ms },
     };
     if actual != name {
-        return Err(format!("has the content of {actual}"));
+        return Err(DecodeError::Damaged(format!("has the content of {actual}")));
     }
     match zstd::bulk::decompress(compressed, chunk_bytes.min(CHUNK_BYTES)) {
         Ok(chunk) if chunk.len() == chunk_bytes => Ok(chunk),

@@ -26,7 +26,7 @@ use crate::time::now_ms;
 
 /// Reads the source if it is one of Redis' files or a folder with one, and prints what is left out. Only keys
 /// with one of `prefixes`, if there are any, need to be supported.
-pub async fn read(source: &Source, prefixes: &[String]) -> Result<Option<Selected>, String> {
+pub(crate) async fn read(source: &Source, prefixes: &[String]) -> Result<Option<Selected>, String> {
     let selected = load(source, prefixes).await?;
     for warning in selected.iter().flat_map(|selected| &selected.warnings) {
         terminal::error(format_args!("warning: {warning}"));

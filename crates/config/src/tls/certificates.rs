@@ -6,6 +6,7 @@ use std::sync::Arc;
 use consort_tls::{Acceptor, Authorities, ClientCertificates, Connector, File, Identity};
 
 use super::{Mode, Port, Tls};
+use crate::ConfigError;
 
 #[derive(Default)]
 pub struct Loaded {
@@ -37,10 +38,10 @@ impl Tls {
     }
 
     /// Reads the files, and returns whether they changed. After an error the previous ones stay in use.
-    pub fn reload(&self, node: &str) -> Result<bool, String> {
+    pub fn reload(&self, node: &str) -> Result<bool, ConfigError> {
         let reloaded = self.try_reload(node);
         *self.live.reload_error.lock() = reloaded.clone().err();
-        reloaded
+        Ok(reloaded?)
     }
 
     fn try_reload(&self, node: &str) -> Result<bool, String> {

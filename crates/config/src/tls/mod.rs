@@ -144,7 +144,7 @@ impl Tls {
                     .into(),
             );
         }
-        self.reload(node).map(drop)
+        self.reload(node).map(drop).map_err(String::from)
     }
 
     fn paths(&self) -> [(&'static str, &Option<PathBuf>); 7] {

@@ -23,13 +23,13 @@ use consort_replication::Version;
 use consort_storage::snapshot;
 
 use crate::identity::{self, Identity};
-use crate::shard_folder;
+use crate::{Error, shard_folder};
 
 const STAGING_PREFIX: &str = "reshard-";
 
 /// Gives the folder the configured number of shards, spreads the groups over them, and returns its identity.
 /// Call [`resume`] first.
-pub fn apply(config: &Config, identity: Identity) -> Result<Identity, String> {
+pub fn apply(config: &Config, identity: Identity) -> Result<Identity, Error> {
     let next = target(config, &identity);
     let (data, from, to) = (&config.data, identity.workers as usize, next.workers as usize);
     if next == identity {
@@ -46,10 +46,10 @@ pub fn apply(config: &Config, identity: Identity) -> Result<Identity, String> {
             tracing::warn!(reason, "the groups stay on their workers until the next start");
             return Ok(identity);
         }
-        return Err(format!(
+        return Err(Error::Other(format!(
             "cannot change workers from {from} to {to}: {reason}. The data is unchanged: correct this, or \
              start with workers = {from}"
-        ));
+        )));
     }
     finish(data, &staging, &identity)
 }
@@ -69,9 +69,9 @@ fn target(config: &Config, identity: &Identity) -> Identity {
 }
 
 /// Cleans up after an interrupted change, and returns the identity that then holds.
-pub fn resume(data: &Path, mut identity: Identity) -> Result<Identity, String> {
+pub fn resume(data: &Path, mut identity: Identity) -> Result<Identity, Error> {
     for staging in staging_folders(data) {
-        let failed = |error| format!("cannot clean up {}: {error}", staging.display());
+        let failed = Error::io("clean up", &staging);
         if staging == staging_folder(data, &identity) && fs::exists(retired(&staging, 0)).map_err(failed)? {
             identity = finish(data, &staging, &identity)?;
         } else {
@@ -144,7 +144,7 @@ fn remaining_renames(data: &Path, staging: &Path, current: &Identity) -> io::Res
     Ok(renames)
 }
 
-fn finish(data: &Path, staging: &Path, current: &Identity) -> Result<Identity, String> {
+fn finish(data: &Path, staging: &Path, current: &Identity) -> Result<Identity, Error> {
     let swap = || {
         let sync_both = || sync(staging).and_then(|()| sync(data));
         // A killed process may have left an unsynced rename.
@@ -157,12 +157,12 @@ fn finish(data: &Path, staging: &Path, current: &Identity) -> Result<Identity, S
         sync(data)
     };
     swap().map_err(|error| {
-        format!(
+        Error::Other(format!(
             "cannot finish the change of workers: {error}. Keep {}, which may hold the data, and start again",
             staging.display()
-        )
+        ))
     })?;
-    let identity = Identity::load(data)?.ok_or("node.toml has disappeared")?;
+    let identity = Identity::load(data)?.ok_or_else(|| Error::Damaged("node.toml has disappeared".into()))?;
     tracing::info!(workers = identity.workers, "changed the number of workers or their groups");
     Ok(identity)
 }

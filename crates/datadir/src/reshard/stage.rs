@@ -41,7 +41,7 @@ pub fn write(config: &Config, identity: &Identity, next: &Identity, staging: &Pa
     for (index, groups) in plan.iter().enumerate() {
         write_shard(&shard_folder(staging, index), groups, options.clone())?;
     }
-    next.save(staging)
+    Ok(next.save(staging)?)
 }
 
 /// The groups of each new shard.

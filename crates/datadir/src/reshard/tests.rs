@@ -145,7 +145,7 @@ fn change_from_before_a_rebuild_is_discarded() {
     stage::write(&config, &identity, &target(&config, &identity), &staging).unwrap();
     fs::rename(shard_folder(data, 0), retired(&staging, 0)).unwrap();
     let rebuilt = format::finish_format(&config, Identity { format: 1, ..identity }, Vec::new()).unwrap();
-    assert_eq!(resume(data, rebuilt.clone()), Ok(rebuilt));
+    assert_eq!(resume(data, rebuilt.clone()).unwrap(), rebuilt);
     assert!(contents(&config).is_empty());
 }
 
@@ -155,10 +155,10 @@ fn obstacles_are_named_and_change_nothing() {
         let folder = Folder::default();
         let (config, identity) = filled(&folder, 3);
         obstruct(folder.path());
-        let text = apply(&config, identity.clone()).unwrap_err();
+        let text = apply(&config, identity.clone()).unwrap_err().to_string();
         assert!(text.contains(expected) && text.ends_with("workers = 2"), "{text}");
-        assert_eq!(shard_marker::check(&config, &identity), Ok(()));
-        assert_eq!(Identity::load(folder.path()), Ok(Some(identity)));
+        shard_marker::check(&config, &identity).unwrap();
+        assert_eq!(Identity::load(folder.path()).unwrap(), Some(identity));
         assert!(staging_folders(folder.path()).is_empty());
     };
     refused("split that affects group 00000005", |data| write(data, 0, vec![state(PartitionId(5))]));
@@ -199,6 +199,6 @@ fn obstacle_to_spreading_does_not_prevent_the_start() {
     let (expected, identity) = (contents(&config), identity.with_cluster_version(Version::V3));
     fs::rename(shard_folder(data, 1), data.join("elsewhere")).unwrap();
     std::os::unix::fs::symlink("elsewhere", shard_folder(data, 1)).unwrap();
-    assert_eq!(apply(&config, identity.clone()), Ok(identity));
+    assert_eq!(apply(&config, identity.clone()).unwrap(), identity);
     assert!(contents(&config) == expected);
 }

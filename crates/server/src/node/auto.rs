@@ -75,7 +75,7 @@ pub async fn format_folder(
     match outcome {
         Outcome::Agreed(formats) => {
             tracing::info!(cluster = config.cluster, "the founders have agreed: founding the cluster");
-            format::bootstrap(config, roster, &formats)
+            format::bootstrap(config, roster, &formats).map_err(String::from)
         }
         Outcome::Admitted(admitted) => join::finish(config, roster, admitted.0, admitted.1),
     }
@@ -148,7 +148,7 @@ impl FirstStart<'_> {
     ) -> Result<Option<Joined>, String> {
         let renew = |identity: &mut Identity| {
             *identity = join::new_identity(self.config, identity.created_ms);
-            identity.save(&self.config.data)
+            identity.save(&self.config.data).map_err(String::from)
         };
         if !identity.joined {
             renew(identity)?;

@@ -106,7 +106,7 @@ pub async fn run(
     let scrubber = scrub::start(&node, workers.logs()).map_err(Failure)?;
     let recorder = runs::Recorder::start(&node).map_err(Failure)?;
     early_admin.into_iter().for_each(http::AdminServer::stop);
-    http::start(&node.context).map_err(Failure)?;
+    http::start(&node.context).map_err(|error| Failure(error.into()))?;
     tracing::info!(node = node.identity.name, clients = %node.context.config.listen_client, "ready");
     on_ready(Node(node.clone()));
     let watchdog = workers.watchdog();

@@ -7,10 +7,10 @@ use consort_core::NodeId;
 use consort_datadir::catalogue_checkpoint::CatalogueCheckpoint;
 use consort_datadir::first_start::Formats;
 use consort_datadir::identity::{Identity, StartMode};
-use consort_datadir::recovery::{OpenError, RecoveryFile};
+use consort_datadir::recovery::RecoveryFile;
 use consort_datadir::roster::Roster;
 use consort_datadir::{
-    DataFolder, damage, format, rebuild, removal, reshard, shard_marker, unclean_shutdown, verdict,
+    DataFolder, Error, damage, format, rebuild, removal, reshard, shard_marker, unclean_shutdown, verdict,
 };
 use consort_replication::Version;
 use consort_replication::model::runs::Verdict;
@@ -31,9 +31,12 @@ pub async fn open(config: &Config, start: StartMode, waiting: &Waiting) -> Resul
     let lock = FolderLock::acquire(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
     rebuild::mark_untracked(folder)?;
     // A rebuild does not need these files, and their damage may be the reason for it.
-    let ignore_if_rebuilding = |reason: String| match start {
+    let ignore_if_rebuilding = |reason: Error| match start {
         StartMode::Rebuild(_) => {
-            tracing::warn!(reason, "ignoring this file because the node is being rebuilt");
+            tracing::warn!(
+                reason = reason.to_string(),
+                "ignoring this file because the node is being rebuilt"
+            );
             Ok(())
         }
         _ => Err(reason),
@@ -101,10 +104,10 @@ pub async fn open(config: &Config, start: StartMode, waiting: &Waiting) -> Resul
     }
     let recovery = match RecoveryFile::open(folder, identity.node(), has_force_flag, is_new) {
         Ok(recovery) => recovery,
-        Err(OpenError::FencedOut(reason)) if is_auto => {
+        Err(Error::FencedOut(reason)) if is_auto => {
             return waiting.hold(&format!("for an operator: {reason}")).await;
         }
-        Err(OpenError::FencedOut(reason) | OpenError::Other(reason)) => return Err(reason),
+        Err(error) => return Err(error.into()),
     };
     match verdict::load(folder) {
         // The operator takes the copy for the last one. A peer that answers would reject it again.
@@ -266,7 +269,10 @@ mod tests {
             assert_eq!(opened.identity.founding_params(), founded);
             assert_eq!(opened.founding.map(|placement| placement.partition_count()), Some(12));
         }
-        let refusal = founded.check_same(&Identity::new(&unset, NodeId(7), 1).founding_params()).unwrap_err();
+        let refusal = founded
+            .check_same(&Identity::new(&unset, NodeId(7), 1).founding_params())
+            .unwrap_err()
+            .to_string();
         assert!(refusal.starts_with("`partitions` differs: 12 on one node and 1"), "{refusal}");
     }
 

@@ -117,7 +117,7 @@ async fn flush_roster(node: Arc<Shared>) {
     loop {
         node.roster.changed.notified().await;
         let shared = node.clone();
-        let flushed = tokio::task::spawn_blocking(move || shared.roster.flush()).await;
+        let flushed = tokio::task::spawn_blocking(move || shared.roster.flush().map_err(String::from)).await;
         let failure = flushed.ok().and_then(Result::err);
         if failure.is_some() && !was_failing {
             tracing::warn!(reason = failure, "cannot save the member list; will retry");
@@ -137,7 +137,7 @@ async fn flush_checkpoint_periodically(node: Arc<Shared>) {
         let flushed = tokio::task::spawn_blocking(move || {
             // The first failure was logged.
             let _ = shared.version.save(&shared.context.config.data);
-            shared.checkpoint.flush()
+            shared.checkpoint.flush().map_err(String::from)
         })
         .await;
         if let Ok(Err(reason)) = flushed {

@@ -135,7 +135,7 @@ impl Workers {
         super::rebuild::record_stop(&node);
         if let Err(reason) = unclean_shutdown::record_clean_shutdown(&node.context.config.data, node.losses) {
             tracing::warn!(
-                reason,
+                reason = reason.to_string(),
                 "cannot record a clean shutdown; after a reboot, the next start will assume a crash"
             );
         }

@@ -29,7 +29,8 @@ pub async fn admit(worker: &Worker, stream: &mut Stream, request: JoinRequest) {
     // Rebuilt for each attempt, since the catalogue may have changed.
     let change = |catalogue: &Catalogue| {
         // Checked against the catalogue that the change applies to, since a finalization may race with it.
-        check_binary(catalogue.version, &request.name, request.newest).map_err(Refusal::Uncoded)?;
+        check_binary(catalogue.version, &request.name, request.newest)
+            .map_err(|error| Refusal::Uncoded(error.into()))?;
         if node.recovery.is_unfinished(catalogue) {
             return Err(Refusal::try_again("a forced recovery is not finished"));
         }

@@ -39,7 +39,7 @@ async fn carry_out(worker: &Worker, orders: Vec<Order>, plan: Option<u64>) -> Re
     }
     for order in &orders {
         if let Order::Fence(dead) = order {
-            node.recovery.fence(dead, plan).map_err(Refusal::generic)?;
+            node.recovery.fence(dead, plan).map_err(|error| Refusal::generic(error.to_string()))?;
             worker.bus.peers.follow_roster(node);
             tracing::warn!(nodes = names(node, dead.iter()), "forced recovery: these nodes are fenced out");
         }
@@ -77,7 +77,9 @@ pub async fn force_new_cluster(worker: Rc<Worker>) {
     for _ in 0..LISTEN_PERIOD.as_millis() / STEP_INTERVAL.as_millis() {
         tokio::time::sleep(STEP_INTERVAL).await;
     }
-    if let Err(reason) = recover_alone(&worker).await.and_then(|()| node.recovery.set_force(Force::Used)) {
+    if let Err(reason) =
+        recover_alone(&worker).await.and_then(|()| node.recovery.set_force(Force::Used).map_err(String::from))
+    {
         node.fail(format!("--force-new-cluster failed: {reason}"));
     }
 }

@@ -50,7 +50,7 @@ pub async fn join_cluster(
     let pending = match found.clone().filter(|found| found.rebuilding && found.joined) {
         Some(pending) => Some(pending),
         None => match Identity::load_pending(&config.data) {
-            Err(reason) if !rebuilds => return Err(reason),
+            Err(reason) if !rebuilds => return Err(reason.into()),
             attempt => attempt.ok().flatten().filter(|attempt| attempt.check(config).is_ok()),
         },
     };
@@ -117,6 +117,7 @@ pub fn finish(
     let id = format!("{:016x}", identity.node);
     tracing::info!(node = config.node, id, "joined the cluster");
     finish_format(config, identity, vec![(CATALOGUE, HardState::default().after_drop())])
+        .map_err(String::from)
 }
 
 /// Tries the seeds in turn until one admits this node or refuses it permanently.

@@ -16,7 +16,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 impl Worker {
     pub(super) async fn store_checkpoint(self: Rc<Self>, catalogue: Arc<Catalogue>, read_at: (u64, u64)) {
         let (node, epoch, began) = (self.node.clone(), catalogue.epoch, Instant::now());
-        let mut store = tokio::task::spawn_blocking(move || node.store_checkpoint(&catalogue, read_at));
+        let mut store = tokio::task::spawn_blocking(move || {
+            node.store_checkpoint(&catalogue, read_at).map_err(String::from)
+        });
         let is_stalled = || self.node.context.cluster.state().has_stalled_disk(self.node.identity.node());
         let stalled = async {
             while !is_stalled() && began.elapsed() < PROBE_STALLED_AFTER {

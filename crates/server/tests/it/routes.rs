@@ -66,7 +66,7 @@ fn proxy(mut dialer: TcpStream, port: u16, link: &Mutex<Link>) -> io::Result<()>
     let mut acceptor = TcpStream::connect(("127.0.0.1", port))?;
     let (hello, is_cut) = (read_frame(&mut dialer)?, Arc::<AtomicBool>::default());
     let mut fault = Fault::None;
-    if dialer_name(&hello) != Ok(Some("n2".into())) {
+    if dialer_name(&hello).ok().flatten().as_deref() != Some("n2") {
         let mut link = link.lock().unwrap();
         link.connections.push((dialer.try_clone()?, is_cut.clone()));
         fault = link.fault;

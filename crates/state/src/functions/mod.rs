@@ -16,7 +16,8 @@ use consort_data::rdb::functions as payload;
 use consort_data::script::ScriptEnvelope;
 use consort_data::script::functions::{Library, has_plain_name, load_library};
 use consort_replication::Version;
-use consort_replication::catalogue::{Catalogue, Change, Refusal, check_libraries};
+use consort_replication::catalogue::{self, Catalogue, Change, check_libraries};
+use consort_replication::model::refusal::Refusal;
 use consort_resp::Value;
 
 /// The first release cannot load a longer library.
@@ -165,13 +166,14 @@ impl Edit {
     pub fn restore(bytes: &[u8], policy: RestorePolicy) -> Result<Edit, Value> {
         let texts = payload::read(bytes)
             .ok_or_else(|| Value::error("ERR DUMP payload version or checksum are wrong"))?;
-        check_libraries(texts.iter()).map_err(|Refusal(reason)| Value::error(format!("ERR {reason}")))?;
+        check_libraries(texts.iter())
+            .map_err(|catalogue::Refusal(reason)| Value::error(format!("ERR {reason}")))?;
         Ok(Edit::Restore { texts, policy })
     }
 
     /// Returns the catalogue change and the reply to send once it is applied, or the prefixed error text for
     /// the client.
-    pub fn change(&self, catalogue: &Catalogue, functions: &Functions) -> Result<(Change, Value), String> {
+    pub fn change(&self, catalogue: &Catalogue, functions: &Functions) -> Result<(Change, Value), Refusal> {
         let mut texts = catalogue.libraries.clone();
         let mut answer = Value::OK;
         match self {
@@ -181,7 +183,7 @@ impl Edit {
             }
             Edit::Delete(name) => {
                 if texts.remove(name).is_none() && !functions.changed_elsewhere.was_deleted(name) {
-                    return Err("ERR Library not found".into());
+                    return Err(Refusal::generic("Library not found"));
                 }
             }
             Edit::Flush => texts.clear(),
@@ -201,12 +203,12 @@ impl Edit {
         changed.extend(texts.into_iter().filter(is_new).map(|(name, text)| (name, Some(text))));
         if changed.values().flatten().any(|text| text.len() > MAX_VERSION_1_BYTES) {
             let allowed = catalogue.version.require(Version::V2, "a library above 64 KB");
-            allowed.map_err(|reason| format!("ERR {reason}"))?;
+            allowed.map_err(catalogue::Refusal::from)?;
         }
         if !changed.values().flatten().all(|text| has_plain_name(text)) {
             let allowed =
                 catalogue.version.require(Version::V3, "a library name in another form than name=library");
-            allowed.map_err(|reason| format!("ERR {reason}"))?;
+            allowed.map_err(catalogue::Refusal::from)?;
         }
         Ok((Change::Libraries(changed), answer))
     }
@@ -219,12 +221,15 @@ fn add(
     replaces: bool,
     quote: &str,
     functions: &Functions,
-) -> Result<Bytes, String> {
-    let library = load_library(text, true).map_err(error_text)?;
+) -> Result<Bytes, Refusal> {
+    let library = load_library(text, true).map_err(|error| Refusal::decode(error_text(error)))?;
     let name = Bytes::from(library.name);
     let is_repeat = |present| present == text && functions.changed_elsewhere.was_loaded(text);
     if !replaces && texts.get(&name).is_some_and(|present| !is_repeat(present)) {
-        return Err(format!("ERR Library {quote}{}{quote} already exists", consort_resp::Escaped(&name)));
+        return Err(Refusal::generic(format!(
+            "Library {quote}{}{quote} already exists",
+            consort_resp::Escaped(&name)
+        )));
     }
     // Copy the source so that it does not pin the whole read buffer.
     texts.insert(name.clone(), Bytes::copy_from_slice(text));
@@ -232,11 +237,11 @@ fn add(
 }
 
 /// Checks that function names are unique across libraries, because `FCALL` does not name the library.
-fn check_unique_names(registry: &Registry) -> Result<(), String> {
+fn check_unique_names(registry: &Registry) -> Result<(), Refusal> {
     let mut names = std::collections::BTreeSet::new();
     let all = registry.libraries().flat_map(|(library, _)| &library.functions);
     match all.map(|function| &function.name).find(|name| !names.insert(*name)) {
-        Some(name) => Err(format!("ERR Function {name} already exists")),
+        Some(name) => Err(Refusal::generic(format!("Function {name} already exists"))),
         None => Ok(()),
     }
 }
@@ -261,7 +266,8 @@ mod tests {
     }
 
     fn apply_edit(catalogue: &mut Catalogue, edit: &Edit) -> Result<Value, String> {
-        let (change, answer) = edit.change(catalogue, &Functions::default())?;
+        let (change, answer) =
+            edit.change(catalogue, &Functions::default()).map_err(|refusal| refusal.to_string())?;
         let Change::Libraries(changed) = change else { panic!("expected a library change") };
         for (name, text) in changed {
             match text {

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use consort_base::sync::Mutex;
 use consort_datadir::imports as files;
 use consort_replication::catalogue::Catalogue;
+use consort_replication::model::refusal::Refusal;
 use serde::{Deserialize, Serialize};
 
 pub use self::progress::{Phase, Progress, ShardProgress};
@@ -95,17 +96,17 @@ impl Imports {
 
     /// Registers an import. Fails if a running import has an overlapping prefix: updates would be applied
     /// twice, and the first import to end would expire keys that the other may still have to extend.
-    pub fn begin(&self, definition: Definition) -> Result<Arc<Import>, String> {
+    pub fn begin(&self, definition: Definition) -> Result<Arc<Import>, Refusal> {
         let (mut imports, prefix) = (self.0.lock(), definition.prefix.clone());
         let overlaps = |other: &Bytes| other.starts_with(&prefix) || prefix.starts_with(other);
         if let Some((other, _)) =
             imports.iter().find(|(other, import)| overlaps(other) && !import.has_ended())
         {
-            return Err(format!(
+            return Err(Refusal::generic(format!(
                 "an import of the prefix '{}' is running on this node, and may overlap with this one; STOP \
                  ends it",
                 other.escape_ascii()
-            ));
+            )));
         }
         let (plan, progress) = Default::default();
         let record = Record { definition, plan, progress, finish_requested: false, stop_requested: false };
@@ -147,7 +148,7 @@ impl Import {
 
     /// Writes the import's record, and blocks meanwhile. With `end`, the record has no credentials, and the
     /// import is then in that last phase, even if the write has failed.
-    pub fn save(&self, data: &Path, end: Option<Phase>) -> Result<(), String> {
+    pub fn save(&self, data: &Path, end: Option<Phase>) -> Result<(), consort_datadir::Error> {
         let _saving = self.saving.lock();
         // The folder may belong to a later import by now.
         if self.has_ended() {

@@ -3,10 +3,15 @@
 use std::fmt;
 
 use consort_parse::{Address, url};
+use consort_replication::model::refusal::Refusal;
+use consort_resp::ErrorCode;
 use serde::{Deserialize, Serialize};
 
-const SYNTAX: &str = "the source must be redis[s]://[user:password@]host[:port][/database] or \
-                      redis[s]+sentinel://[user:password@]host[:port][,...]/service[/database]";
+const SYNTAX: Refusal = Refusal::constant(
+    ErrorCode::Generic,
+    "the source must be redis[s]://[user:password@]host[:port][/database] or \
+     redis[s]+sentinel://[user:password@]host[:port][,...]/service[/database]",
+);
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Endpoint {
@@ -76,7 +81,7 @@ pub struct Source {
 }
 
 impl Source {
-    pub fn parse(text: &str) -> Result<Source, String> {
+    pub fn parse(text: &str) -> Result<Source, Refusal> {
         let text = text.trim();
         let (scheme, rest) =
             text.split_once("://").or(Address::parse(text).map(|_| ("redis", text))).ok_or(SYNTAX)?;
@@ -96,7 +101,7 @@ impl Source {
             (service, path) = path.split_once('/').unwrap_or((path, ""));
             sentinel = Some(Sentinel::parse(service, query)?);
         } else if endpoints.len() > 1 || addresses.contains('?') {
-            return Err(SYNTAX.into());
+            return Err(SYNTAX);
         }
         let database = (!path.is_empty()).then(|| path.parse()).transpose().map_err(|_| SYNTAX)?;
         Ok(Source { endpoints, credentials, sentinel, database, tls })
@@ -131,26 +136,30 @@ impl Source {
 }
 
 impl Sentinel {
-    fn parse(service: &str, query: &str) -> Result<Sentinel, String> {
+    fn parse(service: &str, query: &str) -> Result<Sentinel, Refusal> {
         // An unencoded slash in a password would put the rest of it here, and so into the status.
         if service.is_empty() || service.contains('@') {
-            return Err(SYNTAX.into());
+            return Err(SYNTAX);
         }
         let mut credentials = Credentials::default();
         for option in query.split('&').filter(|option| !option.is_empty()) {
             match option.split_once('=') {
                 Some(("sentinel_username", user)) => credentials.0 = percent_decode(user)?,
                 Some(("sentinel_password", password)) => credentials.1 = percent_decode(password)?,
-                _ => return Err("the source's options are sentinel_username and sentinel_password".into()),
+                _ => {
+                    return Err(Refusal::generic(
+                        "the source's options are sentinel_username and sentinel_password",
+                    ));
+                }
             }
         }
         Ok(Sentinel { service: percent_decode(service)?, credentials })
     }
 }
 
-fn percent_decode(text: &str) -> Result<String, String> {
+fn percent_decode(text: &str) -> Result<String, Refusal> {
     url::percent_decode(text)
-        .ok_or_else(|| "in the source's user and password, write '%' as %25 and '/' as %2F".into())
+        .ok_or_else(|| Refusal::generic("in the source's user and password, write '%' as %25 and '/' as %2F"))
 }
 
 /// Whether a login error is permanent, unlike "max number of clients reached" for example.
@@ -209,7 +218,7 @@ mod tests {
             Some(vec!["AUTH", "x/"])
         );
         for invalid in ["redis://:50%@host", "redis://:%2@host", "redis://:%+1@host", "redis://:%FF@host"] {
-            assert!(Source::parse(invalid).unwrap_err().contains("%25"), "{invalid}");
+            assert!(Source::parse(invalid).unwrap_err().message().contains("%25"), "{invalid}");
         }
     }
 

@@ -64,7 +64,7 @@ pub(super) fn import(call: &mut Call<'_>) -> Action {
                 });
             match started {
                 Ok(import) => Action::Import(import),
-                Err(reason) => error(format!("ERR {reason}")).into(),
+                Err(refusal) => error(refusal.to_string()).into(),
             }
         }
         _ => error(

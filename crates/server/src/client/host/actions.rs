@@ -184,8 +184,7 @@ pub(super) fn begin_action(dispatch: &mut Dispatch, action: Action) {
             let reply = std::cell::Cell::new(Value::OK);
             let users = worker.node.context.users.clone();
             let change = |catalogue: &Catalogue| {
-                let edited = edit.change(catalogue, &users);
-                let (change, answer) = edited.map_err(Refusal::generic)?;
+                let (change, answer) = edit.change(catalogue, &users)?;
                 reply.set(answer);
                 Ok(change)
             };

@@ -39,7 +39,7 @@ pub(super) async fn change_libraries(worker: &Worker, edit: Edit) -> Result<Valu
         .into());
     }
     let build = |catalogue: &Catalogue| {
-        let (build, edit_reply) = edit.change(catalogue, &functions).map_err(Refusal::decode)?;
+        let (build, edit_reply) = edit.change(catalogue, &functions)?;
         reply.set(edit_reply);
         Ok(build)
     };

@@ -576,12 +576,12 @@ fn check_name(theirs: &Hello, expected: &str) -> Result<(), Refusal> {
 /// Checks that the peer is acceptable, and durably records anything new about it.
 async fn check_peer(node: &Shared, theirs: &Hello) -> Result<(), Refusal> {
     let (ours, identity) = (&node.identity, &theirs.identity);
-    ours.founding_params().check_same(&identity.founding_params())?;
+    ours.founding_params().check_same(&identity.founding_params()).map_err(String::from)?;
     if is_fenced_out(node, theirs) {
         let reason = Denial::fenced_out(&identity.name, MANUAL).to_string();
         return Err(Refusal { wiped: true, unknown_peer: false, reason });
     }
-    node.version.admits(&identity.name, theirs.newest)?;
+    node.version.admits(&identity.name, theirs.newest).map_err(String::from)?;
     if identity.name == ours.name || identity.node == ours.node {
         return Err(format!("two nodes claim to be '{}'", identity.name).into());
     }
@@ -684,17 +684,17 @@ fn decode(bytes: &[u8]) -> Result<Frame, String> {
 ///
 /// # Errors
 /// Fails if the bytes are not a handshake of a supported version.
-pub fn dialer_name(bytes: &[u8]) -> Result<Option<String>, String> {
+pub fn dialer_name(bytes: &[u8]) -> io::Result<Option<String>> {
     let Some((length, rest)) = bytes.split_first_chunk::<4>() else { return Ok(None) };
     let length = u32::from_le_bytes(*length) as usize;
     if length > MAX_FRAME_BYTES {
-        return Err("this is not a Consort node".into());
+        return Err(io::Error::other("this is not a Consort node"));
     }
     let Some(frame) = rest.get(..length) else { return Ok(None) };
-    match decode(frame)? {
+    match decode(frame).map_err(io::Error::other)? {
         Frame::Hello(hello) => Ok(Some(hello.identity.name)),
         Frame::Join { request, .. } => Ok(Some(request.name)),
-        _ => Err("unexpected handshake frame".into()),
+        _ => Err(io::Error::other("unexpected handshake frame")),
     }
 }
 

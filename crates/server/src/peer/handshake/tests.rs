@@ -64,9 +64,9 @@ fn proxy_can_extract_the_dialer_name() {
     let frame = bytes(MAGIC, VERSIONS, &Frame::Hello(hello));
     let sent = [&(frame.len() as u32).to_le_bytes()[..], &frame].concat();
     for cut in 0..sent.len() {
-        assert_eq!(dialer_name(&sent[..cut]), Ok(None), "cut at {cut}");
+        assert_eq!(dialer_name(&sent[..cut]).unwrap(), None, "cut at {cut}");
     }
-    assert_eq!(dialer_name(&[&sent[..], b"more"].concat()), Ok(Some("n2".to_string())));
+    assert_eq!(dialer_name(&[&sent[..], b"more"].concat()).unwrap(), Some("n2".to_string()));
     assert!(dialer_name(b"GET / HTTP/1.1\r\n").is_err());
 }
 
