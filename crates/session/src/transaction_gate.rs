@@ -12,6 +12,7 @@ use consort_replication::model::admission::{Gate, Kind, Limits, Ticket, Verdict}
 const LIMITS: Limits = Limits {
     long_wait: Duration::from_millis(150),
     is_congested: false,
+    is_disk_saturated: false,
     span: Duration::from_millis(500),
     min_bytes: 8 * OVERHEAD_BYTES,
     calm_bytes: 32 * OVERHEAD_BYTES,

@@ -66,6 +66,7 @@ impl Admission {
         let limits = Limits {
             long_wait: LONG_WAIT,
             is_congested: false,
+            is_disk_saturated: false,
             span: TARGET_DELAY,
             min_bytes: options.min_window_bytes,
             calm_bytes: CALM_WINDOW_BYTES,
@@ -304,6 +305,7 @@ impl Shard {
         gate.limits = Limits {
             long_wait: LONG_WAIT + allowance + most.min(disk.long_sync(now).unwrap_or_default() * 3),
             is_congested: !self.outbox.congestion.0.is_empty(),
+            is_disk_saturated: disk.is_saturated(now),
             span: TARGET_DELAY + allowance + most.min(slowness),
             min_bytes: self.options.min_window_bytes.max(share),
             calm_bytes: CALM_WINDOW_BYTES,

@@ -11,6 +11,7 @@ use consort_core::{BugId, PartitionId, Time, planted};
 use consort_raft::window::Window;
 
 use super::LONG_WAIT_TTL;
+use super::peak::Peak;
 use super::queue::{LineId, Queue, Verdict};
 use crate::bug::Bug;
 
@@ -48,6 +49,7 @@ pub struct Limits {
     pub long_wait: Duration,
     /// They also are while this is set.
     pub is_congested: bool,
+    pub is_disk_saturated: bool,
     /// How long the bytes of a window may wait.
     pub span: Duration,
     pub min_bytes: usize,
@@ -88,32 +90,6 @@ struct Traffic {
     lowest_latency: Option<Duration>,
     peak: Peak,
     flooded_until: Time,
-}
-
-/// The most bytes that have completed within one span, among the last few spans.
-///
-/// The smallest window can hold seconds of costly requests, and a latency that was first measured during an
-/// overload includes its queue. This bound assumes neither. Requests that only wait for other traffic
-/// complete together, so it does not shrink their window.
-#[derive(Debug, Default)]
-struct Peak {
-    bytes: [usize; 4],
-    ends_at: Time,
-}
-
-impl Peak {
-    fn add(&mut self, bytes: usize, span: Duration, now: Time) {
-        if now >= self.ends_at {
-            self.bytes.rotate_right(1);
-            (self.bytes[0], self.ends_at) = (0, now + span);
-        }
-        self.bytes[0] += bytes;
-    }
-
-    /// The extra quarter lets the window grow.
-    fn allows(&self, in_flight_bytes: usize) -> bool {
-        self.bytes.iter().any(|bytes| in_flight_bytes <= bytes + bytes / 4)
-    }
 }
 
 #[derive(Debug, Default)]
@@ -317,7 +293,7 @@ impl<T> Gate<T> {
                 self.limited_until = now + LONG_WAIT_TTL;
             }
             (traffic.completed_at, connection.completed_at) = (now, now);
-            traffic.peak.add(request.bytes, self.limits.span, now);
+            traffic.peak.add(request.bytes, self.limits.span, self.limits.is_disk_saturated, now);
             traffic.reply_bytes = Some(traffic.reply_bytes.map_or(bytes, |mean| (mean * 7 + bytes) / 8));
             traffic.recent_latency = latency.max(traffic.recent_latency * 7 / 8).min(MAX_LATENCY);
             traffic.lowest_latency = Some(latency.min(traffic.lowest_latency.unwrap_or(MAX_LATENCY)));

@@ -6,6 +6,7 @@
 
 mod disk;
 mod gate;
+mod peak;
 mod queue;
 mod quota;
 #[cfg(test)]

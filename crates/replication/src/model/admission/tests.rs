@@ -20,6 +20,7 @@ fn narrow_gate() -> Gate<u64> {
         Limits {
             long_wait: LONG_WAIT,
             is_congested: true,
+            is_disk_saturated: false,
             span,
             min_bytes: 1,
             calm_bytes: 1,
