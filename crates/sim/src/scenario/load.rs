@@ -113,6 +113,7 @@ impl Scenario {
         settings.max_append_bytes = defaults.max_append_bytes;
         settings.max_inflight_bytes = defaults.max_inflight_bytes;
         settings.memory_tail_bytes = defaults.memory_tail_bytes;
+        settings.max_apply_entries = defaults.max_apply_entries;
         settings.commit_delay = settings.commit_delay.min(8 * MILLISECOND);
         scenario.breaks_until = Load::BURST.end + 10 * SECOND;
         match random.below(6) {
