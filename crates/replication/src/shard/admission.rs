@@ -334,9 +334,13 @@ impl Shard {
     fn record_shortages(&mut self, now: Time) {
         let Admission { gate, turns, disk, shortages, had_long_batch, .. } = &mut self.admission;
         for resource in Resource::ALL {
+            let is_overloaded =
+                shortages.get(&resource).is_some_and(|(since, last)| last.since(*since) >= OVERLOADED_AFTER);
             let is_short = match resource {
-                Resource::Link => (self.outbox.congestion.0.iter())
-                    .any(|((from, _), queue)| *from == self.options.node && queue.bytes_per_second.is_some()),
+                Resource::Link => (self.outbox.congestion.0.iter()).any(|((from, _), queue)| {
+                    *from == self.options.node
+                        && (queue.bytes_per_second.is_some() || gate.has_waiting() || is_overloaded)
+                }),
                 Resource::Disk => {
                     disk.long_sync(now).is_some() && (disk.is_saturated(now) || gate.has_waiting())
                 }

@@ -17,7 +17,8 @@ use crate::bug::Bug;
 
 /// Assumed until a read has been answered.
 const FIRST_REPLY_BYTES: usize = 512;
-const CONTINUES_WITHIN: Duration = Duration::from_millis(10);
+/// A client that was served this recently waits for its replies, so it keeps its place in a line.
+const CONTINUES_WITHIN: Duration = Duration::from_secs(1);
 /// Longer ones come from failovers, and say nothing about the next request.
 const MAX_LATENCY: Duration = Duration::from_secs(1);
 const FORGET_AFTER: Duration = Duration::from_secs(10);
@@ -89,6 +90,7 @@ struct Traffic {
     recent_latency: Duration,
     lowest_latency: Option<Duration>,
     peak: Peak,
+    /// Until then `peak` bounds the window.
     flooded_until: Time,
 }
 
@@ -201,7 +203,9 @@ impl<T> Gate<T> {
         let (min_bytes, traffic) = (self.min_bytes(class.1, now), self.classes.entry(class).or_default());
         let span = self.limits.span + traffic.lowest_latency.unwrap_or_default();
         let window = &mut traffic.windows[usize::from(is_pipelined)];
-        if self.queue.is_flooded((class, false)) {
+        let is_draining =
+            self.limits.is_congested && now < traffic.flooded_until && self.queue.has_line((class, false));
+        if is_draining || self.queue.is_flooded((class, false)) {
             traffic.flooded_until = now + LONG_WAIT_TTL;
         }
         (is_pipelined || now >= traffic.flooded_until || traffic.peak.allows(window.in_flight_bytes()))
@@ -217,7 +221,8 @@ impl<T> Gate<T> {
             Some(connection) => {
                 let traffic = self.classes.entry(class).or_default();
                 let span = self.limits.span + traffic.lowest_latency.unwrap_or_default();
-                (traffic.following_bytes < min_bytes || connection.window.room(0, span, now) > 0)
+                ((traffic.following_bytes < min_bytes && now >= traffic.flooded_until)
+                    || connection.window.room(0, span, now) > 0)
                     .then_some(Charge::Following)
             }
             None => (!self.queue.has_line(line) && self.has_room(line, now))
@@ -336,6 +341,14 @@ impl<T> Gate<T> {
     pub fn review(&mut self, now: Time) {
         if self.has_waiting() && self.is_limited(now) {
             self.on_long_wait(now);
+        }
+        if self.limits.is_congested {
+            // A small request may put much on a link. Its reply would tell, but may never come in time.
+            let overdue = |request: &&InFlight| now >= request.began + self.limits.span + MAX_LATENCY;
+            for request in self.in_flight.values().filter(overdue).filter(|it| it.class.1 != Kind::LargeWrite)
+            {
+                self.classes.entry(request.class).or_default().flooded_until = now + LONG_WAIT_TTL;
+            }
         }
         let needs = |class| self.classes.get(&class).map_or(Duration::ZERO, |traffic| traffic.recent_latency);
         for connection in self.queue.take_late(needs, now) {

@@ -210,7 +210,9 @@ impl<K: Copy + Ord, T> Queue<K, T> {
                 late.extend(is_late.then_some(connection));
                 !is_late
             };
-            line.in_turn.retain(|place| stays(place.connection, (7, needs)));
+            // If nobody overtakes, the line may be a single burst that just fits.
+            let eighths = if line.newest.is_empty() && !needs.is_zero() { 8 } else { 7 };
+            line.in_turn.retain(|place| stays(place.connection, (eighths, needs)));
             // Those that newer ones have overtaken have little chance, and late retries would prolong the
             // overload.
             let limit = if line.has_overflowed { (1, Duration::ZERO) } else { (7, needs) };

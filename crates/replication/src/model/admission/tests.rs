@@ -63,6 +63,45 @@ fn pipeline_keeps_a_resource_busy_and_its_queue_short() {
 }
 
 #[test]
+fn small_requests_that_fill_a_link_go_one_at_a_time() {
+    let mut gate = narrow_gate();
+    gate.limits.min_bytes = 32 << 10;
+    let mut admitted = |ids: std::ops::Range<u64>, now: Time| {
+        gate.review(now);
+        (0..ids.start).for_each(|id| gate.leave(id, || None, now));
+        for id in ids {
+            let class = Some(((GROUP, Kind::SmallWrite), 100));
+            gate.enter(Ticket { id, connection: id, class }, id, now + TIMEOUT, now);
+        }
+        std::iter::from_fn(|| gate.next_decided(now)).count()
+    };
+    assert_eq!(admitted(0..100, at(0)), 100);
+    assert_eq!(admitted(100..200, at(0) + TIMEOUT), 1, "after all have timed out");
+}
+
+#[test]
+fn clients_that_pause_after_each_reply_are_served_in_turn() {
+    // One round takes 3.6 s.
+    const CLIENTS: u64 = 180;
+    let (mut gate, mut resource, mut pausing) = (narrow_gate(), VecDeque::new(), VecDeque::new());
+    (0..CLIENTS).for_each(|id| enter(&mut gate, id, id, at(0)));
+    for turn in 0..1000 {
+        let now = at(turn * 20);
+        gate.review(now);
+        while let Some((id, verdict)) = gate.next_decided(now) {
+            assert_ne!(verdict, Verdict::Refuse, "in turn {turn}");
+            resource.push_back(id);
+        }
+        assert_eq!(resource.pop_front(), Some(turn));
+        gate.leave(turn, || Some(0), at(turn * 20 + 20));
+        pausing.push_back(turn);
+        if let Some(id) = pausing.pop_front_if(|id| *id + 5 <= turn) {
+            enter(&mut gate, id + CLIENTS, id % CLIENTS, at(turn * 20 + 20));
+        }
+    }
+}
+
+#[test]
 fn only_a_client_that_has_waited_gives_up_by_closing() {
     let mut gate = narrow_gate();
     (0..4).for_each(|id| enter(&mut gate, id, id, at(0)));
