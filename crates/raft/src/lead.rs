@@ -195,7 +195,7 @@ impl Raft {
         Time(heard_at) + self.silence_timeout()
     }
 
-    /// Members cannot answer heartbeats that a stalled leader has not sent, so the stall is not their silence.
+    /// Members cannot answer heartbeats that a stalled leader has not sent, so its stall is not silence.
     /// After a long one they have probably elected another. Leases depend on rounds and are unaffected.
     fn discount_stall(&mut self, now: Time) {
         let short = self.options.heartbeat_interval / 2..self.silence_timeout() * 3 / 2;
