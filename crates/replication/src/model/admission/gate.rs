@@ -19,6 +19,8 @@ use crate::bug::Bug;
 const FIRST_REPLY_BYTES: usize = 512;
 /// A client that was served this recently waits for its replies, so it keeps its place in a line.
 const CONTINUES_WITHIN: Duration = Duration::from_secs(1);
+/// In a flood such places are hopeless, and a pool may have given the connection to a new client.
+const CONTINUES_IN_FLOOD_WITHIN: Duration = Duration::from_millis(10);
 /// Longer ones come from failovers, and say nothing about the next request.
 const MAX_LATENCY: Duration = Duration::from_secs(1);
 const FORGET_AFTER: Duration = Duration::from_secs(10);
@@ -302,7 +304,9 @@ impl<T> Gate<T> {
             traffic.reply_bytes = Some(traffic.reply_bytes.map_or(bytes, |mean| (mean * 7 + bytes) / 8));
             traffic.recent_latency = latency.max(traffic.recent_latency * 7 / 8).min(MAX_LATENCY);
             traffic.lowest_latency = Some(latency.min(traffic.lowest_latency.unwrap_or(MAX_LATENCY)));
-            self.queue.on_served(request.connection, CONTINUES_WITHIN, now);
+            let is_flooded = self.queue.is_flooded((request.class, false));
+            let within = if is_flooded { CONTINUES_IN_FLOOD_WITHIN } else { CONTINUES_WITHIN };
+            self.queue.on_served(request.connection, within, now);
         }
         self.advance(request.connection, true, now);
     }
