@@ -298,7 +298,8 @@ CASES: list[Case] = [
 
 async def run_case(binary: str, case: Case) -> None:
     build_network()
-    with tempfile.TemporaryDirectory() as folder:
+    # The data stays in memory, because a stall of the shared disk would be a second fault.
+    with tempfile.TemporaryDirectory(dir="/run") as folder:
         cluster = Cluster(binary, Path(folder), case is slow_proxy)
         try:
             await case(cluster)
