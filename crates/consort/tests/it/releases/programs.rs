@@ -5,10 +5,11 @@
 use std::path::Path;
 use std::process::Command;
 use std::thread;
+use std::time::Duration;
 
 use super::{released_binary, this_binary};
 use crate::clients::tools;
-use crate::local_cluster::harness::{Dev, Folder, free_base_port, send};
+use crate::local_cluster::harness::{Dev, Folder, free_base_port};
 
 const KEYSPACES: [&str; 3] =
     ["p: STRATEGY primary-replica ACK sync", "m: STRATEGY multi-primary", "l: STRATEGY leaderless"];
@@ -36,8 +37,10 @@ fn transcript(binary: &Path, settings: &[&str], sections: &[&str]) -> Option<Vec
     let dev = Dev::run(&mut command, &folder);
     let addresses: Vec<String> = dev.wait_until_ready().into_iter().map(|node| node.client).collect();
     for keyspace in KEYSPACES {
-        let words: Vec<&str> = ["KEYSPACE", "CREATE"].into_iter().chain(keyspace.split(' ')).collect();
-        assert_eq!(send(base_port + 1, &words).as_deref(), Some("+OK"));
+        let mut client = consort_testing::Client::connect(base_port + 1).unwrap();
+        // Longer than the nodes' own timeout.
+        client.stream.set_read_timeout(Some(Duration::from_secs(100))).unwrap();
+        assert_eq!(client.try_call(&format!("KEYSPACE CREATE {keyspace}")).unwrap(), consort_resp::Value::OK);
     }
     let mut settle = Command::new(binary);
     settle.env_clear().args(["ctl", "moves", "--wait", "--timeout", "60s", "--addr", &addresses[0]]);
