@@ -4,9 +4,13 @@ FROM rust:1.95-slim-bookworm AS build
 WORKDIR /source
 COPY . .
 ARG SOURCE_COMMIT
+# `pgo` adds link-time and profile-guided optimisation. `release` builds in about a third of the time.
+ARG BUILD=pgo
 RUN --mount=type=cache,target=/usr/local/cargo/registry,sharing=locked \
     --mount=type=cache,target=/source/target,sharing=locked \
-    cargo build --release --locked && strip --strip-debug -o /consort target/release/consort
+    if [ "$BUILD" = pgo ]; then rustup component add llvm-tools && cargo run --release --locked --package xtask -- pgo; \
+    else cargo build --release --locked; fi \
+    && strip --strip-debug -o /consort "target/$BUILD/consort"
 
 FROM debian:bookworm-slim
 RUN groupadd --gid 10001 consort \

@@ -108,7 +108,7 @@ def follow_manual(machines: list[Machine]) -> None:
     shells = "".join(f'root@{it.address}) {shlex.join(it.shell())} "${{*:2}}";; ' for it in machines)
     stand_ins = f"""
         ssh() {{ case $1 in {shells} *) false;; esac; }}
-        cargo() {{ mkdir -p target/release; ln -s {sandbox.BINARY} target/release/consort; }}
+        cargo() {{ mkdir -p target/pgo; ln -s {sandbox.BINARY} target/pgo/consort; }}
         deploy/debian/build() {{ ls {WORK}/*.deb; }}
     """
     script = "".join(re.findall(r"```sh\n(.*?)```", MANUAL, re.DOTALL))

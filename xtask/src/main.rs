@@ -52,7 +52,7 @@ enum Task {
     Checker(checker::Arguments),
     /// Runs `consort verify` on builds with planted bugs, and checks that each bug is found.
     Mutants(mutants::Arguments),
-    /// Builds the binary with profile-guided optimisation. Takes about 15 minutes and saves 10-20% of CPU
+    /// Builds the binary with profile-guided optimisation. Takes three builds and saves 10-20% of CPU
     /// time.
     Pgo,
     /// Kills a benchmark's processes when it exits; started by `bench`.

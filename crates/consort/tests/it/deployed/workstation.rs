@@ -52,12 +52,12 @@ impl Workstation {
         workstation.run(&format!(
             r#"trap 'kill -KILL 0' EXIT
             export CONSORT_ADDR=192.0.2.254:6379
-            mkdir -p bin machines/192.0.2.{{1..5}} srv/export target/release
+            mkdir -p bin machines/192.0.2.{{1..5}} srv/export target/pgo
             real=$(type -P redis-cli)
             printf '%s\n' '#!/bin/sh' "exec $real -e -h 192.0.2.254 -p {port} \"\$@\"" > bin/redis-cli
             chmod +x bin/redis-cli
             hash -r
-            cargo() {{ ln -s "$BINARY" target/release/consort; }}
+            cargo() {{ ln -s "$BINARY" target/pgo/consort; }}
             deploy/debian/build() {{ echo package > built.deb; echo built.deb; }}"#,
             port = base_port + 1,
         ));
