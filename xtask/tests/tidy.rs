@@ -272,7 +272,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
         "session",
         &[
             "bug client errors router",
-            "pubsub short_path transaction transaction_gate wait_list",
+            "pubsub short_path transaction transaction_gate transaction_queues wait_list",
             "publish receivers tracking",
             "replies state",
             "node",

@@ -52,8 +52,10 @@ pub(crate) const PAYLOAD_TOO_LARGE: Value =
 pub(crate) const COPY_TOO_LARGE: Value = text(
     "ERR the write takes more than one log entry, nothing was done: copy the collection's elements in batches",
 );
+pub(crate) const TOO_MANY_STEPS: Value =
+    text("ERR the calls across groups take more than 512MB, nothing was done: do less work per call");
 pub(crate) const TOO_LARGE_TO_SEND: Value = text(
-    "ERR a value is larger than a log entry and cannot be used across groups, nothing was done: use a hash tag",
+    "ERR a value is larger than 512MB and cannot be copied across groups, nothing was done: use a hash tag",
 );
 pub(crate) const FEED_STREAM: Value = text(
     "ERR the key is the stream of a change feed, and can only be read, consumed and trimmed until the feed is stopped",

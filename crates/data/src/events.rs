@@ -153,7 +153,7 @@ fn changes_of<'a>(
         _ => [None, Some(operation)],
     });
     for operation in operations.flatten() {
-        let Some(key) = operation.key() else { continue };
+        let Some(key) = operation.key().filter(|key| !crate::database::is_internal(key)) else { continue };
         if let Operation::SetElement { kind: Kind::Stream, name, .. }
         | Operation::RemoveElement { kind: Kind::Stream, name, .. } = operation
             && stream::is_producer_state(name)

@@ -81,6 +81,9 @@ pub(crate) trait Remote {
 
     /// Whether an earlier run has come this far.
     fn is_repeating(&self) -> bool;
+
+    /// Whether the script was suspended since the last call.
+    fn take_has_waited(&self) -> bool;
 }
 
 /// Runs several commands that form one mutation. Each sees the effects of the previous ones.

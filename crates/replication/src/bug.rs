@@ -232,6 +232,8 @@ consort_core::planted_bugs! {
         CommitAfterAbort,
         /// A decision is deleted before its intents are resolved.
         DecisionForgottenEarly,
+        /// A new leader deletes the staged value of an open intent.
+        StagedValueDropped,
         /// A split or a move does not wait for open intents.
         KeysLeaveWithIntent,
         /// A backup is cut between a decision and its resolution.

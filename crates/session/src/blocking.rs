@@ -24,9 +24,10 @@ use consort_resp::{ErrorCode, Value};
 
 use crate::bug::Bug;
 use crate::client::Client;
-use crate::coordinator::{Coordinator, Job};
+use crate::coordinator::Coordinator;
 use crate::node::{ClientOf, Node, unless};
 use crate::replies::{ReplySlot, SharedPipeline};
+use crate::transaction_queues::Job;
 use crate::wait_list::{SharedWaitList, Wakeup};
 
 /// A wait list is renewed at this interval, because the leader may have failed or the keys may have moved.
@@ -325,11 +326,9 @@ impl<N: Node> BlockedCommand<N> {
             Ok(Some(group)) => node.request((group, node.routed()), call, options).await,
             Ok(None) => {
                 let until_ms = node.now_ms() + node.request_timeout_ms();
-                self.coordinator
-                    .run(&Job { call, options, was_refused: false }, until_ms, &|| {
-                        !self.pipeline.borrow().is_abandoned()
-                    })
-                    .await
+                let (job, pipeline) =
+                    (Job { call, options, was_refused: false, is_batch: false }, self.pipeline.clone());
+                self.coordinator.run(job, until_ms, Box::new(move || !pipeline.borrow().is_abandoned())).await
             }
             Err(refusal) => Reply::Refused(refusal),
         }

@@ -52,6 +52,14 @@ consort_core::enum_with_all! {
         ReadIndexOutlivesPipeline,
         /// A command overtakes the one pipelined before it, which goes to another group.
         PipelineOvertakesAcrossGroups,
+        /// The clients whose transactions have run as one get each other's replies.
+        BatchRepliesShifted,
+        /// Transactions run again separately although their batch may have committed.
+        UnknownBatchRepeated,
+        /// Later commands overtake a script that computes its keys.
+        ComputingScriptOvertaken,
+        /// A long transaction stays silent towards the groups that it does not need for a while.
+        LocksNotRenewed,
         /// The commands of a limited user take the short path, which checks no permissions.
         ShortPathIgnoresPermissions,
         /// `EXEC` relies on the permissions with which its commands were queued.

@@ -23,4 +23,5 @@ mod testing;
 pub mod tracking;
 pub mod transaction;
 pub mod transaction_gate;
+pub mod transaction_queues;
 pub mod wait_list;

@@ -18,6 +18,7 @@ use crate::replies::{ReplySlot, SharedPipeline, Sink};
 use crate::short_path::RemoteReads;
 use crate::tracking::{LocalReplicas, Registry, Tracking};
 use crate::transaction_gate::TransactionGate;
+use crate::transaction_queues::TransactionQueues;
 use crate::wait_list::WaitLists;
 
 /// The version of the placement that a request was routed with.
@@ -82,6 +83,9 @@ pub trait Node: Debug + 'static {
 
     fn request_timeout_ms(&self) -> u64;
 
+    /// How long a script may run, and so may a transaction that makes progress.
+    fn script_timeout_ms(&self) -> u64;
+
     /// The deadline of a request that is made now.
     fn deadline(&self) -> Time;
 
@@ -113,6 +117,8 @@ pub trait Node: Debug + 'static {
 
     fn transaction_gate(&self) -> &TransactionGate;
 
+    fn transaction_queues(&self) -> &TransactionQueues;
+
     fn channels(&self) -> &Arc<Channels<ClientOf<Self>>>;
 
     fn tracking(&self) -> &Tracking<Self::Registry>;
@@ -138,6 +144,11 @@ pub trait Node: Debug + 'static {
     /// Waits while a keyspace move switches the call's keys, to spare the client a refusal.
     fn await_keys(&self, _call: &Call) -> impl Future<Output = ()> {
         async {}
+    }
+
+    /// Whether the node knows that nobody serves the group.
+    fn lacks_leader(&self, _group: PartitionId) -> bool {
+        false
     }
 
     /// An attempt at a transaction across groups has ended.

@@ -1,7 +1,7 @@
 //! Takes consecutive simple reads, or plain `SET`s, from a connection's input as one unit.
 //!
-//! Reads are answered from a current replica, in place or by the worker that holds it. `SET`s for one group
-//! become one request.
+//! Reads are answered from a current replica, in place or by the worker that holds it. `SET`s become one
+//! request for each group, or one transaction.
 //! Both stop at the first command that needs the general path. The caller has checked that the connection
 //! may run these commands on any key, and that its decoder is between requests.
 
@@ -12,7 +12,6 @@ use consort_core::{Now, PartitionId, Time};
 use consort_data::read_run::{Output, Read};
 use consort_data::{Command, KeyLocator, Table, database};
 use consort_replication::model::placement::Placement;
-use consort_replication::model::request::Call;
 use consort_replication::model::version::Version;
 use consort_replication::shard::Shard;
 use consort_resp::{Limits, PeekedRequest, Protocol, Value, peek_request};
@@ -21,6 +20,8 @@ use crate::router::SessionRouter;
 
 /// Coalesced `SET`s are admitted or refused together, so they must be small beside any memory or lag limit.
 const MAX_SET_BYTES: usize = 16 << 10;
+/// Fewer `SET`s for several groups gain too little from being coalesced.
+const MIN_SCATTERED_SETS: usize = 12;
 /// The limits on a [`ReadRun`], whose replies may be 16 KiB each. One that crosses to another worker has more
 /// reads.
 const MAX_READS: usize = 32;
@@ -199,25 +200,41 @@ impl<F: FnMut(&[u8]) -> bool> ShortPath<'_, F> {
     }
 
     /// Coalesces two or more `SET`s, for a request with the option `is_coalesced`. The connection must have
-    /// no consistency level.
+    /// no consistency level. The group is `None` if they are for several `raft` groups.
     pub fn coalesce_sets(
         &mut self,
         input: &mut BytesMut,
         router: &SessionRouter,
-    ) -> Option<(PartitionId, Call, Taken)> {
+    ) -> Option<(Option<PartitionId>, Vec<Bytes>, Taken)> {
         let (mut target, mut end, mut spans) = (None, 0, Vec::with_capacity(32));
+        // The number and the end of the `SET`s before the first for another group.
+        let mut first_run = None;
         let limits = self.limits;
         let span_of = |part: &[u8]| (part.as_ptr() as usize - input.as_ptr() as usize, part.len());
         while spans.len() < self.max_commands
             && let Some(([name, value], length)) = peek_request(&input[end..], b"SET", &limits)
             && end + length <= MAX_SET_BYTES
             && let Some((group, _)) = self.locate(name)
-            && target.map_or_else(|| self.may_coalesce(group, router), |target| target == group)
         {
-            (target, end) = (Some(group), end + length);
+            if target != Some(group) {
+                let is_joined = |first| {
+                    self.placement.joins_groups()
+                        && [first, group].iter().all(|it| self.placement.elects(*it))
+                };
+                if !target.is_none_or(is_joined) || !self.may_coalesce(group, router) {
+                    break;
+                }
+                first_run = first_run.or(target.and(Some((spans.len(), end))));
+            }
+            (target, end) = (target.or(Some(group)), end + length);
             spans.push([name, value].map(span_of));
         }
-        let (group, count) = (target.filter(|_| spans.len() > 1)?, spans.len());
+        if let Some((count, first_end)) = first_run.take_if(|_| spans.len() < MIN_SCATTERED_SETS) {
+            spans.truncate(count);
+            end = first_end;
+        }
+        let (group, count) =
+            (target.filter(|_| first_run.is_none()), Some(spans.len()).filter(|count| *count > 1)?);
         let requests = input.split_to(end).freeze();
         let mut arguments = Vec::with_capacity(1 + 2 * count);
         arguments.push(Bytes::from_static(b"MSET"));
@@ -229,8 +246,7 @@ impl<F: FnMut(&[u8]) -> bool> ShortPath<'_, F> {
             };
             arguments.extend([key, value]);
         }
-        let command = Command::lookup(b"MSET").expect("known command");
-        Some((group, Call::Command { command, arguments, token: None }, Taken { count, requests }))
+        Some((group, arguments, Taken { count, requests }))
     }
 
     /// Memory limits and bounded counters judge each key, and a `leaderless` write first reads its key.

@@ -203,6 +203,11 @@ impl<'a> Context<'a> {
         if self.view.is_version_2 { Ok(()) } else { Err(errors::IDMP_VERSION) }
     }
 
+    /// [`View::original_lens`].
+    pub fn original_len(&self, key: &[u8]) -> Option<usize> {
+        self.view.original_lens?.get(key).copied()
+    }
+
     /// [`View::trim_step`].
     pub fn trim_step(&self) -> usize {
         self.view.trim_step

@@ -1,10 +1,9 @@
 //! Divides a command into steps.
 //!
 //! Commands that move or take single elements become simpler ones, so that their cost does not depend on the
-//! size of a collection. The others run here, on copies of their keys.
+//! size of a collection. The others run on [copies](super::copies).
 
 use std::cell::{Cell, RefCell};
-use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use consort_resp::Value;
@@ -13,25 +12,23 @@ use super::Groups;
 use super::share::{Step, outcome_of};
 use super::trace::Trace;
 use crate::commands::{is_word, listing, scan, sort};
+use crate::database::Selection;
 use crate::errors;
 use crate::location::KeyLocation;
-use crate::mutation::{Mutation, MutationBuilder};
 use crate::registry::{Command, Spread};
 use crate::route::{self, Route};
-use crate::table::Table;
 use crate::view::View;
 
 /// These end the whole transaction.
-const FATAL: [Value; 5] = [
+const FATAL: [Value; 4] = [
     errors::REPLY_TOO_LARGE,
     errors::COPY_TOO_LARGE,
     errors::CHANGES_TOO_LARGE,
-    errors::TOO_LARGE_TO_SEND,
     errors::UNDECODABLE_MUTATION,
 ];
 
 /// A command's own errors are replies. `Err` ends the run.
-type Reply = Result<Value, Value>;
+pub(super) type Reply = Result<Value, Value>;
 
 #[derive(Clone, Copy)]
 pub(super) struct Divider<'a> {
@@ -40,6 +37,8 @@ pub(super) struct Divider<'a> {
     pub empty: &'a View<'a>,
     /// [`View::valid_until_ms`] of the commands that run on copies.
     pub valid_until_ms: &'a Cell<u64>,
+    pub seed: u64,
+    pub is_script: bool,
 }
 
 fn words(name: &'static str, arguments: &[&Bytes]) -> Vec<Bytes> {
@@ -56,10 +55,18 @@ impl Divider<'_> {
         self.step_in(self.groups.owner_of(key), step)
     }
 
-    fn step_in(&self, group: u32, step: Step) -> Reply {
-        let if_absent = |step: &Step| step.arguments().map_or(Value::Null, |words| self.without_keys(words));
+    pub fn step_in(&self, group: u32, step: Step) -> Reply {
+        self.step_with(group, step, true)
+    }
+
+    /// Unless `needs_guess`, no later step depends on the reply.
+    fn step_with(&self, group: u32, step: Step, needs_guess: bool) -> Reply {
+        let if_absent = |step: &Step| {
+            step.arguments().filter(|_| needs_guess).map_or(Value::Null, |words| self.without_keys(words))
+        };
+        let is_copy = step.arguments().is_none() && !matches!(step, Step::Store(_));
         let reply = self.trace.borrow_mut().step((group, step), if_absent)?;
-        if reply.is_error() && FATAL.contains(&reply) { Err(reply) } else { Ok(reply) }
+        if reply.is_error() && (is_copy || FATAL.contains(&reply)) { Err(reply) } else { Ok(reply) }
     }
 
     /// Runs a command whose first argument is its key.
@@ -80,14 +87,15 @@ impl Divider<'_> {
         let mut owners = keys.iter().map(|index| self.groups.owner_of(&arguments[*index]));
         let Some(first) = owners.next() else { return Ok(self.without_keys(arguments)) };
         if owners.all(|other| other == first) && sort::key_prefixes(command.name, arguments).is_empty() {
-            return self.step_in(first, Step::Run(arguments.to_vec()));
+            return self.step_with(first, Step::Run(arguments.to_vec()), self.is_script);
         }
         if matches!(command.spread, Spread::Parts(_))
             && let Route::Scatter { parts, gather } =
                 route::route(command, arguments, self.groups.exact(), 0)?
         {
-            let replies =
-                parts.into_iter().map(|part| required(self.step_in(part.group, Step::Run(part.arguments))?));
+            let replies = parts.into_iter().map(|part| {
+                required(self.step_with(part.group, Step::Run(part.arguments), self.is_script)?)
+            });
             return Ok(gather.join(replies.collect::<Result<_, _>>()?));
         }
         match command.name {
@@ -106,7 +114,15 @@ impl Divider<'_> {
     }
 
     fn list(&self, command: &Command, arguments: &[Bytes], prefix: &[u8]) -> Reply {
-        self.trace.borrow().await_replies()?;
+        let mut trace = self.trace.borrow_mut();
+        // A wrong guess must neither lock whole groups nor read all their keys.
+        if !trace.has_listed || !matches!(command.name, "randomkey" | "dbsize") {
+            trace.await_predictions()?;
+        }
+        trace.has_listed = true;
+        trace.has_flushed |= !command.is_read();
+        let seed = self.seed ^ ((trace.next_number() as u64) << 32);
+        drop(trace);
         let (exact, starts) = (self.groups.exact(), self.groups.starts_under(prefix));
         let run =
             |start: &KeyLocation, words: Vec<Bytes>| self.step_in(exact.group_of(*start), Step::Run(words));
@@ -114,10 +130,14 @@ impl Divider<'_> {
         if command.name == "scan" {
             arguments[1] = generation.resume(&arguments[1]);
         }
-        let cursor = match route::route(command, &arguments, exact, self.empty.now_ms) {
+        let cursor = match route::route(command, &arguments, exact, seed) {
             Ok(Route::Location(cursor)) => cursor,
             Ok(Route::Every { gather }) => {
-                let replies = starts.iter().map(|start| run(start, arguments.clone()));
+                // The groups' sizes make all keys equally likely.
+                let size =
+                    (command.name == "randomkey").then(|| vec![Selection::of(&arguments).attach(b"DBSIZE")]);
+                let calls = [&arguments].into_iter().chain(&size);
+                let replies = calls.flat_map(|words| starts.iter().map(|start| run(start, words.clone())));
                 return Ok(gather.join(replies.collect::<Result<_, _>>()?));
             }
             _ => return Ok(self.without_keys(&arguments)),
@@ -218,43 +238,5 @@ impl Divider<'_> {
             }
         }
         Ok(if streams.is_empty() { Value::NullArray } else { Value::Keyed(streams) })
-    }
-
-    fn run_on_copies(&self, command: &Command, arguments: &[Bytes], keys: &[usize]) -> Reply {
-        let (mut table, mut copied) = (Table::new(), BTreeSet::new());
-        let mut missing = Vec::from_iter(keys.iter().map(|index| arguments[*index].clone()));
-        // `SORT` and `COPY` also use keys that they do not name.
-        let outcome = loop {
-            for key in missing.into_iter().filter(|key| copied.insert(key.clone())) {
-                if let Value::Bulk(copy) = self.step(&key, Step::Copy(key.clone()))? {
-                    table.apply(&Mutation(copy)).map_err(|_| errors::UNDECODABLE_MUTATION)?;
-                }
-            }
-            self.trace.borrow().await_replies()?;
-            let misses = RefCell::default();
-            let mut view = View::new(&table, None, self.empty.now_ms);
-            view.valid_until_ms = Some(self.valid_until_ms);
-            // The owners have decided what has expired.
-            (view.misses, view.keeps_expired) = (Some(&misses), true);
-            let outcome = outcome_of(arguments, &view, None, 0);
-            missing = misses.take();
-            if missing.iter().all(|key| copied.contains(key)) {
-                break outcome;
-            }
-        };
-        let mut writes: BTreeMap<u32, MutationBuilder> = BTreeMap::new();
-        for operation in outcome.mutation.iter().flat_map(Mutation::operations).flatten() {
-            let key = operation.key().expect("a command that names keys flushes none");
-            writes.entry(self.groups.owner_of(key)).or_default().push(&operation);
-        }
-        // A group stores the command, which must not carry values out of their regions.
-        let mut arguments = arguments.to_vec();
-        if command.name.starts_with("mset") {
-            keys.iter().for_each(|index| arguments[index + 1] = Bytes::new());
-        }
-        for (group, mutation) in writes.into_iter().filter_map(|(group, out)| Some((group, out.finish()?))) {
-            self.step_in(group, Step::Write(arguments.clone(), mutation.0))?;
-        }
-        Ok(outcome.reply)
     }
 }

@@ -55,7 +55,15 @@ impl LockSet {
                     .into_iter()
                     .for_each(|command| self.add_command(command, arguments, view));
             }
-            Step::Copy(key) | Step::Watch(key, _) => self.add_read(key, view),
+            Step::Copy(key)
+            | Step::Watch(key, _)
+            | Step::Head(key, _)
+            | Step::Members(key, _)
+            | Step::Piece(key, _) => {
+                self.add_read(key, view);
+            }
+            Step::Store(_) => {}
+            Step::Move { arguments, .. } => self.add_written(&arguments[2]),
             Step::Write(_, mutation) => {
                 let mutation = Mutation(mutation.clone());
                 let keys = mutation.operations().flatten().filter_map(|operation| operation.key());

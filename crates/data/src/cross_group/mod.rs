@@ -3,42 +3,52 @@
 //! A coordinator's [`Execution`] turns commands into [`Step`]s, each for one group. That group takes the
 //! step's [locks](LockSet) and runs it in its [`Share`] of the transaction.
 //!
-//! A script cannot be suspended, so the commands run again whenever replies have arrived: `trace` remembers
-//! those, and guesses the missing ones so that one round trip carries many steps. `divide` handles commands
-//! with keys in several groups, and `records` stores intents and decisions.
+//! The commands `run` again whenever replies have arrived: `trace` remembers those, and `guesses` the missing
+//! ones so that one round trip carries many steps. A script whose guesses keep failing is suspended instead.
+//! `divide` and `copies` handle commands with keys in several groups, and `records` stores intents and
+//! decisions.
 //!
 //! An execution has one time, the latest at which a group has run its steps. If an outcome is not
-//! [valid](Validity) by then, all commands start again at that time, with `predictions` of their replies.
+//! [valid](Validity) by then, all commands start again at that time, with their former replies as guesses.
 
+mod copies;
 mod divide;
+mod extract;
+mod guesses;
 mod lock_set;
-mod predictions;
 pub mod records;
+mod run;
 mod share;
 #[cfg(test)]
 mod tests;
 mod trace;
 
-use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
+use std::rc::Rc;
 
 use bytes::Bytes;
 use consort_core::Watch;
 use consort_resp::Value;
 
-use self::divide::Divider;
+pub use self::extract::stage;
 pub use self::lock_set::{LockSet, lock_of};
+use self::run::{Ran, Runner, Suspended};
 pub use self::share::{Change, Share, Step, replay};
-use self::trace::Trace;
 pub use self::trace::{GroupUse, StepReply};
+use self::trace::{MIN_GUESSES, NEEDS_REPLIES, SETTLING_RUNS, Trace};
 use crate::location::{KeyLocation, KeyLocator};
-use crate::registry::{Command, Kind, is_script_command};
+use crate::registry::{Command, is_script_command};
 use crate::route::ScanGeneration;
+use crate::script;
 use crate::stamp::Stamp;
-use crate::table::Table;
-use crate::transaction::{Remote, Transaction};
-use crate::view::View;
-use crate::{prepare, script};
+
+/// How many replies a suspended script first waits for before it tries guesses again.
+const MIN_WAITS: usize = 32;
+/// A batch is given up for a script that needs this many runs.
+const MAX_RUNS_IN_BATCH: usize = 4 * SETTLING_RUNS;
+
+/// Lends [`Groups`] that it owns.
+pub type DetachedGroups = Box<dyn FnOnce(&mut dyn FnMut(&dyn Groups))>;
 
 /// The groups that a transaction may span. As a locator, it gives all their keys the default location.
 pub trait Groups: KeyLocator {
@@ -47,6 +57,16 @@ pub trait Groups: KeyLocator {
 
     /// Where each group begins that may hold keys with this prefix, in the order of `SCAN`.
     fn starts_under(&self, prefix: &[u8]) -> Vec<KeyLocation>;
+
+    /// For a script that outlives the call in which it begins.
+    fn detach(&self) -> DetachedGroups;
+
+    fn is_version_4(&self) -> bool;
+
+    /// Whether the group of the key `to` may see the value of the key `from`.
+    fn may_send(&self, _from: &[u8], _to: &[u8]) -> bool {
+        true
+    }
 
     fn scan_generation(&self) -> ScanGeneration {
         ScanGeneration::default()
@@ -59,8 +79,8 @@ pub trait Groups: KeyLocator {
 
 #[derive(Debug, PartialEq)]
 pub enum Progress {
-    /// By group: the number of its earlier steps that remain valid, and the steps to run after them.
-    Steps(BTreeMap<u32, (u32, Vec<Step>)>),
+    /// By group: the steps to run after those that [remain valid](Execution::valid_steps).
+    Steps(BTreeMap<u32, Vec<Step>>),
     /// All steps so far are discarded, because they ran at too early a time. The locks must be kept.
     Restarted,
     /// One reply for each command. They hold once the shares have committed.
@@ -76,11 +96,23 @@ pub struct Validity {
     pub until_ms: u64,
 }
 
+/// The runs of the first unfinished command.
+#[derive(Debug, Default)]
+struct Runs {
+    count: usize,
+    /// Its valid steps at the last check of its progress.
+    checked_steps: usize,
+    suspensions: u32,
+    suspended: Option<Suspended>,
+}
+
 /// One attempt to run commands.
 #[derive(Debug)]
 pub struct Execution<'a> {
     commands: &'a [(&'static Command, &'a [Bytes])],
     watches: &'a [Watch],
+    /// The commands can also run separately, so a slow script ends the execution, and a killed one no other.
+    pub is_batch: bool,
     has_checked_watches: bool,
     /// The calls of [`Execution::advance`].
     advances: u64,
@@ -88,11 +120,10 @@ pub struct Execution<'a> {
     stamp: Stamp,
     /// Of the steps.
     validity: Validity,
-    /// Of what runs here: scripts, and commands on copies.
-    valid_until_ms: Cell<u64>,
     /// By index, the replies of scripts that were killed or took too long. A restart skips those.
     aborted: BTreeMap<usize, Value>,
-    trace: RefCell<Trace>,
+    runner: Rc<Runner>,
+    runs: Runs,
     /// Of the commands that are finished, and do not run again.
     replies: Vec<Value>,
     begins_by_growing: bool,
@@ -101,17 +132,19 @@ pub struct Execution<'a> {
 impl<'a> Execution<'a> {
     pub fn new(commands: &'a [(&'static Command, &'a [Bytes])], watches: &'a [Watch], stamp: Stamp) -> Self {
         let words: usize = commands.iter().map(|(_, arguments)| arguments.len()).sum();
-        let trace = RefCell::new(Trace::new(words + watches.len()));
+        let scripts = commands.iter().filter(|(command, _)| is_script_command(command)).count();
+        let trace = Trace::new(2 * words + watches.len() + scripts * MIN_GUESSES);
         Execution {
             commands,
             watches,
+            is_batch: false,
             has_checked_watches: false,
             advances: 0,
             stamp,
             validity: Validity { from_ms: stamp.time_ms, until_ms: u64::MAX },
-            valid_until_ms: Cell::new(u64::MAX),
             aborted: BTreeMap::new(),
-            trace,
+            runner: Rc::new(Runner::new(trace)),
+            runs: Runs::default(),
             replies: Vec::new(),
             begins_by_growing: false,
         }
@@ -129,7 +162,7 @@ impl<'a> Execution<'a> {
 
     /// Runs the unfinished commands. `groups` must be the same in every call.
     pub fn advance(&mut self, groups: &dyn Groups) -> Progress {
-        if self.valid_until_ms.get() == u64::MAX {
+        if self.runner.valid_until_ms.get() == u64::MAX && self.runs.suspended.is_none() {
             self.stamp.time_ms = self.time_ms();
         }
         // After the first round trip, the repeated steps can share the second. Later restarts wait for the
@@ -138,9 +171,9 @@ impl<'a> Execution<'a> {
         if self.advances == 2 && self.is_outdated() {
             return self.restart();
         }
-        match self.run_commands(groups) {
+        match self.run_commands(groups).unwrap_or_else(Progress::Failed) {
             Progress::Done(_) if self.is_outdated() => {
-                self.trace.get_mut().has_ended_before = true;
+                self.runner.trace.borrow_mut().has_ended_before = true;
                 self.restart()
             }
             progress => progress,
@@ -148,106 +181,126 @@ impl<'a> Execution<'a> {
     }
 
     fn is_outdated(&self) -> bool {
-        self.time_ms() > self.validity.until_ms.min(self.valid_until_ms.get())
+        self.time_ms() > self.validity.until_ms.min(self.runner.valid_until_ms.get())
     }
 
     fn restart(&mut self) -> Progress {
-        self.trace.get_mut().restart();
+        (self.runs, self.validity.until_ms) = (Runs::default(), u64::MAX);
+        self.runner.trace.borrow_mut().restart();
+        self.runner.valid_until_ms.set(u64::MAX);
         self.replies.clear();
-        (self.validity.until_ms, self.valid_until_ms) = (u64::MAX, Cell::new(u64::MAX));
         (self.has_checked_watches, self.begins_by_growing) = (false, false);
         Progress::Restarted
     }
 
-    fn run_commands(&mut self, groups: &dyn Groups) -> Progress {
-        let (table, valid_until_ms) = (Table::new(), &self.valid_until_ms);
-        let [mut view, mut empty] = [(); 2].map(|()| View::new(&table, None, self.stamp.time_ms));
-        (view.locator, view.valid_until_ms, empty.locator) = (groups, Some(valid_until_ms), groups);
-        let divider = Divider { groups, trace: &self.trace, empty: &empty, valid_until_ms };
-        if let Err(error) = self.trace.borrow_mut().rewind() {
-            return Progress::Failed(error);
+    fn stamp_of(&self, index: usize) -> Stamp {
+        let [seed, sequence] = [self.stamp.seed, self.stamp.sequence].map(|n| n.wrapping_add(index as u64));
+        Stamp { seed, sequence, ..self.stamp }
+    }
+
+    /// A script runs again only while its valid steps grow geometrically, which keeps its time linear.
+    /// Otherwise it is suspended, each time for longer.
+    fn begin_run(&mut self, groups: &dyn Groups) -> Result<(), Value> {
+        let (index, stamp, runs) = (self.replies.len(), self.stamp_of(self.replies.len()), &mut self.runs);
+        let mut trace = self.runner.trace.borrow_mut();
+        trace.check_memory()?;
+        let steps = trace.reached.unwrap_or(0);
+        if let Some(suspended) = &runs.suspended {
+            if suspended.resumptions >= MIN_WAITS << (3 * runs.suspensions) {
+                drop(trace);
+                *runs = Runs { checked_steps: steps, suspensions: runs.suspensions + 1, ..Runs::default() };
+                self.runner.trace.borrow_mut().rewind(0);
+            }
+            return Ok(());
         }
-        for Watch { key, fingerprint } in if self.has_checked_watches { &[] } else { self.watches } {
-            if divider.step(key, Step::Watch(key.clone(), *fingerprint)) == Ok(Value::Integer(0)) {
-                return Progress::Failed(Value::NullArray);
+        trace.rewind(0);
+        let Some(script) = self.commands.get(index).filter(|(command, _)| is_script_command(command)) else {
+            return Ok(());
+        };
+        runs.count += 1;
+        if self.is_batch {
+            return if runs.count > MAX_RUNS_IN_BATCH { Err(NEEDS_REPLIES) } else { Ok(()) };
+        }
+        if runs.count.is_multiple_of(SETTLING_RUNS) {
+            let before = std::mem::replace(&mut runs.checked_steps, steps);
+            if steps < before + (before / 4).max(MIN_GUESSES) {
+                runs.suspended = Suspended::new(self.runner.clone(), groups, *script, stamp);
             }
         }
-        if !self.trace.borrow().is_guessing() {
-            self.trace.borrow_mut().finish_command(false);
+        Ok(())
+    }
+
+    fn check_watches(&mut self, groups: &dyn Groups) -> Result<(), Value> {
+        let mut trace = self.runner.trace.borrow_mut();
+        for Watch { key, fingerprint } in self.watches {
+            let step = (groups.owner_of(key), Step::Watch(key.clone(), *fingerprint));
+            if trace.step(step, |_| Value::Null) == Ok(Value::Integer(0)) {
+                return Err(Value::NullArray);
+            }
+        }
+        if !trace.is_guessing() {
+            trace.finish_command(false);
             self.has_checked_watches = true;
         }
-        let mut has_run_script = false;
-        for (index, (command, arguments)) in self.commands.iter().enumerate().skip(self.replies.len()) {
-            let [seed, sequence] =
-                [self.stamp.seed, self.stamp.sequence].map(|n| n.wrapping_add(index as u64));
-            let stamp = Stamp { seed, sequence, ..self.stamp };
-            let run = Run { divider, has_failed: Cell::new(false), first_write_grows: Cell::new(None) };
-            let mut transaction = Transaction::with_remote(&view, &stamp, &run, has_run_script);
-            let aborted = self.aborted.get(&index).cloned();
-            has_run_script |= is_script_command(command) && aborted.is_none();
-            let result = aborted.map_or_else(|| prepare::run(&mut transaction, command, arguments), Ok);
-            let mut trace = self.trace.borrow_mut();
-            match (result, trace.is_guessing()) {
-                (Ok(reply), false) => {
-                    trace.finish_command(run.has_failed.get());
-                    self.begins_by_growing |= run.first_write_grows.get() == Some(true);
-                    if run.has_failed.get() && script::was_aborted() {
-                        self.aborted.insert(index, reply.clone());
-                    }
-                    self.replies.push(reply);
+        Ok(())
+    }
+
+    fn run_commands(&mut self, groups: &dyn Groups) -> Result<Progress, Value> {
+        self.begin_run(groups)?;
+        if !self.has_checked_watches {
+            self.check_watches(groups)?;
+        }
+        let mut follows_script = false;
+        for (index, call) in self.commands.iter().enumerate().skip(self.replies.len()) {
+            let ran = match (self.aborted.get(&index), &mut self.runs.suspended) {
+                (Some(reply), _) => {
+                    Some(Ran { result: Ok(reply.clone()), has_failed: false, begins_by_growing: false })
                 }
-                (Err(error), false) => return Progress::Failed(error),
-                (Ok(_), true) if !run.has_failed.get() => {}
-                (_, true) => break,
+                (None, Some(suspended)) => suspended.resume(),
+                (None, None) => {
+                    Some(self.runner.run(groups, *call, (&self.stamp_of(index), follows_script), None))
+                }
+            };
+            let Some(Ran { result, has_failed, begins_by_growing }) = ran else { break };
+            let was_aborted = has_failed && script::was_aborted();
+            if is_script_command(call.0) && !self.aborted.contains_key(&index) {
+                follows_script = !(was_aborted && self.is_batch);
+            }
+            let mut trace = self.runner.trace.borrow_mut();
+            if !trace.is_guessing() {
+                let reply = result?;
+                trace.finish_command(has_failed);
+                self.begins_by_growing |= begins_by_growing;
+                self.aborted.extend(was_aborted.then(|| (index, reply.clone())));
+                self.replies.push(reply);
+                self.runs = Runs::default();
+            } else if trace.needs_replies || result.is_err() || was_aborted {
+                break;
             }
         }
-        match self.trace.borrow_mut().unanswered() {
+        Ok(match self.runner.trace.borrow_mut().unanswered() {
             steps if steps.is_empty() => Progress::Done(std::mem::take(&mut self.replies)),
             steps => Progress::Steps(steps),
-        }
+        })
+    }
+
+    /// How many of the steps that a group has answered remain valid.
+    pub fn valid_steps(&self, group: u32) -> u32 {
+        self.runner.trace.borrow().valid_steps(group)
     }
 
     /// Takes the replies to all [steps](Progress::Steps), by group.
     pub fn on_replies(&mut self, replies: BTreeMap<u32, Vec<StepReply>>) {
-        self.trace.get_mut().on_replies(replies);
+        self.runner.trace.borrow_mut().on_replies(replies);
     }
 
     /// The groups on which the replies depend. Any other has run only steps that were guessed wrongly.
     pub fn uses(&self) -> BTreeMap<u32, GroupUse> {
-        self.trace.borrow().uses.clone()
+        self.runner.trace.borrow().uses.clone()
     }
 
     /// Whether the first write of a command or script may grow data, so that a full node must refuse it.
     pub fn begins_by_growing(&self) -> bool {
         self.begins_by_growing
-    }
-}
-
-/// One run of a command or script.
-struct Run<'a> {
-    divider: Divider<'a>,
-    has_failed: Cell<bool>,
-    first_write_grows: Cell<Option<bool>>,
-}
-
-impl Remote for Run<'_> {
-    fn run(&self, command: &Command, arguments: &[Bytes], allows_oom: bool) -> Result<Value, Value> {
-        if command.kind == Kind::Write {
-            self.first_write_grows.update(|first| first.or(Some(!allows_oom && command.may_grow(arguments))));
-        }
-        self.divider.run(command, arguments)
-    }
-
-    fn on_script_failed(&self) {
-        self.has_failed.set(true);
-    }
-
-    fn is_guessing(&self) -> bool {
-        self.divider.trace.borrow().is_guessing()
-    }
-
-    fn is_repeating(&self) -> bool {
-        let trace = self.divider.trace.borrow();
-        trace.is_repeating() || trace.has_ended_before
     }
 }

@@ -10,6 +10,7 @@ use crate::view::{Found, FoundCollection, View};
 
 /// The keys have the form of backlogs, for ids that no feed gets.
 const IDS: [u64; 2] = [u64::MAX, u64::MAX - 1];
+const STAGED_ID: u64 = u64::MAX - 2;
 
 /// The keys of the intents and of the decisions.
 pub fn keys_for(first_slot: u16) -> [Bytes; 2] {
@@ -17,8 +18,18 @@ pub fn keys_for(first_slot: u16) -> [Bytes; 2] {
     IDS.map(|id| backlog::key_of(tag, id))
 }
 
+/// Where a large value gathers until its transaction renames it. Since cluster version 4.
+pub fn staged_key(intents: &[u8], number: u64) -> Bytes {
+    let start = &intents[..intents.len() - size_of::<u64>()];
+    [start, &number.to_be_bytes(), &STAGED_ID.to_be_bytes()].concat().into()
+}
+
+pub fn is_staged(internal: &[u8]) -> bool {
+    backlog::belongs_to(internal, STAGED_ID)
+}
+
 pub fn is_key(internal: &[u8]) -> bool {
-    IDS.iter().any(|id| backlog::belongs_to(internal, *id))
+    is_staged(internal) || IDS.iter().any(|id| backlog::belongs_to(internal, *id))
 }
 
 #[derive(Debug)]

@@ -5,24 +5,26 @@ use consort_core::Watch;
 use consort_resp::Value;
 use serde::{Deserialize, Serialize};
 
+use super::extract::{self, Pieces};
+use super::records;
 use super::trace::StepReply;
 use crate::commands::listing;
 use crate::context::{Context, Outcome};
 use crate::counts::Counts;
 use crate::load::Loader;
-use crate::mutation::{MAX_BYTES, Mutation, MutationBuilder};
+use crate::mutation::{MAX_BYTES, Mutation, MutationBuilder, Operation};
 use crate::registry::{Command, Spread};
 use crate::reply_memory::memory_of;
 use crate::stamp::Stamp;
 use crate::transaction::{Prepared, counts_of};
 use crate::view::{Found, Pending, View};
-use crate::{database, errors, events, moving};
+use crate::{database, errors, events};
 
 /// A longer argument is no option, so events do not depend on it.
 const MAX_OPTION_BYTES: usize = 16;
 
-/// A peer format since cluster version 3.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// A peer format since cluster version 3. The steps from `Head` on need version 4.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Step {
     Run(Vec<Bytes>),
     /// Like `Run`, but discards the command's changes.
@@ -33,6 +35,22 @@ pub enum Step {
     Write(Vec<Bytes>, Bytes),
     /// Replies 1 if the key still has this fingerprint, or else 0.
     Watch(Bytes, u128),
+    /// Like `Copy` for a value of up to this many bytes. A larger one is only described.
+    Head(Bytes, u32),
+    /// Like `Copy`, but a collection may lack all other members or fields.
+    Members(Bytes, Vec<Bytes>),
+    /// Runs a command whose source is here and locked, but whose target is not. Replies with its error, or
+    /// with its reply and the mutation that creates the target.
+    Store(Vec<Bytes>),
+    /// Replies with this piece of a value for [`stage`](super::stage), or with null after the last.
+    Piece(Bytes, u32),
+    /// The target's part of a `RENAME`. The coordinator first stages the source's pieces, under a number that
+    /// it fills in.
+    Move {
+        arguments: Box<[Bytes; 3]>,
+        expire_at_ms: Option<u64>,
+        staged: u64,
+    },
 }
 
 impl Step {
@@ -45,7 +63,18 @@ impl Step {
     pub fn arguments(&self) -> Option<&[Bytes]> {
         match self {
             Step::Run(arguments) | Step::Try(arguments) => Some(arguments),
-            Step::Copy(_) | Step::Write(..) | Step::Watch(..) => None,
+            _ => None,
+        }
+    }
+
+    /// The size of the strings that may be long.
+    pub(super) fn bytes(&self) -> usize {
+        match self {
+            Step::Run(words) | Step::Try(words) | Step::Members(_, words) | Step::Store(words) => {
+                words.iter().map(Bytes::len).sum()
+            }
+            Step::Write(_, mutation) => mutation.len(),
+            _ => 0,
         }
     }
 
@@ -68,8 +97,11 @@ pub struct Share {
     /// Statistics include this many steps, and do not count them again after they are undone.
     counted: u32,
     changes: Vec<Change>,
+    /// Its lower layer has the first `settled` changes, which outlived the last undo and rarely need one.
     pending: Pending,
+    settled: usize,
     bytes: usize,
+    pieces: Pieces,
 }
 
 pub(super) fn command_of(arguments: &[Bytes]) -> Option<&'static Command> {
@@ -98,14 +130,17 @@ impl Share {
     /// Undoes all but the first steps.
     pub fn keep(&mut self, steps: u32) {
         self.steps = steps;
-        if self.changes.last().is_some_and(|last| last.step >= steps) {
-            let former = std::mem::replace(self, Share { steps, counted: self.counted, ..Share::default() });
-            former
-                .changes
-                .into_iter()
-                .filter(|change| change.step < steps)
-                .for_each(|change| self.add(change));
+        let kept = self.changes.partition_point(|change| change.step < steps);
+        if kept == self.changes.len() {
+            return;
         }
+        self.bytes -= self.changes.drain(kept..).map(|change| change.mutation.len()).sum::<usize>();
+        let lower = std::mem::take(&mut self.pending).earlier.filter(|_| self.settled <= kept);
+        let (mut lower, first) = lower.map_or_else(Default::default, |lower| (lower, self.settled));
+        for (position, change) in (first as u64..).zip(&self.changes[first..]) {
+            lower.record(position, &Mutation(change.mutation.clone()));
+        }
+        (self.pending.earlier, self.settled) = ((kept > 0).then_some(lower), kept);
     }
 
     fn add(&mut self, change: Change) {
@@ -131,10 +166,29 @@ impl Share {
                 _ if self.bytes > MAX_BYTES => (&[], unchanged(errors::CHANGES_TOO_LARGE)),
                 Step::Run(arguments) => (arguments, run(arguments)),
                 Step::Try(arguments) => (arguments, unchanged(run(arguments).reply)),
-                Step::Copy(key) => {
+                Step::Copy(key) | Step::Head(key, _) | Step::Members(key, _) => {
                     // The lookup deletes an expired key.
                     lookup = [Bytes::from_static(b"EXISTS"), key.clone()];
-                    (&lookup, Outcome { reply: self.copy(key, view), ..run(&lookup) })
+                    let reply = self.find(key, view).map_or(Value::Null, |found| match step {
+                        Step::Head(_, max_bytes) => extract::head(key, &found, *max_bytes as usize, view),
+                        Step::Members(_, names) => extract::members(key, &found, names, view),
+                        _ => extract::whole(key, &found, view),
+                    });
+                    (&lookup, Outcome { reply, ..run(&lookup) })
+                }
+                Step::Store(arguments) => (&[], unchanged(stored_by(run(arguments)))),
+                Step::Piece(key, index) => (&[], unchanged(self.piece(key, *index as usize, view))),
+                Step::Move { arguments, expire_at_ms, staged } => {
+                    let staged = records::staged_key(&view.transaction_records[0], *staged);
+                    let mut outcome = run(&[Bytes::from_static(b"RENAME"), staged, arguments[2].clone()]);
+                    if let (Some(renamed), Some(at_ms)) = (&outcome.mutation, expire_at_ms) {
+                        let (mut out, expire_at_ms) =
+                            (MutationBuilder::new(), Some(at_ms.saturating_add(view.ahead_ms)));
+                        out.append(renamed);
+                        out.push(&Operation::Expire { key: &arguments[2], expire_at_ms });
+                        outcome.mutation = out.finish();
+                    }
+                    (&arguments[..], outcome)
                 }
                 Step::Write(arguments, mutation) => (arguments, self.load(&Mutation(mutation.clone()), view)),
                 Step::Watch(key, fingerprint) => {
@@ -161,17 +215,21 @@ impl Share {
         (replies, counts)
     }
 
-    fn copy(&self, key: &[u8], view: &View<'_>) -> Value {
-        match view.find(Some(&self.pending), key).and_then(|found| found.at(view.now_ms)) {
-            None => Value::Null,
-            Some(Found::String(found)) if found.len() > view.max_entry_bytes as u64 => {
-                errors::TOO_LARGE_TO_SEND
-            }
-            Some(Found::Collection(found)) if found.bytes() > view.max_entry_bytes => {
-                errors::TOO_LARGE_TO_SEND
-            }
-            Some(found) => Value::Bulk(moving::copy_value(key, &found, view).0),
+    fn find<'v>(&'v self, key: &[u8], view: &'v View<'_>) -> Option<Found<'v>> {
+        view.find(Some(&self.pending), key)?.at(view.now_ms)
+    }
+
+    fn piece(&mut self, key: &[u8], index: usize, view: &View<'_>) -> Value {
+        if index == 0 {
+            // If it has expired meanwhile, the transaction starts again at a later time.
+            let found = view.find(Some(&self.pending), key);
+            self.pieces = found.map(|found| Pieces::new(key, &found, view)).unwrap_or_default();
         }
+        let Some(Mutation(piece)) = self.pieces.get(index) else {
+            self.pieces = Pieces::default();
+            return Value::Null;
+        };
+        Value::Bulk(piece)
     }
 
     fn load(&self, written: &Mutation, view: &View<'_>) -> Outcome {
@@ -183,6 +241,17 @@ impl Share {
             Err(_) => unchanged(errors::UNDECODABLE_MUTATION),
         }
     }
+}
+
+/// The reply to [`Step::Store`].
+fn stored_by(Outcome { reply, mutation, .. }: Outcome) -> Value {
+    if reply.is_error() {
+        return reply;
+    }
+    let operations = mutation.iter().flat_map(Mutation::operations).flatten();
+    let stored: MutationBuilder =
+        operations.filter(|it| matches!(it, Operation::SetCollection { .. })).collect();
+    Value::Array(vec![reply, Value::Bulk(stored.finish().map(|stored| stored.0).unwrap_or_default())])
 }
 
 /// The mutation has the values already.

@@ -1,21 +1,41 @@
 //! Runs executions against tables, without replication.
 
+use std::cell::Cell;
+use std::sync::LazyLock;
+
 use proptest::prelude::*;
 
 use super::*;
 use crate::database::Selection;
-use crate::errors;
 use crate::events::NotificationFilter;
 use crate::location::SingleLocation;
+use crate::mutation::Mutation;
 use crate::slot::SLOTS;
+use crate::table::Table;
+use crate::view::View;
 
 const GROUPS: u16 = 4;
 const WIDTH: u16 = SLOTS / GROUPS;
 const NOW_MS: u64 = 1_000_000;
 
+static RECORDS: LazyLock<[[Bytes; 2]; 4]> =
+    LazyLock::new(|| [0, 1, 2, 3].map(|group| records::keys_for(group * WIDTH)));
+
 type Commands = Vec<(&'static Command, Vec<Bytes>)>;
 
+thread_local! {
+    static IS_VERSION_4: Cell<bool> = const { Cell::new(true) };
+}
+
 impl Groups for SingleLocation {
+    fn detach(&self) -> DetachedGroups {
+        Box::new(|borrower| borrower(&SingleLocation))
+    }
+
+    fn is_version_4(&self) -> bool {
+        IS_VERSION_4.get()
+    }
+
     fn exact(&self) -> &dyn KeyLocator {
         &|slot: u16| u32::from(slot / WIDTH)
     }
@@ -46,6 +66,7 @@ struct Cluster {
     /// Until a restart, steps run this long before the time of their transaction.
     lag_ms: u64,
     rounds: usize,
+    reply_bytes: usize,
     events: Vec<(Bytes, &'static str)>,
 }
 
@@ -57,6 +78,7 @@ impl Cluster {
             max_entry_bytes: usize::MAX,
             lag_ms: 0,
             rounds: 0,
+            reply_bytes: 0,
             events: Vec::new(),
         }
     }
@@ -66,27 +88,48 @@ impl Cluster {
         let mut execution = Execution::new(&commands, &[], stamp(time_ms - self.lag_ms));
         let mut steps_ms = execution.time_ms();
         let mut shares: BTreeMap<u32, (Share, LockSet)> = BTreeMap::new();
-        (self.rounds, self.events) = (0, Vec::new());
+        (self.rounds, self.reply_bytes, self.events) = (0, 0, Vec::new());
+        let (records, mut moves) = (&*RECORDS, 0);
         let replies = loop {
-            let valid_until_ms = Cell::new(u64::MAX);
-            let run = |(group, (valid, steps)): (u32, (u32, Vec<Step>))| {
-                let (share, locks) = shares.entry(group).or_default();
-                let mut view = View::new(&self.tables[group as usize], None, steps_ms);
-                view.valid_until_ms = Some(&valid_until_ms);
-                view.max_entry_bytes = self.max_entry_bytes;
-                steps.iter().for_each(|step| locks.add_step(step, &view));
-                share.keep(valid);
-                (group, share.run(&steps, (&view, 0), &|_| true).0)
-            };
-            match execution.advance(&SingleLocation) {
-                Progress::Steps(steps) => execution.on_replies(steps.into_iter().map(run).collect()),
+            let mut steps = match execution.advance(&SingleLocation) {
+                Progress::Steps(steps) => steps,
                 Progress::Restarted => {
                     steps_ms = execution.time_ms();
                     continue;
                 }
                 Progress::Done(replies) => break replies,
                 Progress::Failed(error) => return error,
+            };
+            let valid_until_ms = Cell::new(u64::MAX);
+            let mut run = |tables: &[Table], group: u32, steps: &[Step]| {
+                let (share, locks) = shares.entry(group).or_default();
+                let mut view = View::new(&tables[group as usize], None, steps_ms);
+                (view.valid_until_ms, view.transaction_records) =
+                    (Some(&valid_until_ms), &records[group as usize]);
+                (view.max_entry_bytes, view.min_rename_bytes) =
+                    (self.max_entry_bytes, self.max_entry_bytes / 16);
+                steps.iter().for_each(|step| locks.add_step(step, &view));
+                share.keep(execution.valid_steps(group));
+                let replies = share.run(steps, (&view, 0), &|_| true).0;
+                self.reply_bytes +=
+                    replies.iter().map(|it| crate::reply_memory::memory_of(&it.value)).sum::<usize>();
+                replies
+            };
+            for step in steps.values_mut().flatten() {
+                let Step::Move { arguments, staged, .. } = step else { continue };
+                (moves, *staged) = (moves + 1, time_ms << 8 | moves);
+                let [from, to] = [1, 2].map(|index| SingleLocation.owner_of(&arguments[index]));
+                for index in 0.. {
+                    let piece =
+                        run(&self.tables, from, &[Step::Piece(arguments[1].clone(), index)]).remove(0);
+                    let Value::Bulk(piece) = piece.value else { break };
+                    let key = records::staged_key(&records[to as usize][0], *staged);
+                    self.tables[to as usize].apply(&stage(&key, &Mutation(piece), 0).unwrap()).unwrap();
+                }
             }
+            let replies =
+                steps.iter().map(|(group, steps)| (*group, run(&self.tables, *group, steps))).collect();
+            execution.on_replies(replies);
             execution.on_validity(Validity { from_ms: time_ms, until_ms: valid_until_ms.get() });
             self.rounds += 1;
         };
@@ -98,7 +141,12 @@ impl Cluster {
             self.events.extend(prepared.events.into_iter().map(|event| (event.key, event.name)));
             let Some(mutation) = prepared.mutation else { continue };
             for key in mutation.operations().map(|operation| operation.unwrap().key()) {
-                assert!(locks.is_whole || locks.keys.contains(&(lock_of(key.unwrap()), true)), "{key:?}");
+                assert!(
+                    locks.is_whole
+                        || key.is_some_and(records::is_staged)
+                        || locks.keys.contains(&(lock_of(key.unwrap()), true)),
+                    "{key:?}"
+                );
             }
             table.apply(&mutation).unwrap();
         }
@@ -106,7 +154,7 @@ impl Cluster {
     }
 }
 
-/// `@` stands for any key.
+/// `@` stands for any key, and `$` for an element that makes a value large.
 const TEMPLATES: &str = "SET @ 1|SET @ 2 PX 25|PEXPIRE @ 35|RPUSH @ a b c|RPUSH @ d|SADD @ a b|SADD @ b c|\
     ZADD @ 1 a 2 b|HSET @ f 1 g 2|HPEXPIRE @ 15 FIELDS 1 f|PFADD @ a b|XADD @ * f v|GEOADD @ 1 1 a|\
     XGROUP CREATE @ g 0 MKSTREAM|MSET @ 1 @ 2|MSETNX @ 1 @ 2|MSETEX 2 @ 1 @ 2 PX 25|MSETEX 2 @ 1 @ 2 KEEPTTL|\
@@ -120,12 +168,15 @@ const TEMPLATES: &str = "SET @ 1|SET @ 2 PX 25|PEXPIRE @ 35|RPUSH @ a b c|RPUSH 
     EVAL return~redis.call('set',KEYS[1],math.floor(redis.call('time')[2]/1000)) 1 @|DBSIZE|FLUSHDB|OBJECT HELP|\
     EVAL redis.call('set',KEYS[1],5)~return~redis.call('incr',ARGV[1]) 1 @ @|\
     EVAL local~k=redis.pcall('lpop',KEYS[1])~if~type(k)=='string'~then~return~redis.call('del',k)~end 1 @|\
+    SET @ $|RPUSH @ $ $|SADD @ $ a|ZADD @ 3 $ 0.1 a|HSET @ f 3 h $|GEOADD @ 1 1 $|XADD @ * f $|SINTERSTORE @ @ @|\
+    ZINTER 3 @ @ @ WITHSCORES|ZDIFF 3 @ @ @|GEORADIUS @ 2 2 1 km STORE @|SORT @ ALPHA STORE @|\
     EVAL return~#redis.call('keys','*') 1 @";
 
 fn command() -> impl Strategy<Value = String> {
     let keys = proptest::collection::vec(proptest::sample::select(vec!["a", "b", "c", "d", "e"]), 3);
     (proptest::sample::select(Vec::from_iter(TEMPLATES.split('|'))), keys)
         .prop_map(|(text, keys)| keys.iter().fold(text.to_owned(), |text, key| text.replacen('@', key, 1)))
+        .prop_map(|text| text.replace('$', &"x".repeat(2100)))
 }
 
 proptest! {
@@ -133,8 +184,11 @@ proptest! {
     fn several_groups_behave_like_one(
         transactions in proptest::collection::vec(proptest::collection::vec(command(), 1..6), 1..40),
         lag_ms in 0..10u64,
+        version in 3..8,
     ) {
-        let (mut cluster, mut table) = (Cluster { lag_ms, ..Cluster::new() }, Table::new());
+        IS_VERSION_4.set(version > 3);
+        let mut cluster = Cluster { lag_ms, max_entry_bytes: 32 << 10, ..Cluster::new() };
+        let mut table = Table::new();
         // Commands differ in when they delete expired keys that they do not need.
         let reads = parse(&["a", "b", "c", "d", "e"].map(|key| format!("DUMP {key}")));
         let expiries = parse(&["a", "b", "c", "d", "e"].map(|key| format!("PEXPIRETIME {key}")));
@@ -169,6 +223,9 @@ fn loops_need_few_round_trips() {
     for body in [
         "redis.call('set', 'k' .. i, i)",
         "redis.call('set', 'copy' .. i, redis.call('get', 'k' .. i) or 0)",
+        "redis.call('rpush', 'jobs', i) redis.call('set', 'n', (redis.call('get', 'n') or 0) + 1)",
+        "redis.call('zadd', 'due', redis.call('incr', 'n') + (redis.call('get', 'k' .. i) or 0), i)",
+        "redis.call('del', 'n', 'due', 'job' .. (redis.call('lpop', 'jobs') or ''))",
         "if redis.call('exists', 'k' .. i) == 1 then redis.call('del', 'k' .. i) end",
     ] {
         assert_eq!(script(&mut cluster, &format!("for i = 1, 5000 do {body} end")), Value::Null);
@@ -193,13 +250,43 @@ fn wrong_guesses_have_no_effect() {
 }
 
 #[test]
-fn only_commands_on_whole_values_have_a_size_limit() {
+fn large_value_stays_in_its_group_unless_it_is_renamed() {
     let mut cluster = Cluster::new();
-    script(&mut cluster, "for i = 1, 500 do redis.call('rpush', 'a', i) redis.call('sadd', 'c', i) end");
-    cluster.max_entry_bytes = 1000;
-    assert_eq!(cluster.run(&parse(&["LPOP a", "RENAME a b"]), NOW_MS), errors::TOO_LARGE_TO_SEND);
-    let replies = cluster.run(&parse(&["LMOVE a b LEFT LEFT", "SMOVE c d 7"]), NOW_MS);
-    assert_eq!(replies, Value::Array(vec![Value::bulk("1"), Value::Integer(1)]));
+    script(&mut cluster, "for i = 1, 5000 do redis.call('rpush', 'a', i) redis.call('zadd', 'c', i, i) end");
+    cluster.max_entry_bytes = 10_000;
+    let commands =
+        ["SADD b 7 x", "ZINTERCARD 2 c b", "ZDIFFSTORE b 2 b c", "ZRANGESTORE b c 0 2", "COPY a c"];
+    assert_eq!(
+        cluster.run(&parse(&commands), NOW_MS),
+        Value::Array([2, 1, 1, 3, 0].map(Value::Integer).into())
+    );
+    assert!(cluster.reply_bytes < 20_000, "{}", cluster.reply_bytes);
+    let replies = cluster.run(&parse(&["LPOP a", "RENAME a c", "LINDEX c 4000", "EXISTS a"]), NOW_MS);
+    assert_eq!(
+        replies,
+        Value::Array(vec![Value::bulk("1"), Value::OK, Value::bulk("4002"), Value::Integer(0)])
+    );
+}
+
+#[test]
+fn random_key_varies_within_a_script() {
+    let mut cluster = Cluster::new();
+    cluster.run(&parse(&["MSET a 1 b 1 c 1 d 1"]), NOW_MS);
+    let source = "local seen = {} for i = 1, 100 do seen[redis.call('randomkey') or ''] = 1 end \
+        return seen.a + seen.b + seen.c + seen.d";
+    assert_eq!(script(&mut cluster, source), Value::Integer(4));
+}
+
+#[test]
+fn suspended_script_that_fails_has_no_effect() {
+    let mut cluster = Cluster { lag_ms: 5, ..Cluster::new() };
+    let chain = "local sum = 0 for i = 1, 400 do sum = redis.call('incrby', 'a', (sum + i) % 97) end";
+    assert!(script(&mut cluster, &format!("{chain} error('x')")).is_error());
+    let expected = (1..=400).fold(0, |sum, index| sum + (sum + index) % 97);
+    assert_eq!(
+        script(&mut cluster, &format!("{chain} redis.call('time') return sum")),
+        Value::Integer(expected)
+    );
 }
 
 #[test]

@@ -6,20 +6,27 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, VecDeque};
 
-use bytes::Bytes;
 use consort_resp::Value;
 
-use super::predictions::{Predictions, Subject, subject_of};
+use super::guesses::Guesses;
 use super::share::Step;
 use crate::errors;
-use crate::mutation::MAX_BYTES;
+use crate::mutation::{MAX_BYTES, MAX_STRING_BYTES};
 use crate::reply_memory::memory_of;
 
-const MIN_GUESSES: usize = 32;
-/// A larger reply is no guess for a command with other arguments.
-const MAX_TYPICAL_BYTES: usize = 256;
+pub(super) const MIN_GUESSES: usize = 32;
+const MAX_GUESSES: usize = 1 << 16;
+/// The runs in which guesses may settle. Each corrects one level of dependent calls.
+pub(super) const SETTLING_RUNS: usize = 12;
+/// How many of the latest replies serve as typical ones.
+const TYPICAL_STEPS: usize = 64;
+/// A finished command's larger step is not kept for a restart.
+const MAX_KEPT_BYTES: usize = 256 << 10;
+/// The memory of a step besides its strings, here and in its group.
+const STEP_BYTES: usize = 256;
 /// Ends a run that is guessing, so no client sees it.
-const NEEDS_REPLIES: Value = Value::Error(Cow::Borrowed("ERR the command needs replies from other groups"));
+pub(super) const NEEDS_REPLIES: Value =
+    Value::Error(Cow::Borrowed("ERR the command needs replies from other groups"));
 
 #[derive(Clone, Debug)]
 pub struct StepReply {
@@ -34,54 +41,86 @@ pub struct GroupUse {
     pub has_written: bool,
 }
 
+/// How many steps a run may guess. It follows the progress, so wasted steps are a bounded multiple of the
+/// valid ones.
+#[derive(Debug, Default)]
+struct Window {
+    size: usize,
+    /// The number of valid steps when the size was chosen, and the runs since.
+    start: usize,
+    runs: usize,
+}
+
+impl Window {
+    fn on_run(&mut self, valid_steps: usize) {
+        let progress = valid_steps.saturating_sub(self.start);
+        self.runs += 1;
+        let size = match self.runs > SETTLING_RUNS {
+            true => progress,
+            false if progress >= self.size => 3 * progress,
+            false => return,
+        };
+        *self = Window { size: size.clamp(MIN_GUESSES, MAX_GUESSES), start: valid_steps, runs: 0 };
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Trace {
     /// Of the finished commands.
     pub uses: BTreeMap<u32, GroupUse>,
+    finished_steps: usize,
+    history: Vec<((u32, Step), Value)>,
     /// The steps after those of the finished commands, with their groups.
     steps: VecDeque<(u32, Step)>,
-    /// Of the first steps.
+    /// Of the first steps, which `answered` counts by group.
     replies: VecDeque<StepReply>,
+    answered: BTreeMap<u32, u32>,
     /// The position of the current run in `steps`.
-    position: usize,
+    pub position: usize,
     /// The position at which the previous run began to guess.
-    reached: Option<usize>,
-    max_guesses: usize,
+    pub reached: Option<usize>,
+    /// The memory of `steps`, and that of `replies` and `history`.
+    step_bytes: usize,
     reply_bytes: usize,
-    /// The replies to the steps that were last discarded, and the latest reply by command name.
-    discarded: BTreeMap<Step, Value>,
-    typical: BTreeMap<Bytes, Value>,
-    /// The steps of this run that the previous one has guessed rightly.
-    confirmed: usize,
-    /// The guesses of this run that have no prediction.
-    guesses: usize,
-    /// The replies to the steps of the finished commands.
-    history: Vec<(Subject, Value)>,
+    window: Window,
+    guesses: Guesses,
+    /// The number of valid steps when the guesses last learnt from them.
+    learnt_steps: usize,
+    /// Whether this run has got a guess that is no [prediction](Guesses::predict).
+    is_uncertain: bool,
+    /// Whether this run has been told to end.
+    pub needs_replies: bool,
     /// Whether all commands have run before a restart, so that scripts have written their log lines.
     pub has_ended_before: bool,
-    /// Set after a restart.
-    predictions: Option<Predictions>,
+    pub has_listed: bool,
+    pub has_flushed: bool,
 }
 
 impl Trace {
     pub fn new(max_guesses: usize) -> Trace {
-        Trace { max_guesses: max_guesses.max(MIN_GUESSES), ..Trace::default() }
+        Trace { window: Window { size: max_guesses.max(MIN_GUESSES), start: 0, runs: 0 }, ..Trace::default() }
     }
 
     /// Discards all steps, in their groups too.
     pub fn restart(&mut self) {
-        let Trace { mut history, steps, replies, reached, typical, max_guesses, has_ended_before, .. } =
-            std::mem::take(self);
-        history.extend(steps.iter().map(subject_of).zip(replies.into_iter().map(|reply| reply.value)));
-        let predictions = Some(Predictions::new(history));
-        *self = Trace { predictions, reached, typical, has_ended_before, ..Trace::new(max_guesses) };
+        let next = Trace::new(self.window.size.max(self.finished_steps + self.steps.len() + MIN_GUESSES));
+        self.truncate(0);
+        let Trace { history, mut guesses, reached, has_ended_before, .. } = std::mem::take(self);
+        history.into_iter().rev().for_each(|(step, reply)| guesses.on_discarded(&step, reply));
+        *self = Trace { guesses, reached, has_ended_before, ..next };
     }
 
-    /// Begins a run. Fails if the replies take too much memory.
-    pub fn rewind(&mut self) -> Result<(), Value> {
-        (self.position, self.confirmed, self.guesses) = (0, 0, 0);
-        self.predictions.iter_mut().for_each(Predictions::rewind);
-        if self.reply_bytes > 2 * MAX_BYTES { Err(errors::REPLY_TOO_LARGE) } else { Ok(()) }
+    pub fn check_memory(&self) -> Result<(), Value> {
+        match () {
+            () if self.reply_bytes > 2 * MAX_BYTES => Err(errors::REPLY_TOO_LARGE),
+            () if self.step_bytes as u64 > MAX_STRING_BYTES => Err(errors::TOO_MANY_STEPS),
+            () => Ok(()),
+        }
+    }
+
+    /// Begins a run, or repeats its last command.
+    pub fn rewind(&mut self, position: usize) {
+        (self.position, self.is_uncertain, self.needs_replies) = (position, false, false);
     }
 
     pub fn is_guessing(&self) -> bool {
@@ -93,9 +132,20 @@ impl Trace {
         Some(self.position) <= self.reached
     }
 
-    /// Ends the run if it is guessing without predictions. Precedes work that is too expensive to waste.
-    pub fn await_replies(&self) -> Result<(), Value> {
-        if self.guesses > 0 { Err(NEEDS_REPLIES) } else { Ok(()) }
+    /// The number of the next step in the whole transaction.
+    pub fn next_number(&self) -> usize {
+        self.finished_steps + self.position
+    }
+
+    /// Ends the run if it is guessing. Precedes work that is too expensive to waste.
+    pub fn await_replies(&mut self) -> Result<(), Value> {
+        self.needs_replies |= self.is_guessing();
+        if self.needs_replies { Err(NEEDS_REPLIES) } else { Ok(()) }
+    }
+
+    /// Like [`Trace::await_replies`], but trusts predictions.
+    pub fn await_predictions(&mut self) -> Result<(), Value> {
+        if self.is_uncertain { self.await_replies() } else { Ok(()) }
     }
 
     /// The step's reply, or a guess. `if_absent` computes the reply for missing keys.
@@ -104,86 +154,95 @@ impl Trace {
         next: (u32, Step),
         if_absent: impl FnOnce(&Step) -> Value,
     ) -> Result<Value, Value> {
-        let predicted = self.predictions.as_mut().and_then(|all| all.pass(&next).cloned());
         if self.steps.get(self.position) == Some(&next) {
             self.position += 1;
-            self.confirmed += usize::from(!self.is_repeating());
             return Ok(self.replies[self.position - 1].value.clone());
         }
-        self.truncate(self.position);
-        self.guesses += usize::from(predicted.is_none());
-        if self.guesses > self.max_guesses.max(4 * self.confirmed) {
-            return Err(NEEDS_REPLIES);
+        if !self.is_guessing() {
+            self.begin_guessing();
+        } else if self.position - self.replies.len() >= self.window.size || self.check_memory().is_err() {
+            self.await_replies()?;
         }
-        let typical = || self.typical.get(next.1.arguments()?.first()?).cloned();
-        let known = predicted.or_else(|| self.discarded.remove(&next.1));
-        let guess = known.or_else(typical).unwrap_or_else(|| if_absent(&next.1));
+        let predicted = self.guesses.predict(&next);
+        self.is_uncertain |= predicted.is_none();
+        let guess = predicted.or_else(|| self.guesses.typical(&next)).unwrap_or_else(|| if_absent(&next.1));
+        self.step_bytes += next.1.bytes() + STEP_BYTES;
         self.steps.push_back(next);
         self.position += 1;
         Ok(guess)
     }
 
-    fn truncate(&mut self, length: usize) {
-        if length < self.replies.len() {
-            self.discarded.clear();
-            for ((_, step), reply) in self.steps.drain(length..).zip(self.replies.drain(length..)) {
-                self.reply_bytes -= memory_of(&reply.value);
-                self.discarded.insert(step, reply.value);
-            }
+    fn begin_guessing(&mut self) {
+        self.truncate(self.position);
+        let valid_steps = self.next_number();
+        self.window.on_run(valid_steps);
+        self.guesses.begin_run();
+        let count = valid_steps.saturating_sub(self.learnt_steps).min(TYPICAL_STEPS);
+        self.learnt_steps = valid_steps;
+        let first_finished = self.history.len().saturating_sub(count.saturating_sub(self.position));
+        self.history[first_finished..].iter().for_each(|(step, reply)| self.guesses.learn(step, reply));
+        for index in self.position.saturating_sub(count)..self.position {
+            self.guesses.learn(&self.steps[index], &self.replies[index].value);
         }
     }
 
-    /// Makes the steps so far final, or undoes them. The run must not be guessing.
-    pub fn finish_command(&mut self, is_undone: bool) {
+    fn truncate(&mut self, length: usize) {
+        for (step, reply) in self.steps.drain(length..).zip(self.replies.drain(length..)).rev() {
+            self.step_bytes -= step.1.bytes() + STEP_BYTES;
+            self.reply_bytes -= memory_of(&reply.value);
+            self.answered.entry(step.0).and_modify(|count| *count -= 1);
+            self.guesses.on_discarded(&step, reply.value);
+        }
+    }
+
+    /// Makes the steps so far final, or undoes those of a failed script. The run must not be guessing.
+    pub fn finish_command(&mut self, has_failed: bool) {
         let count = std::mem::take(&mut self.position);
+        let is_undone = has_failed && self.replies.range(..count).any(|reply| reply.has_written);
         self.reached = self.reached.and_then(|reached| reached.checked_sub(count));
-        self.predictions.iter_mut().for_each(Predictions::finish_command);
+        self.finished_steps += count;
         for (step, reply) in self.steps.drain(..count).zip(self.replies.drain(..count)) {
             // The error of a script that is undone still depends on what it has read.
             let used = self.uses.entry(step.0).or_default();
             used.steps += u32::from(!is_undone);
             used.has_written |= reply.has_written && !is_undone;
-            self.history.push((subject_of(&step), reply.value));
+            self.answered.entry(step.0).and_modify(|count| *count -= 1);
+            let (step_bytes, reply_bytes) = (step.1.bytes(), memory_of(&reply.value));
+            self.step_bytes -= step_bytes + STEP_BYTES;
+            if step_bytes + reply_bytes <= MAX_KEPT_BYTES {
+                self.history.push((step, reply.value));
+            } else if step.1.arguments().is_none() {
+                // Unlike a command's reply, a copy does not go to the client.
+                self.reply_bytes -= reply_bytes;
+            }
         }
         if is_undone {
             self.truncate(0);
         }
     }
 
+    /// How many of the steps that a group has answered remain valid.
+    pub fn valid_steps(&self, group: u32) -> u32 {
+        self.uses.get(&group).map_or(0, |used| used.steps) + self.answered.get(&group).unwrap_or(&0)
+    }
+
     /// Ends a run. See [`Progress::Steps`](super::Progress::Steps).
-    pub fn unanswered(&mut self) -> BTreeMap<u32, (u32, Vec<Step>)> {
+    pub fn unanswered(&mut self) -> BTreeMap<u32, Vec<Step>> {
         self.reached = Some(self.replies.len());
-        self.max_guesses = (self.max_guesses / 2).max(4 * self.confirmed).max(MIN_GUESSES);
-        let mut unanswered = BTreeMap::new();
+        let mut unanswered: BTreeMap<u32, Vec<Step>> = BTreeMap::new();
         for (group, step) in self.steps.range(self.replies.len()..) {
-            let finished = || (self.uses.get(group).map_or(0, |used| used.steps), Vec::new());
-            unanswered.entry(*group).or_insert_with(finished).1.push(step.clone());
-        }
-        for (group, _) in self.steps.range(..self.replies.len()) {
-            unanswered.entry(*group).and_modify(|(valid, _)| *valid += 1);
+            unanswered.entry(*group).or_default().push(step.clone());
         }
         unanswered
     }
 
     pub fn on_replies(&mut self, mut replies: BTreeMap<u32, Vec<StepReply>>) {
         replies.values_mut().for_each(|replies| replies.reverse());
-        for (group, step) in self.steps.range(self.replies.len()..) {
+        for (group, _) in self.steps.range(self.replies.len()..) {
             let reply = replies.get_mut(group).and_then(Vec::pop).expect("every step has a reply");
-            let bytes = memory_of(&reply.value);
-            if let Some([name, ..]) = step.arguments().filter(|_| bytes <= MAX_TYPICAL_BYTES) {
-                self.typical.insert(name.clone(), reply.value.clone());
-            }
-            self.reply_bytes += bytes;
+            *self.answered.entry(*group).or_default() += 1;
+            self.reply_bytes += memory_of(&reply.value);
             self.replies.push_back(reply);
-        }
-        // Replies that contain the time, such as stream ids, have changed.
-        if let Some(predictions) = &mut self.predictions {
-            predictions.rewind();
-            for (step, reply) in self.steps.iter().zip(&self.replies) {
-                if let Some(predicted) = predictions.pass(step) {
-                    *predicted = reply.value.clone();
-                }
-            }
         }
     }
 }

@@ -17,6 +17,7 @@ pub(crate) use copy::copy_value;
 pub use copy::{copy_keys, copy_selected};
 pub use late::{LateWrite, Replay, commands_of, late_values, late_writes};
 pub use reader::{Batch, Reader, Scan};
+pub(crate) use reader::{in_wall_clock, pack};
 
 use crate::collection::Kind;
 use crate::crdt::{CrdtKind, Element};

@@ -391,7 +391,7 @@ impl Piece {
     }
 }
 
-pub(super) fn pack<'a>(key: &[u8], found: &Found<'a>, view: &View<'_>) -> (Option<Kind>, Cow<'a, [u8]>) {
+pub(crate) fn pack<'a>(key: &[u8], found: &Found<'a>, view: &View<'_>) -> (Option<Kind>, Cow<'a, [u8]>) {
     match found {
         Found::String(string) => {
             let bytes = string.bytes();
@@ -409,7 +409,7 @@ pub(super) fn pack<'a>(key: &[u8], found: &Found<'a>, view: &View<'_>) -> (Optio
     }
 }
 
-pub(super) fn in_wall_clock(expire_at_ms: Option<u64>, view: &View<'_>) -> Option<u64> {
+pub(crate) fn in_wall_clock(expire_at_ms: Option<u64>, view: &View<'_>) -> Option<u64> {
     expire_at_ms.map(|at_ms| at_ms.saturating_sub(view.ahead_ms))
 }
 

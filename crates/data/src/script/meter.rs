@@ -95,6 +95,11 @@ impl Meter {
     pub(crate) fn follow(&self, remote: Option<&dyn Remote>) {
         let Some(remote) = remote else { return };
         self.is_dry_run.set(remote.is_guessing() || remote.is_repeating());
+        // The thread has served others meanwhile. The coordinator limits the time of the whole script.
+        if let (true, Some(host)) = (remote.take_has_waited(), &*self.host.borrow()) {
+            self.began.set(host.now());
+            self.next_poll.set(POLL_INTERVAL);
+        }
         if remote.is_guessing() {
             self.max_steps.set(self.steps.get().saturating_add(MAX_STEPS_PER_GUESS));
         }

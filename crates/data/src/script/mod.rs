@@ -16,6 +16,7 @@
 
 mod call;
 mod convert;
+mod declared;
 mod envelope;
 pub mod functions;
 mod host;
@@ -37,6 +38,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use call::{Caller, ScriptEnvironment};
 use consort_resp::Value;
+pub use declared::may_compute_keys;
 pub use envelope::ScriptEnvelope;
 use functions::Shebang;
 pub use host::{Abort, Host, RunningScript, set_host};
@@ -239,6 +241,11 @@ pub fn infer_key(
 /// Whether this thread's last script was killed, or took too long.
 pub(crate) fn was_aborted() -> bool {
     with_engine(|engine| Ok(engine.meter.abort_error())).is_ok_and(|abort| abort.is_some())
+}
+
+/// This thread's script no longer keeps it busy.
+pub(crate) fn on_suspended() {
+    host::current().iter().for_each(|host| host.on_end());
 }
 
 pub fn check(text: &[u8]) -> Result<(), Value> {

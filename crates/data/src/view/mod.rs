@@ -18,6 +18,7 @@ mod pending;
 mod written_keys;
 
 use std::cell::{Cell, Ref, RefCell};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 pub use collection::FoundCollection;
@@ -80,6 +81,8 @@ pub struct View<'a> {
     pub transaction_records: &'a [Bytes],
     /// Collects the keys that an ordered table lacks.
     pub(crate) misses: Option<&'a RefCell<Vec<Bytes>>>,
+    /// The lengths of the collections of which the table may hold only a part.
+    pub(crate) original_lens: Option<&'a BTreeMap<Bytes, usize>>,
     /// Lowered to the last time at which the commands that have run would have the same outcome.
     pub valid_until_ms: Option<&'a Cell<u64>>,
     /// For CRDT tables: the dot of the mutation being prepared, the table, and space for rendered values.
@@ -113,6 +116,7 @@ impl<'a> View<'a> {
             unproposed: None,
             transaction_records: &[],
             misses: None,
+            original_lens: None,
             valid_until_ms: None,
             crdt,
             slots,
@@ -145,6 +149,7 @@ impl<'a> View<'a> {
             unproposed: None,
             transaction_records: &[],
             misses: None,
+            original_lens: None,
             valid_until_ms: None,
             crdt,
             slots,

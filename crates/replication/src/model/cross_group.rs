@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use consort_core::PartitionId;
-use consort_data::cross_group::{Groups, Step, StepReply, Validity};
+use consort_data::cross_group::{DetachedGroups, Groups, Step, StepReply, Validity};
 use consort_data::database::name_of;
 use consort_data::route::{ScanGeneration, common_location, keys_of};
 use consort_data::script::is_script_command;
@@ -58,6 +58,8 @@ pub enum Verb {
     Drain { is_dropped: bool },
     /// For any id: replies 1 if an open intent has one of these home groups.
     DependsOn(Vec<PartitionId>),
+    /// Logs a piece of a large value for the [`Step::Move`] with this number. Needs cluster version 4.
+    Stage { number: u64, piece: Bytes },
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -231,6 +233,20 @@ impl KeyLocator for Joined<'_> {
 impl Groups for Joined<'_> {
     fn exact(&self) -> &dyn KeyLocator {
         self.0
+    }
+
+    fn detach(&self) -> DetachedGroups {
+        let placement = self.0.clone();
+        Box::new(move |borrower| borrower(&Joined(&placement)))
+    }
+
+    fn is_version_4(&self) -> bool {
+        self.0.version >= Version::V4
+    }
+
+    fn may_send(&self, from: &[u8], to: &[u8]) -> bool {
+        let [from, to] = [from, to].map(|key| self.0.regions.keyspaces.get(&self.0.keyspace_of(key)));
+        from.is_none() || from == to
     }
 
     fn scan_generation(&self) -> ScanGeneration {

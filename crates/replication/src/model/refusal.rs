@@ -12,6 +12,7 @@ const TOKEN_EVICTED: &str = "the group cannot tell whether this batch has run be
 const NEEDS_OTHER_GROUPS: &str = "the script needs keys of other groups, nothing was done";
 const OVERTAKEN: &str = "a later request overtook this one between two nodes, nothing was done";
 const WRITE_TAKES: &str = "the write takes ";
+const LOCKS_LOST: &str = "the transaction lost its locks to another or in a failover, nothing was done";
 const REPLY_EVICTED: &str = "the write with this token was done, but its reply is no longer stored";
 
 /// The reason why a request did not happen. It has a variant of its own only if a caller needs more than the
@@ -26,6 +27,8 @@ pub enum Refusal {
     NeedsOtherGroups,
     /// A forwarded request arrived out of order, and has not reached its group.
     Overtaken,
+    /// A leader has ended an attempt at a transaction across groups.
+    LocksLost,
     /// A code, and a message for people.
     Coded(ErrorCode, Cow<'static, str>),
     /// A whole text without a known code.
@@ -59,6 +62,7 @@ impl Refusal {
             (ErrorCode::Generic, None) if message == TOKEN_EVICTED => Refusal::TokenEvicted,
             (ErrorCode::TryAgain, None) if message == NEEDS_OTHER_GROUPS => Refusal::NeedsOtherGroups,
             (ErrorCode::TryAgain, None) if message == OVERTAKEN => Refusal::Overtaken,
+            (ErrorCode::TryAgain, None) if message == LOCKS_LOST => Refusal::LocksLost,
             _ => Refusal::new(code, message.to_owned()),
         }
     }
@@ -66,7 +70,7 @@ impl Refusal {
     pub fn code(&self) -> Option<ErrorCode> {
         match self {
             Refusal::TokenEvicted | Refusal::WriteTooLarge(_) => Some(ErrorCode::Generic),
-            Refusal::NeedsOtherGroups | Refusal::Overtaken => Some(ErrorCode::TryAgain),
+            Refusal::NeedsOtherGroups | Refusal::Overtaken | Refusal::LocksLost => Some(ErrorCode::TryAgain),
             Refusal::Coded(code, _) => Some(*code),
             Refusal::Uncoded(_) => None,
         }
@@ -79,6 +83,7 @@ impl Refusal {
             Refusal::WriteTooLarge(sizes) => format!("{WRITE_TAKES}{sizes}").into(),
             Refusal::NeedsOtherGroups => NEEDS_OTHER_GROUPS.into(),
             Refusal::Overtaken => OVERTAKEN.into(),
+            Refusal::LocksLost => LOCKS_LOST.into(),
             Refusal::Coded(_, message) => Cow::Borrowed(message),
             Refusal::Uncoded(text) => text.into(),
         }

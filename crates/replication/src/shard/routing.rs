@@ -206,7 +206,10 @@ impl Shard {
         let writes_keys = !is_read(call)
             && (call.keys().next().is_some()
                 || matches!(destination_of(call, placement), Destination::Group(_)));
-        let prepares = matches!(call.transaction_verb(), Some(Verb::Prepare { .. } | Verb::Commit { .. }));
+        let prepares = matches!(
+            call.transaction_verb(),
+            Some(Verb::Prepare { .. } | Verb::Commit { .. } | Verb::Stage { .. })
+        );
         (writes_keys || prepares || !placement.has(partition)).then(|| {
             Reply::Refused(Refusal::new(ErrorCode::ClusterDown, format!("{reason}; nothing was done")))
         })

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use consort_core::{NodeId, PartitionId, Time};
 use consort_data::cross_group::Step;
+use consort_data::{MutationBuilder, Operation};
 use consort_replication::bug::Bug;
 use consort_replication::export::{self, Export};
 use consort_replication::model::cross_group::{
@@ -98,6 +99,50 @@ fn intent_holds_back_reads_and_expiry_through_a_failover() {
     assert!(reads.iter().all(|read| cluster.reply(*read).is_none()));
     assert_eq!(ask(&mut cluster, (leader, 1), Verb::Resolve { commits: true }), integer(1));
     reads.into_iter().for_each(|read| assert_eq!(cluster.wait(read), bulk("1")));
+}
+
+#[test]
+fn write_waits_beyond_its_deadline_for_a_running_attempt_but_not_for_an_orphan() {
+    for is_orphan in [false, true] {
+        let (mut cluster, leader) = start(None);
+        cluster.set_version(Version::V4);
+        ask(&mut cluster, (leader, 1), run("SET a 1"));
+        let writes = [leader, cluster.follower()].map(|node| cluster.send_command(node, &["SET", "a", "2"]));
+        for _ in 0..60 {
+            cluster.run_for(Duration::from_millis(200));
+            ask(&mut cluster, (leader, 1), run("SET a 1"));
+        }
+        assert!(writes.iter().all(|write| cluster.reply(*write).is_none()));
+        assert_eq!(ask(&mut cluster, (leader, 1), if is_orphan { PREPARE } else { commit() }), ok());
+        writes.into_iter().for_each(|write| assert_eq!(cluster.wait(write) != ok(), is_orphan));
+    }
+}
+
+#[test]
+fn staged_value_lasts_as_long_as_its_attempt() {
+    for (is_prepared, fails_over) in [(false, false), (false, true), (true, true)] {
+        let (mut cluster, mut leader) = start(None);
+        cluster.set_version(Version::V4);
+        ask(&mut cluster, (leader, 1), run("GET a"));
+        let piece = MutationBuilder::from_iter([Operation::SetRange { key: b"", offset: 0, bytes: b"x" }]);
+        assert_eq!(
+            ask(&mut cluster, (leader, 1), Verb::Stage { number: 1, piece: piece.finish().unwrap().0 }),
+            ok()
+        );
+        if is_prepared {
+            assert_eq!(ask(&mut cluster, (leader, 1), PREPARE), ok());
+        }
+        if fails_over {
+            cluster.kill(leader);
+        }
+        cluster.run_for(Duration::from_secs(3));
+        leader = cluster.leader();
+        let keys = |cluster: &Cluster| cluster.shard(leader).table(PartitionId(0)).unwrap().len();
+        assert_eq!(keys(&cluster), if is_prepared { 2 } else { usize::from(!fails_over) });
+        ask(&mut cluster, (leader, 1), Verb::Resolve { commits: false });
+        cluster.run_for(Duration::from_millis(200));
+        assert_eq!(keys(&cluster), 0);
+    }
 }
 
 #[test]

@@ -38,6 +38,7 @@ use consort_replication::model::request::{Call, Reply, Request, RequestId, Reque
 use consort_replication::{Placement, Shard};
 use consort_session::node::{ReplyTarget, Routed};
 use consort_session::transaction_gate::TransactionGate;
+use consort_session::transaction_queues::TransactionQueues;
 use consort_session::wait_list::WaitLists;
 use consort_state::Shared;
 use consort_state::traffic::Rows;
@@ -172,6 +173,7 @@ pub struct Worker {
     queues_in_inbox: Cell<bool>,
     wait_lists: WaitLists,
     transaction_gate: TransactionGate,
+    transaction_queues: TransactionQueues,
     connections: RefCell<BTreeMap<u64, SharedPipeline>>,
 }
 
@@ -229,6 +231,7 @@ impl Worker {
             queues_in_inbox: Cell::new(false),
             wait_lists: WaitLists::default(),
             transaction_gate: TransactionGate::default(),
+            transaction_queues: TransactionQueues::default(),
             connections: RefCell::default(),
         })
     }

@@ -14,6 +14,7 @@ use consort_session::pubsub::{Channels, Push};
 use consort_session::short_path::RemoteReads;
 use consort_session::tracking::Tracking;
 use consort_session::transaction_gate::TransactionGate;
+use consort_session::transaction_queues::TransactionQueues;
 use consort_session::wait_list::WaitLists;
 use consort_state::clients::Client;
 use consort_state::cluster_view::ClusterState;
@@ -51,6 +52,10 @@ impl Node for Worker {
 
     fn request_timeout_ms(&self) -> u64 {
         self.node.context.settings.request_timeout_ms.get()
+    }
+
+    fn script_timeout_ms(&self) -> u64 {
+        self.node.context.config.timing.busy_timeout.as_millis() as u64
     }
 
     fn deadline(&self) -> Time {
@@ -101,6 +106,10 @@ impl Node for Worker {
         &self.transaction_gate
     }
 
+    fn transaction_queues(&self) -> &TransactionQueues {
+        &self.transaction_queues
+    }
+
     fn channels(&self) -> &Arc<Channels<Client>> {
         &self.node.context.channels
     }
@@ -133,6 +142,10 @@ impl Node for Worker {
         if self.paused_keys().is_some_and(|moving| moving.concerns(call)) {
             self.await_switch().await;
         }
+    }
+
+    fn lacks_leader(&self, group: PartitionId) -> bool {
+        self.node.context.cluster.state().observed_leader(group).is_none()
     }
 
     fn count_attempt(&self, is_retried: bool) {

@@ -48,11 +48,13 @@ fn earlier_cluster_version_refuses() {
 }
 
 #[test]
-fn overtaken_script_is_refused_once_unless_pipelines_are_ordered() {
+fn script_that_computes_keys_is_overtaken_only_once_and_only_for_a_cluster_client() {
     let cluster = Cluster::start(1, "partitions = 12");
     let (mut client, commands) = (cluster.client(0), format!("{COMPUTED}; GET b"));
     client.call_until_ok("SET name b");
     assert_eq!(client.call(COMPUTED), Value::Integer(1));
+    assert_eq!(pipeline(&mut client, &commands), [Value::Integer(2), bulk("2")]);
+    pipeline(&mut client, "DECR b; CLUSTER SLOTS");
     let replies = pipeline(&mut client, &commands);
     assert!(is_error(&replies[0], "TRYAGAIN") && replies[1] == bulk("1"), "{replies:?}");
     assert_eq!(pipeline(&mut client, &commands), [Value::Integer(2), bulk("2")]);

@@ -15,6 +15,7 @@ mod clocks;
 mod collections;
 mod consistency;
 mod cross_group;
+mod cross_group_programs;
 mod cross_group_time;
 mod damage;
 mod databases;

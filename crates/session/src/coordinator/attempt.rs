@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::Duration;
 
-use consort_core::PartitionId;
+use bytes::Bytes;
+use consort_core::{PartitionId, planted};
 use consort_data::Stamp;
 use consort_data::cross_group::{Execution, Groups, Progress, Step, StepReply};
 use consort_replication::Placement;
@@ -19,8 +20,10 @@ use consort_replication::model::token::reply_for_retries;
 use consort_replication::model::version::Version;
 use consort_resp::{ErrorCode, Value};
 
-use super::{Job, join_all, outcome};
+use super::{Coordinator, MIN_HOLD_MS, Turn, join_all, outcome};
+use crate::bug::Bug;
 use crate::node::{Node, Routed, unless};
+use crate::transaction_queues::Job;
 
 /// How long the reply waits for resolutions. Reads do not depend on that, but listings and caches do.
 const MAX_RESOLUTION_WAIT: Duration = Duration::from_millis(500);
@@ -28,29 +31,52 @@ const MAX_RESOLUTION_WAIT: Duration = Duration::from_millis(500);
 /// An attempt that keeps finding newer keys in the same groups locks those groups after this many restarts.
 const MAX_RESTARTS: u32 = 2;
 
+/// A group that the steps do not concern for this long is told that the attempt still runs.
+const RENEWAL_MS: u64 = MIN_HOLD_MS / 4;
+/// A script's next run, in which the coordinator is silent, may take this many times as long as its last.
+const RUN_GROWTH: u64 = 8;
+
+const MALFORMED: Refusal =
+    Refusal::constant(ErrorCode::Generic, "a leader's reply is malformed, nothing was done");
 const TOO_SLOW: Refusal = Refusal::constant(
     ErrorCode::Timeout,
     "the transaction took too long across groups, nothing was done: a hash tag keeps keys in one",
 );
 
+/// What the attempts at one transaction share.
+#[derive(Default)]
+pub(super) struct Retries {
+    pub hold_ms: u64,
+    /// No steps are sent after this time.
+    pub last_ms: u64,
+    /// When steps were last answered.
+    pub answered_ms: u64,
+    /// The groups that must answer before the next attempt, and those that have.
+    pub down: BTreeSet<PartitionId>,
+    pub up: BTreeSet<PartitionId>,
+}
+
 pub(super) struct Attempt<'a, N> {
+    coordinator: &'a Coordinator<N>,
     node: &'a Rc<N>,
     placement: &'a Placement,
     id: AttemptId,
     job: &'a Job,
-    hold_ms: u32,
-    until_ms: u64,
+    turn: &'a Turn<'a>,
+    retries: &'a mut Retries,
     /// Before cluster version 4 each group uses its own time.
     time_ms: Option<u64>,
     /// The groups that may hold locks, and must be told at the end that their share is discarded.
     locked: BTreeSet<PartitionId>,
+    /// When each of them last got a request.
+    sent_ms: BTreeMap<PartitionId, u64>,
     /// The groups whose steps have seen uncommitted writes.
     unapplied: BTreeSet<PartitionId>,
 }
 
 /// The values of requests before the decision, where a lost reply only ends the attempt. Of several failures,
 /// one that a retry would meet again is reported.
-fn values_of(replies: Vec<Reply>) -> Result<Vec<Value>, Reply> {
+pub(super) fn values_of(replies: Vec<Reply>) -> Result<Vec<Value>, Reply> {
     let (mut values, mut failure) = (Vec::new(), None);
     for reply in replies {
         match reply {
@@ -65,39 +91,46 @@ fn values_of(replies: Vec<Reply>) -> Result<Vec<Value>, Reply> {
 
 impl<'a, N: Node> Attempt<'a, N> {
     pub fn new(
-        node: &'a Rc<N>,
+        coordinator: &'a Coordinator<N>,
         placement: &'a Placement,
         id: AttemptId,
-        job: &'a Job,
-        (hold_ms, until_ms): (u32, u64),
+        (job, turn): (&'a Job, &'a Turn<'a>),
+        retries: &'a mut Retries,
     ) -> Self {
+        let node = &coordinator.node;
         Attempt {
+            coordinator,
             node,
             placement,
             id,
             job,
-            hold_ms,
-            until_ms,
+            turn,
+            retries,
             time_ms: (placement.version >= Version::V4).then(|| node.cluster_ms()),
             locked: BTreeSet::new(),
+            sent_ms: BTreeMap::new(),
             unapplied: BTreeSet::new(),
         }
     }
 
-    pub async fn run(mut self, is_wanted: &dyn Fn() -> bool) -> Reply {
-        let reply = self.execute(is_wanted).await.map_or_else(|reply| reply, Reply::Done);
+    pub async fn run(mut self) -> Reply {
+        let reply = self.execute().await.map_or_else(|reply| reply, Reply::Done);
         self.discard(|_| true);
         self.node.count_attempt(matches!(&reply, Reply::Refused(refusal) if refusal.invites_retry()));
         reply
     }
 
     async fn send(&self, group: PartitionId, verb: Verb) -> Reply {
-        let is_last =
-            !matches!(verb, Verb::Run(_) | Verb::Prepare { .. } | Verb::Confirm { releases: false });
+        let is_last = !matches!(
+            verb,
+            Verb::Run(_) | Verb::Stage { .. } | Verb::Prepare { .. } | Verb::Confirm { releases: false }
+        );
         let (route, options) =
             ((group, Routed::by(self.placement)), self.job.options.clone().filter(|_| is_last));
         let request = TransactionRequest { id: self.id, verb, time_ms: self.time_ms };
-        outcome::request(&**self.node, route, request, options).await
+        let reply = outcome::request(&**self.node, route, request, options).await;
+        self.turn.awaited.borrow_mut().remove(&group);
+        reply
     }
 
     fn discard(&mut self, is_selected: impl Fn(&PartitionId) -> bool) {
@@ -112,34 +145,47 @@ impl<'a, N: Node> Attempt<'a, N> {
         Some(self.job.call.keys().next().map_or(0, |key| Joined(self.placement).owner_of(key)))
     }
 
-    async fn execute(&mut self, is_wanted: &dyn Fn() -> bool) -> Result<Value, Reply> {
+    fn hash(&self, seed: u64) -> u64 {
+        let AttemptId { began_ms, node, connection, number } = self.id;
+        let words = [began_ms, node, connection, number].map(u64::to_le_bytes);
+        xxhash_rust::xxh3::xxh3_64_with_seed(words.as_flattened(), seed)
+    }
+
+    async fn execute(&mut self) -> Result<Value, Reply> {
         let (call, groups) = (&self.job.call, Joined(self.placement));
         let commands = Vec::from_iter(call.commands());
         let watches = if let Call::Transaction { watches, .. } = call { &watches[..] } else { &[] };
-        let AttemptId { began_ms, node, connection, number } = self.id;
-        let seed = xxhash_rust::xxh3::xxh3_64(
-            [began_ms, node, connection, number].map(u64::to_le_bytes).as_flattened(),
-        );
+        let seed = self.hash(0);
         let time_ms = self.time_ms.unwrap_or_else(|| self.node.cluster_ms());
         let stamp = Stamp { time_ms, sequence: seed, seed, ..Stamp::default() };
         let mut execution = Execution::new(&commands, watches, stamp);
+        execution.is_batch = self.job.is_batch;
         if let Some(group) = self.token_group() {
             self.run_steps([(group, Default::default())].into(), &mut execution).await?;
         }
         let (mut restarts, mut group_count) = (0, 0);
         let mut replies = loop {
-            match execution.advance(&groups) {
-                Progress::Steps(_) if self.node.now_ms() >= self.until_ms => {
+            let (before_ms, progress) = (self.node.now_ms(), execution.advance(&groups));
+            let next_run_ms =
+                (RUN_GROWTH * (self.node.now_ms() - before_ms)).min(self.node.script_timeout_ms());
+            self.retries.hold_ms = self.retries.hold_ms.max(next_run_ms);
+            match progress {
+                Progress::Steps(_) if self.node.now_ms() >= self.retries.last_ms => {
                     return Err(Reply::Refused(TOO_SLOW));
                 }
-                Progress::Steps(steps) => {
+                Progress::Steps(mut steps) => {
+                    for step in steps.values_mut().flatten() {
+                        if let Step::Move { arguments, staged, .. } = step {
+                            *staged = self.stage(&arguments[1], &arguments[2], &mut execution).await?;
+                        }
+                    }
                     let replies = self.run_steps(steps, &mut execution).await?;
                     execution.on_replies(replies);
                 }
                 Progress::Restarted if group_count < self.locked.len() => group_count = self.locked.len(),
                 Progress::Restarted if restarts < MAX_RESTARTS => restarts += 1,
                 Progress::Restarted => {
-                    let steps = self.locked.iter().map(|group| (group.0, (0, vec![Step::lock_group()])));
+                    let steps = self.locked.iter().map(|group| (group.0, vec![Step::lock_group()]));
                     self.run_steps(steps.collect(), &mut execution).await?;
                 }
                 Progress::Done(replies) => break replies,
@@ -150,28 +196,70 @@ impl<'a, N: Node> Attempt<'a, N> {
             if matches!(call, Call::Command { .. }) { replies.remove(0) } else { Value::Array(replies) };
         let mut uses = execution.uses();
         let writer = uses.iter().find(|(_, used)| used.has_written).map(|(group, _)| *group);
-        let home = self.token_group().or(writer).inspect(|home| _ = uses.entry(*home).or_default());
+        // The home group releases its locks first.
+        let hot = self.turn.hot_key.as_ref().map(|key| groups.owner_of(key));
+        let hot = hot.filter(|group| uses.get(group).is_some_and(|used| used.has_written));
+        let home = self.token_group().or(hot).or(writer).inspect(|home| _ = uses.entry(*home).or_default());
         self.discard(|group| !uses.contains_key(&group.0));
         let begins_by_growing = execution.begins_by_growing();
         let share_of =
             |group: PartitionId| FinalShare { valid_steps: uses[&group.0].steps, begins_by_growing };
         match home {
-            Some(_) if !is_wanted() => return Err(Reply::Refused(TOO_SLOW)),
+            Some(_) if !(self.turn.is_wanted)() => return Err(Reply::Refused(TOO_SLOW)),
             Some(home) => self.commit(PartitionId(home), share_of, &reply).await?,
             None => self.confirm().await?,
         }
         Ok(reply)
     }
 
+    /// Copies a large value to the group of `target`. Returns the number under which it is staged.
+    async fn stage(
+        &mut self,
+        source: &Bytes,
+        target: &Bytes,
+        execution: &mut Execution<'_>,
+    ) -> Result<u64, Reply> {
+        let [from, to] = [source, target].map(|key| Joined(self.placement).owner_of(key));
+        let (number, began_ms) =
+            (self.hash(self.node.transaction_queues().next_number()), self.node.now_ms());
+        for index in 0.. {
+            let mut replies =
+                self.run_steps([(from, vec![Step::Piece(source.clone(), index)])].into(), execution).await?;
+            let piece = match replies.get_mut(&from).and_then(Vec::pop).map(|reply| reply.value) {
+                Some(Value::Bulk(piece)) => piece,
+                Some(Value::Null) => break,
+                _ => return Err(Reply::Refused(MALFORMED)),
+            };
+            values_of(vec![self.send(PartitionId(to), Verb::Stage { number, piece }).await])?;
+        }
+        // On one partition the value would not have moved.
+        self.retries.last_ms += self.node.now_ms() - began_ms;
+        Ok(number)
+    }
+
     async fn run_steps(
         &mut self,
-        steps: BTreeMap<u32, (u32, Vec<Step>)>,
+        mut steps: BTreeMap<u32, Vec<Step>>,
         execution: &mut Execution<'_>,
     ) -> Result<BTreeMap<u32, Vec<StepReply>>, Reply> {
-        let sent = Vec::from_iter(steps.iter().map(|(group, (_, steps))| (PartitionId(*group), steps.len())));
-        let replies = join_all(steps.into_iter().map(|(group, (valid_steps, steps))| {
+        let (Retries { down, up, .. }, now_ms) = (&mut *self.retries, self.node.now_ms());
+        let new = steps.keys().map(|group| PartitionId(*group)).filter(|group| !self.locked.contains(group));
+        down.extend(new.filter(|group| !up.contains(group) && self.coordinator.may_be_down(*group)));
+        if !down.is_empty() {
+            return Err(Reply::Refused(outcome::NO_ANSWER));
+        }
+        for (group, sent_ms) in &self.sent_ms {
+            if now_ms >= sent_ms + RENEWAL_MS && !planted!(self.coordinator, Bug::LocksNotRenewed) {
+                steps.entry(group.0).or_default();
+            }
+        }
+        let sent = Vec::from_iter(steps.iter().map(|(group, steps)| (PartitionId(*group), steps.len())));
+        self.turn.awaited.replace(sent.iter().map(|(group, _)| (*group, now_ms)).collect());
+        self.sent_ms.extend(&*self.turn.awaited.borrow());
+        let replies = join_all(steps.into_iter().map(|(group, steps)| {
+            let valid_steps = execution.valid_steps(group);
             let token = self.job.call.token().filter(|_| self.token_group() == Some(group)).cloned();
-            let (group, hold_ms) = (PartitionId(group), self.hold_ms);
+            let (group, hold_ms) = (PartitionId(group), self.retries.hold_ms as u32);
             self.send(
                 group,
                 Verb::Run(Run {
@@ -194,19 +282,17 @@ impl<'a, N: Node> Attempt<'a, N> {
                     self.unapplied.extend(has_seen_pending.then_some(group));
                     by_group.insert(group.0, replies);
                 }
-                _ => {
-                    return Err(Reply::Refused(Refusal::generic(
-                        "a leader's reply is malformed, nothing was done",
-                    )));
-                }
+                _ => return Err(Reply::Refused(MALFORMED)),
             }
         }
+        self.retries.answered_ms = self.node.now_ms();
         self.time_ms = self.time_ms.map(|_| execution.time_ms());
         Ok(by_group)
     }
 
     /// Shows that there was a moment at which all locks were held and all values were committed.
     async fn confirm(&mut self) -> Result<(), Reply> {
+        (self.turn.on_commit)();
         let unapplied = self.unapplied.intersection(&self.locked);
         values_of(
             join_all(unapplied.map(|group| self.send(*group, Verb::Confirm { releases: false }))).await,
@@ -231,13 +317,14 @@ impl<'a, N: Node> Attempt<'a, N> {
         values_of(join_all(others.iter().map(prepare)).await)?;
         let token =
             self.job.call.token().map(|token| (token.clone(), encode_value(&reply_for_retries(reply))));
+        let until_ms = self.node.now_ms() + self.node.request_timeout_ms();
+        (self.turn.on_commit)();
         match self.send(home, Verb::Commit { share: share_of(home), others: others.clone(), token }).await {
             Reply::Done(_) => self.locked.clear(),
             refused @ Reply::Refused(_) => return Err(refused),
             unknown @ Reply::Unknown(_) => {
                 self.locked.clear();
-                let has_committed =
-                    outcome::learn(&**self.node, self.id, (home, &others), self.until_ms).await;
+                let has_committed = outcome::learn(&**self.node, self.id, (home, &others), until_ms).await;
                 if !has_committed.ok_or(unknown)? {
                     return Err(Reply::Refused(outcome::NO_ANSWER));
                 }

@@ -1,31 +1,35 @@
 //! Coordinates a connection's [transactions across groups](consort_replication::model::cross_group).
 //!
-//! A coordinator stores nothing. `attempt` runs the commands under locks and commits them, and `outcome`
-//! finishes a transaction whose reply or coordinator was lost.
+//! A coordinator stores nothing. `batch` joins transactions, `attempt` runs their commands under locks and
+//! commits them, and `outcome` finishes a transaction whose reply or coordinator was lost.
 
 mod admission;
 mod attempt;
+mod batch;
 mod outcome;
 
-use std::cell::Cell;
-use std::collections::BTreeMap;
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
+use consort_core::PartitionId;
 use consort_data::KeyLocator;
 use consort_data::reply_memory::memory_of;
 use consort_replication::model::admission::OVERLOADED;
-use consort_replication::model::cross_group::{AttemptId, Joined};
+use consort_replication::model::cross_group::{AttemptId, Joined, TransactionRequest, Verb};
 use consort_replication::model::refusal::Refusal;
-use consort_replication::model::request::{Call, Reply, RequestOptions};
+use consort_replication::model::request::{Call, Reply};
 use consort_resp::{ErrorCode, Value};
 
-use self::attempt::Attempt;
+use self::attempt::{Attempt, Retries, values_of};
 pub use self::outcome::finish_orphan;
-use crate::node::{Node, Routed};
+use crate::bug::Bug;
+use crate::node::{Node, Routed, unless};
+use crate::transaction_queues::Job;
 
 /// A silent coordinator keeps its locks for about as long as a failover takes. A slow transaction gets longer
 /// when it is retried.
@@ -34,88 +38,148 @@ const MAX_HOLD_MS: u64 = 2000;
 const MAX_RETRY_DELAY_MS: u64 = 32;
 const TIMED_OUT: Refusal =
     Refusal::constant(ErrorCode::Timeout, "the time ran out while earlier commands waited, nothing was done");
+const OTHER_STRATEGY: Refusal =
+    Refusal::constant(ErrorCode::TryAgain, "the keys moved to another strategy meanwhile, nothing was done");
 
 #[derive(Debug)]
 pub struct Coordinator<N> {
-    pub node: Rc<N>,
+    node: Rc<N>,
     client: u64,
-    attempts: Cell<u64>,
+    planted: Option<Bug>,
 }
 
-/// A request whose keys are all in `raft` groups.
-#[derive(Clone, Debug)]
-pub struct Job {
-    pub call: Call,
-    pub options: Option<Box<RequestOptions>>,
-    /// Its only group has found that it needs others.
-    pub was_refused: bool,
+/// A transaction's ties to its [queue](crate::transaction_queues).
+struct Turn<'a> {
+    hot_key: Option<Bytes>,
+    /// The groups for whose locks or leaders it waits, and since when.
+    awaited: RefCell<BTreeMap<PartitionId, u64>>,
+    is_wanted: &'a dyn Fn() -> bool,
+    /// Called when the request leaves that releases the first locks.
+    on_commit: &'a dyn Fn(),
 }
 
 impl<N: Node> Coordinator<N> {
-    pub fn new(node: Rc<N>, client: u64) -> Self {
-        Coordinator { node, client, attempts: Cell::new(0) }
+    pub fn new(node: Rc<N>, client: u64, planted: Option<Bug>) -> Self {
+        Coordinator { node, client, planted }
     }
 
-    /// Runs the job in its only group, or else across groups. It is retried until `until_ms`.
-    /// A job that is no longer wanted once it has its locks is refused.
-    pub async fn run(&self, job: &Job, until_ms: u64, is_wanted: &dyn Fn() -> bool) -> Reply {
-        let (node, mut began_ms) = (&*self.node, self.node.cluster_ms());
-        let (mut may_be_direct, mut hold_ms, mut delay_ms) = (!job.was_refused, MIN_HOLD_MS, 0);
-        let (mut reason, mut permit) = (TIMED_OUT, None);
+    /// Runs the job in its only group, or else across groups. Failures are retried until `until_ms`.
+    pub(crate) async fn run(&self, mut job: Job, until_ms: u64, is_wanted: Box<dyn Fn() -> bool>) -> Reply {
+        let (node, mut reason, mut delay_ms) = (&*self.node, TIMED_OUT, 0);
         while node.now_ms() < until_ms {
             node.await_keys(&job.call).await;
-            let (placement, started_ms) = (node.placement(), node.now_ms());
+            let placement = node.placement();
             let only = placement.only_group(&job.call).filter(|group| placement.elects(*group));
-            let reply = match (&job.call, only.filter(|_| may_be_direct || !placement.joins_groups())) {
+            let reply = match (&job.call, only.filter(|_| !job.was_refused || !placement.joins_groups())) {
                 (call, Some(group)) => {
                     node.request((group, Routed::by(&placement)), call.clone(), job.options.clone()).await
                 }
-                (call, None) if !call.keys().all(|key| Joined(&placement).contains(key, false)) => {
-                    return Reply::Refused(Refusal::try_again(
-                        "the keys moved to another strategy meanwhile, nothing was done",
-                    ));
-                }
+                (call, None) if self.has_left(call) => return Reply::Refused(OTHER_STRATEGY),
                 (Call::Fingerprint { keys }, None) => self.watch(keys).await,
-                (call, None) if permit.is_none() => {
-                    permit = admission::admit(node, self.client, call, until_ms).await;
-                    if permit.is_none() {
-                        return Reply::Refused(OVERLOADED);
+                (call, None) => {
+                    let mut groups: BTreeSet<_> =
+                        call.keys().map(|key| placement.group_at(placement.location_of(key))).collect();
+                    groups.retain(|group| self.may_be_down(*group));
+                    match self.await_groups(&groups, &job, until_ms).await {
+                        Ok(()) => return self.run_in_turn(job, until_ms, is_wanted).await,
+                        Err(reply) => reply,
                     }
-                    // With the age of its arrival it would end the attempts that were admitted before it.
-                    began_ms = node.cluster_ms();
-                    // The placement may have changed meanwhile.
-                    continue;
-                }
-                (_, None) => {
-                    let number = self.attempts.replace(self.attempts.get() + 1);
-                    let id = AttemptId {
-                        began_ms,
-                        node: node.id().0,
-                        connection: node.author_of(self.client),
-                        number,
-                    };
-                    Attempt::new(&self.node, &placement, id, job, (hold_ms as u32, until_ms))
-                        .run(is_wanted)
-                        .await
                 }
             };
-            if let (Reply::Done(value), Some(permit)) = (&reply, &mut permit) {
-                permit.reply_bytes = Some(memory_of(value));
-            }
             match reply {
                 Reply::Refused(refusal) if refusal.invites_retry() || refusal.needs_transaction() => {
                     reason = refusal
                 }
                 reply => return reply,
             }
-            may_be_direct &= !reason.needs_transaction();
-            hold_ms = (2 * (node.now_ms() - started_ms)).clamp(hold_ms, MAX_HOLD_MS);
-            if delay_ms > 0 {
-                node.sleep(Duration::from_millis(delay_ms)).await;
-            }
-            delay_ms = (2 * delay_ms).clamp(1, MAX_RETRY_DELAY_MS);
+            job.was_refused |= reason.needs_transaction();
+            self.back_off(&mut delay_ms).await;
         }
         Reply::Refused(reason)
+    }
+
+    /// Makes attempts. Neither a conflict nor a long run counts against `until_ms`.
+    async fn run_across(&self, job: &Job, mut until_ms: u64, turn: &Turn<'_>) -> Reply {
+        let (node, timeout_ms) = (&*self.node, until_ms.saturating_sub(self.node.now_ms()));
+        // Dividing a batch would add to the load for which it waits.
+        let admitted_by_ms = if job.is_batch { node.now_ms() + node.request_timeout_ms() } else { until_ms };
+        let Some(mut permit) = admission::admit(node, self.client, &job.call, admitted_by_ms).await else {
+            return Reply::Refused(OVERLOADED);
+        };
+        if job.is_batch {
+            until_ms = node.now_ms() + timeout_ms;
+        }
+        // With the age of its arrival it would end the attempts that were admitted before it.
+        let (began_ms, connection) = (node.cluster_ms(), node.author_of(self.client));
+        let last_ms = until_ms.max(node.now_ms() + node.script_timeout_ms());
+        let mut retries = Retries { hold_ms: MIN_HOLD_MS, last_ms, ..Retries::default() };
+        let (mut reason, mut delay_ms) = (TIMED_OUT, 0);
+        while node.now_ms() < until_ms {
+            turn.awaited.replace(retries.down.iter().map(|group| (*group, node.now_ms())).collect());
+            let awaited = self.await_groups(&retries.down, job, until_ms).await;
+            node.await_keys(&job.call).await;
+            let (placement, started_ms) = (node.placement(), node.now_ms());
+            let reply = match awaited {
+                _ if self.has_left(&job.call) => return Reply::Refused(OTHER_STRATEGY),
+                Err(reply) => reply,
+                Ok(()) => {
+                    retries.up.append(&mut retries.down);
+                    let number = node.transaction_queues().next_number();
+                    let id = AttemptId { began_ms, node: node.id().0, connection, number };
+                    Attempt::new(self, &placement, id, (job, turn), &mut retries).run().await
+                }
+            };
+            if let Reply::Done(value) = &reply {
+                permit.reply_bytes = Some(memory_of(value));
+            }
+            match reply {
+                Reply::Refused(refusal) if refusal.invites_retry() => reason = refusal,
+                reply => return reply,
+            }
+            if reason == Refusal::LocksLost || retries.answered_ms > started_ms + timeout_ms / 2 {
+                until_ms = last_ms.min(node.now_ms() + timeout_ms);
+            }
+            retries.hold_ms = retries.hold_ms.max(MAX_HOLD_MS.min(2 * (node.now_ms() - started_ms)));
+            self.back_off(&mut delay_ms).await;
+        }
+        Reply::Refused(reason)
+    }
+
+    fn has_left(&self, call: &Call) -> bool {
+        let placement = self.node.borrow_placement();
+        !call.keys().all(|key| Joined(&placement).contains(key, false))
+    }
+
+    async fn back_off(&self, delay_ms: &mut u64) {
+        if *delay_ms > 0 {
+            self.node.sleep(Duration::from_millis(*delay_ms)).await;
+        }
+        *delay_ms = (2 * *delay_ms).clamp(1, MAX_RETRY_DELAY_MS);
+    }
+
+    fn may_be_down(&self, group: PartitionId) -> bool {
+        self.node.transaction_queues().silent_groups.borrow().contains(&group)
+            || self.node.lacks_leader(group)
+    }
+
+    /// Waits, without any lock, until the groups answer.
+    async fn await_groups(
+        &self,
+        groups: &BTreeSet<PartitionId>,
+        job: &Job,
+        until_ms: u64,
+    ) -> Result<(), Reply> {
+        let node = &*self.node;
+        let replies =
+            join_all(groups.iter().filter(|group| node.borrow_placement().has(**group)).map(|group| {
+                let request = TransactionRequest::new(AttemptId::default(), Verb::DependsOn(Vec::new()));
+                outcome::request(node, (*group, node.routed()), request, None)
+            }));
+        if !job.is_batch || groups.is_empty() {
+            return values_of(replies.await).map(drop);
+        }
+        let timeout = node.sleep(Duration::from_millis(until_ms.saturating_sub(node.now_ms())));
+        values_of(unless(timeout, replies).await.map_err(|()| Reply::Refused(TIMED_OUT))?).map(drop)
     }
 
     /// The fingerprints need not be of one moment, since each is checked by itself.

@@ -29,7 +29,19 @@ pub(super) async fn request(
     for _ in 0..MAX_RESENDS {
         match node.request(route, request.clone().into_call(), options.clone()).await {
             Reply::Refused(Refusal::Overtaken) => {}
-            reply => return reply,
+            reply => {
+                let silent = &mut *node.transaction_queues().silent_groups.borrow_mut();
+                match &reply {
+                    Reply::Done(_) => silent.remove(&route.0),
+                    Reply::Refused(it)
+                        if !matches!(it.code(), Some(ErrorCode::Timeout | ErrorCode::ClusterDown)) =>
+                    {
+                        false
+                    }
+                    _ => silent.insert(route.0),
+                };
+                return reply;
+            }
         }
     }
     Reply::Refused(Refusal::Overtaken)

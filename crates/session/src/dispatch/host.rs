@@ -106,6 +106,11 @@ pub trait Host: Admission + Scripts + Diagnostics + Debug + Sized + 'static {
     /// The token that the replicas store for a write with `IDEMPOTENT`.
     fn idempotency_token(&self, token: &Bytes, command: &Command, arguments: &[Bytes]) -> Bytes;
 
+    /// Whether the client knows Redis Cluster. It then uses hash tags, and retries `TRYAGAIN`.
+    fn is_cluster_aware(&self) -> bool {
+        false
+    }
+
     /// Whether the connection's commands take effect in order across `raft` groups.
     fn orders_pipelines(&self, placement: &Placement) -> bool {
         placement.was_founded_small

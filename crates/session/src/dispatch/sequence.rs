@@ -14,23 +14,17 @@ use consort_core::{PartitionId, Time, planted};
 use consort_data::KeyLocator;
 use consort_data::registry::Spread;
 use consort_data::route::keys_read;
-use consort_data::script::is_script_command;
+use consort_data::script::{is_script_command, may_compute_keys};
 use consort_replication::model::consistency::Consistency;
-use consort_replication::model::request::{Call, Reply, RequestOptions};
-use consort_resp::Value;
+use consort_replication::model::request::{Call, RequestOptions};
 
-use super::{Dispatch, Host, HostPipeline};
+use super::{Dispatch, Host};
 use crate::bug::Bug;
 use crate::client::Client;
-use crate::coordinator::{Coordinator, Job};
+use crate::coordinator::Coordinator;
 use crate::node::{Node, ReplyTarget, Routed};
 use crate::replies::{Repeatable, ReplySlot};
-
-/// Limits how many keys one pipeline locks, and for how long. A script counts as several commands.
-const MAX_BATCH_COMMANDS: usize = 512;
-const COMMANDS_PER_SCRIPT: usize = 16;
-/// The part of the request timeout that a batch gets. One of its scripts may be much faster by itself.
-const BATCH_TIMEOUT_DIVISOR: u64 = 4;
+use crate::transaction_queues::{Job, MAX_BATCH_COMMANDS, weight_of};
 
 #[derive(Debug)]
 pub(super) struct Outgoing<N: Node> {
@@ -109,14 +103,23 @@ impl<N: Node> Outgoing<N> {
 
 impl<H: Host> Dispatch<H> {
     pub(super) fn coordinator(&mut self) -> Rc<Coordinator<H::Node>> {
-        let new = || Rc::new(Coordinator::new(self.node.clone(), self.host.client().id()));
+        let new =
+            || Rc::new(Coordinator::new(self.node.clone(), self.host.client().id(), self.options.planted));
         self.sequence.coordinator.get_or_insert_with(new).clone()
     }
 
-    fn is_ordered_across_groups(&self) -> bool {
+    pub(super) fn is_ordered_across_groups(&self) -> bool {
         !planted!(self.options, Bug::PipelineOvertakesAcrossGroups)
             && (self.host.orders_pipelines(&self.node.borrow_placement())
                 || self.pipeline.borrow().has_missed_repeat)
+    }
+
+    /// Such a script cannot run again across groups once later commands have overtaken it.
+    fn may_compute_keys(&self, request: &Outgoing<H::Node>) -> bool {
+        let mut scripts = request.call.commands().filter(|(command, _)| is_script_command(command));
+        !self.host.is_cluster_aware()
+            && !planted!(self.options, Bug::ComputingScriptOvertaken)
+            && scripts.any(|(_, arguments)| may_compute_keys(&arguments[1]))
     }
 
     /// Submits a request in its turn.
@@ -151,7 +154,9 @@ impl<H: Host> Dispatch<H> {
     fn send_directly(&mut self, group: PartitionId, request: Outgoing<H::Node>) {
         let (slot, may_span) = (request.target.slot, request.may_span_groups(&self.node));
         self.sequence.in_flight = match self.sequence.in_flight {
-            _ if may_span && self.is_ordered_across_groups() => InFlight::Barrier,
+            _ if may_span && (self.is_ordered_across_groups() || self.may_compute_keys(&request)) => {
+                InFlight::Barrier
+            }
             same if !request.has_order(&self.node) || same == InFlight::To(group) => same,
             InFlight::Nothing => InFlight::To(group),
             _ => InFlight::ToSeveral,
@@ -168,11 +173,9 @@ impl<H: Host> Dispatch<H> {
     pub(super) fn send_due(&mut self) {
         let refused = self.pipeline.borrow_mut().take_refused();
         if let Some(Repeatable { slot, call, options, refusal }) = refused.map(|boxed| *boxed) {
+            let was_refused = refusal.is_some_and(|it| it.needs_transaction());
             self.coordinate(
-                vec![(
-                    slot,
-                    Job { call, options, was_refused: refusal.is_some_and(|it| it.needs_transaction()) },
-                )],
+                vec![(slot, Job { call, options, was_refused, is_batch: false })],
                 self.node.now_ms(),
             );
         }
@@ -194,7 +197,10 @@ impl<H: Host> Dispatch<H> {
             let batch =
                 std::iter::once(first).chain(self.sequence.queue.drain(..count).map(|(next, _)| next));
             let job = |it: Outgoing<_>| {
-                (it.target.slot, Job { call: it.call, options: it.options, was_refused: false })
+                (
+                    it.target.slot,
+                    Job { call: it.call, options: it.options, was_refused: false, is_batch: false },
+                )
             };
             let jobs = batch.map(job).collect();
             self.coordinate(jobs, since_ms);
@@ -219,15 +225,18 @@ impl<H: Host> Dispatch<H> {
         let (node, is_ordered) = (&*self.node, self.is_ordered_across_groups());
         let mut commands = 0;
         let mut fits = |next: &Outgoing<H::Node>| {
-            let weight = |(command, _)| if is_script_command(command) { COMMANDS_PER_SCRIPT } else { 1 };
-            commands += next.call.commands().map(weight).sum::<usize>();
-            commands <= MAX_BATCH_COMMANDS && next.suits_batch(node) && (is_ordered || next.group.is_none())
+            commands += weight_of(&next.call);
+            commands <= MAX_BATCH_COMMANDS && next.suits_batch(node)
         };
-        if !self.pipeline.borrow().is_answered_before(first.target.slot) || !fits(first) {
+        let is_awaited =
+            |next: &Outgoing<H::Node>| is_ordered || next.group.is_none() || self.may_compute_keys(next);
+        if !self.pipeline.borrow().is_answered_before(first.target.slot) || !fits(first) || !is_awaited(first)
+        {
             return 0;
         }
         let behind = || self.sequence.queue.iter().map(|(next, _)| next);
         let count = behind().take_while(|next| fits(next)).count();
+        let count = behind().take(count).rposition(is_awaited).map_or(0, |last| last + 1);
         let is_plain = |next: &Outgoing<H::Node>| next.group == first.group && !next.may_span_groups(node);
         if behind().take(count).chain([first]).all(is_plain) { 0 } else { count }
     }
@@ -247,52 +256,11 @@ impl<H: Host> Dispatch<H> {
         }
         (self.sequence.in_flight, self.sequence.last_slot) = (InFlight::Barrier, None);
         let (coordinator, until_ms) = (self.coordinator(), since_ms + self.node.request_timeout_ms());
-        self.node.spawn(run_batch::<H>(coordinator, self.pipeline.clone(), jobs, until_ms));
-    }
-}
-
-/// Runs the jobs as one transaction. If that is refused, each runs by itself and gets its own answer.
-async fn run_batch<H: Host>(
-    coordinator: Rc<Coordinator<H::Node>>,
-    pipeline: HostPipeline<H>,
-    jobs: Vec<(ReplySlot, Job)>,
-    mut until_ms: u64,
-) {
-    let node = &coordinator.node;
-    let timeout_ms = node.request_timeout_ms();
-    let complete = |slot: &ReplySlot, reply| pipeline.borrow_mut().complete(*slot, 0, reply);
-    if jobs.len() > 1 && node.now_ms() < until_ms {
-        let commands = jobs.iter().flat_map(|(_, job)| job.call.commands());
-        let commands = commands.map(|(command, arguments)| (command, arguments.to_vec())).collect();
-        let author = jobs.iter().find_map(|(_, job)| job.options.as_ref()?.author);
-        let options = RequestOptions { author, ..RequestOptions::default() }.boxed();
-        let all =
-            Job { call: Call::Transaction { commands, watches: Vec::new() }, options, was_refused: false };
-        match coordinator.run(&all, node.now_ms() + timeout_ms / BATCH_TIMEOUT_DIVISOR, &|| true).await {
-            Reply::Done(Value::Array(replies)) => {
-                let mut replies = replies.into_iter();
-                for (slot, job) in &jobs {
-                    let reply = match &job.call {
-                        Call::Transaction { commands, .. } => {
-                            Value::Array(replies.by_ref().take(commands.len()).collect())
-                        }
-                        _ => replies.next().expect("every command has a reply"),
-                    };
-                    complete(slot, Reply::Done(reply));
-                }
-                return;
-            }
-            unknown @ Reply::Unknown(_) => {
-                return jobs.iter().for_each(|(slot, _)| complete(slot, unknown.clone()));
-            }
-            _ => until_ms = node.now_ms() + timeout_ms,
-        }
-    }
-    for (slot, job) in &jobs {
-        let reply = coordinator.run(job, until_ms, &|| true).await;
-        if matches!(reply, Reply::Done(_)) {
-            until_ms = node.now_ms() + timeout_ms;
-        }
-        complete(slot, reply);
+        let (mut slots, jobs): (VecDeque<_>, Vec<_>) = jobs.into_iter().unzip();
+        let pipeline = self.pipeline.clone();
+        let complete = move |reply| {
+            pipeline.borrow_mut().complete(slots.pop_front().expect("each job has one reply"), 0, reply);
+        };
+        self.node.spawn(async move { coordinator.run_pipeline(jobs, until_ms, complete).await });
     }
 }

@@ -83,14 +83,14 @@ impl<H: Host> Dispatch<H> {
             {
                 return false;
             }
-            let Some((group, call, taken)) = path.coalesce_sets(input, &self.host.state().router) else {
+            let Some((group, arguments, taken)) = path.coalesce_sets(input, &self.host.state().router) else {
                 return false;
             };
-            let (count, bytes) = (taken.count, taken.requests.len() + taken.count * SET_CHARGE_BYTES);
+            let bytes = taken.requests.len() + taken.count * SET_CHARGE_BYTES;
             self.may_coalesce = true;
             self.commands += taken.count as u64;
             self.host.on_short_path((command, taken, first_row.unwrap_or_default()), false, limits, now_ms);
-            self.submit_one(group, call, Finisher::Sets(count as u32), true, bytes);
+            self.submit_sets(group, arguments, bytes);
             return true;
         }
         let (session, has_other_workers) = (self.host.state(), self.node.has_other_workers());

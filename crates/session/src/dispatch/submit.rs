@@ -207,11 +207,14 @@ impl<H: Host> Dispatch<H> {
         if let Some(group) = only {
             return self.submit_one(group, call, finish, is_write, bytes);
         }
-        let options = match self.route_to_leaders(call.keys(), is_write) {
+        let mut options = match self.route_to_leaders(call.keys(), is_write) {
             Ok(_) if !self.node.has_room(1) => return self.fail(BUSY),
             Ok(options) => options,
             Err(error) => return self.fail(error),
         };
+        if matches!(finish, Finisher::Sets(_)) {
+            options.get_or_insert_default().is_coalesced = true;
+        }
         let (routed, deadline, ordered) = (self.node.routed(), self.deadline(), self.is_ordered(true));
         let target = self.reserve_slot(finish, 1, is_write, bytes)(0);
         self.sequence.is_active = true;
@@ -228,6 +231,31 @@ impl<H: Host> Dispatch<H> {
         let mut groups = BTreeSet::from_iter(keys.map(|key| placement.group_at(placement.location_of(key))));
         groups.extend(groups.is_empty().then_some(PartitionId(0)));
         groups.into_iter().try_fold(None, |_, group| self.route_to_leader(group, writes_keys))
+    }
+
+    /// Submits coalesced `SET`s, which have the form of an `MSET`.
+    pub(super) fn submit_sets(&mut self, group: Option<PartitionId>, arguments: Vec<Bytes>, bytes: usize) {
+        let command = Command::lookup(b"MSET").expect("known command");
+        if group.is_some() || self.is_ordered_across_groups() {
+            let finish = Finisher::Sets(arguments.len() as u32 / 2);
+            let call = Call::Command { command, arguments, token: None };
+            return match group {
+                Some(group) => self.submit_one(group, call, finish, true, bytes),
+                None => self.submit_joined(KeyLocation::default(), call, finish, true, bytes),
+            };
+        }
+        let (placement, mut calls) = (self.node.placement(), Vec::<(PartitionId, Vec<Bytes>)>::new());
+        let add = |pair: &[Bytes]| {
+            let group = placement.group_at(placement.location_of(&pair[0]));
+            let part = calls.iter().position(|(other, _)| *other == group).unwrap_or_else(|| {
+                calls.push((group, arguments[..1].to_vec()));
+                calls.len() - 1
+            });
+            calls[part].1.extend_from_slice(pair);
+            (part as u32, calls[part].1.len() as u32 / 2 - 1)
+        };
+        let order = arguments[1..].chunks_exact(2).map(add).collect();
+        self.submit_many(command, calls, Finisher::ScatteredSets(order), true, bytes);
     }
 
     pub(super) fn submit_many(
@@ -277,7 +305,7 @@ impl<H: Host> Dispatch<H> {
         };
         let Submission { calls, routed, finish, bytes, .. } = submission;
         for ((partition, call), options) in calls.iter().zip(&mut plan.options) {
-            options.is_coalesced = matches!(finish, Finisher::Sets(_));
+            options.is_coalesced = finish.commands() > 1;
             if is_write && !matches!(call, Call::Admin(_)) {
                 match self.record_write(*partition) {
                     Ok(ack_level) => (options.ack_level, options.author) = (ack_level, self.author()),

@@ -33,7 +33,7 @@ use consort_replication::model::request::Reply;
 use consort_resp::{ErrorCode, Protocol, Value};
 
 use self::output::Output;
-use self::partial::join;
+use self::partial::{join, join_sets};
 pub(crate) use self::repeat::Repeatable;
 pub use self::scan::ScanProgress;
 use crate::bug::Bug;
@@ -101,6 +101,8 @@ pub enum Finisher {
     Watch,
     /// This many coalesced `SET`s, each of which gets a reply.
     Sets(u32),
+    /// The same for several groups: the part of each `SET`, and its place in that.
+    ScatteredSets(Vec<(u32, u32)>),
     /// A request of the connection itself, whose errors are none of the client's.
     Discard,
 }
@@ -108,7 +110,11 @@ pub enum Finisher {
 impl Finisher {
     #[inline]
     pub fn commands(&self) -> u32 {
-        if let Finisher::Sets(count) = self { *count } else { 1 }
+        match self {
+            Finisher::Sets(count) => *count,
+            Finisher::ScatteredSets(order) => order.len() as u32,
+            _ => 1,
+        }
     }
 }
 
@@ -357,10 +363,10 @@ impl<S: Sink> Pipeline<S> {
         bytes: usize,
     ) -> ReplySlot {
         let commands = finisher.commands();
+        let waiting = |gather| State::Waiting { gather, replies: vec![None; parts], missing: parts as u32 };
         let state = match finisher {
-            Finisher::Gather(gather) => {
-                State::Waiting { gather, replies: vec![None; parts], missing: parts as u32 }
-            }
+            Finisher::Gather(gather) => waiting(gather),
+            Finisher::ScatteredSets(order) => waiting(Gather::Interleave { order }),
             finisher => State::WaitingForOne { finisher },
         };
         self.in_flight += 1;
@@ -516,7 +522,10 @@ impl<S: Sink> Pipeline<S> {
                 }
                 let replies = std::mem::take(replies).into_iter().flatten().collect();
                 self.ready_bytes -= entry.reply_bytes;
-                join(gather, replies, entry.is_write)
+                match gather {
+                    Gather::Interleave { order } if entry.commands > 1 => join_sets(order, replies),
+                    _ => join(gather, replies, entry.is_write),
+                }
             }
         };
         for reply in replies_of(&reply, entry.commands as usize) {

@@ -28,11 +28,13 @@ use consort_session::receivers::{self, Receivers};
 use consort_session::replies::Sink;
 use consort_session::tracking::{LocalReplicas, Registry, Tracking};
 use consort_session::transaction_gate::TransactionGate;
+use consort_session::transaction_queues::TransactionQueues;
 use consort_session::wait_list::WaitLists;
 
 use crate::task::Task;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const SCRIPT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub struct Worker {
@@ -56,6 +58,7 @@ pub struct Worker {
     pub bus: Arc<Bus>,
     wait_lists: WaitLists,
     transaction_gate: TransactionGate,
+    transaction_queues: TransactionQueues,
     tracking: Tracking<NoRedirects>,
 }
 
@@ -88,6 +91,7 @@ impl Worker {
             bus: Arc::new(Bus { channels: Arc::new(channels), ..Bus::default() }),
             wait_lists: WaitLists::default(),
             transaction_gate: TransactionGate::default(),
+            transaction_queues: TransactionQueues::default(),
             tracking,
         }
     }
@@ -171,6 +175,10 @@ impl Node for Worker {
         REQUEST_TIMEOUT.as_millis() as u64
     }
 
+    fn script_timeout_ms(&self) -> u64 {
+        SCRIPT_TIMEOUT.as_millis() as u64
+    }
+
     fn deadline(&self) -> Time {
         self.now.get() + REQUEST_TIMEOUT
     }
@@ -230,6 +238,10 @@ impl Node for Worker {
 
     fn transaction_gate(&self) -> &TransactionGate {
         &self.transaction_gate
+    }
+
+    fn transaction_queues(&self) -> &TransactionQueues {
+        &self.transaction_queues
     }
 
     fn channels(&self) -> &Arc<Channels<SimClient>> {

@@ -50,6 +50,7 @@ fn nan_to_zero(score: f64) -> f64 {
 
 struct Operands<'a> {
     sets: Vec<Option<FoundCollection<'a>>>,
+    lens: Vec<usize>,
     weights: Vec<f64>,
     aggregate: Aggregate,
     with_scores: bool,
@@ -94,10 +95,20 @@ impl<'a> Operands<'a> {
                 Some(_) => return Err(errors::WRONG_TYPE),
             });
         }
-        repeated_keys::check(keys, sets.iter().map(|set| set.as_ref().map_or(0, FoundCollection::len)))?;
+        let len_of = |(key, set): (&Bytes, &Option<FoundCollection<'_>>)| {
+            context.original_len(key).unwrap_or_else(|| set.as_ref().map_or(0, FoundCollection::len))
+        };
+        let lens = Vec::from_iter(keys.iter().zip(&sets).map(len_of));
+        repeated_keys::check(keys, lens.iter().copied())?;
         let weights = vec![1.0; count];
-        let mut operands =
-            Operands { sets, weights, aggregate: Aggregate::Sum, with_scores: false, limit: usize::MAX };
+        let mut operands = Operands {
+            sets,
+            lens,
+            weights,
+            aggregate: Aggregate::Sum,
+            with_scores: false,
+            limit: usize::MAX,
+        };
         let may_weigh = op != SetOp::Difference && purpose != Purpose::Count;
         while let Some((word, after)) = rest.split_first() {
             rest = after;
@@ -138,8 +149,9 @@ impl<'a> Operands<'a> {
     fn result(&self, op: SetOp) -> Vec<Scored<'a>> {
         let mut result: Vec<Scored<'a>> = Vec::new();
         // Rounding and infinities make sums depend on order, so start with the smallest set, as Redis does.
-        let mut sets: Vec<_> = self.sets.iter().zip(&self.weights).collect();
-        sets.sort_by_key(|(set, _)| set.as_ref().map_or(0, FoundCollection::len));
+        let mut order = Vec::from_iter(0..self.sets.len());
+        order.sort_by_key(|index| self.lens[*index]);
+        let sets = Vec::from_iter(order.into_iter().map(|index| (&self.sets[index], &self.weights[index])));
         match op {
             SetOp::Union => {
                 // The hash of each member and its index in the result.

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use consort_core::{Now, PartitionId, Time, planted};
 use consort_data::cross_group::records::{self, Records};
 use consort_data::cross_group::{LockSet, Share, lock_of};
-use consort_data::{Mutation, MutationBuilder, View, database};
+use consort_data::{Mutation, MutationBuilder, Operation, View, database};
 use consort_resp::ErrorCode;
 
 use self::intent::Intent;
@@ -55,6 +55,8 @@ pub(super) struct Transactions {
     decisions: BTreeMap<AttemptId, (Vec<PartitionId>, Time)>,
     /// The names of the decisions that are no longer needed.
     forgotten: Vec<Bytes>,
+    /// The keys in which large values may have gathered.
+    staged: BTreeSet<Bytes>,
     /// The group's first slot, and the keys of its intents and decisions.
     keys: Option<(u16, [Bytes; 2])>,
     /// The index of the last resolution, which has released its locks before it is applied.
@@ -137,11 +139,16 @@ impl Transactions {
 
     #[inline]
     pub fn wake_at(&self) -> Time {
-        match self.attempts.is_empty() && self.decisions.is_empty() && self.forgotten.is_empty() {
+        match self.attempts.is_empty() && self.decisions.is_empty() && !self.has_garbage() {
             _ if self.waiting.is_due => Time::default(),
             true => Time::NEVER,
             false => self.upkeep_at,
         }
+    }
+
+    #[inline]
+    fn has_garbage(&self) -> bool {
+        !self.forgotten.is_empty() || !self.staged.is_empty()
     }
 
     fn release(&mut self, id: AttemptId) -> Option<Attempt> {
@@ -221,13 +228,22 @@ impl Replica {
             return;
         }
         let ([intents, decisions], view) = (self.record_keys(), View::new(self.state.table(), None, 0));
+        let internal = view.table.keys_in_slot(database::ALL, self.state.first_slot());
+        self.transactions.staged =
+            internal.filter(|key| records::is_staged(key)).map(Bytes::copy_from_slice).collect();
         let id_of = |name| decode(name).expect("this version can read every record");
         for (name, value) in Records::open(&intents, &view).all() {
             let (intent @ Intent { home, time_ms, .. }, _) = Intent::decode(value);
-            let is_unlocked = planted!(self.options.raft, Bug::IntentUnlockedAtFailover);
-            self.transactions
-                .locks
-                .add(id_of(name), &if is_unlocked { LockSet::default() } else { intent.locks() });
+            let mut locks = intent.locks();
+            if planted!(self.options.raft, Bug::IntentUnlockedAtFailover) {
+                locks = LockSet::default();
+            }
+            if planted!(self.options.raft, Bug::StagedValueDropped) {
+                locks
+                    .keys
+                    .retain(|(lock, _)| self.transactions.staged.iter().all(|key| lock_of(key) != *lock));
+            }
+            self.transactions.locks.add(id_of(name), &locks);
             let (share, hold, home) = (Share::default(), Duration::ZERO, Some(home));
             let time = AttemptTime::of_intent(time_ms);
             let attempt =
@@ -270,7 +286,8 @@ impl Replica {
         if self.transactions.upkeep_at <= now.time {
             self.transactions.upkeep_at = now.time + UPKEEP_INTERVAL;
             self.find_orphans(now.time, outbox);
-            self.remove_decisions(now);
+            self.postpone_waiting(now.time, outbox);
+            self.remove_garbage(now);
             let Transactions { attempts, last_uses, .. } = &mut self.transactions;
             let running = attempts.values().filter(|attempt| attempt.home.is_none());
             last_uses.forget_until(running.map(|attempt| attempt.time.local_ms).min().unwrap_or(u64::MAX));
@@ -306,14 +323,18 @@ impl Replica {
         }
     }
 
-    fn remove_decisions(&mut self, now: Now) {
-        if self.transactions.forgotten.is_empty() || !self.is_serving() || self.must_delay_writes(now) {
+    /// Removes the forgotten decisions, and the staged values of attempts that have ended.
+    fn remove_garbage(&mut self, now: Now) {
+        if !self.transactions.has_garbage() || !self.is_serving() || self.must_delay_writes(now) {
             return;
         }
-        let ([_, decisions], mut out) = (self.record_keys(), MutationBuilder::new());
-        Records::open(&decisions, &self.pending_view(0)).remove(&mut out, &self.transactions.forgotten);
+        let ([_, decisions], state) = (self.record_keys(), &self.transactions);
+        let unused = BTreeSet::from_iter(state.staged.iter().filter(|key| !state.is_locked(key)).cloned());
+        let mut out: MutationBuilder = unused.iter().map(|key| Operation::Delete { key }).collect();
+        Records::open(&decisions, &self.pending_view(0)).remove(&mut out, &state.forgotten);
         if out.finish().and_then(|removal| self.propose_own(removal, Vec::new(), now)).is_some() {
             self.transactions.forgotten.clear();
+            self.transactions.staged.retain(|key| !unused.contains(key));
         }
     }
 }

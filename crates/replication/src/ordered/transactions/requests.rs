@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consort_core::{Now, PartitionId, Watch, planted};
-use consort_data::cross_group::records::Records;
-use consort_data::cross_group::{Change, LockSet, Share, Step, replay};
+use consort_data::cross_group::records::{self, Records};
+use consort_data::cross_group::{Change, LockSet, Share, Step, replay, stage};
 use consort_data::slot::key_slot;
 use consort_data::{Mutation, MutationBuilder, Prepared, SingleLocation, View};
 use consort_resp::{ErrorCode, Value};
@@ -27,10 +27,6 @@ use crate::ordered::Replica;
 use crate::ordered::feed::FeedRoom;
 use crate::ordered::write::known_reply;
 
-const LOCKS_LOST: Refusal = Refusal::constant(
-    ErrorCode::TryAgain,
-    "the transaction lost its locks to another or in a failover, nothing was done",
-);
 const NOT_NOW: Refusal = Refusal::constant(
     ErrorCode::TryAgain,
     "a group of the transaction waits for a split, a move, a backup or eviction, nothing was done",
@@ -63,7 +59,7 @@ impl Replica {
         now: Now,
         outbox: &mut Outbox,
     ) {
-        if !self.is_serving() {
+        if !self.is_serving() || (matches!(verb, Verb::Stage { .. }) && self.must_delay_writes(now)) {
             return self.gate.park(work);
         }
         self.record_keys();
@@ -79,7 +75,9 @@ impl Replica {
             }
         }
         let outcome = match &verb {
-            Verb::Run(_) | Verb::Prepare { .. } | Verb::Commit { .. } if !self.owns_routed(&work, outbox) => {
+            Verb::Run(_) | Verb::Prepare { .. } | Verb::Commit { .. } | Verb::Stage { .. }
+                if !self.owns_routed(&work, outbox) =>
+            {
                 Err(NOT_NOW)
             }
             Verb::Run(run) => self.run_steps(id, (run, time_ms), &work.call, now, outbox),
@@ -89,6 +87,7 @@ impl Replica {
                 self.prepare_decision(id, (*share, others, token), now, outbox)
             }
             Verb::Resolve { commits } => self.prepare_resolution(id, *commits, now, outbox),
+            Verb::Stage { number, piece } => self.prepare_piece(id, *number, piece),
             Verb::Status => Ok(self.decide(id)),
             Verb::Drain { is_dropped } => {
                 let is_drained = self.drain_transactions(*is_dropped, now.time);
@@ -136,6 +135,7 @@ impl Replica {
                 return (attempt.share, attempt.home, attempt.due_at) =
                     (Share::default(), Some(home), due_at);
             }
+            Verb::Stage { .. } => return attempt.due_at = due_at,
             Verb::Commit { others, .. } if others.is_empty() => {}
             Verb::Commit { others, .. } => drop(state.decisions.insert(id, (others, due_at))),
             _ => state.resolved_index = self.raft.last_index(),
@@ -158,6 +158,9 @@ impl Replica {
     fn share_view<'v>(&'v self, time_ms: u64, now: Now, placement: &Placement) -> View<'v> {
         let mut view = self.write_view(time_ms, placement, now);
         view.locator = &SingleLocation;
+        if view.is_version_4 {
+            view.min_rename_bytes = self.min_rename_bytes();
+        }
         view
     }
 
@@ -180,7 +183,7 @@ impl Replica {
         }
         let known = self.transactions.attempts.get(&id).map(|attempt| attempt.time);
         let first = run.is_first.then(|| AttemptTime::begin(self.state.clock(), now));
-        let mut time = known.or(first).ok_or(LOCKS_LOST)?;
+        let mut time = known.or(first).ok_or(Refusal::LocksLost)?;
         time.follow(asked_ms.unwrap_or(0), now);
         let mut locks = self.locks_for(&run.steps, time.local_ms);
         if known.and(asked_ms).is_some()
@@ -247,7 +250,9 @@ impl Replica {
     fn last_pending_write(&self, steps: &[Step], is_whole: bool) -> u64 {
         let pending = self.proposals.pending();
         let of_step = |step: &Step| match (step, step.command()) {
-            (Step::Copy(key) | Step::Watch(key, _), _) => pending.position_of(key),
+            (Step::Copy(key) | Step::Watch(key, _) | Step::Head(key, _) | Step::Members(key, _), _) => {
+                pending.position_of(key)
+            }
             (_, Some((command, arguments))) => match consort_data::route::keys_read(command, arguments) {
                 Some(keys) if !is_whole => {
                     keys.iter().filter_map(|at| pending.position_of(&arguments[*at])).max()
@@ -260,11 +265,25 @@ impl Replica {
     }
 
     fn confirm_reads(&mut self, id: AttemptId, releases: bool) -> Result<Outcome, Refusal> {
-        let seen_index = self.transactions.attempts.get(&id).ok_or(LOCKS_LOST)?.seen_index;
+        let seen_index = self.transactions.attempts.get(&id).ok_or(Refusal::LocksLost)?.seen_index;
         if releases {
             self.transactions.release(id);
         }
         Ok(Outcome::Confirm(Value::OK, seen_index))
+    }
+
+    /// The attempt locks the staged key, and so does its intent. Without that lock the key is deleted.
+    fn prepare_piece(&mut self, id: AttemptId, number: u64, piece: &Bytes) -> Result<Outcome, Refusal> {
+        let (key, state) = (records::staged_key(&self.record_keys()[0], number), &mut self.transactions);
+        let ahead_ms = state.attempts.get(&id).ok_or(Refusal::LocksLost)?.time.ahead_ms;
+        let mutation @ Some(_) = stage(&key, &Mutation(piece.clone()), ahead_ms) else {
+            return Err(Refusal::generic("a piece of the value is malformed, nothing was done"));
+        };
+        let mut locks = LockSet::default();
+        locks.add_written(&key);
+        state.locks.add(id, &locks);
+        state.staged.insert(key);
+        Ok(Outcome::Propose(Box::new(Prepared { mutation, ..Prepared::reply_only(Value::OK) }), None))
     }
 
     /// The share as one write. Makes all checks now, because nothing may refuse a resolution.
@@ -278,7 +297,7 @@ impl Replica {
         if now.time < self.transactions.drains_until || self.must_delay_writes(now) {
             return Err(NOT_NOW);
         }
-        self.transactions.attempts.get_mut(&id).ok_or(LOCKS_LOST)?.share.keep(share.valid_steps);
+        self.transactions.attempts.get_mut(&id).ok_or(Refusal::LocksLost)?.share.keep(share.valid_steps);
         let (stamp, attempt) = (self.stamp(now), &self.transactions.attempts[&id]);
         let view = self.share_view(attempt.time.local_ms, now, &outbox.locations);
         let mut prepared = replay(attempt.share.changes(), &view, &stamp);
@@ -328,7 +347,7 @@ impl Replica {
         if let Some(token) = &token
             && (self.state.tokens().reply(token).is_some() || self.proposals.with_token(token).is_some())
         {
-            return Err(LOCKS_LOST);
+            return Err(Refusal::LocksLost);
         }
         let mut prepared = self.check_share(id, share, now, outbox)?;
         self.keyspace_move.on_prepared(self.partition, prepared.mutation.as_ref());
@@ -350,7 +369,7 @@ impl Replica {
         outbox: &mut Outbox,
     ) -> Result<Outcome, Refusal> {
         if let Some(overtaken) = self.transactions.waiting.remove(id) {
-            outbox.answers.push((overtaken.requester, Reply::Refused(LOCKS_LOST)));
+            outbox.answers.push((overtaken.requester, Reply::Refused(Refusal::LocksLost)));
         }
         if self.transactions.attempts.get(&id).is_none_or(|attempt| attempt.home.is_none()) {
             self.transactions.release(id);

@@ -14,11 +14,14 @@ use consort_data::{KeyLocator, View};
 use super::intent::Intent;
 use super::locks::Locks;
 use crate::bug::Bug;
-use crate::contract::outbox::{Outbox, Work, is_read};
+use crate::contract::outbox::{Outbox, Requester, Work, is_read};
+use crate::contract::wire::{AWAITS_LOCKS, LOCK_WAIT, Message};
+use crate::model::consistency::Consistency;
 use crate::model::cross_group::AttemptId;
 use crate::model::keyspace_move::KEYS_MOVED;
 use crate::model::refusal::Refusal;
 use crate::model::request::{Call, Reply};
+use crate::model::version::Version;
 use crate::ordered::Replica;
 use crate::ordered::detour::Detour;
 
@@ -173,6 +176,32 @@ impl Replica {
             let (locks, intents) = (locks_of(read, &view), Records::open(&intents, &view));
             !locks.keys.is_empty()
                 && intents.all().any(|(_, value)| Intent::decode(value).0.may_write(&locks))
+        }
+    }
+
+    /// Like the time behind a long script, that behind a running transaction does not count against a
+    /// deadline. Silent attempts lose their locks, so only an orphan can keep them without running.
+    pub(super) fn postpone_waiting(&mut self, now: Time, outbox: &mut Outbox) {
+        let state = &mut self.transactions;
+        if outbox.locations.version < Version::V4 || state.attempts.values().any(|attempt| attempt.is_orphan)
+        {
+            return;
+        }
+        for (work, _) in state.waiting.requests.values_mut() {
+            let is_bounded =
+                is_read(&work.call) && matches!(work.options.consistency, Some(Consistency::Bounded(_)));
+            if is_bounded || work.deadline > now + LOCK_WAIT * 3 / 4 {
+                continue;
+            }
+            work.deadline = now + LOCK_WAIT;
+            if let Requester::Remote { node, incarnation: sender_incarnation, sequence, .. } = work.requester
+            {
+                let (outcome, (value, position)) = (AWAITS_LOCKS, Default::default());
+                outbox.send(
+                    node,
+                    Message::Forwarded { sequence, sender_incarnation, outcome, value, position },
+                );
+            }
         }
     }
 

@@ -105,7 +105,7 @@ impl Replica {
 
     /// A logged rename restarts the copies of the table that are being sent, so meanwhile values that easily
     /// fit in an entry are copied.
-    fn min_rename_bytes(&self) -> usize {
+    pub(in crate::ordered) fn min_rename_bytes(&self) -> usize {
         match self.transfers.is_sending() || self.readers.is_copying() {
             true => self.options.max_payload_bytes / 2,
             false => LARGE_VALUE_BYTES,

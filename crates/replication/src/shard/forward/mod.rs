@@ -377,6 +377,11 @@ impl Forwards {
         if self.sent.get(&sequence).is_none_or(|sent| sent.to != from) {
             return;
         }
+        if outcome == wire::AWAITS_LOCKS {
+            let postpone =
+                |sent: &mut Sent| sent.work.deadline = sent.work.deadline.max(now + wire::LOCK_WAIT);
+            return self.sent.get_mut(&sequence).into_iter().for_each(postpone);
+        }
         let Some(Sent { partition, at, work, hedge_at, twin, .. }) = self.sent.remove(&sequence) else {
             return;
         };

@@ -227,6 +227,10 @@ impl Host for ServerHost {
         token::with_caller(&write, &digest([self.session.client.names().user]), permissions.as_ref())
     }
 
+    fn is_cluster_aware(&self) -> bool {
+        self.session.cluster_aware
+    }
+
     fn orders_pipelines(&self, placement: &Placement) -> bool {
         let config = &self.context().config;
         let is_one_redis =

@@ -1,0 +1,107 @@
+//! What works on one partition works on twelve: hot keys, long scripts, large values and long pipelines.
+
+use consort_resp::Value;
+
+use crate::support::client::{bulk, elements, is_error, request, text_of};
+use crate::support::{Client, Cluster, eventually};
+
+/// A loaded machine must cause no election.
+const TWELVE: &str = "partitions = 12\ndevelopment.faults = 'yes'\ntiming.election_timeout = '2s'\n\
+    timing.request_timeout = '20s'";
+
+fn eval(client: &mut Client, source: &str) -> Value {
+    client.call_args(&[b"EVAL", source.as_bytes(), b"2", b"a", b"b"])
+}
+
+/// The attempts at transactions across groups that the client's node has ended.
+fn attempts(client: &mut Client) -> usize {
+    let info = text_of(&client.call("INFO everything"));
+    let counts = info.lines().filter_map(|line| line.strip_prefix("cross_group_")?.split_once(':'));
+    counts.map(|(_, count)| count.parse::<usize>().unwrap()).sum()
+}
+
+#[test]
+fn clients_of_one_key_share_their_commits() {
+    const CLIENTS: usize = 200;
+    let cluster = Cluster::start(3, TWELVE);
+    let mut clients = Vec::from_iter((0..CLIENTS).map(|_| cluster.client(0)));
+    clients[0].call_until_success("DBSIZE");
+    eval(&mut clients[0], "for i = 1, 200 do redis.call('lpush', i <= 100 and 'default' or 'low', i) end");
+    clients[0].call_until_ok("CONSORT FAULT DELAY 10 n1 n2");
+    let mut call_all = |command: &str| {
+        for (index, client) in clients.iter_mut().enumerate() {
+            client.send(&request(&command.replace('@', &index.to_string()))).unwrap();
+        }
+        Vec::from_iter(clients.iter_mut().map(|client| client.read().unwrap()))
+    };
+    assert_eq!(call_all("MSET latest @ item:@ @"), vec![Value::OK; CLIENTS]);
+    let pops = call_all("BRPOP high default low 0");
+    let mut jobs: Vec<usize> = pops.iter().map(|pop| text_of(&elements(pop)[1]).parse().unwrap()).collect();
+    jobs.sort_unstable();
+    assert_eq!(jobs, Vec::from_iter(1..=CLIENTS));
+    assert!(attempts(&mut clients[0]) < CLIENTS);
+}
+
+#[test]
+fn script_whose_calls_cannot_be_guessed_or_repeated_is_suspended() {
+    let cluster = Cluster::start(1, TWELVE);
+    let mut client = cluster.client(0);
+    client.call_until_success("DBSIZE");
+    let source = "redis.call('set', 'a', os.clock()) local sum = 0 \
+        for i = 1, 1000 do sum = select(2, pcall(redis.call, 'incrby', 'b', (sum + i) % 97)) end return sum";
+    let expected = (1..=1000).fold(0, |sum, index| sum + (sum + index) % 97);
+    assert_eq!(eval(&mut client, source), Value::Integer(expected));
+}
+
+#[test]
+fn value_larger_than_a_log_entry_is_renamed_and_overwritten() {
+    let cluster = Cluster::start(1, TWELVE);
+    let mut client = cluster.client(0);
+    for command in
+        ["DBSIZE", "SETRANGE a 70000000 end", "SETRANGE a 3000000 middle", "EXPIRE a 9000", "SET c 1"]
+    {
+        client.call_until_success(command);
+    }
+    let expiry = client.call("EXPIRETIME a");
+    assert_eq!(client.call("RENAMENX a c"), Value::Integer(0));
+    assert_eq!(client.call("RENAME a b"), Value::OK);
+    assert_eq!(eval(&mut client, "return redis.call('rename', 'b', '{b}2')"), Value::OK);
+    assert_eq!(client.call("GETRANGE {b}2 70000000 -1"), bulk("end"));
+    assert_eq!(client.call("GETRANGE {b}2 3000000 3000005"), bulk("middle"));
+    assert_eq!(client.call("EXPIRETIME {b}2"), expiry);
+    assert_eq!(client.call("RENAME c {b}2"), Value::OK);
+    assert_eq!([client.call("GET {b}2"), client.call("DBSIZE")], [bulk("1"), Value::Integer(1)]);
+}
+
+#[test]
+fn group_that_is_down_holds_up_no_other_key() {
+    let mut cluster = Cluster::start(3, "partitions = 1");
+    cluster.client(0).call_until_ok("KEYSPACE CREATE own: STRATEGY raft GROUPS 1 REPLICAS 1");
+    cluster.client(0).call_until_ok("MSET own:a 0 hot 0");
+    let is_owner = |node: &usize| cluster.nodes[*node].log().contains("became the leader keyspace=\"own:\"");
+    let owner = eventually("the keyspace's node", || (0..3).find(is_owner));
+    let mut client = cluster.client((owner + 1) % 3);
+    eventually("the keyspace", || client.call("GET own:a") == bulk("0"));
+    cluster.nodes[owner].kill();
+    assert!(client.call("MGET hot own:a").is_error());
+    // Only an attempt takes locks.
+    let before = attempts(&mut client);
+    assert!(client.call("MGET hot own:a").is_error());
+    assert_eq!(attempts(&mut client), before);
+}
+
+#[test]
+fn pipelined_sets_keep_their_order_and_their_own_replies() {
+    for ordered in ["yes", "no"] {
+        let settings = format!("partitions = 12\nordered_pipelines = '{ordered}'");
+        let cluster = Cluster::start(1, &settings);
+        let mut client = cluster.client(0);
+        client.call_until_success("DBSIZE");
+        let sets = Vec::from_iter((0..2000).map(|index| format!("SET k{} {index}", index % 50)));
+        assert_eq!(client.pipeline(&sets), vec![Value::OK; sets.len()]);
+        (0..50)
+            .for_each(|key| assert_eq!(client.call(&format!("GET k{key}")), bulk(&(1950 + key).to_string())));
+        client.call_until_ok("CONFIG SET maxmemory 1");
+        eventually("the limit", || client.pipeline(&sets[..20]).iter().all(|reply| is_error(reply, "OOM")));
+    }
+}
