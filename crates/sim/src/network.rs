@@ -41,6 +41,10 @@ impl Profile {
         }
     }
 
+    pub fn reliable_and_slow() -> Profile {
+        Profile { delay_min: 2_000_000, delay_max: 3_000_000, ..Profile::reliable() }
+    }
+
     /// From fast and clean to slow and lossy.
     pub fn draw(random: &mut Random) -> Profile {
         let delay_min = random.between(20_000, 400_000);

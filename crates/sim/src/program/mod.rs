@@ -3,6 +3,7 @@
 
 mod caches;
 mod channels;
+pub mod contention;
 mod databases;
 mod feed;
 pub mod io;
@@ -44,6 +45,7 @@ pub enum Program {
     Time,
     Permissions,
     Databases,
+    Contention,
 }
 
 pub type Checked = Result<(), Violation>;
@@ -53,7 +55,7 @@ const PROMPT: TrueTime = 300 * MILLISECOND;
 
 impl Program {
     pub fn spans_groups(self) -> bool {
-        matches!(self, Program::Transactions | Program::Time)
+        matches!(self, Program::Transactions | Program::Time | Program::Contention)
     }
 
     /// Ends after the clients have been told to stop, or at the first violation.
@@ -83,6 +85,7 @@ impl Program {
             Program::Permissions => permissions::run(&io).await,
             Program::Databases => databases::run(&io).await,
             Program::Time => time::run(&io).await,
+            Program::Contention => contention::run(&io).await,
             Program::Caches => caches::run(&io).await,
         }
     }

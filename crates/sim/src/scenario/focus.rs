@@ -125,6 +125,8 @@ consort_core::enum_with_all! {
         Permissions,
         /// One key name in several numbered databases.
         Databases,
+        /// Hot keys, queues, long scripts and large values across groups, among the faults of `Transactions`.
+        Contention,
     }
 }
 
@@ -162,6 +164,7 @@ impl Scenario {
             Focus::Workers => scenario = Scenario::draw_with_workers(random),
             Focus::Permissions => scenario = Scenario::draw_with_program(Program::Permissions, random),
             Focus::Databases => scenario = Scenario::draw_with_program(Program::Databases, random),
+            Focus::Contention => scenario = Scenario::draw_with_contention(random),
             Focus::Time => scenario = Scenario::draw_with_time(random),
             Focus::Transactions => scenario = Scenario::draw_with_transactions(random),
             Focus::Feeds => scenario = Scenario::draw_with_feed(random),

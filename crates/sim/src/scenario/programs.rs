@@ -51,6 +51,17 @@ impl Scenario {
         Scenario { program: Some(Program::Time), clients: 1, ..scenario }
     }
 
+    pub(super) fn draw_with_contention(random: &mut Random) -> Scenario {
+        let mut scenario = Scenario::draw_with_transactions(random);
+        if random.chance(200) {
+            scenario =
+                Scenario { partitions: 4, version: None, ..Scenario::draw_focused(Focus::Pauses, random) };
+            scenario.remove_faults();
+            scenario.network = Profile::reliable_and_slow();
+        }
+        Scenario { program: Some(Program::Contention), clients: 1, ..scenario }
+    }
+
     fn remove_faults(&mut self) {
         self.faults.clear();
         self.network = Profile::reliable();

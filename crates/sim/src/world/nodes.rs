@@ -57,6 +57,9 @@ impl World {
         if self.scenario.load.as_ref().is_some_and(|load| !load.is_judged) {
             options.min_window_bytes = 1;
         }
+        if self.scenario.program == Some(crate::program::Program::Contention) {
+            options.max_payload_bytes = crate::program::contention::MAX_PAYLOAD_BYTES;
+        }
         if self.scenario.renames {
             options.max_payload_bytes = super::renames::MAX_PAYLOAD_BYTES;
         }

@@ -58,7 +58,7 @@ impl RunningProgram {
         let is_calm = scenario.faults.is_empty()
             && scenario.partial.is_none()
             && scenario.load.is_none()
-            && scenario.network == Profile::reliable();
+            && [Profile::reliable(), Profile::reliable_and_slow()].contains(&scenario.network);
         let random = RefCell::new(Random::for_stream(scenario.chance, STREAM));
         let max_nodes = if is_calm && scenario.founders > 0 { scenario.founders } else { usize::MAX };
         let io = Rc::new(Io { is_calm, max_nodes, random, shared: RefCell::default() });
@@ -152,7 +152,8 @@ impl World {
             if let (None, Some(process)) = (open.generation, &mut target.process) {
                 let reads_in_place = self.scenario.program == Some(Program::Pipelines);
                 process.frontend.connect(connection, false, false, reads_in_place);
-                if self.scenario.program.is_some_and(Program::spans_groups) {
+                let is_unordered = self.scenario.program == Some(Program::Contention) && connection % 4 < 2;
+                if self.scenario.program.is_some_and(Program::spans_groups) && !is_unordered {
                     process.frontend.order_pipelines(connection);
                 }
             }

@@ -208,6 +208,16 @@ fn programs_block_wait_subscribe_and_cache_under_faults() {
         (Focus::Streams, &["jobs.acknowledged", "jobs.timed_out", "jobs.tailed"]),
         (Focus::Transactions, &["check.transactions", "transaction.orphans"]),
         (Focus::Time, &["check.read_times", "check.derived_times", "time.all_expired", "time.none_expired"]),
+        (
+            Focus::Contention,
+            &[
+                "check.hot_counts",
+                "check.popped_jobs",
+                "check.chains",
+                "check.renamed_values",
+                "check.computed_keys",
+            ],
+        ),
         (Focus::Pipelines, &["check.pipelined_reads", "client.shared_read_index"]),
         (Focus::Feeds, &["check.feed_replayed", "feed.initial", "feed.expired", "feed.flushed"]),
         (Focus::Permissions, &["check.permissions", "check.revocations"]),
