@@ -3,6 +3,9 @@
 //!
 //! Each group is one linearizable process that may lose its memory. A request arrives at most once, at any
 //! later time, and its reply may be lost. The coordinator may stop after any step.
+//!
+//! The first participant has a staged value, which it may delete once nothing locks it. The attempt is a
+//! batch, whose jobs run again separately if it is refused.
 
 use std::collections::BTreeSet;
 
@@ -40,6 +43,10 @@ enum Request {
 struct State {
     home: Share,
     has_decision: bool,
+    is_staged_deleted: bool,
+    /// The first participant has applied its share without the staged value.
+    has_lost_value: bool,
+    has_run_separately: bool,
     others: [Share; 2],
     coordinator: Coordinator,
     prepared: [bool; 2],
@@ -57,6 +64,8 @@ enum Action {
     AskHome,
     FinishIntent(usize),
     FinishDecision,
+    DeleteStaged,
+    RunSeparately,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -65,6 +74,8 @@ enum Protocol {
     CommitsAfterAbort,
     ForgetsEarly,
     TrustsMissingDecision,
+    IntentLeavesStagedUnlocked,
+    DividesUnknownBatch,
 }
 
 fn discard_locks(share: &mut Share) {
@@ -117,6 +128,7 @@ impl Protocol {
             Request::Resolve(other, commits) => {
                 if state.others[other] == Share::Prepared {
                     state.others[other] = if commits { Share::Applied } else { Share::Discarded };
+                    state.has_lost_value |= commits && other == 0 && state.is_staged_deleted;
                     if is_answered && !commits && state.coordinator == Coordinator::InDoubt {
                         state.coordinator = Coordinator::Refused;
                     }
@@ -150,6 +162,12 @@ impl Model for Protocol {
         actions.extend(state.has_decision.then_some(Action::FinishDecision));
         actions.extend((state.coordinator == Coordinator::Preparing).then_some(Action::GiveUp));
         actions.extend((state.coordinator == Coordinator::Committing).then_some(Action::AskHome));
+        let is_staged_locked = state.others[0] == Share::Locked
+            || (state.others[0] == Share::Prepared && *self != Protocol::IntentLeavesStagedUnlocked);
+        actions.extend((!is_staged_locked).then_some(Action::DeleteStaged));
+        let is_divided = state.coordinator == Coordinator::Refused
+            || (state.coordinator == Coordinator::InDoubt && *self == Protocol::DividesUnknownBatch);
+        actions.extend(is_divided.then_some(Action::RunSeparately));
     }
 
     fn next_state(&self, state: &State, action: Action) -> Option<State> {
@@ -173,6 +191,8 @@ impl Model for Protocol {
                 let commits = self.status(&mut state);
                 state.requests.insert(Request::Resolve(other, commits));
             }
+            Action::DeleteStaged => state.is_staged_deleted = true,
+            Action::RunSeparately => state.has_run_separately = true,
             Action::FinishDecision => state.resolve_all(true),
         }
         Some(state)
@@ -187,6 +207,10 @@ impl Model for Protocol {
                 Coordinator::Done => state.home == Share::Applied,
                 Coordinator::Refused => !state.has(Share::Applied),
                 _ => true,
+            }),
+            Property::<Self>::always("whole", |_, state| !state.has_lost_value),
+            Property::<Self>::always("once", |_, state| {
+                !(state.has_run_separately && state.has(Share::Applied))
             }),
             Property::<Self>::sometimes("ends without its coordinator", |_, state| {
                 state.coordinator == Coordinator::Committing
@@ -208,6 +232,8 @@ fn each_rule_is_needed() {
         (Protocol::CommitsAfterAbort, "atomic"),
         (Protocol::ForgetsEarly, "atomic"),
         (Protocol::TrustsMissingDecision, "truthful"),
+        (Protocol::IntentLeavesStagedUnlocked, "whole"),
+        (Protocol::DividesUnknownBatch, "once"),
     ] {
         protocol.checker().spawn_bfs().join().assert_any_discovery(property);
     }
