@@ -48,6 +48,10 @@ impl Case {
         format!("{}: {}", self.section, self.steps)
     }
 
+    pub fn spans_groups(&self) -> bool {
+        self.section.starts_with("groups")
+    }
+
     /// The preparing steps, and the measured one.
     pub fn split(&self) -> (&'static str, &'static str) {
         self.steps.rsplit_once(" | ").unwrap_or(("", self.steps))
@@ -55,7 +59,7 @@ impl Case {
 }
 
 pub fn all() -> Vec<Case> {
-    parse(include_str!("cases.txt"))
+    parse(concat!(include_str!("cases.txt"), include_str!("groups.txt")))
 }
 
 pub fn parse(text: &'static str) -> Vec<Case> {
@@ -86,21 +90,24 @@ pub fn parse(text: &'static str) -> Vec<Case> {
     cases
 }
 
-/// The data commands and subcommands that no case measures.
+/// The data commands and subcommands that no case measures, or none across groups if they have several keys.
 pub fn missing_commands(cases: &[Case]) -> Vec<&'static str> {
     let rows = Command::all().iter().filter(|row| row.kind != Kind::Server);
     let rows = rows
         .flat_map(|row| if row.subcommands.is_empty() { std::slice::from_ref(row) } else { row.subcommands });
-    let measured: std::collections::BTreeSet<&str> = (cases.iter())
+    let measured: std::collections::BTreeSet<(&str, bool)> = (cases.iter())
         .filter_map(|case| {
             let words: Vec<Bytes> = case.split().1.splitn(3, ' ').map(Bytes::from).collect();
-            Some(Command::lookup(&words[0])?.resolve(&words).name)
+            Some((Command::lookup(&words[0])?.resolve(&words).name, case.spans_groups()))
         })
         .collect();
-    let names = rows.filter(|row| row.kind != Kind::Server).map(|row| row.name);
-    names
-        .filter(|name| !name.ends_with("|help") && !RUN_AS_EVAL.contains(name) && !measured.contains(name))
-        .collect()
+    let is_measured = |row: &Command| {
+        let has_several_keys =
+            row.keys.first as i32 != row.keys.last || row.numkeys > 0 || row.stores > 0 || row.streams;
+        measured.contains(&(row.name, false)) && (!has_several_keys || measured.contains(&(row.name, true)))
+    };
+    let names = rows.filter(|row| row.kind != Kind::Server && !is_measured(row)).map(|row| row.name);
+    names.filter(|name| !name.ends_with("|help") && !RUN_AS_EVAL.contains(name)).collect()
 }
 
 /// The values of a template's placeholders.
@@ -137,7 +144,11 @@ impl Values {
         // Long names keep the runs of a collection short, so that an element's place in its run matters less.
         const PADDING: &str = "................................................";
         if !matches!(word.as_bytes()[0], b'$' | b'@' | b'[') {
-            return word.into();
+            return if word.len() > 1 && word.contains('~') {
+                word.replace('~', " ").into()
+            } else {
+                word.into()
+            };
         }
         match word {
             "$i" => number.to_string().into(),
@@ -171,5 +182,8 @@ mod tests {
         assert_eq!(missing_commands(&cases), [""; 0]);
         cases.retain(|case| !case.steps.contains("XINFO GROUPS"));
         assert_eq!(missing_commands(&cases), ["xinfo|groups"]);
+        let within_groups =
+            all().into_iter().filter(|case| !case.spans_groups() || !case.steps.contains("SMOVE"));
+        assert_eq!(missing_commands(&Vec::from_iter(within_groups)), ["smove"]);
     }
 }

@@ -15,7 +15,7 @@ use consort_resp::Value;
 
 use super::case::{Case, Order, Values};
 use super::cluster::{Cluster, PREFIX};
-use super::{Arguments, counter, pending};
+use super::{Arguments, counter, groups, pending};
 
 /// Parts of the errors with which a strategy refuses commands by design.
 const UNSUPPORTED: [&str; 4] = [
@@ -71,7 +71,10 @@ pub fn run_cases(cases: &[Case], strategy: StrategyKind, arguments: &Arguments) 
     for (scale, size) in [arguments.size as usize, 10 * arguments.size as usize].into_iter().enumerate() {
         let values = Values { size, number: 0, reply: Bytes::new() };
         let mut runner = Runner { cluster: Cluster::new(strategy, arguments.nodes), values, loaded: None };
-        for (index, case) in cases.iter().enumerate() {
+        if strategy == StrategyKind::Raft {
+            errors.extend(groups::run_cases(cases, (scale, size)).err());
+        }
+        for (index, case) in cases.iter().enumerate().filter(|(_, case)| !case.spans_groups()) {
             match runner.run(case, &format!("case {index} {scale}")) {
                 Err(error) if !is_unsupported(&error) => {
                     errors.push(format!("{}: {error}", case.name()));

@@ -3,11 +3,12 @@
 //! Every case of `cases.txt` runs on real shards, in every strategy, at sizes n and 10n. `counter` counts the
 //! code that all nodes execute and `cluster` the bytes that they log, so machine load does not matter.
 //! `verdict` compares the growth with the case's order. `pending` measures every command over 10n pending
-//! writes.
+//! writes, and `groups` the cases of `groups.txt` as transactions across groups.
 
 mod case;
 mod cluster;
 mod counter;
+mod groups;
 mod measure;
 mod pending;
 mod verdict;
@@ -48,7 +49,10 @@ fn parse_strategy(name: &str) -> Result<StrategyKind, String> {
 pub fn run(arguments: &Arguments) -> Result<(), String> {
     let mut cases = case::all();
     if let missing @ [_, ..] = &case::missing_commands(&cases)[..] {
-        return Err(format!("xtask/src/scaling/cases.txt has no case for {}", missing.join(", ")));
+        return Err(format!(
+            "xtask/src/scaling/cases.txt or groups.txt has no case for {}",
+            missing.join(", ")
+        ));
     }
     cases.retain(|case| case.name().contains(&arguments.filter));
     if cases.is_empty() {

@@ -48,7 +48,8 @@ pub fn run_cases(cases: &[Case], strategy: StrategyKind, size: usize) -> Result<
         StrategyKind::Leaderless => return Ok(()),
     };
     let mut values = Values { size, number: size / 2, reply: Bytes::new() };
-    let numbered: Vec<_> = (cases.len()..).zip(cases).filter(|(_, case)| is_one_command(case)).collect();
+    let numbered: Vec<_> =
+        (cases.len()..).zip(cases).filter(|(_, case)| is_one_command(case) && !case.spans_groups()).collect();
     for section in numbered.chunk_by(|(_, one), (_, next)| one.section == next.section) {
         let (data, empty) = (Data::new(section[0].1.fixture, arrangement, &values), Data::default());
         let (below, writes) = match arrangement {
