@@ -7,6 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use consort_testing::client::Client;
 use consort_testing::{Daemon, Folder, eventually, free_base_port, log_tail, try_signal};
 
 use crate::local_cluster::harness::{Dev, NodeEntry};
@@ -51,6 +52,19 @@ impl Cluster {
     pub fn start_single(test: &str, settings: &[&str]) -> Self {
         let options: Vec<&str> = settings.iter().flat_map(|setting| ["--set", setting]).collect();
         Self::start_nodes(test, 1, &options)
+    }
+
+    /// Five nodes, so that each lacks some groups, with links of 2 ms.
+    pub fn start_distant(test: &str) -> Self {
+        let cluster = Self::start_nodes(test, 5, &["--set", "timing.election_timeout=2s"]);
+        for (number, node) in (1..).zip(&cluster.nodes) {
+            let others =
+                String::from_iter((1..=5).filter(|other| *other != number).map(|other| format!(" n{other}")));
+            let mut client = Client::connect(node.client.port()).unwrap();
+            client.call_until_success("DBSIZE");
+            client.call_until_ok(&format!("CONSORT FAULT DELAY 2{others}"));
+        }
+        cluster
     }
 
     fn start_nodes(test: &str, nodes: u16, options: &[&str]) -> Self {

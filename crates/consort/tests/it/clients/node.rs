@@ -46,6 +46,12 @@ fn ioredis_users_and_levels() {
 
 #[test]
 #[ignore = "long: ./test clients"]
+fn bullmq_with_a_backlog() {
+    with_node_on("bullmq_with_a_backlog", "backlog.js", Cluster::start_distant);
+}
+
+#[test]
+#[ignore = "long: ./test clients"]
 fn bullmq() {
     with_node("bullmq", "queues.js");
 }

@@ -74,6 +74,12 @@ fn redis_py_pipeline_across_a_temporary_refusal() {
 
 #[test]
 #[ignore = "long: ./test clients"]
+fn rq_and_celery_with_a_backlog() {
+    with_python("rq_and_celery_with_a_backlog", "backlog.py", Cluster::start_distant, |_, _| {});
+}
+
+#[test]
+#[ignore = "long: ./test clients"]
 fn rq_and_celery() {
     without_faults("rq_and_celery", "queues.py");
 }
