@@ -11,16 +11,19 @@ pub enum Values {
     #[default]
     New,
     Both,
+    /// Like `New`, but a merged group too describes only the changed elements. Needs cluster version 4.
+    Changed,
 }
 
 impl Values {
-    pub const ALL: [Values; 3] = [Values::None, Values::New, Values::Both];
+    pub const ALL: [Values; 4] = [Values::None, Values::New, Values::Both, Values::Changed];
 
     pub fn name(self) -> &'static str {
         match self {
             Values::None => "none",
             Values::New => "new",
             Values::Both => "both",
+            Values::Changed => "changed",
         }
     }
 }

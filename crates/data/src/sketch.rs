@@ -106,6 +106,42 @@ pub(crate) fn union(visible: &[u8], siblings: &[Bytes]) -> Result<Sketch, Value>
     Ok(sketch)
 }
 
+pub(crate) fn pack_register(register: u16, run: u8) -> [u8; 3] {
+    let [high, low] = register.to_be_bytes();
+    [high, low, run]
+}
+
+/// Applies [packed registers](pack_register), unless the string is neither a sketch nor empty.
+pub(crate) fn raise_registers(value: &mut Vec<u8>, packed: &[u8]) {
+    let observations = packed.chunks_exact(3).map(|bytes| Observation {
+        register: usize::from(u16::from_be_bytes([bytes[0], bytes[1]])) % REGISTERS,
+        run: bytes[2] & 0x3f,
+    });
+    if packed.is_empty() {
+        return;
+    }
+    if is_dense(value) == Ok(true) {
+        observations.for_each(|observation| _ = observation.raise_in_dense(value));
+        value[HEADER_BYTES - 1] |= COUNT_IS_STALE;
+    } else if let Ok(mut sketch) = if value.is_empty() { Ok(Sketch::new()) } else { Sketch::read(value) } {
+        observations.for_each(|observation| _ = sketch.raise(observation));
+        *value = sketch.write();
+    }
+}
+
+/// The registers in which `after` exceeds a sketch and its siblings. `None` if it has another header.
+pub(crate) fn raised_registers(
+    (before, siblings): (&[u8], &[Bytes]),
+    after: &[u8],
+) -> Option<Vec<(u16, u8)>> {
+    if before.get(..HEADER_BYTES) != after.get(..HEADER_BYTES) && siblings.is_empty() {
+        return None;
+    }
+    let (before, after) = (union(before, siblings).ok()?, Sketch::read(after).ok()?);
+    let runs = (0..).zip(after.registers).zip(before.registers);
+    Some(runs.filter(|((_, after), before)| after > before).map(|(raised, _)| raised).collect())
+}
+
 impl Sketch {
     pub fn new() -> Sketch {
         Sketch { registers: vec![0; REGISTERS], is_dense: false }

@@ -42,6 +42,8 @@ pub fn is_unchanged(Watch { key, fingerprint }: &Watch, mark: u128, view: &View<
 /// `None` unless the value is large and no part of it has expired. Does not cover pending writes.
 fn tagged_digest(key: &[u8], mark: u128, view: &View<'_>, now_ms: u64) -> Option<u128> {
     let is_large = match view.find(None, key)?.at(now_ms)? {
+        // Folding patches changes the digest, but is no write.
+        Found::String(_) if view.merged().is_some_and(|table| table.patches(key).is_some()) => false,
         Found::String(string) => string.len() >= LARGE_BYTES as u64,
         Found::Collection(collection) => collection.bytes() >= LARGE_BYTES && !collection.hides_fields(),
     };

@@ -8,6 +8,8 @@
 //! needed; an insertion between two steps halves the gap. No position longer than eight bytes ends in a zero,
 //! so there is always room before it.
 
+use crate::varint;
+
 /// The number of a list's first element.
 const MIDDLE: u64 = 1 << 63;
 const NUMBER_BYTES: usize = 8;
@@ -49,6 +51,36 @@ pub(crate) fn after(position: &[u8]) -> Vec<u8> {
 /// A position between `low` and `high`. It stays between them with the suffix that merged keyspaces append.
 pub(crate) fn between(low: &[u8], high: &[u8]) -> Vec<u8> {
     beyond(low, Some(high))
+}
+
+/// Orders elements that were inserted at one position concurrently, as any order of their commands would.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub(crate) enum Insertion {
+    AfterPivot = 1,
+    AtHead,
+    AtTail,
+    BeforePivot,
+}
+
+/// Appends the suffix of a merged keyspace: the insertion, the origin and counter of the mutation, and an odd
+/// index within the mutation's run of elements.
+pub(crate) fn start_run(mut position: Vec<u8>, insertion: Insertion, mutation: [u64; 2]) -> Vec<u8> {
+    position.push(insertion as u8);
+    mutation.into_iter().for_each(|number| varint::put(&mut position, number));
+    position.extend_from_slice(&(1u32 << 31 | 1).to_be_bytes());
+    position
+}
+
+/// The position beside an end of a list, if that is in a run of this mutation. No concurrent element can come
+/// between the two.
+pub(crate) fn continue_run(end: &[u8], insertion: Insertion, mutation: [u64; 2]) -> Option<Vec<u8>> {
+    let (run, index) = end.split_last_chunk()?;
+    let mut suffix = varint::Reader::new(run.get(NUMBER_BYTES..)?.strip_prefix(&[insertion as u8])?);
+    let is_own = mutation.into_iter().all(|number| suffix.varint() == Ok(number)) && suffix.is_empty();
+    let index =
+        u32::from_be_bytes(*index).checked_add_signed(if insertion == Insertion::AtHead { -2 } else { 2 })?;
+    (is_own && index % 2 == 1).then(|| [run, &index.to_be_bytes()].concat())
 }
 
 fn beyond(low: &[u8], mut high: Option<&[u8]>) -> Vec<u8> {

@@ -5,6 +5,7 @@ use consort_resp::Value;
 
 use super::{clamp_range, integer, is_inverted_range, is_word};
 use crate::context::Context;
+use crate::crdt::patch::{Effect, Span};
 use crate::errors;
 use crate::mutation::MAX_STRING_BYTES;
 use crate::view::FoundString;
@@ -20,6 +21,11 @@ pub(crate) fn setbit(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<V
     let old = found.as_ref().and_then(|found| byte_at(found, byte));
     let new = if bit == 1 { old.unwrap_or(0) | mask } else { old.unwrap_or(0) & !mask };
     if old != Some(new) {
+        context.intend_bits([Span {
+            first: 8 * byte + u64::from(mask.leading_zeros()),
+            bits: 1,
+            effect: Effect::Assign,
+        }]);
         context.set_range(key, byte, &[new]);
     }
     Ok(Value::Integer((old.unwrap_or(0) & mask != 0).into()))

@@ -8,6 +8,7 @@ use consort_resp::Value;
 
 use super::{integer, is_word};
 use crate::context::Context;
+use crate::crdt::patch::{Effect, Span};
 use crate::errors;
 use crate::mutation::MAX_STRING_BYTES;
 use crate::view::FoundString;
@@ -37,6 +38,19 @@ struct FieldAccess {
     first_bit: u64,
     op: FieldOp,
     overflow: Overflow,
+}
+
+impl FieldAccess {
+    fn written_span(&self) -> Option<Span> {
+        let effect = match (&self.op, self.overflow) {
+            (FieldOp::Get, _) => return None,
+            (FieldOp::Set(_), _) => Effect::Assign,
+            (_, Overflow::Wrap) => Effect::AddWrapping,
+            _ if self.width.is_signed => Effect::AddSignedSaturating,
+            _ => Effect::AddUnsignedSaturating,
+        };
+        Some(Span { first: self.first_bit, bits: self.width.bits.into(), effect })
+    }
 }
 
 pub(crate) fn bitfield(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
@@ -78,6 +92,7 @@ pub(crate) fn bitfield(context: &mut Context<'_>, arguments: &[Bytes]) -> Result
             None => runs.push((at, vec![byte])),
         }
     }
+    context.intend_bits(steps.iter().filter_map(FieldAccess::written_span));
     runs.iter().for_each(|(first, run)| context.set_range(&arguments[1], *first, run));
     Ok(Value::Array(replies))
 }

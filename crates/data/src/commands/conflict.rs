@@ -3,12 +3,14 @@
 
 use bytes::Bytes;
 use consort_resp::Value;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::{integer, is_word};
-use crate::collection::{Field, Kind, score};
+use crate::collection::{Field, score};
 use crate::context::Context;
+use crate::crdt::patch::{Effect, PatchSet, Span};
 use crate::crdt::view::value_of;
-use crate::crdt::{Conflict, CrdtKind, Dot, Element, HybridTime, MergedTable, Version, bounded};
+use crate::crdt::{Conflict, CrdtKind, Dot, Element, HybridTime, MergedTable, Rule, Version, bounded};
 use crate::database::{self, Selection, shared_name_of};
 use crate::errors;
 use crate::view::Found;
@@ -28,28 +30,49 @@ fn element_name(arguments: &[Bytes], field: usize) -> (CrdtKind, Bytes) {
     }
 }
 
-/// Absent if the key or the field has expired.
-fn live_element(
-    table: &MergedTable,
+/// An element and the patches over it. It is absent if the key or the field has expired.
+fn live_element<'a>(
+    context: &Context<'a>,
     found: Option<&Found<'_>>,
     key: &[u8],
-    crdt_kind: CrdtKind,
-    name: &[u8],
-) -> Element {
-    match found {
-        Some(Found::Collection(hash)) if hash.is_hidden(name) => Element::default(),
-        Some(_) => table.element(key, crdt_kind, name),
-        None => Element::default(),
-    }
+    (crdt_kind, name): (CrdtKind, &[u8]),
+) -> Result<(Element, Option<PatchSet<'a>>), Value> {
+    let table = context.merged_for(key).ok_or(NOT_MERGED)?;
+    let element = table.element(key, crdt_kind, name);
+    Ok(match found {
+        Some(Found::Collection(hash)) if hash.is_hidden(name) => Default::default(),
+        Some(_) if crdt_kind == CrdtKind::String => (element, table.patches(key)),
+        Some(_) => {
+            let cutoff =
+                table.field_lifetime(key, name, context.now_ms()).and_then(|lifetime| lifetime.cutoff);
+            (cutoff.map(|cutoff| cutoff.remainder(&element, false)).unwrap_or(element), None)
+        }
+        None => Default::default(),
+    })
 }
 
-/// The causal context of an element: the writes that make up its current value.
-fn context_of(element: &Element) -> String {
-    let versions =
-        element.versions().iter().map(|version| format!("{}-{}", version.dot.origin, version.dot.counter));
+/// The versions that clients have written, and the visible one.
+fn written(element: &Element) -> impl Iterator<Item = &Version> {
+    element
+        .versions()
+        .iter()
+        .filter(|version| version.rule != Rule::Base || element.winner() == Some(version))
+}
+
+/// The causal context of an element: the writes that make up its current value. Patches lose their dots when
+/// they are folded, so a hash of the result stands for them.
+fn context_of(element: &Element, patches: Option<PatchSet<'_>>) -> String {
+    let is_patched = patches.is_some() || element.winner().is_some_and(|winner| winner.revision > 0);
+    let hash = is_patched.then(|| format!("{:x}", xxh3_64(&shown(CrdtKind::String, element, patches))));
+    let versions = written(element).map(|version| format!("{}-{}", version.dot.origin, version.dot.counter));
     let parts = element.observed().into_iter().map(|seen| format!("{}+{}", seen.origin, seen.last));
-    let all: Vec<String> = versions.chain(parts).collect();
+    let all: Vec<String> = versions.chain(parts).chain(hash).collect();
     if all.is_empty() { "-".into() } else { all.join(",") }
+}
+
+fn shown(crdt_kind: CrdtKind, element: &Element, patches: Option<PatchSet<'_>>) -> Vec<u8> {
+    let base = value_of(crdt_kind, element).unwrap_or_default();
+    patches.map(|patches| patches.whole(&base)).unwrap_or(base)
 }
 
 fn stamp(dot: Dot, time: HybridTime) -> [(Value, Value); 4] {
@@ -65,28 +88,35 @@ fn stamp(dot: Dot, time: HybridTime) -> [(Value, Value); 4] {
 /// `SIBLINGS key [field]`: returns the context and each value with its stamp, the visible value first. Values
 /// include increments, as in `GET`; the context covers those too, so `RESOLVE` replaces them.
 pub(crate) fn siblings(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
-    let table = context.merged().ok_or(NOT_MERGED)?;
     let (crdt_kind, name) = element_name(arguments, 2);
     let found = context.find(&arguments[1]);
-    let element = live_element(table, found.as_ref(), &arguments[1], crdt_kind, &name);
-    let mut versions: Vec<_> = element.versions().iter().collect();
-    versions.sort_by_key(|version| std::cmp::Reverse((version.time, version.dot)));
-    let shown = |element: &Element| {
-        let value = value_of(crdt_kind, element).unwrap_or_default();
-        (Value::bulk("value"), Value::Bulk(value.into()))
+    let (element, patches) = live_element(context, found.as_ref(), &arguments[1], (crdt_kind, &name))?;
+    let mut versions = Vec::from_iter(written(&element));
+    versions.sort_by_key(|version| {
+        std::cmp::Reverse((element.winner() == Some(version), version.time, version.dot))
+    });
+    let entry = |value: Vec<u8>, written: Option<(Dot, HybridTime)>| {
+        let stamp = written.into_iter().flat_map(|(dot, time)| stamp(dot, time));
+        Value::Map([(Value::bulk("value"), Value::Bulk(value.into()))].into_iter().chain(stamp).collect())
     };
     let with_stamp = |version: &Version| {
-        let mut entry = vec![shown(&element.with_only(version))];
-        entry.extend(stamp(version.dot, version.time));
-        Value::Map(entry)
+        entry(shown(crdt_kind, &element.with_only(version), patches), Some((version.dot, version.time)))
     };
     let mut values: Vec<Value> = versions.into_iter().map(with_stamp).collect();
-    if values.is_empty() && element.has_contributions() {
-        // The value was never set and consists only of increments.
-        values.push(Value::Map(vec![shown(&element)]));
+    if values.is_empty() && (element.has_contributions() || patches.is_some()) {
+        // The value was never set and consists only of increments or patches.
+        values.push(entry(shown(crdt_kind, &element, patches), None));
+    }
+    for patch in patches.into_iter().flat_map(PatchSet::iter) {
+        for sibling in patch.siblings() {
+            let mut value = shown(crdt_kind, &element, patches);
+            context.reserve([value.len()])?;
+            patch.span.assign(sibling.value, &mut value, 0);
+            values.push(entry(value, Some((sibling.dot, sibling.time))));
+        }
     }
     Ok(Value::Map(vec![
-        (Value::bulk("context"), Value::bulk(context_of(&element))),
+        (Value::bulk("context"), Value::bulk(context_of(&element, patches))),
         (Value::bulk("values"), Value::Array(values)),
     ]))
 }
@@ -105,12 +135,11 @@ pub(crate) fn rights(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<V
 
 /// `RESOLVE key context value [field]`: replaces all siblings covered by the context with the value.
 pub(crate) fn resolve(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
-    let table = context.merged().ok_or(NOT_MERGED)?;
     let (key, seen, value) = (&arguments[1], &arguments[2], &arguments[3]);
     let (crdt_kind, name) = element_name(arguments, 4);
     let found = context.find(key);
-    let element = live_element(table, found.as_ref(), key, crdt_kind, &name);
-    if context_of(&element).as_bytes() != &seen[..] {
+    let (element, patches) = live_element(context, found.as_ref(), key, (crdt_kind, &name))?;
+    if context_of(&element, patches).as_bytes() != &seen[..] {
         return Err(CHANGED);
     }
     put(context, found, key, crdt_kind, &name, value)?;
@@ -129,8 +158,20 @@ fn put(
     let expire_at_ms = found.as_ref().and_then(Found::expire_at_ms);
     match (crdt_kind, found) {
         (CrdtKind::String, None | Some(Found::String(_))) => context.set(key, value, expire_at_ms),
-        (CrdtKind::Hash | CrdtKind::SortedSet, found) => {
-            let kind = if crdt_kind == CrdtKind::Hash { Kind::Hash } else { Kind::SortedSet };
+        (CrdtKind::Patch, _) => {
+            let span = Span::from_name(name)
+                .filter(|span| span.effect == Effect::Assign)
+                .ok_or(errors::WRONG_TYPE)?;
+            let range = span.bytes();
+            let mut bytes =
+                context.string(key)?.map(|found| found.read(range.clone()).into_owned()).unwrap_or_default();
+            bytes.resize((range.end - range.start) as usize, 0);
+            span.assign(value, &mut bytes, range.start);
+            context.intend_bits([span]);
+            context.set_range(key, range.start, &bytes);
+        }
+        (_, found) => {
+            let kind = crdt_kind.kind().ok_or(errors::WRONG_TYPE)?;
             if matches!(&found, Some(Found::String(_)))
                 || matches!(&found, Some(Found::Collection(found)) if found.kind != kind)
             {
@@ -143,7 +184,6 @@ fn put(
             let expire_at_ms = before.and_then(|before| before.expire_at_ms);
             context.set_element(key, kind, Field { name, value, expire_at_ms }, before.is_none());
         }
-        _ => return Err(errors::WRONG_TYPE),
     }
     Ok(())
 }
@@ -228,7 +268,7 @@ fn entry(table: &MergedTable, conflict: &Conflict) -> Value {
     let mut entry = vec![
         (Value::bulk("id"), Value::Bulk(shared_name_of(&conflict.id()))),
         (Value::bulk("key"), Value::Bulk(shared_name_of(&conflict.key))),
-        (Value::bulk("element"), Value::Bulk(conflict.name.clone())),
+        (Value::bulk("element"), Value::Bulk(conflict.element())),
         (Value::bulk("rule"), Value::bulk("last-write-wins")),
         (Value::bulk("lost"), value),
     ];

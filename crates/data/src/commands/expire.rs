@@ -5,6 +5,7 @@ use consort_resp::Value;
 
 use super::{integer, is_word};
 use crate::context::Context;
+use crate::crdt::{Intent, Rule};
 use crate::errors;
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -35,6 +36,15 @@ impl Conditions {
             return Err(Value::error("ERR GT and LT options at the same time are not compatible"));
         }
         Ok(conditions)
+    }
+
+    /// Of concurrent expiries the latest wins anyway, as `GT` asks.
+    pub fn intent(&self) -> Intent<'static> {
+        Intent::Write(match self {
+            Conditions { nx: true, .. } => Rule::IfAbsent,
+            Conditions { lt: true, .. } => Rule::IfLess,
+            _ => Rule::Always,
+        })
     }
 
     /// No expiry counts as later than any other.
@@ -123,6 +133,7 @@ fn set_expiry(
     match u64::try_from(at_ms) {
         Ok(at_ms) if !context.has_passed(at_ms) => {
             if found.expire_at_ms() != Some(at_ms) {
+                context.intend(conditions.intent());
                 context.expire(key, Some(at_ms));
             }
         }

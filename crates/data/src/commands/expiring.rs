@@ -122,6 +122,7 @@ pub(crate) fn set(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Valu
     let string = if needs_old_value { context.string(key)? } else { None };
     let old = if options.get { bulk_or_null(string.as_ref()) } else { Value::Null };
     let found = context.find(key);
+    context.intend_if_absent(matches!(options.condition, Condition::Absent));
     let condition_holds = match options.condition {
         Condition::Always => true,
         Condition::Absent => found.is_none(),
@@ -143,6 +144,7 @@ pub(crate) fn msetex(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<V
     let options = Options::parse(options, Syntax::MSetEx)?;
     let given = options.expiry.given(context)?;
     let found: Vec<_> = pairs.iter().step_by(2).map(|key| context.find(key)).collect();
+    context.intend_if_absent(matches!(options.condition, Condition::Absent));
     let condition_holds = match options.condition {
         Condition::Absent => found.iter().all(Option::is_none),
         Condition::Present => found.iter().all(Option::is_some),

@@ -42,6 +42,7 @@ pub(crate) fn hsetnx(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
         return Ok(Value::Integer(0));
     }
     hash.set(arguments[2].clone(), arguments[3].clone());
+    context.intend_if_absent(true);
     hash.finish(context)?;
     Ok(Value::Integer(1))
 }

@@ -108,6 +108,7 @@ pub(crate) fn increx(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<V
     };
     let expire_at_ms = found.as_ref().and_then(|found| found.expire_at_ms);
     counter::increase(context, key, &sum.number.print(), sum.amount, found)?;
+    context.intend_if_absent(options.enx);
     match options.expiry {
         Expiry::Remove if expire_at_ms.is_some() => context.expire(key, None),
         _ if options.enx && expire_at_ms.is_some() => {}

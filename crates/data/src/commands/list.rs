@@ -41,16 +41,10 @@ impl<'a, 'k> List<'a, 'k> {
         if self.ends[end as usize].is_none() {
             self.ends[end as usize] = self.first_from(end).map(|element| element.name.to_vec());
         }
-        let position = match (&self.ends[end as usize], end) {
-            (Some(first), End::First) => position::before(first),
-            (Some(last), End::Last) => position::after(last),
-            (None, _) => {
-                let position = position::first();
-                self.ends = [Some(position.clone()), Some(position.clone())];
-                position
-            }
-        };
-        let position = context.unique_position(position);
+        let position = context.pushed_position(self.ends[end as usize].as_deref(), end);
+        if self.ends[end as usize].is_none() {
+            self.ends = [Some(position.clone()), Some(position.clone())];
+        }
         self.ends[end as usize] = Some(position.clone());
         self.edit.add(Bytes::from(position), value.clone());
     }
@@ -98,8 +92,8 @@ fn spanning<'a>(elements: impl Iterator<Item = Element<'a>>) -> Selector<'a> {
 }
 
 pub(super) fn positions(context: &Context<'_>) -> impl Iterator<Item = Vec<u8>> {
-    let numbers = std::iter::successors(Some(position::first()), |last| Some(position::after(last)));
-    numbers.map(|position| context.unique_position(position))
+    let first = context.pushed_position(None, End::Last);
+    std::iter::successors(Some(first), |last| Some(context.pushed_position(Some(last), End::Last)))
 }
 
 pub(crate) fn lpush(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
@@ -300,7 +294,8 @@ pub(crate) fn linsert(context: &mut Context<'_>, arguments: &[Bytes]) -> Result 
         before = Some(element.name);
     };
     drop(elements);
-    list.add(Bytes::from(context.unique_position(new_position)), arguments[4].clone());
+    let insertion = if is_after { position::Insertion::AfterPivot } else { position::Insertion::BeforePivot };
+    list.add(Bytes::from(context.unique_position(new_position, insertion)), arguments[4].clone());
     let length = list.len();
     list.finish(context)?;
     Ok(Value::Integer(length as i64))

@@ -39,6 +39,7 @@ pub(crate) fn msetnx(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<V
     if arguments.len() % 2 == 1 && keys.filter(|key| context.find(key).is_some()).count() > 0 {
         return Ok(Value::Integer(0));
     }
+    context.intend_if_absent(true);
     set_all(context, arguments)?;
     Ok(Value::Integer(1))
 }

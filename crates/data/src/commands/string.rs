@@ -5,6 +5,7 @@ use consort_resp::Value;
 
 use super::{bulk_or_null, clamp_range, integer, is_inverted_range};
 use crate::context::Context;
+use crate::crdt::patch::Span;
 use crate::errors;
 use crate::mutation::MAX_STRING_BYTES;
 
@@ -17,6 +18,7 @@ pub(crate) fn setnx(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Va
     if context.find(key).is_some() {
         return Ok(Value::Integer(0));
     }
+    context.intend_if_absent(true);
     context.set(key, value, None);
     Ok(Value::Integer(1))
 }
@@ -38,6 +40,7 @@ pub(crate) fn getdel(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<V
 pub(crate) fn append(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let (key, value) = (&arguments[1], &arguments[2]);
     let Some(found) = context.string(key)? else {
+        context.intend_if_absent(true);
         context.set(key, value, None);
         return Ok(Value::Integer(value.len() as i64));
     };
@@ -70,6 +73,7 @@ pub(crate) fn setrange(context: &mut Context<'_>, arguments: &[Bytes]) -> Result
         return Ok(Value::Integer(length as i64));
     }
     let end = check_length(offset, value.len())?;
+    context.intend_bits([Span::of_bytes(offset, value.len())]);
     context.set_range(key, offset, value);
     Ok(Value::Integer(length.max(end) as i64))
 }

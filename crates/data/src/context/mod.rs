@@ -10,10 +10,12 @@ use consort_resp::Value;
 
 use self::field_expiry::ExpiredFields;
 pub(crate) use self::field_expiry::REMOVAL_BYTES;
+use crate::collection::position::{self, Insertion};
 use crate::collection::{Element, End, Field, Kind, score};
 use crate::counts::Counts;
+use crate::crdt::patch::Span;
 use crate::crdt::view::value_of;
-use crate::crdt::{self, CrdtKind, Dot, MergedTable};
+use crate::crdt::{self, CrdtKind, Dot, Intent, MergedTable, Rule};
 use crate::mutation::{MAX_BYTES, Mutation, MutationBuilder, Operation};
 use crate::number::Decimal;
 use crate::table::{Position, Table};
@@ -80,6 +82,8 @@ pub(crate) struct Context<'a> {
     pub name: &'static str,
     changes: MutationBuilder,
     changes_overflowed: bool,
+    /// The encoded [`Intent`] of the next changes.
+    annotation: Vec<u8>,
     expired: Vec<Bytes>,
     expired_fields: ExpiredFields<'a>,
     /// The mutation's dot, in a merged keyspace.
@@ -108,6 +112,7 @@ impl<'a> Context<'a> {
             name,
             changes,
             changes_overflowed,
+            annotation: Vec::new(),
             expired,
             expired_fields: ExpiredFields::default(),
             dot,
@@ -409,7 +414,32 @@ impl<'a> Context<'a> {
     pub fn change(&mut self, operation: &Operation<'_>) {
         match self.changes.len() > MAX_BYTES {
             true => self.changes_overflowed = true,
-            false => self.changes.push(operation),
+            false => {
+                if !self.annotation.is_empty() {
+                    self.changes.annotate(&self.annotation);
+                    self.annotation.truncate(1);
+                }
+                self.changes.push(operation);
+            }
+        }
+    }
+
+    /// Says how the command's further changes combine with concurrent ones, in a merged keyspace.
+    pub fn intend(&mut self, intent: Intent<'_>) {
+        if self.merges() && self.is_version_4() {
+            self.annotation = intent.encode();
+        }
+    }
+
+    /// For a write that is conditional on absence, if `is_conditional`.
+    pub fn intend_if_absent(&mut self, is_conditional: bool) {
+        self.intend(Intent::Write(if is_conditional { Rule::IfAbsent } else { Rule::Always }));
+    }
+
+    /// The ranges that the command writes change no other bits.
+    pub fn intend_bits(&mut self, spans: impl IntoIterator<Item = Span>) {
+        if self.merges() {
+            self.intend(Intent::Bits(&Vec::from_iter(spans.into_iter().flat_map(Span::name))));
         }
     }
 
@@ -495,7 +525,7 @@ impl<'a> Context<'a> {
     /// In a merged keyspace, the exact sum of all increments, from which floating-point addition can differ.
     pub fn increased_score(&self, key: &[u8], member: &[u8], before: Option<f64>, amount: Decimal) -> f64 {
         let plus = |amount: Decimal| before.map_or(amount.to_f64(), |before| before + amount.to_f64());
-        let (Some(table), Some(dot), Some(units)) = (self.merged(), self.dot, amount.units()) else {
+        let (Some(table), Some(dot), Some(units)) = (self.merged_for(key), self.dot, amount.units()) else {
             return plus(amount);
         };
         let mut element = table.element(key, CrdtKind::SortedSet, member);
@@ -514,15 +544,20 @@ impl<'a> Context<'a> {
         self.view.merged()
     }
 
-    /// Includes the visible value. Empty outside merged keyspaces, or if this transaction wrote the key.
+    /// A merged table that holds the key without the writes of its ended lifetimes.
+    pub fn merged_for(&self, key: &[u8]) -> Option<&'a MergedTable> {
+        Some(self.merged()?.live(key, self.now_ms).0)
+    }
+
+    /// All versions of a string that has several. Empty if this transaction wrote the key.
     pub fn siblings(&self, key: &[u8]) -> Vec<Bytes> {
         let written_in_transaction =
             || self.view.layers(self.transaction).any(|layer| layer.changes_value(key));
-        let element = self
-            .merged()
-            .filter(|_| !written_in_transaction())
-            .map(|table| table.element(key, CrdtKind::String, b""));
-        element.iter().flat_map(|element| element.versions()).map(|version| version.value.clone()).collect()
+        let stored = self.merged_for(key).map_or(&[][..], |table| table.string_bytes(key));
+        if crdt::element::only_version(stored).is_some() || written_in_transaction() {
+            return Vec::new();
+        }
+        crdt::element::versions_in(stored).map(|version| Bytes::copy_from_slice(version.value)).collect()
     }
 
     /// Whether the command writes to a merged keyspace.
@@ -531,13 +566,27 @@ impl<'a> Context<'a> {
     }
 
     /// In a merged keyspace, other replicas may choose the same list position.
-    pub fn unique_position(&self, mut position: Vec<u8>) -> Vec<u8> {
+    pub fn unique_position(&self, mut position: Vec<u8>, insertion: Insertion) -> Vec<u8> {
         if let Some(dot) = self.dot {
+            if self.is_version_4() {
+                return position::start_run(position, insertion, [dot.origin, dot.counter]);
+            }
             position.extend_from_slice(&dot.origin.to_be_bytes());
             position.extend_from_slice(&dot.counter.to_be_bytes());
             position.push(1); // positions never end in zero
         }
         position
+    }
+
+    /// The position of an element that is pushed at an end of a list, beyond `current`.
+    pub fn pushed_position(&self, current: Option<&[u8]>, end: End) -> Vec<u8> {
+        let insertion = if end == End::First { Insertion::AtHead } else { Insertion::AtTail };
+        let in_run =
+            |(dot, current): (Dot, _)| position::continue_run(current, insertion, [dot.origin, dot.counter]);
+        self.dot.zip(current).and_then(in_run).unwrap_or_else(|| {
+            let next = if end == End::First { position::before } else { position::after };
+            self.unique_position(current.map_or_else(position::first, next), insertion)
+        })
     }
 
     pub fn delete(&mut self, key: &[u8]) {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::change::Block;
 use super::element::{self, CausalContext, Element, HybridTime, ObservedContribution};
 use super::table::{MergedTable, read};
-use super::{Change, CrdtKind, CrdtMutation, Dot, VersionVector};
+use super::{Change, CrdtKind, CrdtMutation, Dot, Rule, VersionVector};
 use crate::entry::ValueRef;
 use crate::table::position_of;
 
@@ -33,18 +33,30 @@ impl MergedTable {
         let mut changes = changes.peekable();
         // An element that a `Clear` removed and the next change rewrites, as in `SET`; stored only once.
         let mut remainder: Option<Element> = None;
+        let mut previous: Option<&Change<B>> = None;
         while let Some(change) = changes.next() {
+            let previous = previous.replace(change);
             match change {
                 Change::Put { key, crdt_kind, .. }
                 | Change::Remove { key, crdt_kind, .. }
                 | Change::Add { key, crdt_kind, .. }
                 | Change::Edit { key, crdt_kind, .. }
-                    if !is_new(*crdt_kind, key.as_ref()) => {}
+                | Change::Fold { key, crdt_kind, .. }
+                    if !is_new(*crdt_kind, key.as_ref()) =>
+                {
+                    continue;
+                }
+                Change::Fold { key, base, ranges, registers, .. } => {
+                    self.apply_fold(key.as_ref(), *base, (ranges.as_ref(), registers.as_ref()), context)
+                }
                 Change::Put { key, crdt_kind, name, .. } => {
                     let (key, name) = (key.as_ref(), name.as_ref());
                     let mut element = remainder.take().unwrap_or_else(|| self.element(key, *crdt_kind, name));
                     element.apply_change(context, time, change);
-                    self.conflicts.record(key, *crdt_kind, name, element.versions(), dot);
+                    match *crdt_kind == CrdtKind::String && !matches!(previous, Some(Change::Clear { .. })) {
+                        true => self.conflicts.record_derived(key, element.versions(), dot),
+                        false => self.conflicts.record(key, *crdt_kind, name, element.versions(), dot),
+                    }
                     self.store(key, *crdt_kind, name, &element);
                 }
                 Change::Edit { key, base, ranges, observed, .. } => {
@@ -54,7 +66,7 @@ impl MergedTable {
                 Change::Remove { key, crdt_kind: CrdtKind::String, observed, .. }
                     if observed.is_empty()
                         && !element::versions_in(self.string_bytes(key.as_ref()))
-                            .any(|(dot, _)| context.covers(dot)) => {}
+                            .any(|version| context.covers(version.dot)) => {}
                 Change::Add { key, crdt_kind: CrdtKind::String, addition, .. } => {
                     self.add_to_string(key.as_ref(), dot, addition)
                 }
@@ -76,9 +88,11 @@ impl MergedTable {
                             name,
                             value,
                             observed: observed_by_put,
+                            rule,
                         }) if put_key.as_ref() == key && is_new(*crdt_kind, key) => {
                             // Fast path for `SET` over a string or a missing key.
                             let is_plain = *crdt_kind == CrdtKind::String
+                                && *rule == Rule::Always
                                 && observed.is_empty()
                                 && observed_by_put.is_empty();
                             if is_plain
@@ -94,6 +108,15 @@ impl MergedTable {
                     };
                     remainder = self.clear(key, context, observed, &is_new, next);
                 }
+            }
+            if let Change::Put { key, crdt_kind, name, .. }
+            | Change::Add { key, crdt_kind, name, .. }
+            | Change::Edit { key, crdt_kind, name, .. } = change
+            {
+                // While a log replays over a snapshot, the other kinds may be ahead.
+                let key = key.as_ref();
+                let is_ahead = || CrdtKind::ALL.iter().any(|crdt_kind| !is_new(*crdt_kind, key));
+                self.record_hidden(key, (*crdt_kind, name.as_ref()), |dot| context.covers(dot) || is_ahead());
             }
         }
     }

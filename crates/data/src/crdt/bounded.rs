@@ -19,7 +19,7 @@ use bytes::Bytes;
 
 #[cfg(test)]
 use super::element::{Fault, fault};
-use super::table::{deadline, is_deadline};
+use super::lifetime::{deadline, is_deadline};
 use super::{Change, CrdtKind, Dot, MergedTable};
 use crate::number::Decimal;
 
@@ -288,6 +288,7 @@ mod tests {
     fn unbounded_operations_are_refused() {
         let table = MergedTable::new();
         let element = |crdt_kind| Change::Put {
+            rule: Default::default(),
             key: key(),
             crdt_kind,
             name: Bytes::new(),

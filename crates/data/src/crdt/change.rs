@@ -7,16 +7,19 @@
 //! 3 Clear   key block, count, for each: kind (1 byte), name block, observed
 //! 4 Add     key block, kind (1 byte), name block, first, before, amount, total
 //! 5 Edit    key block, kind (1 byte), name block, base origin, base counter, ranges block, observed
+//! 6 Put     as 1, then a rule (1 byte)
+//! 7 Remove  as 2, then a count, and for each spared write: origin, counter
+//! 8 Fold    key block, kind (1 byte), name block, base origin, base counter, ranges block, registers block
 //! observed  count, for each: origin, last, total
 //! vector    count, for each: origin, counter
 //! ```
 //! Numbers are varints, a *block* is a varint length followed by that many bytes, and an amount is two
-//! varints (see `element`).
+//! varints (see `element`). The tags from 6 on need cluster version 4.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::element::{CounterIncrement, HybridTime, ObservedContribution, put_amount, read_amount};
-use super::{CrdtKind, Dot, VersionVector};
+use super::{CrdtKind, Dot, Rule, VersionVector, lifetime};
 use crate::collection::Kind;
 use crate::errors::Malformed;
 use crate::varint::{self, Reader};
@@ -32,6 +35,9 @@ const REMOVE: u8 = 2;
 const CLEAR: u8 = 3;
 const ADD: u8 = 4;
 const EDIT: u8 = 5;
+const PUT_WITH_RULE: u8 = 6;
+const REMOVE_SPARING: u8 = 7;
+const FOLD: u8 = 8;
 
 /// `observed` records how much of each origin's increments the writer had observed. Borrowed bytes
 /// (`Change<&[u8]>`) halve the time to scan hundreds of thousands of changes.
@@ -43,12 +49,15 @@ pub enum Change<B = Bytes> {
         name: B,
         value: B,
         observed: Vec<ObservedContribution>,
+        rule: Rule,
     },
     Remove {
         key: B,
         crdt_kind: CrdtKind,
         name: B,
         observed: Vec<ObservedContribution>,
+        /// The versions, and the last increments of the contributions, that stay although the writer saw them.
+        spared: Vec<Dot>,
     },
     /// Removes all elements of the key. `observed` lists only the elements with increments.
     Clear {
@@ -70,6 +79,15 @@ pub enum Change<B = Bytes> {
         base: Dot,
         ranges: B,
         observed: Vec<ObservedContribution>,
+    },
+    /// Revises the version `base` of a string, if it still exists (see `patch`).
+    Fold {
+        key: B,
+        crdt_kind: CrdtKind,
+        name: B,
+        base: Dot,
+        ranges: B,
+        registers: B,
     },
 }
 
@@ -111,6 +129,7 @@ impl Change {
             }
             Change::Remove { name, .. } | Change::Add { name, .. } => name.len(),
             Change::Clear { .. } => 0,
+            Change::Fold { ranges, registers, .. } => ranges.len() + registers.len(),
         };
         8 + self.key().len() + payload
     }
@@ -124,6 +143,7 @@ impl Change {
             }
             Change::Remove { key, name, observed, .. } => key.len() + name.len() + 32 * observed.len(),
             Change::Add { key, name, .. } => key.len() + name.len(),
+            Change::Fold { key, ranges, registers, .. } => key.len() + ranges.len() + registers.len(),
             Change::Clear { key, observed } => {
                 let sizes = observed.iter().map(|(_, name, observed)| 32 + name.len() + 32 * observed.len());
                 key.len() + sizes.sum::<usize>()
@@ -135,14 +155,16 @@ impl Change {
 impl<B> Change<B> {
     pub(super) fn map<'a, C>(&'a self, convert: impl Fn(&'a B) -> C) -> Change<C> {
         match self {
-            Change::Put { key, crdt_kind, name, value, observed } => Change::Put {
+            Change::Put { key, crdt_kind, name, value, observed, rule } => Change::Put {
+                rule: *rule,
                 key: convert(key),
                 crdt_kind: *crdt_kind,
                 name: convert(name),
                 value: convert(value),
                 observed: observed.clone(),
             },
-            Change::Remove { key, crdt_kind, name, observed } => Change::Remove {
+            Change::Remove { key, crdt_kind, name, observed, spared } => Change::Remove {
+                spared: spared.clone(),
                 key: convert(key),
                 crdt_kind: *crdt_kind,
                 name: convert(name),
@@ -168,15 +190,24 @@ impl<B> Change<B> {
                 ranges: convert(ranges),
                 observed: observed.clone(),
             },
+            Change::Fold { key, crdt_kind, name, base, ranges, registers } => Change::Fold {
+                key: convert(key),
+                crdt_kind: *crdt_kind,
+                name: convert(name),
+                base: *base,
+                ranges: convert(ranges),
+                registers: convert(registers),
+            },
         }
     }
 
     /// `None` if the change affects the whole key.
-    pub(super) fn element(&self) -> Option<(CrdtKind, &B)> {
+    pub(crate) fn element(&self) -> Option<(CrdtKind, &B)> {
         match self {
             Change::Put { crdt_kind, name, .. }
             | Change::Remove { crdt_kind, name, .. }
             | Change::Edit { crdt_kind, name, .. }
+            | Change::Fold { crdt_kind, name, .. }
             | Change::Add { crdt_kind, name, .. } => Some((*crdt_kind, name)),
             Change::Clear { .. } => None,
         }
@@ -198,6 +229,7 @@ impl<B> Change<B> {
             | Change::Remove { key, .. }
             | Change::Clear { key, .. }
             | Change::Edit { key, .. }
+            | Change::Fold { key, .. }
             | Change::Add { key, .. } => key,
         }
     }
@@ -226,6 +258,14 @@ impl CrdtMutation {
         out.freeze()
     }
 
+    pub fn needs_version_4(&self) -> bool {
+        self.changes.iter().any(|change| {
+            tag_of(change) >= PUT_WITH_RULE
+                || change.crdt_kind() == Some(CrdtKind::Patch)
+                || matches!(change, Change::Put { crdt_kind, value, .. } if lifetime::is_extended(*crdt_kind, value))
+        })
+    }
+
     /// Does not copy from `bytes`.
     pub fn decode(bytes: &Bytes) -> Result<CrdtMutation, Malformed> {
         let reader = &mut Reader::new(bytes);
@@ -252,27 +292,47 @@ pub(crate) fn reserve_changes(changes: &mut Vec<Change>, bytes: usize) {
     changes.reserve((bytes / 32).min(16 << 10));
 }
 
-/// If the key is omitted, the reader must supply it.
-pub(super) fn write_change<B: AsRef<[u8]>>(change: &Change<B>, with_key: bool, out: &mut BytesMut) {
-    out.put_u8(match change {
-        Change::Put { .. } => PUT,
-        Change::Remove { .. } => REMOVE,
+fn tag_of<B>(change: &Change<B>) -> u8 {
+    match change {
+        Change::Put { rule: Rule::Always, .. } => PUT,
+        Change::Put { .. } => PUT_WITH_RULE,
+        Change::Remove { spared, .. } if spared.is_empty() => REMOVE,
+        Change::Remove { .. } => REMOVE_SPARING,
         Change::Clear { .. } => CLEAR,
         Change::Add { .. } => ADD,
         Change::Edit { .. } => EDIT,
-    });
+        Change::Fold { .. } => FOLD,
+    }
+}
+
+/// If the key is omitted, the reader must supply it.
+pub(super) fn write_change<B: AsRef<[u8]>>(change: &Change<B>, with_key: bool, out: &mut BytesMut) {
+    out.put_u8(tag_of(change));
     if with_key {
         block(change.key().as_ref(), out);
     }
     match change {
-        Change::Put { crdt_kind, name, value, observed, .. } => {
+        Change::Put { crdt_kind, name, value, observed, rule, .. } => {
             write_element(*crdt_kind, name.as_ref(), out);
             block(value.as_ref(), out);
             write_observed(observed, out);
+            if *rule != Rule::Always {
+                out.put_u8(*rule as u8);
+            }
         }
-        Change::Remove { crdt_kind, name, observed, .. } => {
+        Change::Remove { crdt_kind, name, observed, spared, .. } => {
             write_element(*crdt_kind, name.as_ref(), out);
             write_observed(observed, out);
+            if !spared.is_empty() {
+                varint::put(out, spared.len() as u64);
+                spared.iter().for_each(|dot| write_dot(*dot, out));
+            }
+        }
+        Change::Fold { crdt_kind, name, base, ranges, registers, .. } => {
+            write_element(*crdt_kind, name.as_ref(), out);
+            write_dot(*base, out);
+            block(ranges.as_ref(), out);
+            block(registers.as_ref(), out);
         }
         Change::Clear { observed, .. } => {
             varint::put(out, observed.len() as u64);
@@ -290,12 +350,20 @@ pub(super) fn write_change<B: AsRef<[u8]>>(change: &Change<B>, with_key: bool, o
         }
         Change::Edit { crdt_kind, name, base, ranges, observed, .. } => {
             write_element(*crdt_kind, name.as_ref(), out);
-            varint::put(out, base.origin);
-            varint::put(out, base.counter);
+            write_dot(*base, out);
             block(ranges.as_ref(), out);
             write_observed(observed, out);
         }
     }
+}
+
+fn write_dot(dot: Dot, out: &mut BytesMut) {
+    varint::put(out, dot.origin);
+    varint::put(out, dot.counter);
+}
+
+fn read_dot(reader: &mut Reader<'_>) -> Result<Dot, Malformed> {
+    Ok(Dot { origin: reader.varint()?, counter: reader.varint()? })
 }
 
 fn write_element(crdt_kind: CrdtKind, name: &[u8], out: &mut BytesMut) {
@@ -341,7 +409,7 @@ pub(super) fn read_change<'a, B: Block<'a>>(
     crdt_kind.check_name(name)?;
     let name = B::from_slice(name, buffer);
     match tag {
-        PUT => {
+        PUT | PUT_WITH_RULE => {
             let value = reader.block()?;
             crdt_kind.check_value(value)?;
             Ok(Change::Put {
@@ -350,9 +418,16 @@ pub(super) fn read_change<'a, B: Block<'a>>(
                 name,
                 value: B::from_slice(value, buffer),
                 observed: read_observed(reader)?,
+                rule: if tag == PUT { Rule::Always } else { Rule::from_number(reader.byte()?)? },
             })
         }
-        REMOVE => Ok(Change::Remove { key, crdt_kind, name, observed: read_observed(reader)? }),
+        REMOVE | REMOVE_SPARING => {
+            let (observed, mut spared) = (read_observed(reader)?, Vec::new());
+            for _ in 0..if tag == REMOVE { 0 } else { reader.varint()? } {
+                spared.push(read_dot(reader)?);
+            }
+            Ok(Change::Remove { key, crdt_kind, name, observed, spared })
+        }
         ADD => {
             let (first, before) = (reader.varint()?, reader.varint()?);
             let (amount, total) = (read_amount(reader)?, read_amount(reader)?);
@@ -363,11 +438,14 @@ pub(super) fn read_change<'a, B: Block<'a>>(
                 addition: CounterIncrement { first, before, amount, total },
             })
         }
-        EDIT if crdt_kind == CrdtKind::String => {
-            let (base, ranges) =
-                (Dot { origin: reader.varint()?, counter: reader.varint()? }, reader.block()?);
+        EDIT | FOLD if crdt_kind == CrdtKind::String => {
+            let (base, ranges) = (read_dot(reader)?, reader.block()?);
             super::edit::check_ranges(ranges)?;
             let ranges = B::from_slice(ranges, buffer);
+            if tag == FOLD {
+                let registers = B::from_slice(reader.block()?, buffer);
+                return Ok(Change::Fold { key, crdt_kind, name, base, ranges, registers });
+            }
             Ok(Change::Edit { key, crdt_kind, name, base, ranges, observed: read_observed(reader)? })
         }
         _ => Err(Malformed("a change of an unknown kind")),

@@ -14,8 +14,8 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::{BufMut, Bytes};
 
-use super::element::Version;
-use super::{CrdtKind, Dot, HybridTime};
+use super::element::{Version, winner_among};
+use super::{CrdtKind, Dot, HybridTime, Rule};
 use crate::database::name_of;
 use crate::errors::Malformed;
 use crate::sketch;
@@ -57,7 +57,7 @@ impl Conflict {
         id.extend_from_slice(format!("@{}-{}", self.lost.dot.origin, self.lost.dot.counter).as_bytes());
         if !self.name.is_empty() {
             id.push(b'#');
-            id.extend_from_slice(&self.name);
+            id.extend_from_slice(&self.element());
         }
         id.extend_from_slice(format!(":{}", name_of(&self.key).len()).as_bytes());
         id.into()
@@ -71,12 +71,12 @@ impl Conflict {
         rest.starts_with(b"@").then_some(key)
     }
 
-    fn new(crdt_kind: CrdtKind, blocks: [&[u8]; 3], stamps: [(Dot, HybridTime); 2]) -> Conflict {
+    pub(super) fn new(crdt_kind: CrdtKind, blocks: [&[u8]; 3], stamps: [(Dot, HybridTime); 2]) -> Conflict {
         // Use one allocation: thousands of conflicts can arrive at once.
         let mut value = Bytes::from(blocks.concat());
         let (key, name) = (value.split_to(blocks[0].len()), value.split_to(blocks[1].len()));
         let [(dot, time), won_by] = stamps;
-        Conflict { key, crdt_kind, name, lost: Version { dot, time, value }, won_by }
+        Conflict { key, crdt_kind, name, lost: Version::new(dot, time, value), won_by }
     }
 
     fn identity(&self) -> Identity {
@@ -153,26 +153,50 @@ impl Conflicts {
         versions: &[Version],
         dot: Dot,
     ) {
-        if versions.len() < 2 || !matches!(crdt_kind, CrdtKind::String | CrdtKind::Hash | CrdtKind::SortedSet)
-        {
-            return;
+        if versions.len() > 1 && crdt_kind.type_kind().is_some() {
+            self.record_siblings(key, (crdt_kind, name), versions, dot, false);
         }
-        let precedence = |version: &&Version| (version.time, version.dot);
-        let Some(winner) = versions.iter().max_by_key(precedence) else { return };
-        // If the new write wins, the previously visible version loses; the others are already recorded.
-        let lost = match winner.dot == dot {
-            true => versions.iter().filter(|version| version.dot != dot).max_by_key(precedence),
-            false => versions.iter().find(|version| version.dot == dot),
-        };
-        // HyperLogLog siblings are merged, so nothing is lost.
-        let is_joined = crdt_kind == CrdtKind::String
-            && versions.iter().all(|version| sketch::is_hyperloglog(&version.value));
-        let Some(lost) = lost.filter(|lost| lost.value != winner.value && !is_joined) else { return };
-        let stamps = [(lost.dot, lost.time), (winner.dot, winner.time)];
-        self.push(Conflict::new(crdt_kind, [key, name, &lost.value], stamps));
     }
 
-    fn push(&mut self, conflict: Conflict) {
+    /// For a string that is derived from the previous one. Of two equal `APPEND`s, one is lost.
+    pub(super) fn record_derived(&mut self, key: &[u8], versions: &[Version], dot: Dot) {
+        self.record_siblings(key, (CrdtKind::String, b""), versions, dot, true);
+    }
+
+    fn record_siblings(
+        &mut self,
+        key: &[u8],
+        (crdt_kind, name): (CrdtKind, &[u8]),
+        versions: &[Version],
+        dot: Dot,
+        is_derived: bool,
+    ) {
+        let all = || versions.iter().map(|version| version.with_value(&version.value[..]));
+        let Some(winner) = winner_among(all()) else { return };
+        // HyperLogLog siblings are merged, so nothing is lost.
+        if crdt_kind == CrdtKind::String && all().all(|version| sketch::is_hyperloglog(version.value)) {
+            return;
+        }
+        // The new write or the previously visible one loses; the others are already recorded.
+        let contenders = winner_among(all().filter(|one| one.dot != dot))
+            .into_iter()
+            .chain(all().find(|one| one.dot == dot));
+        for lost in contenders.filter(|lost| lost.dot != winner.dot) {
+            let is_conflict = match lost.rule {
+                Rule::Base => false,
+                Rule::IfGreater | Rule::IfLess if lost.rule == winner.rule => false,
+                // Its client was told that it was the first.
+                Rule::IfAbsent => true,
+                _ => is_derived || lost.value != winner.value,
+            };
+            if is_conflict {
+                let stamps = [(lost.dot, lost.time), (winner.dot, winner.time)];
+                self.push(Conflict::new(crdt_kind, [key, name, lost.value], stamps));
+            }
+        }
+    }
+
+    pub(super) fn push(&mut self, conflict: Conflict) {
         if !self.identities.insert(conflict.identity()) {
             return;
         }
@@ -216,7 +240,7 @@ mod tests {
         let names = ["", "a", "@1-2:1", "k@1-2#x:1", "{}", "#", "1:1"];
         for (key, name) in names.iter().flat_map(|key| names.map(|name| (*key, name))) {
             let dot = Dot { origin: 1, counter: 2 };
-            let lost = Version { dot, time: HybridTime::default(), value: Bytes::new() };
+            let lost = Version::new(dot, HybridTime::default(), Bytes::new());
             let (key, name, won_by) = (Bytes::from(key), Bytes::from(name), (dot, HybridTime::default()));
             let conflict = Conflict { key: key.clone(), crdt_kind: CrdtKind::Hash, name, lost, won_by };
             assert_eq!(Conflict::key_of_id(&conflict.id()), Some(&key[..]));

@@ -14,7 +14,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::table::{MergedTable, check};
 use super::view::{Scratch, visible_kind, visible_value};
 use super::{CrdtKind, Element, element, field_expiry};
-use crate::collection::{CollectionRef, Field};
+use crate::collection::Field;
 use crate::entry::ValueRef;
 use crate::errors::Malformed;
 use crate::item::{Item, ItemValue};
@@ -99,48 +99,60 @@ impl MergedTable {
         for crdt_kind in [CrdtKind::String, CrdtKind::Expiry] {
             self.table_of(crdt_kind).entries_from(0).try_for_each(|(_, entry)| check(crdt_kind, &entry))?;
         }
-        let stored = CrdtKind::VISIBLE.into_iter().flat_map(|crdt_kind| {
-            self.table_of(crdt_kind).entries_from(0).map(move |(_, entry)| (crdt_kind, entry))
+        let kinds = || self.kinds_in_use().filter(|crdt_kind| crdt_kind.type_kind().is_some());
+        let keys = kinds().flat_map(move |crdt_kind| {
+            let is_first = move |key: &&[u8]| {
+                kinds()
+                    .take_while(|earlier| *earlier < crdt_kind)
+                    .all(|earlier| self.table_of(earlier).get(key).is_none())
+            };
+            self.table_of(crdt_kind).entries_from(0).map(|(_, entry)| entry.key).filter(is_first)
         });
-        let is_visible = |crdt_kind, key| visible_kind(self, key).is_some_and(|(kind, _)| kind == crdt_kind);
-        Ok(stored.filter(move |(crdt_kind, entry)| is_visible(*crdt_kind, entry.key)).filter_map(
-            move |(crdt_kind, entry)| {
-                let expiries = self.field_expiries(entry.key).filter(|_| crdt_kind == CrdtKind::Hash);
-                let value = visible_item_value(crdt_kind, entry.value, expiries)?;
-                let expire_at_ms = self.visible_expire_at_ms(entry.key, now_ms);
-                Some(Item { key: entry.key_bytes(), value, expire_at_ms })
-            },
-        ))
+        Ok(keys.filter_map(move |key| {
+            let (table, expire_at_ms) = self.live(key, now_ms);
+            Some(Item {
+                key: Bytes::copy_from_slice(key),
+                value: table.item_value(key, now_ms)?,
+                expire_at_ms,
+            })
+        }))
     }
-}
 
-fn visible_item_value(
-    crdt_kind: CrdtKind,
-    value: ValueRef<'_>,
-    field_expiries: Option<CollectionRef<'_>>,
-) -> Option<ItemValue> {
-    match value {
-        ValueRef::String(bytes) => {
-            let scratch = Scratch::default();
-            let visible = visible_value(crdt_kind, bytes, &scratch);
-            let joined = (element::version_count(bytes) > 1).then(|| {
-                let element = Element::read(bytes).ok()?;
-                let siblings: Vec<_> =
-                    element.versions().iter().map(|version| version.value.clone()).collect();
-                sketch::join_siblings(visible, &siblings)
-            });
-            Some(ItemValue::String(joined.flatten().unwrap_or_else(|| visible.to_vec()).into()))
-        }
-        ValueRef::Collection(stored) => {
-            let mut content = Vec::new();
-            for element in stored.elements() {
+    fn item_value(&self, key: &[u8], now_ms: u64) -> Option<ItemValue> {
+        let (crdt_kind, entry) = visible_kind(self, key)?;
+        match entry.value {
+            ValueRef::String(bytes) => {
                 let scratch = Scratch::default();
-                let value = visible_value(crdt_kind, element.value, &scratch);
-                let expiry = field_expiries.and_then(|expiries| expiries.get(element.name));
-                let expire_at_ms = expiry.and_then(|expiry| field_expiry::deadline(expiry, element.value));
-                Field { name: element.name, value, expire_at_ms }.write(&mut content);
+                let base = visible_value(crdt_kind, bytes, &scratch);
+                let visible = self.patches(key).map_or_else(|| base.to_vec(), |patches| patches.whole(base));
+                let joined = (element::version_count(bytes) > 1).then(|| {
+                    let siblings =
+                        element::versions_in(bytes).map(|version| Bytes::copy_from_slice(version.value));
+                    sketch::join_siblings(&visible, &Vec::from_iter(siblings))
+                });
+                Some(ItemValue::String(joined.flatten().unwrap_or(visible).into()))
             }
-            Some(ItemValue::Collection(crdt_kind.kind()?, content.into()))
+            ValueRef::Collection(stored) => {
+                let (expiries, mut content) =
+                    (self.field_expiries(key).filter(|_| crdt_kind == CrdtKind::Hash), Vec::new());
+                for element in stored.elements() {
+                    let scratch = Scratch::default();
+                    let value = match &expiries {
+                        Some(expiries) => field_expiry::live_value(
+                            (element.name, element.value),
+                            expiries,
+                            now_ms,
+                            &scratch,
+                        ),
+                        None => visible_value(crdt_kind, element.value, &scratch),
+                    };
+                    let expiry = expiries.and_then(|expiries| expiries.get(element.name));
+                    let expire_at_ms =
+                        expiry.and_then(|expiry| field_expiry::deadline(expiry, element.value, now_ms));
+                    Field { name: element.name, value, expire_at_ms }.write(&mut content);
+                }
+                Some(ItemValue::Collection(crdt_kind.kind()?, content.into()))
+            }
         }
     }
 }

@@ -144,7 +144,7 @@ impl<B> DeltaEntry<B> {
             | Change::Edit { observed, .. }
             | Change::Remove { observed, .. } => !observed.is_empty(),
             Change::Clear { observed, .. } => !observed.is_empty(),
-            Change::Add { .. } => false,
+            Change::Add { .. } | Change::Fold { .. } => false,
         }
     }
 
@@ -159,10 +159,15 @@ impl<B> DeltaEntry<B> {
         let change = match &self.change {
             Change::Put { key, crdt_kind, name, observed, .. }
             | Change::Edit { key, crdt_kind, name, observed, .. }
-            | Change::Remove { key, crdt_kind, name, observed } => {
+            | Change::Remove { key, crdt_kind, name, observed, .. } => {
+                let spared = if let Change::Remove { spared, .. } = &self.change {
+                    spared.clone()
+                } else {
+                    Vec::new()
+                };
                 let observed = select(observed);
                 let (key, crdt_kind, name) = (key.clone(), *crdt_kind, name.clone());
-                (!observed.is_empty()).then_some(Change::Remove { key, crdt_kind, name, observed })?
+                (!observed.is_empty()).then_some(Change::Remove { key, crdt_kind, name, observed, spared })?
             }
             Change::Clear { key, observed } => {
                 let observed = observed
@@ -171,7 +176,7 @@ impl<B> DeltaEntry<B> {
                 let observed: Vec<_> = observed.filter(|(.., observed)| !observed.is_empty()).collect();
                 (!observed.is_empty()).then_some(Change::Clear { key: key.clone(), observed })?
             }
-            Change::Add { .. } => return None,
+            Change::Add { .. } | Change::Fold { .. } => return None,
         };
         Some(self.with(change))
     }
@@ -234,6 +239,7 @@ impl DeltaEntry {
     /// contributions. A `Clear` only appends them; [`absorb_all`] deduplicates afterwards.
     fn supersede(&mut self, earlier: &DeltaEntry) -> bool {
         match (&mut self.change, &earlier.change) {
+            (Change::Remove { spared, .. }, _) if !spared.is_empty() => return false,
             (
                 Change::Put { crdt_kind, name, observed, .. }
                 | Change::Edit { crdt_kind, name, observed, .. }
@@ -246,7 +252,8 @@ impl DeltaEntry {
                 Change::Put { crdt_kind, name, .. }
                 | Change::Edit { crdt_kind, name, .. }
                 | Change::Remove { crdt_kind, name, .. },
-                Change::Add { crdt_kind: earlier_kind, name: earlier_name, .. },
+                Change::Add { crdt_kind: earlier_kind, name: earlier_name, .. }
+                | Change::Fold { crdt_kind: earlier_kind, name: earlier_name, .. },
             ) if (&*crdt_kind, &*name) == (earlier_kind, earlier_name) => {}
             (
                 Change::Clear { observed, .. },
@@ -273,7 +280,7 @@ impl DeltaEntry {
             Change::Clear { observed, .. } => {
                 observed.iter().map(|(crdt_kind, name, observed)| (*crdt_kind, name, &observed[..])).collect()
             }
-            Change::Add { .. } => Vec::new(),
+            Change::Add { .. } | Change::Fold { .. } => Vec::new(),
         }
     }
 
@@ -458,7 +465,7 @@ fn add(entries: &mut Vec<DeltaEntry>, mut entry: DeltaEntry) {
     }
     let last_unobserved = unobserved.values().max();
     let is_depended_on = |index: usize, earlier: &DeltaEntry| match &earlier.change {
-        Change::Add { .. } => false,
+        Change::Add { .. } | Change::Fold { .. } => false,
         Change::Clear { .. } => last_unobserved > Some(&index),
         Change::Put { crdt_kind, name, .. }
         | Change::Edit { crdt_kind, name, .. }

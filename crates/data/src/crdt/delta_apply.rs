@@ -277,6 +277,7 @@ fn unapplied_part<'a, 'b>(
         let crdt_kinds: &[CrdtKind] = match &entry.change {
             Change::Put { crdt_kind, .. }
             | Change::Edit { crdt_kind, .. }
+            | Change::Fold { crdt_kind, .. }
             | Change::Remove { crdt_kind, .. } => std::slice::from_ref(crdt_kind),
             _ => &CrdtKind::ALL,
         };

@@ -178,7 +178,14 @@ mod tests {
 
     fn put(key: &'static str) -> Change {
         let (name, value) = (Bytes::new(), Bytes::from("value"));
-        Change::Put { key: key.into(), crdt_kind: CrdtKind::String, name, value, observed: Vec::new() }
+        Change::Put {
+            key: key.into(),
+            crdt_kind: CrdtKind::String,
+            name,
+            value,
+            observed: Vec::new(),
+            rule: Default::default(),
+        }
     }
 
     fn add(key: &'static str) -> Change {

@@ -14,9 +14,10 @@
 //! would reappear (Almeida and Baquero 2019, section on embedded counters).
 
 use bytes::{BufMut, Bytes};
+use smallvec::SmallVec;
 
 use super::change::Block;
-use super::{Change, Dot, VersionVector};
+use super::{Change, Dot, Rule, VersionVector, lifetime};
 use crate::errors::Malformed;
 use crate::varint::{self, Reader};
 
@@ -31,17 +32,83 @@ pub struct HybridTime {
 
 /// A written value that no causally later write has replaced.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Version {
+pub struct Version<B = Bytes> {
     pub dot: Dot,
     pub time: HybridTime,
-    pub value: Bytes,
+    pub rule: Rule,
+    /// The sequence number with which its origin last folded patches into it, or 0.
+    pub revision: u64,
+    pub value: B,
 }
 
-impl Version {
-    /// Among concurrent versions the latest is visible; the dot breaks ties.
-    fn precedence(&self) -> (HybridTime, Dot) {
-        (self.time, self.dot)
+/// A version's rule, and whether a revision follows, are stored above the 32 bits of its logical time.
+const RULE_SHIFT: u32 = 32;
+const HAS_REVISION: u64 = 1 << 40;
+
+impl<B> Version<B> {
+    pub fn new(dot: Dot, time: HybridTime, value: B) -> Self {
+        Version { dot, time, rule: Rule::Always, revision: 0, value }
     }
+
+    pub(crate) fn with_value<C>(&self, value: C) -> Version<C> {
+        Version { dot: self.dot, time: self.time, rule: self.rule, revision: self.revision, value }
+    }
+
+    /// The mutation that produced these very bytes.
+    pub(super) fn revision_dot(&self) -> Dot {
+        Dot { counter: self.dot.counter.max(self.revision), ..self.dot }
+    }
+
+    fn write_header(&self, value_len: usize, out: &mut Vec<u8>) {
+        let flags = (self.rule as u64) << RULE_SHIFT | if self.revision > 0 { HAS_REVISION } else { 0 };
+        for number in [self.dot.origin, self.dot.counter, self.time.ms, u64::from(self.time.logical) | flags]
+        {
+            varint::put(out, number);
+        }
+        if self.revision > 0 {
+            varint::put(out, self.revision);
+        }
+        varint::put(out, value_len as u64);
+    }
+}
+
+#[inline]
+fn read_version<'a>(reader: &mut Reader<'a>) -> Result<Version<&'a [u8]>, Malformed> {
+    let dot = Dot { origin: reader.varint()?, counter: reader.varint()? };
+    let (ms, logical) = (reader.varint()?, reader.varint()?);
+    let rule = Rule::from_number(((logical & !HAS_REVISION) >> RULE_SHIFT).try_into().unwrap_or(u8::MAX))?;
+    let revision = if logical & HAS_REVISION == 0 { 0 } else { reader.varint()? };
+    Ok(Version {
+        dot,
+        time: HybridTime { ms, logical: logical as u32 },
+        rule,
+        revision,
+        value: reader.block()?,
+    })
+}
+
+/// The visible one of concurrent versions: the result of writing them in timestamp order, each by its rule.
+#[inline]
+pub(crate) fn winner_among<'a>(
+    mut versions: impl Iterator<Item = Version<&'a [u8]>>,
+) -> Option<Version<&'a [u8]>> {
+    let first = versions.next()?;
+    let Some(second) = versions.next() else { return Some(first) };
+    let mut all: SmallVec<[_; 4]> = [first, second].into_iter().chain(versions).collect();
+    all.sort_unstable_by_key(|version| (version.time, version.dot));
+    all.into_iter().reduce(|visible, next| {
+        let replaces = match next.rule {
+            #[cfg(test)]
+            _ if fault::is(Fault::RulesIgnored) => true,
+            Rule::Always => true,
+            Rule::IfAbsent => matches!(visible.rule, Rule::IfAbsent | Rule::Base),
+            // Encoded scores sort like the numbers.
+            Rule::IfGreater => next.value > visible.value,
+            Rule::IfLess => next.value < visible.value,
+            Rule::Base => visible.rule == Rule::Base,
+        };
+        if replaces { next } else { visible }
+    })
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,6 +124,20 @@ pub struct Contribution {
     pub floor_at: u64,
     /// The sum up to `floor_at`.
     pub floor: i128,
+}
+
+impl Contribution {
+    fn last_dot(&self) -> Dot {
+        Dot { origin: self.origin, counter: self.last }
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Result<Contribution, Malformed> {
+        let (origin, first, last, floor_at) =
+            (reader.varint()?, reader.varint()?, reader.varint()?, reader.varint()?);
+        let total = read_amount(reader)?;
+        let floor = if floor_at > 0 { read_amount(reader)? } else { 0 };
+        Ok(Contribution { origin, first, last, total, floor_at, floor })
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -122,7 +203,47 @@ impl Element {
     }
 
     pub fn winner(&self) -> Option<&Version> {
-        self.versions.iter().max_by_key(|version| version.precedence())
+        let winner =
+            winner_among(self.versions.iter().map(|version| version.with_value(&version.value[..])))?;
+        self.versions.iter().find(|version| version.dot == winner.dot)
+    }
+
+    /// Those of the versions, and of the last increment of each contribution.
+    pub(crate) fn dots(&self) -> impl Iterator<Item = Dot> {
+        self.versions
+            .iter()
+            .map(|version| version.dot)
+            .chain(self.contributions.iter().map(Contribution::last_dot))
+    }
+
+    /// A contribution is selected by its last increment.
+    pub(crate) fn filtered(
+        &self,
+        keeps_version: impl Fn(&Version) -> bool,
+        keeps_contribution: impl Fn(Dot) -> bool,
+    ) -> Element {
+        Element {
+            versions: self.versions.iter().filter(|version| keeps_version(version)).cloned().collect(),
+            contributions: self
+                .contributions
+                .iter()
+                .filter(|one| keeps_contribution(one.last_dot()))
+                .copied()
+                .collect(),
+        }
+    }
+
+    /// Applies a fold, which also removes the other bases that it has seen.
+    pub(super) fn revise(
+        &mut self,
+        base: Dot,
+        context: CausalContext<'_>,
+        fold: impl FnOnce(&[u8]) -> Bytes,
+    ) {
+        self.versions.retain(|one| one.dot == base || one.rule != Rule::Base || !context.covers(one.dot));
+        if let Some(version) = self.versions.iter_mut().find(|version| version.dot == base) {
+            (version.value, version.revision) = (fold(&version.value), context.dot.counter);
+        }
     }
 
     pub fn has_contributions(&self) -> bool {
@@ -182,6 +303,15 @@ impl Element {
 
     /// Discards the versions that `context` covers and the observed increments.
     pub fn remove(&mut self, context: CausalContext<'_>, observed: &[ObservedContribution]) {
+        self.remove_sparing(context, observed, &[]);
+    }
+
+    fn remove_sparing(
+        &mut self,
+        context: CausalContext<'_>,
+        observed: &[ObservedContribution],
+        spared: &[Dot],
+    ) {
         #[cfg(test)]
         if fault::is(Fault::RemovedWithoutContext) {
             self.versions.clear();
@@ -190,7 +320,7 @@ impl Element {
         if fault::is(Fault::NothingReplaced) {
             return;
         }
-        self.versions.retain(|version| !context.covers(version.dot));
+        self.versions.retain(|version| !context.covers(version.dot) || spared.contains(&version.dot));
         for observed in observed {
             let Some(index) =
                 self.contributions.iter().position(|contribution| contribution.origin == observed.origin)
@@ -263,8 +393,13 @@ impl Element {
         let mut merged = Element::default();
         for side in 0..2 {
             let ((one, vector), (other, other_vector)) = (sides[side], sides[1 - side]);
-            let is_shared = |dot: Dot| side == 0 && other.versions.iter().any(|version| version.dot == dot);
-            let survives = |version: &&Version| !other_vector.covers(version.dot) || is_shared(version.dot);
+            let survives =
+                |version: &&Version| match other.versions.iter().find(|same| same.dot == version.dot) {
+                    #[cfg(test)]
+                    Some(_) if fault::is(Fault::RevisionIgnored) => side == 0,
+                    Some(same) => (version.revision, side) > (same.revision, 1 - side),
+                    None => !other_vector.covers(version.dot),
+                };
             merged.versions.extend(one.versions.iter().filter(survives).cloned());
             for mut contribution in one.contributions.iter().copied() {
                 let Contribution { origin, first, last, .. } = contribution;
@@ -295,17 +430,31 @@ impl Element {
         apply_change: &Change<impl Block<'b>>,
     ) {
         match apply_change {
-            Change::Put { value, observed, .. } => {
+            Change::Put { crdt_kind, value, observed, rule, .. } => {
+                let value = match lifetime::is_extended(*crdt_kind, value.as_ref()) {
+                    true => {
+                        let mut value = value.as_ref().to_vec();
+                        context.vector.write_without(Some(context.dot.origin), &mut value);
+                        value.into()
+                    }
+                    false => value.to_owned_bytes(),
+                };
                 self.put(
-                    Version { dot: context.dot, time, value: value.to_owned_bytes() },
+                    Version { rule: *rule, ..Version::new(context.dot, time, value) },
                     context,
                     observed,
                 );
             }
-            Change::Remove { observed, .. } => self.remove(context, observed),
+            Change::Remove { observed, spared, .. } => self.remove_sparing(context, observed, spared),
             Change::Add { addition: increment, .. } => self.add(context.dot, increment),
-            Change::Clear { .. } | Change::Edit { .. } => {}
+            Change::Clear { .. } | Change::Edit { .. } | Change::Fold { .. } => {}
         }
+    }
+
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        let mut bytes = Vec::new();
+        self.write(&mut bytes);
+        bytes
     }
 
     /// The encoding is canonical, so all replicas produce the same bytes.
@@ -315,8 +464,9 @@ impl Element {
             1 + values + VERSION_BYTES * self.versions.len() + CONTRIBUTION_BYTES * self.contributions.len(),
         );
         varint::put(out, self.versions.len() as u64);
-        for Version { dot, time, value } in &self.versions {
-            write_version(*dot, *time, value, out);
+        for version in &self.versions {
+            version.write_header(version.value.len(), out);
+            out.put_slice(&version.value);
         }
         for contribution in &self.contributions {
             for number in [contribution.origin, contribution.first, contribution.last, contribution.floor_at]
@@ -334,17 +484,11 @@ impl Element {
         let mut reader = Reader::new(bytes);
         let mut element = Element::default();
         for _ in 0..reader.varint()? {
-            let dot = Dot { origin: reader.varint()?, counter: reader.varint()? };
-            let time = HybridTime { ms: reader.varint()?, logical: narrow(reader.varint()?)? };
-            let value = Bytes::copy_from_slice(reader.block()?);
-            element.versions.push(Version { dot, time, value });
+            let version = read_version(&mut reader)?;
+            element.versions.push(version.with_value(Bytes::copy_from_slice(version.value)));
         }
         while !reader.is_empty() {
-            let (origin, first, last, floor_at) =
-                (reader.varint()?, reader.varint()?, reader.varint()?, reader.varint()?);
-            let total = read_amount(&mut reader)?;
-            let floor = if floor_at > 0 { read_amount(&mut reader)? } else { 0 };
-            element.contributions.push(Contribution { origin, first, last, total, floor_at, floor });
+            element.contributions.push(Contribution::read(&mut reader)?);
         }
         let is_sorted = element.versions.is_sorted_by(|one, next| one.dot < next.dot)
             && element.contributions.is_sorted_by(|one, next| one.origin < next.origin);
@@ -355,66 +499,48 @@ impl Element {
 pub(super) fn write_single_version(dot: Dot, time: HybridTime, value: &[u8], out: &mut Vec<u8>) {
     out.reserve(1 + VERSION_BYTES + value.len());
     varint::put(out, 1);
-    write_version(dot, time, value, out);
-}
-
-/// What precedes the value in an element that has only this version.
-pub(super) fn single_version_header(dot: Dot, time: HybridTime, value_len: usize) -> Vec<u8> {
-    let mut header = Vec::with_capacity(1 + VERSION_BYTES);
-    varint::put(&mut header, 1);
-    write_version_header(dot, time, value_len, &mut header);
-    header
-}
-
-pub(super) fn write_version(dot: Dot, time: HybridTime, value: &[u8], out: &mut Vec<u8>) {
-    write_version_header(dot, time, value.len(), out);
+    Version::new(dot, time, ()).write_header(value.len(), out);
     out.put_slice(value);
 }
 
-fn write_version_header(dot: Dot, time: HybridTime, value_len: usize, out: &mut Vec<u8>) {
-    for number in [dot.origin, dot.counter, time.ms, u64::from(time.logical), value_len as u64] {
-        varint::put(out, number);
-    }
+/// What precedes the value in an element that has only this version.
+pub(super) fn single_version_header(version: &Version<()>, value_len: usize) -> Vec<u8> {
+    let mut header = Vec::with_capacity(1 + VERSION_BYTES);
+    varint::put(&mut header, 1);
+    version.write_header(value_len, &mut header);
+    header
 }
 
-/// The dot and value of each version of an encoded element.
-pub(super) fn versions_in(bytes: &[u8]) -> impl Iterator<Item = (Dot, &[u8])> {
+/// The versions of an encoded element.
+#[inline]
+pub(crate) fn versions_in(bytes: &[u8]) -> impl Iterator<Item = Version<&[u8]>> {
     let mut reader = Reader::new(bytes);
-    (0..reader.varint().unwrap_or_default()).map_while(move |_| {
-        let dot = Dot { origin: reader.varint().ok()?, counter: reader.varint().ok()? };
-        reader.varint().and(reader.varint()).ok()?;
-        Some((dot, reader.block().ok()?))
-    })
+    (0..reader.varint().unwrap_or_default()).map_while(move |_| read_version(&mut reader).ok())
+}
+
+/// The last increment of each contribution to an encoded element.
+pub(crate) fn last_increments_in(bytes: &[u8]) -> impl Iterator<Item = Dot> {
+    let mut reader = Reader::new(bytes);
+    (0..reader.varint().unwrap_or_default()).for_each(|_| _ = read_version(&mut reader));
+    std::iter::from_fn(move || Some(Contribution::read(&mut reader).ok()?.last_dot()))
 }
 
 /// The version of an encoded element that has neither siblings nor increments.
-pub(super) fn only_version(bytes: &[u8]) -> Option<(Dot, &[u8])> {
-    versions_in(bytes).next().filter(|_| version_count(bytes) == 1 && is_covered(bytes, |_| true))
-}
-
-/// Finds the time and value of the visible version without decoding the element.
-fn winner_in<'a>(reader: &mut Reader<'a>) -> Option<(HybridTime, &'a [u8])> {
-    let mut winner: Option<((HybridTime, Dot), &[u8])> = None;
-    for _ in 0..reader.varint().ok()? {
-        let dot = Dot { origin: reader.varint().ok()?, counter: reader.varint().ok()? };
-        let time = HybridTime { ms: reader.varint().ok()?, logical: narrow(reader.varint().ok()?).ok()? };
-        let value = reader.block().ok()?;
-        if winner.is_none_or(|(latest, _)| latest < (time, dot)) {
-            winner = Some(((time, dot), value));
-        }
-    }
-    winner.map(|((time, _), value)| (time, value))
+#[inline]
+pub(crate) fn only_version(bytes: &[u8]) -> Option<Version<&[u8]>> {
+    let mut reader = Reader::new(bytes.strip_prefix(&[1])?);
+    read_version(&mut reader).ok().filter(|_| reader.is_empty())
 }
 
 /// The visible value of an encoded element, if it has no increments.
 pub(super) fn plain_winner(bytes: &[u8]) -> Option<&[u8]> {
-    let mut reader = Reader::new(bytes);
-    winner_in(&mut reader).filter(|_| reader.is_empty()).map(|(_, value)| value)
+    let among_siblings = || winner_among(versions_in(bytes)).filter(|_| is_covered(bytes, |_| true));
+    only_version(bytes).or_else(among_siblings).map(|version| version.value)
 }
 
-/// The time of the visible version. Increments have no time.
+/// The time of the latest version. Increments have no time.
 pub(super) fn written_at(bytes: &[u8]) -> Option<HybridTime> {
-    winner_in(&mut Reader::new(bytes)).map(|(time, _)| time)
+    versions_in(bytes).map(|version| version.time).max()
 }
 
 pub(super) fn version_count(bytes: &[u8]) -> u64 {
@@ -426,21 +552,13 @@ pub(super) fn is_covered(bytes: &[u8], mut covers: impl FnMut(Dot) -> bool) -> b
     let mut reader = Reader::new(bytes);
     let mut check = || {
         for _ in 0..reader.varint()? {
-            let dot = Dot { origin: reader.varint()?, counter: reader.varint()? };
-            reader.varint()?;
-            reader.varint()?;
-            reader.block()?;
-            if !covers(dot) {
+            if !covers(read_version(&mut reader)?.dot) {
                 return Ok(false);
             }
         }
         Ok::<bool, Malformed>(reader.is_empty())
     };
     check().unwrap_or(false)
-}
-
-fn narrow(number: u64) -> Result<u32, Malformed> {
-    u32::try_from(number).map_err(|_| Malformed("varint is too long"))
 }
 
 /// Zigzag form, so that small amounts are short: the low half, then the high half.
@@ -486,6 +604,16 @@ pub(super) enum Fault {
     DeltaKeepsEdit,
     /// A string is edited in place although its header changes length.
     EditMisaligned,
+    /// The latest version wins whatever its condition.
+    RulesIgnored,
+    /// A merge of states keeps a base from before a fold.
+    RevisionIgnored,
+    /// A repeated expiry competes with a change of that expiry.
+    RepeatedExpiryWins,
+    /// The writes of an ended lifetime join a recreated value.
+    ExpiredWritesReturn,
+    /// The expiry of a losing string applies to the winner.
+    StringExpiryUnbound,
 }
 
 #[cfg(test)]

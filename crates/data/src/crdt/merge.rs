@@ -25,6 +25,7 @@ impl MergedTable {
     ) -> Vec<Bytes> {
         let observed = observed_by_element(removals.iter());
         let (mut changes, mut conflicts) = (RecordedChanges::default(), std::mem::take(&mut self.conflicts));
+        let mut contested = Vec::new();
         for kind in CrdtKind::ALL {
             let (ours, theirs) = (self.table_of(kind), other.table_of(kind));
             let differing =
@@ -32,6 +33,9 @@ impl MergedTable {
             let missing = theirs.entries_from(0).filter(|(at, one)| ours.get_at(*at, one.key).is_none());
             for (_, entry) in differing.chain(missing) {
                 let (key, mut names) = (entry.key_bytes(), BTreeSet::new());
+                let is_held = |other: CrdtKind| other != kind && self.table_of(other).get(&key).is_some();
+                let may_hide = kind == CrdtKind::Patch
+                    || self.kinds_in_use().filter(|other| other.type_kind().is_some()).any(is_held);
                 for (one, another) in [(&*self, other), (other, &*self)] {
                     let differs = |(name, bytes): &(&[u8], &[u8])| {
                         another.element_bytes(&key, kind, name) != Some(bytes)
@@ -54,12 +58,16 @@ impl MergedTable {
                         merged.write(&mut bytes);
                     }
                     changes.push(kind as u8, [&key, &name, &bytes]);
+                    contested.extend(may_hide.then(|| (key.clone(), kind, name)));
                 }
             }
         }
         self.conflicts = conflicts;
         let chunks = changes.into_chunks();
         chunks.iter().for_each(|chunk| self.load_changes(chunk).expect("merged elements are well formed"));
+        for (key, kind, name) in contested {
+            self.record_hidden(&key, (kind, &name), |dot| other_vector.covers(dot));
+        }
         chunks
     }
 
@@ -87,8 +95,6 @@ impl MergedTable {
 impl Element {
     /// One of its writes that `vector` does not cover.
     pub(crate) fn write_after(&self, vector: &VersionVector) -> Option<Dot> {
-        let increments =
-            self.observed().into_iter().map(|last| Dot { origin: last.origin, counter: last.last });
-        self.versions().iter().map(|version| version.dot).chain(increments).find(|dot| !vector.covers(*dot))
+        self.dots().find(|dot| !vector.covers(*dot))
     }
 }

@@ -14,13 +14,14 @@
 //!   vector covers. A write therefore survives a concurrent removal (add wins), and concurrent writes become
 //!   siblings (an optimized observed-remove set, Bieniusa et al. 2012; a multi-value register). There are no
 //!   tombstones: a dot that is covered by the vector but absent was removed. Reads return the version with
-//!   the latest hybrid time.
+//!   the latest hybrid time, unless its [`Rule`] says otherwise.
 //! - *contributions*: the increments of each origin (`INCR`). The value is the latest version plus all
 //!   contributions. A write or removal records how much of each contribution it observed, and only that much
 //!   is subtracted (see [`element`]).
 //!
 //! Every type maps directly onto this: a set has elements without values, a hash has elements with values,
-//! and a list names its elements by position.
+//! and a list names its elements by position. Writes to parts of a string are elements too (`patch`), and
+//! `lifetime` decides what has expired.
 //!
 //! Start with `element` (the merge rules), `change` (the mutation format) and `apply`. The convergence laws
 //! are checked in `tests`.
@@ -39,7 +40,12 @@ mod edit;
 pub mod element;
 pub(crate) mod field_expiry;
 mod fragments;
+mod hidden;
+mod intent;
+mod key_expiry;
+pub(crate) mod lifetime;
 mod merge;
+pub(crate) mod patch;
 mod recorders;
 pub mod removals;
 mod summary;
@@ -57,7 +63,10 @@ pub use delta_codec::DeltaEntryWriter;
 pub use edit::{EditPlanner, Edits, edited_value};
 pub use element::{Contribution, CounterIncrement, Element, HybridTime, ObservedContribution, Version};
 pub use fragments::SliceLoader;
-pub use recorders::{ChangedKeys, Recorders};
+pub(crate) use intent::Intent;
+pub use intent::Rule;
+pub use patch::{FoldLimits, folded_value};
+pub use recorders::{ChangedElement, ChangedKeys, Recorders};
 pub use table::MergedTable;
 pub use vector::{Dot, VersionVector};
 
@@ -74,19 +83,19 @@ pub enum CrdtKind {
     Set = 2,
     List = 3,
     SortedSet = 4,
-    /// The key's expiry, as eight little-endian bytes. Its name is empty. Among siblings the latest expiry
-    /// wins. A value with the top bit set is not an expiry: it cancels all expiries up to the time in its
-    /// other bits (`u64::MAX` cancels all, so the key never expires).
+    /// The key's expiry (see `lifetime`). Its name is empty.
     Expiry = 5,
     /// Escrow granted to the replica whose id is the element's name (see [`bounded`]).
     Escrow = 6,
     /// The expiry of the hash field with the same name (see [`field_expiry`]). Needs cluster version 2.
     FieldExpiry = 7,
+    /// A write to a part of the string (see `patch`). Needs cluster version 4.
+    Patch = 8,
 }
 
 impl CrdtKind {
     /// In numeric order.
-    pub const ALL: [CrdtKind; 8] = [
+    pub const ALL: [CrdtKind; 9] = [
         CrdtKind::String,
         CrdtKind::Hash,
         CrdtKind::Set,
@@ -95,10 +104,20 @@ impl CrdtKind {
         CrdtKind::Expiry,
         CrdtKind::Escrow,
         CrdtKind::FieldExpiry,
+        CrdtKind::Patch,
     ];
     /// The kinds that can be a key's visible type.
     pub(crate) const VISIBLE: [CrdtKind; 5] =
         [CrdtKind::String, CrdtKind::Hash, CrdtKind::Set, CrdtKind::List, CrdtKind::SortedSet];
+
+    /// The one of [`CrdtKind::VISIBLE`] whose value it is a part of.
+    pub(crate) fn type_kind(self) -> Option<CrdtKind> {
+        match self {
+            CrdtKind::Patch => Some(CrdtKind::String),
+            CrdtKind::Expiry | CrdtKind::Escrow | CrdtKind::FieldExpiry => None,
+            _ => Some(self),
+        }
+    }
 
     pub(crate) fn check_name(self, name: &[u8]) -> Result<(), Malformed> {
         let fits = match self {
@@ -106,18 +125,18 @@ impl CrdtKind {
             CrdtKind::List => position::is_position(name),
             CrdtKind::Hash | CrdtKind::Set | CrdtKind::SortedSet | CrdtKind::FieldExpiry => true,
             CrdtKind::Escrow => name.len() == size_of::<u64>(),
+            CrdtKind::Patch => patch::Span::from_name(name).is_some(),
         };
         if fits { Ok(()) } else { Err(Malformed("an element name that is invalid for its kind")) }
     }
 
     pub(crate) fn check_value(self, value: &[u8]) -> Result<(), Malformed> {
         let fits = match self {
-            CrdtKind::String | CrdtKind::Hash | CrdtKind::List => true,
+            CrdtKind::String | CrdtKind::Hash | CrdtKind::List | CrdtKind::Patch => true,
             CrdtKind::Set => value.is_empty(),
             CrdtKind::SortedSet => score::is_score(value),
-            CrdtKind::Expiry => value.len() == size_of::<u64>(),
+            CrdtKind::Expiry | CrdtKind::FieldExpiry => lifetime::Setting::decode(self, value).is_ok(),
             CrdtKind::Escrow => false,
-            CrdtKind::FieldExpiry => field_expiry::is_value(value),
         };
         if fits { Ok(()) } else { Err(Malformed("an element value that is invalid for its kind")) }
     }
@@ -128,4 +147,4 @@ impl CrdtKind {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

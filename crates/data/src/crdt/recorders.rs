@@ -7,6 +7,7 @@
 use bytes::Bytes;
 
 use super::copy::{RANGE, RecordedChanges};
+use super::patch::Span;
 use super::{ChangedNames, CrdtKind, MergedTable};
 use crate::collection::Kind;
 use crate::entry::ValueRef;
@@ -32,7 +33,7 @@ pub(super) enum Part<'a> {
     /// The element of this name was written or removed.
     Element(&'a [u8]),
     /// These bytes were written at an offset in a string's encoded element.
-    Range(usize, &'a [u8]),
+    Range { offset: usize, bytes: &'a [u8], header_len: usize },
     /// All elements are about to be removed.
     All,
 }
@@ -73,6 +74,14 @@ impl MergedTable {
         }
     }
 
+    /// Precedes a change of the key's expiry.
+    pub(super) fn record_deadline(&mut self, key: &[u8]) {
+        if let (table, Recorders { keys: Some(keys), .. }) = self.table_and_recorders(CrdtKind::Expiry) {
+            let at_ms = table.get(key).and_then(|expiry| expiry.expire_at_ms).unwrap_or(u64::MAX);
+            keys.push(key, Some((CrdtKind::Expiry, &at_ms.to_le_bytes())));
+        }
+    }
+
     /// Starts or stops recording the states of changed elements. Either discards those recorded so far.
     pub fn record_changes(&mut self, is_on: bool) {
         self.recorders.states = is_on.then(Box::default);
@@ -100,7 +109,7 @@ impl Changed<'_> {
     fn for_each_name(self, mut visit: impl FnMut(&[u8])) {
         match self.part {
             Part::Element(name) => visit(name),
-            Part::Range(..) => visit(b""),
+            Part::Range { .. } => visit(b""),
             Part::All => match self.table.get(self.key).map(|entry| entry.value) {
                 Some(ValueRef::Collection(all)) => all.elements().for_each(|element| visit(element.name)),
                 Some(ValueRef::String(_)) => visit(b""),
@@ -128,7 +137,7 @@ impl Recorder for RecordedChanges {
                 let state = crdt_kind.element_in(table, key, name).unwrap_or_default();
                 self.push(crdt_kind as u8, [key, name, state]);
             }
-            Part::Range(offset, bytes) => {
+            Part::Range { offset, bytes, .. } => {
                 let mut encoded_offset = Vec::new();
                 varint::put(&mut encoded_offset, offset as u64);
                 self.push(RANGE, [key, &encoded_offset, bytes]);
@@ -144,7 +153,7 @@ impl Recorder for Marks {
         match crdt_kind {
             CrdtKind::Escrow => {}
             CrdtKind::Expiry => self.mark_expiry(key),
-            CrdtKind::String => self.mark(key),
+            CrdtKind::String | CrdtKind::Patch => self.mark(key),
             CrdtKind::FieldExpiry => self.mark_part(key, Some(Kind::Hash), name),
             _ => self.mark_part(key, crdt_kind.kind(), name),
         }
@@ -157,31 +166,74 @@ impl Recorder for ChangedNames {
     }
 }
 
+/// The kind and name of an element. For the key's expiry, the name is the previous deadline.
+pub type ChangedElement<'a> = (CrdtKind, &'a [u8]);
+
 /// The keys of the changed elements, in order and without immediate repeats.
 #[derive(Debug, Default)]
 pub struct ChangedKeys {
-    /// Each with a varint length.
+    /// Each with a varint length. With `has_elements`, another block follows: a kind and a name, or nothing.
     packed: Vec<u8>,
     last_at: usize,
+    has_elements: bool,
     /// A delta omits the elements that were written and removed within it.
     pub has_delta: bool,
 }
 
 impl Recorder for ChangedKeys {
-    fn on_change(&mut self, Changed { key, .. }: Changed<'_>) {
-        if self.key_at(self.last_at).is_none_or(|(last, _)| last != key) {
-            self.last_at = self.packed.len();
-            varint::put(&mut self.packed, key.len() as u64);
-            self.packed.extend_from_slice(key);
+    fn on_change(&mut self, Changed { table, key, crdt_kind, part }: Changed<'_>) {
+        match part {
+            // See `record_deadline`.
+            Part::Element(_) if crdt_kind == CrdtKind::Expiry => {}
+            Part::Element(name) => self.push(key, Some((crdt_kind, name))),
+            Part::Range { offset, bytes, header_len } => {
+                if let Some(offset) = offset.checked_sub(header_len) {
+                    self.push(
+                        key,
+                        Some((CrdtKind::Patch, &Span::of_bytes(offset as u64, bytes.len()).name())),
+                    );
+                }
+            }
+            // These have been removed one by one, and the key's type does not depend on them.
+            Part::All
+                if matches!(crdt_kind, CrdtKind::Patch | CrdtKind::FieldExpiry)
+                    && table.get(key).is_some_and(|entry| entry.value.bytes() == 0) => {}
+            Part::All => self.push(key, None),
         }
     }
 }
 
 impl ChangedKeys {
-    /// The key at an offset, and the offset of the next.
-    pub fn key_at(&self, offset: usize) -> Option<(&[u8], usize)> {
+    pub fn new(has_elements: bool) -> ChangedKeys {
+        ChangedKeys { has_elements, ..ChangedKeys::default() }
+    }
+
+    fn push(&mut self, key: &[u8], element: Option<ChangedElement<'_>>) {
+        if self
+            .change_at(self.last_at)
+            .is_some_and(|(last, part, _)| last == key && (part.is_none() || part == element))
+        {
+            return;
+        }
+        self.last_at = self.packed.len();
+        varint::put(&mut self.packed, key.len() as u64);
+        self.packed.extend_from_slice(key);
+        if self.has_elements {
+            varint::put(&mut self.packed, element.map_or(0, |(_, name)| 1 + name.len() as u64));
+            if let Some((crdt_kind, name)) = element {
+                self.packed.push(crdt_kind as u8);
+                self.packed.extend_from_slice(name);
+            }
+        }
+    }
+
+    /// The key at an offset, its element unless all may have changed, and the offset of the next key.
+    pub fn change_at(&self, offset: usize) -> Option<(&[u8], Option<ChangedElement<'_>>, usize)> {
         let mut reader = Reader::new(self.packed.get(offset..)?);
-        Some((reader.block().ok()?, self.packed.len() - reader.remaining()))
+        let key = reader.block().ok()?;
+        let element = if self.has_elements { reader.block().ok()?.split_first() } else { None };
+        let element = element.and_then(|(kind, name)| Some((CrdtKind::from_number(*kind).ok()?, name)));
+        Some((key, element, self.packed.len() - reader.remaining()))
     }
 
     pub fn memory_bytes(&self) -> usize {

@@ -73,12 +73,17 @@ fn with_counters_first(mut change: Change) -> impl Iterator<Item = Change> {
     let mut counters = Vec::new();
     if let Change::Clear { observed, .. } = &mut change {
         counters = std::mem::take(observed);
-        observed.extend(
-            counters.extract_if(.., |(kind, ..)| !matches!(kind, CrdtKind::Hash | CrdtKind::SortedSet)),
-        );
+        observed.extend(counters.extract_if(.., |(kind, ..)| {
+            !matches!(kind, CrdtKind::Hash | CrdtKind::SortedSet | CrdtKind::Patch)
+        }));
     }
     let key = change.key().clone();
-    let remove =
-        move |(crdt_kind, name, observed)| Change::Remove { key: key.clone(), crdt_kind, name, observed };
+    let remove = move |(crdt_kind, name, observed)| Change::Remove {
+        key: key.clone(),
+        crdt_kind,
+        name,
+        observed,
+        spared: Vec::new(),
+    };
     counters.into_iter().map(remove).chain([change])
 }

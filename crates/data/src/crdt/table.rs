@@ -4,8 +4,7 @@
 //! A sorted set member's encoding is prefixed with its visible score. Expiries have a table of their own,
 //! whose entries expire together with their keys.
 
-use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
@@ -13,9 +12,12 @@ use super::change::Block;
 use super::element::{
     self, CausalContext, CounterIncrement, Element, HybridTime, ObservedContribution, Version,
 };
+use super::key_expiry::{self, ExpiryCache};
+use super::lifetime::{deadline, is_deadline};
+use super::patch::Baseless;
 use super::recorders::{Part, Recorders};
 use super::summary::{SUMMARIZED_BYTES, Summaries};
-use super::view::{value_of, visible_kind};
+use super::view::value_of;
 use super::{Change, Conflicts, CrdtKind, Dot, field_expiry};
 use crate::collection::{CollectionRef, Content, Digest, Kind, block, score};
 use crate::database::KeyCounts;
@@ -24,13 +26,18 @@ use crate::entry::{Entry, ValueRef};
 use crate::errors::Malformed;
 use crate::table::{DefragCursor, ExpiryCursor, FrozenSlice, Position, Table, position_of};
 
-pub(crate) const NEVER: u64 = u64::MAX;
-/// Marks an expiry value as a marker rather than a deadline (see [`created_after`]).
-const MARKER_BIT: u64 = 1 << 63;
-
+const VALUE_KINDS: [CrdtKind; 6] =
+    [CrdtKind::String, CrdtKind::Hash, CrdtKind::Set, CrdtKind::List, CrdtKind::SortedSet, CrdtKind::Patch];
 const MAX_RANGE_DIGEST_ELEMENTS: usize = 10_000;
-/// Collections up to this size are rescanned on every check instead of cached.
-const UNCACHED_ELEMENTS: usize = 64;
+
+#[inline]
+fn kinds_in(mut bits: u32) -> impl Iterator<Item = CrdtKind> {
+    std::iter::from_fn(move || {
+        let crdt_kind = *CrdtKind::ALL.get(bits.trailing_zeros() as usize)?;
+        bits &= bits - 1;
+        Some(crdt_kind)
+    })
+}
 
 fn elements_in(entry: &Entry<'_>) -> usize {
     match entry.value {
@@ -45,9 +52,8 @@ pub struct MergedTable {
     tables: [Table; CrdtKind::ALL.len()],
     /// Not part of the replicated state.
     pub(super) conflicts: Conflicts,
-    /// Caches whether a large collection has outlived its expiry: finding out reads all elements, and every
-    /// command checks. Invalidated when the key changes; not part of the replicated state.
-    outlived: RefCell<BTreeMap<Bytes, bool>>,
+    pub(super) expiry_cache: ExpiryCache,
+    pub(super) baseless: Baseless,
     pub(super) summaries: Summaries,
     pub recorders: Recorders,
 }
@@ -66,14 +72,14 @@ impl MergedTable {
     }
 
     pub(super) fn table_mut(&mut self, crdt_kind: CrdtKind) -> &mut Table {
-        self.outlived.get_mut().clear();
+        self.expiry_cache = ExpiryCache::default();
         self.summaries = Summaries::default();
         &mut self.tables[crdt_kind as usize]
     }
 
     /// For changing the string of `key`. The caller must record the change.
     pub(super) fn strings_mut(&mut self, key: &[u8]) -> &mut Table {
-        self.forget_outlived(key);
+        self.expiry_cache.forget(key);
         &mut self.tables[CrdtKind::String as usize]
     }
 
@@ -128,7 +134,7 @@ impl MergedTable {
             if count >= max_elements && last != Some(at) {
                 return Some(at);
             }
-            let entries = CrdtKind::VISIBLE.iter().filter_map(|crdt_kind| self.table_of(*crdt_kind).get(key));
+            let entries = VALUE_KINDS.iter().filter_map(|crdt_kind| self.table_of(*crdt_kind).get(key));
             let sizes = entries.map(|entry| elements_in(&entry));
             count += sizes.filter(|size| *size <= MAX_RANGE_DIGEST_ELEMENTS).sum::<usize>().max(1);
             last = Some(at);
@@ -145,7 +151,8 @@ impl MergedTable {
 
     /// A key with several concurrent types counts once per type.
     pub fn len(&self) -> usize {
-        CrdtKind::VISIBLE.iter().map(|crdt_kind| self.table_of(*crdt_kind).len()).sum()
+        CrdtKind::VISIBLE.iter().map(|crdt_kind| self.table_of(*crdt_kind).len()).sum::<usize>()
+            + self.baseless.count()
     }
 
     pub fn is_empty(&self) -> bool {
@@ -155,7 +162,8 @@ impl MergedTable {
     /// Counts as [`MergedTable::len`] does.
     pub fn counts_in(&self, database: u16) -> KeyCounts {
         let counts = |crdt_kind: &CrdtKind| self.table_of(*crdt_kind).counts_in(database);
-        let keys = CrdtKind::VISIBLE.iter().map(|crdt_kind| counts(crdt_kind).keys).sum();
+        let keys = CrdtKind::VISIBLE.iter().map(|crdt_kind| counts(crdt_kind).keys).sum::<u64>()
+            + self.baseless.count_in(database) as u64;
         KeyCounts { keys, expiring: counts(&CrdtKind::Expiry).expiring }
     }
 
@@ -168,105 +176,6 @@ impl MergedTable {
 
     pub fn bytes(&self) -> u64 {
         self.tables.iter().map(Table::bytes).sum()
-    }
-
-    /// The key's expiry as clients see it at `now_ms`, in wall-clock milliseconds.
-    pub(crate) fn visible_expire_at_ms(&self, key: &[u8], now_ms: u64) -> Option<u64> {
-        let expiry = self.expiry(key)?;
-        expiry.expire_at_ms.filter(|_| !self.is_lost(&expiry, now_ms))
-    }
-
-    /// Whether the key has an expiry that does not apply to its visible value.
-    pub(crate) fn is_expiry_lost(&self, key: &[u8], now_ms: u64) -> bool {
-        self.expiry(key).is_some_and(|expiry| self.is_lost(&expiry, now_ms))
-    }
-
-    /// Whether an expiry would remove data whose writer had not observed it. Either it belongs to a losing
-    /// string (`SET ... EX` concurrent with a later `SET` or `SADD`), or it arrived late and the visible
-    /// value was written after the deadline.
-    fn is_lost(&self, expiry: &Entry<'_>, now_ms: u64) -> bool {
-        let lost = self.hidden_strings(expiry.key);
-        let has_expired = expiry.expire_at_ms.is_some_and(|at_ms| at_ms <= now_ms);
-        // Fast path: a single value that has not expired needs no decoding.
-        if lost.is_empty() && !has_expired {
-            return false;
-        }
-        let element = expiry.value.as_string().map_or_else(Element::default, read);
-        let applicable = element.versions().iter().filter(|version| !lost.contains(&version.dot));
-        effective_deadline(applicable.clone()).is_none()
-            || (has_expired && self.has_outlived(expiry.key, applicable))
-    }
-
-    fn hidden_strings(&self, key: &[u8]) -> Vec<Dot> {
-        let string = self.table_of(CrdtKind::String).get(key).and_then(|entry| entry.value.as_string());
-        let Some(bytes) = string else { return Vec::new() };
-        let is_hidden = self.hides_string(key);
-        if !is_hidden && element::version_count(bytes) <= 1 {
-            return Vec::new();
-        }
-        let string = read(bytes);
-        let visible = string.winner().filter(|_| !is_hidden).map(|version| version.dot);
-        string.versions().iter().map(|version| version.dot).filter(|dot| Some(*dot) != visible).collect()
-    }
-
-    /// Whether any visible part of the key was written after all of these deadlines. A writer that knows an
-    /// expiry rewrites it with each change, so such a writer found no key or no expiry. Because clocks
-    /// differ, a write that seems later than a deadline may have existed when the expiry was set; its hybrid
-    /// time is then earlier than the expiry's.
-    fn has_outlived<'a>(&self, key: &[u8], expiry: impl Iterator<Item = &'a Version>) -> bool {
-        let (deadlines, markers): (Vec<&Version>, Vec<&Version>) =
-            expiry.partition(|version| is_deadline(deadline(&version.value)));
-        let is_late = |time: HybridTime| {
-            deadlines.iter().all(|expiry_version| {
-                time > expiry_version.time && time.ms >= deadline(&expiry_version.value)
-            })
-        };
-        if markers.iter().any(|markers| is_late(markers.time)) {
-            return true;
-        }
-        let was_written_late = |bytes| element::written_at(bytes).is_some_and(is_late);
-        match visible_kind(self, key).map(|(crdt_kind, entry)| (crdt_kind, entry.value)) {
-            Some((_, ValueRef::String(bytes))) => was_written_late(bytes),
-            Some((crdt_kind, ValueRef::Collection(collection))) => {
-                let scan =
-                    || collection.elements().any(|one| was_written_late(crdt_kind.bytes_in(one.value)));
-                if collection.len() <= UNCACHED_ELEMENTS {
-                    return scan();
-                }
-                let mut outlived = self.outlived.borrow_mut();
-                match outlived.get(key) {
-                    Some(has_outlived) => *has_outlived,
-                    None => *outlived.entry(Bytes::copy_from_slice(key)).or_insert_with(scan),
-                }
-            }
-            None => false,
-        }
-    }
-
-    fn forget_outlived(&mut self, key: &[u8]) {
-        let outlived = self.outlived.get_mut();
-        if !outlived.is_empty() {
-            outlived.remove(key);
-        }
-    }
-
-    pub(crate) fn hides_string(&self, key: &[u8]) -> bool {
-        visible_kind(self, key).is_some_and(|(crdt_kind, _)| crdt_kind != CrdtKind::String)
-    }
-
-    /// When the key must be checked for expiry, which may turn out not to apply (`is_expiry_lost`).
-    pub fn expire_at_ms(&self, key: &[u8]) -> Option<u64> {
-        self.expiry(key)?.expire_at_ms
-    }
-
-    /// Whether the key has any expiry state, including `PERSIST` and state left by a deleted key.
-    pub(crate) fn has_expiry(&self, key: &[u8]) -> bool {
-        self.expiry(key).is_some()
-    }
-
-    fn expiry(&self, key: &[u8]) -> Option<Entry<'_>> {
-        let expiries = Some(self.table_of(CrdtKind::Expiry)).filter(|expiries| !expiries.is_empty());
-        expiries?.get(key)
     }
 
     pub fn expiring(&self) -> usize {
@@ -307,12 +216,12 @@ impl MergedTable {
 
     /// The distinct keys at or after a position, in order.
     pub fn keys_from(&self, position: Position) -> impl Iterator<Item = (Position, &[u8])> {
-        self.keys_of(&CrdtKind::VISIBLE, position)
+        self.keys_of(&VALUE_KINDS, position)
     }
 
     /// Includes keys with only expiry state left, after their last elements were removed concurrently.
     pub fn all_keys_from(&self, position: Position) -> impl Iterator<Item = (Position, &[u8])> {
-        self.keys_of(&[&CrdtKind::VISIBLE[..], &[CrdtKind::Expiry, CrdtKind::FieldExpiry]].concat(), position)
+        self.keys_of(&[&VALUE_KINDS[..], &[CrdtKind::Expiry, CrdtKind::FieldExpiry]].concat(), position)
     }
 
     fn keys_of(
@@ -358,15 +267,27 @@ impl MergedTable {
 
     /// Most keyspaces use only a few kinds.
     pub(super) fn kinds_in_use(&self) -> impl Iterator<Item = CrdtKind> + use<> {
-        let is_used = CrdtKind::ALL.map(|crdt_kind| !self.table_of(crdt_kind).is_empty());
-        CrdtKind::ALL.into_iter().zip(is_used).filter_map(|(crdt_kind, is_used)| is_used.then_some(crdt_kind))
+        kinds_in(self.used_kinds())
+    }
+
+    /// Likewise, those of [`CrdtKind::VISIBLE`].
+    pub(super) fn types_in_use(&self) -> impl Iterator<Item = CrdtKind> + use<> {
+        let strings = u32::from(self.has_patches()) << CrdtKind::String as u8;
+        kinds_in((self.used_kinds() | strings) & ((1 << CrdtKind::VISIBLE.len()) - 1))
+    }
+
+    /// One bit for each kind.
+    #[inline]
+    fn used_kinds(&self) -> u32 {
+        self.tables.iter().rev().fold(0, |used, table| used << 1 | u32::from(!table.is_empty()))
     }
 
     pub(crate) fn holds_several_types(&self, key: &[u8]) -> bool {
         let holds = |crdt_kind: &CrdtKind| {
-            CrdtKind::VISIBLE.contains(crdt_kind) && self.table_of(*crdt_kind).get(key).is_some()
+            self.table_of(*crdt_kind).get(key).is_some()
+                || (*crdt_kind == CrdtKind::String && self.patches(key).is_some())
         };
-        self.kinds_in_use().filter(holds).count() > 1
+        self.types_in_use().filter(holds).count() > 1
     }
 
     /// Fast path for `SET`. Returns false and does nothing unless the key is absent or only a string.
@@ -382,7 +303,7 @@ impl MergedTable {
         if others.any(|crdt_kind| self.table_of(crdt_kind).get_at(position, key).is_some()) {
             return false;
         }
-        self.forget_outlived(key);
+        self.expiry_cache.forget(key);
         let (table, conflicts) = (&mut self.tables[CrdtKind::String as usize], &mut self.conflicts);
         table.change_string(position, key, |before| {
             let mut bytes = Vec::new();
@@ -390,7 +311,7 @@ impl MergedTable {
                 Some(before) if !element::is_covered(before, |dot| context.covers(dot)) => {
                     let mut element = read(before);
                     let value = Bytes::copy_from_slice(value);
-                    element.put(Version { dot: context.dot, time, value }, context, &[]);
+                    element.put(Version::new(context.dot, time, value), context, &[]);
                     conflicts.record(key, CrdtKind::String, b"", element.versions(), context.dot);
                     element.write(&mut bytes);
                 }
@@ -403,12 +324,13 @@ impl MergedTable {
     }
 
     pub(super) fn add_to_string(&mut self, key: &[u8], dot: Dot, addition: &CounterIncrement) {
-        self.forget_outlived(key);
+        self.expiry_cache.forget(key);
         self.tables[CrdtKind::String as usize].change_string(position_of(key), key, |before| {
             let mut element = before.map_or_else(Element::default, read);
             element.add(dot, addition);
             Some(CrdtKind::String.bytes_of(&element))
         });
+        self.recount(key, CrdtKind::String);
         self.record(key, CrdtKind::String, Part::Element(b""));
     }
 
@@ -507,9 +429,10 @@ impl MergedTable {
     /// Removes all of the key's elements of one kind.
     pub(super) fn remove_all(&mut self, key: &[u8], crdt_kind: CrdtKind) {
         self.record(key, crdt_kind, Part::All);
-        self.forget_outlived(key);
+        self.expiry_cache.forget(key);
         self.summaries.remove(crdt_kind, key);
         self.tables[crdt_kind as usize].remove(key);
+        self.recount(key, crdt_kind);
     }
 
     fn remove_if_empty(&mut self, key: &[u8], crdt_kind: CrdtKind) {
@@ -520,14 +443,17 @@ impl MergedTable {
     }
 
     pub(super) fn store(&mut self, key: &[u8], crdt_kind: CrdtKind, name: &[u8], element: &Element) {
-        self.forget_outlived(key);
+        if crdt_kind == CrdtKind::Expiry {
+            self.record_deadline(key);
+        }
+        self.expiry_cache.forget(key);
         let table = &mut self.tables[crdt_kind as usize];
         let bytes = crdt_kind.bytes_of(element);
         match crdt_kind.container() {
             None if element.is_absent() => table.remove(key),
             None => {
                 let is_expiry = crdt_kind == CrdtKind::Expiry;
-                let expire_at_ms = is_expiry.then(|| effective_deadline(element.versions().iter())).flatten();
+                let expire_at_ms = is_expiry.then(|| key_expiry::check_at_ms(element)).flatten();
                 table.put(&Entry { key, value: ValueRef::String(&bytes), expire_at_ms });
             }
             Some(kind) if !element.is_absent() => {
@@ -544,6 +470,7 @@ impl MergedTable {
                 self.remove_if_empty(key, crdt_kind);
             }
         }
+        self.recount(key, crdt_kind);
         self.record(key, crdt_kind, Part::Element(name));
     }
 
@@ -556,17 +483,20 @@ impl MergedTable {
         changes: impl Iterator<Item = (CausalContext<'a>, HybridTime, &'a Change<B>)> + Clone,
     ) {
         let name = |change: &'a Change<B>| change.element().map_or(&b""[..], |(_, name)| name.as_ref());
-        if crdt_kind == CrdtKind::FieldExpiry {
-            // Only `store` indexes them.
+        if matches!(crdt_kind, CrdtKind::FieldExpiry | CrdtKind::Patch) {
+            // Only `store` indexes and counts them.
             return changes.for_each(|(context, time, change)| {
                 let mut element = self.element(key, crdt_kind, name(change));
                 element.apply_change(context, time, change);
+                self.conflicts.record(key, crdt_kind, name(change), element.versions(), context.dot);
                 self.store(key, crdt_kind, name(change), &element);
+                self.record_hidden(key, (crdt_kind, name(change)), |dot| context.covers(dot));
             });
         }
-        self.forget_outlived(key);
+        self.expiry_cache.forget(key);
         let (table, conflicts) = (&mut self.tables[crdt_kind as usize], &mut self.conflicts);
         let names = changes.clone().map(|(.., change)| name(change));
+        let all = changes.clone();
         let (mut changes, mut summary) = (changes, self.summaries.get_mut(crdt_kind, key));
         table.change_elements(key, kind, names.clone(), |before| {
             let mut element = before.map_or_else(Element::default, |value| read(crdt_kind.bytes_in(value)));
@@ -583,6 +513,11 @@ impl MergedTable {
             self.summaries.build(crdt_kind, key, table);
         }
         self.remove_if_empty(key, crdt_kind);
+        if self.holds_several_types(key) {
+            all.for_each(|(context, _, change)| {
+                self.record_hidden(key, (crdt_kind, name(change)), |dot| context.covers(dot))
+            });
+        }
         if self.recorders.is_active() {
             names.for_each(|name| self.record(key, crdt_kind, Part::Element(name)));
         }
@@ -599,22 +534,26 @@ impl MergedTable {
         (slice, next.map(|next| (crdt_kind, next)).or_else(|| Some((self.kind_after(crdt_kind)?, 0))))
     }
 
-    /// The next kind that a copy must read. Unused field expiries are left out for the previous release.
+    /// The next kind that a copy must read. The newer kinds are left out while unused, for earlier releases.
     pub fn kind_after(&self, crdt_kind: CrdtKind) -> Option<CrdtKind> {
-        let next = *CrdtKind::ALL.get(crdt_kind as usize + 1)?;
-        (next != CrdtKind::FieldExpiry || !self.table_of(next).is_empty()).then_some(next)
+        let is_needed = |next: &CrdtKind| *next < CrdtKind::FieldExpiry || !self.table_of(*next).is_empty();
+        CrdtKind::ALL[crdt_kind as usize + 1..].iter().copied().find(is_needed)
     }
 
     /// Loads a [slice](MergedTable::slice) of this kind, without its tag. On error nothing is loaded.
     pub fn load(&mut self, crdt_kind: CrdtKind, slice: &[u8]) -> Result<(), Malformed> {
-        self.outlived.get_mut().clear();
+        self.expiry_cache = ExpiryCache::default();
         let (table, mut large) = (&mut self.tables[crdt_kind as usize], Vec::new());
+        // Strings are loaded before patches.
+        let mut patched = Vec::new();
         table.load_whole(slice, |entry| {
+            patched.extend((crdt_kind == CrdtKind::Patch).then(|| entry.key_bytes()));
             self.summaries.remove(crdt_kind, entry.key);
             large.extend((entry.value.bytes() >= SUMMARIZED_BYTES).then(|| entry.key_bytes()));
             check(crdt_kind, entry)
         })?;
         large.iter().for_each(|key| self.summaries.build(crdt_kind, key, table));
+        patched.iter().for_each(|key| self.recount(key, crdt_kind));
         Ok(())
     }
 
@@ -626,13 +565,14 @@ impl MergedTable {
         more: CollectionRef<'_>,
     ) -> Result<(), Malformed> {
         check(crdt_kind, &Entry { key, value: ValueRef::Collection(more), expire_at_ms: None })?;
-        self.forget_outlived(key);
+        self.expiry_cache.forget(key);
         let table = &mut self.tables[crdt_kind as usize];
         table.add_elements(key, more);
         match self.summaries.get_mut(crdt_kind, key) {
             Some(summary) => summary.include_stored(crdt_kind, more),
             None => self.summaries.build(crdt_kind, key, table),
         }
+        self.recount(key, crdt_kind);
         Ok(())
     }
 
@@ -655,7 +595,7 @@ impl MergedTable {
                 None => return table.entry_at_rank(remaining).map(|entry| entry.key),
             }
         }
-        None
+        self.baseless.keys().nth(remaining as usize)
     }
 }
 
@@ -666,7 +606,7 @@ impl CrdtKind {
             CrdtKind::String | CrdtKind::Expiry => None,
             // Set members carry CRDT state as values, so they need a hash.
             CrdtKind::Hash | CrdtKind::Set | CrdtKind::Escrow | CrdtKind::FieldExpiry => Some(Kind::Hash),
-            CrdtKind::List => Some(Kind::List),
+            CrdtKind::List | CrdtKind::Patch => Some(Kind::List),
             CrdtKind::SortedSet => Some(Kind::SortedSet),
         }
     }
@@ -694,33 +634,6 @@ impl CrdtKind {
     pub(super) fn bytes_in(self, value: &[u8]) -> &[u8] {
         if self == CrdtKind::SortedSet { &value[score::SCORE_BYTES..] } else { value }
     }
-}
-
-pub(crate) fn deadline(value: &[u8]) -> u64 {
-    value.try_into().map_or(NEVER, u64::from_le_bytes)
-}
-
-/// An expiry marker for a value without a time of its own that was created after the deadline `deadline_ms`
-/// (0 if there was none). It cancels that deadline and all earlier ones, even if they are rewritten
-/// concurrently; later deadlines still apply.
-pub(crate) fn created_after(deadline_ms: u64) -> u64 {
-    MARKER_BIT | deadline_ms
-}
-
-pub(crate) fn is_deadline(at_ms: u64) -> bool {
-    at_ms & MARKER_BIT == 0
-}
-
-/// `None` if the key does not expire.
-pub(crate) fn effective_deadline<'a>(expiry: impl Iterator<Item = &'a Version>) -> Option<u64> {
-    let (mut latest, mut cancelled) = (None, 0);
-    for at_ms in expiry.map(|version| deadline(&version.value)) {
-        match is_deadline(at_ms) {
-            true => latest = latest.max(Some(at_ms)),
-            false => cancelled = cancelled.max(at_ms),
-        }
-    }
-    latest.filter(|deadline_ms| created_after(*deadline_ms) > cancelled)
 }
 
 pub(super) fn read(bytes: &[u8]) -> Element {

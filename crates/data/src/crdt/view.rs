@@ -10,40 +10,52 @@ use std::cell::{Cell, OnceCell};
 use super::element::{self, Element, HybridTime};
 use super::{CrdtKind, Dot, MergedTable};
 use crate::collection::{Kind, score};
-use crate::entry::Entry;
+use crate::entry::{Entry, ValueRef};
 use crate::number::Decimal;
 use crate::table::position_of;
 
-/// An arena for values computed during a read, which must live as long as the view.
+/// Holds values that are computed during a read, and that must outlive it.
 #[derive(Debug, Default)]
-pub(crate) struct Scratch {
-    first: OnceCell<Box<ScratchChunk>>,
+pub(crate) struct Arena<T> {
+    first: OnceCell<Box<ArenaChunk<T>>>,
+    len: Cell<usize>,
 }
+
+pub(crate) type Scratch = Arena<Vec<u8>>;
 
 /// Each chunk is four times as long as the previous one, so the list stays short.
 #[derive(Debug)]
-struct ScratchChunk {
-    values: Vec<OnceCell<Vec<u8>>>,
-    used: Cell<usize>,
-    next: OnceCell<Box<ScratchChunk>>,
+struct ArenaChunk<T> {
+    values: Vec<OnceCell<T>>,
+    next: OnceCell<Box<ArenaChunk<T>>>,
 }
 
-impl Scratch {
-    pub fn alloc(&self, bytes: Vec<u8>) -> &[u8] {
+impl<T> Arena<T> {
+    pub fn len(&self) -> usize {
+        self.len.get()
+    }
+
+    pub fn alloc(&self, value: T) -> &T {
+        self.slot(self.len.replace(self.len() + 1)).get_or_init(|| value)
+    }
+
+    pub fn get(&self, index: usize) -> &T {
+        self.slot(index).get().expect("the index is below the length")
+    }
+
+    fn slot(&self, mut index: usize) -> &OnceCell<T> {
         let (mut link, mut len) = (&self.first, 1);
         loop {
             let chunk = link.get_or_init(|| {
-                Box::new(ScratchChunk {
-                    values: vec![OnceCell::new(); len],
-                    used: Cell::new(0),
+                Box::new(ArenaChunk {
+                    values: (0..len).map(|_| OnceCell::new()).collect(),
                     next: OnceCell::new(),
                 })
             });
-            if let Some(free) = chunk.values.get(chunk.used.get()) {
-                chunk.used.set(chunk.used.get() + 1);
-                return free.get_or_init(|| bytes);
+            if let Some(slot) = chunk.values.get(index) {
+                return slot;
             }
-            (link, len) = (&chunk.next, 4 * len);
+            (link, index, len) = (&chunk.next, index - len, 4 * len);
         }
     }
 }
@@ -51,8 +63,15 @@ impl Scratch {
 /// The kind of the key's latest version.
 pub(crate) fn visible_kind<'a>(table: &'a MergedTable, key: &[u8]) -> Option<(CrdtKind, Entry<'a>)> {
     let position = position_of(key);
-    let find = |crdt_kind: CrdtKind| table.table_of(crdt_kind).get_at(position, key);
-    let used = table.kinds_in_use().filter(|crdt_kind| CrdtKind::VISIBLE.contains(crdt_kind));
+    let stored = |crdt_kind: CrdtKind| table.table_of(crdt_kind).get_at(position, key);
+    let find = |crdt_kind: CrdtKind| match stored(crdt_kind) {
+        // An element without versions stands for the missing base.
+        None if crdt_kind == CrdtKind::String && table.has_patches() => {
+            Some(Entry { value: ValueRef::String(&[0]), ..stored(CrdtKind::Patch)? })
+        }
+        entry => entry,
+    };
+    let used = table.types_in_use();
     let mut present = used.filter_map(|crdt_kind| Some((crdt_kind, find(crdt_kind)?)));
     let first = present.next()?;
     if present.next().is_none() {
@@ -62,7 +81,9 @@ pub(crate) fn visible_kind<'a>(table: &'a MergedTable, key: &[u8]) -> Option<(Cr
     for (crdt_kind, element) in table.each_element(key) {
         // An element with only increments has no time, so it is visible only if there is nothing else.
         let time = element.winner().map(|version| (version.time, version.dot)).unwrap_or_default();
-        if CrdtKind::VISIBLE.contains(&crdt_kind) && latest.is_none_or(|latest| latest < (time, crdt_kind)) {
+        if let Some(crdt_kind) = crdt_kind.type_kind()
+            && latest.is_none_or(|latest| latest < (time, crdt_kind))
+        {
             latest = Some((time, crdt_kind));
         }
     }
@@ -89,9 +110,8 @@ pub(crate) fn stored_value(crdt_kind: CrdtKind, value: &[u8]) -> Cow<'_, [u8]> {
     if matches!(crdt_kind, CrdtKind::Set | CrdtKind::SortedSet) {
         return value.into();
     }
-    // The number of versions comes first.
-    let mut bytes = vec![1];
-    element::write_version(Dot::default(), HybridTime::default(), value, &mut bytes);
+    let mut bytes = Vec::new();
+    element::write_single_version(Dot::default(), HybridTime::default(), value, &mut bytes);
     bytes.into()
 }
 
@@ -102,7 +122,11 @@ impl CrdtKind {
             CrdtKind::Set => Some(Kind::Set),
             CrdtKind::List => Some(Kind::List),
             CrdtKind::SortedSet => Some(Kind::SortedSet),
-            CrdtKind::String | CrdtKind::Expiry | CrdtKind::Escrow | CrdtKind::FieldExpiry => None,
+            CrdtKind::String
+            | CrdtKind::Expiry
+            | CrdtKind::Escrow
+            | CrdtKind::FieldExpiry
+            | CrdtKind::Patch => None,
         }
     }
 
@@ -136,8 +160,11 @@ pub(crate) fn value_of(crdt_kind: CrdtKind, element: &Element) -> Option<Vec<u8>
                 None => Some(value.to_vec()),
             },
         },
-        CrdtKind::Set | CrdtKind::List | CrdtKind::Expiry | CrdtKind::Escrow | CrdtKind::FieldExpiry => {
-            winner.map(<[u8]>::to_vec)
-        }
+        CrdtKind::Set
+        | CrdtKind::List
+        | CrdtKind::Expiry
+        | CrdtKind::Escrow
+        | CrdtKind::FieldExpiry
+        | CrdtKind::Patch => winner.map(<[u8]>::to_vec),
     }
 }

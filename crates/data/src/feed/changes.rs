@@ -18,7 +18,7 @@ use crate::registry::Command;
 use crate::view::{Found, FoundString, Pending, View};
 
 /// A write to a part of a longer string is described by that part, so that appending is not quadratic.
-const MAX_REPEATED_STRING_BYTES: u64 = 16 << 10;
+pub(super) const MAX_REPEATED_STRING_BYTES: u64 = 16 << 10;
 
 #[derive(Clone, Copy, Debug)]
 pub enum Cause<'a> {

@@ -44,9 +44,11 @@ pub fn late_writes(
     view: &View<'_>,
 ) -> Vec<LateWrite> {
     let mut by_key: BTreeMap<&Bytes, Vec<&DeltaEntry>> = BTreeMap::new();
-    for entry in
-        entries.iter().filter(|entry| element_of(entry).is_none_or(|(kind, _)| kind != CrdtKind::Escrow))
-    {
+    let is_fold = |entry: &DeltaEntry| {
+        matches!(entry.change(), Change::Fold { .. } | Change::Remove { crdt_kind: CrdtKind::Patch, .. })
+    };
+    let is_escrow = |entry: &DeltaEntry| matches!(element_of(entry), Some((CrdtKind::Escrow, _)));
+    for entry in entries.iter().filter(|entry| !is_fold(entry) && !is_escrow(entry)) {
         by_key.entry(entry.change().key()).or_default().push(entry);
     }
     let mut by_dot: BTreeMap<(u64, u64), Vec<Bytes>> = BTreeMap::new();
@@ -134,21 +136,15 @@ fn with_dot(mut vector: VersionVector, dot: Dot) -> VersionVector {
 }
 
 fn element_of(entry: &DeltaEntry) -> Option<(CrdtKind, &Bytes)> {
-    match entry.change() {
-        Change::Put { crdt_kind, name, .. }
-        | Change::Edit { crdt_kind, name, .. }
-        | Change::Remove { crdt_kind, name, .. }
-        | Change::Add { crdt_kind, name, .. } => Some((*crdt_kind, name)),
-        Change::Clear { .. } => None,
-    }
+    entry.change().element()
 }
 
 /// Compaction may have merged late increments with moved ones, and then their amount is unknown.
 fn commutes(entry: &DeltaEntry, moved: &VersionVector) -> bool {
     match entry.change() {
-        Change::Add { .. } => !moved.covers(entry.first_dot()),
+        Change::Add { crdt_kind, .. } => *crdt_kind != CrdtKind::Patch && !moved.covers(entry.first_dot()),
         Change::Put { crdt_kind, .. } => *crdt_kind == CrdtKind::Set,
-        Change::Edit { .. } | Change::Remove { .. } | Change::Clear { .. } => false,
+        Change::Edit { .. } | Change::Fold { .. } | Change::Remove { .. } | Change::Clear { .. } => false,
     }
 }
 
@@ -164,12 +160,12 @@ fn is_whole(key: &[u8], entries: &[&DeltaEntry], moved: &VersionVector, view: &V
                     element.versions().is_empty() && element.contributions().count() == 1
                 })
         }
-        Change::Edit { .. } | Change::Remove { .. } | Change::Clear { .. } => false,
+        Change::Edit { .. } | Change::Fold { .. } | Change::Remove { .. } | Change::Clear { .. } => false,
     };
     let names: BTreeSet<&[u8]> =
         entries.iter().filter(is_set).filter_map(|entry| Some(&element_of(entry)?.1[..])).collect();
     match live(view, key) {
-        Some(Found::String(_)) => !names.is_empty(),
+        Some(Found::String(_)) => names.contains(&b""[..]),
         Some(Found::Collection(found)) => found.fields().all(|field| names.contains(field.name)),
         None => false,
     }

@@ -83,10 +83,15 @@ impl Rules {
     fn check(self, key: &[u8], found: &Found<'_>, view: &View<'_>) -> Result<(), Unmovable> {
         let has_siblings = || {
             view.merged().is_some_and(|table| {
+                let (table, _) = table.live(key, view.now_ms);
                 let mut elements = [CrdtKind::String, CrdtKind::Hash]
                     .into_iter()
                     .flat_map(|kind| table.concurrent_elements(key, kind));
-                table.holds_several_types(key) || elements.any(|element| has_siblings(&element))
+                table.holds_several_types(key)
+                    || elements.any(|element| has_siblings(&element))
+                    || table
+                        .patches(key)
+                        .is_some_and(|patches| patches.iter().any(|patch| patch.has_siblings()))
             })
         };
         let is_counter = |bytes: &[u8]| Packed { kind: None, bytes }.is_counter();
@@ -105,7 +110,12 @@ impl Rules {
 }
 
 fn values_of(element: &Element) -> Vec<Bytes> {
-    element.versions().iter().map(|version| version.value.clone()).collect()
+    element
+        .versions()
+        .iter()
+        .filter(|version| version.rule != crate::crdt::Rule::Base)
+        .map(|version| version.value.clone())
+        .collect()
 }
 
 /// Equal values and HyperLogLogs merge without loss.

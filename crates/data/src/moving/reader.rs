@@ -396,7 +396,7 @@ pub(crate) fn pack<'a>(key: &[u8], found: &Found<'a>, view: &View<'_>) -> (Optio
         Found::String(string) => {
             let bytes = string.bytes();
             let joined = view.merged().filter(|_| bytes.starts_with(b"HYLL")).and_then(|table| {
-                let siblings = values_of(&table.element(key, CrdtKind::String, b""));
+                let siblings = values_of(&table.live(key, view.now_ms).0.element(key, CrdtKind::String, b""));
                 (siblings.len() > 1).then(|| sketch::join_siblings(&bytes, &siblings))?
             });
             (None, joined.map_or(bytes, Cow::Owned))

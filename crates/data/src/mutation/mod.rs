@@ -21,6 +21,7 @@
 //! 25 Rename           key block, former key block; since cluster version 2
 //! 26 RemoveSelected   key block, selector block (see `collection::selector`); since cluster version 3
 //! 27 FlushExcept      database (2 bytes, little endian), a block of key blocks; since cluster version 4
+//! 64 An annotation    a block that concerns the next operation; only in merged keyspaces, and never logged
 //! ```
 //!
 //! Invariant: replaying a mutation and all its successors on a later state gives the same result as applying
@@ -64,6 +65,7 @@ const SET_FIELD: u8 = 24;
 const RENAME: u8 = 25;
 const REMOVE_SELECTED: u8 = 26;
 const FLUSH_EXCEPT: u8 = 27;
+const ANNOTATION: u8 = 64;
 
 /// A flag in the kind byte of [`Operation::SetElement`].
 const IS_NEW: u8 = 0x80;
@@ -429,6 +431,14 @@ impl<'a> Operations<'a> {
         self.reader.rest()
     }
 
+    /// That of the next operation; empty if it has none.
+    pub(crate) fn annotation(&self) -> &'a [u8] {
+        match self.rest() {
+            [ANNOTATION, rest @ ..] => Reader::new(rest).block().unwrap_or_default(),
+            _ => &[],
+        }
+    }
+
     /// Whether the next operation adds an element to a stream.
     pub(crate) fn is_at_stream_entry(&self) -> bool {
         self.rest().starts_with(&[SET_ELEMENT, Kind::Stream as u8 | IS_NEW])
@@ -468,6 +478,15 @@ impl<'a> Iterator for Operations<'a> {
     }
 }
 
+#[cold]
+fn read_annotated<'a>(reader: &mut Reader<'a>) -> Result<Operation<'a>, Malformed> {
+    reader.block()?;
+    match reader.rest().first() {
+        Some(&ANNOTATION) => Err(Malformed("an operation with two annotations")),
+        _ => read_operation(reader),
+    }
+}
+
 #[inline]
 fn read_operation<'a>(reader: &mut Reader<'a>) -> Result<Operation<'a>, Malformed> {
     match reader.byte()? {
@@ -477,6 +496,7 @@ fn read_operation<'a>(reader: &mut Reader<'a>) -> Result<Operation<'a>, Malforme
             read_set(reader, expire_at_ms)
         }
         SET_RANGE => read_set_range(reader),
+        ANNOTATION => read_annotated(reader),
         DELETE => Ok(Operation::Delete { key: reader.block()? }),
         EXPIRE => Ok(Operation::Expire { key: reader.block()?, expire_at_ms: Some(reader.u64_le()?) }),
         PERSIST => Ok(Operation::Expire { key: reader.block()?, expire_at_ms: None }),
@@ -709,6 +729,11 @@ impl MutationBuilder {
                 self.block(spared.0);
             }
         }
+    }
+
+    /// An operation must follow.
+    pub(crate) fn annotate(&mut self, annotation: &[u8]) {
+        self.tagged_key(ANNOTATION, annotation, 0);
     }
 
     /// `mutation` must have been built by this crate.

@@ -8,6 +8,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use crate::counts::Counts;
+use crate::crdt::patch::PatchSet;
 use crate::entry::{Entry, ValueRef};
 use crate::view::collection::FoundCollection;
 use crate::view::patches::{Patches, copy_overlap};
@@ -87,6 +88,8 @@ impl<'a> Found<'a> {
 #[derive(Clone, Debug)]
 pub struct FoundString<'a> {
     base: &'a [u8],
+    /// Those of a merged table, which lie below the layers.
+    merged: Option<PatchSet<'a>>,
     patches: [Option<&'a Patches>; LAYERS],
     len: u64,
     /// Wall-clock time.
@@ -95,7 +98,11 @@ pub struct FoundString<'a> {
 
 impl<'a> FoundString<'a> {
     pub(crate) fn new(base: &'a [u8], expire_at_ms: Option<u64>) -> Self {
-        FoundString { base, patches: [None; LAYERS], len: base.len() as u64, expire_at_ms }
+        FoundString { base, merged: None, patches: [None; LAYERS], len: base.len() as u64, expire_at_ms }
+    }
+
+    pub(super) fn with_merged(self, patches: PatchSet<'a>) -> Self {
+        FoundString { merged: Some(patches), len: self.len.max(patches.end()), ..self }
     }
 
     /// Adds a layer of patches that extend up to `end`.
@@ -120,11 +127,20 @@ impl<'a> FoundString<'a> {
         let (start, end) = (range.start.min(self.len), range.end.min(self.len));
         let end = end.max(start);
         let layers = || self.patches.iter().map_while(|layer| *layer);
-        if end <= self.base.len() as u64 && !layers().any(|patches| patches.may_overlap(&(start..end))) {
+        if end <= self.base.len() as u64
+            && self.merged.is_none()
+            && !layers().any(|patches| patches.may_overlap(&(start..end)))
+        {
             return Cow::Borrowed(&self.base[start as usize..end as usize]);
         }
-        let mut bytes = vec![0; (end - start) as usize];
-        copy_overlap(&mut bytes, start, 0, self.base);
+        let mut bytes = match self.merged {
+            Some(patches) => patches.read(self.base, start..end),
+            None => {
+                let mut bytes = vec![0; (end - start) as usize];
+                copy_overlap(&mut bytes, start, 0, self.base);
+                bytes
+            }
+        };
         layers().for_each(|patches| patches.write_over(&mut bytes, start));
         Cow::Owned(bytes)
     }

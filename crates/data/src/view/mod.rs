@@ -253,8 +253,8 @@ impl<'a> View<'a> {
 
     fn found_in_table<'v>(&'v self, key: &[u8]) -> Option<Found<'v>> {
         if let Some((_, table, scratch)) = &self.crdt {
+            let (table, expire_at_ms) = table.live(key, self.now_ms);
             let (crdt_kind, entry) = visible_kind(table, key)?;
-            let expire_at_ms = table.visible_expire_at_ms(key, self.now_ms);
             return Some(match (entry.value, crdt_kind.kind()) {
                 (ValueRef::Collection(collection), Some(kind)) => {
                     let crdt = Some((crdt_kind, scratch));
@@ -264,7 +264,13 @@ impl<'a> View<'a> {
                 }
                 (value, _) => {
                     let bytes = visible_value(crdt_kind, value.as_string()?, scratch);
-                    Found::String(FoundString::new(bytes, expire_at_ms))
+                    Found::String(match table.patches(key) {
+                        None => FoundString::new(bytes, expire_at_ms),
+                        Some(patches) if patches.has_registers() => {
+                            FoundString::new(&scratch.alloc(patches.whole(bytes))[..], expire_at_ms)
+                        }
+                        Some(patches) => FoundString::new(bytes, expire_at_ms).with_merged(patches),
+                    })
                 }
             });
         }

@@ -53,6 +53,9 @@ pub(super) fn apply(
 
 fn start(catalogue: &mut Catalogue, feed: &Feed) -> Result<(), Refusal> {
     catalogue.version.require(Version::V3, "a change feed")?;
+    if feed.options.values == consort_data::feed::Values::Changed {
+        catalogue.version.require(Version::V4, "VALUES changed")?;
+    }
     let FeedOptions { max_bytes, refuses, .. } = feed.options;
     if max_bytes < MIN_BYTES {
         return refuse(format!("MAXBYTES must be at least {MIN_BYTES}"));

@@ -92,5 +92,11 @@ consort_core::enum_with_all! {
         RelayedPositionForgotten,
         /// A `leaderless` replica discards a received state that lacks mutations which it does not retain.
         FilledReplicasNotMerged,
+        /// Patches are folded into a string that a concurrent write may still hide.
+        FoldedBeforeStable,
+        /// Writes use the merge rules of cluster version 4 before it is active.
+        NewRulesBeforeUpgrade,
+        /// Writes keep the merge rules of cluster version 3.
+        OldRulesAfterUpgrade,
     }
 }

@@ -458,6 +458,17 @@ impl Causal {
         stable
     }
 
+    /// The mutations that all members have reported as durable, and those that any has. Excluded members
+    /// count, because they still write.
+    pub fn reported(&self) -> Option<[VersionVector; 2]> {
+        let (mut by_all, mut by_any) = (self.log.durable().clone(), VersionVector::new());
+        for peer in self.peers.values() {
+            by_all.meet(&peer.durable);
+            by_any.merge(&peer.durable);
+        }
+        (self.membership.knows_all_members() && self.has_table()).then_some([by_all, by_any])
+    }
+
     /// How many members, including this one, are known to hold a mutation durably.
     pub fn copies_of(&self, dot: Dot) -> usize {
         let on_peers = self.peers.values().filter(|peer| peer.durable.covers(dot)).count();

@@ -31,6 +31,8 @@ const MERGED: u8 = 0xeb;
 const TRUNCATED_FROM: u8 = 0xec;
 pub(super) const CONFLICTS: u8 = 0xed;
 const FRAGMENT: u8 = 0xee;
+/// The tags of the other kinds leave no room for it.
+const PATCH_SLICE: u8 = 0xef;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ChunkKind {
@@ -63,11 +65,14 @@ pub fn is_chunk(bytes: &[u8]) -> bool {
 }
 
 pub(super) fn slice_tag(crdt_kind: CrdtKind) -> u8 {
-    SLICE + crdt_kind as u8
+    if crdt_kind == CrdtKind::Patch { PATCH_SLICE } else { SLICE + crdt_kind as u8 }
 }
 
 fn kind_of_slice(tag: u8) -> Result<CrdtKind, Malformed> {
-    CrdtKind::from_number(tag.checked_sub(SLICE).ok_or(Malformed("a chunk of an unknown kind"))?)
+    CrdtKind::ALL
+        .into_iter()
+        .find(|crdt_kind| slice_tag(*crdt_kind) == tag)
+        .ok_or(Malformed("a chunk of an unknown kind"))
 }
 
 /// For a whole slice or its last fragment.
@@ -112,7 +117,7 @@ impl State {
         if let [FRAGMENT, tag, fragment @ ..] = chunk {
             return self.loader.push(&mut self.table, kind_of_slice(*tag)?, fragment);
         }
-        if kind >= RETAINED_DELTA {
+        if kind >= RETAINED_DELTA && kind != PATCH_SLICE {
             let mut rest = Bytes::copy_from_slice(rest);
             match kind {
                 RETAINED_DELTA => self.retained.extend(DeltaEntry::read_all(&rest)?),

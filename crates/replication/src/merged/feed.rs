@@ -4,13 +4,13 @@
 //! A cursor holds a version vector, so any replica can continue whose history reaches back to it. If none
 //! does, one sends `resync` and all its keys.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::Bytes;
 use consort_core::{Now, Time, planted};
-use consort_data::crdt::{Backlog, ChangedKeys, VersionVector};
-use consort_data::feed::{Capture, values};
+use consort_data::crdt::{Backlog, ChangedElement, ChangedKeys, VersionVector};
+use consort_data::feed::{Capture, Values, values};
 use consort_data::slot::SLOTS;
 use consort_data::{Position, View};
 use consort_resp::Value;
@@ -137,12 +137,16 @@ impl History {
     }
 
     /// Passes the next keys to `visit` while that returns true. Returns the size of the remaining steps.
-    fn advance<'h>(&'h self, cursor: &mut Cursor, mut visit: impl FnMut(&'h [u8]) -> bool) -> usize {
+    fn advance<'h>(
+        &'h self,
+        cursor: &mut Cursor,
+        mut visit: impl FnMut(&'h [u8], Option<ChangedElement<'h>>) -> bool,
+    ) -> usize {
         let ((_, step, offset), mut has_room, mut remaining) = (&mut cursor.place, true, 0);
         while let Some(keys) = self.steps.get(*step) {
-            match keys.key_at(*offset) {
+            match keys.change_at(*offset) {
                 None => (*step, *offset) = (*step + 1, 0),
-                Some((key, next)) if has_room => (has_room, *offset) = (visit(key), next),
+                Some((key, element, next)) if has_room => (has_room, *offset) = (visit(key, element), next),
                 Some(_) => {
                     remaining = self.steps.bytes_from(*step + 1) + keys.memory_bytes() - *offset;
                     break;
@@ -231,7 +235,8 @@ impl Replica {
         let (first, last) = self.replica_set.slots;
         let max_bytes =
             self.options.snapshot_log_bytes as usize / 4 / usize::from(SLOTS / (last - first + 1));
-        match causal.recorders().keys.replace(ChangedKeys::default()) {
+        let has_elements = self.feeds.feeds.iter().any(|(_, capture)| capture.values == Values::Changed);
+        match causal.recorders().keys.replace(ChangedKeys::new(has_elements)) {
             // The feed is new, or a peer's state has replaced the table.
             None => {
                 *history =
@@ -299,14 +304,12 @@ impl Replica {
                 }
             };
         let max_bytes = batch_bytes(self.options.snapshot_log_bytes).min(feed.options.max_bytes as usize / 4);
-        let (mut sent, mut visited) = (BTreeSet::new(), 0);
-        let remaining = history.advance(&mut cursor, |key| {
-            if capture.contains(key) && sent.insert(key) {
-                values::add_current(&mut entries, key, capture, &view);
-            }
+        let (mut changed, mut visited) = (values::MergedEntries::new(&mut entries, capture, &view), 0);
+        let remaining = history.advance(&mut cursor, |key, element| {
             visited += 1;
-            entries.len().max(visited) < max_bytes
+            changed.add(key, element).max(visited) < max_bytes
         });
+        changed.flush();
         cursor.scan =
             cursor.scan.and_then(|from| values::add_page(&mut entries, (from, max_bytes), capture, &view));
         let mut shown = from_vector(&cursor.shown);

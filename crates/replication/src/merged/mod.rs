@@ -18,6 +18,7 @@ mod escrow;
 mod expiry;
 mod feed;
 mod flush;
+mod fold;
 mod former_copies;
 mod freshness;
 mod history;
@@ -91,6 +92,7 @@ pub(crate) struct Replica {
     rounds: Rounds,
     freshness: Freshness,
     expiry: ExpiryState,
+    folding: fold::Folding,
     sloppy: FallbackSelection,
     localities: Localities,
     regions: consort_raft::regions::RegionQuorum,
@@ -142,6 +144,7 @@ impl Replica {
             rounds: Rounds::default(),
             freshness: Freshness::default(),
             expiry: ExpiryState::default(),
+            folding: Default::default(),
             sloppy: FallbackSelection::default(),
             localities: Localities::default(),
             regions: Default::default(),
@@ -351,6 +354,7 @@ impl Replica {
             .min(self.sloppy.wake_at())
             .min(self.keyspace_move.wake_at())
             .min(self.feeds.wake_at())
+            .min(self.folding.wake_at())
             .min(self.tap.as_deref().map_or(Time::NEVER, Tap::wake_at))
             .min(self.membership.wake_at())
             .min(self.clock.wake_at());
@@ -375,6 +379,7 @@ impl Replica {
             self.finish_tap(now, outbox);
         }
         self.expire_due(now, outbox);
+        self.fold_patches(now, outbox);
         self.resume_parked(now, outbox);
         self.finish_keyspace_move(now, outbox);
         self.emit_effects(now, outbox);

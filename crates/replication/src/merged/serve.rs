@@ -15,7 +15,7 @@ use consort_core::{Now, Time, planted};
 use consort_data::crdt::bounded::EscrowError;
 use consort_data::crdt::{Dot, VersionVector, bounded};
 use consort_data::events::{KeyspaceEvent, NotificationFilter};
-use consort_data::prepare::merged::Prepared;
+use consort_data::prepare::merged::{Options, Prepared};
 use consort_data::reply_memory::HeldReply;
 use consort_data::{Answer, Stamp, View, crdt, events};
 use consort_raft::group::Acknowledgement;
@@ -32,7 +32,7 @@ use crate::contract::outbox::{Outbox, Requester, Work, is_read_only};
 use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::memory::{must_refuse, padding_bytes};
 use crate::model::refusal::Refusal;
-use crate::model::replica_set::Level;
+use crate::model::replica_set::{Level, ReplicaSet};
 use crate::model::request::{Admin, Call, Reply, RequestOptions};
 use crate::model::version::Version;
 
@@ -195,6 +195,12 @@ fn behind_session() -> Reply {
     Reply::Refused(refusal)
 }
 
+/// A restarted node may briefly see only an old catalogue; replica ids are sequential, so a higher id is new
+/// rather than gone.
+fn is_gone(replica_set: &ReplicaSet, origin: u64) -> bool {
+    origin <= replica_set.last_origin && replica_set.origins().all(|(_, other)| other != origin)
+}
+
 fn has_timed_out(work: &Work, now: Now) -> bool {
     // For a bounded read, the forwarding node can report the cause itself.
     let has_bound = matches!(work.options.consistency, Some(Consistency::Bounded(_)));
@@ -269,12 +275,7 @@ impl Replica {
     /// Returns true if this replica has reached a session position, apart from mutations lost with the disk
     /// of a removed replica.
     pub(super) fn has_reached(&self, position: &VersionVector, now: Now) -> bool {
-        // A restarted node may briefly see only an old catalogue; replica ids are sequential, so a higher id
-        // is new rather than gone.
-        let is_gone = |origin: u64| {
-            origin <= self.replica_set.last_origin
-                && self.replica_set.origins().all(|(_, other)| other != origin)
-        };
+        let is_gone = |origin| is_gone(&self.replica_set, origin);
         self.causal.as_ref().is_some_and(|causal| causal.has_all_surviving(position, is_gone, now))
     }
 
@@ -453,6 +454,11 @@ impl Replica {
         let mut view = View::from_merged(causal.table(), dot, time_ms);
         (view.locator, view.is_version_2) = (&*outbox.locations, outbox.locations.version >= Version::V2);
         view.set_limits(self.options.max_payload_bytes, outbox.locations.version >= Version::V3);
+        let is_version_4 = match outbox.locations.version >= Version::V4 {
+            true => !planted!(self.options, crate::causal::Bug::OldRulesAfterUpgrade),
+            false => planted!(self.options, crate::causal::Bug::NewRulesBeforeUpgrade),
+        };
+        view.is_version_4 = is_version_4;
         view.is_out_of_memory = reported.is_some();
         view.hidden = outbox.locations.hidden_in(self.partition);
         let prepared = match &work.call {
@@ -469,12 +475,11 @@ impl Replica {
         }
         // A fallback node must not hold edits (`docs/design/multi-primary.md`).
         let is_sloppy = self.replica_set.leaderless.is_some_and(|options| options.sloppy);
+        let max_string_bytes = self.options.max_payload_bytes.saturating_sub(ENTRY_OVERHEAD_BYTES);
         let edits = match &prepared.mutation {
-            Some(mutation) if outbox.locations.version >= Version::V2 && !is_sloppy => causal.plan_edits(
-                mutation,
-                time_ms,
-                self.options.max_payload_bytes.saturating_sub(ENTRY_OVERHEAD_BYTES),
-            ),
+            Some(mutation) if outbox.locations.version >= Version::V2 && !is_sloppy => {
+                causal.plan_edits(mutation, time_ms, max_string_bytes)
+            }
             _ => crdt::Edits::default(),
         };
         // A string that is not edited is rewritten whole, and at once.
@@ -499,7 +504,12 @@ impl Replica {
                 return None;
             }
         }
-        let prepared = Prepared::with_edits(prepared, edits, causal.table(), dot, time_ms);
+        let has_departed = &|origin| {
+            let all_writes = VersionVector::from_iter([(origin, u64::MAX)]);
+            causal.has_all_surviving(&all_writes, |origin| is_gone(&self.replica_set, origin), now)
+        };
+        let options = Options { edits, is_version_4, max_string_bytes, has_departed };
+        let prepared = Prepared::with_options(prepared, options, causal.table(), dot, time_ms);
         if prepared.changes.is_empty() {
             outbox.count(self.partition, prepared.counts.lookups());
             let minimum = self.barrier_for(&work.call);

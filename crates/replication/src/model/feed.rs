@@ -55,6 +55,7 @@ enum ValuesFields {
     None,
     New,
     Both,
+    Changed,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -11,7 +11,7 @@ use crate::command::{Action, Call, bulk, error, integer, lossy, map};
 use crate::operation::{FeedOrder, GivenOptions};
 
 pub(super) const USAGE: &str = "FEED <prefix> TO <stream> [MAXBYTES <size>] [ON-FULL trim|refuse] \
-                                [VALUES none|new|both] [INITIAL] [LITERAL] | STOP";
+                                [VALUES none|new|both|changed] [INITIAL] [LITERAL] | STOP";
 
 pub(super) fn feed(call: &mut Call<'_>) -> Action {
     if !call.is(3, "to") {

@@ -124,6 +124,7 @@ fn set_expiry(context: &mut Context<'_>, arguments: &[Bytes], unit: Unit, start_
         if is_condition { Ok(0) } else { Err(errors::unknown_argument(word)) }
     })?;
     let conditions = Conditions::parse(&words)?;
+    context.intend(conditions.intent());
     let reply = integers(names.iter().map(|name| match hash.expiry(name) {
         None => NO_FIELD,
         Some(before) if !conditions.allow(before, at_ms as i64) => UNCHANGED,
@@ -270,6 +271,7 @@ pub(crate) fn hsetex(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     {
         return Ok(Value::Integer(0));
     }
+    context.intend_if_absent([options.fields_exist, options.key_exists].contains(&Some(false)));
     for pair in options.fields.chunks_exact(2) {
         let kept = if options.has_keyword() { hash.expiry(&pair[0]).flatten() } else { None };
         hash.set(pair[0].clone(), pair[1].clone());

@@ -1,7 +1,8 @@
 //! HyperLogLog commands: `PFADD`, `PFCOUNT` and `PFMERGE` estimate cardinality in at most 12 KB.
 //!
-//! In a merged keyspace, concurrently written strings become siblings. Merging sketches is lossless, so all
-//! siblings are counted, and the next write replaces them with their union.
+//! In a merged keyspace, a write is logged as the registers that it raises, or whole if they are many.
+//! Merging sketches is lossless, so all siblings are counted, and a later write replaces them with their
+//! union.
 //!
 //! [`sketch`] holds the string format and the estimator.
 
@@ -9,6 +10,7 @@ use bytes::Bytes;
 use consort_resp::Value;
 
 use crate::context::Context;
+use crate::crdt::Intent;
 use crate::sketch::{self, COUNT_IS_STALE, HEADER_BYTES, Observation, Sketch, join_siblings, union};
 use crate::view::{Found, FoundString};
 
@@ -17,6 +19,7 @@ const MAX_PATCHES: usize = 64;
 
 pub(crate) fn pfadd(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let key = &arguments[1];
+    context.intend(Intent::Registers);
     let observations = arguments[2..].iter().map(|element| Observation::from_element(element));
     let Some(found) = context.string(key)? else {
         let mut sketch = Sketch::new();
@@ -72,6 +75,7 @@ pub(crate) fn pfcount(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<
 
 pub(crate) fn pfmerge(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let key = &arguments[1];
+    context.intend(Intent::Registers);
     let joined = join(context, &arguments[1..])?;
     let expire_at_ms = context.string(key)?.and_then(|found| found.expire_at_ms);
     context.set(key, &joined.write(), expire_at_ms);

@@ -72,8 +72,12 @@ impl Replica {
 fn concurrent_additions_are_all_counted() {
     let replica = |origin| Replica { origin, table: MergedTable::new(), seen: [0, 0] };
     let (mut one, mut other) = (replica(1), replica(2));
-    let (_, first) = one.run("PFADD k a b");
-    let (_, second) = other.run("PFADD k b c");
+    // A copy is written whole, so these become siblings. `crdt::patch` tests the additions to one version.
+    let (one_source, other_source) = (one.run("PFADD x a b").1, other.run("PFADD y b c").1);
+    one.apply(&other_source.expect("a change"));
+    other.apply(&one_source.expect("a change"));
+    let (_, first) = one.run("COPY x k");
+    let (_, second) = other.run("COPY y k");
     one.apply(&second.expect("a change"));
     other.apply(&first.expect("a change"));
     for replica in [&mut one, &mut other] {
@@ -85,9 +89,9 @@ fn concurrent_additions_are_all_counted() {
     assert_eq!(reply, Value::Integer(1));
     other.apply(&copy.expect("a change"));
     assert_eq!(other.run("PFCOUNT copy").0, Value::Integer(3), "the copy includes both siblings");
-    let (reply, third) = one.run("PFADD k d");
+    let (reply, third) = other.run("PFADD k d");
     assert_eq!(reply, Value::Integer(1));
-    other.apply(&third.expect("a change"));
+    one.apply(&third.expect("a change"));
     assert_eq!(other.run("PFCOUNT k").0, Value::Integer(4));
     assert_eq!(
         other.table.element(b"k", crate::crdt::CrdtKind::String, b"").versions().len(),

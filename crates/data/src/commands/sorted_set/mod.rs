@@ -20,6 +20,7 @@ use super::scan::element_scan;
 use super::{blocking, counted_keys, is_word, pop_count};
 use crate::collection::{Criterion, Element, End, Kind, Selector, score};
 use crate::context::Context;
+use crate::crdt::{Intent, Rule};
 use crate::database::shared_name_of;
 use crate::errors;
 use crate::number::{Decimal, parse_integer};
@@ -113,6 +114,12 @@ fn add(context: &mut Context<'_>, key: &Bytes, conditions: Conditions, pairs: &[
         last = Some(after);
     }
     if last.is_some() {
+        context.intend(Intent::Write(match conditions {
+            Conditions { only_absent: true, .. } => Rule::IfAbsent,
+            Conditions { only_greater: true, .. } => Rule::IfGreater,
+            Conditions { only_less: true, .. } => Rule::IfLess,
+            _ => Rule::Always,
+        }));
         set.finish(context)?;
     }
     Ok(match conditions {

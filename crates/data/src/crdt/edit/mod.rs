@@ -17,7 +17,7 @@ use super::element::{self, CausalContext, HybridTime, ObservedContribution, Vers
 #[cfg(test)]
 use super::element::{Fault, fault};
 use super::recorders::Part;
-use super::{Change, CrdtKind, CrdtMutation, DeltaEntry, Dot, MergedTable};
+use super::{Change, CrdtKind, CrdtMutation, DeltaEntry, Dot, MergedTable, Rule};
 use crate::errors::Malformed;
 use crate::mutation::{MAX_STRING_BYTES, Mutation, Operation};
 use crate::table::{Entry, LARGE_VALUE_BYTES, Position, ValueRef, position_of};
@@ -74,7 +74,8 @@ impl EditPlanner {
             if self.is_contended(key, element::version_count(stored) > 1, now_ms) {
                 return None;
             }
-            let (base, value) = element::only_version(stored)?;
+            let (base, value) =
+                element::only_version(stored).map(|only| (only.revision_dot(), only.value))?;
             let fits = key.len() + edited_len(value.len(), &ranges) <= max_bytes;
             let is_worthwhile = ranges.len() < value.len() / 2;
             let edit = PlannedEdit { base, base_len: value.len() as u64, ranges };
@@ -106,6 +107,20 @@ impl Edits {
 
     pub(crate) fn contains(&self, key: &[u8]) -> bool {
         self.0.contains_key(key)
+    }
+
+    /// The string is written whole instead.
+    pub(crate) fn cancel(&mut self, key: &[u8]) {
+        self.0.remove(key);
+    }
+
+    /// Adds ranges that apply before the planned ones.
+    pub(crate) fn precede(&mut self, key: &[u8], earlier: impl Iterator<Item = (u64, Vec<u8>)>) {
+        if let Some(edit) = self.0.get_mut(key) {
+            let planned = std::mem::take(&mut edit.ranges);
+            earlier.for_each(|(offset, bytes)| put_range(&mut edit.ranges, offset, &bytes));
+            edit.ranges.extend(planned);
+        }
     }
 
     /// Returns the change for all of the key's ranges, the first time only.
@@ -182,10 +197,15 @@ impl<B: AsRef<[u8]>> DeltaEntry<B> {
     /// versions remains, so the entry is valid only together with all mutations that `table` has applied.
     pub fn resolve_edit<'a>(&'a self, table: &'a MergedTable) -> DeltaEntry<&'a [u8]> {
         self.with(match self.change.map(B::as_ref) {
-            Change::Edit { key, crdt_kind, name, observed, .. } => match table.version_of(key, self.dot) {
-                Some(value) => Change::Put { key, crdt_kind, name, value, observed },
-                None => Change::Remove { key, crdt_kind, name, observed },
-            },
+            Change::Edit { key, crdt_kind, name, observed, .. } => {
+                match element::versions_in(table.string_bytes(key)).find(|version| version.dot == self.dot) {
+                    // It may include later folds, which are harmless to repeat.
+                    Some(Version { value, .. }) => {
+                        Change::Put { key, crdt_kind, name, value, observed, rule: Rule::Always }
+                    }
+                    None => Change::Remove { key, crdt_kind, name, observed, spared: Vec::new() },
+                }
+            }
             change => change,
         })
     }
@@ -193,13 +213,15 @@ impl<B: AsRef<[u8]>> DeltaEntry<B> {
 
 impl MergedTable {
     /// The encoded element of a string; empty if there is none.
-    pub(super) fn string_bytes(&self, key: &[u8]) -> &[u8] {
+    pub(crate) fn string_bytes(&self, key: &[u8]) -> &[u8] {
         self.element_bytes(key, CrdtKind::String, b"").unwrap_or_default()
     }
 
-    /// The value of the string's version with this dot.
+    /// The value of the string's version that this mutation wrote or revised last.
     pub fn version_of(&self, key: &[u8], dot: Dot) -> Option<&[u8]> {
-        element::versions_in(self.string_bytes(key)).find(|(other, _)| *other == dot).map(|(_, value)| value)
+        element::versions_in(self.string_bytes(key))
+            .find(|version| version.revision_dot() == dot)
+            .map(|version| version.value)
     }
 
     /// Copies the string of a key from `other`, so that edits of it can be resolved.
@@ -219,32 +241,26 @@ impl MergedTable {
         context: CausalContext<'_>,
         time: HybridTime,
     ) {
-        if self.edit_in_place(key, (base, ranges), context.dot, time) {
+        let is_alone =
+            element::only_version(self.string_bytes(key)).is_some_and(|only| only.revision_dot() == base);
+        if is_alone && self.write_in_place(key, &Version::new(context.dot, time, ()), ranges) {
             return;
         }
         let mut element = self.element(key, CrdtKind::String, b"");
         match self.version_of(key, base).map(|base| edited_value(base, ranges)) {
-            Some(value) => element.put(Version { dot: context.dot, time, value }, context, observed),
+            Some(value) => element.put(Version::new(context.dot, time, value), context, observed),
             None => element.remove(context, observed),
         }
-        self.conflicts.record(key, CrdtKind::String, b"", element.versions(), context.dot);
+        self.conflicts.record_derived(key, element.versions(), context.dot);
         self.store(key, CrdtKind::String, b"", &element);
     }
 
-    /// Returns false and does nothing unless the base is all that the element holds and the new version's
-    /// header is as long as the base's.
-    fn edit_in_place(
-        &mut self,
-        key: &[u8],
-        (base, ranges): (Dot, &[u8]),
-        dot: Dot,
-        time: HybridTime,
-    ) -> bool {
+    /// Turns the string's only version into `version`. Returns false and does nothing unless their headers
+    /// are equally long.
+    pub(super) fn write_in_place(&mut self, key: &[u8], version: &Version<()>, ranges: &[u8]) -> bool {
         let stored = self.string_bytes(key);
-        let Some((_, value)) = element::only_version(stored).filter(|(only, _)| *only == base) else {
-            return false;
-        };
-        let header = element::single_version_header(dot, time, edited_len(value.len(), ranges));
+        let Some(Version { value, .. }) = element::only_version(stored) else { return false };
+        let header = element::single_version_header(version, edited_len(value.len(), ranges));
         let is_aligned = header.len() == stored.len() - value.len();
         #[cfg(test)]
         let is_aligned = is_aligned || fault::is(Fault::EditMisaligned);
@@ -254,7 +270,7 @@ impl MergedTable {
         let shifted = ranges_in(ranges).map(|(offset, bytes)| (header.len() + offset, bytes));
         for (offset, bytes) in std::iter::once((0, &header[..])).chain(shifted) {
             self.strings_mut(key).set_range(key, offset, bytes);
-            self.record(key, CrdtKind::String, Part::Range(offset, bytes));
+            self.record(key, CrdtKind::String, Part::Range { offset, bytes, header_len: header.len() });
         }
         true
     }

@@ -4,7 +4,7 @@ use bytes::BytesMut;
 
 use super::*;
 use crate::crdt::tests::examples::Replica;
-use crate::prepare::merged::Prepared;
+use crate::prepare::merged::{Options, Prepared};
 use crate::table::Cursor;
 use crate::{Command, MutationBuilder, Stamp, View};
 
@@ -24,13 +24,21 @@ fn run(replica: &mut Replica, planner: Option<&mut EditPlanner>, text: &str, at_
     };
     let commands: Vec<_> = text.split(',').map(parse).collect();
     let dot = Dot { origin: replica.origin, counter: replica.vector.get(replica.origin) + 1 };
-    let view = View::from_merged(&replica.table, dot, at_ms);
+    let mut view = View::from_merged(&replica.table, dot, at_ms);
+    // Otherwise only `APPEND` is an edit, and the other commands write patches.
+    view.is_version_4 = false;
     let prepared =
         crate::prepare_transaction(&commands, &[], &view, &Stamp { time_ms: at_ms, ..Stamp::default() });
     let mutation = prepared.mutation.as_ref().unwrap();
     let edits = planner.map(|planner| planner.plan(mutation, &replica.table, at_ms, MAX_BYTES));
-    let changes =
-        Prepared::with_edits(prepared, edits.unwrap_or_default(), &replica.table, dot, at_ms).changes;
+    let changes = Prepared::with_options(
+        prepared,
+        Options { edits: edits.unwrap_or_default(), ..Options::default() },
+        &replica.table,
+        dot,
+        at_ms,
+    )
+    .changes;
     replica.write(dot, at_ms, changes)
 }
 

@@ -3,67 +3,87 @@
 //! A field's expiry is an element of its own ([`CrdtKind::FieldExpiry`]), so that setting it overwrites no
 //! concurrent value or increment. Each of its versions names its *target*: the version of the field that was
 //! visible to the writer. It applies only while that version is visible, so a concurrent `HSET` keeps the
-//! expiry that it was written with, or none. Of the versions that apply, the latest deadline wins.
-//!
-//! ```text
-//! value  deadline (all ones for none), the target's origin and counter (0 if the field has only increments);
-//!        eight little-endian bytes each
-//! ```
-
-use bytes::Bytes;
+//! expiry that it was written with, or none. `lifetime` decides among the versions that apply, and has
+//! their format.
 
 #[cfg(test)]
 use super::element::{Fault, fault};
-use super::table::{NEVER, read};
-use super::{CrdtKind, Dot, Element, MergedTable, Version};
+use super::lifetime::{self, Cutoff, Lifetime, NEVER, Setting, is_extended};
+use super::table::read;
+use super::view::{Scratch, value_of, visible_value};
+use super::{CrdtKind, Dot, Element, MergedTable, Rule, element};
 use crate::collection::CollectionRef;
 use crate::collection::block::MAX_FIELD_EXPIRY_MS;
 use crate::entry::ValueRef;
 
-/// The value of an expiry for the visible version of `field`.
-pub(crate) fn value(expire_at_ms: Option<u64>, field: &Element) -> Bytes {
-    let Dot { origin, counter } = target(field);
-    [expire_at_ms.unwrap_or(NEVER), origin, counter].map(u64::to_le_bytes).concat().into()
-}
+const KIND: CrdtKind = CrdtKind::FieldExpiry;
 
-pub(super) fn is_value(value: &[u8]) -> bool {
-    value.len() == 3 * size_of::<u64>()
-}
-
-fn target(field: &Element) -> Dot {
+/// The default if the field has only increments.
+pub(crate) fn target(field: &Element) -> Dot {
     field.winner().map(|version| version.dot).unwrap_or_default()
 }
 
-/// The deadline and the target.
-fn decode(version: &Version) -> (u64, Dot) {
-    let number = |index: usize| {
-        version
-            .value
-            .get(8 * index..)
-            .and_then(<[u8]>::first_chunk)
-            .map_or(NEVER, |bytes| u64::from_le_bytes(*bytes))
+/// Before cluster version 4, the latest deadline wins.
+fn latest_for(settings: &[Setting], target: Dot) -> Option<&Setting> {
+    settings.iter().filter(|setting| setting.target == target).max_by_key(|setting| setting.at_ms)
+}
+
+fn has_lifetimes(expiry: &[u8], field: &[u8]) -> bool {
+    element::versions_in(expiry).any(|version| is_extended(KIND, version.value))
+        || element::versions_in(field).any(|version| version.rule != Rule::Always)
+}
+
+/// Takes the encoded elements of the field's expiry and of the field.
+pub(crate) fn lifetime(expiry: &[u8], field: &[u8], now_ms: u64) -> Lifetime {
+    let settings = lifetime::settings_in(KIND, expiry);
+    if !has_lifetimes(expiry, field) {
+        return Lifetime::of(latest_for(&settings, target(&read(field))).cloned());
+    }
+    let applies = |setting: &Setting, ended: &Cutoff| match setting.visible_in(field, ended) {
+        #[cfg(test)]
+        _ if fault::is(Fault::FieldExpiryUnbound) => true,
+        Some(visible) => visible.dot == setting.target,
+        // An increment keeps its expiry if the value that it was added to is purged.
+        None => setting.target == Dot::default() || setting.repeats.is_some(),
     };
-    (number(0), Dot { origin: number(1), counter: number(2) })
+    // Increments have no time. One that did not repeat an expiry that others repeat came after its removal.
+    let is_repeated = settings.iter().all(|setting| setting.repeats.is_some());
+    Lifetime::resolve(&settings, now_ms, applies, |cutoff, recreated| {
+        cutoff.spares(field, recreated || is_repeated)
+    })
 }
 
-fn deadline_for(expiry: &Element, target: Dot) -> Option<u64> {
-    let versions = expiry.versions().iter().map(decode);
-    #[cfg(test)]
-    let versions =
-        versions.map(|(at_ms, dot)| (at_ms, if fault::is(Fault::FieldExpiryUnbound) { target } else { dot }));
-    let latest = versions.filter(|(_, dot)| *dot == target).map(|(at_ms, _)| at_ms).max();
-    latest.filter(|at_ms| *at_ms <= MAX_FIELD_EXPIRY_MS)
+pub(crate) fn deadline(expiry: &[u8], field: &[u8], now_ms: u64) -> Option<u64> {
+    lifetime(expiry, field, now_ms).expire_at_ms.filter(|at_ms| *at_ms <= MAX_FIELD_EXPIRY_MS)
 }
 
-/// When a field expires, given the encoded elements of its expiry and of itself.
-pub(crate) fn deadline(expiry: &[u8], field: &[u8]) -> Option<u64> {
-    deadline_for(&read(expiry), target(&read(field)))
+/// The value of an encoded field, without the writes of its ended lifetimes.
+pub(crate) fn live_value<'a>(
+    (name, field): (&[u8], &'a [u8]),
+    expiries: &CollectionRef<'_>,
+    now_ms: u64,
+    scratch: &'a Scratch,
+) -> &'a [u8] {
+    if let Some(only) = element::only_version(field) {
+        return only.value;
+    }
+    match expiries.get(name).and_then(|expiry| lifetime(expiry, field, now_ms).cutoff) {
+        Some(cutoff) => scratch
+            .alloc(value_of(CrdtKind::Hash, &cutoff.remainder(&read(field), false)).unwrap_or_default()),
+        None => visible_value(CrdtKind::Hash, field, scratch),
+    }
 }
 
 /// The earliest deadline for any target, under which the element is indexed. It does not depend on the field,
 /// because a snapshot reads the two at different times.
 pub(super) fn check_at_ms(expiry: &Element) -> Option<u64> {
-    expiry.versions().iter().filter_map(|version| deadline_for(expiry, decode(version).1)).min()
+    let earliest = if expiry.versions().iter().any(|version| is_extended(KIND, &version.value)) {
+        lifetime::earliest_deadline(expiry)
+    } else {
+        let settings = Vec::from_iter(expiry.versions().iter().map(|version| Setting::of(KIND, version)));
+        settings.iter().filter_map(|setting| latest_for(&settings, setting.target)?.deadline()).min()
+    };
+    earliest.filter(|at_ms| *at_ms <= MAX_FIELD_EXPIRY_MS)
 }
 
 impl MergedTable {
@@ -80,8 +100,20 @@ impl MergedTable {
         self.field_expiries(key).is_some()
     }
 
-    pub(crate) fn field_deadline(&self, key: &[u8], name: &[u8]) -> Option<u64> {
-        deadline(self.field_expiries(key)?.get(name)?, self.element_bytes(key, CrdtKind::Hash, name)?)
+    /// `None` unless the field and its expiry exist.
+    pub(crate) fn field_lifetime(&self, key: &[u8], name: &[u8], now_ms: u64) -> Option<Lifetime> {
+        Some(lifetime(
+            self.field_expiries(key)?.get(name)?,
+            self.element_bytes(key, CrdtKind::Hash, name)?,
+            now_ms,
+        ))
+    }
+
+    /// Whether the field's expiry follows the rules of cluster version 4.
+    pub(crate) fn has_field_lifetimes(&self, key: &[u8], name: &[u8]) -> bool {
+        let [expiry, field] =
+            [KIND, CrdtKind::Hash].map(|kind| self.element_bytes(key, kind, name).unwrap_or_default());
+        has_lifetimes(expiry, field)
     }
 
     /// The id of the replica that set the earliest expiry of a field, if that is before the key's own.
@@ -91,7 +123,7 @@ impl MergedTable {
             .first_field_expiry_ms()
             .filter(|at_ms| *at_ms < self.expire_at_ms(key).unwrap_or(NEVER))?;
         let expiry = read(expiries.get(expiries.due(at_ms).next()?)?);
-        Some(expiry.versions().iter().find(|version| decode(version).0 == at_ms)?.dot.origin)
+        Some(expiry.versions().iter().find(|version| lifetime::deadline(&version.value) == at_ms)?.dot.origin)
     }
 }
 

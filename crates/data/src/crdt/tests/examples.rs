@@ -1,11 +1,10 @@
-//! The outcomes of concurrent commands on two replicas: the examples of `docs/multi-primary.md`, and
-//! regression tests.
+//! A replica for tests, and the outcomes of concurrent commands on two of them.
 
 use bytes::Bytes;
 use consort_resp::Value;
 
 use crate::crdt::*;
-use crate::prepare::merged::purge_changes;
+use crate::prepare::merged::{Options, Prepared, purge_changes, purge_field_changes};
 use crate::view::View;
 use crate::{Command, Stamp};
 
@@ -17,15 +16,47 @@ pub(crate) struct Replica {
     /// The offset of the hybrid clock from the command time.
     pub ahead_ms: u64,
     pub latest: HybridTime,
+    /// It has not learnt of cluster version 4.
+    pub is_version_3: bool,
+    pub planner: Option<EditPlanner>,
+    pub departed: Option<u64>,
+}
+
+/// Prepares a command, or a transaction of several that are separated by commas.
+pub(crate) fn prepare_text(text: &str, view: &View<'_>) -> crate::Prepared {
+    let word = |word: &str| match word {
+        "$dump" => match prepare_text("SET k 77,DUMP k", &View::new(&crate::Table::new(), None, 0)).reply {
+            Value::Array(replies) => replies
+                .into_iter()
+                .find_map(|reply| if let Value::Bulk(dump) = reply { Some(dump) } else { None })
+                .unwrap(),
+            reply => panic!("{reply:?}"),
+        },
+        _ => Bytes::from(word.to_owned()),
+    };
+    let parse = |command: &str| {
+        let words = Vec::from_iter(command.split(' ').map(word));
+        (Command::lookup(&words[0]).expect("a command"), words)
+    };
+    let stamp = Stamp { time_ms: view.now_ms, ..Stamp::default() };
+    match &Vec::from_iter(text.split_terminator(',').map(parse))[..] {
+        [(command, arguments)] => crate::prepare(command, arguments, view, &stamp),
+        commands => crate::prepare_transaction(commands, &[], view, &stamp),
+    }
 }
 
 impl Replica {
     pub fn run(&mut self, text: &str, at_ms: u64) -> (Value, Option<CrdtMutation>) {
-        let arguments: Vec<Bytes> = text.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
-        let command = Command::lookup(&arguments[0]).expect("a command");
-        let dot = Dot { origin: self.origin, counter: self.vector.get(self.origin) + 1 };
-        let stamp = Stamp { time_ms: at_ms, ..Stamp::default() };
-        let prepared = crate::prepare_merged(command, &arguments, &self.table, dot, &stamp);
+        let (dot, is_version_4) = (self.next_dot(), !self.is_version_3);
+        let mut view = View::from_merged(&self.table, dot, at_ms);
+        view.is_version_4 = is_version_4;
+        let prepared = prepare_text(text, &view);
+        let planned = self.planner.as_mut().zip(prepared.mutation.as_ref());
+        let edits = planned.map(|(planner, mutation)| planner.plan(mutation, &self.table, at_ms, usize::MAX));
+        let has_departed = &|origin| self.departed == Some(origin);
+        let options =
+            Options { edits: edits.unwrap_or_default(), is_version_4, has_departed, ..Options::default() };
+        let prepared = Prepared::with_options(prepared, options, &self.table, dot, at_ms);
         if prepared.changes.is_empty() {
             return (prepared.reply, None);
         }
@@ -37,12 +68,74 @@ impl Replica {
         let time = HybridTime { ms: at_ms + self.ahead_ms, logical: 0 };
         let time = time.max(HybridTime { ms, logical: logical + 1 });
         let mutation = CrdtMutation { dot, time, vector: self.vector.clone(), changes };
+        assert_eq!(CrdtMutation::decode(&mutation.encode()).as_ref(), Ok(&mutation));
         self.apply(&mutation);
         mutation
     }
 
+    fn next_dot(&self) -> Dot {
+        Dot { origin: self.origin, counter: self.vector.get(self.origin) + 1 }
+    }
+
+    /// Purges keys and fields until nothing is due.
+    pub fn purge_all(&mut self, at_ms: u64) -> Vec<CrdtMutation> {
+        let mut log = Vec::new();
+        while let Some((_, key)) = { self.table.expired_after(None, at_ms).next() } {
+            let (table, dot) = (&self.table, self.next_dot());
+            let changes = match table.expire_at_ms(&key).is_some_and(|due_ms| due_ms <= at_ms) {
+                true => purge_changes(&[key], table, dot),
+                false => purge_field_changes(&[(key, at_ms)], table, dot, Default::default()).changes,
+            };
+            assert!(!changes.is_empty() && log.len() < 100, "the purge makes no progress");
+            log.push(self.write(dot, at_ms, changes));
+        }
+        log
+    }
+
+    pub fn fold(&mut self, stable: &VersionVector, at_ms: u64) -> Option<CrdtMutation> {
+        let limits = FoldLimits { bytes: 1 << 20, growth: u64::MAX };
+        let (changes, _) = self.table.fold_changes((self.origin, stable), 0, at_ms, limits);
+        (!changes.is_empty()).then(|| self.write(self.next_dot(), at_ms, changes))
+    }
+
+    pub fn catch_up(&mut self, log: &[CrdtMutation]) {
+        for mutation in log {
+            if !self.vector.covers(mutation.dot) {
+                self.apply(mutation);
+            }
+        }
+    }
+
+    /// For an empty replica.
+    pub fn apply_as_delta(&mut self, log: &[CrdtMutation]) {
+        let (mut delta, mut entries) = (Delta::new(), Vec::new());
+        log.iter().for_each(|mutation| delta.push(mutation.clone()));
+        delta.for_each(|entry| entries.push(entry.to_owned_entry()));
+        self.table.apply_entries(&entries, |_, _| &self.vector);
+    }
+
+    /// `log` has the removals of both.
+    pub fn merge_state(&mut self, other: &Replica, log: &[CrdtMutation]) {
+        let before = self.vector.clone();
+        self.vector.merge(&other.vector);
+        let known = log.iter().filter(|mutation| self.vector.covers(mutation.dot));
+        let removals = Vec::from_iter(known.cloned().flat_map(DeltaEntry::from_mutation));
+        self.table.merge(&before, (&other.table, &other.vector), &removals);
+    }
+
+    /// Through a snapshot.
+    pub fn copy(&self) -> Replica {
+        let (mut table, mut next) = (MergedTable::new(), Some((CrdtKind::String, 0)));
+        while let Some(from) = next {
+            let mut slice;
+            (slice, next) = self.table.slice(0, from, 1 << 16);
+            table.load(from.0, &slice.read(1, usize::MAX)).unwrap();
+        }
+        Replica { table, vector: self.vector.clone(), planner: None, ..*self }
+    }
+
     pub fn purge_expired(&mut self, at_ms: u64) -> CrdtMutation {
-        let dot = Dot { origin: self.origin, counter: self.vector.get(self.origin) + 1 };
+        let dot = self.next_dot();
         let expired: Vec<Bytes> = self.table.expired_after(None, at_ms).map(|(_, key)| key).collect();
         self.write(dot, at_ms, purge_changes(&expired, &self.table, dot))
     }
@@ -78,7 +171,8 @@ impl Replica {
 }
 
 /// Setup commands, a write, a slightly later concurrent write elsewhere, a query, and the reply of both.
-const EXAMPLES: [(&str, &str, &str, &str, &str); 36] = [
+const EXAMPLES: [(&str, &str, &str, &str, &str); 37] = [
+    ("SET k a EX 100", "EXPIRE k 500", "SET k b KEEPTTL", "TTL k", "500"),
     ("", "SET k a", "SET k b", "GET k", "b"),
     ("SET k 1", "INCR k", "INCRBY k 5", "GET k", "7"),
     ("SET k 5", "SET k 10", "INCR k", "GET k", "11"),
@@ -115,7 +209,7 @@ const EXAMPLES: [(&str, &str, &str, &str, &str); 36] = [
     ("", "SET k a EX 10", "SET k b", "TTL k", "-1"),
     ("SET k 1", "SET k a EX 10", "SET k b", "TTL k", "-1"),
     ("", "SET k a", "SET k b EX 10", "TTL k", "10"),
-    ("", "SET k a EX 20", "SET k b EX 10", "TTL k", "20"),
+    ("", "SET k a EX 20", "SET k b EX 10", "TTL k", "10"),
     ("SET k a EX 1000", "APPEND k b", "APPEND k c", "TTL k", "990"),
     ("", "SET k a EX 10", "SADD k b", "TTL k", "-1"),
     // The later type is visible; the other reappears when that one is gone.
@@ -126,9 +220,14 @@ const EXAMPLES: [(&str, &str, &str, &str, &str); 36] = [
 #[test]
 fn examples() {
     const LATER: u64 = 10_000;
-    for (before, local, remote, query, expected) in EXAMPLES {
-        let mut one = Replica { origin: 1, ..Replica::default() };
-        let mut other = Replica { origin: 2, ..Replica::default() };
+    let versions = [[false, false], [true, true], [true, false], [false, true]];
+    for ((before, local, remote, query, expected), are_old) in
+        EXAMPLES.into_iter().flat_map(|one| versions.map(|old| (one, old)))
+    {
+        // Before cluster version 4, the latest expiry wins.
+        let expected = if local == "SET k a EX 20" && are_old == [true; 2] { "20" } else { expected };
+        let mut one = Replica { origin: 1, is_version_3: are_old[0], ..Replica::default() };
+        let mut other = Replica { origin: 2, is_version_3: are_old[1], ..Replica::default() };
         for (at_ms, command) in (1..).zip(before.split(',').filter(|command| !command.is_empty())) {
             if let (_, Some(mutation)) = one.run(command, at_ms) {
                 other.apply(&mutation);
@@ -138,7 +237,7 @@ fn examples() {
         from_other.iter().for_each(|mutation| one.apply(mutation));
         from_one.iter().for_each(|mutation| other.apply(mutation));
         let answers = [one.query(query, LATER), other.query(query, LATER)];
-        assert_eq!(answers, [expected, expected], "{before}; {local} | {remote}; {query}");
+        assert_eq!(answers, [expected, expected], "{before}; {local} | {remote}; {query}; {are_old:?}");
         assert_eq!(one.table.digest(), other.table.digest(), "{before}; {local} | {remote}");
     }
 }
@@ -334,10 +433,10 @@ fn writes_to_many_keys_are_not_quadratic() {
     }
 }
 
-/// Every range write stores the whole string.
+/// Before cluster version 4, every range write stores the whole string.
 #[test]
 fn bitfield_makes_a_single_change() {
-    let mut replica = Replica { origin: 1, ..Replica::default() };
+    let mut replica = Replica { origin: 1, is_version_3: true, ..Replica::default() };
     replica.run("SET k abcdefghijklmnop", 1);
     let (_, mutation) = replica.run("BITFIELD k SET u8 0 65 SET u8 64 66 SET u8 136 67", 2);
     assert_eq!(mutation.expect("the command writes").changes.len(), 1);

@@ -8,26 +8,28 @@ use crate::crdt::*;
 
 const REPLICAS: usize = 3;
 
-/// Setup, a disconnected write, a write elsewhere after the expiry, a query, and the reply after syncing.
-const PARTITIONED_CASES: [(&str, &str, &str, &str, &str); 9] = [
-    ("SET k 5 EX 4", "INCR k", "SET k new", "GET k", "new"),
-    ("SET k 5 EX 4", "APPEND k 6", "SET k new", "GET k", "new"),
-    ("SET k 5 EX 4", "INCR k", "INCR k", "GET k", "2"),
-    ("INCRBY k 5,EXPIRE k 4", "INCR k", "INCR k", "GET k", "2"),
-    ("HSET k a 1,EXPIRE k 4", "HSET k b 2", "HSET k c 3", "HLEN k", "2"),
-    ("HINCRBY k a 1,EXPIRE k 4", "HINCRBY k a 2", "HINCRBY k a 4", "HGET k a", "6"),
-    ("SADD k a,EXPIRE k 4", "SADD k b", "SADD k c", "SCARD k", "2"),
-    ("ZADD k 1 a,EXPIRE k 4", "ZINCRBY k 2 b", "RPUSH k c", "LRANGE k 0 -1", "c"),
+/// Setup, a disconnected write, a write elsewhere after the expiry, a query, and the reply after syncing:
+/// from cluster version 4 on, and before.
+const PARTITIONED_CASES: [(&str, &str, &str, &str, [&str; 2]); 9] = [
+    ("SET k 5 EX 4", "INCR k", "SET k new", "GET k", ["new", "new"]),
+    ("SET k 5 EX 4", "APPEND k 6", "SET k new", "GET k", ["new", "new"]),
+    ("SET k 5 EX 4", "INCR k", "INCR k", "GET k", ["1", "2"]),
+    ("INCRBY k 5,EXPIRE k 4", "INCR k", "INCR k", "GET k", ["1", "2"]),
+    ("HSET k a 1,EXPIRE k 4", "HSET k b 2", "HSET k c 3", "HLEN k", ["1", "2"]),
+    ("HINCRBY k a 1,EXPIRE k 4", "HINCRBY k a 2", "HINCRBY k a 4", "HGET k a", ["4", "6"]),
+    ("SADD k a,EXPIRE k 4", "SADD k b", "SADD k c", "SCARD k", ["1", "2"]),
+    ("ZADD k 1 a,EXPIRE k 4", "ZINCRBY k 2 b", "RPUSH k c", "LRANGE k 0 -1", ["c", "c"]),
     // The replica that writes the key has not received its expiry.
-    ("HSET k a 1", "EXPIRE k 2", "HSET k b 2", "HLEN k", "2"),
+    ("HSET k a 1", "EXPIRE k 2", "HSET k b 2", "HLEN k", ["1", "2"]),
 ];
 
 #[test]
 fn write_after_expiry_survives_a_late_delivered_expiry() {
     for (before, remote, recreate, query, expected) in PARTITIONED_CASES {
-        for was_purged in [true, false] {
-            let mut one = Replica { origin: 1, ..Replica::default() };
-            let mut other = Replica { origin: 2, ..Replica::default() };
+        for (was_purged, is_version_3) in [(true, true), (false, true), (true, false), (false, false)] {
+            let expected = expected[usize::from(is_version_3)];
+            let mut one = Replica { origin: 1, is_version_3, ..Replica::default() };
+            let mut other = Replica { origin: 2, is_version_3, ..Replica::default() };
             for command in before.split(',') {
                 other.apply(&one.run(command, 1_000).1.unwrap());
             }
@@ -78,7 +80,30 @@ fn write_after_expiry_survives_a_change_just_before_it() {
         other.apply(&from_one);
         other.apply(&one.purge_expired(7_000));
         let answers = [one.query(query, 8_000), other.query(query, 8_000)];
-        assert_eq!(answers, [expected; 2], "{before}; {remote} | {recreate}");
+        assert_eq!(answers, [expected[0]; 2], "{before}; {remote} | {recreate}");
+    }
+}
+
+/// The first site was cut off before the upgrade was finalized, and still writes the earlier formats.
+#[test]
+fn expired_writes_of_a_site_that_missed_the_upgrade_do_not_return() {
+    let [mut away, mut other] =
+        [1, 2].map(|origin| Replica { origin, is_version_3: origin == 1, ..Replica::default() });
+    other.apply(&away.run("HSET k user ann,EXPIRE k 4,INCR n,EXPIRE n 4", 1).1.unwrap());
+    let log = [
+        away.run("HSET k role admin,INCRBY n 100,SETBIT b 0 1", 2).1.unwrap(),
+        other.run("HSET k user bob,INCR n,EXPIRE n 4,SETBIT b 1 1", 9_000).1.unwrap(),
+    ];
+    assert_eq!(log.each_ref().map(CrdtMutation::needs_version_4), [false, true]);
+    for mut replica in [away, other] {
+        replica.catch_up(&log);
+        for write in ["", "HSET k user bob,INCRBY n 0,SETBIT b 99 0"] {
+            replica.run(write, 9_001);
+            assert_eq!(
+                ["HGETALL k", "GET n", "BITCOUNT b"].map(|query| replica.query(query, 9_001)),
+                ["user bob", "1", "2"]
+            );
+        }
     }
 }
 

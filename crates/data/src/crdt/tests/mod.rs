@@ -5,8 +5,10 @@
 //! run and the mutations that each had observed: a version exists, and an increment counts, unless a write or
 //! removal of the element observed it.
 
-pub(super) mod examples;
+pub(crate) mod examples;
 mod expiry;
+mod law;
+mod manual;
 
 use std::collections::BTreeMap;
 
@@ -99,7 +101,9 @@ fn name(crdt_kind: CrdtKind, number: u8) -> Bytes {
 fn value(crdt_kind: CrdtKind, dot: Dot) -> Bytes {
     match crdt_kind {
         CrdtKind::Set => Bytes::new(),
-        CrdtKind::FieldExpiry => field_expiry::value(Some(dot.counter), &Element::default()),
+        CrdtKind::FieldExpiry => {
+            lifetime::Setting { at_ms: dot.counter, ..Default::default() }.encode(crdt_kind, false)
+        }
         CrdtKind::SortedSet => Bytes::copy_from_slice(&crate::collection::score::encode(dot.counter as f64)),
         _ => Bytes::from(format!("v{}.{}", dot.origin, dot.counter)),
     }
@@ -129,6 +133,7 @@ impl World {
             name: name(crdt_kind, n),
             value,
             observed: observed(k, crdt_kind, n),
+            rule: Rule::Always,
         };
         let changes = match *perform {
             Action::Edit(k, offset) => {
@@ -147,12 +152,25 @@ impl World {
             Action::Put(k, crdt_kind, n) => vec![put(k, crdt_kind, n, value(crdt_kind, dot))],
             Action::Remove(k, crdt_kind, n) => {
                 let observed = observed(k, crdt_kind, n);
-                vec![Change::Remove { key: key(k), crdt_kind, name: name(crdt_kind, n), observed }]
+                vec![Change::Remove {
+                    key: key(k),
+                    crdt_kind,
+                    name: name(crdt_kind, n),
+                    observed,
+                    spared: Vec::new(),
+                }]
             }
             Action::Clear(k) => vec![clear(&replica.table, k)],
             Action::Set(k) => {
                 let (key, crdt_kind, value) = (key(k), CrdtKind::String, value(CrdtKind::String, dot));
-                let put = Change::Put { key, crdt_kind, name: Bytes::new(), value, observed: Vec::new() };
+                let put = Change::Put {
+                    key,
+                    crdt_kind,
+                    name: Bytes::new(),
+                    value,
+                    observed: Vec::new(),
+                    rule: Rule::Always,
+                };
                 vec![clear(&replica.table, k), put]
             }
             Action::Add(k, crdt_kind, n, amount) => {
@@ -309,7 +327,7 @@ impl World {
                         (other_key, other_kind, other_name) == (key, crdt_kind, name)
                     }
                     Change::Clear { key: other_key, .. } => other_key == key,
-                    Change::Add { .. } => false,
+                    Change::Add { .. } | Change::Fold { .. } => false,
                 };
                 let was_removed =
                     all.iter().any(|by| by.vector.covers(mutation.dot) && by.changes.iter().any(removes));
@@ -346,9 +364,9 @@ impl World {
                 actual.insert((key.clone(), crdt_kind, name), (dots, element.sum()));
             }
             let latest = replica.table.element(&key, CrdtKind::Expiry, b"");
-            let latest = latest.versions().iter().map(|version| table::deadline(&version.value)).max();
+            let latest = latest.versions().iter().map(|version| lifetime::deadline(&version.value)).max();
             let expire_at_ms = replica.table.expire_at_ms(&key);
-            assert_eq!(expire_at_ms, latest.filter(|&at_ms| at_ms != table::NEVER));
+            assert_eq!(expire_at_ms, latest.filter(|&at_ms| at_ms != lifetime::NEVER));
         }
         let mut specified = self.specified(&replica.vector);
         specified.values_mut().for_each(|(dots, _)| dots.sort());
@@ -390,7 +408,7 @@ fn actions() -> impl Strategy<Value = Action> {
         2 => (0..3u8).prop_map(Action::Set),
         3 => (0..3u8, any::<u8>()).prop_map(|(k, offset)| Action::Edit(k, offset)),
         1 => (0..3u8, crdt_kind(), 0..3u8).prop_map(|(k, f, n)| Action::Undone(k, f, n)),
-        1 => (0..3u8, prop_oneof![1..100u64, Just(table::NEVER)]).prop_map(|(k, at)| Action::Expire(k, at)),
+        1 => (0..3u8, prop_oneof![1..100u64, Just(lifetime::NEVER)]).prop_map(|(k, at)| Action::Expire(k, at)),
     ]
 }
 
@@ -447,15 +465,29 @@ fn batched_apply_matches_individual_apply() {
             let dot = Dot { origin: 7, counter };
             let (key, name) = (Bytes::from("k1"), name(counter % MANY));
             let change = match counter / MANY {
-                0 => Change::Put { key, crdt_kind, name, value: value(crdt_kind, dot), observed: Vec::new() },
+                0 => Change::Put {
+                    key,
+                    crdt_kind,
+                    name,
+                    value: value(crdt_kind, dot),
+                    observed: Vec::new(),
+                    rule: Rule::Always,
+                },
                 1 if matches!(crdt_kind, CrdtKind::Hash | CrdtKind::SortedSet) => {
                     let addition = CounterIncrement { first: counter, before: 0, amount: 5, total: 5 };
                     Change::Add { key, crdt_kind, name, addition }
                 }
-                1 => Change::Put { key, crdt_kind, name, value: value(crdt_kind, dot), observed: Vec::new() },
+                1 => Change::Put {
+                    key,
+                    crdt_kind,
+                    name,
+                    value: value(crdt_kind, dot),
+                    observed: Vec::new(),
+                    rule: Rule::Always,
+                },
                 _ => {
                     let observed = individual.element(&key, crdt_kind, &name).observed();
-                    Change::Remove { key, crdt_kind, name, observed }
+                    Change::Remove { key, crdt_kind, name, observed, spared: Vec::new() }
                 }
             };
             let vector = VersionVector::from_iter([(7, counter - 1)]);
@@ -524,8 +556,14 @@ fn compacting_a_huge_write_is_not_quadratic() {
         let observed = names().map(|name| (crdt_kind, name, observed(last))).collect();
         Change::Clear { key: key.clone(), observed }
     };
-    let put =
-        |name| Change::Put { key: key.clone(), crdt_kind, name, value: Bytes::new(), observed: observed(3) };
+    let put = |name| Change::Put {
+        key: key.clone(),
+        crdt_kind,
+        name,
+        value: Bytes::new(),
+        observed: observed(3),
+        rule: Rule::Always,
+    };
     let mut delta = Delta::new();
     for (counter, changes) in
         (1..).zip([names().map(put).collect(), names().map(put).collect(), vec![clear(1)], vec![clear(2)]])
@@ -676,6 +714,7 @@ fn fixtures_of_version_1() {
                 name: Bytes::from("f"),
                 value: Bytes::from("v"),
                 observed: vec![ObservedContribution { origin: 9, last: 2, total: -3 }],
+                rule: Rule::Always,
             },
             Change::Clear {
                 key: Bytes::from("c"),
@@ -748,6 +787,6 @@ fn deleting_a_large_collection_keeps_concurrent_writes_in_a_copy_too() {
 fn scratch_space_holds_many_values() {
     let scratch = view::Scratch::default();
     let values: Vec<&[u8]> =
-        (0..200_000u32).map(|number| scratch.alloc(number.to_le_bytes().into())).collect();
+        (0..200_000u32).map(|number| &scratch.alloc(number.to_le_bytes().into())[..]).collect();
     assert!((0u32..).zip(values).all(|(number, value)| value == number.to_le_bytes()));
 }

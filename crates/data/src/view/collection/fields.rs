@@ -95,7 +95,9 @@ impl<'a> FoundCollection<'a> {
     fn base_field(&self, name: &[u8]) -> Option<Field<'a>> {
         let field = self.base.field(name)?;
         let Some(expiries) = &self.merged_expiries else { return Some(field) };
-        let expire_at_ms = expiries.get(name).and_then(|expiry| field_expiry::deadline(expiry, field.value));
+        let expire_at_ms = expiries
+            .get(name)
+            .and_then(|expiry| field_expiry::deadline(expiry, field.value, self.expired_by_ms()));
         Some(Field { expire_at_ms: expire_at_ms.or(field.expire_at_ms), ..field })
     }
 

@@ -32,8 +32,8 @@ use super::found::LAYERS;
 use crate::collection::{
     CollectionRef, Content, Element, End, Field, Kind, Order, Tree, block, expiry, score,
 };
-use crate::crdt::CrdtKind;
 use crate::crdt::view::{Scratch, visible_value};
+use crate::crdt::{CrdtKind, field_expiry};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) struct Scored<'a> {
@@ -271,22 +271,30 @@ impl<'a> FoundCollection<'a> {
         FoundCollection::new(CollectionRef::packed(kind, &[]), kind, None, None)
     }
 
-    fn render(&self, element: Element<'a>) -> Element<'a> {
-        match self.crdt {
-            None => element,
-            Some((crdt_kind, scratch)) => {
-                Element { value: visible_value(crdt_kind, element.value, scratch), ..element }
+    /// Turns an encoded CRDT element into its value. `None` if the base is not merged.
+    fn renderer(&self) -> Option<impl Fn(Element<'a>) -> Element<'a> + use<'a>> {
+        let ((crdt_kind, scratch), expiries, now_ms) =
+            (self.crdt?, self.merged_expiries, self.expired_by_ms());
+        Some(move |Element { name, value }: Element<'a>| match &expiries {
+            Some(expiries) => {
+                Element { name, value: field_expiry::live_value((name, value), expiries, now_ms, scratch) }
             }
-        }
+            None => Element { name, value: visible_value(crdt_kind, value, scratch) },
+        })
+    }
+
+    fn expired_by_ms(&self) -> u64 {
+        self.hidden_until_ms.map_or(0, NonZeroU64::get)
+    }
+
+    fn render(&self, element: Element<'a>) -> Element<'a> {
+        self.renderer().map_or(element, |render| render(element))
     }
 
     fn render_all(&self, elements: Boxed<'a, Element<'a>>) -> Boxed<'a, Element<'a>> {
-        match self.crdt {
+        match self.renderer() {
             None => elements,
-            Some((crdt_kind, scratch)) => Box::new(elements.map(move |element| Element {
-                value: visible_value(crdt_kind, element.value, scratch),
-                ..element
-            })),
+            Some(render) => Box::new(elements.map(render)),
         }
     }
 

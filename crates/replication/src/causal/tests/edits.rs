@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use consort_core::{NodeId, Now};
 use consort_data::crdt::Dot;
-use consort_data::prepare::merged::Prepared;
+use consort_data::prepare::merged::{self, Prepared};
 use consort_data::{Command, Stamp, View};
 
 use super::super::{Bug, Causal, Message};
@@ -21,7 +21,14 @@ pub(super) fn edit(replica: &mut Causal, now: Now) -> Dot {
         &stamp,
     );
     let edits = replica.plan_edits(prepared.mutation.as_ref().expect("a write"), now.wall_ms, usize::MAX);
-    let changes = Prepared::with_edits(prepared, edits, replica.table(), dot, now.wall_ms).changes;
+    let changes = Prepared::with_options(
+        prepared,
+        merged::Options { edits, ..Default::default() },
+        replica.table(),
+        dot,
+        now.wall_ms,
+    )
+    .changes;
     replica.write(changes, 100, now).expect("an edit is short");
     dot
 }

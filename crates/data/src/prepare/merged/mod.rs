@@ -7,21 +7,25 @@
 //! An expired key appears absent but is not removed unless the command recreates it, because another replica
 //! may have extended its life. Purging it requires asking the other replicas first.
 
+mod expiry;
+mod patches;
+
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use consort_resp::Value;
 
+pub use self::expiry::{purge_changes, purge_field_changes};
+use self::patches::PatchWrite;
 use crate::collection::{Field, Kind, Selector, block};
-use crate::context::REMOVAL_BYTES;
 use crate::counts::Counts;
 use crate::crdt::change::reserve_changes;
 use crate::crdt::element::{CausalContext, Element, HybridTime, ObservedContribution, Version};
-use crate::crdt::table::{MergedTable, NEVER, created_after, deadline, effective_deadline, is_deadline};
-use crate::crdt::view::{value_of, visible_kind};
-use crate::crdt::{Change, CrdtKind, Dot, Edits, VersionVector, field_expiry, removals};
-use crate::events::{self, KeyspaceEvent, NotificationFilter};
+use crate::crdt::lifetime::{NEVER, created_after};
+use crate::crdt::view::value_of;
+use crate::crdt::{Change, CrdtKind, Dot, Edits, Intent, MergedTable, Rule, VersionVector, removals};
+use crate::events::KeyspaceEvent;
 use crate::mutation::{FieldChange, Mutation, Operation};
 use crate::view::{Found, View};
 use crate::{database, errors};
@@ -38,21 +42,49 @@ pub struct Prepared {
     pub counts: Counts,
 }
 
+/// What a replica knows besides its table.
+pub struct Options<'a> {
+    /// [Planned](crate::crdt::EditPlanner::plan) for this mutation and table.
+    pub edits: Edits,
+    /// As in the view with which the command was prepared.
+    pub is_version_4: bool,
+    /// A key and its string must fit in this size to be patched, because a later write may log them whole.
+    pub max_string_bytes: usize,
+    /// Whether a replica has left, and all its writes are here.
+    pub has_departed: &'a dyn Fn(u64) -> bool,
+}
+
+impl Default for Options<'_> {
+    fn default() -> Self {
+        Options {
+            edits: Edits::default(),
+            is_version_4: true,
+            max_string_bytes: usize::MAX,
+            has_departed: &|_| false,
+        }
+    }
+}
+
+impl std::fmt::Debug for Options<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Options").field("edits", &self.edits).finish_non_exhaustive()
+    }
+}
+
 impl Prepared {
     /// `prepared` must come from a [view of this table](crate::View::from_merged).
     pub fn new(prepared: super::Prepared, table: &MergedTable, dot: Dot, now_ms: u64) -> Prepared {
-        Prepared::with_edits(prepared, Edits::default(), table, dot, now_ms)
+        Prepared::with_options(prepared, Options::default(), table, dot, now_ms)
     }
 
-    /// `edits` must have been [planned](crate::crdt::EditPlanner::plan) for this mutation and table.
-    pub fn with_edits(
+    pub fn with_options(
         prepared: super::Prepared,
-        edits: Edits,
+        options: Options<'_>,
         table: &MergedTable,
         dot: Dot,
         now_ms: u64,
     ) -> Prepared {
-        let mut draft = Draft { now_ms, edits, counts: prepared.counts, ..Draft::new(table, dot) };
+        let mut draft = Draft { now_ms, options, counts: prepared.counts, ..Draft::new(table, dot) };
         prepared.mutation.iter().for_each(|mutation| draft.push_mutation(mutation, false));
         if let Some(reply) = draft.refusal {
             return Prepared { reply, changes: Vec::new(), events: Vec::new(), counts: Counts::default() };
@@ -91,63 +123,14 @@ pub fn clear_changes<'k>(keys: impl IntoIterator<Item = &'k [u8]>, table: &Merge
     keys.into_iter().map(clear).collect()
 }
 
-/// If the expiry does not apply to the visible value, only the expiry is removed, along with the hidden
-/// string it was set with, which could otherwise reappear.
-pub fn purge_changes(keys: &[Bytes], table: &MergedTable, dot: Dot) -> Vec<Change> {
-    let mut draft = Draft::new(table, dot);
-    for key in keys {
-        if !table.is_expiry_lost(key, u64::MAX) {
-            draft.clear(key);
-            continue;
-        }
-        let [string, expiry] =
-            [CrdtKind::String, CrdtKind::Expiry].map(|crdt_kind| table.element(key, crdt_kind, b""));
-        let has_own_expiry =
-            |string: &Version| expiry.versions().iter().any(|version| version.dot == string.dot);
-        if string.winner().is_some_and(has_own_expiry) {
-            draft.remove(key, CrdtKind::String, Bytes::new());
-        }
-        draft.remove_expiry(key);
-    }
-    draft.changes
-}
-
-/// Removes some of the fields of these hashes that expired by the given times, and expiries that do not
-/// apply. The reply is null.
-pub fn purge_field_changes(
-    hashes: &[(Bytes, u64)],
-    table: &MergedTable,
-    dot: Dot,
-    filter: NotificationFilter,
-) -> Prepared {
-    let (mut draft, mut purged, mut bytes) = (Draft::new(table, dot), Vec::new(), 0);
-    for &(ref key, until_ms) in hashes {
-        if draft.are_all_fields_expired(key, until_ms) && !table.holds_several_types(key) {
-            draft.count_expired(key, until_ms);
-            draft.clear(key);
-            purged.push((key, true));
-            continue;
-        }
-        let mut has_removed = false;
-        for name in table.field_expiries(key).iter().flat_map(|expiries| expiries.due(until_ms)) {
-            if bytes >= REMOVAL_BYTES {
-                break;
-            }
-            bytes += key.len() + name.len() + 1;
-            match table.field_deadline(key, name) {
-                Some(at_ms) if at_ms <= until_ms => {
-                    draft.remove_element(key, Kind::Hash, name);
-                    draft.counts.expired_fields += 1;
-                    has_removed = true;
-                }
-                Some(at_ms) => draft.put_field_expiry(key, name, Some(at_ms)),
-                None => draft.remove_field_expiry(key, name),
-            }
-        }
-        purged.extend(has_removed.then_some((key, false)));
-    }
-    let events = events::expired_fields(&purged, filter);
-    Prepared { reply: Value::Null, changes: draft.changes, events, counts: draft.counts }
+fn annotated(mutation: &Mutation) -> impl Iterator<Item = (Intent<'_>, Operation<'_>)> {
+    let mut operations = mutation.operations();
+    std::iter::from_fn(move || {
+        Some((
+            Intent::decode(operations.annotation()),
+            operations.next()?.expect("the mutation was just prepared"),
+        ))
+    })
 }
 
 /// Key, kind and name.
@@ -165,6 +148,8 @@ struct Draft<'a> {
     expired: BTreeSet<Bytes>,
     /// No later operation needs to see the effect of the current one.
     is_last: bool,
+    /// All operations set a string without expiry, so none needs to see a plain string that another has set.
+    only_sets: bool,
     /// The strings that range writes are changing. Their `Put`s are empty until another operation needs them.
     edited_strings: BTreeMap<Bytes, Vec<u8>>,
     /// The index in `changes` of each string's latest `Put`, among the first `indexed_changes`.
@@ -173,7 +158,15 @@ struct Draft<'a> {
     /// The databases whose keys in the table have been cleared.
     flushed: BTreeSet<u16>,
     refusal: Option<Value>,
-    edits: Edits,
+    options: Options<'a>,
+    /// Planned at the first operation that may be a patch. A key's writes are taken at its first operation.
+    patches: Option<BTreeMap<Bytes, Vec<PatchWrite>>>,
+    /// The strings whose patches a new version includes.
+    absorbed: BTreeSet<Bytes>,
+    /// Keys that had a deadline, and that this mutation has deleted and not yet recreated.
+    deleted_deadlines: BTreeSet<Bytes>,
+    /// Whether this mutation has set the expiry of a key.
+    sets_expiry: bool,
     /// The bytes copied for range writes that store the whole string, and for repeated keys.
     copied_bytes: usize,
     /// Whether this mutation has set the expiry of a field.
@@ -192,12 +185,17 @@ impl Draft<'_> {
             now_ms: 0,
             expired: BTreeSet::new(),
             is_last: false,
+            only_sets: false,
             edited_strings: BTreeMap::new(),
             string_puts: BTreeMap::new(),
             indexed_changes: 0,
             flushed: BTreeSet::new(),
             refusal: None,
-            edits: Edits::default(),
+            options: Options { is_version_4: false, ..Options::default() },
+            patches: None,
+            absorbed: BTreeSet::new(),
+            deleted_deadlines: BTreeSet::new(),
+            sets_expiry: false,
             copied_bytes: 0,
             sets_field_expiry: false,
             counts: Counts::default(),
@@ -206,18 +204,21 @@ impl Draft<'_> {
     }
 
     fn push_mutation(&mut self, mutation: &Mutation, is_grouped_by_key: bool) {
-        let mut operations = mutation
-            .operations()
-            .map(|operation| operation.expect("the mutation was just prepared"))
-            .peekable();
-        while let Some(operation) = operations.next().filter(|_| self.refusal.is_none()) {
-            let next = operations.peek();
+        // Pipelined `SET`s arrive as one `MSET`.
+        self.only_sets =
+            mutation.operations().all(|one| matches!(one, Ok(Operation::Set { expire_at_ms: None, .. })));
+        let mut operations = annotated(mutation).peekable();
+        while let Some((intent, operation)) = operations.next().filter(|_| self.refusal.is_none()) {
+            if !matches!(intent, Intent::Write(_)) && self.patches.is_none() {
+                self.patches = Some(self.plan_patches(mutation));
+            }
+            let next = operations.peek().map(|(_, next)| next);
             let has_same_key = next.is_some_and(|next| next.key() == operation.key());
             self.is_last = next.is_none() || (is_grouped_by_key && !has_same_key);
             if !matches!(operation, Operation::SetRange { .. } | Operation::Expire { .. }) {
                 self.store_edited(operation.key());
             }
-            self.push_operation(&operation, &mutation.0);
+            self.push_operation(&operation, intent, &mutation.0);
             if self.is_last {
                 self.store_edited(None);
             }
@@ -228,42 +229,67 @@ impl Draft<'_> {
         }
     }
 
-    /// `operation` is a part of `encoded`.
-    fn push_operation(&mut self, operation: &Operation<'_>, encoded: &Bytes) {
-        let copy = Bytes::copy_from_slice;
-        let is_deletion = matches!(operation, Operation::Delete { .. });
-        let recreated = operation.key().filter(|key| !is_deletion && self.expired.remove(*key));
-        let is_whole = matches!(operation, Operation::Set { .. } | Operation::SetCollection { .. });
-        if let Some(key) = recreated {
+    /// Precedes a write to the key. One that `is_whole` clears the key itself.
+    fn open(&mut self, key: &[u8], is_whole: bool) {
+        let is_recreated = self.expired.remove(key);
+        if is_recreated {
             self.count_expired(key, self.now_ms);
         }
-        // Operations that replace the whole key clear it themselves.
-        if let Some(key) = recreated.filter(|_| !is_whole) {
+        if is_whole {
+            return;
+        }
+        if is_recreated {
             self.clear(key);
-            self.put_expiry(key, self.table.expire_at_ms(key).map(created_after));
+            if let Some(at_ms) = self.table.visible_expire_at_ms(key, self.now_ms) {
+                // The deadline is still ahead if the key is gone because its fields have expired.
+                let is_ahead = at_ms > self.now_ms && self.options.is_version_4;
+                self.put_marker(key, if is_ahead { NEVER } else { created_after(at_ms) });
+            }
+        } else if self.deleted_deadlines.remove(key) {
+            self.put_marker(key, NEVER);
+        } else {
+            self.remove_ended(key);
+        }
+    }
+
+    /// `operation` is a part of `encoded`.
+    fn push_operation(&mut self, operation: &Operation<'_>, intent: Intent<'_>, encoded: &Bytes) {
+        let copy = Bytes::copy_from_slice;
+        let rule = if let Intent::Write(rule) = intent { rule } else { Rule::Always };
+        if let Some(key) = operation.key().filter(|_| !matches!(operation, Operation::Delete { .. })) {
+            let planned = self.patches.as_mut().filter(|_| intent != Intent::Write(rule));
+            if let Some(writes) = planned.and_then(|planned| planned.get_mut(key)).map(std::mem::take) {
+                self.open(key, false);
+                self.drop_stale_expiry(key);
+                self.write_patches(key, writes);
+                return self.preserve_expiry(key);
+            }
+            self.open(key, matches!(operation, Operation::Set { .. } | Operation::SetCollection { .. }));
+            if matches!(operation, Operation::SetRange { .. } | Operation::Increase { kind: None, .. }) {
+                self.absorb_patches(key);
+            }
         }
         match *operation {
             // Fast path for the most common case.
             Operation::Set { key, value, expire_at_ms: None }
-                if self.elements.is_empty()
-                    && self.cleared.is_empty()
-                    && self.is_last
+                if (self.only_sets
+                    || self.is_last && self.elements.is_empty() && self.cleared.is_empty())
                     && self.table.is_plain_string(key) =>
             {
                 let (key, observed) = (encoded.slice_ref(key), Vec::new());
                 self.changes.push(Change::Clear { key: key.clone(), observed });
                 let (crdt_kind, name, value, observed) =
                     (CrdtKind::String, Bytes::new(), encoded.slice_ref(value), Vec::new());
-                self.changes.push(Change::Put { key, crdt_kind, name, value, observed });
+                self.changes.push(Change::Put { key, crdt_kind, name, value, observed, rule });
             }
             Operation::Set { key, value, expire_at_ms } => {
-                let previous = self.clear_for_replace(key);
-                self.put(key, CrdtKind::String, Bytes::new(), copy(value));
-                self.put_expiry(key, expire_at_ms.or(previous));
+                let setting = self.clear_for_replace(key, expire_at_ms, true);
+                self.put(key, CrdtKind::String, Bytes::new(), copy(value), rule);
+                self.put_expiry(key, setting);
             }
-            Operation::SetRange { key, .. } if self.edits.contains(key) => {
+            Operation::SetRange { key, .. } if self.options.edits.contains(key) => {
                 self.drop_stale_expiry(key);
-                self.changes.extend(self.edits.take(key));
+                self.changes.extend(self.options.edits.take(key));
                 // No other operation reads the value of an edited string.
                 self.overwrite(key, CrdtKind::String, &Bytes::new(), Some(Bytes::new()));
                 self.preserve_expiry(key);
@@ -272,23 +298,31 @@ impl Draft<'_> {
                 self.set_range(encoded.slice_ref(key), offset as usize, bytes)
             }
             Operation::Delete { key } if self.has_expired(key) => drop(self.expired.insert(copy(key))),
-            Operation::Delete { key } => self.clear(key),
+            Operation::Delete { key } => {
+                if !self.is_last && self.options.is_version_4 && self.has_deadline(key) {
+                    self.deleted_deadlines.insert(copy(key));
+                }
+                self.clear(key);
+            }
             Operation::Expire { key, expire_at_ms } => {
-                let at_ms = expire_at_ms.unwrap_or(NEVER);
-                self.put(key, CrdtKind::Expiry, Bytes::new(), copy(&at_ms.to_le_bytes()));
+                self.put_expiry(key, Some(self.new_setting(expire_at_ms, rule, self.setting(key))));
             }
             Operation::SetElement { key, kind, name, value, .. } => {
                 self.drop_stale_expiry(key);
-                self.put_element(key, kind, Field { name, value, expire_at_ms: None });
+                self.put_element(key, kind, Field { name, value, expire_at_ms: None }, rule);
                 self.preserve_expiry(key);
             }
             Operation::SetField { key, name, expire_at_ms, change: FieldChange::Expiry, .. } => {
                 self.drop_stale_expiry(key);
-                self.put_field_expiry(key, name, expire_at_ms);
+                let previous = self.remove_ended_field(key, name);
+                self.put_field_expiry(key, name, self.new_setting(expire_at_ms, rule, previous));
+                if self.options.is_version_4 {
+                    self.preserve_expiry(key);
+                }
             }
             Operation::SetField { key, name, value, expire_at_ms, .. } => {
                 self.drop_stale_expiry(key);
-                self.put_element(key, Kind::Hash, Field { name, value, expire_at_ms });
+                self.put_element(key, Kind::Hash, Field { name, value, expire_at_ms }, rule);
                 self.preserve_expiry(key);
             }
             Operation::RemoveElement { key, kind, name, .. } => {
@@ -308,9 +342,9 @@ impl Draft<'_> {
                     self.refusal = Some(errors::COMMAND_TOO_LARGE);
                     return;
                 }
-                let previous = self.clear_for_replace(key);
-                block::fields(content).for_each(|field| self.put_element(key, kind, field));
-                self.put_expiry(key, expire_at_ms.or(previous));
+                let setting = self.clear_for_replace(key, expire_at_ms, false);
+                block::fields(content).for_each(|field| self.put_element(key, kind, field, rule));
+                self.put_expiry(key, setting);
             }
             Operation::Increase { key, kind, name, amount, is_new, .. } => {
                 let crdt_kind = kind.map_or(CrdtKind::String, CrdtKind::from_collection_kind);
@@ -318,6 +352,13 @@ impl Draft<'_> {
                 if is_new && crdt_kind == CrdtKind::Hash {
                     // An expiry may have outlived its field.
                     self.remove_field_expiry(key, name);
+                } else if crdt_kind == CrdtKind::Hash
+                    && let Some(setting) = self.remove_ended_field(key, name)
+                    && self.options.is_version_4
+                    && setting.dot != self.dot
+                    && setting.deadline().is_some()
+                {
+                    self.put_field_expiry(key, name, setting.repeated());
                 }
                 self.add(key, crdt_kind, copy(name), amount);
                 self.preserve_expiry(key);
@@ -358,7 +399,7 @@ impl Draft<'_> {
             self.edited_strings.insert(key.clone(), std::mem::take(&mut value));
         }
         if self.is_last || counted_bytes.is_none() {
-            self.put(&key, CrdtKind::String, Bytes::new(), value.into());
+            self.put(&key, CrdtKind::String, Bytes::new(), value.into(), Rule::Always);
             self.preserve_expiry(&key);
         }
     }
@@ -369,36 +410,21 @@ impl Draft<'_> {
             Some(key) => self.edited_strings.remove_entry(key),
             None => self.edited_strings.pop_first(),
         } {
-            self.put(&key, CrdtKind::String, Bytes::new(), value.into());
+            self.put(&key, CrdtKind::String, Bytes::new(), value.into(), Rule::Always);
         }
     }
 
-    fn count_expired(&mut self, key: &[u8], now_ms: u64) {
-        let view = View::from_merged(self.table, self.dot, now_ms);
-        self.counts += view.find(None, key).map(|found| found.expiry_counts(now_ms)).unwrap_or_default();
-    }
-
-    /// Whether the key has expired and this mutation has not changed it yet.
-    fn has_expired(&self, key: &[u8]) -> bool {
-        let expire_at_ms = self.table.visible_expire_at_ms(key, self.now_ms);
-        (expire_at_ms.is_some_and(|at_ms| at_ms <= self.now_ms)
-            || self.are_all_fields_expired(key, self.now_ms))
-            && !self.is_changed(key)
-    }
-
-    /// Ignores this mutation's changes.
-    fn are_all_fields_expired(&self, key: &[u8], now_ms: u64) -> bool {
-        self.table.has_field_expiries(key) && {
-            let view = View::from_merged(self.table, self.dot, now_ms);
-            view.find(None, key).is_some_and(|mut found| !found.hide_expired_fields(now_ms))
-        }
-    }
-
-    fn put_element(&mut self, key: &[u8], kind: Kind, Field { name, value, expire_at_ms }: Field<'_>) {
+    fn put_element(
+        &mut self,
+        key: &[u8],
+        kind: Kind,
+        Field { name, value, expire_at_ms }: Field<'_>,
+        rule: Rule,
+    ) {
         let copy = Bytes::copy_from_slice;
-        self.put(key, CrdtKind::from_collection_kind(kind), copy(name), copy(value));
+        self.put(key, CrdtKind::from_collection_kind(kind), copy(name), copy(value), rule);
         match expire_at_ms {
-            Some(_) => self.put_field_expiry(key, name, expire_at_ms),
+            Some(_) => self.put_field_expiry(key, name, self.new_setting(expire_at_ms, Rule::Always, None)),
             None if kind == Kind::Hash => self.remove_field_expiry(key, name),
             None => {}
         }
@@ -422,7 +448,13 @@ impl Draft<'_> {
                 _ => Vec::new(),
             };
             let name = Bytes::copy_from_slice(element.name);
-            self.changes.push(Change::Remove { key: key.clone(), crdt_kind, name, observed });
+            self.changes.push(Change::Remove {
+                key: key.clone(),
+                crdt_kind,
+                name,
+                observed,
+                spared: Vec::new(),
+            });
             if removals::repeats_too_much(key, self.changes.len()) {
                 self.refusal = Some(errors::COMMAND_TOO_LARGE);
                 return;
@@ -430,24 +462,10 @@ impl Draft<'_> {
         }
     }
 
-    /// `None` is written too, so that it wins over a concurrent expiry.
-    fn put_field_expiry(&mut self, key: &[u8], name: &[u8], expire_at_ms: Option<u64>) {
-        let value = field_expiry::value(expire_at_ms, &self.element(key, CrdtKind::Hash, name));
-        self.put(key, CrdtKind::FieldExpiry, Bytes::copy_from_slice(name), value);
-        self.sets_field_expiry = true;
-    }
-
-    fn remove_field_expiry(&mut self, key: &[u8], name: &[u8]) {
-        let may_exist = self.sets_field_expiry || self.table.has_field_expiries(key);
-        if may_exist && !self.element(key, CrdtKind::FieldExpiry, name).is_absent() {
-            self.remove(key, CrdtKind::FieldExpiry, Bytes::copy_from_slice(name));
-        }
-    }
-
     /// Includes this mutation's changes so far.
     fn element(&self, key: &[u8], crdt_kind: CrdtKind, name: &[u8]) -> Element {
-        let element_key = (Bytes::copy_from_slice(key), crdt_kind, Bytes::copy_from_slice(name));
-        match self.elements.get(&element_key) {
+        let element_key = || (Bytes::copy_from_slice(key), crdt_kind, Bytes::copy_from_slice(name));
+        match (!self.elements.is_empty()).then(|| self.elements.get(&element_key())).flatten() {
             Some(element) => element.clone(),
             None if self.cleared.contains(key) => Element::default(),
             None => self.table.element(key, crdt_kind, name),
@@ -455,7 +473,7 @@ impl Draft<'_> {
     }
 
     fn is_changed(&self, key: &[u8]) -> bool {
-        self.cleared.contains(key) || self.changed(key).next().is_some()
+        self.cleared.contains(key) || (!self.elements.is_empty() && self.changed(key).next().is_some())
     }
 
     /// The elements of a key that this mutation has changed since it last cleared the key.
@@ -473,19 +491,26 @@ impl Draft<'_> {
     fn overwrite(&mut self, key: &[u8], crdt_kind: CrdtKind, name: &Bytes, value: Option<Bytes>) {
         let (dot, mut element) = (self.dot, Element::default());
         if let Some(value) = value {
-            let version = Version { dot, time: HybridTime::default(), value };
+            let version = Version::new(dot, HybridTime::default(), value);
             element.put(version, CausalContext { dot, vector: &VersionVector::new() }, &[]);
         }
         self.elements.insert((Bytes::copy_from_slice(key), crdt_kind, name.clone()), element);
     }
 
-    fn put(&mut self, key: &[u8], crdt_kind: CrdtKind, name: Bytes, value: Bytes) {
+    fn put(&mut self, key: &[u8], crdt_kind: CrdtKind, name: Bytes, value: Bytes, rule: Rule) {
         if crdt_kind == CrdtKind::String && self.replace_own_put(key, &value) {
             return;
         }
         let observed = self.observed(key, crdt_kind, &name);
         self.overwrite(key, crdt_kind, &name, Some(value.clone()));
-        self.changes.push(Change::Put { key: Bytes::copy_from_slice(key), crdt_kind, name, value, observed });
+        self.changes.push(Change::Put {
+            key: Bytes::copy_from_slice(key),
+            crdt_kind,
+            name,
+            value,
+            observed,
+            rule,
+        });
     }
 
     /// Lets many small writes to a long string produce one change, if nothing else changed it in between.
@@ -503,7 +528,8 @@ impl Draft<'_> {
             self.indexed_changes += 1;
         }
         let previous = self.string_puts.get(key).map(|index| &mut self.changes[*index]);
-        let Some(Change::Put { value: previous, .. }) = previous else { return false };
+        let Some(Change::Put { value: previous, rule, .. }) = previous else { return false };
+        *rule = Rule::Always;
         previous.clone_from(value);
         self.overwrite(key, CrdtKind::String, &Bytes::new(), Some(value.clone()));
         true
@@ -512,7 +538,13 @@ impl Draft<'_> {
     fn remove(&mut self, key: &[u8], crdt_kind: CrdtKind, name: Bytes) {
         let observed = self.observed(key, crdt_kind, &name);
         self.overwrite(key, crdt_kind, &name, None);
-        self.changes.push(Change::Remove { key: Bytes::copy_from_slice(key), crdt_kind, name, observed });
+        self.changes.push(Change::Remove {
+            key: Bytes::copy_from_slice(key),
+            crdt_kind,
+            name,
+            observed,
+            spared: Vec::new(),
+        });
     }
 
     fn add(&mut self, key: &[u8], crdt_kind: CrdtKind, name: Bytes, amount: i128) {
@@ -522,13 +554,13 @@ impl Draft<'_> {
             self.refusal = Some(errors::TOO_LARGE_TO_MERGE);
         }
         let addition = element.next_increment(dot.origin, dot.counter, amount);
-        let has_time = !element.versions().is_empty();
+        let has_time = !element.versions().is_empty() || crdt_kind == CrdtKind::Patch;
         element.add(dot, &addition);
         self.elements.insert((Bytes::copy_from_slice(key), crdt_kind, name.clone()), element);
         self.changes.push(Change::Add { key: Bytes::copy_from_slice(key), crdt_kind, name, addition });
         // Increments have no time, so add a marker that a late expiry can be compared with.
         if !has_time && self.element(key, CrdtKind::Expiry, b"").is_absent() {
-            self.put_expiry(key, Some(created_after(0)));
+            self.put_marker(key, created_after(0));
         }
     }
 
@@ -551,66 +583,16 @@ impl Draft<'_> {
         }
         self.changes.push(Change::Clear { key, observed });
     }
-
-    /// If the key had an expiry, returns the value that cancels it: a concurrent change would rewrite it.
-    fn clear_for_replace(&mut self, key: &[u8]) -> Option<u64> {
-        let element = self.element(key, CrdtKind::Expiry, b"");
-        self.clear(key);
-        effective_deadline(element.versions().iter()).map(|_| NEVER)
-    }
-
-    /// Before a change, removes an expiry that does not apply to the visible value. Such an expiry is left
-    /// from a key purged elsewhere, arrived after the key was recreated, or belongs to a losing value and
-    /// would apply again once that value is gone. A string hidden by another type keeps its expiry, because
-    /// it may reappear.
-    fn drop_stale_expiry(&mut self, key: &[u8]) {
-        if !self.table.has_expiry(key) {
-            return;
-        }
-        let exists = visible_kind(self.table, key).is_some();
-        let is_persistent = exists && self.table.expire_at_ms(key).is_none();
-        if is_persistent || self.is_changed(key) {
-            return;
-        }
-        if !exists {
-            self.clear(key);
-        } else if self.table.is_expiry_lost(key, self.now_ms) && !self.table.hides_string(key) {
-            self.remove_expiry(key);
-        }
-    }
-
-    /// Removes an expiry but keeps a counter's creation marker, against which late expiries are compared.
-    fn remove_expiry(&mut self, key: &[u8]) {
-        let element = self.element(key, CrdtKind::Expiry, b"");
-        let values = element.versions().iter().map(|version| deadline(&version.value));
-        match values.filter(|at_ms| !is_deadline(*at_ms)).max() {
-            Some(marker) => self.put_expiry(key, Some(marker)),
-            None => self.remove(key, CrdtKind::Expiry, Bytes::new()),
-        }
-    }
-
-    fn put_expiry(&mut self, key: &[u8], expire_at_ms: Option<u64>) {
-        if let Some(at_ms) = expire_at_ms {
-            self.put(key, CrdtKind::Expiry, Bytes::new(), Bytes::copy_from_slice(&at_ms.to_le_bytes()));
-        }
-    }
-
-    /// Rewrites the expiry with each change; otherwise a change concurrent with the purge would remain
-    /// forever. `PERSIST` is not rewritten, because a concurrent new expiry has already observed it.
-    fn preserve_expiry(&mut self, key: &[u8]) {
-        let element = self.element(key, CrdtKind::Expiry, b"");
-        let is_rewritten = element.versions().iter().any(|version| version.dot == self.dot);
-        let expiry_ms = effective_deadline(element.versions().iter()).filter(|_| !is_rewritten);
-        if expiry_ms.is_some() && !self.table.is_expiry_lost(key, self.now_ms) {
-            self.put_expiry(key, expiry_ms);
-        }
-    }
 }
 
 #[cfg(test)]
 pub(crate) fn set(table: &MergedTable, dot: Dot, key: &[u8], fast_path: bool) -> Vec<Change> {
     let mut draft = Draft { is_last: fast_path, ..Draft::new(table, dot) };
     let encoded = Bytes::copy_from_slice(key);
-    draft.push_operation(&Operation::Set { key: &encoded, value: &encoded, expire_at_ms: None }, &encoded);
+    draft.push_operation(
+        &Operation::Set { key: &encoded, value: &encoded, expire_at_ms: None },
+        Intent::Write(Rule::Always),
+        &encoded,
+    );
     draft.changes
 }

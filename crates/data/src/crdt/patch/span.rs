@@ -1,0 +1,146 @@
+//! The name of a patch: the bits that it changes, and how.
+//!
+//! ```text
+//! name  size class (1 byte), first bit (5 bytes), number of bits (5 bytes), effect (1 byte); big-endian
+//! ```
+//! A span of class n has at most 2^n bits. That bounds how far before a range a search must begin.
+
+use std::ops::{Range, RangeInclusive};
+
+use crate::mutation::MAX_STRING_BYTES;
+
+pub(crate) const NAME_BYTES: usize = 12;
+/// Registers sort after all bits.
+pub(super) const REGISTER_CLASS: u8 = 0x40;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[repr(u8)]
+pub(crate) enum Effect {
+    /// The value has the bytes that contain the span, with zeros around it.
+    Assign = 1,
+    /// The element's increments are added to the bits as a number.
+    AddWrapping,
+    AddUnsignedSaturating,
+    AddSignedSaturating,
+    /// The value is a lower bound for the HyperLogLog register with the number `first`.
+    Raise,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Span {
+    pub first: u64,
+    pub bits: u64,
+    pub effect: Effect,
+}
+
+impl Span {
+    pub fn of_bytes(offset: u64, len: usize) -> Span {
+        Span { first: 8 * offset, bits: 8 * len as u64, effect: Effect::Assign }
+    }
+
+    /// No span of this class that begins at `first` or later has a lower name.
+    pub(super) fn lowest_name(class: u8, first: u64) -> [u8; NAME_BYTES] {
+        let mut name = [0; NAME_BYTES];
+        name[0] = class;
+        name[1..6].copy_from_slice(&first.to_be_bytes()[3..]);
+        name
+    }
+
+    pub fn name(self) -> [u8; NAME_BYTES] {
+        let class = match self.effect {
+            Effect::Raise => REGISTER_CLASS,
+            _ => self.bits.next_power_of_two().ilog2() as u8,
+        };
+        let mut name = Span::lowest_name(class, self.first);
+        name[6..11].copy_from_slice(&self.bits.to_be_bytes()[3..]);
+        name[11] = self.effect as u8;
+        name
+    }
+
+    pub fn from_name(name: &[u8]) -> Option<Span> {
+        use Effect::*;
+        let name: &[u8; NAME_BYTES] = name.try_into().ok()?;
+        let number = |bytes: &[u8]| bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte));
+        let effects = [Assign, AddWrapping, AddUnsignedSaturating, AddSignedSaturating, Raise];
+        let effect = *effects.get(usize::from(name[11].checked_sub(1)?))?;
+        let span = Span { first: number(&name[1..6]), bits: number(&name[6..11]), effect };
+        let fits =
+            span.bits > 0 && span.end() <= 8 * MAX_STRING_BYTES && (effect == Assign || span.bits <= 64);
+        (fits && span.name()[0] == name[0]).then_some(span)
+    }
+
+    pub fn end(self) -> u64 {
+        self.first + self.bits
+    }
+
+    pub fn range(self) -> Range<u64> {
+        self.first..self.end()
+    }
+
+    /// The bytes that contain it.
+    pub fn bytes(self) -> Range<u64> {
+        self.first / 8..self.end().div_ceil(8)
+    }
+
+    pub fn is_counter(self) -> bool {
+        !matches!(self.effect, Effect::Assign | Effect::Raise)
+    }
+
+    pub fn assigned(self) -> Span {
+        Span { effect: Effect::Assign, ..self }
+    }
+
+    pub fn contains(self, other: Span) -> bool {
+        self.first <= other.first && other.end() <= self.end()
+    }
+
+    /// Writes the span's bits from `value`, which holds [`Span::bytes`], to `out`, which begins at the byte
+    /// `start`.
+    pub fn assign(self, value: &[u8], out: &mut [u8], start: u64) {
+        let bytes = self.bytes();
+        let from = bytes.start.max(start);
+        let to = bytes.end.min(bytes.start + value.len() as u64).min(start + out.len() as u64);
+        if from >= to {
+            return;
+        }
+        let out = &mut out[(from - start) as usize..(to - start) as usize];
+        let edges = [0, out.len() - 1].map(|index| (index, out[index]));
+        out.copy_from_slice(&value[(from - bytes.start) as usize..][..out.len()]);
+        for (index, before) in edges {
+            let bit = 8 * (from + index as u64);
+            let mask = 0xff >> self.first.saturating_sub(bit) & 0xff << (bit + 8).saturating_sub(self.end());
+            out[index] = out[index] & mask | before & !mask;
+        }
+    }
+
+    /// The numbers that a counter can hold.
+    pub fn bounds(self) -> RangeInclusive<i128> {
+        let lowest = if self.effect == Effect::AddSignedSaturating { -1 << (self.bits - 1) } else { 0 };
+        lowest..=lowest + (1 << self.bits) - 1
+    }
+
+    /// The value of a counter, given [`Span::bytes`].
+    pub fn number(self, bytes: &[u8]) -> i128 {
+        let all = bytes.iter().fold(0, |all, byte| all << 8 | i128::from(*byte));
+        let number = all >> self.trailing_bits() & ((1 << self.bits) - 1);
+        if self.bounds().contains(&number) { number } else { number - (1 << self.bits) }
+    }
+
+    /// `out` begins at the byte `start`, and contains the counter.
+    pub(super) fn add(self, amount: i128, out: &mut [u8], start: u64) {
+        let bytes = (self.bytes().start - start) as usize..(self.bytes().end - start) as usize;
+        let mut sum = self.number(&out[bytes.clone()]).saturating_add(amount);
+        if self.effect != Effect::AddWrapping {
+            sum = sum.clamp(*self.bounds().start(), *self.bounds().end());
+        }
+        self.assign(
+            &(sum << self.trailing_bits()).to_be_bytes()[size_of::<i128>() - bytes.len()..],
+            out,
+            start,
+        );
+    }
+
+    fn trailing_bits(self) -> u64 {
+        8 * self.bytes().end - self.end()
+    }
+}

@@ -1,0 +1,175 @@
+//! Tests of patches under random histories, of their cost, and of their conflicts.
+
+use consort_core::Random;
+use consort_resp::Value;
+
+use crate::crdt::tests::examples::{Replica, prepare_text};
+use crate::crdt::{CrdtKind, CrdtMutation, EditPlanner, VersionVector};
+use crate::{Table, View};
+
+fn replicas<const N: usize>() -> [Replica; N] {
+    std::array::from_fn(|index| Replica { origin: index as u64 + 1, ..Replica::default() })
+}
+
+fn draw_write(random: &mut Random) -> String {
+    let mut below = |end: u64| random.draw() % end;
+    let field = format!("{} {}", ["u3", "u8", "i8", "i13", "i64"][below(5) as usize], 5 * below(20));
+    let overflow = ["WRAP", "SAT", "FAIL"][below(3) as usize];
+    match below(40) {
+        0 => "DEL k".into(),
+        1 => "SET k 12".into(),
+        2 => "INCR k".into(),
+        3 | 4 => "APPEND k x".into(),
+        5 => "SETRANGE k 5000 far".into(),
+        6..14 => format!("SETBIT k {} {}", below(150), below(2)),
+        14..20 => format!("SETRANGE k {} {}", below(20), below(100_000) >> below(16)),
+        20..24 => format!("BITFIELD k SET {field} {}", below(300)),
+        24..30 => format!("BITFIELD k OVERFLOW SAT INCRBY u8 8 {}", below(400) as i64 - 200),
+        _ => format!("BITFIELD k OVERFLOW {overflow} INCRBY {field} {}", below(400) as i64 - 200),
+    }
+}
+
+/// Whatever has been merged, a write acts on the visible string as on an ordered table, and a fold of any
+/// patches leaves that string as it is.
+#[test]
+fn writes_and_folds_are_exact_on_any_merged_state() {
+    for seed in 0..300 {
+        let (mut all, mut random, mut log) = (replicas::<3>(), Random::new(seed), Vec::<CrdtMutation>::new());
+        let mut earlier = VersionVector::new();
+        for at_ms in 1..60 {
+            let replica = &mut all[(random.draw() % 3) as usize];
+            if random.draw() % 3 == 0 {
+                replica.catch_up(&log);
+            }
+            let (before, mut table) = (replica.run("GET k", at_ms).0, Table::new());
+            if let Value::Bulk(value) = &before {
+                table.set_range(b"k", 0, value);
+            }
+            let text =
+                Vec::from_iter((0..1 + random.draw() % 5 / 2).map(|_| draw_write(&mut random))).join(",");
+            let expected = prepare_text(&text, &View::new(&table, None, at_ms));
+            expected.mutation.iter().for_each(|mutation| table.apply(mutation).unwrap());
+            let (reply, mutation) = replica.run(&text, at_ms);
+            assert_eq!(reply, expected.reply, "seed {seed}: {text}");
+            log.extend(mutation);
+            if random.draw() % 4 == 0 {
+                log.extend(replica.fold(&std::mem::replace(&mut earlier, replica.vector.clone()), at_ms));
+            }
+            for query in ["GET k", "GETRANGE k 3 4", "DBSIZE"] {
+                let expected = prepare_text(query, &View::new(&table, None, at_ms)).reply;
+                assert!(replica.run(query, at_ms).0 == expected, "seed {seed}: {query} after {text}");
+            }
+        }
+        let mut by_delta = Replica::default();
+        by_delta.apply_as_delta(&log);
+        for replica in &mut all {
+            replica.catch_up(&log);
+            assert_eq!(replica.table.digest(), by_delta.table.digest(), "seed {seed}");
+            assert_eq!(
+                [replica.copy().table.len(), by_delta.table.len()],
+                [replica.table.items(60).unwrap().count(); 2]
+            );
+        }
+    }
+}
+
+#[test]
+fn concurrent_writes_log_only_their_part_and_leave_no_metadata() {
+    let many = String::from_iter((0..5000).map(|number| format!(" {number}")));
+    for (create, write, count) in [
+        ("SETBIT k 99999 0".to_owned(), "SETBIT k # 1", "BITCOUNT k"),
+        (format!("PFADD k{many}"), "PFADD k e#", "PFCOUNT k"),
+        ("GET k".into(), "PFADD k e#", "PFCOUNT k"),
+    ] {
+        let (mut all, [mut alone]) = (replicas::<3>(), replicas());
+        let mut log = Vec::from_iter(alone.run(&create, 1).1);
+        for number in 0..120 {
+            if number % 3 == 0 {
+                all.iter_mut().for_each(|replica| replica.catch_up(&log));
+            }
+            let write = write.replace('#', &number.to_string());
+            let mutation = all[number % 3].run(&write, 2).1;
+            log.extend(mutation.inspect(|mutation| assert!(mutation.encode().len() < 80, "{write}")));
+            alone.run(&write, 2);
+        }
+        for index in [0, 1, 2, 0, 1] {
+            all[index].catch_up(&log);
+            log.extend(all[index].fold(&all[index].vector.clone(), 3));
+        }
+        assert!(log.last().unwrap().encode().len() < 120 * 30);
+        for replica in &all {
+            assert_eq!(replica.query(count, 3), alone.query(count, 3));
+            assert!(replica.table.bytes() < replica.query("STRLEN k", 3).parse::<u64>().unwrap() + 32);
+            assert_eq!(replica.table.conflicts().recorded, 0);
+        }
+    }
+}
+
+#[test]
+fn a_fold_does_not_affect_concurrent_writes() {
+    for (write, expected) in [
+        ("DEL k", "nothing"),
+        ("SET k new", "new"),
+        ("APPEND k c", "Abc"),
+        ("SETRANGE k 1 B", "AB"),
+        ("BITFIELD k INCRBY u8 0 1", "Bb"),
+    ] {
+        let [mut one, mut other] = replicas();
+        let mut log =
+            ["SET k @b", "BITFIELD k INCRBY u8 0 1"].map(|text| one.run(text, 1).1.unwrap()).to_vec();
+        other.catch_up(&log);
+        log.extend([other.run(write, 2).1.unwrap(), one.fold(&one.vector.clone(), 3).unwrap()]);
+        for mut replica in [one, other] {
+            replica.catch_up(&log);
+            assert_eq!((&replica.query("GET k", 4)[..], replica.table.conflicts().recorded), (expected, 0));
+        }
+    }
+}
+
+#[test]
+fn an_edit_includes_the_patches_and_needs_the_same_revision() {
+    let [mut one, mut other] = replicas();
+    other.catch_up(
+        &[&format!("SET k {}", "v".repeat(9000)), "SETRANGE k 1 x"].map(|text| one.run(text, 1).1.unwrap()),
+    );
+    other.planner = Some(EditPlanner::default());
+    let edit = other.run("APPEND k y", 2).1.unwrap();
+    assert!(edit.encode().len() < 80 && !other.table.has_patches());
+    assert_eq!(other.query("GETRANGE k 0 2", 2), "vxv");
+    let (key, base) = edit.edits().next().unwrap();
+    assert!(one.table.version_of(key, base).is_some());
+    one.fold(&one.vector.clone(), 3);
+    assert!(one.table.version_of(key, base).is_none());
+}
+
+#[test]
+fn a_writer_takes_over_the_base_of_a_departed_replica() {
+    let [mut one, mut other] = replicas();
+    other.catch_up(&["SET k abc", "SETRANGE k 0 A"].map(|text| one.run(text, 1).1.unwrap()));
+    assert!(other.fold(&other.vector.clone(), 2).is_none());
+    other.departed = Some(1);
+    other.run("SETRANGE k 1 B", 2);
+    other.fold(&other.vector.clone(), 3);
+    assert_eq!((&other.query("GET k", 3)[..], other.table.has_patches()), ("ABc", false));
+}
+
+#[test]
+fn overlapping_ranges_are_listed_and_can_be_restored() {
+    for (later, merged, restored, has_siblings) in
+        [("SETRANGE k 1 YZ", "aYZd", "aWXd", true), ("SETRANGE k 2 YZ", "aWYZ", "aWXZ", false)]
+    {
+        let [mut one, mut other] = replicas();
+        other.apply(&one.run("SET k abcd", 1).1.unwrap());
+        one.run("SETRANGE k 1 WX", 2);
+        one.apply(&other.run(later, 3).1.unwrap());
+        one.fold(&one.vector.clone(), 4);
+        assert_eq!(
+            (&one.query("GET k", 4)[..], one.query("SIBLINGS k", 4).contains("aWXd")),
+            (merged, has_siblings)
+        );
+        let conflict = one.table.conflicts().iter().next().unwrap().clone();
+        assert_eq!((conflict.crdt_kind, conflict.element()), (CrdtKind::Patch, "8-23".into()));
+        one.run(&format!("CONFLICTS RESTORE {}", conflict.id().escape_ascii()), 5);
+        assert_eq!(one.query("GET k", 5), restored);
+    }
+}

@@ -1,0 +1,204 @@
+//! Turns writes to parts of a string into [patches](crate::crdt::patch).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
+use super::{Draft, annotated};
+use crate::crdt::element::{self, Version};
+use crate::crdt::patch::{Effect, NAME_BYTES, PatchSet, Span, patched};
+use crate::crdt::{CrdtKind, Intent, Rule};
+use crate::mutation::{Mutation, Operation};
+use crate::sketch::{self, Sketch};
+use crate::view::{Found, FoundString, Pending, View};
+
+/// Every read of a HyperLogLog applies all its patches, so beyond this number it is written whole. That loses
+/// nothing, because its siblings are joined.
+const MAX_REGISTERS: usize = 1024;
+
+#[derive(Debug)]
+pub(super) enum PatchWrite {
+    Base(Vec<u8>),
+    Put(Span, Vec<u8>),
+    Add(Span, i128),
+    Remove(Span),
+}
+
+/// What a mutation does to one key.
+#[derive(Default)]
+struct Wanted {
+    /// The key is deleted first, or has expired.
+    is_new: bool,
+    spans: BTreeSet<Span>,
+    raises: bool,
+    needs_whole: bool,
+}
+
+fn wanted_by(mutation: &Mutation) -> BTreeMap<&[u8], Wanted> {
+    let mut all: BTreeMap<&[u8], Wanted> = BTreeMap::new();
+    for (intent, operation) in annotated(mutation) {
+        let Some(key) = operation.key() else { return BTreeMap::new() };
+        let wanted = all.entry(key).or_default();
+        match (intent, operation) {
+            (_, Operation::Expire { .. }) => {}
+            (_, Operation::Delete { .. }) if wanted.spans.is_empty() && !wanted.raises => {
+                wanted.is_new = true
+            }
+            (Intent::Bits(names), _) => {
+                wanted.spans.extend(names.chunks(NAME_BYTES).filter_map(Span::from_name))
+            }
+            (Intent::Registers, _) => wanted.raises = true,
+            (Intent::Write(_), _) => wanted.needs_whole = true,
+        }
+    }
+    all.retain(|_, wanted| !wanted.needs_whole && wanted.spans.is_empty() == wanted.raises);
+    all
+}
+
+impl Draft<'_> {
+    /// The writes for each string that the mutation only patches.
+    pub(super) fn plan_patches(&self, mutation: &Mutation) -> BTreeMap<Bytes, Vec<PatchWrite>> {
+        let (view, mut own) = (View::from_merged(self.table, self.dot, self.now_ms), Pending::default());
+        own.record(0, mutation);
+        let plan = |(key, wanted): (&[u8], Wanted)| {
+            let Found::String(after) = view.find(Some(&own), key)? else { return None };
+            Some((Bytes::copy_from_slice(key), self.plan_string(key, &wanted, &after)?))
+        };
+        wanted_by(mutation).into_iter().filter_map(plan).collect()
+    }
+
+    fn plan_string(&self, key: &[u8], wanted: &Wanted, after: &FoundString<'_>) -> Option<Vec<PatchWrite>> {
+        let table = (!wanted.is_new).then(|| self.table.live(key, self.now_ms).0);
+        let stored = table.map_or(&[][..], |table| table.string_bytes(key));
+        let patches = table.and_then(|table| table.patches(key));
+        let has_other_effects =
+            |patches: PatchSet<'_>| if wanted.raises { patches.end() > 0 } else { patches.has_registers() };
+        if key.len() as u64 + after.len() > self.options.max_string_bytes as u64
+            || element::last_increments_in(stored).next().is_some()
+            || patches.is_some_and(has_other_effects)
+        {
+            return None;
+        }
+        let winner = element::winner_among(element::versions_in(stored));
+        let (origin, base) = winner.map_or((None, &[][..]), |winner| (Some(winner.dot.origin), winner.value));
+        let written = element::versions_in(stored).filter(|version| version.rule != Rule::Base);
+        let siblings = written.filter(|version| wanted.raises && version.value != base);
+        let siblings = Vec::from_iter(siblings.map(|Version { value, .. }| Bytes::copy_from_slice(value)));
+        // Only the replica that wrote the base folds patches into it.
+        let needs_base = origin.is_none_or(|origin| (self.options.has_departed)(origin));
+        let empty = (wanted.raises && origin.is_none()).then(|| Sketch::new().write());
+        let base = empty.as_deref().unwrap_or(base);
+        let mut writes = Vec::from_iter(needs_base.then(|| PatchWrite::Base(base.to_vec())));
+        if !wanted.raises {
+            plan_bits(&wanted.spans, (base, patches), after, &mut writes);
+            return Some(writes);
+        }
+        // One replica joins the siblings. If all did, they would only create new ones.
+        if !siblings.is_empty() && (needs_base || origin == Some(self.dot.origin)) {
+            return None;
+        }
+        let before = patches.map_or_else(|| base.to_vec(), |patches| patches.whole(base));
+        let raised = sketch::raised_registers((&before, &siblings), &after.bytes())?;
+        let fits = raised.len() + patches.map_or(0, PatchSet::count) <= MAX_REGISTERS
+            && raised.len() * (key.len() + 2 * NAME_BYTES) <= self.options.max_string_bytes / 64;
+        let span = |register: u16| Span { first: register.into(), bits: 1, effect: Effect::Raise };
+        writes.extend(raised.into_iter().map(|(register, run)| PatchWrite::Put(span(register), vec![run])));
+        (fits && !writes.is_empty()).then_some(writes)
+    }
+
+    pub(super) fn write_patches(&mut self, key: &[u8], writes: Vec<PatchWrite>) {
+        let name = |span: Span| Bytes::copy_from_slice(&span.name());
+        for write in writes {
+            match write {
+                PatchWrite::Base(value) => {
+                    self.put(key, CrdtKind::String, Bytes::new(), value.into(), Rule::Base)
+                }
+                PatchWrite::Put(span, value) => {
+                    let rule = if span.effect == Effect::Raise { Rule::IfGreater } else { Rule::Always };
+                    self.put(key, CrdtKind::Patch, name(span), value.into(), rule);
+                }
+                PatchWrite::Add(span, amount) => self.add(key, CrdtKind::Patch, name(span), amount),
+                PatchWrite::Remove(span) => self.remove(key, CrdtKind::Patch, name(span)),
+            }
+        }
+    }
+
+    /// Precedes a write that derives a new version from the string. The version must include the patches,
+    /// since a concurrent fold puts them into the version that it replaces.
+    pub(super) fn absorb_patches(&mut self, key: &[u8]) {
+        if self.table.patches(key).is_none()
+            || self.cleared.contains(key)
+            || !self.absorbed.insert(Bytes::copy_from_slice(key))
+        {
+            return;
+        }
+        self.drop_stale_expiry(key);
+        let (table, _) = self.table.live(key, self.now_ms);
+        let Some(patches) = table.patches(key) else { return };
+        match element::only_version(table.string_bytes(key)) {
+            Some(base) if self.options.edits.contains(key) && !patches.has_registers() => {
+                let ranges = patches.iter().map(|patch| patch.span.bytes());
+                self.options
+                    .edits
+                    .precede(key, ranges.map(|bytes| (bytes.start, patches.read(base.value, bytes))));
+            }
+            _ => {
+                self.options.edits.cancel(key);
+                self.put(key, CrdtKind::String, Bytes::new(), table.whole_string(key).into(), Rule::Always);
+            }
+        }
+        self.write_patches(key, patches.iter().map(|patch| PatchWrite::Remove(patch.span)).collect());
+    }
+}
+
+/// All assignments carry the final bits, so their order within the mutation does not matter.
+fn plan_bits(
+    spans: &BTreeSet<Span>,
+    (base, patches): (&[u8], Option<PatchSet<'_>>),
+    after: &FoundString<'_>,
+    writes: &mut Vec<PatchWrite>,
+) {
+    let overlapping =
+        |span: Span| patches.map(|patches| patches.overlapping(span.range())).unwrap_or_default();
+    // `None` if adding to the counter would not give the final bits.
+    let increment = |span: Span| {
+        let (counters, mut assignments): (Vec<_>, Vec<_>) =
+            overlapping(span).into_iter().partition(|patch| patch.span.is_counter());
+        let sum = counters
+            .iter()
+            .map(|counter| (counter.span == span).then(|| counter.sum()))
+            .sum::<Option<i128>>()?;
+        let before = span.number(&patched(base, span.bytes(), &mut assignments)).checked_add(sum)?;
+        let amount = span.number(&after.read(span.bytes())).checked_sub(before)?;
+        match span.effect {
+            Effect::AddWrapping => Some(amount.rem_euclid(1 << span.bits)),
+            _ => span.bounds().contains(&before).then_some(amount),
+        }
+    };
+    let (mut open, mut reached, mut spans) = (Vec::new(), 0, spans.iter().copied().peekable());
+    while let Some(span) = spans.next() {
+        let is_alone = reached <= span.first && spans.peek().is_none_or(|next| span.end() <= next.first);
+        reached = reached.max(span.end());
+        match (span.is_counter() && is_alone).then(|| increment(span)).flatten() {
+            Some(amount) => writes.push(PatchWrite::Add(span, amount)),
+            None => open.push(span.assigned()),
+        }
+    }
+    let (mut assigned, mut replaced) = (BTreeSet::new(), BTreeSet::new());
+    while let Some(span) = open.pop() {
+        if !assigned.insert(span) {
+            continue;
+        }
+        for other in overlapping(span).iter().map(|patch| patch.span) {
+            replaced.extend((other.is_counter() || span.contains(other)).then_some(other));
+            open.extend((other.is_counter() && !span.contains(other)).then(|| other.assigned()));
+        }
+    }
+    writes.extend(assigned.iter().map(|span| {
+        let bytes = after.read(span.bytes());
+        let mut value = vec![0; bytes.len()];
+        span.assign(&bytes, &mut value, span.bytes().start);
+        PatchWrite::Put(*span, value)
+    }));
+    writes.extend(replaced.difference(&assigned).copied().map(PatchWrite::Remove));
+}
