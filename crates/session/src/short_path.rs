@@ -249,11 +249,13 @@ impl<F: FnMut(&[u8]) -> bool> ShortPath<'_, F> {
         Some((group, arguments, Taken { count, requests }))
     }
 
-    /// Memory limits and bounded counters judge each key, and a `leaderless` write first reads its key.
+    /// Memory limits and bounded counters judge each key.
     fn may_coalesce(&self, group: PartitionId, router: &SessionRouter) -> bool {
         self.placement.memory_limits.is_empty()
             && match self.placement.replica_sets.get(&group) {
-                Some(set) => set.leaderless.is_none() && !set.bounded,
+                Some(set) => {
+                    !set.bounded && (set.leaderless.is_none() || self.placement.version >= Version::V4)
+                }
                 None => router.is_plain(self.placement, None, group),
             }
     }
