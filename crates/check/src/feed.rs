@@ -15,6 +15,8 @@ pub struct Replay {
     keys: BTreeMap<Vec<u8>, Key>,
     sequence: u64,
     has_initial: bool,
+    /// Whether the entries of ordered groups have old values, which are then checked.
+    pub has_old_values: bool,
     slot_of: fn(&[u8]) -> u16,
 }
 
@@ -47,7 +49,7 @@ fn with_sign(entry: &Fields, sign: u8) -> Fields {
 impl Replay {
     /// Without `has_initial`, no key may exist when the feed starts.
     pub fn new(has_initial: bool, slot_of: fn(&[u8]) -> u16) -> Replay {
-        Replay { keys: BTreeMap::new(), sequence: 0, has_initial, slot_of }
+        Replay { keys: BTreeMap::new(), sequence: 0, has_initial, has_old_values: true, slot_of }
     }
 
     /// Of the entries of other databases, only the number is checked.
@@ -96,6 +98,7 @@ impl Replay {
         let (is_merged, is_repeat) =
             (field("merged") == b"1", key.may_expire_again && field("event") == b"expired");
         if key.is_known
+            && self.has_old_values
             && !is_merged
             && !is_repeat
             && replaced != *(if field("event") == b"initial" { &new } else { &old })

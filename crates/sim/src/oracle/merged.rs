@@ -10,7 +10,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use consort_core::{NodeId, PartitionId};
-use consort_data::crdt::{Change, CrdtKind, CrdtMutation, Dot, MergedTable, VersionVector, edited_value};
+use consort_data::crdt::{
+    Change, CrdtKind, CrdtMutation, Dot, MergedTable, Rule, VersionVector, edited_value, folded_value,
+};
 use consort_data::table::Digest;
 use consort_replication::causal::Causal;
 
@@ -50,16 +52,31 @@ struct OnDisk {
 /// The time after a start in which a process may not have opened all its data.
 const OPEN_DELAY: TrueTime = 5 * SECOND;
 
-/// Turns edits into the writes that they stand for. `strings` collects every version that was ever written.
+/// Turns edits into the writes that they stand for. `strings` collects every version that was ever written,
+/// and `revisions` the last fold of each.
 fn expand_edits(
     mutation: &mut CrdtMutation,
     strings: &mut BTreeMap<(Dot, Bytes), Bytes>,
+    revisions: &mut BTreeMap<(Dot, Bytes), Dot>,
 ) -> Result<(), String> {
     for change in &mut mutation.changes {
+        if let Change::Fold { key, base, ranges, registers, .. } = change {
+            let previous = revisions.insert((*base, key.clone()), mutation.dot).unwrap_or(*base);
+            let value = strings.get(&(previous, key.clone())).filter(|_| base.origin == mutation.dot.origin);
+            let value = value.ok_or(format!("{:?} folds no version of its own", mutation.dot))?;
+            strings.insert((mutation.dot, key.clone()), folded_value(value, ranges, registers));
+        }
         if let Change::Edit { key, crdt_kind, name, base, ranges, observed } = change.clone() {
             let base =
                 strings.get(&(base, key.clone())).ok_or(format!("{:?} edits no version", mutation.dot))?;
-            *change = Change::Put { key, crdt_kind, name, value: edited_value(base, &ranges), observed };
+            *change = Change::Put {
+                key,
+                crdt_kind,
+                name,
+                value: edited_value(base, &ranges),
+                observed,
+                rule: Rule::Always,
+            };
         }
         if let Change::Put { key, crdt_kind: CrdtKind::String, value, .. } = change {
             strings.insert((mutation.dot, key.clone()), value.clone());
@@ -232,13 +249,13 @@ impl MergedOracle {
         }
         all.sort_by_key(|mutation| (mutation.time, mutation.dot));
         let (mut table, mut applied) = (MergedTable::new(), VersionVector::new());
-        let mut strings = BTreeMap::new();
+        let (mut strings, mut revisions) = Default::default();
         for mutation in &mut all {
             if !applied.includes(&mutation.vector) {
                 return Err(format!("{:?} has an earlier timestamp than its dependencies", mutation.dot));
             }
             applied.raise(mutation.dot.origin, mutation.dot.counter);
-            expand_edits(mutation, &mut strings)?;
+            expand_edits(mutation, &mut strings, &mut revisions)?;
             table.apply(mutation);
         }
         Ok((table, all))

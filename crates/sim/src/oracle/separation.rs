@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use consort_core::{NodeId, PartitionId};
-use consort_data::crdt::{Conflict, CrdtKind};
+use consort_data::crdt::{Conflict, CrdtKind, Rule};
 use consort_replication::causal::Causal;
 
 use super::Violation;
@@ -61,7 +61,9 @@ impl SeparationOracle {
             let element = table.element(key, CrdtKind::String, b"");
             let all = element.versions();
             let is_unique = |value: &Bytes| all.iter().filter(|other| other.value == value).count() == 1;
-            let mut losers = all.iter().filter(|one| Some(*one) != element.winner() && is_unique(&one.value));
+            // No client wrote the base of patches.
+            let written = all.iter().filter(|one| one.rule != Rule::Base);
+            let mut losers = written.filter(|one| Some(*one) != element.winner() && is_unique(&one.value));
             if let Some(lost) = losers.find(|lost| !logged.contains(&(key, lost.dot))) {
                 return violation(format!("hides {lost:?} without listing it"));
             }

@@ -12,7 +12,7 @@ use consort_replication::model::feed::{Feed, FeedOptions, FeedState};
 use consort_resp::Value;
 
 use super::io::Io;
-use super::{Checked, run_all, unexpected};
+use super::{Checked, Program, run_all, unexpected};
 use crate::clock::{MILLISECOND, SECOND};
 use crate::oracle::Violation;
 use crate::task::Task;
@@ -46,19 +46,20 @@ pub struct SharedFeed {
     pub has_backlogs: bool,
 }
 
-pub async fn run(io: &Io, has_merged: bool) -> Checked {
+pub async fn run(io: &Io, program: Program) -> Checked {
     // The second one moves.
-    let stream = if has_merged || io.chance(700) { "changes" } else { "v:changes" };
+    let stream = if program != Program::Feed || io.chance(700) { "changes" } else { "v:changes" };
     let is_small = io.chance(200);
     let max_bytes = if is_small { 8 << 10 } else { 1 << 30 };
     let options = FeedOptions {
         max_bytes,
-        values: Values::Both,
+        values: if program == Program::ChangedFeed { Values::Changed } else { Values::Both },
         has_initial: stream == "changes" && io.chance(600),
         refuses: is_small || io.chance(500),
     };
     let feed = Feed::new(1, PREFIX.into(), database::stored(1, &stream.into()), options);
     let replay = RefCell::new(Replay::new(options.has_initial, key_slot));
+    replay.borrow_mut().has_old_values = options.values == Values::Both;
     let mut tasks = vec![Task::new(read(io, feed, stream, &replay))];
     tasks.extend((0..3).map(|_| Task::new(write(io, options.has_initial))));
     run_all(tasks).await?;

@@ -3,6 +3,7 @@
 
 mod caches;
 mod channels;
+mod commuting;
 pub mod contention;
 mod databases;
 mod feed;
@@ -40,12 +41,15 @@ pub enum Program {
     /// Keys move only between ordered keyspaces.
     Feed,
     MergedFeed,
+    /// The same with `VALUES changed`.
+    ChangedFeed,
     /// Keys move only between `raft` keyspaces.
     Transactions,
     Time,
     Permissions,
     Databases,
     Contention,
+    Commuting,
 }
 
 pub type Checked = Result<(), Violation>;
@@ -80,10 +84,11 @@ impl Program {
                 .await
             }
             Program::Pipelines => pipelines::run(&io).await,
-            Program::Feed | Program::MergedFeed => feed::run(&io, self == Program::MergedFeed).await,
+            Program::Feed | Program::MergedFeed | Program::ChangedFeed => feed::run(&io, self).await,
             Program::Transactions => transactions::run(&io).await,
             Program::Permissions => permissions::run(&io).await,
             Program::Databases => databases::run(&io).await,
+            Program::Commuting => commuting::run(&io).await,
             Program::Time => time::run(&io).await,
             Program::Contention => contention::run(&io).await,
             Program::Caches => caches::run(&io).await,

@@ -127,6 +127,8 @@ consort_core::enum_with_all! {
         Databases,
         /// Hot keys, queues, long scripts and large values across groups, among the faults of `Transactions`.
         Contention,
+        /// Writes that commute in Redis, in a merged keyspace and through an upgrade from cluster version 3.
+        Commuting,
     }
 }
 
@@ -165,6 +167,7 @@ impl Scenario {
             Focus::Permissions => scenario = Scenario::draw_with_program(Program::Permissions, random),
             Focus::Databases => scenario = Scenario::draw_with_program(Program::Databases, random),
             Focus::Contention => scenario = Scenario::draw_with_contention(random),
+            Focus::Commuting => scenario = Scenario::draw_with_commuting_writes(random),
             Focus::Time => scenario = Scenario::draw_with_time(random),
             Focus::Transactions => scenario = Scenario::draw_with_transactions(random),
             Focus::Feeds => scenario = Scenario::draw_with_feed(random),

@@ -62,6 +62,27 @@ impl Scenario {
         Scenario { program: Some(Program::Contention), clients: 1, ..scenario }
     }
 
+    pub(super) fn draw_with_commuting_writes(random: &mut Random) -> Scenario {
+        use Focus::{Apart, Leaderless, Merged, Sloppy, Upgrades};
+        if random.chance(150) {
+            let feed = std::iter::repeat_with(|| Scenario::draw_with_feed(random))
+                .find(|drawn| drawn.program == Some(Program::MergedFeed));
+            return Scenario { program: Some(Program::ChangedFeed), ..feed.expect("it is endless") };
+        }
+        let base = *random.pick(&[Merged, Merged, Leaderless, Leaderless, Sloppy, Apart, Upgrades, Upgrades]);
+        let mut scenario = std::iter::repeat_with(|| Scenario::draw_focused(base, random))
+            .find(|drawn| drawn.merged && !drawn.bounded)
+            .expect("it is endless");
+        scenario.upgrades_from = scenario.upgrades_from.and(Some(consort_replication::Version::V3));
+        if matches!(base, Merged | Leaderless) {
+            scenario.backups = random.chance(300);
+            if random.chance(250) {
+                scenario.remove_faults();
+            }
+        }
+        Scenario { program: Some(Program::Commuting), clients: 1, ..scenario }
+    }
+
     fn remove_faults(&mut self) {
         self.faults.clear();
         self.network = Profile::reliable();

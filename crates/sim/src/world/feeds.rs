@@ -27,7 +27,7 @@ pub(super) struct Feeds {
 
 impl World {
     pub(super) fn schedule_feed_turn(&mut self, at: TrueTime) {
-        if matches!(self.scenario.program, Some(Program::Feed | Program::MergedFeed))
+        if matches!(self.scenario.program, Some(Program::Feed | Program::MergedFeed | Program::ChangedFeed))
             && self.workloads.feeds.turn_at.is_none_or(|turn_at| at < turn_at)
         {
             self.workloads.feeds.turn_at = Some(at);

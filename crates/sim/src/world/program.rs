@@ -10,7 +10,7 @@ use consort_core::{CATALOGUE, NodeId, Write};
 use consort_data::{Command, KeyLocator, View};
 use consort_replication::catalogue::Change;
 use consort_replication::model::request::Call;
-use consort_replication::{Event as ShardEvent, Input, Output, Request};
+use consort_replication::{Event as ShardEvent, Input, Output, Request, Version};
 use consort_resp::Value;
 
 use super::stages::Stage;
@@ -128,6 +128,19 @@ impl World {
         let mut shared = io.shared.borrow_mut();
         (shared.at, shared.wake_at) = (self.at, TrueTime::MAX);
         shared.is_stopping = !matches!(self.stages.current, Stage::Break | Stage::Calm);
+        let processes = || self.nodes.iter().map(|node| node.process.as_ref());
+        shared.is_version_4 |= !self.scenario.upgrades
+            || processes()
+                .all(|process| process.is_some_and(|process| process.placement.version >= Version::V4));
+        shared.has_patches = self.scenario.program == Some(Program::Commuting)
+            && shared.is_stopping
+            && processes().flatten().any(|Process { shard, .. }| {
+                shard
+                    .status()
+                    .iter()
+                    .filter_map(|status| shard.causal(status.partition))
+                    .any(|causal| causal.table().has_patches())
+            });
         shared.stalled_at.resize(self.nodes.len(), 0);
         for (stalled_at, node) in shared.stalled_at.iter_mut().zip(&self.nodes) {
             if node.paused_until > self.at || node.slow_faults + node.full_faults > 0 {

@@ -6,7 +6,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use consort_core::{CATALOGUE, NodeId};
+use consort_data::crdt::CrdtMutation;
 use consort_replication::Version;
 use consort_replication::catalogue::{Catalogue, Change, Record};
 use consort_replication::contract::{Input, wire};
@@ -20,6 +22,17 @@ pub(super) struct Upgrade {
     upgraded: BTreeSet<usize>,
     /// A finalization was submitted and may commit at any time, so the operator no longer rolls back.
     is_finalizing: bool,
+}
+
+/// No entry of a merged log may be newer than the active version.
+pub(super) fn check_mutation_version(payload: &Bytes, active: Version) -> Result<(), Violation> {
+    let mutation = (active < Version::V4).then(|| CrdtMutation::decode(payload).ok()).flatten();
+    match mutation.filter(CrdtMutation::needs_version_4) {
+        Some(mutation) => {
+            Err(Violation::new("version", format!("{mutation:?} is logged at version {active}")))
+        }
+        None => Ok(()),
+    }
 }
 
 impl World {
