@@ -13,6 +13,7 @@ mod broadcast;
 mod busy;
 mod clocks;
 mod collections;
+mod commuting;
 mod consistency;
 mod cross_group;
 mod cross_group_programs;

@@ -61,6 +61,12 @@ fn redis_py_where_all_replicas_take_writes() {
 
 #[test]
 #[ignore = "long: ./test clients"]
+fn sessions_and_rate_limits_on_two_sites() {
+    without_faults("sessions_and_rate_limits_on_two_sites", "two_sites.py");
+}
+
+#[test]
+#[ignore = "long: ./test clients"]
 fn redis_py_users_and_levels() {
     without_faults("redis_py_users_and_levels", "users.py");
 }
