@@ -56,7 +56,7 @@ pub enum Change<B = Bytes> {
         crdt_kind: CrdtKind,
         name: B,
         observed: Vec<ObservedContribution>,
-        /// The versions, and the last increments of the contributions, that stay although the writer saw them.
+        /// The versions and the contributions' last increments that stay although the writer saw them.
         spared: Vec<Dot>,
     },
     /// Removes all elements of the key. `observed` lists only the elements with increments.

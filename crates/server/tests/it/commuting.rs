@@ -1,4 +1,4 @@
-//! Concurrent writes that commute in Redis, on real nodes. The law test of `consort-data` covers all commands.
+//! Concurrent writes that commute in Redis, on real nodes. `consort-data` tests all commands.
 
 use consort_resp::Value;
 

@@ -15,7 +15,7 @@ use crate::task::Task;
 
 const PERIOD: TrueTime = 2 * SECOND;
 /// Ample for the replicas to converge and to fold their patches, once the faults have ended.
-const SETTLING: TrueTime = 20 * SECOND;
+const SETTLING: TrueTime = 14 * SECOND;
 /// `%` stands for the period, and `#` for the write's number, which is unique in the period but not
 /// increasing.
 const WRITES: [&str; 9] = [

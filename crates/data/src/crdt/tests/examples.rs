@@ -35,8 +35,10 @@ pub(crate) fn prepare_text(text: &str, view: &View<'_>) -> crate::Prepared {
         _ => Bytes::from(word.to_owned()),
     };
     let parse = |command: &str| {
-        let words = Vec::from_iter(command.split(' ').map(word));
-        (Command::lookup(&words[0]).expect("a command"), words)
+        let mut words = Vec::from_iter(command.split(' ').map(word));
+        let command = Command::lookup(&words[0]).expect("a command");
+        crate::database::Selection { count: 2, ..Default::default() }.qualify(command, &mut words);
+        (command, words)
     };
     let stamp = Stamp { time_ms: view.now_ms, ..Stamp::default() };
     match &Vec::from_iter(text.split_terminator(',').map(parse))[..] {

@@ -107,6 +107,17 @@ fn expired_writes_of_a_site_that_missed_the_upgrade_do_not_return() {
     }
 }
 
+/// Only the losing expiry shows that the write with the fast clock came before the deadline.
+#[test]
+fn purging_a_losing_expiry_leaves_no_write_for_ever() {
+    let mut fast = Replica { origin: 1, ahead_ms: 30_000, ..Replica::default() };
+    let mut other = Replica { origin: 2, ..Replica::default() };
+    other.run("SADD k a,EXPIRE k 4", 1);
+    other.apply(&fast.run("SADD k b,EXPIRE k 2", 1).1.unwrap());
+    other.purge_all(3_000);
+    assert_eq!([3_000, 5_000].map(|at_ms| other.query("SCARD k", at_ms)), ["2", "0"]);
+}
+
 /// Until the key is purged, every command checks whether it has expired.
 #[test]
 fn expired_collection_is_scanned_only_once() {

@@ -70,6 +70,10 @@ pub fn purge_field_changes(
                 _ if lifetime.is_some() && table.has_field_lifetimes(key, name) => {
                     let setting = draft.remove_ended_field(key, name);
                     draft.remove_lost_settings(key, (CrdtKind::FieldExpiry, name), setting.as_ref());
+                    let last = table.field_lifetime(key, name, u64::MAX).unwrap_or_default();
+                    if let Some(repeated) = draft.successor(setting, &last) {
+                        draft.put_field_expiry(key, name, repeated);
+                    }
                 }
                 Some(at_ms) => draft.put_field_expiry(key, name, Setting { at_ms, ..Setting::default() }),
                 None => draft.remove_field_expiry(key, name),
@@ -91,6 +95,11 @@ impl Draft<'_> {
         }
         self.remove_ended(key);
         let mut lost = self.remove_lost_settings(key, (CrdtKind::Expiry, b""), setting.as_ref());
+        if let Some(repeated) =
+            self.successor(setting, &self.table.lifetime(key, u64::MAX)).filter(|_| !lost.is_empty())
+        {
+            self.put_expiry(key, Some(repeated));
+        }
         // A hidden string could otherwise reappear without its expiry.
         lost.retain(|setting| setting.with_string && setting.at_ms <= self.now_ms);
         if !lost.is_empty() {
@@ -104,6 +113,14 @@ impl Draft<'_> {
                 )
             });
         }
+    }
+
+    /// Only the removed settings may have seen some writes, so the one in force is repeated to cover those.
+    /// That would be wrong if a write outlives it, which the `last` lifetime shows.
+    fn successor(&mut self, in_force: Option<Setting>, last: &Lifetime) -> Option<Setting> {
+        // The table already holds formats of that version.
+        self.options.is_version_4 = true;
+        in_force.filter(|_| last.expire_at_ms.is_some()).map(Setting::repeated)
     }
 
     /// Removes and returns the settings that have passed without effect. The other losers go too, since they

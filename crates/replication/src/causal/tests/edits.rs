@@ -35,7 +35,7 @@ pub(super) fn edit(replica: &mut Causal, now: Now) -> Dot {
 
 fn with_large_string(now: &mut impl FnMut() -> Now) -> [Causal; 2] {
     let mut replicas = group([1, 2]);
-    write(&mut replicas[0], "SETRANGE k 4999 x", now());
+    write(&mut replicas[0], &format!("SET k {}", "v".repeat(5000)), now());
     (0..20).for_each(|_| drop(exchange(&mut replicas, now(), |_, _, _| true)));
     replicas
 }

@@ -103,7 +103,7 @@ fn donor_retains_nothing_once_the_receiver_has_caught_up() {
 fn dropped_table_leaves_the_strings_of_edits_that_the_donor_lacks() {
     let mut now = clock();
     let mut replicas = returning(&mut now);
-    write(&mut replicas[1], "SETRANGE k 4999 x", now());
+    write(&mut replicas[1], &format!("SET k {}", "v".repeat(5000)), now());
     let dot = super::edits::edit(&mut replicas[1], now());
     replicas[1].drop_table();
     complete(&mut replicas, &mut now);

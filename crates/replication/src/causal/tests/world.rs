@@ -706,7 +706,7 @@ impl World {
                     {
                         Some((
                             time,
-                            u64::from_le_bytes(value[..].try_into().expect("an expiry time has 8 bytes")),
+                            u64::from_le_bytes(value[..8].try_into().expect("an expiry time has 8 bytes")),
                         ))
                     }
                     _ => None,

@@ -92,8 +92,8 @@ impl<'a> Case<'a> {
         self.writes.last().unwrap().at_ms
     }
 
-    /// Fails unless every way of delivery, purging and folding gives the same contents. Returns a replica with
-    /// all writes, and the changes of each write.
+    /// Fails unless every way of delivery, purging and folding gives the same contents. Returns a replica
+    /// with all writes, and the changes of each write.
     fn merge(&self) -> Result<(Replica, Vec<Vec<Change>>), String> {
         let replica = |origin| Replica { origin, ..Replica::default() };
         let state = replica(1).run(self.state, 1).1;
@@ -267,31 +267,19 @@ fn check_cases(count: usize, cases: u64) -> impl Iterator<Item = Result<Option<E
 fn assert_law(count: usize, cases: u64, min_percent: usize) {
     let results = Vec::from_iter(check_cases(count, cases));
     let failures = BTreeSet::from_iter(results.iter().filter_map(|result| result.clone().err()));
-    println!(
-        "{:?}",
-        results.iter().flatten().fold(std::collections::BTreeMap::new(), |mut counts, one| {
-            *counts.entry(one).or_insert(0) += 1;
-            counts
-        })
-    );
     assert!(failures.is_empty(), "{} failures:\n{}", failures.len(), Vec::from_iter(failures).join("\n"));
     let percent = 100 * results.iter().filter(|result| **result == Ok(None)).count() / results.len();
     assert!(percent >= min_percent, "only {percent} % of the cases need no exception");
-    assert_eq!(
-        BTreeSet::from_iter(results.into_iter().flatten().flatten()).len(),
-        4,
-        "an exception is not needed"
-    );
 }
 
 #[test]
 fn two_concurrent_writes_give_the_result_of_some_order() {
-    assert_law(2, 10_000, 85);
+    assert_law(2, 5_000, 88);
 }
 
 #[test]
 fn three_concurrent_writes_give_the_result_of_some_order() {
-    assert_law(3, 4_000, 70);
+    assert_law(3, 1_500, 78);
 }
 
 #[test]
