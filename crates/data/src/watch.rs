@@ -42,13 +42,12 @@ pub fn is_unchanged(Watch { key, fingerprint }: &Watch, mark: u128, view: &View<
 /// `None` unless the value is large and no part of it has expired. Does not cover pending writes.
 fn tagged_digest(key: &[u8], mark: u128, view: &View<'_>, now_ms: u64) -> Option<u128> {
     let is_large = match view.find(None, key)?.at(now_ms)? {
-        // Folding patches changes the digest, but is no write.
-        Found::String(_) if view.merged().is_some_and(|table| table.patches(key).is_some()) => false,
         Found::String(string) => string.len() >= LARGE_BYTES as u64,
         Found::Collection(collection) => collection.bytes() >= LARGE_BYTES && !collection.hides_fields(),
     };
     is_large.then(|| {
-        let digest = view.merged().map_or_else(|| view.table.digest_of(key), |table| table.digest_of(key));
+        let digest =
+            view.merged().map_or_else(|| view.table.digest_of(key), |table| table.watched_digest(key));
         TAG << TAG_SHIFT | xxh3_128(&(digest ^ mark).to_le_bytes()) >> (u128::BITS - TAG_SHIFT)
     })
 }

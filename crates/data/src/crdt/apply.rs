@@ -6,6 +6,7 @@ use super::change::Block;
 use super::element::{self, CausalContext, Element, HybridTime, ObservedContribution};
 use super::table::{MergedTable, read};
 use super::{Change, CrdtKind, CrdtMutation, Dot, Rule, VersionVector};
+use crate::collection::Digest;
 use crate::entry::ValueRef;
 use crate::table::position_of;
 
@@ -13,7 +14,9 @@ impl MergedTable {
     /// Everything in the mutation's vector must have been applied, and the mutation itself must not. The
     /// table must hold the base of each of its [edits](CrdtMutation::edits).
     pub fn apply(&mut self, mutation: &CrdtMutation) {
+        self.offset_folds(mutation, Digest::wrapping_add);
         self.apply_where(mutation, |_, _| true);
+        self.offset_folds(mutation, Digest::wrapping_sub);
     }
 
     /// Applies a mutation only to the kinds of keys for which `is_new` returns true.

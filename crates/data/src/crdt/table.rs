@@ -14,7 +14,7 @@ use super::element::{
 };
 use super::key_expiry::{self, ExpiryCache};
 use super::lifetime::{deadline, is_deadline};
-use super::patch::Baseless;
+use super::patch::{Baseless, Watched};
 use super::recorders::{Part, Recorders};
 use super::summary::{SUMMARIZED_BYTES, Summaries};
 use super::view::value_of;
@@ -54,6 +54,7 @@ pub struct MergedTable {
     pub(super) conflicts: Conflicts,
     pub(super) expiry_cache: ExpiryCache,
     pub(super) baseless: Baseless,
+    pub(super) watched: Watched,
     pub(super) summaries: Summaries,
     pub recorders: Recorders,
 }

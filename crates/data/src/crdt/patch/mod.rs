@@ -7,6 +7,7 @@
 
 mod fold;
 mod span;
+mod watched;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -15,6 +16,7 @@ use bytes::Bytes;
 pub use fold::{FoldLimits, folded_value};
 use span::REGISTER_CLASS;
 pub(crate) use span::{Effect, NAME_BYTES, Span};
+pub(super) use watched::Watched;
 
 use super::table::read;
 use super::view::value_of;

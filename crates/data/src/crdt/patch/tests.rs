@@ -143,6 +143,20 @@ fn an_edit_includes_the_patches_and_needs_the_same_revision() {
 }
 
 #[test]
+fn watch_notices_a_patch_but_no_fold() {
+    let [mut one] = replicas();
+    let watch =
+        |one: &Replica| crate::watch::begin(b"k", 0, &View::from_merged(&one.table, Default::default(), 1));
+    one.run("SETBIT k 99999 1", 1);
+    let before = watch(&one);
+    one.fold(&one.vector.clone(), 1).unwrap();
+    assert_eq!(watch(&one), before);
+    one.run("SETBIT k 1 1", 1);
+    one.fold(&one.vector.clone(), 1).unwrap();
+    assert_ne!(watch(&one), before);
+}
+
+#[test]
 fn a_writer_takes_over_the_base_of_a_departed_replica() {
     let [mut one, mut other] = replicas();
     other.catch_up(&["SET k abc", "SETRANGE k 0 A"].map(|text| one.run(text, 1).1.unwrap()));

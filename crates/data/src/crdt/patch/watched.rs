@@ -1,0 +1,49 @@
+//! Keeps folds from aborting transactions. `WATCH` of a large string compares the digest of the key's state,
+//! which a fold changes although it is no write. So the table sums up those changes for the watched keys.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+
+use crate::collection::Digest;
+use crate::crdt::{Change, CrdtMutation, MergedTable};
+
+/// Forgetting a key can only abort a transaction.
+const MAX_KEYS: usize = 1024;
+
+#[derive(Debug, Default)]
+pub(in crate::crdt) struct Watched(RefCell<BTreeMap<Bytes, Digest>>);
+
+impl MergedTable {
+    /// Changes with each write to the key, but not with a fold.
+    pub(crate) fn watched_digest(&self, key: &[u8]) -> Digest {
+        let mut offsets = self.watched.0.borrow_mut();
+        if self.patches(key).is_some() && !offsets.contains_key(key) {
+            if offsets.len() >= MAX_KEYS {
+                offsets.clear();
+            }
+            offsets.insert(Bytes::copy_from_slice(key), 0);
+        }
+        self.digest_of(key).wrapping_add(offsets.get(key).copied().unwrap_or(0))
+    }
+
+    /// Updates the offset of each watched key that the mutation folds, with the key's current digest.
+    pub(in crate::crdt) fn offset_folds(
+        &self,
+        mutation: &CrdtMutation,
+        update: fn(Digest, Digest) -> Digest,
+    ) {
+        let mut offsets = self.watched.0.borrow_mut();
+        if offsets.is_empty() {
+            return;
+        }
+        for change in &mutation.changes {
+            if let Change::Fold { key, .. } = change
+                && let Some(offset) = offsets.get_mut(key)
+            {
+                *offset = update(*offset, self.digest_of(key));
+            }
+        }
+    }
+}
