@@ -19,9 +19,13 @@ settings.configure(
     CACHES={name: {"BACKEND": BACKEND, "LOCATION": url, "KEY_PREFIX": "app"} for name, url in URLS.items()},
 )
 django.setup()
-STORAGES = {name: limits.storage.RedisStorage(url, key_prefix="app:limits") for name, url in URLS.items()}
-FIXED = {name: limits.strategies.FixedWindowRateLimiter(storage) for name, storage in STORAGES.items()}
-MOVING = {name: limits.strategies.MovingWindowRateLimiter(storage) for name, storage in STORAGES.items()}
+FIXED, MOVING = (
+    {
+        name: strategy(limits.storage.RedisStorage(url, key_prefix=f"app:limits:{strategy.__name__}"))
+        for name, url in URLS.items()
+    }
+    for strategy in (limits.strategies.FixedWindowRateLimiter, limits.strategies.MovingWindowRateLimiter)
+)
 HOURLY = limits.parse("1000/hour")
 
 
