@@ -61,6 +61,13 @@ impl Raft {
         self.wake_up(now);
     }
 
+    /// Wakes the leader of a quiesced follower, and gives it an election timeout to answer.
+    pub fn wake_leader(&mut self, now: Time) {
+        if self.is_quiesced() && !self.is_leader() && !self.is_appointed() {
+            self.wake_as_follower(self.id, now);
+        }
+    }
+
     pub(super) fn delays_campaign(&self, now: Time) -> bool {
         self.fitness.is_unfit
             && now < self.election.promise_until() + self.reply_timeout() * CAMPAIGN_DELAY_TIMEOUTS

@@ -104,7 +104,8 @@ impl Replica {
         // An unfit node that leads again had the longest log, and needs time to pass it on.
         let transfer_time = (self.options.raft.election_timeout + allowance(self.raft.round_trip()))
             * (1 << self.unfit_terms.earlier.min(MAX_DOUBLINGS));
-        let has_disk_fault = matches!(view.condition(me).cause, Some(Cause::DiskFull | Cause::DiskStalled));
+        let has_disk_fault =
+            matches!(view.condition(leader).cause, Some(Cause::DiskFull | Cause::DiskStalled));
         let is_probing = leader == me && has_disk_fault && self.probe_followers(now);
         let limit =
             if is_probing { DISK_REPORT_TIME + allowance(self.raft.round_trip()) } else { Duration::ZERO };
@@ -117,8 +118,14 @@ impl Replica {
             (false, false) if self.raft.is_appointed() && self.raft.is_in_sync() => {
                 self.raft.request_failover(now)
             }
-            // A quiesced follower would not notice that the leader's worker has stopped.
-            (false, _) => self.raft.suspect(leader, now),
+            (false, _) => {
+                // The report may come from another worker, before the leader has tested the followers' disks.
+                if has_disk_fault {
+                    self.raft.wake_leader(now);
+                }
+                // A quiesced follower would not notice that the leader's worker has stopped.
+                self.raft.suspect(leader, now);
+            }
         }
         true
     }

@@ -9,6 +9,7 @@ mod cross_group;
 mod cross_slot;
 mod eviction;
 mod expiry;
+mod fitness;
 mod forced;
 mod memory;
 mod notifications;

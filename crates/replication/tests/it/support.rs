@@ -493,6 +493,11 @@ impl Cluster {
         }
     }
 
+    pub fn inject(&mut self, from: NodeId, to: NodeId, message: Message) {
+        let incarnation = from.0 * 1000 + self.nodes[&from].incarnation;
+        self.node(to).inputs.push_back(Input::Message { from, incarnation, message });
+    }
+
     /// Delivers a forward with arbitrary, possibly malformed, call bytes.
     pub fn forward(&mut self, from: NodeId, to: NodeId, sequence: u64, call: Vec<u8>) {
         let incarnation = from.0 * 1000 + self.node(from).incarnation;
