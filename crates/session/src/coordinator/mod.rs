@@ -98,7 +98,7 @@ impl<N: Node> Coordinator<N> {
         Reply::Refused(reason)
     }
 
-    /// Makes attempts. Neither a conflict nor a long run counts against `until_ms`.
+    /// Makes attempts. Neither a conflict, a finished split nor a long run counts against `until_ms`.
     async fn run_across(&self, job: &Job, mut until_ms: u64, turn: &Turn<'_>) -> Reply {
         let (node, timeout_ms) = (&*self.node, until_ms.saturating_sub(self.node.now_ms()));
         // Dividing a batch would add to the load for which it waits.
@@ -136,7 +136,9 @@ impl<N: Node> Coordinator<N> {
                 Reply::Refused(refusal) if refusal.invites_retry() => reason = refusal,
                 reply => return reply,
             }
-            if reason == Refusal::LocksLost || retries.answered_ms > started_ms + timeout_ms / 2 {
+            let has_split = node.routed().partition_count > placement.partition_count();
+            if reason == Refusal::LocksLost || has_split || retries.answered_ms > started_ms + timeout_ms / 2
+            {
                 until_ms = last_ms.min(node.now_ms() + timeout_ms);
             }
             retries.hold_ms = retries.hold_ms.max(MAX_HOLD_MS.min(2 * (node.now_ms() - started_ms)));
