@@ -43,8 +43,14 @@ pub fn measure(folder: &Path, program: &Path) -> Result<String, String> {
         ("`MULTI` on two groups", "MULTI,INCR {a}@,INCR {b}@,EXEC"),
         ("The same, with one key for all clients", "MULTI,INCR {a},INCR {b}@,EXEC"),
         ("`MGET` of two groups", "MGET {a}@ {b}@"),
+        ("`RPUSH`, and `BRPOP` on three queues", "RPUSH default @,BRPOP high default low 1"),
     ] {
-        compare(name, &ordered, &|system| repeat(system.addresses()[0], commands))?;
+        compare(name, &ordered, &|system| repeat(&system.addresses(), commands))?;
+    }
+    for (command, value) in [("SET", " value"), ("GET", "")] {
+        let commands = Vec::from_iter((0..16).map(|key| format!("{command} {key}:@{value}"))).join(",");
+        let name = format!("`{command}`, pipeline 16, at any node");
+        compare(&name, &twelve, &|system| repeat(&system.addresses(), &commands))?;
     }
     install_job_queue(folder)?;
     let jobs = |system: &System| {
@@ -66,11 +72,14 @@ fn sets(system: &System, pipeline: usize) -> Result<f64, String> {
 }
 
 /// Every client repeats the commands, with its number in place of `@`.
-fn repeat(address: SocketAddr, commands: &str) -> Result<f64, String> {
+fn repeat(addresses: &[SocketAddr], commands: &str) -> Result<f64, String> {
     let began = Instant::now();
     let run = |number: usize| {
-        let (mut client, text, mut count) =
-            (Client::connect(address)?, commands.replace('@', &number.to_string()), 0.0);
+        let (mut client, text, mut count) = (
+            Client::connect(addresses[number % addresses.len()])?,
+            commands.replace('@', &number.to_string()),
+            0.0,
+        );
         let commands: Vec<Vec<&str>> = text.split(',').map(|line| line.split(' ').collect()).collect();
         while began.elapsed() < ROUND {
             match client.pipeline(&commands)?.pop() {
