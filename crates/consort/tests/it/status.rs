@@ -168,14 +168,21 @@ fn sites_that_are_apart_pass_their_probes_also_after_a_restart() {
 #[test]
 fn errors_of_an_idle_disk_raise_an_alarm_and_keep_the_others_running() {
     let cluster = idle();
+    // A leader would soon write in order to hand over, and a failed sync of the log ends the process.
+    let elected = |node: &usize| {
+        let log = cluster.log(*node);
+        log.lines().rfind(|line| line.contains("the leader partition=\"catalogue\"")).map(String::from)
+    };
+    let node = (1..3).min_by_key(elected).unwrap();
+    let (name, other) = if node == 1 { ("n2", "n3") } else { ("n3", "n2") };
     for (fault, alarm) in
-        [("FAIL", "n3 cannot write to its disk: Input/output"), ("NOGROW", "n3: the disk is full")]
+        [("FAIL", " cannot write to its disk: Input/output"), ("NOGROW", ": the disk is full")]
     {
-        cluster.request(2, &format!("CONSORT FAULT DISK {fault}")).unwrap();
-        assert!(!ctl(&cluster, 0, "node can-stop n2").0, "{fault}");
-        wait_for_alarms(&cluster, 0, &[alarm, "tolerated: 0 of 1"]);
-        assert!(ctl(&cluster, 0, "node can-stop n3 --wait --timeout 20s").0, "{fault}");
-        cluster.request(2, "CONSORT FAULT HEAL").unwrap();
+        cluster.request(node, &format!("CONSORT FAULT DISK {fault}")).unwrap();
+        assert!(!ctl(&cluster, 0, &format!("node can-stop {other}")).0, "{fault}");
+        wait_for_alarms(&cluster, 0, &[&format!("{name}{alarm}"), "tolerated: 0 of 1"]);
+        assert!(ctl(&cluster, 0, &format!("node can-stop {name} --wait --timeout 20s")).0, "{fault}");
+        cluster.request(node, "CONSORT FAULT HEAL").unwrap();
         wait_until_healthy(&cluster, 0);
     }
 }
