@@ -54,6 +54,7 @@ pub struct MergedTable {
     pub(super) conflicts: Conflicts,
     pub(super) expiry_cache: ExpiryCache,
     pub(super) baseless: Baseless,
+    pub(super) patch_cache: super::patch::Cache,
     pub(super) watched: Watched,
     pub(super) summaries: Summaries,
     pub recorders: Recorders,
@@ -444,6 +445,15 @@ impl MergedTable {
     }
 
     pub(super) fn store(&mut self, key: &[u8], crdt_kind: CrdtKind, name: &[u8], element: &Element) {
+        match crdt_kind {
+            CrdtKind::Patch => {
+                self.change_patch(key, name, |table| table.store_element(key, crdt_kind, name, element))
+            }
+            _ => self.store_element(key, crdt_kind, name, element),
+        }
+    }
+
+    fn store_element(&mut self, key: &[u8], crdt_kind: CrdtKind, name: &[u8], element: &Element) {
         if crdt_kind == CrdtKind::Expiry {
             self.record_deadline(key);
         }

@@ -8,7 +8,7 @@ use std::ops::Range;
 use bytes::Bytes;
 
 use crate::counts::Counts;
-use crate::crdt::patch::PatchSet;
+use crate::crdt::MergedTable;
 use crate::entry::{Entry, ValueRef};
 use crate::view::collection::FoundCollection;
 use crate::view::patches::{Patches, copy_overlap};
@@ -89,7 +89,7 @@ impl<'a> Found<'a> {
 pub struct FoundString<'a> {
     base: &'a [u8],
     /// Those of a merged table, which lie below the layers.
-    merged: Option<PatchSet<'a>>,
+    merged: Option<(&'a MergedTable, &'a [u8])>,
     patches: [Option<&'a Patches>; LAYERS],
     len: u64,
     /// Wall-clock time.
@@ -101,8 +101,8 @@ impl<'a> FoundString<'a> {
         FoundString { base, merged: None, patches: [None; LAYERS], len: base.len() as u64, expire_at_ms }
     }
 
-    pub(super) fn with_merged(self, patches: PatchSet<'a>) -> Self {
-        FoundString { merged: Some(patches), len: self.len.max(patches.end()), ..self }
+    pub(super) fn with_merged(self, table: &'a MergedTable, key: &'a [u8], end: u64) -> Self {
+        FoundString { merged: Some((table, key)), len: self.len.max(end), ..self }
     }
 
     /// Adds a layer of patches that extend up to `end`.
@@ -134,7 +134,7 @@ impl<'a> FoundString<'a> {
             return Cow::Borrowed(&self.base[start as usize..end as usize]);
         }
         let mut bytes = match self.merged {
-            Some(patches) => patches.read(self.base, start..end),
+            Some((table, key)) => table.read_patched(key, self.base, start..end),
             None => {
                 let mut bytes = vec![0; (end - start) as usize];
                 copy_overlap(&mut bytes, start, 0, self.base);

@@ -269,7 +269,9 @@ impl<'a> View<'a> {
                         Some(patches) if patches.has_registers() => {
                             FoundString::new(&scratch.alloc(patches.whole(bytes))[..], expire_at_ms)
                         }
-                        Some(patches) => FoundString::new(bytes, expire_at_ms).with_merged(patches),
+                        Some(patches) => {
+                            FoundString::new(bytes, expire_at_ms).with_merged(table, entry.key, patches.end())
+                        }
                     })
                 }
             });

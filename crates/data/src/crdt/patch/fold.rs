@@ -6,10 +6,11 @@
 //! be *causally stable*: every write that is still to arrive has seen them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::{Effect, Patch, PatchSet, patched};
+use super::{Effect, Patch, PatchSet, Span, patched};
 use crate::crdt::edit::{edited_value, put_range};
 use crate::crdt::element::{self, CausalContext};
 use crate::crdt::table::read;
@@ -36,32 +37,65 @@ pub fn folded_value(base: &[u8], ranges: &[u8], registers: &[u8]) -> Bytes {
     value.into()
 }
 
+/// Disjoint ranges of bits: the end of each, by its start.
+#[derive(Default)]
+struct Ranges(BTreeMap<u64, u64>);
+
+impl Ranges {
+    fn last_overlapping(&self, bits: &Range<u64>) -> Option<Range<u64>> {
+        let (start, end) = self.0.range(..bits.end).next_back()?;
+        (*end > bits.start).then_some(*start..*end)
+    }
+
+    fn insert(&mut self, mut bits: Range<u64>) {
+        while let Some(other) = self.last_overlapping(&bits) {
+            self.0.remove(&other.start);
+            bits = bits.start.min(other.start)..bits.end.max(other.end);
+        }
+        self.0.insert(bits.start, bits.end);
+    }
+}
+
 impl<'a> PatchSet<'a> {
-    /// Stable patches that overlap no earlier one that would remain.
-    fn foldable(self, key: &[u8], stable: &VersionVector, room: &mut usize) -> Vec<Patch<'a>> {
+    /// Stable patches that overlap no earlier one that would remain, apart from `kept`.
+    fn foldable(
+        self,
+        key: &[u8],
+        stable: &VersionVector,
+        kept: Option<Span>,
+        room: &mut usize,
+    ) -> Vec<Patch<'a>> {
         let is_stable = |patch: &Patch<'_>| {
             let dots = element::versions_in(patch.stored).map(|version| version.dot);
-            dots.chain(element::last_increments_in(patch.stored)).all(|dot| stable.covers(dot))
+            Some(patch.span) != kept
+                && dots.chain(element::last_increments_in(patch.stored)).all(|dot| stable.covers(dot))
         };
+        let bits_of = |patch: &Patch<'_>| (patch.span.effect != Effect::Raise).then(|| patch.span.range());
         let overhead = key.len() + REMOVAL_BYTES;
-        // Siblings stay until a later write overlaps them.
         let candidates = self.iter().filter(|patch| is_stable(patch) && !patch.has_siblings());
-        let (mut open, mut earlier) =
-            (Vec::from_iter(candidates.take(1 + *room / overhead)), BTreeMap::new());
-        while let Some(patch) = open.pop() {
-            earlier.entry(patch).or_insert_with(|| {
-                let is_register = patch.span.effect == Effect::Raise;
-                let mut below = if is_register { Vec::new() } else { self.overlapping(patch.span.range()) };
-                below.retain(|other| *other < patch);
-                open.extend(below.iter().copied().filter(is_stable));
-                Vec::from_iter(below.iter().map(|other| other.span))
-            });
+        let mut open = Vec::from_iter(candidates.take(1 + *room / overhead));
+        let mut found = BTreeSet::from_iter(open.iter().copied());
+        let Some(latest) = found.last().copied() else { return Vec::new() };
+        // Searching below each patch separately would be quadratic where many overlap.
+        while !open.is_empty() {
+            let mut ranges = Ranges::default();
+            open.drain(..).filter_map(|patch| bits_of(&patch)).for_each(|bits| ranges.insert(bits));
+            let others = ranges.0.into_iter().flat_map(|(start, end)| self.overlapping(start..end));
+            open.extend(others.filter(|other| *other < latest && found.insert(*other) && is_stable(other)));
         }
-        let (mut folded, mut spans) = (Vec::new(), BTreeSet::new());
-        for (patch, below) in earlier {
-            if *room > 0 && below.iter().all(|span| spans.contains(span)) {
+        // Siblings stay until a later write overlaps them.
+        let keeps_siblings = |patch: &Patch<'a>| {
+            patch.has_siblings() && self.overlapping(patch.span.range()).iter().all(|other| other <= patch)
+        };
+        let (mut folded, mut remaining) = (Vec::new(), Ranges::default());
+        for patch in found {
+            let is_blocked = bits_of(&patch).is_some_and(|bits| remaining.last_overlapping(&bits).is_some());
+            if *room == 0 {
+                break;
+            } else if is_blocked || !is_stable(&patch) || keeps_siblings(&patch) {
+                bits_of(&patch).into_iter().for_each(|bits| remaining.insert(bits));
+            } else {
                 *room = room.saturating_sub(overhead + patch.value.len());
-                spans.insert(patch.span);
                 folded.push(patch);
             }
         }
@@ -102,21 +136,21 @@ impl MergedTable {
         let string = self.string_bytes(key);
         let base =
             element::winner_among(element::versions_in(string)).filter(|base| base.dot.origin == origin)?;
-        // The timestamps of the patches may still decide the key's type, or what has expired.
+        // The timestamps of the patches may still decide what has expired.
         let lifetime = self.lifetime(key, now_ms);
         let has_expired =
             lifetime.cutoff.is_some() || lifetime.expire_at_ms.is_some_and(|at_ms| at_ms <= now_ms);
-        if has_expired
-            || self.holds_several_types(key)
-            || !element::is_covered(string, |dot| stable.covers(dot))
-        {
+        if has_expired || !element::is_covered(string, |dot| stable.covers(dot)) {
             return None;
         }
         let patches = self.patches(key)?;
+        // The latest timestamp decides the key's type.
+        let latest = || patches.iter().filter(|patch| !patch.is_counter).max().map(|patch| patch.span);
+        let kept = self.holds_several_types(key).then(latest).flatten();
         let growth = patches.end().saturating_sub(base.value.len() as u64);
         limits.growth = limits.growth.checked_sub(growth)?;
         let mut folded =
-            Some(patches.foldable(key, stable, &mut limits.bytes)).filter(|all| !all.is_empty())?;
+            Some(patches.foldable(key, stable, kept, &mut limits.bytes)).filter(|all| !all.is_empty())?;
         // Writing zeros takes time too.
         limits.bytes = limits.bytes.saturating_sub((growth / 64) as usize);
         let key = Bytes::copy_from_slice(key);

@@ -5,6 +5,7 @@
 //! the registers. A writer replaces the counters that it overlaps, so that order shows only among concurrent
 //! writes. `fold` moves patches into the base once all replicas have them.
 
+mod cache;
 mod fold;
 mod span;
 mod watched;
@@ -13,6 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
+pub(super) use cache::Cache;
 pub use fold::{FoldLimits, folded_value};
 use span::REGISTER_CLASS;
 pub(crate) use span::{Effect, NAME_BYTES, Span};
@@ -24,6 +26,9 @@ use super::{CrdtKind, Dot, HybridTime, MergedTable, Version, element};
 use crate::collection::{CollectionRef, Content, Element as Stored};
 use crate::entry::ValueRef;
 use crate::{database, sketch};
+
+/// From this number on, a string's patches are not handled one by one where that can be avoided.
+pub(crate) const MANY_PATCHES: usize = if cfg!(test) { 6 } else { 256 };
 
 /// The patches of one string.
 #[derive(Clone, Copy, Debug)]
@@ -216,6 +221,7 @@ impl MergedTable {
     #[inline]
     pub(super) fn recount(&mut self, key: &[u8], crdt_kind: CrdtKind) {
         if crdt_kind == CrdtKind::Patch || (crdt_kind == CrdtKind::String && self.has_patches()) {
+            self.patch_cache.remove(key);
             let is_baseless = self.string_bytes(key).is_empty() && self.patches(key).is_some();
             let keys = self.baseless.0.entry(database::number_of(key)).or_default();
             match is_baseless {

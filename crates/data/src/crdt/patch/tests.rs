@@ -187,3 +187,35 @@ fn overlapping_ranges_are_listed_and_can_be_restored() {
         assert_eq!(one.query("GET k", 5), restored);
     }
 }
+
+#[test]
+fn ranges_that_later_ones_cover_together_are_dropped() {
+    let ([mut one], mut random) = (replicas(), Random::new(1));
+    for at_ms in 1..1000 {
+        one.run(&format!("SETRANGE k {} {at_ms:01000}", random.draw() % 4000), at_ms);
+    }
+    assert!(one.table.patches(b"k").unwrap().count() < 100);
+}
+
+/// Applying all patches for each read would take many minutes.
+#[test]
+fn many_patches_are_cheap_to_read_and_to_replace() {
+    let [mut one] = replicas();
+    one.run("SET k @ EX 99", 1);
+    for count in 2..20_000 {
+        one.run(&format!("SETBIT k {count} 1"), 1);
+        assert_eq!(one.run("BITCOUNT k", 1).0, Value::Integer(count));
+    }
+    assert!(one.run("APPEND k @", 1).1.unwrap().encode().len() < 6000);
+    assert_eq!([one.query("BITCOUNT k", 1), one.query("TTL k", 1)], ["20000", "99"]);
+}
+
+#[test]
+fn patches_beside_a_hidden_type_are_folded_but_for_the_latest() {
+    let [mut one, mut other] = replicas();
+    one.run("SETBIT k 0 1", 1);
+    (1..50).for_each(|bit| drop(one.run(&format!("SETBIT k {bit} 1"), 3)));
+    one.apply(&other.run("SADD k a", 2).1.unwrap());
+    one.fold(&one.vector.clone(), 4);
+    assert_eq!((&one.query("BITCOUNT k", 4)[..], one.table.patches(b"k").unwrap().count()), ("50", 1));
+}

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::{Draft, annotated};
 use crate::crdt::element::{self, Version};
-use crate::crdt::patch::{Effect, NAME_BYTES, PatchSet, Span, patched};
+use crate::crdt::patch::{Effect, MANY_PATCHES, NAME_BYTES, PatchSet, Span, patched};
 use crate::crdt::{CrdtKind, Intent, Rule};
 use crate::mutation::{Mutation, Operation};
 use crate::sketch::{self, Sketch};
@@ -135,6 +135,14 @@ impl Draft<'_> {
         self.drop_stale_expiry(key);
         let (table, _) = self.table.live(key, self.now_ms);
         let Some(patches) = table.patches(key) else { return };
+        // Naming each patch would take more room than the string, and perhaps more than a log entry has.
+        let len = (patches.end() as usize).max(table.string_bytes(key).len());
+        if patches.count() >= MANY_PATCHES && patches.count() * (key.len() + 2 * NAME_BYTES) > len {
+            self.options.edits.cancel(key);
+            let setting = self.clear_for_replace(key, self.setting(key).and_then(|it| it.deadline()), true);
+            self.put(key, CrdtKind::String, Bytes::new(), table.whole_string(key).into(), Rule::Always);
+            return self.put_expiry(key, setting);
+        }
         match element::only_version(table.string_bytes(key)) {
             Some(base) if self.options.edits.contains(key) && !patches.has_registers() => {
                 let ranges = patches.iter().map(|patch| patch.span.bytes());
@@ -189,9 +197,18 @@ fn plan_bits(
         if !assigned.insert(span) {
             continue;
         }
-        for other in overlapping(span).iter().map(|patch| patch.span) {
-            replaced.extend((other.is_counter() || span.contains(other)).then_some(other));
-            open.extend((other.is_counter() && !span.contains(other)).then(|| other.assigned()));
+        // All of these overlap the span, so with it the later ones cover one range.
+        let (mut others, mut covered) = (overlapping(span), span.range());
+        others.sort_unstable();
+        for other in others.iter().rev().map(|patch| patch.span) {
+            if other.is_counter() {
+                replaced.insert(other);
+                open.extend((!span.contains(other)).then(|| other.assigned()));
+            } else if covered.start <= other.first && other.end() <= covered.end {
+                replaced.insert(other);
+            } else {
+                covered = covered.start.min(other.first)..covered.end.max(other.end());
+            }
         }
     }
     writes.extend(assigned.iter().map(|span| {

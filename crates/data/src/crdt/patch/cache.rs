@@ -1,0 +1,83 @@
+//! Keeps the visible value of strings with many patches, which gather while a replica is away. Otherwise each
+//! long read would apply them all.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::{MANY_PATCHES, Span};
+use crate::collection::Digest;
+use crate::crdt::{CrdtKind, MergedTable};
+
+/// A shorter read meets few patches.
+const MIN_READ_BYTES: u64 = if cfg!(test) { 2 } else { 64 };
+/// With fewer patches for its length, a copy of the string would save little.
+const MAX_BYTES_PER_PATCH: u64 = 1024;
+
+#[derive(Debug, Default)]
+pub(in crate::crdt) struct Cache(RefCell<BTreeMap<Bytes, Cached>>);
+
+#[derive(Debug, Default)]
+struct Cached {
+    /// Of the base and the patches. Any change that `stale` does not list makes it differ.
+    digest: Digest,
+    value: Vec<u8>,
+    stale: Vec<Range<u64>>,
+}
+
+impl Cache {
+    pub fn remove(&mut self, key: &[u8]) {
+        self.0.get_mut().remove(key);
+    }
+}
+
+impl MergedTable {
+    fn string_digest(&self, key: &[u8]) -> Digest {
+        self.table_of(CrdtKind::String).digest_of(key) ^ self.table_of(CrdtKind::Patch).digest_of(key)
+    }
+
+    /// A range of a string that has patches but no registers, padded with zeros.
+    pub(crate) fn read_patched(&self, key: &[u8], base: &[u8], bytes: Range<u64>) -> Vec<u8> {
+        let patches = self.patches(key).expect("the caller has found them");
+        if patches.count() < MANY_PATCHES || bytes.end - bytes.start < MIN_READ_BYTES {
+            return patches.read(base, bytes);
+        }
+        let (len, digest) = (patches.end().max(base.len() as u64), self.string_digest(key));
+        let mut all = self.patch_cache.0.borrow_mut();
+        if all.get(key).is_none_or(|cached| cached.digest != digest) {
+            // Filling it must not cost much more than the read.
+            if len > patches.count() as u64 * MAX_BYTES_PER_PATCH || len > 16 * (bytes.end - bytes.start) {
+                return patches.read(base, bytes);
+            }
+            let value = patches.read(base, 0..len);
+            all.insert(Bytes::copy_from_slice(key), Cached { digest, value, stale: Vec::new() });
+        }
+        let Cached { value, stale, .. } = all.get_mut(key).expect("it has been inserted");
+        value.resize(len as usize, 0);
+        for range in stale.drain(..) {
+            let (range, _) = patches.with_counters(range);
+            let fresh = patches.read(base, range.clone());
+            Span::of_bytes(range.start, fresh.len()).assign(&fresh, value, 0);
+        }
+        let mut out = value[bytes.start.min(len) as usize..bytes.end.min(len) as usize].to_vec();
+        out.resize((bytes.end - bytes.start) as usize, 0);
+        out
+    }
+
+    /// Runs a change of one patch, and notes its bytes in the key's cached value.
+    pub(in crate::crdt) fn change_patch(&mut self, key: &[u8], name: &[u8], change: impl FnOnce(&mut Self)) {
+        let cached = self.patch_cache.0.get_mut().remove_entry(key);
+        let cached = cached.filter(|(_, cached)| cached.digest == self.string_digest(key));
+        change(self);
+        if let (Some((key, mut cached)), Some(span)) = (cached, Span::from_name(name))
+            && self.patches(&key).is_some_and(|patches| cached.stale.len() < patches.count() / 2)
+            && span.bytes().end <= 2 * cached.value.len() as u64
+        {
+            cached.stale.push(span.bytes());
+            cached.digest = self.string_digest(&key);
+            self.patch_cache.0.get_mut().insert(key, cached);
+        }
+    }
+}
