@@ -200,7 +200,7 @@ impl<F: FnMut(&[u8]) -> bool> ShortPath<'_, F> {
     }
 
     /// Coalesces two or more `SET`s, for a request with the option `is_coalesced`. The connection must have
-    /// no consistency level. The group is `None` if they are for several `raft` groups.
+    /// no consistency level. The group is `None` if they are for several `raft` or several merged groups.
     pub fn coalesce_sets(
         &mut self,
         input: &mut BytesMut,
@@ -219,7 +219,8 @@ impl<F: FnMut(&[u8]) -> bool> ShortPath<'_, F> {
             if target != Some(group) {
                 let is_joined = |first| {
                     self.placement.joins_groups()
-                        && [first, group].iter().all(|it| self.placement.elects(*it))
+                        && ([first, group].iter().all(|it| self.placement.elects(*it))
+                            || [first, group].iter().all(|it| self.placement.replica_sets.contains_key(it)))
                 };
                 if !target.is_none_or(is_joined) || !self.may_coalesce(group, router) {
                     break;

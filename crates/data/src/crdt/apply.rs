@@ -14,9 +14,18 @@ impl MergedTable {
     /// Everything in the mutation's vector must have been applied, and the mutation itself must not. The
     /// table must hold the base of each of its [edits](CrdtMutation::edits).
     pub fn apply(&mut self, mutation: &CrdtMutation) {
+        if mutation.changes.len() > 4 {
+            let cleared = mutation.changes.iter().filter(|change| matches!(change, Change::Clear { .. }));
+            self.prefetch_strings(cleared.map(|change| &change.key()[..]));
+        }
         self.offset_folds(mutation, Digest::wrapping_add);
         self.apply_where(mutation, |_, _| true);
         self.offset_folds(mutation, Digest::wrapping_sub);
+    }
+
+    /// Overlaps the cache misses of coalesced `SET`s.
+    pub(crate) fn prefetch_strings<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) {
+        self.table_of(CrdtKind::String).prefetch(keys);
     }
 
     /// Applies a mutation only to the kinds of keys for which `is_new` returns true.

@@ -8,6 +8,7 @@ use consort_core::PartitionId;
 use consort_data::script::ScriptEnvelope;
 use consort_data::{Command, KeyLocation, KeyLocator, script};
 use consort_raft::group::Acknowledgement;
+use consort_replication::Placement;
 use consort_replication::model::request::{Call, RequestOptions};
 use consort_replication::model::version::Version;
 use consort_resp::Value;
@@ -236,7 +237,10 @@ impl<H: Host> Dispatch<H> {
     /// Submits coalesced `SET`s, which have the form of an `MSET`.
     pub(super) fn submit_sets(&mut self, group: Option<PartitionId>, arguments: Vec<Bytes>, bytes: usize) {
         let command = Command::lookup(b"MSET").expect("known command");
-        if group.is_some() || self.is_ordered_across_groups() {
+        let is_raft = |placement: &Placement| {
+            placement.elects(placement.group_at(placement.location_of(&arguments[1])))
+        };
+        if group.is_some() || (self.is_ordered_across_groups() && is_raft(&self.node.borrow_placement())) {
             let finish = Finisher::Sets(arguments.len() as u32 / 2);
             let call = Call::Command { command, arguments, token: None };
             return match group {

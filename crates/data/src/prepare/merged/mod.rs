@@ -207,6 +207,9 @@ impl Draft<'_> {
         // Pipelined `SET`s arrive as one `MSET`.
         self.only_sets =
             mutation.operations().all(|one| matches!(one, Ok(Operation::Set { expire_at_ms: None, .. })));
+        if self.only_sets && mutation.operations().nth(2).is_some() {
+            self.table.prefetch_strings(mutation.operations().filter_map(|one| one.ok()?.key()));
+        }
         let mut operations = annotated(mutation).peekable();
         while let Some((intent, operation)) = operations.next().filter(|_| self.refusal.is_none()) {
             if !matches!(intent, Intent::Write(_)) && self.patches.is_none() {
