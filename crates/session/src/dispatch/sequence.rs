@@ -119,7 +119,7 @@ impl<H: Host> Dispatch<H> {
         let mut scripts = request.call.commands().filter(|(command, _)| is_script_command(command));
         !self.host.is_cluster_aware()
             && !planted!(self.options, Bug::ComputingScriptOvertaken)
-            && scripts.any(|(_, arguments)| may_compute_keys(&arguments[1]))
+            && scripts.any(|(command, arguments)| may_compute_keys(command, arguments))
     }
 
     /// Submits a request in its turn.
