@@ -62,6 +62,8 @@ impl PendingKill {
 pub struct LongScripts {
     pending_kills: Mutex<Vec<Weak<PendingKill>>>,
     by_worker: Mutex<BTreeMap<usize, LongScript>>,
+    /// The kill flags of scripts that mostly wait for other groups.
+    waiting: Mutex<Vec<(ScriptKind, Weak<AtomicBool>)>>,
     is_stopping: AtomicBool,
 }
 
@@ -95,6 +97,13 @@ impl LongScripts {
         of_kind.filter(|kill| !kill.has_killed.swap(true, Ordering::Relaxed)).count() > 0
     }
 
+    pub fn add_waiting(&self, kind: ScriptKind) -> Arc<AtomicBool> {
+        let (flag, mut waiting) = (Arc::default(), self.waiting.lock());
+        waiting.retain(|(_, other)| other.strong_count() > 0);
+        waiting.push((kind, Arc::downgrade(&flag)));
+        flag
+    }
+
     pub fn remove(&self, worker: usize) {
         self.by_worker.lock().remove(&worker);
     }
@@ -105,6 +114,11 @@ impl LongScripts {
         let mut result = Err(scripts.values().next().map_or(NOT_BUSY, |other| other.kind.busy_error()));
         for script in scripts.values_mut().filter(|script| script.kind == kind) {
             (script.is_killed, result) = (true, Ok(()));
+        }
+        for flag in self.waiting.lock().iter().filter_map(|(of, flag)| flag.upgrade().filter(|_| *of == kind))
+        {
+            flag.store(true, Ordering::Relaxed);
+            result = Ok(());
         }
         result
     }

@@ -25,6 +25,8 @@ mod trace;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use consort_core::Watch;
@@ -104,6 +106,8 @@ struct Runs {
     checked_steps: usize,
     suspensions: u32,
     suspended: Option<Suspended>,
+    /// Set once it has taken many round trips.
+    kill_flag: Option<Arc<AtomicBool>>,
 }
 
 /// One attempt to run commands.
@@ -120,8 +124,8 @@ pub struct Execution<'a> {
     stamp: Stamp,
     /// Of the steps.
     validity: Validity,
-    /// By index, the replies of scripts that were killed or took too long. A restart skips those.
-    aborted: BTreeMap<usize, Value>,
+    /// By index, the replies of scripts that were killed or took too long. Later runs and attempts skip those.
+    pub aborted: BTreeMap<usize, Value>,
     runner: Rc<Runner>,
     runs: Runs,
     /// Of the commands that are finished, and do not run again.
@@ -193,6 +197,12 @@ impl<'a> Execution<'a> {
         Progress::Restarted
     }
 
+    /// Ends a script whose steps are unfinished, and undoes them.
+    fn kill(&mut self, index: usize) -> Progress {
+        self.aborted.insert(index, script::killed_reply(self.commands[index].1));
+        self.restart()
+    }
+
     fn stamp_of(&self, index: usize) -> Stamp {
         let [seed, sequence] = [self.stamp.seed, self.stamp.sequence].map(|n| n.wrapping_add(index as u64));
         Stamp { seed, sequence, ..self.stamp }
@@ -208,7 +218,8 @@ impl<'a> Execution<'a> {
         if let Some(suspended) = &runs.suspended {
             if suspended.resumptions >= MIN_WAITS << (3 * runs.suspensions) {
                 drop(trace);
-                *runs = Runs { checked_steps: steps, suspensions: runs.suspensions + 1, ..Runs::default() };
+                (runs.count, runs.checked_steps, runs.suspended) = (0, steps, None);
+                runs.suspensions += 1;
                 self.runner.trace.borrow_mut().rewind(0);
             }
             return Ok(());
@@ -222,6 +233,7 @@ impl<'a> Execution<'a> {
             return if runs.count > MAX_RUNS_IN_BATCH { Err(NEEDS_REPLIES) } else { Ok(()) };
         }
         if runs.count.is_multiple_of(SETTLING_RUNS) {
+            runs.kill_flag = runs.kill_flag.take().or_else(|| script::kill_flag(script.1));
             let before = std::mem::replace(&mut runs.checked_steps, steps);
             if steps < before + (before / 4).max(MIN_GUESSES) {
                 runs.suspended = Suspended::new(self.runner.clone(), groups, *script, stamp);
@@ -246,6 +258,9 @@ impl<'a> Execution<'a> {
     }
 
     fn run_commands(&mut self, groups: &dyn Groups) -> Result<Progress, Value> {
+        if self.runs.kill_flag.as_ref().is_some_and(|flag| flag.load(Ordering::Relaxed)) {
+            return Ok(self.kill(self.replies.len()));
+        }
         self.begin_run(groups)?;
         if !self.has_checked_watches {
             self.check_watches(groups)?;
@@ -274,6 +289,9 @@ impl<'a> Execution<'a> {
                 self.aborted.extend(was_aborted.then(|| (index, reply.clone())));
                 self.replies.push(reply);
                 self.runs = Runs::default();
+            } else if was_aborted && script::was_killed() {
+                drop(trace);
+                return Ok(self.kill(index));
             } else if trace.needs_replies || result.is_err() || was_aborted {
                 break;
             }

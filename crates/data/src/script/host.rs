@@ -3,6 +3,8 @@
 use std::cell::RefCell;
 use std::fmt;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -24,6 +26,11 @@ pub trait Host: fmt::Debug {
 
     /// A script that was [polled](Host::poll) has ended.
     fn on_end(&self) {}
+
+    /// Registers a script that mostly waits for other groups. A kill sets the flag, for as long as it exists.
+    fn kill_flag(&self, _is_function: bool) -> Arc<AtomicBool> {
+        Arc::default()
+    }
 
     /// Runs a command about the node, such as `INFO`. Returns `None` if a script cannot call it.
     fn run_command(&self, _command: &Command, _arguments: &[Bytes]) -> Option<Value> {

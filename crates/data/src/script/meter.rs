@@ -56,6 +56,13 @@ pub struct Meter {
     pub uses_resp3: Cell<bool>,
 }
 
+pub(super) fn killed_error(is_function: bool) -> &'static str {
+    match is_function {
+        true => "ERR Script killed by user with FUNCTION KILL, nothing was done",
+        false => "ERR Script killed by user with SCRIPT KILL, nothing was done",
+    }
+}
+
 impl Meter {
     /// Starts another script on the remaining budget of the previous ones.
     pub fn begin_next(&self) {
@@ -154,6 +161,10 @@ impl Meter {
         self.is_stopped.set(true);
     }
 
+    pub fn is_killed(&self) -> bool {
+        self.abort.get() == Some(Abort::Killed)
+    }
+
     /// The reply of a script that was aborted.
     pub fn abort_error(&self) -> Option<Value> {
         let is_function = self.function_call.borrow().is_some();
@@ -161,8 +172,7 @@ impl Meter {
             _ if self.subject.get() != Subject::Script => {
                 "ERR FUNCTION LOAD timeout: the library takes too long to register its functions"
             }
-            Abort::Killed if is_function => "ERR Script killed by user with FUNCTION KILL, nothing was done",
-            Abort::Killed => "ERR Script killed by user with SCRIPT KILL, nothing was done",
+            Abort::Killed => killed_error(is_function),
             Abort::TooLong => "ERR the script takes too long, nothing was done: do less work per call",
         }))
     }

@@ -34,6 +34,8 @@ use std::borrow::Cow;
 use std::cell::{Cell, LazyCell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 use call::{Caller, ScriptEnvironment};
@@ -241,6 +243,23 @@ pub fn infer_key(
 /// Whether this thread's last script was killed, or took too long.
 pub(crate) fn was_aborted() -> bool {
     with_engine(|engine| Ok(engine.meter.abort_error())).is_ok_and(|abort| abort.is_some())
+}
+
+pub(crate) fn was_killed() -> bool {
+    with_engine(|engine| Ok(engine.meter.is_killed())) == Ok(true)
+}
+
+fn is_function(arguments: &[Bytes]) -> bool {
+    ScriptEnvelope::decode(&arguments[1]).function.is_some()
+}
+
+/// See [`Host::kill_flag`].
+pub(crate) fn kill_flag(arguments: &[Bytes]) -> Option<Arc<AtomicBool>> {
+    Some(host::current()?.kill_flag(is_function(arguments)))
+}
+
+pub(crate) fn killed_reply(arguments: &[Bytes]) -> Value {
+    Value::error(meter::killed_error(is_function(arguments)))
 }
 
 /// This thread's script no longer keeps it busy.

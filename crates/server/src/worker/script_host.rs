@@ -6,6 +6,8 @@
 
 use std::cell::Cell;
 use std::rc::{Rc, Weak};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -147,6 +149,14 @@ impl Host for ScriptHost {
         if let (Some(_), Some(worker)) = (self.next_poll.take(), self.worker.upgrade()) {
             worker.node.context.long_scripts.remove(worker.index);
         }
+    }
+
+    fn kill_flag(&self, is_function: bool) -> Arc<AtomicBool> {
+        let kind = if is_function { ScriptKind::Function } else { ScriptKind::Eval };
+        self.worker
+            .upgrade()
+            .map(|worker| worker.node.context.long_scripts.add_waiting(kind))
+            .unwrap_or_default()
     }
 
     fn run_command(&self, command: &Command, arguments: &[Bytes]) -> Option<Value> {

@@ -54,6 +54,20 @@ fn script_whose_calls_cannot_be_guessed_or_repeated_is_suspended() {
 }
 
 #[test]
+fn one_kill_ends_an_endless_chain_of_calls_and_undoes_them() {
+    let cluster = Cluster::start(3, TWELVE);
+    let (mut client, mut operator) = (cluster.client(0), cluster.client(1));
+    client.call_until_success("DBSIZE");
+    client.call_until_ok("CONSORT FAULT DELAY 2 n1 n2");
+    let source = "local sum = 0 while true do sum = redis.call('incrby', 'a', sum % 7 + 1) \
+        redis.call('set', 'b', sum) end";
+    client.send(&request(&format!("EVAL {} 2 a b", source.replace(' ', "\t")))).unwrap();
+    eventually("the kill", || operator.call("SCRIPT KILL") == Value::OK);
+    assert!(is_error(&client.read().unwrap(), "ERR Script killed"));
+    assert_eq!(client.call("EXISTS a b"), Value::Integer(0));
+}
+
+#[test]
 fn value_larger_than_a_log_entry_is_renamed_and_overwritten() {
     let cluster = Cluster::start(1, TWELVE);
     let mut client = cluster.client(0);
@@ -92,11 +106,14 @@ fn group_that_is_down_holds_up_no_other_key() {
 
 #[test]
 fn pipelined_sets_keep_their_order_and_their_own_replies() {
-    for ordered in ["yes", "no"] {
+    for (ordered, strategy) in
+        [("yes", "raft"), ("no", "raft"), ("yes", "leaderless"), ("no", "multi-primary")]
+    {
         let settings = format!("partitions = 12\nordered_pipelines = '{ordered}'");
         let cluster = Cluster::start(1, &settings);
         let mut client = cluster.client(0);
-        client.call_until_success("DBSIZE");
+        client.call_until_ok(&format!("KEYSPACE CREATE k STRATEGY {strategy}"));
+        (0..50).for_each(|key| client.call_until_ok(&format!("SET k{key} 0")));
         let sets = Vec::from_iter((0..2000).map(|index| format!("SET k{} {index}", index % 50)));
         assert_eq!(client.pipeline(&sets), vec![Value::OK; sets.len()]);
         (0..50)

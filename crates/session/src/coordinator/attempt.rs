@@ -54,6 +54,8 @@ pub(super) struct Retries {
     /// The groups that must answer before the next attempt, and those that have.
     pub down: BTreeSet<PartitionId>,
     pub up: BTreeSet<PartitionId>,
+    /// See [`Execution::aborted`].
+    pub aborted: BTreeMap<usize, Value>,
 }
 
 pub(super) struct Attempt<'a, N> {
@@ -159,13 +161,14 @@ impl<'a, N: Node> Attempt<'a, N> {
         let time_ms = self.time_ms.unwrap_or_else(|| self.node.cluster_ms());
         let stamp = Stamp { time_ms, sequence: seed, seed, ..Stamp::default() };
         let mut execution = Execution::new(&commands, watches, stamp);
-        execution.is_batch = self.job.is_batch;
+        (execution.is_batch, execution.aborted) = (self.job.is_batch, self.retries.aborted.clone());
         if let Some(group) = self.token_group() {
             self.run_steps([(group, Default::default())].into(), &mut execution).await?;
         }
         let (mut restarts, mut group_count) = (0, 0);
         let mut replies = loop {
             let (before_ms, progress) = (self.node.now_ms(), execution.advance(&groups));
+            self.retries.aborted.clone_from(&execution.aborted);
             let next_run_ms =
                 (RUN_GROWTH * (self.node.now_ms() - before_ms)).min(self.node.script_timeout_ms());
             self.retries.hold_ms = self.retries.hold_ms.max(next_run_ms);
