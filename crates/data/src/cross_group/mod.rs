@@ -124,7 +124,7 @@ pub struct Execution<'a> {
     stamp: Stamp,
     /// Of the steps.
     validity: Validity,
-    /// By index, the replies of scripts that were killed or took too long. Later runs and attempts skip those.
+    /// By index, the replies of scripts that were killed or took too long. No run or attempt repeats those.
     pub aborted: BTreeMap<usize, Value>,
     runner: Rc<Runner>,
     runs: Runs,

@@ -94,8 +94,8 @@ fn keeps_slot(script: Script<'_>, text: &[u8]) -> bool {
     script.is_tagged && text.trim_ascii_start().starts_with(b"..")
 }
 
-/// Whether a variable is only defined like `local key = KEYS[1]` or `for _, key in ipairs(KEYS)`, and otherwise
-/// only follows the names of commands.
+/// Whether a variable is only defined like `local key = KEYS[1]` or `for _, key in ipairs(KEYS)`, and
+/// otherwise only follows the names of commands.
 fn is_declared_key(script: Script<'_>, name: &[u8]) -> bool {
     let is_definition = |(before, rest): (&[u8], &[u8])| {
         let value = assigned_value(rest)

@@ -219,3 +219,12 @@ fn patches_beside_a_hidden_type_are_folded_but_for_the_latest() {
     one.fold(&one.vector.clone(), 4);
     assert_eq!((&one.query("BITCOUNT k", 4)[..], one.table.patches(b"k").unwrap().count()), ("50", 1));
 }
+
+#[test]
+fn concurrent_bits_on_a_counter_all_stay() {
+    let [mut one, mut other] = replicas();
+    other.apply(&one.run("INCR k", 1).1.unwrap());
+    one.run("SETBIT k 5 1", 2);
+    one.apply(&other.run("SETBIT k 6 1", 3).1.unwrap());
+    assert_eq!((&one.query("GET k", 4)[..], one.table.conflicts().recorded), ("7", 0));
+}

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::{Draft, annotated};
+use super::{Draft, annotated, value_of};
 use crate::crdt::element::{self, Version};
 use crate::crdt::patch::{Effect, MANY_PATCHES, NAME_BYTES, PatchSet, Span, patched};
 use crate::crdt::{CrdtKind, Intent, Rule};
@@ -74,13 +74,21 @@ impl Draft<'_> {
         let has_other_effects =
             |patches: PatchSet<'_>| if wanted.raises { patches.end() > 0 } else { patches.has_registers() };
         if key.len() as u64 + after.len() > self.options.max_string_bytes as u64
-            || element::last_increments_in(stored).next().is_some()
             || patches.is_some_and(has_other_effects)
         {
             return None;
         }
         let winner = element::winner_among(element::versions_in(stored));
         let (origin, base) = winner.map_or((None, &[][..]), |winner| (Some(winner.dot.origin), winner.value));
+        // Patches cannot be folded into increments, so their sum becomes a new base.
+        let counter = table.filter(|_| element::last_increments_in(stored).next().is_some());
+        let sum =
+            counter.and_then(|table| value_of(CrdtKind::String, &table.element(key, CrdtKind::String, b"")));
+        let (origin, base) = match &sum {
+            Some(_) if wanted.raises => return None,
+            Some(sum) => (None, &sum[..]),
+            None => (origin, base),
+        };
         let written = element::versions_in(stored).filter(|version| version.rule != Rule::Base);
         let siblings = written.filter(|version| wanted.raises && version.value != base);
         let siblings = Vec::from_iter(siblings.map(|Version { value, .. }| Bytes::copy_from_slice(value)));
