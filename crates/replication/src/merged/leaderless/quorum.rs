@@ -315,7 +315,7 @@ impl Replica {
         }
         self.run_ready(now, outbox);
         if self.disk_full {
-            self.forward_waiting(outbox);
+            self.forward_waiting(now.time, outbox);
         }
         self.retry_rounds(now, outbox);
         self.rounds.in_flight.retain(|_, round| !round.requests.is_empty());
@@ -388,13 +388,17 @@ impl Replica {
 
     /// Forwards the waiting requests to a peer that holds mutations which cannot arrive here. All are
     /// forwarded, to keep their order.
-    fn forward_waiting(&mut self, outbox: &mut Outbox) {
+    fn forward_waiting(&mut self, now: Time, outbox: &mut Outbox) {
         let Some(causal) = &self.causal else { return };
         let waiting = self.rounds.in_flight.values().filter(|round| !round.requests.is_empty());
-        let holds_more = |(node, vector): &(&NodeId, &VersionVector)| {
-            self.replica_set.counted().any(|other| other == **node) && !causal.vector().includes(vector)
+        // A peer that lacks mutations of this replica may be full too, so other replies get time to arrive.
+        let holds_more = |(round, (node, vector)): &(&Round, (&NodeId, &VersionVector))| {
+            self.replica_set.counted().any(|other| other == **node)
+                && !causal.vector().includes(vector)
+                && (vector.includes(causal.vector()) || round.retry_at <= now)
         };
-        let Some((&node, _)) = waiting.flat_map(|round| &round.replies).find(holds_more) else { return };
+        let mut replies = waiting.flat_map(|round| round.replies.iter().map(move |reply| (round, reply)));
+        let Some((_, (&node, _))) = replies.find(holds_more) else { return };
         let requests =
             std::mem::take(&mut self.rounds.in_flight).into_values().flat_map(|round| round.requests);
         outbox.redirected.extend(requests.map(|pending| (self.partition, pending.work, Some(node))));
