@@ -163,6 +163,8 @@ pub enum Event {
         term: u64,
         ack_level: Option<Acknowledgement>,
     },
+    /// A request from this node gets more time, because it waits for a running transaction (for oracles).
+    DeadlinePostponed(NodeId),
     /// A `leaderless` replica started a quorum round (for oracles).
     QuorumRoundStarted {
         partition: PartitionId,

@@ -303,6 +303,16 @@ impl Frontend {
         self.worker.pending.borrow_mut().values_mut().for_each(|(_, deadline)| *deadline = *deadline + delay);
     }
 
+    /// One of the pending requests waits for a running transaction, which does not count against its timeout.
+    pub fn postpone_deadlines(&mut self, now: Now) {
+        let until = now.time + consort_replication::contract::wire::LOCK_WAIT;
+        self.worker
+            .pending
+            .borrow_mut()
+            .values_mut()
+            .for_each(|(_, deadline)| *deadline = until.max(*deadline));
+    }
+
     /// On congested links, the timeout of a pipelined request starts when the one before it is done.
     pub fn restart_timeouts_behind(&mut self, done: RequestId, now: Now) {
         let client_of =

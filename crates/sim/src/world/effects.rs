@@ -51,6 +51,11 @@ impl World {
                     .counters
                     .on_proposed((incarnation, connection), (partition, index, term));
             }
+            ShardEvent::DeadlinePostponed(sender) => {
+                let sender = &mut self.nodes[self.index_of[&sender]];
+                let now = sender.now(self.at);
+                sender.process.iter_mut().for_each(|process| process.frontend.postpone_deadlines(now));
+            }
             ShardEvent::QuorumRoundStarted { partition, round } => {
                 self.oracles.merged.on_round_started(id, partition, round)
             }

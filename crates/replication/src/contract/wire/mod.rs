@@ -123,7 +123,7 @@ pub const BACKGROUND_FORWARD: u64 = 1 << 60;
 /// From cluster version 4 on: an `outcome` that does not end its forward. The request waits for a running
 /// transaction, and has at least [`LOCK_WAIT`] more.
 pub const AWAITS_LOCKS: u8 = 4;
-pub(crate) const LOCK_WAIT: std::time::Duration = std::time::Duration::from_millis(1500);
+pub const LOCK_WAIT: std::time::Duration = std::time::Duration::from_millis(1500);
 
 /// The forwards of one series must arrive in order. It is below 512, and names the priority and the sending
 /// shard, which is the low byte of a sequence.

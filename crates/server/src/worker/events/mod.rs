@@ -26,6 +26,7 @@ pub fn record(event: &Event, context: &Context, catalogue: Option<&Catalogue>) -
         | Event::Lease { .. }
         | Event::CheckpointNeeded(..)
         | Event::Acknowledged { .. }
+        | Event::DeadlinePostponed(_)
         | Event::QuorumRoundStarted { .. }
         | Event::Covered { .. }
         | Event::EvictionProposed { .. }
