@@ -49,7 +49,7 @@ pub fn measure(folder: &Path, program: &Path) -> Result<String, String> {
     }
     for (command, value) in [("SET", " value"), ("GET", "")] {
         let commands = Vec::from_iter((0..16).map(|key| format!("{command} {key}:@{value}"))).join(",");
-        let name = format!("`{command}`, pipeline 16, at any node");
+        let name = format!("Pipelines of 16 `{command}`s, at any node");
         compare(&name, &twelve, &|system| repeat(&system.addresses(), &commands))?;
     }
     install_job_queue(folder)?;
