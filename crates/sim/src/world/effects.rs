@@ -52,7 +52,8 @@ impl World {
                     .on_proposed((incarnation, connection), (partition, index, term));
             }
             ShardEvent::DeadlinePostponed(sender) => {
-                let sender = &mut self.nodes[self.index_of[&sender]];
+                let Some(&index) = self.index_of.get(&sender) else { return Ok(()) };
+                let sender = &mut self.nodes[index];
                 let now = sender.now(self.at);
                 sender.process.iter_mut().for_each(|process| process.frontend.postpone_deadlines(now));
             }
