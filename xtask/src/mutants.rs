@@ -50,6 +50,7 @@ const SMALL_SNAPSHOTS: &[&str] = &["--set", "storage.snapshot_log_bytes=16KiB"];
 /// Makes catch-up transfers span many chunks: chunks are as small as snapshots, and every write has its own
 /// key.
 const MANY_CHUNKS: &[&str] = &["--set", "storage.snapshot_log_bytes=16KiB", "--workloads", "writes"];
+const THREE_REGIONS: &[&str] = &["--regions", "eu=1,us=1,ap=1", "--rtt", "60ms"];
 const FOUR_NODES: &[&str] = &["--nodes", "4"];
 const FIVE_NODES: &[&str] = &["--nodes", "5"];
 /// Partitions move, with snapshots before and after.
@@ -64,6 +65,8 @@ const MUTANTS: &[Mutant] = &[
     mutant("SessionIgnored", CUTS, "near"),
     mutant("BoundIgnored", CUTS, "within"),
     mutant("LeaseTooLong", "late ears", "default"),
+    mutant("CommitIgnoresHolders", "deaf,cut pair,delay", "default"),
+    mutant("ReadIgnoresAnnouncement", "delay", "default").with(THREE_REGIONS),
     mutant("MissingFence", CUTS, "async,semi"),
     mutant("AcknowledgedBeforeShipped", "isolate,mute,kill,pause", "sync,semi"),
     mutant("SuffixNotSaved", "isolate,mute,kill,pause", "async"),

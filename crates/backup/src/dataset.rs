@@ -12,6 +12,7 @@ use consort_data::{Item, ItemValue, Kind, ValueRef};
 use consort_replication::backup::Metadata;
 use consort_replication::model::consistency::Consistency;
 use consort_replication::model::feed::Feed;
+use consort_replication::model::local_reads::LocalReads;
 use consort_replication::model::memory_limit::MemoryLimit;
 use consort_replication::model::policy::Policy;
 use consort_replication::model::regions::RegionPolicy;
@@ -42,6 +43,7 @@ pub struct Dataset {
 pub struct Keyspace {
     pub policy: Policy,
     pub read: Option<Consistency>,
+    pub local_reads: LocalReads,
     pub memory_limit: MemoryLimit,
     pub regions: RegionPolicy,
 }
@@ -93,8 +95,12 @@ impl Dataset {
     pub fn with_metadata(metadata: &Metadata) -> Dataset {
         let keyspaces = metadata.keyspaces.iter().map(|(prefix, keyspace)| {
             let (read, memory_limit) = (metadata.reads.get(prefix).copied(), metadata.memory_limit(prefix));
-            let regions = metadata.region_policy(&keyspace.policy);
-            (prefix.clone(), Keyspace { policy: keyspace.policy.clone(), read, memory_limit, regions })
+            let (regions, local_reads) =
+                (metadata.region_policy(&keyspace.policy), metadata.local_reads_of(prefix));
+            (
+                prefix.clone(),
+                Keyspace { policy: keyspace.policy.clone(), read, local_reads, memory_limit, regions },
+            )
         });
         Dataset {
             keyspaces: keyspaces.collect(),

@@ -68,5 +68,21 @@ consort_core::planted_bugs! {
         PauseExtendsLease,
         /// Two copies in one region count as two regions.
         RegionCountedTwice,
+        /// A follower's lease runs from the arrival of the grant.
+        LeaseTimedFromReceipt,
+        /// The commit index does not wait for the holders of leases.
+        CommitIgnoresHolders,
+        /// A follower that once reported the entries as received may use a new lease without them.
+        ReceiptSurvivesRestart,
+        /// A leader hands over while followers hold leases.
+        TransferWithoutRevocation,
+        /// A leader that has stepped down votes while its grants last.
+        DeposedLeaderVotes,
+        /// An announcement counts copies that are not durable, such as the leader's.
+        AnnouncedBeforeSync,
+        /// An announcement does not wait for the other holders of leases.
+        AnnouncementIgnoresHolders,
+        /// A leader's reads and read indexes go by its commit index.
+        ReadIgnoresAnnouncement,
     }
 }

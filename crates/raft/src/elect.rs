@@ -410,7 +410,13 @@ impl Raft {
         }
         self.quiescence.end();
         self.leader.clear_suspicion();
-        if self.leading.take().is_some() {
+        if let Some(leading) = self.leading.take() {
+            // The followers' leases count on this replica's promise.
+            if let Some(end) = leading.grants.last_end()
+                && !planted!(self.options, Bug::DeposedLeaderVotes)
+            {
+                self.election.promise(end.max(self.election.promise_until));
+            }
             self.roll_back();
         }
         self.set_role(Role::Follower);
@@ -428,7 +434,7 @@ impl Raft {
         self.role = role;
     }
 
-    /// Changes the known leader and refuses the reads sent to the previous one.
+    /// Changes the known leader, refuses the reads sent to the previous one, and drops its lease.
     pub(super) fn set_leader(&mut self, leader: Option<NodeId>) {
         if self.leader.id() == leader {
             return;
@@ -437,6 +443,7 @@ impl Raft {
             self.refuse_pending_reads();
         }
         self.leader.replace(leader, &self.options);
+        self.holder = Default::default();
         self.outbox.role_changed = true;
     }
 

@@ -79,6 +79,8 @@ impl Raft {
         } else {
             self.log.release();
             self.request_read_index(now);
+            self.maintain_lease(now);
+            self.commit_announced();
             self.collect_divergent();
         }
         self.emit_writes(effects);
@@ -100,6 +102,7 @@ impl Raft {
 
     fn finish_leading(&mut self, now: Time) {
         self.advance_appointed(now);
+        self.maintain_grants(now);
         self.leave_joint_if_committed(now);
         self.release_batch();
         if planted!(self.options, Bug::OwnLogBeforeDurable) {
@@ -107,6 +110,7 @@ impl Raft {
         }
         self.answer_reads(now);
         self.replicate(now);
+        self.announce_to_voters();
         self.send_sync_requests();
         let heartbeat = self.leading.as_ref().is_some_and(|leading| leading.heartbeat_due);
         self.broadcast_heartbeat(now);

@@ -13,6 +13,8 @@ pub(super) struct KnownLeader {
     suspected: bool,
     /// The latest round received from the leader.
     round_seen: u64,
+    /// The highest index that it has [announced](crate::announce).
+    announced: u64,
 }
 
 impl KnownLeader {
@@ -25,12 +27,20 @@ impl KnownLeader {
     }
 
     pub fn replace(&mut self, id: Option<NodeId>, options: &Options) {
-        self.id = id;
+        (self.id, self.announced) = (id, 0);
         self.busy_until = Time(0);
         // Each leader numbers its own rounds.
         if !planted!(options, Bug::RoundsOfFormerLeader) {
             self.round_seen = 0;
         }
+    }
+
+    pub fn announced(&self) -> u64 {
+        self.announced
+    }
+
+    pub fn on_announced(&mut self, index: u64) {
+        self.announced = self.announced.max(index);
     }
 
     pub fn is_busy(&self, now: Time) -> bool {

@@ -12,6 +12,8 @@ use std::time::Duration;
 
 use consort_core::{NodeId, Role, Time};
 
+use crate::announce::Announcements;
+use crate::lease::Grants;
 use crate::primary::straggler::Straggler;
 use crate::progress::Progress;
 use crate::quorum::{joint_agrees, joint_reached};
@@ -43,10 +45,13 @@ pub(super) struct LeaderState {
     /// The member most recently served from disk, for round-robin order.
     pub served_from_disk: NodeId,
     pub straggler: Straggler,
+    pub grants: Grants,
+    pub announcements: Announcements,
 }
 
 impl LeaderState {
     pub fn postpone_silence(&mut self, pause: Duration, now: Time) {
+        self.grants.on_own_pause(pause);
         for progress in self.progress.values_mut() {
             progress.last_reply_at = now.min(progress.last_reply_at + pause);
         }
@@ -54,7 +59,7 @@ impl LeaderState {
 
     pub fn wake_at(&self) -> Time {
         let transfer = self.transfer.as_ref().map_or(Time::NEVER, |transfer| transfer.deadline);
-        self.heartbeat_at.min(transfer)
+        self.heartbeat_at.min(transfer).min(self.grants.wake_at())
     }
 }
 
@@ -101,6 +106,12 @@ impl Rounds {
 
     pub fn confirmed_start(&self) -> Option<Time> {
         self.confirmed_start
+    }
+
+    /// A time no later than the start of `round`, which must not precede the confirmed one.
+    pub fn start_of(&self, round: u64) -> Option<Time> {
+        let unconfirmed = self.started.iter().rev().find(|(number, _)| *number <= round);
+        unconfirmed.map(|(_, start)| *start).or(self.confirmed_start)
     }
 
     /// For `Bug::PauseExtendsLease`.
@@ -158,6 +169,8 @@ impl Raft {
             lease_released: false,
             served_from_disk: NodeId(0),
             straggler: Straggler::None,
+            grants: Grants::default(),
+            announcements: Announcements::default(),
         }));
         self.update_progress_map(now);
         self.append_noop(now);

@@ -12,10 +12,11 @@
 //!
 //! Start reading at `message`, then by operation: `elect` (votes, timeouts), `lead` (heartbeats, rounds,
 //! check-quorum), `write` (append, commit), `read` (lease, read index), `repair` (probe, fetch, snapshot),
-//! `membership`, `transfer` and `quiescence`. They build on `log`, `progress` and `persist`.
-//! [`Raft`] composes parts that these modules define.
+//! `lease` (followers' leases), `announce`, `membership`, `transfer` and `quiescence`. They build on `log`,
+//! `progress` and `persist`. [`Raft`] composes parts that these modules define.
 
 mod admission;
+mod announce;
 mod batching;
 mod bug;
 mod busy;
@@ -27,6 +28,7 @@ mod force;
 pub mod group;
 mod known_leader;
 mod lead;
+mod lease;
 mod log;
 mod membership;
 mod message;
@@ -47,6 +49,7 @@ pub mod window;
 mod write;
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use admission::Admission;
 use batching::Batching;
@@ -98,6 +101,7 @@ pub struct Raft {
     batching: Batching,
     repair: Repair,
     reads: Reads,
+    holder: lease::Holder,
 
     recovered: primary::Recovered,
     /// `Some` if leaders are appointed rather than elected.
@@ -155,6 +159,7 @@ impl Raft {
             batching: Batching::default(),
             repair: Repair::new(),
             reads: Reads::new(seed),
+            holder: lease::Holder::default(),
             recovered,
             appointed: None,
             outbox: Outbox { reset, role_changed: true, ..Outbox::default() },
@@ -320,6 +325,33 @@ impl Raft {
             Message::Ahead { term, last_index, last_term } => {
                 self.on_ahead(from, term, last_index, last_term, now);
             }
+            Message::LeaseRequest { term, request, received } => {
+                if let Some(grants) = self.grants_in(term) {
+                    grants.on_request(from, request, now);
+                    grants.on_received(from, received);
+                    self.wake_up(now);
+                }
+            }
+            Message::Received { term, index } => {
+                if let Some(grants) = self.grants_in(term) {
+                    grants.on_received(from, index);
+                    self.advance_commit();
+                }
+            }
+            Message::LeaseRelease { term, grant } => {
+                if let Some(grants) = self.grants_in(term) {
+                    grants.on_release(from, grant);
+                }
+            }
+            Message::LeaseGrant { term, .. }
+            | Message::LeaseRevoke { term, .. }
+            | Message::Announce { term, .. }
+                if term != self.term() || !self.leader.is(from) => {}
+            Message::LeaseGrant { request, grant, index, duration_us, .. } => {
+                self.on_lease_grant((request, grant), index, Duration::from_micros(duration_us), now);
+            }
+            Message::LeaseRevoke { grant, .. } => self.release_lease(from, grant),
+            Message::Announce { index, .. } => self.leader.on_announced(index),
         }
     }
 
@@ -355,7 +387,7 @@ impl Raft {
             Some(_) if self.is_quiesced() => Time::NEVER,
             Some(leading) if !self.checks_quorum() => leading.wake_at(),
             Some(leading) => leading.wake_at().min(self.quorum_deadline()),
-            None => self.election.deadline(),
+            None => self.election.deadline().min(self.holder.wake_at()),
         };
         let copy_at = if self.is_leader() { self.repair.wake_at() } else { Time::NEVER };
         own.min(self.reads.wake_at(self.leader.id().is_some())).min(copy_at)

@@ -12,6 +12,10 @@
 //! | `Heartbeat` / `HeartbeatOk` | leader / replica | member | leader is up / acknowledgement |
 //! | `Commit` | leader | member | new commit index; no reply |
 //! | `ReadIndex` / `ReadIndexOk` | replica / leader | leader | query / reply for a read index |
+//! | `LeaseRequest` / `LeaseGrant` | follower / leader | leader | request for / grant of a read lease |
+//! | `LeaseRevoke` / `LeaseRelease` | leader / holder | holder | give the lease back / it is no longer used |
+//! | `Received` | follower that wants a lease | leader | entries have arrived, synced or not |
+//! | `Announce` | leader | voter | commit these entries once they are synced |
 //! | `TimeoutNow` | leader | chosen successor | campaign now |
 //! | `Stale` | any | sender of an old term | the term is over |
 //! | `Wake` | replica without leader contact | members | a quiesced leader must resume heartbeats |
@@ -158,6 +162,40 @@ pub enum Message {
         last_index: u64,
         last_term: u64,
     },
+    /// `request` ties the grant to this process and to the time of asking. `received` is as in `Received`.
+    LeaseRequest {
+        term: u64,
+        request: u64,
+        received: u64,
+    },
+    /// The lease runs from the request, and counts once the log reaches `index`. `grant` is its number.
+    LeaseGrant {
+        term: u64,
+        request: u64,
+        grant: u64,
+        index: u64,
+        duration_us: u64,
+    },
+    /// Asks for a `LeaseRelease`.
+    LeaseRevoke {
+        term: u64,
+        grant: u64,
+    },
+    /// The sender will use neither this grant nor an earlier one.
+    LeaseRelease {
+        term: u64,
+        grant: u64,
+    },
+    /// The log matches the leader's up to `index`, in memory at least.
+    Received {
+        term: u64,
+        index: u64,
+    },
+    /// Entries up to `index` are committed once the receiver has synced them.
+    Announce {
+        term: u64,
+        index: u64,
+    },
 }
 
 impl Message {
@@ -193,6 +231,12 @@ impl Message {
             | Message::Stale { term }
             | Message::Wake { term }
             | Message::Removed { term, .. }
+            | Message::LeaseRequest { term, .. }
+            | Message::LeaseGrant { term, .. }
+            | Message::LeaseRevoke { term, .. }
+            | Message::LeaseRelease { term, .. }
+            | Message::Received { term, .. }
+            | Message::Announce { term, .. }
             | Message::Ahead { term, .. } => term,
         }
     }

@@ -8,7 +8,7 @@
 //!   comes.
 //!
 //! In every case the leader must first commit an entry of its own term, since only then is its commit index
-//! current. Any index at or above the commit index at the read's arrival is correct.
+//! current. Any index at or above [`Raft::visible_index`] at the read's arrival is correct.
 //!
 //! A lease assumes that clock *rates* differ by at most `clock_drift_ppm`, and only reads rely on it. Where a
 //! clock may stop, `lease_reads` is turned off and every read takes a round.
@@ -65,6 +65,12 @@ impl Reads {
         }
     }
 
+    /// A number that ties a reply to its request and to this process.
+    pub fn next_number(&mut self) -> u64 {
+        self.next_batch += 1;
+        self.next_batch - 1
+    }
+
     pub fn has_pending(&self) -> bool {
         !(self.fresh.is_empty() && self.requested.is_empty() && self.waiting.is_empty())
     }
@@ -104,7 +110,7 @@ impl Raft {
     }
 
     /// Whether the leader has a lease at `now` and has committed an entry of its term, so that reads at
-    /// `commit()` are linearizable.
+    /// [`Raft::visible_index`] are linearizable.
     pub fn has_lease(&self, now: Time) -> bool {
         now < self.lease_until()
     }
@@ -130,13 +136,17 @@ impl Raft {
         leading.rounds.confirmed_start().map_or(Time(0), |begun| begun + self.lease_duration())
     }
 
-    fn lease_duration(&self) -> Duration {
-        let promised = self.options.election_timeout.as_nanos() as u64;
-        if planted!(self.options, Bug::LeaseTooLong) {
-            return Duration::from_nanos(promised * 3);
+    pub(super) fn lease_duration(&self) -> Duration {
+        match planted!(self.options, Bug::LeaseTooLong) {
+            true => self.options.election_timeout * 3,
+            false => self.less_drift(self.options.election_timeout),
         }
+    }
+
+    /// The time that certainly passes on one clock while `duration` passes on another.
+    pub(super) fn less_drift(&self, duration: Duration) -> Duration {
         let rate = 1_000_000 - u64::from(self.options.clock_drift_ppm.min(1_000_000));
-        Duration::from_nanos((u128::from(promised) * u128::from(rate) / 1_000_000) as u64)
+        Duration::from_nanos((duration.as_nanos() * u128::from(rate) / 1_000_000) as u64)
     }
 
     pub(super) fn on_read_index(&mut self, from: NodeId, term: u64, batch: u64, now: Time) {
@@ -170,7 +180,7 @@ impl Raft {
             for read in waiting {
                 // A new read needs a new round; even one started at the same instant is too early.
                 if read.round.unwrap_or(u64::MAX) <= confirmed {
-                    self.answer_read(read.source, Ok(self.commit));
+                    self.answer_read(read.source, Ok(self.visible_index()));
                 } else {
                     self.reads.waiting.push_back(read);
                 }
@@ -222,8 +232,7 @@ impl Raft {
             return;
         }
         let tickets = std::mem::take(&mut self.reads.fresh);
-        let number = self.reads.next_batch;
-        self.reads.next_batch += 1;
+        let number = self.reads.next_number();
         let retry_at = now + self.options.heartbeat_interval * 2 + self.round_trip() * 2;
         let deadline = now + self.read_timeout();
         self.reads.requested.push_back(Batch { number, tickets, retry_at, deadline });

@@ -3,13 +3,13 @@
 //!
 //! The successor's vote requests carry a flag that overrides promises made to this leader. So the leader
 //! first releases its lease, for the rest of its term, since the message may be delayed arbitrarily. If the
-//! transfer fails, reads continue with read-index rounds.
+//! transfer fails, reads continue with read-index rounds. The leases of followers are revoked first.
 
 use std::time::Duration;
 
-use consort_core::{NodeId, Role, Time};
+use consort_core::{NodeId, Role, Time, planted};
 
-use crate::{Message, ProposeRefused, Raft};
+use crate::{Bug, Message, ProposeRefused, Raft};
 
 /// A successor that has been told to campaign gets this much more than an election timeout. Under load the
 /// message may wait in a queue, and the election would discard the writes that the leader accepted meanwhile.
@@ -36,10 +36,12 @@ impl Raft {
         if !is_voter {
             return Err(ProposeRefused::Invalid("leadership can only be handed to another voter"));
         }
+        // A holder that has failed cannot release its lease.
+        let leases_end = leading.grants.last_end().map_or(now, |end| end + self.options.heartbeat_interval);
         leading.transfer = Some(Transfer {
             to,
             read_grace_until: now + timeout / 4,
-            deadline: now + timeout,
+            deadline: leases_end.max(now + timeout),
             is_notified: false,
         });
         self.wake_up(now);
@@ -73,7 +75,9 @@ impl Raft {
         let caught_up = leading.progress.get(&transfer.to).is_some_and(|progress| progress.held == last);
         let applied = if relaxed { self.table.applied() } else { self.log.applied() };
         let drained = applied == last && (!reads || now >= transfer.read_grace_until);
-        if caught_up && drained && (heartbeat || !leading.lease_released) {
+        let is_revoked =
+            leading.grants.last_end().is_none() || planted!(self.options, Bug::TransferWithoutRevocation);
+        if caught_up && drained && is_revoked && (heartbeat || !leading.lease_released) {
             leading.lease_released = true;
             if !std::mem::replace(&mut transfer.is_notified, true) && is_elected {
                 transfer.deadline = now + campaign_time;
@@ -106,7 +110,10 @@ impl Raft {
         if membership.is_voter(self.id) || self.memberships.current_index() > self.commit {
             return;
         }
-        let Some(leading) = &self.leading else { return };
+        let Some(leading) = self.leading.as_ref().filter(|leading| leading.grants.last_end().is_none())
+        else {
+            return;
+        };
         let best = leading
             .progress
             .iter()

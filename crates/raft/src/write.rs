@@ -1,7 +1,8 @@
 //! The write path: propose, append, commit (3.5, 3.6, 10.2.1).
 //!
 //! A leader sends new entries at once, without waiting for its own disk. An entry of the leader's own term
-//! commits, with all before it, once it is *durable* on a majority (on both majorities while joint).
+//! commits, with all before it, once it is *durable* on a majority (on both majorities while joint) and
+//! every holder of a [lease](crate::lease) has received it.
 
 use bytes::Bytes;
 use consort_core::{Entry, EntryKind, NodeId, Time, planted};
@@ -194,6 +195,7 @@ impl Raft {
         let last = self.log.last_index();
         let Some(leading) = &mut self.leading else { return };
         let Some(progress) = leading.progress.get_mut(&from) else { return };
+        leading.grants.on_received(from, match_index);
         // A member cannot match more than the leader's log.
         let advanced = progress.acknowledge(match_index.min(last));
         progress.confirm_version(version, match_index);
@@ -213,14 +215,24 @@ impl Raft {
             return;
         }
         let Some(leading) = &self.leading else { return };
-        let own = self.own_match();
-        let (incoming, outgoing) = self.voter_sets();
-        let reached = joint_reached(incoming, outgoing, |node| {
-            if node == self.id { own } else { leading.progress.get(&node).map_or(0, |p| p.match_index) }
-        });
+        let reached = match planted!(self.options, Bug::CommitIgnoresHolders) {
+            true => self.majority_index(None),
+            false => self.majority_index(None).min(leading.grants.received_by_all(self.id)),
+        };
         if reached > self.commit && self.counts_for_commit(reached) {
             self.commit_up_to(reached);
         }
+    }
+
+    /// The highest index that is durable on a majority, or would be if `assumed` had synced everything.
+    pub(super) fn majority_index(&self, assumed: Option<NodeId>) -> u64 {
+        let Some(leading) = &self.leading else { return 0 };
+        let (incoming, outgoing) = self.voter_sets();
+        joint_reached(incoming, outgoing, |node| match node {
+            _ if node == self.id => self.own_match(),
+            _ if Some(node) == assumed => u64::MAX,
+            _ => leading.progress.get(&node).map_or(0, |progress| progress.match_index),
+        })
     }
 
     /// Only entries of the current term are committed by counting copies (3.6.2).

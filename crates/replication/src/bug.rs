@@ -208,6 +208,10 @@ consort_core::planted_bugs! {
         LoggedReplyIgnored,
         /// A leader answers reads in place although its lease has ended.
         ShortPathWithoutLease,
+        /// A read does not wait for an unapplied entry that renames another key to its own.
+        RenameTargetNotIndexed,
+        /// A follower's read does not wait for an unapplied intent.
+        UnappliedIntentIgnored,
         /// Hints go to fallback nodes outside the keyspace's regions.
         HintsLeaveRegions,
         /// A dead node's copies are repaired outside the keyspace's regions.

@@ -228,9 +228,12 @@ pub async fn create(address: &str, wanted: &dyn Fn(&str) -> bool) -> Result<(), 
 
 /// `settings` begin with the strategy.
 pub async fn create_one(address: &str, prefix: &str, settings: &[&str]) -> Result<(), String> {
+    change(address, &[&["KEYSPACE", "CREATE", prefix, "STRATEGY"], settings].concat()).await
+}
+
+pub async fn change(address: &str, command: &[&str]) -> Result<(), String> {
     let mut connection = Connection::open(address, &Login::default(), REQUEST_TIMEOUT).await?;
-    let command = [&["KEYSPACE", "CREATE", prefix, "STRATEGY"], settings].concat();
-    match connection.request(&command, REQUEST_TIMEOUT).await? {
+    match connection.request(command, REQUEST_TIMEOUT).await? {
         Value::Error(text) => Err(format!("{}: {text}", command.join(" "))),
         _ => Ok(()),
     }

@@ -85,6 +85,16 @@ async fn prepare(options: &Options, cluster: &mut Cluster) -> Result<(), String>
     convergence::wait(cluster.nodes.len(), || cluster.statuses()).await.map(|_| ())
 }
 
+/// The workloads write too much for followers to ask for leases, so odd seeds make them.
+pub async fn choose_local_reads(seed: u64, cluster: &Cluster) -> Result<(), String> {
+    if seed.is_multiple_of(2)
+        || cluster.statuses().await.iter().any(|status| status.counter("cluster_version") < 4)
+    {
+        return Ok(());
+    }
+    keyspaces::change(&cluster.nodes[0].client, &["KEYSPACE", "ALTER", "", "LOCAL-READS", "all"]).await
+}
+
 /// Creates the keyspaces with `REGIONS`, if there are regions, and starts to watch their replicas.
 pub async fn place_keyspaces(
     options: &Options,

@@ -466,6 +466,7 @@ fn replica_entry(status: &PartitionStatus) -> Value {
         ("tokens", integer(ordered.tokens)),
         ("quiet", Value::Boolean(status.quiesced)),
         ("caught_up", Value::Boolean(status.caught_up)),
+        ("follower_lease", Value::Boolean(ordered.has_follower_lease)),
     ])
 }
 

@@ -152,6 +152,7 @@ fn reply(
     fields.extend(super::growth::marks(catalogue, prefix));
     fields.push(("growth", super::growth::of_keyspace(catalogue, prefix)));
     fields.push(("min_copies", integer(explained.min_copies as u64)));
+    fields.extend(super::keyspace::local_reads::explain(prefix, catalogue, config));
     map(fields)
 }
 

@@ -468,6 +468,8 @@ fn settings(keyspace: &Keyspace) -> Vec<Setting> {
     let common = [
         count("GROUPS", keyspace.policy.groups()),
         keyspace.read.map(|level| ("READ", level.name())),
+        word("LOCAL-READS", keyspace.local_reads.name())
+            .filter(|_| keyspace.local_reads != Default::default()),
         limit.is_set().then(|| ("MAXMEMORY", limit.max_bytes.to_string())),
         limit.is_set().then(|| ("EVICT", limit.eviction.name().to_owned())),
     ];

@@ -161,6 +161,9 @@ pub struct Policy {
     /// The default consistency level: strong, bounded DURATION, session, eventual or default
     #[arg(long, value_name = "LEVEL", num_args = 1..=2)]
     read: Vec<String>,
+    /// raft: the followers that serve strong reads by themselves
+    #[arg(long, value_name = "auto|all|no")]
+    local_reads: Option<String>,
     /// The limit on one copy of the keyspace, such as 2GiB; 0 means none
     #[arg(long, value_name = "SIZE")]
     maxmemory: Option<String>,
@@ -218,6 +221,7 @@ impl Policy {
     fn arguments(&self) -> Vec<&str> {
         let options = [
             ("READ", self.read.as_slice()),
+            ("LOCAL-READS", self.local_reads.as_slice()),
             ("MAXMEMORY", self.maxmemory.as_slice()),
             ("EVICT", self.evict.as_slice()),
             ("REPLICAS", self.replicas.as_slice()),

@@ -28,6 +28,10 @@ pub fn is_staged(internal: &[u8]) -> bool {
     backlog::belongs_to(internal, STAGED_ID)
 }
 
+pub fn is_intents(internal: &[u8]) -> bool {
+    backlog::belongs_to(internal, IDS[0])
+}
+
 pub fn is_key(internal: &[u8]) -> bool {
     is_staged(internal) || IDS.iter().any(|id| backlog::belongs_to(internal, *id))
 }

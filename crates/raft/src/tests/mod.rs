@@ -3,6 +3,7 @@
 
 mod elections;
 mod group;
+mod leases;
 mod membership;
 mod primary;
 mod reading;

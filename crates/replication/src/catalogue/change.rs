@@ -21,6 +21,7 @@ use super::{
 };
 use crate::model::consistency::Consistency;
 use crate::model::cross_slot::CrossSlotUses;
+use crate::model::local_reads::LocalReads;
 use crate::model::memory_limit::MemoryLimit;
 use crate::model::placement::{PartitionPlacement, ReadReplica, Split};
 use crate::model::policy::Policy;
@@ -104,6 +105,10 @@ pub enum Change {
     LimitMemory {
         prefix: Bytes,
         limit: MemoryLimit,
+    },
+    LocalReads {
+        prefix: Bytes,
+        mode: LocalReads,
     },
     /// Sets the eviction policy of the default keyspace and keeps its `MAXMEMORY`.
     SetEviction(consort_data::Eviction),
@@ -200,6 +205,7 @@ impl Change {
         let mut touched = BTreeSet::new();
         self.edit(&mut after, &mut touched)?;
         super::locality::follow_change(before, &mut after, &mut touched);
+        super::local_reads::prune(&mut after, &mut touched);
         feeds::check_change(self, before, &after)?;
         touched.retain(|record| record.value(&after) != record.value(before));
         upgrade::check_records(&after, &touched)?;
@@ -231,6 +237,9 @@ impl Change {
 
     /// The keyspace move that the change starts, if any.
     pub fn move_order(&self) -> Option<&MoveOrder> {
+        if let Change::Sequence(changes) = self {
+            return changes.iter().find_map(Change::move_order);
+        }
         let Change::KeyspaceMove(change) = self else { return None };
         if let MoveChange::Order(order) = &**change { Some(order) } else { None }
     }
@@ -394,6 +403,7 @@ impl Change {
                 super::lost_regions::reopen(catalogue, touched, prefix)
             }
             Change::LimitMemory { prefix, limit } => set_memory_limit(catalogue, touched, prefix, *limit),
+            Change::LocalReads { prefix, mode } => super::local_reads::set(catalogue, touched, prefix, *mode),
             Change::SetEviction(eviction) => {
                 let limit = MemoryLimit { eviction: *eviction, ..catalogue.memory_limit(b"") };
                 set_memory_limit(catalogue, touched, &Bytes::new(), limit)

@@ -33,6 +33,7 @@ mod keyspaces;
 mod last_backup;
 mod libraries;
 mod lineage;
+mod local_reads;
 mod locality;
 mod lost_regions;
 pub mod plan;
@@ -83,6 +84,7 @@ use crate::model::checkpoint::Checkpoints;
 use crate::model::consistency::Consistency;
 use crate::model::feed::Feed;
 use crate::model::former_copies::FormerCopies;
+use crate::model::local_reads::LocalReads;
 use crate::model::memory_limit::MemoryLimit;
 use crate::model::placement::{PartitionPlacement, Placement, ReadReplica, Split};
 use crate::model::policy::{Keyspace, Policy};
@@ -114,6 +116,7 @@ pub struct Catalogue {
     /// Memory limits by keyspace prefix. The default keyspace keeps its entry when its limit is removed, so
     /// that a node's `maxmemory_policy` setting does not bring eviction back.
     pub memory_limits: BTreeMap<Bytes, MemoryLimit>,
+    pub local_reads: BTreeMap<Bytes, LocalReads>,
     /// One line of ACL rules per user name. Only the server interprets them.
     pub users: BTreeMap<Bytes, Bytes>,
     /// The SHA-256 of each member's configured password. While this is not empty, every node requires a
@@ -254,6 +257,7 @@ impl Catalogue {
                 .collect(),
             prefixes: self.numbered_prefixes(),
             reads: self.read_levels(),
+            local_reads: self.placed_local_reads(),
             memory_limits: self.placed_memory_limits(),
             keyspaces_numbered: self.keyspaces_numbered,
             cross_slot: self.cross_slot_policy(),

@@ -38,6 +38,7 @@ pub enum Record {
     Passwords,
     LastBackup,
     FirstFolder,
+    LocalReads,
     BackupCheckpoints,
     MoveCheckpoint,
     Regions,
@@ -85,7 +86,7 @@ impl Record {
             Growth | RaftGroup(_) | WitnessNodes | RegionPolicy(_) => crate::model::version::Version::V2,
             FormerCopies | Feeds | Gathered | ScanRestarts => crate::model::version::Version::V3,
             Version => crate::model::version::Version::V2,
-            FirstFolder => crate::model::version::Version::V4,
+            FirstFolder | LocalReads => crate::model::version::Version::V4,
         }
     }
 
@@ -114,6 +115,7 @@ impl Record {
             Record::MoveCheckpoint => key.put_slice(b"move-checkpoint"),
             Record::LastBackup => key.put_slice(b"last-backup"),
             Record::FirstFolder => key.put_slice(b"first-folder"),
+            Record::LocalReads => key.put_slice(b"local-reads"),
             Record::Version => key.put_slice(b"version"),
             Record::Group(PartitionId(number)) => key.put_slice(format!("group/{number:08x}").as_bytes()),
             Record::RaftGroup(PartitionId(number)) => key.put_slice(format!("raft/{number:08x}").as_bytes()),
@@ -174,6 +176,7 @@ impl Record {
             b"move-checkpoint" => Record::MoveCheckpoint,
             b"last-backup" => Record::LastBackup,
             b"first-folder" => Record::FirstFolder,
+            b"local-reads" => Record::LocalReads,
             b"version" => Record::Version,
             _ => {
                 let (kind, rest) = key.split_at(key.iter().position(|&byte| byte == b'/')? + 1);
@@ -233,6 +236,7 @@ impl Record {
             Record::KeyspaceMoves => {
                 (catalogue.keyspace_moves != Default::default()).then(|| encode(&catalogue.keyspace_moves))
             }
+            Record::LocalReads => (!catalogue.local_reads.is_empty()).then(|| encode(&catalogue.local_reads)),
             Record::Feeds => (!catalogue.feeds.is_empty()).then(|| encode(&catalogue.feeds)),
             Record::Passwords => (!catalogue.passwords.is_empty()).then(|| encode(&catalogue.passwords)),
             Record::NotificationFilter => {
@@ -284,6 +288,7 @@ impl Record {
             Record::Passwords,
             Record::LastBackup,
             Record::FirstFolder,
+            Record::LocalReads,
             Record::BackupCheckpoints,
             Record::MoveCheckpoint,
             Record::Regions,
@@ -422,6 +427,7 @@ pub fn load(table: &Table) -> Result<Catalogue, RecordError> {
         match &record {
             Record::Epoch => catalogue.epoch = decode(&record, bytes)?,
             Record::Settings => catalogue.settings = decode(&record, bytes)?,
+            Record::LocalReads => catalogue.local_reads = decode(&record, bytes)?,
             Record::Voters => catalogue.voters = decode(&record, bytes)?,
             Record::Member(id) => {
                 catalogue.members.insert(*id, decode::<Member>(&record, bytes)?);

@@ -72,6 +72,13 @@ pub enum Event {
         term: u64,
         until: Time,
     },
+    /// A follower whose log ends at `last_index` holds a lease until this time on its own clock.
+    FollowerLease {
+        partition: PartitionId,
+        term: u64,
+        last_index: u64,
+        until: Time,
+    },
     /// An alarm: two replicas have different states at the same index.
     DigestMismatch {
         partition: PartitionId,

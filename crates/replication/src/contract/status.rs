@@ -85,6 +85,7 @@ pub enum FamilyStatus {
 
 #[derive(Clone, Debug, Default)]
 pub struct OrderedStatus {
+    pub has_follower_lease: bool,
     pub membership: Membership,
     /// The catalogue's configuration, for a group with appointed leaders.
     pub group: Option<Group>,

@@ -13,6 +13,7 @@ pub mod feed;
 pub mod fitness;
 pub mod former_copies;
 pub mod keyspace_move;
+pub mod local_reads;
 pub mod locality;
 pub mod memory;
 pub mod memory_limit;

@@ -19,6 +19,7 @@ use crate::model::cross_slot::CrossSlotPolicy;
 use crate::model::feed::Feed;
 use crate::model::former_copies::FormerCopies;
 use crate::model::keyspace_move::{MovingKeys, RetiredGroup};
+use crate::model::local_reads::LocalReads;
 use crate::model::memory_limit::MemoryLimit;
 use crate::model::policy::StrategyKind;
 use crate::model::refusal::Refusal;
@@ -72,6 +73,9 @@ pub struct Placement {
     /// The default consistency level by keyspace prefix, if any keyspace sets one.
     #[serde(skip)]
     pub reads: BTreeMap<Bytes, Option<Consistency>>,
+    /// The `LOCAL-READS` of every keyspace by prefix, if any keyspace sets it.
+    #[serde(skip)]
+    pub local_reads: BTreeMap<Bytes, LocalReads>,
     /// The memory limit of every keyspace by prefix, if any keyspace sets one.
     #[serde(skip)]
     pub memory_limits: BTreeMap<Bytes, MemoryLimit>,
@@ -209,6 +213,14 @@ impl Placement {
             return None;
         }
         longest_prefix(&self.reads, key).and_then(|(_, level)| *level)
+    }
+
+    #[inline]
+    pub fn local_reads_of(&self, key: &[u8]) -> LocalReads {
+        if self.local_reads.is_empty() {
+            return LocalReads::default();
+        }
+        longest_prefix(&self.local_reads, key).map(|(_, mode)| *mode).unwrap_or_default()
     }
 
     /// The error to return if the group's strategy can never provide `level`.

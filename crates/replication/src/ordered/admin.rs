@@ -8,6 +8,7 @@ use consort_raft::ProposeRefused;
 use consort_resp::Value;
 
 use super::Replica;
+use super::read::PendingRead;
 use crate::contract::outbox::{Outbox, Work};
 use crate::model::consistency::SessionPosition;
 use crate::model::refusal::Refusal;
@@ -58,21 +59,16 @@ impl Replica {
             Call::Admin(Admin::SessionPosition) => {
                 // A replica that has applied an entry of this term holds everything acknowledged in earlier
                 // terms.
-                let position = SessionPosition::Log { term: self.raft.term(), index: self.raft.commit() };
+                let position =
+                    SessionPosition::Log { term: self.raft.term(), index: self.raft.visible_index() };
                 self.confirm(work, Value::Bulk(position.encode()), 0, now, outbox);
             }
-            Call::Admin(Admin::Export(_)) if !self.is_serving() => {
-                let refusal =
-                    Refusal::try_again("the leader is new or is transferring leadership, nothing was done");
-                outbox.answers.push((work.requester, Reply::Refused(refusal)));
+            Call::Admin(Admin::Export(_))
+                if self.is_serving() && self.raft.visible_index() > self.state.applied() =>
+            {
+                self.reads.wait_applied(PendingRead::for_export(work, self.raft.visible_index()));
             }
-            Call::Admin(Admin::Export(request)) => {
-                let Some(answer) = self.export(request, now, outbox) else {
-                    let refusal = Refusal::try_again("the leader is reading its log, nothing was done");
-                    return outbox.answers.push((work.requester, Reply::Refused(refusal)));
-                };
-                self.confirm(work, Value::Bulk(answer.encode()), 0, now, outbox);
-            }
+            Call::Admin(Admin::Export(_)) => self.on_export(work, now, outbox),
             Call::Admin(Admin::Tap(request)) => {
                 let request = (**request).clone();
                 self.on_tap(work, request, now, outbox);
@@ -85,5 +81,15 @@ impl Replica {
             }
             _ => unreachable!("not an admin command for a leader"),
         }
+    }
+
+    pub(super) fn on_export(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
+        let Call::Admin(Admin::Export(request)) = &work.call else { unreachable!("not an export") };
+        let reason = match self.is_serving().then(|| self.export(request, now, outbox)) {
+            Some(Some(answer)) => return self.confirm(work, Value::Bulk(answer.encode()), 0, now, outbox),
+            Some(None) => "the leader is reading its log, nothing was done",
+            None => "the leader is new or is transferring leadership, nothing was done",
+        };
+        outbox.answers.push((work.requester, Reply::Refused(Refusal::try_again(reason))));
     }
 }

@@ -93,6 +93,10 @@ impl Leadership {
         (self.checked_at, self.was_slow) = (None, false);
     }
 
+    pub fn is_retiring(&self) -> bool {
+        self.retiring
+    }
+
     pub fn declines(&self, message: &Message) -> bool {
         self.retiring && matches!(message, Message::TimeoutNow { .. })
     }

@@ -30,6 +30,7 @@ mod gate;
 mod idempotency;
 mod keyspace_move;
 mod leadership;
+mod local_reads;
 mod memory;
 mod outcomes;
 mod proposals;
@@ -44,6 +45,7 @@ mod snapshot_transfer;
 pub(crate) mod split;
 mod state;
 mod transactions;
+mod unapplied;
 mod undo;
 mod watch;
 mod write;
@@ -70,6 +72,7 @@ use self::former_copies::FormerCopy;
 use self::gate::Gate;
 use self::keyspace_move::KeyspaceMove;
 use self::leadership::Leadership;
+use self::local_reads::LeaseDemand;
 use self::proposals::Proposals;
 use self::read::Reads;
 use self::readers::Readers;
@@ -79,6 +82,7 @@ use self::snapshot_transfer::Transfers;
 use self::split::Splits;
 use self::state::StateMachine;
 use self::transactions::Transactions;
+use self::unapplied::UnappliedKeys;
 use self::undo::UndoLog;
 use crate::bug::Bug;
 use crate::contract::Output;
@@ -104,6 +108,8 @@ pub(crate) struct Replica {
     gate: Gate,
     proposals: Proposals,
     reads: Reads,
+    lease_demand: LeaseDemand,
+    unapplied: UnappliedKeys,
     acks: Acks,
     blocked: BlockedClients,
     readers: Readers,
@@ -174,6 +180,8 @@ impl Replica {
             gate: Gate::new(),
             proposals: Proposals::new(seed),
             reads: Reads::default(),
+            lease_demand: LeaseDemand::default(),
+            unapplied: UnappliedKeys::default(),
             acks: Acks::new(options.announce_applied.then_some(partition)),
             blocked: BlockedClients::default(),
             readers,
@@ -380,6 +388,7 @@ impl Replica {
         self.expire_due(now, outbox);
         self.resume_cross_slot(now, outbox);
         self.finish_transactions(now, outbox);
+        self.review_lease(now.time, outbox);
         // Applying may cause new proposals (parked requests, expired keys), hence the loop.
         loop {
             self.request_read_index(now, outbox);
@@ -415,7 +424,7 @@ impl Replica {
         self.raft.keep_awake(self.reconfiguration.is_changing() || self.splits.is_wanted());
         self.compare_on_quiesce(outbox);
         self.take_snapshot(outbox);
-        self.announce_lease(now, outbox);
+        self.report_lease(now, outbox);
     }
 
     /// Returns true if resumed requests may have caused proposals.
@@ -580,6 +589,7 @@ impl Replica {
                 membership: self.raft.membership().clone(),
                 group: self.raft.group().cloned(),
                 lag: self.raft.lag(),
+                has_follower_lease: self.raft.follower_lease_until() > Time(0),
                 tokens: self.state.tokens().len() as u64,
             }),
             staleness: self.reads.staleness(),

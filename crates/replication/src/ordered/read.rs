@@ -4,7 +4,8 @@
 //!
 //! On the leader, a read is evaluated at its position in the request order: after its connection's earlier
 //! writes and before later ones. The reply is released once it is certain that this node led when the read
-//! arrived. A follower requests a read index, applies up to it, and then evaluates the read.
+//! arrived. A follower requests a read index, applies up to it, and then evaluates the read,
+//! unless it has a [lease](super::local_reads).
 //!
 //! A weak read ([`Consistency`]) is answered by any voter or read replica that has caught up once since it
 //! started and, as the level requires, covers the session's position or is fresh enough ([`Freshness`]).
@@ -137,6 +138,8 @@ enum Stage {
     EvaluateAt {
         clock_ms: u64,
     },
+    /// A leader's export, which runs once `min_index` is applied.
+    Export,
     /// The reply holds once Raft confirms leadership in `term` and `min_index` is applied.
     Confirm {
         reply: HeldReply,
@@ -152,6 +155,10 @@ impl PendingRead {
     /// A known reply that holds once the proposal at `index` is applied.
     pub fn for_proposal(work: Work, reply: Value, index: u64) -> PendingRead {
         PendingRead { work, min_index: index, stage: Stage::Wait { reply: reply.into() } }
+    }
+
+    pub fn for_export(work: Work, index: u64) -> PendingRead {
+        PendingRead { work, min_index: index, stage: Stage::Export }
     }
 
     /// Whether this retries a write that was proposed or done, and so must never be reported as refused.
@@ -211,7 +218,6 @@ pub(super) struct Reads {
     /// The time of the last split, or of the last entry that a read logged during a pause. Keys that had
     /// expired by then may have been reported absent without being deleted, and must stay absent.
     hidden_until_ms: u64,
-    announced_lease: Time,
 }
 
 impl Reads {
@@ -452,6 +458,9 @@ impl Replica {
         // Later requests must not see an earlier time, even if the clock goes back.
         self.state.observe(clock_ms, now.time);
         let mut min_index = self.raft.commit();
+        if self.raft.visible_index() > min_index {
+            min_index = min_index.max(self.index_needed_by(&work.call, self.raft.visible_index()));
+        }
         // A client that has pushed an element must see that a blocked client took it.
         let has_pending_pop = self.blocked.has_pending_pop(self.state.applied());
         let follows_writes = ordered && (watches || !self.may_pass_stalled_writes(work.connection));
@@ -477,7 +486,7 @@ impl Replica {
         self.raft.may_acknowledge().is_err() && !self.proposals.is_awaited() && !self.has_waiting(connection)
     }
 
-    fn has_waiting(&self, connection: u64) -> bool {
+    pub(super) fn has_waiting(&self, connection: u64) -> bool {
         self.gate.parked().iter().chain(self.reads.waiting()).any(|work| work.connection == connection)
     }
 
@@ -585,7 +594,7 @@ impl Replica {
             return self.reads.open.push(PendingRead { work, min_index, stage });
         }
         // Under the lease, no other node can have acknowledged anything.
-        if self.is_serving() && self.raft.commit() <= self.state.last_effect() {
+        if self.is_serving() && self.raft.visible_index() <= self.state.last_effect() {
             self.reads.freshness.as_of = self.reads.freshness.as_of.max(Some(now.time));
         }
         if min_index <= self.state.applied() {
@@ -596,24 +605,6 @@ impl Replica {
                 min_index,
                 stage: Stage::Wait { reply: reply.into() },
             });
-        }
-    }
-
-    /// Reports the lease to the oracles, which check that leases never overlap. A reported lease that is
-    /// released early, for a transfer, is reported as ending now.
-    pub(super) fn announce_lease(&mut self, now: Now, outbox: &mut Outbox) {
-        if !self.options.announce_applied {
-            return;
-        }
-        let until = match self.raft.has_lease(now.time) {
-            true => self.raft.lease_until(),
-            false if self.reads.announced_lease > now.time => now.time,
-            false => return,
-        };
-        if until != self.reads.announced_lease {
-            let (partition, term) = (self.partition, self.raft.term());
-            self.reads.announced_lease = until;
-            outbox.event(Event::Lease { partition, term, until });
         }
     }
 
@@ -659,6 +650,10 @@ impl Replica {
                 ) {
                     match waiting.is_outdated(&self.raft) {
                         true => waiting.abandon(self.partition, &self.raft, outbox),
+                        false if waiting.work.weak_level().is_none() && self.has_received(index) => {
+                            let needed = self.index_needed_by(&waiting.work.call, index);
+                            self.reads.wait_for_index(waiting, needed);
+                        }
                         false => self.reads.wait_for_index(waiting, index),
                     }
                 }
@@ -709,6 +704,10 @@ impl Replica {
                 self.evaluate_at(waiting.work, clock_ms, now, outbox);
                 true
             }
+            Stage::Export => {
+                self.on_export(waiting.work, now, outbox);
+                true
+            }
             Stage::Wait { reply } if is_retry => {
                 self.answer_retry(waiting.work, reply.release(), outbox);
                 false
@@ -724,7 +723,7 @@ impl Replica {
     }
 
     /// Evaluates a read whose read index has been applied.
-    fn evaluate(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
+    pub(super) fn evaluate(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
         let check_split = |()| self.splits.admit(&work, self.state.split(), &self.options, outbox);
         if let Err(detour) = self.check_seal(&work, outbox).and_then(check_split) {
             return self.divert(work, detour, now, outbox);

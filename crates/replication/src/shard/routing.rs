@@ -158,7 +158,7 @@ impl Shard {
             return self.forwards.wait(partition, work, now.time);
         }
         if replica.is_some_and(|replica| replica.accepts_requests(self.options.node)) {
-            return self.serve(partition, work, now);
+            return self.serve_own(partition, work, now);
         }
         if let Some(family) = self.placement.family(partition) {
             let to = match work.weak_level() {
@@ -219,6 +219,22 @@ impl Shard {
     fn tapped_replica(&self, call: &Call) -> Option<NodeId> {
         let Call::Admin(Admin::Tap(request)) = call else { return None };
         request.replica.filter(|node| *node != self.options.node && self.peers.reachable(*node).is_some())
+    }
+
+    /// Like [`Shard::serve`], for a client of this node, whose reads a follower's lease may cover.
+    #[inline]
+    fn serve_own(&mut self, partition: PartitionId, work: Work, now: Now) {
+        let is_covered = is_read(&work.call)
+            && !matches!(work.requester, Requester::Remote { .. })
+            && self.replicas.ordered_mut(partition).is_some_and(|it| it.lease_covers(&work, now.time, &self.outbox))
+            // It must not overtake its connection's requests to the leader.
+            && self.forwards.flow(partition, work.connection).is_none()
+            && self.outbox.redirected.iter().all(|(_, other, _)| other.connection != work.connection);
+        if !is_covered {
+            return self.serve(partition, work, now);
+        }
+        let Some(work) = self.check_keyspace_routing(partition, work) else { return };
+        self.with_ordered(partition, |replica, outbox| replica.read_under_lease(work, now, outbox));
     }
 
     #[inline]

@@ -52,7 +52,7 @@ pub async fn change(
     change: &Change,
     build_change: &dyn Fn(&Catalogue) -> Result<Change, Refusal>,
 ) -> Result<(), OpError> {
-    // A keyspace's memory limit follows its creation or alteration, which decides the steps here.
+    // A keyspace's further options follow its creation or alteration, which decides the steps here.
     let change = match change {
         Change::Sequence(changes) => changes.first().unwrap_or(change),
         _ => change,

@@ -1,4 +1,5 @@
-//! The leases of two leaders never overlap in true time, whatever their clocks read.
+//! The leases of two leaders never overlap in true time, whatever their clocks read. A follower with a lease
+//! lacks no applied entry, and no later term has a leader.
 
 use std::collections::BTreeMap;
 
@@ -16,6 +17,8 @@ pub struct Lease {
 #[derive(Debug, Default)]
 pub struct Leases {
     held: BTreeMap<(PartitionId, NodeId), Lease>,
+    /// With the last index of the follower's log.
+    followers: BTreeMap<(PartitionId, NodeId), (Lease, u64)>,
 }
 
 impl Leases {
@@ -53,12 +56,49 @@ impl Leases {
         Ok(())
     }
 
+    pub fn on_follower_lease(
+        &mut self,
+        holder: (PartitionId, NodeId),
+        (term, last_index): (u64, u64),
+        until: Time,
+    ) {
+        self.followers.insert(holder, (Lease { term, until }, last_index));
+    }
+
+    /// `term` has a leader, and `index` has been applied somewhere.
+    pub fn check_followers(
+        &self,
+        partition: PartitionId,
+        (term, index): (u64, u64),
+        local: &dyn Fn(NodeId) -> Option<Time>,
+    ) -> Result<(), Violation> {
+        for ((_, node), (lease, last)) in
+            self.followers.range((partition, NodeId(0))..=(partition, NodeId(u64::MAX)))
+        {
+            if (lease.term < term || *last < index) && local(*node).is_some_and(|now| now < lease.until) {
+                let text = format!(
+                    "node {} holds a lease of partition {} in term {} with entries up to {last}, but term {term} \
+                     has a leader and entry {index} is applied",
+                    node.0, partition.0, lease.term
+                );
+                return Err(Violation::new("follower lease", text));
+            }
+        }
+        Ok(())
+    }
+
+    pub fn on_dropped(&mut self, partition: PartitionId, node: NodeId) {
+        self.on_not_leading(partition, node);
+        self.followers.remove(&(partition, node));
+    }
+
     pub fn on_not_leading(&mut self, partition: PartitionId, node: NodeId) {
         self.held.remove(&(partition, node));
     }
 
     pub fn on_crash(&mut self, node: NodeId) {
         self.held.retain(|(_, holder), _| *holder != node);
+        self.followers.retain(|(_, holder), _| *holder != node);
     }
 }
 

@@ -8,6 +8,7 @@ pub mod contention;
 mod databases;
 mod feed;
 pub mod io;
+mod local_reads;
 pub mod permissions;
 mod pipelines;
 mod queues;
@@ -50,6 +51,7 @@ pub enum Program {
     Databases,
     Contention,
     Commuting,
+    LocalReads,
 }
 
 pub type Checked = Result<(), Violation>;
@@ -89,6 +91,7 @@ impl Program {
             Program::Permissions => permissions::run(&io).await,
             Program::Databases => databases::run(&io).await,
             Program::Commuting => commuting::run(&io).await,
+            Program::LocalReads => local_reads::run(&io).await,
             Program::Time => time::run(&io).await,
             Program::Contention => contention::run(&io).await,
             Program::Caches => caches::run(&io).await,

@@ -129,6 +129,8 @@ consort_core::enum_with_all! {
         Contention,
         /// Writes that commute in Redis, in a merged keyspace and through an upgrade from cluster version 3.
         Commuting,
+        /// Followers read under leases, and distant ones commit their own writes, among the faults of `raft`.
+        Leases,
     }
 }
 
@@ -168,6 +170,7 @@ impl Scenario {
             Focus::Databases => scenario = Scenario::draw_with_program(Program::Databases, random),
             Focus::Contention => scenario = Scenario::draw_with_contention(random),
             Focus::Commuting => scenario = Scenario::draw_with_commuting_writes(random),
+            Focus::Leases => scenario = Scenario::draw_with_leases(random),
             Focus::Time => scenario = Scenario::draw_with_time(random),
             Focus::Transactions => scenario = Scenario::draw_with_transactions(random),
             Focus::Feeds => scenario = Scenario::draw_with_feed(random),

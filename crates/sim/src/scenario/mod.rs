@@ -16,6 +16,7 @@ mod folders;
 mod groups;
 mod growth;
 mod keyspace_moves;
+mod leases;
 mod load;
 mod memory;
 mod partial;
@@ -322,6 +323,9 @@ pub struct Scenario {
     /// Reads rely on no clock (`reads.leases = "no"`).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_leases: bool,
+    /// The keyspaces have `LOCAL-READS all`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub all_read_locally: bool,
     /// Links change their routes around cuts. Without this the protocols meet every cut unmasked.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub relays: bool,

@@ -26,7 +26,10 @@ impl World {
         let id = self.nodes[node].id;
         if !matches!(
             event,
-            ShardEvent::Applied { .. } | ShardEvent::Proposed { .. } | ShardEvent::Lease { .. }
+            ShardEvent::Applied { .. }
+                | ShardEvent::Proposed { .. }
+                | ShardEvent::Lease { .. }
+                | ShardEvent::FollowerLease { .. }
         ) {
             self.log(|| format!("node {} reports {event:?}", id.0));
         }
@@ -122,6 +125,11 @@ impl World {
                 let (nodes, index_of, at) = (&self.nodes, &self.index_of, self.at);
                 let local = |other| index_of.get(&other).map(|&index: &usize| nodes[index].clock.local(at));
                 self.oracles.leases.on_lease(partition, id, term, until, at, &local)?;
+            }
+            ShardEvent::FollowerLease { partition, term, last_index, until } => {
+                self.counters.add("raft.follower_leases");
+                self.oracles.leases.on_follower_lease((partition, id), (term, last_index), until);
+                self.check_follower_leases(partition)?;
             }
             ShardEvent::DigestMismatch { partition, index, peer, .. } => {
                 let text = format!(
@@ -225,11 +233,21 @@ impl World {
             ShardEvent::Dropped { partition } => {
                 self.counters.add("catalogue.given_up");
                 self.extend_move();
-                self.oracles.leases.on_not_leading(partition, id);
+                self.oracles.leases.on_dropped(partition, id);
                 touched.retain(|(touched, _)| *touched != partition);
             }
         }
         Ok(())
+    }
+
+    fn check_follower_leases(&self, partition: PartitionId) -> Result<(), Violation> {
+        // A forced recovery discards applied entries.
+        if self.procedures.disaster.has_struck() {
+            return Ok(());
+        }
+        let local = |id| self.index_of.get(&id).map(|&index: &usize| self.nodes[index].clock.local(self.at));
+        let latest = (self.oracles.leaders.latest_term(partition), self.oracles.logs.highest(partition));
+        self.oracles.leases.check_followers(partition, latest, &local)
     }
 
     fn on_role(
@@ -269,6 +287,7 @@ impl World {
         let Some(process) = &self.nodes[node].process else { return Ok(()) };
         let id = self.nodes[node].id;
         for &(partition, index) in touched {
+            self.check_follower_leases(partition)?;
             let Some(table) = process.shard.table(partition) else { continue };
             // A primary may have applied beyond the stable index.
             if process.shard.applied(partition) != Some(index) {

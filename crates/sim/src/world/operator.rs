@@ -10,6 +10,7 @@ use consort_raft::HardState;
 use consort_raft::group::{Acknowledgement, PrimaryReplica};
 use consort_replication::catalogue::{Catalogue, Change, Member, MemberState, Settings, Target, plan};
 use consort_replication::contract::Input;
+use consort_replication::model::local_reads::LocalReads;
 use consort_replication::model::placement::Family;
 use consort_replication::model::policy::{Policy, RaftGroups};
 use consort_replication::model::regions::RegionPolicy;
@@ -139,6 +140,10 @@ impl Operator {
         }
         if let Some(limit) = scenario.cache {
             founding = super::cache::with_cache(founding, limit, scenario.memory);
+        }
+        if scenario.all_read_locally {
+            founding.local_reads =
+                founding.keyspaces.keys().map(|prefix| (prefix.clone(), LocalReads::All)).collect();
         }
         let founding = Arc::new(founding);
         Operator { founding, catalogues: BTreeMap::new(), pending: Vec::new() }

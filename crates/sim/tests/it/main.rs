@@ -4,6 +4,7 @@ mod folders;
 mod moves;
 mod planted;
 mod recovery;
+mod round_trips;
 mod scenarios;
 mod scrub;
 mod seeds;

@@ -16,7 +16,7 @@ use consort_sim::Scenario;
 
 /// Bugs without a stored scenario. Raft's own tests detect most of them, and `cargo xtask mutants` detects
 /// `VoteNotPersisted`. The tests of `consort-replication` detect the first seven.
-const UNDETECTED: [BugId; 14] = [
+const UNDETECTED: [BugId; 16] = [
     Bug::DeposedHomeDecides.id(),
     Bug::CommitAfterAbort.id(),
     Bug::ServesWithoutMovedKeys.id(),
@@ -31,6 +31,8 @@ const UNDETECTED: [BugId; 14] = [
     RaftBug::NoPromiseAfterRestart.id(),
     RaftBug::MembershipNotReverted.id(),
     RaftBug::SnapshotDropsSuffix.id(),
+    RaftBug::ReceiptSurvivesRestart.id(),
+    RaftBug::DeposedLeaderVotes.id(),
 ];
 
 /// The same for merged replicas. Unit tests detect them. The simulator misses these bugs because:

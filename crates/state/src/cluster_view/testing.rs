@@ -64,6 +64,7 @@ pub fn status(partition: u32, leader: Option<u64>) -> PartitionStatus {
         stable: 0,
         replica_lag: Vec::new(),
         family: FamilyStatus::Ordered(OrderedStatus {
+            has_follower_lease: false,
             membership: Membership { voters: vec![NodeId(1), NodeId(2), NodeId(3)], ..Membership::default() },
             tokens: 2,
             ..OrderedStatus::default()

@@ -88,7 +88,10 @@ impl Trial<'_> {
     pub async fn run(mut self) -> Result<Run, String> {
         let (options, seed, is_local) = (self.options, self.seed, self.cluster.is_some());
         let residency = match self.cluster.as_deref() {
-            Some(cluster) => local::place_keyspaces(options, seed, cluster, &mut self.skipped).await?,
+            Some(cluster) => {
+                local::choose_local_reads(seed, cluster).await?;
+                local::place_keyspaces(options, seed, cluster, &mut self.skipped).await?
+            }
             None => None,
         };
         let subject = self.discover().await?;

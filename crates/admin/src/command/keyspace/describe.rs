@@ -161,6 +161,9 @@ pub(super) fn entry(
     fields.extend(super::regions::fields(&keyspace.policy, catalogue));
     fields.extend(memory_limit::fields(prefix, catalogue, state));
     fields.push(("min_copies", integer(promise.min_copies as u64)));
+    if matches!(keyspace.policy, Policy::Raft | Policy::RaftGroups { .. }) {
+        fields.push(("local_reads", bulk(catalogue.local_reads_of(owner).name())));
+    }
     fields.extend(super::moves::fields(prefix, catalogue));
     map(fields)
 }

@@ -3,6 +3,7 @@
 mod describe;
 mod feed;
 mod import;
+pub(super) mod local_reads;
 mod moves;
 mod options;
 mod regions;
@@ -175,28 +176,22 @@ fn build_adoption(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, 
     catalogue.check_no_keyspace(&prefix).map_err(|refusal| error(format!("ERR {}", refusal.0)))?;
     let (mut rest, read) = read_level(&check_new_prefix(&prefix, &arguments[3..])?)?;
     let [_, _, is_forced] = ["adopt", "dry-run", "force"].map(|flag| take_flag(&mut rest, flag));
+    let mode = local_reads::take(&mut rest)?;
     let (rest, limit) = memory_limit::parse(&rest, MemoryLimit::default())?;
     let (policy, regions) = placed_policy(&rest, None)?;
-    Ok(moves::order(MoveOrder {
-        prefix,
-        regions,
-        policy: Some(policy),
-        read: read.flatten(),
-        limit,
-        is_forced,
-    }))
+    let (policy, read) = (Some(policy), read.flatten());
+    let order = MoveOrder { prefix: prefix.clone(), regions, policy, read, limit, is_forced };
+    Ok(local_reads::with_mode(moves::order(order), &prefix, mode))
 }
 
 fn build_create(arguments: &[Bytes]) -> Result<Change, Value> {
     let prefix = &arguments[2];
-    let (rest, read) = read_level(&check_new_prefix(prefix, &arguments[3..])?)?;
+    let (mut rest, read) = read_level(&check_new_prefix(prefix, &arguments[3..])?)?;
+    let mode = local_reads::take(&mut rest)?;
     let (rest, limit) = memory_limit::parse(&rest, MemoryLimit::default())?;
     let ((policy, regions), read) = (placed_policy(&rest, None)?, read.unwrap_or_default());
-    Ok(memory_limit::with_limit(
-        Change::CreateKeyspace { prefix: prefix.clone(), policy, read, regions },
-        prefix,
-        limit,
-    ))
+    let create = Change::CreateKeyspace { prefix: prefix.clone(), policy, read, regions };
+    Ok(local_reads::with_mode(memory_limit::with_limit(create, prefix, limit), prefix, mode))
 }
 
 fn alter(call: &mut Call<'_>) -> Action {
@@ -211,18 +206,25 @@ fn build_alter(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Val
     let keyspace = catalogue.keyspaces.get(&prefix).ok_or_else(|| no_such_keyspace(&prefix))?;
     let (mut rest, read) = read_level(&arguments[3..])?;
     let [_, is_forced] = ["dry-run", "force"].map(|flag| take_flag(&mut rest, flag));
+    let mode = local_reads::take(&mut rest)?;
     let read = read.unwrap_or_else(|| catalogue.reads.get(&prefix).copied());
     let (rest, limit) = memory_limit::parse(&rest, catalogue.memory_limit(&prefix))?;
     let (policy, regions) =
         placed_policy(&rest, Some((&keyspace.policy, catalogue.region_policy(&keyspace.policy))))?;
-    if keyspace.policy.needs_move_to(&policy) {
-        return Ok(moves::order(MoveOrder { prefix, policy: Some(policy), read, limit, is_forced, regions }));
-    }
-    Ok(memory_limit::with_limit(
-        Change::AlterKeyspace { policy, prefix: prefix.clone(), read, regions },
-        &prefix,
-        limit,
-    ))
+    let change = if keyspace.policy.needs_move_to(&policy) {
+        moves::order(MoveOrder {
+            prefix: prefix.clone(),
+            policy: Some(policy),
+            read,
+            limit,
+            is_forced,
+            regions,
+        })
+    } else {
+        let alter = Change::AlterKeyspace { policy, prefix: prefix.clone(), read, regions };
+        memory_limit::with_limit(alter, &prefix, limit)
+    };
+    Ok(local_reads::with_mode(change, &prefix, mode))
 }
 
 fn drop(call: &mut Call<'_>) -> Action {

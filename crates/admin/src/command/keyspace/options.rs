@@ -110,6 +110,12 @@ const OPTIONS: &[KeyspaceOption] = &[
         ALL,
         "The keys to delete at that limit. Only raft and primary-replica can evict.",
     ),
+    row(
+        "local-reads",
+        "auto|all|no",
+        &[StrategyKind::Raft],
+        "The followers that serve strong reads under a lease: near ones while reads dominate, all, or none.",
+    ),
 ];
 
 /// Other systems' names for the strategies. Replies use the standard names.
@@ -227,7 +233,7 @@ fn check_option(word: Option<&Bytes>, strategy: StrategyKind) -> Result<(), Valu
             Err(error(format!("ERR no option '{}'; accepted: {}", lossy(word), names.join(", "))))
         }
         // These have been removed from the arguments once already.
-        Some(option) if ["read", "maxmemory", "evict"].contains(&option.name) => {
+        Some(option) if ["read", "local-reads", "maxmemory", "evict"].contains(&option.name) => {
             Err(error(format!("ERR {upper} is given twice")))
         }
         Some(option) if !option.strategies.contains(&strategy) => Err(error(format!(

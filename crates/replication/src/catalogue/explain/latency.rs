@@ -14,9 +14,11 @@ use consort_raft::quorum::majority;
 use super::{Answer, Leaders, Side, regions_needed};
 use crate::catalogue::Catalogue;
 use crate::model::consistency::Consistency;
+use crate::model::local_reads::LocalReads;
 use crate::model::locality::{Localities, QuorumSize};
 use crate::model::policy::Policy;
 use crate::model::replica_set::{Leaderless, Level, ReplicaSet};
+use crate::model::version::Version;
 
 /// Larger regions are sampled, since the work grows with nodes times groups.
 const SAMPLED_NODES: usize = 16;
@@ -66,6 +68,8 @@ pub fn latencies(
         localities: catalogue.localities(),
         side: side.connected.clone(),
         level,
+        reads_locally: catalogue.local_reads_of(prefix) == LocalReads::All
+            && matches!(level, None | Some(Consistency::Strong)),
     };
     let groups = model.groups(&keyspace.policy, leaders);
     let mut regions: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
@@ -110,6 +114,10 @@ struct Leader {
     node: NodeId,
     read: Duration,
     write: Duration,
+    /// The followers with a lease, whose reads wait for nobody.
+    holders: Vec<NodeId>,
+    /// For the voters that commit their own writes: the leader's wait for the others.
+    announced_after: BTreeMap<NodeId, Duration>,
 }
 
 enum Group<'a> {
@@ -132,6 +140,7 @@ struct Model<'a> {
     localities: Localities,
     side: BTreeSet<NodeId>,
     level: Option<Consistency>,
+    reads_locally: bool,
 }
 
 impl<'a> Model<'a> {
@@ -178,7 +187,8 @@ impl<'a> Model<'a> {
         let voters = self.here(replicas.iter().copied());
         let leader = |node: &NodeId| {
             let write = self.reach(*node, &voters, majority(replicas.len()))?;
-            Some(Leader { node: *node, read: self.confirmation(write), write })
+            let (holders, announced_after) = Default::default();
+            Some(Leader { node: *node, read: self.confirmation(write), write, holders, announced_after })
         };
         let mut leaders: Vec<Leader> =
             self.suitable_leaders(&voters).iter().map(leader).collect::<Option<_>>()?;
@@ -186,7 +196,31 @@ impl<'a> Model<'a> {
         let fastest = leaders.iter().map(|leader| leader.write).min()?;
         leaders.retain(|leader| leader.write <= fastest * 2 + SLOW_MARGIN);
         prefer(&mut leaders, |leader| Some(leader.node) == current);
+        for leader in leaders.iter_mut().filter(|_| self.catalogue.version >= Version::V4) {
+            self.add_followers(leader, &voters, majority(replicas.len()))?;
+        }
         Some(leaders)
+    }
+
+    /// Accounts for leases and announcements. With `LOCAL-READS all`, every replica is assumed to serve
+    /// reads.
+    fn add_followers(&self, leader: &mut Leader, voters: &[NodeId], majority: usize) -> Option<()> {
+        let reach = self.network.lease_reach.filter(|_| self.catalogue.has_distant_leases(self.number));
+        let without = |nodes: &[NodeId], node| Vec::from_iter(nodes.iter().copied().filter(|it| *it != node));
+        for node in without(voters, leader.node) {
+            let others = self.reach(leader.node, &without(voters, node), majority - 1)?;
+            let renewal = others + self.round_trip(leader.node, node)?;
+            if reach.is_some_and(|reach| renewal <= reach) && !self.catalogue.witness_nodes.contains(&node) {
+                leader.holders.push(node);
+            }
+            leader.announced_after.insert(node, others);
+        }
+        let farthest = |nodes: &[NodeId]| self.reach(leader.node, nodes, nodes.len()).unwrap_or_default();
+        leader.write = leader.write.max(farthest(&leader.holders));
+        for (node, wait) in &mut leader.announced_after {
+            *wait = farthest(&without(&leader.holders, *node)).max(*wait);
+        }
+        Some(())
     }
 
     fn primaries(&self, group: &Configuration, options: &PrimaryReplica) -> Option<Vec<Leader>> {
@@ -207,7 +241,14 @@ impl<'a> Model<'a> {
             let write = write.max(self.reach_regions(node, &in_sync).unwrap_or_default());
             // An asynchronous primary acknowledges only under a lease.
             let needs_lease = options.acknowledgement == Acknowledgement::Async;
-            Some(Leader { node, read, write: if needs_lease { read } else { write } })
+            let (holders, announced_after) = Default::default();
+            Some(Leader {
+                node,
+                read,
+                write: if needs_lease { read } else { write },
+                holders,
+                announced_after,
+            })
         };
         candidates.into_iter().map(primary).collect()
     }
@@ -233,7 +274,13 @@ impl<'a> Model<'a> {
             Group::Ordered { leaders, readers } => {
                 let via_leader = |from: NodeId| {
                     any_of(leaders.iter().map(|leader| {
-                        let wait = if is_write { leader.write } else { leader.read };
+                        let wait = match is_write {
+                            true => leader.announced_after.get(&from).copied().unwrap_or(leader.write),
+                            false if self.reads_locally && leader.holders.contains(&from) => {
+                                return Some(Duration::ZERO);
+                            }
+                            false => leader.read,
+                        };
                         Some(self.round_trip(from, leader.node)? + wait)
                     }))
                 };

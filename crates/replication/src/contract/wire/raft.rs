@@ -35,6 +35,12 @@ mod kind {
     /// From a replica outside the in-sync set. The configuration version that it knows comes first.
     pub const APPEND_OK_WITH_VERSION: u8 = 23;
     pub const HELD_WITH_VERSION: u8 = 24;
+    pub const LEASE_REQUEST: u8 = 25;
+    pub const LEASE_GRANT: u8 = 26;
+    pub const LEASE_REVOKE: u8 = 27;
+    pub const LEASE_RELEASE: u8 = 28;
+    pub const RECEIVED: u8 = 29;
+    pub const ANNOUNCE: u8 = 30;
 }
 
 pub(super) fn put_message(out: &mut BytesMut, message: &Message) {
@@ -73,6 +79,14 @@ pub(super) fn put_message(out: &mut BytesMut, message: &Message) {
         Message::LogEnd { batch, .. } => (kind::LOG_END, &[*batch]),
         Message::LogEndOk { batch, index, .. } => (kind::LOG_END_OK, &[*batch, *index]),
         Message::GrantedInDoubt { .. } => (kind::GRANTED_IN_DOUBT, &[]),
+        Message::LeaseRequest { request, received, .. } => (kind::LEASE_REQUEST, &[*request, *received]),
+        Message::LeaseGrant { request, grant, index, duration_us, .. } => {
+            (kind::LEASE_GRANT, &[*request, *grant, *index, *duration_us])
+        }
+        Message::LeaseRevoke { grant, .. } => (kind::LEASE_REVOKE, &[*grant]),
+        Message::LeaseRelease { grant, .. } => (kind::LEASE_RELEASE, &[*grant]),
+        Message::Received { index, .. } => (kind::RECEIVED, &[*index]),
+        Message::Announce { index, .. } => (kind::ANNOUNCE, &[*index]),
     };
     out.put_u8(kind);
     put_number(out, message.term());
@@ -165,6 +179,20 @@ pub(super) fn message(reader: &mut Reader) -> Result<Message, Malformed> {
         kind::LOG_END => Message::LogEnd { term, batch: reader.number()? },
         kind::LOG_END_OK => Message::LogEndOk { term, batch: reader.number()?, index: reader.number()? },
         kind::GRANTED_IN_DOUBT => Message::GrantedInDoubt { term },
+        kind::LEASE_REQUEST => {
+            Message::LeaseRequest { term, request: reader.number()?, received: reader.number()? }
+        }
+        kind::LEASE_GRANT => Message::LeaseGrant {
+            term,
+            request: reader.number()?,
+            grant: reader.number()?,
+            index: reader.number()?,
+            duration_us: reader.number()?,
+        },
+        kind::LEASE_REVOKE => Message::LeaseRevoke { term, grant: reader.number()? },
+        kind::LEASE_RELEASE => Message::LeaseRelease { term, grant: reader.number()? },
+        kind::RECEIVED => Message::Received { term, index: reader.number()? },
+        kind::ANNOUNCE => Message::Announce { term, index: reader.number()? },
         _ => return Err(Malformed("unknown Raft message kind")),
     })
 }

@@ -62,6 +62,12 @@ fn raft_since(message: &raft::Message) -> Version {
         | Wake { .. }
         | Removed { .. }
         | Ahead { .. } => Version::V1,
+        LeaseRequest { .. }
+        | LeaseGrant { .. }
+        | LeaseRevoke { .. }
+        | LeaseRelease { .. }
+        | Received { .. }
+        | Announce { .. } => Version::V4,
     }
 }
 

@@ -566,6 +566,24 @@ fn version_1_encoding_is_stable() {
 
 /// The encoding used before confirmations carried an acknowledgement level.
 #[test]
+fn lease_messages_are_stable_and_need_version_4() {
+    use raft::Message::*;
+    for (message, expected) in [
+        (LeaseRequest { term: 3, request: 7, received: 12 }, "1903070c"),
+        (LeaseGrant { term: 3, request: 7, grant: 9, index: 12, duration_us: 5 }, "1a0307090c05"),
+        (LeaseRevoke { term: 3, grant: 9 }, "1b0309"),
+        (LeaseRelease { term: 3, grant: 9 }, "1c0309"),
+        (Received { term: 3, index: 12 }, "1d030c"),
+        (Announce { term: 3, index: 12 }, "1e030c"),
+    ] {
+        let message = Message::Raft { partition: PartitionId(300), message };
+        assert_eq!(hex(&encoded(&message)), format!("0101ac02{expected}"));
+        assert_eq!(message.since(), crate::model::version::Version::V4);
+        assert_eq!(decode(encoded(&message)), Ok(message));
+    }
+}
+
+#[test]
 fn legacy_confirmation_decodes_as_async() {
     let read = decode(unhex("010c8180040907000000000000000500")).expect("decodes");
     let Message::Reconfigure(ReconfigurationRequest { reconfiguration, .. }) = read else {

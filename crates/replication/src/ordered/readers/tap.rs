@@ -127,7 +127,7 @@ impl Replica {
                 if let Some(hold) = self.readers.tap.as_mut().and_then(|tap| tap.hold.as_mut()) {
                     hold.readers.retain(|reader| *reader != request.reader);
                 }
-                let position = LogPosition { term: self.raft.term(), index: self.raft.commit() };
+                let position = LogPosition { term: self.raft.term(), index: self.raft.visible_index() };
                 self.confirm(work, TapReply::Released(position).to_value(), 0, now, outbox);
             }
         }

@@ -15,6 +15,7 @@ use crate::model::payload::{LoggedReply, Payload, process_id};
 use crate::model::refusal::Refusal;
 use crate::model::request::Reply;
 use crate::model::token::reply_for_retries;
+use crate::model::version::Version;
 use crate::ordered::Replica;
 use crate::ordered::proposals::Proposal;
 
@@ -86,6 +87,11 @@ impl Replica {
         };
         if self.options.announce_applied {
             self.announce_proposal(index, &work, outbox);
+        }
+        if let (Some(_), Requester::Remote { node, .. }) = (&payload.reply, work.requester)
+            && outbox.locations.version >= Version::V4
+        {
+            self.raft.on_forwarded_write(node, index);
         }
         outbox.writers.push(work.connection);
         outbox.count(self.partition, Counts { writes: counts.writes * work.commands(), ..counts });

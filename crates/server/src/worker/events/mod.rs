@@ -24,6 +24,7 @@ pub fn record(event: &Event, context: &Context, catalogue: Option<&Catalogue>) -
         Event::Applied { .. }
         | Event::Proposed { .. }
         | Event::Lease { .. }
+        | Event::FollowerLease { .. }
         | Event::CheckpointNeeded(..)
         | Event::Acknowledged { .. }
         | Event::DeadlinePostponed(_)

@@ -272,7 +272,7 @@ impl Cluster {
         self.replicas(node).iter().map(role_and_term).collect()
     }
 
-    fn replicas(&self, node: usize) -> Vec<Value> {
+    pub fn replicas(&self, node: usize) -> Vec<Value> {
         let status = self.client(node).call("CONSORT STATUS");
         let all = ["partitions", "groups"].into_iter().flat_map(|name| elements(field(&status, name)));
         all.map(|group| field(group, "replica").clone()).filter(|replica| *replica != Value::Null).collect()

@@ -1,0 +1,84 @@
+//! `LOCAL-READS`: followers answer strong reads under a lease.
+
+use consort_resp::Value;
+
+use crate::support::client::{bulk, error_of, field, text_of};
+use crate::support::{Client, Cluster, eventually};
+
+const SETTINGS: &str = "partitions = 1\nworkers = 3\ndevelopment.faults = 'yes'\ntiming.election_timeout = '2s'\n\
+                        timing.request_timeout = '1s'";
+
+fn has_lease(cluster: &Cluster, node: usize) -> bool {
+    *field(&cluster.replicas(node)[0], "follower_lease") == Value::Integer(1)
+}
+
+/// Reads at all nodes until one of them holds a lease.
+fn holder(cluster: &Cluster) -> usize {
+    eventually("a follower holds a lease", || {
+        (0..3).find(|node| {
+            let mut client = cluster.client(*node);
+            (0..30).for_each(|_| drop(client.call("GET key")));
+            has_lease(cluster, *node)
+        })
+    })
+}
+
+fn cut_off(cluster: &Cluster, node: usize) -> Client {
+    let mut client = cluster.client(node);
+    client.call_until_ok(&format!("CONSORT FAULT CUT n{} n{}", (node + 1) % 3, (node + 2) % 3));
+    client
+}
+
+#[test]
+fn holder_reads_without_the_leader_until_a_write_passes_it() {
+    let cluster = Cluster::start(3, SETTINGS);
+    cluster.client(0).call_until_ok("SET key old");
+    let (node, mut client) = eventually("a read is answered within the lease", || {
+        (0..3).for_each(|node| drop(cluster.client(node).call("CONSORT FAULT HEAL")));
+        let node = holder(&cluster);
+        let mut client = cut_off(&cluster, node);
+        (client.call("GET key") == bulk("old")).then_some((node, client))
+    });
+    cluster.client((node + 1) % 3).call_until_ok("SET key new");
+    assert!(client.call("GET key").is_error());
+    client.call_until_ok("CONSORT FAULT HEAL");
+    assert_eq!(client.call_until_success("GET key"), bulk("new"));
+
+    holder(&cluster);
+    client.call_until_ok("KEYSPACE CREATE key STRATEGY raft LOCAL-READS no ADOPT");
+    eventually("all leases are given back", || {
+        (0..90).for_each(|count| drop(cluster.client(count % 3).call("GET key")));
+        (0..3).all(|node| !has_lease(&cluster, node)).then_some(())
+    });
+}
+
+#[test]
+fn option_belongs_to_raft_keyspaces() {
+    let cluster = Cluster::start(1, "");
+    let mut client = cluster.client(0);
+    let mode = |client: &mut Client| text_of(field(&client.call("KEYSPACE INFO a:"), "local_reads"));
+    client.call_until_ok("KEYSPACE CREATE a: STRATEGY raft local-reads ALL MAXMEMORY 1gb");
+    client.call_until_ok("KEYSPACE ALTER a: READ strong");
+    assert_eq!(mode(&mut client), "all");
+    assert!(text_of(field(&client.call("KEYSPACE EXPLAIN a:"), "local_reads_cost")).contains("the farthest"));
+    for (command, error) in [
+        ("ALTER a: LOCAL-READS", "must be one of"),
+        ("ALTER a: LOCAL-READS some", "must be one of"),
+        ("ALTER a: LOCAL-READS no LOCAL-READS all", "given twice"),
+        ("ALTER a: STRATEGY multi-primary LOCAL-READS all", "does not apply"),
+        ("CREATE b: STRATEGY leaderless LOCAL-READS no", "does not apply"),
+    ] {
+        let reply = error_of(&client.call(&format!("KEYSPACE {command}")));
+        assert!(reply.contains(error), "{command}: {reply}");
+    }
+    client.call_until_ok("KEYSPACE DROP a: a:");
+    client.call_until_ok("KEYSPACE CREATE a: STRATEGY raft");
+    assert_eq!(mode(&mut client), "auto");
+}
+
+#[test]
+fn option_needs_cluster_version_4() {
+    let cluster = Cluster::start_at_version(3, 1, "");
+    let reply = error_of(&cluster.client(0).call("KEYSPACE CREATE a: STRATEGY raft LOCAL-READS all"));
+    assert!(reply.contains("LOCAL-READS") && reply.contains("version 4"), "{reply}");
+}
