@@ -78,8 +78,23 @@ def charts_show_what_happened_before_the_page_was_opened():
     with page.expect_response("**/api/history/1h") as response:
         page.select_option("#range", "1h")
     same(response.value.json()["step_ms"], 12_000)
+    with page.expect_response("**/api/history/24h") as response:
+        page.select_option("#range", "24h")
+    same(response.value.json()["step_ms"], 288_000)
     page.set_viewport_size({"width": 400, "height": 800})
     until(lambda: page.evaluate("document.documentElement.scrollWidth") <= 400, "the page to fit a phone")
+    page.close()
+
+
+def feeds_are_listed():
+    client.execute_command("KEYSPACE", "FEED", "order:", "TO", "<img src=y>")
+    page = open_page(0)
+    cells = page.locator("#feeds td")
+    expect(cells).to_contain_text(["order:", "<img src=y>", "running"])
+    until(lambda: writes("order:1"), "a write")
+    expect(cells.nth(3)).to_have_text(re.compile(r"^[1-9]"))
+    client.execute_command("KEYSPACE", "FEED", "order:", "TO", "<img src=y>", "STOP")
+    expect(page.locator("#feeding")).to_be_hidden()
     page.close()
 
 
@@ -91,6 +106,13 @@ def running_nodes_are_not_red():
     page.locator("#part-n3").click()
     expect(page.locator("#banner")).to_contain_text("This node may be the one that is cut off")
     expect_colours(page, "#nodes .dot", "backgroundColor", ["other", "other", "green"])
+    effect = page.locator("#banner details div", has_text="n3 cannot serve the default keyspace")
+    expect(effect).to_be_attached()
+    expect(effect).to_be_hidden()
+    page.locator("#banner summary", has_text="node n3 cannot reach n1, n2").click()
+    before = page.inner_text("#banner")
+    until(lambda: page.inner_text("#banner") != before, "the next update")
+    expect(effect).to_be_visible()
     page.locator("#heal").click()
     expect(page.locator("#banner")).to_have_text("All nodes are reachable.")
     page.close()
@@ -131,7 +153,14 @@ def a_dead_node_is_not_green_and_its_lag_grows():
     until(lambda: writes("cart:b"), "a write that n2 lacks")
     page.locator("#legend button", has_text="cart:").click()
     expect(page.locator("#lag_seconds text.y").last).to_have_text(re.compile(r"^([3-9]|\d\d) s$"))
+    expect(page.locator("#nodes")).to_contain_text(re.compile(r"\d entr"))
+    for width in [900, 1100]:
+        page.set_viewport_size({"width": width, "height": 1400})
+        for table in page.locator(".scroll").all():
+            same(table.evaluate("e => e.scrollWidth - e.clientWidth"), 0)
     page.locator("#start-n2").click()
+    expect(victim.locator("#events")).to_contain_text("the previous run recorded no stop")
+    expect(victim.locator("#events")).to_contain_text("n3 cannot be reached from here")
     expect_colours(page, "#map line:not(.hit)", "stroke", ["green"] * 3)
     expect_colours(victim, "#nodes .dot", "backgroundColor", ["green"] * 3)
     same(errors, [])
@@ -142,6 +171,7 @@ with sync_playwright() as playwright:
     run(
         history_needs_the_password,
         charts_show_what_happened_before_the_page_was_opened,
+        feeds_are_listed,
         running_nodes_are_not_red,
         faults_that_the_page_did_not_inject_show,
         a_dead_node_is_not_green_and_its_lag_grows,

@@ -8,6 +8,7 @@ pub mod first_start;
 pub mod format;
 pub mod identity;
 pub mod imports;
+pub mod line_file;
 pub mod permissions;
 pub mod rebuild;
 pub mod recovery;

@@ -26,6 +26,7 @@ pub use consort_base::log;
 pub use consort_config as config;
 pub use consort_datadir::identity::StartMode;
 pub use consort_state::audit::audit_kinds;
+pub use consort_state::cluster_events::CLUSTER_EVENT_KINDS;
 pub use consort_state::saves::BackupWriter;
 pub use consort_storage::FolderLock;
 pub use node::{Failure, Node, run};

@@ -1,5 +1,5 @@
 //! The availability log: changes in keyspace availability and node reachability, as seen from this node. It
-//! is sampled twice a second, logged, and retained for `CLUSTER PARTITIONS` and the status page.
+//! is sampled twice a second, logged, and retained for `CLUSTER PARTITIONS` and the audit trail.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -77,6 +77,12 @@ impl AvailabilityLog {
 
     pub fn availability(&self, prefix: &[u8]) -> Option<Availability> {
         self.inner.lock().availability.get(prefix).cloned()
+    }
+
+    /// The texts of the events that the sample at this time has found, oldest first.
+    pub fn found_at(&self, at_ms: u64) -> Vec<String> {
+        let inner = self.inner.lock();
+        inner.events.iter().filter(|event| event.at_ms == at_ms).map(|event| event.text.clone()).collect()
     }
 
     /// Newest first.

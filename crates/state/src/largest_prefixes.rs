@@ -10,6 +10,8 @@ pub struct Row {
     pub prefix: String,
     pub keys: u64,
     pub bytes: u64,
+    /// `exact`, `about`, or `at least` if the sample has rare large keys.
+    pub accuracy: &'static str,
 }
 
 #[derive(Debug, Default)]

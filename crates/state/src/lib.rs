@@ -7,6 +7,7 @@ pub mod availability;
 pub mod client_memory;
 pub mod client_query;
 pub mod clients;
+pub mod cluster_events;
 pub mod cluster_view;
 mod context;
 pub mod copies;

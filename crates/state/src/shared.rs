@@ -153,6 +153,7 @@ impl Shared {
             peer: address(&member.peer),
             alive: false,
         };
+        self.record_changes(catalogue);
         self.context.follow_users(catalogue);
         self.context.keyspace_names.follow(catalogue);
         self.context.traffic.follow(catalogue.keyspaces.keys());
@@ -166,6 +167,17 @@ impl Shared {
         let views = catalogue.members.iter().map(view).collect();
         self.context.cluster.set_catalogue(catalogue.clone(), placement.clone(), views);
         Some(placement)
+    }
+
+    /// Skips the changes from before this node's start, which it reads again from the log.
+    fn record_changes(&self, catalogue: &Catalogue) {
+        let (state, startup_epoch) =
+            (self.context.cluster.state(), self.startup_epoch.load(Ordering::Acquire));
+        if let Some(before) = state.catalogue.as_ref().filter(|before| before.epoch >= startup_epoch) {
+            for event in crate::cluster_events::between(before, catalogue) {
+                self.context.audit.record(&state, event);
+            }
+        }
     }
 
     /// Returns the checkpoint's epoch if the local catalogue, at `applied_epoch`, has reached it and too few

@@ -59,7 +59,7 @@ pub fn before_sync() -> io::Result<()> {
     Ok(())
 }
 
-pub(crate) fn before_write(file: &std::fs::File, end: u64) -> io::Result<()> {
+pub fn before_write(file: &std::fs::File, end: u64) -> io::Result<()> {
     match get() {
         Some(DiskFault::Full) => Err(io::ErrorKind::StorageFull.into()),
         _ => before_resize(file, end),

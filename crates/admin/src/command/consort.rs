@@ -69,6 +69,13 @@ pub(super) const CONSORT: Container = Container {
             run: recover,
         },
         Subcommand {
+            name: "report",
+            arity: 2,
+            usage: "REPORT",
+            about: "Return this node's configuration, metrics and charts. For consort ctl report.",
+            run: report,
+        },
+        Subcommand {
             name: "status",
             arity: 2,
             usage: "STATUS",
@@ -101,6 +108,17 @@ fn events(call: &mut Call<'_>) -> Action {
         ])
     };
     Value::Array(call.context.audit.events().into_iter().map(row).collect()).into()
+}
+
+fn report(call: &mut Call<'_>) -> Action {
+    let context = call.context;
+    let charts = context.history.windows(consort_base::clock::monotonic_ms());
+    map([
+        ("config", bulk(context.config.to_toml(false, false))),
+        ("metrics", bulk(crate::metrics::text(context).unwrap_or_default())),
+        ("charts", bulk(serde_json::to_string(&charts).unwrap_or_default())),
+    ])
+    .into()
 }
 
 fn transfer(call: &mut Call<'_>) -> Action {

@@ -109,7 +109,7 @@ function draw(chart) {
     parts.push(svg("line", { x1: MARGIN.left, x2: right, y1: level, y2: level }));
     parts.push(svg("text", { class: "y", x: MARGIN.left - 6, y: level + 4 }, chart.format(tick)));
   }
-  const tickMs = 1000 * ([15, 30, 60, 120, 300, 600, 900].find(seconds => x(start + seconds * 1000) - x(start) >= 70) ?? 1800);
+  const tickMs = 1000 * ([15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 14400, 21600].find(seconds => x(start + seconds * 1000) - x(start) >= 70) ?? 43200);
   for (let time = Math.ceil((start + offsetMs) / tickMs) * tickMs - offsetMs; time <= samples.now_ms; time += tickMs) {
     parts.push(svg("line", { x1: x(time), x2: x(time), y1: bottom, y2: bottom + 4 }));
     parts.push(svg("text", { class: "x", x: x(time), y: HEIGHT - 5 }, clock(time).slice(0, tickMs < 60000 ? 8 : 5)));

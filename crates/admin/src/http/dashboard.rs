@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use consort_base::clock::{monotonic_ms, wall_clock_ms};
+use consort_base::clock::wall_clock_ms;
 use consort_config::Config;
 use consort_core::histogram::Histogram;
 use consort_data::Command;
 use consort_replication::catalogue::{Answer, Answers, Catalogue, Estimate, Fault};
-use consort_replication::health::{AlarmKind, Observations};
+use consort_replication::health::{AlarmKind, Observations, headlines};
 use consort_state::availability::{current_fault, explain, latency};
 use consort_state::cluster_view::ClusterState;
 use consort_state::diagnostics::SlowEntry;
@@ -17,6 +17,9 @@ use consort_state::{Context, names, status};
 use serde_json::{Value, json};
 
 const SLOW_ENTRIES: usize = 8;
+const EVENTS: usize = 100;
+/// Without commands and logins, since the admin port knows no permissions.
+const EVENT_KINDS: [&str; 6] = ["alarm", "availability", "backup", "member", "process", "split"];
 
 /// The lag of the slowest replica, in entries.
 fn lag_entries(status: &consort_replication::contract::status::PartitionStatus) -> u64 {
@@ -93,15 +96,10 @@ pub fn state(context: &Context) -> Value {
             keyspace_json(&context.config, &state, catalogue, (&fault, &observed), prefix, keyspace)
         })
         .collect();
-    let events: Vec<Value> = context
-        .availability
-        .events()
-        .into_iter()
-        .take(12)
-        .map(|event| {
-            let ago_ms = monotonic_ms().saturating_sub(event.at_ms);
-            json!({ "at_ms": wall_clock_ms().saturating_sub(ago_ms), "what": event.text })
-        })
+    let events: Vec<Value> = (context.audit.events().into_iter().rev())
+        .filter(|event| EVENT_KINDS.contains(&event.kind))
+        .take(EVENTS)
+        .map(|event| json!({ "at_ms": event.time_ms, "kind": event.kind, "what": event.text }))
         .collect();
     let hints: u64 = state.hints.values().flatten().map(|status| status.hints).sum();
     let alarms = merge_alarms(summaries.values());
@@ -115,9 +113,10 @@ pub fn state(context: &Context) -> Value {
         "alarms": alarms.iter().map(|(_, text)| text).collect::<Vec<_>>(),
         "health": {
             "alarms": alarms.iter().map(|(name, text)| json!({ "name": name, "text": text })).collect::<Vec<_>>(),
+            "headlines": headlines(alarms.iter().map(|(name, text)| (&**name, &**text))),
             "tolerated_failures": tolerance.now, "configured_failures": tolerance.configured,
         },
-        "cluster_version": catalogue.version.0,
+        "cluster_version": catalogue.version.0, "feeds": feeds(&state, catalogue),
         "backup": { "age_ms": (backup.time_ms > 0).then(|| wall_clock_ms().saturating_sub(backup.time_ms)), "has_failed": backup.has_failed },
         "slow_log": slow_log(context), "broken_links": broken_links,
         "epoch": catalogue.epoch, "fault": fault_text,
@@ -135,6 +134,23 @@ pub fn state(context: &Context) -> Value {
 /// `null` until the first sample is ready.
 pub fn prefixes(context: &Context) -> Value {
     context.largest_prefixes.request().map_or(Value::Null, |rows| json!(rows))
+}
+
+/// The figures are `null` if the stream cannot be reached.
+fn feeds(state: &ClusterState, catalogue: &Catalogue) -> Vec<Value> {
+    let row = |feed: &consort_replication::model::feed::Feed| {
+        let (status, (database, stream)) =
+            (state.feeds.get(&feed.id), consort_data::database::split(&feed.target));
+        json!({
+            "prefix": consort_resp::Escaped(&feed.prefix).to_string(),
+            "stream": consort_resp::Escaped(stream).to_string(), "db": database,
+            "state": feed.state_name(status), "max_bytes": feed.options.max_bytes,
+            "is_stalled": status.is_some_and(|status| status.stall().is_some()),
+            "entries": status.map(|status| status.entries), "bytes": status.map(|status| status.bytes),
+            "unread": status.map(|status| status.unread), "lag_ms": status.map(|status| status.lag.lag_ms),
+        })
+    };
+    catalogue.feeds.iter().map(row).collect()
 }
 
 /// Several nodes may report the same fault.

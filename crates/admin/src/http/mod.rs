@@ -114,7 +114,7 @@ fn router(context: Context) -> Router {
 async fn history(State(context): State<Context>, Path(window): Path<String>) -> Response {
     match context.history.window(&window, monotonic_ms()) {
         Some(window) => Json(window).into_response(),
-        None => (StatusCode::NOT_FOUND, "the windows are 5m and 1h\n").into_response(),
+        None => (StatusCode::NOT_FOUND, "the windows are 5m, 1h and 24h\n").into_response(),
     }
 }
 

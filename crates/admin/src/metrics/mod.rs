@@ -27,6 +27,11 @@ pub fn route<S: Clone + Send + Sync + 'static>(context: &Context) -> MethodRoute
     get(move || std::future::ready(respond(&registry)))
 }
 
+pub(crate) fn text(context: &Context) -> Result<String, fmt::Error> {
+    let mut text = String::new();
+    prometheus_text::encode(&mut text, &registry(context)).map(|()| text)
+}
+
 fn registry(context: &Context) -> Registry {
     let mut registry = Registry::with_prefix("consort");
     registry.register_collector(Box::new(NodeCollector(context.clone())));

@@ -1,5 +1,6 @@
 //! `consort ctl events`: the audit trails of all nodes as one.
 
+use std::collections::BTreeMap;
 use std::process::ExitCode;
 
 use chrono::{DateTime, SecondsFormat};
@@ -7,6 +8,7 @@ use clap::Args;
 use consort_backup::time::{now_ms, parse_time};
 use consort_client::connection::{Connection, Login};
 use consort_client::status::{Status, field, list, number, text};
+use consort_replication::Version;
 use consort_resp::Value;
 use serde::Serialize;
 use serde_json::json;
@@ -15,12 +17,16 @@ use super::members::Members;
 use super::output::{Failure, Output};
 use super::{REQUEST_TIMEOUT, table};
 
+/// Nodes in contact learn of a change of the cluster within this time.
+const SAME_CHANGE_MS: u64 = 60_000;
+
 #[derive(Args, Debug)]
 pub struct Filter {
     /// Show only the events of a recent period, such as 30m, or from a time on, such as 2026-03-14T09:30:00Z
     #[arg(long = "since", value_name = "TIME", value_parser = parse_since, allow_hyphen_values = true)]
     since_ms: Option<u64>,
-    /// Show only these kinds: login, leader, alarm, or a command such as flushall or acl
+    /// Show only these kinds: alarm, availability, backup, leader, login, member, process, split, or a
+    /// command such as flushall or acl
     #[arg(long, value_name = "KIND", value_delimiter = ',', value_parser = parse_kind)]
     kind: Vec<String>,
 }
@@ -84,6 +90,28 @@ impl Filter {
     }
 }
 
+/// Every node records a change of the cluster. Keeps the first record of each.
+fn merge_cluster_events(events: &mut Vec<Event>) {
+    let mut changes = BTreeMap::<String, (u64, Vec<String>)>::new();
+    events.retain(|event| {
+        if !consort_server::CLUSTER_EVENT_KINDS.contains(&&*event.kind) {
+            return true;
+        }
+        let (until_ms, nodes) = changes.entry(event.text.clone()).or_default();
+        let is_new = event.time_ms >= *until_ms || nodes.contains(&event.node);
+        if is_new {
+            (*until_ms, *nodes) = (event.time_ms + SAME_CHANGE_MS, Vec::new());
+        }
+        nodes.push(event.node.clone());
+        is_new
+    });
+}
+
+/// `None` if the node keeps its events across restarts.
+fn memory_span_ms(status: &Status) -> Option<u64> {
+    (status.counter("cluster_version") < u64::from(Version::V4.0)).then_some(status.uptime_ms)
+}
+
 /// Exits with 1 if a node's events are missing.
 pub async fn run(
     filter: Filter,
@@ -104,9 +132,10 @@ pub async fn run(
     }
     events.retain(|event| filter.admits(event));
     events.sort_by_key(|event| event.time_ms);
+    merge_cluster_events(&mut events);
     let rows: Vec<_> = events.iter().map(Event::row).collect();
     table::table(&["TIME", "NODE", "USER", "FROM", "EVENT"], &rows).iter().for_each(|line| output.text(line));
-    let uptimes = members.ask(&["CONSORT", "STATUS"], |reply| number(field(reply, "uptime_ms")?)).await;
+    let uptimes = members.ask(&["CONSORT", "STATUS"], |reply| memory_span_ms(&Status::parse(reply)?)).await;
     let is_recent = |ms: &u64| filter.since_ms.is_none_or(|since_ms| now_ms().saturating_sub(*ms) > since_ms);
     let starts = uptimes
         .into_iter()

@@ -12,6 +12,7 @@ mod node;
 mod output;
 mod prefixes;
 mod recover;
+mod report;
 mod request;
 mod status;
 pub(crate) mod table;
@@ -50,7 +51,7 @@ pub struct Options {
 enum CtlCommand {
     /// Show nodes, partitions, leaders, terms, log positions and digests. Exits with 1 if there is an alarm
     Status,
-    /// Show the audit trail of all nodes: administrative commands, failed logins, new leaders and alarms
+    /// Show the audit trail of all nodes: administrative commands, failed logins, cluster changes and alarms
     Events(events::Filter),
     /// List, drain, remove and upgrade members, and change cluster-wide settings
     #[command(alias = "nodes")]
@@ -84,6 +85,12 @@ enum CtlCommand {
     /// Continue without nodes that are lost for good, after they have taken a majority with them
     #[command(subcommand)]
     Recover(recover::Command),
+    /// Collect status, settings, events and metrics for a bug report, without secrets, values or key names
+    Report {
+        /// The archive to create
+        #[arg(value_name = "FILE.tar.gz")]
+        file: std::path::PathBuf,
+    },
 }
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -119,6 +126,7 @@ async fn execute(mut options: Options, output: Output) -> Result<ExitCode, Failu
         }
         CtlCommand::Prefixes { count } => prefixes::run(&mut connection, count, output).await,
         CtlCommand::Moves(wait) => moves::run(&mut connection, wait, output).await,
+        CtlCommand::Report { file } => report::run(&file, connection, login, output).await,
         CtlCommand::Recover(command) => Ok(recover::run(command, &address, connection, login, output).await?),
     }
 }

@@ -5,6 +5,7 @@ mod clients;
 mod deployed;
 mod former_copies;
 mod growth;
+mod history;
 mod local_cluster;
 mod lost_quorum;
 mod lost_regions;

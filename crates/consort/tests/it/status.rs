@@ -55,6 +55,14 @@ fn a_cut_off_node_raises_alarms_and_alone_may_stop() {
         let alarms =
             ["node n3 cannot reach n1, n2 [ConsortPeerUnreachable]", "tolerated: 0 of 1", "n3 cannot serve"];
         wait_for_alarms(&cluster, 2, &alarms);
+        eventually("one headline", || {
+            let report = ctl(&cluster, 2, "status").1;
+            // A loaded machine may add causes of its own.
+            let is_of_load =
+                |line: &&str| ["(starved)", "-slow)", "overloaded"].iter().any(|text| line.contains(text));
+            let headlines = report.lines().filter(|line| line.starts_with("ALARM") && !is_of_load(line));
+            headlines.eq([format!("ALARM: {}", alarms[0])]).then_some(()).ok_or(report)
+        });
         wait_for_page(&cluster, 2, "/health/serving", 503, "");
         wait_for_page(&cluster, 0, "/metrics", 200, "consort_alarm{name=\"ConsortPeerUnreachable\"} 1");
         let (can_stop, text) = ctl(&cluster, 0, "node can-stop n2");
@@ -302,7 +310,7 @@ fn the_audit_trail_names_who_did_what_and_keeps_no_secret() {
     request(&mut cluster.connect(1).unwrap(), "AUTH ann s3cret-one").unwrap();
 
     let (is_whole, events) = ctl(&cluster, 2, "events --since 10m");
-    assert!(is_whole && events.contains("only in its log: n1 "), "{events}");
+    assert!(is_whole && !events.contains("only in its log"), "{events}");
     assert!(!ctl(&cluster, 2, "events --kind flushal").0);
     let has = |node: &str, user: &str, text: &str| {
         events.lines().any(|line| {

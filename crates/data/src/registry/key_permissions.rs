@@ -51,6 +51,8 @@ pub fn key_permission(name: &str, arguments: &[Bytes]) -> Option<KeyPermission> 
         "backup|start" | "backup|next" | "idempotent" => InHandler,
         // Like `FLUSHALL`, these concern the whole cluster. Without a quorum, nobody could grant more.
         "consort|recover" | "node|remove" => NotNeeded,
+        // Like `KEYSPACE FEEDS`, it names only the streams of feeds.
+        "consort|report" => NotNeeded,
         // The rest neither return nor change values.
         "keyspace|explain" | "keyspace|feeds" | "keyspace|failover" | "keyspace|info" | "keyspace|list"
         | "keyspace|of" | "consort|catalogue" | "consort|fault" | "consort|status" | "consort|transfer"

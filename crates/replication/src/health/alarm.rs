@@ -1,6 +1,6 @@
 //! The alarms that follow from a node's observations.
 //!
-//! Nodes word the same fault alike, so that their lists can be merged.
+//! Nodes word the same fault alike, so that their lists can be merged. `headline.rs` decodes the texts.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -7,6 +7,7 @@
 //! If no member has an alarm, every member serves every keyspace, and every group has all its copies.
 
 mod alarm;
+mod headline;
 mod outcomes;
 mod probes;
 mod stopping;
@@ -21,6 +22,7 @@ use consort_core::{NodeId, PartitionId};
 use consort_resp::Escaped;
 
 pub use self::alarm::{Alarm, AlarmKind, describe_route, describe_unfit};
+pub use self::headline::{Headline, headlines};
 pub use self::outcomes::{Activity, Failure, Outcomes};
 pub use self::probes::{ProbeFailure, Probes};
 use crate::catalogue::{Answer, Answers, Catalogue, Fault, Move, Side, explain_with_leaders, spare_nodes};

@@ -116,3 +116,76 @@ fn failures_count_after_two_seconds_and_until_they_end() {
     outcomes.record_success(None, Activity::Writes);
     assert_eq!([9000, 9500].map(|ms| outcomes.lasting(at_ms(ms)).len()), [1, 0]);
 }
+
+/// The headlines' texts for the alarms of the given nodes. Checks that each alarm shows exactly once.
+fn headline_texts(
+    nodes: &[usize],
+    extra: &[(&str, &str)],
+    fault: impl Fn(&mut Observations<'_>),
+) -> Vec<String> {
+    let catalogue = cluster();
+    let mut alarms =
+        BTreeSet::from_iter(extra.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned())));
+    for node in nodes {
+        let mut seen = Observations { me: NODES[*node], ..at_n1(&catalogue) };
+        fault(&mut seen);
+        alarms.extend(seen.alarms(&[]).into_iter().map(|alarm| (alarm.kind.name(), alarm.text)));
+    }
+    let found = headlines(alarms.iter().map(|(name, text)| (&**name, &**text)));
+    for (position, (_, text)) in alarms.iter().enumerate() {
+        let shown = found.iter().filter(|line| line.text == *text || line.related.contains(&position));
+        assert_eq!(shown.count(), 1, "{text}: {found:?}");
+    }
+    found.into_iter().map(|headline| headline.text).collect()
+}
+
+fn isolate_n3(seen: &mut Observations<'_>) {
+    if seen.me == NODES[2] {
+        seen.unreachable.extend(&NODES[..2]);
+        seen.unfit.insert(seen.me, Cause::Isolated);
+        seen.failures.push(Failure {
+            keyspace: None,
+            activity: Activity::Writes,
+            code: ErrorCode::ClusterDown,
+        });
+    } else {
+        seen.unreachable.insert(NODES[2]);
+    }
+}
+
+#[test]
+fn one_cause_has_one_headline() {
+    for nodes in [&[0, 1, 2][..], &[2]] {
+        assert_eq!(headline_texts(nodes, &[], isolate_n3), ["node n3 cannot reach n1, n2"]);
+    }
+    let copy = ("ConsortIncompleteCopies", "node n3 has an incomplete copy of partition 0");
+    assert_eq!(headline_texts(&[0, 1], &[copy], isolate_n3), ["nodes n1, n2 cannot reach n3"]);
+    let down = ("ConsortNodeDown", "node n3 cannot be queried: connection refused");
+    assert_eq!(headline_texts(&[0, 1], &[down, copy], isolate_n3), [down.1]);
+    let full_disk = |seen: &mut Observations<'_>| {
+        seen.is_disk_full = seen.me == NODES[2];
+        seen.unfit.insert(NODES[2], Cause::DiskFull);
+    };
+    assert_eq!(headline_texts(&[0, 1, 2], &[copy], full_disk), ["node n3: the disk is full"]);
+    let sites = ["a cannot reach c, d", "b cannot reach c, d", "c cannot reach a, b", "d cannot reach a, b"]
+        .map(|text| format!("node {text}"));
+    let sites = sites.each_ref().map(|text| ("ConsortPeerUnreachable", &**text));
+    assert_eq!(headline_texts(&[], &sites, |_| {}), ["nodes a, b cannot reach c, d"]);
+}
+
+#[test]
+fn a_second_cause_is_not_hidden_by_the_first() {
+    for other in [
+        ("ConsortDiskFull", "node n3: the disk is full"),
+        ("ConsortNodeUnfit", &describe_unfit("n3", Cause::DiskStalled)),
+        ("ConsortFileDamaged", "node n3 has damaged files that await repair"),
+        ("ConsortCommandsFailing", "node n1: writes of keyspace 'a:' fail with OOM"),
+        ("ConsortIncompleteCopies", "node n1 has an incomplete copy of partition 0"),
+        ("ConsortOfALaterRelease", "node n3 cannot reach the moon"),
+    ] {
+        assert_eq!(
+            headline_texts(&[0, 1, 2], &[other], isolate_n3),
+            ["node n3 cannot reach n1, n2", other.1]
+        );
+    }
+}

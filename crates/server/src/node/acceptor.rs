@@ -206,7 +206,10 @@ async fn sample_and_sweep(node: &Shared) {
             context.health.sample(&context.traffic);
             let observed = status::observe(context, &state);
             context.health.follow(&observed);
-            context.availability.sample(&state, &observed, monotonic_ms());
+            context.availability.sample(&state, &observed, now_ms);
+            for text in context.availability.found_at(now_ms) {
+                context.audit.record(&state, consort_state::audit::Event::of_node("availability", text));
+            }
             context.audit.flush();
         }
         if count % SAMPLES_PER_SWEEP == 0 {

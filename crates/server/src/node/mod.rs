@@ -7,6 +7,7 @@ mod acceptor;
 mod assignment;
 mod auto;
 mod disk_probe;
+mod history;
 mod probes;
 mod rebuild;
 mod restart;
@@ -97,6 +98,7 @@ pub async fn run(
     };
     let node = Arc::new(Shared::new(config, opened));
     node.context.saves.writer.get_or_init(|| backup_writer);
+    let history = history::HistoryWriter::start(&node);
     let started = Workers::start(&node).await;
     // A folder that has just been rebuilt is not rebuilt again.
     if let Some(damage) = node.damage_at_start.get().filter(|_| restarts && restart::damage().is_none()) {
@@ -139,5 +141,6 @@ pub async fn run(
     if let Err(reason) = recorder.flush() {
         tracing::warn!(reason, "outdated data folders may go undetected");
     }
+    history.stop(&node.context).await;
     Ok(())
 }

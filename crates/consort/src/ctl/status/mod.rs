@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use consort_client::connection::{Connection, Login};
 use consort_client::status::{Alarm, Health, Keyspace, Partition, Replica, Status, field, list, query};
+use consort_replication::health::{Headline, headlines};
 use consort_resp::Value;
 use serde::Serialize;
 
@@ -29,12 +30,19 @@ pub async fn run(
 ) -> Result<ExitCode, Failure> {
     let report = Report::collect(address, first, login).await?;
     report.lines().iter().for_each(|line| output.text(line));
-    output.json(&report);
+    output.json(&Document { headlines: report.headlines(), report: &report });
     Ok(if report.alarms.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn alarm(name: &str, text: String) -> Alarm {
     Alarm { name: format!("Consort{name}"), text }
+}
+
+#[derive(Serialize)]
+struct Document<'a> {
+    #[serde(flatten)]
+    report: &'a Report,
+    headlines: Vec<Headline>,
 }
 
 #[derive(Debug, Serialize)]
@@ -198,6 +206,10 @@ impl Report {
         }
     }
 
+    fn headlines(&self) -> Vec<Headline> {
+        headlines(self.health.alarms.iter().map(|alarm| (&*alarm.name, &*alarm.text)))
+    }
+
     fn lines(&self) -> Vec<String> {
         let mut lines = vec![format!("cluster {}, via {}", self.cluster, self.asked), String::new()];
         let headings =
@@ -243,7 +255,12 @@ impl Report {
         if self.nodes.values().filter_map(|node| node.status.as_ref()).any(|status| status.health.is_some()) {
             lines.push(format!("node failures tolerated: {tolerated_failures} of {configured_failures}"));
         }
-        lines.extend(alarms.iter().map(|Alarm { name, text }| format!("ALARM: {text} [{name}]")));
+        for Headline { name, text, related } in self.headlines() {
+            lines.push(format!("ALARM: {text} [{name}]"));
+            lines.extend(
+                related.into_iter().map(|at| format!("  - {} [{}]", alarms[at].text, alarms[at].name)),
+            );
+        }
         lines.push(match alarms.is_empty() {
             true => "no alarms".into(),
             false => "docs/runbook.md has an entry for each name in brackets".into(),

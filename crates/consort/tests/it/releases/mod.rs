@@ -59,8 +59,11 @@ fn released_data_is_intact_before_and_after_finalization() {
         let mut cluster = Cluster::unpack(this_binary(), &release.join("data.tar.gz"));
         contents::start_and_expect_hints(&mut cluster);
         contents::expect(&cluster, &expected);
+        let events = cluster.folder.join("n1/events");
+        assert!(!events.exists(), "the file is part of cluster version 4");
 
         eventually("finalization", || cluster.request(0, "NODE UPGRADE FINALIZE"));
+        eventually("the stored events", || events.metadata().map_err(|error| error.to_string()));
         // The next start of this node then spreads its groups.
         eventually("the new version in node.toml", || {
             let identity = std::fs::read_to_string(cluster.folder.join("n1/node.toml")).unwrap();

@@ -314,6 +314,7 @@ const CONSORT: &[Command] = &[
     row("consort|help", 2, ALWAYS_ALLOWED, "", "0.1.0", "Lists the subcommands."),
     row("consort|note", 3, ADMIN, "", "0.3.0", "Adds a note to this node's audit trail."),
     row("consort|recover", -2, ADMIN, "", "0.1.0", "Takes a step of a forced recovery."),
+    query("consort|report", 2, ADMIN, "", "0.4.0", "Returns this node's configuration, metrics and charts."),
     query("consort|status", 2, ADMIN, "", "0.1.0", "Returns nodes, partitions and counters."),
     row("consort|transfer", 4, ADMIN, "", "0.1.0", "Transfers a partition's leadership to a node."),
 ];

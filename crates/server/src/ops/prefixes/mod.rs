@@ -61,6 +61,7 @@ impl RecentCommands {
 struct Load {
     keys: f64,
     bytes: f64,
+    has_rare_keys: bool,
     reads: f64,
     writes: f64,
     commands: BTreeSet<String>,
@@ -80,7 +81,7 @@ pub async fn report(worker: &Rc<Worker>, count: usize) -> Result<Value, OpError>
     let rows = loads.into_iter().take(count).map(|(prefix, load)| row(prefix, load, &recent, &catalogue));
     Ok(map(vec![
         ("prefixes", Value::Array(rows.collect())),
-        ("sampled_keys", Value::Integer(sizes.keys.len() as i64)),
+        ("sampled_keys", Value::Integer((sizes.keys.len() + sizes.rare_keys.len()) as i64)),
         ("missing_nodes", Value::Integer(recent.missing_nodes as i64)),
         ("missing_groups", Value::Integer(sizes.missing_groups as i64)),
     ]))
@@ -96,7 +97,7 @@ pub async fn sample_for_dashboard(worker: Rc<Worker>) {
         }
         let mut sizes = sizes::sample(&worker).await;
         // The admin port knows no key permissions, so it gets nothing beyond the first colon.
-        for (key, _) in &mut sizes.keys {
+        for (key, _) in sizes.keys.iter_mut().chain(&mut sizes.rare_keys) {
             key.truncate(
                 Some(first_segment(key)).filter(|first| first.ends_with(b":")).map_or(0, <[u8]>::len),
             );
@@ -105,6 +106,11 @@ pub async fn sample_for_dashboard(worker: Rc<Worker>) {
             prefix: consort_resp::Escaped(prefix).to_string(),
             keys: load.keys.round() as u64,
             bytes: load.bytes.round() as u64,
+            accuracy: match () {
+                () if load.has_rare_keys || sizes.missing_groups > 0 => "at least",
+                () if sizes.weight > 1.0 => "about",
+                () => "exact",
+            },
         };
         let mut rows = Vec::from_iter(loads(&[], &sizes).into_iter().map(row));
         rows.sort_by_key(|row| std::cmp::Reverse(row.bytes));
@@ -119,7 +125,7 @@ fn loads<'a>(samples: &'a [Sample], sizes: &'a sizes::Sizes) -> BTreeMap<&'a [u8
     for prefix in samples
         .iter()
         .map(|sample| &sample.prefix[..])
-        .chain(sizes.keys.iter().map(|(key, _)| prefix_of(key)))
+        .chain(sizes.keys.iter().chain(&sizes.rare_keys).map(|(key, _)| prefix_of(key)))
     {
         children.entry(first_segment(prefix)).or_default().insert(prefix);
     }
@@ -132,6 +138,12 @@ fn loads<'a>(samples: &'a [Sample], sizes: &'a sizes::Sizes) -> BTreeMap<&'a [u8
         let load = loads.entry(shown(prefix_of(key))).or_default();
         load.keys += sizes.weight;
         load.bytes += sizes.weight * *bytes as f64;
+    }
+    for (key, bytes) in &sizes.rare_keys {
+        let load = loads.entry(shown(prefix_of(key))).or_default();
+        load.keys += 1.0;
+        load.bytes += *bytes as f64;
+        load.has_rare_keys = true;
     }
     for Sample { prefix, used, per_second, .. } in samples {
         let load = loads.entry(shown(prefix)).or_default();

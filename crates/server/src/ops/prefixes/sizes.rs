@@ -1,5 +1,6 @@
 //! Measures a uniform sample of the cluster's keys, with ordinary reads.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 
 use bytes::Bytes;
@@ -8,12 +9,17 @@ use consort_data::Command;
 use consort_data::database::{self, Selection};
 use consort_replication::model::request::{Call, Reply};
 use consort_resp::Value;
+use consort_state::prefixes::first_segment;
 use tokio::task::JoinSet;
 
 use crate::worker::Worker;
 
 /// A cluster with no more keys than this is measured exactly.
 const SAMPLED_KEYS: u64 = 2048;
+/// A key is large if it has this many times the median size, and it dwarfs keys that are as much smaller.
+const LARGE_FACTOR: u64 = 16;
+/// Fewer sampled keys say too little about how many like them exist.
+const MIN_SIMILAR_KEYS: usize = 4;
 
 #[derive(Debug, Default)]
 pub struct Sizes {
@@ -21,7 +27,32 @@ pub struct Sizes {
     pub keys: Vec<(Bytes, u64)>,
     /// The number of keys that each stands for.
     pub weight: f64,
+    /// Sampled keys that are large and have few like them under their prefix. Each stands only for itself.
+    pub rare_keys: Vec<(Bytes, u64)>,
     pub missing_groups: usize,
+}
+
+impl Sizes {
+    /// `keys` were drawn from `total` keys, some perhaps twice.
+    fn estimate(mut keys: Vec<(Bytes, u64)>, total: u64) -> Sizes {
+        keys.sort_by_key(|(_, bytes)| *bytes);
+        let median = keys.get(keys.len() / 2).map_or(0, |(_, bytes)| *bytes);
+        let prefix = |key| Some(first_segment(key)).filter(|first| first.ends_with(b":"));
+        let mut seen = BTreeSet::new();
+        let distinct = keys.iter().filter(|(key, _)| seen.insert(key));
+        let mut distinct = Vec::from_iter(distinct.map(|(key, bytes)| (prefix(key), *bytes, key)));
+        distinct.sort();
+        let mut rare_keys = Vec::new();
+        for of_prefix in distinct.chunk_by(|one, other| one.0 == other.0) {
+            let common_bytes = of_prefix.iter().nth_back(MIN_SIMILAR_KEYS - 1).map_or(median, |key| key.1);
+            let rare = of_prefix.iter().filter(|key| key.1 > LARGE_FACTOR * common_bytes.max(median));
+            rare_keys.extend(rare.map(|(_, bytes, key)| ((*key).clone(), *bytes)));
+        }
+        let names = BTreeSet::from_iter(rare_keys.iter().map(|(key, _)| key));
+        keys.retain(|(key, _)| !names.contains(key));
+        let weight = (total - rare_keys.len() as u64) as f64 / keys.len().max(1) as f64;
+        Sizes { keys, weight, rare_keys, missing_groups: 0 }
+    }
 }
 
 /// One database of one group.
@@ -104,5 +135,25 @@ pub async fn sample(worker: &Rc<Worker>) -> Sizes {
         }
     }
     let keys: Vec<_> = measuring.join_all().await.into_iter().flatten().collect();
-    Sizes { weight: total as f64 / keys.len().max(1) as f64, keys, missing_groups }
+    match total > SAMPLED_KEYS {
+        true => Sizes { missing_groups, ..Sizes::estimate(keys, total) },
+        false => Sizes { keys, weight: 1.0, rare_keys: Vec::new(), missing_groups },
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rare_large_key_counts_once_however_often_it_is_drawn() {
+        let key = |name: &str, bytes| (Bytes::from(name.to_owned()), bytes);
+        let mut keys = Vec::from_iter((0..1989).map(|number| key(&format!("small:{number}"), 100)));
+        keys.extend((0..10).map(|number| key(&format!("image:{number}"), 1 << 20)));
+        keys.push(key("lone:1", 100));
+        let rare = [key("queue", 1 << 20), key("big:1", 1 << 20), key("small:index", 1 << 20)];
+        keys.extend(rare.iter().cycle().take(15).cloned());
+        let sizes = Sizes::estimate(keys, 10_003);
+        assert_eq!((&sizes.rare_keys[..], sizes.keys.len(), sizes.weight), (&rare[..], 2000, 5.0));
+    }
 }
