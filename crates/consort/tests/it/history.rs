@@ -59,6 +59,7 @@ fn events_and_charts_survive_a_kill_a_stop_and_damage() {
     let shown = get(&cluster, "/api/state")["events"].to_string();
     assert!(shown.contains("recorded no stop") && !shown.contains("NOTE"), "{shown}");
 
+    wait_for_file(&cluster, "events", "recorded no stop");
     cluster.signal(0, "-TERM");
     assert!(cluster.wait(0).success());
     fs::write(cluster.folder.join("n1/charts"), [0xff; 5000]).unwrap();
