@@ -6,7 +6,7 @@ pub const CATEGORIES: &str = "admin bitmap blocking connection dangerous fast ge
 
 /// The commands of Redis 8.8 and Valkey 9.1 that Consort lacks.
 const COMMANDS: &str = "arcount ardel ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset arnext arop arring \
-    arscan arseek arset debug failover hotkeys lolwut \
+    arscan arseek arset debug failover lolwut \
     pfdebug pfselftest replicaof slaveof \
     trimslots vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim \
     xidmprecord";
@@ -15,7 +15,7 @@ const COMMANDS: &str = "arcount ardel ardelrange arget argetrange argrep arinfo 
 const SUBCOMMANDS: &str = "acl|load acl|save cluster|addslots \
     cluster|addslotsrange cluster|bumpepoch cluster|count-failure-reports cluster|delslots cluster|delslotsrange \
     cluster|failover cluster|flushslots cluster|forget cluster|meet cluster|migration cluster|replicate cluster|reset \
-    cluster|saveconfig cluster|set-config-epoch cluster|setslot cluster|slot-stats cluster|syncslots config|rewrite \
+    cluster|saveconfig cluster|set-config-epoch cluster|setslot cluster|syncslots config|rewrite \
     memory|malloc-stats script|debug";
 
 pub fn has_category(name: &str) -> bool {

@@ -26,6 +26,30 @@ pub struct Recover {
     pub orders: Vec<Order>,
 }
 
+/// A question about the samples of all nodes.
+#[derive(Debug, PartialEq, Eq)]
+pub enum LoadQuery {
+    /// `CONSORT TOP`, for a user who may read the keys that match these patterns.
+    Top {
+        count: usize,
+        readable: Vec<Bytes>,
+    },
+    Slots(SlotStats),
+}
+
+pub const SLOT_METRICS: [&str; 4] = ["key-count", "cpu-usec", "network-bytes-in", "network-bytes-out"];
+
+/// `CLUSTER SLOT-STATS`.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct SlotStats {
+    pub slots: Vec<u16>,
+    pub database: u16,
+    /// An index into [`SLOT_METRICS`].
+    pub order_by: Option<usize>,
+    pub is_ascending: bool,
+    pub limit: Option<usize>,
+}
+
 /// `BACKUP START`.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Start {

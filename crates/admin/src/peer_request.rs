@@ -24,6 +24,9 @@ pub enum Request {
     Kill(ScriptKind),
     Prefixes,
     Clients(ClientQuery),
+    /// From cluster version 4 on, like the next.
+    Top,
+    SlotTotals,
 }
 
 /// Whether there are peers and all of them understand these messages.

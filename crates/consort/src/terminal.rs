@@ -1,10 +1,11 @@
 //! Output to the terminal, escaped as in [`consort_client::terminal`].
 
 use std::fmt::Display;
+use std::io::Write;
 
 use clap::error::{ContextKind, ContextValue};
 pub use consort_client::terminal::{document, line, lines};
-use consort_resp::redact;
+use consort_resp::{Printable, redact};
 use consort_server::log;
 use tracing::Level;
 
@@ -16,6 +17,22 @@ pub fn error(text: impl Display) {
 
 pub fn warning(text: impl Display) {
     log::print(Level::WARN, &consort_client::terminal::error_text(format_args!("warning: {text}")));
+}
+
+/// Replaces the last `drawn` lines, with a single write to avoid flicker. Returns the number of new ones.
+pub fn redraw(drawn: usize, lines: &[String]) -> usize {
+    let (width, height) = terminal_size::terminal_size()
+        .map_or((110, 40), |(width, height)| (usize::from(width.0), usize::from(height.0)));
+    let mut out = if drawn > 0 { format!("\x1b[{drawn}A\r") } else { String::new() };
+    let shown = lines.len().min(height.saturating_sub(1));
+    for line in &lines[..shown] {
+        out.extend(Printable(line).to_string().chars().take(width.saturating_sub(1)));
+        out.push_str("\x1b[K\n");
+    }
+    out.push_str("\x1b[J");
+    document(&out);
+    let _ = std::io::stdout().flush();
+    shown
 }
 
 pub fn redact_arguments(mut error: clap::Error) -> clap::Error {

@@ -125,7 +125,7 @@ impl Eviction {
         }
     }
 
-    pub(crate) fn counts_frequency(self) -> bool {
+    pub fn counts_frequency(self) -> bool {
         matches!(self, Eviction::AllKeysLfu | Eviction::VolatileLfu)
     }
 

@@ -53,6 +53,7 @@ pub use collection::{CollectionRef, Kind};
 pub use commands::blocking::{Blocking, blocking};
 pub use commands::conflict::conflicts_prefix;
 pub use commands::dump::restored_accesses;
+pub use commands::inspect::NO_FREQUENCY;
 pub use commands::listing::listed_prefix;
 pub use commands::migrate::MigrateOptions;
 pub use commands::sort::key_prefixes;

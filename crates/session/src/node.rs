@@ -154,6 +154,9 @@ pub trait Node: Debug + 'static {
     /// An attempt at a transaction across groups has ended.
     fn count_attempt(&self, _is_retried: bool) {}
 
+    /// The commands of a transaction across groups have together lost this time to others on the same keys.
+    fn count_lock_wait(&self, _call: &Call, _time: Duration) {}
+
     /// Whether the node is stopping.
     fn is_draining(&self) -> bool {
         false

@@ -90,6 +90,17 @@ impl ReadRun {
         }
     }
 
+    #[inline]
+    pub fn answered(&self) -> usize {
+        self.answered
+    }
+
+    /// The arguments of a read, and the stored keys among them.
+    pub fn read(&self, index: usize) -> (&[Bytes], &[Bytes]) {
+        let arguments = &self.arguments[self.reads[index].arguments.clone()];
+        (arguments, &arguments[1..=self.reads[index].key_count])
+    }
+
     pub fn is_complete(&self) -> bool {
         self.answered == self.reads.len()
     }

@@ -50,6 +50,7 @@ pub(crate) fn weight_of(call: &Call) -> usize {
 pub(crate) struct Member {
     pub job: Job,
     pub client: u64,
+    pub queued_ms: Cell<u64>,
     /// The time that it has once its turn comes.
     pub timeout_ms: u64,
     /// A job that is no longer wanted once it has its locks is refused.

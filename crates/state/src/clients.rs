@@ -235,6 +235,12 @@ impl Client {
         self.names.lock().clone()
     }
 
+    /// The start of its name and of its user's, which may take megabytes.
+    pub fn short_names(&self) -> [Vec<u8>; 2] {
+        let names = self.names.lock();
+        [names.name.as_bytes(), &names.user].map(|name| name[..name.len().min(128)].to_vec())
+    }
+
     pub fn set_unconfirmed(&self, credential: Option<Credential>) {
         *self.unconfirmed.lock() = credential;
     }

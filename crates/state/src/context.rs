@@ -31,6 +31,7 @@ use crate::imports::Imports;
 use crate::lag_history::LagHistory;
 use crate::largest_prefixes::LargestPrefixes;
 use crate::link_faults::LinkFaults;
+use crate::load::Load;
 use crate::logins::FailedLogins;
 use crate::long_scripts::LongScripts;
 use crate::memory::Memory;
@@ -57,6 +58,7 @@ pub struct Context {
     pub history: Arc<History>,
     pub keyspace_names: Arc<KeyspaceNames>,
     pub prefixes: Arc<PrefixUsage>,
+    pub load: Arc<Load>,
     pub largest_prefixes: Arc<LargestPrefixes>,
     pub pause: Arc<Pause>,
     pub memory: Arc<Memory>,
@@ -140,6 +142,7 @@ impl Context {
             stats: Arc::default(),
             diagnostics: Arc::default(),
             pause: Arc::default(),
+            load: Arc::default(),
             prefixes: Arc::default(),
             largest_prefixes: Arc::default(),
             cluster,

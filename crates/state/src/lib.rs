@@ -21,6 +21,7 @@ pub mod lag_history;
 pub mod largest_prefixes;
 pub mod link_faults;
 pub mod links;
+pub mod load;
 pub mod logins;
 pub mod long_scripts;
 pub mod memory;

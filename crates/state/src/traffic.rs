@@ -161,7 +161,7 @@ impl Traffic {
             .collect()
     }
 
-    fn scopes(&self) -> Vec<(Scope, Row)> {
+    pub(crate) fn scopes(&self) -> Vec<(Scope, Row)> {
         let rows = self.rows();
         let fixed = [
             (Scope::NoKeys, Row::default()),
@@ -172,7 +172,7 @@ impl Traffic {
         fixed.into_iter().chain(own.map(|(prefix, row)| (Scope::Keyspace(prefix.clone()), *row))).collect()
     }
 
-    fn total(&self, row: Row, class: Class) -> Distribution {
+    pub(crate) fn total(&self, row: Row, class: Class) -> Distribution {
         let mut total = Distribution::default();
         for rows in &self.buckets {
             total.merge(&rows[usize::from(row.0)][class as usize].snapshot());

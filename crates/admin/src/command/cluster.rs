@@ -97,6 +97,13 @@ pub(super) const CLUSTER: Container = Container {
             run: replicas,
         },
         Subcommand {
+            name: "slot-stats",
+            arity: -4,
+            usage: "SLOT-STATS SLOTSRANGE <first> <last> | ORDERBY <metric> [LIMIT <count>] [ASC | DESC]",
+            about: "Return the keys, processor time and client traffic of this shard's slots.",
+            run: super::load::slot_stats,
+        },
+        Subcommand {
             name: "slots",
             arity: 2,
             usage: "SLOTS",

@@ -408,6 +408,7 @@ fn get(call: &mut Call<'_>) -> Action {
 
 fn resetstat(call: &mut Call<'_>) -> Action {
     call.context.stats.reset();
+    call.context.load.reset_slot_totals();
     call.context.client_memory.evicted_clients.set(0);
     *call.context.diagnostics.commands.lock() = CommandStats::default();
     Value::OK.into()

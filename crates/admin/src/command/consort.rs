@@ -83,6 +83,13 @@ pub(super) const CONSORT: Container = Container {
             run: status,
         },
         Subcommand {
+            name: "top",
+            arity: -2,
+            usage: "TOP [COUNT <count>]",
+            about: "Return the parts of the cluster's latency, and its busiest keys, slots, clients and users.",
+            run: super::load::top,
+        },
+        Subcommand {
             name: "transfer",
             arity: 4,
             usage: "TRANSFER <partition> <node>",

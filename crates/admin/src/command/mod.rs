@@ -20,11 +20,13 @@ mod explain;
 mod export;
 mod function;
 mod growth;
+mod hot_keys;
 pub mod in_script;
 pub mod info;
 mod introspection;
 mod keyspace;
 mod latency;
+mod load;
 mod memory_limit;
 mod node;
 mod prefix;
@@ -103,6 +105,7 @@ pub enum Action {
     },
     Feed(crate::operation::FeedOrder),
     Feeds,
+    Load(crate::operation::LoadQuery),
     /// `KEYSPACE PREFIXES`: sample every node and group.
     Prefixes {
         count: usize,
@@ -227,6 +230,7 @@ const COMMANDS: &[(&str, fn(&mut Call<'_>) -> Action)] = &[
     ("echo", connection::echo),
     ("function", function::function),
     ("hello", connection::hello),
+    ("hotkeys", hot_keys::hotkeys),
     ("info", info::info),
     ("keyspace", keyspace::keyspace),
     ("lastsave", save::lastsave),
@@ -267,6 +271,7 @@ const CONTAINERS: &[&subcommand::Container] = &[
     &command_log::SLOWLOG,
     &command_log::COMMANDLOG,
     &function::FUNCTION,
+    &hot_keys::HOTKEYS,
     &keyspace::KEYSPACE,
     &node::NODE,
     &config::CONFIG,

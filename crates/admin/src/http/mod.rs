@@ -30,6 +30,7 @@ use crate::metrics;
 /// The dashboard needs no build step and loads nothing from other hosts.
 const PAGE: &str = include_str!("page.html");
 const CHARTS: &str = include_str!("charts.js");
+const TOP: &str = include_str!("top.js");
 
 /// Starts the admin thread if `admin.listen` is set. It runs until the process exits.
 pub fn start(context: &Context) -> Result<(), ConfigError> {
@@ -98,6 +99,8 @@ fn router(context: Context) -> Router {
             "/charts.js",
             get(async || ([(header::CONTENT_TYPE, "text/javascript; charset=utf-8")], CHARTS)),
         )
+        .route("/api/top", get(async |State(context): State<Context>| Json(context.load.dashboard.request())))
+        .route("/top.js", get(async || ([(header::CONTENT_TYPE, "text/javascript; charset=utf-8")], TOP)))
         .route("/metrics", metrics::route(&context))
         .route("/health/live", get(async |State(context): State<Context>| health::live(&context)))
         .route(

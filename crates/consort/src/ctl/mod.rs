@@ -16,6 +16,7 @@ mod report;
 mod request;
 mod status;
 pub(crate) mod table;
+mod top;
 
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -51,6 +52,8 @@ pub struct Options {
 enum CtlCommand {
     /// Show nodes, partitions, leaders, terms, log positions and digests. Exits with 1 if there is an alarm
     Status,
+    /// Show live why commands are slow, and the busiest keys, slots, clients and users of the cluster
+    Top(top::Options),
     /// Show the audit trail of all nodes: administrative commands, failed logins, cluster changes and alarms
     Events(events::Filter),
     /// List, drain, remove and upgrade members, and change cluster-wide settings
@@ -124,6 +127,7 @@ async fn execute(mut options: Options, output: Output) -> Result<ExitCode, Failu
             Catalogue::fetch(&mut connection, REQUEST_TIMEOUT).await?.lines().iter().for_each(terminal::line);
             Ok(ExitCode::SUCCESS)
         }
+        CtlCommand::Top(view) => top::run(view, connection, (&options.target, login), output).await,
         CtlCommand::Prefixes { count } => prefixes::run(&mut connection, count, output).await,
         CtlCommand::Moves(wait) => moves::run(&mut connection, wait, output).await,
         CtlCommand::Report { file } => report::run(&file, connection, login, output).await,

@@ -38,29 +38,11 @@ impl Screen {
 
     pub fn show(&mut self, layout: &Layout, watch: &Watch) {
         if self.terminal {
-            self.refresh(&lines(layout, watch));
+            self.table_height = crate::terminal::redraw(self.table_height, &lines(layout, watch));
         } else {
             self.print_changes(layout, watch);
         }
         self.ready = watch.is_ready();
-    }
-
-    /// Redraws the table in place, with a single write to avoid flicker.
-    fn refresh(&mut self, lines: &[String]) {
-        let (width, height) = terminal_size::terminal_size()
-            .map_or((110, 40), |(width, height)| (usize::from(width.0), usize::from(height.0)));
-        let mut out = String::new();
-        if self.table_height > 0 {
-            out.push_str(&format!("\x1b[{}A\r", self.table_height));
-        }
-        let shown = lines.len().min(height.saturating_sub(1));
-        for line in &lines[..shown] {
-            out.extend(Printable(line).to_string().chars().take(width.saturating_sub(1)));
-            out.push_str("\x1b[K\n");
-        }
-        out.push_str("\x1b[J");
-        self.table_height = shown;
-        write_stdout(&out);
     }
 
     fn print_changes(&mut self, layout: &Layout, watch: &Watch) {

@@ -23,7 +23,7 @@ const LIST_LISTPACK_BYTES: usize = 8192 - 7;
 
 const INTEGER_BYTES: u64 = 20;
 
-const NO_FREQUENCY: &str = "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please \
+pub const NO_FREQUENCY: &str = "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please \
     note that when switching between policies at runtime LRU and LFU data will take some time to adjust.";
 
 pub(crate) fn object(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {

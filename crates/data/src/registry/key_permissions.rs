@@ -49,6 +49,8 @@ pub fn key_permission(name: &str, arguments: &[Bytes]) -> Option<KeyPermission> 
         "backup|load" => Prefix(Bytes::new(), BOTH),
         // Reading all keys, and the permissions of the inner command.
         "backup|start" | "backup|next" | "idempotent" => InHandler,
+        // It hides the names of keys that the user may not read.
+        "consort|top" => InHandler,
         // Like `FLUSHALL`, these concern the whole cluster. Without a quorum, nobody could grant more.
         "consort|recover" | "node|remove" => NotNeeded,
         // Like `KEYSPACE FEEDS`, it names only the streams of feeds.

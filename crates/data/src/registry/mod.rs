@@ -106,7 +106,7 @@ pub struct Command {
     /// Whether `flags` has `denyoom`, unless the command [only moves an element](Command::moves_element).
     grows: bool,
     /// Whether `flags` has `fast` and `noscript`.
-    pub(crate) is_fast: bool,
+    pub is_fast: bool,
     pub(crate) is_refused_in_scripts: bool,
     /// Patterns and random repetitions can make a command slow, or read other keys, whatever its key holds.
     has_unbounded_cost: bool,

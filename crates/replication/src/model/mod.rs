@@ -27,6 +27,7 @@ pub mod replica_set;
 pub mod request;
 pub mod route;
 pub mod runs;
+pub mod sampling;
 pub mod shard_layout;
 pub mod split;
 pub mod tap;

@@ -131,6 +131,7 @@ impl Shard {
             self.admission.had_long_batch = true;
         }
         self.admission.had_long_batch |= self.outbox.quota.on_finished(self.admission.turns.last_step_time());
+        self.trace_batch(self.admission.turns.batch_time(), now);
         self.admission.turns.begin_batch(now);
     }
 
@@ -138,6 +139,7 @@ impl Shard {
     #[inline]
     pub fn end_step(&mut self, now: Time) {
         self.admission.turns.end_step(now);
+        self.tracer.end_step(now);
     }
 
     /// The next input, if a request waits for its turn and the batch has time for it.
@@ -168,6 +170,8 @@ impl Shard {
 
     #[inline]
     pub(super) fn admit(&mut self, request: Request, now: Now) {
+        let traced = (request.partition, &request.call, request.options.as_deref());
+        self.tracer.on_arrival(Requester::Local { id: request.id, position_group: None }, traced, now.time);
         let (bytes, admission) = (size_of_call(request.partition, &request.call), &mut self.admission);
         if bytes >= Some(LARGE_REQUEST_BYTES)
             || !admission.gate.is_calm(now.time)
@@ -220,6 +224,7 @@ impl Shard {
 
     #[inline]
     pub(super) fn admit_forward(&mut self, partition: PartitionId, work: Work, now: Now) {
+        self.tracer.on_arrival(work.requester, (partition, &work.call, Some(&work.options)), now.time);
         let (bytes, connection, deadline) =
             (size_of_call(partition, &work.call), work.connection, work.deadline);
         if self.admission.may_run(connection, bytes) {

@@ -47,6 +47,7 @@ mod short_path;
 mod splits;
 #[cfg(test)]
 mod tests;
+mod traces;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -70,6 +71,7 @@ use self::replica::{Replica, Replicas};
 use self::routing::Router;
 use self::schedule::Schedule;
 use self::splits::PendingChildren;
+pub use self::traces::{Timings, Trace};
 use crate::bug::Bug;
 use crate::contract::options::Options;
 use crate::contract::outbox::{DurabilityBarrier, Outbox, Requester};
@@ -92,6 +94,7 @@ pub struct Shard {
     clocks: Clocks,
     peers: Peers,
     admission: admission::Admission,
+    tracer: traces::Tracer,
     router: Router,
     forwards: Forwards,
     own_writes: own_writes::OwnWrites,
@@ -146,6 +149,7 @@ impl Shard {
             parted: parted::PartedPipelines::default(),
             group_commit: GroupCommit::new(&options),
             admission: admission::Admission::new(&options),
+            tracer: traces::Tracer::new(options.incarnation ^ u64::from(options.shard_index)),
             options,
             placement: placement.clone(),
             replicas: Replicas::default(),

@@ -120,6 +120,7 @@ impl Shard {
             keyspace_count: keyspaces,
             arrival,
         };
+        self.tracer.on_run(requester, connection);
         self.note_own_write(id, partition, &mut work);
         // Coalesced `SET`s need a number each if they are separated.
         self.router.arrivals += u64::from(work.commands()) - 1;
@@ -341,6 +342,7 @@ impl Shard {
     }
 
     pub(super) fn serve_forward(&mut self, partition: PartitionId, work: Work, now: Now) {
+        self.tracer.on_run(work.requester, work.connection);
         let Requester::Remote { node, incarnation, sequence, generation, .. } = work.requester else {
             return;
         };
@@ -385,6 +387,7 @@ impl Shard {
             self.outbox.answers.push((work.requester, work.timeout_reply(refusal)));
         }
         let mut answers = std::mem::take(&mut self.outbox.answers);
+        self.tracer.on_answers(&answers);
         for (requester, reply) in answers.drain(..) {
             self.parted.on_returned(requester, now.time);
             match requester {

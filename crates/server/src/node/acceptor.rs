@@ -213,6 +213,7 @@ async fn sample_and_sweep(node: &Shared) {
             context.audit.flush();
         }
         if count % SAMPLES_PER_SWEEP == 0 {
+            node.context.load.end_period(&node.context, now_ms);
             let Context { history, traffic, lag, cluster, .. } = &node.context;
             history.sample(traffic, lag, &cluster.state(), now_ms);
         }

@@ -47,6 +47,7 @@ pub fn spawn(worker: &Rc<Worker>, local: &LocalSet) {
     local.spawn_local(or_fail(node.clone(), super::probes::probe_keyspaces(worker.clone())));
     local.spawn_local(or_fail(node.clone(), super::disk_probe::report(worker.clone())));
     local.spawn_local(or_fail(node.clone(), crate::ops::prefixes::sample_for_dashboard(worker.clone())));
+    local.spawn_local(or_fail(node.clone(), crate::ops::load::serve_dashboard(worker.clone())));
     local.spawn_local(or_fail(node.clone(), introduce(worker.clone())));
     local.spawn_local(or_fail(node.clone(), publish_eviction_policy(worker.clone())));
     local.spawn_local(or_fail(node.clone(), fetch_startup_epoch(worker.clone())));

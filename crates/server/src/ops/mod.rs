@@ -11,6 +11,7 @@ pub mod feed;
 pub mod force_failover;
 mod import;
 pub mod keyspace_move;
+pub mod load;
 pub mod lost_writes;
 pub mod migrate;
 pub mod prefix_scan;

@@ -9,6 +9,7 @@
 //! | `Kill` | for `SCRIPT KILL` or `FUNCTION KILL` | all peers | one empty script if any was killed |
 //! | `Prefixes` | for `KEYSPACE PREFIXES` | all peers | its encoded samples, in place of a script |
 //! | `Clients` | for `PUBSUB` and `CLIENT` in standalone mode, from version 3 | all peers | its encoded answer |
+//! | `Top`, `SlotTotals` | for reports of the load, from version 4 | all peers | its encoded samples |
 //!
 //! A script's name is the hash of its text, so copies cannot disagree and need neither order nor a majority.
 //! The worst outcome of a lost message is `NOSCRIPT`, or a script that outlives a flush.
@@ -23,6 +24,7 @@ use consort_base::clock::monotonic_ms;
 use consort_base::sync::Mutex;
 use consort_core::NodeId;
 use consort_data::script::sha1_hex;
+use consort_replication::Version;
 use consort_replication::model::refusal::Refusal;
 use consort_replication::model::request::Reply;
 use consort_resp::ErrorCode;
@@ -31,6 +33,7 @@ use consort_state::client_query::{Answer, ClientQuery};
 use consort_state::long_scripts::ScriptKind;
 use consort_state::prefixes::Sample;
 use consort_state::scripts::{Name, Origin, Scripts};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::time::{Instant, sleep, timeout_at};
@@ -40,6 +43,8 @@ use crate::peer::Sink;
 /// The first byte of a peer frame that holds a [`Message`].
 pub const FRAME_TAG: u8 = 0xcb;
 const RESEND_INTERVAL: Duration = Duration::from_millis(250);
+/// A report of the load is needed most when a node is slow, so it does not wait long for one.
+const GATHER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Names in one `Fetch`. With 1 MB for a script, this bounds the response to 16 MB.
 const FETCH_NAMES: usize = 16;
 /// The size of a response to `Page`.
@@ -102,6 +107,18 @@ pub async fn prefix_samples(sink: &impl Sink) -> (Vec<Sample>, usize) {
         call(sink, peers, Request::Prefixes, deadline(context), on_response).await;
     }
     (samples, missing)
+}
+
+/// Passes on the answers that peers give in time. There are none before cluster version 4.
+pub async fn gather<T: DeserializeOwned>(sink: &impl Sink, request: Request, mut on_answer: impl FnMut(T)) {
+    let context = &sink.node().context;
+    let on_response = |response: Response| {
+        response.iter().filter_map(|(bytes, _)| postcard::from_bytes(bytes).ok()).for_each(&mut on_answer);
+        false
+    };
+    if context.cluster.state().placement.version >= Version::V4 {
+        call(sink, peers(context), request, Instant::now() + GATHER_TIMEOUT, on_response).await;
+    }
 }
 
 /// Runs the query on all reachable nodes. Fails if one does not answer, since the reply would be partial.
@@ -190,7 +207,8 @@ async fn copy_from(sink: &impl Sink, peer: NodeId) -> bool {
 pub fn on_frame(sink: &impl Sink, from: NodeId, frame: &[u8]) {
     match postcard::from_bytes(frame) {
         Ok(Message::Request { id, request }) => {
-            let body = encode(&Message::Response { id, scripts: respond(&sink.node().context, request) });
+            let body =
+                encode(&Message::Response { id, scripts: respond(&sink.node().context, from, request) });
             // While this node runs a script, queued frames are not sent.
             match body.len() <= SHORT_RESPONSE_BYTES {
                 true => sink.peers().send_now(Some(from), &body),
@@ -209,7 +227,11 @@ pub fn on_frame(sink: &impl Sink, from: NodeId, frame: &[u8]) {
     }
 }
 
-fn respond(context: &Context, request: Request) -> Response {
+fn encoded_response(answer: &impl Serialize) -> Response {
+    Vec::from_iter(encode_bounded(answer).map(|bytes| (bytes, Origin::Eval)))
+}
+
+fn respond(context: &Context, from: NodeId, request: Request) -> Response {
     let scripts = &context.scripts;
     match request {
         Request::Pause { duration_ms, is_all } => {
@@ -220,9 +242,9 @@ fn respond(context: &Context, request: Request) -> Response {
             let samples = postcard::to_extend(&context.prefixes.samples(monotonic_ms()), Vec::new());
             vec![(samples.expect("numbers and bytes always encode"), Origin::Eval)]
         }
-        Request::Clients(query) => {
-            Vec::from_iter(encode_bounded(&query.answer(context, None)).map(|bytes| (bytes, Origin::Eval)))
-        }
+        Request::Clients(query) => encoded_response(&query.answer(context, None)),
+        Request::Top => encoded_response(&context.load.report(context, from)),
+        Request::SlotTotals => encoded_response(&context.load.slot_totals()),
         Request::Unpause => {
             context.pause.end();
             Response::new()
@@ -265,7 +287,9 @@ async fn call(
     let (sender, mut responses) = unbounded_channel();
     pending.waiters.lock().insert(id, sender);
     // A second `CLIENT KILL` would close the connections that have replaced the first one's.
-    let may_resend = !matches!(&request, Request::Clients(query) if query.has_effects());
+    let has_effects = matches!(&request, Request::Clients(query) if query.has_effects());
+    // These large answers must not multiply on a congested link.
+    let may_resend = !has_effects && !matches!(request, Request::Top | Request::SlotTotals);
     let body = encode(&Message::Request { id, request });
     let (mut send_at, mut sends) = (Instant::now(), true);
     while Instant::now() < deadline {

@@ -143,6 +143,7 @@ impl Worker {
         state.shard.set_paused(self.node.context.pause.is_active());
         let mut time = self.node.clock.time();
         let late_at = time + MAX_BATCH_TIME;
+        state.shard.trace_one_in(self.node.context.load.max_stride());
         state.shard.begin_batch(time);
         while time <= late_at && state.has_input() {
             for turn in (0..Table::PREFETCH_BATCH).cycle() {
@@ -174,6 +175,9 @@ impl Worker {
             state.shard.end_step(time);
         }
         state.replies.end_batch();
+        if state.shard.has_traces() {
+            self.publish_timings(state, time);
+        }
         self.flush_to_workers(state);
         for pipeline in state.answered.drain(..) {
             let mut pipeline = pipeline.borrow_mut();
@@ -460,6 +464,7 @@ impl Worker {
     }
 
     fn publish_status(&self, state: &mut State, now: Time) {
+        self.publish_timings(state, now);
         self.node.context.cluster.set_status(state.shard.changed_status(), now);
         self.node.context.cluster.set_hints(self.index, state.shard.hints());
         self.node.context.cluster.set_clock(self.index, state.shard.clock_status());

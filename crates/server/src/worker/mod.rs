@@ -12,6 +12,7 @@ mod checkpoint;
 mod defrag;
 mod events;
 pub mod inbox;
+pub mod load;
 pub mod log_writer;
 mod memory;
 pub mod recorder;
@@ -35,6 +36,7 @@ use consort_base::planted;
 use consort_core::{PartitionId, Time};
 use consort_replication::contract::{Input, Output};
 use consort_replication::model::request::{Call, Reply, Request, RequestId, RequestOptions};
+use consort_replication::model::sampling::Sampling;
 use consort_replication::{Placement, Shard};
 use consort_session::node::{ReplyTarget, Routed};
 use consort_session::transaction_gate::TransactionGate;
@@ -158,6 +160,8 @@ pub struct Worker {
     paused_until: Cell<Option<Time>>,
     /// A copy of the node's rows, as new as `placement`.
     pub traffic_rows: RefCell<Arc<Rows>>,
+    /// Picks among the commands of all the worker's connections.
+    pub sampling: RefCell<Sampling>,
     /// The read buffer shared by the worker's connections.
     pub scratch: RefCell<Box<[u8]>>,
     inbox: Arc<Inbox>,
@@ -217,6 +221,7 @@ impl Worker {
             placement_changed: Notify::new(),
             paused_until: Cell::new(None),
             traffic_rows: RefCell::new(node.context.traffic.rows()),
+            sampling: RefCell::new(Sampling::new(consort_base::random::number())),
             scratch: RefCell::new(vec![0; READ_BYTES].into_boxed_slice()),
             inbox: bus.inboxes[index].clone(),
             node,

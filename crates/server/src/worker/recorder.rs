@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use consort_base::clock::wall_clock_ms;
 use consort_data::script::{CallCounts, Denial, ScriptReport};
-use consort_data::{Command, KeyLocator};
+use consort_data::{Command, KeyLocator, NO_FREQUENCY};
 use consort_replication::health::Outcomes;
 use consort_resp::{ErrorCode, Value};
 use consort_session::short_path::Taken;
@@ -23,6 +23,7 @@ use consort_state::{Context, monitor};
 use crate::worker::Worker;
 use crate::worker::audited::Audited;
 use crate::worker::bus::Bus;
+use crate::worker::load::SampledCommand;
 
 /// The limits on a thread's spare argument lists, and on the capacity of each.
 const MAX_SPARE_LISTS: usize = 1024;
@@ -52,6 +53,7 @@ pub struct Invocation {
     pub queued: Box<[CommandId]>,
     pub scripts: Option<Box<ReportedScripts>>,
     pub audited: Option<Box<Audited>>,
+    pub sampled: Option<Box<SampledCommand>>,
 }
 
 /// The scripts of a command that were asked for a [report](ScriptReport).
@@ -95,6 +97,7 @@ impl Invocation {
             queued: Box::default(),
             scripts: None,
             audited: None,
+            sampled: None,
         }
     }
 
@@ -139,6 +142,9 @@ impl Recorder {
     pub fn add(&mut self, mut invocation: Invocation, reply: &Value, has_run: bool, is_write: Option<bool>) {
         if let Some(mut audited) = invocation.audited.take() {
             audited.on_reply(reply, !invocation.queued.is_empty());
+        }
+        if let Some(mut sampled) = invocation.sampled.take() {
+            sampled.reply_bytes = wire_size::of_reply(reply);
         }
         if let Value::Error(text) = reply {
             self.count_failure(&invocation, text, has_run);
@@ -192,6 +198,18 @@ impl Recorder {
                 code,
                 invocation.calls.into(),
             );
+        }
+    }
+
+    /// `redis-cli --hotkeys` asks for every key's frequency and stops at an error. Once any keyspace counts
+    /// frequencies, which a key's table cannot know, the keys of the others therefore have 0.
+    #[cold]
+    pub(super) fn default_frequency(&self, invocation: &Invocation, reply: &mut Value) {
+        if invocation.command.command().name == "object|freq" && *reply == Value::error(NO_FREQUENCY) {
+            let state = self.bus.context().cluster.state();
+            if state.placement.memory_limits.values().any(|limit| limit.eviction.counts_frequency()) {
+                *reply = Value::Integer(0);
+            }
         }
     }
 

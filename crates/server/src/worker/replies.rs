@@ -33,6 +33,9 @@ impl Sink for ClientSink {
     fn on_part(&self, invocation: &Invocation, reply: &mut Value) {
         if let Some(recorder) = &self.recorder {
             recorder.take_reports(invocation, reply);
+            if matches!(reply, Value::Error(_)) {
+                recorder.default_frequency(invocation, reply);
+            }
         }
     }
 

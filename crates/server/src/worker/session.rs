@@ -153,6 +153,10 @@ impl Node for Worker {
         if is_retried { &stats.cross_group_retries } else { &stats.cross_group_transactions }.add(1);
     }
 
+    fn count_lock_wait(&self, call: &Call, time: Duration) {
+        self.record_lock_wait(call, time);
+    }
+
     fn is_draining(&self) -> bool {
         self.is_draining()
     }

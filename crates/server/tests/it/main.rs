@@ -38,6 +38,7 @@ mod key_permissions;
 mod keyspace_moves;
 mod leaderless;
 mod limits;
+mod load;
 mod local_reads;
 mod membership;
 mod memory;

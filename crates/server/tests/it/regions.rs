@@ -6,7 +6,7 @@ use consort_server::StartMode;
 use crate::support::client::{bulk, elements, field, is_error, text_of};
 use crate::support::{Cluster, eventually};
 
-fn start(regions: [&str; 3], extra: &str) -> Cluster {
+pub fn start(regions: [&str; 3], extra: &str) -> Cluster {
     let mut cluster = Cluster::prepare(3, &format!("partitions = 3\nregion = \"REGION\"\n{extra}"));
     for (node, region) in cluster.nodes.iter_mut().zip(regions) {
         node.reconfigure("REGION", region);

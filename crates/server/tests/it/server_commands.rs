@@ -51,6 +51,8 @@ fn what_redis_allows_is_allowed() {
     in_multi.sort_unstable();
     in_scripts.sort_unstable();
     assert_eq!(in_multi, ["client|reply", "migrate", "monitor", "replconf"]);
+    // Only Redis 8.2 and later know it.
+    in_scripts.retain(|name| *name != "cluster|slot-stats");
     assert_eq!(in_scripts, ["cluster|countkeysinslot", "cluster|getkeysinslot", "migrate"]);
 }
 

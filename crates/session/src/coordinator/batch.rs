@@ -118,6 +118,7 @@ impl<N: Node> Coordinator<N> {
         let member = Rc::new(Member {
             job,
             client: self.client,
+            queued_ms: Cell::new(0),
             timeout_ms: until_ms.saturating_sub(node.now_ms()),
             is_wanted,
             runs_alone: Cell::new(runs_alone),
@@ -125,6 +126,7 @@ impl<N: Node> Coordinator<N> {
             waker: Cell::new(None),
         });
         loop {
+            member.queued_ms.set(node.now_ms());
             let joins_pipelines = is_plain_pipeline && !member.runs_alone.get();
             if let Some(queue) = node.transaction_queues().enter(member.clone(), joins_pipelines) {
                 self.spawn_batch(queue, false);
@@ -148,6 +150,9 @@ impl<N: Node> Coordinator<N> {
             let coordinator = Coordinator::new(node, members[0].client, planted);
             for unwanted in members.extract_if(.., |member| !(member.is_wanted)()) {
                 unwanted.finish(Outcome::Answered(Reply::Refused(TIMED_OUT)));
+            }
+            if hot_key.is_some() {
+                members.iter().for_each(|it| coordinator.count_lock_wait(&it.job, it.queued_ms.get()));
             }
             let next = Cell::new(Some(queue));
             let pass_on =

@@ -136,6 +136,10 @@ impl<N: Node> Coordinator<N> {
                 Reply::Refused(refusal) if refusal.invites_retry() => reason = refusal,
                 reply => return reply,
             }
+            // A longer attempt may have lost its locks to a slow disk, and not to another transaction.
+            if reason == Refusal::LocksLost && node.now_ms() < started_ms + retries.hold_ms {
+                self.count_lock_wait(job, started_ms);
+            }
             let has_split = node.routed().partition_count > placement.partition_count();
             if reason == Refusal::LocksLost || has_split || retries.answered_ms > started_ms + timeout_ms / 2
             {
@@ -145,6 +149,12 @@ impl<N: Node> Coordinator<N> {
             self.back_off(&mut delay_ms).await;
         }
         Reply::Refused(reason)
+    }
+
+    fn count_lock_wait(&self, job: &Job, since_ms: u64) {
+        let commands = if job.is_batch { job.call.commands().count() as u64 } else { 1 };
+        let lost_ms = self.node.now_ms().saturating_sub(since_ms) * commands;
+        self.node.count_lock_wait(&job.call, Duration::from_millis(lost_ms));
     }
 
     fn has_left(&self, call: &Call) -> bool {

@@ -19,7 +19,7 @@ use consort_resp::{Limits, Value};
 use super::Dispatch;
 use crate::node::{ClientOf, Node};
 use crate::replies::SharedPipeline;
-use crate::short_path::Taken;
+use crate::short_path::{ReadRun, Taken};
 use crate::state::SessionState;
 use crate::transaction::Transaction;
 
@@ -248,6 +248,9 @@ pub trait Diagnostics {
     fn on_answer(&mut self, _reply: &Value, _has_run: bool) {}
 
     fn on_reads_sent(&mut self) {}
+
+    /// The short path has encoded these replies. The pipeline is borrowed meanwhile.
+    fn on_reads_answered(&self, _run: &ReadRun, _replies: &[u8]) {}
 
     /// Commands took the short path. `were_sent` is set for reads that waited for a worker or a read index.
     fn on_short_path(

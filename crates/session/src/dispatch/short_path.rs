@@ -114,7 +114,11 @@ impl<H: Host> Dispatch<H> {
         }
         let follower = shard.read(|(shard, now)| {
             let arrived = indexed.map_or(now.time, |indexed| indexed.arrived);
-            run.answer(shard, &placement, (arrived, now), (self.pipeline.borrow_mut().output(), protocol));
+            let mut pipeline = self.pipeline.borrow_mut();
+            let output = pipeline.output();
+            let begin = output.len();
+            run.answer(shard, &placement, (arrived, now), (output, protocol));
+            self.host.on_reads_answered(&run, &output[begin..]);
             Some((
                 group.filter(|group| !run.is_complete() && shard.reads_in_place_as_follower(*group))?,
                 now.time,
@@ -173,6 +177,8 @@ impl<H: Host> Dispatch<H> {
         let reads = pipeline.answered_reads.take().expect("no command is accepted until they are answered");
         pipeline.output().extend_from_slice(&reads.replies);
         drop(pipeline);
+        self.begin_turn();
+        self.host.on_reads_answered(&reads.run, &reads.replies);
         self.take_reads(&reads.run, (row, true), input, limits);
     }
 

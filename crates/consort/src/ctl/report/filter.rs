@@ -36,7 +36,7 @@ const CATALOGUE: &Shape = &[
     (
         "/keyspaces",
         "prefix strategy replicas r w sloppy conflict counters quorums_settled ack durability read regions \
-         leader_region evict move move_to",
+         leader_region evict local_reads move move_to",
     ),
     ("/members", "name id state zone catalogue client peer region"),
     ("/partitions", "replicas moving_to"),

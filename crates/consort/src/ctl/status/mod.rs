@@ -56,6 +56,8 @@ struct Report {
     growth: Option<Growth>,
     advice: Vec<Advice>,
     feeds: Vec<feeds::Feed>,
+    /// The causes of high latency.
+    slow: Vec<String>,
     /// The texts of the alarms in `health`.
     alarms: Vec<String>,
     /// The alarms of all nodes, and the lowest of their tolerances.
@@ -126,6 +128,9 @@ impl Report {
         let catalogue = catalogue.unwrap_or(Value::Null);
         let (growth, advice) = (Growth::parse(&catalogue), advice::collect(&catalogue, asked, login).await);
         let mut report = Report { growth, advice, feeds, ..report.ok_or("no node replied")? };
+        if let Some(connection) = members.into_any() {
+            report.slow = super::top::slow_keyspaces(connection).await;
+        }
         for text in shortages.into_iter().flatten() {
             report.alarms.push(text.clone());
             report.health.alarms.push(alarm("KeyspaceUnavailable", text));
@@ -201,6 +206,7 @@ impl Report {
             growth: None,
             advice: Vec::new(),
             feeds: Vec::new(),
+            slow: Vec::new(),
             alarms: health.alarms.iter().map(|alarm| alarm.text.clone()).collect(),
             health,
         }
@@ -244,6 +250,7 @@ impl Report {
         }
         lines.extend(feeds::lines(&self.feeds));
         lines.push(String::new());
+        lines.extend(self.slow.iter().map(|cause| format!("SLOW: {cause}; see consort ctl top")));
         let mut statuses = self.nodes.values().filter_map(|node| node.status.as_ref());
         if statuses.any(|status| {
             status.moves.is_some() && status.counter("binary_version") > status.counter("cluster_version")

@@ -31,6 +31,27 @@ fn start(folder: &Folder, nodes: u16, settings: &[&str]) -> Dev {
 }
 
 #[test]
+fn top_and_status_name_a_slow_disk() {
+    let (folder, base_port) = (Folder::new("ctl-top"), free_base_port(1));
+    let dev = Dev::run(&mut Dev::command(&folder, base_port, 1), &folder);
+    dev.wait_until_ready();
+    let mut client = consort_testing::Client::connect(base_port + 1).expect("listens");
+    client.call_until_ok("CONSORT FAULT DISK SLOW 300");
+    for (line, expected) in [
+        ("top --once", "disk on n1"),
+        ("top --once", r"hot\x1b[2J"),
+        ("top --json", r#""largest": "disk""#),
+        ("status", "the largest part is disk on n1"),
+    ] {
+        consort_testing::eventually(expected, || {
+            client.call("SET hot\x1b[2J v");
+            ctl(&folder, line).1.contains(expected)
+        });
+    }
+    assert_eq!(ctl(&folder, "top --count 0").0, 2);
+}
+
+#[test]
 fn manages_keyspaces_and_prints_json() {
     let folder = Folder::new("ctl-keyspaces");
     let dev = start(&folder, 1, &[]);

@@ -126,6 +126,7 @@ pub(crate) const ROWS: &[Command] = &[
     Command::server("commandlog", -2)
         .docs("8.1.0", "O(1)", "Logs of slow and large commands.")
         .subcommands(COMMANDLOG),
+    Command::server("hotkeys", -2).docs("8.6.0", "O(1)", "Finds the busiest keys.").subcommands(HOTKEYS),
     Command::server("consort", -2)
         .flags("admin noscript", "")
         .docs(
@@ -268,7 +269,16 @@ const CLUSTER: &[Command] = &[
     query("cluster|replicas", 3, "admin stale", "", "5.0.0", "Lists the replicas of a node."),
     row("cluster|shards", 2, "stale", "", "7.0.0", "Returns slots and nodes, grouped by shard."),
     query("cluster|slaves", 3, "admin stale", "", "3.0.0", "The old name of REPLICAS."),
+    row("cluster|slot-stats", -4, "stale", "", "8.2.0", "Returns the keys and the load of slots."),
     row("cluster|slots", 2, "stale", "", "3.0.0", "Returns the nodes for each slot range."),
+];
+
+const HOTKEYS: &[Command] = &[
+    query("hotkeys|get", 2, "admin noscript", "", "8.6.0", "Returns the busiest keys of a session."),
+    row("hotkeys|help", 2, ALWAYS_ALLOWED, "", "8.6.1", "Lists the subcommands."),
+    row("hotkeys|reset", 2, "admin noscript", "", "8.6.0", "Forgets a stopped session."),
+    row("hotkeys|start", -2, "admin noscript", "", "8.6.0", "Begins a session that ranks keys."),
+    row("hotkeys|stop", 2, "admin noscript", "", "8.6.0", "Ends the session."),
 ];
 
 const LATENCY: &[Command] = &[
@@ -316,6 +326,7 @@ const CONSORT: &[Command] = &[
     row("consort|recover", -2, ADMIN, "", "0.1.0", "Takes a step of a forced recovery."),
     query("consort|report", 2, ADMIN, "", "0.4.0", "Returns this node's configuration, metrics and charts."),
     query("consort|status", 2, ADMIN, "", "0.1.0", "Returns nodes, partitions and counters."),
+    query("consort|top", -2, ADMIN, "", "0.4.0", "Returns the parts of latency, and the busiest keys."),
     row("consort|transfer", 4, ADMIN, "", "0.1.0", "Transfers a partition's leadership to a node."),
 ];
 

@@ -112,6 +112,10 @@ fn locks_of(call: &Call, view: &View<'_>) -> LockSet {
 }
 
 impl Replica {
+    pub fn awaits_locks(&self, connection: u64) -> bool {
+        !self.transactions.waiting.is_empty() && self.transactions.waiting.connections.contains(&connection)
+    }
+
     /// Wounds the attempts in the way of a request of this age, and returns whether any remains.
     pub(super) fn must_wait(&mut self, age: AttemptId, call: &Call, locks: &LockSet) -> bool {
         let state = &mut self.transactions;

@@ -30,6 +30,7 @@ pub(super) fn run_local(dispatch: &mut Dispatch, command: &'static Command, argu
     }
     let action =
         command::run(command, arguments, &mut dispatch.host.session, &dispatch.host.worker.node.context);
+    dispatch.host.follow_sample_ratio();
     // Operators' tools and imports act on the errors.
     if dispatch.host.context().config.disconnect_on_failover
         && (matches!(command.name, "consort" | "keyspace" | "node" | "backup" | "acl")
@@ -77,6 +78,7 @@ pub(super) fn run_local(dispatch: &mut Dispatch, command: &'static Command, argu
         | Action::Upgrade(_)
         | Action::Feed(_)
         | Action::Feeds
+        | Action::Load(_)
         | Action::Prefixes { .. }
         | Action::BackupStart(_)
         | Action::BackupNext
@@ -121,6 +123,7 @@ pub(super) fn run_in_transaction(
         | Action::Scripts(..)
         | Action::QueryClients(_)
         | Action::KeysInSlot { .. }
+        | Action::Load(_)
         | Action::Save { .. }) => {
             begin_action(dispatch, action);
             None
@@ -242,6 +245,9 @@ pub(super) fn begin_action(dispatch: &mut Dispatch, action: Action) {
                 .map(|(feed, status)| consort_admin::command::describe_feed(feed, status.as_ref()));
             Reply::Done(Value::Array(described.collect()))
         }),
+        Action::Load(query) => {
+            reply_with(dispatch, async move { Reply::Done(crate::ops::load::run(&worker, query).await) });
+        }
         Action::Prefixes { count } => {
             reply_with(
                 dispatch,

@@ -6,7 +6,7 @@ use consort_data::Command;
 use consort_data::registry::Kind;
 use consort_resp::{Limits, Value};
 use consort_session::dispatch::Diagnostics;
-use consort_session::short_path::Taken;
+use consort_session::short_path::{ReadRun, Taken};
 use consort_session::transaction::Transaction;
 use consort_state::diagnostics::CommandId;
 use consort_state::monitor;
@@ -33,7 +33,10 @@ impl Diagnostics for ServerHost {
     fn on_command(&mut self, command: &'static Command, arguments: &[Bytes], now_ms: u64) {
         let id = CommandId::of(command, arguments);
         self.session.touch(id, now_ms);
-        let invocation = Invocation::new(id, arguments, self.command_started);
+        let mut invocation = Invocation::new(id, arguments, self.command_started);
+        if self.picks_any(1) {
+            invocation.sampled = self.pick_command(arguments);
+        }
         self.pipeline.borrow_mut().invocation = Some(invocation);
     }
 
@@ -49,11 +52,12 @@ impl Diagnostics for ServerHost {
         now_ms: u64,
     ) {
         self.sample(transaction, command, arguments, now_ms);
+        let Some(invocation) = &mut self.pipeline.borrow_mut().invocation else { return };
+        if let Some(sampled) = &mut invocation.sampled {
+            self.pick_keys(sampled, transaction, command, arguments);
+        }
         // A queued command is recorded at `EXEC`.
-        if let Some(invocation) = &mut self.pipeline.borrow_mut().invocation
-            && invocation.is_audited()
-            && !transaction.is_open()
-        {
+        if invocation.is_audited() && !transaction.is_open() {
             invocation.audited = self.audited([(command, arguments)].into_iter());
         }
     }
@@ -99,6 +103,14 @@ impl Diagnostics for ServerHost {
         self.reads_started = self.command_started;
     }
 
+    #[inline]
+    fn on_reads_answered(&self, run: &ReadRun, replies: &[u8]) {
+        self.reads_in_turn.update(|count| count + run.answered() as u32);
+        if self.picks_any(run.answered()) {
+            self.pick_reads(run, replies);
+        }
+    }
+
     fn on_short_path(
         &mut self,
         (command, taken, row): (&'static Command, Taken, Row),
@@ -107,6 +119,9 @@ impl Diagnostics for ServerHost {
         now_ms: u64,
     ) {
         self.sample_taken(command, &taken, limits, now_ms);
+        if !command.is_read() && self.picks_any(taken.count) {
+            self.pick_sets(&taken, limits);
+        }
         let id = CommandId::of(command, &[]);
         self.session.touch(id, now_ms);
         self.session.record_served();

@@ -4,11 +4,13 @@
 mod actions;
 mod admission;
 mod diagnostics;
+mod load;
 mod migrate;
 mod pause;
 mod sampling;
 mod scripts;
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -67,6 +69,8 @@ pub struct ServerHost {
     command_started: Instant,
     /// The start of the reads that wait for another worker or a read index.
     reads_started: Instant,
+    /// The reads that the short path has answered in this turn, which share its time.
+    reads_in_turn: Cell<u32>,
 }
 
 impl ServerHost {
@@ -91,6 +95,7 @@ impl ServerHost {
             backup: ConnectionStream::default(),
             command_started: now,
             reads_started: now,
+            reads_in_turn: Cell::new(0),
         };
         Dispatch::new(worker, host, pipeline, options)
     }
@@ -170,6 +175,8 @@ impl Host for ServerHost {
     fn begin_turn(&mut self) {
         self.session.follow(&self.worker.node.context.users);
         self.command_started = Instant::now();
+        self.reads_in_turn.set(0);
+        self.follow_sample_ratio();
     }
 
     fn run_local(dispatch: &mut Dispatch, command: &'static Command, arguments: Vec<Bytes>) {

@@ -1,0 +1,56 @@
+//! The names of sampled keys, and who may see them.
+
+use bytes::Bytes;
+use consort_core::NodeId;
+use consort_data::route::longest_prefix;
+use consort_data::{KeyLocator, database, glob};
+use serde::{Deserialize, Serialize};
+
+use crate::cluster_view::ClusterState;
+
+/// Longer than any keyspace's prefix.
+const MAX_NAME_BYTES: usize = 640;
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Key {
+    pub slot: u16,
+    /// The start of the stored key, or only its keyspace's prefix if the name is hidden.
+    stored: Vec<u8>,
+    is_hidden: bool,
+}
+
+impl Key {
+    pub(super) fn new(slot: u16, stored: &[u8]) -> Key {
+        Key { slot, stored: stored[..stored.len().min(MAX_NAME_BYTES)].to_vec(), is_hidden: false }
+    }
+
+    /// With its database.
+    pub fn name(&self) -> Option<(u16, &[u8])> {
+        (!self.is_hidden).then(|| database::split(&self.stored))
+    }
+
+    pub fn prefix<'s>(&self, state: &'s ClusterState) -> &'s [u8] {
+        let keyspace = state.catalogue.as_ref().and_then(|it| longest_prefix(&it.keyspaces, &self.stored));
+        keyspace.map_or(&[], |(prefix, _)| prefix)
+    }
+
+    /// Whether the keyspace's regions allow the name on that node, before and after a move.
+    pub fn may_reach(&self, node: NodeId, state: &ClusterState) -> bool {
+        let (placement, keyspace) = (&state.placement, state.placement.keyspace_of(&self.stored));
+        let moving = placement.moving.iter().filter(|moving| moving.source == keyspace);
+        moving.map(|moving| moving.target).chain([keyspace]).all(|it| placement.regions.allows(it, node))
+    }
+
+    /// A pattern could match a truncated name but not its key.
+    pub fn matches(&self, patterns: &[Bytes]) -> bool {
+        let (name, is_whole) = (database::name_of(&self.stored), self.stored.len() < MAX_NAME_BYTES);
+        patterns.iter().any(|pattern| pattern == "*" || (is_whole && glob::matches(pattern, name)))
+    }
+
+    pub(super) fn hidden_unless(&self, is_shown: bool, state: &ClusterState) -> Key {
+        match is_shown {
+            true => self.clone(),
+            false => Key { slot: self.slot, stored: self.prefix(state).to_vec(), is_hidden: true },
+        }
+    }
+}
