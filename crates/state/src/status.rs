@@ -118,3 +118,40 @@ pub fn resources(context: &Context, state: &ClusterState) -> Summary {
         alarms: Vec::new(),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use consort_core::{NodeId, Time};
+    use consort_replication::contract::status::{Lagging, PartitionStatus};
+    use consort_replication::health::{PeerReport, Probes};
+
+    use super::*;
+    use crate::cluster_view::testing::{load_catalogue, status, three_nodes};
+
+    #[test]
+    fn lag_always_raises_an_alarm_but_fails_the_probe_only_of_a_minority() {
+        let view = three_nodes(1);
+        load_catalogue(&view, view.state().nodes.clone());
+        let state = view.state();
+        for (has_fresher, is_degraded, serves) in
+            [(true, false, false), (true, true, true), (false, false, true)]
+        {
+            let replica = PartitionStatus { lagging: Some(Lagging { has_fresher }), ..status(0, Some(2)) };
+            let follower = PeerReport { is_degraded, ..PeerReport::default() };
+            let seen = Observations {
+                me: NodeId(1),
+                catalogue: state.catalogue.as_deref(),
+                replicas: vec![&replica],
+                peers: [(NodeId(2), PeerReport::default()), (NodeId(3), follower)].into(),
+                ..Observations::default()
+            };
+            assert!(seen.alarms(&[]).iter().any(|alarm| alarm.kind == AlarmKind::ReplicationLag));
+            let mut probes = Probes::default();
+            let [_, settled] =
+                [0, 5].map(|seconds| probes.serving(&seen, Time(0) + Duration::from_secs(seconds)));
+            assert_eq!(settled.is_ok(), serves, "{has_fresher}, {is_degraded}");
+        }
+    }
+}

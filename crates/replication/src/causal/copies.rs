@@ -14,6 +14,11 @@ impl Causal {
         self.peers.get(&node).filter(|peer| peer.has_reported).map(|peer| &peer.durable)
     }
 
+    /// What each member has reported as durable.
+    pub fn reports(&self) -> impl Iterator<Item = (NodeId, &VersionVector)> {
+        self.peers.iter().map(|(node, peer)| (*node, &peer.durable))
+    }
+
     /// The retained changes that a member with this vector lacks.
     pub fn retained_after(&self, vector: &VersionVector) -> Vec<DeltaEntry> {
         self.retained.all_entries(u64::MAX).into_iter().filter(|entry| !vector.covers(entry.dot())).collect()

@@ -1,10 +1,21 @@
 //! The status that a shard reports for each of its replicas.
 
+use std::time::Duration;
+
 use consort_core::histogram::Histogram;
 use consort_core::{NodeId, PartitionId};
 use consort_data::database::KeyCounts;
 use consort_raft::group::Group;
 use consort_raft::{Lag, Membership};
+
+pub const LAG_ALARM_AFTER: Duration = Duration::from_secs(10);
+
+/// A replica has lacked a write for [`LAG_ALARM_AFTER`], although it reaches another that holds it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Lagging {
+    /// Whether one of those that it reaches does not lag.
+    pub has_fresher: bool,
+}
 
 /// The state of one replica, for `INFO`, `CLUSTER` and `ctl status`.
 #[derive(Clone, Debug)]
@@ -33,6 +44,7 @@ pub struct PartitionStatus {
     /// Whether the replica has been up to date at some point since it started. Until then it answers no read
     /// by itself, at any level.
     pub caught_up: bool,
+    pub lagging: Option<Lagging>,
     /// The highest index held by every in-sync member.
     pub stable: u64,
     /// How many entries each other replica lacks, in sync or not. Known to a leader, and to every merged

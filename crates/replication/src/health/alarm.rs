@@ -8,6 +8,7 @@ use consort_core::{NodeId, planted};
 
 use super::{Bug, Observations, describe_keyspace};
 use crate::catalogue::{Answer, Catalogue, Move};
+use crate::contract::status::LAG_ALARM_AFTER;
 use crate::model::fitness::Cause;
 use crate::model::route::Route;
 
@@ -29,6 +30,7 @@ consort_core::enum_with_all! {
         ReplicasDiverged,
         NoLeader,
         KeyspaceUnavailable,
+        ReplicationLag,
         FeedStalled,
         CommandsFailing,
         IncompleteCopies,
@@ -177,6 +179,14 @@ impl Observations<'_> {
         let needed = self.without_leader().filter(|status| catalogue.counts_on(status.partition, self.me));
         if let Some(groups) = list(needed.map(|status| catalogue.describe(status.partition))) {
             raise(AlarmKind::NoLeader, format!("node {me} reaches no leader of {groups}"));
+        }
+        let lagging = self.replicas.iter().filter(|status| status.lagging.is_some());
+        if let Some(groups) = list(lagging.map(|status| catalogue.describe(status.partition))) {
+            let seconds = LAG_ALARM_AFTER.as_secs();
+            raise(
+                AlarmKind::ReplicationLag,
+                format!("node {me} is more than {seconds} s behind in {groups}"),
+            );
         }
         for feed in &catalogue.feeds {
             if let Some(reason) = self.feeds.get(&feed.id).and_then(|status| status.stall()) {

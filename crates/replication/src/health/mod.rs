@@ -234,7 +234,13 @@ impl<'a> Observations<'a> {
         if !numbers.is_empty() {
             return Some(format!("partitions without a leader: {numbers:?}"));
         }
-        self.failed_default_probe().map(Failure::to_string)
+        let lag = || self.lags().then(|| "its replicas lag far behind others".into());
+        self.failed_default_probe().map(Failure::to_string).or_else(lag)
+    }
+
+    /// Whether a local replica lags, and another of its group does not.
+    fn lags(&self) -> bool {
+        self.replicas.iter().any(|status| status.lagging.is_some_and(|lagging| lagging.has_fresher))
     }
 
     /// An isolated node may still serve its merged keyspaces, and may be all that its clients can reach.

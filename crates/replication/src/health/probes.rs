@@ -148,6 +148,8 @@ impl Observations<'_> {
             0 if self.without_leader().any(|status| status.partition.is_raft()) => true,
             _ => prefix.is_empty() && self.failed_default_probe().is_some(),
         };
+        // Lag of half the nodes or more may come from load, which the rest could not take on.
+        let lags_alone = self.lags() && self.failed().len() * 2 < catalogue.members.len();
         let down_here = &self.unreachable | &blocked;
         // Most peers miss the same nodes.
         let views = BTreeSet::from_iter(candidates.map(|(_, report)| &report.broken_links | &blocked));
@@ -163,7 +165,7 @@ impl Observations<'_> {
                 let [here, there] = [&down_here, down].map(|down| served_slots(self.predict(prefix, down)));
                 there[0] < here[0] || there[1] < here[1]
             };
-            self.prefixes().any(gains) && !self.prefixes().any(loses)
+            (lags_alone || self.prefixes().any(gains)) && !self.prefixes().any(loses)
         })
     }
 

@@ -147,9 +147,7 @@ impl Replica {
 
     /// Whether a request that has passed the seal is yet to run.
     pub fn has_requests_for(&self, moving: &MovingKeys) -> bool {
-        let waiting = self.rounds.requests().chain(self.freshness.requests());
-        let mut all = waiting.chain(self.escrow_waits.requests()).chain(self.replies.parked_requests());
-        !self.replies.flushes.is_empty() || all.any(|work| moving.concerns(&work.call))
+        self.has_waiting(|work| moving.concerns(&work.call))
     }
 
     /// Whether dropping the replica now would leave a client without its reply.

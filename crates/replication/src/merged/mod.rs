@@ -57,7 +57,7 @@ use crate::causal::{Causal, Message};
 use crate::contract::event::Event;
 use crate::contract::footprint::ENTRY_OVERHEAD_BYTES;
 use crate::contract::options::Options;
-use crate::contract::outbox::Outbox;
+use crate::contract::outbox::{Outbox, Work};
 use crate::contract::recovered::Recovered;
 use crate::contract::status::{FamilyStatus, MergedStatus, PartitionStatus};
 use crate::contract::wire;
@@ -249,6 +249,22 @@ impl Replica {
                 !member.leaving && counts && Some(member.origin) == self.membership.origin()
             })
             && self.membership.is_current(&self.replica_set)
+    }
+
+    /// Whether another replica would give a request the same meaning.
+    pub fn is_interchangeable(&self) -> bool {
+        self.replica_set.leaderless.is_none() && !self.replica_set.bounded
+    }
+
+    pub fn can_catch_up(&self) -> bool {
+        !self.disk_full && !self.is_paused
+    }
+
+    /// Whether a flush or a selected request is yet to run.
+    pub fn has_waiting(&self, is_selected: impl Fn(&Work) -> bool) -> bool {
+        let waiting = self.rounds.requests().chain(self.freshness.requests());
+        let mut all = waiting.chain(self.escrow_waits.requests()).chain(self.replies.parked_requests());
+        !self.replies.flushes.is_empty() || all.any(is_selected)
     }
 
     /// Whether no request is in progress.
@@ -490,6 +506,7 @@ impl Replica {
             digest: table.digest(),
             digest_mismatches: self.causal.as_ref().map_or(0, Causal::digest_mismatches),
             quiesced: self.causal.as_ref().is_some_and(Causal::is_quiesced),
+            lagging: None,
             caught_up: serving,
             stable: self
                 .causal

@@ -7,7 +7,7 @@
 //! An expired key is hidden immediately on every replica. The replica that last set its expiry deletes it;
 //! the others do so only if that replica fails to for a while.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -274,7 +274,7 @@ impl Replica {
 
     /// Returns true if this replica has reached a session position, apart from mutations lost with the disk
     /// of a removed replica.
-    pub(super) fn has_reached(&self, position: &VersionVector, now: Now) -> bool {
+    pub fn has_reached(&self, position: &VersionVector, now: Now) -> bool {
         let is_gone = |origin| is_gone(&self.replica_set, origin);
         self.causal.as_ref().is_some_and(|causal| causal.has_all_surviving(position, is_gone, now))
     }
@@ -594,7 +594,14 @@ impl Replica {
     /// Runs the parked requests whose session position has been reached. Returns true if there were any.
     pub(super) fn resume_parked(&mut self, now: Now, outbox: &mut Outbox) -> bool {
         let mut parked = std::mem::take(&mut self.replies.parked);
-        let ready = parked.extract_if(.., |(position, _)| self.has_reached(position, now));
+        // A connection's later request needs less if a replica has become unreachable in between.
+        let mut blocked = BTreeSet::new();
+        let ready = parked.extract_if(.., |(position, work)| {
+            if !self.has_reached(position, now) {
+                blocked.insert(work.connection);
+            }
+            !blocked.contains(&work.connection)
+        });
         let ready: Vec<Work> = ready.map(|(_, work)| work).collect();
         self.replies.parked = parked;
         let any = !ready.is_empty();

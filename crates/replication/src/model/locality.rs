@@ -43,7 +43,8 @@ pub struct QuorumSize {
 #[derive(Clone, Debug, Default)]
 pub struct Localities {
     zones: Arc<BTreeMap<NodeId, u16>>,
-    regions: Option<Arc<BTreeMap<NodeId, u16>>>,
+    regions: Arc<BTreeMap<NodeId, u16>>,
+    counts_by_region: bool,
 }
 
 impl Placement {
@@ -54,7 +55,11 @@ impl Placement {
 
 impl Localities {
     pub fn new(zones: Arc<BTreeMap<NodeId, u16>>, regions: &Regions, version: Version) -> Localities {
-        Localities { zones, regions: (version >= Version::V4).then(|| regions.region_of.clone()) }
+        Localities { zones, regions: regions.region_of.clone(), counts_by_region: version >= Version::V4 }
+    }
+
+    pub fn share_region(&self, one: NodeId, other: NodeId) -> bool {
+        self.regions.get(&one).is_some_and(|region| self.regions.get(&other) == Some(region))
     }
 
     pub fn zone_of(&self, node: NodeId) -> Scope {
@@ -63,7 +68,7 @@ impl Localities {
 
     /// The scope of this node's local quorums.
     pub fn of(&self, node: NodeId) -> Scope {
-        let region = self.regions.as_ref().and_then(|regions| regions.get(&node));
+        let region = self.regions.get(&node).filter(|_| self.counts_by_region);
         region.map_or_else(|| self.zone_of(node), |region| Scope::Region(*region))
     }
 
@@ -77,15 +82,6 @@ impl Localities {
 
     pub fn counted(&self, set: &ReplicaSet, scope: Scope) -> impl Iterator<Item = NodeId> {
         set.counted().filter(move |node| self.includes(scope, *node))
-    }
-
-    /// Keeps the replicas in the region of `from` if there are any, and likewise those in its zone.
-    pub fn retain_nearest(&self, from: NodeId, replicas: &mut Vec<NodeId>) {
-        for scope in [self.of(from), self.zone_of(from)] {
-            if replicas.iter().any(|node| self.includes(scope, *node)) {
-                replicas.retain(|node| self.includes(scope, *node));
-            }
-        }
     }
 
     /// The quorums that a request must all reach. While a group changes from zones to regions, it needs a

@@ -17,6 +17,7 @@ pub mod local_reads;
 pub mod locality;
 pub mod memory;
 pub mod memory_limit;
+pub mod nearest;
 pub mod outcomes;
 pub mod payload;
 pub mod placement;

@@ -320,6 +320,15 @@ impl Placement {
         self.family(partition).is_some()
     }
 
+    /// The number of a group's replicas, without read replicas.
+    pub fn copies_of(&self, partition: PartitionId) -> usize {
+        match (self.groups.get(&partition), self.replica_sets.get(&partition)) {
+            (Some(group), _) => group.configuration.replicas.len(),
+            (_, Some(set)) => set.members.len(),
+            _ => self.get(partition).map_or(0, |placed| placed.replicas.len()),
+        }
+    }
+
     pub fn is_merged(&self, partition: PartitionId) -> bool {
         !partition.is_raft() && self.replica_sets.contains_key(&partition)
     }

@@ -13,6 +13,7 @@ const NEEDS_OTHER_GROUPS: &str = "the script needs keys of other groups, nothing
 const OVERTAKEN: &str = "a later request overtook this one between two nodes, nothing was done";
 const WRITE_TAKES: &str = "the write takes ";
 const LOCKS_LOST: &str = "the transaction lost its locks to another or in a failover, nothing was done";
+const SESSION_ENDED: &str = "the session has seen data that this node lacks, nothing was done; reconnect";
 const REPLY_EVICTED: &str = "the write with this token was done, but its reply is no longer stored";
 
 /// The reason why a request did not happen. It has a variant of its own only if a caller needs more than the
@@ -29,6 +30,8 @@ pub enum Refusal {
     Overtaken,
     /// A leader has ended an attempt at a transaction across groups.
     LocksLost,
+    /// The session was diverted from a lagging replica that now has to serve again. Its connection is closed.
+    SessionEnded,
     /// A code, and a message for people.
     Coded(ErrorCode, Cow<'static, str>),
     /// A whole text without a known code.
@@ -63,6 +66,7 @@ impl Refusal {
             (ErrorCode::TryAgain, None) if message == NEEDS_OTHER_GROUPS => Refusal::NeedsOtherGroups,
             (ErrorCode::TryAgain, None) if message == OVERTAKEN => Refusal::Overtaken,
             (ErrorCode::TryAgain, None) if message == LOCKS_LOST => Refusal::LocksLost,
+            (ErrorCode::TryAgain, None) if message == SESSION_ENDED => Refusal::SessionEnded,
             _ => Refusal::new(code, message.to_owned()),
         }
     }
@@ -70,7 +74,9 @@ impl Refusal {
     pub fn code(&self) -> Option<ErrorCode> {
         match self {
             Refusal::TokenEvicted | Refusal::WriteTooLarge(_) => Some(ErrorCode::Generic),
-            Refusal::NeedsOtherGroups | Refusal::Overtaken | Refusal::LocksLost => Some(ErrorCode::TryAgain),
+            Refusal::NeedsOtherGroups | Refusal::Overtaken | Refusal::LocksLost | Refusal::SessionEnded => {
+                Some(ErrorCode::TryAgain)
+            }
             Refusal::Coded(code, _) => Some(*code),
             Refusal::Uncoded(_) => None,
         }
@@ -84,6 +90,7 @@ impl Refusal {
             Refusal::NeedsOtherGroups => NEEDS_OTHER_GROUPS.into(),
             Refusal::Overtaken => OVERTAKEN.into(),
             Refusal::LocksLost => LOCKS_LOST.into(),
+            Refusal::SessionEnded => SESSION_ENDED.into(),
             Refusal::Coded(_, message) => Cow::Borrowed(message),
             Refusal::Uncoded(text) => text.into(),
         }

@@ -69,6 +69,8 @@ pub struct RequestOptions {
     pub term: Option<NonZeroU64>,
     /// The forwarding node is retrying the request after a leader failed. Not sent.
     pub is_retry: bool,
+    /// The request is forwarded although the node has a `multi-primary` replica. Not sent.
+    pub is_relayed: bool,
     /// The `MSET` stands for consecutive `SET`s, and need not be atomic. Needs cluster version 2.
     pub is_coalesced: bool,
     /// The request is an attempt of this [`Waiter`]. Needs cluster version 3.

@@ -29,6 +29,7 @@ mod former_copies;
 mod gate;
 mod idempotency;
 mod keyspace_move;
+mod lag;
 mod leadership;
 mod local_reads;
 mod memory;
@@ -121,6 +122,7 @@ pub(crate) struct Replica {
     reconfiguration: Reconfiguration,
     leadership: Leadership,
     unfit_terms: UnfitTerms,
+    leader_commit: lag::LeaderCommit,
     splits: Splits,
     keyspace_move: KeyspaceMove,
     feeds: Feeds,
@@ -193,6 +195,7 @@ impl Replica {
             reconfiguration: Reconfiguration::default(),
             leadership: Leadership::new(options.node, preferred),
             unfit_terms: UnfitTerms::default(),
+            leader_commit: lag::LeaderCommit::default(),
             splits: Splits::default(),
             keyspace_move: KeyspaceMove::default(),
             feeds: Feeds::default(),
@@ -219,6 +222,7 @@ impl Replica {
     }
 
     pub fn step(&mut self, from: NodeId, message: raft::Message, now: Now) {
+        self.leader_commit.observe(&message);
         if !self.leadership.declines(&message) && !self.is_loading() {
             self.raft.step(from, message, now.time);
         }
@@ -582,6 +586,7 @@ impl Replica {
             digest: self.digest_in(version).unwrap_or_else(|| self.state.table().digest()),
             digest_mismatches: self.digests.mismatches(),
             quiesced: self.raft.is_quiesced(),
+            lagging: None,
             caught_up: self.has_been_fresh(),
             stable: self.raft.stable(),
             replica_lag: self.raft.replica_lag(),

@@ -262,6 +262,10 @@ impl Reads {
         self.freshness.wanted |= self.freshness.as_of.is_none() || !self.freshness.unapplied.is_empty();
     }
 
+    pub fn refresh(&mut self) {
+        self.freshness.wanted = true;
+    }
+
     pub fn staleness(&self) -> Option<Histogram> {
         self.freshness.staleness.snapshot()
     }
@@ -486,7 +490,7 @@ impl Replica {
         self.raft.may_acknowledge().is_err() && !self.proposals.is_awaited() && !self.has_waiting(connection)
     }
 
-    pub(super) fn has_waiting(&self, connection: u64) -> bool {
+    pub fn has_waiting(&self, connection: u64) -> bool {
         self.gate.parked().iter().chain(self.reads.waiting()).any(|work| work.connection == connection)
     }
 

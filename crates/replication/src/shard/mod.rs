@@ -6,6 +6,7 @@
 //! [`Shard`] composes parts that its modules define. `routing` finds the replica for a request, `replica`
 //! dispatches on its kind, and `reconcile` opens and drops replicas as the catalogue directs.
 
+mod acknowledged;
 mod admission;
 mod arrivals;
 mod busy;
@@ -16,6 +17,7 @@ mod controller;
 mod damage;
 mod defrag;
 mod distances;
+mod diversion;
 mod finish;
 mod fitness;
 mod former_copies;
@@ -24,6 +26,7 @@ mod group_commit;
 mod hints;
 mod inspect;
 mod keyspace_move;
+mod lag;
 mod limits;
 mod link_test;
 mod liveness;
@@ -106,6 +109,8 @@ pub struct Shard {
     former: former_copies::FormerGroups,
     controller: Controller,
     read_load: ReadLoad,
+    lags: lag::Lags,
+    diversions: diversion::Diversions,
     limits: Limits,
     pending_children: PendingChildren,
     fitness: fitness::OwnFitness,
@@ -163,6 +168,8 @@ impl Shard {
             former: former_copies::FormerGroups::default(),
             controller: Controller::new(),
             read_load: ReadLoad::new(),
+            lags: lag::Lags::default(),
+            diversions: diversion::Diversions::default(),
             limits: Limits::default(),
             pending_children,
             fitness: fitness::OwnFitness::default(),
@@ -448,6 +455,7 @@ impl Shard {
         }
         if let Some(late) = heartbeats_late {
             self.review_fitness(late, &silent, now);
+            self.review_lag(now);
         }
         let is_in_contact = self.placement.groups.is_empty() || self.is_in_contact(now.time);
         while let Some(partition) = self.schedule.pop_due(now.time) {

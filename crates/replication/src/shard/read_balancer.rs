@@ -1,4 +1,4 @@
-//! Load balancing for weak reads. Replicas in the local zone are preferred. Among them, the better of two
+//! Load balancing for weak reads. Among the [nearest](crate::model::nearest) replicas, the better of two
 //! random ones is chosen (Mitzenmacher, *The power of two choices in randomized load balancing*, 2001), by
 //! recent latency and outstanding requests.
 
@@ -24,13 +24,6 @@ struct Load {
     /// The moving average of the latency.
     mean: Duration,
     answered_at: Time,
-}
-
-pub(crate) fn retain_local_zone(me: NodeId, candidates: &mut Vec<NodeId>, zones: &BTreeMap<NodeId, u16>) {
-    let is_local = |node: &NodeId| zones.get(node) == zones.get(&me);
-    if candidates.iter().any(is_local) {
-        candidates.retain(is_local);
-    }
 }
 
 impl Loads {
@@ -61,14 +54,7 @@ impl Loads {
         self.by_node.remove(&node);
     }
 
-    pub fn pick(
-        &mut self,
-        me: NodeId,
-        mut candidates: Vec<NodeId>,
-        zones: &BTreeMap<NodeId, u16>,
-        now: Time,
-    ) -> Option<NodeId> {
-        retain_local_zone(me, &mut candidates, zones);
+    pub fn pick(&mut self, candidates: &[NodeId], now: Time) -> Option<NodeId> {
         let count = candidates.len();
         if count < 2 {
             return candidates.first().copied();
@@ -100,10 +86,10 @@ mod tests {
 
     const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 
-    fn picks(loads: &mut Loads, zones: &BTreeMap<NodeId, u16>, now: Time) -> [usize; 3] {
+    fn picks(loads: &mut Loads, now: Time) -> [usize; 3] {
         let mut picked = [0; 3];
         for _ in 0..300 {
-            let node = loads.pick(NodeId(9), NODES.to_vec(), zones, now).expect("there are candidates");
+            let node = loads.pick(&NODES, now).expect("there are candidates");
             picked[node.0 as usize - 1] += 1;
         }
         picked
@@ -112,35 +98,23 @@ mod tests {
     #[test]
     fn slow_node_is_avoided_for_a_while() {
         let (mut loads, mut now) = (Loads::default(), Time(1));
-        let even = picks(&mut loads, &BTreeMap::new(), now);
+        let even = picks(&mut loads, now);
         assert!(even.iter().all(|count| *count > 60), "{even:?}");
         for (node, latency) in [(1, 100), (2, 1), (3, 1)] {
             loads.sent(NodeId(node));
             loads.answered(NodeId(node), Duration::from_millis(latency), now);
         }
-        assert_eq!(picks(&mut loads, &BTreeMap::new(), now)[0], 0, "the other choice is always better");
+        assert_eq!(picks(&mut loads, now)[0], 0, "the other choice is always better");
         now = now + Duration::from_secs(12);
-        assert!(picks(&mut loads, &BTreeMap::new(), now)[0] > 0, "the node may be fast again");
+        assert!(picks(&mut loads, now)[0] > 0, "the node may be fast again");
     }
 
     #[test]
     fn busy_node_is_avoided() {
         let mut loads = Loads::default();
         (0..50).for_each(|_| loads.sent(NodeId(2)));
-        assert_eq!(picks(&mut loads, &BTreeMap::new(), Time(1))[1], 0);
+        assert_eq!(picks(&mut loads, Time(1))[1], 0);
         loads.lost(NodeId(2));
-        assert!(picks(&mut loads, &BTreeMap::new(), Time(1))[1] > 60, "a new process starts without load");
-    }
-
-    #[test]
-    fn local_zone_is_preferred() {
-        let zones = BTreeMap::from([(NodeId(9), 1), (NodeId(1), 0), (NodeId(2), 1), (NodeId(3), 1)]);
-        let picked = picks(&mut Loads::default(), &zones, Time(1));
-        assert!(picked[0] == 0 && picked[1] > 60 && picked[2] > 60, "{picked:?}");
-        let far = BTreeMap::from([(NodeId(9), 7)]);
-        assert!(
-            picks(&mut Loads::default(), &far, Time(1)).iter().all(|count| *count > 60),
-            "no candidate is in the local zone"
-        );
+        assert!(picks(&mut loads, Time(1))[1] > 60, "a new process starts without load");
     }
 }

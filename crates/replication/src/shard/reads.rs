@@ -7,11 +7,13 @@ use std::time::Duration;
 use consort_core::{CATALOGUE, NodeId, Now, PartitionId, Time};
 
 use super::Shard;
-use super::read_balancer::{Loads, retain_local_zone};
+use super::liveness::Peers;
+use super::read_balancer::Loads;
 use super::reconcile::nodes_of;
 use crate::catalogue::LIVENESS_WINDOW;
 use crate::contract::outbox::has_reads;
 use crate::model::consistency::SessionPosition;
+use crate::model::nearest;
 use crate::model::placement::Placement;
 use crate::model::refusal::Refusal;
 use crate::model::request::{Call, RequestOptions};
@@ -37,7 +39,34 @@ fn retain_joined(placement: &Placement, partition: PartitionId, candidates: &mut
     }
 }
 
+fn retain_nearest(placement: &Placement, peers: &Peers, me: NodeId, candidates: &mut Vec<NodeId>) {
+    // A node whose links are all local has no entry.
+    let links = peers.distances().0.get(&me);
+    let round_trip = |node| links.map_or(Some(Duration::ZERO), |links| links.get(&node).copied());
+    nearest::retain_nearest(candidates, me, &placement.localities(), round_trip);
+}
+
 impl Shard {
+    pub(super) fn retain_nearest(&self, candidates: &mut Vec<NodeId>) {
+        retain_nearest(&self.placement, &self.peers, self.options.node, candidates);
+    }
+
+    /// Whether this node can expect to reach no leader of an ordered group, not even after a failover.
+    pub(super) fn is_cut_off(&self, partition: PartitionId, now: Time) -> bool {
+        let is_lost = |node: NodeId| node != self.options.node && !self.can_ask(node, now);
+        let lacks_majority =
+            |nodes: &[NodeId]| nodes.iter().filter(|node| is_lost(**node)).count() * 2 >= nodes.len();
+        match (self.placement.groups.get(&partition), self.placement.get(partition)) {
+            (Some(group), _) => {
+                let primary = group.configuration.primary;
+                let is_gone = self.peers.silent_for(primary, now) > UNAVAILABLE_AFTER;
+                is_lost(primary) && (is_gone || lacks_majority(&self.placement.catalogue))
+            }
+            (None, Some(placed)) => lacks_majority(&placed.replicas) || lacks_majority(placed.wanted()),
+            (None, None) => false,
+        }
+    }
+
     /// An upper bound on the position that local replies have exposed for a group.
     pub(super) fn served_position(&self, partition: PartitionId) -> Option<SessionPosition> {
         self.replicas.get(partition)?.position()
@@ -56,10 +85,11 @@ impl Shard {
         let (placement, peers, me) = (&self.placement, &self.peers, self.options.node);
         let mut other = |partition: PartitionId, original: NodeId, loads: &mut Loads| {
             let others = readable_nodes(placement, partition);
-            let candidates: Vec<NodeId> = others
+            let mut candidates: Vec<NodeId> = others
                 .filter(|node| *node != me && *node != original && peers.reachable(*node).is_some())
                 .collect();
-            let to = loads.pick(me, candidates, &placement.zones, now.time)?;
+            retain_nearest(placement, peers, me, &mut candidates);
+            let to = loads.pick(&candidates, now.time)?;
             Some((to, peers.reachable(to)?))
         };
         self.forwards.hedge(now.time, &mut other, &mut self.outbox);
@@ -166,11 +196,12 @@ impl Shard {
             return Some(suggested);
         }
         self.outbox.fitness.retain_fit(&mut candidates);
-        self.forwards.loads.pick(me, candidates, &self.placement.zones, now.time)
+        self.retain_nearest(&mut candidates);
+        self.forwards.loads.pick(&candidates, now.time)
     }
 
-    /// Picks a merged replica, in this node's zone if possible. A connection stays with one replica while it
-    /// is reachable, since others may not have its writes yet.
+    /// Picks one of the nearest merged replicas. A connection stays with one while it is reachable, since
+    /// others may not have its writes yet. In a `multi-primary` group, so does the whole node.
     pub(super) fn pick_merged_replica(
         &self,
         partition: PartitionId,
@@ -189,13 +220,15 @@ impl Shard {
         if candidates.len() > 1 {
             candidates.retain(|node| Some(*node) != unhelpful);
         }
-        match self.placement.replica_sets.get(&partition).is_some_and(|set| set.leaderless.is_some()) {
-            // The replica's region decides what a local quorum is.
-            true => self.placement.localities().retain_nearest(me, &mut candidates),
-            false => retain_local_zone(me, &mut candidates, &self.placement.zones),
+        let leaderless = self.placement.replica_sets.get(&partition).filter(|set| set.leaderless.is_some());
+        if let Some(set) = leaderless {
+            nearest::retain_coordinators(&mut candidates, me, &self.placement.localities(), set);
         }
-        let count = candidates.len() as u64;
-        candidates.get(connection.checked_rem(count)? as usize).copied()
+        self.retain_nearest(&mut candidates);
+        let writer = self.forwards.writer(partition).filter(|_| leaderless.is_none());
+        nearest::prefer(&mut candidates, |node| Some(*node) == writer);
+        let turn = if leaderless.is_some() { connection } else { me.0.wrapping_add(partition.0.into()) };
+        candidates.get(turn.checked_rem(candidates.len() as u64)? as usize).copied()
     }
 
     /// Picks a node that may serve a partition of which this node is not a member.

@@ -175,6 +175,26 @@ impl Replica {
         }
     }
 
+    pub fn has_reached(&self, position: &SessionPosition, now: Now) -> bool {
+        match (self, position) {
+            (Replica::Ordered(replica), _) => {
+                let own = replica.session_position();
+                own.clone().merge(position.clone()) == own
+            }
+            (Replica::Merged(replica), SessionPosition::Vector(vector)) => replica.has_reached(vector, now),
+            _ => false,
+        }
+    }
+
+    /// Whether a later request of this connection could overtake one that is yet to run here.
+    pub fn has_waiting(&self, connection: u64) -> bool {
+        match self {
+            Replica::Ordered(replica) => replica.has_waiting(connection),
+            Replica::Merged(replica) => replica.has_waiting(|work| work.connection == connection),
+            Replica::Hints(_) => false,
+        }
+    }
+
     /// An upper bound on the session position that its replies have exposed.
     pub fn position(&self) -> Option<SessionPosition> {
         match self {
@@ -250,6 +270,9 @@ impl Shard {
     }
 
     pub(super) fn remove_replica(&mut self, partition: PartitionId) -> Option<Replica> {
+        if let Some(position) = self.served_position(partition) {
+            self.forwards.acknowledged.record(partition, None, &position);
+        }
         self.barrier.forget(partition);
         self.schedule.forget(partition);
         self.replicas.0.remove(&partition)
@@ -333,6 +356,7 @@ impl Shard {
         partitions
             .chain(others.filter_map(|partition| self.replicas.get(partition)))
             .filter_map(status)
+            .map(|status| self.lags.add_to(status))
             .collect()
     }
 
@@ -343,6 +367,7 @@ impl Shard {
             .all_ordered()
             .map(|(_, replica)| replica.status(self.placement.version))
             .chain(merged)
+            .map(|status| self.lags.add_to(status))
             .collect()
     }
 }

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use consort_core::{CATALOGUE, NodeId, Now, PartitionId, Time, planted};
 use consort_resp::ErrorCode;
 
+use super::acknowledged::may_write;
 use super::replica::Replica;
 use super::short_path::SeparatedSets;
 use super::{Shard, forward};
@@ -135,13 +136,18 @@ impl Shard {
         self.router.arrivals
     }
 
-    pub(super) fn dispatch(&mut self, partition: PartitionId, work: Work, now: Now) {
+    pub(super) fn dispatch(&mut self, partition: PartitionId, mut work: Work, now: Now) {
         if let Some(node) = Shard::target_node(&work.call) {
             return self.on_request_for_node(partition, work, node, now);
         }
         if let Some(refusal) = self.recovery_refusal(partition, &work.call) {
             return self.outbox.answers.push((work.requester, refusal));
         }
+        if self.diversions.concerns(partition) {
+            let Some(kept) = self.divert(partition, work, now) else { return };
+            work = kept;
+        }
+        self.require_acknowledged(partition, &mut work, now.time);
         if work.weak_level().is_some()
             && let Some(to) = self.forwards.flow(partition, work.connection)
         {
@@ -256,6 +262,7 @@ impl Shard {
         match leader {
             Some(leader) if leader != self.options.node => {
                 let mut work = self.fenced(partition, work, leader);
+                work.options.wants_position |= may_write(partition, &work.call);
                 let position = self.deciding_position(partition, &mut work, leader);
                 work.options.term = position.and_then(|position| NonZeroU64::new(position.term));
                 let applied = position.map_or(0, |position| position.index);
@@ -341,7 +348,7 @@ impl Shard {
         self.admit_forward(partition, work, now);
     }
 
-    pub(super) fn serve_forward(&mut self, partition: PartitionId, work: Work, now: Now) {
+    pub(super) fn serve_forward(&mut self, partition: PartitionId, mut work: Work, now: Now) {
         self.tracer.on_run(work.requester, work.connection);
         let Requester::Remote { node, incarnation, sequence, generation, .. } = work.requester else {
             return;
@@ -362,7 +369,29 @@ impl Shard {
             let leader = self.leader(partition);
             return self.send_to_leader(partition, work, leader, now);
         }
+        if self.diversions.concerns(partition) {
+            let Some(kept) = self.divert(partition, work, now) else { return };
+            work = kept;
+        }
         self.serve(partition, work, now);
+    }
+
+    /// Another replica has shown this position to a local session.
+    fn on_relayed(&mut self, partition: PartitionId, position: &SessionPosition) {
+        let was_diverted = self.diversions.on_shown(partition, position);
+        match (self.replicas.get_mut(partition), position) {
+            (Some(Replica::Merged(replica)), _) if !(was_diverted && replica.is_serving()) => {
+                replica.on_relayed(position);
+            }
+            // The next read then need not wait for the leader's commit notice.
+            (Some(Replica::Ordered(replica)), &SessionPosition::Log { term, index })
+                if replica.applied() < index =>
+            {
+                replica.on_applied_elsewhere(index, term);
+                self.schedule.touch(partition);
+            }
+            _ => {}
+        }
     }
 
     /// Emits replies and reroutes unserved requests, in arrival order.
@@ -399,10 +428,9 @@ impl Shard {
                 }
                 Requester::Local { id, position_group } => {
                     let reported = self.outbox.positions.remove(&id);
-                    if let (Some(partition), Some(position)) = (position_group, &reported)
-                        && let Some(replica) = self.replicas.merged_mut(partition)
-                    {
-                        replica.on_relayed(position);
+                    self.diversions.on_reply(id, &reply);
+                    if let (Some(partition), Some(position)) = (position_group, &reported) {
+                        self.on_relayed(partition, position);
                     }
                     let position =
                         position_group.filter(|_| matches!(reply, Reply::Done(_))).and_then(|partition| {

@@ -5,11 +5,14 @@ use std::time::Duration;
 use consort_core::NodeId;
 use consort_raft::group::{Acknowledgement, Group};
 use consort_replication::model::consistency::Consistency;
+use consort_replication::model::request::Reply;
 
 use crate::support::{Cluster, bulk, ok};
 use crate::{NEW, OLD};
 
 const OUTSIDER: NodeId = NodeId(4);
+/// Enough for nodes that share no partition, as in the `primary-replica` cluster.
+const SUSPECTED_AFTER: Duration = Duration::from_secs(6);
 
 fn group_and_outsider(acknowledgement: Acknowledgement, change: impl FnOnce(&mut Group)) -> Cluster {
     let mut cluster = Cluster::primary_replica(4, acknowledgement, |_| {});
@@ -132,4 +135,73 @@ fn follower_catches_up_without_reads_after_its_first_request_timed_out() {
     cluster.drops_read_indexes = false;
     cluster.run_for(Duration::from_secs(3));
     assert!(cluster.shard(follower).status()[0].caught_up);
+}
+
+/// A `raft` group and a `primary-replica` group, with the leader and a follower that gets no more entries.
+fn with_lagging_follower() -> [(Cluster, NodeId, NodeId); 2] {
+    [Cluster::new(3), Cluster::primary_replica(3, Acknowledgement::Async, |_| {})].map(|mut cluster| {
+        let (leader, follower) = (cluster.leader(), cluster.follower());
+        assert_eq!(cluster.execute(leader, &["SET", "key", "before"]), ok());
+        cluster.run_for(Duration::from_millis(500));
+        cluster.without_entries = Some(follower);
+        (cluster, leader, follower)
+    })
+}
+
+fn get(cluster: &mut Cluster, node: NodeId, level: Consistency) -> Reply {
+    let read = cluster.send_get(node, level, false);
+    cluster.wait(read)
+}
+
+#[test]
+fn session_read_sees_what_its_node_has_acknowledged_unless_it_is_cut_off() {
+    for (write, expected) in [
+        (&["SET", "key", "after"][..], bulk("after")),
+        (&["RENAME", "{key}other", "key"], bulk("renamed")),
+        (&["FLUSHALL"], Reply::Done(consort_resp::Value::Null)),
+    ] {
+        for (mut cluster, leader, follower) in with_lagging_follower() {
+            assert_eq!(cluster.execute(leader, &["SET", "key", "elsewhere"]), ok());
+            assert_eq!(cluster.execute(follower, &["SET", "{key}other", "renamed"]), ok());
+            assert_eq!(get(&mut cluster, follower, Consistency::Session), bulk("before"), "it stays local");
+            assert_eq!(cluster.execute(follower, write), ok());
+            assert_eq!(get(&mut cluster, follower, Consistency::Eventual), bulk("before"));
+            for level in [Consistency::Session, Consistency::Bounded(60_000)] {
+                assert_eq!(get(&mut cluster, follower, level), expected, "{write:?}");
+            }
+            cluster.isolate(follower);
+            cluster.run_for(SUSPECTED_AFTER);
+            assert_eq!(get(&mut cluster, follower, Consistency::Session), bulk("before"));
+        }
+    }
+}
+
+#[test]
+fn acknowledged_write_stays_visible_through_a_failover() {
+    let [(mut cluster, leader, follower), _] = with_lagging_follower();
+    assert_eq!(cluster.execute(follower, &["SET", "key", "after"]), ok());
+    cluster.kill(leader);
+    cluster.without_entries = None;
+    assert_eq!(get(&mut cluster, follower, Consistency::Session), bulk("after"));
+}
+
+#[test]
+fn lagging_follower_sends_weak_reads_to_the_leader_while_it_can() {
+    for (mut cluster, leader, follower) in with_lagging_follower() {
+        assert_eq!(cluster.execute(leader, &["SET", "key", "after"]), ok());
+        assert_eq!(get(&mut cluster, follower, Consistency::Session), bulk("before"));
+        cluster.run_for(Duration::from_secs(11));
+        assert!(cluster.shard(follower).status()[0].lagging.is_some());
+        for level in [Consistency::Session, Consistency::Eventual] {
+            assert_eq!(get(&mut cluster, follower, level), bulk("after"));
+        }
+        cluster.isolate(follower);
+        cluster.run_for(SUSPECTED_AFTER);
+        assert_eq!(get(&mut cluster, follower, Consistency::Session), bulk("before"));
+        cluster.heal();
+        cluster.without_entries = None;
+        cluster.converge();
+        cluster.run_for(Duration::from_secs(1));
+        assert_eq!(cluster.shard(follower).status()[0].lagging, None);
+    }
 }

@@ -66,6 +66,8 @@ pub struct Cluster {
     pub cut: BTreeSet<(NodeId, NodeId)>,
     pub duplicate: bool,
     pub drops_read_indexes: bool,
+    /// A node that gets all messages but entries, as behind a narrow link.
+    pub without_entries: Option<NodeId>,
     pub corrupts_digests: bool,
     replies: BTreeMap<RequestId, Reply>,
     next_request: u64,
@@ -135,6 +137,7 @@ impl Cluster {
             cut: BTreeSet::new(),
             duplicate: false,
             drops_read_indexes: false,
+            without_entries: None,
             corrupts_digests: false,
             replies: BTreeMap::new(),
             next_request: 0,
@@ -443,6 +446,12 @@ impl Cluster {
             } => self.reconfigurations.push(reconfiguration),
             Output::Send { message, .. }
                 if self.drops_read_indexes && format!("{message:?}").contains("ReadIndexOk") => {}
+            Output::Send { to, message: Message::Raft { message, .. } }
+                if self.without_entries == Some(to) && message.carries_entries() => {}
+            Output::Send { to, message: Message::Many(mut messages) } if self.without_entries == Some(to) => {
+                messages.retain(|(_, message)| !message.carries_entries());
+                self.deliver(id, to, &Message::Many(messages));
+            }
             Output::Send { to, message } => self.deliver(id, to, &message),
             Output::Persist(batch) => self.node(id).disk.waiting.push_back(batch),
             Output::Fetch { partition, from, to, .. } => {

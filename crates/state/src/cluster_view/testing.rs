@@ -70,6 +70,7 @@ pub fn status(partition: u32, leader: Option<u64>) -> PartitionStatus {
             ..OrderedStatus::default()
         }),
         staleness: None,
+        lagging: None,
         caught_up: true,
     }
 }

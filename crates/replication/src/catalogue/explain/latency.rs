@@ -16,6 +16,7 @@ use crate::catalogue::Catalogue;
 use crate::model::consistency::Consistency;
 use crate::model::local_reads::LocalReads;
 use crate::model::locality::{Localities, QuorumSize};
+use crate::model::nearest::{prefer, retain_coordinators, retain_nearest};
 use crate::model::policy::Policy;
 use crate::model::replica_set::{Leaderless, Level, ReplicaSet};
 use crate::model::version::Version;
@@ -309,7 +310,7 @@ impl<'a> Model<'a> {
                 let members = self.here(set.origins().map(|(node, _)| node));
                 let mut near = members.clone();
                 if quorums.is_some() {
-                    self.localities.retain_nearest(from, &mut near);
+                    retain_coordinators(&mut near, from, &self.localities, set);
                 }
                 any_of(self.entry_points(from, near).into_iter().map(|replica| {
                     let (consult, copy) = match quorums {
@@ -355,10 +356,10 @@ impl<'a> Model<'a> {
         Some((read?, Duration::ZERO))
     }
 
-    /// The replicas to which `from` may pass a request: its own, or else those of its zone, or else all.
+    /// The replicas to which `from` may pass a request: its own, or else the nearest.
     fn entry_points(&self, from: NodeId, mut replicas: Vec<NodeId>) -> Vec<NodeId> {
         prefer(&mut replicas, |node| *node == from);
-        prefer(&mut replicas, |node| self.localities.zone_of(*node) == self.localities.zone_of(from));
+        retain_nearest(&mut replicas, from, &self.localities, |node| self.round_trip(from, node));
         replicas
     }
 
@@ -389,12 +390,5 @@ impl<'a> Model<'a> {
 
     fn here(&self, nodes: impl Iterator<Item = NodeId>) -> Vec<NodeId> {
         nodes.filter(|node| self.side.contains(node)).collect()
-    }
-}
-
-/// Keeps only the preferred items, if there are any.
-fn prefer<T>(items: &mut Vec<T>, is_preferred: impl Fn(&T) -> bool) {
-    if items.iter().any(&is_preferred) {
-        items.retain(is_preferred);
     }
 }

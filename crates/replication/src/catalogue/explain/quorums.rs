@@ -9,6 +9,7 @@ use super::promise::Freshness;
 use super::{Answer, GroupAvailability};
 use crate::catalogue::{Catalogue, MemberState};
 use crate::model::locality::{Localities, QuorumSize, Scope};
+use crate::model::nearest::retain_coordinators;
 use crate::model::replica_set::{Leaderless, Level, ReplicaSet};
 
 #[derive(Clone, Copy)]
@@ -131,7 +132,7 @@ impl Quorums<'_> {
         let (here, counted) = (coordinators.len(), set.counted().count());
         match coordinators.contains(&via) {
             true => coordinators = vec![via],
-            false => localities.retain_nearest(via, &mut coordinators),
+            false => retain_coordinators(&mut coordinators, via, localities, set),
         }
         let lacking = |level: Level| {
             coordinators.iter().flat_map(|node| localities.quorums(set, *node, level)).find(|quorum| {

@@ -533,6 +533,7 @@ mod tests {
             author: Some(5),
             term: 6.try_into().ok(),
             is_retry: false,
+            is_relayed: false,
             is_coalesced: true,
             waiter: 8.try_into().ok(),
         };

@@ -27,6 +27,7 @@ use consort_core::{NodeId, PartitionId, Time};
 use consort_resp::ErrorCode;
 
 use self::scripts::{ReceivedScripts, SentScripts, has_long_script};
+use super::acknowledged::{Acknowledged, may_write};
 use super::liveness::Peers;
 use super::read_balancer::Loads;
 use crate::contract::options::sweep_at;
@@ -67,6 +68,7 @@ pub(crate) struct Forwards {
     sent: BTreeMap<u64, Sent>,
     streams: BTreeMap<PartitionId, Stream>,
     pub loads: Loads,
+    pub acknowledged: Acknowledged,
     /// The hedge time and sequence number of each read that may be hedged.
     hedges: BTreeSet<(Time, u64)>,
     /// The hedging budget, in hundredths of a request.
@@ -98,6 +100,8 @@ struct Stream {
     hinted_at: Time,
     /// The leader that has last answered a write with its position.
     last_write: Option<(NodeId, LogPosition)>,
+    /// The node that has last run a write.
+    writer: Option<NodeId>,
 }
 
 /// One connection's in-flight and waiting requests for a partition. Exists only while there are any.
@@ -213,6 +217,7 @@ impl Forwards {
             sent: BTreeMap::new(),
             streams: BTreeMap::new(),
             loads: Loads::default(),
+            acknowledged: Acknowledged::default(),
             hedges: BTreeSet::new(),
             budget: 0,
             broken_links: BTreeMap::new(),
@@ -257,6 +262,10 @@ impl Forwards {
     /// The partition's leader, as last reported by another node.
     pub fn hint(&self, partition: PartitionId) -> Option<NodeId> {
         self.streams.get(&partition)?.hint
+    }
+
+    pub fn writer(&self, partition: PartitionId) -> Option<NodeId> {
+        self.streams.get(&partition)?.writer
     }
 
     /// The last node that could name no leader, which the next attempt should avoid.
@@ -430,6 +439,9 @@ impl Forwards {
             _ => Reply::Unknown(Uncertainty::decode(&text())),
         };
         stream.large_sent_back.on_served(from);
+        if outcome == DONE && may_write(partition, &work.call) {
+            stream.writer = Some(from);
+        }
         let position = SessionPosition::decode(position);
         if let Some(SessionPosition::Log { term, index }) = position
             && !is_read(&work.call)
@@ -441,10 +453,15 @@ impl Forwards {
             flow.position = merge_positions(flow.position.take(), position.clone());
             flow.done_at = if outcome == DONE { now } else { flow.done_at };
         }
-        if let (Requester::Local { id, .. }, Some(position)) = (work.requester, position) {
-            outbox.positions.insert(id, position);
-        }
         stream.ended(work.connection, now);
+        if let Some(position) = position {
+            if !work.options.is_relayed {
+                self.acknowledged.on_reply(partition, &work, &position, now);
+            }
+            if let Requester::Local { id, .. } = work.requester {
+                outbox.positions.insert(id, position);
+            }
+        }
         outbox.answers.push((work.requester, reply));
     }
 

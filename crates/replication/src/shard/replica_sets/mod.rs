@@ -20,6 +20,7 @@ impl Shard {
     /// carry a position too, since the local replica may be behind it when it serves again.
     pub(super) fn with_local_position(&self, partition: PartitionId, mut work: Work) -> Work {
         let Some(replica) = self.replicas.merged(partition) else { return work };
+        work.options.is_relayed = replica.in_force().is_none();
         if work.options.consistency == Some(Consistency::Eventual) {
             return work;
         }

@@ -22,6 +22,7 @@ use crate::model::version::Version;
 mod clocks;
 mod flush;
 mod reconfiguration;
+mod replica_choice;
 mod restore;
 
 const GROUP: PartitionId = PartitionId(1 << 16);
@@ -38,6 +39,8 @@ struct Cluster {
     epoch: u64,
     version: Version,
     cut: BTreeSet<(NodeId, NodeId)>,
+    /// Nodes that get all messages but mutations, as behind a narrow link.
+    without_mutations: BTreeSet<NodeId>,
     requests: u64,
     replies: BTreeMap<RequestId, Reply>,
     positions: BTreeMap<RequestId, SessionPosition>,
@@ -75,6 +78,7 @@ impl Cluster {
             epoch: 1,
             version: Placement::round_robin(&[CONTROLLER], 1, 1).version,
             cut: BTreeSet::new(),
+            without_mutations: BTreeSet::new(),
             requests: 0,
             replies: BTreeMap::new(),
             positions: BTreeMap::new(),
@@ -131,6 +135,9 @@ impl Cluster {
         for output in outputs {
             match output {
                 Output::Send { message: Message::Reconfigure(request), .. } => self.decide(request),
+                Output::Send { to, message: Message::Causal { message, .. } }
+                    if self.without_mutations.contains(&to)
+                        && matches!(*message, crate::causal::Message::Mutations(_)) => {}
                 Output::Send { to, message } if !self.cut.contains(&(id, to)) => {
                     if let Some((_, inputs)) = self.nodes.get_mut(&to) {
                         let incarnation = self.incarnations[&id];
