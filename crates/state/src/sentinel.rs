@@ -62,9 +62,15 @@ pub fn is_one_server(context: &Context) -> bool {
 
 /// The nodes that `ROLE` and `INFO` list as this one's replicas. Outside a cluster, clients such as Nchan
 /// connect to them, and give up if they find a second master.
+///
+/// Redisson waits until all of them hold a lock, so there are no more than a key can have.
 pub fn listed_replicas<'a>(context: &Context, state: &'a ClusterState) -> Vec<&'a NodeView> {
-    let others = state.nodes.iter().filter(|node| node.alive && node.id != state.myself);
-    if is_one_server(context) { Vec::new() } else { others.collect() }
+    let placement = &state.placement;
+    let copies = placement.all().map(|group| placement.copies_of(group)).max().unwrap_or(0);
+    let mut others = Vec::from_iter(state.nodes.iter().filter(|node| node.alive && node.id != state.myself));
+    others.sort_by_key(|node| state.is_witness(node.id));
+    others.truncate(if is_one_server(context) { 0 } else { copies.saturating_sub(1) });
+    others
 }
 
 /// Records that the client is reading the node's role.
@@ -119,6 +125,27 @@ impl Announcer {
     /// Like [`Announcer::observe`], when no client gets the answer.
     pub fn poll<'a>(&self, name: &str, state: &'a ClusterState) -> Option<&'a NodeView> {
         self.choose(name, state, false)
+    }
+
+    /// The node to name while this one is cut off: one on the other side, if possible the latest master.
+    pub fn beyond_cut<'a>(&self, state: &'a ClusterState) -> Option<&'a NodeView> {
+        state.catalogue.as_ref()?;
+        let (reachable, mut announced) = (reachable(state), self.announced.lock());
+        let latest = announced.master.map(|(node, _)| node);
+        // A node that fell silent long before the others is probably down.
+        let silent_seconds =
+            |id| state.unreachable().find(|(node, _)| *node == id).map_or(0, |(_, silent)| silent.as_secs());
+        let beyond =
+            state.nodes.iter().filter(|node| !reachable.contains(&node.id) && !state.is_witness(node.id));
+        let named = beyond.min_by_key(|node| {
+            (
+                Some(node.id) != latest,
+                announced.substitute.as_ref() != Some(&node.client),
+                silent_seconds(node.id),
+            )
+        })?;
+        announced.substitute = Some(named.client.clone());
+        Some(named)
     }
 
     fn choose<'a>(&self, name: &str, state: &'a ClusterState, is_query: bool) -> Option<&'a NodeView> {

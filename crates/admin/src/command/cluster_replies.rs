@@ -53,13 +53,15 @@ fn with_one_role(ranges: &[SlotRange]) -> Vec<SlotRange> {
 }
 
 /// `CLUSTER SLOTS` in which primaries also appear as replicas. It opens with one slot of each primary, listed
-/// without replicas, so that a client has seen every primary in that role before it sees it in the other.
+/// without other primaries, so that a client has seen every primary in that role before it sees it in the
+/// other. The remaining replicas must be listed there, because rueidis reads only a primary's first row.
 fn slots_with_all_replicas(state: &ClusterState, ranges: &[SlotRange]) -> Value {
     let (mut introduced, mut opening, mut rest) = (BTreeSet::new(), Vec::new(), Vec::new());
-    for mut range in ranges.iter().cloned() {
+    for (mut range, one_role) in ranges.iter().cloned().zip(with_one_role(ranges)) {
         if introduced.insert(range.owner) {
-            opening.push(SlotRange { last: range.first, replicas: Vec::new(), ..range });
-            range.first += 1;
+            let last = if one_role.replicas == range.replicas { range.last } else { range.first };
+            opening.push(SlotRange { last, ..one_role });
+            range.first = last + 1;
         }
         if range.first <= range.last {
             rest.push(range);

@@ -142,6 +142,7 @@ const PARAMETERS: &[Parameter] = &[
         |context| context.config.limits.request_bytes.to_string(),
         SET_IN_FILE,
     ),
+    fixed("availability-zone", |context| context.config.own_zone().into(), SET_IN_FILE),
     fixed(
         "cluster-enabled",
         |context| if context.config.is_standalone { "no" } else { "yes" }.into(),

@@ -9,7 +9,7 @@ use consort_state::acl::{DEFAULT, User};
 use consort_state::sentinel::{listed_replicas, note_role_query, replica_of};
 
 use super::{
-    Action, Call, REDIS_VERSION, bulk, error, integer, map, parse_integer, simple, syntax_error, wrong_arity,
+    Action, Call, REDIS_VERSION, bulk, error, integer, parse_integer, simple, syntax_error, wrong_arity,
 };
 
 const WRONG_PASSWORD: &str = "WRONGPASS invalid username-password pair or user is disabled.";
@@ -150,7 +150,7 @@ fn hello_checked(call: &mut Call<'_>) -> Result<Value, Value> {
         call.session.client.change_names(|names| names.name = name);
     }
     let is_replica = replica_of(call.context, &call.context.cluster.state()).is_some();
-    Ok(map([
+    let mut fields = vec![
         ("server", bulk("redis")),
         ("version", bulk(REDIS_VERSION)),
         ("proto", integer(call.session.client.protocol.load(Ordering::Relaxed))),
@@ -158,7 +158,11 @@ fn hello_checked(call: &mut Call<'_>) -> Result<Value, Value> {
         ("mode", bulk(call.context.config.redis_mode())),
         ("role", bulk(if is_replica { "replica" } else { "master" })),
         ("modules", Value::Array(Vec::new())),
-    ]))
+    ];
+    // As in Valkey, only a node with a zone has this field.
+    let zone = call.context.config.own_zone();
+    fields.extend((!zone.is_empty()).then(|| ("availability_zone", bulk(zone))));
+    Ok(Value::Map(fields.into_iter().map(|(name, value)| (bulk(name), value)).collect()))
 }
 
 pub(super) fn time(_: &mut Call<'_>) -> Action {

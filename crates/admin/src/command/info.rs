@@ -143,6 +143,7 @@ fn server(lines: &mut Lines, context: &Context, state: &ClusterState) {
     };
     lines.add("run_id", run_id);
     lines.add("tcp_port", context.config.listen_client.port);
+    lines.add("availability_zone", context.config.own_zone());
     lines.add("server_time_usec", consort_base::clock::wall_clock_ms() * 1000);
     lines.add("uptime_in_seconds", seconds);
     lines.add("uptime_in_days", seconds / 86_400);

@@ -67,10 +67,11 @@ fn masters(call: &mut Call<'_>) -> Action {
     Value::Array(Service::new(call, &state).iter().map(Service::describe_master).collect()).into()
 }
 
-/// Libraries ask the next Sentinel after a null reply.
+/// Lettuce and Redisson give up after a null reply, so only a starting node gives one.
 fn master_address(call: &mut Call<'_>) -> Action {
     let state = call.context.cluster.state();
-    let service = Service::named(call, &state).filter(|service| service.is_available);
+    let service = Service::named(call, &state)
+        .filter(|service| service.is_available || service.master.id != state.myself);
     let address = |Address { host, port }: &Address| Value::Array(vec![bulk(host), bulk(port.to_string())]);
     service.map_or(Value::NullArray, |service| address(&service.master.client)).into()
 }
@@ -86,7 +87,7 @@ type Fields = Vec<(&'static str, String)>;
 struct Service<'a> {
     name: &'a str,
     state: &'a ClusterState,
-    /// This node, if the service is not available.
+    /// If the service is not available, a node that may reach it, or else this one.
     master: &'a NodeView,
     is_available: bool,
     /// Only this node until the users are loaded, because the client may turn out to need a password.
@@ -102,11 +103,12 @@ impl<'a> Service<'a> {
         let (config, is_known) = (&call.context.config, call.context.users.is_known());
         let name = config.sentinel.name.as_deref()?;
         let master = call.context.announcer.observe(name, state).filter(|_| is_known);
+        let beyond_cut = || call.context.announcer.beyond_cut(state).filter(|_| is_known);
         let is_sentinel_port = call.session.client.local.port() != config.listen_client.port;
         Some(Service {
             name,
             state,
-            master: master.or(state.node(state.myself))?,
+            master: master.or_else(beyond_cut).or(state.node(state.myself))?,
             is_available: master.is_some(),
             nodes: state.nodes.iter().filter(|node| is_known || node.id == state.myself).collect(),
             reachable: sentinel::reachable(state),
@@ -134,13 +136,20 @@ impl<'a> Service<'a> {
     }
 
     /// The fields that all kinds of instance have, followed by `more`. Pings are not measured.
-    fn describe(&self, name: String, node: &NodeView, port: u16, flags: String, more: Fields) -> Value {
+    fn describe(
+        &self,
+        name: String,
+        node: &NodeView,
+        port: u16,
+        (kind, is_up): (&str, bool),
+        more: Fields,
+    ) -> Value {
         let mut fields = vec![
             ("name", name),
             ("ip", node.client.host.clone()),
             ("port", port.to_string()),
             ("runid", hex_id(node.id)),
-            ("flags", flags),
+            ("flags", flags(kind, is_up)),
             ("link-pending-commands", "0".into()),
             ("link-refcount", "1".into()),
             ("last-ping-sent", "0".into()),
@@ -148,6 +157,11 @@ impl<'a> Service<'a> {
             ("last-ping-reply", "0".into()),
             ("down-after-milliseconds", self.down_after_ms.to_string()),
         ];
+        // rueidis ignores the flags, and uses every replica that lacks this field.
+        if !is_up {
+            let silent = self.state.unreachable().find(|(other, _)| *other == node.id);
+            fields.push(("s-down-time", silent.map_or(0, |(_, silent)| silent.as_millis()).to_string()));
+        }
         fields.extend(more);
         Value::Map(fields.into_iter().map(|(name, value)| (bulk(name), bulk(value))).collect())
     }
@@ -165,7 +179,7 @@ impl<'a> Service<'a> {
             ("failover-timeout", (2 * self.down_after_ms).to_string()),
             ("parallel-syncs", "1".into()),
         ];
-        let flags = flags("master", self.is_available);
+        let flags = ("master", self.is_available);
         self.describe(self.name.into(), self.master, self.master.client.port, flags, more)
     }
 
@@ -186,7 +200,7 @@ impl<'a> Service<'a> {
                 ("slave-repl-offset", "0".into()),
                 ("replica-announced", "1".into()),
             ];
-            self.describe(node.client.to_string(), node, node.client.port, flags("slave", is_up), more)
+            self.describe(node.client.to_string(), node, node.client.port, ("slave", is_up), more)
         };
         Value::Array(
             self.others(self.master.id)
@@ -204,7 +218,7 @@ impl<'a> Service<'a> {
                 ("voted-leader-epoch", "0".into()),
             ];
             let port = node.client.port.checked_add(self.port_offset)?;
-            let flags = flags("sentinel", self.reachable.contains(&node.id));
+            let flags = ("sentinel", self.reachable.contains(&node.id));
             Some(self.describe(hex_id(node.id), node, port, flags, more))
         };
         Value::Array(self.others(self.state.myself).filter_map(describe).collect())

@@ -62,6 +62,7 @@ mod read_replicas;
 mod rebuild;
 mod refusals;
 mod regions;
+mod replica_choice;
 mod routes;
 mod sampling;
 mod scan;

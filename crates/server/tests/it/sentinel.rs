@@ -123,7 +123,8 @@ fn cut_off_node_sends_its_clients_to_the_others() {
     assert_eq!(operator.call(&format!("CONSORT FAULT CUT n{one} n{other}")), Value::OK);
     assert_eq!(operator.call("CONFIG SET request-timeout 300"), Value::OK);
 
-    eventually("the node names no master", || master(&cluster, &mut operator).is_none().then_some(()));
+    eventually("the node misses the others", || operator.call("SENTINEL ckquorum mymaster").is_error());
+    assert!(master(&cluster, &mut operator).is_some_and(|named| named != old));
     let masters = operator.call("SENTINEL masters");
     assert_eq!(field(&elements(&masters)[0], "flags"), &bulk("s_down,master,disconnected"));
     assert!(is_error(&operator.call("SENTINEL ckquorum mymaster"), "NOQUORUM 1 usable"));
@@ -137,7 +138,7 @@ fn cut_off_node_sends_its_clients_to_the_others() {
         cluster.client(new).try_call("SET k 2").ok().filter(|reply| *reply == Value::OK)
     });
     assert_eq!(operator.call("CONSORT FAULT HEAL"), Value::OK);
-    eventually("the node names a master again", || master(&cluster, &mut operator));
+    eventually("the node reaches the others", || !operator.call("SENTINEL ckquorum mymaster").is_error());
 }
 
 /// Starts a cluster with Sentinel ports, and returns those.

@@ -6,7 +6,8 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use consort_core::planted;
+use consort_core::{PartitionId, planted};
+use consort_replication::Placement;
 use consort_replication::model::consistency::SessionPosition;
 use consort_replication::model::request::{Admin, Call, Reply, RequestOptions, TERM_CHANGED};
 use consort_resp::Value;
@@ -49,6 +50,16 @@ impl WaitRequest {
         Ok(WaitRequest { copies, timeout_ms, durable })
     }
 
+    /// The copies to wait for. Clients such as Redisson ask for all replicas that `INFO` lists, of which a
+    /// group may have fewer. As in Redis, a request for more than the cluster has waits until its timeout.
+    fn copies_in(&self, placement: &Placement, group: PartitionId) -> i64 {
+        let counted = |nodes: usize| nodes as i64 - i64::from(!self.durable);
+        match self.copies <= counted(placement.members.len()) {
+            true => self.copies.min(counted(placement.copies_of(group))),
+            false => self.copies,
+        }
+    }
+
     /// `copies` excludes the primary for `WAIT` and includes it for `WAITAOF`.
     fn reply(&self, copies: i64) -> Value {
         match self.durable {
@@ -80,10 +91,11 @@ async fn count_copies(
             if !node.placement().has(target.group) {
                 return i64::MAX;
             }
-            if known > 0 && known >= request.copies {
+            let needed = request.copies_in(&node.placement(), target.group);
+            if known > 0 && known >= needed {
                 return known;
             }
-            let copies = request.copies.min(i64::from(u32::MAX)) as u32;
+            let copies = needed.min(i64::from(u32::MAX)) as u32;
             let (term, milliseconds, durably) = (target.term, remaining_ms as u32, request.durable);
             let call = Call::Admin(Admin::Wait { term, copies, milliseconds, durably });
             let options = RequestOptions { position: position.clone(), ..RequestOptions::default() }.boxed();
@@ -100,7 +112,8 @@ async fn count_copies(
         }
         let min_copies = most.iter().copied().min().unwrap_or(i64::MAX);
         progress.set(min_copies);
-        if min_copies >= request.copies {
+        let needed = groups.iter().map(|(target, _)| request.copies_in(&node.placement(), target.group));
+        if needed.zip(&most).all(|(needed, copies)| *copies >= needed) {
             groups.iter().for_each(|(target, _)| target.mark_reported());
             return min_copies;
         }

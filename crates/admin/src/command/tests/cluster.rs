@@ -231,3 +231,34 @@ fn slot_and_node_queries() {
         format!("ERR Unknown node {}", String::from_utf8_lossy(&unknown))
     );
 }
+
+#[test]
+fn first_row_of_each_primary_lists_the_nodes_that_lead_nothing() {
+    for (leaders, first_rows) in
+        [([1; 6], &[&[7001, 7002, 7003][..]][..]), ([1, 2, 1, 2, 1, 2], &[&[7001, 7003], &[7002, 7003]])]
+    {
+        let mut fixture = Fixture::new(&[]);
+        let statuses = (0..).zip(leaders).map(|(partition, leader)| status(partition, Some(leader)));
+        fixture.context.cluster.set_status(statuses.collect(), consort_core::Time::default());
+        assert_eq!(fixture.reply("READONLY"), Value::OK);
+        let reply = fixture.reply("CLUSTER SLOTS");
+        for (row, expected) in array(&reply).iter().zip(first_rows) {
+            assert_eq!(
+                Vec::from_iter(array(row)[2..].iter().map(|node| integer(&array(node)[1]))),
+                *expected
+            );
+        }
+        assert!(slots(&reply).iter().all(|ports| ports.contains(&7003)));
+    }
+}
+
+#[test]
+fn node_reports_its_zone() {
+    let mut fixture = Fixture::new(&[("zone", "eu-1a")]);
+    assert!(fixture.text("INFO server").contains("\r\navailability_zone:eu-1a\r\n"));
+    assert_eq!(field(&fixture.reply("HELLO"), "availability_zone"), &Value::bulk("eu-1a"));
+    assert_eq!(
+        field(&fixture.reply("CONFIG GET availability-zone"), "availability-zone"),
+        &Value::bulk("eu-1a")
+    );
+}

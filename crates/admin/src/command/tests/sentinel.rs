@@ -1,6 +1,8 @@
 //! Tests of `SENTINEL` and of standalone mode.
 
-use consort_core::Time;
+use std::time::Duration;
+
+use consort_core::{NodeId, Time};
 use consort_resp::Value;
 use consort_state::cluster_view::testing::{load_catalogue, status};
 
@@ -59,4 +61,27 @@ fn standalone_mode_leaves_no_sign_of_a_cluster() {
         assert_eq!(fixture.error(command), "ERR This instance has cluster support disabled");
     }
     assert!(!fixture.reply("CLUSTER PARTITIONS").is_error());
+}
+
+#[test]
+fn only_replicas_that_are_down_have_a_down_time() {
+    let mut fixture = follower(&[]);
+    fixture.context.cluster.set_silent(0, [(NodeId(3), Duration::from_secs(2))].into());
+    let replicas = fixture.reply("SENTINEL replicas mymaster");
+    let [Value::Map(up), down] = array(&replicas) else { panic!("{replicas:?}") };
+    assert!(up.iter().all(|(name, _)| *name != Value::bulk("s-down-time")));
+    assert_eq!(field(down, "s-down-time"), &Value::bulk("2000"));
+}
+
+#[test]
+fn cut_off_node_names_a_node_on_the_other_side() {
+    for (leader, port) in [(2, "7002"), (3, "7003"), (1, "7003")] {
+        let mut fixture = follower(&[]);
+        fixture.context.cluster.set_status(vec![status(0, Some(leader))], Time(0));
+        assert!(!fixture.reply("SENTINEL ckquorum mymaster").is_error());
+        let silent = [(2, 60), (3, 5)].map(|(node, seconds)| (NodeId(node), Duration::from_secs(seconds)));
+        fixture.context.cluster.set_silent(0, silent.into());
+        assert_eq!(array(&fixture.reply("SENTINEL get-master-addr-by-name mymaster"))[1], Value::bulk(port));
+        assert!(fixture.error("SENTINEL ckquorum mymaster").starts_with("NOQUORUM"));
+    }
 }

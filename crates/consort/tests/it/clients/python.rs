@@ -55,6 +55,19 @@ fn redis_py_and_glide_see_all_primaries() {
 
 #[test]
 #[ignore = "long: ./test clients"]
+fn glide_reads_in_its_zone() {
+    let start = |test: &str| {
+        let zones = ["--regions", "a=1,b=1,c=1"];
+        Cluster::start_with(
+            test,
+            &[zones, ["--set", "partitions=1"], ["--set", "timing.election_timeout=2s"]].concat(),
+        )
+    };
+    with_python("glide_reads_in_its_zone", "zones.py", start, |_, _| {});
+}
+
+#[test]
+#[ignore = "long: ./test clients"]
 fn redis_py_where_all_replicas_take_writes() {
     without_faults("redis_py_where_all_replicas_take_writes", "strategies.py");
 }
