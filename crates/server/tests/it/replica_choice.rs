@@ -38,10 +38,9 @@ fn pool_reads_its_writes_in_every_strategy() {
 #[test]
 fn wait_for_the_replicas_that_info_lists_ends() {
     let cluster = Cluster::start(4, "partitions = 1\ntiming.election_timeout = '3s'");
-    for copies in [3, 2] {
+    for (copies, strategy) in [(3, "primary-replica ACK async"), (2, "multi-primary REPLICAS 2")] {
         let mut client = cluster.client(0);
-        client
-            .call_until_ok(&format!("KEYSPACE CREATE {copies}: STRATEGY primary-replica REPLICAS {copies}"));
+        client.call_until_ok(&format!("KEYSPACE CREATE {copies}: STRATEGY {strategy}"));
         eventually("two replicas", || {
             text_of(&client.call("INFO replication")).contains("connected_slaves:2")
         });
