@@ -251,11 +251,6 @@ impl Replica {
             && self.membership.is_current(&self.replica_set)
     }
 
-    /// Whether another replica would give a request the same meaning.
-    pub fn is_interchangeable(&self) -> bool {
-        self.replica_set.leaderless.is_none() && !self.replica_set.bounded
-    }
-
     pub fn can_catch_up(&self) -> bool {
         !self.disk_full && !self.is_paused
     }

@@ -1,8 +1,7 @@
 //! Diverts requests from a local replica that [lags](super::lag) to a fresher one.
 //!
-//! An ordered replica diverts its weak reads to the leader. A `multi-primary` replica diverts writes too,
-//! since they must follow what their session has read. Quorums and escrow belong to a particular replica, so
-//! their keyspaces divert only `eventual` reads.
+//! An ordered replica diverts its weak reads to the leader. A merged replica diverts only `eventual` reads. A
+//! session that had read elsewhere would have to write there too, and could not go on during a cut.
 //!
 //! Diverted replies share a link with the writes that the replica lacks, so nothing is diverted unless the
 //! link has room. If the fresher replica is lost, the local one serves again at once. The sessions that are
@@ -79,12 +78,11 @@ impl Diversions {
         }
     }
 
-    /// Records the position in the reply to a forwarded request. Returns false if none was diverted.
-    pub fn on_shown(&mut self, partition: PartitionId, position: &SessionPosition) -> bool {
+    /// Records the position in the reply to a forwarded request.
+    pub fn on_shown(&mut self, partition: PartitionId, position: &SessionPosition) {
         let diversion = self.groups.get_mut(&partition).filter(|it| it.stage != Stage::Measuring);
-        let Some(Diversion { shown, .. }) = diversion else { return false };
+        let Some(Diversion { shown, .. }) = diversion else { return };
         *shown = merge_positions(shown.take(), Some(position.clone()));
-        true
     }
 }
 
@@ -166,7 +164,6 @@ impl Shard {
             return Some(work);
         };
         let is_eligible = match replica {
-            Replica::Merged(replica) if replica.is_interchangeable() => !matches!(work.call, Call::Admin(_)),
             Replica::Merged(_) => work.weak_level() == Some(Consistency::Eventual) && !work.ordered,
             _ => work.weak_level().is_some(),
         };
@@ -186,18 +183,7 @@ impl Shard {
             && lacks(&work.options.position)
             && lacks(&diversion.shown)
             // A follower forwards such reads by itself.
-            && (matches!(replica, Replica::Merged(_)) || self.is_cut_off(partition, now.time));
-        if let Replica::Merged(replica) = replica
-            && let Some(causal) = replica.causal().filter(|_| replica.is_interchangeable())
-            && stage != Stage::Measuring
-            && sender.is_none()
-        {
-            // This includes the connection's earlier writes that are not durable yet.
-            let applied = SessionPosition::Vector(Box::new(causal.vector().clone()));
-            let shown = diversion.shown.clone().filter(|_| !matches!(stage, Stage::Abandoned(_)));
-            work.options.position =
-                [work.options.position.take(), shown].into_iter().fold(Some(applied), merge_positions);
-        }
+            && matches!(replica, Replica::Ordered(_)) && self.is_cut_off(partition, now.time);
         let is_diverted = (stage == Stage::Active
             || (is_ahead && sender.is_some() && self.can_ask(peer, now.time)))
             && !replica.has_waiting(work.connection);
@@ -207,6 +193,8 @@ impl Shard {
             self.diversions.bytes += OVERHEAD_BYTES + work.call.argument_bytes().unwrap_or(0);
         }
         if is_diverted {
+            // The session's next write must not wait for what this read shows.
+            work.options.wants_position &= !self.placement.is_merged(partition);
             if sender.is_none() {
                 self.require_acknowledged(partition, &mut work, now.time);
             }

@@ -378,11 +378,9 @@ impl Shard {
 
     /// Another replica has shown this position to a local session.
     fn on_relayed(&mut self, partition: PartitionId, position: &SessionPosition) {
-        let was_diverted = self.diversions.on_shown(partition, position);
+        self.diversions.on_shown(partition, position);
         match (self.replicas.get_mut(partition), position) {
-            (Some(Replica::Merged(replica)), _) if !(was_diverted && replica.is_serving()) => {
-                replica.on_relayed(position);
-            }
+            (Some(Replica::Merged(replica)), _) => replica.on_relayed(position),
             // The next read then need not wait for the leader's commit notice.
             (Some(Replica::Ordered(replica)), &SessionPosition::Log { term, index })
                 if replica.applied() < index =>

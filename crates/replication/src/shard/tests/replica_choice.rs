@@ -26,6 +26,12 @@ impl Cluster {
         id
     }
 
+    fn read_eventually(&mut self, node: NodeId, interval_ms: u64) -> String {
+        let read = self.ask(node, "GET k", Some(Consistency::Eventual));
+        self.run_for(Duration::from_millis(interval_ms - 20));
+        self.reply(read)
+    }
+
     fn lagging(&self, node: NodeId) -> Option<Lagging> {
         self.nodes[&node].0.status()[0].lagging
     }
@@ -85,38 +91,29 @@ fn node_keeps_serving_when_the_only_holder_of_its_write_dies() {
 #[test]
 fn lagging_replica_uses_a_fresher_one_until_it_has_caught_up() {
     let mut cluster = with_lagging_replica(multi_primary());
-    cluster.set_nearest(FOUR, THREE);
     cluster.run_for(Duration::from_secs(3));
-    assert_eq!(cluster.execute(THREE, "GET k", 8000), "1", "a short lag changes nothing");
+    assert_eq!(cluster.read_eventually(THREE, 8000), "1", "a short lag changes nothing");
     assert_eq!([ONE, THREE].map(|node| cluster.lagging(node)), [None, Some(Lagging { has_fresher: true })]);
-    assert_eq!(cluster.execute(FOUR, "GET k", 50), "2");
-    assert_eq!(cluster.execute(THREE, "GET k", 50), "2");
+    assert_eq!(cluster.read_eventually(THREE, 50), "2");
     cluster.without_mutations.clear();
-    // The pipelines keep their order through the return.
-    for count in 3..300 {
-        let pipeline = ["INCR k", "GET k"].map(|line| cluster.submit(THREE, 1, call(line)));
-        cluster.run_for(Duration::from_millis(50));
-        assert_eq!(pipeline.map(|id| cluster.reply(id)), [count.to_string(), count.to_string()]);
-    }
+    cluster.run_for(Duration::from_secs(15));
     assert_eq!(cluster.lagging(THREE), None);
     assert!(!cluster.nodes[&THREE].0.diversions.concerns(GROUP));
-    cluster.cut_off(&[THREE]);
-    assert_eq!(cluster.execute(THREE, "GET k", 2), "299");
 }
 
 #[test]
-fn lagging_replica_serves_when_cut_off_and_ends_the_sessions_that_are_ahead() {
+fn session_at_a_lagging_replica_keeps_its_writes_and_goes_on_when_cut_off() {
     let mut cluster = with_lagging_replica(multi_primary());
     cluster.run_for(Duration::from_secs(7));
-    let read = cluster.ask(THREE, "GET k", None);
+    cluster.ask(THREE, "INCR own", None);
+    let read = cluster.ask(THREE, "GET k", Some(Consistency::Eventual));
     assert_eq!(cluster.reply(read), "2");
     cluster.cut_off(&[THREE]);
-    cluster.run_for(Duration::from_secs(1));
     let options = RequestOptions { position: cluster.positions.remove(&read), ..RequestOptions::default() };
-    let ahead = cluster.submit_with(THREE, 2, call("GET k"), options);
-    assert_eq!(cluster.execute(THREE, "GET k", 5), "1");
-    assert_eq!(cluster.execute(THREE, "SET other 1", 10), "OK");
-    assert_eq!(cluster.replies[&ahead], Reply::Refused(Refusal::SessionEnded));
+    let next = cluster.submit_with(THREE, 2, call("INCR own"), options);
+    cluster.run_for(Duration::from_secs(1));
+    assert_eq!(cluster.reply(next), "2");
+    assert_eq!(cluster.read_eventually(THREE, 20), "1");
 }
 
 #[test]
@@ -125,7 +122,8 @@ fn lag_that_all_share_diverts_nothing() {
     cluster.without_mutations.extend([ONE, TWO, THREE]);
     cluster.assert_everywhere("INCR k", "1");
     cluster.run_for(Duration::from_secs(11));
-    cluster.assert_everywhere("INCR k", "2");
+    assert_eq!(cluster.execute(ONE, "INCR k", 50), "2");
+    assert_eq!([ONE, TWO, THREE].map(|node| cluster.read_eventually(node, 50)), ["2", "1", "1"]);
     assert_eq!(
         [ONE, TWO, THREE].map(|node| cluster.lagging(node)),
         [Some(Lagging { has_fresher: false }); 3]
@@ -142,7 +140,7 @@ fn requests_are_diverted_only_while_the_link_has_room() {
     );
     for (interval_ms, expected) in [(20, &["1"][..]), (500, &["1", "2"]), (20, &["2", "1"])] {
         let mut seen =
-            Vec::from_iter((0..8000 / interval_ms).map(|_| cluster.execute(THREE, "GET k", interval_ms)));
+            Vec::from_iter((0..8000 / interval_ms).map(|_| cluster.read_eventually(THREE, interval_ms)));
         seen.dedup();
         assert_eq!(seen, expected, "a read every {interval_ms} ms");
     }
