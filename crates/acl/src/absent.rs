@@ -11,12 +11,13 @@ const COMMANDS: &str = "arcount ardel ardelrange arget argetrange argrep arinfo 
     trimslots vadd vcard vdim vemb vgetattr vinfo vismember vlinks vrandmember vrange vrem vsetattr vsim \
     xidmprecord";
 
-/// Redis subcommands that are missing from commands that Consort has.
+/// Their subcommands that are missing from commands that Consort has.
 const SUBCOMMANDS: &str = "acl|load acl|save cluster|addslots \
     cluster|addslotsrange cluster|bumpepoch cluster|count-failure-reports cluster|delslots cluster|delslotsrange \
     cluster|failover cluster|flushslots cluster|forget cluster|meet cluster|migration cluster|replicate cluster|reset \
     cluster|saveconfig cluster|set-config-epoch cluster|setslot cluster|syncslots config|rewrite \
-    memory|malloc-stats script|debug";
+    memory|malloc-stats module|load module|loadex module|unload script|debug script|show client|capa \
+    client|import-source cluster|cancelslotmigrations cluster|flushslot cluster|getslotmigrations cluster|migrateslots";
 
 pub fn has_category(name: &str) -> bool {
     CATEGORIES.split_ascii_whitespace().any(|known| known == name)

@@ -23,6 +23,8 @@ pub struct Permissions {
     command_rules: Vec<(bool, String)>,
     /// A bit set, indexed as in `CommandBits`.
     allowed: Vec<u64>,
+    /// From rules such as `+select|0`: the bits of commands, each with a first argument that allows it.
+    first_arguments: BTreeSet<(usize, String)>,
     /// Whether all commands and keys are allowed.
     unlimited: bool,
 }
@@ -120,6 +122,13 @@ fn bits_of(target: &str) -> Option<Vec<usize>> {
     }
 }
 
+/// Parses `command|argument`, for a command without subcommands, into the command's bit and the argument.
+fn first_argument_of(target: &str) -> Option<(usize, String)> {
+    let (name, argument) = target.split_once('|')?;
+    let (bit, _) = rows().find(|(_, row)| row.name == name && row.subcommands.is_empty())?;
+    (!argument.is_empty() && !argument.contains('|')).then(|| (bit, argument.to_owned()))
+}
+
 /// The channels to check for a command, and whether they are patterns; `None` if it is not a pub/sub command.
 /// Unsubscribing is always allowed.
 pub(super) fn channels_of<'a>(command: &Command, arguments: &'a [Bytes]) -> Option<(&'a [Bytes], bool)> {
@@ -145,7 +154,14 @@ impl Permissions {
     pub fn none() -> Permissions {
         let (keys, channels, command_rules) = (Vec::new(), Vec::new(), Vec::new());
         let allowed = vec![0; bits().count.div_ceil(64)];
-        let mut none = Permissions { keys, channels, command_rules, allowed, unlimited: false };
+        let mut none = Permissions {
+            keys,
+            channels,
+            command_rules,
+            allowed,
+            first_arguments: BTreeSet::new(),
+            unlimited: false,
+        };
         none.add_command_rule(false, "@all".into());
         none
     }
@@ -204,7 +220,7 @@ impl Permissions {
     /// elsewhere.
     pub fn permits(&self, command: &'static Command, arguments: &[Bytes]) -> Result<(), Denied> {
         let (bit, name) = bit_of(command, arguments);
-        if !self.has(bit) {
+        if !self.has(bit) && !arguments.get(1).is_some_and(|first| self.has_first_argument(bit, first)) {
             return Err(Denied::Command(name));
         }
         if let Some((channels, are_patterns)) = channels_of(command, arguments) {
@@ -259,8 +275,15 @@ impl Permissions {
         let lists_allowed =
             2 * self.allowed.iter().map(|word| word.count_ones()).sum::<u32>() < bits().count as u32;
         let listed = rows().filter(|(bit, _)| self.has(*bit) == lists_allowed);
-        let commands = listed.map(|(_, row)| row.name).collect::<Vec<_>>().join(" ").into();
-        Selector { lists_allowed, commands, keys: self.keys.iter().map(KeyPattern::rule).collect() }
+        let mut commands = listed.map(|(_, row)| row.name).collect::<Vec<_>>().join(" ");
+        for (bit, argument) in &self.first_arguments {
+            commands.extend(rows().nth(*bit).map(|(_, row)| format!(" +{}|{argument}", row.name)));
+        }
+        Selector {
+            lists_allowed,
+            commands: commands.into(),
+            keys: self.keys.iter().map(KeyPattern::rule).collect(),
+        }
     }
 
     pub fn readable(&self) -> impl Iterator<Item = Bytes> {
@@ -293,6 +316,12 @@ impl Permissions {
         self.allowed[bit / 64] & (1 << (bit % 64)) != 0
     }
 
+    fn has_first_argument(&self, bit: usize, argument: &[u8]) -> bool {
+        self.first_arguments
+            .iter()
+            .any(|(own, text)| *own == bit && argument.eq_ignore_ascii_case(text.as_bytes()))
+    }
+
     /// Returns false if the rule is not about commands, keys or channels. Errors use Redis's wording where
     /// there is one.
     pub fn apply_rule(&mut self, rule: &[u8]) -> Result<bool, String> {
@@ -309,8 +338,10 @@ impl Permissions {
                 Some((sign @ (b'+' | b'-'), target)) => {
                     const UNKNOWN: &str = "Unknown command or category name in ACL";
                     let target = std::str::from_utf8(target).map_err(|_| UNKNOWN)?.to_ascii_lowercase();
+                    let is_known =
+                        bits_of(&target).is_some() || *sign == b'+' && first_argument_of(&target).is_some();
                     // No name ends in a parenthesis, which would end a selector in a stored record.
-                    if target.ends_with(')') || bits_of(&target).is_none() {
+                    if target.ends_with(')') || !is_known {
                         return Err(UNKNOWN.into());
                     }
                     self.add_command_rule(*sign == b'+', target);
@@ -374,7 +405,9 @@ impl Permissions {
         for bit in bits_of(&target).unwrap_or_default() {
             let word = &mut self.allowed[bit / 64];
             *word = if allow { *word | 1 << (bit % 64) } else { *word & !(1 << (bit % 64)) };
+            self.first_arguments.retain(|(own, _)| *own != bit);
         }
+        self.first_arguments.extend(first_argument_of(&target).filter(|_| allow));
         self.command_rules.push((allow, target));
     }
 }

@@ -65,6 +65,29 @@ fn commands_are_allowed_by_name_subcommand_and_category() {
 }
 
 #[test]
+fn first_argument_allows_a_command_until_a_later_rule_covers_it() {
+    for (rules, expected) in [
+        ("+select|0", [true, false, false]),
+        ("+@all -select +SELECT|0 +select|1 -module|load", [true, true, false]),
+        ("+select +select|0", [true; 3]),
+        ("+select|0 -select", [false; 3]),
+        ("+select|0 -@connection +select|1 -@write", [false, true, false]),
+        ("+select|0 nocommands +echo|1", [false; 3]),
+    ] {
+        let user = User::from_record(&user(rules).record());
+        assert_eq!(
+            ["SELECT 0", "SELECT 1", "SELECT 10"].map(|line| check(&user, line).is_ok()),
+            expected,
+            "{rules}"
+        );
+    }
+    assert_eq!(check(&user("+get|a ~b"), "GET A"), key("A"));
+    for rule in ["-select|0", "+select|", "+select|0|1", "+config|get|x", "+nosuch|0", "+@read|0"] {
+        assert_eq!(rule_error(rule), "Unknown command or category name in ACL", "{rule}");
+    }
+}
+
+#[test]
 fn keys_are_allowed_by_pattern_for_reading_and_for_writing() {
     let user = user("+@all ~own:* %R~shared:* %W~log:*");
     assert_eq!(check(&user, "SET own:1 x GET"), Ok(()));
@@ -235,6 +258,8 @@ fn any_rule() -> impl Strategy<Value = String> {
     let commands = (any::<bool>(), proptest::sample::select(names.to_vec()))
         .prop_map(|(allow, name)| format!("{}{name}", if allow { '+' } else { '-' }));
     let others = proptest::sample::select(vec![
+        "+get|a",
+        "+get|b",
         "on",
         "off",
         "nopass",

@@ -77,7 +77,8 @@ pub struct UserPermissions {
 pub struct Selector {
     /// Whether `commands` are the allowed ones or the denied ones.
     pub lists_allowed: bool,
-    /// Names of commands and subcommands, separated by spaces.
+    /// Names of commands and subcommands, separated by spaces. In either kind of list, `+name|argument`
+    /// allows a command with that first argument. Release 0.3 ignores such a word, and denies the command.
     pub commands: Bytes,
     pub keys: Vec<KeyRule>,
 }
@@ -85,9 +86,14 @@ pub struct Selector {
 impl UserPermissions {
     pub(super) fn check(&self, command: &Command, arguments: &[Bytes]) -> Result<(), Denial> {
         let name = command.resolve(arguments).name;
+        let allows_first_argument = |word: &[u8]| {
+            let allowed = word.strip_prefix(b"+")?.strip_prefix(name.as_bytes())?.strip_prefix(b"|")?;
+            Some(allowed.eq_ignore_ascii_case(arguments.get(1)?))
+        };
         let allows_command = |selector: &&Selector| {
-            let mut listed = selector.commands.split(|byte| *byte == b' ');
-            listed.any(|listed| listed == name.as_bytes()) == selector.lists_allowed
+            let words = || selector.commands.split(|byte| *byte == b' ');
+            words().any(|word| word == name.as_bytes()) == selector.lists_allowed
+                || words().any(|word| allows_first_argument(word) == Some(true))
         };
         let mut result = Err(Denial::Command(Bytes::from_static(name.as_bytes())));
         for selector in self.selectors.iter().filter(allows_command) {

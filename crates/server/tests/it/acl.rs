@@ -205,3 +205,20 @@ fn isolated_node_does_not_treat_setuser_as_a_no_op() {
     let bob = admin.call("ACL GETUSER bob");
     assert!(elements(field(&bob, "flags")).contains(&Value::Simple("off".into())), "{bob:?}");
 }
+
+#[test]
+fn first_argument_rules_also_hold_in_transactions_and_scripts() {
+    let cluster = Cluster::start(1, "partitions = 1");
+    for rules in ["+@all -select -module|load", "+eval +@transaction"] {
+        let mut client = cluster.client(0);
+        assert_eq!(client.call(&format!("ACL SETUSER u reset on >pw ~* {rules} +select|1")), Value::OK);
+        assert_eq!(client.call("AUTH u pw"), Value::OK);
+        for (database, is_denied) in [(1, false), (2, true)] {
+            let select = format!("SELECT {database}");
+            let script = format!("EVAL return(redis.call('select',{database})) 1 k");
+            let replies = [&select, &script, "MULTI", &select, "EXEC"].map(|command| client.call(command));
+            assert_eq!([0, 1, 4].map(|at| replies[at].is_error()), [is_denied; 3], "{replies:?}");
+            assert!(is_denied || replies[4] == Value::Array(vec![Value::OK]), "{replies:?}");
+        }
+    }
+}
