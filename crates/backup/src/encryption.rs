@@ -10,8 +10,10 @@ use std::sync::Arc;
 
 use age::{DecryptError, Decryptor, Encryptor, pq, x25519};
 use bytes::Bytes;
+use consort_parse::text::{normalize, to_utf8};
 
 pub const MAGIC: &[u8] = b"age-encryption.org/";
+pub const ARMOR_MAGIC: &[u8] = b"-----BEGIN AGE";
 /// The most that encryption adds to an object. A post-quantum recipient takes 1.6 KB.
 pub const OVERHEAD_BYTES: u64 = 128 << 10;
 const MAX_RECIPIENTS: usize = 64;
@@ -67,11 +69,14 @@ fn read_keys(path: &Path, mut add: impl FnMut(&str) -> Result<(), &'static str>)
         true => "a secret key was given in place of a file name; put it in a file".into(),
         false => format!("cannot read {name}: {error}"),
     })?;
-    if bytes.starts_with(MAGIC) || bytes.starts_with(b"-----BEGIN AGE") {
+    let bytes = to_utf8(&bytes).ok_or_else(|| format!("{name} is not text; save it as UTF-8"))?;
+    let text = normalize(&String::from_utf8_lossy(&bytes));
+    if [MAGIC, ARMOR_MAGIC].iter().any(|magic| text.trim_start().as_bytes().starts_with(magic)) {
         return Err(format!("{name} is encrypted itself; pipe the output of age --decrypt to /dev/stdin"));
     }
-    let text = String::from_utf8_lossy(&bytes);
-    let lines = text.lines().map(str::trim).zip(1..);
+    // Joining two files leaves a byte order mark in the middle.
+    let is_padding = |letter: char| letter.is_whitespace() || letter == '\u{feff}';
+    let lines = text.lines().map(|line| line.trim_matches(is_padding)).zip(1..);
     let mut keys = lines.filter(|(line, _)| !line.is_empty() && !line.starts_with('#')).peekable();
     keys.peek().ok_or_else(|| format!("{name} holds no key"))?;
     keys.try_for_each(|(key, number)| add(key).map_err(|reason| format!("line {number} of {name} {reason}")))

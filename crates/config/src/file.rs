@@ -1,23 +1,13 @@
 //! Reads the configuration file as editors save it, and explains common mistakes in its syntax.
 
+use consort_parse::text::{normalize, to_utf8};
+
 use super::{ConfigError, redact, redis_names};
 
 /// Decodes UTF-8 or UTF-16, with or without a byte order mark. Comments may be in any encoding.
 pub fn decode(bytes: &[u8]) -> Result<String, ConfigError> {
-    let text = match bytes {
-        [0xff, 0xfe, ..] | [1..=0xff, 0, ..] => utf16(bytes, u16::from_le_bytes)?,
-        [0xfe, 0xff, ..] | [0, 1..=0xff, ..] => utf16(bytes, u16::from_be_bytes)?,
-        _ => utf8(bytes)?,
-    };
-    // Old DOS tools end a file with Ctrl-Z.
-    let text = text.trim_start_matches('\u{feff}').trim_end_matches('\x1a');
-    Ok(if text.contains('\n') { text.to_owned() } else { text.replace('\r', "\n") })
-}
-
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
-    let (pairs, rest) = bytes.as_chunks::<2>();
-    let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
-    text.ok().filter(|_| rest.is_empty()).ok_or_else(|| "the file is not text; save it as UTF-8".into())
+    let bytes = to_utf8(bytes).ok_or_else(|| "the file is not text; save it as UTF-8".to_owned())?;
+    Ok(normalize(&utf8(&bytes)?))
 }
 
 fn utf8(bytes: &[u8]) -> Result<String, String> {

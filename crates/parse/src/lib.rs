@@ -5,6 +5,7 @@
 
 mod address;
 mod quantity;
+pub mod text;
 pub mod url;
 
 use std::fmt;

@@ -8,10 +8,13 @@ use bytes::Bytes;
 use consort_client::terminal;
 use consort_data::rdb::Source;
 
-use crate::encryption::{Identities, MAGIC};
+use super::armor;
+use crate::encryption::{ARMOR_MAGIC, Identities, MAGIC};
 use crate::store::Store;
 
 const CHUNK_BYTES: usize = 1 << 20;
+/// Enough to recognise armor in UTF-16 after some blank lines.
+const START_BYTES: usize = 256;
 
 /// Reads block, so they are complete when first polled.
 pub struct Chunks {
@@ -27,11 +30,20 @@ impl Chunks {
             Store::Folder(path) => Box::new(open_regular(&path).map_err(unreadable)?),
             Store::S3(_) => Box::new(Cursor::new(store.get(name, u64::MAX).await?)),
         };
-        let mut start = read_up_to(&mut input, MAGIC.len()).map_err(unreadable)?;
-        if start == MAGIC {
-            let reader = identities.reader(MAGIC.chain(input));
+        let mut start = read_up_to(&mut input, START_BYTES).map_err(unreadable)?;
+        let is_armored = armor::begins_with(&start, ARMOR_MAGIC);
+        if is_armored || start.starts_with(MAGIC) {
+            input = Box::new(Cursor::new(start).chain(input));
+            if is_armored {
+                input = Box::new(armor::decode(input));
+            }
+            let reader = identities.reader(input);
             input = Box::new(reader.map_err(|reason| format!("{file} {reason}"))?);
             start = read_up_to(&mut input, 1).map_err(unreadable)?;
+        } else if armor::begins_with(&start, MAGIC) {
+            return Err(format!(
+                "{file} is a binary age file that was saved as text; write it with age --output"
+            ));
         } else if !identities.is_empty() {
             terminal::error(format_args!("warning: {file} is not encrypted"));
         }

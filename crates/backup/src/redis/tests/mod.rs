@@ -2,6 +2,7 @@
 //! on the `PATH` takes part.
 
 mod append_only;
+mod encrypted;
 mod rdb_files;
 mod server;
 
