@@ -29,14 +29,22 @@ struct Coordinator<'a> {
     topology: (Topology, Instant),
     /// By shard, the replication ID and offset that `STOP` waits for. They were read in `topology`.
     final_offsets: Option<Vec<(u64, String, u64)>>,
+    /// When `STOP` was noticed.
+    stopping_since: Option<Instant>,
     is_stalled: bool,
 }
 
 /// Returns `Ok` once `STOP` has all of the source's writes. No feed runs afterwards.
 pub async fn run(job: &Job) -> Result<(), Interruption> {
     let topology = (Topology::default(), Instant::now());
-    let mut coordinator =
-        Coordinator { job, feeds: BTreeMap::new(), topology, final_offsets: None, is_stalled: false };
+    let mut coordinator = Coordinator {
+        job,
+        feeds: BTreeMap::new(),
+        topology,
+        final_offsets: None,
+        stopping_since: None,
+        is_stalled: false,
+    };
     let end = coordinator.run().await;
     let halted = coordinator.halt(|_| true).await;
     halted.and(end)
@@ -49,7 +57,7 @@ impl Coordinator<'_> {
             let owns_keys = import.definition.replace || is_empty(job).await?;
             import.plan.lock().owns_keys = Some(owns_keys);
         }
-        let (mut next_discovery, mut is_finishing) = (Instant::now(), false);
+        let mut next_discovery = Instant::now();
         loop {
             job.check_keyspace()?;
             if import.is_stop_requested() {
@@ -59,8 +67,8 @@ impl Coordinator<'_> {
                 self.feeds.iter().filter(|(_, feed)| feed.1.is_finished()).map(|(id, _)| *id).collect();
             self.halt(|id| ended.contains(&id)).await?;
             self.start_feeds();
-            let is_starting_to_stop = !is_finishing && import.is_finish_requested();
-            is_finishing |= is_starting_to_stop;
+            let is_starting_to_stop = self.stopping_since.is_none() && import.is_finish_requested();
+            self.stopping_since = self.stopping_since.or(is_starting_to_stop.then(Instant::now));
             if Instant::now() >= next_discovery || is_starting_to_stop || self.has_caught_up() {
                 let stall_reason = match self.step().await {
                     Ok(true) => return Ok(()),
@@ -98,9 +106,7 @@ impl Coordinator<'_> {
             return Ok(true);
         }
         self.follow_topology().await?;
-        if !import.is_finish_requested() {
-            return Ok(false);
-        }
+        let Some(stopping_since) = self.stopping_since else { return Ok(false) };
         let shards = import.plan.lock().shards.clone();
         let id_of = |shard: u64| import.progress.lock().shards.get(&shard)?.replication_id.clone();
         let mut known = self.final_offsets.iter().flatten();
@@ -110,8 +116,14 @@ impl Coordinator<'_> {
         self.final_offsets = None;
         let mut offsets = Vec::new();
         for shard in shards {
-            let Some(id) = id_of(shard.id) else { return Ok(false) };
-            let offset = source_offset(&shard.primary, &Dialer::new(self.job), &id).await;
+            let progress = import.progress.lock().shards.get(&shard.id).cloned().unwrap_or_default();
+            let Some(id) = progress.replication_id else { return Ok(false) };
+            let offset = match progress.export_port {
+                None => source_offset(&shard.primary, &Dialer::new(self.job), &id).await,
+                Some(_) if progress.complete_at >= Some(stopping_since) => Ok(progress.applied),
+                Some(_) if stopping_since.elapsed() < DISCOVERY_INTERVAL => return Ok(false),
+                Some(_) => Err("the source has not yet confirmed that it has sent all its writes".into()),
+            };
             offsets.push((shard.id, id, offset.map_err(Interruption::Broken)?));
         }
         self.final_offsets = Some(offsets);

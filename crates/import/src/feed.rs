@@ -173,7 +173,9 @@ impl Feed {
     /// Records that only a snapshot can follow.
     pub async fn forget_position(&mut self) -> Result<(), Interruption> {
         self.position = None;
-        self.update(|progress| (progress.replication_id, progress.source_offset) = (None, None));
+        self.update(|progress| {
+            (progress.replication_id, progress.source_offset, progress.complete_at) = (None, None, None);
+        });
         self.save(None).await
     }
 
@@ -205,8 +207,9 @@ impl Feed {
                     with_heartbeats(&mut link.writer, b"\n", self.load(&mut link.reader, primary)).await?;
                 self.position = Some(Position { replication_id: (*replication_id).to_owned(), offset });
             }
-            // The source is loading, busy, failing over, or itself a disconnected replica.
-            (["-LOADING" | "-NOMASTERLINK" | "-MASTERDOWN" | "-BUSY", ..], _) => {
+            // The source is loading, busy, failing over, without a majority, or itself a disconnected replica.
+            (["-LOADING" | "-NOMASTERLINK" | "-MASTERDOWN" | "-BUSY", ..], _)
+            | (["-CLUSTERDOWN" | "-TIMEOUT" | "-TRYAGAIN" | "-UNKNOWN", ..], _) => {
                 return Err(Interruption::Broken(answer));
             }
             _ => {
@@ -222,6 +225,7 @@ impl Feed {
     /// Connects, and returns the reply to `PSYNC`.
     async fn request_stream(&self, primary: &Endpoint) -> Result<(SourceLink, String), Interruption> {
         let mut link = SourceLink::open(primary, &Dialer::new(&self.job)).await?;
+        link.configure_export(&self.job.import.definition.prefix).await?;
         // Announce support for snapshots of unknown length and for replication ID changes.
         link.request(&["REPLCONF", "capa", "eof", "capa", "psync2"]).await?;
         // Valkey writes the snapshot for this version, and cannot put field expiry into older formats. Redis

@@ -1,4 +1,4 @@
-//! `KEYSPACE IMPORT`: migrates the keys of a prefix from a running Redis or Valkey by acting as its replica.
+//! `KEYSPACE IMPORT`: migrates the keys of a prefix from a running Redis, Valkey or Consort, as its replica.
 //!
 //! The [`coordinator`] finds the source's primaries ([`topology`]) and runs one [`feed`] per shard. A feed
 //! sends `PSYNC`, loads a [`snapshot`], and then applies the command [`stream`] in [`batch`]es.
@@ -9,6 +9,7 @@
 //! To cut over, stop writing to the source, run `KEYSPACE IMPORT <prefix> STOP`, and write to Consort once
 //! the import has ended. `STOP` queries the source's offsets and ends the import when the cluster has
 //! acknowledged everything before them. (`WAIT` at the source would not do: any other replica satisfies it.)
+//! Another Consort reports a time instead ([`export`]).
 //!
 //! - A key of an unsupported type fails the import unless such keys are to be skipped. So does a command
 //!   that cannot be mirrored ([`translate`]).
@@ -21,6 +22,7 @@
 mod batch;
 mod coordinator;
 mod expiry;
+mod export;
 mod feed;
 mod job;
 mod lag;

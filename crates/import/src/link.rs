@@ -42,8 +42,7 @@ impl Dialer {
         }
     }
 
-    async fn connect(&self, endpoint: &Endpoint) -> std::io::Result<Stream> {
-        let socket = TcpStream::connect((endpoint.host.as_str(), endpoint.port)).await?;
+    async fn secure(&self, socket: TcpStream, endpoint: &Endpoint) -> std::io::Result<Stream> {
         let Some(tls) = &self.tls else { return Ok(socket.into()) };
         let connector = tls.remote().await?;
         tokio::time::timeout(READ_TIMEOUT, connector.connect(socket, &endpoint.host, &self.hosts)).await?
@@ -53,14 +52,19 @@ impl Dialer {
 pub struct SourceLink {
     pub reader: SourceReader,
     pub writer: WriteHalf,
+    local_port: u16,
+    /// If the source is a Consort, the port under which it lists this connection.
+    pub export_port: Option<u16>,
 }
 
 impl SourceLink {
     /// Connects and logs in.
     pub async fn open(endpoint: &Endpoint, dialer: &Dialer) -> Result<SourceLink, Interruption> {
-        let (reader, writer) = dialer.connect(endpoint).await?.into_split();
+        let socket = TcpStream::connect((endpoint.host.as_str(), endpoint.port)).await?;
+        let local_port = socket.local_addr()?.port();
+        let (reader, writer) = dialer.secure(socket, endpoint).await?.into_split();
         let reader = BufReader::with_capacity(256 << 10, TimeoutReader::new(reader, READ_TIMEOUT));
-        let mut link = SourceLink { reader, writer };
+        let mut link = SourceLink { reader, writer, local_port, export_port: None };
         if let Some(login) = dialer.credentials.login() {
             let answer = link.request(&login).await?;
             if !answer.starts_with('+') {
@@ -78,8 +82,23 @@ impl SourceLink {
         Ok(link)
     }
 
+    /// If the source is a Consort, identifies this connection and asks only for the keys with the prefix.
+    pub async fn configure_export(&mut self, prefix: &[u8]) -> Result<(), Interruption> {
+        match self.text(&["INFO"]).await {
+            Ok(info) if field(&info, "consort_version").is_some() => {}
+            // A Redis can be followed without `INFO`.
+            Ok(_) | Err(Interruption::Failed(_)) => return Ok(()),
+            Err(broken) => return Err(broken),
+        }
+        self.request(&["REPLCONF", "listening-port", &self.local_port.to_string()]).await?;
+        // Release 0.3 replies with an error, and sends all keys.
+        self.request(&[b"REPLCONF", &b"prefix"[..], prefix]).await?;
+        self.export_port = Some(self.local_port);
+        Ok(())
+    }
+
     /// Returns the first line of the reply.
-    pub async fn request(&mut self, words: &[&str]) -> Result<String, Interruption> {
+    pub async fn request(&mut self, words: &[impl AsRef<[u8]>]) -> Result<String, Interruption> {
         let mut out = BytesMut::new();
         encode_request(words, &mut out);
         self.writer.write_all(&out).await?;

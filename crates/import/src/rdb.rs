@@ -92,17 +92,18 @@ impl<R: AsyncRead + Unpin> RdbReader<Chunks<R>> {
 pub fn payload_items(
     key: &Bytes,
     payload: &Bytes,
-    expires_at_ms: Option<u64>,
+    max_bytes: Option<usize>,
     has_field_expiry: bool,
 ) -> Result<Option<Vec<Item>>, Error> {
     let (reader, value_type) = Reader::for_payload(payload)?;
     if matches!(value_type, Type::String | Type::Collection(_))
         && value_type != Type::Collection(Kind::Stream)
+        && max_bytes.is_none_or(|max_bytes| payload.len() <= max_bytes)
     {
         return Ok(None);
     }
     let mut reader = RdbReader::new(reader, has_field_expiry);
-    let mut items = vec![rdb::complete(reader.first_item(key.clone(), value_type, expires_at_ms))?];
+    let mut items = vec![rdb::complete(reader.first_item(key.clone(), value_type, None))?];
     while let Some(item) = rdb::complete(reader.further_item())? {
         items.push(item);
     }
@@ -423,8 +424,8 @@ mod tests {
         let packed = |bytes: &[u8]| [&b"\x00\x01e\xc3"[..], bytes].concat();
         for wrong in [
             b"REDIS9999".to_vec(),
-            b"REDIS0016".to_vec(),
-            b"VALKEY081".to_vec(),
+            b"REDIS0018".to_vec(),
+            b"VALKEY082".to_vec(),
             snapshot(b"\xf7\x01\x06\x00"),
             snapshot(b"\x16\x01h\x01\x01f\x01v\0\0\0\0\0\0\0\0"),
             snapshot(b"\x63\x01k"),

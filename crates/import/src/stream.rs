@@ -22,6 +22,8 @@ const READ_BYTES: usize = 256 << 10;
 const BATCH_INTERVAL: Duration = Duration::from_millis(10);
 /// A larger transaction is divided, because it may not fit in a log entry.
 const MAX_TRANSACTION_BYTES: u64 = 16 << 20;
+/// A Consort sends each changed collection whole. A larger one is written in parts.
+const MAX_PAYLOAD_BYTES: usize = 4 << 20;
 
 /// Commands with the offsets of their ends.
 type Commands = Vec<(Vec<Bytes>, u64)>;
@@ -34,6 +36,9 @@ struct Transactions {
     read: u64,
     incomplete: Commands,
     is_open: bool,
+    /// A Consort sends a hash's field expiries after its `RESTORE`, without `MULTI`. An import that ended in
+    /// between would lose them, so `RESTORE` waits for the next other command, at the latest a `PING`.
+    is_from_consort: bool,
 }
 
 impl Transactions {
@@ -43,8 +48,12 @@ impl Transactions {
             let is = |name: &[u8]| arguments.first().is_some_and(|first| first.eq_ignore_ascii_case(name));
             self.is_open = is(b"multi") || self.is_open && !is(b"exec");
             let end = self.read - self.buffer.len() as u64;
+            if self.is_from_consort && is(b"restore") {
+                return Ok(Some(std::mem::replace(&mut self.incomplete, vec![(arguments, end)])));
+            }
+            let is_joined = self.is_from_consort && is(b"hpexpireat") && !self.incomplete.is_empty();
             self.incomplete.push((arguments, end));
-            if self.is_open {
+            if self.is_open || is_joined {
                 if end - self.incomplete[0].1 < MAX_TRANSACTION_BYTES {
                     continue;
                 }
@@ -71,11 +80,18 @@ impl Feed {
         let mut decoder = RequestDecoder::new(Limits::default());
         decoder.set_authenticated(true);
         let (buffer, read) = (BytesMut::from(received), self.offset() + received.len() as u64);
-        let mut stream = Transactions { decoder, buffer, read, incomplete: Vec::new(), is_open: false };
+        let mut stream = Transactions {
+            decoder,
+            buffer,
+            read,
+            incomplete: Vec::new(),
+            is_open: false,
+            is_from_consort: link.export_port.is_some(),
+        };
         self.update(|progress| {
             (progress.phase, progress.read, progress.applied) = (Phase::Following, read, self.offset());
             progress.replication_id = self.position.as_ref().map(|position| position.replication_id.clone());
-            progress.stall_reason = None;
+            (progress.stall_reason, progress.export_port) = (None, link.export_port);
         });
         // A diskless source sends no commands before the first acknowledgement.
         link.writer.write_all(&encode_ack(self.offset())).await?;
@@ -117,11 +133,22 @@ impl Feed {
 
     async fn apply_received(&mut self, stream: &mut Transactions) -> Result<(), Interruption> {
         self.translator.has_field_expiry = self.job.has_field_expiry();
+        let bulk_bytes = self.job.worker.node().context.settings.bulk_bytes.get() as usize;
+        self.translator.max_payload_bytes =
+            stream.is_from_consort.then_some(bulk_bytes.min(MAX_PAYLOAD_BYTES));
         let (mut batch, mut offset) = (Batch::default(), self.offset());
         while let Some(transaction) = stream.next()? {
             for (arguments, end) in transaction {
                 match self.translator.translate(arguments)? {
-                    Effect::Writes(writes) => writes.into_iter().for_each(|write| batch.push(write)),
+                    Effect::Writes(writes) => {
+                        for write in writes {
+                            // The position stays before the value, which a restart therefore replaces.
+                            if stream.is_from_consort && batch.is_full() {
+                                self.commit(std::mem::take(&mut batch), offset).await?;
+                            }
+                            batch.push(write);
+                        }
+                    }
                     Effect::Flush { name, database, slots } => {
                         self.commit(std::mem::take(&mut batch), offset).await?;
                         self.job.check_ownership(&format!("the source ran {name}"))?;
@@ -176,4 +203,21 @@ fn encode_ack(offset: u64) -> BytesMut {
     let mut out = BytesMut::new();
     encode_request(&["REPLCONF", "ACK", &offset.to_string()], &mut out);
     out
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restored_hash_stays_with_its_field_expiries() {
+        let (decoder, (buffer, incomplete)) = (RequestDecoder::new(Limits::default()), Default::default());
+        let mut stream =
+            Transactions { decoder, buffer, read: 100, incomplete, is_open: false, is_from_consort: true };
+        let released = ["HPEXPIREAT", "RESTORE", "HPEXPIREAT", "HPEXPIREAT", "RESTORE", "PING"].map(|name| {
+            encode_request(&[name], &mut stream.buffer);
+            stream.next().unwrap().map_or(0, |commands| commands.len())
+        });
+        assert_eq!(released, [1, 0, 0, 0, 3, 2]);
+    }
 }

@@ -455,6 +455,7 @@ impl Clients {
 /// A Redis replica's progress, for `INFO`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ExportProgress {
+    pub replication_id: Option<[u8; 40]>,
     pub port: u16,
     /// The number of values and deletions sent.
     pub keys: u64,

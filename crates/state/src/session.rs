@@ -245,8 +245,10 @@ impl Drop for Session {
 }
 
 /// The options that a replica has sent with `REPLCONF`.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct ReplconfOptions {
+    /// The replica ignores the keys without it.
+    pub prefix: Box<[u8]>,
     pub port: u16,
     pub supports_eof: bool,
     pub wants_only_snapshot: bool,

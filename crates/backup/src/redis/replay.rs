@@ -114,7 +114,7 @@ impl Contents {
         self.finish_flushes();
         let selected = self.selected;
         match (name.as_str(), &arguments[1..]) {
-            ("ping" | "publish" | "spublish" | "replconf" | "pfdebug" | "xcfgset", _) => {}
+            ("ping" | "publish" | "spublish" | "replconf" | "pfdebug" | "xcfgset" | "bless", _) => {}
             ("xidmprecord", _) => self.has_producers = true,
             ("select", [database]) => self.selected = number(database)?,
             ("flushall", _) => self.databases.clear(),

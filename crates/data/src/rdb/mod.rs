@@ -2,7 +2,7 @@
 //! value followed by the RDB version and a checksum.
 //!
 //! Values are written in the simplest encoding, which Redis 4 and later can read (streams: Redis 7;
-//! hashes with field expiry: Redis 7.4). All encodings up to Redis 8.10 and Valkey 9.1 can be read.
+//! hashes with field expiry: Redis 7.4). Consort's types are read up to Redis 8.12 and Valkey 9.2.
 //! `RESTORE`, imports and restores of Redis' files share one [`Reader`], whose input is untrusted.
 //!
 //! Submodules: `input` (lengths and strings), `packed` (compact collections), `reader`, `stream` and
@@ -17,6 +17,8 @@ mod packed;
 mod reader;
 mod snapshot;
 mod stream;
+
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use consort_resp::Value;
@@ -46,8 +48,8 @@ pub fn checksum(bytes: &[u8]) -> u64 {
 const VERSION: u16 = 8;
 /// The RDB version of Redis 7.0, which added the entries-added counter to streams.
 const STREAM_VERSION: u16 = 10;
-const LATEST_VERSION: u16 = 15;
-const VALKEY_VERSION: u16 = 80;
+const LATEST_VERSION: u16 = 17;
+const VALKEY_VERSIONS: RangeInclusive<u16> = 80..=81;
 /// Version and checksum.
 const FOOTER_BYTES: usize = 2 + 8;
 
@@ -94,6 +96,8 @@ mod code {
 mod opcode {
     /// Types are assigned upwards from 0, and opcodes downwards from 255.
     pub const LOWEST: u8 = 0x80;
+    /// Exempts the next key from eviction. Nothing follows it.
+    pub const NO_EVICTION: u8 = 0xf1;
     pub const HASH_TEMPLATE: u8 = 0xf2;
     pub const KEY_METADATA: u8 = 0xf3;
     pub const SLOT_INFO: u8 = 0xf4;

@@ -80,7 +80,7 @@ fn template_hashes_decode_with_or_without_a_checksum() {
         for payload in [append_footer(value.clone(), 15), unsummed(15)] {
             assert_eq!(to_text(&decode(&payload).unwrap()), "a=x b=7");
         }
-        for version in [11, 16, 80] {
+        for version in [11, 18, 80] {
             assert_eq!(decode(&unsummed(version)), Err(errors::DUMP_CHECKSUM));
         }
     }

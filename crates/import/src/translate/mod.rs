@@ -73,6 +73,8 @@ pub struct Translator {
     /// Whether the cluster supports field expiry, and whether a write has used it.
     pub has_field_expiry: bool,
     pub uses_field_expiry: bool,
+    /// A larger `RESTORE` becomes several commands.
+    pub max_payload_bytes: Option<usize>,
     /// Whether any key was ever skipped.
     pub has_skipped: bool,
     /// By local database and name.
@@ -89,6 +91,7 @@ impl Translator {
             slots,
             databases,
             database: None,
+            max_payload_bytes: None,
             has_field_expiry,
             uses_field_expiry,
             has_skipped,
@@ -146,6 +149,8 @@ impl Translator {
             // `PFCOUNT` and `PFDEBUG` only cache the cardinality or change the encoding.
             "ping" | "replconf" | "multi" | "exec" | "publish" | "spublish" | "script" | "function"
             | "pfcount" | "pfdebug" => return nothing,
+            // Keys cannot be exempt from eviction here.
+            "bless" => return nothing,
             "flushall" => return Ok(self.flush(&name, None, &Slots::all())),
             "flushdb" if database.is_none_or(|number| !self.databases.contains(&number)) => return nothing,
             "flushdb" => return Ok(self.flush(&name, database, &Slots::all())),
@@ -263,7 +268,7 @@ impl Translator {
         }
     }
 
-    /// Replaces a `RESTORE` whose payload has expiry times to postpone, or a type that it does not take.
+    /// Replaces a `RESTORE` whose payload is too large, has expiry times to postpone, or has another type.
     fn expand_restore(
         &mut self,
         database: u64,
@@ -273,9 +278,13 @@ impl Translator {
             return Ok(vec![arguments]);
         }
         let (key, payload) = (arguments[1].clone(), &arguments[3]);
-        let items = rdb::payload_items(&key, payload, None, self.has_field_expiry).map_err(|error| {
-            Interruption::Failed(format!("the source restored the key '{}' from {error}", key.escape_ascii()))
-        })?;
+        let items = rdb::payload_items(&key, payload, self.max_payload_bytes, self.has_field_expiry)
+            .map_err(|error| {
+                Interruption::Failed(format!(
+                    "the source restored the key '{}' from {error}",
+                    key.escape_ascii()
+                ))
+            })?;
         let Some(items) = items else { return Ok(vec![arguments]) };
         if let [Item::Unsupported { kind, .. }] = &items[..] {
             return self.skip_value(database, &key, kind).map(|()| vec![deletion(&key)]);

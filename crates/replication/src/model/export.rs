@@ -87,7 +87,8 @@ impl std::fmt::Display for End {
             End::TooLarge => "a value exceeds 128 MiB, and exporting it would block its leader for too long",
             End::Merged => {
                 "its user may read keys of a multi-primary or leaderless keyspace, which cannot be \
-                 exported: configure a user that can read only other keys (masteruser)"
+                 exported: configure a user that can read only other keys (masteruser), change that \
+                 keyspace's strategy to raft, or move it with consort backup"
             }
             End::TooSlow => "it is too far behind: the changed keys exceed limits.output_buffer_bytes",
         })

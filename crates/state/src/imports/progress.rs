@@ -1,6 +1,7 @@
 //! An import's progress, and the status that reports it.
 
 use std::collections::BTreeMap;
+use std::time::Instant;
 
 use consort_base::aliases;
 use consort_base::clock::monotonic_ms;
@@ -56,6 +57,10 @@ pub struct ShardProgress {
     pub replication_id: Option<String>,
     /// The source's own offset in that history; `None` while it does not answer.
     pub source_offset: Option<u64>,
+    /// Only if the source is a Consort: the port under which it lists the stream, and a time before which
+    /// all its writes have been imported.
+    pub export_port: Option<u16>,
+    pub complete_at: Option<Instant>,
     pub received_ms: u64,
     pub stall_reason: Option<String>,
 }
@@ -88,6 +93,7 @@ impl Import {
             shards().map(|shard| Some(shard.source_offset?.max(shard.read))).sum();
         let source_offset = source_offset.filter(|_| !progress.shards.is_empty());
         let lag_bytes = source_offset.map(|offset| offset.saturating_sub(applied));
+        let complete_at = shards().find_map(|shard| shard.complete_at).filter(|_| progress.end.is_none());
         let is_complete = progress.is_complete && progress.end == Some(Phase::Stopped);
         aliases::map([
             ("source", text(&self.definition.source.redacted())),
@@ -108,6 +114,7 @@ impl Import {
             ("complete", text(if is_complete { "yes" } else { "no" })),
             ("shards", integer(progress.shards.len() as u64)),
             ("full_syncs", integer(progress.full_syncs)),
+            ("lag_ms", complete_at.map_or(Value::Null, |at| integer(at.elapsed().as_millis() as u64))),
         ])
     }
 }

@@ -280,6 +280,46 @@ fn damage_is_reported_with_file_and_offset() {
 }
 
 #[test]
+fn latest_versions_are_read_and_their_new_types_are_named() {
+    let valkey = |body: &[u8]| [b"VALKEY081", body, b"\xff", &[0; 8]].concat();
+    let keys = |bytes: &[u8]| keys_of(&read_bytes(bytes, None).unwrap());
+    let expected = keys(&file(9, &old_encodings()));
+    for newer in [file(16, &old_encodings()), file(17, &old_encodings()), valkey(&old_encodings())] {
+        assert_eq!(keys(&newer), expected);
+    }
+    let expiring = |rest: &[u8]| keys(&file(17, &[b"\xfc", &LATER_MS.to_le_bytes()[..], rest].concat()));
+    assert_eq!(expiring(b"\xf1\x00\x01k\x01v"), expiring(b"\x00\x01k\x01v"));
+    let hash = valkey(b"\x16\x01h\x01\x01f\x01v\xff\xff\xff\xff\xff\xff\xff\xff");
+    assert_eq!(keys(&hash), keys(&file(9, b"\x04\x01h\x01\x01f\x01v")));
+    for (bytes, expected) in [
+        (file(17, b"\x21\x01k"), "the key 'k' has the type 33 (a Roaring bitmap)"),
+        (file(17, b"\x22\x01k"), "a set with expiring members"),
+        (file(17, b"\x23\x01k"), "a set with expiring members"),
+        (file(17, b"\x24\x01k"), "a GCRA rate limiter"),
+        (file(17, b"\x25\x01k"), "the key 'k' has the unknown type 37"),
+        (valkey(b"\x17\x01k"), "the key 'k' has the type 23 (a path hash)"),
+        (valkey(b"\x21\x01k"), "the unknown type 33"),
+        (valkey(b"\xf2"), "the unknown opcode 242"),
+        (file(18, b""), "'REDIS0018': the latest known are 17"),
+        (b"VCS\x01\x01\0\x01\x04\x22".to_vec(), "rdbcompression no"),
+    ] {
+        let error = read_bytes(&bytes, None).unwrap_err();
+        assert!(error.contains(expected), "{error}");
+    }
+}
+
+#[test]
+fn payloads_of_the_latest_versions_are_read() {
+    let type_of = |code: u8, version: u8| {
+        let mut payload = vec![code, 1, b'v', version, 0];
+        payload.extend(rdb::checksum(&payload).to_le_bytes());
+        rdb::Reader::for_payload(&payload.into()).ok().map(|(_, value_type)| value_type)
+    };
+    assert_eq!([17, 18, 81, 82].map(|version| type_of(0, version).is_some()), [true, false, true, false]);
+    assert_eq!(type_of(23, 81), Some(rdb::Type::Other("a path hash".into())));
+}
+
+#[test]
 fn hashes_take_their_fields_from_templates() {
     let body = b"\xf2\x09\x02\x01a\x01b\xf2\x41\x00\x01\xc0\x05\xfe\x00\
                  \x1e\x01p\x0e\x0e\0\0\0\x03\0\x09\x01\x81x\x02\x07\x01\xff\x20\x01q\x41\x00\x01v\x20\x01r\x09\x01y\x00";

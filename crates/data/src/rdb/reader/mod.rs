@@ -1,4 +1,4 @@
-//! The streaming reader for RDB files (Redis' versions 1 to 15, Valkey's version 80) and `DUMP` payloads.
+//! The streaming reader for RDB files (Redis' versions 1 to 17, Valkey's 80 and 81) and `DUMP` payloads.
 //!
 //! [`Reader::next`] yields a key without its value. The caller then reads the value, whole or in parts so
 //! that it need not fit in memory, or leaves it to be skipped. Skipping requires knowing the encoding: an
@@ -17,7 +17,7 @@ pub use value::Restored;
 
 use super::input::{Error, Input, Source, complete, malformed};
 use super::packed::{self, DecodeError};
-use super::{FOOTER_BYTES, LATEST_VERSION, VALKEY_VERSION, checksum, code, opcode};
+use super::{FOOTER_BYTES, LATEST_VERSION, VALKEY_VERSIONS, checksum, code, opcode};
 use crate::collection::Kind;
 use crate::collection::stream::Id;
 
@@ -25,6 +25,8 @@ use crate::collection::stream::Id;
 const CHECKSUM_VERSION: u16 = 5;
 /// From this version on, Redis omits the checksum of payloads in slot migrations, and later for `HIMPORT`.
 const OPTIONAL_CHECKSUM_VERSION: u16 = 12;
+/// The first version that may have the codes of Redis 8.12.
+const REDIS_8_12_VERSION: u16 = 16;
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Item {
@@ -115,13 +117,17 @@ impl Reader<Bytes> {
         let (summed, stored) = payload.split_at(end + 2);
         let is_omitted = stored == [0; 8] && (OPTIONAL_CHECKSUM_VERSION..=LATEST_VERSION).contains(&version);
         if !is_omitted && stored != checksum(summed).to_le_bytes()
-            || version > LATEST_VERSION && version != VALKEY_VERSION
+            || version > LATEST_VERSION && !VALKEY_VERSIONS.contains(&version)
         {
             return Err(Error::BadFooter);
         }
         let mut reader = Reader::new(Input::new(payload.slice(..end)), version);
         let code = complete(reader.input.byte())?;
-        let value_type = complete(reader.begin_value(code))?;
+        let value_type = match reader.unreadable_type(code) {
+            // No item follows, so the value need not be skipped.
+            Some(description) => Type::Other(description.into()),
+            None => complete(reader.begin_value(code))?,
+        };
         Ok((reader, value_type))
     }
 }
@@ -149,10 +155,16 @@ impl<S: Source> Reader<S> {
         let number = |digits: &[u8]| std::str::from_utf8(digits).ok()?.parse::<u16>().ok();
         let version = |magic: &[u8]| header.strip_prefix(magic).and_then(number);
         match (version(b"REDIS"), version(b"VALKEY")) {
-            (Some(version @ 1..=LATEST_VERSION), _) | (_, Some(version @ VALKEY_VERSION)) => {
-                Ok(Reader::new(input, version))
+            (Some(version @ 1..=LATEST_VERSION), _) => Ok(Reader::new(input, version)),
+            (_, Some(version)) if VALKEY_VERSIONS.contains(&version) => Ok(Reader::new(input, version)),
+            _ if header.starts_with(b"VCS") => {
+                malformed("Valkey's compression of whole files: save it again with rdbcompression no")
             }
-            _ => malformed(format!("unknown version '{}'", Escaped(&header))),
+            _ => malformed(format!(
+                "unknown version '{}': the latest known are {LATEST_VERSION} of Redis and {} of Valkey",
+                Escaped(&header),
+                VALKEY_VERSIONS.end()
+            )),
         }
     }
 
@@ -188,6 +200,7 @@ impl<S: Source> Reader<S> {
                 opcode::SLOT_INFO => self.input.skip_lengths(3).await?,
                 opcode::IDLE => self.input.skip_lengths(1).await?,
                 opcode::FREQUENCY => self.input.skip(1).await?,
+                opcode::NO_EVICTION if self.has_redis_8_12_codes() => {}
                 opcode::AUXILIARY => {
                     let (name, value) = (self.input.string().await?, self.input.string().await?);
                     return Ok(Some(Item::Auxiliary { name, value }));
@@ -198,7 +211,7 @@ impl<S: Source> Reader<S> {
                     return Ok(Some(Item::ModuleData(format!("data of the module type '{name}'"))));
                 }
                 // Valkey uses this code for slots that it has received only in part.
-                opcode::KEY_METADATA if self.version == VALKEY_VERSION => {
+                opcode::KEY_METADATA if self.is_valkey() => {
                     return Err(Error::UnfinishedMigration);
                 }
                 opcode::KEY_METADATA => {
@@ -208,7 +221,7 @@ impl<S: Source> Reader<S> {
                     }
                     return Ok(Some(Item::ModuleData("a module's metadata of keys".into())));
                 }
-                opcode::HASH_TEMPLATE if self.version != VALKEY_VERSION => self.define_template().await?,
+                opcode::HASH_TEMPLATE if !self.is_valkey() => self.define_template().await?,
                 code @ opcode::LOWEST.. => return Err(unknown(code)),
                 code => {
                     let name = self.input.string().await.map_err(|error| match error {
@@ -238,14 +251,39 @@ impl<S: Source> Reader<S> {
         }
     }
 
+    fn is_valkey(&self) -> bool {
+        VALKEY_VERSIONS.contains(&self.version)
+    }
+
+    fn has_redis_8_12_codes(&self) -> bool {
+        (REDIS_8_12_VERSION..=LATEST_VERSION).contains(&self.version)
+    }
+
+    /// Describes a type that Consort lacks and cannot skip.
+    fn unreadable_type(&self, code: u8) -> Option<&'static str> {
+        match code {
+            23 if self.version > *VALKEY_VERSIONS.start() => Some("a path hash"),
+            _ if !self.has_redis_8_12_codes() => None,
+            33 => Some("a Roaring bitmap"),
+            34 | 35 => Some("a set with expiring members"),
+            36 => Some("a GCRA rate limiter"),
+            _ => None,
+        }
+    }
+
     fn is_type(&self, code: u8) -> bool {
         // Valkey's later codes are not those of Redis.
-        let is_foreign = self.version == VALKEY_VERSION && code > code::EXPIRING_HASH_RC;
+        let is_foreign = self.is_valkey() && code > code::EXPIRING_HASH_RC;
         !is_foreign && (kind_of(code).is_some() || matches!(code, code::STRING | code::MODULE | code::ARRAY))
     }
 
     async fn begin_value(&mut self, code: u8) -> Result<Type, Error> {
         use code::*;
+        if let Some(description) = self.unreadable_type(code) {
+            return malformed(format!(
+                "the type {code} ({description}), which can be neither read nor skipped"
+            ));
+        }
         let value_type = match (code, kind_of(code)) {
             _ if !self.is_type(code) => return Err(unknown(code)),
             (MODULE, _) => {
@@ -322,7 +360,7 @@ impl<S: Source> Reader<S> {
     }
 
     async fn expiring_field(&mut self, visit: &mut impl Visitor) -> Result<(), Error> {
-        let is_valkey = self.version == VALKEY_VERSION;
+        let is_valkey = self.is_valkey();
         // Redis stores the expiry first, with zero for none.
         let stored = if is_valkey { 0 } else { self.input.length().await? };
         visit(Part::Text(self.input.string().await?))?;

@@ -48,7 +48,9 @@ impl Stream {
         }
         unsent.extend_from_slice(format!("$EOF:{eof_marker}\r\n").as_bytes());
         let snapshot = Some(Snapshot::begin(&mut unsent));
-        let progress = ExportProgress { port: replica.options.port, ..ExportProgress::default() };
+        let replication_id = id.as_bytes().try_into().ok();
+        let progress =
+            ExportProgress { replication_id, port: replica.options.port, ..ExportProgress::default() };
         let (held_back, field_expiries, checkpoints) = Default::default();
         Stream {
             id,

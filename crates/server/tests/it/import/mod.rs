@@ -1,5 +1,6 @@
 //! `KEYSPACE IMPORT` from a real Redis, under writes, node failures and broken connections.
 
+mod consort;
 mod databases;
 mod restarts;
 mod sources;
