@@ -24,6 +24,7 @@ pub enum Request {
     Kill(ScriptKind),
     Prefixes,
     Clients(ClientQuery),
+    RunId,
     /// From cluster version 4 on, like the next.
     Top,
     SlotTotals,

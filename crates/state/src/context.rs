@@ -39,6 +39,7 @@ use crate::names::KeyspaceNames;
 use crate::pause::Pause;
 use crate::prefixes::PrefixUsage;
 use crate::rewrite::Rewrite;
+use crate::run_id::RunId;
 use crate::saves::Saves;
 use crate::scripts::Scripts;
 use crate::security::Security;
@@ -81,6 +82,7 @@ pub struct Context {
     pub receivers: Arc<Mutex<Receivers>>,
     pub tracking: Arc<Tracking<Connections>>,
     pub saves: Arc<Saves>,
+    pub run_id: Arc<RunId>,
     pub scripts: Arc<Scripts>,
     pub long_scripts: Arc<LongScripts>,
     pub functions: Arc<Functions>,
@@ -136,6 +138,7 @@ impl Context {
             announcer: Arc::default(),
             notification_filter,
             saves: Arc::default(),
+            run_id: Arc::new(RunId::new(incarnation)),
             scripts: Arc::default(),
             long_scripts: Arc::default(),
             functions: Arc::default(),

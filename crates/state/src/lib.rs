@@ -31,6 +31,7 @@ pub mod pause;
 pub mod prefixes;
 pub mod replication_lag;
 pub mod rewrite;
+pub mod run_id;
 pub mod runs;
 pub mod saves;
 pub mod scripts;

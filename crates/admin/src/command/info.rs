@@ -9,6 +9,7 @@ use consort_base::aliases::{INFO_FIELDS, ROW_FIELDS};
 use consort_base::{allocator, system_memory};
 use consort_config::tls::{Mode, Port};
 use consort_core::PartitionId;
+use consort_replication::Version;
 use consort_replication::contract::status::{MergedStatus, PartitionStatus};
 use consort_replication::merged::leaderless::hints::HintsStatus;
 use consort_resp::Value;
@@ -136,9 +137,15 @@ fn server(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("arch_bits", usize::BITS);
     lines.add("process_id", std::process::id());
     lines.add("process_supervised", "no");
-    // Nchan refuses an address whose connections reach different run ids, as behind a load balancer.
     let run_id = match state.nodes.first().filter(|_| sentinel::is_one_server(context)) {
-        Some(first) => hex_id(first.id),
+        // Earlier versions cannot exchange their ids.
+        Some(first)
+            if state.nodes.len() > 1
+                && state.catalogue.as_ref().is_some_and(|it| it.version < Version::V4) =>
+        {
+            hex_id(first.id)
+        }
+        Some(_) => format!("{:040x}", context.run_id.get()),
         None => format!("{:016x}{:024x}", context.incarnation, state.myself.0),
     };
     lines.add("run_id", run_id);
@@ -331,8 +338,9 @@ fn replication(lines: &mut Lines, context: &Context, state: &ClusterState) {
         let lag_ms = complete.map_or(-1, |at| at.elapsed().as_millis() as i64 + 1);
         let row = format!(
             "ip={ip},port={port},state={state},keys={keys},offset={offset},acknowledged={acknowledged},\
-             lag_ms={lag_ms},consistent={}",
-            u8::from(progress.is_consistent())
+             lag_ms={lag_ms},consistent={},replid={}",
+            u8::from(progress.is_consistent()),
+            progress.replication_id.unwrap_or([b'0'; 40]).escape_ascii()
         );
         lines.add(&format!("export{number}"), row);
     }

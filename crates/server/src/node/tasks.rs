@@ -70,7 +70,8 @@ pub fn spawn(worker: &Rc<Worker>, local: &LocalSet) {
     }
     let worker = worker.clone();
     local.spawn_local(async move {
-        script_exchange::copy_from_peers(&*worker, || worker.is_catalogue_loaded()).await
+        let copy = script_exchange::copy_from_peers(&*worker, || worker.is_catalogue_loaded());
+        tokio::join!(copy, script_exchange::share_run_id(&*worker));
     });
 }
 

@@ -6,6 +6,7 @@
 //! | `Pause`, `Unpause` | before `CLIENT PAUSE` or `CLIENT UNPAUSE` is answered | all peers | empty |
 //! | `Fetch` | when a command names a script that the node lacks | all peers | those that it has |
 //! | `Page` | after a start | a few peers | the next loaded scripts |
+//! | `RunId` | regularly in standalone mode, from version 4 | all peers | its run id and node id |
 //! | `Kill` | for `SCRIPT KILL` or `FUNCTION KILL` | all peers | one empty script if any was killed |
 //! | `Prefixes` | for `KEYSPACE PREFIXES` | all peers | its encoded samples, in place of a script |
 //! | `Clients` | for `PUBSUB` and `CLIENT` in standalone mode, from version 3 | all peers | its encoded answer |
@@ -33,6 +34,7 @@ use consort_state::client_query::{Answer, ClientQuery};
 use consort_state::long_scripts::ScriptKind;
 use consort_state::prefixes::Sample;
 use consort_state::scripts::{Name, Origin, Scripts};
+use consort_state::sentinel::is_one_server;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
@@ -45,6 +47,8 @@ pub const FRAME_TAG: u8 = 0xcb;
 const RESEND_INTERVAL: Duration = Duration::from_millis(250);
 /// A report of the load is needed most when a node is slow, so it does not wait long for one.
 const GATHER_TIMEOUT: Duration = Duration::from_secs(2);
+/// The first and the longest pause between comparisons of run ids.
+const RUN_ID_PAUSES: [Duration; 2] = [Duration::from_millis(10), Duration::from_secs(2)];
 /// Names in one `Fetch`. With 1 MB for a script, this bounds the response to 16 MB.
 const FETCH_NAMES: usize = 16;
 /// The size of a response to `Page`.
@@ -185,6 +189,34 @@ pub async fn copy_from_peers(sink: &impl Sink, is_catalogue_loaded: impl Fn() ->
     }
 }
 
+/// Keeps this node on the oldest [run id](consort_state::run_id) among its peers.
+pub async fn share_run_id(sink: &impl Sink) {
+    let (context, [mut pause, max_pause]) = (&sink.node().context, RUN_ID_PAUSES);
+    while is_one_server(context) {
+        let is_supported = context.cluster.state().placement.version >= Version::V4;
+        if !is_supported {
+            sleep(RESEND_INTERVAL).await;
+            continue;
+        }
+        let mut older = None;
+        let on_response = |response: Response| {
+            let answer =
+                response.first().and_then(|(bytes, _)| postcard::from_bytes::<(u128, u64)>(bytes).ok());
+            older = answer.filter(|(id, _)| *id < context.run_id.get());
+            older.is_some()
+        };
+        call(sink, peers(context), Request::RunId, deadline(context), on_response).await;
+        if let Some((id, peer)) = older
+            && copy_from(sink, NodeId(peer)).await
+        {
+            context.run_id.set(id);
+            continue;
+        }
+        sleep(pause).await;
+        pause = (pause * 2).min(max_pause);
+    }
+}
+
 /// Returns whether the peer has sent all its loaded scripts.
 async fn copy_from(sink: &impl Sink, peer: NodeId) -> bool {
     let mut after = Name::new();
@@ -255,6 +287,10 @@ fn respond(context: &Context, from: NodeId, request: Request) -> Response {
         Request::Load(text) => {
             scripts.insert(&text, Origin::Load);
             Response::new()
+        }
+        Request::RunId => {
+            let answer = (context.run_id.get(), context.cluster.state().myself.0);
+            Vec::from_iter(encode_bounded(&answer).map(|bytes| (bytes, Origin::Eval)))
         }
         Request::Flush => {
             scripts.flush();

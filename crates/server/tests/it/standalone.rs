@@ -1,6 +1,7 @@
 //! With `redis_mode = standalone`, the nodes appear as one server.
 
 use consort_resp::Value;
+use consort_server::StartMode;
 
 use crate::support::client::{Client, bulk, elements, is_error, text_of};
 use crate::support::{Cluster, eventually};
@@ -70,12 +71,45 @@ fn otherwise_each_node_reports_its_own() {
 #[test]
 fn all_nodes_are_the_same_master() {
     let cluster = Cluster::start(3, STANDALONE);
-    let [first, second, third] = [0, 1, 2].map(|node| {
+    for node in 0..3 {
         let mut client = cluster.client(node);
         assert_eq!(elements(&client.call("ROLE"))[2], Value::Array(Vec::new()));
         let info = text_of(&client.call("INFO"));
         assert!(info.contains("role:master\r\nconnected_slaves:0\r\n") && !info.contains("slave0"), "{info}");
-        info.lines().find(|line| line.starts_with("run_id:")).unwrap().to_owned()
-    });
-    assert!(first == second && second == third);
+    }
+    common_run_id(&cluster);
+    common_run_id(&Cluster::start_at_version(3, 2, STANDALONE));
+}
+
+fn common_run_id(cluster: &Cluster) -> String {
+    let run_id = |node| {
+        let info = text_of(&cluster.client(node).call("INFO server"));
+        info.lines().find_map(|line| line.strip_prefix("run_id:")).unwrap().to_owned()
+    };
+    eventually("one run id", || {
+        Some(run_id(0)).filter(|first| (1..cluster.nodes.len()).all(|node| run_id(node) == *first))
+    })
+}
+
+/// StackExchange.Redis loads its scripts again when the run id changes.
+#[test]
+fn run_id_lasts_as_long_as_the_loaded_scripts() {
+    for count in [1, 3] {
+        let mut cluster = Cluster::start(count, STANDALONE);
+        let before = common_run_id(&cluster);
+        let script = format!("EVALSHA {} 0", text_of(&cluster.client(0).call("SCRIPT LOAD return(7)")));
+        for node in (0..count).filter(|_| count > 1) {
+            cluster.nodes[node].kill();
+            cluster.nodes[node].start(StartMode::Normal);
+            cluster.wait_until_serving(node);
+            assert_eq!(common_run_id(&cluster), before);
+        }
+        eventually("the script", || (cluster.client(0).call(&script) == Value::Integer(7)).then_some(()));
+
+        cluster.nodes.iter_mut().for_each(|node| node.kill());
+        cluster.nodes.iter_mut().for_each(|node| node.start(StartMode::Normal));
+        (0..count).for_each(|node| cluster.wait_until_serving(node));
+        assert!(is_error(&cluster.client(0).call(&script), "NOSCRIPT"));
+        assert_ne!(common_run_id(&cluster), before);
+    }
 }
