@@ -207,7 +207,7 @@ impl Feed {
                     with_heartbeats(&mut link.writer, b"\n", self.load(&mut link.reader, primary)).await?;
                 self.position = Some(Position { replication_id: (*replication_id).to_owned(), offset });
             }
-            // The source is loading, busy, failing over, without a majority, or itself a disconnected replica.
+            // The source is loading, busy, failing over, without a majority, or a disconnected replica.
             (["-LOADING" | "-NOMASTERLINK" | "-MASTERDOWN" | "-BUSY", ..], _)
             | (["-CLUSTERDOWN" | "-TIMEOUT" | "-TRYAGAIN" | "-UNKNOWN", ..], _) => {
                 return Err(Interruption::Broken(answer));
