@@ -273,7 +273,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
         &[
             "bug client errors router",
             "pubsub short_path transaction transaction_gate transaction_queues wait_list",
-            "publish receivers tracking",
+            "publish read_run receivers tracking",
             "replies state",
             "node",
             "coordinator",

@@ -98,8 +98,13 @@ impl ThreadClock {
 
 /// The time since the first call. For measuring durations, as it is unaffected by wall clock changes.
 pub fn monotonic() -> Duration {
+    monotonic_at(Instant::now())
+}
+
+/// The value of [`monotonic`] at `instant`.
+pub fn monotonic_at(instant: Instant) -> Duration {
     static START: OnceLock<Instant> = OnceLock::new();
-    START.get_or_init(Instant::now).elapsed()
+    instant.saturating_duration_since(*START.get_or_init(|| instant))
 }
 
 pub fn monotonic_ms() -> u64 {

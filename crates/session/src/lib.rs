@@ -13,6 +13,7 @@ pub mod errors;
 pub mod node;
 pub mod publish;
 pub mod pubsub;
+pub mod read_run;
 pub mod receivers;
 pub mod replies;
 pub mod router;

@@ -14,8 +14,8 @@ use consort_replication::{Placement, Shard};
 
 use crate::publish::Publisher;
 use crate::pubsub::{Channels, Push};
+use crate::read_run::RemoteReads;
 use crate::replies::{ReplySlot, SharedPipeline, Sink};
-use crate::short_path::RemoteReads;
 use crate::tracking::{LocalReplicas, Registry, Tracking};
 use crate::transaction_gate::TransactionGate;
 use crate::transaction_queues::TransactionQueues;
@@ -167,16 +167,13 @@ pub trait Node: Debug + 'static {
         None
     }
 
-    fn has_other_workers(&self) -> bool {
-        false
+    /// The group's worker, unless it is this one.
+    fn other_worker_of(&self, _group: PartitionId) -> Option<usize> {
+        None
     }
 
-    fn is_led_by_other_worker(&self, _group: PartitionId) -> bool {
-        false
-    }
-
-    /// Passes reads to the worker that leads their group. They return in the pipeline's `answered_reads`.
-    fn send_reads(&self, _client: u64, _routed: Arc<Placement>, _reads: RemoteReads) {}
+    /// Passes reads to their worker. They return in the pipeline's `answered_reads`.
+    fn send_reads(&self, _client: u64, _reads: RemoteReads) {}
 }
 
 /// Lends the thread's shard for reads in place.

@@ -18,7 +18,6 @@ use consort_data::glob::Pattern;
 use consort_parse::Invalid;
 use consort_replication::{Version, catalogue};
 use consort_resp::Value;
-use consort_state::diagnostics::CommandStats;
 
 use super::subcommand::{Container, Subcommand};
 use super::{Action, Call, Context, bulk, error, lossy, wrong_arity};
@@ -411,7 +410,7 @@ fn resetstat(call: &mut Call<'_>) -> Action {
     call.context.stats.reset();
     call.context.load.reset_slot_totals();
     call.context.client_memory.evicted_clients.set(0);
-    *call.context.diagnostics.commands.lock() = CommandStats::default();
+    call.context.diagnostics.commands.reset();
     Value::OK.into()
 }
 

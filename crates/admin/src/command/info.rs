@@ -356,7 +356,7 @@ fn cpu(lines: &mut Lines, _: &Context, _: &ClusterState) {
 
 fn commandstats(lines: &mut Lines, context: &Context, _: &ClusterState) {
     for (name, CommandTotals { calls, micros, rejected, failed, .. }) in
-        context.diagnostics.commands.lock().used()
+        context.diagnostics.commands.total().used()
     {
         let mean = *micros as f64 / (*calls).max(1) as f64;
         let row = format!(
@@ -367,7 +367,7 @@ fn commandstats(lines: &mut Lines, context: &Context, _: &ClusterState) {
 }
 
 fn latencystats(lines: &mut Lines, context: &Context, _: &ClusterState) {
-    for (name, CommandTotals { durations, .. }) in context.diagnostics.commands.lock().used() {
+    for (name, CommandTotals { durations, .. }) in context.diagnostics.commands.total().used() {
         if durations.count() > 0 {
             let [p50, p99, p999] =
                 [0.5, 0.99, 0.999].map(|share| durations.quantile(share).as_secs_f64() * 1e6);

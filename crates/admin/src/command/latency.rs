@@ -118,7 +118,7 @@ fn histogram(call: &mut Call<'_>) -> Action {
             |name: &Bytes| [command, container].iter().any(|own| name.eq_ignore_ascii_case(own.as_bytes()));
         names.is_empty() || names.iter().any(matches)
     };
-    let commands = call.context.diagnostics.commands.lock();
+    let commands = call.context.diagnostics.commands.total();
     let timed = commands.used().filter(|(name, totals)| totals.durations.count() > 0 && is_requested(name));
     Value::Map(timed.map(|(name, totals)| (bulk(name), distribution(&totals.durations))).collect()).into()
 }

@@ -22,7 +22,7 @@ use crate::model::memory::MemoryPressure;
 use crate::model::memory_limit::Headroom;
 use crate::model::placement::Placement;
 use crate::model::refusal::Refusal;
-use crate::model::request::{Call, Reply, RequestId, RequestOptions};
+use crate::model::request::{Admin, Call, Reply, RequestId, RequestOptions};
 use crate::model::split::ChildState;
 use crate::model::version::Version;
 
@@ -124,7 +124,7 @@ impl Work {
 pub(crate) fn is_read(call: &Call) -> bool {
     match call {
         Call::Command { command, .. } => command.is_read(),
-        Call::Fingerprint { .. } => true,
+        Call::Fingerprint { .. } | Call::Admin(Admin::Reads(_)) => true,
         _ => false,
     }
 }
@@ -134,6 +134,7 @@ pub(crate) fn is_read_only(call: &Call) -> bool {
     match call {
         Call::Transaction { commands, .. } => commands.iter().all(|(command, _)| only_reads(command)),
         Call::Command { command, .. } => only_reads(command),
+        Call::Admin(Admin::Reads(_)) => true,
         _ => false,
     }
 }

@@ -22,6 +22,7 @@ pub mod outcomes;
 pub mod payload;
 pub mod placement;
 pub mod policy;
+pub mod read_list;
 pub mod refusal;
 pub mod regions;
 pub mod replica_set;

@@ -14,6 +14,7 @@ use crate::model::cross_group::TransactionRequest;
 use crate::model::export::ExportRequest;
 use crate::model::feed::FeedRequest;
 use crate::model::keyspace_move::MoveRequest;
+use crate::model::read_list::ForwardedReads;
 use crate::model::refusal::{Refusal, Uncertainty};
 use crate::model::replica_set::Quorum;
 use crate::model::tap::TapRequest;
@@ -113,6 +114,7 @@ impl Call {
             Call::Transaction { commands, .. } => {
                 Some(commands.iter().map(|(_, arguments)| size(arguments)).sum())
             }
+            Call::Admin(Admin::Reads(reads)) => Some(size(&reads.segments)),
             Call::Fingerprint { .. } | Call::Admin(_) => None,
         }
     }
@@ -219,6 +221,7 @@ pub enum Admin {
     /// Replaces `Await` from cluster version 3 on. The reply is an array of the ids of woken waiters, which
     /// is empty at the timeout or the next update. It is null if the leader needs the whole list again.
     WaitList(Box<WaitListUpdate>),
+    Reads(Box<ForwardedReads>),
     /// In a merged keyspace: returns an encoded version vector that covers everything the caller may have
     /// seen.
     SessionPosition,

@@ -21,8 +21,9 @@ impl Replica {
         outbox: &mut Outbox,
         output: Output<'_>,
     ) -> usize {
+        let Some(first) = reads.0.first() else { return 0 };
         // A run stays within one keyspace.
-        let mode = outbox.locations.local_reads_of(&reads.1[reads.0[0].arguments.start + 1]);
+        let mode = outbox.locations.local_reads_of(&reads.1[first.arguments.start + 1]);
         // The last entry that the reads must not miss.
         let last = if self.is_serving() {
             let is_current = (self.raft.has_lease(now.time)

@@ -83,6 +83,10 @@ impl Admission {
         }
     }
 
+    pub fn is_calm(&self, now: Time) -> bool {
+        self.gate.is_calm(now)
+    }
+
     pub fn wake_at(&self) -> Time {
         if self.gate.is_due() { Time(0) } else { Time::NEVER }
     }

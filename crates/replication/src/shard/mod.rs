@@ -22,6 +22,7 @@ mod finish;
 mod fitness;
 mod former_copies;
 mod forward;
+mod forwarded_reads;
 mod group_commit;
 mod hints;
 mod inspect;

@@ -246,6 +246,9 @@ impl Shard {
 
     #[inline]
     fn serve(&mut self, partition: PartitionId, work: Work, now: Now) {
+        if matches!(work.call, Call::Admin(Admin::Reads(_))) && !self.placement.is_merged(partition) {
+            return self.serve_reads(partition, work, now);
+        }
         let Some(work) = self.check_keyspace_routing(partition, work) else { return };
         self.with(partition, |replica, outbox| replica.handle(work, now, outbox));
     }

@@ -427,7 +427,7 @@ impl Connection {
     }
 
     /// Reads through the worker's scratch buffer into an allocation of exactly the right size. Idle
-    /// connections then hold no buffer, commands in flight hold no more than they need, and reads avoid fresh
+    /// connections then hold little, commands in flight hold no more than they need, and reads avoid fresh
     /// memory from the system, which costs more than the copy.
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<std::io::Result<usize>> {
         let count = if self.input.unparsed.len() < LONG_REQUEST_BYTES {

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use bytes::{Bytes, BytesMut};
 
 const MIN_GROWTH_BYTES: usize = 64 << 10;
-/// A smaller buffer is never followed.
+/// A smaller buffer is never followed, and is kept for the next request.
 const SMALL_BYTES: usize = 1 << 10;
 /// A smaller buffer whose commands are about to be answered is not worth following.
 const LARGE_BYTES: usize = 256 << 10;
@@ -29,7 +29,8 @@ pub struct Input {
 
 impl Input {
     pub fn append(&mut self, bytes: &[u8]) {
-        if self.spare_bytes() < bytes.len() {
+        let is_kept = self.unparsed.is_empty() && self.allocated_bytes < SMALL_BYTES;
+        if self.spare_bytes() < bytes.len() && !(is_kept && self.unparsed.try_reclaim(bytes.len())) {
             self.reallocate(bytes.len().max(self.unparsed.len() / 2));
         }
         self.unparsed.extend_from_slice(bytes);
@@ -52,7 +53,8 @@ impl Input {
     /// Gives up an allocation that is mostly parsed. Call it after decoding, which may also grow the buffer.
     pub fn shrink(&mut self) {
         self.follow_allocation();
-        if self.unparsed.is_empty() || self.allocated_bytes > LARGE_BYTES.max(4 * self.unparsed.len()) {
+        let is_spent = self.unparsed.is_empty() && self.allocated_bytes >= SMALL_BYTES;
+        if is_spent || self.allocated_bytes > LARGE_BYTES.max(4 * self.unparsed.len()) {
             self.reallocate(0);
         }
     }

@@ -14,7 +14,7 @@ use std::os::fd::OwnedFd;
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use consort_base::allocator;
 use consort_base::charge::TransitCharge;
@@ -79,28 +79,29 @@ impl Worker {
             if self.state.borrow().finished {
                 return allocator::reset_block_cache(false);
             }
-            self.bus.pulses[self.index].set_due_at(wake_at.max(self.node.clock.time()));
-            match self.node.clock.instant_of(wake_at) {
+            let now = self.node.clock.time();
+            self.bus.pulses[self.index].set_due_at(wake_at.max(now));
+            if wake_at <= now {
                 // Let this batch's output be sent before the next batch, which may be long.
-                Some(instant) if instant <= Instant::now() => {
+                tokio::task::yield_now().await;
+                // That has polled the sockets. Their input should not wait for another turn.
+                if self.state.borrow().shard.has_turns() {
                     tokio::task::yield_now().await;
-                    // That has polled the sockets. Their input should not wait for another turn.
-                    if self.state.borrow().shard.has_turns() {
-                        tokio::task::yield_now().await;
-                    }
                 }
-                Some(instant) => {
-                    if alarm.is_elapsed() || wake_at < alarm_at {
-                        alarm.as_mut().reset(tokio::time::Instant::from_std(instant));
-                        alarm_at = wake_at;
-                    }
-                    tokio::select! {
-                        biased;
-                        () = self.inbox.notified() => {}
-                        () = &mut alarm => {}
-                    }
-                }
-                None => self.inbox.notified().await,
+                continue;
+            }
+            if alarm.is_elapsed() || wake_at < alarm_at {
+                let Some(instant) = self.node.clock.instant_of(wake_at) else {
+                    self.inbox.notified().await;
+                    continue;
+                };
+                alarm.as_mut().reset(tokio::time::Instant::from_std(instant));
+                alarm_at = wake_at;
+            }
+            tokio::select! {
+                biased;
+                () = self.inbox.notified() => {}
+                () = &mut alarm => {}
             }
         }
     }
@@ -141,7 +142,7 @@ impl Worker {
         }
         self.check_logs(state, now.time);
         state.shard.set_paused(self.node.context.pause.is_active());
-        let mut time = self.node.clock.time();
+        let mut time = now.time;
         let late_at = time + MAX_BATCH_TIME;
         state.shard.trace_one_in(self.node.context.load.max_stride());
         state.shard.begin_batch(time);
@@ -220,8 +221,8 @@ impl Worker {
                     self.reply(state, id, reply, position);
                 }
             }
-            Delivery::Reads { worker, client, routed, mut reads } => {
-                reads.answer(&mut state.shard, self.node.clock.now(), &routed);
+            Delivery::Reads { worker, client, mut reads } => {
+                reads.answer(&mut state.shard, self.node.clock.now());
                 self.node.context.stats.add_counts(state.shard.take_counts());
                 let charge = TransitCharge::new(reads.reply_bytes() / NEGLIGIBLE_BYTES * NEGLIGIBLE_BYTES);
                 state.for_workers[worker].other.push(Delivery::ReadsAnswered { client, reads, charge });
@@ -230,7 +231,7 @@ impl Worker {
                 drop(charge);
                 if let Some(pipeline) = self.connections.borrow().get(&client) {
                     let mut pipeline = pipeline.borrow_mut();
-                    pipeline.answered_reads = Some(reads);
+                    pipeline.answered_reads.push(reads);
                     account::update(&mut pipeline);
                     pipeline.wake();
                 }

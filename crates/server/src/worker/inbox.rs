@@ -10,13 +10,12 @@ use consort_base::charge::TransitCharge;
 use consort_base::preauth::PreAuthPermit;
 use consort_base::sync::Mutex;
 use consort_core::PartitionId;
-use consort_replication::Placement;
 use consort_replication::contract::Input;
 use consort_replication::model::consistency::SessionPosition;
 use consort_replication::model::request::{Reply, Request};
 use consort_replication::recovery::{Order, Survey};
 use consort_session::pubsub::Push;
-use consort_session::short_path::RemoteReads;
+use consort_session::read_run::RemoteReads;
 use consort_state::clients::Client;
 use consort_state::session::Session;
 use consort_tls::Detached;
@@ -55,17 +54,16 @@ pub enum Delivery {
     Input(Input),
     Requests(Vec<RemoteRequest>),
     Replies(Vec<RemoteReply>, TransitCharge),
-    /// Reads of another worker's connection, and the placement that routed them.
+    /// Reads of another worker's connection.
     Reads {
         worker: usize,
         client: u64,
-        routed: Arc<Placement>,
-        reads: Box<RemoteReads>,
+        reads: RemoteReads,
     },
     /// The same on their way back, with the replies that the group's worker could give at once.
     ReadsAnswered {
         client: u64,
-        reads: Box<RemoteReads>,
+        reads: RemoteReads,
         charge: TransitCharge,
     },
     /// A query from another worker's connection; that worker assigned `id`.

@@ -273,6 +273,15 @@ impl Worker {
         Routed::by(&self.placement.borrow())
     }
 
+    /// A group keeps its worker, so the node's latest placement, which has a lock, matters only for new ones.
+    fn owner(&self, group: PartitionId) -> usize {
+        let placement = self.placement.borrow();
+        match self.is_catalogue_loaded() && placement.has(group) {
+            true => self.node.owner_in(&placement, group),
+            false => self.node.owner(group),
+        }
+    }
+
     /// A request without a `connection` is not ordered with any other.
     fn enqueue(
         &self,
@@ -297,7 +306,7 @@ impl Worker {
             deadline,
             ordered,
         };
-        let owner = self.node.owner(partition);
+        let owner = self.owner(partition);
         if owner == self.index {
             state.inputs.push_back(Input::Request(request));
         } else {

@@ -151,7 +151,7 @@ impl Recorder {
         }
         if let (Value::Array(replies), false) = (reply, invocation.queued.is_empty()) {
             let context = self.bus.context();
-            let mut commands = context.diagnostics.commands.lock();
+            let mut commands = context.diagnostics.commands.of_worker(self.worker);
             for (command, reply) in invocation.queued.iter().zip(replies) {
                 commands.count(*command, completion_of(reply), 1);
                 if let Value::Error(text) = reply {
@@ -237,7 +237,7 @@ impl Recorder {
                 let event = Event::of_client(name, text, &self.client.names().user, self.client.peer);
                 context.audit.record(&context.cluster.state(), event);
             }
-            let mut commands = context.diagnostics.commands.lock();
+            let mut commands = context.diagnostics.commands.of_worker(self.worker);
             commands.count(command, Completion::Succeeded, succeeded);
             commands.count(command, Completion::Failed, failed);
             commands.count(command, Completion::Rejected, rejected);
@@ -280,7 +280,7 @@ impl Recorder {
         let (context, now) = (self.bus.context(), Instant::now());
         let (settings, diagnostics) = (&context.settings, &context.diagnostics);
         let (slow, spike_ms) = (slow_threshold(context), settings.latency_threshold_ms.get());
-        let mut commands = diagnostics.commands.lock();
+        let mut commands = diagnostics.commands.of_worker(self.worker);
         // The commands of a pipeline start together.
         let (mut started, mut duration) = (None, Duration::ZERO);
         for &(ref invocation, completion, is_write) in &self.answered {

@@ -93,7 +93,7 @@ impl Worker {
                     }
                 }
                 // They return as requests, which are refused.
-                Delivery::Reads { worker, client, reads, .. } => {
+                Delivery::Reads { worker, client, reads } => {
                     self.bus.inboxes[worker].push(Delivery::ReadsAnswered { client, reads, charge: Default::default() });
                 }
                 Delivery::Connection(accepted) => (self.start_connection)(self, accepted),

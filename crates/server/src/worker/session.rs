@@ -11,7 +11,7 @@ use consort_replication::{Placement, Shard};
 use consort_session::node::{Node, ReplyTarget, Routed, ShardAccess};
 use consort_session::publish::Publisher;
 use consort_session::pubsub::{Channels, Push};
-use consort_session::short_path::RemoteReads;
+use consort_session::read_run::RemoteReads;
 use consort_session::tracking::Tracking;
 use consort_session::transaction_gate::TransactionGate;
 use consort_session::transaction_queues::TransactionQueues;
@@ -165,18 +165,12 @@ impl Node for Worker {
         self.busy_error()
     }
 
-    fn has_other_workers(&self) -> bool {
-        self.bus.inboxes.len() > 1
+    fn other_worker_of(&self, group: PartitionId) -> Option<usize> {
+        Some(self.node.owner_in(&self.placement.borrow(), group)).filter(|owner| *owner != self.index)
     }
 
-    fn is_led_by_other_worker(&self, group: PartitionId) -> bool {
-        self.node.owner_in(&self.placement.borrow(), group) != self.index
-            && self.node.context.cluster.state().known_leader(group) == Some(self.node.identity.node())
-    }
-
-    fn send_reads(&self, client: u64, routed: Arc<Placement>, reads: RemoteReads) {
-        let owner = self.node.owner_in(&routed, reads.group);
-        let delivery = Delivery::Reads { worker: self.index, client, routed, reads: Box::new(reads) };
+    fn send_reads(&self, client: u64, reads: RemoteReads) {
+        let (owner, delivery) = (reads.worker, Delivery::Reads { worker: self.index, client, reads });
         self.state.borrow_mut().for_workers[owner].other.push(delivery);
         self.schedule();
     }

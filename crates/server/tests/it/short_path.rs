@@ -28,6 +28,93 @@ fn gets_cross_to_the_worker_of_their_group() {
     assert_eq!(client.pipeline(&commands(|number| format!("GET k{number}"))), expected);
 }
 
+#[test]
+fn runs_are_divided_among_groups_workers_and_nodes() {
+    for order in ["no", "yes"] {
+        let settings =
+            format!("partitions = 5\nworkers = 3\nreplication_factor = 1\nordered_pipelines = '{order}'");
+        let cluster = Cluster::start(2, &settings);
+        let (mut writer, long) = (cluster.client(0), "x".repeat(20_000));
+        writer.call_until_ok("SELECT 2");
+        let value = |key: usize| if key == 30 { long.clone() } else { key.to_string() };
+        for key in 0..40 {
+            writer.call_until_ok(&format!("SET k{key} {}", value(key)));
+        }
+        // The long value is declined, with answered reads before and behind it.
+        for (first, count) in [(0, 1), (0, 2), (0, 30), (25, 15), (30, 6), (0, 100), (7, 700)] {
+            let mut client = cluster.client(count % 2);
+            pipeline(&mut client, "SELECT 2; HELLO 3");
+            let keys = || (first..first + count).map(|key| key % 41);
+            let commands = Vec::from_iter(keys().map(|key| format!("GET k{key}")));
+            let expected =
+                Vec::from_iter(keys().map(|key| if key < 40 { bulk(&value(key)) } else { Value::Null }));
+            for _ in 0..2 {
+                assert!(client.pipeline(&commands) == expected, "{count} from {first}, ordered: {order}");
+            }
+        }
+    }
+}
+
+#[test]
+fn scattered_reads_are_counted_once_and_precede_later_writes() {
+    let cluster = Cluster::start(1, "partitions = 6\nworkers = 3");
+    let mut admin = cluster.client(0);
+    admin.call_until_ok(&format!("SET long {}", "x".repeat(20_000)));
+    let each = |verb: &str| Vec::from_iter((0..20).map(|key| format!("{verb} k{key}"))).join("; ");
+    pipeline(&mut admin, &each("INCR"));
+    admin.call("CONFIG RESETSTAT");
+    // Each connection is on another worker.
+    for round in 1..=3 {
+        let replies =
+            pipeline(&mut cluster.client(0), &format!("GET long; {}; {}", each("GET"), each("INCR")));
+        assert_eq!(replies[1..21], vec![bulk(&round.to_string()); 20]);
+    }
+    let info = text_of(&admin.call("INFO everything"));
+    assert!(info.contains("cmdstat_get:calls=63,") && info.contains("keyspace_hits:63\r"), "{info}");
+}
+
+#[test]
+fn reads_of_an_ordered_pipeline_keep_their_order_across_workers() {
+    let cluster = Cluster::start(1, "partitions = 6\nworkers = 3\nordered_pipelines = 'yes'");
+    let (mut writer, mut reader) = (cluster.client(0), cluster.client(0));
+    // No key is ever ahead of the next.
+    let mut write = move |round: u32| {
+        (0..12).rev().for_each(|key| writer.call_until_ok(&format!("SET k{key} {round:03}")))
+    };
+    write(0);
+    let writing = std::thread::spawn(move || (1..30).for_each(write));
+    let reads = Vec::from_iter((0..12).map(|key| format!("GET k{key}")));
+    while !writing.is_finished() {
+        let values = Vec::from_iter(reader.pipeline(&reads).iter().filter(|it| !it.is_error()).map(text_of));
+        assert!(values.is_sorted(), "{values:?}");
+    }
+    writing.join().expect("the writes succeed");
+}
+
+#[test]
+fn an_asynchronous_replica_sends_a_run_to_its_primary_as_one_request() {
+    let cluster = Cluster::start(3, "partitions = 1\nworkers = 2");
+    let mut writer = cluster.client(0);
+    writer.call_until_ok("KEYSPACE CREATE p: STRATEGY primary-replica ACK async GROUPS 1");
+    for node in 0..3 {
+        let mut client = cluster.client(node);
+        let received = |client: &mut Client| {
+            let info = text_of(&client.call("INFO everything"));
+            let bytes =
+                info.lines().find_map(|line| line.strip_prefix("peer_bytes_in:")?.parse::<u64>().ok());
+            bytes.expect("the bytes from peers")
+        };
+        // A reply of its own would take more than 20 bytes. A run that is late or declined is sent singly.
+        eventually("one reply for all reads", || {
+            let length = writer.call_until_success("RPUSH p:list x");
+            let before = received(&mut client);
+            let replies = pipeline(&mut client, &["LLEN p:list"; 120].join("; "));
+            assert!(replies.iter().all(|reply| *reply == length || reply.is_error()), "{replies:?}");
+            (replies == vec![length; 120] && received(&mut client) - before < 120 * 20).then_some(())
+        });
+    }
+}
+
 fn compare_paths(cluster: &Cluster) {
     let mut admin = cluster.client(0);
     admin.call_until_ok("KEYSPACE CREATE p: STRATEGY primary-replica ACK async GROUPS 1");
@@ -121,7 +208,15 @@ fn check_accounting(cluster: &Cluster) {
 
 #[test]
 fn a_follower_answers_a_pipeline_of_reads_from_its_own_table() {
-    let cluster = Cluster::start(3, "partitions = 1\nworkers = 1");
+    check_local_lookups(&Cluster::start(3, "partitions = 1\nworkers = 1"));
+}
+
+#[test]
+fn a_follower_on_another_worker_answers_a_pipeline_of_reads() {
+    check_local_lookups(&Cluster::start(3, "partitions = 1\nworkers = 3"));
+}
+
+fn check_local_lookups(cluster: &Cluster) {
     let mut writer = cluster.client(0);
     writer.call_until_ok("SET ready 1");
     for node in 0..3 {

@@ -18,8 +18,9 @@ use consort_resp::{Limits, Value};
 
 use super::Dispatch;
 use crate::node::{ClientOf, Node};
+use crate::read_run::Answered;
 use crate::replies::SharedPipeline;
-use crate::short_path::{ReadRun, Taken};
+use crate::short_path::Taken;
 use crate::state::SessionState;
 use crate::transaction::Transaction;
 
@@ -62,8 +63,11 @@ pub trait Host: Admission + Scripts + Diagnostics + Debug + Sized + 'static {
         None
     }
 
-    /// Called before a run of commands that were read together.
-    fn begin_turn(&mut self) {}
+    /// Called before a run of commands that were read together. Returns [`Node::now_ms`] if it has read the
+    /// clock anyway.
+    fn begin_turn(&mut self) -> Option<u64> {
+        None
+    }
 
     /// Runs a command of kind `Server`, and replies to it.
     fn run_local(dispatch: &mut Dispatch<Self>, command: &'static Command, arguments: Vec<Bytes>);
@@ -250,9 +254,9 @@ pub trait Diagnostics {
     fn on_reads_sent(&mut self) {}
 
     /// The short path has encoded these replies. The pipeline is borrowed meanwhile.
-    fn on_reads_answered(&self, _run: &ReadRun, _replies: &[u8]) {}
+    fn on_reads_answered(&self, _reads: Answered<'_>, _replies: &[u8]) {}
 
-    /// Commands took the short path. `were_sent` is set for reads that waited for a worker or a read index.
+    /// Commands took the short path. `were_sent` is set for reads that waited for a worker or a leader.
     fn on_short_path(
         &mut self,
         _commands: (&'static Command, Taken, Self::Row),

@@ -13,6 +13,7 @@ mod host;
 mod input;
 mod last_write;
 mod multi;
+mod reads;
 mod route;
 mod scan;
 mod scope;
@@ -39,8 +40,8 @@ use self::held::HeldCommands;
 pub use self::host::{Admission, Diagnostics, Host, HostPipeline, Scripts};
 pub use self::input::Progress;
 use self::last_write::WrittenGroups;
+use self::reads::Reads;
 use self::sequence::Sequence;
-use self::short_path::IndexedInput;
 use self::submit::Submission;
 use self::wait::WaitRequest;
 use crate::blocking::BlockedCommand;
@@ -116,11 +117,7 @@ pub struct Dispatch<H: Host> {
     has_more_input: bool,
     /// Whether to try to coalesce `SET`s in this turn.
     may_coalesce: bool,
-    /// The row of the reads that another worker is answering. They are still in the input.
-    awaited_reads: Option<H::Row>,
-    indexed_input: Option<IndexedInput>,
-    /// No reads wait for another worker or a shared read index before this monotonic time.
-    sends_reads_from_ms: u64,
+    reads: Reads<H::Row>,
     /// A read that any replica may serve, or a blocking command, is in flight. Later commands must not
     /// overtake it.
     exclusive: bool,
@@ -163,9 +160,7 @@ impl<H: Host> Dispatch<H> {
             sequence: Sequence::new(),
             has_more_input: false,
             may_coalesce: true,
-            awaited_reads: None,
-            indexed_input: None,
-            sends_reads_from_ms: 0,
+            reads: Reads::default(),
             exclusive: false,
             max_reply_bytes: REPLY_BYTES,
             blocked: false,
@@ -210,15 +205,18 @@ impl<H: Host> Dispatch<H> {
         self.closing
     }
 
-    /// The memory of the watches, subscriptions and tracked prefixes.
+    /// The memory of the watches, subscriptions and tracked prefixes, and of an open run of reads.
     #[inline]
     pub fn state_bytes(&self) -> usize {
         let prefixes = self.host.state().tracking.as_ref().map_or(0, |tracking| tracking.memory_bytes());
-        self.transaction.watch_bytes() + self.subscriptions.memory_bytes() + prefixes
+        self.transaction.watch_bytes()
+            + self.subscriptions.memory_bytes()
+            + prefixes
+            + self.reads.reply_bytes()
     }
 
     pub fn has_deferred(&self) -> bool {
-        !self.deferred.is_empty() || self.awaited_reads.is_some()
+        !self.deferred.is_empty() || self.reads.awaited_workers > 0
     }
 
     /// The client may disconnect long before a blocking command ends.
@@ -244,8 +242,8 @@ impl<H: Host> Dispatch<H> {
         if self.closing {
             return false;
         }
-        if self.awaited_reads.is_some() {
-            return self.pipeline.borrow().answered_reads.is_some();
+        if self.pipeline.borrow().answered_reads.len() < self.reads.awaited_workers {
+            return false;
         }
         if self.node.busy_error().is_some() {
             return self.accepts_during_script();
@@ -359,8 +357,7 @@ impl<H: Host> Dispatch<H> {
     /// Begins a turn of the connection at its first command, and returns the turn's monotonic time.
     fn begin_turn(&mut self) -> u64 {
         if self.turn_ms.is_none() {
-            self.host.begin_turn();
-            self.turn_deadline = None;
+            (self.turn_ms, self.turn_deadline) = (self.host.begin_turn(), None);
         }
         *self.turn_ms.get_or_insert_with(|| self.node.now_ms())
     }

@@ -39,7 +39,8 @@ pub(crate) use self::repeat::Repeatable;
 pub use self::scan::ScanProgress;
 use crate::bug::Bug;
 use crate::publish::{DeferredPublish, Publisher, TransactionPublishes};
-use crate::short_path::{RemoteReads, replies_of};
+use crate::read_run::RemoteReads;
+use crate::short_path::replies_of;
 
 pub type SharedPipeline<S> = Rc<RefCell<Pipeline<S>>>;
 
@@ -106,6 +107,8 @@ pub enum Finisher {
     ScatteredSets(Vec<(u32, u32)>),
     /// A request of the connection itself, whose errors are none of the client's.
     Discard,
+    /// The same for reads at this group's leader. The reply is kept in [`Pipeline::leader_reads`].
+    Reads(PartitionId),
 }
 
 impl Finisher {
@@ -148,7 +151,7 @@ struct Entry<I> {
     style: ReplyStyle,
     is_write: bool,
     parts: u32,
-    /// More than 1 for coalesced `SET`s.
+    /// More than 1 for coalesced `SET`s, and 0 for a bulk string of replies that are already encoded.
     commands: u32,
     /// Memory held by the command while it is in flight.
     bytes: usize,
@@ -196,8 +199,9 @@ pub struct Pipeline<S: Sink> {
     pub has_aborted_exec: bool,
     /// Session positions reported by replies since the field was last drained.
     pub session_positions: Vec<(PartitionId, SessionPosition)>,
-    /// Reads that have returned from another worker. They take no slot, since nothing else is queued.
-    pub answered_reads: Option<Box<RemoteReads>>,
+    /// Reads that have returned from other workers. They take no slot, since nothing else is queued.
+    pub answered_reads: Vec<RemoteReads>,
+    pub(crate) leader_reads: Vec<(PartitionId, Value)>,
     waker: Option<Waker>,
     pub sink: S,
     awaits_input: bool,
@@ -241,7 +245,8 @@ impl<S: Sink> Default for Pipeline<S> {
             scan: None,
             has_aborted_exec: false,
             session_positions: Vec::new(),
-            answered_reads: None,
+            answered_reads: Vec::new(),
+            leader_reads: Vec::new(),
             waker: None,
             sink: S::default(),
             awaits_input: false,
@@ -296,6 +301,15 @@ impl<S: Sink> Pipeline<S> {
     pub fn output(&mut self) -> &mut BytesMut {
         assert!(self.entries.is_empty(), "replies are sent in command order");
         self.output.tail(0)
+    }
+
+    /// Queues replies that are already encoded.
+    pub(crate) fn ready_encoded(&mut self, replies: BytesMut) {
+        if self.entries.is_empty() {
+            return self.output.tail(replies.len()).extend_from_slice(&replies);
+        }
+        self.ready(ReplyStyle { protocol: Protocol::Resp2, silent: false }, Value::Bulk(replies.freeze()));
+        self.entries.back_mut().expect("just queued").commands = 0;
     }
 
     /// Queues a known reply with messages to publish once all earlier commands are answered.
@@ -481,7 +495,8 @@ impl<S: Sink> Pipeline<S> {
             entry.state,
             State::WaitingForOne { finisher: Finisher::Transaction { is_held: true, .. } }
         );
-        let is_discarded = matches!(entry.state, State::WaitingForOne { finisher: Finisher::Discard });
+        let is_discarded =
+            matches!(entry.state, State::WaitingForOne { finisher: Finisher::Discard | Finisher::Reads(_) });
         let reply = match &mut entry.state {
             State::Ready(_) | State::Held(_) => return (outcome, false),
             State::WaitingForOne { finisher } => {
@@ -498,6 +513,10 @@ impl<S: Sink> Pipeline<S> {
                         self.held_reply = Some(Box::new(value));
                         // The queue cannot advance until the connection continues the transaction.
                         self.waker.iter().for_each(Waker::wake_by_ref);
+                        (Finisher::Plain, Value::Null)
+                    }
+                    Finisher::Reads(group) => {
+                        self.leader_reads.push((group, value));
                         (Finisher::Plain, Value::Null)
                     }
                     finisher => (finisher, value),
@@ -575,6 +594,8 @@ impl<S: Sink> Pipeline<S> {
             }
             if entry.commands == 1 {
                 self.output.encode(reply, entry.style.protocol);
+            } else if let (0, Value::Bulk(encoded)) = (entry.commands, &reply) {
+                self.output.tail(encoded.len()).extend_from_slice(encoded);
             } else {
                 for reply in replies_of(&reply, entry.commands as usize) {
                     consort_resp::encode(reply, entry.style.protocol, self.output.tail(0));
@@ -671,7 +692,8 @@ impl<S: Sink> Pipeline<S> {
         let entry_bytes = size_of::<Entry<S::Invocation>>();
         let output_bytes = if self.output.is_empty() { 0 } else { self.output.capacity() };
         let used = output_bytes + self.entries.len() * entry_bytes;
-        let reads_bytes = self.answered_reads.as_ref().map_or(0, |reads| reads.reply_bytes());
+        let reads_bytes = self.answered_reads.iter().map(RemoteReads::reply_bytes).sum::<usize>()
+            + self.leader_reads.iter().map(|(_, reply)| value_bytes(reply)).sum::<usize>();
         (
             used + self.ready_bytes + reads_bytes,
             self.output.capacity() + self.entries.capacity() * entry_bytes - used,

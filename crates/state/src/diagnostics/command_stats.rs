@@ -1,8 +1,10 @@
 //! The counters behind `INFO commandstats`, `INFO latencystats` and `LATENCY HISTOGRAM`.
 
+use std::sync::MutexGuard;
 use std::time::Duration;
 
 use bytes::Bytes;
+use consort_base::sync::Mutex;
 use consort_core::histogram::Histogram;
 use consort_data::Command;
 
@@ -97,6 +99,19 @@ impl CommandStats {
         totals
     }
 
+    fn merge(&mut self, other: &CommandStats) {
+        for (row, subcommands) in (0..).zip(&other.0) {
+            for (subcommand, more) in (0..).zip(subcommands) {
+                let totals = grown_to(grown_to(&mut self.0, row), subcommand);
+                totals.calls += more.calls;
+                totals.micros += more.micros;
+                totals.rejected += more.rejected;
+                totals.failed += more.failed;
+                totals.durations.merge(&more.durations);
+            }
+        }
+    }
+
     /// The commands that were called or rejected, with their names.
     pub fn used(&self) -> impl Iterator<Item = (&'static str, &CommandTotals)> {
         let all = (0..).zip(&self.0).flat_map(|(row, subcommands)| {
@@ -104,6 +119,35 @@ impl CommandStats {
         });
         all.filter(|(_, totals)| totals.calls + totals.rejected > 0)
             .map(|(id, totals)| (id.command().name, totals))
+    }
+}
+
+/// Each worker counts by itself, so that none waits for another.
+#[derive(Debug)]
+pub struct NodeCommandStats(Vec<WorkerStats>);
+
+/// The alignment keeps the locks out of each other's cache lines.
+#[derive(Debug, Default)]
+#[repr(align(128))]
+struct WorkerStats(Mutex<CommandStats>);
+
+impl NodeCommandStats {
+    pub fn new(workers: usize) -> NodeCommandStats {
+        NodeCommandStats((0..workers.max(1)).map(|_| WorkerStats::default()).collect())
+    }
+
+    pub fn of_worker(&self, worker: usize) -> MutexGuard<'_, CommandStats> {
+        self.0[worker].0.lock()
+    }
+
+    pub fn total(&self) -> CommandStats {
+        let mut total = CommandStats::default();
+        self.0.iter().for_each(|worker| total.merge(&worker.0.lock()));
+        total
+    }
+
+    pub fn reset(&self) {
+        self.0.iter().for_each(|worker| *worker.0.lock() = CommandStats::default());
     }
 }
 

@@ -8,16 +8,28 @@ mod latency_events;
 mod slow_log;
 pub mod wire_size;
 
-pub use command_stats::{CommandId, CommandStats, CommandTotals, Completion};
+pub use command_stats::{CommandId, CommandStats, CommandTotals, Completion, NodeCommandStats};
 use consort_base::sync::Mutex;
 pub use latency_events::{LatencyEvents, LatencyHistory};
 pub use slow_log::{SlowCall, SlowEntry, SlowLog};
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct Diagnostics {
-    pub commands: Mutex<CommandStats>,
+    pub commands: NodeCommandStats,
     pub slow_log: Mutex<SlowLog>,
     pub large_requests: Mutex<SlowLog>,
     pub large_replies: Mutex<SlowLog>,
     pub events: Mutex<LatencyEvents>,
+}
+
+impl Diagnostics {
+    pub fn new(workers: usize) -> Diagnostics {
+        Diagnostics {
+            commands: NodeCommandStats::new(workers),
+            slow_log: Mutex::default(),
+            large_requests: Mutex::default(),
+            large_replies: Mutex::default(),
+            events: Mutex::default(),
+        }
+    }
 }

@@ -11,6 +11,7 @@ use crate::model::cross_group::TransactionRequest;
 use crate::model::export::ExportRequest;
 use crate::model::feed;
 use crate::model::keyspace_move::MoveRequest;
+use crate::model::read_list::ForwardedReads;
 use crate::model::replica_set::{Level, Quorum};
 use crate::model::request::{Admin, Call, RequestOptions, WaitListUpdate, Waiter};
 use crate::model::tap::TapRequest;
@@ -51,6 +52,7 @@ const FEED: u8 = 61;
 const CROSS_GROUP: u8 = 62;
 /// From cluster version 4 on.
 const CROSS_GROUP_WITH_TIME: u8 = 63;
+const READS: u8 = 77;
 
 /// The most common reply, which needs no allocation in either direction.
 const ENCODED_OK: &[u8] = b"+OK\r\n";
@@ -61,7 +63,7 @@ const MAX_NESTING: usize = 128;
 pub(crate) fn encode_call(call: &Call, options: &RequestOptions) -> Bytes {
     let argument_bytes = match call {
         Call::Command { arguments, .. } => arguments.iter().map(|argument| 4 + argument.len()).sum(),
-        _ => 96,
+        _ => 96 + call.argument_bytes().unwrap_or(0),
     };
     let mut out = BytesMut::with_capacity(32 + argument_bytes);
     put_options(options, &mut out);
@@ -132,6 +134,12 @@ pub(crate) fn encode_call(call: &Call, options: &RequestOptions) -> Bytes {
             }
             out.put_u32_le(*waited_ms);
             out.put_u32_le(*milliseconds);
+        }
+        Call::Admin(Admin::Reads(reads)) => {
+            out.put_u8(READS);
+            out.put_u16_le(reads.database);
+            out.put_u8((reads.protocol == Protocol::Resp3).into());
+            put_strings(&reads.segments, &mut out);
         }
         Call::Admin(Admin::WaitList(update)) => put_wait_list(update, &mut out),
         Call::Admin(Admin::Lost { node }) => {
@@ -212,6 +220,11 @@ pub(crate) fn decode_call(mut bytes: Bytes) -> Option<(Call, RequestOptions)> {
             waited_ms: bytes.try_get_u32_le().ok()?,
             milliseconds: bytes.try_get_u32_le().ok()?,
         }),
+        READS => Call::Admin(Admin::Reads(Box::new(ForwardedReads {
+            database: bytes.try_get_u16_le().ok()?,
+            protocol: *[Protocol::Resp2, Protocol::Resp3].get(usize::from(bytes.try_get_u8().ok()?))?,
+            segments: get_strings(&mut bytes)?,
+        }))),
         WAIT_LIST => Call::Admin(Admin::WaitList(Box::new(get_wait_list(&mut bytes)?))),
         LOST => Call::Admin(Admin::Lost { node: get_node(&mut bytes)? }),
         EPOCH => Call::Admin(Admin::Epoch { node: get_node(&mut bytes)? }),
@@ -298,7 +311,7 @@ fn put_options(options: &RequestOptions, out: &mut BytesMut) {
 pub(super) fn options_since(call: &Bytes) -> Version {
     let mut rest = call.clone();
     let options = get_options(&mut rest).unwrap_or_default();
-    if rest.first() == Some(&CROSS_GROUP_WITH_TIME) {
+    if matches!(rest.first(), Some(&(CROSS_GROUP_WITH_TIME | READS))) {
         Version::V4
     } else if options.waiter.is_some()
         || matches!(rest.first(), Some(&(WAIT_LIST | SCRIPTS | FEED | CROSS_GROUP)))
@@ -585,9 +598,19 @@ mod tests {
         }));
         let reads = Admin::Await { kind: Kind::Stream, keys, known, waited_ms: 7, milliseconds: 900 };
         let node = NodeId(7);
-        for admin in
-            [pops, reads, list, Admin::Epoch { node }, Admin::IsComplete { node }, Admin::LiveNodes { node }]
-        {
+        let segments = vec![Bytes::from_static(b"one"), Bytes::from_static(b"two")];
+        let run = Admin::Reads(Box::new(ForwardedReads { database: 3, protocol: Protocol::Resp3, segments }));
+        let encoded = encode_call(&Call::Admin(run.clone()), &RequestOptions::default());
+        assert_eq!(options_since(&encoded), Version::V4);
+        for admin in [
+            pops,
+            reads,
+            list,
+            run,
+            Admin::Epoch { node },
+            Admin::IsComplete { node },
+            Admin::LiveNodes { node },
+        ] {
             let bytes = encode_call(&Call::Admin(admin.clone()), &RequestOptions::default());
             assert!(
                 matches!(decode_call(bytes.clone()), Some((Call::Admin(decoded), _)) if decoded == admin)

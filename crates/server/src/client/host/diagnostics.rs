@@ -6,7 +6,8 @@ use consort_data::Command;
 use consort_data::registry::Kind;
 use consort_resp::{Limits, Value};
 use consort_session::dispatch::Diagnostics;
-use consort_session::short_path::{ReadRun, Taken};
+use consort_session::read_run::Answered;
+use consort_session::short_path::Taken;
 use consort_session::transaction::Transaction;
 use consort_state::diagnostics::CommandId;
 use consort_state::monitor;
@@ -104,10 +105,10 @@ impl Diagnostics for ServerHost {
     }
 
     #[inline]
-    fn on_reads_answered(&self, run: &ReadRun, replies: &[u8]) {
-        self.reads_in_turn.update(|count| count + run.answered() as u32);
-        if self.picks_any(run.answered()) {
-            self.pick_reads(run, replies);
+    fn on_reads_answered(&self, reads: Answered<'_>, replies: &[u8]) {
+        self.reads_in_turn.update(|count| count + reads.0.len() as u32);
+        if self.picks_any(reads.0.len()) {
+            self.pick_reads(reads, replies);
         }
     }
 

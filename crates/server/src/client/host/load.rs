@@ -6,7 +6,8 @@ use bytes::Bytes;
 use consort_data::route::keys_of;
 use consort_data::{Command, database};
 use consort_resp::{Limits, Value, peek_request};
-use consort_session::short_path::{ReadRun, Taken};
+use consort_session::read_run::Answered;
+use consort_session::short_path::Taken;
 use consort_session::transaction::Transaction;
 use consort_state::diagnostics::wire_size;
 use consort_state::load::Sample;
@@ -87,12 +88,13 @@ impl ServerHost {
     }
 
     #[inline(never)]
-    pub(super) fn pick_reads(&self, run: &ReadRun, mut replies: &[u8]) {
+    pub(super) fn pick_reads(&self, reads: Answered<'_>, mut replies: &[u8]) {
         let (load, client, mut next) = (&self.context().load, &self.session.client, 0);
         let time = (self.command_started.elapsed(), self.reads_in_turn.get());
         let mut sizes = std::iter::from_fn(|| skip_reply(&mut replies));
-        for (index, weight) in self.worker.sampling.borrow_mut().pick(run.answered()) {
-            let ((arguments, keys), reply_bytes) = (run.read(index), sizes.nth(index - next).unwrap_or(0));
+        for (index, weight) in self.worker.sampling.borrow_mut().pick(reads.0.len()) {
+            let (read, arguments) = (&reads.0[index], &reads.1[reads.0[index].arguments.clone()]);
+            let (keys, reply_bytes) = (&arguments[1..=read.key_count], sizes.nth(index - next).unwrap_or(0));
             next = index + 1;
             let (key_count, request_bytes) = (keys.len() as u64, wire_size::of_request(arguments));
             load.add_command(&Sample { client, keys, key_count, weight, request_bytes, reply_bytes });

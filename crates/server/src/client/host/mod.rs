@@ -21,6 +21,7 @@ use bytes::Bytes;
 use consort_acl::profile::Profile;
 use consort_admin::command::Action;
 use consort_admin::operation::RedisReplica;
+use consort_base::clock::monotonic_at;
 use consort_base::random;
 use consort_config::{Redirect, ScanScope};
 use consort_core::PartitionId;
@@ -67,7 +68,7 @@ pub struct ServerHost {
     backup: ConnectionStream,
     /// The start of this turn, or the end of its last command that the node answered itself.
     command_started: Instant,
-    /// The start of the reads that wait for another worker or a read index.
+    /// The start of the reads that wait for another worker or a leader.
     reads_started: Instant,
     /// The reads that the short path has answered in this turn, which share its time.
     reads_in_turn: Cell<u32>,
@@ -172,11 +173,12 @@ impl Host for ServerHost {
         Some(Step::Select(self.session.database(), self.session.selected))
     }
 
-    fn begin_turn(&mut self) {
+    fn begin_turn(&mut self) -> Option<u64> {
         self.session.follow(&self.worker.node.context.users);
         self.command_started = Instant::now();
         self.reads_in_turn.set(0);
         self.follow_sample_ratio();
+        Some(monotonic_at(self.command_started).as_millis() as u64)
     }
 
     fn run_local(dispatch: &mut Dispatch, command: &'static Command, arguments: Vec<Bytes>) {
