@@ -25,21 +25,24 @@ pub async fn run(io: &Io) -> Checked {
 async fn client(io: &Io, highest: &[Cell<u64>]) -> Checked {
     let mut socket = io.connect().await;
     while io.is_running() {
-        let counter = io.between(0, 2) as usize;
+        // One counter, or all three, which may be in different groups.
+        let (first, last) = [(0, 0), (1, 1), (2, 2), (0, 2)][io.between(0, 3) as usize];
         let (length, writes_per_mille) =
             [(1, 1000), (1, 1000), (6, 0), (6, 0), (45, 30)][io.between(0, 4) as usize];
-        let pick =
-            |_| COUNTERS[counter][if io.chance(writes_per_mille) { 0 } else { io.between(1, 2) as usize }];
-        let (commands, mut least) = (Vec::from_iter((0..length).map(pick)), highest[counter].get());
+        let counters = Vec::from_iter((0..length).map(|_| io.between(first, last) as usize));
+        let pick = |counter: &usize| {
+            COUNTERS[*counter][if io.chance(writes_per_mille) { 0 } else { io.between(1, 2) as usize }]
+        };
+        let (commands, least) = (Vec::from_iter(counters.iter().map(pick)), highest.to_vec());
         let replies = socket.pipeline(&commands).await;
-        for (command, reply) in commands.iter().zip(&replies).filter(|(_, reply)| !reply.is_error()) {
-            let value = value_in(reply)?;
-            if value < std::mem::replace(&mut least, value) {
+        for (index, reply) in replies.iter().enumerate().filter(|(_, reply)| !reply.is_error()) {
+            let (command, counter, value) = (commands[index], counters[index], value_in(reply)?);
+            if value < least[counter].replace(value) {
                 return Err(Violation::new("pipelined read", format!("{command} is stale in {replies:?}")));
             }
+            highest[counter].update(|known| known.max(value));
             io.count("check.pipelined_reads");
         }
-        highest[counter].set(highest[counter].get().max(least));
         if replies.len() < commands.len() || io.chance(100) {
             socket = io.connect().await;
         }
