@@ -4,6 +4,7 @@
 
 pub(super) mod chart;
 mod rates;
+mod workers;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -28,6 +29,7 @@ enum Part {
     Headline,
     Throughput,
     Limits,
+    Workers,
     Commands,
     Groups,
     Growth,
@@ -47,7 +49,8 @@ pub struct Arguments {
     /// The parts of the page to measure [default: all]
     #[arg(long, value_enum, value_delimiter = ',')]
     parts: Vec<Part>,
-    /// Milliseconds of load in each of a measurement's three rounds. Short ones inflate the ratios to etcd
+    /// Milliseconds of load in each of a measurement's three rounds, and a fifth of that in `workers`. Short
+    /// ones inflate the ratios to etcd
     #[arg(long, default_value_t = 5_000, value_parser = clap::value_parser!(u64).range(1..))]
     round_ms: u64,
     /// The folder of the manual
@@ -65,7 +68,10 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
     };
     let (program, folder) = arguments.common.program_and_folder()?;
     let (program, folder, options) = (program.as_path(), folder.as_path(), &arguments.common.options);
-    rewrite("setup", &setup()?)?;
+    // That part needs no etcd, and names its own Valkey.
+    if !matches!(arguments.parts[..], [Part::Workers]) {
+        rewrite("setup", &setup()?)?;
+    }
     // Each part names its version, because the parts can be measured separately.
     let generator = if cfg!(debug_assertions) { ", under a debug build of `xtask`" } else { "" };
     let source = format!("Measured with Consort {}{generator}.", version(program)?);
@@ -92,6 +98,7 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
                 illustrate("benchmarks", "Throughput relative to etcd and Valkey", rates.throughput()?)?
             }
             Part::Limits => rates.limits()?,
+            Part::Workers => workers::measure(folder, program, rates.round / 5)?,
             Part::Commands => mix::measure(folder, &[program], ROUNDS)?,
             Part::Groups => groups::measure(folder, program)?,
             Part::Growth => larger_clusters(program, folder)?,

@@ -173,7 +173,7 @@ fn owners(addresses: &[SocketAddr]) -> Result<BTreeMap<u16, SocketAddr>, String>
 
 /// Parses `CLUSTER SLOTS`. Each entry has the first and last slot, the leader's host, port and id, then the
 /// replicas.
-fn slots(reply: &Value) -> Result<BTreeMap<u16, SocketAddr>, String> {
+pub fn slots(reply: &Value) -> Result<BTreeMap<u16, SocketAddr>, String> {
     let range = |value: &Value| {
         let Value::Array(fields) = value else { return None };
         let (Value::Integer(first), Value::Integer(last)) = (fields.first()?, fields.get(1)?) else {

@@ -1,7 +1,9 @@
 //! RESP, for Consort, Redis and the limit server.
 
+use std::iter::Cycle;
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
+use std::vec;
 
 use bytes::BytesMut;
 use consort_resp::{Limits, Value, ValueDecoder, encode_request};
@@ -11,7 +13,8 @@ use crate::bench::keys::{Key, VALUE_BYTES};
 
 /// A RESP2 connection. Replies arrive in request order.
 pub struct Resp {
-    operation: Operation,
+    /// The requests cycle through these.
+    operations: Cycle<vec::IntoIter<Operation>>,
     wait_replicas: usize,
     /// Whether the next reply belongs to a `WAIT`.
     waiting: bool,
@@ -21,7 +24,15 @@ pub struct Resp {
 impl Resp {
     pub fn new(operation: Operation, wait_replicas: usize) -> Self {
         let wait_replicas = if operation == Operation::Set { wait_replicas } else { 0 };
-        Resp { operation, wait_replicas, waiting: false, decoder: ValueDecoder::new(Limits::default()) }
+        let operations = vec![operation].into_iter().cycle();
+        Resp { operations, wait_replicas, waiting: false, decoder: ValueDecoder::new(Limits::default()) }
+    }
+
+    /// Reads, with one write in every `period` requests. `offset` keeps connections from writing in step.
+    pub fn mixed(period: usize, offset: usize) -> Self {
+        let mut operations = vec![Operation::Get; period];
+        operations[offset % period] = Operation::Set;
+        Resp { operations: operations.into_iter().cycle(), ..Resp::new(Operation::Get, 0) }
     }
 }
 
@@ -29,7 +40,7 @@ impl Wire for Resp {
     fn open(&mut self, _out: &mut Vec<u8>) {}
 
     fn request(&mut self, key: &Key, value: &[u8], out: &mut Vec<u8>) -> Result<(), String> {
-        match self.operation {
+        match self.operations.next().ok_or("no operation")? {
             Operation::Set => {
                 out.extend_from_slice(b"*3\r\n$3\r\nSET\r\n$16\r\n");
                 out.extend_from_slice(key);
@@ -126,6 +137,14 @@ pub fn field<'a>(row: &'a str, name: &str) -> Option<&'a str> {
 mod tests {
     use super::*;
     use crate::bench::keys;
+
+    #[test]
+    fn a_mixed_load_has_its_share_of_writes() {
+        let (mut wire, mut out) = (Resp::mixed(20, 47), Vec::new());
+        (0..100).for_each(|_| wire.request(&keys::key(1), b"", &mut out).unwrap());
+        let text = String::from_utf8(out).unwrap();
+        assert_eq!(["SET", "GET"].map(|name| text.matches(name).count()), [5, 95]);
+    }
 
     #[test]
     fn replies_match_in_order_and_errors_are_reported() {
