@@ -20,7 +20,7 @@ use crate::contract::outbox::{Requester, Work};
 use crate::model::admission::Resource;
 use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::refusal::Refusal;
-use crate::model::request::{Call, Reply, RequestId};
+use crate::model::request::{Reply, RequestId};
 
 const DIVERT_FROM: Duration = Duration::from_secs(5);
 /// Below this lag a replica serves again. Above it, the size of its requests and replies is measured.
