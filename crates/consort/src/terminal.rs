@@ -25,11 +25,15 @@ pub fn redraw(drawn: usize, lines: &[String]) -> usize {
         .map_or((110, 40), |(width, height)| (usize::from(width.0), usize::from(height.0)));
     let mut out = if drawn > 0 { format!("\x1b[{drawn}A\r") } else { String::new() };
     let shown = lines.len().min(height.saturating_sub(1));
-    for line in &lines[..shown] {
+    let notice = format!("({} more lines do not fit)", lines.len() - shown + 1);
+    // Wide characters must not wrap a line.
+    out.push_str("\x1b[?7l");
+    for (number, line) in (1..).zip(&lines[..shown]) {
+        let line = if number == shown && shown < lines.len() { &notice } else { line };
         out.extend(Printable(line).to_string().chars().take(width.saturating_sub(1)));
         out.push_str("\x1b[K\n");
     }
-    out.push_str("\x1b[J");
+    out.push_str("\x1b[?7h\x1b[J");
     document(&out);
     let _ = std::io::stdout().flush();
     shown

@@ -225,7 +225,7 @@ impl Feed {
     /// Connects, and returns the reply to `PSYNC`.
     async fn request_stream(&self, primary: &Endpoint) -> Result<(SourceLink, String), Interruption> {
         let mut link = SourceLink::open(primary, &Dialer::new(&self.job)).await?;
-        link.configure_export(&self.job.import.definition.prefix).await?;
+        link.configure_export(&self.job.import.definition.prefix, |tag| self.job.is_own_member(tag)).await?;
         // Announce support for snapshots of unknown length and for replication ID changes.
         link.request(&["REPLCONF", "capa", "eof", "capa", "psync2"]).await?;
         // Valkey writes the snapshot for this version, and cannot put field expiry into older formats. Redis

@@ -111,6 +111,13 @@ impl Job {
         )))
     }
 
+    /// Whether the source with this `member_tag` in its `INFO` is a node of this cluster.
+    pub fn is_own_member(&self, tag: &str) -> bool {
+        let state = self.worker.node().context.cluster.state();
+        let mut members = state.catalogue.iter().flat_map(|catalogue| catalogue.members.values());
+        members.any(|member| consort_state::names::member_tag(member) == tag)
+    }
+
     /// Fails if the keyspace was dropped. Call it before writing, because the keys would otherwise land in
     /// the enclosing keyspace.
     pub fn check_keyspace(&self) -> Result<(), Interruption> {

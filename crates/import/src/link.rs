@@ -83,8 +83,15 @@ impl SourceLink {
     }
 
     /// If the source is a Consort, identifies this connection and asks only for the keys with the prefix.
-    pub async fn configure_export(&mut self, prefix: &[u8]) -> Result<(), Interruption> {
+    pub async fn configure_export(
+        &mut self,
+        prefix: &[u8],
+        is_own_member: impl Fn(&str) -> bool,
+    ) -> Result<(), Interruption> {
         match self.text(&["INFO"]).await {
+            Ok(info) if field(&info, "member_tag").is_some_and(is_own_member) => {
+                return Err(Interruption::Failed("the source is a node of this cluster".into()));
+            }
             Ok(info) if field(&info, "consort_version").is_some() => {}
             // A Redis can be followed without `INFO`.
             Ok(_) | Err(Interruption::Failed(_)) => return Ok(()),

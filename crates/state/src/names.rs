@@ -87,3 +87,8 @@ impl KeyspaceNames {
         }
     }
 }
+
+/// Unlike names and founders' ids, it differs between clusters, even if one began as a copy of the other.
+pub fn member_tag(member: &consort_replication::catalogue::Member) -> String {
+    format!("{:016x}@{}", member.format, member.client)
+}

@@ -405,6 +405,8 @@ fn consort(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("cluster_name", &config.cluster);
     lines.add("node_name", &config.node);
     lines.add("node_id", format!("{:016x}", state.myself.0));
+    let member = state.catalogue.as_ref().and_then(|catalogue| catalogue.members.get(&state.myself));
+    lines.add("member_tag", member.map(consort_state::names::member_tag).unwrap_or_default());
     lines.add("partitions", state.placement.partitions.len());
     lines.add("partitions_held", state.statuses().count());
     lines.add("partitions_led", state.led_partitions().count());

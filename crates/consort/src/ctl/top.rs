@@ -141,6 +141,7 @@ fn cell(row: &Value, field: &str) -> String {
         (Some(bytes), _) if field == "bytes_per_second" => table::bytes(bytes),
         (Some(number), _) => number.to_string(),
         (_, None) if field == "key" => "(hidden)".into(),
+        (_, Some("")) if field == "key" => "(empty)".into(),
         (_, None | Some("")) => "-".into(),
         (_, Some(part)) if field == "largest" => format!("{part} on {}", cell(row, "node")),
         (_, Some(text)) => match text.char_indices().nth(MAX_CELL_CHARS) {

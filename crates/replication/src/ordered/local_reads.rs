@@ -89,7 +89,8 @@ impl Replica {
         let is_worthwhile = self.lease_demand.is_read_heavy(self.raft.last_index(), now)
             && self.raft.round_trip().is_zero()
             && outbox.congestion.0.is_empty();
-        let is_required = now < self.lease_demand.required_until && !outbox.locations.local_reads.is_empty();
+        let is_required = now < self.lease_demand.required_until
+            && outbox.locations.local_reads.values().any(|mode| *mode == LocalReads::All);
         let is_wanted = (is_worthwhile || is_required)
             && outbox.locations.version >= Version::V4
             && self.partition != CATALOGUE

@@ -79,6 +79,20 @@ impl UnappliedKeys {
     }
 }
 
+/// `None` if the call may use keys that it does not name.
+pub(super) fn keys_used(call: &Call) -> Option<Vec<&Bytes>> {
+    let mut keys = match call {
+        Call::Admin(_) => return None,
+        Call::Fingerprint { keys } => Vec::from_iter(keys),
+        Call::Transaction { watches, .. } => watches.iter().map(|watch| &watch.key).collect(),
+        Call::Command { .. } => Vec::new(),
+    };
+    for (command, arguments) in call.commands() {
+        keys.extend(keys_read(command, arguments)?.iter().map(|&key| &arguments[key]));
+    }
+    Some(keys)
+}
+
 impl Replica {
     /// Whether this follower of an elected leader can index the entries up to `index`.
     pub(super) fn has_received(&self, index: u64) -> bool {
@@ -108,11 +122,10 @@ impl Replica {
     /// The index, at most `last`, that must be applied for a read to see what it would see at `last`. A
     /// leader knows intents by their locks.
     pub(super) fn index_needed_by(&mut self, read: &Call, last: u64) -> u64 {
-        let Call::Command { command, arguments, .. } = read else { return last };
         let has_unapplied = last > self.state.applied();
-        let Some(keys) = has_unapplied.then(|| keys_read(command, arguments)).flatten() else { return last };
+        let Some(keys) = has_unapplied.then(|| keys_used(read)).flatten() else { return last };
         let (is_leader, unapplied) = (self.raft.is_leader(), self.unapplied_keys(last));
         let intent = if is_leader { 0 } else { unapplied.last_intent };
-        unapplied.last_write(keys.iter().map(|&key| &arguments[key])).max(intent).min(last)
+        unapplied.last_write(keys).max(intent).min(last)
     }
 }

@@ -94,8 +94,15 @@ impl Cluster<'_> {
         let round_trip = round_trip(from, to).or(round_trip(to, from)).unwrap_or(0.0);
         let mut delays = Delays::default();
         delays.add(Part::Waiting, to, batch);
+        // If all links of one end are slow, that end is the cause.
+        let fastest = |node| self.reports.get(&node)?.round_trips.values().copied().reduce(f64::min);
+        let is_own_fault = fastest(from).zip(fastest(to)).is_some_and(|(own, other)| own > 2.0 * other);
         // A busy worker is late to handle pings and the end of a sync.
-        delays.add(Part::Replication, to, (round_trip - batch - own_batch).max(0.0));
+        delays.add(
+            Part::Replication,
+            if is_own_fault { from } else { to },
+            (round_trip - batch - own_batch).max(0.0),
+        );
         delays.add(Part::Disk, to, if syncs { (sync - batch).max(0.0) } else { 0.0 });
         delays
     }
@@ -194,10 +201,18 @@ impl Cluster<'_> {
                 add_round(options.read, false);
                 add_round(level.unwrap_or(options.write), true);
             }
-            Some(options) => add_round(level.unwrap_or(options.read), false),
+            // A read waits for the syncs of the writes that it meets.
+            Some(options) => add_round(level.unwrap_or(options.read), self.is_written(group)),
             None => {}
         }
         (server, delays)
+    }
+
+    fn is_written(&self, group: PartitionId) -> bool {
+        let times = self.reports.values().flat_map(|report| &report.times);
+        let mut groups =
+            times.filter(|((_, is_write), _)| *is_write).flat_map(|(_, times)| times.groups.keys());
+        groups.any(|(written, _)| *written == group)
     }
 
     fn divide(&self, kind @ (keyspace, is_write): &(String, bool)) -> Option<Latency> {

@@ -45,6 +45,12 @@ fn only_the_replica_that_completes_the_quorum_is_blamed() {
 }
 
 #[test]
+fn node_whose_links_are_all_slow_is_blamed_for_them() {
+    let cause = cause(|[n1, ..], _| n1.round_trips.values_mut().for_each(|time| *time = 0.1));
+    assert_eq!(cause, (Part::Replication, "n1".into()));
+}
+
+#[test]
 fn a_busy_worker_is_not_taken_for_a_slow_disk_or_link() {
     let starved = |reports: &mut [Report; 3], _: &mut Times| {
         reports.iter_mut().for_each(|report| report.batch = 0.03);

@@ -214,7 +214,9 @@ impl<'a> Model<'a> {
             if reach.is_some_and(|reach| renewal <= reach) && !self.catalogue.witness_nodes.contains(&node) {
                 leader.holders.push(node);
             }
-            leader.announced_after.insert(node, others);
+            if self.catalogue.region_of(node) != self.catalogue.region_of(leader.node) {
+                leader.announced_after.insert(node, others);
+            }
         }
         let farthest = |nodes: &[NodeId]| self.reach(leader.node, nodes, nodes.len()).unwrap_or_default();
         leader.write = leader.write.max(farthest(&leader.holders));

@@ -230,15 +230,23 @@ fn latency(catalogue: &Catalogue, down: &[u64], far_ms: u64) -> String {
 }
 
 #[test]
+fn leases_trade_the_latency_of_reads_for_that_of_writes() {
+    let mut catalogue = two_regions(Policy::Raft);
+    catalogue.local_reads.insert("k:".into(), crate::model::local_reads::LocalReads::All);
+    assert_eq!(latency(&catalogue, &[], 80), "eu 0/81, us 0/82");
+    assert_eq!(latency(&catalogue, &[], 300), "eu 0/3, us 300/302", "too far for a lease");
+}
+
+#[test]
 fn latency_adds_the_way_to_a_replica_and_its_wait_for_others() {
     let primary = |ack| Policy::PrimaryReplica { number: 0, options: PrimaryReplica::new(ack) };
     let quorums = |read, write| leaderless_policy(read, write, false);
     for (policy, down, far_ms, expected) in [
-        (Policy::Raft, &[][..], 80, "eu 1/3, us 80/82"),
-        (Policy::Raft, &[2], 80, "eu 0/80, us 80/160"),
+        (Policy::Raft, &[][..], 80, "eu 1/3, us 80/80"),
+        (Policy::Raft, &[2], 80, "eu 0/80, us 80/80"),
         // Either survivor may be elected.
-        (Policy::Raft, &[1], 80, "eu 40/120, us 40/120"),
-        (Policy::Raft, &[2], 300, "eu 300/300, us 600/600"),
+        (Policy::Raft, &[1], 80, "eu 40/80, us 40/80"),
+        (Policy::Raft, &[2], 300, "eu 300/300, us 600/300"),
         (Policy::Raft, &[1, 2], 80, "us -/-"),
         (primary(Acknowledgement::Sync), &[], 80, "eu 1/81, us 80/160"),
         (primary(Acknowledgement::Sync), &[3], 80, "eu 1/3"),
@@ -255,9 +263,9 @@ fn latency_adds_the_way_to_a_replica_and_its_wait_for_others() {
     }
     let mut catalogue = two_regions(Policy::Raft);
     for (level, expected) in [
-        (Consistency::Session, "eu 0/3, us 0/82"),
-        (Consistency::Bounded(200), "eu 0/3, us 0/82"),
-        (Consistency::Bounded(50), "eu 0/3, us 80/82"),
+        (Consistency::Session, "eu 0/3, us 0/80"),
+        (Consistency::Bounded(200), "eu 0/3, us 0/80"),
+        (Consistency::Bounded(50), "eu 0/3, us 80/80"),
     ] {
         catalogue.reads.insert("k:".into(), level);
         assert_eq!(latency(&catalogue, &[], 80), expected, "{level:?}");
@@ -300,7 +308,7 @@ fn leadership_passes_to_the_leader_region_and_not_to_a_witness() {
     catalogue
         .region_policies
         .insert(0, RegionPolicy { copies: copies(), leader: Some("us".into()), acknowledging: 0 });
-    assert_eq!(latency(&catalogue, &[1], 80), "eu 80/160, us 0/80");
+    assert_eq!(latency(&catalogue, &[1], 80), "eu 80/80, us 0/80");
     catalogue.region_policies.clear();
     catalogue.witness_nodes.insert(NodeId(3));
     assert_eq!(latency(&catalogue, &[1], 80), "eu 0/80");

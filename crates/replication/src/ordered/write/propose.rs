@@ -13,11 +13,12 @@ use crate::contract::wire::call::encode_value;
 use crate::model::cross_group::Verb;
 use crate::model::payload::{LoggedReply, Payload, process_id};
 use crate::model::refusal::Refusal;
-use crate::model::request::Reply;
+use crate::model::request::{Call, Reply};
 use crate::model::token::reply_for_retries;
 use crate::model::version::Version;
 use crate::ordered::Replica;
 use crate::ordered::proposals::Proposal;
+use crate::ordered::unapplied::keys_used;
 
 const MAX_LOGGED_REPLY_BYTES: usize = 256 << 10;
 
@@ -27,7 +28,7 @@ impl Replica {
         let token = work.call.token().cloned();
         if draft.prepared.mutation.is_none() && token.is_none() {
             // Nothing changes, so nothing is logged, but the reply must be confirmed like a read.
-            let min_index = if self.proposals.pending().is_empty() { 0 } else { self.raft.last_index() };
+            let min_index = self.last_pending_seen_by(&work.call);
             outbox.count(self.partition, draft.prepared.counts);
             self.wake_blocked(&work, None, now);
             return self.confirm(work, draft.prepared.reply, min_index, now, outbox);
@@ -39,6 +40,19 @@ impl Replica {
         self.propose_entry(work, draft.prepared, token, draft.stamp.time_ms, now, outbox);
         if !draft.growth.is_empty() && self.raft.last_index() >= index {
             self.record_growth(index, draft.growth, outbox);
+        }
+    }
+
+    /// The last pending write on which a reply may depend. Finding it pays only where commits take long.
+    fn last_pending_seen_by(&self, call: &Call) -> u64 {
+        let pending = self.proposals.pending();
+        if pending.is_empty() {
+            return 0;
+        }
+        let is_distant = !self.raft.is_appointed() && !self.raft.round_trip().is_zero();
+        match is_distant.then(|| keys_used(call)).flatten() {
+            Some(keys) => keys.into_iter().filter_map(|key| pending.position_of(key)).max().unwrap_or(0),
+            None => self.raft.last_index(),
         }
     }
 

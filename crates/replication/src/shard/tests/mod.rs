@@ -238,9 +238,9 @@ impl Cluster {
             partition_count: 1,
             keyspaces: 1,
             call,
+            ordered: options.consistency != Some(crate::model::consistency::Consistency::Eventual),
             options: options.boxed(),
             deadline: self.now.time + Duration::from_secs(5),
-            ordered: true,
         };
         self.nodes.get_mut(&node).expect("node is running").1.push_back(Input::Request(request));
         id

@@ -15,6 +15,8 @@ use consort_state::load::Sample;
 use super::ServerHost;
 use crate::worker::load::SampledCommand;
 
+const MAX_KEY_BYTES: usize = 4 << 10;
+
 impl ServerHost {
     /// `HOTKEYS START` may ask for more samples.
     #[inline]
@@ -61,6 +63,9 @@ impl ServerHost {
             }
             _ => sampling.some_keys(keys((command, arguments))),
         };
+        // The sample outlives the request of a blocked client, and must not keep its buffer.
+        sampled.keys.retain(|key| key.len() <= MAX_KEY_BYTES);
+        sampled.keys.iter_mut().for_each(|key| *key = Bytes::copy_from_slice(key));
     }
 
     #[inline(never)]

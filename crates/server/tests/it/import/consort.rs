@@ -69,6 +69,20 @@ fn cluster_is_moved_through_restarts_of_both_sides() {
     }
 }
 
+#[test]
+fn cluster_does_not_import_itself() {
+    let cluster = Cluster::start(2, "partitions = 1");
+    (0..2).for_each(|node| cluster.wait_until_caught_up(node));
+    let mut client = cluster.client(1);
+    run(&mut client, "SET key 1 EX 10000");
+    assert_eq!(
+        client.call_args(&[b"KEYSPACE", b"IMPORT", b"", b"FROM", url(&cluster).as_bytes()]),
+        Value::OK
+    );
+    eventually("the failure", || format!("{:?}", status(&mut client)).contains("a node of this cluster"));
+    assert!(matches!(client.call_until_success("TTL key"), Value::Integer(1..=10_000)));
+}
+
 /// The stream is then idle, although the leaders may have writes that it lacks.
 #[test]
 fn stop_waits_while_the_source_has_no_majority() {
