@@ -65,7 +65,7 @@ fn option_belongs_to_raft_keyspaces() {
         ("ALTER a: LOCAL-READS", "must be one of"),
         ("ALTER a: LOCAL-READS some", "must be one of"),
         ("ALTER a: LOCAL-READS no LOCAL-READS all", "given twice"),
-        ("ALTER a: STRATEGY multi-primary LOCAL-READS all", "does not apply"),
+        ("ALTER a: STRATEGY multi-primary READ session LOCAL-READS all", "does not apply"),
         ("CREATE b: STRATEGY leaderless LOCAL-READS no", "does not apply"),
     ] {
         let reply = error_of(&client.call(&format!("KEYSPACE {command}")));
@@ -78,7 +78,7 @@ fn option_belongs_to_raft_keyspaces() {
 
 #[test]
 fn option_needs_cluster_version_4() {
-    let cluster = Cluster::start_at_version(3, 1, "");
+    let cluster = Cluster::start_at_version(3, 3, "");
     let reply = error_of(&cluster.client(0).call("KEYSPACE CREATE a: STRATEGY raft LOCAL-READS all"));
     assert!(reply.contains("LOCAL-READS") && reply.contains("version 4"), "{reply}");
 }

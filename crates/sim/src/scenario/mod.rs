@@ -112,7 +112,7 @@ pub enum Fault {
     CrashCatalogueLeader,
     /// All replicas of partition 0 except its leader crash.
     CrashOthers,
-    /// The next leader that finishes sending a snapshot crashes.
+    /// The next node that finishes sending a snapshot or a full state crashes.
     CrashSender,
     /// An operator forces a failover in groups with no other candidate, even if the node lacks acknowledged
     /// writes.

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use consort_core::{CATALOGUE, NodeId, PartitionId};
-use consort_replication::contract::Input;
+use consort_replication::causal::{self, PieceBody};
+use consort_replication::contract::{Input, wire};
 use consort_replication::model::request::{Admin, Call};
 
 use super::{Event, World};
@@ -363,6 +364,20 @@ impl World {
             let after = self.nodes[node].random.below(2 * MILLISECOND);
             let generation = self.nodes[node].generation;
             self.queue.push(self.at + after, Event::CrashElected { node, generation, lasts });
+        }
+    }
+
+    /// The donor of a full state crashes after the last slice, before the delta that completes it.
+    pub(super) fn crash_donor_after(&mut self, node: usize, message: &wire::Message) {
+        if let wire::Message::Causal { message, .. } = message
+            && let causal::Message::Piece { body, .. } = &**message
+            && let PieceBody::Slice { next: None, offset, total, bytes, .. } = body
+            && offset + bytes.len() as u64 >= *total
+            && let Some(lasts) = self.faults.crash_next_sender.take()
+        {
+            let generation = self.nodes[node].generation;
+            let arrival = self.at + self.scenario.network.delay_max;
+            self.queue.push(arrival, Event::CrashElected { node, generation, lasts });
         }
     }
 

@@ -303,6 +303,7 @@ impl World {
     pub(super) fn send(&mut self, node: usize, to: NodeId, message: &wire::Message) {
         let from = self.nodes[node].id;
         let Some(&target) = self.index_of.get(&to) else { return };
+        self.crash_donor_after(node, message);
         if let Some(parts) = self.divide((node, target), message) {
             return parts.iter().for_each(|part| self.send(node, to, part));
         }
