@@ -10,6 +10,8 @@ use consort_replication::model::congestion::{Queue, REPORT_TTL, TARGET_DELAY};
 const CONGESTED_FROM: Duration = Duration::from_millis(80);
 /// Below the heartbeat interval, so that at most one heartbeat waits behind a large message.
 const BYPASSED_FROM: Duration = Duration::from_millis(25);
+/// A window that is acknowledged as a whole lets the queue run empty, briefly compared with its delay.
+const MAX_GAP: Duration = Duration::from_millis(50);
 const DELIVERS_FOR: Duration = Duration::from_millis(500);
 /// A marker follows this many bytes, but within the interval only eight times as many.
 const MARKER_BYTES: usize = 8 << 10;
@@ -33,9 +35,11 @@ pub(crate) struct QueueMeter {
     markers: VecDeque<Marker>,
     in_flight_bytes: usize,
     returned_at: Time,
+    /// When the last late marker returned.
+    late_at: Time,
     /// The late bytes since the rate was last measured, and the time that the link spent on them.
     drained: (usize, Duration),
-    /// The last two measurements, if no marker has been on time since.
+    /// The last two measurements, if the queue has stood since.
     rates: [Option<u64>; 2],
     marked_at: Time,
     unmarked_bytes: usize,
@@ -88,9 +92,11 @@ impl QueueMeter {
         {
             (self.in_flight_bytes, delivered_bytes) = (self.in_flight_bytes - bytes, ahead_bytes);
             let began = std::mem::replace(&mut self.returned_at, now).max(sent_at);
-            match now.since(sent_at) >= BYPASSED_FROM + self.round_trip {
-                true => self.drained = (self.drained.0 + bytes, self.drained.1 + now.since(began)),
-                false => (self.drained, self.rates) = Default::default(),
+            if now.since(sent_at) >= BYPASSED_FROM + self.round_trip {
+                self.drained = (self.drained.0 + bytes, self.drained.1 + now.since(began));
+                self.late_at = now;
+            } else if now.since(self.late_at) >= MAX_GAP.min(self.peak.0 / 4) {
+                (self.drained, self.rates) = Default::default();
             }
         }
         if self.drained.1 >= TARGET_DELAY * 2 {
@@ -168,6 +174,21 @@ mod tests {
             sent.clone().for_each(|ms| assert!(meter.on_send(100_000, usize::MAX, at(ms)).is_some()));
             sent.take(9).for_each(|ms| _ = meter.on_returned(at(ms), at(returned_at(ms))));
             assert_eq!(meter.report(None, at(1900)).unwrap().bytes_per_second, expected);
+        }
+    }
+
+    #[test]
+    fn bursts_have_a_rate_only_if_they_keep_the_link_busy() {
+        for (period, expected) in [(210, Some(1_000_000)), (300, None)] {
+            let mut meter = QueueMeter::default();
+            for start in (0..8).map(|burst| burst * period) {
+                let markers = Vec::from_iter((0..10).map(|_| meter.on_send(20_000, 0, at(start)).unwrap()));
+                for (turn, marker) in (1..).zip(markers) {
+                    meter.report(None, at(start + turn * 20));
+                    meter.on_returned(marker, at(start + turn * 20));
+                }
+            }
+            assert_eq!(meter.report(None, at(8 * period)).unwrap().bytes_per_second, expected);
         }
     }
 
