@@ -157,7 +157,7 @@ def a_dead_node_is_not_green_and_its_lag_grows():
     for width in [900, 1100]:
         page.set_viewport_size({"width": width, "height": 1400})
         for table in page.locator(".scroll").all():
-            same(table.evaluate("e => e.scrollWidth - e.clientWidth"), 0)
+            same(table.evaluate("e => e.scrollWidth - e.clientWidth"), 0, f"{table.inner_text()} at {width} px")
     page.locator("#start-n2").click()
     expect(victim.locator("#events")).to_contain_text("the previous run recorded no stop")
     expect(victim.locator("#events")).to_contain_text("n3 cannot be reached from here")
