@@ -5,12 +5,22 @@
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use consort_core::{Random, Time};
+use consort_data::slot::key_slot;
 
 const PICKS_PER_SECOND: u64 = 32;
 /// The stride doubles after this many picks beyond those that a second should have.
 const PICKS_PER_DOUBLING: u64 = 16;
 pub const MAX_STRIDE: u64 = 2048;
+/// Longer than any keyspace's prefix.
+pub const MAX_NAME_BYTES: usize = 640;
+
+/// A key's slot and a copy of its start. Samples count against `maxmemory`, so they must hold neither a long
+/// key nor the buffer of its request.
+pub fn sampled_key(key: &[u8]) -> (u16, Bytes) {
+    (key_slot(key), Bytes::copy_from_slice(&key[..key.len().min(MAX_NAME_BYTES)]))
+}
 
 #[derive(Debug)]
 pub struct Sampling {

@@ -18,7 +18,7 @@ use crate::model::congestion::Congestion;
 use crate::model::cross_group::Verb;
 use crate::model::replica_set::Level;
 use crate::model::request::{Call, Reply, RequestOptions};
-use crate::model::sampling::Sampling;
+use crate::model::sampling::{Sampling, sampled_key};
 
 const MAX_TRACES: usize = 8192;
 /// A request that was sent back to its node, or separated by a split, gets no answer under its id.
@@ -28,8 +28,8 @@ const FORGET_AFTER: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug, Default)]
 pub struct Trace {
     pub group: PartitionId,
-    /// A sample of its keys.
-    pub keys: Vec<Bytes>,
+    /// A sample of its keys: the slot and the start of each.
+    pub keys: Vec<(u16, Bytes)>,
     /// The number of requests that it stands for.
     pub weight: u64,
     /// More than one for coalesced `SET`s.
@@ -154,8 +154,7 @@ impl Tracer {
         });
         let trace = Trace {
             group,
-            // A shared key would keep the whole request in memory.
-            keys: keys.into_iter().map(|key| Bytes::copy_from_slice(key)).collect(),
+            keys: keys.into_iter().map(|key| sampled_key(key)).collect(),
             weight,
             commands: if options.is_some_and(|options| options.is_coalesced) { key_count } else { 1 },
             is_write,

@@ -20,7 +20,7 @@ use super::{ReplyTo, State, Worker, batch};
 pub struct SampledCommand {
     pub load: Arc<Load>,
     pub client: Arc<Client>,
-    pub keys: Vec<Bytes>,
+    pub keys: Vec<(u16, Bytes)>,
     pub key_count: u64,
     pub weight: u64,
     pub request_bytes: u64,

@@ -139,6 +139,20 @@ fn busiest_keys_of_all_nodes_and_strategies_respect_permissions() {
 }
 
 #[test]
+fn a_long_key_is_ranked_by_its_start_and_its_true_slot() {
+    let (cluster, _) = start_with_admin_ports(1, "partitions = 1\nreplication_factor = 1");
+    let mut client = cluster.client(0);
+    for (command, letter, rest) in [("GET", "g", ""), ("SET", "s", " v"), ("INCR", "i", "")] {
+        let name = letter.repeat(10_000) + "{tag}";
+        let row = eventually(command, || {
+            client.call_until_success(&format!("{command} {name}{rest}"));
+            find(&mut client, "keys", &[("key", &name[..640])])
+        });
+        assert_eq!(number(&row, "slot"), i64::from(key_slot(b"tag")));
+    }
+}
+
+#[test]
 fn peers_are_asked_only_from_version_4() {
     let cluster = Cluster::start_at_version(3, 2, "partitions = 1\nreplication_factor = 2");
     let missing =

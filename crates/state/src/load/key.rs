@@ -4,12 +4,10 @@ use bytes::Bytes;
 use consort_core::NodeId;
 use consort_data::route::longest_prefix;
 use consort_data::{KeyLocator, database, glob};
+use consort_replication::model::sampling::MAX_NAME_BYTES;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster_view::ClusterState;
-
-/// Longer than any keyspace's prefix.
-const MAX_NAME_BYTES: usize = 640;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Key {
@@ -21,7 +19,7 @@ pub struct Key {
 
 impl Key {
     pub(super) fn new(slot: u16, stored: &[u8]) -> Key {
-        Key { slot, stored: stored[..stored.len().min(MAX_NAME_BYTES)].to_vec(), is_hidden: false }
+        Key { slot, stored: stored.to_vec(), is_hidden: false }
     }
 
     /// With its database.

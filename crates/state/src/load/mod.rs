@@ -16,13 +16,14 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use consort_base::buckets::Distribution;
 use consort_base::clock::monotonic_ms;
 use consort_base::sync::Mutex;
 use consort_core::timing::LOG_STALLED_AFTER;
 use consort_core::{NodeId, PartitionId};
 use consort_data::database;
-use consort_data::slot::{SLOTS, key_slot};
+use consort_data::slot::SLOTS;
 use consort_replication::model::replica_set::Level;
 use consort_replication::model::sampling::MAX_STRIDE;
 use consort_replication::shard::{Timings, Trace};
@@ -42,10 +43,10 @@ pub const MAX_RANKED: usize = 64;
 
 /// A sampled command of a client.
 #[derive(Debug)]
-pub struct Sample<'a, K> {
+pub struct Sample<'a> {
     pub client: &'a Client,
-    /// Some of its `key_count` stored keys.
-    pub keys: &'a [K],
+    /// Some of its `key_count` stored keys: the slot and the start of each.
+    pub keys: &'a [(u16, Bytes)],
     /// 0 if the keys only share the bytes, because other commands have counted them.
     pub key_count: u64,
     pub weight: u64,
@@ -181,11 +182,11 @@ fn active(session: &mut Option<HotKeys>) -> Option<&mut HotKeys> {
 }
 
 impl Samples {
-    fn add_processor_time(&mut self, keys: &[impl AsRef<[u8]>], time: Duration, weight: u64) {
+    fn add_processor_time(&mut self, keys: &[(u16, Bytes)], time: Duration, weight: u64) {
         let (nanos, mut session) = (time.as_nanos() as u64 * weight, active(&mut self.hot_keys));
         session.iter_mut().for_each(|session| session.processor.total += nanos);
-        for key in keys.iter().map(AsRef::as_ref).filter(|key| !database::is_internal(key)) {
-            let (slot, share) = (key_slot(key), nanos / keys.len() as u64);
+        for &(slot, ref key) in keys.iter().filter(|(_, key)| !database::is_internal(key)) {
+            let share = nanos / keys.len() as u64;
             self.slots[usize::from(slot)].processor_ns += share;
             session.iter_mut().for_each(|it| it.processor.add(&it.slots, (slot, key), share));
         }
@@ -193,7 +194,7 @@ impl Samples {
 
     fn add_trace(&mut self, rows: &Rows, trace: &Trace) {
         self.add_processor_time(&trace.keys, trace.executing, trace.weight);
-        let row = trace.keys.first().map_or(Row::default(), |key| rows.of(|| Some(key)));
+        let row = trace.keys.first().map_or(Row::default(), |(_, key)| rows.of(|| Some(key)));
         let times = self.current.times.entry((row, trace.is_write)).or_default();
         let commands = trace.weight * trace.commands;
         times.waiting += trace.waiting.as_secs_f64() * commands as f64;
@@ -212,7 +213,7 @@ impl Load {
         self.max_stride.load(Ordering::Relaxed)
     }
 
-    pub fn add_command(&self, sample: &Sample<'_, impl AsRef<[u8]>>) {
+    pub fn add_command(&self, sample: &Sample<'_>) {
         let &Sample { client, keys, key_count, weight, request_bytes, reply_bytes } = sample;
         let usage = Usage { commands: weight, bytes: (request_bytes + reply_bytes) * weight };
         let [name, user] = client.short_names();
@@ -222,9 +223,8 @@ impl Load {
         let mut session = active(hot_keys);
         session.iter_mut().for_each(|session| session.network.total += usage.bytes);
         let share = |amount: u64| amount * weight / keys.len() as u64;
-        for key in keys.iter().map(AsRef::as_ref) {
+        for &(slot, ref key) in keys {
             let usage = Usage { commands: share(key_count), bytes: share(request_bytes + reply_bytes) };
-            let slot = key_slot(key);
             hot.keys.add(Key::new(slot, key), usage);
             hot.slots.add(slot, usage);
             slots[usize::from(slot)].bytes_in += share(request_bytes);
@@ -236,7 +236,7 @@ impl Load {
     /// For a read that no shard traces. It is the last of `count` that took `time` together.
     pub fn add_read_in_place(
         &self,
-        (row, keys): (Row, &[impl AsRef<[u8]>]),
+        (row, keys): (Row, &[(u16, Bytes)]),
         (time, count): (Duration, u32),
         weight: u64,
     ) {

@@ -1,6 +1,7 @@
 //! The division of latency on made-up reports, and the window of samples.
 
 use consort_config::testing::three_nodes;
+use consort_replication::model::sampling::sampled_key;
 
 use super::latency::{Part, divide};
 use super::*;
@@ -72,7 +73,8 @@ fn traced_time_counts_first_but_cannot_exceed_the_total() {
 #[test]
 fn samples_expire_and_a_truncated_name_needs_access_to_all_keys() {
     let (context, address) = (context(), SocketAddr::from(([127, 0, 0, 1], 1)));
-    let (client, keys) = (&Client::new(1, address, address, 0), &["a".repeat(5000) + "b"]);
+    let (client, keys) =
+        (&Client::new(1, address, address, 0), &[sampled_key(("a".repeat(5000) + "b").as_bytes())]);
     context.load.add_command(&Sample {
         client,
         keys,

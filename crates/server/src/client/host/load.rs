@@ -5,6 +5,7 @@
 use bytes::Bytes;
 use consort_data::route::keys_of;
 use consort_data::{Command, database};
+use consort_replication::model::sampling::sampled_key;
 use consort_resp::{Limits, Value, peek_request};
 use consort_session::read_run::Answered;
 use consort_session::short_path::Taken;
@@ -14,8 +15,6 @@ use consort_state::load::Sample;
 
 use super::ServerHost;
 use crate::worker::load::SampledCommand;
-
-const MAX_KEY_BYTES: usize = 4 << 10;
 
 impl ServerHost {
     /// `HOTKEYS START` may ask for more samples.
@@ -52,7 +51,7 @@ impl ServerHost {
         arguments: &[Bytes],
     ) {
         let sampling = &mut self.worker.sampling.borrow_mut();
-        (sampled.keys, sampled.key_count) = match (command.name, arguments) {
+        let (picked, count) = match (command.name, arguments) {
             // The queued commands were counted, but not their replies.
             ("exec", _) => (sampling.some_keys(transaction.queued_commands().flat_map(keys)).0, 0),
             ("idempotent", [_, _, name, ..]) => {
@@ -63,9 +62,7 @@ impl ServerHost {
             }
             _ => sampling.some_keys(keys((command, arguments))),
         };
-        // The sample outlives the request of a blocked client, and must not keep its buffer.
-        sampled.keys.retain(|key| key.len() <= MAX_KEY_BYTES);
-        sampled.keys.iter_mut().for_each(|key| *key = Bytes::copy_from_slice(key));
+        (sampled.keys, sampled.key_count) = (picked.iter().map(|key| sampled_key(key)).collect(), count);
     }
 
     #[inline(never)]
@@ -80,7 +77,7 @@ impl ServerHost {
         for (index, weight) in self.worker.sampling.borrow_mut().pick(taken.count) {
             let Some((name, request_bytes)) = sets.nth(index - next) else { return };
             next = index + 1;
-            let keys = &[database::stored_slice(self.session.database(), name)];
+            let keys = &[sampled_key(&database::stored_slice(self.session.database(), name))];
             self.context().load.add_command(&Sample {
                 client,
                 keys,
@@ -99,11 +96,12 @@ impl ServerHost {
         let mut sizes = std::iter::from_fn(|| skip_reply(&mut replies));
         for (index, weight) in self.worker.sampling.borrow_mut().pick(reads.0.len()) {
             let (read, arguments) = (&reads.0[index], &reads.1[reads.0[index].arguments.clone()]);
-            let (keys, reply_bytes) = (&arguments[1..=read.key_count], sizes.nth(index - next).unwrap_or(0));
+            let keys = &Vec::from_iter(arguments[1..=read.key_count].iter().map(|key| sampled_key(key)));
+            let reply_bytes = sizes.nth(index - next).unwrap_or(0);
             next = index + 1;
             let (key_count, request_bytes) = (keys.len() as u64, wire_size::of_request(arguments));
             load.add_command(&Sample { client, keys, key_count, weight, request_bytes, reply_bytes });
-            let row = self.worker.traffic_rows.borrow().of(|| Some(keys.first()?));
+            let row = self.worker.traffic_rows.borrow().of(|| Some(&keys.first()?.1));
             load.add_read_in_place((row, keys), time, weight);
         }
     }
