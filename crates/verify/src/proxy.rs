@@ -378,7 +378,10 @@ async fn deliver(
     mut chunks: mpsc::Receiver<(Instant, Vec<u8>)>,
     mut writer: OwnedWriteHalf,
 ) {
-    while let Some((due, chunk)) = chunks.recv().await {
+    let mut not_due = None;
+    loop {
+        let next = if not_due.is_some() { not_due.take() } else { chunks.recv().await };
+        let Some((due, mut chunk)) = next else { return };
         tokio::time::sleep_until(due).await;
         loop {
             let changed = shared.changed.notified();
@@ -386,6 +389,14 @@ async fn deliver(
                 break;
             }
             changed.await;
+        }
+        // Connections take turns on a narrow link. One small chunk per turn would limit messages, not bytes.
+        while not_due.is_none() && chunk.len() < CHUNK_BYTES {
+            match chunks.try_recv() {
+                Ok((due, more)) if due <= Instant::now() => chunk.extend(more),
+                Ok(later) => not_due = Some(later),
+                Err(_) => break,
+            }
         }
         let mut rest = chunk.as_slice();
         while !rest.is_empty() {
@@ -427,6 +438,24 @@ mod tests {
             assert_eq!(link.reserve(at(now), 10, 1_000), Some(at(leaves)));
         }
         assert_eq!(link.reserve(at(1_000), 10, 0), None);
+    }
+
+    #[tokio::test]
+    async fn many_small_messages_need_only_their_bytes_of_a_narrow_link() {
+        let proxies = Proxies::start(PeerFraming { header_bytes: 0, dialer: |_| Ok(None) }).unwrap();
+        proxies.change("a", "b", |link| link.bytes_per_second = 20_000);
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let send = async |count, bytes| {
+            let (sender, chunks) = mpsc::channel(count);
+            (0..count).for_each(|_| sender.try_send((Instant::now(), vec![0; bytes])).unwrap());
+            drop(sender);
+            let (_, writer) = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap().into_split();
+            deliver(&proxies.shared, &("a".into(), "b".into()), chunks, writer).await;
+        };
+        tokio::select! {
+            () = send(1, 20_000) => panic!("the large message has overtaken the small ones"),
+            () = send(QUEUE_CHUNKS, 2) => {}
+        }
     }
 
     #[test]
