@@ -23,7 +23,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 use consort_server::CountingAllocator;
 
 const PEER_FRAMING: consort_verify::PeerFraming = consort_verify::PeerFraming {
-    header_bytes: consort_server::PEER_HEADER_BYTES,
+    frame_bytes: consort_server::frame_bytes,
     dialer: consort_server::dialer_name,
 };
 

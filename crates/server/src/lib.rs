@@ -30,7 +30,7 @@ pub use consort_state::cluster_events::CLUSTER_EVENT_KINDS;
 pub use consort_state::saves::BackupWriter;
 pub use consort_storage::FolderLock;
 pub use node::{Failure, Node, run};
-pub use peer::frame::HEADER_BYTES as PEER_HEADER_BYTES;
+pub use peer::frame::frame_bytes;
 pub use peer::handshake::dialer_name;
 
 #[cfg(test)]

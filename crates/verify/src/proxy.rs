@@ -40,9 +40,9 @@ pub struct LinkFault {
 const HANDSHAKE_MAGIC: &[u8; 8] = b"consort\0";
 
 /// Reassembles the messages of one direction of a connection from chunks.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct MessageMixer {
-    header_bytes: usize,
+    frame_bytes: fn(&[u8]) -> Option<usize>,
     /// The bytes of an incomplete frame.
     rest: Vec<u8>,
     /// A message held back until the next one has passed.
@@ -50,6 +50,10 @@ struct MessageMixer {
 }
 
 impl MessageMixer {
+    fn new(frame_bytes: fn(&[u8]) -> Option<usize>) -> MessageMixer {
+        MessageMixer { frame_bytes, rest: Vec::new(), late: None }
+    }
+
     /// Returns the bytes to forward for an incoming chunk. `pick_fault` picks the fault for each message, if
     /// any.
     fn process(&mut self, chunk: &[u8], mut pick_fault: impl FnMut() -> Option<MessageFault>) -> Vec<u8> {
@@ -59,11 +63,11 @@ impl MessageMixer {
             let Some((length, rest)) = self.rest.split_first_chunk::<4>() else { return out };
             let Some(magic) = rest.first_chunk::<8>() else { return out };
             let is_handshake = magic == HANDSHAKE_MAGIC;
-            let header = if is_handshake { 4 } else { self.header_bytes };
-            let length = header + u32::from_le_bytes(*length) as usize;
-            if self.rest.len() < length {
-                return out;
-            }
+            let length = match is_handshake {
+                true => Some(4 + u32::from_le_bytes(*length) as usize),
+                false => (self.frame_bytes)(&self.rest),
+            };
+            let Some(length) = length.filter(|length| *length <= self.rest.len()) else { return out };
             let message: Vec<u8> = self.rest.drain(..length).collect();
             if is_handshake {
                 out.extend(message);
@@ -97,8 +101,8 @@ enum MessageFault {
 /// depend on the server.
 #[derive(Clone, Copy, Debug)]
 pub struct PeerFraming {
-    /// The size of a message header, which starts with the length of the body.
-    pub header_bytes: usize,
+    /// The size of the first frame in these bytes, if they show it.
+    pub frame_bytes: fn(&[u8]) -> Option<usize>,
     /// Reads the dialing node's name from the first frame. Returns `None` until the frame is complete.
     pub dialer: fn(&[u8]) -> std::io::Result<Option<String>>,
 }
@@ -294,8 +298,7 @@ async fn serve(shared: Arc<Shared>, backend: Backend, mut stream: TcpStream) {
     let (from_dialer, to_dialer) = stream.into_split();
     let (from_node, to_node) = other.into_split();
     // The reverse direction carries only pings and control messages, and is not mixed.
-    let messages = (pair.0 != "?")
-        .then(|| MessageMixer { header_bytes: shared.framing.header_bytes, ..MessageMixer::default() });
+    let messages = (pair.0 != "?").then(|| MessageMixer::new(shared.framing.frame_bytes));
     let forward = relay(shared.clone(), pair.clone(), from_dialer, to_node, first, messages);
     let backward = relay(shared.clone(), back, from_node, to_dialer, Vec::new(), None);
     let dropped = async {
@@ -442,7 +445,7 @@ mod tests {
 
     #[tokio::test]
     async fn many_small_messages_need_only_their_bytes_of_a_narrow_link() {
-        let proxies = Proxies::start(PeerFraming { header_bytes: 0, dialer: |_| Ok(None) }).unwrap();
+        let proxies = Proxies::start(PeerFraming { frame_bytes: |_| None, dialer: |_| Ok(None) }).unwrap();
         proxies.change("a", "b", |link| link.bytes_per_second = 20_000);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let send = async |count, bytes| {
@@ -474,7 +477,7 @@ mod tests {
                 None,
             ]
             .into_iter();
-            let mut mixer = MessageMixer { header_bytes: header, ..MessageMixer::default() };
+            let mut mixer = MessageMixer::new(|bytes| Some(12 + usize::from(bytes[0])));
             let out: Vec<u8> = sent
                 .chunks(step)
                 .flat_map(|chunk| mixer.process(chunk, || faults.next().flatten()))

@@ -42,6 +42,16 @@ pub fn missing_bytes(buffer: &[u8]) -> usize {
     length.map_or(0, |length| HEADER_BYTES + u32::from_le_bytes(*length) as usize - buffer.len())
 }
 
+/// The size of a lane's next frame and of the piece that it announces, once both have arrived.
+pub fn frame_bytes(lane: &[u8]) -> Option<usize> {
+    let end = HEADER_BYTES + u32::from_le_bytes(*lane.first_chunk()?) as usize;
+    let piece_bytes = match *lane.get(HEADER_BYTES..end)? {
+        [PIECE_TAG, _, a, b, c, d] => u32::from_le_bytes([a, b, c, d]) as usize,
+        _ => 0,
+    };
+    Some(end + piece_bytes).filter(|bytes| *bytes <= lane.len())
+}
+
 pub fn put_frame(message: &Message, bytes: &mut BytesMut) {
     let start = bytes.len();
     bytes.extend_from_slice(&[0; HEADER_BYTES]);
@@ -108,4 +118,20 @@ pub fn next_frame(buffer: &mut BytesMut) -> io::Result<Option<Bytes>> {
         *buffer = BytesMut::from(&buffer[..]);
     }
     Ok(Some(charged(bytes)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_piece_belongs_to_the_frame_that_announces_it() {
+        let body = [0xff; 40];
+        for head in [header(&body).to_vec(), piece_header(3, &body)] {
+            let (lane, size) = ([&head[..], &body, &head].concat(), head.len() + body.len());
+            for arrived in 0..=lane.len() {
+                assert_eq!(frame_bytes(&lane[..arrived]), (arrived >= size).then_some(size));
+            }
+        }
+    }
 }
