@@ -180,7 +180,7 @@ async fn find_key_written_meanwhile(
 ) -> Result<Option<String>, OpError> {
     await_transactions(worker, enclosing, false).await?;
     await_pending_writes(worker, enclosing).await?;
-    let (placement, deadline, fresh) = (worker.placement(), worker.deadline(), Consistency::Bounded(1));
+    let (placement, deadline) = (worker.placement(), worker.deadline());
     let merged = || placement.replica_sets.iter().filter(|(group, _)| group.keyspace() == enclosing);
     let replicas: BTreeSet<NodeId> = merged().flat_map(|(_, set)| set.members.keys().copied()).collect();
     for node in replicas {
@@ -190,12 +190,14 @@ async fn find_key_written_meanwhile(
         }
     }
     // No read is fresh in a sloppy keyspace, or in cluster version 1.
-    if !merged().any(|(group, _)| placement.refusal(*group, fresh).is_none()) {
+    if !merged().any(|(group, _)| placement.refusal(*group, Consistency::Bounded(1)).is_none()) {
         return find_hidden_key(worker, catalogue, (enclosing, None), prefix, policy).await;
     }
+    let confirmed_at = worker.node.clock.time();
     loop {
-        // The first pause outlasts the bound. Later ones wait for replicas that are still joining.
         tokio::time::sleep(POLL_INTERVAL).await;
+        // The bound also limits a read's wait, so it grows. Half of the time leaves room for clock drift.
+        let fresh = Consistency::Bounded(worker.node.clock.time().since(confirmed_at).as_millis() as u32 / 2);
         let found = find_hidden_key(worker, catalogue, (enclosing, Some(fresh)), prefix, policy).await;
         if found.is_ok() || worker.node.clock.time() >= deadline {
             return found;
