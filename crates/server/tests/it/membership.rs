@@ -223,6 +223,25 @@ fn new_keyspace_is_visible_on_every_node_at_once() {
     }
 }
 
+#[test]
+fn a_keyspace_is_created_inside_one_with_a_busy_replica() {
+    let cluster = Cluster::start(3, "partitions = 1\nworkers = 1");
+    let (mut client, mut busy, stop) = (cluster.client(0), cluster.client(2), AtomicBool::new(false));
+    client.call_until_ok("KEYSPACE CREATE a: STRATEGY multi-primary");
+    let replies = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            while !stop.load(Ordering::Relaxed) {
+                busy.call_args(&[b"EVAL", b"for i = 1, 2e6 do end", b"0"]);
+            }
+        });
+        let replies =
+            [1, 2, 3].map(|number| client.call(&format!("KEYSPACE CREATE a:{number}: STRATEGY raft")));
+        stop.store(true, Ordering::Relaxed);
+        replies
+    });
+    assert_eq!(replies, [Value::OK; 3]);
+}
+
 /// A `raft` keyspace has no groups of its own whose removal would delete its keys.
 #[test]
 fn dropping_a_keyspace_deletes_its_keys() {
