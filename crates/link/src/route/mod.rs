@@ -82,6 +82,8 @@ pub struct RouteSelector {
     probe_times: BTreeMap<Route, Duration>,
     /// When the connection last worked, or closed.
     heard_at: Time,
+    /// What the last poll has added to the timeouts.
+    allowance: Duration,
     is_closed: bool,
     probe_at: Time,
     /// Counted so that the relays take turns.
@@ -125,9 +127,14 @@ impl RouteSelector {
         now.since(self.heard_at)
     }
 
-    /// Whether the connection is closed or silent.
-    pub fn is_failing(&self) -> bool {
-        self.is_closed || self.is_probing
+    /// Whether the connection is not open, or silent. One fault silences several links at once, so this must
+    /// not wait for the link's own poll.
+    pub fn is_failing(&self, now: Time) -> bool {
+        self.is_closed || self.dial.is_some() || self.is_probing || self.is_silent(now)
+    }
+
+    fn is_silent(&self, now: Time) -> bool {
+        self.silent_for(now) >= SILENT_AFTER + self.allowance
     }
 
     /// Begins an attempt to connect on the returned route. It ends with [`RouteSelector::on_connected`],
@@ -206,8 +213,8 @@ impl RouteSelector {
         relays: impl Fn() -> Vec<Relay>,
         now: Time,
     ) -> Option<Action> {
-        let allowance = allowance + self.dial.map_or(Duration::ZERO, |dial| dial.patience);
-        let mut action = self.next_action(allowance, relays, now)?;
+        self.allowance = allowance + self.dial.map_or(Duration::ZERO, |dial| dial.patience);
+        let mut action = self.next_action(relays, now)?;
         if let Action::Probe(routes) = &mut action
             && !planted!(self, Bug::ProbeWithoutBackoff)
         {
@@ -230,20 +237,15 @@ impl RouteSelector {
         !is_under_way
     }
 
-    fn next_action(
-        &mut self,
-        allowance: Duration,
-        relays: impl Fn() -> Vec<Relay>,
-        now: Time,
-    ) -> Option<Action> {
+    fn next_action(&mut self, relays: impl Fn() -> Vec<Relay>, now: Time) -> Option<Action> {
         if matches!(self.route, Route::Via(node) if relays().iter().all(|relay| relay.node != node)) {
             return Some(self.change_to(Route::Direct, now));
         }
-        if !self.is_closed && self.silent_for(now) < SILENT_AFTER + allowance {
+        if !self.is_closed && !self.is_silent(now) {
             return self.poll_working(now);
         }
         if let Some((route, at)) = self.found {
-            return (now >= at + DECIDE_AFTER + allowance).then(|| self.change_to(route, now));
+            return (now >= at + DECIDE_AFTER + self.allowance).then(|| self.change_to(route, now));
         }
         if now < self.probe_at {
             return None;

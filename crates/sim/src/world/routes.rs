@@ -150,6 +150,11 @@ impl World {
         let opened_at =
             self.routes.proxy_free_at.max(self.at) + connections * self.scenario.links.connection_cost;
         self.routes.proxy_free_at = opened_at;
+        if opened_at > self.at {
+            let (from, to, wait) =
+                (self.nodes[from].id.0, self.nodes[to].id.0, Time(opened_at).since(Time(self.at)));
+            self.log(|| format!("node {from} waits {wait:.1?} for a connection to node {to}: {route:?}"));
+        }
         Handshake { route, began: self.at, opened_at }
     }
 
@@ -185,7 +190,7 @@ impl World {
         let relay = |node| {
             let connection =
                 self.index_of.get(&node).and_then(|relay| self.routes.connections.get(&(from, *relay)));
-            Relay { node, is_failing: connection.is_none_or(|it| it.selector.is_failing()) }
+            Relay { node, is_failing: connection.is_none_or(|it| it.selector.is_failing(Time(self.at))) }
         };
         process.placement.members.iter().copied().filter(may_relay).map(relay).collect()
     }

@@ -32,7 +32,7 @@ pub async fn until_rerouted<S: Sink>(sink: &Rc<S>, link: &Arc<Link>) {
         }
         let is_large = sink.peers().links.read().len() > MAX_CLOSELY_WATCHED;
         let extra = if is_large { LARGE_CLUSTER_ALLOWANCE } else { Duration::ZERO };
-        let is_failing = |relay| sink.peers().get(relay).is_none_or(|it| it.selector.lock().is_failing());
+        let is_failing = |relay| sink.peers().get(relay).is_none_or(|it| it.selector.lock().is_failing(now));
         let relay = |node| Relay { node, is_failing: is_failing(node) };
         let relays = || relays(node, link.id).into_iter().map(relay).collect();
         let action = link.selector.lock().poll(link.allowance() + extra, link.is_unanswered(), relays, now);
