@@ -247,8 +247,8 @@ impl Drop for Session {
 /// The options that a replica has sent with `REPLCONF`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ReplconfOptions {
-    /// The replica ignores the keys without it.
-    pub prefix: Box<[u8]>,
+    /// The replica needs all keys with it, and ignores the others.
+    pub prefix: Option<Box<[u8]>>,
     pub port: u16,
     pub supports_eof: bool,
     pub wants_only_snapshot: bool,

@@ -20,7 +20,7 @@ pub(super) fn replconf(call: &mut Call<'_>) -> Action {
             (b"listening-port", Some(port @ ..=0xffff)) => options.port = port as u16,
             (b"capa", _) => options.supports_eof |= value.eq_ignore_ascii_case(b"eof"),
             (b"rdb-only", Some(only @ (0 | 1))) => options.wants_only_snapshot = only == 1,
-            (b"prefix", _) if value.len() <= MAX_PREFIX_BYTES => options.prefix = value[..].into(),
+            (b"prefix", _) if value.len() <= MAX_PREFIX_BYTES => options.prefix = Some(value[..].into()),
             (b"ip-address" | b"version", _) => {}
             _ => {
                 let option = String::from_utf8_lossy(&option[..option.len().min(64)]);
@@ -36,7 +36,8 @@ pub(super) fn psync(call: &mut Call<'_>) -> Action {
     let (options, user) = (call.session.replconf.clone(), call.session.user.clone());
     let command = Command::lookup(&call.arguments[0]).expect("dispatch already looked up the command");
     let patterns = user.readable_patterns(command, call.arguments).into_iter();
-    let patterns: Vec<_> = patterns.filter_map(|pattern| narrow(pattern, &options.prefix)).collect();
+    let prefix = options.prefix.as_deref().unwrap_or_default();
+    let patterns: Vec<_> = patterns.filter_map(|pattern| narrow(pattern, prefix)).collect();
     let replica_count =
         call.context.clients.all().iter().filter(|client| client.export_progress().is_some()).count();
     let refusal = if !options.supports_eof {
@@ -44,6 +45,10 @@ pub(super) fn psync(call: &mut Call<'_>) -> Action {
     } else if patterns.is_empty() {
         // The replica would discard all its data and get nothing.
         "a replica receives the keys that its user may read, and this user may read none".into()
+    } else if options.prefix.is_some()
+        && narrow("*".into(), prefix).is_some_and(|all| !patterns.contains(&all))
+    {
+        "this user may read only some of the keys with the prefix, so the import would be incomplete".into()
     } else if replica_count >= MAX_REPLICAS {
         format!("this node already has {MAX_REPLICAS} replicas")
     } else {

@@ -83,6 +83,20 @@ fn cluster_does_not_import_itself() {
     assert!(matches!(client.call_until_success("TTL key"), Value::Integer(1..=10_000)));
 }
 
+#[test]
+fn a_user_who_may_read_only_some_keys_fails_the_import_and_costs_no_keys() {
+    let (old, new) = (Cluster::start(1, DEFAULT), Cluster::start(1, DEFAULT));
+    let (mut source, mut target) = (old.client(0), new.client(0));
+    for command in ["SET a 1", "SET b 2", "ACL SETUSER mover on >pw ~* +@all"] {
+        run(&mut source, command);
+    }
+    start(&mut target, &url(&old).replace("://", "://mover:pw@"), &[]);
+    eventually("the keys", || target.call("DBSIZE") == Value::Integer(2));
+    run(&mut source, "ACL SETUSER mover resetkeys ~a*");
+    eventually("the failure", || format!("{:?}", status(&mut target)).contains("only some of the keys"));
+    assert_eq!(target.call_until_success("GET b"), bulk("2"));
+}
+
 /// The stream is then idle, although the leaders may have writes that it lacks.
 #[test]
 fn stop_waits_while_the_source_has_no_majority() {
