@@ -75,7 +75,7 @@ fn encode(lines: &[String]) -> String {
 }
 
 fn decode(line: &[u8]) -> Option<String> {
-    let (checksum, text) = std::str::from_utf8(line).ok()?.split_once(' ')?;
+    let (checksum, text) = std::str::from_utf8(line).ok()?.trim_end_matches('\r').split_once(' ')?;
     (checksum == format!("{:08x}", crc32fast::hash(text.as_bytes()))).then(|| text.to_owned())
 }
 
@@ -91,6 +91,8 @@ mod tests {
         let file = LineFile::new(folder.join("lines"));
         let lines = ["one", "two words", "drei ü", "four"].map(String::from);
         let bytes = encode(&lines).into_bytes();
+        fs::write(&file.path, encode(&lines).replace('\n', "\r\n")).unwrap();
+        assert_eq!(file.read(), lines);
         for at in 0..bytes.len() {
             let mut flipped = bytes.clone();
             flipped[at] ^= 0x81;
