@@ -65,7 +65,7 @@ impl<H: Host> Dispatch<H> {
     pub(super) fn continue_scan(&mut self, command: &'static Command, arguments: Vec<Bytes>) {
         let progress = self.pipeline.borrow_mut().take_scan();
         if let Some(progress) = progress {
-            self.scan(command, arguments, *progress);
+            self.scan(command, arguments, progress);
         }
     }
 

@@ -194,7 +194,8 @@ pub struct Pipeline<S: Sink> {
     held_reply: Option<Box<Value>>,
     /// The replies of the held transaction before this index are already encoded.
     held_pinned: usize,
-    scan: Option<Box<ScanProgress>>,
+    /// A scan between two pages, with its command.
+    scan: Option<Box<(ScanProgress, Option<S::Invocation>)>>,
     /// An `EXEC` found a watched key changed since the field was last cleared.
     pub has_aborted_exec: bool,
     /// Session positions reported by replies since the field was last drained.
@@ -504,7 +505,8 @@ impl<S: Sink> Pipeline<S> {
                     Finisher::Scan(scan) => {
                         let reply =
                             scan.0.add(value, scan.1, !entry.style.silent).unwrap_or_else(|progress| {
-                                (self.scan, entry.style.silent) = (Some(Box::new(progress)), true);
+                                self.scan = Some(Box::new((progress, entry.invocation.take())));
+                                entry.style.silent = true;
                                 Value::Null
                             });
                         (Finisher::Plain, reply)
@@ -732,8 +734,10 @@ impl<S: Sink> Pipeline<S> {
     }
 
     /// The progress of a `SCAN` that continues in the next partition.
-    pub fn take_scan(&mut self) -> Option<Box<ScanProgress>> {
-        self.scan.take()
+    pub fn take_scan(&mut self) -> Option<ScanProgress> {
+        let (progress, invocation) = *self.scan.take()?;
+        self.invocation = invocation;
+        Some(progress)
     }
 
     pub fn is_abandoned(&self) -> bool {
