@@ -10,6 +10,7 @@ use consort_replication::catalogue::Catalogue;
 use consort_replication::model::feed::{DEFAULT_MAX_BYTES, FeedOptions};
 use consort_replication::model::refusal::Refusal;
 use consort_replication::recovery::Order;
+use consort_state::load::Reader;
 use consort_state::session::ReplconfOptions;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,10 +30,10 @@ pub struct Recover {
 /// A question about the samples of all nodes.
 #[derive(Debug, PartialEq, Eq)]
 pub enum LoadQuery {
-    /// `CONSORT TOP`, for a user who may read the keys that match these patterns.
+    /// `CONSORT TOP`.
     Top {
         count: usize,
-        readable: Vec<Bytes>,
+        reader: Reader,
     },
     Slots(SlotStats),
 }

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 /// Below this round trip, the timeouts and windows of a local network suffice.
-const DISTANT_FROM: Duration = Duration::from_millis(20);
+pub const DISTANT_FROM: Duration = Duration::from_millis(20);
 const MIN_SAMPLES: usize = 3;
 const MAX_SAMPLES: usize = 12;
 /// A link is loaded while it would need this long for its recent bytes, at one byte per microsecond.

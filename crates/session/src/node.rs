@@ -157,6 +157,9 @@ pub trait Node: Debug + 'static {
     /// The commands of a transaction across groups have together lost this time to others on the same keys.
     fn count_lock_wait(&self, _call: &Call, _time: Duration) {}
 
+    /// Its coordinator has run scripts and commands for this long.
+    fn count_execution(&self, _call: &Call, _time: Duration) {}
+
     /// Whether the node is stopping.
     fn is_draining(&self) -> bool {
         false

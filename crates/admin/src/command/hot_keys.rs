@@ -9,7 +9,7 @@ use consort_resp::Value;
 use consort_state::load::hot_keys::{HotKeys, Metric};
 use consort_state::load::{MAX_RANKED, top};
 
-use super::load::{in_range, readable_patterns, slot};
+use super::load::{in_range, reader, slot};
 use super::process::process;
 use super::subcommand::{Container, row};
 use super::{Action, Call, error, integer, map, syntax_error};
@@ -131,12 +131,10 @@ fn reset(call: &mut Call<'_>) -> Action {
 
 fn get(call: &mut Call<'_>) -> Action {
     let Some(session) = call.context.load.with_hot_keys(|it| it.clone()) else { return Value::Null.into() };
-    let (state, readable) = (call.context.cluster.state(), readable_patterns(call));
+    let (state, reader) = (call.context.cluster.state(), reader(call));
     let keys = |metric: &Metric, unit: u64| {
-        let shown = metric
-            .keys
-            .sorted()
-            .filter(|(it, _)| it.matches(&readable) && it.may_reach(state.myself, &state));
+        let shown =
+            metric.keys.sorted().filter(|(it, _)| reader.may_see(it) && it.may_reach(state.myself, &state));
         let pairs = shown.filter_map(|(key, amount)| {
             Some([Value::bulk(key.name()?.1.to_vec()), integer(amount.div_ceil(unit))])
         });

@@ -2,11 +2,10 @@
 
 use std::ops::RangeInclusive;
 
-use bytes::Bytes;
 use consort_data::Command;
 use consort_data::slot::SLOTS;
 use consort_resp::Value;
-use consort_state::load::{MAX_RANKED, top};
+use consort_state::load::{MAX_RANKED, Reader, top};
 
 use super::cluster_replies::primary_of;
 use super::{Action, Call, error, syntax_error};
@@ -22,10 +21,9 @@ pub(super) fn slot(digits: &[u8]) -> Result<u16, Value> {
     slot.map(|slot| slot as u16).ok_or_else(|| error("ERR Invalid or out of range slot"))
 }
 
-/// The keys whose names the caller may see.
-pub(super) fn readable_patterns(call: &Call<'_>) -> Vec<Bytes> {
-    let command = Command::lookup(&call.arguments[0]);
-    command.map_or(Vec::new(), |command| call.session.user.readable_patterns(command, call.arguments))
+pub(super) fn reader(call: &Call<'_>) -> Reader {
+    let (command, user) = (Command::lookup(&call.arguments[0]), call.session.user.clone());
+    Reader { patterns: command.map_or(Vec::new(), |it| user.readable_patterns(it, call.arguments)), user }
 }
 
 pub(super) fn top(call: &mut Call<'_>) -> Action {
@@ -34,7 +32,7 @@ pub(super) fn top(call: &mut Call<'_>) -> Action {
         [_, count] if call.is(2, "count") => in_range("COUNT", count, 1..=MAX_RANKED as u64),
         _ => Err(syntax_error()),
     };
-    let query = |count| LoadQuery::Top { count: count as usize, readable: readable_patterns(call) };
+    let query = |count| LoadQuery::Top { count: count as usize, reader: reader(call) };
     count.map(query).map_or_else(Action::from, Action::Load)
 }
 

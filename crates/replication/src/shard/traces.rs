@@ -30,6 +30,8 @@ pub struct Trace {
     pub group: PartitionId,
     /// A sample of its keys: the slot and the start of each.
     pub keys: Vec<(u16, Bytes)>,
+    /// Scripts and transactions do, even if they name none.
+    pub takes_keys: bool,
     /// The number of requests that it stands for.
     pub weight: u64,
     /// More than one for coalesced `SET`s.
@@ -155,6 +157,8 @@ impl Tracer {
         let trace = Trace {
             group,
             keys: keys.into_iter().map(|key| sampled_key(key)).collect(),
+            takes_keys: key_count > 0
+                || !matches!(call, Call::Command { command, .. } if !command.has_keys()),
             weight,
             commands: if options.is_some_and(|options| options.is_coalesced) { key_count } else { 1 },
             is_write,

@@ -3,12 +3,11 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use consort_admin::command::integer;
 use consort_admin::operation::{LoadQuery, SLOT_METRICS, SlotStats};
 use consort_base::aliases::map;
 use consort_resp::Value;
-use consort_state::load::{SlotTotals, top};
+use consort_state::load::{Reader, SlotTotals, top};
 use futures_util::future::join_all;
 use serde_json::Value as Json;
 
@@ -22,7 +21,7 @@ const SLOTS_PER_TURN: usize = 64;
 
 pub async fn run(worker: &Worker, query: LoadQuery) -> Value {
     match query {
-        LoadQuery::Top { count, readable } => to_reply(document(worker, count, &readable).await),
+        LoadQuery::Top { count, reader } => to_reply(document(worker, count, Some(&reader)).await),
         LoadQuery::Slots(query) => slot_stats(worker, query).await,
     }
 }
@@ -33,16 +32,17 @@ pub async fn serve_dashboard(worker: Rc<Worker>) {
     loop {
         latest.wanted.notified().await;
         // The admin port knows no key permissions, so it gets no key names.
-        latest.set(document(&worker, DASHBOARD_ROWS, &[]).await);
+        latest.set(document(&worker, DASHBOARD_ROWS, None).await);
         tokio::time::sleep(DASHBOARD_INTERVAL).await;
     }
 }
 
-async fn document(worker: &Worker, count: usize, readable: &[Bytes]) -> Json {
+async fn document(worker: &Worker, count: usize, reader: Option<&Reader>) -> Json {
     let context = &worker.node.context;
-    let mut reports = vec![context.load.report(context, worker.node.identity.node())];
+    let mut reports =
+        vec![context.load.report(context, worker.node.identity.node(), |group| worker.node.owner(group))];
     gather(worker, Request::Top, |report| reports.push(report)).await;
-    top::document(&context.cluster.state(), &reports, count, readable)
+    top::document(&context.cluster.state(), &reports, count, reader)
 }
 
 fn to_reply(document: Json) -> Value {

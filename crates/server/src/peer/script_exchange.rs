@@ -29,12 +29,12 @@ use consort_replication::Version;
 use consort_replication::model::refusal::Refusal;
 use consort_replication::model::request::Reply;
 use consort_resp::ErrorCode;
-use consort_state::Context;
 use consort_state::client_query::{Answer, ClientQuery};
 use consort_state::long_scripts::ScriptKind;
 use consort_state::prefixes::Sample;
 use consort_state::scripts::{Name, Origin, Scripts};
 use consort_state::sentinel::is_one_server;
+use consort_state::{Context, Shared};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
@@ -239,8 +239,7 @@ async fn copy_from(sink: &impl Sink, peer: NodeId) -> bool {
 pub fn on_frame(sink: &impl Sink, from: NodeId, frame: &[u8]) {
     match postcard::from_bytes(frame) {
         Ok(Message::Request { id, request }) => {
-            let body =
-                encode(&Message::Response { id, scripts: respond(&sink.node().context, from, request) });
+            let body = encode(&Message::Response { id, scripts: respond(sink.node(), from, request) });
             // While this node runs a script, queued frames are not sent.
             match body.len() <= SHORT_RESPONSE_BYTES {
                 true => sink.peers().send_now(Some(from), &body),
@@ -263,7 +262,8 @@ fn encoded_response(answer: &impl Serialize) -> Response {
     Vec::from_iter(encode_bounded(answer).map(|bytes| (bytes, Origin::Eval)))
 }
 
-fn respond(context: &Context, from: NodeId, request: Request) -> Response {
+fn respond(node: &Shared, from: NodeId, request: Request) -> Response {
+    let context = &node.context;
     let scripts = &context.scripts;
     match request {
         Request::Pause { duration_ms, is_all } => {
@@ -275,7 +275,7 @@ fn respond(context: &Context, from: NodeId, request: Request) -> Response {
             vec![(samples.expect("numbers and bytes always encode"), Origin::Eval)]
         }
         Request::Clients(query) => encoded_response(&query.answer(context, None)),
-        Request::Top => encoded_response(&context.load.report(context, from)),
+        Request::Top => encoded_response(&context.load.report(context, from, |group| node.owner(group))),
         Request::SlotTotals => encoded_response(&context.load.slot_totals()),
         Request::Unpause => {
             context.pause.end();

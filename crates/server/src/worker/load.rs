@@ -1,19 +1,15 @@
 //! Passes a worker's samples to the node's [load](consort_state::load).
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use consort_core::Time;
 use consort_data::script::is_script_command;
-use consort_replication::model::request::{Call, Reply};
-use consort_resp::Value;
+use consort_replication::model::request::Call;
 use consort_state::clients::Client;
-use consort_state::load::{Load, Sample};
-use tokio::sync::oneshot;
+use consort_state::load::{Load, Sample, Times};
 
-use super::inbox::{Delivery, KeysInSlot};
-use super::{ReplyTo, State, Worker, batch};
+use super::{State, Worker};
 
 /// A sampled command on the general path. It is recorded when it is dropped, with or without a reply.
 #[derive(Debug)]
@@ -45,26 +41,10 @@ impl Worker {
     }
 
     #[inline(never)]
-    pub(super) fn record_lock_wait(&self, call: &Call, time: Duration) {
+    pub(super) fn record_times(&self, call: &Call, times: &Times) {
         let row = self.traffic_rows.borrow().of(|| call.keys().next().map(|key| &key[..]));
         let is_read =
             matches!(call, Call::Command { command, .. } if command.is_read() && !is_script_command(command));
-        self.node.context.load.add_lock_wait(row, !is_read, time);
-    }
-
-    /// The answer of `CLUSTER COUNTKEYSINSLOT`.
-    pub async fn count_keys(&self, database: u16, slot: u16) -> u64 {
-        let (partition, query) =
-            (self.placement().partition_of(slot), KeysInSlot { database, slot, limit: None });
-        let owner = self.node.owner(partition);
-        let reply = if owner == self.index {
-            Some(Reply::Done(batch::keys_in_slot(&self.state.borrow().shard, partition, query)))
-        } else {
-            let (sender, receiver) = oneshot::channel();
-            let id = self.state.borrow_mut().register(ReplyTo::Task(sender));
-            self.bus.inboxes[owner].push(Delivery::KeysInSlot { worker: self.index, id, query });
-            receiver.await.ok().map(|(reply, _)| reply)
-        };
-        if let Some(Reply::Done(Value::Integer(count))) = reply { count as u64 } else { 0 }
+        self.node.context.load.add_times((row, !is_read), times);
     }
 }

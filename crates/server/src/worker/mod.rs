@@ -20,6 +20,7 @@ pub mod replies;
 mod script_host;
 mod session;
 mod slab;
+mod slot_keys;
 mod switch;
 pub mod watchdog;
 
@@ -49,7 +50,7 @@ use tokio::sync::{Notify, oneshot};
 use crate::peer::link::Outbox;
 use crate::polled::PolledSet;
 use crate::worker::bus::Bus;
-use crate::worker::inbox::{Accepted, Delivery, Inbox, KeysInSlot, RemoteReply, RemoteRequest};
+use crate::worker::inbox::{Accepted, Delivery, Inbox, RemoteReply, RemoteRequest};
 use crate::worker::log_writer::{Job, LogHandle};
 use crate::worker::replies::{ClientSink, Pipeline, SharedPipeline};
 
@@ -353,22 +354,6 @@ impl Worker {
         let own = InFlight { requests, bytes };
         let state = self.state.borrow();
         state.in_flight.has_room_for(own, state.in_flight_limit, self.connections.borrow().len())
-    }
-
-    /// Counts or lists the keys of a slot in the local replica.
-    pub fn keys_in_slot(&self, query: KeysInSlot, target: ReplyTarget<ClientSink>) {
-        let partition = self.placement().partition_of(query.slot);
-        let owner = self.node.owner(partition);
-        let mut state = self.state.borrow_mut();
-        if owner == self.index {
-            let answer = batch::keys_in_slot(&state.shard, partition, query);
-            target.pipeline.borrow_mut().complete(target.slot, target.part, Reply::Done(answer));
-            return;
-        }
-        let id = state.register(ReplyTo::Connection(target));
-        state.for_workers[owner].other.push(Delivery::KeysInSlot { worker: self.index, id, query });
-        drop(state);
-        self.schedule();
     }
 
     /// Queues an input for this worker's shard, from a task on this thread.

@@ -18,6 +18,7 @@ use consort_session::transaction_queues::TransactionQueues;
 use consort_session::wait_list::WaitLists;
 use consort_state::clients::Client;
 use consort_state::cluster_view::ClusterState;
+use consort_state::load::Times;
 use consort_state::tracking::Connections;
 
 use super::{ReplyTo, Worker};
@@ -154,7 +155,11 @@ impl Node for Worker {
     }
 
     fn count_lock_wait(&self, call: &Call, time: Duration) {
-        self.record_lock_wait(call, time);
+        self.record_times(call, &Times { locks: time.as_secs_f64(), ..Times::default() });
+    }
+
+    fn count_execution(&self, call: &Call, time: Duration) {
+        self.record_times(call, &Times { executing: time.as_secs_f64(), ..Times::default() });
     }
 
     fn is_draining(&self) -> bool {

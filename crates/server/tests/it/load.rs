@@ -102,6 +102,40 @@ fn scripts_are_executing_and_contended_keys_are_locks() {
 }
 
 #[test]
+fn scripts_are_executing_without_keys_and_across_groups() {
+    let cluster = Cluster::start(1, "partitions = 2");
+    let mut client = cluster.client(0);
+    client.call_until_ok("KEYSPACE CREATE s: STRATEGY raft");
+    for (keys, keyspace) in [("0", "(default)"), ("2 s:{a} s:{b}", "s:")] {
+        blamed(&mut client, &format!("EVAL for\ti=1,5e6\tdo\tend {keys}"), keyspace, "executing");
+    }
+}
+
+#[test]
+fn a_pause_is_waiting() {
+    let cluster = Cluster::start(1, "partitions = 1");
+    let mut client = cluster.client(0);
+    eventually("the paused writes", || {
+        client.call_until_ok("CLIENT PAUSE 600 WRITE");
+        client.call_until_ok("SET k v");
+        find(&mut client, "latency", &[("class", "write")])
+            .is_ok_and(|row| number(&row, "waiting_us") > 300_000)
+    });
+}
+
+#[test]
+fn a_scan_over_several_groups_is_recorded_once_at_its_end() {
+    let cluster = Cluster::start(1, "partitions = 4");
+    let mut client = cluster.client(0);
+    client.call_until_ok(&format!("SET {{a}}{} v", "k".repeat(2000)));
+    client.call_until_ok("CONFIG SET commandlog-reply-larger-than 1500");
+    client.call_until_ok("CONFIG RESETSTAT");
+    assert!(!client.call("SCAN 0").is_error());
+    assert_eq!(client.call("COMMANDLOG LEN large-reply"), Value::Integer(1));
+    assert!(text_of(&client.call("INFO commandstats")).contains("cmdstat_scan:calls=1,"));
+}
+
+#[test]
 fn busiest_keys_of_all_nodes_and_strategies_respect_permissions() {
     let (cluster, ports) = start_with_admin_ports(2, "partitions = 1\nreplication_factor = 2");
     let (mut operator, mut app) = (cluster.client(0), cluster.client(1));

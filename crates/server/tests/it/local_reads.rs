@@ -53,6 +53,27 @@ fn holder_reads_without_the_leader_until_a_write_passes_it() {
 }
 
 #[test]
+fn leader_counts_the_keys_that_a_distant_follower_has_acknowledged() {
+    let cluster = crate::regions::start(["eu", "us", "ap"], "development.region_round_trip = '100ms'");
+    let slot = consort_data::slot::key_slot(b"b");
+    let (mut written, mut checked) = (0, 0);
+    eventually("ten writes without an election", || {
+        let leader = (0..3).find(|node| cluster.roles_and_terms(*node)[0][0] == bulk("leader"))?;
+        let (before, mut reader) = (cluster.roles_and_terms(leader).remove(0), cluster.client(leader));
+        written += 1;
+        cluster.client((leader + 1) % 3).call_until_ok(&format!("SET {{b}}{written} v"));
+        let count = reader.call(&format!("CLUSTER COUNTKEYSINSLOT {slot}"));
+        // The status lags behind an election.
+        std::thread::sleep(std::time::Duration::from_millis(200));
+        if before[0] == bulk("leader") && cluster.roles_and_terms(leader)[0] == before {
+            assert_eq!(count, Value::Integer(written));
+            checked += 1;
+        }
+        (checked == 10).then_some(())
+    });
+}
+
+#[test]
 fn option_belongs_to_raft_keyspaces() {
     let cluster = Cluster::start(1, "");
     let mut client = cluster.client(0);

@@ -169,8 +169,11 @@ impl<'a, N: Node> Attempt<'a, N> {
         let mut replies = loop {
             let (before_ms, progress) = (self.node.now_ms(), execution.advance(&groups));
             self.retries.aborted.clone_from(&execution.aborted);
-            let next_run_ms =
-                (RUN_GROWTH * (self.node.now_ms() - before_ms)).min(self.node.script_timeout_ms());
+            let ran_ms = self.node.now_ms() - before_ms;
+            if ran_ms > 0 {
+                self.node.count_execution(call, Duration::from_millis(ran_ms));
+            }
+            let next_run_ms = (RUN_GROWTH * ran_ms).min(self.node.script_timeout_ms());
             self.retries.hold_ms = self.retries.hold_ms.max(next_run_ms);
             match progress {
                 Progress::Steps(_) if self.node.now_ms() >= self.retries.last_ms => {

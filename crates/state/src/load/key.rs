@@ -1,12 +1,15 @@
 //! The names of sampled keys, and who may see them.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use consort_core::NodeId;
 use consort_data::route::longest_prefix;
-use consort_data::{KeyLocator, database, glob};
+use consort_data::{Command, KeyLocator, database, glob};
 use consort_replication::model::sampling::MAX_NAME_BYTES;
 use serde::{Deserialize, Serialize};
 
+use crate::acl::User;
 use crate::cluster_view::ClusterState;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -39,16 +42,31 @@ impl Key {
         moving.map(|moving| moving.target).chain([keyspace]).all(|it| placement.regions.allows(it, node))
     }
 
-    /// A pattern could match a truncated name but not its key.
-    pub fn matches(&self, patterns: &[Bytes]) -> bool {
-        let (name, is_whole) = (database::name_of(&self.stored), self.stored.len() < MAX_NAME_BYTES);
-        patterns.iter().any(|pattern| pattern == "*" || (is_whole && glob::matches(pattern, name)))
-    }
-
     pub(super) fn hidden_unless(&self, is_shown: bool, state: &ClusterState) -> Key {
         match is_shown {
             true => self.clone(),
             false => Key { slot: self.slot, stored: self.prefix(state).to_vec(), is_hidden: true },
         }
+    }
+}
+
+/// A user, with the patterns of the keys that it may read through its present command.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Reader {
+    pub user: Arc<User>,
+    pub patterns: Vec<Bytes>,
+}
+
+impl Reader {
+    pub fn may_see(&self, key: &Key) -> bool {
+        let (number, name) = database::split(&key.stored);
+        let select = Command::lookup(b"select").expect("known command");
+        // A pattern could match a truncated name but not its key.
+        let is_whole = key.stored.len() < MAX_NAME_BYTES;
+        (number == 0 || self.user.permits(select, &["SELECT".into(), number.to_string().into()]).is_ok())
+            && self
+                .patterns
+                .iter()
+                .any(|pattern| pattern == "*" || (is_whole && glob::matches(pattern, name)))
     }
 }

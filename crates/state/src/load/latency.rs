@@ -87,9 +87,12 @@ impl Cluster<'_> {
     }
 
     /// Asking `to` and getting its answer, which may need a sync.
-    fn exchange(&self, from: NodeId, to: NodeId, syncs: bool) -> Delays {
+    fn exchange(&self, group: PartitionId, from: NodeId, to: NodeId, syncs: bool) -> Delays {
         let round_trip = |one, other| self.reports.get(&one)?.round_trips.get(&other).copied();
-        let (sync, batch) = self.reports.get(&to).map_or((0.0, 0.0), |report| (report.sync, report.batch));
+        let (sync, longest_batch) =
+            self.reports.get(&to).map_or((0.0, 0.0), |report| (report.sync, report.batch));
+        let batch = self.reports.get(&to).and_then(|it| it.group_batches.get(&group).copied());
+        let batch = batch.unwrap_or(longest_batch);
         let own_batch = self.reports.get(&from).map_or(0.0, |report| report.batch);
         let round_trip = round_trip(from, to).or(round_trip(to, from)).unwrap_or(0.0);
         let mut delays = Delays::default();
@@ -101,22 +104,36 @@ impl Cluster<'_> {
         delays.add(
             Part::Replication,
             if is_own_fault { from } else { to },
-            (round_trip - batch - own_batch).max(0.0),
+            (round_trip - longest_batch - own_batch).max(0.0),
         );
         delays.add(Part::Disk, to, if syncs { (sync - batch).max(0.0) } else { 0.0 });
+        delays
+    }
+
+    /// Forwarded requests load only one of their node's links, so its other links cannot tell which end is
+    /// slow. A queue then counts for its sender, as in the overload alarm.
+    fn forwarding(&self, group: PartitionId, from: NodeId, to: NodeId) -> Delays {
+        let queue = |one, other| self.reports.get(&one).and_then(|it| it.queues.get(&other).copied());
+        let mut delays = self.exchange(group, from, to, false);
+        if queue(from, to).unwrap_or(0.0) > queue(to, from).unwrap_or(0.0)
+            && let Some(seconds) = delays.0.remove(&(Part::Replication, to))
+        {
+            delays.add(Part::Replication, from, seconds);
+        }
         delays
     }
 
     /// The exchange that completes `copies` in `regions`. The server has one of them.
     fn quorum(
         &self,
-        server: NodeId,
+        (group, server): (PartitionId, NodeId),
         members: &[NodeId],
         (copies, regions): (usize, u32),
         syncs: bool,
     ) -> Delays {
         let others = members.iter().filter(|node| **node != server && self.is_up(**node));
-        let mut others = Vec::from_iter(others.map(|node| (node, self.exchange(server, *node, syncs))));
+        let mut others =
+            Vec::from_iter(others.map(|node| (node, self.exchange(group, server, *node, syncs))));
         others.sort_by(|(_, one), (_, other)| one.compare(other));
         let region_of = &self.state.placement.regions.region_of;
         let (mut last, mut reached) = (Delays::default(), BTreeSet::from([region_of.get(&server)]));
@@ -137,9 +154,9 @@ impl Cluster<'_> {
             false => self.ordered_way(node, group, level, is_write),
         };
         if server != node {
-            delays.add_all(&self.exchange(node, server, false), 1.0);
+            delays.add_all(&self.forwarding(group, node, server), 1.0);
         }
-        delays.add_all(&self.exchange(node, node, false), 1.0);
+        delays.add_all(&self.exchange(group, node, node, false), 1.0);
         delays
     }
 
@@ -165,9 +182,9 @@ impl Cluster<'_> {
             None => (self.state.members(group), self.state.members(group).len() / 2 + 1, true),
         };
         let regions = self.state.placement.regions.quorum(group.keyspace()).needed;
-        let quorum = |copies| self.quorum(leader, members, (copies, regions), syncs);
+        let quorum = |copies| self.quorum((group, leader), members, (copies, regions), syncs);
         // The leader syncs while it replicates. In Raft, one more follower can stand in for its disk.
-        let mut last = max_by(quorum(copies), self.exchange(leader, leader, syncs), Delays::compare);
+        let mut last = max_by(quorum(copies), self.exchange(group, leader, leader, syncs), Delays::compare);
         if self.state.placement.elects(group) && members.iter().filter(|it| self.is_up(**it)).count() > copies
         {
             last = min_by(last, quorum(copies + 1), Delays::compare);
@@ -185,16 +202,18 @@ impl Cluster<'_> {
         let placement = &self.state.placement;
         let set = &placement.replica_sets[&group];
         let members = Vec::from_iter(set.members.keys().copied());
-        let nearest = || largest(members.iter().map(|to| (*to, -self.exchange(node, *to, false).sum())));
+        let nearest =
+            || largest(members.iter().map(|to| (*to, -self.exchange(group, node, *to, false).sum())));
         let server = if members.contains(&node) { node } else { nearest().unwrap_or(node) };
         // A write is synced before it is sent.
-        let mut delays = self.exchange(server, server, is_write);
+        let mut delays = self.exchange(group, server, server, is_write);
         let mut add_round = |level: Level, syncs| {
             let regions = &placement.regions.region_of;
             let sites = if regions.is_empty() { &placement.zones } else { regions };
             let mut asked = members.clone();
             asked.retain(|node| level != Level::LocalQuorum || sites.get(node) == sites.get(&server));
-            delays.add_all(&self.quorum(server, &asked, (level.required(asked.len()), 0), syncs), 1.0);
+            delays
+                .add_all(&self.quorum((group, server), &asked, (level.required(asked.len()), 0), syncs), 1.0);
         };
         match set.leaderless {
             Some(options) if is_write => {

@@ -31,7 +31,8 @@ use serde::{Deserialize, Serialize};
 
 use self::hot_keys::HotKeys;
 use self::key::Key;
-use self::ranking::{Ranking, Usage};
+pub use self::key::Reader;
+use self::ranking::{MIN_SAMPLES, Ranking, Usage};
 use crate::Context;
 use crate::clients::Client;
 use crate::traffic::{Class, Row, Rows};
@@ -130,8 +131,12 @@ pub struct Report {
     /// The mean duration of a sync, and of the batch that an input meets at the busiest worker.
     pub sync: f64,
     pub batch: f64,
+    /// The same for the groups of the other workers.
+    pub group_batches: BTreeMap<PartitionId, f64>,
     /// Including the queues of congested links.
     pub round_trips: BTreeMap<NodeId, f64>,
+    /// The part of those queues that holds this node's messages.
+    pub queues: BTreeMap<NodeId, f64>,
 }
 
 #[derive(Debug, Default)]
@@ -194,7 +199,7 @@ impl Samples {
 
     fn add_trace(&mut self, rows: &Rows, trace: &Trace) {
         self.add_processor_time(&trace.keys, trace.executing, trace.weight);
-        let row = trace.keys.first().map_or(Row::default(), |(_, key)| rows.of(|| Some(key)));
+        let row = if trace.takes_keys { rows.of(|| Some(&trace.keys.first()?.1)) } else { Row::default() };
         let times = self.current.times.entry((row, trace.is_write)).or_default();
         let commands = trace.weight * trace.commands;
         times.waiting += trace.waiting.as_secs_f64() * commands as f64;
@@ -215,7 +220,8 @@ impl Load {
 
     pub fn add_command(&self, sample: &Sample<'_>) {
         let &Sample { client, keys, key_count, weight, request_bytes, reply_bytes } = sample;
-        let usage = Usage { commands: weight, bytes: (request_bytes + reply_bytes) * weight };
+        let samples = if weight == 1 && key_count <= keys.len() as u64 { MIN_SAMPLES } else { 1 };
+        let usage = Usage { commands: weight, bytes: (request_bytes + reply_bytes) * weight, samples };
         let [name, user] = client.short_names();
         let Samples { current: Period { hot, .. }, slots, hot_keys, .. } = &mut *self.samples.lock();
         hot.users.add(user.clone(), usage);
@@ -224,7 +230,8 @@ impl Load {
         session.iter_mut().for_each(|session| session.network.total += usage.bytes);
         let share = |amount: u64| amount * weight / keys.len() as u64;
         for &(slot, ref key) in keys {
-            let usage = Usage { commands: share(key_count), bytes: share(request_bytes + reply_bytes) };
+            let usage =
+                Usage { commands: share(key_count), bytes: share(request_bytes + reply_bytes), samples };
             hot.keys.add(Key::new(slot, key), usage);
             hot.slots.add(slot, usage);
             slots[usize::from(slot)].bytes_in += share(request_bytes);
@@ -246,9 +253,9 @@ impl Load {
             time.as_secs_f64() * weight as f64;
     }
 
-    /// For a transaction across groups that has waited at its coordinator.
-    pub fn add_lock_wait(&self, row: Row, is_write: bool, time: Duration) {
-        self.samples.lock().current.times.entry((row, is_write)).or_default().locks += time.as_secs_f64();
+    /// For the time that a keyspace's reads or writes have spent outside the shards.
+    pub fn add_times(&self, (row, is_write): (Row, bool), times: &Times) {
+        self.samples.lock().current.times.entry((row, is_write)).or_default().merge(times);
     }
 
     pub fn add_timings(&self, worker: usize, rows: &Rows, timings: &Timings) {
@@ -284,8 +291,13 @@ impl Load {
         self.follow_session(samples);
     }
 
-    /// It hides the key names that must not reach `recipient`.
-    pub fn report(&self, context: &Context, recipient: NodeId) -> Report {
+    /// It hides the key names that must not reach `recipient`. `owner` returns a group's worker.
+    pub fn report(
+        &self,
+        context: &Context,
+        recipient: NodeId,
+        owner: impl Fn(PartitionId) -> usize,
+    ) -> Report {
         let (state, scopes) = (context.cluster.state(), context.traffic.scopes());
         let names = BTreeMap::from_iter(scopes.into_iter().map(|(scope, row)| (row, scope.name())));
         let led = state.statuses().filter(|status| status.leader == Some(state.myself));
@@ -310,13 +322,17 @@ impl Load {
                 .iter()
                 .for_each(|(worker, it)| *batches.entry(*worker).or_default() += it);
             for (peer, time) in &mut report.round_trips {
-                let links = [(state.myself, *peer), (*peer, state.myself)];
-                let queues: Duration = links.iter().filter_map(|ends| period.link_queues.get(ends)).sum();
-                *time += queues.as_secs_f64() / PERIODS as f64;
+                let queue =
+                    |ends| period.link_queues.get(&ends).map_or(0.0, Duration::as_secs_f64) / PERIODS as f64;
+                *time += queue((state.myself, *peer)) + queue((*peer, state.myself));
+                *report.queues.entry(*peer).or_default() += queue((state.myself, *peer));
             }
         }
         report.seconds = report.seconds.max(1.0);
-        report.batch = batches.into_values().fold(0.0, f64::max) / report.seconds;
+        report.batch = batches.values().copied().fold(0.0, f64::max) / report.seconds;
+        let batch_of = |group| (group, batches.get(&owner(group)).map_or(0.0, |sum| sum / report.seconds));
+        report.group_batches =
+            state.placement.all().map(batch_of).filter(|(_, it)| *it < report.batch).collect();
         report.sync = syncs.iter().sum::<u64>() as f64 / 1e6 / syncs.len().max(1) as f64;
         if context.health.is_disk_stalled() || state.has_stalled_disk(state.myself) {
             report.sync = report.sync.max(LOG_STALLED_AFTER.as_secs_f64());

@@ -10,17 +10,22 @@ use std::ops::AddAssign;
 use serde::{Deserialize, Serialize};
 
 const CAPACITY: usize = 512;
+/// Among many keys, some are picked twice by chance, and would seem a hundred times as busy as they are.
+pub const MIN_SAMPLES: u64 = 3;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Usage {
     pub commands: u64,
     /// Of requests and replies.
     pub bytes: u64,
+    /// One that stands only for itself counts as [`MIN_SAMPLES`].
+    pub samples: u64,
 }
 
 impl AddAssign for Usage {
     fn add_assign(&mut self, other: Usage) {
         (self.commands, self.bytes) = (self.commands + other.commands, self.bytes + other.bytes);
+        self.samples += other.samples;
     }
 }
 

@@ -71,23 +71,75 @@ fn traced_time_counts_first_but_cannot_exceed_the_total() {
 }
 
 #[test]
-fn samples_expire_and_a_truncated_name_needs_access_to_all_keys() {
-    let (context, address) = (context(), SocketAddr::from(([127, 0, 0, 1], 1)));
-    let (client, keys) =
-        (&Client::new(1, address, address, 0), &[sampled_key(("a".repeat(5000) + "b").as_bytes())]);
+fn a_busy_worker_does_not_hide_the_disk_of_other_workers() {
+    let cause = cause(|reports, _| {
+        reports.iter_mut().for_each(|report| report.sync = 0.12);
+        reports[0].batch = 0.4;
+        reports[0].group_batches = reports[0].leads.iter().map(|group| (*group, 0.001)).collect();
+    });
+    assert_eq!(cause.0, Part::Disk);
+}
+
+#[test]
+fn a_queue_between_a_follower_and_its_leader_counts_for_its_sender() {
+    for (sender, receiver, name) in [(0, NodeId(3), "n1"), (2, NodeId(1), "n3")] {
+        let cause = cause(|reports, _| {
+            reports[2].leads = std::mem::take(&mut reports[0].leads);
+            reports[0].round_trips.insert(NodeId(3), 0.1);
+            reports[sender].queues.insert(receiver, 0.1);
+        });
+        assert_eq!(cause, (Part::Replication, name.into()));
+    }
+}
+
+fn add_sample(context: &Context, key: &[u8], weight: u64) {
+    let address = SocketAddr::from(([127, 0, 0, 1], 1));
+    let (client, keys) = (&Client::new(1, address, address, 0), &[sampled_key(key)]);
     context.load.add_command(&Sample {
         client,
         keys,
         key_count: 1,
-        weight: 7,
+        weight,
         request_bytes: 1,
         reply_bytes: 2,
     });
-    let shown = |pattern: &'static str| {
-        context.load.end_period(&context, 0);
-        let report = context.load.report(&context, NodeId(1));
-        top::document(&context.cluster.state(), &[report], 1, &[pattern.into()])["keys"][0].clone()
-    };
+}
+
+/// Ends a period, and returns the busiest key as seen by a user with this pattern and rule.
+fn busiest(context: &Context, pattern: &'static str, rule: &str) -> serde_json::Value {
+    let mut user = crate::acl::User::new();
+    user.set(rule.as_bytes()).unwrap();
+    let reader = Reader { user: user.into(), patterns: vec![pattern.into()] };
+    context.load.end_period(context, 0);
+    let report = context.load.report(context, NodeId(1), |_| 0);
+    top::document(&context.cluster.state(), &[report], 1, Some(&reader))["keys"][0].clone()
+}
+
+#[test]
+fn a_key_is_ranked_only_on_exact_or_repeated_samples() {
+    let context = context();
+    add_sample(&context, b"exact", 1);
+    for expected in ["exact", "exact", "picked"] {
+        add_sample(&context, b"picked", 500);
+        assert_eq!(busiest(&context, "*", "on")["key"], expected);
+    }
+}
+
+#[test]
+fn a_name_needs_access_to_its_database() {
+    let context = context();
+    add_sample(&context, &database::stored_slice(3, b"k"), 1);
+    assert_eq!(busiest(&context, "*", "+select|3")["key"], "k");
+    assert!(busiest(&context, "*", "+select|0")["key"].is_null());
+}
+
+#[test]
+fn samples_expire_and_a_truncated_name_needs_access_to_all_keys() {
+    let context = context();
+    for weight in [2, 2, 3] {
+        add_sample(&context, ("a".repeat(5000) + "b").as_bytes(), weight);
+    }
+    let shown = |pattern| busiest(&context, pattern, "on");
     assert_eq!(shown("*")["key"], "a".repeat(640));
     for _ in 1..PERIODS {
         let row = shown("*a");

@@ -1,14 +1,13 @@
 //! The cluster's latency and its busiest keys, slots, clients and users: the document of `CONSORT TOP`.
 
-use bytes::Bytes;
 use consort_base::clock::monotonic_ms;
 use consort_base::sync::Mutex;
 use consort_resp::Escaped;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 
-use super::key::Key;
-use super::ranking::{Ranking, Usage};
+use super::key::{Key, Reader};
+use super::ranking::{MIN_SAMPLES, Ranking, Usage};
 use super::{Connection, Report, latency};
 use crate::cluster_view::ClusterState;
 use crate::names::{keyspace_name, node_name};
@@ -38,11 +37,11 @@ impl Latest {
     }
 }
 
-/// A key's name is null unless it matches one of the `readable` patterns.
-pub fn document(state: &ClusterState, reports: &[Report], count: usize, readable: &[Bytes]) -> Value {
+/// A key's name is null unless there is a reader who may see it.
+pub fn document(state: &ClusterState, reports: &[Report], count: usize, reader: Option<&Reader>) -> Value {
     let text = |bytes: &[u8]| Escaped(bytes).to_string();
     let key = |key: &&Key| {
-        let (database, name) = key.name().filter(|_| key.matches(readable)).unzip();
+        let (database, name) = key.name().filter(|_| reader.is_some_and(|it| it.may_see(key))).unzip();
         let keyspace = keyspace_name(key.prefix(state));
         json!({ "key": name.map(text), "database": database, "keyspace": keyspace, "slot": key.slot })
     };
@@ -72,7 +71,7 @@ fn rates<'r, K: Ord + Clone, I: Iterator<Item = (K, Usage)>>(
     let of_node = |report: &'r Report| {
         let rate = |amount: u64| (amount as f64 * SCALE as f64 / report.seconds) as u64;
         items(report)
-            .map(move |(item, it)| (item, Usage { commands: rate(it.commands), bytes: rate(it.bytes) }))
+            .map(move |(item, it)| (item, Usage { commands: rate(it.commands), bytes: rate(it.bytes), ..it }))
     };
     reports.iter().flat_map(of_node).collect()
 }
@@ -84,5 +83,5 @@ fn rows<K: Ord + Clone>(rates: &Ranking<K>, count: usize, describe: impl Fn(&K) 
         row["bytes_per_second"] = rate.bytes.div_ceil(SCALE).into();
         row
     };
-    rates.sorted().take(count).map(row).collect()
+    rates.sorted().filter(|(_, rate)| rate.samples >= MIN_SAMPLES).take(count).map(row).collect()
 }

@@ -168,7 +168,7 @@ impl ServerHost {
     }
 }
 
-fn first_key<'a>(command: &Command, arguments: &'a [Bytes]) -> Option<&'a [u8]> {
+pub(super) fn first_key<'a>(command: &Command, arguments: &'a [Bytes]) -> Option<&'a [u8]> {
     let index = match command.keys.first {
         0 => *consort_data::route::keys_of(command, arguments).ok()?.first()?,
         first => first as usize,

@@ -1,7 +1,7 @@
 //! Holds back commands during `CLIENT PAUSE`, and during the switch of a keyspace move.
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use consort_data::registry::Kind;
@@ -11,9 +11,11 @@ use consort_replication::model::request::Reply;
 use consort_resp::Value;
 use consort_session::dispatch::Scripts;
 use consort_state::acl;
+use consort_state::load::Times;
 use consort_state::pause::Paused;
 
 use super::Dispatch;
+use super::diagnostics::first_key;
 
 /// How often a paused command checks whether its client has gone or the node is stopping.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -33,10 +35,10 @@ pub(super) fn hold(
         .current(now_ms)
         .is_some_and(|paused| is_paused(dispatch, paused, command, arguments))
     {
-        wait_for_pause(dispatch, std::mem::take(arguments));
+        wait_for_pause(dispatch, command, std::mem::take(arguments));
     } else if host.worker.paused_keys().is_some_and(|moving| uses_keys(dispatch, &moving, command, arguments))
     {
-        wait_for_switch(dispatch, std::mem::take(arguments));
+        wait_for_switch(dispatch, command, std::mem::take(arguments));
     } else {
         return false;
     }
@@ -88,16 +90,34 @@ fn uses_keys(
     }
 }
 
-fn wait_for_switch(dispatch: &mut Dispatch, arguments: Vec<Bytes>) {
+/// Returns a function that adds the time until then to the keyspace's latency. As in Redis, the slow log and
+/// the command statistics leave it out.
+fn time_wait(dispatch: &Dispatch, command: &'static Command, arguments: &[Bytes]) -> impl FnOnce() + use<> {
+    let (worker, began) = (dispatch.host.worker.clone(), Instant::now());
+    let queued = dispatch.transaction().queued_commands();
+    let key = queued.chain([(command, arguments)]).find_map(|(command, words)| first_key(command, words));
+    let is_write = !command.is_read() || script::is_script_command(command);
+    let kind = key.map(|key| (worker.traffic_rows.borrow().of(|| Some(key)), is_write));
+    move || {
+        let Some(kind) = kind else { return };
+        let waiting = began.elapsed().as_secs_f64();
+        worker.node.context.load.add_times(kind, &Times { total: waiting, waiting, ..Times::default() });
+    }
+}
+
+fn wait_for_switch(dispatch: &mut Dispatch, command: &'static Command, arguments: Vec<Bytes>) {
+    let record_wait = time_wait(dispatch, command, &arguments);
     let (slot, worker, pipeline) =
         (dispatch.hold(arguments), dispatch.host.worker.clone(), dispatch.host.pipeline.clone());
     tokio::task::spawn_local(async move {
         worker.await_switch().await;
+        record_wait();
         pipeline.borrow_mut().complete(slot, 0, Reply::Done(Value::Null));
     });
 }
 
-fn wait_for_pause(dispatch: &mut Dispatch, arguments: Vec<Bytes>) {
+fn wait_for_pause(dispatch: &mut Dispatch, command: &'static Command, arguments: Vec<Bytes>) {
+    let record_wait = time_wait(dispatch, command, &arguments);
     let slot = dispatch.hold(arguments);
     let (worker, client, pipeline) =
         (dispatch.host.worker.clone(), dispatch.host.session.client.clone(), dispatch.host.pipeline.clone());
@@ -110,6 +130,7 @@ fn wait_for_pause(dispatch: &mut Dispatch, arguments: Vec<Bytes>) {
             }
         }
         client.paused.store(false, Ordering::Relaxed);
+        record_wait();
         pipeline.borrow_mut().complete(slot, 0, Reply::Done(Value::Null));
     });
 }

@@ -1,0 +1,67 @@
+//! Counts and lists the keys that this node holds in a slot.
+
+use std::rc::Rc;
+
+use consort_data::Command;
+use consort_link::round_trip::DISTANT_FROM;
+use consort_replication::model::request::{Call, Reply};
+use consort_resp::Value;
+use tokio::sync::oneshot;
+
+use super::inbox::{Delivery, KeysInSlot};
+use super::{ClientSink, ReplyTarget, ReplyTo, Worker, batch};
+
+impl Worker {
+    pub fn keys_in_slot(self: Rc<Self>, query: KeysInSlot, target: ReplyTarget<ClientSink>) {
+        let (partition, state) =
+            (self.placement().partition_of(query.slot), self.node.context.cluster.state());
+        let may_be_distant = |node: &_| {
+            *node != state.myself
+                && state.is_alive(*node)
+                && state.round_trip(*node).is_none_or(|it| it >= DISTANT_FROM / 2)
+        };
+        if state.leader(partition) != Some(state.myself)
+            || !state.members(partition).iter().any(may_be_distant)
+        {
+            return self.read_slot(query, target);
+        }
+        // A strong read waits for the writes that only a distant follower has applied.
+        let command = Command::lookup(b"dbsize").expect("known command");
+        let call = Call::Command { command, arguments: vec!["DBSIZE".into()], token: None };
+        tokio::task::spawn_local(async move {
+            self.request(partition, call, self.deadline()).await;
+            self.read_slot(query, target);
+        });
+    }
+
+    fn read_slot(&self, query: KeysInSlot, target: ReplyTarget<ClientSink>) {
+        let partition = self.placement().partition_of(query.slot);
+        let owner = self.node.owner(partition);
+        let mut state = self.state.borrow_mut();
+        if owner == self.index {
+            let answer = batch::keys_in_slot(&state.shard, partition, query);
+            target.pipeline.borrow_mut().complete(target.slot, target.part, Reply::Done(answer));
+            return;
+        }
+        let id = state.register(ReplyTo::Connection(target));
+        state.for_workers[owner].other.push(Delivery::KeysInSlot { worker: self.index, id, query });
+        drop(state);
+        self.schedule();
+    }
+
+    /// The answer of `CLUSTER COUNTKEYSINSLOT`.
+    pub async fn count_keys(&self, database: u16, slot: u16) -> u64 {
+        let (partition, query) =
+            (self.placement().partition_of(slot), KeysInSlot { database, slot, limit: None });
+        let owner = self.node.owner(partition);
+        let reply = if owner == self.index {
+            Some(Reply::Done(batch::keys_in_slot(&self.state.borrow().shard, partition, query)))
+        } else {
+            let (sender, receiver) = oneshot::channel();
+            let id = self.state.borrow_mut().register(ReplyTo::Task(sender));
+            self.bus.inboxes[owner].push(Delivery::KeysInSlot { worker: self.index, id, query });
+            receiver.await.ok().map(|(reply, _)| reply)
+        };
+        if let Some(Reply::Done(Value::Integer(count))) = reply { count as u64 } else { 0 }
+    }
+}
