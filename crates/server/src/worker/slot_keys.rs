@@ -16,9 +16,7 @@ impl Worker {
         let (partition, state) =
             (self.placement().partition_of(query.slot), self.node.context.cluster.state());
         let may_be_distant = |node: &_| {
-            *node != state.myself
-                && state.is_alive(*node)
-                && state.round_trip(*node).is_none_or(|it| it >= DISTANT_FROM / 2)
+            self.node.is_in_other_region(*node) || state.round_trip(*node) >= Some(DISTANT_FROM / 2)
         };
         if state.leader(partition) != Some(state.myself)
             || !state.members(partition).iter().any(may_be_distant)
