@@ -51,6 +51,8 @@ const SMALL_SNAPSHOTS: &[&str] = &["--set", "storage.snapshot_log_bytes=16KiB"];
 /// key.
 const MANY_CHUNKS: &[&str] = &["--set", "storage.snapshot_log_bytes=16KiB", "--workloads", "writes"];
 const THREE_REGIONS: &[&str] = &["--regions", "eu=1,us=1,ap=1", "--rtt", "60ms"];
+/// The majority needs no distant node, and the load is too light to cost that one its leases.
+const DISTANT_HOLDER: &[&str] = &["--regions", "eu=2,us=1", "--rtt", "60ms", "--rate", "600"];
 const FOUR_NODES: &[&str] = &["--nodes", "4"];
 const FIVE_NODES: &[&str] = &["--nodes", "5"];
 /// Partitions move, with snapshots before and after.
@@ -65,7 +67,7 @@ const MUTANTS: &[Mutant] = &[
     mutant("SessionIgnored", CUTS, "near"),
     mutant("BoundIgnored", CUTS, "within"),
     mutant("LeaseTooLong", "late ears", "default"),
-    mutant("CommitIgnoresHolders", "deaf,cut pair,delay", "default"),
+    mutant("CommitIgnoresHolders", "delay", "default").with(DISTANT_HOLDER),
     mutant("ReadIgnoresAnnouncement", "delay", "default").with(THREE_REGIONS),
     mutant("MissingFence", CUTS, "async,semi"),
     mutant("AcknowledgedBeforeShipped", "isolate,mute,kill,pause", "sync,semi"),
@@ -187,11 +189,14 @@ fn search(mutant: &Mutant, binary: &Path, arguments: &Arguments) -> Result<Optio
         let mut command = Command::new(binary);
         command
             .args(["verify", "--local", "--minutes", &left.min(RUN_MINUTES).to_string()])
-            .args(["--seed", &(arguments.seed + attempt).to_string(), "--rate", "2000"])
+            .args(["--seed", &(arguments.seed + attempt).to_string()])
             .args(["--faults", mutant.faults, "--env", &format!("CONSORT_PLANTED={}", mutant.name)])
             .arg("--out")
             .arg(&out)
             .args(mutant.extra_args);
+        if !mutant.extra_args.contains(&"--rate") {
+            command.args(["--rate", "2000"]);
+        }
         if mutant.faults.contains("power cut") {
             command.arg("--power-cuts");
         }
