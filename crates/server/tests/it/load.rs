@@ -107,7 +107,11 @@ fn scripts_are_executing_without_keys_and_across_groups() {
     let mut client = cluster.client(0);
     client.call_until_ok("KEYSPACE CREATE s: STRATEGY raft");
     for (keys, keyspace) in [("0", "(default)"), ("2 s:{a} s:{b}", "s:")] {
-        blamed(&mut client, &format!("EVAL for\ti=1,5e6\tdo\tend {keys}"), keyspace, "executing");
+        eventually(keys, || {
+            client.call(&format!("EVAL for\ti=1,5e6\tdo\tend {keys}"));
+            find(&mut client, "latency", &[("keyspace", keyspace), ("class", "write")])
+                .is_ok_and(|row| number(&row, "executing_us") * 4 > number(&row, "mean_us") * 3)
+        });
     }
 }
 

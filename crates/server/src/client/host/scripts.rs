@@ -1,6 +1,7 @@
 //! Prepares scripts for the leader of their keys, which has neither the script's digest nor the calling user.
 
 use std::cell::Cell;
+use std::time::Instant;
 
 use bytes::Bytes;
 use consort_admin::command::denial_message;
@@ -16,8 +17,10 @@ use consort_session::dispatch::Scripts;
 use consort_session::tracking::TrackingState;
 use consort_state::acl::Denied;
 use consort_state::functions::Edit;
+use consort_state::load::Times;
 
 use super::actions::reply_with;
+use super::diagnostics::first_key;
 use super::{Dispatch, ServerHost};
 use crate::ops::catalogue::{change_catalogue, wait_until_applied};
 use crate::ops::error::OpError;
@@ -124,7 +127,17 @@ impl Scripts for ServerHost {
         if needs_permissions {
             self.attach_key_rules(command, arguments);
         }
-        script::infer_key(command, arguments, wall_clock_ms(), consort_base::random::number)?;
+        // Only a dry run asks for a seed.
+        let mut began = None;
+        script::infer_key(command, arguments, wall_clock_ms(), || {
+            began = Some(Instant::now());
+            consort_base::random::number()
+        })?;
+        if let Some(began) = began {
+            let row = self.worker.traffic_rows.borrow().of(|| first_key(command, arguments));
+            let times = Times { executing: began.elapsed().as_secs_f64(), ..Times::default() };
+            self.context().load.add_times((row, true), &times);
+        }
         if needs_permissions {
             // They may change before the script is sent, and must not affect an idempotency token.
             let envelope = ScriptEnvelope::decode(&arguments[1]);
