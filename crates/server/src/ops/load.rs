@@ -1,5 +1,6 @@
 //! `CONSORT TOP` and `CLUSTER SLOT-STATS`: combines the [samples](consort_state::load) of all nodes.
 
+use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -68,6 +69,9 @@ async fn slot_stats(worker: &Worker, query: SlotStats) -> Value {
         }
     };
     gather(worker, Request::SlotTotals, add).await;
+    let partitions =
+        BTreeSet::from_iter(query.slots.iter().map(|slot| worker.placement().partition_of(*slot)));
+    join_all(partitions.into_iter().map(|partition| worker.catch_up_with_followers(partition))).await;
     let mut rows = Vec::new();
     for slots in query.slots.chunks(SLOTS_PER_TURN) {
         let counts = join_all(slots.iter().map(|slot| worker.count_keys(query.database, *slot))).await;

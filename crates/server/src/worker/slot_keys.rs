@@ -1,7 +1,9 @@
 //! Counts and lists the keys that this node holds in a slot.
 
 use std::rc::Rc;
+use std::time::Duration;
 
+use consort_core::PartitionId;
 use consort_data::Command;
 use consort_link::round_trip::DISTANT_FROM;
 use consort_replication::model::request::{Call, Reply};
@@ -11,25 +13,37 @@ use tokio::sync::oneshot;
 use super::inbox::{Delivery, KeysInSlot};
 use super::{ClientSink, ReplyTarget, ReplyTo, Worker, batch};
 
+/// More than a round trip. A leader that is cut off then answers with what it has, as any other node does.
+const CATCH_UP_TIME: Duration = Duration::from_millis(500);
+
 impl Worker {
     pub fn keys_in_slot(self: Rc<Self>, query: KeysInSlot, target: ReplyTarget<ClientSink>) {
-        let (partition, state) =
-            (self.placement().partition_of(query.slot), self.node.context.cluster.state());
+        let partition = self.placement().partition_of(query.slot);
+        if !self.leads_distant_followers(partition) {
+            return self.read_slot(query, target);
+        }
+        tokio::task::spawn_local(async move {
+            self.catch_up_with_followers(partition).await;
+            self.read_slot(query, target);
+        });
+    }
+
+    fn leads_distant_followers(&self, partition: PartitionId) -> bool {
+        let state = self.node.context.cluster.state();
         let may_be_distant = |node: &_| {
             self.node.is_in_other_region(*node) || state.round_trip(*node) >= Some(DISTANT_FROM / 2)
         };
-        if state.leader(partition) != Some(state.myself)
-            || !state.members(partition).iter().any(may_be_distant)
-        {
-            return self.read_slot(query, target);
+        state.known_leader(partition) == Some(state.myself)
+            && state.members(partition).iter().any(may_be_distant)
+    }
+
+    /// A distant follower applies its writes before the leader does. A strong read waits for them.
+    pub async fn catch_up_with_followers(&self, partition: PartitionId) {
+        if self.leads_distant_followers(partition) {
+            let command = Command::lookup(b"dbsize").expect("known command");
+            let call = Call::Command { command, arguments: vec!["DBSIZE".into()], token: None };
+            self.request(partition, call, self.node.clock.time() + CATCH_UP_TIME).await;
         }
-        // A strong read waits for the writes that only a distant follower has applied.
-        let command = Command::lookup(b"dbsize").expect("known command");
-        let call = Call::Command { command, arguments: vec!["DBSIZE".into()], token: None };
-        tokio::task::spawn_local(async move {
-            self.request(partition, call, self.deadline()).await;
-            self.read_slot(query, target);
-        });
     }
 
     fn read_slot(&self, query: KeysInSlot, target: ReplyTarget<ClientSink>) {

@@ -74,6 +74,26 @@ fn leader_counts_the_keys_that_a_distant_follower_has_acknowledged() {
 }
 
 #[test]
+fn isolated_nodes_count_their_keys_without_waiting_for_the_request_timeout() {
+    // The client gives up much earlier.
+    let settings = "development.faults = 'yes'\ntiming.request_timeout = '300s'\nreads.leases = 'no'";
+    let cluster = crate::regions::start(["eu", "us", "ap"], settings);
+    let count = format!("CLUSTER COUNTKEYSINSLOT {}", consort_data::slot::key_slot(b"b"));
+    cluster.client(0).call_until_ok("SET b v");
+    for node in 0..3 {
+        eventually("the key arrives", || {
+            (cluster.client(node).call(&count) == Value::Integer(1)).then_some(())
+        });
+    }
+    let mut clients = [0, 1, 2].map(|node| cut_off(&cluster, node));
+    eventually("the leader steps down", || {
+        let has_leader = (0..3).any(|node| cluster.roles_and_terms(node)[0][0] == bulk("leader"));
+        clients.iter_mut().for_each(|client| assert_eq!(client.call(&count), Value::Integer(1)));
+        (!has_leader).then_some(())
+    });
+}
+
+#[test]
 fn option_belongs_to_raft_keyspaces() {
     let cluster = Cluster::start(1, "");
     let mut client = cluster.client(0);
