@@ -19,7 +19,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 #[global_allocator]
-static ALLOCATOR: fuzz::CountingAllocator = fuzz::CountingAllocator;
+static ALLOCATOR: consort_testing::CountingAllocator = consort_testing::CountingAllocator;
 
 /// Development tasks for Consort.
 #[derive(Debug, Parser)]

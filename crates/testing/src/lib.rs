@@ -1,8 +1,9 @@
 //! Support for tests that use real ports, folders and processes.
 //!
-//! Most crates' tests wait for this one to compile, so it depends only on the protocol codec.
+//! Most crates' tests wait for this one to compile, so of them it depends only on the protocol codec.
 #![allow(clippy::disallowed_methods)]
 
+mod allocator;
 pub mod client;
 mod daemon;
 mod folder;
@@ -13,6 +14,7 @@ mod process;
 pub mod redis;
 mod wait;
 
+pub use allocator::{CountingAllocator, allocated_by};
 pub use client::Client;
 pub use daemon::{Daemon, log_tail};
 pub use folder::Folder;

@@ -10,4 +10,4 @@ mod scrub;
 mod seeds;
 
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: consort_testing::CountingAllocator = consort_testing::CountingAllocator;

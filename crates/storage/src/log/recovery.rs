@@ -142,19 +142,24 @@ impl Walk {
         while offset + head_bytes <= segment.length {
             let size = CHUNK_BYTES.min(segment.length - offset);
             let Some(chunk) = reader.get(offset, size)? else { break };
-            let mut at = 0;
-            while at + head_bytes <= size {
-                let head = &chunk[at as usize..];
-                for magic in [GROUP_MAGIC, MARK_MAGIC] {
-                    if let Some(header) = format::decode_group_header(head, magic, segment.id, offset + at) {
-                        self.durable = self.durable.max(header.durable);
-                    }
-                }
-                at += ALIGNMENT;
-            }
-            offset += at;
+            offset += self.scan_chunk(&chunk[..size as usize], segment.id, offset);
         }
         Ok(())
+    }
+
+    /// Returns the bytes scanned. It is not generic, so that it is compiled with this crate's optimisation.
+    fn scan_chunk(&mut self, chunk: &[u8], segment: u32, offset: u64) -> u64 {
+        let mut at = 0;
+        while at as usize + GROUP_HEADER_BYTES <= chunk.len() {
+            let head = &chunk[at as usize..];
+            for magic in [GROUP_MAGIC, MARK_MAGIC] {
+                if let Some(header) = format::decode_group_header(head, magic, segment, offset + at) {
+                    self.durable = self.durable.max(header.durable);
+                }
+            }
+            at += ALIGNMENT;
+        }
+        at
     }
 }
 
