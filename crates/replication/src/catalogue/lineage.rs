@@ -65,7 +65,7 @@ impl Lineage {
         self.parents.get(&child).copied().filter(|parent| *parent < child)
     }
 
-    pub(super) fn shard_of(&self, group: PartitionId, shard_count: u8) -> Option<u8> {
+    pub fn shard_of(&self, group: PartitionId, shard_count: u8) -> Option<u8> {
         if shard_count <= 1 || (self.founded == 1 && group != CATALOGUE) {
             return Some(0);
         }
@@ -74,5 +74,55 @@ impl Lineage {
             root = self.parent_of(root)?;
         }
         Some((root.0 % u32::from(shard_count)) as u8)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use consort_core::NodeId;
+
+    use super::*;
+    use crate::catalogue::{Catalogue, Change, Member, MemberState, Report, Settings};
+    use crate::model::payload::SplitRecord;
+
+    #[test]
+    fn lineage_agrees_with_the_placement() {
+        let member = |number| Member {
+            name: format!("n{number}"),
+            client: format!("n{number}:7000"),
+            peer: format!("n{number}:17000"),
+            zone: format!("z{number}"),
+            weight: 1,
+            state: MemberState::Active,
+            format: number,
+        };
+        let members = (1..=3).map(|number| (NodeId(number), member(number))).collect();
+        let settings = Settings {
+            replication_factor: 3,
+            replace_after_ms: 1000,
+            moves_at_once: 2,
+            move_bytes_per_second: 300,
+        };
+        let mut catalogue = Catalogue::genesis(members, 4, settings);
+        let mut lineage = Lineage::new(4);
+        for (parent, child, first_slot) in [(1, 4, 5000), (4, 5, 7000), (3, 6, 16000)] {
+            let (partition, child) = (PartitionId(parent), PartitionId(child));
+            let voters = vec![NodeId(1), NodeId(2), NodeId(3)];
+            let report = Report { partition: child, index: 1, voters };
+            for change in [Change::Split { partition, first_slot }, Change::Settle(report)] {
+                catalogue = change.apply(&catalogue).unwrap().0;
+            }
+            assert_eq!(lineage.shard_of(child, 2), None);
+            let split_record = Some(SplitRecord::Split { child, first_slot, slots: (0, 16383) });
+            let payload = Payload { split_record, ..Payload::default() }.encode();
+            lineage.read_entry(partition, &Entry { index: 1, term: 1, kind: EntryKind::Normal, payload });
+        }
+        let groups = (0..7).flat_map(|position| {
+            let group = PartitionId::of_keyspace(2, position);
+            [PartitionId(position.into()), group, group.hints_id(), CATALOGUE]
+        });
+        for (group, count) in groups.flat_map(|group| (0..9).map(move |count| (group, count))) {
+            assert_eq!(lineage.shard_of(group, count), Some(catalogue.placement().shard_of(group, count)));
+        }
     }
 }

@@ -45,8 +45,6 @@ mod regions;
 mod regrouping;
 mod repair;
 mod spread;
-#[cfg(test)]
-mod tests;
 mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -36,6 +36,8 @@ mod escrow;
 mod fallbacks;
 mod flow_control;
 pub mod hlc;
+#[cfg(feature = "planted-bugs")]
+mod inspection;
 mod log;
 mod membership;
 mod message;

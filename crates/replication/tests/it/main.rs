@@ -3,6 +3,8 @@
 //! parts that apply to them.
 
 mod busy;
+mod catalogue;
+mod causal;
 mod cleaning;
 mod clocks;
 mod cross_group;
@@ -13,7 +15,6 @@ mod fitness;
 mod forced;
 mod memory;
 mod notifications;
-#[cfg(feature = "planted-bugs")]
 mod planted;
 mod reads;
 mod support;

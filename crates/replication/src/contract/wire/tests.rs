@@ -22,8 +22,9 @@ fn encoded(message: &Message) -> Bytes {
     out.freeze()
 }
 
+// The unions are boxed, because their nested value trees overflow the stack of an unoptimised build.
 fn number() -> impl Strategy<Value = u64> {
-    prop_oneof![0u64..300, 0u64..(1 << 60)]
+    prop_oneof![0u64..300, 0u64..(1 << 60)].boxed()
 }
 
 fn payload() -> impl Strategy<Value = Bytes> {
@@ -102,7 +103,7 @@ fn consensus() -> impl Strategy<Value = raft::Message> {
             }
         ),
     ];
-    prop_oneof![plain, votes, answers, append()]
+    prop_oneof![plain, votes, answers, append()].boxed()
 }
 
 fn nodes() -> impl Strategy<Value = Vec<NodeId>> {
@@ -144,6 +145,7 @@ fn reconfiguration() -> impl Strategy<Value = Reconfiguration> {
         Just(Reconfiguration::Ready),
         any::<(u8, u8)>().prop_map(|(shard, shard_count)| Reconfiguration::Release { shard, shard_count }),
     ]
+    .boxed()
 }
 
 fn round() -> impl Strategy<Value = Round> {
@@ -232,6 +234,7 @@ fn causal() -> impl Strategy<Value = causal::Message> {
             .prop_map(|(base, mutations)| M::Hint { base, mutations }),
         (vector(), any::<bool>()).prop_map(|(vector, accepts_more)| M::HintAck { vector, accepts_more }),
     ]
+    .boxed()
 }
 
 fn message() -> impl Strategy<Value = Message> {

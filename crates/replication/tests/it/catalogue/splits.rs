@@ -89,28 +89,3 @@ fn groups_of_a_growing_cluster_keep_their_shards() {
         assert_eq!(Lineage::new(1).shard_of(group, 4), Some(shard));
     }
 }
-
-#[test]
-fn lineage_agrees_with_the_placement() {
-    use consort_core::{Entry, EntryKind};
-
-    use crate::model::payload::{Payload, SplitRecord};
-
-    let mut catalogue = genesis((1..=3).map(|number| member(number, number, 1)), 4, 3);
-    let mut lineage = Lineage::new(4);
-    for (parent, child, first_slot) in [(1, 4, 5000), (4, 5, 7000), (3, 6, 16000)] {
-        let (partition, child) = (PartitionId(parent), PartitionId(child));
-        catalogue = finish_split(&changed(&catalogue, &Change::Split { partition, first_slot }));
-        assert_eq!(lineage.shard_of(child, 2), None);
-        let split_record = Some(SplitRecord::Split { child, first_slot, slots: (0, 16383) });
-        let payload = Payload { split_record, ..Payload::default() }.encode();
-        lineage.read_entry(partition, &Entry { index: 1, term: 1, kind: EntryKind::Normal, payload });
-    }
-    let groups = (0..7).flat_map(|position| {
-        let group = PartitionId::of_keyspace(2, position);
-        [PartitionId(position.into()), group, group.hints_id(), CATALOGUE]
-    });
-    for (group, count) in groups.flat_map(|group| (0..9).map(move |count| (group, count))) {
-        assert_eq!(lineage.shard_of(group, count), Some(catalogue.placement().shard_of(group, count)));
-    }
-}

@@ -8,8 +8,8 @@ use consort_core::{NodeId, Now, Random, Time};
 use consort_data::crdt::{Change, CrdtKind, CrdtMutation, Dot, HybridTime, MergedTable, VersionVector};
 use consort_data::{Command, Stamp};
 
-use super::super::state::State;
-use super::super::{
+use consort_replication::causal::state::State;
+use consort_replication::causal::{
     Bug, Causal, Effects, Event, Message, Options, PendingSnapshot, PieceBody, Recovered, StateFile,
 };
 
@@ -375,7 +375,7 @@ impl World {
     fn describe(&self) -> String {
         let describe_replica = |replica: &Causal| {
             let (durable, vector, buffered) = (replica.durable(), replica.vector(), replica.buffered());
-            format!("{durable:?} of {vector:?}, base {:?} ({buffered} buffered)", replica.retained.base)
+            format!("{durable:?} of {vector:?}, base {:?} ({buffered} buffered)", replica.retained_base())
         };
         let all = self.living().map(describe_replica).collect::<Vec<_>>().join("\n");
         format!("{all}\naway: {:?}", self.excluded)
@@ -736,15 +736,11 @@ impl World {
     fn check(&self, node: usize) {
         let Some(replica) = &self.nodes[node].replica else { return };
         // Everything that a live peer is believed to hold must be durable there.
-        for (peer, known) in &replica.peers {
+        for (peer, durable) in replica.believed_durable() {
             let other = self.nodes.get(peer.0 as usize - 1).and_then(|node| node.replica.as_ref());
             if let Some(other) = other {
-                let description = format!("{} is believed to hold {:?}", peer.0, known.durable);
-                assert!(
-                    other.durable().includes(&known.durable),
-                    "{description}, but holds {:?}",
-                    other.durable()
-                );
+                let description = format!("{} is believed to hold {durable:?}", peer.0);
+                assert!(other.durable().includes(durable), "{description}, but holds {:?}", other.durable());
             }
         }
         let own = self.nodes[node].disk.iter().filter_map(|(_, bytes)| mutation(bytes));
@@ -774,14 +770,14 @@ impl World {
         require_same(&table, replica.table(), "the state depends on the order of application");
         self.check_expiry(replica, &all);
         // The retained log must cover everything outside its base.
-        let (mut table, mut base) = (MergedTable::new(), replica.retained.base.clone());
+        let (mut table, mut base) = (MergedTable::new(), replica.retained_base().clone());
         // A peer that holds the base also holds its dependencies.
-        for decoded in all.iter().filter(|decoded| replica.retained.base.covers(decoded.dot)) {
+        for decoded in all.iter().filter(|decoded| replica.retained_base().covers(decoded.dot)) {
             base.merge(&decoded.vector);
         }
         let base = &base;
         all.iter().filter(|decoded| base.covers(decoded.dot)).for_each(|decoded| table.apply(decoded));
-        let entries = replica.retained.all_entries(u64::MAX);
+        let entries = replica.retained_entries();
         let entries = consort_data::crdt::resolve(entries, &table, |_, _| base, &Vec::new)
             .expect("the context of each removal is known");
         table.apply_entries(&entries, |_, _| base);

@@ -4,13 +4,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use consort_core::{CATALOGUE, Random};
+use bytes::Bytes;
+use consort_core::{CATALOGUE, NodeId, PartitionId, Random};
 use consort_data::{Stamp, Table, View};
 use consort_raft::group::{Acknowledgement, PrimaryReplica, Reconfiguration, ReconfigurationRequest};
+use consort_replication::catalogue::*;
+use consort_replication::model::placement::Split;
+use consort_replication::model::policy::{Keyspace, Policy};
+use consort_replication::model::request::Call;
 use proptest::prelude::*;
-
-use super::*;
-use crate::model::request::Call;
 
 mod groups;
 mod options;
@@ -328,18 +330,18 @@ fn commit(table: &mut Table, call: Call) -> bool {
 fn change_commits_only_against_its_epoch() {
     let first = genesis((1..=4).map(|number| member(number, number, 1)), 8, 3);
     let mut table = Table::new();
-    assert_eq!(record::epoch_of(&table), Ok(0));
+    assert_eq!(epoch_of(&table), Ok(0));
     let found = Change::Found(Box::new(first.clone()));
     assert!(commit(&mut table, found.call(&Catalogue::default()).unwrap().unwrap()));
-    assert_eq!(record::load(&table), Ok(first.clone()));
+    assert_eq!(load(&table), Ok(first.clone()));
     assert!(found.call(&first).is_err(), "only once");
     let weight = |weight| Change::Weight { node: NodeId(2), weight };
     let (one, other) = (weight(5).call(&first).unwrap().unwrap(), weight(6).call(&first).unwrap().unwrap());
     assert!(commit(&mut table, one));
     assert!(!commit(&mut table, other), "built for an outdated catalogue");
-    let second = record::load(&table).unwrap();
+    let second = load(&table).unwrap();
     assert_eq!((second.epoch, second.members[&NodeId(2)].weight), (2, 5));
-    assert_eq!(record::epoch_of(&table), Ok(2));
+    assert_eq!(epoch_of(&table), Ok(2));
     assert!(weight(5).call(&second).unwrap().is_none(), "already in effect");
     for (known, expected) in
         [(&first, consort_resp::Value::NullArray), (&second, consort_resp::Value::Array(Vec::new()))]
@@ -357,9 +359,9 @@ fn change_commits_only_against_its_epoch() {
     let create =
         Change::CreateKeyspace { prefix: "x:".into(), policy: Policy::Raft, read: None, regions: None };
     assert!(commit(&mut table, create.call(&second).unwrap().unwrap()));
-    let third = record::load(&table).unwrap();
+    let third = load(&table).unwrap();
     assert!(commit(&mut table, drop.call(&third).unwrap().unwrap()));
-    assert_eq!(record::load(&table).unwrap().keyspaces.len(), 1);
+    assert_eq!(load(&table).unwrap().keyspaces.len(), 1);
 }
 
 #[test]
@@ -424,7 +426,7 @@ fn round_trip(catalogue: &Catalogue) -> Catalogue {
     let mut table = Table::new();
     let found = Change::Found(Box::new(catalogue.clone()));
     assert!(commit(&mut table, found.call(&Catalogue::default()).unwrap().unwrap()));
-    record::load(&table).expect("the records decode")
+    load(&table).expect("the records decode")
 }
 
 fn refused(catalogue: &Catalogue, change: &Change) -> String {

@@ -1,8 +1,12 @@
 //! Keyspaces with `GROUPS`, in every strategy.
 
+use consort_replication::Version;
+use consort_replication::model::policy::RaftGroups;
+use consort_replication::model::replica_set::{
+    Conflict, Counters, Leaderless, Level, MultiPrimary, Replicas,
+};
+
 use super::*;
-use crate::model::policy::RaftGroups;
-use crate::model::replica_set::{Conflict, Counters, Leaderless, Level, MultiPrimary, Replicas};
 
 fn policies(groups: u32) -> [Policy; 4] {
     let (conflict, read, write, number) = (Conflict::Lww, Level::Quorum, Level::Quorum, 0);

@@ -3,10 +3,9 @@
 use std::collections::BTreeSet;
 
 use consort_core::NodeId;
-
-use crate::catalogue::{Catalogue, Change, Member, MemberState, MoveOrder, Settings, plan};
-use crate::model::policy::{Policy, RaftGroups};
-use crate::model::regions::RegionPolicy;
+use consort_replication::catalogue::{Catalogue, Change, Member, MemberState, MoveOrder, Settings, plan};
+use consort_replication::model::policy::{Policy, RaftGroups};
+use consort_replication::model::regions::RegionPolicy;
 
 /// Each node has its own zone. Those of region `w` are witnesses.
 fn founded(regions: &[&str], partitions: u32) -> Catalogue {

@@ -312,10 +312,10 @@ fn dismissed_replica_is_consulted_until_the_primary_confirms() {
 #[test]
 fn node_with_hints_is_not_removed() {
     let catalogue = genesis((1..=4).map(|number| member(number, 0, 1)), 1, 1);
-    let options = crate::model::replica_set::Leaderless {
+    let options = consort_replication::model::replica_set::Leaderless {
         replicas: 1,
-        read: crate::model::replica_set::Level::Count(1),
-        write: crate::model::replica_set::Level::Count(1),
+        read: consort_replication::model::replica_set::Level::Count(1),
+        write: consort_replication::model::replica_set::Level::Count(1),
         conflict: Default::default(),
         sloppy: false, // it may have been sloppy before
         groups: 0,
