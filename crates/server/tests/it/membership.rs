@@ -76,6 +76,7 @@ fn cluster_grows_and_shrinks_under_load_without_loss() {
     let ports: Vec<u16> = cluster.nodes.iter().map(|node| node.port).collect();
     let stop = AtomicBool::new(false);
     let acknowledged: Vec<Vec<u64>> = std::thread::scope(|scope| {
+        let _stop = consort_testing::StopOnDrop(&stop);
         let writers: Vec<_> = (0..3)
             .map(|writer| {
                 let (stop, ports) = (&stop, &ports);
@@ -91,7 +92,10 @@ fn cluster_grows_and_shrinks_under_load_without_loss() {
         let grown = settled(&cluster, 5);
         assert_eq!(grown.len(), 6);
         assert_eq!(grown.iter().map(|(_, replicas, _)| replicas).sum::<i64>(), 24, "{grown:?}");
-        assert!(grown.iter().all(|(_, _, leads)| (1..=2).contains(leads)), "{grown:?}");
+        // The controller may change the preferred leaders after the last move.
+        eventually("balanced leaders", || {
+            settled(&cluster, 5).iter().all(|(_, _, leads)| (1..=2).contains(leads))
+        });
 
         // Remove a founder; its entry in the others' configuration no longer matters.
         assert_eq!(cluster.client(4).call("NODE REMOVE n1"), Value::OK);
@@ -229,6 +233,7 @@ fn a_keyspace_is_created_inside_one_with_a_busy_replica() {
     let (mut client, mut busy, stop) = (cluster.client(0), cluster.client(2), AtomicBool::new(false));
     client.call_until_ok("KEYSPACE CREATE a: STRATEGY multi-primary");
     let replies = std::thread::scope(|scope| {
+        let _stop = consort_testing::StopOnDrop(&stop);
         scope.spawn(|| {
             while !stop.load(Ordering::Relaxed) {
                 busy.call_args(&[b"EVAL", b"for i = 1, 2e6 do end", b"0"]);
