@@ -161,6 +161,7 @@ fn acknowledged_writes_survive_a_full_crash_under_load() {
         let stop = AtomicBool::new(false);
         let ports: Vec<u16> = cluster.nodes.iter().map(|node| node.port).collect();
         std::thread::scope(|scope| {
+            let _stop = consort_testing::StopOnDrop(&stop);
             for (writer, acknowledged) in acknowledged.iter_mut().enumerate() {
                 let (stop, port) = (&stop, ports[writer % ports.len()]);
                 scope.spawn(move || count_until(stop, port, writer, acknowledged));

@@ -89,6 +89,7 @@ fn redis_follows_through_failovers_and_takes_over() {
 
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
+        let _stop = consort_testing::StopOnDrop(&stop);
         let (stop, mut writer) = (&stop, cluster.client(0));
         scope.spawn(move || {
             // Errors are ignored: whatever the outcome, the replica must match the cluster.

@@ -36,6 +36,7 @@ fn no_acknowledged_write_is_lost_when_nodes_are_killed_under_load() {
     let ports: Vec<u16> = cluster.nodes.iter().map(|node| node.port).collect();
     let stop = AtomicBool::new(false);
     let acknowledged: Vec<Vec<u64>> = std::thread::scope(|scope| {
+        let _stop = consort_testing::StopOnDrop(&stop);
         let writers: Vec<_> = (0..4)
             .map(|writer| {
                 let (stop, ports) = (&stop, &ports);

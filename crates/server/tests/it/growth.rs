@@ -48,6 +48,7 @@ fn pipeline_keeps_its_order_across_keys() {
     assert_eq!(partitions(&mut writer), 1);
     let is_over = AtomicBool::new(false);
     std::thread::scope(|scope| {
+        let _stop = consort_testing::StopOnDrop(&is_over);
         scope.spawn(|| {
             let number =
                 |reply: Value| if reply == Value::Null { 0 } else { text_of(&reply).parse().unwrap() };

@@ -298,6 +298,7 @@ fn key_written_during_keyspace_creation_is_not_silently_hidden() {
         let is_created = AtomicBool::new(false);
         let mut writer = cluster.client(2);
         let (answer, written) = thread::scope(|scope| {
+            let _stop = consort_testing::StopOnDrop(&is_created);
             let writes = scope.spawn(|| {
                 // Aim at the window between the creator's scan and the other nodes applying the change.
                 thread::sleep(Duration::from_micros(300 * round));

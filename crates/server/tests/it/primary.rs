@@ -56,6 +56,7 @@ fn no_acknowledged_write_is_lost_when_primaries_are_killed() {
     let ports: Vec<u16> = cluster.nodes.iter().map(|node| node.port).collect();
     let stop = AtomicBool::new(false);
     let progress = std::thread::scope(|scope| {
+        let _stop = consort_testing::StopOnDrop(&stop);
         let writers: Vec<_> = ["s:x", "s:y", "h:x", "h:y"]
             .into_iter()
             .map(|prefix| {
@@ -318,6 +319,7 @@ fn replica_count_can_change_under_load() {
     let ports: Vec<u16> = cluster.nodes.iter().map(|node| node.port).collect();
     let stop = AtomicBool::new(false);
     let progress = std::thread::scope(|scope| {
+        let _stop = consort_testing::StopOnDrop(&stop);
         let writer = scope.spawn(|| write_until(&stop, &ports, "c:x"));
         for copies in [2, 3] {
             let altered = cluster.client(0).call(&format!("KEYSPACE ALTER c: REPLICAS {copies}"));

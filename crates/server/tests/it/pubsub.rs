@@ -104,6 +104,7 @@ fn no_message_follows_unsubscribe() {
     let mut client = cluster.client(0);
     let stop = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
+        let _stop = consort_testing::StopOnDrop(&stop);
         scope.spawn(|| {
             let mut other = cluster.client(0);
             let publishes = vec!["PUBLISH news hello".to_owned(); 50];

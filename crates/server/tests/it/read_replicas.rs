@@ -135,6 +135,7 @@ fn stalled_replica_fails_no_read() {
     let stalled = &cluster.nodes[holders[2]];
     let stop = AtomicBool::new(false);
     let failed: Vec<Value> = std::thread::scope(|scope| {
+        let _stop = consort_testing::StopOnDrop(&stop);
         let (cluster, stop) = (&cluster, &stop);
         // Every second client pipelines its reads. The load keeps all replicas busy, so that each one is
         // used.

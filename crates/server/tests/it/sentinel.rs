@@ -247,6 +247,7 @@ fn clients_of_surviving_nodes_see_no_error_when_the_leader_dies() {
     let leader = settled_master(&cluster, |node| cluster.client(node));
     let (started, is_dead) = (AtomicUsize::new(0), AtomicBool::new(false));
     std::thread::scope(|scope| {
+        let _stop = consort_testing::StopOnDrop(&is_dead);
         for list in 0..8 {
             let mut client = cluster.client((leader + 1 + list % 2) % 3);
             let (started, is_dead) = (&started, &is_dead);

@@ -66,11 +66,11 @@ fn no_stale_value_stays_cached() {
     let done = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
+            let _stop = consort_testing::StopOnDrop(&done);
             let mut writer = cluster.client(1);
             for number in 0..3000 {
                 assert_eq!(writer.call(&format!("SET k{} {number}", number % 10)), Value::OK);
             }
-            done.store(true, std::sync::atomic::Ordering::Release);
         });
         for node in 0..3 {
             let (cluster, done) = (&cluster, &done);

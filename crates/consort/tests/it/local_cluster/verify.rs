@@ -59,6 +59,7 @@ fn external_cluster_is_checked_and_left_unchanged() {
     // Only one node is named, clients are redirected, and other clients keep writing to all partitions.
     let is_over = AtomicBool::new(false);
     let output = std::thread::scope(|scope| {
+        let _stop = consort_testing::StopOnDrop(&is_over);
         for node in &nodes {
             scope.spawn(|| write_until(&is_over, &node.client));
         }

@@ -94,6 +94,7 @@ fn live_redis_is_imported_without_loss_or_duplication() {
     // The source is written continuously, the other two nodes crash, and the source drops the connection.
     let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
+        let _stop = consort_testing::StopOnDrop(&stop);
         let writer = scope.spawn(|| {
             let mut client = redis.client();
             let mut number = 0;
