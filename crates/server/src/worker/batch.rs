@@ -146,6 +146,7 @@ impl Worker {
         let late_at = time + MAX_BATCH_TIME;
         state.shard.trace_one_in(self.node.context.load.max_stride());
         state.shard.begin_batch(time);
+        state.replies.renew_shares(&self.bus.peers);
         while time <= late_at && state.has_input() {
             for turn in (0..Table::PREFETCH_BATCH).cycle() {
                 if turn == 0 && state.inputs.len() > 1 {
@@ -175,7 +176,7 @@ impl Worker {
             time = self.node.clock.time();
             state.shard.end_step(time);
         }
-        state.replies.end_batch();
+        state.replies.renew_shares(&self.bus.peers);
         if state.shard.has_traces() {
             self.publish_timings(state, time);
         }

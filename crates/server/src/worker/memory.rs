@@ -14,6 +14,7 @@ use consort_replication::model::request::Call;
 use consort_state::Context;
 
 use super::{InFlight, State, Worker};
+use crate::peer::link::{Peers, ReplyBacklog};
 
 const LOG_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Replies are dispatched once they reach this size, so that they count against their connections.
@@ -22,6 +23,8 @@ const CHARGE_STEP_BYTES: usize = 32 << 10;
 /// The replies that one connection gets per batch above the transit limit. A connection that expects the size
 /// of its replies never has more in flight.
 const SHARE_BYTES: usize = 4 << 20;
+/// A link that has sent less may have sent only heartbeats.
+const HEARTBEAT_BYTES: u64 = 4 << 10;
 /// The shard does not report its replies to backups and Redis replicas. A short request that allocates this
 /// much may have built one, and dispatching charges it.
 const STREAM_REPLY_BYTES: usize = 256 << 10;
@@ -47,6 +50,19 @@ struct Share {
     used_bytes: usize,
     /// The connection asked for more. It gets no new share until the replies in transit are below the limit.
     is_exceeded: bool,
+    /// What the link to the connection's node had sent when the share's first batch ended.
+    link_sent_bytes: Option<u64>,
+}
+
+impl Share {
+    /// A busy worker's batches are short, so one pipeline would get many shares while its replies pile up.
+    fn outlasts_batch(&mut self, link: Option<ReplyBacklog>) -> bool {
+        let is_stalled = link.is_some_and(|link| {
+            let before = *self.link_sent_bytes.get_or_insert(link.sent_bytes);
+            link.held_bytes >= self.used_bytes && link.sent_bytes < before + HEARTBEAT_BYTES
+        });
+        self.is_exceeded || is_stalled
+    }
 }
 
 impl ShardReplies {
@@ -116,10 +132,13 @@ impl ShardReplies {
         self.after_step(0);
     }
 
+    /// Call it before and after each batch.
     #[inline]
-    pub fn end_batch(&mut self) {
+    pub fn renew_shares(&mut self, peers: &Peers) {
         if !self.shares.is_empty() {
-            self.shares.retain(|_, share| share.is_exceeded);
+            self.shares.retain(|(node, _), share| {
+                share.outlasts_batch(node.and_then(|node| peers.reply_backlog(node)))
+            });
         }
     }
 }
@@ -181,5 +200,21 @@ impl Worker {
         if bytes > 0 {
             state.inputs.push_back(Input::ShortenLogs { bytes });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn share_lasts_while_its_replies_wait_on_a_stalled_link() {
+        let mut share = Share { used_bytes: 1 << 20, ..Share::default() };
+        let link = |held_bytes, sent_bytes| Some(ReplyBacklog { held_bytes, sent_bytes });
+        assert!(share.outlasts_batch(link(30 << 20, 50_000)));
+        assert!(share.outlasts_batch(link(30 << 20, 50_100)), "a heartbeat");
+        assert!(!share.outlasts_batch(link(30 << 20, 90_000)), "the link moves");
+        assert!(!share.outlasts_batch(link(0, 50_000)), "the replies left within their batch");
+        assert!(!share.outlasts_batch(None), "a local connection");
     }
 }

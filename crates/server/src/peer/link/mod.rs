@@ -46,6 +46,7 @@ pub use self::inbound::receive;
 pub use self::outbound::{probe_version, run_links, try_handshakes};
 pub use self::outbox::Outbox;
 pub use self::ping::measure_links;
+pub use self::queue::ReplyBacklog;
 use crate::peer::frame::{HEADER_BYTES, PUBLISH_TAG, header};
 use crate::peer::handshake::Hello;
 use crate::peer::script_exchange;

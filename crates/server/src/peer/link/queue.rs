@@ -5,13 +5,13 @@ use std::sync::atomic::Ordering;
 use bytes::{Buf, BytesMut};
 use consort_base::charge::TransitCharge;
 use consort_base::stats::Stats;
-use consort_core::Time;
+use consort_core::{NodeId, Time};
 use consort_link::sender::{Batch, Chunk, Sender};
 use consort_link::stream::{Priority, Stream};
 use consort_tls::WriteHalf;
 
 use super::congestion::now;
-use super::{Link, ping, recycle};
+use super::{Link, Peers, ping, recycle};
 
 /// The limit on the frames, and on the backlog of requests and replicated data.
 pub const QUEUE_BYTES: usize = 256 << 20;
@@ -33,6 +33,21 @@ pub struct Queue {
 impl Queue {
     fn charge_backlog(&mut self) {
         self.backlog_charge.set(self.sender.held_bytes(Stream::is_client_memory));
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct ReplyBacklog {
+    pub held_bytes: usize,
+    /// All that the link has ever sent.
+    pub sent_bytes: u64,
+}
+
+impl Peers {
+    pub fn reply_backlog(&self, to: NodeId) -> Option<ReplyBacklog> {
+        let link = self.get(to)?;
+        let held_bytes = link.queue.lock().sender.held_bytes(Stream::is_client_memory);
+        Some(ReplyBacklog { held_bytes, sent_bytes: link.sent_bytes.get() })
     }
 }
 
