@@ -24,11 +24,13 @@ impl Version {
     pub const V2: Version = Version(2);
     /// Release 0.3.0.
     pub const V3: Version = Version(3);
+    /// Release 0.4.0.
     pub const V4: Version = Version(4);
+    pub const V5: Version = Version(5);
     /// The oldest version that this binary can run with.
     pub const OLDEST: Version = Version::V1;
     /// The version of this binary, at which new clusters start.
-    pub const NEWEST: Version = Version::V4;
+    pub const NEWEST: Version = Version::V5;
 
     pub fn require(self, needed: Version, feature: &str) -> Result<(), VersionTooOld> {
         if self >= needed {
