@@ -9,7 +9,8 @@ use consort_core::{Now, Time};
 /// instants shortly before the start are representable.
 ///
 /// Unlike [`Instant`], it keeps counting while the machine is suspended. Otherwise a leader would resume with
-/// a lease that its followers have long seen expire.
+/// a lease that its followers have long seen expire. Nor does a time daemon change its rate, which chrony
+/// does by more than leases tolerate.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     start: Duration,
@@ -50,15 +51,40 @@ impl Clock {
     }
 }
 
-/// The time since the machine booted, including suspend. It is read through libc, where `consort verify` can
-/// intercept it.
+/// The time since the machine booted, including suspend. Only the raw clock is not slewed, and Linux stops it
+/// during suspend. Clocks are read through libc, where `consort verify` can intercept them.
 fn since_boot() -> Duration {
+    let raw = system_clock_ns(libc::CLOCK_MONOTONIC_RAW);
     #[cfg(target_os = "linux")]
-    const CLOCK: libc::clockid_t = libc::CLOCK_BOOTTIME;
-    // On macOS this clock includes sleep.
-    #[cfg(not(target_os = "linux"))]
-    const CLOCK: libc::clockid_t = libc::CLOCK_MONOTONIC;
-    read_clock(CLOCK).unwrap_or_else(|error| panic!("cannot read the boot clock: {error}"))
+    let raw = raw + suspended_ns();
+    Duration::from_nanos(raw as u64)
+}
+
+/// How long the machine has been suspended since the first call. It never decreases.
+#[cfg(target_os = "linux")]
+fn suspended_ns() -> i64 {
+    use std::sync::atomic::AtomicI64;
+    use std::sync::atomic::Ordering::SeqCst;
+
+    const PRECISION_NS: i64 = 500_000;
+    static FIRST: OnceLock<i64> = OnceLock::new();
+    static SUSPENDED: AtomicI64 = AtomicI64::new(0);
+    static MEASURED_AT: AtomicI64 = AtomicI64::new(0);
+    loop {
+        let boot = system_clock_ns(libc::CLOCK_BOOTTIME);
+        // A thread that was preempted between its readings has measured too little, and measures again.
+        if boot - MEASURED_AT.load(SeqCst) < PRECISION_NS {
+            return SUSPENDED.load(SeqCst);
+        }
+        // These two clocks are slewed alike.
+        let difference = boot - system_clock_ns(libc::CLOCK_MONOTONIC);
+        SUSPENDED.fetch_max(difference - FIRST.get_or_init(|| difference), SeqCst);
+        MEASURED_AT.store(boot, SeqCst);
+    }
+}
+
+fn system_clock_ns(clock: libc::clockid_t) -> i64 {
+    read_clock(clock).unwrap_or_else(|error| panic!("cannot read clock {clock}: {error}")).as_nanos() as i64
 }
 
 fn read_clock(clock: libc::clockid_t) -> std::io::Result<Duration> {

@@ -36,7 +36,7 @@ pub fn compile(folder: &Path, nodes_run_this_binary: bool) -> Result<PathBuf, St
 pub enum HostFault {
     /// The wall clock's offset, in milliseconds.
     WallClock(i64),
-    /// The drift of both clocks, in parts per million.
+    /// The drift of the hardware clock, in parts per million. See [`wall_drift_ppm`].
     Drift(i64),
     SyncFails(bool),
     /// The extra latency of `fsync`, in microseconds.
@@ -45,6 +45,11 @@ pub enum HostFault {
     Full(bool),
     /// Even reserved space cannot be written, as on a full copy-on-write file system.
     Unwritable(bool),
+}
+
+/// The rest of a drift is slewed away, as by a time daemon. Otherwise the skew alarm would outlast the fault.
+pub fn wall_drift_ppm(drift_ppm: i64) -> i64 {
+    drift_ppm.clamp(-20_000, 20_000)
 }
 
 /// One node's control file. Its layout matches `struct control`.
@@ -64,20 +69,27 @@ impl FaultFile {
             .write(true)
             .open(&path)
             .map_err(failed)?;
-        file.write_all_at(&[0; 56], 0).map_err(failed)?;
+        file.write_all_at(&[0; 64], 0).map_err(failed)?;
         Ok(FaultFile { file, path })
     }
 
     pub fn set(&self, fault: HostFault) {
         let (index, value) = match fault {
             HostFault::WallClock(milliseconds) => (0, milliseconds * 1_000_000),
-            HostFault::Drift(ppm) => (1, ppm),
+            HostFault::Drift(ppm) => {
+                self.write(7, wall_drift_ppm(ppm) - ppm);
+                (1, ppm)
+            }
             HostFault::SyncFails(fails) => (2, i64::from(fails)),
             HostFault::SyncSlow(microseconds) => (3, microseconds),
             HostFault::Full(full) => (4, i64::from(full)),
             HostFault::Unwritable(full) => (4, 2 * i64::from(full)),
         };
-        // Overwriting an open 56-byte file can fail only on a full disk, which ruins the run anyway.
+        self.write(index, value);
+    }
+
+    fn write(&self, index: u64, value: i64) {
+        // Overwriting an open 64-byte file can fail only on a full disk, which ruins the run anyway.
         let _ = self.file.write_all_at(&value.to_le_bytes(), index * 8);
     }
 }

@@ -628,6 +628,8 @@ fn schedule(
     }
 }
 
+/// The difference between clock rates that leases tolerate.
+const MAX_DRIFT_PPM: u64 = 50_000;
 const FIRST_LASTING: u64 = 44;
 const KINDS: usize = FIRST_LASTING as usize + Lasting::ALL.len();
 const REGION_KINDS: [u64; 2] = [42, 43];
@@ -663,7 +665,8 @@ fn fault(kind: u64, rng: &mut Random, capabilities: Capabilities<'_>, user: &[Fa
             Fault::Jump { node, milliseconds: if rng.one_in(2) { -ahead } else { ahead } }
         }
         16 => {
-            let faster = rng.between(1_000, 20_000) as i64;
+            // Half of the drifts are at the bound.
+            let faster = rng.between(1_000, 2 * MAX_DRIFT_PPM).min(MAX_DRIFT_PPM) as i64;
             Fault::Drift { node, millionths: if rng.one_in(2) { -faster } else { faster } }
         }
         17 => Fault::DiskFull { node },

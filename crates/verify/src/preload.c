@@ -19,12 +19,13 @@
 
 struct control {
     volatile int64_t wall_ns;  /* added to the wall clock */
-    volatile int64_t drift_ppm; /* how much faster both clocks run */
+    volatile int64_t drift_ppm; /* how much faster all clocks run */
     volatile int64_t sync_error; /* 1: fsync and fdatasync fail with EIO */
     volatile int64_t sync_us;    /* how much longer they take */
     volatile int64_t full;       /* 1: no room on the disk; 2: not even to overwrite */
-    volatile int64_t suspended_ns; /* taken from CLOCK_MONOTONIC, which does not count suspend */
-    volatile int64_t paused_ns;    /* taken from that and from CLOCK_BOOTTIME, as in a paused virtual machine */
+    volatile int64_t suspended_ns; /* taken from CLOCK_MONOTONIC and its raw form, which do not count suspend */
+    volatile int64_t paused_ns;    /* taken from those and from CLOCK_BOOTTIME, as in a paused virtual machine */
+    volatile int64_t slew_ppm;     /* what a time daemon adds to the rate of all clocks but the raw one */
 };
 
 static struct control none;
@@ -54,34 +55,36 @@ __attribute__((constructor)) static void begin(void) {
     if (mapped != MAP_FAILED) control = mapped;
 }
 
-/* How far the clocks have run ahead (below zero: behind) by running faster: what had come together when the rate last
- * changed, and what has since. */
-static int lock;
-static int64_t rate, gained, since;
+/* How far a clock has run ahead (below zero: behind): `gained` until the rate last changed, and at `rate` since. */
+static struct lead {
+    int lock;
+    int64_t rate, gained, since;
+} drift, slew;
 
-static int64_t drifted(int64_t now) {
-    int64_t wanted = control->drift_ppm;
-    if (wanted == 0 && rate == 0 && gained == 0) return 0;
-    while (__atomic_exchange_n(&lock, 1, __ATOMIC_ACQUIRE)) {}
-    if (wanted != rate) {
-        gained += (int64_t)((double)(now - since) * (double)rate / 1e6);
-        rate = wanted;
-        since = now;
+static int64_t ahead(struct lead *lead, int64_t wanted, int64_t now) {
+    if (wanted == 0 && lead->rate == 0 && lead->gained == 0) return 0;
+    while (__atomic_exchange_n(&lead->lock, 1, __ATOMIC_ACQUIRE)) {}
+    int64_t total = lead->gained + (int64_t)((double)(now - lead->since) * (double)lead->rate / 1e6);
+    if (wanted != lead->rate) {
+        lead->gained = total;
+        lead->rate = wanted;
+        lead->since = now;
     }
-    int64_t ahead = gained + (int64_t)((double)(now - since) * (double)rate / 1e6);
-    __atomic_store_n(&lock, 0, __ATOMIC_RELEASE);
-    return ahead;
+    __atomic_store_n(&lead->lock, 0, __ATOMIC_RELEASE);
+    return total;
 }
 
 int clock_gettime(clockid_t clock, struct timespec *time) {
     int result = real_clock_gettime(clock, time);
     if (result != 0) return result;
     int wall = clock == CLOCK_REALTIME || clock == CLOCK_REALTIME_COARSE;
-    if (!wall && clock != CLOCK_MONOTONIC && clock != CLOCK_MONOTONIC_COARSE && clock != CLOCK_BOOTTIME) return 0;
+    int raw = clock == CLOCK_MONOTONIC_RAW;
+    if (!wall && !raw && clock != CLOCK_MONOTONIC && clock != CLOCK_MONOTONIC_COARSE && clock != CLOCK_BOOTTIME) return 0;
     struct timespec steady;
     real_clock_gettime(CLOCK_MONOTONIC, &steady);
     int64_t now = steady.tv_sec * 1000000000LL + steady.tv_nsec;
-    int64_t changed = time->tv_sec * 1000000000LL + time->tv_nsec + drifted(now) + (wall ? control->wall_ns : 0);
+    int64_t changed = time->tv_sec * 1000000000LL + time->tv_nsec + (wall ? control->wall_ns : 0);
+    changed += ahead(&drift, control->drift_ppm, now) + (raw ? 0 : ahead(&slew, control->slew_ppm, now));
     if (!wall) changed -= control->paused_ns + (clock == CLOCK_BOOTTIME ? 0 : control->suspended_ns);
     time->tv_sec = changed / 1000000000LL;
     time->tv_nsec = changed % 1000000000LL;

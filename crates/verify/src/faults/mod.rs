@@ -279,7 +279,9 @@ impl<'a> FaultInjector<'a> {
             _ => 0,
         };
         let drifted_us = match planned.fault {
-            Fault::Drift { millionths, .. } => millionths.unsigned_abs() * (to - from) / 1_000_000,
+            Fault::Drift { millionths, .. } => {
+                crate::faultfile::wall_drift_ppm(millionths).unsigned_abs() * (to - from) / 1_000_000
+            }
             _ => 0,
         };
         let round_trip_us = self.round_trip.as_micros() as u64;

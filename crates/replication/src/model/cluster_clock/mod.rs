@@ -19,7 +19,8 @@ use consort_raft::quorum::majority;
 
 /// Clocks that differ by no more than this agree.
 pub const TOLERANCE_MS: u64 = 1_000;
-/// The local clock was stepped if its offset changes by more than this, plus 5 % of the elapsed time.
+/// The local clock was stepped if its offset changes by more than this, plus 10 % of the elapsed time.
+/// A time daemon may slew it that fast.
 const STEP_MS: u64 = 250;
 /// Delayed heartbeats look like slow clocks, so a majority must stay behind for this long before it is
 /// followed.
@@ -92,7 +93,7 @@ impl ClusterClock {
     pub fn read(&mut self, local: Now) -> Now {
         let step_ms = local.offset_ms().saturating_sub(self.local.offset_ms());
         let elapsed_ms = local.time.0.saturating_sub(self.local.time.0) / 1_000_000;
-        let is_step = step_ms.unsigned_abs() > STEP_MS + elapsed_ms / 20;
+        let is_step = step_ms.unsigned_abs() > STEP_MS + elapsed_ms / 10;
         if is_step && matches!(self.basis, Basis::Guess | Basis::Majority) {
             self.correction_ms = self.correction_ms.saturating_sub(step_ms);
         }
