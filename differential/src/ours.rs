@@ -137,6 +137,7 @@ impl Core for Ours {
             unadmitted: false,
             version: 0,
             loss_count: None,
+            promise_ms: 0,
         };
         let log: Vec<RaftEntry> = start.log.iter().zip(1..).map(|(one, index)| entry(index, one)).collect();
         let now = Time(1_000_000_000);

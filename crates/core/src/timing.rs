@@ -38,6 +38,8 @@ pub const PRIMARY_SILENCE_LIMIT: Duration = ms(800);
 pub const FAR_INTERVAL_FACTOR: u32 = 8;
 /// The default of `timing.election_timeout`.
 pub const ELECTION_TIMEOUT: Duration = scaled(HEARTBEAT, 5, 1);
+/// How long a reply to a leader promises not to vote. It is part of the peer protocol and must never change.
+pub const IMPLICIT_PROMISE: Duration = ms(300);
 const NODE_HEARTBEAT: Duration = scaled(HEARTBEAT, 2, 1);
 /// The longest randomised election timeout, after which a silent node also counts as dead.
 const FAILOVER: Duration = scaled(ELECTION_TIMEOUT, 2, 1);

@@ -90,7 +90,8 @@ impl Raft {
     /// The term and vote that must be kept if this replica is dropped.
     pub fn term_and_vote(&self) -> HardState {
         let crate::Ballot { term, vote } = self.ballot;
-        HardState { term, vote, commit: 0, unadmitted: self.admission.pending, version: 0, loss_count: None }
+        let (unadmitted, promise_ms) = (self.admission.pending, self.promises.stored_ms());
+        HardState { term, vote, unadmitted, promise_ms, ..HardState::default() }
     }
 
     pub(super) fn on_admitted(&mut self, admitted: u64) {

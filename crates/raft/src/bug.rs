@@ -84,5 +84,9 @@ consort_core::planted_bugs! {
         AnnouncementIgnoresHolders,
         /// A leader's reads and read indexes go by its commit index.
         ReadIgnoresAnnouncement,
+        /// A leader assumes that its followers have its election timeout.
+        LeaseFromOwnTimeout,
+        /// A restarted replica keeps its promise only for its new election timeout.
+        RestartShortensPromise,
     }
 }

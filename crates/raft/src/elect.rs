@@ -1,6 +1,6 @@
 //! Elections: pre-vote (9.6), voting (3.4), timeouts, and the promise that leases rely on (6.4.1, 4.2.3).
 //!
-//! The promise: after receiving a leader's message, a replica votes for no other for `election_timeout` on
+//! The promise: after receiving a leader's message, a replica votes for no other for a time (`promise`) on
 //! its own clock. Vote requests with the transfer flag are exempt, because the leader has released its lease
 //! first. The promise survives a restart because a starting replica, unless it is brand new, behaves as if a
 //! leader had just contacted it.
@@ -68,7 +68,7 @@ impl Election {
     }
 
     pub fn promise(&mut self, until: Time) {
-        self.promise_until = until;
+        self.promise_until = self.promise_until.max(until);
     }
 
     pub fn promise_until(&self) -> Time {
@@ -181,6 +181,11 @@ impl Raft {
     pub(super) fn on_election_timeout(&mut self, now: Time) {
         if self.is_appointed() {
             return self.on_appointed_timeout(now);
+        }
+        if self.election.is_promised(now) {
+            let spread = self.election.random.duration_below(self.options.election_timeout);
+            self.election.deadline = self.election.promise_until + spread;
+            return;
         }
         if self.may_campaign() && !self.delays_campaign(now) {
             self.start_pre_vote(now);
@@ -382,7 +387,7 @@ impl Raft {
         if self.leader.id().is_none() {
             self.set_leader(Some(from));
         }
-        self.election.promise(now + self.options.election_timeout);
+        self.promise_to_leader(now);
         self.expect_leader(now);
         self.leader.clear_suspicion();
         self.quiescence.end();
@@ -415,7 +420,7 @@ impl Raft {
             if let Some(end) = leading.grants.last_end()
                 && !planted!(self.options, Bug::DeposedLeaderVotes)
             {
-                self.election.promise(end.max(self.election.promise_until));
+                self.election.promise(end);
             }
             self.roll_back();
         }

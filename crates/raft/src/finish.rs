@@ -83,6 +83,7 @@ impl Raft {
             self.commit_announced();
             self.collect_divergent();
         }
+        self.update_stored_promise(now);
         self.emit_writes(effects);
         self.emit_committed(effects);
         let outbox = &mut self.outbox;
@@ -134,12 +135,13 @@ impl Raft {
         let commit_is_stale =
             commit >= self.persistence.commit_written() + COMMIT_HINT_ENTRIES && self.log.has_unwritten();
         let admission_changed = self.admission.is_unwritten();
-        let loss_count = self.loss_count_to_write();
+        let (loss_count, promise_ms) = (self.loss_count_to_write(), self.promises.stored_ms());
         // Peers rely on this state, so it is synced at once even if acknowledgements need no sync.
         let mut is_urgent = self.persistence.written() != self.ballot
             || admission_changed
             || self.has_unwritten_version()
             || self.persistence.loss_count_written() != loss_count
+            || self.persistence.promise_ms_written() != promise_ms
             || self.outbox.reset.is_some();
         if is_urgent || self.outbox.trim.is_some() || commit_is_stale {
             self.persistence.set_commit_written(commit);
@@ -150,8 +152,8 @@ impl Raft {
             };
             let version = self.write_version();
             let unadmitted = self.admission.write();
-            let state =
-                HardState { term: ballot.term, vote: ballot.vote, commit, unadmitted, version, loss_count };
+            let crate::Ballot { term, vote } = ballot;
+            let state = HardState { term, vote, commit, unadmitted, version, loss_count, promise_ms };
             effects.persist.push(Write::State { partition, state: state.encode() });
         }
         if let Some(index) = self.outbox.reset.take() {
@@ -175,8 +177,8 @@ impl Raft {
                 false if !self.is_leader() && self.is_async() => Urgency::Soon,
                 false => Urgency::Immediate,
             };
-            let token =
-                self.persistence.submit(self.log.written(), self.ballot, loss_count, self.version_written());
+            let (index, version) = (self.log.written(), self.version_written());
+            let token = self.persistence.submit(index, self.ballot, loss_count, version, promise_ms);
             effects.persist_token = Some(token);
             if admission_changed {
                 self.admission.submitted(token);

@@ -363,6 +363,8 @@ impl Raft {
             progress.commit_sent = progress.commit_sent.max(commit);
             self.outbox.send.push((node, Message::Heartbeat { term, round, commit, quiesced }));
         }
+        leading.grants.on_heartbeat_sent(round);
+        self.request_promises(round, now);
     }
 
     pub(super) fn on_heartbeat(

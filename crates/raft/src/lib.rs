@@ -12,8 +12,8 @@
 //!
 //! Start reading at `message`, then by operation: `elect` (votes, timeouts), `lead` (heartbeats, rounds,
 //! check-quorum), `write` (append, commit), `read` (lease, read index), `repair` (probe, fetch, snapshot),
-//! `lease` (followers' leases), `announce`, `membership`, `transfer` and `quiescence`. They build on `log`,
-//! `progress` and `persist`. [`Raft`] composes parts that these modules define.
+//! `lease` (followers' leases), `promise`, `announce`, `membership`, `transfer` and `quiescence`. They build
+//! on `log`, `progress` and `persist`. [`Raft`] composes parts that these modules define.
 
 mod admission;
 mod announce;
@@ -35,6 +35,7 @@ mod message;
 mod persist;
 mod primary;
 mod progress;
+mod promise;
 mod quiescence;
 pub mod quorum;
 mod read;
@@ -90,6 +91,7 @@ pub struct Raft {
     /// `Some` exactly while `role` is `Leader`.
     leading: Option<Box<LeaderState>>,
     election: Election,
+    promises: promise::Promises,
     admission: Admission,
     quiescence: Quiescence,
 
@@ -110,7 +112,7 @@ pub struct Raft {
 }
 
 impl Raft {
-    /// Starts a replica. It grants no vote for one election timeout, since it may have promised a lease
+    /// Starts a replica. It grants no vote for as long as a promise lasts, since it may have made one
     /// before a crash. `seed` must differ on every start, so that late replies to reads from before a restart
     /// are not mistaken for current ones.
     ///
@@ -127,9 +129,8 @@ impl Raft {
         let Initial { hard_state, snapshot, entries, applied } = initial;
         let applied = applied.max(snapshot.index);
         assert!(applied <= commit, "applied index {applied} exceeds commit index {commit}");
-        // A replica that has never persisted anything has made no promise.
         let is_new = hard_state == HardState::default() && entries.is_empty();
-        let promise_until = if is_new { Time(0) } else { now + options.election_timeout };
+        let promises = promise::Promises::new(&hard_state, is_new, &options, now);
         let recovered = primary::Recovered::new(&hard_state, &snapshot, &entries);
         let (entries, reset) = repair::entries_after(&snapshot, entries);
         let memberships = Memberships::new(&snapshot, &entries);
@@ -148,7 +149,8 @@ impl Raft {
             role: Role::Follower,
             leader: KnownLeader::default(),
             leading: None,
-            election: Election::new(promise_until, seed),
+            election: Election::new(promises.inherited_until(), seed),
+            promises,
             admission: Admission::new(hard_state.unadmitted),
             quiescence: Quiescence::default(),
             log,
@@ -343,12 +345,21 @@ impl Raft {
                     grants.on_release(from, grant);
                 }
             }
+            Message::Promise { term, round, asked_at_us, duration_us } => {
+                if self.record_reply(from, term, round, now) {
+                    self.on_promise(from, asked_at_us, Duration::from_micros(duration_us));
+                }
+            }
             Message::LeaseGrant { term, .. }
+            | Message::PromiseRequest { term, .. }
             | Message::LeaseRevoke { term, .. }
             | Message::Announce { term, .. }
                 if term != self.term() || !self.leader.is(from) => {}
             Message::LeaseGrant { request, grant, index, duration_us, .. } => {
                 self.on_lease_grant((request, grant), index, Duration::from_micros(duration_us), now);
+            }
+            Message::PromiseRequest { round, asked_at_us, duration_us, .. } => {
+                self.on_promise_request(from, (round, asked_at_us), Duration::from_micros(duration_us), now);
             }
             Message::LeaseRevoke { grant, .. } => self.release_lease(from, grant),
             Message::Announce { index, .. } => self.leader.on_announced(index),

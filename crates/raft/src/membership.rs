@@ -166,7 +166,12 @@ impl Raft {
     pub(super) fn leave_joint_if_committed(&mut self, now: Time) {
         let current = self.memberships.current();
         let committed = self.memberships.current_index() <= self.commit;
-        if current.is_joint() && committed && self.may_propose().is_ok() && self.has_committed_in_term() {
+        if current.is_joint()
+            && committed
+            && self.may_propose().is_ok()
+            && self.has_committed_in_term()
+            && self.new_promises_outlast_grants(now)
+        {
             let after = Membership {
                 voters: current.voters.clone(),
                 outgoing: Vec::new(),

@@ -10,6 +10,7 @@
 //! | `LogEnd` / `LogEndOk` | replica in doubt / leader | leader | query / reply for the leader's last index |
 //! | `GrantedInDoubt` | replica in doubt | appointed candidate | vote from a replica that may have lost entries |
 //! | `Heartbeat` / `HeartbeatOk` | leader / replica | member | leader is up / acknowledgement |
+//! | `PromiseRequest` / `Promise` | leader / replica | member | the leader's timeout / a longer promise than usual |
 //! | `Commit` | leader | member | new commit index; no reply |
 //! | `ReadIndex` / `ReadIndexOk` | replica / leader | leader | query / reply for a read index |
 //! | `LeaseRequest` / `LeaseGrant` | follower / leader | leader | request for / grant of a read lease |
@@ -196,6 +197,20 @@ pub enum Message {
         term: u64,
         index: u64,
     },
+    /// The leader relies on no longer promise in this term. `asked_at_us` is on its clock.
+    PromiseRequest {
+        term: u64,
+        round: u64,
+        asked_at_us: u64,
+        duration_us: u64,
+    },
+    /// The sender votes for no other for this long after that request.
+    Promise {
+        term: u64,
+        round: u64,
+        asked_at_us: u64,
+        duration_us: u64,
+    },
 }
 
 impl Message {
@@ -237,6 +252,8 @@ impl Message {
             | Message::LeaseRelease { term, .. }
             | Message::Received { term, .. }
             | Message::Announce { term, .. }
+            | Message::PromiseRequest { term, .. }
+            | Message::Promise { term, .. }
             | Message::Ahead { term, .. } => term,
         }
     }

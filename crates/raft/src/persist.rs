@@ -24,6 +24,7 @@ struct Mark {
     ballot: Ballot,
     loss_count: Option<u64>,
     version: u64,
+    promise_ms: u64,
 }
 
 #[derive(Debug)]
@@ -35,6 +36,8 @@ pub(super) struct Persistence {
     loss_count_written: Option<u64>,
     loss_count_durable: Option<u64>,
     version_durable: u64,
+    promise_ms_written: u64,
+    promise_ms_durable: u64,
     /// The commit index last emitted for persistence.
     commit_written: u64,
     disk_full: bool,
@@ -43,7 +46,7 @@ pub(super) struct Persistence {
 impl Persistence {
     /// `state` must already be durable.
     pub fn new(state: &HardState) -> Persistence {
-        let HardState { term, vote, commit, version, loss_count, .. } = *state;
+        let HardState { term, vote, commit, version, loss_count, promise_ms, .. } = *state;
         let ballot = Ballot { term, vote };
         Persistence {
             last_number: 0,
@@ -53,6 +56,8 @@ impl Persistence {
             loss_count_written: loss_count,
             loss_count_durable: loss_count,
             version_durable: version,
+            promise_ms_written: promise_ms,
+            promise_ms_durable: promise_ms,
             commit_written: commit,
             disk_full: false,
         }
@@ -86,6 +91,14 @@ impl Persistence {
         self.version_durable
     }
 
+    pub fn promise_ms_written(&self) -> u64 {
+        self.promise_ms_written
+    }
+
+    pub fn promise_ms_durable(&self) -> u64 {
+        self.promise_ms_durable
+    }
+
     pub fn written(&self) -> Ballot {
         self.written
     }
@@ -101,11 +114,20 @@ impl Persistence {
         ballot: Ballot,
         loss_count: Option<u64>,
         version: u64,
+        promise_ms: u64,
     ) -> PersistToken {
         self.last_number += 1;
         self.written = ballot;
         self.loss_count_written = loss_count;
-        self.in_flight.push_back(Mark { number: self.last_number, index, ballot, loss_count, version });
+        self.promise_ms_written = promise_ms;
+        self.in_flight.push_back(Mark {
+            number: self.last_number,
+            index,
+            ballot,
+            loss_count,
+            version,
+            promise_ms,
+        });
         PersistToken(self.last_number)
     }
 
@@ -126,6 +148,7 @@ impl Persistence {
             self.durable = mark.ballot;
             self.loss_count_durable = mark.loss_count;
             self.version_durable = mark.version;
+            self.promise_ms_durable = mark.promise_ms;
             self.in_flight.pop_front();
         }
         durable_to

@@ -40,6 +40,8 @@ pub(super) struct Progress {
     pub ping: bool,
     pub append_round: u64,
     pub acked_round: u64,
+    /// The end of its explicit promises, on the leader's clock.
+    pub promised_until: Time,
     /// The time of the last reply in this term; initially, the time when tracking began.
     pub last_reply_at: Time,
     pub commit_sent: u64,
@@ -79,6 +81,7 @@ impl Progress {
             ping: false,
             append_round: 0,
             acked_round: 0,
+            promised_until: Time(0),
             last_reply_at: now,
             commit_sent: 0,
             read_index: 0,

@@ -133,14 +133,8 @@ impl Raft {
         if leading.rounds.confirmed() == u64::MAX {
             return Time::NEVER;
         }
-        leading.rounds.confirmed_start().map_or(Time(0), |begun| begun + self.lease_duration())
-    }
-
-    pub(super) fn lease_duration(&self) -> Duration {
-        match planted!(self.options, Bug::LeaseTooLong) {
-            true => self.options.election_timeout * 3,
-            false => self.less_drift(self.options.election_timeout),
-        }
+        let until = leading.rounds.confirmed_start().map_or(Time(0), |begun| begun + self.implicit_lease());
+        until.max(self.explicit_lease_until(leading, self.id))
     }
 
     /// The time that certainly passes on one clock while `duration` passes on another.

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use consort_core::timing::{ELECTION_TIMEOUT, HEARTBEAT};
+use consort_core::timing::{ELECTION_TIMEOUT, HEARTBEAT, IMPLICIT_PROMISE};
 use consort_core::{BugId, Entry, NodeId, Packed, PersistToken, Urgency, Write, planted};
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +16,8 @@ const VERSION: u8 = 1;
 const VERSION_UNADMITTED: u8 = 2;
 const VERSION_APPOINTED: u8 = 3;
 const VERSION_RELAXED: u8 = 4;
+/// The duration of promises, followed by a hard state of another version.
+const VERSION_PROMISE: u8 = 5;
 
 /// The members of a group. While `outgoing` is not empty the membership is joint and needs both majorities.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -96,11 +98,17 @@ pub struct HardState {
     /// Set if the replica reports entries as held before they are synced. Those reports are valid as long as
     /// the node's count of data losses has this value (`primary::relaxed_durability`).
     pub loss_count: Option<u64>,
+    /// The longest explicit promise that may still hold (`promise`), or 0.
+    pub promise_ms: u64,
 }
 
 impl HardState {
     /// The payload of [`Write::State`].
     pub fn encode(&self) -> Bytes {
+        if self.promise_ms > 0 {
+            let rest = HardState { promise_ms: 0, ..*self }.encode();
+            return [encode_as(VERSION_PROMISE, &self.promise_ms), rest].concat().into();
+        }
         if let Some(loss_count) = self.loss_count {
             return encode_as(
                 VERSION_RELAXED,
@@ -115,9 +123,21 @@ impl HardState {
     }
 
     pub fn decode(bytes: &[u8]) -> Option<HardState> {
+        let (promise_ms, bytes) = match bytes {
+            [VERSION_PROMISE, rest @ ..] => postcard::take_from_bytes(rest).ok()?,
+            _ => (0, bytes),
+        };
         if *bytes.first()? == VERSION_APPOINTED {
             let (term, vote, commit, version) = decode_as(VERSION_APPOINTED, bytes)?;
-            return Some(HardState { term, vote, commit, unadmitted: false, version, loss_count: None });
+            return Some(HardState {
+                term,
+                vote,
+                commit,
+                unadmitted: false,
+                version,
+                loss_count: None,
+                promise_ms,
+            });
         }
         if *bytes.first()? == VERSION_RELAXED {
             let (term, vote, commit, version, loss_count) = decode_as(VERSION_RELAXED, bytes)?;
@@ -128,12 +148,13 @@ impl HardState {
                 unadmitted: false,
                 version,
                 loss_count: Some(loss_count),
+                promise_ms,
             });
         }
         let unadmitted = *bytes.first()? == VERSION_UNADMITTED;
         let version = if unadmitted { VERSION_UNADMITTED } else { VERSION };
         let (term, vote, commit) = decode_as(version, bytes)?;
-        Some(HardState { term, vote, commit, unadmitted, version: 0, loss_count: None })
+        Some(HardState { term, vote, commit, unadmitted, version: 0, loss_count: None, promise_ms })
     }
 }
 
@@ -164,8 +185,10 @@ fn decode_as<T: for<'a> Deserialize<'a>>(version: u8, bytes: &[u8]) -> Option<T>
 #[derive(Clone, Debug)]
 pub struct Options {
     /// The minimum time without a leader before a follower campaigns; the actual timeout is drawn from `[x,
-    /// 2x)`. Also how long a follower promises its leader not to vote for another.
+    /// 2x)`. Also the longest lease that a leader uses.
     pub election_timeout: Duration,
+    /// How long a reply promises not to vote for another. Only tests change it, and then for all replicas.
+    pub implicit_promise: Duration,
     pub heartbeat_interval: Duration,
     /// The maximum difference between clock rates, in parts per million. A lease is shorter than the promise
     /// by this fraction.
@@ -207,6 +230,7 @@ impl Default for Options {
     fn default() -> Self {
         Options {
             election_timeout: ELECTION_TIMEOUT,
+            implicit_promise: IMPLICIT_PROMISE,
             heartbeat_interval: HEARTBEAT,
             clock_drift_ppm: 50_000,
             lease_reads: true,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use consort_core::timing::ELECTION_TIMEOUT;
 use consort_core::{NodeId, Time, planted};
 
-use super::delay::Delay;
+use super::delay::{Delay, Reached};
 use crate::lead::LeaderState;
 use crate::quorum::joint_reached;
 use crate::{Bug, Message, Raft};
@@ -19,6 +19,7 @@ pub(crate) struct Grants {
     /// Kept apart from the members' progress, since a lease may outlast its holder's membership.
     followers: BTreeMap<NodeId, Follower>,
     last_number: u64,
+    heartbeat_round: u64,
 }
 
 #[derive(Debug, Default)]
@@ -58,6 +59,10 @@ impl Grants {
         holders.map(|(_, holder)| holder.received).min().unwrap_or(u64::MAX)
     }
 
+    pub fn on_heartbeat_sent(&mut self, round: u64) {
+        self.heartbeat_round = round;
+    }
+
     pub fn on_request(&mut self, from: NodeId, request: u64, now: Time) {
         let follower = self.followers.entry(from).or_default();
         (follower.request, follower.requested_at) = (Some(request), now);
@@ -94,18 +99,21 @@ impl Raft {
             return;
         };
         let mut grants = std::mem::take(&mut leading.grants);
+        let heartbeat =
+            if leading.rounds.confirmed() >= grants.heartbeat_round { grants.heartbeat_round } else { 0 };
         let (term, majority) = (self.term(), self.majority_index(None).max(self.commit));
         for (&node, follower) in &mut grants.followers {
             let (round_trip, has_lease) = (self.round_trip_to(node), follower.grant.is_some());
+            let leading = self.leading.as_deref().expect("it leads");
+            let acked_round = leading.progress.get(&node).map_or(0, |progress| progress.acked_round);
+            let entries = Reached { majority, follower: follower.received };
+            let heartbeats = Reached { majority: heartbeat, follower: acked_round };
             match has_lease || now < follower.requested_at + self.options.election_timeout {
-                true => {
-                    follower.delay.observe((majority, follower.received), round_trip * 3 / 2, has_lease, now)
-                }
+                true => follower.delay.observe((entries, heartbeats), round_trip * 3 / 2, has_lease, now),
                 false => follower.delay.suspend(),
             }
             follower.grant.take_if(|grant| grant.until <= now);
             let request = follower.request.take();
-            let leading = self.leading.as_deref().expect("it leads");
             if !follower.delay.is_acceptable(now) || !self.may_grant(leading, node) {
                 // A further request may mean that the revocation was lost.
                 if let Some(grant) = follower.grant.as_mut().filter(|it| !it.is_revoked || request.is_some())
@@ -135,7 +143,13 @@ impl Raft {
         self.advance_commit();
     }
 
-    /// New voters thus make their first promises after the last grant, and those outlast it.
+    /// The outgoing voters are needed until then, because the new ones may promise less than they did.
+    pub(crate) fn new_promises_outlast_grants(&self, now: Time) -> bool {
+        let last_end = self.leading.as_ref().and_then(|leading| leading.grants.last_end());
+        last_end.is_none_or(|end| end <= now + self.implicit_lease())
+    }
+
+    /// New voters thus make their first promises after the last grant.
     fn may_grant(&self, leading: &LeaderState, node: NodeId) -> bool {
         let hands_over = leading.lease_released || leading.transfer.is_some();
         self.options.reads_trust_clock()
@@ -159,6 +173,8 @@ impl Raft {
             false => leading.progress.get(&node).map_or(0, |progress| progress.acked_round),
         });
         let start = if round == u64::MAX { Some(now) } else { leading.rounds.start_of(round) };
-        start.map_or(Time(0), |start| start + self.lease_duration())
+        let own = now + self.less_drift(self.durable_promise());
+        let explicit = self.explicit_lease_until(leading, holder).min(own);
+        start.map_or(Time(0), |start| start + self.implicit_lease()).max(explicit)
     }
 }

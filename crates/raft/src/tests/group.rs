@@ -29,6 +29,10 @@ pub struct Group {
     pub replicas: BTreeMap<u64, Replica>,
     /// Links `(from, to)` that drop all messages.
     pub cut: BTreeSet<(u64, u64)>,
+    pub loses: fn(&Message) -> bool,
+    /// Replicas that do not run. Their messages wait in `delayed`.
+    pub stopped: BTreeSet<u64>,
+    delayed: Vec<(u64, u64, Message)>,
     /// All messages sent, whether delivered or not.
     pub sent: Vec<(u64, u64, Message)>,
     pub options: Options,
@@ -54,6 +58,9 @@ impl Group {
             now: Time(1_000_000_000),
             replicas: BTreeMap::new(),
             cut: BTreeSet::new(),
+            loses: |_| false,
+            stopped: BTreeSet::new(),
+            delayed: Vec::new(),
             sent: Vec::new(),
             options,
             answer_fetches: true,
@@ -168,8 +175,9 @@ impl Group {
     /// Runs until no messages are in flight.
     pub fn settle(&mut self) {
         loop {
-            let mut messages = Vec::new();
-            for (&id, replica) in &mut self.replicas {
+            let mut messages =
+                Vec::from_iter(self.delayed.extract_if(.., |(_, to, _)| !self.stopped.contains(to)));
+            for (&id, replica) in self.replicas.iter_mut().filter(|(id, _)| !self.stopped.contains(id)) {
                 for (to, message) in replica.finish(self.now, self.answer_fetches) {
                     messages.push((id, to.0, message));
                 }
@@ -178,8 +186,15 @@ impl Group {
                 return;
             }
             for (from, to, message) in messages {
+                if self.stopped.contains(&to) {
+                    self.delayed.push((from, to, message));
+                    continue;
+                }
                 self.sent.push((from, to, message.clone()));
-                if !self.cut.contains(&(from, to)) && self.replicas.contains_key(&to) {
+                if !self.cut.contains(&(from, to))
+                    && self.replicas.contains_key(&to)
+                    && !(self.loses)(&message)
+                {
                     self.deliver(from, to, message);
                 }
             }

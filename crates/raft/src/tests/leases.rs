@@ -62,6 +62,47 @@ fn failed_holder_delays_writes_once() {
     }
 }
 
+/// Stops replicas 40 times. Returns the number of stalls that began while replica 3 had a lease.
+fn stalls_with_a_lease(
+    stopped: &[u64],
+    (stall_ms, period_ms): (u64, u64),
+    writes_at: fn(u64) -> bool,
+) -> usize {
+    let mut group = with_holder(3);
+    let stall = |_: &u64| {
+        let had_lease = has_lease(&mut group, 3);
+        group.stopped.extend(stopped);
+        for ms in 0..period_ms {
+            if ms == stall_ms {
+                group.stopped.clear();
+            }
+            if writes_at(ms) {
+                group.propose(1, "a").unwrap();
+            }
+            group.advance_ms(1);
+        }
+        had_lease
+    };
+    (0..40).filter(stall).count()
+}
+
+#[test]
+fn holder_that_stalls_repeatedly_loses_its_lease() {
+    for (stalls, limit) in [((50, 500), 2), ((20, 100), 5), ((70, 2500), 3)] {
+        let count = stalls_with_a_lease(&[3], stalls, |ms| ms % 5 == 0);
+        assert!(count <= limit, "{stalls:?}: {count}");
+    }
+    // During the stalls, the client waits for another group. Heartbeats meet only parts of some stalls.
+    assert!(stalls_with_a_lease(&[3], (50, 500), |ms| ms == 200) <= 16);
+}
+
+#[test]
+fn stalls_that_cost_writes_little_cost_no_lease() {
+    assert_eq!(stalls_with_a_lease(&[3], (50, 500), |_| false), 40, "no writes");
+    assert_eq!(stalls_with_a_lease(&[2, 3], (50, 500), |ms| ms % 5 == 0), 40, "all followers");
+    assert_eq!(stalls_with_a_lease(&[3], (20, 2500), |ms| ms % 50 == 0), 40, "rare");
+}
+
 #[test]
 fn holder_that_gives_its_lease_back_delays_nobody() {
     let mut group = with_holder(3);

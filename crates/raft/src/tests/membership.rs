@@ -263,14 +263,7 @@ fn heartbeats_are_aligned_to_the_interval() {
 fn membership_and_hard_state_round_trip_and_reject_invalid_bytes() {
     let membership = Membership { outgoing: ids(&[1, 2]), learners: ids(&[9]), ..voters(&[3, u64::MAX]) };
     assert_eq!(Membership::decode(&membership.encode()), Some(membership.clone()));
-    let state = HardState {
-        term: 5,
-        vote: Some(NodeId(3)),
-        commit: 70,
-        unadmitted: false,
-        version: 0,
-        loss_count: None,
-    };
+    let state = HardState { term: 5, vote: Some(NodeId(3)), commit: 70, ..HardState::default() };
     assert_eq!(HardState::decode(&state.encode()), Some(state));
     assert_eq!(state.encode().as_ref(), [1, 5, 1, 3, 70], "version 1");
     let appointed = HardState { version: 300, ..state };
@@ -279,6 +272,9 @@ fn membership_and_hard_state_round_trip_and_reject_invalid_bytes() {
     let unadmitted = HardState { unadmitted: true, ..state };
     assert_eq!(HardState::decode(&unadmitted.encode()), Some(unadmitted));
     assert_eq!(unadmitted.encode().as_ref(), [2, 5, 1, 3, 70], "version 2");
+    let promising = HardState { promise_ms: 2000, ..unadmitted };
+    assert_eq!(HardState::decode(&promising.encode()), Some(promising));
+    assert_eq!(promising.encode().as_ref(), [5, 208, 15, 2, 5, 1, 3, 70], "version 5");
     assert_eq!(voters(&[1, 300]).encode().as_ref(), [1, 2, 1, 172, 2, 0, 0], "version 1");
     for bytes in [&[][..], &[3, 5, 1, 3, 70], &[1, 5, 1, 3], &[1, 5, 1, 3, 70, 0], &[1, 5, 7, 3, 70]] {
         assert_eq!(HardState::decode(bytes), None, "{bytes:?}");

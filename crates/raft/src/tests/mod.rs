@@ -6,6 +6,7 @@ mod group;
 mod leases;
 mod membership;
 mod primary;
+mod promises;
 mod reading;
 mod simulator;
 mod writing;

@@ -86,6 +86,9 @@ impl Replica {
     }
 
     pub(super) fn review_lease(&mut self, now: Time, outbox: &Outbox) {
+        if outbox.locations.version >= Version::V5 {
+            self.raft.allow_explicit_promises();
+        }
         let is_worthwhile = self.lease_demand.is_read_heavy(self.raft.last_index(), now)
             && self.raft.round_trip().is_zero()
             && outbox.congestion.0.is_empty();

@@ -21,6 +21,7 @@ enum Control {
     WallClock = 0,
     Suspended = 5,
     Paused = 6,
+    Slew = 7,
 }
 
 struct Rig {
@@ -39,7 +40,7 @@ impl Rig {
         let mut controls = Vec::new();
         for node in &mut cluster.nodes {
             let path = node.data().with_file_name("faults");
-            fs::write(&path, [0; 56]).expect("the control file can be written");
+            fs::write(&path, [0; 64]).expect("the control file can be written");
             controls.push(File::options().write(true).open(&path).expect("the control file opens"));
             node.environment = vec![("LD_PRELOAD", library.clone()), ("VERIFY_FAULTS", path)];
             node.start(StartMode::Bootstrap);
@@ -49,7 +50,11 @@ impl Rig {
     }
 
     fn set(&self, node: usize, control: Control, ms: i64) {
-        let written = self.controls[node].write_all_at(&(ms * 1_000_000).to_le_bytes(), control as u64 * 8);
+        self.write(node, control, ms * 1_000_000);
+    }
+
+    fn write(&self, node: usize, control: Control, value: i64) {
+        let written = self.controls[node].write_all_at(&value.to_le_bytes(), control as u64 * 8);
         written.expect("the control file can be written");
     }
 
@@ -154,6 +159,42 @@ fn resumed_leader_answers_no_stale_read(extra: &str, control: Control) {
     std::thread::sleep(Duration::from_millis(300));
     rig.cluster.client(leader).call_until_success("CONSORT FAULT HEAL");
     assert_ne!(client.read().expect("a reply"), bulk("old"));
+}
+
+/// Cuts off a node that may hold a lease, and overwrites its value elsewhere.
+fn cut_off_node_answers_no_stale_read(cluster: &Cluster, node: usize) {
+    let others = [(node + 1) % 3, (node + 2) % 3];
+    let mut client = cluster.client(node);
+    assert_eq!(client.call_until_success("GET key"), bulk("old"));
+    client.call_until_success(&format!("CONSORT FAULT CUT n{} n{}", others[0], others[1]));
+    cluster.client(others[0]).call_until_success("SET key new");
+    client.send(&request("GET key")).expect("send");
+    std::thread::sleep(Duration::from_millis(300));
+    cluster.client(node).call_until_success("CONSORT FAULT HEAL");
+    assert_ne!(client.read().expect("a reply"), bulk("old"));
+}
+
+#[test]
+fn slewed_clock_does_not_extend_a_lease() {
+    let rig = Rig::start("development.faults = 'yes'");
+    rig.cluster.client(0).call_until_success("SET key old");
+    let holder = crate::local_reads::holder(&rig.cluster);
+    // Ten times chrony's default, so that a stale read needs no luck.
+    rig.write(holder, Control::Slew, -833_333);
+    cut_off_node_answers_no_stale_read(&rig.cluster, holder);
+}
+
+#[test]
+fn longer_timeout_of_the_leader_does_not_extend_its_lease() {
+    let mut rig = Rig::start("development.faults = 'yes'\ntiming.election_timeout = '300ms'");
+    rig.cluster.client(0).call_until_success("SET key old");
+    let node = &mut rig.cluster.nodes[0];
+    node.terminate();
+    node.reconfigure("'300ms'", "'5s'");
+    node.start(StartMode::Normal);
+    rig.cluster.wait_until_serving(0);
+    eventually("the preferred leader leads again", || (rig.leader() == 0).then_some(()));
+    cut_off_node_answers_no_stale_read(&rig.cluster, 0);
 }
 
 #[test]

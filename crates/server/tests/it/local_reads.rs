@@ -13,7 +13,7 @@ fn has_lease(cluster: &Cluster, node: usize) -> bool {
 }
 
 /// Reads at all nodes until one of them holds a lease.
-fn holder(cluster: &Cluster) -> usize {
+pub fn holder(cluster: &Cluster) -> usize {
     eventually("a follower holds a lease", || {
         (0..3).find(|node| {
             let mut client = cluster.client(*node);

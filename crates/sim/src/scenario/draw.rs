@@ -144,6 +144,7 @@ impl Scenario {
             wall_trusted,
             most_clocks_right: false,
             no_leases: false,
+            varies_settings: false,
             all_read_locally: false,
             relays: false,
             links: Default::default(),

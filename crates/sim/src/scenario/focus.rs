@@ -131,6 +131,8 @@ consort_core::enum_with_all! {
         Commuting,
         /// Followers read under leases, and distant ones commit their own writes, among the faults of `raft`.
         Leases,
+        /// Nodes have different settings, which change at every start.
+        Settings,
     }
 }
 
@@ -171,6 +173,7 @@ impl Scenario {
             Focus::Contention => scenario = Scenario::draw_with_contention(random),
             Focus::Commuting => scenario = Scenario::draw_with_commuting_writes(random),
             Focus::Leases => scenario = Scenario::draw_with_leases(random),
+            Focus::Settings => scenario = Scenario::draw_with_settings(random),
             Focus::Time => scenario = Scenario::draw_with_time(random),
             Focus::Transactions => scenario = Scenario::draw_with_transactions(random),
             Focus::Feeds => scenario = Scenario::draw_with_feed(random),

@@ -29,6 +29,7 @@ mod resources;
 mod resumption;
 mod schedules;
 mod scrub;
+mod settings;
 mod sites;
 mod text;
 
@@ -323,6 +324,9 @@ pub struct Scenario {
     /// Reads rely on no clock (`reads.leases = "no"`).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_leases: bool,
+    /// Each process draws its own timeouts and other settings.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub varies_settings: bool,
     /// The keyspaces have `LOCAL-READS all`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub all_read_locally: bool,

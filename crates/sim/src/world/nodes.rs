@@ -72,6 +72,7 @@ impl World {
             options.hint_bytes = [64 << 20, 64 << 20, 4 << 10][(seed / 5 % 3) as usize];
             options.hint_window = Duration::from_secs([3600, 3600, 4][(seed / 15 % 3) as usize]);
         }
+        self.scenario.vary_settings(&mut options, &mut self.nodes[node].random);
         let journal = consort_storage::journal::Options {
             segment_bytes: self.scenario.segment_bytes,
             min_segment_bytes: if self.scenario.reclaims { 4 << 10 } else { self.scenario.segment_bytes },

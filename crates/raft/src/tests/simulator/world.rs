@@ -76,6 +76,7 @@ impl World {
         let options = Options {
             lease_reads: true,
             election_timeout: Duration::from_millis(100),
+            implicit_promise: Duration::from_millis(100),
             heartbeat_interval: Duration::from_millis(20),
             clock_drift_ppm: 50_000,
             max_append_bytes: 300,

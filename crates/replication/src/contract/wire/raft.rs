@@ -41,6 +41,8 @@ mod kind {
     pub const LEASE_RELEASE: u8 = 28;
     pub const RECEIVED: u8 = 29;
     pub const ANNOUNCE: u8 = 30;
+    pub const PROMISE_REQUEST: u8 = 31;
+    pub const PROMISE: u8 = 32;
 }
 
 pub(super) fn put_message(out: &mut BytesMut, message: &Message) {
@@ -87,6 +89,12 @@ pub(super) fn put_message(out: &mut BytesMut, message: &Message) {
         Message::LeaseRelease { grant, .. } => (kind::LEASE_RELEASE, &[*grant]),
         Message::Received { index, .. } => (kind::RECEIVED, &[*index]),
         Message::Announce { index, .. } => (kind::ANNOUNCE, &[*index]),
+        Message::PromiseRequest { round, asked_at_us, duration_us, .. } => {
+            (kind::PROMISE_REQUEST, &[*round, *asked_at_us, *duration_us])
+        }
+        Message::Promise { round, asked_at_us, duration_us, .. } => {
+            (kind::PROMISE, &[*round, *asked_at_us, *duration_us])
+        }
     };
     out.put_u8(kind);
     put_number(out, message.term());
@@ -193,6 +201,13 @@ pub(super) fn message(reader: &mut Reader) -> Result<Message, Malformed> {
         kind::LEASE_RELEASE => Message::LeaseRelease { term, grant: reader.number()? },
         kind::RECEIVED => Message::Received { term, index: reader.number()? },
         kind::ANNOUNCE => Message::Announce { term, index: reader.number()? },
+        kind::PROMISE_REQUEST | kind::PROMISE => {
+            let (round, asked_at_us, duration_us) = (reader.number()?, reader.number()?, reader.number()?);
+            match kind {
+                kind::PROMISE => Message::Promise { term, round, asked_at_us, duration_us },
+                _ => Message::PromiseRequest { term, round, asked_at_us, duration_us },
+            }
+        }
         _ => return Err(Malformed("unknown Raft message kind")),
     })
 }

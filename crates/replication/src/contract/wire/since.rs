@@ -68,6 +68,7 @@ fn raft_since(message: &raft::Message) -> Version {
         | LeaseRelease { .. }
         | Received { .. }
         | Announce { .. } => Version::V4,
+        PromiseRequest { .. } | Promise { .. } => Version::V5,
     }
 }
 

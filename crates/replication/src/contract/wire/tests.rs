@@ -567,7 +567,6 @@ fn version_1_encoding_is_stable() {
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
-/// The encoding used before confirmations carried an acknowledgement level.
 #[test]
 fn lease_messages_are_stable_and_need_version_4() {
     use raft::Message::*;
@@ -586,6 +585,21 @@ fn lease_messages_are_stable_and_need_version_4() {
     }
 }
 
+#[test]
+fn promises_are_stable_and_need_version_5() {
+    use raft::Message::*;
+    for (message, expected) in [
+        (PromiseRequest { term: 3, round: 7, asked_at_us: 9, duration_us: 5 }, "1f03070905"),
+        (Promise { term: 3, round: 7, asked_at_us: 9, duration_us: 5 }, "2003070905"),
+    ] {
+        let message = Message::Raft { partition: PartitionId(300), message };
+        assert_eq!(hex(&encoded(&message)), format!("0101ac02{expected}"));
+        assert_eq!(message.since(), crate::model::version::Version::V5);
+        assert_eq!(decode(encoded(&message)), Ok(message));
+    }
+}
+
+/// The encoding used before confirmations carried an acknowledgement level.
 #[test]
 fn legacy_confirmation_decodes_as_async() {
     let read = decode(unhex("010c8180040907000000000000000500")).expect("decodes");
