@@ -69,6 +69,36 @@ impl Prepared {
     }
 }
 
+/// What the requests of a batch have done.
+#[derive(Debug)]
+pub(crate) struct Effects {
+    changes: Vec<Mutation>,
+    events: Vec<KeyspaceEvent>,
+    feed_entries: Entries,
+}
+
+/// The end of a request in [`Effects`].
+#[derive(Debug, Default)]
+pub(crate) struct Mark {
+    changes: usize,
+    events: usize,
+    feed_entries: usize,
+    grows: bool,
+    counts: Counts,
+}
+
+impl Effects {
+    pub fn until(self, mark: Mark) -> Prepared {
+        let Effects { changes, mut events, mut feed_entries } = self;
+        let Mark { grows, counts, .. } = mark;
+        events.truncate(mark.events);
+        feed_entries.truncate(mark.feed_entries);
+        let mutation = Mutation::concat(&changes[..mark.changes]);
+        Prepared { mutation, events, feed_entries, grows, counts, ..Prepared::reply_only(Value::OK) }
+            .checked()
+    }
+}
+
 /// Runs a transaction's commands in the groups that hold their keys.
 pub(crate) trait Remote {
     /// Like [`Transaction::run`].
@@ -109,6 +139,8 @@ pub(crate) struct Transaction<'a> {
     allows_oom: bool,
     is_in_script: bool,
     has_rolled_back: bool,
+    /// In a batch, the number of requests that have ended.
+    batched: Option<u64>,
 }
 
 impl<'a> Transaction<'a> {
@@ -133,6 +165,7 @@ impl<'a> Transaction<'a> {
             allows_oom: false,
             is_in_script: false,
             has_rolled_back: false,
+            batched: None,
         }
     }
 
@@ -144,6 +177,30 @@ impl<'a> Transaction<'a> {
         follows_script: bool,
     ) -> Transaction<'a> {
         Transaction { remote: Some(remote), scripts: follows_script.into(), ..Transaction::new(view, stamp) }
+    }
+
+    /// For several requests, whose scripts are aborted unless they are short.
+    pub fn for_batch(view: &'a View<'a>, stamp: &'a Stamp) -> Transaction<'a> {
+        Transaction { batched: Some(0), ..Transaction::new(view, stamp) }
+    }
+
+    pub fn is_batch(&self) -> bool {
+        self.batched.is_some()
+    }
+
+    pub fn end_request(&mut self) -> Mark {
+        self.batched = self.batched.map(|count| count + 1);
+        let (changes, events, feed_entries) =
+            (self.changes.len(), self.events.len(), self.feed_entries.len());
+        Mark { changes, events, feed_entries, grows: self.grows, counts: self.counts }
+    }
+
+    pub fn changed_bytes(&self) -> usize {
+        self.changed_bytes
+    }
+
+    pub fn into_effects(self) -> Effects {
+        Effects { changes: self.changes, events: self.events, feed_entries: self.feed_entries }
     }
 
     /// If `work` exceeds a size limit, nothing changes.
@@ -195,7 +252,7 @@ impl<'a> Transaction<'a> {
 
     /// A number that is unique to each write of a replica.
     pub fn sequence(&self) -> u64 {
-        self.stamp.sequence
+        self.stamp.sequence.wrapping_add(self.batched.unwrap_or(0))
     }
 
     /// The seed for `math.random`; distinct per stamp and per script.

@@ -326,8 +326,7 @@ impl<N: Node> BlockedCommand<N> {
             Ok(Some(group)) => node.request((group, node.routed()), call, options).await,
             Ok(None) => {
                 let until_ms = node.now_ms() + node.request_timeout_ms();
-                let (job, pipeline) =
-                    (Job { call, options, was_refused: false, is_batch: false }, self.pipeline.clone());
+                let (job, pipeline) = (Job::new(call, options), self.pipeline.clone());
                 self.coordinator.run(job, until_ms, Box::new(move || !pipeline.borrow().is_abandoned())).await
             }
             Err(refusal) => Reply::Refused(refusal),

@@ -58,6 +58,8 @@ consort_core::enum_with_all! {
         UnknownBatchRepeated,
         /// Later commands overtake a script that computes its keys.
         ComputingScriptOvertaken,
+        /// The other groups of a batch commit the requests behind a script that has left its slots.
+        BatchCommitsBeyondScript,
         /// A long transaction stays silent towards the groups that it does not need for a while.
         LocksNotRenewed,
         /// The commands of a limited user take the short path, which checks no permissions.

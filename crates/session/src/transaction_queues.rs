@@ -19,6 +19,8 @@ use consort_replication::model::request::{Call, Reply, RequestOptions};
 
 /// Limits how many keys a batch locks, and for how long. A script counts as several commands.
 pub(crate) const MAX_BATCH_COMMANDS: usize = 512;
+/// The same for the [parts](Job::parts) of a batch, whose locks last for only one round trip.
+pub(crate) const MAX_PART_COMMANDS: usize = 4096;
 const COMMANDS_PER_SCRIPT: usize = 4;
 const BYTES_PER_COMMAND: usize = 8 << 10;
 /// A key that all clients use is among the first that a transaction names.
@@ -35,6 +37,51 @@ pub(crate) struct Job {
     pub was_refused: bool,
     /// It stands for several requests, which run separately if it is refused.
     pub is_batch: bool,
+    /// Those requests, if each group may commit its own without the others.
+    pub parts: Vec<Rc<Part>>,
+}
+
+impl Job {
+    pub fn new(call: Call, options: Option<Box<RequestOptions>>) -> Job {
+        Job { call, options, was_refused: false, is_batch: false, parts: Vec::new() }
+    }
+}
+
+/// A request for one group in a pipeline with scripts.
+#[derive(Debug)]
+pub(crate) struct Part {
+    pub job: Job,
+    pub state: Cell<PartState>,
+    /// Its group has refused a commit, while others may have committed later requests.
+    pub is_overtaken: Cell<bool>,
+    reply: RefCell<Option<Reply>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PartState {
+    /// For the next batch.
+    Waiting,
+    RunsAlone,
+    LeavesSlots,
+}
+
+impl Part {
+    pub fn new(job: Job) -> Rc<Part> {
+        let (is_overtaken, reply) = Default::default();
+        Rc::new(Part { job, state: PartState::Waiting.into(), is_overtaken, reply })
+    }
+
+    pub fn leaves_slots(&self) -> bool {
+        self.state.get() == PartState::LeavesSlots
+    }
+
+    pub fn answer(&self, reply: Reply) {
+        self.reply.replace(Some(reply));
+    }
+
+    pub fn take_reply(&self) -> Option<Reply> {
+        self.reply.take()
+    }
 }
 
 /// A call's share of [`MAX_BATCH_COMMANDS`].
@@ -156,7 +203,7 @@ impl TransactionQueues {
     /// The next batch, and a key that its members are likely to share. After `None` the queue is gone.
     pub(crate) fn take_batch(&self, id: u64) -> Option<(Vec<Rc<Member>>, Option<Bytes>)> {
         let Queues { by_id, by_lock, for_pipelines } = &mut *self.queues.borrow_mut();
-        let (queue, mut weight, mut batch) = (by_id.get_mut(&id)?, 0, Vec::new());
+        let (queue, mut weight, mut batch) = (by_id.get_mut(&id)?, 0, Vec::<Rc<Member>>::new());
         for_pipelines.take_if(|open| *open == id);
         for lock in queue.running_locks.drain(..) {
             if let Entry::Occupied(noted) = by_lock.entry(lock).and_modify(|(_, count)| *count -= 1)
@@ -166,8 +213,10 @@ impl TransactionQueues {
             }
         }
         while let Some((member, locks)) = queue.waiting.pop_front_if(|(next, _)| {
-            weight += if next.runs_alone.get() { MAX_BATCH_COMMANDS + 1 } else { weight_of(&next.job.call) };
-            batch.is_empty() || weight <= MAX_BATCH_COMMANDS
+            let is_atomic = next.job.parts.is_empty();
+            let limit = if is_atomic { MAX_BATCH_COMMANDS } else { MAX_PART_COMMANDS };
+            weight += if next.runs_alone.get() { limit + 1 } else { weight_of(&next.job.call) };
+            batch.first().is_none_or(|first| weight <= limit && first.job.parts.is_empty() == is_atomic)
         }) {
             queue.running_locks.extend(locks);
             batch.push(member);

@@ -11,6 +11,7 @@
 //! An execution has one time, the latest at which a group has run its steps. If an outcome is not
 //! [valid](Validity) by then, all commands start again at that time, with their former replies as guesses.
 
+mod batch;
 mod copies;
 mod divide;
 mod extract;
@@ -32,6 +33,7 @@ use bytes::Bytes;
 use consort_core::Watch;
 use consort_resp::Value;
 
+pub use self::batch::{Batch, Commands, Obstacle, Requests};
 pub use self::extract::stage;
 pub use self::lock_set::{LockSet, lock_of};
 use self::run::{Ran, Runner, Suspended};

@@ -17,6 +17,8 @@ const MAX_STEPS: u64 = 100_000_000;
 const MAX_LIBRARY_STEPS: u64 = 300_000;
 /// As in Redis.
 const MAX_LIBRARY_TIME: Duration = Duration::from_millis(500);
+/// A batch keeps keys locked in other groups, so a longer script runs again by itself.
+const MAX_BATCH_TIME: Duration = Duration::from_millis(100);
 /// A guessed reply may send a script into an endless loop.
 const MAX_STEPS_PER_GUESS: u64 = 100_000;
 const CHECK_INTERVAL_STEPS: u64 = 1000;
@@ -29,6 +31,7 @@ const EXHAUSTED: &str = "the script was aborted";
 enum Subject {
     #[default]
     Script,
+    Batch,
     NewLibrary,
     /// It has no time limit: every node must be able to load an accepted library.
     StoredLibrary,
@@ -73,6 +76,11 @@ impl Meter {
     pub fn begin(&self) {
         let host = host::current();
         self.start(Subject::Script, if host.is_some() { u64::MAX } else { MAX_STEPS }, host);
+    }
+
+    pub fn begin_batch(&self) {
+        self.begin();
+        self.subject.set(Subject::Batch);
     }
 
     pub fn begin_library(&self, is_new: bool) {
@@ -147,6 +155,7 @@ impl Meter {
         let Some(host) = &*self.host.borrow() else { return Ok(()) };
         let elapsed = host.now().saturating_sub(self.began.get());
         match self.subject.get() {
+            Subject::Batch if elapsed > MAX_BATCH_TIME => Err(Abort::TooLong),
             Subject::NewLibrary if elapsed > MAX_LIBRARY_TIME => Err(Abort::TooLong),
             Subject::Script if elapsed >= self.next_poll.get() => {
                 self.next_poll.set(elapsed + POLL_INTERVAL);
@@ -169,7 +178,7 @@ impl Meter {
     pub fn abort_error(&self) -> Option<Value> {
         let is_function = self.function_call.borrow().is_some();
         Some(Value::error(match self.abort.get()? {
-            _ if self.subject.get() != Subject::Script => {
+            _ if matches!(self.subject.get(), Subject::NewLibrary | Subject::StoredLibrary) => {
                 "ERR FUNCTION LOAD timeout: the library takes too long to register its functions"
             }
             Abort::Killed => killed_error(is_function),

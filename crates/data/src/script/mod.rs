@@ -36,6 +36,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::time::Duration;
 
 use bytes::Bytes;
 use call::{Caller, ScriptEnvironment};
@@ -245,6 +246,11 @@ pub(crate) fn was_aborted() -> bool {
     with_engine(|engine| Ok(engine.meter.abort_error())).is_ok_and(|abort| abort.is_some())
 }
 
+/// The clock of the [`Host`]. Without one it stands still.
+pub(crate) fn now() -> Duration {
+    host::current().map_or(Duration::ZERO, |host| host.now())
+}
+
 pub(crate) fn was_killed() -> bool {
     with_engine(|engine| Ok(engine.meter.is_killed())) == Ok(true)
 }
@@ -316,6 +322,7 @@ impl Engine {
     ) -> Result<Value, Failure> {
         // The scripts of a transaction share one time budget.
         match transaction.is_first_script() {
+            true if transaction.is_batch() => self.meter.begin_batch(),
             true => self.meter.begin(),
             false => self.meter.begin_next(),
         }

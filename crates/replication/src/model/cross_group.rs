@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use consort_core::PartitionId;
-use consort_data::cross_group::{DetachedGroups, Groups, Step, StepReply, Validity};
+use consort_data::cross_group::{DetachedGroups, Groups, Requests, Step, StepReply, Validity};
 use consort_data::database::name_of;
 use consort_data::route::{ScanGeneration, common_location, keys_of};
 use consort_data::script::is_script_command;
@@ -60,6 +60,37 @@ pub enum Verb {
     DependsOn(Vec<PartitionId>),
     /// Logs a piece of a large value for the [`Step::Move`] with this number. Needs cluster version 4.
     Stage { number: u64, piece: Bytes },
+    /// Runs requests in the leader's memory and locks the keys that they have used. The reply is that of
+    /// [`Batch::run`](consort_data::cross_group::Batch::run). Needs cluster version 5, like the next two.
+    RunBatch(RunBatch),
+    /// The attempt needs no more locks, so it is no longer wounded.
+    PinBatch,
+    /// Logs the effects of the first requests, whatever other groups do.
+    CommitBatch { count: u32 },
+}
+
+impl Verb {
+    pub(crate) fn commits_batch(&self) -> bool {
+        matches!(self, Verb::CommitBatch { .. } | Verb::RunBatch(RunBatch { mode: BatchMode::Commit, .. }))
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RunBatch {
+    pub requests: Requests,
+    pub mode: BatchMode,
+    /// See [`Run::hold_ms`].
+    pub hold_ms: u32,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum BatchMode {
+    /// It waits for locks, and may be wounded until [`Verb::PinBatch`].
+    Wait,
+    /// It is pinned at once, and so is refused where it would have to wait.
+    Pin,
+    /// No other group takes part, so all that has run commits at once.
+    Commit,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -141,6 +172,10 @@ impl RunReply {
 }
 
 impl Call {
+    pub(crate) fn commits_batch(&self) -> bool {
+        self.transaction_verb().is_some_and(Verb::commits_batch)
+    }
+
     pub(crate) fn transaction_verb(&self) -> Option<&Verb> {
         if let Call::Admin(Admin::Transaction(request)) = self { Some(&request.verb) } else { None }
     }

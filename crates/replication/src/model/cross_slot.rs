@@ -130,7 +130,7 @@ pub fn survives_split(name: &str) -> bool {
     Command::lookup(name.as_bytes()).is_some_and(|command| matches!(command.spread, Spread::Parts(_)))
 }
 
-pub(crate) fn has_script(call: &Call) -> bool {
+pub fn has_script(call: &Call) -> bool {
     match call {
         Call::Command { command, .. } => is_script_command(command),
         Call::Transaction { commands, .. } => commands.iter().any(|(command, _)| is_script_command(command)),

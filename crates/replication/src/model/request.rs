@@ -10,7 +10,7 @@ use consort_raft::group::Acknowledgement;
 use consort_resp::Value;
 
 use crate::model::consistency::{Consistency, SessionPosition};
-use crate::model::cross_group::TransactionRequest;
+use crate::model::cross_group::{TransactionRequest, Verb};
 use crate::model::export::ExportRequest;
 use crate::model::feed::FeedRequest;
 use crate::model::keyspace_move::MoveRequest;
@@ -115,6 +115,11 @@ impl Call {
                 Some(commands.iter().map(|(_, arguments)| size(arguments)).sum())
             }
             Call::Admin(Admin::Reads(reads)) => Some(size(&reads.segments)),
+            // Any other request of a coordinator may hold locks elsewhere.
+            Call::Admin(Admin::Transaction(request)) => match &request.verb {
+                Verb::RunBatch(run) if request.verb.commits_batch() => Some(run.requests.bytes()),
+                _ => None,
+            },
             Call::Fingerprint { .. } | Call::Admin(_) => None,
         }
     }

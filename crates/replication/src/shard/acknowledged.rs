@@ -64,6 +64,7 @@ pub(super) fn may_write(partition: PartitionId, call: &Call) -> bool {
     match call {
         _ if partition == CATALOGUE => false,
         Call::Command { .. } | Call::Transaction { .. } => !is_read_only(call),
+        _ if call.commits_batch() => true,
         _ => matches!(
             call.transaction_verb(),
             Some(Verb::Prepare { .. } | Verb::Commit { .. } | Verb::Resolve { commits: true } | Verb::Status)

@@ -86,6 +86,7 @@ impl Shard {
             Call::Transaction { commands, .. } => {
                 commands.iter().for_each(|(command, arguments)| changes.add(command, arguments));
             }
+            call if call.commits_batch() => changes.unlisted = Unlisted::Unobserved,
             call if matches!(
                 call.transaction_verb(),
                 Some(Verb::Commit { .. } | Verb::Resolve { commits: true })

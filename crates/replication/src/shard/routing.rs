@@ -215,7 +215,7 @@ impl Shard {
                 || matches!(destination_of(call, placement), Destination::Group(_)));
         let prepares = matches!(
             call.transaction_verb(),
-            Some(Verb::Prepare { .. } | Verb::Commit { .. } | Verb::Stage { .. })
+            Some(Verb::Prepare { .. } | Verb::Commit { .. } | Verb::Stage { .. } | Verb::RunBatch(_))
         );
         (writes_keys || prepares || !placement.has(partition)).then(|| {
             Reply::Refused(Refusal::new(ErrorCode::ClusterDown, format!("{reason}; nothing was done")))
@@ -294,7 +294,7 @@ impl Shard {
         let is_eligible = self.placement.elects(partition)
             && partition != CATALOGUE
             && self.placement.version >= Version::V2
-            && !matches!(work.call, Call::Admin(_))
+            && (!matches!(work.call, Call::Admin(_)) || work.call.commits_batch())
             && work.call.token().is_none()
             && work.weak_level().is_none();
         match self.replicas.ordered(partition) {

@@ -93,14 +93,16 @@ fn id_of(requester: &Requester) -> Option<Id> {
 
 fn key_of(step: &Step) -> Option<&Bytes> {
     match step {
-        Step::Run(words) | Step::Try(words) | Step::Write(words, _) | Step::Store(words) => {
-            let command = Command::lookup(words.first()?).filter(|it| it.check_arity(words).is_ok())?;
-            words.get(*keys_of(command, words).ok()?.first()?)
-        }
+        Step::Run(words) | Step::Try(words) | Step::Write(words, _) | Step::Store(words) => first_key(words),
         Step::Copy(key) | Step::Watch(key, _) | Step::Head(key, _) => Some(key),
         Step::Members(key, _) | Step::Piece(key, _) => Some(key),
         Step::Move { arguments, .. } => arguments.last(),
     }
+}
+
+fn first_key(words: &[Bytes]) -> Option<&Bytes> {
+    let command = Command::lookup(words.first()?).filter(|it| it.check_arity(words).is_ok())?;
+    words.get(*keys_of(command, words).ok()?.first()?)
 }
 
 impl Tracer {
@@ -146,6 +148,7 @@ impl Tracer {
         let (keys, key_count) = match (call, call.transaction_verb()) {
             (Call::Command { .. } | Call::Transaction { .. }, _) => sampling.some_keys(call.keys()),
             (_, Some(Verb::Run(run))) => sampling.some_keys(run.steps.iter().filter_map(key_of)),
+            (_, Some(Verb::RunBatch(run))) => sampling.some_keys(run.requests.words().filter_map(first_key)),
             _ => return,
         };
         let is_write = !is_read(call) || call.commands().any(|(command, _)| is_script_command(command));

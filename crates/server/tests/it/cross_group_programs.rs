@@ -67,6 +67,61 @@ fn one_kill_ends_an_endless_chain_of_calls_and_undoes_them() {
     assert_eq!(client.call("EXISTS a b"), Value::Integer(0));
 }
 
+fn script(source: &str, keys_and_arguments: &str) -> String {
+    format!("EVAL {} {keys_and_arguments}", source.replace(' ', "\t"))
+}
+
+#[test]
+fn pipelined_scripts_that_stay_in_their_slots_need_no_transaction() {
+    let cluster = Cluster::start(3, &format!("workers = 2\n{TWELVE}"));
+    let mut client = cluster.client(0);
+    client.call_until_success("DBSIZE");
+    let sources = [
+        ("strong", "return redis.call('incr', KEYS[1]) -- counts one call"),
+        ("session", "local run = redis.call return run('incr', table.concat(KEYS))"),
+    ];
+    for (count, (level, source)) in (1..).zip(sources) {
+        let pairs = (0..200).map(|key| [script(source, &format!("1 k{key}")), format!("EXPIRE k{key} 900")]);
+        client.call_until_ok(&format!("CLIENT CONSISTENCY {level}"));
+        let replies = client.pipeline(&Vec::from_iter(pairs.flatten()));
+        assert!(replies.chunks(2).all(|pair| pair == [count, 1].map(Value::Integer)), "{replies:?}");
+    }
+    assert_eq!(attempts(&mut client), 0);
+}
+
+#[test]
+fn script_that_leaves_its_slots_on_its_hundredth_run_keeps_its_place() {
+    let source = "local run = redis.call('incr', KEYS[1]) \
+        if run == 100 then redis.call('incrby', ARGV[1], 1000) end return run";
+    for cluster in [Cluster::start(1, TWELVE), Cluster::start_at_version(4, 1, TWELVE)] {
+        let mut client = cluster.client(0);
+        client.call_until_success("DBSIZE");
+        let commands = (1..=120).flat_map(|_| [script(source, "1 a b"), "INCR b".into()]);
+        let expected = (1..=120).flat_map(|run| [run, run + run / 100 * 1000]).map(Value::Integer);
+        assert_eq!(client.pipeline(&Vec::from_iter(commands)), Vec::from_iter(expected));
+    }
+}
+
+#[test]
+fn pipelined_scripts_fail_and_take_their_time_by_themselves() {
+    let cluster = Cluster::start(1, TWELVE);
+    let mut client = cluster.client(0);
+    client.call_until_success("DBSIZE");
+    let add = "redis.call('sadd', KEYS[1], table.concat(redis.call('time')))";
+    let endings =
+        ["", "error('no')", "", "local ends = os.clock() + 0.15 while os.clock() < ends do end", ""];
+    let sources = endings.map(|ending| format!("{add} {ending} return redis.call('scard', KEYS[1])"));
+    let commands =
+        Vec::from_iter(sources.iter().flat_map(|source| ["1 a", "1 b"].map(|key| script(source, key))));
+    let mut replies = client.pipeline(&commands);
+    assert!(replies.drain(2..4).all(|reply| is_error(&reply, "ERR")));
+    assert_eq!(replies, [1, 1, 2, 2, 3, 3, 4, 4].map(Value::Integer));
+    client.call_until_ok("CONFIG SET maxmemory 1");
+    eventually("the limit", || is_error(&client.call("SET c 1"), "OOM"));
+    let replies = client.pipeline(&[script(add, "1 a"), "DEL a".into(), "DEL b".into()]);
+    assert!(is_error(&replies[0], "OOM") && replies[1..] == [1, 1].map(Value::Integer), "{replies:?}");
+}
+
 #[test]
 fn value_larger_than_a_log_entry_is_renamed_and_overwritten() {
     let cluster = Cluster::start(1, TWELVE);

@@ -22,9 +22,10 @@ use crate::transaction_queues::{Job, Member, Outcome};
 /// The part of the request timeout in which a batch is retried. The failing group may concern only one job.
 const TIMEOUT_DIVISOR: u64 = 4;
 
-fn join<'j>(jobs: impl Iterator<Item = &'j Job> + Clone) -> Job {
+pub(super) fn join<'j>(jobs: impl Iterator<Item = &'j Job> + Clone) -> Job {
     let commands = jobs.clone().flat_map(|job| job.call.commands());
     let commands = commands.map(|(command, arguments)| (command, arguments.to_vec())).collect();
+    let parts = jobs.clone().flat_map(|job| job.parts.iter().cloned()).collect();
     let author = jobs.into_iter().find_map(|job| job.options.as_ref()?.author);
     let options = RequestOptions { author, ..RequestOptions::default() }.boxed();
     Job {
@@ -32,6 +33,7 @@ fn join<'j>(jobs: impl Iterator<Item = &'j Job> + Clone) -> Job {
         options,
         was_refused: false,
         is_batch: true,
+        parts,
     }
 }
 
@@ -54,7 +56,7 @@ fn is_coalesced(job: &Job) -> bool {
 }
 
 impl<N: Node> Coordinator<N> {
-    fn batch_deadline_ms(&self) -> u64 {
+    pub(super) fn batch_deadline_ms(&self) -> u64 {
         self.node.now_ms() + self.node.request_timeout_ms() / TIMEOUT_DIVISOR
     }
 
@@ -88,7 +90,7 @@ impl<N: Node> Coordinator<N> {
             for pair in arguments[1..].chunks_exact(2) {
                 let arguments = [&[Bytes::from_static(b"SET")], pair].concat();
                 let call = Call::Command { command, arguments, token: None };
-                replies.push(run(Job { call, options: None, ..job }).await);
+                replies.push(run(Job { was_refused: job.was_refused, ..Job::new(call, None) }).await);
             }
             // After a refusal, the rest of the pipeline gets no more time.
             complete(match replies.iter().all(|reply| matches!(reply, Reply::Refused(_))) {
@@ -203,6 +205,9 @@ impl<N: Node> Coordinator<N> {
         let is_done = matches!(reply, Reply::Done(_));
         match members {
             [only] => only.finish(Outcome::Answered(reply)),
+            [first, ..] if is_done && !first.job.parts.is_empty() => {
+                members.iter().for_each(|member| member.finish(Outcome::Answered(reply.clone())));
+            }
             _ => self.answer(members, divide(jobs, reply)),
         }
         is_done

@@ -1,12 +1,14 @@
 //! Coordinates a connection's [transactions across groups](consort_replication::model::cross_group).
 //!
 //! A coordinator stores nothing. `batch` joins transactions, `attempt` runs their commands under locks and
-//! commits them, and `outcome` finishes a transaction whose reply or coordinator was lost.
+//! commits them, and `outcome` finishes a transaction whose reply or coordinator was lost. `scripts` runs
+//! pipelines whose scripts may turn out to need a transaction.
 
 mod admission;
 mod attempt;
 mod batch;
 mod outcome;
+mod scripts;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -110,7 +112,7 @@ impl<N: Node> Coordinator<N> {
             until_ms = node.now_ms() + timeout_ms;
         }
         // With the age of its arrival it would end the attempts that were admitted before it.
-        let (began_ms, connection) = (node.cluster_ms(), node.author_of(self.client));
+        let began_ms = node.cluster_ms();
         let last_ms = until_ms.max(node.now_ms() + node.script_timeout_ms());
         let mut retries = Retries { hold_ms: MIN_HOLD_MS, last_ms, ..Retries::default() };
         let (mut reason, mut delay_ms) = (TIMED_OUT, 0);
@@ -122,10 +124,14 @@ impl<N: Node> Coordinator<N> {
             let reply = match awaited {
                 _ if self.has_left(&job.call) => return Reply::Refused(OTHER_STRATEGY),
                 Err(reply) => reply,
+                Ok(()) if !job.parts.is_empty() => {
+                    let locking = (reason == Refusal::LocksLost, retries.hold_ms);
+                    let attempt = self.attempt_batch(self.attempt_id(began_ms), job, locking, turn.on_commit);
+                    attempt.await.err().unwrap_or(Reply::Done(Value::OK))
+                }
                 Ok(()) => {
                     retries.up.append(&mut retries.down);
-                    let number = node.transaction_queues().next_number();
-                    let id = AttemptId { began_ms, node: node.id().0, connection, number };
+                    let id = self.attempt_id(began_ms);
                     Attempt::new(self, &placement, id, (job, turn), &mut retries).run().await
                 }
             };
@@ -149,6 +155,11 @@ impl<N: Node> Coordinator<N> {
             self.back_off(&mut delay_ms).await;
         }
         Reply::Refused(reason)
+    }
+
+    fn attempt_id(&self, began_ms: u64) -> AttemptId {
+        let (node, number) = (&*self.node, self.node.transaction_queues().next_number());
+        AttemptId { began_ms, node: node.id().0, connection: node.author_of(self.client), number }
     }
 
     fn count_lock_wait(&self, job: &Job, since_ms: u64) {

@@ -28,6 +28,7 @@ impl<H: Host> Dispatch<H> {
         input: &mut BytesMut,
         shard: impl ShardAccess,
     ) -> Progress {
+        self.sequence.is_in_turn = true;
         if !self.accepts_more() {
             return Progress::Stopped;
         }

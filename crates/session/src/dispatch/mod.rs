@@ -364,6 +364,7 @@ impl<H: Host> Dispatch<H> {
 
     /// Ends a turn of the connection: later commands get a new clock reading.
     pub fn end_turn(&mut self) {
+        self.send_gathered();
         self.host.end_turn(std::mem::take(&mut self.commands));
         (self.turn_ms, self.may_coalesce) = (None, true);
     }

@@ -3,7 +3,8 @@
 //! Each group keeps the order of the requests that it receives. A request therefore waits here only if it
 //! needs a [coordinator](crate::coordinator), follows one that may, or goes to another group than those in
 //! flight while the pipeline is [ordered](Host::orders_pipelines). Waiting for a commit at every change of
-//! group would be slow, so the requests that have gathered run as one transaction.
+//! group would be slow, so the requests that have gathered run as one transaction. Those behind a script of
+//! an unordered pipeline run as a batch that each group commits by itself.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -16,7 +17,9 @@ use consort_data::registry::Spread;
 use consort_data::route::keys_read;
 use consort_data::script::{is_script_command, may_compute_keys};
 use consort_replication::model::consistency::Consistency;
+use consort_replication::model::cross_slot::CrossSlotPolicy;
 use consort_replication::model::request::{Call, RequestOptions};
+use consort_replication::model::version::Version;
 
 use super::{Dispatch, Host};
 use crate::bug::Bug;
@@ -24,7 +27,7 @@ use crate::client::Client;
 use crate::coordinator::Coordinator;
 use crate::node::{Node, ReplyTarget, Routed};
 use crate::replies::{Repeatable, ReplySlot};
-use crate::transaction_queues::{Job, MAX_BATCH_COMMANDS, weight_of};
+use crate::transaction_queues::{Job, MAX_BATCH_COMMANDS, MAX_PART_COMMANDS, weight_of};
 
 #[derive(Debug)]
 pub(super) struct Outgoing<N: Node> {
@@ -44,6 +47,8 @@ pub(super) struct Outgoing<N: Node> {
 pub(super) struct Sequence<N: Node> {
     /// Set once the cluster has had several `raft` groups. Until then requests pass by.
     pub is_active: bool,
+    /// Until the turn ends, a script waits for the commands that have arrived with it.
+    pub is_in_turn: bool,
     /// With the time of their arrival.
     queue: VecDeque<(Outgoing<N>, u64)>,
     in_flight: InFlight,
@@ -64,7 +69,14 @@ enum InFlight {
 impl<N: Node> Sequence<N> {
     pub fn new() -> Self {
         let in_flight = InFlight::To(PartitionId(0));
-        Sequence { is_active: false, queue: VecDeque::new(), in_flight, last_slot: None, coordinator: None }
+        Sequence {
+            is_active: false,
+            is_in_turn: false,
+            queue: VecDeque::new(),
+            in_flight,
+            last_slot: None,
+            coordinator: None,
+        }
     }
 }
 
@@ -89,6 +101,13 @@ impl<N: Node> Outgoing<N> {
             && self.call.token().is_none()
             && self.call.watched_keys().next().is_none()
             && !wants_position
+    }
+
+    fn suits_script_batch(&self, node: &N) -> bool {
+        self.group.is_some()
+            && self.suits_coordinator(node)
+            && self.call.token().is_none()
+            && self.call.watched_keys().next().is_none()
     }
 
     /// Whether a computed key or a split may make its group refuse it.
@@ -122,10 +141,22 @@ impl<H: Host> Dispatch<H> {
             && scripts.any(|(command, arguments)| may_compute_keys(command, arguments))
     }
 
+    fn begins_script_batch(&self, request: &Outgoing<H::Node>) -> bool {
+        self.may_compute_keys(request) && self.batches_scripts() && request.suits_script_batch(&self.node)
+    }
+
+    fn batches_scripts(&self) -> bool {
+        let placement = self.node.borrow_placement();
+        // A batch records no cross-slot use.
+        let may_grow = placement.partition_count() == 1 && placement.cross_slot != CrossSlotPolicy::Untracked;
+        placement.version >= Version::V5 && !may_grow && !self.is_ordered_across_groups()
+    }
+
     /// Submits a request in its turn.
     pub(super) fn send(&mut self, request: Outgoing<H::Node>) {
         if let Some(group) = request.group
             && self.sequence.queue.is_empty()
+            && !(self.has_more_input && self.begins_script_batch(&request))
             && self.may_go(&request)
         {
             return self.send_directly(group, request);
@@ -175,37 +206,82 @@ impl<H: Host> Dispatch<H> {
         if let Some(Repeatable { slot, call, options, refusal }) = refused.map(|boxed| *boxed) {
             let was_refused = refusal.is_some_and(|it| it.needs_transaction());
             self.coordinate(
-                vec![(slot, Job { call, options, was_refused, is_batch: false })],
+                vec![(slot, Job { was_refused, ..Job::new(call, options) })],
                 self.node.now_ms(),
+                false,
             );
         }
-        while let Some((mut first, since_ms)) = self.sequence.queue.pop_front() {
-            if !self.may_go(&first) {
+        while let Some((first, since_ms)) = self.sequence.queue.pop_front() {
+            if !self.may_go(&first) || (self.sequence.is_in_turn && self.begins_script_batch(&first)) {
                 self.sequence.queue.push_front((first, since_ms));
                 break;
             }
             // A long pipeline that makes progress does not time out.
             let has_stalled = self.pipeline.borrow().has_failed_last;
             let since_ms = if has_stalled { since_ms } else { self.node.now_ms() };
+            let job = |it: Outgoing<_>| (it.target.slot, Job::new(it.call, it.options));
+            if let count @ 1.. = self.script_batch_behind(&first) {
+                let mut jobs = vec![job(first)];
+                for (next, _) in Vec::from_iter(self.sequence.queue.drain(..count)) {
+                    match next.group.filter(|_| !next.has_order(&self.node)) {
+                        Some(group) => self.send_queued(group, next),
+                        None => jobs.push(job(next)),
+                    }
+                }
+                self.coordinate(jobs, since_ms, true);
+                continue;
+            }
             let count = self.batch_behind(&first);
             if let (Some(group), 0) = (first.group, count) {
-                self.track_call(&first.call);
-                first.deadline = if has_stalled { first.deadline } else { self.node.deadline() };
-                self.send_directly(group, first);
+                self.send_queued(group, first);
                 continue;
             }
             let batch =
                 std::iter::once(first).chain(self.sequence.queue.drain(..count).map(|(next, _)| next));
-            let job = |it: Outgoing<_>| {
-                (
-                    it.target.slot,
-                    Job { call: it.call, options: it.options, was_refused: false, is_batch: false },
-                )
-            };
             let jobs = batch.map(job).collect();
-            self.coordinate(jobs, since_ms);
+            self.coordinate(jobs, since_ms, false);
         }
         self.pipeline.borrow_mut().has_queued = !self.sequence.queue.is_empty();
+    }
+
+    fn send_queued(&mut self, group: PartitionId, mut request: Outgoing<H::Node>) {
+        self.track_call(&request.call);
+        if !self.pipeline.borrow().has_failed_last {
+            request.deadline = self.node.deadline();
+        }
+        self.send_directly(group, request);
+    }
+
+    /// Submits the scripts that have waited for the end of the turn.
+    pub(super) fn send_gathered(&mut self) {
+        self.sequence.is_in_turn = false;
+        if !self.sequence.queue.is_empty() && self.node.busy_error().is_none() {
+            self.send_due();
+        }
+    }
+
+    /// How many of the waiting requests should leave together with `first`, because some are scripts.
+    fn script_batch_behind(&self, first: &Outgoing<H::Node>) -> usize {
+        let (node, mut commands) = (&*self.node, weight_of(&first.call));
+        if !self.batches_scripts()
+            || !first.suits_script_batch(node)
+            || !self.pipeline.borrow().is_answered_before(first.target.slot)
+        {
+            return 0;
+        }
+        let behind = || self.sequence.queue.iter().map(|(next, _)| next);
+        let fits = |next: &&Outgoing<H::Node>| {
+            // No script of the batch can reach the keys of another strategy.
+            let is_apart = next.group.is_some_and(|group| !node.borrow_placement().elects(group))
+                && next.routed.keyspaces == first.routed.keyspaces
+                && !matches!(next.call, Call::Admin(_));
+            commands += weight_of(&next.call);
+            commands <= MAX_PART_COMMANDS && (is_apart || next.suits_script_batch(node))
+        };
+        let count = behind().take_while(fits).count();
+        let is_followed =
+            [first].into_iter().chain(behind()).take(count).any(|it| self.begins_script_batch(it));
+        if is_followed { count } else { 0 }
     }
 
     /// Submits the accepted commands of a client that has left without reading its replies.
@@ -241,7 +317,7 @@ impl<H: Host> Dispatch<H> {
         if behind().take(count).chain([first]).all(is_plain) { 0 } else { count }
     }
 
-    fn coordinate(&mut self, jobs: Vec<(ReplySlot, Job)>, since_ms: u64) {
+    fn coordinate(&mut self, jobs: Vec<(ReplySlot, Job)>, since_ms: u64, is_per_group: bool) {
         jobs.iter().for_each(|(_, job)| self.track_call(&job.call));
         // No reply carries a session position.
         let (placement, router) = (self.node.placement(), &mut self.host.state_mut().router);
@@ -258,6 +334,10 @@ impl<H: Host> Dispatch<H> {
         let (coordinator, until_ms) = (self.coordinator(), since_ms + self.node.request_timeout_ms());
         let (mut slots, jobs): (VecDeque<_>, Vec<_>) = jobs.into_iter().unzip();
         let pipeline = self.pipeline.clone();
+        if is_per_group {
+            let complete = move |index: usize, reply| pipeline.borrow_mut().complete(slots[index], 0, reply);
+            return self.node.spawn(async move { coordinator.run_scripts(jobs, until_ms, complete).await });
+        }
         let complete = move |reply| {
             pipeline.borrow_mut().complete(slots.pop_front().expect("each job has one reply"), 0, reply);
         };

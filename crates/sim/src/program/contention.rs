@@ -24,10 +24,11 @@ const CHAIN: &str = "local first, sum = redis.call('incr', KEYS[1]), 0 redis.cal
     return {first, redis.call('incr', KEYS[2] .. 'runs'), sum}";
 
 pub async fn run(io: &Io) -> Checked {
-    let (counts, jobs) = Default::default();
+    let (counts, jobs, tickets) = Default::default();
     let mut clients = Vec::from_iter((0..8).map(|_| Task::new(count(io, &counts))));
     clients.extend((0..4).map(|_| Task::new(work(io, &jobs))));
     clients.extend([Task::new(run_chains(io)), Task::new(rename(io)), Task::new(send_pipelines(io))]);
+    clients.extend((0..3).map(|_| Task::new(send_scripts(io, &tickets))));
     run_all(clients).await
 }
 
@@ -184,6 +185,32 @@ async fn send_pipelines(io: &Io) -> Checked {
             ensure(is_ordered, || format!("pipeline {id} has got {replies:?}"))?;
         }
         io.think(1000).await;
+    }
+    Ok(())
+}
+
+/// Clients share counters under computed keys. A script leaves its slots when it draws a multiple of 25, so
+/// neither its text nor its arguments tell when.
+async fn send_scripts(io: &Io, tickets: &RefCell<BTreeSet<(u64, u64)>>) -> Checked {
+    const DRAW: &str = "local ticket = redis.call('incr', '{' .. ARGV[1] .. '}tickets') \
+        if ticket % 25 == 0 then redis.call('incr', ARGV[2]) end return ticket";
+    while io.is_running() {
+        let (mut socket, id, tags) = (io.connect().await, io.unique(), io.between(0, 5));
+        await_beat(io, 500).await;
+        let tags = Vec::from_iter((0..io.between(2, 12)).map(|_| io.between(0, tags)));
+        let own = format!("{{{}}}own:{id}", io.between(0, 3));
+        let draw = |tag| format!("EVAL {} 1 {{{tag}}}{id} {tag} {own}; INCR {own}", DRAW.replace(' ', "\t"));
+        let replies = call(io, &mut socket, &Vec::from_iter(tags.iter().map(draw)).join("; ")).await?;
+        let mut expected = 0;
+        for (tag, pair) in tags.iter().zip(replies.iter().flat_map(|replies| replies.chunks(2))) {
+            let ticket = number_in(&pair[0])?;
+            let has_left = ticket.is_multiple_of(25);
+            io.count(if has_left { "check.scripts_that_left" } else { "check.scripts_that_stayed" });
+            expected += 1 + u64::from(has_left);
+            ensure(tickets.borrow_mut().insert((*tag, ticket)) && number_in(&pair[1])? == expected, || {
+                format!("pipeline {id} on the tags {tags:?} has got {replies:?}")
+            })?;
+        }
     }
     Ok(())
 }

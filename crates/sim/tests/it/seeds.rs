@@ -216,6 +216,7 @@ fn programs_block_wait_subscribe_and_cache_under_faults() {
                 "check.chains",
                 "check.renamed_values",
                 "check.computed_keys",
+                "check.scripts_that_stayed",
             ],
         ),
         (Focus::Pipelines, &["check.pipelined_reads", "client.shared_read_index"]),

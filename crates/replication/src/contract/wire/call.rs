@@ -7,7 +7,7 @@ use consort_raft::group::Acknowledgement;
 use consort_resp::{Limits, Protocol, Value, ValueDecoder};
 
 use crate::model::consistency::{Consistency, SessionPosition};
-use crate::model::cross_group::TransactionRequest;
+use crate::model::cross_group::{TransactionRequest, Verb};
 use crate::model::export::ExportRequest;
 use crate::model::feed;
 use crate::model::keyspace_move::MoveRequest;
@@ -53,6 +53,8 @@ const CROSS_GROUP: u8 = 62;
 /// From cluster version 4 on.
 const CROSS_GROUP_WITH_TIME: u8 = 63;
 const READS: u8 = 77;
+/// From cluster version 5 on.
+const SCRIPT_BATCH: u8 = 92;
 
 /// The most common reply, which needs no allocation in either direction.
 const ENCODED_OK: &[u8] = b"+OK\r\n";
@@ -111,7 +113,11 @@ pub(crate) fn encode_call(call: &Call, options: &RequestOptions) -> Bytes {
             put_string(&feed::encode(request), &mut out);
         }
         Call::Admin(Admin::Transaction(request)) => {
-            out.put_u8(if request.time_ms.is_some() { CROSS_GROUP_WITH_TIME } else { CROSS_GROUP });
+            out.put_u8(match request.verb {
+                _ if request.time_ms.is_some() => CROSS_GROUP_WITH_TIME,
+                Verb::RunBatch(_) | Verb::PinBatch | Verb::CommitBatch { .. } => SCRIPT_BATCH,
+                _ => CROSS_GROUP,
+            });
             request.time_ms.into_iter().for_each(|time_ms| out.put_u64_le(time_ms));
             put_string(&feed::encode(request), &mut out);
         }
@@ -199,7 +205,9 @@ pub(crate) fn decode_call(mut bytes: Bytes) -> Option<(Call, RequestOptions)> {
         TRANSFER => Call::Admin(Admin::Transfer { to: get_node(&mut bytes)? }),
         SESSION_POSITION => Call::Admin(Admin::SessionPosition),
         EXPORT => Call::Admin(Admin::Export(Box::new(ExportRequest::decode(&get_string(&mut bytes)?)?))),
-        CROSS_GROUP => Call::Admin(Admin::Transaction(feed::decode(&get_string(&mut bytes)?)?)),
+        CROSS_GROUP | SCRIPT_BATCH => {
+            Call::Admin(Admin::Transaction(feed::decode(&get_string(&mut bytes)?)?))
+        }
         CROSS_GROUP_WITH_TIME => {
             let time_ms = Some(bytes.try_get_u64_le().ok()?);
             TransactionRequest { time_ms, ..feed::decode(&get_string(&mut bytes)?)? }.into_call()
@@ -311,7 +319,9 @@ fn put_options(options: &RequestOptions, out: &mut BytesMut) {
 pub(super) fn options_since(call: &Bytes) -> Version {
     let mut rest = call.clone();
     let options = get_options(&mut rest).unwrap_or_default();
-    if matches!(rest.first(), Some(&(CROSS_GROUP_WITH_TIME | READS))) {
+    if rest.first() == Some(&SCRIPT_BATCH) {
+        Version::V5
+    } else if matches!(rest.first(), Some(&(CROSS_GROUP_WITH_TIME | READS))) {
         Version::V4
     } else if options.waiter.is_some()
         || matches!(rest.first(), Some(&(WAIT_LIST | SCRIPTS | FEED | CROSS_GROUP)))

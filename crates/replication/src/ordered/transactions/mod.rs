@@ -3,8 +3,9 @@
 //! The leader keeps each attempt's locks and share in memory, and may drop them until the attempt is
 //! prepared. Intents and decisions are in the table, from which a new leader restores their locks. `requests`
 //! serves coordinators, `waiting` holds the requests that need locked keys, and `time` decides
-//! at what time steps run.
+//! at what time steps run. `batch` uses the same locks for pipelines with scripts.
 
+mod batch;
 mod intent;
 mod locks;
 mod requests;
@@ -18,7 +19,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use consort_core::{Now, PartitionId, Time, planted};
 use consort_data::cross_group::records::{self, Records};
-use consort_data::cross_group::{LockSet, Share, lock_of};
+use consort_data::cross_group::{Batch, LockSet, Share, lock_of};
 use consort_data::{Mutation, MutationBuilder, Operation, View, database};
 use consort_resp::ErrorCode;
 
@@ -64,11 +65,17 @@ pub(super) struct Transactions {
     drains_until: Time,
     upkeep_at: Time,
     script: ScriptKeys,
+    /// Each has used a sequence number for `TIME`, but no log index.
+    pub batched_requests: u64,
 }
 
 #[derive(Debug)]
 struct Attempt {
     share: Share,
+    /// Takes the place of the share.
+    batch: Option<Box<Batch>>,
+    /// It waits for no lock in any group, so it is not wounded.
+    is_pinned: bool,
     time: AttemptTime,
     /// Steps that run again draw the same elements, and so lead to the same keys.
     seed: u64,
@@ -85,8 +92,9 @@ struct Attempt {
 /// What the scripts of an ordinary request have accessed.
 #[derive(Debug, Default)]
 struct ScriptKeys {
-    /// Collected only while keys are locked.
+    /// Collected only while keys are locked, and in a batch.
     locks: RefCell<LockSet>,
+    is_in_batch: bool,
     needs_other_groups: Cell<bool>,
 }
 
@@ -104,14 +112,14 @@ impl Transactions {
 
     /// A script accesses this key.
     pub fn on_script_key(&self, key: &[u8]) {
-        if self.has_locks() {
+        if self.has_locks() || self.script.is_in_batch {
             self.script.locks.borrow_mut().add_written(key);
         }
     }
 
     /// A script may access any key under a prefix.
     pub fn on_script_prefix(&self) {
-        self.script.locks.borrow_mut().is_whole |= self.has_locks();
+        self.script.locks.borrow_mut().is_whole |= self.has_locks() || self.script.is_in_batch;
     }
 
     /// A script needs a key of another group.
@@ -246,8 +254,18 @@ impl Replica {
             self.transactions.locks.add(id_of(name), &locks);
             let (share, hold, home) = (Share::default(), Duration::ZERO, Some(home));
             let time = AttemptTime::of_intent(time_ms);
-            let attempt =
-                Attempt { share, time, seed: 0, hold, due_at: now, home, is_orphan: false, seen_index: 0 };
+            let attempt = Attempt {
+                share,
+                batch: None,
+                is_pinned: false,
+                time,
+                seed: 0,
+                hold,
+                due_at: now,
+                home,
+                is_orphan: false,
+                seen_index: 0,
+            };
             self.transactions.attempts.insert(id_of(name), attempt);
         }
         for (name, others) in Records::open(&decisions, &view).all() {

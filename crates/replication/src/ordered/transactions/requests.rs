@@ -27,15 +27,15 @@ use crate::ordered::Replica;
 use crate::ordered::feed::FeedRoom;
 use crate::ordered::write::known_reply;
 
-const NOT_NOW: Refusal = Refusal::constant(
+pub(super) const NOT_NOW: Refusal = Refusal::constant(
     ErrorCode::TryAgain,
     "a group of the transaction waits for a split, a move, a backup or eviction, nothing was done",
 );
 /// A coordinator is silent for this many round trips of the other groups.
-const ROUND_TRIPS: u32 = 6;
+pub(super) const ROUND_TRIPS: u32 = 6;
 
 /// How a request ends.
-enum Outcome {
+pub(super) enum Outcome {
     Answer(Value),
     Fail(Reply),
     /// Once leadership is confirmed and this index is applied.
@@ -62,6 +62,9 @@ impl Replica {
         if !self.is_serving() || (matches!(verb, Verb::Stage { .. }) && self.must_delay_writes(now)) {
             return self.gate.park(work);
         }
+        if self.is_for_another_term(&work) {
+            return outbox.redirected.push((self.partition, work, self.raft.leader()));
+        }
         self.record_keys();
         let time_ms = time_ms.filter(|_| !planted!(self.options.raft, Bug::GroupUsesOwnTime));
         if let Some(time_ms) = time_ms
@@ -75,7 +78,12 @@ impl Replica {
             }
         }
         let outcome = match &verb {
-            Verb::Run(_) | Verb::Prepare { .. } | Verb::Commit { .. } | Verb::Stage { .. }
+            Verb::Run(_)
+            | Verb::Prepare { .. }
+            | Verb::Commit { .. }
+            | Verb::Stage { .. }
+            | Verb::RunBatch(_)
+            | Verb::CommitBatch { .. }
                 if !self.owns_routed(&work, outbox) =>
             {
                 Err(NOT_NOW)
@@ -88,6 +96,9 @@ impl Replica {
             }
             Verb::Resolve { commits } => self.prepare_resolution(id, *commits, now, outbox),
             Verb::Stage { number, piece } => self.prepare_piece(id, *number, piece),
+            Verb::RunBatch(run) => self.run_batch(id, (run, &work.call), now, outbox),
+            Verb::PinBatch => self.pin_batch(id, now),
+            Verb::CommitBatch { count } => self.commit_batch(id, (*count as usize, Value::OK), now, outbox),
             Verb::Status => Ok(self.decide(id)),
             Verb::Drain { is_dropped } => {
                 let is_drained = self.drain_transactions(*is_dropped, now.time);
@@ -127,6 +138,9 @@ impl Replica {
     }
 
     fn on_proposed(&mut self, id: AttemptId, verb: Verb, now: Now) {
+        if verb.commits_batch() {
+            return;
+        }
         let state = &mut self.transactions;
         let attempt = state.attempts.get_mut(&id).expect("it has been checked");
         let due_at = now.time + attempt.hold;
@@ -225,6 +239,8 @@ impl Replica {
         let hold = Duration::from_millis(run.hold_ms.into()) + self.raft.round_trip() * ROUND_TRIPS;
         let attempt = Attempt {
             share,
+            batch: None,
+            is_pinned: false,
             time,
             seed,
             hold,
@@ -300,12 +316,23 @@ impl Replica {
         self.transactions.attempts.get_mut(&id).ok_or(Refusal::LocksLost)?.share.keep(share.valid_steps);
         let (stamp, attempt) = (self.stamp(now), &self.transactions.attempts[&id]);
         let view = self.share_view(attempt.time.local_ms, now, &outbox.locations);
-        let mut prepared = replay(attempt.share.changes(), &view, &stamp);
+        let prepared = replay(attempt.share.changes(), &view, &stamp);
         drop(view);
+        self.check_write(prepared, share.begins_by_growing, now, outbox)
+    }
+
+    /// Also adds the feed entries.
+    pub(super) fn check_write(
+        &mut self,
+        mut prepared: Prepared,
+        begins_by_growing: bool,
+        now: Now,
+        outbox: &mut Outbox,
+    ) -> Result<Prepared, Refusal> {
         if let Value::Error(text) = &prepared.reply {
             return Err(Refusal::decode(text));
         }
-        prepared.declares_growth = prepared.grows && share.begins_by_growing;
+        prepared.declares_growth = prepared.grows && begins_by_growing;
         if let Some(refusal) = self.oom_refusal(outbox)
             && must_refuse(&prepared, self.memory_pressure(outbox).map(|(_, usage)| usage))
         {

@@ -1,7 +1,7 @@
 //! Requests that need locked keys.
 //!
-//! Conflicts follow wound-wait: a request ends the younger attempts in its way, unless they are prepared, and
-//! waits for the rest. A prepared attempt needs no more locks, so no wait is part of a cycle. An ordinary
+//! Conflicts follow wound-wait: a request ends the younger attempts in its way, unless they are prepared or
+//! pinned, and waits for the rest. Those need no more locks, so no wait is part of a cycle. An ordinary
 //! request holds no locks, and is as old as its first wait. Later requests of its connection wait behind it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -132,7 +132,7 @@ impl Replica {
             return true;
         }
         let others = || state.locks.conflicts(locks).filter(|id| *id != age);
-        if others().any(|id| id < age || is_prepared(&id)) {
+        if others().any(|id| id < age || is_prepared(&id) || state.attempts[&id].is_pinned) {
             return true;
         }
         BTreeSet::from_iter(others()).into_iter().for_each(|id| drop(state.release(id)));

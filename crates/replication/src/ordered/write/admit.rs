@@ -121,7 +121,7 @@ impl Replica {
     }
 
     /// The sender of such a request may already have retried it.
-    fn is_for_another_term(&self, work: &Work) -> bool {
+    pub(in crate::ordered) fn is_for_another_term(&self, work: &Work) -> bool {
         work.options.term.is_some_and(|term| term.get() != self.raft.term())
             && matches!(work.requester, Requester::Remote { .. })
     }

@@ -119,7 +119,7 @@ impl Replica {
 
     pub(in crate::ordered) fn stamp(&mut self, now: Now) -> Stamp {
         let time_ms = self.clock_ms(now);
-        let sequence = self.raft.last_index() + 1;
+        let sequence = self.raft.last_index() + 1 + self.transactions.batched_requests;
         Stamp {
             time_ms,
             logical: 0,

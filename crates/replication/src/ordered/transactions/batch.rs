@@ -1,0 +1,122 @@
+//! Runs a group's requests from a pipeline with scripts, and keeps their effects under locks until the
+//! coordinator knows that no earlier script of another group has left its slots.
+
+use std::time::Duration;
+
+use consort_core::Now;
+use consort_data::Prepared;
+use consort_data::cross_group::{Batch, Commands, LockSet, Share};
+use consort_resp::Value;
+
+use super::Attempt;
+use super::requests::{NOT_NOW, Outcome, ROUND_TRIPS};
+use super::time::AttemptTime;
+use crate::contract::outbox::Outbox;
+use crate::model::cross_group::{AttemptId, BatchMode, RunBatch};
+use crate::model::refusal::Refusal;
+use crate::model::request::Call;
+use crate::ordered::Replica;
+
+impl Replica {
+    pub(super) fn run_batch(
+        &mut self,
+        id: AttemptId,
+        (run, call): (&RunBatch, &Call),
+        now: Now,
+        outbox: &mut Outbox,
+    ) -> Result<Outcome, Refusal> {
+        if self.must_delay_writes(now) {
+            return Err(NOT_NOW);
+        }
+        let malformed = || Refusal::generic("a command of the batch is malformed, nothing was done");
+        let requests = run.requests.unpack().ok_or_else(malformed)?;
+        let commands = || requests.iter().flatten().map(|(command, arguments)| (*command, &arguments[..]));
+        let (time, is_pinned) = (AttemptTime::begin(self.state.clock(), now), run.mode == BatchMode::Pin);
+        let wait = |locks| if is_pinned { Err(Refusal::LocksLost) } else { Ok(Outcome::Wait(locks)) };
+
+        let (mut locks, view) = (LockSet::default(), self.pending_view(time.local_ms));
+        commands().for_each(|(command, arguments)| locks.add_command(command, arguments, &view));
+        drop(view);
+        if self.must_wait(id, call, &locks) {
+            return wait(locks);
+        }
+        let (batch, replies) = self.prepare_batch(&requests, &mut locks, now, outbox);
+        if self.must_wait(id, call, &locks) {
+            return wait(locks);
+        }
+        self.record_commands(commands(), now);
+        self.state.observe(time.local_ms, now.time);
+        let hold = Duration::from_millis(run.hold_ms.into()) + self.raft.round_trip() * ROUND_TRIPS;
+        let attempt = Attempt {
+            share: Share::default(),
+            batch: Some(Box::new(batch)),
+            is_pinned,
+            time,
+            seed: 0,
+            hold,
+            due_at: now.time + hold,
+            home: None,
+            is_orphan: false,
+            seen_index: if self.proposals.pending().is_empty() { 0 } else { self.raft.last_index() },
+        };
+        self.transactions.locks.add(id, &locks);
+        self.transactions.attempts.insert(id, attempt);
+        let mut reply = Value::Array(replies);
+        consort_data::reply_memory::admit(&mut reply, false);
+        match run.mode {
+            BatchMode::Commit if !reply.is_error() => self.commit_batch(id, (usize::MAX, reply), now, outbox),
+            _ => Ok(Outcome::Answer(reply)),
+        }
+    }
+
+    /// Adds the keys that scripts compute to `locks`.
+    fn prepare_batch(
+        &mut self,
+        requests: &[Commands],
+        locks: &mut LockSet,
+        now: Now,
+        outbox: &Outbox,
+    ) -> (Batch, Vec<Value>) {
+        let stamp = self.stamp(now);
+        self.transactions.script.is_in_batch = true;
+        let (locations, script) = (self.conservative_locations(&outbox.locations), &self.transactions.script);
+        let mut view = self.write_view(stamp.time_ms, &outbox.locations, now);
+        (view.locator, view.min_rename_bytes) = (&locations, self.min_rename_bytes());
+        script.locks.replace(std::mem::take(locks));
+        let (batch, replies) = Batch::run(requests, (&view, &stamp), || script.needs_other_groups.take());
+        drop(view);
+        *locks = std::mem::take(&mut self.transactions.script).locks.into_inner();
+        self.transactions.batched_requests += replies.len() as u64;
+        (batch, replies)
+    }
+
+    pub(super) fn pin_batch(&mut self, id: AttemptId, now: Now) -> Result<Outcome, Refusal> {
+        let attempt = self.transactions.attempts.get_mut(&id).ok_or(Refusal::LocksLost)?;
+        (attempt.is_pinned, attempt.due_at) = (true, now.time + attempt.hold);
+        Ok(Outcome::Answer(Value::OK))
+    }
+
+    /// Ends the attempt, whatever the outcome. Waiting requests resume only after the proposal.
+    pub(super) fn commit_batch(
+        &mut self,
+        id: AttemptId,
+        (count, reply): (usize, Value),
+        now: Now,
+        outbox: &mut Outbox,
+    ) -> Result<Outcome, Refusal> {
+        let Some(Attempt { batch: Some(batch), seen_index, .. }) = self.transactions.release(id) else {
+            return Err(Refusal::LocksLost);
+        };
+        if self.must_delay_writes(now) {
+            return Err(NOT_NOW);
+        }
+        // A request that is entitled to a margin above a memory limit gets it when it runs alone.
+        let prepared = self.check_write(batch.keep(count), true, now, outbox)?;
+        if prepared.mutation.is_none() {
+            outbox.count(self.partition, prepared.counts);
+            return Ok(Outcome::Confirm(reply, seen_index));
+        }
+        self.keyspace_move.on_prepared(self.partition, prepared.mutation.as_ref());
+        Ok(Outcome::Propose(Box::new(Prepared { reply, ..prepared }), None))
+    }
+}
