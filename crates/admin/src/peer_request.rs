@@ -28,6 +28,8 @@ pub enum Request {
     /// From cluster version 4 on, like the next.
     Top,
     SlotTotals,
+    /// From cluster version 5 on.
+    LongestScript(ScriptKind),
 }
 
 /// Whether there are peers and all of them understand these messages.

@@ -54,10 +54,14 @@ fn load(call: &mut Call<'_>) -> Action {
     broadcast(call, Request::Load(text.to_vec()), bulk(digest))
 }
 
-/// The other nodes are asked only if this one runs no long script.
+/// The other nodes are asked only if this one runs no script that is too long.
 pub(super) fn kill(call: &Call<'_>, kind: ScriptKind) -> Action {
-    match call.context.long_scripts.kill(kind) {
+    let scripts = &call.context.long_scripts;
+    match scripts.kill(kind, call.context.settings.busy_reply_threshold_ms.get()) {
         Ok(()) => Value::OK.into(),
+        Err(NOT_BUSY) if scripts.longest(kind).is_some() => {
+            Action::Scripts(Request::Kill(kind), error(NOT_BUSY))
+        }
         Err(NOT_BUSY) => broadcast(call, Request::Kill(kind), error(NOT_BUSY)),
         Err(busy) => error(busy).into(),
     }

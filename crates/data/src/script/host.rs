@@ -56,8 +56,10 @@ pub struct RunningScript<'a> {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Abort {
-    /// By `SCRIPT KILL` or `FUNCTION KILL`, or because the node is stopping.
+    /// By `SCRIPT KILL` or `FUNCTION KILL`.
     Killed,
+    /// The node is stopping.
+    Stopping,
     TooLong,
 }
 

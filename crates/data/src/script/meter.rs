@@ -45,7 +45,7 @@ pub struct Meter {
     max_steps: Cell<u64>,
     /// Ends only the running script.
     is_stopped: Cell<bool>,
-    /// Also ends the later scripts of a transaction.
+    /// Except for a kill, it also ends the later scripts of a transaction.
     abort: Cell<Option<Abort>>,
     /// The step count at which the clock is next checked.
     next_check: Cell<u64>,
@@ -69,6 +69,9 @@ pub(super) fn killed_error(is_function: bool) -> &'static str {
 impl Meter {
     /// Starts another script on the remaining budget of the previous ones.
     pub fn begin_next(&self) {
+        if self.abort.get() == Some(Abort::Killed) {
+            self.begin();
+        }
         self.is_stopped.set(false);
     }
 
@@ -171,7 +174,7 @@ impl Meter {
     }
 
     pub fn is_killed(&self) -> bool {
-        self.abort.get() == Some(Abort::Killed)
+        matches!(self.abort.get(), Some(Abort::Killed | Abort::Stopping))
     }
 
     /// The reply of a script that was aborted.
@@ -181,7 +184,7 @@ impl Meter {
             _ if matches!(self.subject.get(), Subject::NewLibrary | Subject::StoredLibrary) => {
                 "ERR FUNCTION LOAD timeout: the library takes too long to register its functions"
             }
-            Abort::Killed => killed_error(is_function),
+            Abort::Killed | Abort::Stopping => killed_error(is_function),
             Abort::TooLong => "ERR the script takes too long, nothing was done: do less work per call",
         }))
     }

@@ -8,6 +8,7 @@
 //! | `Page` | after a start | a few peers | the next loaded scripts |
 //! | `RunId` | regularly in standalone mode, from version 4 | all peers | its run id and node id |
 //! | `Kill` | for `SCRIPT KILL` or `FUNCTION KILL` | all peers | one empty script if any was killed |
+//! | `LongestScript` | after a `Kill` without effect, from version 5 | all peers | its duration so far |
 //! | `Prefixes` | for `KEYSPACE PREFIXES` | all peers | its encoded samples, in place of a script |
 //! | `Clients` | for `PUBSUB` and `CLIENT` in standalone mode, from version 3 | all peers | its encoded answer |
 //! | `Top`, `SlotTotals` | for reports of the load, from version 4 | all peers | its encoded samples |
@@ -30,7 +31,7 @@ use consort_replication::model::refusal::Refusal;
 use consort_replication::model::request::Reply;
 use consort_resp::ErrorCode;
 use consort_state::client_query::{Answer, ClientQuery};
-use consort_state::long_scripts::ScriptKind;
+use consort_state::long_scripts::{PendingKill, ScriptKind};
 use consort_state::prefixes::Sample;
 use consort_state::scripts::{Name, Origin, Scripts};
 use consort_state::sentinel::is_one_server;
@@ -45,6 +46,7 @@ use crate::peer::Sink;
 /// The first byte of a peer frame that holds a [`Message`].
 pub const FRAME_TAG: u8 = 0xcb;
 const RESEND_INTERVAL: Duration = Duration::from_millis(250);
+const KILL_INTERVAL: Duration = Duration::from_millis(50);
 /// A report of the load is needed most when a node is slow, so it does not wait long for one.
 const GATHER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The first and the longest pause between comparisons of run ids.
@@ -83,8 +85,35 @@ pub async fn broadcast(sink: &impl Sink, update: Request) {
     call(sink, peers(context), update, deadline(context), |_| false).await;
 }
 
-/// Returns whether a peer has killed a script.
-pub async fn kill(sink: &impl Sink, kind: ScriptKind) -> bool {
+/// Waits until the scripts that are running have ended, or one is too long. Returns whether that was killed.
+pub async fn kill(sink: &impl Sink, kind: ScriptKind, local: &PendingKill) -> bool {
+    let (context, began) = (&sink.node().context, Instant::now());
+    loop {
+        if local.has_killed()
+            || kill_own(context, kind)
+            || (is_enabled(context) && kill_on_peers(sink, kind).await)
+        {
+            return true;
+        }
+        let (waited, mut longest) = (began.elapsed(), context.long_scripts.longest(kind));
+        if context.cluster.state().placement.version >= Version::V5 {
+            gather(sink, Request::LongestScript(kind), |other: Option<Duration>| {
+                longest = longest.max(other)
+            })
+            .await;
+        }
+        if longest < Some(waited) {
+            return local.has_killed();
+        }
+        sleep(KILL_INTERVAL).await;
+    }
+}
+
+fn kill_own(context: &Context, kind: ScriptKind) -> bool {
+    context.long_scripts.kill(kind, context.settings.busy_reply_threshold_ms.get()).is_ok()
+}
+
+async fn kill_on_peers(sink: &impl Sink, kind: ScriptKind) -> bool {
     let (context, mut was_killed) = (&sink.node().context, false);
     let on_response = |response: Response| {
         was_killed |= !response.is_empty();
@@ -281,9 +310,8 @@ fn respond(node: &Shared, from: NodeId, request: Request) -> Response {
             context.pause.end();
             Response::new()
         }
-        Request::Kill(kind) => {
-            context.long_scripts.kill(kind).map(|()| (Vec::new(), Origin::Eval)).into_iter().collect()
-        }
+        Request::Kill(kind) => Vec::from_iter(kill_own(context, kind).then(|| (Vec::new(), Origin::Eval))),
+        Request::LongestScript(kind) => encoded_response(&context.long_scripts.longest(kind)),
         Request::Load(text) => {
             scripts.insert(&text, Origin::Load);
             Response::new()

@@ -28,7 +28,7 @@ use consort_state::long_scripts::ScriptKind;
 use super::Worker;
 use super::inbox::{Accepted, Delivery};
 
-/// A script can be killed after this long, or after the threshold if that is shorter.
+/// Peers are answered during a script after this long, or after the threshold if that is shorter.
 const LONG_SCRIPT: Duration = Duration::from_millis(100);
 /// The script runs this many times as long as it took to poll the sockets, before they are polled again.
 const RUN_PER_POLL: u32 = 10;
@@ -112,24 +112,24 @@ impl Host for ScriptHost {
     }
 
     fn poll(&self, script: RunningScript<'_>) -> Result<(), Abort> {
-        let Some(worker) = self.worker.upgrade() else { return Err(Abort::Killed) };
+        let Some(worker) = self.worker.upgrade() else { return Err(Abort::Stopping) };
         if script.elapsed > worker.script_time_limit() {
             return Err(Abort::TooLong);
         }
         let (context, began) = (&worker.node.context, monotonic());
-        let threshold = Duration::from_millis(context.settings.busy_reply_threshold_ms.get());
-        let is_overdue = !threshold.is_zero() && script.elapsed >= threshold;
+        let threshold_ms = context.settings.busy_reply_threshold_ms.get();
+        let is_overdue = threshold_ms > 0 && script.elapsed >= Duration::from_millis(threshold_ms);
         if (script.elapsed < LONG_SCRIPT && !is_overdue)
             || self.next_poll.get().is_some_and(|next| began < next)
         {
             return Ok(());
         }
-        let is_killed = || context.long_scripts.update(worker.index, &script);
-        if !is_killed() {
+        let check = || context.long_scripts.update(worker.index, &script, threshold_ms);
+        if check().is_ok() {
             worker.queues_in_inbox.set(true);
             worker.polled_peers.poll_all();
         }
-        if is_overdue && !is_killed() {
+        if is_overdue && check().is_ok() {
             if !self.has_warned.replace(true) {
                 let elapsed_ms = script.elapsed.as_millis() as u64;
                 tracing::warn!(
@@ -141,7 +141,7 @@ impl Host for ScriptHost {
         }
         let now = monotonic();
         self.next_poll.set(Some(now + (now - began) * RUN_PER_POLL));
-        if is_killed() { Err(Abort::Killed) } else { Ok(()) }
+        check()
     }
 
     fn on_end(&self) {

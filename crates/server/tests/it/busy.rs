@@ -161,6 +161,56 @@ fn busy_node_serves_the_commands_that_redis_allows() {
 }
 
 #[test]
+fn kill_spares_scripts_below_the_threshold() {
+    let settings = "partitions = 12\n[timing]\nelection_timeout = '2s'\nbusy_reply_threshold = '25s'";
+    let cluster = Cluster::start(3, settings);
+    let mut caller = cluster.client(0);
+    caller.call_until_success("DBSIZE");
+    let slow = "local ends = os.clock() + 0.5 while os.clock() < ends do end return 1";
+    let chain = "local n = 0 for i = 1, 200 do n = redis.call('incrby', 'b', (n + i) % 97) end return 1";
+    let library = format!("#!lua name=lib\nredis.register_function('slow', function() {slow} end)");
+    assert_eq!(caller.call_args(&[b"FUNCTION", b"LOAD", library.as_bytes()]), bulk("lib"));
+    for (call, kill) in [
+        (["EVAL", slow], "SCRIPT KILL"),
+        (["EVAL", chain], "SCRIPT KILL"),
+        (["FCALL", "slow"], "FUNCTION KILL"),
+    ] {
+        // At least one of the two nodes does not run the script.
+        for mut operator in [1, 2].map(|node| cluster.client(node)) {
+            send(&mut caller, &[call[0], call[1], "1", "a"]);
+            std::thread::scope(|scope| {
+                let running = scope.spawn(|| assert_eq!(reply(&mut caller), Value::Integer(1)));
+                while !running.is_finished() {
+                    assert!(is_error(&operator.call(kill), "NOTBUSY"), "{call:?}");
+                    sleep(Duration::from_millis(5));
+                }
+            });
+        }
+    }
+}
+
+#[test]
+fn kill_spares_the_scripts_behind_an_endless_one() {
+    for ordered in ["yes", "no"] {
+        let settings = format!(
+            "partitions = 12\nordered_pipelines = '{ordered}'\ntiming.busy_reply_threshold = '300ms'"
+        );
+        let cluster = Cluster::start(1, &settings);
+        let mut caller = cluster.client(0);
+        caller.call_until_success("DBSIZE");
+        let count = "return redis.call('INCR', KEYS[1])";
+        let calls =
+            [count, ENDLESS, count].map(|source| request_of(&[b"EVAL", source.as_bytes(), b"1", b"k"]));
+        caller.send(&calls.concat()).expect("it is connected");
+        busy_node(&cluster);
+        assert_eq!(cluster.client(0).call("SCRIPT KILL"), Value::OK);
+        assert_eq!(reply(&mut caller), Value::Integer(1));
+        assert!(error_of(&reply(&mut caller)).contains("killed by user"));
+        assert_eq!(reply(&mut caller), Value::Integer(2));
+    }
+}
+
+#[test]
 fn requests_from_other_workers_get_busy() {
     let cluster =
         Cluster::start(1, "replication_factor = 1\nworkers = 2\n[timing]\nbusy_reply_threshold = \"10ms\"");

@@ -62,7 +62,7 @@ pub(super) fn broadcast(dispatch: &mut Dispatch, update: Request, reply: Value) 
     };
     let local = worker.node.context.long_scripts.kill_next(kind);
     reply_with(dispatch, async move {
-        let has_killed = script_exchange::kill(&*worker, kind).await || local.has_killed();
+        let has_killed = script_exchange::kill(&*worker, kind, &local).await;
         Reply::Done(if has_killed { Value::OK } else { reply })
     });
 }
