@@ -20,10 +20,10 @@ const DASHBOARD_INTERVAL: Duration = Duration::from_secs(1);
 /// With several databases a count reads the slot's keys, so other work must get its turn.
 const SLOTS_PER_TURN: usize = 64;
 
-pub async fn run(worker: &Worker, query: LoadQuery) -> Value {
+pub async fn run(worker: &Worker, query: LoadQuery, has_written: bool) -> Value {
     match query {
         LoadQuery::Top { count, reader } => to_reply(document(worker, count, Some(&reader)).await),
-        LoadQuery::Slots(query) => slot_stats(worker, query).await,
+        LoadQuery::Slots(query) => slot_stats(worker, query, has_written).await,
     }
 }
 
@@ -59,7 +59,7 @@ fn to_reply(document: Json) -> Value {
     }
 }
 
-async fn slot_stats(worker: &Worker, query: SlotStats) -> Value {
+async fn slot_stats(worker: &Worker, query: SlotStats, has_written: bool) -> Value {
     let mut totals = worker.node.context.load.slot_totals();
     let add = |more: Vec<SlotTotals>| {
         for (sum, more) in totals.iter_mut().zip(more) {
@@ -71,7 +71,7 @@ async fn slot_stats(worker: &Worker, query: SlotStats) -> Value {
     gather(worker, Request::SlotTotals, add).await;
     let partitions =
         BTreeSet::from_iter(query.slots.iter().map(|slot| worker.placement().partition_of(*slot)));
-    join_all(partitions.into_iter().map(|partition| worker.catch_up_with_followers(partition))).await;
+    join_all(partitions.into_iter().map(|partition| worker.catch_up(partition, has_written))).await;
     let mut rows = Vec::new();
     for slots in query.slots.chunks(SLOTS_PER_TURN) {
         let counts = join_all(slots.iter().map(|slot| worker.count_keys(query.database, *slot))).await;

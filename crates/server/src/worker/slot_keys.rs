@@ -17,29 +17,38 @@ use super::{ClientSink, ReplyTarget, ReplyTo, Worker, batch};
 const CATCH_UP_TIME: Duration = Duration::from_millis(500);
 
 impl Worker {
-    pub fn keys_in_slot(self: Rc<Self>, query: KeysInSlot, target: ReplyTarget<ClientSink>) {
+    pub fn keys_in_slot(
+        self: Rc<Self>,
+        query: KeysInSlot,
+        has_written: bool,
+        target: ReplyTarget<ClientSink>,
+    ) {
         let partition = self.placement().partition_of(query.slot);
-        if !self.leads_distant_followers(partition) {
+        if !self.may_lag(partition, has_written) {
             return self.read_slot(query, target);
         }
         tokio::task::spawn_local(async move {
-            self.catch_up_with_followers(partition).await;
+            self.catch_up(partition, has_written).await;
             self.read_slot(query, target);
         });
     }
 
-    fn leads_distant_followers(&self, partition: PartitionId) -> bool {
+    /// A distant follower applies its writes before the leader does. A follower may lack those of the
+    /// connection, if that `has_written`.
+    fn may_lag(&self, partition: PartitionId, has_written: bool) -> bool {
         let state = self.node.context.cluster.state();
         let may_be_distant = |node: &_| {
             self.node.is_in_other_region(*node) || state.round_trip(*node) >= Some(DISTANT_FROM / 2)
         };
-        state.known_leader(partition) == Some(state.myself)
-            && state.members(partition).iter().any(may_be_distant)
+        state.known_leader(partition).is_some_and(|leader| match leader == state.myself {
+            true => state.members(partition).iter().any(may_be_distant),
+            false => has_written && state.members(partition).contains(&state.myself),
+        })
     }
 
-    /// A distant follower applies its writes before the leader does. A strong read waits for them.
-    pub async fn catch_up_with_followers(&self, partition: PartitionId) {
-        if self.leads_distant_followers(partition) {
+    /// A strong read waits for the acknowledged writes that the local replica lacks.
+    pub async fn catch_up(&self, partition: PartitionId, has_written: bool) {
+        if self.may_lag(partition, has_written) {
             let command = Command::lookup(b"dbsize").expect("known command");
             let call = Call::Command { command, arguments: vec!["DBSIZE".into()], token: None };
             self.request(partition, call, self.node.clock.time() + CATCH_UP_TIME).await;

@@ -74,6 +74,27 @@ fn leader_counts_the_keys_that_a_distant_follower_has_acknowledged() {
 }
 
 #[test]
+fn counts_of_keys_keep_their_place_in_a_pipeline() {
+    let settings = "development.region_round_trip = '40ms'\ntiming.election_timeout = '2s'";
+    let cluster = crate::regions::start(["eu", "us", "ap"], settings);
+    let (slot, one, list) =
+        (consort_data::slot::key_slot(b"b"), Value::Integer(1), Value::Array(vec![bulk("b")]));
+    for mut client in (0..3).map(|node| cluster.client(node)) {
+        client.call_until_success("DBSIZE");
+        for (read, expected) in [
+            (format!("CLUSTER COUNTKEYSINSLOT {slot}"), &one),
+            (format!("CLUSTER GETKEYSINSLOT {slot} 9"), &list),
+            ("DBSIZE".into(), &one),
+            ("KEYS *".into(), &list),
+            ("RANDOMKEY".into(), &bulk("b")),
+        ] {
+            let replies = client.pipeline(&["SET b v", &read, &read, "DEL b"].map(String::from));
+            assert_eq!(replies, [&Value::OK, expected, expected, &one].map(Value::clone), "{read}");
+        }
+    }
+}
+
+#[test]
 fn isolated_nodes_count_their_keys_without_waiting_for_the_request_timeout() {
     // The client gives up much earlier.
     let settings = "development.faults = 'yes'\ntiming.request_timeout = '300s'\nreads.leases = 'no'";

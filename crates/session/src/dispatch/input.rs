@@ -1,9 +1,9 @@
 //! Takes commands from a connection's input, one at a time.
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use consort_resp::{RequestDecoder, Value};
 
-use super::{Dispatch, Host};
+use super::{Deferred, Dispatch, Host};
 use crate::node::ShardAccess;
 use crate::replies::ReplyStyle;
 
@@ -32,14 +32,22 @@ impl<H: Host> Dispatch<H> {
         if !self.accepts_more() {
             return Progress::Stopped;
         }
-        if decoder.is_between_requests() && self.try_short_path(input, decoder.limits(), shard) {
+        if !self.inspects_replicas
+            && decoder.is_between_requests()
+            && self.try_short_path(input, decoder.limits(), shard)
+        {
             return Progress::Ran;
         }
         decoder.set_authenticated(self.host.is_authenticated());
         match decoder.decode(input) {
             Ok(Some(mut arguments)) => {
-                if !H::holds_for_scripts(self, &mut arguments) {
-                    self.run(arguments, !input.is_empty());
+                if H::holds_for_scripts(self, &mut arguments) {
+                    return Progress::Ran;
+                }
+                let is_cluster = |name: &Bytes| name.eq_ignore_ascii_case(b"cluster");
+                match self.inspects_replicas && !arguments.first().is_some_and(is_cluster) {
+                    true => self.deferred.push_back(Deferred::Run(arguments)),
+                    false => self.run(arguments, !input.is_empty()),
                 }
             }
             Ok(None) => return Progress::NeedsInput,

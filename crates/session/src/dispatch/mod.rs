@@ -81,6 +81,8 @@ enum Deferred<H: Host> {
     /// Run this step if `EXEC` was aborted, so that its `SELECT` has no effect.
     Reselect(H::Step),
     Host(H::Step),
+    /// See [`Dispatch::inspect_replicas`].
+    Inspect(H::Step),
     /// Run a command that waited for a pause, for scripts from other nodes, or for the end of a script.
     Run(Vec<Bytes>),
     /// Run the server commands of a transaction, if its other commands have run.
@@ -121,6 +123,8 @@ pub struct Dispatch<H: Host> {
     /// A read that any replica may serve, or a blocking command, is in flight. Later commands must not
     /// overtake it.
     exclusive: bool,
+    /// The commands in flight read the local replicas, outside the order of their groups.
+    inspects_replicas: bool,
     blocked: bool,
     closing: bool,
     /// The reply of the current command belongs in that of `EXEC`.
@@ -163,6 +167,7 @@ impl<H: Host> Dispatch<H> {
             reads: Reads::default(),
             exclusive: false,
             max_reply_bytes: REPLY_BYTES,
+            inspects_replicas: false,
             blocked: false,
             closing: false,
             runs_held_command: false,
@@ -276,6 +281,7 @@ impl<H: Host> Dispatch<H> {
             in_flight = self.pipeline.borrow().in_flight();
         }
         self.exclusive &= in_flight > 0;
+        self.inspects_replicas &= in_flight > 0;
         self.blocked &= in_flight > 0;
         let pipeline = self.pipeline.borrow();
         !self.exclusive
@@ -297,6 +303,19 @@ impl<H: Host> Dispatch<H> {
     /// Has the host run a step once the earlier commands are answered. Later commands wait for it.
     pub fn defer_step(&mut self, step: H::Step) {
         self.defer(Deferred::Host(step));
+    }
+
+    /// Has the host run a step that reads the local replicas. It follows the earlier commands and precedes
+    /// the later ones, except for other steps of its kind.
+    pub fn inspect_replicas(&mut self, step: H::Step) {
+        match self.inspects_replicas {
+            true => H::run_step(self, step),
+            false => self.defer(Deferred::Inspect(step)),
+        }
+    }
+
+    pub fn has_written_partitions(&self) -> bool {
+        self.wrote_partitions
     }
 
     /// Runs the command when the returned slot is completed. Later commands of the connection wait meanwhile.
@@ -322,6 +341,7 @@ impl<H: Host> Dispatch<H> {
 
     /// All earlier commands must have been answered.
     fn run_deferred(&mut self) {
+        self.inspects_replicas = false;
         match self.deferred.pop_front() {
             Some(Deferred::Watch(watching)) => {
                 let fingerprints = self.pipeline.borrow_mut().take_fingerprints();
@@ -343,6 +363,10 @@ impl<H: Host> Dispatch<H> {
             }
             Some(Deferred::Scan(command, arguments)) => self.continue_scan(command, arguments),
             Some(Deferred::Host(step)) => H::run_step(self, step),
+            Some(Deferred::Inspect(step)) => {
+                self.inspects_replicas = true;
+                H::run_step(self, step);
+            }
             Some(Deferred::Run(arguments)) => self.run(arguments, true),
             Some(Deferred::FinishTransaction(commands)) => self.finish_transaction(commands),
             Some(Deferred::Reselect(..)) | None => {}

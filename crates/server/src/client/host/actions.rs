@@ -98,7 +98,7 @@ pub(super) fn run_local(dispatch: &mut Dispatch, command: &'static Command, argu
             dispatch.host.follower = Some(follower);
             dispatch.close();
         }
-        Action::KeysInSlot { .. } => begin_action(dispatch, action),
+        Action::KeysInSlot { .. } => dispatch.inspect_replicas(Step::Begin(action)),
     }
 }
 
@@ -220,6 +220,7 @@ pub(super) fn begin_action(dispatch: &mut Dispatch, action: Action) {
             let target = dispatch.reserve_slot(Finisher::Plain, 1, false, bytes);
             worker.keys_in_slot(
                 KeysInSlot { database: dispatch.host.session.database(), slot, limit },
+                dispatch.has_written_partitions(),
                 target(0),
             );
         }
@@ -246,7 +247,10 @@ pub(super) fn begin_action(dispatch: &mut Dispatch, action: Action) {
             Reply::Done(Value::Array(described.collect()))
         }),
         Action::Load(query) => {
-            reply_with(dispatch, async move { Reply::Done(crate::ops::load::run(&worker, query).await) });
+            let has_written = dispatch.has_written_partitions();
+            reply_with(dispatch, async move {
+                Reply::Done(crate::ops::load::run(&worker, query, has_written).await)
+            });
         }
         Action::Prefixes { count } => {
             reply_with(
