@@ -24,9 +24,10 @@ use consort_resp::{ErrorCode, Value};
 
 use crate::bug::Bug;
 use crate::client::Client;
-use crate::coordinator::Coordinator;
+use crate::coordinator::{Coordinator, join_all};
 use crate::node::{ClientOf, Node, unless};
 use crate::replies::{ReplySlot, SharedPipeline};
+use crate::tracking::observes;
 use crate::transaction_queues::Job;
 use crate::wait_list::{SharedWaitList, Wakeup};
 
@@ -38,6 +39,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 const MAX_RETRIES: usize = 3;
 /// Timers cannot hold every timeout.
 const MAX_SLEEP_MS: u64 = 3_600_000;
+/// How long a reply waits for the local replicas. One that is cut off invalidates everything later.
+const MAX_CATCH_UP: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 pub struct BlockedCommand<N: Node> {
@@ -47,6 +50,8 @@ pub struct BlockedCommand<N: Node> {
     pub arguments: Vec<Bytes>,
     pub options: Option<Box<RequestOptions>>,
     pub blocking: Blocking,
+    /// Whether the connection tracks keys.
+    pub is_caching: bool,
     pub planted: Option<Bug>,
 }
 
@@ -64,8 +69,12 @@ pub async fn run<N: Node>(
         Ok(()) => wait(&node, &client, slot, &waiting, &mut listings, recheck).await,
         Err(reply) => reply,
     };
+    let was_woken = !listings.is_empty() && !matches!(reply, Reply::Done(Value::Null | Value::NullArray));
     listings.into_iter().for_each(Listing::leave);
     client.on_unblocked();
+    if waiting.is_caching && was_woken && matches!(reply, Reply::Done(_)) {
+        catch_up(&*node).await;
+    }
     if matches!(reply, Reply::Unknown(_)) {
         // Queue workers reconnect after a broken connection, but exit on an error. Both mean unknown.
         pipeline.borrow_mut().disconnect();
@@ -74,6 +83,17 @@ pub async fn run<N: Node>(
     if waiting.command.is_read() {
         node.push(node.tracking().after_blocking_read(client.id(), &waiting.blocking.keys));
     }
+}
+
+/// Has the local replicas apply, and so invalidate, what was written before the element that woke a client.
+async fn catch_up(node: &impl Node) {
+    let (command, replicas) = (Command::lookup(b"dbsize").expect("known command"), node.replicas());
+    let observed = (0..node.routed().partition_count).map(PartitionId).filter(|it| observes(&*replicas, *it));
+    let reads = observed.map(|partition| {
+        let call = Call::Command { command, arguments: vec![Bytes::from_static(b"DBSIZE")], token: None };
+        node.request((partition, node.routed().without_atomicity()), call, None)
+    });
+    _ = unless(node.sleep(MAX_CATCH_UP), join_all(reads)).await;
 }
 
 async fn wait<N: Node>(

@@ -2,7 +2,7 @@
 
 use consort_resp::Value;
 
-use crate::support::client::bulk;
+use crate::support::client::{bulk, text_of};
 use crate::support::{Client, Cluster, eventually};
 
 fn tracking_client(cluster: &Cluster, node: usize, options: &str) -> Client {
@@ -267,6 +267,36 @@ fn own_write_is_invalidated_before_the_next_reply() {
             assert!(matches!(reply, Value::Integer(_)), "{reply:?}");
             call_with_cache(&mut client, &mut cache, "PING");
             assert_eq!(cache[key], None, "{write} through node {node}");
+        }
+    }
+}
+
+#[test]
+fn job_follows_the_invalidation_of_an_earlier_write() {
+    for partitions in [1, 4] {
+        let cluster =
+            Cluster::start(3, &format!("partitions = {partitions}\ntiming.election_timeout = '2s'"));
+        for round in 0..18 {
+            let (mut worker, mut producer) =
+                (tracking_client(&cluster, round % 3, ""), cluster.client(round / 3 % 3));
+            producer.call_until_ok("SET k0 old");
+            let mut cache = [Some(call_with_cache(&mut worker, &mut [], "GET k0"))];
+            let (wait, push) = match round < 9 {
+                true => (format!("BLPOP q{round} 0"), format!("RPUSH q{round} job")),
+                false => (format!("XREAD BLOCK 0 STREAMS q{round} 0"), format!("XADD q{round} * a job")),
+            };
+            std::thread::scope(|scope| {
+                scope.spawn(|| assert!(!call_with_cache(&mut worker, &mut cache, &wait).is_error()));
+                let mut observer = cluster.client(round % 3);
+                eventually("the wait", || {
+                    text_of(&observer.call("INFO clients")).contains("blocked_clients:1")
+                });
+                // Only one partition keeps the order of a pipeline.
+                for commands in ["SET k0 new".into(), push].chunks(if partitions == 1 { 2 } else { 1 }) {
+                    assert!(!producer.pipeline(commands).iter().any(Value::is_error));
+                }
+            });
+            assert_eq!(cache, [None], "{wait} with {partitions} partitions");
         }
     }
 }

@@ -150,6 +150,7 @@ impl<H: Host> Dispatch<H> {
         let call = Call::Transaction { commands: execution.commands, watches: execution.watches };
         let finish = Finisher::Transaction { local, publishes: publisher.map(Box::new), is_held };
         self.pipeline.borrow_mut().has_aborted_exec = false;
+        self.note_keys(call.commands());
         self.submit_joined(location, call, finish, is_write, bytes);
         self.deferred.extend(reselect.map(Deferred::Reselect));
         self.deferred.extend(is_held.then_some(Deferred::FinishTransaction(held)));

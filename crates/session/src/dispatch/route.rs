@@ -41,6 +41,7 @@ impl<H: Host> Dispatch<H> {
             Err(error) => return self.fail(error),
         };
         self.track_keys(command, &arguments);
+        self.note_keys([(command, &arguments[..])]);
         let is_write = command.kind == Kind::Write;
         if !is_joined && let Some(moved) = self.redirection(command, &arguments, &route) {
             return self.reply(moved);
@@ -215,7 +216,9 @@ impl<H: Host> Dispatch<H> {
             Ok(options) => options,
             Err(error) => return self.fail(error),
         };
+        self.note_keys([(command, &arguments[..])]);
         let blocked = BlockedCommand {
+            is_caching: self.host.state().tracking.is_some(),
             pipeline: self.pipeline.clone(),
             coordinator: self.coordinator(),
             command,

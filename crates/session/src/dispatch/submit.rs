@@ -127,6 +127,18 @@ impl<H: Host> Dispatch<H> {
         }
     }
 
+    /// Lets the pipeline tell the invalidations that a command causes from those of other clients.
+    pub(super) fn note_keys<'c>(&self, commands: impl IntoIterator<Item = (&'static Command, &'c [Bytes])>) {
+        if self.host.state().tracking.is_some() {
+            self.pipeline.borrow_mut().set_last_keys(commands.into_iter().flat_map(
+                |(command, arguments)| {
+                    let indexes = consort_data::route::keys_of(command, arguments).unwrap_or_default();
+                    indexes.into_iter().map(|index| &arguments[index])
+                },
+            ));
+        }
+    }
+
     /// Submits deferred requests. Their keys are tracked again, because an invalidation may have been sent
     /// while they waited.
     pub(super) fn submit_deferred(&mut self, submission: Submission) {

@@ -13,6 +13,7 @@
 mod held;
 mod output;
 pub mod partial;
+mod pushes;
 mod repeat;
 mod scan;
 
@@ -208,6 +209,10 @@ pub struct Pipeline<S: Sink> {
     awaits_input: bool,
     /// The worker will send the output at the end of its batch.
     worker_sends: bool,
+    /// The hashes of the names of the latest command's keys, if the connection tracks keys.
+    last_keys: Vec<u64>,
+    /// Of the latest blocking command.
+    blocking_slot: Option<ReplySlot>,
     abandoned: bool,
     /// The task of a blocking command.
     abandon_waker: Option<Waker>,
@@ -252,6 +257,8 @@ impl<S: Sink> Default for Pipeline<S> {
             sink: S::default(),
             awaits_input: false,
             worker_sends: false,
+            last_keys: Vec::new(),
+            blocking_slot: None,
             abandoned: false,
             abandon_waker: None,
             invocation: None,
@@ -329,45 +336,6 @@ impl<S: Sink> Pipeline<S> {
         }
     }
 
-    /// Queues a pub/sub message, or a cache invalidation if `is_invalidation` is set. Returns whether the
-    /// worker must now send to this connection at the end of its batch.
-    pub fn push_message(
-        &mut self,
-        protocol: Protocol,
-        message: Value,
-        is_invalidation: bool,
-        has_room: bool,
-    ) -> bool {
-        // A blocking command may wait forever, and RESP3 clients can tell pushes from replies, so a push may
-        // overtake. An invalidation may concern a pending reply, so it only overtakes a waiting command.
-        let is_push = protocol == Protocol::Resp3 && matches!(message, Value::Push(_));
-        let overtakes = !is_invalidation
-            || planted!(self, Bug::InvalidationOvertakesReply)
-            || self.entries.front().is_none_or(|entry| entry.is_waiting);
-        if is_push && overtakes && self.in_flight == self.entries.len() {
-            self.output.encode(message, protocol);
-        } else {
-            // Once a write is answered, the client may use its cache without awaiting the later replies.
-            let may_follow_write = || self.in_flight > 1 && self.entries.iter().any(|entry| entry.is_write);
-            if is_push
-                && is_invalidation
-                && may_follow_write()
-                && !planted!(self, Bug::InvalidationAwaitsPipeline)
-            {
-                self.output.encode(message.clone(), protocol);
-            }
-            self.ready(ReplyStyle { protocol, silent: false }, message);
-        }
-        if self.worker_sends {
-            return false;
-        }
-        self.worker_sends = self.awaits_input && has_room;
-        if !self.worker_sends {
-            self.wake();
-        }
-        self.worker_sends
-    }
-
     /// Reserves a slot for a command whose reply arrives in `parts` parts. `bytes` is the memory that the
     /// command holds while it is in flight.
     pub fn wait(
@@ -412,11 +380,11 @@ impl<S: Sink> Pipeline<S> {
         }
     }
 
-    /// Records whether the blocking command in `slot` waits for data. Pushes that arrive during an attempt
-    /// follow its reply, or are sent now because it found nothing.
+    /// Records whether the blocking command in `slot` waits for data. Pushes that were queued during an
+    /// attempt are sent now, because it found nothing.
     pub fn set_waiting(&mut self, slot: ReplySlot, is_waiting: bool) {
         let Some(entry) = self.entries.front_mut().filter(|_| slot == self.first) else { return };
-        entry.is_waiting = is_waiting;
+        (entry.is_waiting, self.blocking_slot) = (is_waiting, Some(slot));
         while is_waiting
             && let Some(Entry { state: State::Ready(push @ Value::Push(_)), style, reply_bytes, .. }) =
                 self.entries.get(1)

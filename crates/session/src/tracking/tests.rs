@@ -132,6 +132,21 @@ fn invalidation_follows_pending_replies() {
 }
 
 #[test]
+fn only_the_invalidation_of_its_own_key_waits_for_a_pop() {
+    let style = ReplyStyle { protocol: Protocol::Resp3, silent: false };
+    for (is_blocking, key) in [(false, "k"), (true, "k"), (false, "queue"), (true, "queue")] {
+        let mut pipeline = Pipeline::default();
+        pipeline.set_last_keys([Bytes::from("queue")].iter());
+        let slot = pipeline.wait(style, Finisher::Plain, 1, true, 0);
+        if is_blocking {
+            pipeline.set_waiting(slot, false);
+        }
+        pipeline.push_message(Protocol::Resp3, invalidate(key), true, true);
+        assert_eq!(pipeline.has_output(), key == "k");
+    }
+}
+
+#[test]
 fn broken_redirect_is_reported() {
     let harness = Harness::new();
     let other = harness.tracker(TrackingMode::Read, None);
