@@ -70,5 +70,7 @@ consort_core::enum_with_all! {
         ShortPathIgnoresDatabase,
         /// A `SELECT` in a transaction does not affect the commands queued behind it.
         QueuedSelectIgnored,
+        /// A write for several groups is sent although one of them must refuse its acknowledgement level.
+        WeakAckRefusedInPart,
     }
 }

@@ -16,6 +16,12 @@ const LOCKS_LOST: &str = "the transaction lost its locks to another or in a fail
 const SESSION_ENDED: &str = "the session has seen data that this node lacks, nothing was done; reconnect";
 const REPLY_EVICTED: &str = "the write with this token was done, but its reply is no longer stored";
 
+pub const WEAKER_ACK: Refusal = Refusal::constant(
+    ErrorCode::Generic,
+    "CLIENT ACK is weaker than the keyspace's acknowledgement level, which cannot be weakened; nothing was \
+     written",
+);
+
 /// The reason why a request did not happen. It has a variant of its own only if a caller needs more than the
 /// error code to act on it.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -11,7 +11,7 @@ use consort_resp::{ErrorCode, Value};
 
 use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Requester};
-use crate::model::refusal::Refusal;
+use crate::model::refusal::{Refusal, WEAKER_ACK};
 use crate::model::request::{Reply, TERM_CHANGED};
 
 /// The reply to an applied write that does not yet have the requested number of copies.
@@ -38,10 +38,7 @@ pub(super) fn check_ack_level(raft: &Raft, ack_level: Acknowledgement) -> Option
     let group = raft.group()?;
     let policy = group.policy.acknowledgement;
     if ack_level.rank() < policy.rank() {
-        return Some(Refusal::generic(
-            "CLIENT ACK is weaker than the keyspace's acknowledgement level, which cannot be weakened; \
-                 nothing was written",
-        ));
+        return Some(WEAKER_ACK);
     }
     let others = group.configuration.in_sync.len() - 1;
     let needed = ack_level.copies(others);

@@ -605,3 +605,19 @@ fn lost_writes_are_replayed_unless_their_keys_changed() {
     let again = new.call("KEYSPACE LOST a: REPLAY");
     assert_eq!(field(&again, "replayed"), &Value::Integer(0), "replayed writes leave the list: {again:?}");
 }
+
+#[test]
+fn level_that_one_keyspace_refuses_changes_no_other() {
+    let cluster = Cluster::start(3, "partitions = 2");
+    let mut client = cluster.client(0);
+    client.call_until_ok("KEYSPACE CREATE s: STRATEGY primary-replica ACK sync");
+    client.call_until_ok("MSET k 1 s:k 1");
+    client.call_until_ok("CLIENT ACK semi-sync 1");
+    for command in ["FLUSHDB", "FLUSHALL", "SWAPDB 0 1", "DEL k s:k", "UNLINK s:k k", "MSET k 2 s:k 2"] {
+        assert!(is_error(&client.call(command), "ERR CLIENT ACK is weaker"), "{command}");
+        assert_eq!(client.call_until_success("MGET k s:k"), Value::Array(vec![bulk("1"); 2]), "{command}");
+    }
+    client.call_until_ok("KEYSPACE CREATE m: STRATEGY multi-primary REPLICAS 1");
+    assert!(is_error(&client.call("DEL k m:k"), "NOREPLICAS"));
+    assert_eq!(client.call("GET k"), bulk("1"));
+}

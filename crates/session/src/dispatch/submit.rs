@@ -4,17 +4,19 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use consort_core::PartitionId;
+use consort_core::{PartitionId, planted};
 use consort_data::script::ScriptEnvelope;
 use consort_data::{Command, KeyLocation, KeyLocator, script};
 use consort_raft::group::Acknowledgement;
 use consort_replication::Placement;
+use consort_replication::model::refusal::WEAKER_ACK;
 use consort_replication::model::request::{Call, RequestOptions};
 use consort_replication::model::version::Version;
 use consort_resp::Value;
 
 use super::sequence::Outgoing;
 use super::{BUSY, Deferred, Dispatch, Host};
+use crate::bug::Bug;
 use crate::client::Client;
 use crate::node::{Node, ReplyTarget, Routed};
 use crate::replies::{Finisher, ReplyStyle};
@@ -54,6 +56,32 @@ fn check_majority(level: Acknowledgement, followers: i64) -> Result<Option<Ackno
         ));
     }
     Ok(None)
+}
+
+/// Refuses a write for several groups if one is set up to refuse `level`, since the others would apply it.
+fn check_groups(
+    level: Acknowledgement,
+    calls: &[(PartitionId, Call)],
+    placement: &Placement,
+) -> Result<(), Value> {
+    for (partition, _) in calls {
+        let members = match (placement.groups.get(partition), placement.replica_sets.get(partition)) {
+            (Some(group), _) if level.rank() < group.policy.acknowledgement.rank() => {
+                return Err(Value::error(WEAKER_ACK.to_string()));
+            }
+            (Some(group), _) => group.configuration.replicas.len().max(group.configuration.in_sync.len()),
+            (None, Some(set)) => set.members.len(),
+            (None, None) => continue,
+        };
+        let others = members.saturating_sub(1);
+        let needed = level.copies(others);
+        if needed > others {
+            return Err(Value::error(format!(
+                "NOREPLICAS there are {others} other replicas, and {needed} are required; nothing was written"
+            )));
+        }
+    }
+    Ok(())
 }
 
 impl<H: Host> Dispatch<H> {
@@ -320,6 +348,12 @@ impl<H: Host> Dispatch<H> {
             return self.deferred.push_back(Deferred::Submit(submission));
         };
         let Submission { calls, routed, finish, bytes, .. } = submission;
+        if let Some(level) = self.host.acknowledgement().filter(|_| is_write && calls.len() > 1)
+            && !planted!(self.options, Bug::WeakAckRefusedInPart)
+            && let Err(error) = check_groups(level, &calls, &placement)
+        {
+            return self.fail(error);
+        }
         for ((partition, call), options) in calls.iter().zip(&mut plan.options) {
             options.is_coalesced = finish.commands() > 1;
             if is_write && !matches!(call, Call::Admin(_)) {

@@ -10,6 +10,7 @@ use consort_data::Command;
 use consort_data::database::Selection;
 use consort_data::route::unqualified;
 use consort_data::script::{ScriptEnvelope, UserPermissions, is_script_command};
+use consort_raft::group::Acknowledgement;
 use consort_replication::Placement;
 use consort_replication::model::consistency::Consistency;
 use consort_replication::model::refusal::Refusal;
@@ -30,6 +31,7 @@ pub struct SimHost {
     client: Arc<SimClient>,
     state: SessionState,
     consistency: Option<Consistency>,
+    ack_level: Option<Acknowledgement>,
     /// `None` before the first `SELECT`.
     database: Option<u16>,
     /// `None` stands for the default user, who may do everything.
@@ -49,6 +51,7 @@ impl SimHost {
             client,
             state: SessionState::default(),
             consistency: None,
+            ack_level: None,
             database: None,
             user: None,
             is_plain,
@@ -107,6 +110,10 @@ impl Host for SimHost {
 
     fn consistency(&self) -> Option<Consistency> {
         self.consistency
+    }
+
+    fn acknowledgement(&self) -> Option<Acknowledgement> {
+        self.ack_level
     }
 
     fn orders_pipelines(&self, placement: &Placement) -> bool {
@@ -185,6 +192,22 @@ impl Scripts for SimHost {
 
 impl Diagnostics for SimHost {
     type Row = ();
+
+    /// Some connections flush at a level that `raft` groups accept and a `sync` keyspace refuses.
+    fn on_command(&mut self, command: &'static Command, _: &[Bytes], _: u64) {
+        let has_sync = || {
+            self.worker
+                .placement()
+                .groups
+                .values()
+                .any(|it| it.policy.acknowledgement == Acknowledgement::Sync)
+        };
+        let is_weak = command.name == "flushdb"
+            && self.database.is_some()
+            && self.client.id.is_multiple_of(3)
+            && has_sync();
+        self.ack_level = is_weak.then_some(Acknowledgement::SemiSync(1));
+    }
 
     fn on_short_path(
         &mut self,

@@ -209,10 +209,12 @@ impl Node for Worker {
     ) {
         let connection = target.client;
         let request = self.register(route, call, ReplyTo::Connection(target));
-        // Some writes request a stricter acknowledgement level than the keyspace's.
+        // Some writes request a stricter acknowledgement level than the keyspace's. The parts of a flush
+        // have the one level of their connection.
         if let Some(level) =
             [Acknowledgement::Sync, Acknowledgement::SemiSync(1)].get(request.id.0 as usize % 9)
             && is_write(&request.call)
+            && request.call.commands().all(|(command, _)| command.name != "flushdb")
             && !self.placement.borrow().elects(request.partition)
         {
             options.get_or_insert_default().ack_level = Some(*level);

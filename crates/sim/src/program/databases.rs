@@ -67,8 +67,15 @@ pub async fn run(io: &Io) -> Checked {
         let mut model = Model { key, numbers, values: [const { Value::Null }; 3], selected: 0 };
         let mut socket = io.connect().await;
         let (mut commands, mut expected) = (vec![model.select(1)], Value::OK);
+        let mut before = Value::Null;
         while io.is_running() {
             let replies = socket.pipeline(&commands).await;
+            if commands[0] == "FLUSHDB" && replies.iter().any(is_weak_ack_refusal) {
+                io.count("check.refused_flushes");
+                model.values[model.selected] = before.clone();
+                (commands, expected) = (vec![format!("GET {}", model.key)], before.clone());
+                continue;
+            }
             let has_failed = replies.len() < commands.len() || replies.iter().any(Value::is_error);
             if has_failed && (!io.is_calm || replies.iter().any(is_weak_ack_refusal)) {
                 if commands[0] == "FLUSHDB" {
@@ -82,6 +89,7 @@ pub async fn run(io: &Io) -> Checked {
             }
             io.count("check.databases");
             io.think(40).await;
+            before = model.values[model.selected].clone();
             (commands, expected) = if io.chance(100) {
                 socket = io.connect().await;
                 (vec![model.select(model.selected)], Value::OK)
