@@ -77,8 +77,8 @@ pub(crate) struct Effects {
     feed_entries: Entries,
 }
 
-/// The end of a request in [`Effects`].
-#[derive(Debug, Default)]
+/// The end of a request in [`Effects`]. `grows` and `counts` describe that request alone.
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Mark {
     changes: usize,
     events: usize,
@@ -88,14 +88,18 @@ pub(crate) struct Mark {
 }
 
 impl Effects {
-    pub fn until(self, mark: Mark) -> Prepared {
-        let Effects { changes, mut events, mut feed_entries } = self;
-        let Mark { grows, counts, .. } = mark;
-        events.truncate(mark.events);
-        feed_entries.truncate(mark.feed_entries);
-        let mutation = Mutation::concat(&changes[..mark.changes]);
-        Prepared { mutation, events, feed_entries, grows, counts, ..Prepared::reply_only(Value::OK) }
-            .checked()
+    /// Takes the write of the requests that end at `marks`. Those until `start` must have been taken.
+    pub fn take(&mut self, start: Mark, marks: &[Mark]) -> Prepared {
+        let end = marks.last().unwrap_or(&start);
+        let mut prepared = Prepared {
+            mutation: Mutation::concat(&self.changes[start.changes..end.changes]),
+            events: self.events.drain(..end.events - start.events).collect(),
+            feed_entries: self.feed_entries.take_first(end.feed_entries - start.feed_entries),
+            grows: marks.iter().any(|mark| mark.grows),
+            ..Prepared::reply_only(Value::OK)
+        };
+        marks.iter().for_each(|mark| prepared.counts += mark.counts);
+        prepared.checked()
     }
 }
 
@@ -192,7 +196,8 @@ impl<'a> Transaction<'a> {
         self.batched = self.batched.map(|count| count + 1);
         let (changes, events, feed_entries) =
             (self.changes.len(), self.events.len(), self.feed_entries.len());
-        Mark { changes, events, feed_entries, grows: self.grows, counts: self.counts }
+        let (grows, counts) = (std::mem::take(&mut self.grows), std::mem::take(&mut self.counts));
+        Mark { changes, events, feed_entries, grows, counts }
     }
 
     pub fn changed_bytes(&self) -> usize {

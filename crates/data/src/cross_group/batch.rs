@@ -1,6 +1,7 @@
 //! One group's requests from a pipeline with scripts. They run as they would one by one, and any number of
-//! them from the first on can then become one write.
+//! them from the first on can then be written.
 
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -81,6 +82,7 @@ pub enum Obstacle {
 pub struct Batch {
     effects: Effects,
     ends: Vec<Mark>,
+    taken: usize,
 }
 
 impl Batch {
@@ -115,12 +117,18 @@ impl Batch {
                 break;
             }
         }
-        (Batch { effects: transaction.into_effects(), ends }, replies)
+        (Batch { effects: transaction.into_effects(), ends, taken: 0 }, replies)
     }
 
-    /// The write of the first `count` requests. Its reply is `OK`, or an error.
-    pub fn keep(mut self, count: usize) -> Prepared {
-        self.ends.truncate(count);
-        self.effects.until(self.ends.pop().unwrap_or_default())
+    pub fn request_count(&self) -> usize {
+        self.ends.len()
+    }
+
+    /// The write of these requests, unless others are next. Its reply is `OK`, or an error.
+    pub fn take(&mut self, requests: Range<usize>) -> Option<Prepared> {
+        let marks = self.ends.get(requests.clone()).filter(|_| requests.start == self.taken)?;
+        let start = self.ends[..self.taken].last().copied().unwrap_or_default();
+        self.taken = requests.end;
+        Some(self.effects.take(start, marks))
     }
 }

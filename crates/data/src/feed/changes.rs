@@ -51,6 +51,10 @@ impl Entries {
         self.fields.is_empty()
     }
 
+    pub(crate) fn take_first(&mut self, count: usize) -> Entries {
+        Entries { fields: self.fields.drain(..count).collect(), value_bytes: self.value_bytes }
+    }
+
     pub(crate) fn truncate(&mut self, length: usize) {
         self.fields.truncate(length);
     }

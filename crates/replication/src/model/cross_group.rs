@@ -2,6 +2,7 @@
 //! `docs/design/transactions.md` has the protocol. All of it needs cluster version 3.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use bytes::Bytes;
 use consort_core::PartitionId;
@@ -65,14 +66,23 @@ pub enum Verb {
     RunBatch(RunBatch),
     /// The attempt needs no more locks, so it is no longer wounded.
     PinBatch,
-    /// Logs the effects of the first requests, whatever other groups do.
-    CommitBatch { count: u32 },
+    /// Logs the effects of the next requests, whatever other groups do.
+    CommitBatch(CommitBatch),
 }
 
 impl Verb {
     pub(crate) fn commits_batch(&self) -> bool {
-        matches!(self, Verb::CommitBatch { .. } | Verb::RunBatch(RunBatch { mode: BatchMode::Commit, .. }))
+        matches!(self, Verb::CommitBatch(_) | Verb::RunBatch(RunBatch { mode: BatchMode::Commit, .. }))
     }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CommitBatch {
+    pub requests: Range<usize>,
+    /// That of the last request, with its encoded reply. A log entry holds only one.
+    pub token: Option<(Bytes, Bytes)>,
+    /// The remaining requests are discarded, and the locks released.
+    pub is_last: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

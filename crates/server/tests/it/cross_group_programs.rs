@@ -93,12 +93,28 @@ fn pipelined_scripts_that_stay_in_their_slots_need_no_transaction() {
 fn script_that_leaves_its_slots_on_its_hundredth_run_keeps_its_place() {
     let source = "local run = redis.call('incr', KEYS[1]) \
         if run == 100 then redis.call('incrby', ARGV[1], 1000) end return run";
-    for cluster in [Cluster::start(1, TWELVE), Cluster::start_at_version(4, 1, TWELVE)] {
+    for cluster in [Cluster::start(1, TWELVE), Cluster::start_at_version(4, 3, TWELVE)] {
         let mut client = cluster.client(0);
         client.call_until_success("DBSIZE");
         let commands = (1..=120).flat_map(|_| [script(source, "1 a b"), "INCR b".into()]);
         let expected = (1..=120).flat_map(|run| [run, run + run / 100 * 1000]).map(Value::Integer);
         assert_eq!(client.pipeline(&Vec::from_iter(commands)), Vec::from_iter(expected));
+    }
+}
+
+#[test]
+fn pipelined_scripts_with_tokens_run_once() {
+    let cluster = Cluster::start(3, TWELVE);
+    let mut client = cluster.client(0);
+    client.call_until_success("DBSIZE");
+    let count = |key: i64| script("return redis.call('incr', KEYS[1])", &format!("1 k{key}"));
+    for tokens in [Vec::from_iter(0..20), (10..40).collect(), vec![40, 40, 44]] {
+        let commands =
+            Vec::from_iter(tokens.iter().map(|token| format!("IDEMPOTENT {token} {}", count(token % 4))));
+        assert_eq!(
+            client.pipeline(&commands),
+            Vec::from_iter(tokens.iter().map(|token| Value::Integer(token / 4 + 1)))
+        );
     }
 }
 

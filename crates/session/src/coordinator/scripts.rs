@@ -9,9 +9,13 @@ use std::rc::Rc;
 
 use consort_core::{PartitionId, planted};
 use consort_data::cross_group::{Obstacle, Requests};
-use consort_replication::model::cross_group::{AttemptId, BatchMode, RunBatch, TransactionRequest, Verb};
+use consort_replication::contract::wire::encode_value;
+use consort_replication::model::cross_group::{
+    AttemptId, BatchMode, CommitBatch, RunBatch, TransactionRequest, Verb,
+};
 use consort_replication::model::cross_slot::has_script;
 use consort_replication::model::request::{Call, Reply};
+use consort_replication::model::token::reply_for_retries;
 use consort_resp::Value;
 
 use super::attempt::values_of;
@@ -26,6 +30,8 @@ const MIN_REQUESTS_BETWEEN: usize = 16;
 
 /// The unanswered requests, each with its index in the pipeline.
 type Unanswered = VecDeque<(usize, Rc<Part>)>;
+/// The requests that a group has run, with their replies.
+type Ran<'p> = Vec<(&'p Part, Value)>;
 
 impl<N: Node> Coordinator<N> {
     /// Passes on each reply with the index of its job.
@@ -105,7 +111,7 @@ impl<N: Node> Coordinator<N> {
         let (mut weight, mut is_done) = (0, false);
         let fitting = parts.iter().take_while(|(_, part)| {
             weight += weight_of(&part.job.call);
-            weight <= MAX_BATCH_COMMANDS && !part.is_overtaken.get()
+            weight <= MAX_BATCH_COMMANDS && !part.is_overtaken.get() && part.job.call.token().is_none()
         });
         let jobs = Vec::from_iter(
             fitting.map(|(_, part)| Job { was_refused: part.leaves_slots(), ..part.job.clone() }),
@@ -127,7 +133,7 @@ impl<N: Node> Coordinator<N> {
         let (node, first, group) = (&*self.node, parts[0].clone(), self.group_of(&parts[0]));
         let joined = join(parts.iter().map(|part| &part.job));
         let job = Job { parts, ..joined };
-        if job.parts.iter().all(|part| self.group_of(part) == group) {
+        if job.parts.iter().all(|part| self.group_of(part) == group && part.job.call.token().is_none()) {
             // It holds no locks, and so needs no queue.
             _ = self
                 .attempt_batch(self.attempt_id(node.cluster_ms()), &job, (false, MIN_HOLD_MS), &|| ())
@@ -166,7 +172,7 @@ impl<N: Node> Coordinator<N> {
             .for_each(|(group, part)| requests.entry(*group).or_default().push(part.job.call.commands()));
         let groups = Vec::from_iter(requests.keys().copied());
         let mode = match groups.len() {
-            1 => BatchMode::Commit,
+            1 if parts.iter().all(|(_, part)| part.job.call.token().is_none()) => BatchMode::Commit,
             _ if may_wait => BatchMode::Wait,
             _ => BatchMode::Pin,
         };
@@ -190,26 +196,31 @@ impl<N: Node> Coordinator<N> {
             .iter()
             .filter(|group| mode != BatchMode::Commit && !kept.contains_key(group))
             .for_each(discard);
-        let commits = kept.into_iter().map(|(group, ran)| async move {
-            let outcome = match mode {
-                BatchMode::Commit => Reply::Done(Value::OK),
-                _ => send(group, Verb::CommitBatch { count: ran.len() as u32 }).await,
-            };
-            if matches!(outcome, Reply::Refused(_)) {
-                discard(&group);
+        let mut commits = Vec::new();
+        for (group, ran) in kept {
+            for (commit, ran) in divide_at_tokens(ran) {
+                commits.push(async move {
+                    let outcome = match mode {
+                        BatchMode::Commit => Reply::Done(Value::OK),
+                        _ => send(group, Verb::CommitBatch(commit)).await,
+                    };
+                    if matches!(outcome, Reply::Refused(_)) {
+                        discard(&group);
+                    }
+                    ran.into_iter().for_each(|(part, value)| settle(part, value, &outcome));
+                });
             }
-            ran.into_iter().for_each(|(part, value)| settle(part, value, &outcome));
-        });
-        join_all(commits).await;
+        }
+        join_all(commits.into_iter()).await;
         Ok(())
     }
 
-    /// By group and with their replies: the requests before the first one that its leader has not run.
+    /// The requests before the first one that its leader has not run.
     fn keep_until_obstacle<'p>(
         &self,
         parts: &[(PartitionId, &'p Part)],
         replies: impl Iterator<Item = (PartitionId, Value)>,
-    ) -> BTreeMap<PartitionId, Vec<(&'p Part, Value)>> {
+    ) -> BTreeMap<PartitionId, Ran<'p>> {
         let elements = |reply| if let Value::Array(values) = reply { values } else { Vec::new() };
         let mut replies =
             BTreeMap::from_iter(replies.map(|(group, reply)| (group, elements(reply).into_iter())));
@@ -232,6 +243,20 @@ impl<N: Node> Coordinator<N> {
         }
         kept
     }
+}
+
+fn divide_at_tokens(ran: Ran<'_>) -> Vec<(CommitBatch, Ran<'_>)> {
+    let (count, mut commits, mut open) = (ran.len(), Vec::new(), Vec::new());
+    for (end, (part, value)) in (1..).zip(ran) {
+        let token =
+            part.job.call.token().map(|token| (token.clone(), encode_value(&reply_for_retries(&value))));
+        open.push((part, value));
+        if token.is_some() || end == count {
+            let commit = CommitBatch { requests: end - open.len()..end, token, is_last: end == count };
+            commits.push((commit, std::mem::take(&mut open)));
+        }
+    }
+    commits
 }
 
 /// `outcome` is that of the commit in the request's group.

@@ -106,7 +106,7 @@ impl<N: Node> Outgoing<N> {
     fn suits_script_batch(&self, node: &N) -> bool {
         self.group.is_some()
             && self.suits_coordinator(node)
-            && self.call.token().is_none()
+            && (self.call.token().is_none() || matches!(self.call, Call::Command { .. }))
             && self.call.watched_keys().next().is_none()
     }
 

@@ -199,7 +199,10 @@ async fn send_scripts(io: &Io, tickets: &RefCell<BTreeSet<(u64, u64)>>) -> Check
         await_beat(io, 500).await;
         let tags = Vec::from_iter((0..io.between(2, 12)).map(|_| io.between(0, tags)));
         let own = format!("{{{}}}own:{id}", io.between(0, 3));
-        let draw = |tag| format!("EVAL {} 1 {{{tag}}}{id} {tag} {own}; INCR {own}", DRAW.replace(' ', "\t"));
+        let token = || if io.chance(150) { format!("IDEMPOTENT {} ", io.unique()) } else { String::new() };
+        let draw = |tag| {
+            format!("{}EVAL {} 1 {{{tag}}}{id} {tag} {own}; INCR {own}", token(), DRAW.replace(' ', "\t"))
+        };
         let replies = call(io, &mut socket, &Vec::from_iter(tags.iter().map(draw)).join("; ")).await?;
         let mut expected = 0;
         for (tag, pair) in tags.iter().zip(replies.iter().flat_map(|replies| replies.chunks(2))) {

@@ -115,7 +115,7 @@ pub(crate) fn encode_call(call: &Call, options: &RequestOptions) -> Bytes {
         Call::Admin(Admin::Transaction(request)) => {
             out.put_u8(match request.verb {
                 _ if request.time_ms.is_some() => CROSS_GROUP_WITH_TIME,
-                Verb::RunBatch(_) | Verb::PinBatch | Verb::CommitBatch { .. } => SCRIPT_BATCH,
+                Verb::RunBatch(_) | Verb::PinBatch | Verb::CommitBatch(_) => SCRIPT_BATCH,
                 _ => CROSS_GROUP,
             });
             request.time_ms.into_iter().for_each(|time_ms| out.put_u64_le(time_ms));

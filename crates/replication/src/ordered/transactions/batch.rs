@@ -12,7 +12,8 @@ use super::Attempt;
 use super::requests::{NOT_NOW, Outcome, ROUND_TRIPS};
 use super::time::AttemptTime;
 use crate::contract::outbox::Outbox;
-use crate::model::cross_group::{AttemptId, BatchMode, RunBatch};
+use crate::contract::wire::call::decode_value;
+use crate::model::cross_group::{AttemptId, BatchMode, CommitBatch, RunBatch};
 use crate::model::refusal::Refusal;
 use crate::model::request::Call;
 use crate::ordered::Replica;
@@ -47,6 +48,7 @@ impl Replica {
         self.record_commands(commands(), now);
         self.state.observe(time.local_ms, now.time);
         let hold = Duration::from_millis(run.hold_ms.into()) + self.raft.round_trip() * ROUND_TRIPS;
+        let all = CommitBatch { requests: 0..batch.request_count(), token: None, is_last: true };
         let attempt = Attempt {
             share: Share::default(),
             batch: Some(Box::new(batch)),
@@ -64,7 +66,7 @@ impl Replica {
         let mut reply = Value::Array(replies);
         consort_data::reply_memory::admit(&mut reply, false);
         match run.mode {
-            BatchMode::Commit if !reply.is_error() => self.commit_batch(id, (usize::MAX, reply), now, outbox),
+            BatchMode::Commit if !reply.is_error() => self.commit_batch(id, (&all, reply), now, outbox),
             _ => Ok(Outcome::Answer(reply)),
         }
     }
@@ -96,27 +98,31 @@ impl Replica {
         Ok(Outcome::Answer(Value::OK))
     }
 
-    /// Ends the attempt, whatever the outcome. Waiting requests resume only after the proposal.
     pub(super) fn commit_batch(
         &mut self,
         id: AttemptId,
-        (count, reply): (usize, Value),
+        (commit, reply): (&CommitBatch, Value),
         now: Now,
         outbox: &mut Outbox,
     ) -> Result<Outcome, Refusal> {
-        let Some(Attempt { batch: Some(batch), seen_index, .. }) = self.transactions.release(id) else {
+        let attempt = self.transactions.attempts.get_mut(&id).ok_or(Refusal::LocksLost)?;
+        let taken = attempt.batch.as_mut().and_then(|batch| batch.take(commit.requests.clone()));
+        let (taken, seen_index) = (taken.ok_or(Refusal::LocksLost)?, attempt.seen_index);
+        let (token, stored) = commit.token.clone().unzip();
+        if token.as_ref().is_some_and(|token| self.has_token(token)) {
             return Err(Refusal::LocksLost);
-        };
+        }
         if self.must_delay_writes(now) {
             return Err(NOT_NOW);
         }
         // A request that is entitled to a margin above a memory limit gets it when it runs alone.
-        let prepared = self.check_write(batch.keep(count), true, now, outbox)?;
-        if prepared.mutation.is_none() {
+        let prepared = self.check_write(taken, true, now, outbox)?;
+        if prepared.mutation.is_none() && token.is_none() {
             outbox.count(self.partition, prepared.counts);
             return Ok(Outcome::Confirm(reply, seen_index));
         }
         self.keyspace_move.on_prepared(self.partition, prepared.mutation.as_ref());
-        Ok(Outcome::Propose(Box::new(Prepared { reply, ..prepared }), None))
+        let reply = stored.and_then(|stored| decode_value(&stored)).unwrap_or(reply);
+        Ok(Outcome::Propose(Box::new(Prepared { reply, ..prepared }), token))
     }
 }

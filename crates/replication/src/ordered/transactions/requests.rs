@@ -83,7 +83,7 @@ impl Replica {
             | Verb::Commit { .. }
             | Verb::Stage { .. }
             | Verb::RunBatch(_)
-            | Verb::CommitBatch { .. }
+            | Verb::CommitBatch(_)
                 if !self.owns_routed(&work, outbox) =>
             {
                 Err(NOT_NOW)
@@ -98,7 +98,7 @@ impl Replica {
             Verb::Stage { number, piece } => self.prepare_piece(id, *number, piece),
             Verb::RunBatch(run) => self.run_batch(id, (run, &work.call), now, outbox),
             Verb::PinBatch => self.pin_batch(id, now),
-            Verb::CommitBatch { count } => self.commit_batch(id, (*count as usize, Value::OK), now, outbox),
+            Verb::CommitBatch(commit) => self.commit_batch(id, (commit, Value::OK), now, outbox),
             Verb::Status => Ok(self.decide(id)),
             Verb::Drain { is_dropped } => {
                 let is_drained = self.drain_transactions(*is_dropped, now.time);
@@ -117,6 +117,7 @@ impl Replica {
                 Ok(Outcome::Answer(Value::OK))
             }
         };
+        let mut has_succeeded = matches!(outcome, Ok(Outcome::Confirm(..)));
         match outcome {
             Err(refusal) => outbox.answers.push((work.requester, Reply::Refused(refusal))),
             Ok(Outcome::Answer(reply)) => outbox.answers.push((work.requester, Reply::Done(reply))),
@@ -131,27 +132,31 @@ impl Replica {
                 self.propose_entry(work, *prepared, token, self.clock_ms(now), now, outbox);
                 if self.raft.last_index() >= index {
                     self.record_growth(index, growth, outbox);
-                    self.on_proposed(id, verb, now);
+                    self.on_proposed(id, &verb, now);
+                    has_succeeded = true;
                 }
             }
         }
+        // The later requests of a batch depend on the earlier ones.
+        let is_continued = has_succeeded && matches!(&verb, Verb::CommitBatch(commit) if !commit.is_last);
+        if verb.commits_batch() && !is_continued && self.transactions.attempts.contains_key(&id) {
+            self.transactions.release(id);
+        }
     }
 
-    fn on_proposed(&mut self, id: AttemptId, verb: Verb, now: Now) {
-        if verb.commits_batch() {
-            return;
-        }
+    fn on_proposed(&mut self, id: AttemptId, verb: &Verb, now: Now) {
         let state = &mut self.transactions;
         let attempt = state.attempts.get_mut(&id).expect("it has been checked");
         let due_at = now.time + attempt.hold;
         match verb {
             Verb::Prepare { home, .. } => {
                 return (attempt.share, attempt.home, attempt.due_at) =
-                    (Share::default(), Some(home), due_at);
+                    (Share::default(), Some(*home), due_at);
             }
+            Verb::RunBatch(_) | Verb::CommitBatch(_) => return attempt.seen_index = self.raft.last_index(),
             Verb::Stage { .. } => return attempt.due_at = due_at,
             Verb::Commit { others, .. } if others.is_empty() => {}
-            Verb::Commit { others, .. } => drop(state.decisions.insert(id, (others, due_at))),
+            Verb::Commit { others, .. } => drop(state.decisions.insert(id, (others.clone(), due_at))),
             _ => state.resolved_index = self.raft.last_index(),
         }
         state.release(id);
@@ -363,6 +368,10 @@ impl Replica {
         Ok(Outcome::Propose(Box::new(Prepared { mutation, ..Prepared::reply_only(Value::OK) }), None))
     }
 
+    pub(super) fn has_token(&self, token: &Bytes) -> bool {
+        self.state.tokens().reply(token).is_some() || self.proposals.with_token(token).is_some()
+    }
+
     fn prepare_decision(
         &mut self,
         id: AttemptId,
@@ -371,9 +380,7 @@ impl Replica {
         outbox: &mut Outbox,
     ) -> Result<Outcome, Refusal> {
         let (token, reply) = token.clone().unzip();
-        if let Some(token) = &token
-            && (self.state.tokens().reply(token).is_some() || self.proposals.with_token(token).is_some())
-        {
+        if token.as_ref().is_some_and(|token| self.has_token(token)) {
             return Err(Refusal::LocksLost);
         }
         let mut prepared = self.check_share(id, share, now, outbox)?;
