@@ -16,7 +16,7 @@
 use bytes::{BufMut, Bytes};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128, xxh3_128_with_seed};
 
-use crate::collection::{CollectionRef, Content, Digest, Kind};
+use crate::collection::{CollectionRef, Content, Digest, Kind, MAX_PACKED_BYTES};
 use crate::errors::Malformed;
 use crate::varint::{self, Reader};
 
@@ -30,7 +30,7 @@ const TYPE_STRING: u8 = 0x00;
 pub(crate) const OUT_OF_LINE: u8 = 0x80;
 
 /// Key and value together.
-const MAX_INLINE_BYTES: usize = 1024;
+const MAX_INLINE_BYTES: usize = MAX_PACKED_BYTES;
 
 /// Entries whose key and value together exceed this size are digested in chunks of this size.
 pub(crate) const DIGEST_CHUNK_BYTES: usize = 4096;

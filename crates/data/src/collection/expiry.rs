@@ -59,6 +59,10 @@ impl<'a> CollectionRef<'a> {
         let Some(index) = &collection.by_expiry else {
             return collection.elements.blocks().try_for_each(take);
         };
+        if self.has_insertion_order() {
+            let run = Vec::from_iter(collection.elements.blocks()).concat();
+            return take(&live_fields(&map_field_expiries(&run, shifted), now_ms));
+        }
         let expiring =
             (0..index.len()).rev().filter_map(|rank| self.field(split_index_name(index.at(rank)?.name).1));
         let fields = self.fields().filter(|field| field.expire_at_ms.is_none()).chain(expiring);

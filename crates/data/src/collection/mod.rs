@@ -18,11 +18,13 @@
 //! A small value is one packed run of elements ([`block`]), in insertion order, or by name for lists and
 //! streams. A large one is a [`Tree`] of such runs, ordered by the name's hash, or by name for lists and
 //! streams; a large sorted set has a second tree ordered by score. Both forms encode elements identically, in
-//! memory and in snapshots. Digests do not depend on the order of a hash or set.
+//! memory and in snapshots. The tree of a hash or set keeps the insertion order up to a few hundred elements.
+//! Digests do not depend on the order of a hash or set.
 //!
 //! Read `block` and `tree` next, then `view::collection`, which overlays pending writes.
 
 pub(crate) mod block;
+pub(crate) mod compact;
 pub mod expiry;
 pub(crate) mod position;
 pub(crate) mod score;
@@ -40,6 +42,9 @@ use crate::errors::Malformed;
 
 /// The wrapping sum of the hashes of elements or entries, maintained incrementally.
 pub type Digest = u128;
+
+/// A table keeps no larger collection in a single run.
+pub(crate) const MAX_PACKED_BYTES: usize = 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
@@ -80,6 +85,11 @@ impl Kind {
             Kind::List | Kind::Stream => Order::ByName,
             Kind::Hash | Kind::Set | Kind::SortedSet => Order::ByHash,
         }
+    }
+
+    /// Whether replies show the insertion order of a small collection.
+    pub(crate) fn shows_insertion_order(self) -> bool {
+        matches!(self, Kind::Hash | Kind::Set)
     }
 
     /// Whether an element with this name can be the collection's first or last. In a stream only entries can.
@@ -179,11 +189,27 @@ impl<'a> CollectionRef<'a> {
     pub(crate) fn fields(&self) -> Box<dyn Iterator<Item = Field<'a>> + 'a> {
         match self.content {
             Content::Packed(bytes) => Box::new(block::fields(bytes)),
-            Content::Tree(collection) => Box::new(collection.elements.blocks().flat_map(block::fields)),
+            Content::Tree(collection) => Box::new(collection.elements.fields()),
         }
     }
 
-    /// In order for a list, otherwise in any order.
+    pub(crate) fn has_insertion_order(&self) -> bool {
+        match self.content {
+            Content::Packed(_) => self.kind.shows_insertion_order(),
+            Content::Tree(collection) => collection.elements.has_insertion_order(),
+        }
+    }
+
+    /// The number of elements before this one, if it exists and they are in insertion order.
+    pub(crate) fn insertion_rank(&self, name: &[u8]) -> Option<usize> {
+        match self.content {
+            _ if !self.has_insertion_order() => None,
+            Content::Packed(bytes) => block::elements(bytes).position(|element| element.name == name),
+            Content::Tree(collection) => collection.elements.find_tagged(name).map(|(.., rank)| rank),
+        }
+    }
+
+    /// In their stored order.
     pub(crate) fn elements(&self) -> Box<dyn Iterator<Item = Element<'a>> + 'a> {
         match self.content {
             Content::Packed(bytes) => Box::new(block::elements(bytes)),
@@ -298,14 +324,32 @@ impl Digests {
     }
 }
 
+fn empty_tree_for(content: CollectionRef<'_>) -> Tree {
+    match content.kind.shows_insertion_order()
+        && Tree::fits_insertion_order(content.bytes(), || content.len())
+    {
+        true => Tree::in_insertion_order(),
+        false => Tree::new(content.kind.order()),
+    }
+}
+
 impl Collection {
     pub fn new(key: &[u8], kind: Kind, content: CollectionRef<'_>) -> Self {
+        Collection::with_seed(Some(digest_seed(key)), kind, content)
+    }
+
+    /// For a collection outside a table, which needs no [keyed digest](Collection::keyed_digest).
+    pub fn without_key(content: CollectionRef<'_>) -> Self {
+        Collection::with_seed(None, content.kind, content)
+    }
+
+    fn with_seed(seed: Option<u64>, kind: Kind, content: CollectionRef<'_>) -> Self {
         let mut collection = Collection {
             kind,
-            elements: Tree::new(kind.order()),
+            elements: empty_tree_for(CollectionRef { kind, ..content }),
             by_score: None,
             by_expiry: None,
-            digests: Digests { seed: Some(digest_seed(key)), keyed: 0, content: 0 },
+            digests: Digests { seed, keyed: 0, content: 0 },
         };
         for field in content.fields() {
             collection.elements.push(field);
@@ -350,9 +394,34 @@ impl Collection {
             self.unindex_element(Field { value: &old, expire_at_ms, ..field });
         }
         self.index_element(field);
+        self.adapt_tree();
     }
 
-    fn expiry_of(&self, name: &[u8]) -> Option<u64> {
+    /// Like [`Collection::set_field`], but in insertion order the field goes last.
+    pub fn append_field(&mut self, field: Field<'_>) {
+        if self.elements.has_insertion_order() {
+            self.remove(field.name);
+        }
+        self.set_field(field);
+    }
+
+    /// A tree that a table may pack starts afresh, so that its later order does not depend on whether it was.
+    #[inline]
+    fn adapt_tree(&mut self) {
+        let (tree, kind) = (&self.elements, self.kind);
+        let is_unsuitable = match tree.has_insertion_order() {
+            true => !Tree::fits_insertion_order(tree.bytes(), || tree.len()),
+            false => {
+                tree.bytes() <= MAX_PACKED_BYTES
+                    && (kind.shows_insertion_order() || kind == Kind::SortedSet && tree.runs() > 1)
+            }
+        };
+        if is_unsuitable {
+            self.elements = tree.copied_to(empty_tree_for(Collection::as_ref(self)));
+        }
+    }
+
+    pub fn expiry_of(&self, name: &[u8]) -> Option<u64> {
         self.by_expiry.as_ref().and_then(|_| self.elements.field(name)?.expire_at_ms)
     }
 
@@ -382,6 +451,7 @@ impl Collection {
         let expire_at_ms = self.expiry_of(name);
         if let Some(old) = self.elements.remove(name) {
             self.unindex_element(Field { name, value: &old, expire_at_ms });
+            self.adapt_tree();
         }
     }
 
@@ -408,6 +478,7 @@ impl Collection {
             is_selected
         });
         self.elements = elements;
+        self.adapt_tree();
         if let Some(by_score) = &mut self.by_score {
             by_score.remove_where(None, |ranked| {
                 let (value, name) = ranked.name.split_at(score::SCORE_BYTES);

@@ -207,6 +207,9 @@ impl<'a, 'k> Edit<'a, 'k> {
             let field = Field { name, value, expire_at_ms: expiry.1 };
             match *added {
                 None if *keeps_value => context.set_field_expiry(self.key, field),
+                None if matches!(expiry, (Some(_), None)) => {
+                    context.set_persistent_field(self.key, name, value)
+                }
                 None => context.set_element(self.key, kind, field, is_new),
                 Some(amount) => {
                     let increment = Increment { kind: Some(kind), name, value, amount, is_new };
@@ -239,6 +242,7 @@ impl<'a, 'k> Edit<'a, 'k> {
 
     /// In an order that is valid for the kind.
     fn resulting_elements<'e>(&'e self, found: &'e FoundCollection<'a>) -> Vec<Element<'e>> {
+        let found = if self.kind.shows_insertion_order() { found.applied() } else { found.clone() };
         let untouched = found.elements().filter(|element| self.index_of(element.name).is_none());
         let set = self
             .changes

@@ -114,18 +114,18 @@ pub(crate) fn hgetall(context: &mut Context<'_>, arguments: &[Bytes]) -> Result 
         element.name.len() + element.value.len()
     })?;
     let pair = |element: Element<'_>| (bulk(element.name), bulk(element.value));
-    Ok(Value::Map(found.iter().flat_map(FoundCollection::elements).map(pair).collect()))
+    Ok(Value::Map(found.iter().flat_map(FoundCollection::listed).map(pair).collect()))
 }
 
 pub(crate) fn hkeys(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     let found = context.collection_for_reply(&arguments[1], Kind::Hash, |element| element.name.len())?;
-    let elements = found.iter().flat_map(FoundCollection::elements);
+    let elements = found.iter().flat_map(FoundCollection::listed);
     Ok(Value::Array(elements.map(|element| bulk(element.name)).collect()))
 }
 
 pub(crate) fn hvals(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     let found = context.collection_for_reply(&arguments[1], Kind::Hash, |element| element.value.len())?;
-    let elements = found.iter().flat_map(FoundCollection::elements);
+    let elements = found.iter().flat_map(FoundCollection::listed);
     Ok(Value::Array(elements.map(|element| bulk(element.value)).collect()))
 }
 

@@ -4,20 +4,16 @@ use bytes::Bytes;
 use consort_resp::Value;
 
 use super::{integer, is_word};
-use crate::collection::Kind;
+use crate::collection::{Kind, MAX_PACKED_BYTES};
 use crate::context::Context;
 use crate::errors;
 use crate::number::parse_integer;
+use crate::table::Table;
 use crate::view::{Found, FoundCollection};
 
 /// The longest string that Redis embeds in its object.
 const EMBEDDED_BYTES: u64 = 44;
 
-/// Redis's limits on element size and count for its compact encodings.
-const LISTPACK_BYTES: usize = 64;
-const LISTPACK_ELEMENTS: usize = 128;
-const HASH_LISTPACK_ELEMENTS: usize = 512;
-const INTSET_ELEMENTS: usize = 512;
 /// The maximum total value size of a listpack list: 8 KiB less header and terminator.
 const LIST_LISTPACK_BYTES: usize = 8192 - 7;
 
@@ -78,12 +74,20 @@ pub(crate) fn memory(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<V
         }
     }
     let Some(found) = context.find(key) else { return Ok(Value::Null) };
-    // A key that exists only in pending writes is not in the table yet.
-    let pending_bytes = || match &found {
+    // The table's figure lacks pending writes. Only a short value's is known in advance.
+    let value_bytes = || match &found {
         Found::String(string) => string.len() as usize,
         Found::Collection(collection) => collection.content_bytes(),
     };
-    let bytes = context.memory_bytes(key).unwrap_or_else(|| key.len() + pending_bytes());
+    let may_be_short = match &found {
+        Found::String(_) => true,
+        Found::Collection(collection) => collection.stored_len() <= MAX_PACKED_BYTES / 2,
+    };
+    let is_predictable = may_be_short && context.ordered().is_some() && context.is_written(key);
+    let bytes = is_predictable
+        .then(|| Table::inline_memory_bytes(key, value_bytes(), found.expire_at_ms()))
+        .flatten();
+    let bytes = bytes.or_else(|| context.memory_bytes(key)).unwrap_or_else(|| key.len() + value_bytes());
     Ok(Value::Integer(bytes as i64))
 }
 
@@ -100,11 +104,6 @@ fn encoding(found: &Found<'_>) -> &'static str {
 
 /// The encoding that Redis 7.2, with default settings, chooses if the elements are added by one command.
 fn encoding_of_collection(collection: &FoundCollection<'_>) -> &'static str {
-    let is_short = |bytes: &[u8]| bytes.len() <= LISTPACK_BYTES;
-    let fits_listpack = |max_len: usize| {
-        collection.len() <= max_len
-            && collection.elements().all(|element| is_short(element.name) && is_short(element.value))
-    };
     match collection.kind {
         Kind::List => {
             let mut bytes = 0;
@@ -114,21 +113,16 @@ fn encoding_of_collection(collection: &FoundCollection<'_>) -> &'static str {
             });
             if is_packed { "listpack" } else { "quicklist" }
         }
-        Kind::Hash if fits_listpack(HASH_LISTPACK_ELEMENTS) => {
-            if collection.may_expire_fields() {
+        Kind::Hash if collection.fits_listpack() => {
+            if collection.applied().may_expire_fields() {
                 "listpackex"
             } else {
                 "listpack"
             }
         }
-        Kind::SortedSet if fits_listpack(LISTPACK_ELEMENTS) => "listpack",
-        Kind::Set
-            if collection.len() <= INTSET_ELEMENTS
-                && collection.elements().all(|element| parse_integer(element.name).is_some()) =>
-        {
-            "intset"
-        }
-        Kind::Set if fits_listpack(LISTPACK_ELEMENTS) => "listpack",
+        Kind::SortedSet if collection.fits_listpack() => "listpack",
+        Kind::Set if collection.fits_intset() => "intset",
+        Kind::Set if collection.fits_listpack() => "listpack",
         Kind::Hash | Kind::Set => "hashtable",
         Kind::SortedSet => "skiplist",
         Kind::Stream => "stream",

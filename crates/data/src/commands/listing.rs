@@ -139,27 +139,34 @@ fn scan(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> 
             keys.extend(is_selected(entry.key, selected, pattern.as_ref()).then(|| entry.key_bytes()));
         }
     }
-    keys.retain(|key| cursor_of(position_of(key)) < end);
+    let mut keys = Vec::from_iter(keys.into_iter().map(|key| (position_of(&key), key)));
+    keys.sort_unstable();
+    keys.retain(|(position, _)| cursor_of(*position) < end);
     let wanted = option(arguments, "TYPE");
     let has_type = |actual: &str| wanted.is_none_or(|wanted| wanted.eq_ignore_ascii_case(actual.as_bytes()));
-    keys.retain(|key| {
+    keys.retain(|(_, key)| {
         !context.is_hidden(key) && context.find(key).is_some_and(|found| has_type(found.type_name()))
     });
-    *page = keys.iter().map(name).collect();
+    *page = keys.iter().map(|(_, key)| name(key)).collect();
     Ok(reply)
 }
 
-/// The stored names of the matching keys of the selected database.
+/// The stored names of the matching keys of the selected database, in table order.
 fn all(context: &mut Context<'_>, arguments: &[Bytes], pattern: Option<&Pattern>) -> Vec<Bytes> {
     let selected = Selection::of(arguments).database;
     let layers = context.written_keys(selected);
     let pending = layers.iter().flat_map(|(_, keys)| keys.present.entries_from(0));
-    let pending: BTreeSet<&[u8]> = pending.map(|(_, entry)| entry.key).collect();
-    let applied = (!context.has_pending_flush(selected)).then(|| context.keys_in(selected));
-    let applied = applied.into_iter().flatten().map(|key| key.key).filter(|key| !pending.contains(key));
-    let matching = applied.chain(pending.iter().copied()).filter(|key| is_selected(key, selected, pattern));
+    let stored = if context.has_pending_flush(selected) { 0 } else { context.key_count(selected) };
+    let applied = context.keys_from(0).map(|(position, key)| (position, key.key));
+    let applied = applied.filter(|(_, key)| database::number_of(key) == selected).take(stored);
+    let keys = applied.chain(pending.map(|(position, entry)| (position, entry.key)));
+    let mut matching = Vec::from_iter(keys.filter(|(_, key)| is_selected(key, selected, pattern)));
+    // The stable sort only merges the sorted sources.
+    matching.sort();
+    matching.dedup();
     matching
-        .map(Bytes::copy_from_slice)
+        .into_iter()
+        .map(|(_, key)| Bytes::copy_from_slice(key))
         .filter(|key| !context.is_hidden(key) && context.find(key).is_some())
         .collect()
 }

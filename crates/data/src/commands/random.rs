@@ -6,7 +6,7 @@ use bytes::Bytes;
 use consort_resp::Value;
 
 use super::is_word;
-use crate::collection::Element;
+use crate::collection::{Element, Kind};
 use crate::context::Context;
 use crate::errors;
 use crate::number::{parse_integer, splitmix64};
@@ -81,7 +81,14 @@ pub(super) fn sample<'a>(found: &FoundCollection<'a>, count: SampleSize, seed: u
         SampleSize::WithRepetition(count) => {
             (0..count).filter_map(|index| sampler.draw(chance(index))).collect()
         }
-        SampleSize::Distinct(count) if count >= found.len() as u64 => found.elements().collect(),
+        SampleSize::Distinct(count) if count >= found.len() as u64 => {
+            let mut all = Vec::from_iter(found.listed());
+            // Redis starts at the highest score.
+            if found.kind == Kind::SortedSet {
+                all.reverse();
+            }
+            all
+        }
         SampleSize::Distinct(count) if sampler.is_scan_cheaper(count) => {
             let mut all = shuffled(found, count, seed);
             all.truncate(count as usize);

@@ -4,6 +4,8 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use consort_resp::Value;
+use hashbrown::HashTable;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::edit::{Edit, store, try_rewrite};
 use super::random::{SampleSize, sample, sample_for_reply, shuffled};
@@ -11,11 +13,11 @@ use super::repeated_keys::distinct;
 use super::scan::element_scan;
 use super::{integer, is_word};
 use crate::collection::selector::seeded_hash;
-use crate::collection::{Criterion, Element, Kind, Selector};
+use crate::collection::{Criterion, Element, Kind, Selector, compact};
 use crate::context::Context;
 use crate::errors;
 use crate::number::parse_integer;
-use crate::view::FoundCollection;
+use crate::view::{FoundCollection, sort_leading_integers};
 
 type Result<T = Value> = std::result::Result<T, Value>;
 
@@ -53,7 +55,7 @@ pub(crate) fn scard(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
 
 pub(crate) fn smembers(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     let found = context.collection_for_reply(&arguments[1], Kind::Set, |element| element.name.len())?;
-    Ok(Value::Set(found.iter().flat_map(FoundCollection::elements).map(member).collect()))
+    Ok(Value::Set(found.iter().flat_map(FoundCollection::listed).map(member).collect()))
 }
 
 pub(crate) fn spop(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
@@ -80,7 +82,12 @@ pub(crate) fn spop(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     {
         let all = shuffled(found, count, context.seed);
         let (drawn, rest) = all.split_at(count as usize);
-        if try_rewrite(context, &arguments[1], found, drawn.len(), rest.iter().copied()) {
+        let mut rest = rest.to_vec();
+        if all.len() <= compact::MAX_ELEMENTS {
+            let names = BTreeSet::from_iter(rest.iter().map(|element| element.name));
+            rest = found.listed().filter(|element| names.contains(element.name)).collect();
+        }
+        if try_rewrite(context, &arguments[1], found, drawn.len(), rest.into_iter()) {
             return Ok(Value::Set(drawn.iter().copied().map(member).collect()));
         }
     }
@@ -211,38 +218,50 @@ fn store_sets(context: &mut Context<'_>, arguments: &[Bytes], op: SetOp) -> Resu
     Ok(Value::Integer(members.len() as i64))
 }
 
-fn combine_sets<'a>(context: &mut Context<'a>, keys: &[Bytes], op: SetOp) -> Result<BTreeSet<&'a [u8]>> {
+/// From small sets the result has the order in which Redis builds it. Otherwise it is sorted, because the
+/// order of a large set differs between its copies.
+fn combine_sets<'a>(context: &mut Context<'a>, keys: &[Bytes], op: SetOp) -> Result<Vec<&'a [u8]>> {
     let mut sets = Vec::with_capacity(keys.len());
     let (first, others) = keys.split_at(keys.len().min(1));
     for key in first.iter().chain(distinct(others)) {
         let set = context.collection(key, Kind::Set)?;
         if set.is_some() || sets.is_empty() || op == SetOp::Intersection {
-            sets.push(set);
+            let len =
+                context.original_len(key).unwrap_or_else(|| set.as_ref().map_or(0, FoundCollection::len));
+            sets.push((len, set));
         }
     }
-    let members = |set: &Option<FoundCollection<'a>>| -> BTreeSet<&'a [u8]> {
-        set.iter().flat_map(FoundCollection::elements).map(|element| element.name).collect()
-    };
-    let has =
-        |set: &Option<FoundCollection<'a>>, name: &[u8]| set.as_ref().is_some_and(|set| set.contains(name));
-    Ok(match op {
-        SetOp::Union => sets.iter().flat_map(members).collect(),
-        SetOp::Intersection => {
-            // Start from the smallest set, so that its size bounds the cost.
-            sets.sort_by_key(|set| set.as_ref().map_or(0, FoundCollection::len));
-            let mut common = sets.first().map(members).unwrap_or_default();
-            common.retain(|name| sets[1..].iter().all(|set| has(set, name)));
-            common
-        }
-        SetOp::Difference => {
-            let mut rest = sets.first().map(members).unwrap_or_default();
-            rest.retain(|name| !sets[1..].iter().any(|set| has(set, name)));
-            rest
-        }
-    })
+    if op == SetOp::Intersection {
+        // Start from the smallest set, so that its size bounds the cost.
+        sets.sort_by_key(|(len, _)| *len);
+    }
+    let (sources, others) = sets.split_at(if op == SetOp::Union { sets.len() } else { first.len() });
+    let is_large = sources.iter().any(|(len, _)| *len > compact::MAX_ELEMENTS);
+    let elements = if is_large { FoundCollection::elements } else { FoundCollection::listed };
+    let names = sources.iter().flat_map(|(_, set)| set).flat_map(elements).map(|element| element.name);
+    let mut members = Vec::from_iter(names.filter(|name| {
+        others
+            .iter()
+            .all(|(_, set)| set.as_ref().is_some_and(|set| set.contains(name)) == (op == SetOp::Intersection))
+    }));
+    if is_large {
+        members.sort_unstable();
+        members.dedup();
+    } else if op == SetOp::Union {
+        let (mut seen, hash) = (HashTable::with_capacity(members.len()), |name: &&[u8]| xxh3_64(name));
+        members.retain(|name| {
+            let len = seen.len();
+            seen.entry(hash(name), |other| other == name, hash).or_insert(*name);
+            seen.len() > len
+        });
+    }
+    if members.len() <= compact::MAX_ELEMENTS && op != SetOp::Intersection {
+        sort_leading_integers(&mut members, |name| *name);
+    }
+    Ok(members)
 }
 
-fn set_reply(context: &Context<'_>, members: BTreeSet<&[u8]>) -> Result {
+fn set_reply(context: &Context<'_>, members: Vec<&[u8]>) -> Result {
     context.reserve(members.iter().map(|name| name.len()))?;
     Ok(Value::Set(members.into_iter().map(|name| Value::Bulk(Bytes::copy_from_slice(name))).collect()))
 }

@@ -93,6 +93,16 @@ pub fn key_prefixes(command: &str, arguments: &[Bytes]) -> Vec<Bytes> {
     patterns.filter_map(|pattern| Some(pattern.slice(..memchr::memchr(STAR, pattern)?))).collect()
 }
 
+/// In a script, Redis sorts a set by its members even if `BY` disables sorting. The arguments must say so,
+/// since another group may run them. `ALPHA` has no other effect then.
+pub(crate) fn adapt_to_script(command: &str, arguments: &mut Vec<Bytes>) {
+    if matches!(command, "sort" | "sort_ro")
+        && Options::parse(arguments, command == "sort").is_ok_and(|options| options.is_unsorted)
+    {
+        arguments.push("ALPHA".into());
+    }
+}
+
 pub(crate) fn sort(context: &mut Context<'_>, arguments: &[Bytes]) -> Result {
     let options = Options::parse(arguments, true)?;
     let sorted = sorted(context, &arguments[1], &options)?;
@@ -124,15 +134,24 @@ fn sorted(context: &mut Context<'_>, key: &Bytes, options: &Options<'_>) -> Resu
     let mut elements: Vec<&[u8]> = match found.kind {
         Kind::List => found.elements().map(|element| element.value).collect(),
         Kind::SortedSet if options.is_unsorted => found.scored(false).map(|scored| scored.member).collect(),
+        // The other sorts leave no ties.
+        _ if options.by.is_some() && (options.alpha || options.is_unsorted) => {
+            found.listed().map(|element| element.name).collect()
+        }
         _ => found.elements().map(|element| element.name).collect(),
     };
+    // As in Redis, a set's own order is not stored, and `DESC` does not apply to it.
+    let keeps_set_order = found.kind == Kind::Set
+        && options.is_unsorted
+        && !options.alpha
+        && options.target.is_none()
+        && (found.fits_listpack() || found.fits_intset());
     match options.is_unsorted {
         false => elements = sort_elements(context, elements, options)?,
-        // A set has no order of its own, and the result must be deterministic.
-        true if found.kind == Kind::Set => elements.sort_unstable(),
+        true if found.kind == Kind::Set && !keeps_set_order => elements.sort_unstable(),
         true => {}
     }
-    if options.is_unsorted && options.descending {
+    if options.is_unsorted && options.descending && !keeps_set_order {
         elements.reverse();
     }
     let (start, count) = options.limit.unwrap_or((0, -1));

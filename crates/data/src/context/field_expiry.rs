@@ -127,6 +127,18 @@ impl<'a> Context<'a> {
         if self.view.keeps_expired { shifted } else { expiry::live_fields(&shifted, self.now_ms()) }
     }
 
+    /// Overwrites a field that has an expiry. Unlike a `SetElement`, this [moves](Operation::appends) the
+    /// field in a replay too.
+    pub fn set_persistent_field(&mut self, key: &[u8], name: &[u8], value: &[u8]) {
+        self.change(&Operation::SetField {
+            key,
+            name,
+            value,
+            expire_at_ms: None,
+            change: FieldChange::Value,
+        });
+    }
+
     /// Changes only the expiry of an existing field.
     pub fn set_field_expiry(&mut self, key: &[u8], Field { name, value, expire_at_ms }: Field<'_>) {
         self.change(&Operation::SetField { key, name, value, expire_at_ms, change: FieldChange::Expiry });

@@ -304,6 +304,11 @@ impl<'a> Context<'a> {
         self.view.layers(self.transaction).any(|layer| layer.flushes(database))
     }
 
+    /// Whether pending writes or the transaction's earlier commands concern the key.
+    pub fn is_written(&self, key: &[u8]) -> bool {
+        self.view.layers(self.transaction).any(|layer| layer.position_of(key).is_some())
+    }
+
     fn has_pending_writes(&self) -> bool {
         self.view.layers(self.transaction).any(|layer| !layer.is_empty())
     }
@@ -405,9 +410,13 @@ impl<'a> Context<'a> {
         })
     }
 
-    /// Records an expired key for deletion.
+    /// Records a key that has expired in the table for deletion, unless a pending write has renewed it.
     pub fn found_expired(&mut self, key: Bytes) {
-        self.expired.push(key);
+        if self.is_written(&key) {
+            self.find_live(&key);
+        } else {
+            self.expired.push(key);
+        }
     }
 
     /// Stops buffering beyond the size limit, because a short command can repeat a long key many times.

@@ -27,6 +27,7 @@ use super::element::{CausalContext, ObservedContribution};
 #[cfg(test)]
 use super::element::{Fault, fault};
 use super::{Change, CrdtKind, CrdtMutation, Dot, HybridTime, VersionVector};
+use crate::collection::{Kind, compact};
 use crate::table::{Position, position_of};
 
 /// The number of keys prefetched together: enough to overlap cache misses, few enough to stay in cache.
@@ -38,6 +39,8 @@ const MAX_BUFFER_BYTES: usize = 8 << 10;
 /// The last of the `MAX_PERIODS` periods is unbounded.
 const PERIOD_MUTATIONS: usize = if cfg!(test) { 4 } else { 1024 };
 const MAX_PERIODS: usize = if cfg!(test) { 8 } else { 4096 };
+/// A key with more changed elements lists them by name.
+const MAX_ORDERED_ELEMENTS: usize = 4 * compact::MAX_ELEMENTS;
 const KEY_BYTES: usize = 150;
 
 #[derive(Clone, Debug, Default)]
@@ -340,8 +343,10 @@ struct Size {
 struct KeyEntries {
     /// All entries if there are few; otherwise those up to the last whole-key entry.
     first: EncodedEntries,
-    /// The later entries, by element. Entries of different elements are independent.
-    elements: Option<BTreeMap<(CrdtKind, Bytes), EncodedEntries>>,
+    /// The later entries, by element. Entries of different elements are independent. The number gives the
+    /// order in which the elements were added.
+    elements: Option<BTreeMap<(CrdtKind, Bytes), (u32, EncodedEntries)>>,
+    last_number: u32,
     /// A lower bound on the period of all entries (see [`Periods`]).
     period: u32,
 }
@@ -366,11 +371,15 @@ impl KeyEntries {
             while let Some(entry) = entries.next_if(|entry| entry.change.element().is_some()) {
                 let (crdt_kind, name) = entry.change.element().expect("the entry affects one element");
                 let element = (crdt_kind, name.clone());
-                let element_entries = match elements.get_mut(&element) {
+                let (number, element_entries) = match elements.get_mut(&element) {
                     Some(element_entries) => element_entries,
                     None => elements.entry((crdt_kind, copy(name))).or_default(),
                 };
                 let mut all = element_entries.drain(size);
+                if !all.last().is_some_and(holds_place) {
+                    self.last_number = self.last_number.wrapping_add(1);
+                    *number = self.last_number;
+                }
                 add(&mut all, entry);
                 element_entries.put(&all, size, out);
             }
@@ -390,7 +399,7 @@ impl KeyEntries {
             return;
         }
         let mut all = self.first.drain(size);
-        for (_, mut element_entries) in self.elements.take().into_iter().flatten() {
+        for (_, (_, mut element_entries)) in self.elements.take().into_iter().flatten() {
             all.extend(element_entries.drain(size));
         }
         while let Some(entry) =
@@ -402,16 +411,21 @@ impl KeyEntries {
         if all.len() > MAX_BUFFER_ENTRIES || (all.len() > 1 && weight() > MAX_BUFFER_BYTES) {
             let is_whole_key = |entry: &DeltaEntry| entry.change.element().is_none();
             let split_at = all.iter().rposition(is_whole_key).map_or(0, |last| last + 1);
-            let mut elements: BTreeMap<_, Vec<DeltaEntry>> = BTreeMap::new();
+            let mut elements: BTreeMap<_, (u32, Vec<DeltaEntry>)> = BTreeMap::new();
             for entry in all.split_off(split_at) {
                 let (crdt_kind, name) =
                     entry.change.element().expect("the entry follows the last whole-key entry");
-                elements.entry((crdt_kind, copy(name))).or_default().push(entry);
+                self.last_number = self.last_number.wrapping_add(1);
+                elements
+                    .entry((crdt_kind, copy(name)))
+                    .or_insert((self.last_number, Vec::new()))
+                    .1
+                    .push(entry);
             }
-            let encoded = elements.into_iter().map(|(element, entries)| {
+            let encoded = elements.into_iter().map(|(element, (number, entries))| {
                 let mut encoded = EncodedEntries::default();
                 encoded.put(&entries, size, out);
-                (element, encoded)
+                (element, (number, encoded))
             });
             self.elements = Some(encoded.collect());
         }
@@ -420,14 +434,37 @@ impl KeyEntries {
 
     fn buffers(&self) -> impl Iterator<Item = &EncodedEntries> {
         let elements = self.elements.iter().flat_map(|elements| elements.values());
-        std::iter::once(&self.first).chain(elements)
+        std::iter::once(&self.first).chain(elements.map(|(_, buffer)| buffer))
+    }
+
+    /// In an order that gives the new elements of a small hash or set their insertion order.
+    fn for_each_buffer<'e>(&'e self, mut visit: impl FnMut(&'e EncodedEntries)) {
+        let Some(elements) = self.elements.as_ref().filter(|elements| elements.len() <= MAX_ORDERED_ELEMENTS)
+        else {
+            return self.buffers().for_each(visit);
+        };
+        let mut elements = Vec::from_iter(elements);
+        elements.sort_by_key(|((crdt_kind, _), (number, _))| {
+            (*crdt_kind, crdt_kind.container().is_some_and(Kind::shows_insertion_order).then_some(*number))
+        });
+        visit(&self.first);
+        elements.into_iter().for_each(|(_, (_, buffer))| visit(buffer));
     }
 
     fn for_each(&self, visit: &mut impl FnMut(&DeltaEntry<&[u8]>)) {
-        for buffer in self.buffers() {
+        self.for_each_buffer(|buffer| {
             DeltaEntryReader::borrowing(&buffer.bytes).for_each(|entry| visit(&entry.expect(VALID_ENCODING)));
-        }
+        });
     }
+}
+
+/// Whether a later write of the same element takes this entry's place in insertion order.
+fn holds_place(entry: &DeltaEntry) -> bool {
+    matches!(
+        entry.change,
+        Change::Put { crdt_kind: CrdtKind::Hash | CrdtKind::Set, .. }
+            | Change::Add { crdt_kind: CrdtKind::Hash, .. }
+    )
 }
 
 /// A shared slice would keep its whole buffer alive.
@@ -483,12 +520,20 @@ fn add(entries: &mut Vec<DeltaEntry>, mut entry: DeltaEntry) {
     };
     let retained: SmallVec<[bool; 2 * MAX_BUFFER_ENTRIES]> =
         entries.iter().enumerate().map(&mut is_retained).collect();
+    // The entry may pass only those of other elements.
+    let is_independent =
+        |other: &DeltaEntry| other.change.element().is_some_and(|it| Some(it) != entry.change.element());
+    let passable = (0..entries.len())
+        .rev()
+        .take_while(|at| holds_place(&entry) && (!retained[*at] || is_independent(&entries[*at])));
+    let place = passable.filter(|at| !retained[*at] && holds_place(&entries[*at])).min();
+    let place = place.map(|at| retained[..at].iter().filter(|is_retained| **is_retained).count());
     let mut retained = retained.into_iter();
     entries.retain(|_| retained.next() == Some(true));
     if let Change::Clear { observed, .. } = &mut entry.change {
         absorb_all(observed);
     }
-    entries.push(entry);
+    entries.insert(place.unwrap_or(entries.len()), entry);
 }
 
 /// Returns the last key of the batch.
@@ -532,7 +577,7 @@ impl Delta {
     pub(super) fn for_each_missing(&self, known: &VersionVector, mut visit: impl FnMut(MissingEntries<'_>)) {
         let since = self.periods.unknown_since(known);
         let mut each = |key_entries: &KeyEntries| match key_entries.period >= since {
-            true => key_entries.buffers().for_each(|buffer| visit(MissingEntries::All(&buffer.bytes))),
+            true => key_entries.for_each_buffer(|buffer| visit(MissingEntries::All(&buffer.bytes))),
             false => key_entries.for_each(&mut |entry| visit(MissingEntries::Maybe(entry))),
         };
         let mut keys = self.keys.iter();

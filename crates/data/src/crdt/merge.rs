@@ -32,7 +32,7 @@ impl MergedTable {
                 ours.entries_from(0).filter(|(_, one)| ours.digest_of(one.key) != theirs.digest_of(one.key));
             let missing = theirs.entries_from(0).filter(|(at, one)| ours.get_at(*at, one.key).is_none());
             for (_, entry) in differing.chain(missing) {
-                let (key, mut names) = (entry.key_bytes(), BTreeSet::new());
+                let (key, mut names) = (entry.key_bytes(), Vec::new());
                 let is_held = |other: CrdtKind| other != kind && self.table_of(other).get(&key).is_some();
                 let may_hide = kind == CrdtKind::Patch
                     || self.kinds_in_use().filter(|other| other.type_kind().is_some()).any(is_held);
@@ -42,6 +42,9 @@ impl MergedTable {
                     };
                     names.extend(one.stored_elements(&key, kind).filter(differs).map(|(name, _)| name));
                 }
+                // New elements keep their order.
+                let mut seen = BTreeSet::new();
+                names.retain(|name| seen.insert(*name));
                 for name in names.into_iter().map(Bytes::copy_from_slice) {
                     let [before, theirs] = [&*self, other].map(|table| table.element(&key, kind, &name));
                     let observed = observed.get(&(key.clone(), kind, name.clone()));

@@ -457,6 +457,9 @@ impl MergedTable {
         if crdt_kind == CrdtKind::Expiry {
             self.record_deadline(key);
         }
+        if crdt_kind == CrdtKind::FieldExpiry {
+            self.reorder_field(key, name, field_expiry::check_at_ms(element));
+        }
         self.expiry_cache.forget(key);
         let table = &mut self.tables[crdt_kind as usize];
         let bytes = crdt_kind.bytes_of(element);
@@ -470,7 +473,7 @@ impl MergedTable {
             Some(kind) if !element.is_absent() => {
                 let is_expiry = crdt_kind == CrdtKind::FieldExpiry;
                 let check_at_ms = is_expiry.then(|| field_expiry::check_at_ms(element)).flatten();
-                table.change_field(key, kind, name, Some(&bytes), check_at_ms);
+                table.change_field(key, kind, name, Some(&bytes), check_at_ms, false);
                 match self.summaries.get_mut(crdt_kind, key) {
                     Some(summary) => summary.include(element),
                     None => self.summaries.build(crdt_kind, key, table),
@@ -483,6 +486,24 @@ impl MergedTable {
         }
         self.recount(key, crdt_kind);
         self.record(key, crdt_kind, Part::Element(name));
+    }
+
+    /// As in an ordered table, a field whose expiry changes goes last.
+    fn reorder_field(&mut self, key: &[u8], name: &[u8], at_ms: Option<u64>) {
+        if let Some(Entry { value: ValueRef::Collection(hash), .. }) = self.table_of(CrdtKind::Hash).get(key)
+            && hash.has_insertion_order()
+            && self.field_expiries(key).and_then(|expiries| expiries.field(name)?.expire_at_ms) != at_ms
+            && let Some(bytes) = hash.get(name).map(<[u8]>::to_vec)
+        {
+            self.tables[CrdtKind::Hash as usize].change_field(
+                key,
+                Kind::Hash,
+                name,
+                Some(&bytes),
+                None,
+                true,
+            );
+        }
     }
 
     /// Applies changes, in order, to the elements of one collection and stores them in one batch.

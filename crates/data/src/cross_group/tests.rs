@@ -170,6 +170,8 @@ const TEMPLATES: &str = "SET @ 1|SET @ 2 PX 25|PEXPIRE @ 35|RPUSH @ a b c|RPUSH 
     EVAL local~k=redis.pcall('lpop',KEYS[1])~if~type(k)=='string'~then~return~redis.call('del',k)~end 1 @|\
     SET @ $|RPUSH @ $ $|SADD @ $ a|ZADD @ 3 $ 0.1 a|HSET @ f 3 h $|GEOADD @ 1 1 $|XADD @ * f $|SINTERSTORE @ @ @|\
     ZINTER 3 @ @ @ WITHSCORES|ZDIFF 3 @ @ @|GEORADIUS @ 2 2 1 km STORE @|SORT @ ALPHA STORE @|\
+    HSET @ z 1 g 3 e 4|HDEL @ g|HGETALL @|SADD @ 10 9 z c|SREM @ c|SMEMBERS @|SINTER @ @|SUNION @ @|SDIFF @ @|\
+    EVAL return~redis.call('sort',KEYS[1],'by','nosort') 1 @|\
     EVAL return~#redis.call('keys','*') 1 @";
 
 fn command() -> impl Strategy<Value = String> {

@@ -110,7 +110,7 @@ impl Fields {
         match found {
             Found::String(string) => self.put_string(if sign == OLD { b"old" } else { b"value" }, string),
             Found::Collection(found) => {
-                found.fields().try_for_each(|field| self.put_element(sign, found.kind, field))
+                found.applied().fields().try_for_each(|field| self.put_element(sign, found.kind, field))
             }
         }
     }

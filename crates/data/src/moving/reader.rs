@@ -403,7 +403,10 @@ pub(crate) fn pack<'a>(key: &[u8], found: &Found<'a>, view: &View<'_>) -> (Optio
         }
         Found::Collection(collection) => {
             let mut content = Vec::new();
-            collection.fields().for_each(|field| field_in_wall_clock(field, view).write(&mut content));
+            collection
+                .applied()
+                .fields()
+                .for_each(|field| field_in_wall_clock(field, view).write(&mut content));
             (Some(collection.kind), Cow::Owned(content))
         }
     }

@@ -255,6 +255,18 @@ impl<'a> Operation<'a> {
         }
     }
 
+    /// Whether the element that it sets goes last in insertion order even if it exists, as it may in a
+    /// replay. A field whose expiry differs from the stored one does so too.
+    pub(crate) fn appends(&self) -> bool {
+        match *self {
+            Operation::SetElement { is_new, .. } | Operation::Increase { is_new, .. } => is_new,
+            Operation::SetField { change, expire_at_ms, .. } => {
+                change != FieldChange::Value || expire_at_ms.is_none()
+            }
+            _ => false,
+        }
+    }
+
     pub(crate) fn read(bytes: &'a [u8]) -> Result<Self, Malformed> {
         read_operation(&mut Reader::new(bytes))
     }
@@ -275,6 +287,9 @@ impl Operation<'_> {
         vec![match *self {
             Operation::SetField { key, name, expire_at_ms, change: FieldChange::Expiry, .. } => {
                 field_expiry(key, name, expire_at_ms)
+            }
+            Operation::SetField { key, name, value, expire_at_ms: None, .. } => {
+                set_elements(key, Kind::Hash, std::iter::once(Element { name, value }))
             }
             Operation::SetField { key, name, value, expire_at_ms, .. } => {
                 let set = set_elements(key, Kind::Hash, std::iter::once(Element { name, value }));

@@ -149,6 +149,7 @@ pub(crate) fn write(found: &Found<'_>, ahead_ms: u64) -> Vec<u8> {
             put_string(&mut out, &string.bytes());
         }
         Found::Collection(collection) => {
+            let collection = &collection.applied();
             out.push(match collection.kind {
                 Kind::List => LIST,
                 Kind::Set => SET,
@@ -164,7 +165,7 @@ pub(crate) fn write(found: &Found<'_>, ahead_ms: u64) -> Vec<u8> {
                 }
             });
             put_length(&mut out, collection.len());
-            for Element { name, value } in collection.elements() {
+            for Element { name, value } in collection.listed() {
                 if collection.kind != Kind::List {
                     put_string(&mut out, name);
                 }

@@ -243,6 +243,7 @@ impl<'c, 'v> Caller<'c, 'v> {
             return Ok(errors::SORT_CROSS_SLOT);
         }
         self.selection.qualify(command, &mut arguments);
+        sort::adapt_to_script(row.name, &mut arguments);
         // A blocking command makes one attempt, as in a transaction.
         self.transaction.run(command, &arguments).map_err(Stop::Fatal)
     }

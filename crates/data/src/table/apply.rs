@@ -99,10 +99,10 @@ impl Table {
             }
             Operation::SetRange { key, offset, bytes } => self.set_range(key, offset as usize, bytes),
             Operation::SetElement { key, kind, name, value, .. } => {
-                self.change_element(key, kind, name, Some(value));
+                self.change_field(key, kind, name, Some(value), None, operation.appends());
             }
             Operation::SetField { key, name, value, expire_at_ms, .. } => {
-                self.change_field(key, Kind::Hash, name, Some(value), expire_at_ms);
+                self.change_field(key, Kind::Hash, name, Some(value), expire_at_ms, operation.appends());
             }
             Operation::RemoveElement { key, kind, name, .. } => self.change_element(key, kind, name, None),
             Operation::SetCollection { key, kind, content, expire_at_ms } => {
@@ -113,7 +113,7 @@ impl Table {
             Operation::Delete { key } => self.remove(key),
             Operation::Expire { key, expire_at_ms } => self.set_expiry(key, expire_at_ms),
             Operation::Increase { key, kind: Some(kind), name, value, expire_at_ms, .. } => {
-                self.change_field(key, kind, name, Some(value), expire_at_ms);
+                self.change_field(key, kind, name, Some(value), expire_at_ms, operation.appends());
             }
             Operation::Increase { key, kind: None, value, expire_at_ms, .. } => {
                 self.put(&Entry { key, value: ValueRef::String(value), expire_at_ms });
@@ -260,7 +260,7 @@ impl Table {
         if !self.change_tree(position, leaf_index, found, more.kind, in_tree) {
             // The value was replaced between the parts.
             more.fields().for_each(|field| {
-                self.change_field(key, more.kind, field.name, Some(field.value), field.expire_at_ms);
+                self.change_field(key, more.kind, field.name, Some(field.value), field.expire_at_ms, false);
             });
         }
     }
@@ -268,10 +268,10 @@ impl Table {
     /// Setting turns a missing key, or one of another type, into a collection of this kind. Removing the last
     /// element leaves an empty collection; prepared commands delete the key instead.
     pub(crate) fn change_element(&mut self, key: &[u8], kind: Kind, name: &[u8], value: Option<&[u8]>) {
-        self.change_field(key, kind, name, value, None);
+        self.change_field(key, kind, name, value, None, false);
     }
 
-    /// Like [`Table::change_element`], with the expiry of a hash field.
+    /// Like [`Table::change_element`], with the expiry of a hash field and [`Operation::appends`].
     pub(crate) fn change_field(
         &mut self,
         key: &[u8],
@@ -279,11 +279,18 @@ impl Table {
         name: &[u8],
         value: Option<&[u8]>,
         expire_at_ms: Option<u64>,
+        appends: bool,
     ) {
         let field = value.map(|value| Field { name, value, expire_at_ms });
         let (position, leaf_index, place) = self.locate(key);
         let found = place.ok();
         let in_tree = |collection: &mut Collection| match field {
+            Some(field)
+                if collection.elements().has_insertion_order()
+                    && (appends || collection.expiry_of(name) != expire_at_ms) =>
+            {
+                collection.append_field(field)
+            }
             Some(field) => collection.set_field(field),
             None => collection.remove(name),
         };
@@ -292,10 +299,19 @@ impl Table {
         }
         let entry = found.map(|index| self.leaves.leaf(leaf_index).entry(index));
         let (mut content, expire_at_ms) = content_of(entry, kind);
-        let span = block::find(&content, name, kind.order());
+        let mut span = block::find(&content, name, kind.order());
         let (old_bytes, removed) =
             (content.len(), CollectionRef::packed(kind, &content[span.start..span.end]).summary(key));
         match field {
+            Some(field)
+                if span.exists()
+                    && kind.shows_insertion_order()
+                    && (appends || removed.1 != field.expire_at_ms) =>
+            {
+                block::remove(&mut content, span);
+                (span.start, span.end) = (content.len(), old_bytes);
+                field.write(&mut content);
+            }
             Some(field) => block::put(&mut content, span, field),
             None if entry.is_none() => return,
             None => block::remove(&mut content, span),

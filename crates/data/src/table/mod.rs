@@ -48,6 +48,7 @@ pub use usage::{AccountingRules, KEY_OVERHEAD_BYTES, Usage};
 use xxhash_rust::xxh3::xxh3_64;
 
 pub use crate::collection::Digest;
+use crate::collection::MAX_PACKED_BYTES;
 use crate::disposal;
 pub use crate::entry::{Entry, ValueRef};
 pub use crate::errors::Malformed;
@@ -282,6 +283,17 @@ impl Table {
         let position = position_of(key);
         let leaf = self.leaves.leaf(self.leaves.find(position));
         leaf.find(position, key).ok().map(|index| leaf.memory_bytes(index))
+    }
+
+    /// [`Table::memory_bytes`] for an entry of this size, unless it would be stored out of line.
+    pub(crate) fn inline_memory_bytes(
+        key: &[u8],
+        value_bytes: usize,
+        expire_at_ms: Option<u64>,
+    ) -> Option<usize> {
+        let entry =
+            Entry { key, value: ValueRef::String([0; MAX_PACKED_BYTES].get(..value_bytes)?), expire_at_ms };
+        (!entry.is_out_of_line()).then(|| size_of::<leaf::Slot>() + entry.encoded_bytes())
     }
 
     pub fn entries_from(&self, position: Position) -> impl Iterator<Item = (Position, Entry<'_>)> {

@@ -4,11 +4,11 @@
 //! mutation or of the data it removes. A partial write never stores the whole value. Small values are copied;
 //! large ones and flushed tables are moved into the inverse, which then has a step for each operation.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use crate::collection::Kind;
+use crate::collection::{CollectionRef, Kind};
 use crate::database;
 use crate::entry::{Entry, ValueRef};
 use crate::mutation::{KeyList, Mutation, MutationBuilder, Operation};
@@ -63,13 +63,58 @@ struct Copies {
     changes: Option<Mutation>,
     /// Strings that grew, with their previous lengths.
     lengths: Vec<(Bytes, usize)>,
+    ranks: Ranks,
+}
+
+/// The elements that lose their place in insertion order: by key, their previous ranks and names.
+#[derive(Debug, Default)]
+struct Ranks(Vec<(Bytes, Vec<(usize, Bytes)>)>);
+
+impl Ranks {
+    fn save(&mut self, entry: Option<Entry<'_>>, name: &[u8]) {
+        let Some(Entry { key, value: ValueRef::Collection(collection), .. }) = entry else { return };
+        let Some(rank) = collection.insertion_rank(name) else { return };
+        let element = (rank, Bytes::copy_from_slice(name));
+        match self.0.last_mut().filter(|(last, _)| last == key) {
+            Some((_, elements)) => elements.push(element),
+            None => self.0.push((Bytes::copy_from_slice(key), vec![element])),
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        let bytes = |(rank, name): &(usize, Bytes)| size_of_val(rank) + name.len();
+        self.0.iter().map(|(key, elements)| key.len() + elements.iter().map(bytes).sum::<usize>()).sum()
+    }
+
+    /// The table must hold the elements again.
+    fn restore(&self, table: &mut Table) {
+        let mut by_key = BTreeMap::<_, BTreeSet<_>>::new();
+        self.0.iter().for_each(|(key, elements)| by_key.entry(key).or_default().extend(elements));
+        for (key, elements) in by_key {
+            let Some(Entry { value: ValueRef::Collection(collection), expire_at_ms, .. }) = table.get(key)
+            else {
+                continue;
+            };
+            let names = BTreeSet::from_iter(elements.iter().map(|(_, name)| &name[..]));
+            let mut fields = Vec::from_iter(collection.fields().filter(|field| !names.contains(field.name)));
+            for (rank, field) in
+                elements.iter().filter_map(|(rank, name)| Some((*rank, collection.field(name)?)))
+            {
+                fields.insert(rank.min(fields.len()), field);
+            }
+            let mut content = Vec::with_capacity(collection.bytes());
+            fields.iter().for_each(|field| field.write(&mut content));
+            let value = ValueRef::Collection(CollectionRef::packed(collection.kind, &content));
+            table.change_accounted(key, false, |table| table.put(&Entry { key, value, expire_at_ms }));
+        }
+    }
 }
 
 impl Copies {
     fn bytes(&self) -> u64 {
         let changes = self.changes.as_ref().map_or(0, |changes| changes.0.len());
         self.lengths.iter().map(|(key, _)| key.len() + size_of::<usize>()).sum::<usize>() as u64
-            + changes as u64
+            + (changes + self.ranks.bytes()) as u64
     }
 }
 
@@ -175,7 +220,7 @@ impl Table {
         operations: impl IntoIterator<Item = Result<Operation<'o>, Malformed>>,
         mut saved: SavedValues<'o>,
     ) -> Result<Option<Copies>, Malformed> {
-        let (mut changes, mut lengths) = (MutationBuilder::new(), Vec::new());
+        let (mut changes, mut lengths, mut ranks) = (MutationBuilder::new(), Vec::new(), Ranks::default());
         // Every change restores the state before the whole mutation, so duplicates and order do not matter.
         for operation in operations {
             match operation? {
@@ -203,12 +248,18 @@ impl Table {
                     }
                     None => changes.push(&Operation::Delete { key }),
                 },
-                Operation::SetElement { key, kind, name, .. }
-                | Operation::RemoveElement { key, kind, name, .. } => {
+                Operation::SetElement { key, kind, name, .. } => {
                     restore_element(&mut changes, &mut saved, (key, kind, name), self.get(key));
                 }
+                Operation::RemoveElement { key, kind, name, .. } => {
+                    let entry = self.get(key);
+                    ranks.save(entry, name);
+                    restore_element(&mut changes, &mut saved, (key, kind, name), entry);
+                }
                 Operation::SetField { key, name, .. } => {
-                    restore_element(&mut changes, &mut saved, (key, Kind::Hash, name), self.get(key));
+                    let entry = self.get(key);
+                    ranks.save(entry, name);
+                    restore_element(&mut changes, &mut saved, (key, Kind::Hash, name), entry);
                 }
                 Operation::Rename { .. } | Operation::FlushExcept { .. } => return Ok(None),
                 flush if self.is_emptied_by(&flush) => return Ok(None),
@@ -224,7 +275,7 @@ impl Table {
                 }
             }
         }
-        Ok((!saved.has_large).then(|| Copies { changes: changes.finish(), lengths }))
+        Ok((!saved.has_large).then(|| Copies { changes: changes.finish(), lengths, ranks }))
     }
 
     /// Undoes the most recent mutation that has not been undone yet.
@@ -248,6 +299,7 @@ impl Table {
         if let Some(changes) = &copies.changes {
             self.apply(changes).expect("locally built mutation is well formed");
         }
+        copies.ranks.restore(self);
         for (key, length) in &copies.lengths {
             self.change_accounted(key, false, |table| table.truncate(key, *length));
         }

@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 pub use collection::FoundCollection;
-pub(crate) use collection::{Sampler, Scored};
+pub(crate) use collection::{Sampler, Scored, sort_leading_integers};
 pub use found::{Found, FoundString};
 use pending::Layer;
 pub use pending::Pending;

@@ -240,11 +240,10 @@ impl Overlay {
             Base::Collection(_, elements, expire_at_ms) => {
                 let elements = match elements {
                     Elements::Packed(kind, content) => CollectionRef::packed(*kind, content),
-                    // The key is only needed for the digest, which is unused here.
                     Elements::Long(kind, content, tree) => tree
                         .get_or_init(|| {
                             let content = CollectionRef::packed(*kind, content);
-                            Box::new(Collection::new(b"", *kind, content))
+                            Box::new(Collection::without_key(content))
                         })
                         .as_ref()
                         .as_ref(),

@@ -8,6 +8,7 @@ use crate::collection::stream::{self, Id, StreamMetadata, VarintFields};
 use crate::collection::{Element, Field, Kind, block, position, score};
 use crate::mutation::Operation;
 use crate::rdb::TOO_LARGE;
+use crate::rdb::code::{EXPIRING_LISTPACK, EXPIRING_LISTPACK_RC};
 use crate::rdb::input::{Error, Source};
 use crate::rdb::packed::DecodeError;
 
@@ -67,6 +68,13 @@ impl<S: Source> Reader<S> {
         while self.has_parts() {
             let read = self.parts(&mut |part| elements.add(part)).await;
             read.map_err(|error| if elements.bytes > max_bytes { Error::TooLarge } else { error })?;
+        }
+        if matches!(self.code, EXPIRING_LISTPACK | EXPIRING_LISTPACK_RC) {
+            // Redis lists the latest of equal expiries first, and a table stores it last.
+            let (expiring, persistent): (Vec<_>, Vec<_>) =
+                block::encoded_fields(&elements.content).partition(|(_, field)| field.expire_at_ms.is_some());
+            elements.content =
+                expiring.iter().rev().chain(&persistent).flat_map(|(bytes, _)| *bytes).copied().collect();
         }
         Ok(elements.finish()?)
     }

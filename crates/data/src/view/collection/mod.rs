@@ -5,11 +5,12 @@
 //! elements that no higher layer shadows, merged in order if the type is ordered. The length is computed from
 //! the deltas recorded in the mutations, without reading lower layers.
 //!
-//! See also `flat` (which bounds the cost of all this), `ranks` (rank queries), `sampling` (random elements)
-//! and `fields` (field expiry).
+//! See also `flat` (which bounds the cost of all this), `ranks` (rank queries), `sampling` (random elements),
+//! `fields` (field expiry) and `order` (the order of replies).
 
 mod fields;
 mod flat;
+mod order;
 mod ranks;
 mod sampling;
 mod sorted;
@@ -25,12 +26,13 @@ use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64;
 
 use self::flat::{ACCESS_STEPS, LazyCopy, count_steps};
+pub(crate) use self::order::sort_leading_integers;
 use self::ranks::Ranks;
 pub(crate) use self::sampling::Sampler;
 use self::sorted::SortedNames;
 use super::found::LAYERS;
 use crate::collection::{
-    CollectionRef, Content, Element, End, Field, Kind, Order, Tree, block, expiry, score,
+    CollectionRef, Content, Element, End, Field, Kind, MAX_PACKED_BYTES, Order, Tree, block, expiry, score,
 };
 use crate::crdt::view::{Scratch, visible_value};
 use crate::crdt::{CrdtKind, field_expiry};
@@ -63,14 +65,17 @@ impl<'a> Scored<'a> {
 #[derive(Debug)]
 pub(super) struct Changes {
     pub kind: Kind,
-    elements: HashTable<ElementWrite>,
+    /// The hash of each written name, and the number of its latest write.
+    elements: HashTable<(u64, usize)>,
     /// Number of written elements that are not deletions.
     present: usize,
     /// Sort keys of the present elements of a list, stream or sorted set, and index names of the expiring
     /// fields of a hash.
     in_order: SortedNames,
-    /// Every write, as log position, hash of the element's name and change in length.
-    writes: VecDeque<(u64, u64, i8)>,
+    /// Includes overwritten ones, on which the order of elements depends.
+    writes: VecDeque<ElementWrite>,
+    /// The number of the first of `writes`.
+    forgotten: usize,
     len_delta: i64,
     /// Bounds left by pops, in list or score order. Lower layers have no elements before the first key or
     /// from the second on, except those that this layer writes itself.
@@ -78,7 +83,6 @@ pub(super) struct Changes {
     flat: LazyCopy,
 }
 
-/// The latest write to an element.
 #[derive(Debug)]
 struct ElementWrite {
     hash: u64,
@@ -88,6 +92,7 @@ struct ElementWrite {
     /// `None` if the element was removed.
     value: Option<Bytes>,
     expire_at_ms: Option<u64>,
+    len_delta: i8,
 }
 
 impl Changes {
@@ -98,6 +103,7 @@ impl Changes {
             present: 0,
             in_order: SortedNames::default(),
             writes: VecDeque::new(),
+            forgotten: 0,
             len_delta: 0,
             popped: [None, None],
             flat: LazyCopy::default(),
@@ -138,15 +144,15 @@ impl Changes {
 
     /// Discards writes up to `position`, which the lower layers now contain.
     pub fn forget(&mut self, position: u64) {
-        while let Some((_, hash, delta)) = self.writes.pop_front_if(|(at, ..)| *at <= position) {
-            self.len_delta -= i64::from(delta);
+        while let Some(write) = self.writes.front().filter(|write| write.position <= position) {
+            self.len_delta -= i64::from(write.len_delta);
             self.flat.forget_write();
-            // If hashes collide, the other write removes this element.
-            let is_applied = |write: &ElementWrite| write.hash == hash && write.position <= position;
-            if let Ok(found) = self.elements.find_entry(hash, is_applied) {
-                let (write, _) = found.remove();
-                self.unindex(&write);
+            if let Ok(found) = self.elements.find_entry(write.hash, |(_, number)| *number == self.forgotten) {
+                found.remove();
+                self.unindex(self.forgotten);
             }
+            self.writes.pop_front();
+            self.forgotten += 1;
         }
     }
 
@@ -155,7 +161,7 @@ impl Changes {
     }
 
     pub fn first_position(&self) -> Option<u64> {
-        self.writes.front().map(|(at, ..)| *at)
+        self.writes.front().map(|write| write.position)
     }
 
     fn has_order(&self) -> bool {
@@ -168,24 +174,27 @@ impl Changes {
         name: Bytes,
         value: Option<Bytes>,
         expire_at_ms: Option<u64>,
-        delta: i8,
+        len_delta: i8,
     ) {
-        self.len_delta += i64::from(delta);
+        self.len_delta += i64::from(len_delta);
         self.present += usize::from(value.is_some());
-        let write = ElementWrite { hash: xxh3_64(&name), name, position, value, expire_at_ms };
-        self.writes.push_back((position, write.hash, delta));
-        self.flat.record(&write);
-        let is_same = |other: &ElementWrite| other.name == write.name;
-        match self.elements.entry(write.hash, is_same, |other| other.hash) {
+        let (hash, number) = (xxh3_64(&name), self.forgotten + self.writes.len());
+        let is_same =
+            |other: &(u64, usize)| other.0 == hash && self.writes[other.1 - self.forgotten].name == name;
+        match self.elements.entry(hash, is_same, |(hash, _)| *hash) {
             Entry::Occupied(mut found) => {
-                let previous = std::mem::replace(found.get_mut(), write);
-                self.unindex(&previous);
+                let previous = std::mem::replace(&mut found.get_mut().1, number);
+                self.unindex(previous);
             }
-            Entry::Vacant(place) => drop(place.insert(write)),
+            Entry::Vacant(place) => drop(place.insert((hash, number))),
         }
+        let write = ElementWrite { hash, name, position, value, expire_at_ms, len_delta };
+        self.flat.record(&write);
+        self.writes.push_back(write);
     }
 
-    fn unindex(&mut self, previous: &ElementWrite) {
+    fn unindex(&mut self, number: usize) {
+        let previous = &self.writes[number - self.forgotten];
         let Some(value) = &previous.value else { return };
         self.present -= 1;
         if let Some(at_ms) = previous.expire_at_ms {
@@ -199,11 +208,16 @@ impl Changes {
 
     fn find(&self, name: &[u8]) -> Option<&ElementWrite> {
         let hash = xxh3_64(name);
-        self.elements.find(hash, |write| write.hash == hash && write.name == name)
+        let write = |(_, number): &(u64, usize)| &self.writes[number - self.forgotten];
+        self.elements.find(hash, |other| other.0 == hash && write(other).name == name).map(write)
+    }
+
+    fn latest_writes(&self) -> impl Iterator<Item = &ElementWrite> {
+        self.elements.iter().map(|(_, number)| &self.writes[number - self.forgotten])
     }
 
     fn present(&self) -> impl Iterator<Item = Element<'_>> {
-        let present = (self.present > 0).then(|| self.elements.iter());
+        let present = (self.present > 0).then(|| self.latest_writes());
         present.into_iter().flatten().filter_map(|ElementWrite { name, value, .. }| {
             count_steps(&[Some(self)], 1);
             #[cfg(test)]
@@ -347,7 +361,7 @@ impl<'a> FoundCollection<'a> {
         self.get(member).map(score::decode)
     }
 
-    /// In order for lists and streams, otherwise in arbitrary order.
+    /// In order for lists and streams, otherwise in any order. Replies need [`FoundCollection::listed`].
     pub(crate) fn elements(&self) -> Boxed<'a, Element<'a>> {
         let elements = self.elements_at(&[]);
         if !self.hides_fields() {
@@ -384,7 +398,7 @@ impl<'a> FoundCollection<'a> {
 
     pub(crate) fn content(&self) -> Vec<u8> {
         let mut content = Vec::with_capacity(self.base.bytes());
-        self.fields().for_each(|field| field.write(&mut content));
+        self.applied().fields().for_each(|field| field.write(&mut content));
         content
     }
 
@@ -473,10 +487,25 @@ impl<'a> FoundCollection<'a> {
     /// Returns a page of elements and the next cursor (0 at the end).
     pub(crate) fn scan(&self, cursor: u64, count: usize) -> (Vec<Element<'a>>, u64) {
         debug_assert_eq!(self.kind.order(), Order::ByHash, "only hash-ordered collections have cursors");
-        let Content::Tree(collection) = self.base.content else {
-            return (self.elements().collect(), 0);
+        // Copying a large collection would cost more than a page.
+        if !self.has_no_layers() && self.is_cheap_to_copy() {
+            return self.applied().scan(cursor, count);
+        }
+        let is_compact = || cursor == 0 && (self.fits_listpack() || self.fits_intset());
+        let tree: &'a Tree = match self.base.content {
+            Content::Tree(collection) if collection.bytes() > MAX_PACKED_BYTES && !is_compact() => {
+                collection.elements()
+            }
+            _ => return (self.listed().collect(), 0),
         };
-        let tree: &'a Tree = collection.elements();
+        if tree.has_insertion_order() {
+            let (page, end) = tree.tagged_page(cursor << CURSOR_SHIFT, count);
+            let live = page.iter().filter(|field| !self.is_hidden(field.name));
+            return (
+                live.map(|field| self.render(field.element())).collect(),
+                end.map_or(0, |end| end >> CURSOR_SHIFT),
+            );
+        }
         let (mut found, mut visited, mut rank) = (Vec::new(), 0, cursor << CURSOR_SHIFT);
         let first = rank;
         let end = loop {
@@ -565,7 +594,7 @@ impl<'a> FoundCollection<'a> {
         let (mut shadowed, mut written_elements) = (Vec::new(), Vec::new());
         for (index, layer) in self.layers().enumerate() {
             self.count_steps(layer.elements.len() * ACCESS_STEPS);
-            for ElementWrite { name, value, .. } in &layer.elements {
+            for ElementWrite { name, value, .. } in layer.latest_writes() {
                 if self.is_shadowed(name, index + 1) {
                     continue;
                 }

@@ -9,21 +9,21 @@ use crate::crdt::CrdtMutation;
 use crate::number::splitmix64;
 use crate::prepare::merged;
 
-/// `#` is a number below 300, `%` one below 10, and `^` rises. A reply with `?` has no order. The first
-/// command creates the data. One with `!` is rare.
+/// `#` is a number below 300, `%` one below 10, and `^` rises. The first command creates the data. One with
+/// `!` is rare. With `?`, a merged table's pages depend on the size of its versions.
 const WORKLOADS: [&str; 8] = [
     "RPUSH k #; LPUSH k #; LPOP k; RPOP k; LSET k # #; LINDEX k #; LREM k 1 #; LINSERT k AFTER # #; LLEN k; \
      !LTRIM k % -1%; LRANGE k -% -1; LRANGE k 0 -1",
     "ZADD k # m#; ZINCRBY k % m#; ZREM k m#; ZPOPMIN k; ZRANK k m#; ZCOUNT k # #; ZREVRANGE k % 1%; \
      ZRANGEBYSCORE k # +inf LIMIT % 3; ZRANGE k 0 -1 WITHSCORES",
     "HSET k field# #; HINCRBY k field# 1; HDEL k field#; HPEXPIRE k 1# FIELDS 3 field# field# field#; HLEN k; \
-     HPERSIST k FIELDS 1 field#; HPTTL k FIELDS 2 field# field#; ?EVAL $scan 0 HSCAN k; ?HVALS k",
-    "HSETEX k PX 1# FIELDS 1 f%% 1; HSET k f%% 2; HPERSIST k FIELDS 1 f%%; HPTTL k FIELDS 3 f%% f%% f%%; ?HVALS k",
-    "SADD k member#; SREM k member#; SCARD k; ?EVAL $scan 0 SSCAN k; EVAL $member 0; ?SMEMBERS k",
+     HPERSIST k FIELDS 1 field#; HPTTL k FIELDS 2 field# field#; EVAL $scan 1 k HSCAN k; HVALS k",
+    "HSETEX k PX 1# FIELDS 1 f%% 1; HSET k f%% 2; HPERSIST k FIELDS 1 f%%; HPTTL k FIELDS 3 f%% f%% f%%; HGETALL k",
+    "SADD k member#; SREM k member#; SCARD k; ?EVAL $scan 1 k SSCAN k; EVAL $member 1 k; SMEMBERS k",
     "SETRANGE k #% ##; APPEND k #; APPEND j #; SETBIT k #% 1; BITFIELD k INCRBY u8 # 1 INCRBY u8 #% 1; \
      SETRANGE k # $long; GETRANGE k # #%; PEXPIRE k 9999#; PTTL k; !SET k #; !INCR j; !SET j 1; MGET k j",
     "SET key# 1; MSET key# 1 key# 1 key# 1; DEL key#; PEXPIRE key# 1%; HSETEX h% PX 1% FIELDS 1 f v; DBSIZE; \
-     EVAL $key 0; !FLUSHDB; ?EVAL $scan 0 SCAN; ?KEYS *",
+     EVAL $key 1 k; !FLUSHDB; EVAL $scan 1 k SCAN; KEYS *",
     "XADD k ^ f v; XGROUP CREATE k g 0; XREADGROUP GROUP g c% COUNT 9 STREAMS k >; XACK k g # #; XDEL k #; \
      XNACK k g FAIL IDS 1 #; XPENDING k g; XAUTOCLAIM k g c 0 # COUNT 2; XINFO GROUPS k; XREVRANGE k + -",
 ];
@@ -114,8 +114,8 @@ fn compare(workload: &str, is_merged: bool, seed: u64) {
             let template = templates[random.below(templates.len())];
             match random.below(40) {
                 1.. if template.starts_with('!') => {}
-                1..3 => batch.push(format!("EVAL $failing 0 {template}")),
-                3..9 => batch.push(format!("EVAL $script 0 {template}")),
+                1..3 => batch.push(format!("EVAL $failing 1 k {template}")),
+                3..9 => batch.push(format!("EVAL $script 1 k {template}")),
                 _ => batch.push(template.to_owned()),
             }
         }
@@ -123,7 +123,7 @@ fn compare(workload: &str, is_merged: bool, seed: u64) {
         let replies = layered.run(&calls, round * 10, 3 + random.below(20));
         for ((template, call), reply) in batch.iter().zip(calls).zip(replies) {
             let mut both = [reply, plain.run(&[call], round * 10, 0).remove(0)];
-            for reply in both.iter_mut().filter(|_| template.contains('?')) {
+            for reply in both.iter_mut().filter(|_| is_merged && template.contains('?')) {
                 if let Value::Array(values) | Value::Set(values) = reply {
                     values.sort_by_cached_key(|value| {
                         if let Value::Bulk(bytes) = value { bytes.clone() } else { Bytes::new() }
@@ -159,6 +159,14 @@ fn a_flush_deletes_the_transactions_own_keys_from_an_empty_table() {
         let calls = ["SET k 1", flush, "EXISTS k"].map(|words| Random(0).call(words));
         assert_eq!(Replica::default().run(&calls, 0, 0)[2], Value::Integer(0));
     }
+}
+
+#[test]
+fn a_scan_spares_an_expired_key_that_was_written_again() {
+    let mut replica = Replica::default();
+    replica.run(&[Random(0).call("SET k 1 PX 5")], 0, 0);
+    let calls = ["SET k 2", "SCAN 0", "GET k"].map(|words| Random(0).call(words));
+    assert_eq!(replica.run(&calls, 9, 0)[2], Value::bulk("2"));
 }
 
 #[test]

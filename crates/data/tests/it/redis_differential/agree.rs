@@ -56,11 +56,6 @@ fn normalize_numbers(value: &Value) -> Value {
     }
 }
 
-fn is_ordered(arguments: &[Bytes]) -> bool {
-    let orders = ["asc", "desc", "count"];
-    arguments.iter().any(|word| orders.iter().any(|order| word.eq_ignore_ascii_case(order.as_bytes())))
-}
-
 /// Fields that Redis 7.0 lacks, or that depend on its memory layout or the current time.
 const IGNORED_FIELDS: &[&[u8]] =
     &[b"radix-tree-keys", b"radix-tree-nodes", b"lag", b"idle", b"inactive", b"seen-time", b"active-time"];
@@ -94,8 +89,32 @@ pub fn same_streams(one: &Value, other: &Value) -> bool {
     }
 }
 
-/// Allows for elapsed time and intended differences.
-pub fn agree(arguments: &[Bytes], ours: &Value, theirs: &Value) -> bool {
+/// A command for Redis that must precede this one. Its reply is 1 if a key is a hash table or skip list,
+/// whose order differs from run to run.
+pub fn order_probe(arguments: &[Bytes]) -> Vec<Bytes> {
+    const SCRIPT: &str = "for _, key in ipairs(KEYS) do local encoding = redis.call('OBJECT', 'ENCODING', key) \
+        if encoding == 'hashtable' or encoding == 'skiplist' then return 1 end end";
+    let spec = command(arguments);
+    let keys = spec
+        .check_arity(arguments)
+        .and_then(|()| consort_data::route::keys_of(spec, arguments))
+        .unwrap_or_default();
+    let head = ["EVAL".into(), SCRIPT.into(), keys.len().to_string().into()];
+    head.into_iter().chain(keys.iter().map(|index| arguments[*index].clone())).collect()
+}
+
+/// Whether this RESP2 reply is a random choice. One with fewer elements than requested has all of them.
+pub fn is_random(arguments: &[Bytes], reply: &Value) -> bool {
+    let count = arguments.get(2).and_then(|count| std::str::from_utf8(count).ok()?.parse::<usize>().ok());
+    let is_whole =
+        |count: usize| matches!(reply, Value::Array(all) if all.len() / (arguments.len() - 2) < count);
+    matches!(command(arguments).name, "hrandfield" | "srandmember" | "zrandmember" | "randomkey")
+        && !count.is_some_and(is_whole)
+}
+
+/// Allows for elapsed time and intended differences. `probed` is the reply to the [`order_probe`].
+pub fn agree(arguments: &[Bytes], ours: &Value, theirs: &Value, probed: &Value) -> bool {
+    let is_unordered = *probed == Value::Integer(1);
     let ours = &via_resp2(ours);
     if ours == theirs {
         return true;
@@ -110,21 +129,18 @@ pub fn agree(arguments: &[Bytes], ours: &Value, theirs: &Value) -> bool {
     let same_in_any_order =
         |step| sorted_reply(&normalize_numbers(ours), step) == sorted_reply(&normalize_numbers(theirs), step);
     match command(arguments).name {
-        "hgetall" | "hscan" => return sorted_reply(ours, 2) == sorted_reply(theirs, 2),
-        "hkeys" | "hvals" | "smembers" | "spop" | "sunion" | "sinter" | "sdiff" | "sscan" => {
+        "hgetall" | "hscan" if is_unordered => return sorted_reply(ours, 2) == sorted_reply(theirs, 2),
+        "hkeys" | "hvals" | "smembers" | "spop" | "sunion" | "sinter" | "sdiff" | "sscan" if is_unordered => {
             return sorted_reply(ours, 1) == sorted_reply(theirs, 1);
         }
-        "zscan" => return same_in_any_order(2),
+        "zscan" if is_unordered => return same_in_any_order(2),
         // The choice of elements is compared in `distributions`.
-        "hrandfield" | "srandmember" | "zrandmember" => {
+        "hrandfield" | "srandmember" | "zrandmember" if is_unordered || is_random(arguments, theirs) => {
             return !ours.is_error() && length(ours) == length(theirs);
         }
-        "geosearch" | "georadius" | "georadius_ro" | "georadiusbymember_ro" if !is_ordered(arguments) => {
-            return same_in_any_order(1);
-        }
-        // Set order differs between implementations, and any key outside `EQUAL_SCORES` may hold a set.
         "sort"
-            if arguments.iter().any(|word| word == "nosort")
+            if is_unordered
+                && arguments.iter().any(|word| word == "nosort")
                 && !EQUAL_SCORES.iter().any(|key| arguments[1] == key) =>
         {
             return sorted_reply(ours, 1) == sorted_reply(theirs, 1);

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use consort_data::events::NotificationFilter;
 use consort_resp::Value;
 
-use crate::redis_differential::agree::agree;
+use crate::redis_differential::agree::{agree, order_probe};
 use crate::redis_differential::generator::{Random, generate};
 use crate::redis_differential::ours::{Ours, command};
 use crate::redis_differential::redis::Redis;
@@ -88,8 +88,9 @@ fn notifications_match_redis() {
         if is_refused_since_7_2(&reply) {
             continue;
         }
+        let probed = redis.request(&order_probe(&arguments));
         let replies = (reply, redis.request(&arguments));
-        assert!(agree(&arguments, &replies.0, &replies.1), "{}: {replies:?}", show(&arguments));
+        assert!(agree(&arguments, &replies.0, &replies.1, &probed), "{}: {replies:?}", show(&arguments));
         redis.request_line("PUBLISH end x");
         let theirs = read_events(&mut listener);
         if command(&arguments).name.starts_with('x') {

@@ -12,7 +12,7 @@ use crate::redis_differential::redis::Redis;
 use crate::redis_differential::{distributions, generator, words};
 
 /// Each runs alone in a transaction, where blocking commands do not wait.
-const EXAMPLES: &[&str] = &[
+pub const EXAMPLES: &[&str] = &[
     "RPUSH {k}l 3 1 2 5 4 x 7 8 9",
     "SORT {k}l",
     "SORT {k}l BY nosort LIMIT 1 3",

@@ -17,14 +17,16 @@ mod events;
 mod examples;
 mod field_expiry;
 mod generator;
+mod order;
 mod ours;
+mod pending;
 mod redis;
 mod resp3;
 mod scripts;
 
 use std::collections::BTreeSet;
 
-use agree::agree;
+use agree::{agree, order_probe};
 use bytes::Bytes;
 use consort_data::Command;
 use consort_resp::Value;
@@ -88,9 +90,9 @@ fn compare_one(ours: &mut Ours, redis: &mut Redis, random: &mut Random, errors: 
     if is_refused_since_7_2(&actual) {
         return;
     }
-    let theirs = redis.request(&arguments);
+    let (probed, theirs) = (redis.request(&order_probe(&arguments)), redis.request(&arguments));
     assert!(
-        agree(&arguments, &actual, &theirs),
+        agree(&arguments, &actual, &theirs, &probed),
         "{}\n  ours:  {actual:?}\n  Redis: {theirs:?}",
         show(&arguments)
     );
@@ -115,6 +117,7 @@ fn compare_transaction(ours: &mut Ours, redis: &mut Redis, random: &mut Random) 
     }
     redis.request_line("MULTI");
     for (_, arguments) in &commands {
+        redis.request(&order_probe(arguments));
         assert_eq!(redis.request(arguments), Value::Simple("QUEUED".into()), "{}", show(arguments));
     }
     let theirs = redis.request_line("EXEC");
@@ -122,11 +125,15 @@ fn compare_transaction(ours: &mut Ours, redis: &mut Redis, random: &mut Random) 
     let (Value::Array(actual), Value::Array(theirs)) = (actual, theirs) else {
         panic!("EXEC must return an array")
     };
-    assert_eq!(actual.len(), theirs.len());
-    for ((_, arguments), (actual, theirs)) in commands.iter().zip(actual.iter().zip(&theirs)) {
+    assert_eq!(2 * actual.len(), theirs.len());
+    for ((_, arguments), (actual, pair)) in commands.iter().zip(actual.iter().zip(theirs.chunks(2))) {
+        let (probed, theirs) = (&pair[0], &pair[1]);
         let all: Vec<_> = commands.iter().map(|(_, arguments)| show(arguments)).collect();
         let context = format!("{}\n  in {all:#?}", show(arguments));
-        assert!(agree(arguments, actual, theirs), "{context}\n  ours:  {actual:?}\n  Redis: {theirs:?}");
+        assert!(
+            agree(arguments, actual, theirs, probed),
+            "{context}\n  ours:  {actual:?}\n  Redis: {theirs:?}"
+        );
         resync(redis, arguments, actual, theirs);
     }
 }
@@ -146,7 +153,7 @@ fn compare_state(ours: &mut Ours, redis: &mut Redis) {
             read_command.into_iter().map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
         let (actual, theirs) = (ours.run(&arguments), redis.request(&arguments));
         assert!(
-            agree(&arguments, &actual, &theirs),
+            agree(&arguments, &actual, &theirs, &redis.request(&order_probe(&arguments))),
             "{}\n  ours:  {actual:?}\n  Redis: {theirs:?}",
             show(&arguments)
         );
@@ -154,7 +161,7 @@ fn compare_state(ours: &mut Ours, redis: &mut Redis) {
             let arguments = [Bytes::from(name), Bytes::from(*key)];
             let (actual, theirs) = (ours.run(&arguments), redis.request(&arguments));
             assert!(
-                agree(&arguments, &actual, &theirs),
+                agree(&arguments, &actual, &theirs, &Value::Null),
                 "{}\n  ours:  {actual:?}\n  Redis: {theirs:?}",
                 show(&arguments)
             );

@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use consort_data::crdt::{CrdtMutation, Dot, HybridTime, MergedTable};
 use consort_data::events::{KeyspaceEvent, NotificationFilter};
-use consort_data::{Command, Mutation, Pending, Stamp, Table, View};
+use consort_data::{Command, Mutation, Pending, SingleLocation, Stamp, Table, View};
 use consort_resp::Value;
 use consort_testing::Client;
 
@@ -14,6 +14,7 @@ use consort_testing::Client;
 pub struct Ours {
     pub table: Table,
     pub merged: MergedTable,
+    pub merged_log: Vec<CrdtMutation>,
     pending: Pending,
     log: VecDeque<(u64, Mutation)>,
     pub position: u64,
@@ -30,6 +31,7 @@ impl Ours {
         Ours {
             table: Table::new(),
             merged: MergedTable::new(),
+            merged_log: Vec::new(),
             pending: Pending::default(),
             log: VecDeque::new(),
             position: 0,
@@ -69,6 +71,7 @@ impl Ours {
             let mutation = CrdtMutation { dot, time, vector, changes: prepared.changes };
             let mutation = CrdtMutation::decode(&mutation.encode()).expect("mutation was just encoded");
             self.merged.apply(&mutation);
+            self.merged_log.push(mutation);
             self.position += 1;
         }
         prepared.reply
@@ -128,6 +131,24 @@ impl Ours {
         self.prepare(|view, stamp| consort_data::prepare_transaction(commands, &[], view, stamp))
     }
 
+    /// Runs a transaction whose commands and scripts may use any key.
+    pub fn run_in_one_group(&mut self, batch: &[Vec<Bytes>], time_ms: u64) -> Vec<Value> {
+        let commands = Vec::from_iter(batch.iter().map(|arguments| (command(arguments), arguments.clone())));
+        let run = |mut view: View<'_>| {
+            view.locator = &SingleLocation;
+            consort_data::prepare_transaction(&commands, &[], &view, &Stamp { time_ms, ..Stamp::default() })
+        };
+        let reply = match self.is_merged {
+            true => self.merge(|table, dot, _| {
+                let prepared = run(View::from_merged(table, dot, time_ms));
+                consort_data::prepare::merged::Prepared::new(prepared, table, dot, time_ms)
+            }),
+            false => self.prepare(|view, _| run(View::new(view.table, view.pending, time_ms))),
+        };
+        let Value::Array(replies) = reply else { panic!("{reply:?}") };
+        replies
+    }
+
     pub fn apply_all_but(&mut self, left: usize) {
         while self.log.len() > left {
             let Some((position, mutation)) = self.log.pop_front() else { break };
@@ -143,5 +164,6 @@ pub fn now_ms() -> u64 {
 }
 
 pub fn command(arguments: &[Bytes]) -> &'static Command {
-    Command::lookup(&arguments[0]).expect("generator produces only known commands")
+    Command::lookup(consort_data::database::command_name(&arguments[0]))
+        .expect("generator produces only known commands")
 }

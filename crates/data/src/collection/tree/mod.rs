@@ -6,9 +6,11 @@
 //! elements make about thirty thousand runs, whose counts fit in a few hundred cache lines.
 //!
 //! In hash order, a run covers the hashes from its start to the next run's start, and keeps its elements in
-//! insertion order.
+//! insertion order. A tree of a few hundred elements can instead keep all of them in [`insertion`] order.
 //!
 //! Runs are copied on write, so a clone costs a pointer per run and preserves the elements of one moment.
+
+mod insertion;
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -16,11 +18,15 @@ use std::sync::Arc;
 
 use xxhash_rust::xxh3::xxh3_64;
 
+use self::insertion::{Tag, tag_of};
 use super::block::{self, Element, ElementSpan, Field};
 use crate::defrag::Defragmenter;
 use crate::disposal;
 
 const SPLIT_BYTES: usize = 1536;
+
+/// In insertion order runs fill up, so this gives them the mean size that they have in hash order.
+const TAGGED_SPLIT_BYTES: usize = SPLIT_BYTES * 2 / 3;
 
 /// A run shorter than this is merged with a neighbour, if the result stays well below `SPLIT_BYTES`.
 const MERGE_BYTES: usize = SPLIT_BYTES / 4;
@@ -56,6 +62,8 @@ pub(crate) struct Tree {
     starts: VecDeque<u64>,
     counts: VecDeque<u32>,
     runs: VecDeque<Arc<Vec<u8>>>,
+    /// One for each element if the tree is in insertion order, which does not use `starts`.
+    tags: Option<Vec<Tag>>,
     len: usize,
     bytes: usize,
 }
@@ -75,6 +83,7 @@ impl Tree {
             starts: VecDeque::from([0]),
             counts: VecDeque::from([0]),
             runs: VecDeque::from([Arc::default()]),
+            tags: None,
             len: 0,
             bytes: 0,
         }
@@ -99,11 +108,21 @@ impl Tree {
         // The unused capacity is estimated from a few runs.
         let samples = self.runs.iter().step_by(self.runs.len().div_ceil(SAMPLES));
         let unused = samples.clone().map(|run| run.capacity() - run.len()).sum::<usize>();
-        self.bytes + self.runs.len() * PER_RUN + unused * self.runs.len() / samples.len()
+        let tags = self.tags.as_ref().map_or(0, Vec::capacity) * size_of::<Tag>();
+        self.bytes + tags + self.runs.len() * PER_RUN + unused * self.runs.len() / samples.len()
     }
 
     pub fn blocks(&self) -> impl Iterator<Item = &[u8]> {
         self.runs.iter().map(|run| &run[..])
+    }
+
+    pub fn fields(&self) -> impl Iterator<Item = Field<'_>> {
+        self.blocks().flat_map(block::fields)
+    }
+
+    pub fn copied_to(&self, mut empty: Tree) -> Tree {
+        self.fields().for_each(|field| empty.push(field));
+        empty
     }
 
     /// The runs as they are now, whatever changes later.
@@ -117,6 +136,7 @@ impl Tree {
             defrag.deque(&mut self.starts);
             defrag.deque(&mut self.counts);
             defrag.deque(&mut self.runs);
+            self.tags.iter_mut().for_each(|tags| defrag.vector(tags));
         }
         if let Some(run) = self.runs.get_mut(run_index) {
             defrag.shared(run);
@@ -133,6 +153,9 @@ impl Tree {
     }
 
     pub fn field(&self, name: &[u8]) -> Option<Field<'_>> {
+        if self.has_insertion_order() {
+            return self.tagged_runs(name).find_map(|(run_index, _)| block::get(&self.runs[run_index], name));
+        }
         block::get(&self.runs[self.find_run(name)], name)
     }
 
@@ -143,8 +166,7 @@ impl Tree {
 
     /// Returns the previous value.
     pub fn set_field(&mut self, field: Field<'_>) -> Option<Vec<u8>> {
-        let run_index = self.find_run(field.name);
-        let span = block::find(&self.runs[run_index], field.name, self.order);
+        let (run_index, span) = self.locate(field.name);
         let old = span.exists().then(|| self.runs[run_index][span.value..span.end].to_vec());
         self.put(run_index, span, field);
         old
@@ -153,9 +175,27 @@ impl Tree {
     /// The element must be new, and in name order sort after all others.
     pub fn push<'a>(&mut self, element: impl Into<Field<'a>>) {
         let element = element.into();
-        let run_index = self.find_run(element.name);
+        let (run_index, span) = self.end_of_run(element.name);
+        self.put(run_index, span, element);
+    }
+
+    /// The run and place of an element, or its insertion point.
+    #[inline]
+    fn locate(&self, name: &[u8]) -> (usize, ElementSpan) {
+        if self.has_insertion_order() {
+            return self
+                .find_tagged(name)
+                .map_or_else(|| self.end_of_run(name), |(run, span, _)| (run, span));
+        }
+        let run_index = self.find_run(name);
+        (run_index, block::find(&self.runs[run_index], name, self.order))
+    }
+
+    #[inline]
+    fn end_of_run(&self, name: &[u8]) -> (usize, ElementSpan) {
+        let run_index = if self.has_insertion_order() { self.runs.len() - 1 } else { self.find_run(name) };
         let (index, end) = (self.counts[run_index] as usize, self.runs[run_index].len());
-        self.put(run_index, ElementSpan { index, start: end, end, value: end }, element);
+        (run_index, ElementSpan { index, start: end, end, value: end })
     }
 
     fn put(&mut self, run_index: usize, span: ElementSpan, element: Field<'_>) {
@@ -170,11 +210,15 @@ impl Tree {
         if !span.exists() {
             self.counts[run_index] += 1;
             self.len += 1;
+            if let Some(tags) = &mut self.tags {
+                tags.push(tag_of(element.name));
+            }
             if span.index == 0 {
                 self.update_start(run_index);
             }
         }
-        if self.runs[run_index].len() > SPLIT_BYTES {
+        let max_bytes = if self.has_insertion_order() { TAGGED_SPLIT_BYTES } else { SPLIT_BYTES };
+        if self.runs[run_index].len() > max_bytes {
             self.split(run_index, span);
         }
     }
@@ -192,12 +236,14 @@ impl Tree {
     }
 
     pub fn remove(&mut self, name: &[u8]) -> Option<Vec<u8>> {
-        let run_index = self.find_run(name);
-        let span = block::find(&self.runs[run_index], name, self.order);
+        let (run_index, span) = self.locate(name);
         if !span.exists() {
             return None;
         }
         let old = self.runs[run_index][span.value..span.end].to_vec();
+        if let Some(tags) = &mut self.tags {
+            tags.remove(self.counts.range(..run_index).sum::<u32>() as usize + span.index);
+        }
         self.remove_span(run_index, span, 1);
         Some(old)
     }
@@ -253,6 +299,9 @@ impl Tree {
             }
         }
         self.merge(0);
+        if self.has_insertion_order() {
+            self.tags = Some(self.fields().map(|field| tag_of(field.name)).collect());
+        }
     }
 
     /// The number of elements before `name`, which need not exist. Requires name order.
@@ -314,6 +363,7 @@ impl Tree {
     }
 
     /// The elements of one run with hashes from `rank` on, and the next run's start (`None` at the end).
+    /// Requires hash order.
     pub fn run_from(&self, rank: u64) -> (impl Iterator<Item = Field<'_>>, Option<u64>) {
         let run_index = self.starts.partition_point(|&start| start <= rank).saturating_sub(1);
         let order = self.order;
@@ -326,6 +376,9 @@ impl Tree {
     /// cursor is a run's start in hash order and an element's name in name order, so it stays valid across
     /// changes. The first cursor is empty.
     pub fn part(&self, cursor: &[u8], max_bytes: usize) -> (Vec<u8>, Option<Vec<u8>>) {
+        if self.has_insertion_order() {
+            return self.tagged_part(cursor, max_bytes);
+        }
         let mut part = Vec::with_capacity(max_bytes + SPLIT_BYTES);
         if self.order == Order::ByName {
             let mut runs = self.runs_at(cursor).peekable();
@@ -429,8 +482,8 @@ impl Tree {
             return;
         }
         let (upper, start) = match self.order {
-            Order::ByName => self.split_by_name(run_index, changed),
-            Order::ByHash => self.split_by_hash(run_index),
+            Order::ByHash if !self.has_insertion_order() => self.split_by_hash(run_index),
+            _ => self.split_in_order(run_index, changed),
         };
         if upper.is_empty() {
             return;
@@ -445,9 +498,9 @@ impl Tree {
     }
 
     /// Splits in the middle, or at the end being pushed to, so that runs fill up.
-    fn split_by_name(&mut self, run_index: usize, changed: ElementSpan) -> (Vec<u8>, u64) {
+    fn split_in_order(&mut self, run_index: usize, changed: ElementSpan) -> (Vec<u8>, u64) {
         let run = &self.runs[run_index];
-        let lengths: Vec<usize> = block::elements(run).map(|element| element.encoded_bytes()).collect();
+        let lengths: Vec<usize> = block::encodings(run).map(<[u8]>::len).collect();
         let at = if changed.index + 1 == lengths.len() && run_index + 1 == self.runs.len() {
             run.len() - lengths[lengths.len() - 1]
         } else if changed.index == 0 && run_index == 0 {
