@@ -12,6 +12,7 @@ use consort_raft::group::Acknowledgement;
 
 use crate::catalogue::{Catalogue, Change};
 use crate::model::cross_group::Orphan;
+use crate::model::request::RequestId;
 
 /// Selects the key events that a shard emits. The worker may change it at any time, because nothing else in
 /// the shard depends on it.
@@ -170,8 +171,8 @@ pub enum Event {
         term: u64,
         ack_level: Option<Acknowledgement>,
     },
-    /// A request from this node gets more time, because it waits for a running transaction (for oracles).
-    DeadlinePostponed(NodeId),
+    /// A local request gets more time, because it waits for a running transaction (for oracles).
+    DeadlinePostponed(RequestId),
     /// A `leaderless` replica started a quorum round (for oracles).
     QuorumRoundStarted {
         partition: PartitionId,

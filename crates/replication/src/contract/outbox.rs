@@ -14,7 +14,7 @@ use consort_resp::ErrorCode;
 use crate::catalogue::Report;
 use crate::contract::Output;
 use crate::contract::event::Event;
-use crate::contract::wire::Message;
+use crate::contract::wire::{LOCK_WAIT, Message};
 use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::cross_slot::CrossSlotUses;
 use crate::model::fitness::FitnessView;
@@ -240,6 +240,14 @@ impl Outbox {
 
     pub fn send(&mut self, to: NodeId, message: Message) {
         self.outputs.push(Output::Send { to, message });
+    }
+
+    /// Gives a request that waits for a running transaction at least [`LOCK_WAIT`] more.
+    pub fn postpone_for_locks(&mut self, work: &mut Work, now: Time) {
+        work.deadline = work.deadline.max(now + LOCK_WAIT);
+        if let Requester::Local { id, .. } | Requester::Part { id, .. } = work.requester {
+            self.event(Event::DeadlinePostponed(id));
+        }
     }
 
     pub fn event(&mut self, event: Event) {

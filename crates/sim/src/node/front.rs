@@ -303,14 +303,11 @@ impl Frontend {
         self.worker.pending.borrow_mut().values_mut().for_each(|(_, deadline)| *deadline = *deadline + delay);
     }
 
-    /// One of the pending requests waits for a running transaction, which does not count against its timeout.
-    pub fn postpone_deadlines(&mut self, now: Now) {
-        let until = now.time + consort_replication::contract::wire::LOCK_WAIT;
-        self.worker
-            .pending
-            .borrow_mut()
-            .values_mut()
-            .for_each(|(_, deadline)| *deadline = until.max(*deadline));
+    /// The request waits for a running transaction, which does not count against its timeout.
+    pub fn postpone_deadline(&mut self, id: RequestId, now: Now) {
+        if let Some((_, deadline)) = self.worker.pending.borrow_mut().get_mut(&id) {
+            *deadline = (now.time + consort_replication::contract::wire::LOCK_WAIT).max(*deadline);
+        }
     }
 
     /// On congested links, the timeout of a pipelined request starts when the one before it is done.

@@ -54,11 +54,12 @@ impl World {
                     .counters
                     .on_proposed((incarnation, connection), (partition, index, term));
             }
-            ShardEvent::DeadlinePostponed(sender) => {
-                let Some(&index) = self.index_of.get(&sender) else { return Ok(()) };
-                let sender = &mut self.nodes[index];
-                let now = sender.now(self.at);
-                sender.process.iter_mut().for_each(|process| process.frontend.postpone_deadlines(now));
+            ShardEvent::DeadlinePostponed(request) => {
+                self.counters.add("transaction.deadline_postponed");
+                let now = self.nodes[node].now(self.at);
+                if let Some(process) = &mut self.nodes[node].process {
+                    process.frontend.postpone_deadline(request, now);
+                }
             }
             ShardEvent::QuorumRoundStarted { partition, round } => {
                 self.oracles.merged.on_round_started(id, partition, round)

@@ -14,7 +14,6 @@ use consort_data::{KeyLocator, View};
 use super::intent::Intent;
 use super::locks::Locks;
 use crate::bug::Bug;
-use crate::contract::event::Event;
 use crate::contract::outbox::{Outbox, Requester, Work, is_read};
 use crate::contract::wire::{AWAITS_LOCKS, LOCK_WAIT, Message};
 use crate::model::consistency::Consistency;
@@ -198,13 +197,7 @@ impl Replica {
             if is_bounded || work.deadline > now + LOCK_WAIT * 3 / 4 {
                 continue;
             }
-            work.deadline = now + LOCK_WAIT;
-            if self.options.announce_applied {
-                outbox.event(Event::DeadlinePostponed(match work.requester {
-                    Requester::Remote { node, .. } => node,
-                    _ => self.options.node,
-                }));
-            }
+            outbox.postpone_for_locks(work, now);
             if let Requester::Remote { node, incarnation: sender_incarnation, sequence, .. } = work.requester
             {
                 let (outcome, (value, position)) = (AWAITS_LOCKS, Default::default());

@@ -387,8 +387,7 @@ impl Forwards {
             return;
         }
         if outcome == wire::AWAITS_LOCKS {
-            let postpone =
-                |sent: &mut Sent| sent.work.deadline = sent.work.deadline.max(now + wire::LOCK_WAIT);
+            let postpone = |sent: &mut Sent| outbox.postpone_for_locks(&mut sent.work, now);
             return self.sent.get_mut(&sequence).into_iter().for_each(postpone);
         }
         let Some(Sent { partition, at, work, hedge_at, twin, .. }) = self.sent.remove(&sequence) else {
