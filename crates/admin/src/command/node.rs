@@ -127,7 +127,7 @@ fn remove(call: &mut Call<'_>) -> Action {
     let state = call.context.cluster.state();
     let Some(catalogue) = &state.catalogue else { return no_catalogue().into() };
     // The controller checks again before it drops a copy; this check gives the operator an immediate error.
-    let needed = catalogue.blocks_removal_of(node, &|other| state.is_alive(other));
+    let needed = catalogue.blocks_removal_of(node, &|other| state.is_reachable(other));
     match (state.is_alive(node), force, needed) {
         (true, true, _) => {
             error("ERR the node is reachable and can hand its copies over: remove it without FORCE").into()

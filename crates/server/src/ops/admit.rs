@@ -26,6 +26,8 @@ pub async fn admit(worker: &Worker, stream: &mut Stream, request: JoinRequest) {
     };
     let is_automatic = matches!(request.rebuilds, Rebuilds::IfMember | Rebuilds::Outdated { .. });
     let is_alive = |node: NodeId| worker.node.context.cluster.state().is_alive(node);
+    // A member that is cut off or frozen stays connected, but its copies are of no use.
+    let is_reachable = |node: NodeId| worker.node.context.cluster.state().is_reachable(node);
     // Rebuilt for each attempt, since the catalogue may have changed.
     let change = |catalogue: &Catalogue| {
         // Checked against the catalogue that the change applies to, since a finalization may race with it.
@@ -62,7 +64,8 @@ pub async fn admit(worker: &Worker, stream: &mut Stream, request: JoinRequest) {
         // operator may accept that data is lost.
         let kept = replaces.filter(|former| request.rebuilds != Rebuilds::Lost || is_alive(*former));
         let voting = node.context.cluster.state().catalogue_members.clone().unwrap_or_default();
-        if let Some(needed) = kept.and_then(|former| catalogue.blocks_rebuild_of(former, &voting, &is_alive))
+        if let Some(needed) =
+            kept.and_then(|former| catalogue.blocks_rebuild_of(former, &voting, &is_reachable))
         {
             if is_automatic {
                 let how = if request.rebuilds == Rebuilds::IfMember { "" } else { " on an empty folder" };

@@ -68,3 +68,29 @@ fn new_cluster_and_joining_node_use_the_newest_version() {
     cluster.wait_until_serving(joiner);
     assert!(cluster.nodes.iter().all(|node| folder_version(node) == NEWEST + 1));
 }
+
+#[test]
+fn member_that_is_cut_off_blocks_the_finalization_unless_a_relay_reaches_it() {
+    let cluster = Cluster::start_at_version(4, 3, "partitions = 1\ndevelopment.faults = \"yes\"");
+    (0..3).for_each(|node| cluster.wait_until_member(node));
+    let mut client = cluster.client(0);
+    let inject = |nodes: &[usize], fault: &str| {
+        for node in nodes {
+            assert_eq!(cluster.client(*node).call(&format!("CONSORT FAULT {fault}")), Value::OK);
+        }
+    };
+    for (nodes, cut) in
+        [(&[2][..], "CUT n0 n1"), (&[2], "CUT n0 n1 IN"), (&[2], "CUT n0 n1 OUT"), (&[0, 1], "CUT n2")]
+    {
+        inject(nodes, cut);
+        let reply = client.call("NODE UPGRADE FINALIZE");
+        assert!(
+            matches!(&reply, Value::Error(text) if text.contains("n2 does not answer")),
+            "{cut}: {reply:?}"
+        );
+        assert_eq!(field(&client.call("NODE UPGRADE STATUS"), "state"), &bulk("waiting"), "{cut}");
+        inject(nodes, "HEAL");
+    }
+    inject(&[2], "CUT n0");
+    eventually("the answer through the relay", || client.call("NODE UPGRADE FINALIZE") == Value::OK);
+}

@@ -43,10 +43,11 @@ use tokio::sync::{Notify, oneshot};
 
 pub use self::congestion::watch_congestion;
 pub use self::inbound::receive;
-pub use self::outbound::{probe_version, run_links, try_handshakes};
+pub use self::outbound::{run_links, try_handshakes};
 pub use self::outbox::Outbox;
 pub use self::ping::measure_links;
 pub use self::queue::ReplyBacklog;
+pub use self::route::probe_version;
 use crate::peer::frame::{HEADER_BYTES, PUBLISH_TAG, header};
 use crate::peer::handshake::Hello;
 use crate::peer::script_exchange;

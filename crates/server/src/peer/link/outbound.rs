@@ -141,6 +141,10 @@ pub(super) async fn connect(
     attempt: usize,
     probe_only: bool,
 ) -> Result<(Stream, Hello), Rejection> {
+    // An injected cut drops the frames of a connection, and a probe has none.
+    if probe_only && link.fault.is_cut() {
+        return Err(Rejection::Network("the link is cut".into()));
+    }
     let address =
         link.address(attempt).ok_or_else(|| Rejection::Network("the peer's address is unknown".into()))?;
     let attempt = async {
@@ -172,19 +176,6 @@ pub(super) async fn introduce(
             hexadecimal(link.id)
         ))),
     }
-}
-
-/// Performs a fresh handshake to learn the newest cluster version that a peer supports.
-pub async fn probe_version(sink: &impl Sink, link: &Link) -> Result<Version, String> {
-    let mut reason = String::new();
-    let addresses = link.candidates().len();
-    for attempt in 0..addresses.max(1) {
-        match connect(sink, link, attempt, true).await {
-            Ok((_, hello)) => return Ok(hello.newest),
-            Err(rejection) => reason = rejection.to_string(),
-        }
-    }
-    Err(reason)
 }
 
 /// Tries a handshake with each peer in turn. An open connection outlives a wrong secret or an expired

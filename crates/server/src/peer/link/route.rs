@@ -15,6 +15,7 @@ use std::sync::atomic::Ordering;
 
 use consort_core::NodeId;
 use consort_link::route::{POLL_INTERVAL, Route};
+use consort_replication::Version;
 use consort_tls::Stream;
 use futures_util::future::select_ok;
 use tokio::io::{BufReader, copy_buf};
@@ -44,7 +45,7 @@ pub async fn connect_indirectly(
         let socket = match route {
             Route::Via(relay) => {
                 let relay = sink.peers().get(relay).ok_or_else(unavailable)?;
-                request(dial(sink, &relay).await?, RouteRequest::RelayTo(link.id)).await?.into_socket()?
+                request(dial(sink, &relay).await?.0, RouteRequest::RelayTo(link.id)).await?.into_socket()?
             }
             Route::Direct | Route::Reverse => await_call(link).await.ok_or_else(unavailable)?,
         };
@@ -57,25 +58,37 @@ pub async fn connect_indirectly(
 
 /// Whether the peer answers on a route.
 pub async fn probe(sink: &impl Sink, link: &Link, route: Route) -> bool {
-    let attempt = async {
-        let stream = match route {
-            Route::Direct => dial(sink, link).await?,
-            _ => connect_indirectly(sink, link, route, true).await?.0,
-        };
-        request(stream, RouteRequest::Probe).await
+    matches!(timeout(HANDSHAKE_TIMEOUT + link.allowance(), ask(sink, link, route)).await, Ok(Ok(_)))
+}
+
+/// Asks a peer for the newest cluster version that it supports, directly and on the link's route.
+pub async fn probe_version(sink: &impl Sink, link: &Link) -> Result<Version, String> {
+    let indirect = Some(link.selector.lock().route()).filter(|route| *route != Route::Direct);
+    let attempts = indirect.into_iter().chain([Route::Direct]).map(|route| Box::pin(ask(sink, link, route)));
+    let (hello, _) = select_ok(attempts).await.map_err(|rejection| rejection.to_string())?;
+    Ok(hello.newest)
+}
+
+/// Opens a connection and has a request answered on it. A peer that drops all messages still shakes hands.
+async fn ask(sink: &impl Sink, link: &Link, route: Route) -> Result<Hello, Rejection> {
+    let (stream, hello) = match route {
+        Route::Direct => dial(sink, link).await?,
+        _ => connect_indirectly(sink, link, route, true).await?,
     };
-    matches!(timeout(HANDSHAKE_TIMEOUT + link.allowance(), attempt).await, Ok(Ok(_)))
+    if hello.newest >= Version::V3 {
+        timeout(HANDSHAKE_TIMEOUT, request(stream, RouteRequest::Probe))
+            .await
+            .map_err(|_| unavailable())??;
+    }
+    Ok(hello)
 }
 
 /// Opens a direct connection for a request, to whichever of the peer's addresses answers first.
-async fn dial(sink: &impl Sink, link: &Link) -> Result<Stream, Rejection> {
-    if link.fault.is_cut() {
-        return Err(unavailable());
-    }
+async fn dial(sink: &impl Sink, link: &Link) -> Result<(Stream, Hello), Rejection> {
     let dials =
         (0..link.candidates().len().max(1)).map(|attempt| Box::pin(connect(sink, link, attempt, true)));
-    let ((stream, _), _) = select_ok(dials).await?;
-    Ok(stream)
+    let (connected, _) = select_ok(dials).await?;
+    Ok(connected)
 }
 
 async fn request(mut stream: Stream, request: RouteRequest) -> Result<Stream, Rejection> {
@@ -97,7 +110,7 @@ async fn await_call(link: &Link) -> Option<TcpStream> {
 
 /// Answers [`await_call`]. The peer dials this node on the returned socket.
 pub async fn call_back(sink: &impl Sink, link: &Link) -> Option<TcpStream> {
-    let mut stream = dial(sink, link).await.ok()?;
+    let (mut stream, _) = dial(sink, link).await.ok()?;
     write(&mut stream, &Frame::Route(RouteRequest::CalledBack)).await.ok()?;
     stream.into_socket().ok()
 }
@@ -142,7 +155,7 @@ async fn relay_between(sink: &impl Sink, mut stream: Stream, ends: [Arc<Link>; 2
     if !is_allowed() {
         return Err(unavailable());
     }
-    let onward = timeout(HANDSHAKE_TIMEOUT, request(dial(sink, &ends[1]).await?, RouteRequest::Relayed));
+    let onward = timeout(HANDSHAKE_TIMEOUT, request(dial(sink, &ends[1]).await?.0, RouteRequest::Relayed));
     let mut onward = onward.await.map_err(|_| unavailable())??.into_socket()?;
     write(&mut stream, &Frame::Ready).await?;
     let mut back = stream.into_socket()?;
