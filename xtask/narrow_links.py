@@ -120,11 +120,7 @@ class Cluster:
         assert await self.call(0, f"KEYSPACE CREATE k: STRATEGY {strategy}") == "+OK"
         for node in NODES:
             await self.until(node, "DEL k:", ":0")
-        # A first leader that is not the preferred one hands over after 2 s.
-        seen = None
-        while seen != self.elections():
-            seen = self.elections()
-            await asyncio.sleep(3)
+        await asyncio.sleep(2)
         return max(self.elections(), default=("", 0))[1]
 
     async def write(self, node: int, size: int = VALUE_BYTES, tries: int = 1, patience: float = 10) -> bool:

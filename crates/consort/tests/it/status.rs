@@ -338,3 +338,30 @@ fn the_audit_trail_names_who_did_what_and_keeps_no_secret() {
     assert!(cluster.log(1).contains("FLUSHALL"));
     assert!(![events, cluster.log(0), cluster.log(1)].concat().contains("s3cret"));
 }
+
+#[test]
+fn handover_raises_no_alarm() {
+    let cluster = started();
+    until_ok(&cluster, 0, "KEYSPACE CREATE p: STRATEGY primary-replica GROUPS 1");
+    until_ok(&cluster, 0, "SET p:k v");
+    // Votes wait for syncs, so this makes each handover long enough to be seen.
+    (0..3).for_each(|node| until_ok(&cluster, node, "CONSORT FAULT DISK SLOW 30"));
+    wait_until_healthy(&cluster, 0);
+    std::thread::scope(|scope| {
+        let operator = scope.spawn(|| {
+            for node in ["n2", "n3", "n1"] {
+                let (is_done, text) = ctl(&cluster, 0, &format!("transfer 0 {node}"));
+                assert!(is_done, "{text}");
+                until_ok(&cluster, 0, &format!("KEYSPACE FAILOVER p: TO {node}"));
+                until_ok(&cluster, 0, "SET p:k v");
+            }
+        });
+        for node in (0..3).cycle().take_while(|_| !operator.is_finished()) {
+            let status = format!("{:?}", cluster.request(node, "CONSORT STATUS").unwrap());
+            // A loaded machine may raise other alarms.
+            for alarm in ["ConsortNoLeader", "ConsortKeyspaceUnavailable", "ConsortIncompleteCopies"] {
+                assert!(!status.contains(alarm), "{alarm}: {status}");
+            }
+        }
+    });
+}

@@ -72,6 +72,11 @@ impl PartitionStatus {
         }
     }
 
+    /// The leader as far as health is concerned. A handover fails no command, so it leaves no gap.
+    pub fn leader_or_outgoing(&self) -> Option<NodeId> {
+        self.leader.or_else(|| self.ordered()?.outgoing_leader)
+    }
+
     pub fn membership(&self) -> Option<&Membership> {
         self.ordered().map(|ordered| &ordered.membership)
     }
@@ -101,6 +106,8 @@ pub struct OrderedStatus {
     pub membership: Membership,
     /// The catalogue's configuration, for a group with appointed leaders.
     pub group: Option<Group>,
+    /// The former leader, for the moment in which it hands over and no leader is known.
+    pub outgoing_leader: Option<NodeId>,
     /// On the primary: how far the in-sync members lag.
     pub lag: Lag,
     /// The number of stored idempotency tokens.

@@ -186,7 +186,9 @@ impl<'a> Observations<'a> {
     /// The local ordered replicas that know no leader that they can reach.
     fn without_leader(&self) -> impl Iterator<Item = &PartitionStatus> {
         let ordered = self.replicas.iter().copied().filter(|status| status.ordered().is_some());
-        ordered.filter(|status| status.leader.is_none_or(|leader| self.unreachable.contains(&leader)))
+        ordered.filter(|status| {
+            status.leader_or_outgoing().is_none_or(|leader| self.unreachable.contains(&leader))
+        })
     }
 
     /// The members on which the cluster cannot count.

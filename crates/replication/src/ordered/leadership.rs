@@ -19,6 +19,8 @@ const URGENT_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// replicas may start slightly later.
 const EAGER_CAMPAIGN_INTERVAL: Duration = Duration::from_millis(20);
 const EAGER_CAMPAIGN_PERIOD: Duration = Duration::from_secs(1);
+/// A handover that takes longer counts as the lack of a leader.
+const MAX_HANDOVER: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(super) struct Leadership {
@@ -36,6 +38,10 @@ pub(super) struct Leadership {
     last_leader: Option<NodeId>,
     /// Whether the replica has timed out since it last knew a leader.
     has_timed_out: bool,
+    /// The term of the leader, while one is known.
+    led_term: Option<u64>,
+    /// Set while a successor replaces a leader that this replica has not missed.
+    handover_until: Option<Time>,
 }
 
 impl Leadership {
@@ -50,6 +56,8 @@ impl Leadership {
             was_slow: false,
             last_leader: None,
             has_timed_out: false,
+            led_term: None,
+            handover_until: None,
         }
     }
 
@@ -74,6 +82,7 @@ impl Leadership {
     pub fn on_role(&mut self, role: Role, leader: Option<NodeId>, fitness: &mut FitnessView, now: Time) {
         self.has_timed_out |= role == Role::PreCandidate;
         let Some(leader) = leader else { return };
+        self.eager_until = Time::default();
         let has_timed_out = std::mem::take(&mut self.has_timed_out);
         let Some(former) = self.last_leader.replace(leader).filter(|former| *former != leader) else {
             return;
@@ -83,6 +92,24 @@ impl Leadership {
         if has_timed_out && leader == self.node && self.preferred == Some(former) {
             fitness.record_lost_election(former, now);
         }
+    }
+
+    /// Call it after each change of the role, term or leader.
+    pub fn track_handover(&mut self, raft: &Raft, now: Time) {
+        let former_term = std::mem::replace(&mut self.led_term, raft.leader().map(|_| raft.term()));
+        let is_replaced = |term| {
+            raft.term() > term
+                || raft.group().is_some_and(|group| Some(group.configuration.primary) != self.last_leader)
+        };
+        if raft.leader().is_some() || (raft.role() == Role::PreCandidate && raft.group().is_none()) {
+            self.handover_until = None;
+        } else if former_term.is_some_and(is_replaced) {
+            self.handover_until = Some(now + MAX_HANDOVER);
+        }
+    }
+
+    pub fn outgoing_leader(&self) -> Option<NodeId> {
+        self.handover_until.and(self.last_leader)
     }
 
     pub fn take_over(&mut self, now: Time) {
@@ -167,15 +194,18 @@ impl Leadership {
                 let _ = raft.transfer(successor, now);
             }
         }
-        if now < self.eager_until && raft.leader().is_none() {
+        self.handover_until.take_if(|until| *until <= now);
+        // A candidate's votes wait for syncs, which may take longer than the interval.
+        if now < self.eager_until && raft.leader().is_none() && raft.role() != Role::Candidate {
             raft.campaign(now);
         }
     }
 
     pub fn wake_at(&self, raft: &Raft, now: Time) -> Time {
+        let at = self.transfer_at(raft).min(self.handover_until.unwrap_or(Time::NEVER));
         match now < self.eager_until && raft.leader().is_none() {
-            true => self.transfer_at(raft).min(now + EAGER_CAMPAIGN_INTERVAL),
-            false => self.transfer_at(raft),
+            true => at.min(now + EAGER_CAMPAIGN_INTERVAL),
+            false => at,
         }
     }
 

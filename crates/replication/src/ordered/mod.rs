@@ -170,8 +170,9 @@ impl Replica {
         if let Some(group) = group {
             raft.appoint(group, now.time);
         }
+        let mut leadership = Leadership::new(options.node, preferred);
         match preferred == Some(options.node) && group.is_none() {
-            true if fresh => raft.campaign(now.time),
+            true if fresh => leadership.campaign_eagerly(&mut raft, now.time),
             true => raft.campaign_early(now.time),
             false => {}
         }
@@ -193,7 +194,7 @@ impl Replica {
             snapshots: Snapshots::new(snapshot_bytes, log_bytes, last_file, is_untrimmed),
             transfers: Transfers::default(),
             reconfiguration: Reconfiguration::default(),
-            leadership: Leadership::new(options.node, preferred),
+            leadership,
             unfit_terms: UnfitTerms::default(),
             leader_commit: lag::LeaderCommit::default(),
             splits: Splits::default(),
@@ -532,6 +533,7 @@ impl Replica {
         if leader.is_some() {
             self.reads.on_new_leader();
         }
+        self.leadership.track_handover(&self.raft, now.time);
         self.leadership.on_role(role, leader, &mut outbox.fitness, now.time);
         if role == Role::Leader {
             // A primary may begin a new term, and undo entries, without having been a follower.
@@ -593,6 +595,7 @@ impl Replica {
             family: FamilyStatus::Ordered(OrderedStatus {
                 membership: self.raft.membership().clone(),
                 group: self.raft.group().cloned(),
+                outgoing_leader: self.leadership.outgoing_leader(),
                 lag: self.raft.lag(),
                 has_follower_lease: self.raft.follower_lease_until() > Time(0),
                 tokens: self.state.tokens().len() as u64,

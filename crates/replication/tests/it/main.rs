@@ -13,6 +13,7 @@ mod eviction;
 mod expiry;
 mod fitness;
 mod forced;
+mod handover;
 mod memory;
 mod notifications;
 mod planted;

@@ -109,10 +109,6 @@ mod operations {
             for line in commands[1..].iter().map(|line| map_ports(line, base_port)) {
                 match expected_word(&line) {
                     Some(_) => eventually(&line, || run(&line, folder.path())),
-                    // It rightly fails while a new cluster still moves a leadership.
-                    None if line.starts_with("consort ctl status") => {
-                        eventually(&line, || run(&line, folder.path()))
-                    }
                     None => run(&line, folder.path()).unwrap_or_else(|output| panic!("{line}\n{output}")),
                 }
             }
