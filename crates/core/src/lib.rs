@@ -1,5 +1,6 @@
 //! Types that the other Consort crates share: ids, time, seeded randomness, histograms and log records.
 
+pub mod coverage;
 mod entry;
 mod enum_with_all;
 pub mod histogram;

@@ -106,6 +106,10 @@ impl Raft {
     pub(super) fn admit_if_caught_up(&mut self) {
         let known = self.commit.min(self.log.durable());
         let admission = &mut self.admission;
+        consort_core::reached!(
+            "raft.admission_awaits_disk",
+            admission.pending && admission.index.is_some_and(|index| known < index && index <= self.commit)
+        );
         if admission.pending && admission.index.is_some_and(|index| known >= index) {
             admission.pending = false;
             admission.batch = Some(PersistToken(u64::MAX));

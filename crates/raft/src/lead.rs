@@ -215,6 +215,7 @@ impl Raft {
         let checks_quorum = self.checks_quorum();
         let Some(leading) = &mut self.leading else { return };
         let stalled_for = now.since(leading.heartbeat_at);
+        consort_core::reached!("raft.leader_stalled", checks_quorum && short.contains(&stalled_for));
         if !checks_quorum || short.contains(&stalled_for) {
             leading.postpone_silence(stalled_for, now);
         }

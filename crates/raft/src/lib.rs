@@ -400,6 +400,10 @@ impl Raft {
             Some(leading) => leading.wake_at().min(self.quorum_deadline()),
             None => self.election.deadline().min(self.holder.wake_at()),
         };
+        consort_core::reached!(
+            "raft.deposed_while_copying",
+            !self.is_leader() && self.repair.wake_at() < Time::NEVER
+        );
         let copy_at = if self.is_leader() { self.repair.wake_at() } else { Time::NEVER };
         own.min(self.reads.wake_at(self.leader.id().is_some())).min(copy_at)
     }

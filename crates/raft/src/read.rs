@@ -249,7 +249,11 @@ impl Raft {
     /// its term. A log that is committed as far but lacks such an entry holds entries that a leader appointed
     /// by force lacks. Its state is discarded as soon as appends reveal the conflict.
     fn diverges_before(&self, committed: u64) -> bool {
-        self.leader_may_lack_committed() && committed <= self.commit && self.log.last_term() < self.term()
+        let diverges = self.leader_may_lack_committed()
+            && committed <= self.commit
+            && self.log.last_term() < self.term();
+        consort_core::reached!("read.index_in_diverged_log", diverges);
+        diverges
     }
 
     /// Refuses the reads that were waiting on the former leader, which may be this replica.

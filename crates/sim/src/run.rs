@@ -23,6 +23,7 @@ pub struct Outcome {
 
 /// A panic counts as a violation. `story` keeps the event trace, which slows the run but does not change it.
 pub fn run(scenario: &Scenario, story: bool) -> Outcome {
+    consort_core::coverage::take();
     let mut world = World::new(scenario.clone(), story);
     let ended = catch_unwind(AssertUnwindSafe(|| world.run()));
     let violation = match ended {
@@ -35,6 +36,9 @@ pub fn run(scenario: &Scenario, story: bool) -> Outcome {
             Some(Violation::new("panic", text.unwrap_or_default()))
         }
     };
+    for (name, count) in consort_core::coverage::take() {
+        world.counters.add_many(name, count);
+    }
     Outcome {
         violation,
         counters: world.counters.clone(),

@@ -345,7 +345,7 @@ fn handover_raises_no_alarm() {
     until_ok(&cluster, 0, "KEYSPACE CREATE p: STRATEGY primary-replica GROUPS 1");
     until_ok(&cluster, 0, "SET p:k v");
     // Votes wait for syncs, so this makes each handover long enough to be seen.
-    (0..3).for_each(|node| until_ok(&cluster, node, "CONSORT FAULT DISK SLOW 30"));
+    (0..3).for_each(|node| drop(until_ok(&cluster, node, "CONSORT FAULT DISK SLOW 30")));
     wait_until_healthy(&cluster, 0);
     std::thread::scope(|scope| {
         let operator = scope.spawn(|| {

@@ -254,6 +254,7 @@ impl RouteSelector {
             if planted!(self, Bug::ProbeWithoutBackoff) { Duration::ZERO } else { self.silent_for(now) / 4 };
         self.probe_at = now + self.jittered(backoff.clamp(MIN_PROBE_INTERVAL, MAX_PROBE_INTERVAL));
         self.is_probing = true;
+        consort_core::reached!("relay.failing_skipped", relays().iter().any(|it| it.is_failing));
         let mut relays = Vec::from_iter(relays().into_iter().filter(|it| !it.is_failing).map(|it| it.node));
         let first = self.relay_probes.checked_rem(relays.len()).unwrap_or(0);
         relays.rotate_left(first);

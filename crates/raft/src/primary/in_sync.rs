@@ -69,6 +69,7 @@ impl Raft {
         let policy = group.policy;
         let mut max_lag = Duration::from_millis(policy.max_lag_ms.max(1));
         if policy.acknowledgement != Acknowledgement::Async {
+            consort_core::reached!("primary.lag_limit_below_round_trip", max_lag < round_trip);
             // Otherwise every write would remove the distant members that it waits for.
             max_lag = max_lag.max(round_trip * 2);
         }
@@ -211,6 +212,11 @@ impl Raft {
     pub(crate) fn is_fully_in_sync(&self) -> bool {
         self.appointed.as_ref().is_none_or(|appointed| {
             let configuration = &appointed.group.configuration;
+            consort_core::reached!(
+                "primary.idle_during_move",
+                configuration.in_sync.len() == configuration.replicas.len()
+                    && configuration.replicas.iter().any(|node| !configuration.in_sync.contains(node))
+            );
             !appointed.suspended
                 && appointed.removing.is_empty()
                 && configuration.in_sync.len() == configuration.replicas.len()

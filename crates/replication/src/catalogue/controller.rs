@@ -400,6 +400,7 @@ fn next_voters(input: &ControllerInput<'_>) -> Option<Change> {
     let is_preferred = |node: NodeId| count < present.len() && (input.silent_for)(node).is_zero();
     let voters = plan::catalogue_voters_among(catalogue, &can_vote, &is_preferred);
     let are_enough = voters.len() == count;
+    consort_core::reached!("catalogue.voters_reduced", are_enough && count < present.len());
     (present != voters && are_enough).then_some(Change::Voters(voters))
 }
 

@@ -165,6 +165,7 @@ impl Finish {
             for member in set.members.values_mut() {
                 if member.origin != 0 && !member.joined && catalogue.version >= Version::V3 {
                     set.last_origin += 1;
+                    consort_core::reached!("recovery.replica_id_replaced");
                     member.origin = set.last_origin;
                 }
             }

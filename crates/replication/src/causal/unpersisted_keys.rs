@@ -34,6 +34,7 @@ impl UnpersistedKeys {
     }
 
     pub fn insert_delta(&mut self, index: u64, pieces: &[DeltaChunk]) {
+        consort_core::reached!("merged.delta_awaits_disk");
         let changes: usize = pieces.iter().map(DeltaChunk::len).sum();
         if changes > MAX_DELTA_CHANGES {
             return self.insert_all(index);

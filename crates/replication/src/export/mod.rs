@@ -270,6 +270,7 @@ impl Export {
             Some(ExportReply::BatchWithIntents(batch, intents)) => (batch, intents),
             Some(ExportReply::Ended(end)) => return Err(end),
             None => {
+                consort_core::reached!("export.values_unanswered", in_flight.for_values);
                 (group.has_failed, group.poll_at) = (true, now + MIN_POLL_INTERVAL);
                 return Ok(());
             }

@@ -251,6 +251,7 @@ impl Replica {
         let stays = |node: NodeId| {
             self.replica_set.members.get(&node).is_some_and(|member| !member.leaving && !member.excluded)
         };
+        consort_core::reached!("quorum.five_replicas", self.replica_set.counted().count() >= 5);
         let is_idle = self.is_idle();
         let leaves_early = planted!(self.options, causal::Bug::LeavesAtOnce);
         let me = self.options.node;
@@ -258,6 +259,10 @@ impl Replica {
         // leaves may be answered by the smaller set. Enough of all staying replicas must hold it too, because
         // excluded ones are consulted again later.
         let is_held = || {
+            consort_core::reached!(
+                "quorum.two_leave",
+                self.replica_set.members.values().filter(|it| it.leaving).count() > 1
+            );
             let counts = |node| self.replica_set.staying(me).any(|other| other == node);
             let needed = match self.replica_set.leaderless {
                 Some(_) => self.replica_set.needed_to_leave(me),
@@ -324,6 +329,13 @@ impl Replica {
             return self.request_reconfiguration(Reconfiguration::Reactivate, now, outbox);
         }
         let max_retained = self.max_retained_bytes(outbox);
+        consort_core::reached!(
+            "merged.leaver_retains_for_leaver",
+            member.leaving
+                && causal
+                    .exclusion_candidate(REPLICA_SILENT_AFTER, max_retained, now)
+                    .is_some_and(|node| self.replica_set.members.get(&node).is_some_and(|it| it.leaving))
+        );
         // Leaving replicas report no progress. Two of them would spend every request on excluding each other,
         // and neither would request to leave.
         let both_leave = |node: &NodeId| {

@@ -302,6 +302,7 @@ impl Replica {
                 vector: to_pairs(causal.vector()),
                 missing,
             };
+            consort_core::reached!("backup.mark_on_full_disk", self.disk_full);
             let reply = TapReply::Mark(mark).to_value();
             self.replies.answer_when_durable(
                 causal.last_index(),

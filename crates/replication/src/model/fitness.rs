@@ -295,6 +295,10 @@ impl FitnessView {
     pub fn has_recovered(&self, node: NodeId, now: Time) -> bool {
         let is_steady =
             |failures: &Failures| now >= failures.interrupted_at + failures.hold_down().min(FIRST_HOLD_DOWN);
+        consort_core::reached!(
+            "fitness.interrupted_after_hold_down",
+            self.is_stable(node, Duration::MAX, now) && !self.failures.get(&node).is_none_or(is_steady)
+        );
         self.is_stable(node, Duration::MAX, now)
             && self.failures.get(&node).is_none_or(is_steady)
             && !self.was_throttled(node, now)

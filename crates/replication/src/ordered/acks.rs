@@ -78,6 +78,7 @@ impl Acks {
     ) {
         // Without a lease, only the copies of all in-sync members show that there was no failover.
         let lacks_lease = outbox.late_at.is_some_and(|time| raft.may_be_deposed_at(time));
+        consort_core::reached!("primary.batch_outlasted_lease", lacks_lease);
         let ack_level = match ack_level {
             None | Some(Acknowledgement::Async) if lacks_lease => Some(Acknowledgement::Sync),
             requested => requested,

@@ -98,11 +98,13 @@ impl Digests {
     }
 
     pub fn forget_awaited(&mut self) {
+        consort_core::reached!("digest.of_dead_leader", self.expected.or(self.deferred).is_some());
         (self.expected, self.deferred) = (None, None);
     }
 
     pub fn roll_back(&mut self) {
         self.reset();
+        consort_core::reached!("digest.rolled_back", !self.unsent.is_empty());
         self.unsent.clear();
     }
 
@@ -161,6 +163,12 @@ impl Replica {
                 self.send_digest(index, digest, outbox);
             }
         }
+        consort_core::reached!(
+            "digest.of_former_leader",
+            self.digests
+                .deferred
+                .is_some_and(|(index, _, from)| index <= stable && self.raft.leader() != Some(from))
+        );
         // After a forced failover, the entries here may differ from those of the digest's sender.
         if let Some((index, digest, from)) = self.digests.take_deferred(stable)
             && self.raft.leader() == Some(from)

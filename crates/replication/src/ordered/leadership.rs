@@ -90,6 +90,7 @@ impl Leadership {
         fitness.on_deposed(former, now);
         // A leader that heard nothing for a moment was never silent, and would be handed the group again.
         if has_timed_out && leader == self.node && self.preferred == Some(former) {
+            consort_core::reached!("fitness.lost_election");
             fitness.record_lost_election(former, now);
         }
     }

@@ -419,6 +419,10 @@ impl Replica {
             self.reads.weak_count = self.reads.weak_count.saturating_add(1);
             // A newer catalogue may have moved keys here.
             let knows_keys = work.keyspace_count <= outbox.locations.keyspaces_numbered;
+            consort_core::reached!(
+                "read.behind_waiting_read",
+                is_sequenced && self.has_waiting(work.connection)
+            );
             // A read must not overtake waiting requests of its session.
             if !(is_sequenced && self.has_waiting(work.connection))
                 && knows_keys
@@ -468,6 +472,10 @@ impl Replica {
         // A client that has pushed an element must see that a blocked client took it.
         let has_pending_pop = self.blocked.has_pending_pop(self.state.applied());
         let follows_writes = ordered && (watches || !self.may_pass_stalled_writes(work.connection));
+        consort_core::reached!(
+            "read.passed_stalled_write",
+            ordered && !follows_writes && self.pending_position(&work.call) > self.state.applied()
+        );
         if follows_writes || has_pending_pop || self.transactions.resolved_index > self.state.applied() {
             min_index = min_index.max(self.pending_position(&work.call));
         }
@@ -760,6 +768,7 @@ impl Replica {
         {
             return self.divert(work, detour, now, outbox);
         }
+        consort_core::reached!("read.before_proposed_split", work.ordered && self.splits.logs_time(0));
         self.notify_key_misses(&work.call, clock_ms, outbox);
         let answer = self.answer(&work.call, clock_ms, now);
         if answer.expired.is_empty() {

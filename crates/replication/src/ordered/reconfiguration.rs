@@ -91,6 +91,10 @@ impl Reconfiguration {
     ) {
         let Some(placement) = &self.placement else { return };
         if !is_serving || !raft.membership_is_committed() {
+            consort_core::reached!(
+                "raft.report_while_unsettled",
+                raft.is_leader() && self.report_at > Time::default()
+            );
             self.report_at = Time::default();
             return;
         }

@@ -40,7 +40,10 @@ impl Replica {
 
     /// The seal that this replica has once a recovery commits its whole log.
     pub fn logged_seal(&self) -> u16 {
-        self.unapplied().filter_map(|payload| Payload::decode(payload)?.seal).fold(self.seal(), u16::max)
+        let logged =
+            self.unapplied().filter_map(|payload| Payload::decode(payload)?.seal).fold(self.seal(), u16::max);
+        consort_core::reached!("recovery.unapplied_seal", logged > self.seal());
+        logged
     }
 
     fn unapplied(&self) -> impl Iterator<Item = Bytes> {

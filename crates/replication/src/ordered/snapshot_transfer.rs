@@ -421,6 +421,7 @@ impl Replica {
         if chunk.meta.index <= self.state.applied() {
             return self.acknowledge_log(from, chunk.meta.index, outbox);
         }
+        consort_core::reached!("split.snapshot_declined_for_child", self.is_needed_by_children());
         if self.raft.has_more_to_apply() || self.is_needed_by_children() {
             // The unapplied entries may include a split, whose child must not be skipped, and a new child
             // may exist only in this log. The leader will offer again.
@@ -450,6 +451,7 @@ impl Replica {
             }
             (_, false) if !same => return self.acknowledge(from, chunk.meta.index, Some(start), outbox),
             (Some(incoming), false) if chunk.next.is_some() && chunk.from > incoming.next => {
+                consort_core::reached!("raft.snapshot_chunk_overtook");
                 incoming.early.insert(chunk.from.clone(), (from, chunk.clone()));
                 if incoming.early.len() > MAX_EARLY_CHUNKS {
                     incoming.early.pop_last();

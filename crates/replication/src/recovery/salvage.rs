@@ -105,7 +105,10 @@ impl<'a> Survivors<'a> {
     /// have then gone on writing to the source. The cleaning of a committed switch raises the count at once.
     fn is_unconfirmed(&self, past: &PastMove) -> bool {
         let is_cleaning = self.placement.moving.as_ref().is_some_and(|moving| moving.source == past.left);
-        is_cleaning && past.count == self.catalogue.keyspaces_numbered && self.is_stale()
+        let is_unconfirmed =
+            is_cleaning && past.count == self.catalogue.keyspaces_numbered && self.is_stale();
+        consort_core::reached!("recovery.unconfirmed_switch", is_unconfirmed);
+        is_unconfirmed
     }
 
     /// Which keys the source of a move that has not switched needs from a copy in its target.
@@ -119,6 +122,7 @@ impl<'a> Survivors<'a> {
         // Other keys keep a shared target's time current while the move waits.
         let is_stalled = active
             .is_some_and(|active| !active.progress.waits_for.is_empty() && active.staged_policy().is_none());
+        consort_core::reached!("recovery.stalled_move", is_stalled);
         let max_age_ms = if is_stalled { 0 } else { MAX_TARGET_AGE_MS };
         // A merged replica may have a recent write and still lack older ones.
         let is_newer = |(.., source): Held<'_>| {

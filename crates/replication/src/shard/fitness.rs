@@ -107,6 +107,10 @@ impl Shard {
         // Peers cannot see that a node hears nothing, so it must extend its own hold-down after a short gap.
         let is_held_down = !self.outbox.fitness.is_stable(me, Duration::MAX, now);
         if self.peers.is_isolated(self.peers_for_majority(), is_held_down, now) {
+            consort_core::reached!(
+                "fitness.briefly_deaf_in_hold_down",
+                !self.peers.is_isolated(self.peers_for_majority(), false, now)
+            );
             condition = Condition::stopped(Cause::Isolated);
         } else if self.disk_full {
             condition = Condition::stopped(Cause::DiskFull);

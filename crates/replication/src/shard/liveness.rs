@@ -226,6 +226,10 @@ impl Peers {
         let peer = self.peers.get(&node);
         peer.and_then(|peer| peer.bounced.get(&(incarnation, forward_series(sequence), partition)))
             .is_some_and(|(latest, connections)| {
+                consort_core::reached!(
+                    "forward.weak_read_not_bounced",
+                    generation == *latest && weak_reader.is_some_and(|it| !connections.contains(&it))
+                );
                 generation < *latest
                     || (generation == *latest && weak_reader.is_none_or(|it| connections.contains(&it)))
             })
@@ -334,6 +338,7 @@ impl Peers {
         for node in &silent {
             let is_gone = self.silent_for(*node, now) >= NON_MEMBER_TTL;
             let peer = self.peers.entry(*node).or_default();
+            consort_core::reached!("peer.former_member_suspected", !peer.is_member);
             (peer.suspected, peer.removed) = (true, is_gone && !peer.is_member);
         }
         silent

@@ -100,6 +100,7 @@ impl Shard {
                     pipeline.in_flight += 1;
                     due.push(next.remove());
                 } else {
+                    consort_core::reached!("split.pipeline_parted");
                     break;
                 }
             }

@@ -35,6 +35,7 @@ fn retain_joined(placement: &Placement, partition: PartitionId, candidates: &mut
     if let Some(set) = placement.replica_sets.get(&partition).filter(|set| set.leaderless.is_some())
         && candidates.iter().any(|node| set.counts(*node))
     {
+        consort_core::reached!("forward.unjoined_avoided", candidates.iter().any(|node| !set.counts(*node)));
         candidates.retain(|node| set.counts(*node));
     }
 }

@@ -201,6 +201,10 @@ impl Shard {
             placement.split.is_some()
                 && matches!(call.transaction_verb(), Some(Verb::Status | Verb::Resolve { .. }))
         };
+        consort_core::reached!(
+            "recovery.intent_blocks_split",
+            placement.awaits_salvage(partition) && unblocks_split()
+        );
         if placement.awaits_salvage(partition)
             && !matches!(call, Call::Admin(Admin::Move(_)))
             && !unblocks_split()

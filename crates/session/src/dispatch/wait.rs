@@ -106,6 +106,10 @@ async fn count_copies(
             }
         });
         most = join_all(queries).await;
+        consort_core::reached!(
+            "wait.several_groups_timed_out",
+            most.len() > 1 && most.iter().any(|copies| *copies < request.copies)
+        );
         if most.contains(&TERM_CHANGED) {
             groups.iter().for_each(|(target, _)| target.mark_reported());
             return 0;

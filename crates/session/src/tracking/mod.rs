@@ -437,6 +437,10 @@ impl<R: Registry> Tracking<R> {
             status.leader.is_none_or(|leader| state.is_unheard_by(leader))
                 && status.membership().is_some_and(|members| members.contains(state.node()))
         };
+        consort_core::reached!(
+            "tracking.unheard_by_leader",
+            state.statuses().iter().flatten().any(|it| it.leader.is_some() && is_cut_off(it))
+        );
         if state.statuses().iter().flatten().any(is_cut_off) {
             return self.invalidate_table(&mut table);
         }

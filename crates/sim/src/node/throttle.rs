@@ -52,6 +52,7 @@ impl Quota {
     pub fn charge(&mut self, used: TrueTime, throttle: &mut Throttle, at: TrueTime, ends_at: TrueTime) {
         self.used += used;
         if std::mem::replace(&mut self.period, at / PERIOD) != at / PERIOD {
+            consort_core::reached!("workers.quota_overdrawn", self.used >= 3 * QUOTA);
             let is_spent = self.used >= QUOTA;
             // The excess is owed, or a period without any turn would end the throttling.
             self.used = self.used.saturating_sub(QUOTA).min(3 * QUOTA);

@@ -169,6 +169,10 @@ impl MergedOracle {
     }
 
     pub fn forget_keyspaces_after(&mut self, last: u16) {
+        consort_core::reached!(
+            "recovery.keyspace_number_lost",
+            self.logged.keys().any(|(group, _)| group.keyspace() > last)
+        );
         for mutations in [&mut self.logged, &mut self.sent] {
             mutations.retain(|(group, _), _| group.keyspace() <= last);
         }

@@ -89,6 +89,7 @@ impl Scenario {
         consensus.quick_start = consensus.max_apply_entries > 16;
         let mut scenario = Scenario {
             about: String::new(),
+            reaches: Vec::new(),
             alarm: None,
             #[cfg(feature = "planted-bugs")]
             planted: None,

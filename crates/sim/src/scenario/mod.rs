@@ -204,6 +204,9 @@ pub struct RaftSettings {
 pub struct Scenario {
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub about: String,
+    /// The counters that show that a run has reached the situation that the scenario is about.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub reaches: Vec<String>,
     /// The oracle that must report a violation. If `None`, the run must pass.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub alarm: Option<String>,

@@ -55,6 +55,7 @@ impl World {
                 let tokens = status.ordered().map_or(0, |ordered| ordered.tokens);
                 let retained = status.merged().map_or(0, |merged| merged.retained_bytes);
                 let conflicts = process.shard.causal(status.partition).map_or(0, conflict_log_bytes);
+                consort_core::reached!("disk.mostly_conflicts", conflicts > REPLICA_BYTES + 3 * status.bytes);
                 REPLICA_BYTES
                     + 3 * (status.bytes + retained)
                     + ITEM_BYTES * (status.keys + tokens)

@@ -462,6 +462,14 @@ impl World {
             let process = self.nodes[self.index_of[primary]].process.as_ref();
             if process.is_some_and(|process| process.shard.is_complete(*group)) {
                 let stays = |node: &NodeId| node == primary || kept.contains(node);
+                consort_core::reached!(
+                    "recovery.inexact_left_out",
+                    self.procedures
+                        .disaster
+                        .held_inexactly
+                        .keys()
+                        .any(|(node, held)| held == group && !stays(node))
+                );
                 self.procedures
                     .disaster
                     .held_inexactly

@@ -134,6 +134,7 @@ impl World {
             // A link that has flapped stays indirect for longer, and its alarm is then true.
             let is_held_down = self.scenario.breaks_until + self.hold_down_of(node) + PROBE_TIME
                 > self.stages.began + END_DUE;
+            consort_core::reached!("relay.held_down_after_healing", is_held_down);
             let lacks_nodes = self.lacks_nodes_for_copies();
             let must_end = |alarm: &&Alarm| match alarm.kind {
                 AlarmKind::LinkIndirect => !is_held_down,

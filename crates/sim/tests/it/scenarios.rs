@@ -1,10 +1,11 @@
 //! Replays the stored scenarios (`scenarios/*.toml`), each a minimal reproduction of a bug. Most have
 //! the bug planted, and the oracle that they name must report it. Without the bug the same scenario
-//! must pass.
+//! must pass. The others name the counters that show that they still reach their situation.
 //!
 //! Any change of timing in the product gives a scenario another run, so its script must expose the bug in
 //! many of its variations, which are tried in turn. If one needs many, sharpen or repeat its faults rather
-//! than look for another `chance`. `ONLY=TokenLost` selects one scenario, and `FIRST=1` skips its stored run.
+//! than look for another `chance`. `ONLY=TokenLost,wait-1` selects scenarios, `FIRST=1` skips the stored run,
+//! and `CHANCES` limits the variations.
 
 use std::path::PathBuf;
 
@@ -85,6 +86,22 @@ fn scenarios_in(folder: &str) -> Vec<(String, Scenario)> {
     stored_scenarios
 }
 
+/// The clusters, workloads and faults with which defects were once found, and that have no planted bug.
+fn regressions() -> impl Iterator<Item = (String, Scenario)> {
+    let unplanted = stored_scenarios().into_iter().filter(|(_, scenario)| scenario.alarm.is_none());
+    unplanted.chain(scenarios_in("scenarios/regressions"))
+}
+
+fn is_selected(name: &str) -> bool {
+    std::env::var("ONLY").ok().is_none_or(|only| only.split(',').any(|selected| selected == name))
+}
+
+fn variations() -> std::ops::Range<u64> {
+    let number = |name| std::env::var(name).ok().and_then(|text| text.parse().ok());
+    let first = number("FIRST").unwrap_or(0);
+    first..first + number("CHANCES").unwrap_or(400)
+}
+
 fn assert_passes_without_the_bug(name: &str, scenario: &Scenario) {
     let sound = Scenario {
         planted: None,
@@ -99,13 +116,8 @@ fn assert_passes_without_the_bug(name: &str, scenario: &Scenario) {
 #[test]
 #[ignore = "long: ./test simulator"]
 fn each_planted_bug_is_detected() {
-    let chances: u64 = std::env::var("CHANCES").ok().and_then(|text| text.parse().ok()).unwrap_or(400);
-    let first: u64 = std::env::var("FIRST").ok().and_then(|text| text.parse().ok()).unwrap_or(0);
-    let only = std::env::var("ONLY").ok();
     let mut undetected = Vec::new();
-    for (name, scenario) in
-        stored_scenarios().into_iter().filter(|(name, _)| only.as_ref().is_none_or(|only| only == name))
-    {
+    for (name, scenario) in stored_scenarios().into_iter().filter(|(name, _)| is_selected(name)) {
         let Some(alarm) = &scenario.alarm else { continue };
         let is_planted = scenario.planted.is_some()
             || scenario.planted_merged.is_some()
@@ -115,7 +127,7 @@ fn each_planted_bug_is_detected() {
             let violation = consort_sim::run(&scenario.variation(offset), false).violation?;
             (violation.oracle == *alarm).then_some((offset, violation))
         };
-        match (first..first + chances).find_map(raised) {
+        match variations().find_map(raised) {
             Some((offset, violation)) => {
                 // Otherwise the alarm could stem from a real defect. The next test covers the stored run.
                 if offset > 0 {
@@ -126,7 +138,7 @@ fn each_planted_bug_is_detected() {
             None => undetected.push(name),
         }
     }
-    assert!(undetected.is_empty(), "not detected with any of {chances} seeds: {undetected:?}");
+    assert!(undetected.is_empty(), "not detected in variations {:?}: {undetected:?}", variations());
 }
 
 #[test]
@@ -140,13 +152,43 @@ fn scenarios_pass_without_the_planted_bug() {
     }
 }
 
-/// The clusters, workloads and faults with which defects were once found.
+/// The first variation that raises all the counters in `reaches`. It must pass, as must those before it.
+fn first_to_reach(scenario: &Scenario) -> Result<u64, String> {
+    let mut never = scenario.reaches.clone();
+    for number in variations() {
+        let outcome = consort_sim::run(&scenario.variation(number), false);
+        if std::env::var_os("COUNTERS").is_some() {
+            println!("{}", outcome.counters);
+        }
+        if let Some(violation) = outcome.violation {
+            return Err(format!("fails in variation {number}: {violation}"));
+        }
+        if scenario.reaches.iter().all(|name| outcome.counters.get(name) > 0) {
+            return Ok(number);
+        }
+        never.retain(|name| outcome.counters.get(name) == 0);
+    }
+    Err(format!("misses its situation in variations {:?}; counted in none: {never:?}", variations()))
+}
+
 #[test]
 #[ignore = "long: ./test simulator"]
-fn regressions_pass() {
-    for (name, scenario) in scenarios_in("scenarios/regressions") {
-        assert_passes_without_the_bug(&name, &scenario);
+fn regressions_reach_their_situations_and_pass() {
+    let mut failures = Vec::new();
+    for (name, scenario) in regressions().filter(|(name, _)| is_selected(name)) {
+        match first_to_reach(&scenario) {
+            Ok(number) => println!("{name}: reached in variation {number}"),
+            Err(reason) => failures.push(format!("{name}: {reason}")),
+        }
     }
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
+fn every_regression_names_its_situation() {
+    let unnamed = regressions().filter(|(_, scenario)| scenario.reaches.is_empty());
+    let unnamed = Vec::from_iter(unnamed.map(|(name, _)| name));
+    assert!(unnamed.is_empty(), "`reaches` is missing from {unnamed:?}");
 }
 
 #[test]

@@ -115,6 +115,10 @@ impl Catalogue {
         let partitions = self.raft_records().filter(|(_, record)| !keeps_majority(record, node, &counts));
         let groups = self.groups.all_primary().filter(|(_, group)| {
             let (holders, enough) = group.holders();
+            consort_core::reached!(
+                "rolling.only_in_sync_unconfirmed",
+                group.in_sync == [node] && !group.witnesses.is_empty()
+            );
             // Only an in-sync member can succeed the primary, however many witnesses hold the writes.
             let is_successor = |other: &NodeId| *other != node && self.members.contains_key(other);
             (group.in_sync.contains(&node) && !group.in_sync.iter().any(is_successor))

@@ -410,6 +410,7 @@ fn primary_replica(
     let answering = count_on_side(holders, side);
     // A primary that is appointed but not confirmed may still have to consult the others.
     let is_leading = has_primary && (group.witnesses.is_empty() || answering >= consulted);
+    consort_core::reached!("printed.unconfirmed_primary", has_primary && !is_leading);
     let (leads, reason) = if is_leading && here == all {
         (Some(Answer::Accepted), None)
     } else if !catalogue {
@@ -453,6 +454,7 @@ fn multi_primary(group: &ReplicaSet, side: &BTreeSet<NodeId>) -> GroupAvailabili
     // A new replica serves only once another has filled it.
     let complete: Vec<NodeId> = group.counted().collect();
     if here == 0 || (!complete.is_empty() && count_on_side(&complete, side) == 0) {
+        consort_core::reached!("printed.only_empty_replicas", here > 0);
         let reason =
             Some(if here == 0 { "no replica is here" } else { "no complete replica is here" }.to_owned());
         let refused = Some(Answer::Refused);

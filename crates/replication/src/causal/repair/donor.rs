@@ -214,7 +214,10 @@ impl Causal {
         match request.kind {
             // A delayed request must not replace the read that the receiver has begun to load.
             RepairKind::State { from: cursor, .. }
-                if outgoing.slice.as_ref().is_some_and(|slice| slice.from > cursor) => {}
+                if outgoing.slice.as_ref().is_some_and(|slice| slice.from > cursor) =>
+            {
+                consort_core::reached!("merged.slice_requested_late");
+            }
             RepairKind::State { from: cursor, read_id, received } => {
                 if outgoing.since.is_none() {
                     outgoing.since = Some(self.vector.clone());

@@ -267,6 +267,7 @@ impl Causal {
                 if offset == before
                     || (offset > before && state.early_pieces.len() < flow_control::MAX_WINDOW)
                 {
+                    consort_core::reached!("merged.piece_overtook", offset > before);
                     state.early_pieces.insert(offset, bytes);
                 }
                 if offset != before {

@@ -398,6 +398,12 @@ impl Replica {
                 && (vector.includes(causal.vector()) || round.retry_at <= now)
         };
         let mut replies = waiting.flat_map(|round| round.replies.iter().map(move |reply| (round, reply)));
+        consort_core::reached!(
+            "quorum.concurrent_on_full_disk",
+            replies
+                .clone()
+                .any(|(_, (_, held))| !held.includes(causal.vector()) && !causal.vector().includes(held))
+        );
         let Some((_, (&node, _))) = replies.find(holds_more) else { return };
         let requests =
             std::mem::take(&mut self.rounds.in_flight).into_values().flat_map(|round| round.requests);

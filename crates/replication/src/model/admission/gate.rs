@@ -210,6 +210,15 @@ impl<T> Gate<T> {
         if is_draining || self.queue.is_flooded((class, false)) {
             traffic.flooded_until = now + LONG_WAIT_TTL;
         }
+        consort_core::reached!(
+            "admission.bounded_by_peak",
+            now < traffic.flooded_until && !traffic.peak.allows(window.in_flight_bytes())
+        );
+        consort_core::reached!(
+            "admission.reads_wait",
+            class.1 == Kind::LoneRead && self.queue.has_line((class, false))
+        );
+        consort_core::reached!("admission.sync_budget_spent", self.budgets.get(&class) == Some(&0));
         (is_pipelined || now >= traffic.flooded_until || traffic.peak.allows(window.in_flight_bytes()))
             && window.room(min_bytes, span, now) > 0
             && (window.is_idle() || self.budgets.get(&class) != Some(&0))

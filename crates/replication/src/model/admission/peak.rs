@@ -25,6 +25,7 @@ impl Peak {
         }
         // The writes of one sync also complete together, but a saturated disk has needed the whole period.
         let needed = if is_disk_saturated { self.period.clamp(span, span * 2) } else { span };
+        consort_core::reached!("admission.peak_of_long_sync", needed > span);
         self.bytes[0] += (bytes as u64 * span.as_millis() as u64 / needed.as_millis() as u64) as usize;
     }
 

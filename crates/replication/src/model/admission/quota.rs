@@ -37,6 +37,7 @@ impl Quota {
             let fitting = || (ran as u128 * TARGET.as_micros()).div_ceil(took.as_micros()) as usize;
             self.limit = (took >= MIN_MEASURED).then(fitting);
         }
+        consort_core::reached!("admission.quota_spent", ran >= before);
         ran >= before
     }
 }

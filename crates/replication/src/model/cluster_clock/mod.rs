@@ -179,6 +179,7 @@ impl ClusterClock {
     fn guess(&mut self, offsets: &[i64], newest_stamp_ms: u64) {
         let logged = Now { wall_ms: newest_stamp_ms.saturating_sub(TOLERANCE_MS), ..self.local }.offset_ms();
         let (earlier, later) = (offsets[(offsets.len() - 1) / 2], offsets[offsets.len() / 2]);
+        consort_core::reached!("clock.guessed_between_two", earlier.abs_diff(later) > TOLERANCE_MS);
         let chosen = if earlier < logged && logged <= later { later } else { earlier };
         let local = self.local.offset_ms();
         self.correction_ms =

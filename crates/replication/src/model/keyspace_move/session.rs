@@ -97,6 +97,7 @@ impl Session {
         if let Some(scan) = scan {
             self.checkpoint = Some(SourceCheckpoint { position, scan });
         } else if let (Some(scan), Some(checkpoint)) = (lagging_scan, &mut self.checkpoint) {
+            consort_core::reached!("keyspace.checkpoint_past_busy_key");
             // A busy key holds back the position, but not the cursor.
             checkpoint.scan = scan;
         }

@@ -352,6 +352,10 @@ impl BlockedClients {
         freed.iter().for_each(|handover| self.wake_key(&handover.key, None, view, now));
         let due: Vec<_> = self.stream_checks.extract_if(.., |_, due| *due <= now).collect();
         due.iter().for_each(|(key, _)| self.check_key(key, view, now));
+        consort_core::reached!(
+            "blocking.stream_reader_replaced",
+            due.iter().any(|(key, _)| self.stream_checks.contains_key(key))
+        );
     }
 
     /// Ends a batch: handles timeouts, reports the woken clients, and withholds or releases the pushers'

@@ -81,6 +81,7 @@ impl Replica {
     /// Keeps the recovered log until the catalogue has been read, which may have a checkpoint in it.
     pub fn await_checkpoints(&mut self) {
         let starts = self.readers.history.recovered_starts.filter(|_| self.raft.last_index() > 0);
+        consort_core::reached!("log.kept_for_unread_checkpoint", starts.is_some());
         self.readers.history.checkpoints.extend(starts.map(|(on_disk, _)| on_disk));
     }
 

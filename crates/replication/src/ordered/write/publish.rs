@@ -45,6 +45,7 @@ impl Replica {
             && let Some(Payload { mutation: Some(mutation), .. }) = payload
         {
             let view = View::new(self.state.table(), Some(self.proposals.pending()), 0);
+            consort_core::reached!("blocking.write_meets_waiters");
             self.blocked.on_applied(mutation, &view, now.time);
         }
         if self.state.is_exact() && self.digests.wants(index) {

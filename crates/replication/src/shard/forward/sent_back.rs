@@ -50,6 +50,7 @@ impl SentBack {
             && let Some(bytes) = large_size(call)
         {
             if now < waste.next_trial {
+                consort_core::reached!("forward.large_held");
                 return false;
             }
             waste.next_trial =

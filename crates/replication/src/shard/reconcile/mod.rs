@@ -533,7 +533,12 @@ impl Shard {
         let timeout = self.options.raft.election_timeout * CATALOGUE_WAIT_ELECTIONS;
         if self.reconciler.catalogue.is_none() && !replica.has_been_fresh() {
             let until = *self.reconciler.catalogue_deadline.get_or_insert(now.time + timeout);
+            consort_core::reached!("catalogue.wait_timed_out", now.time >= until);
             if now.time < until {
+                consort_core::reached!(
+                    "catalogue.stale_names_primary",
+                    catalogue.groups.all_primary().any(|(_, group)| group.primary == self.options.node)
+                );
                 self.reconciler.reload_at = until;
                 return false;
             }

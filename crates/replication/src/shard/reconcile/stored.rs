@@ -39,6 +39,7 @@ impl Shard {
         } else {
             return;
         }
+        consort_core::reached!("catalogue.removed_while_down");
         self.outbox.event(Event::Dropped { partition });
     }
 }

@@ -101,6 +101,7 @@ impl Shard {
             if self.placement.get(child).is_some_and(|record| !record.includes(self.options.node)) {
                 // The child moved away before it was created here, and no further catalogue change may come
                 // to trigger the drop.
+                consort_core::reached!("split.child_had_moved");
                 self.reconciler.schedule_retry(now);
             }
         }
@@ -131,6 +132,10 @@ impl Shard {
         if self.options.shard_layout.is_separated(partition) && !self.options.owns(parent, &self.placement) {
             return false;
         }
+        consort_core::reached!(
+            "recovery.grandchild_expected",
+            self.is_recovering() && !self.replicas.contains(parent) && self.is_expected(parent)
+        );
         self.pending_children.awaits(partition)
             || self.pending_children.awaits(parent)
             || match self.replicas.ordered(parent) {
