@@ -250,12 +250,10 @@ impl World {
             let unapplied: u64 =
                 statuses.map(|status| status.last_index.saturating_sub(status.applied)).sum();
             let unapplied = unapplied.saturating_sub(OTHER_ENTRIES) * self.scenario.service_time(load);
-            // Writes may wait for one faulty node until the others go on without it.
-            let paused = if load.narrow == Narrow::All { 0 } else { FAILOVER * load.burst_percent / 100 };
             for (place, queue) in [
                 ("a worker", self.at - oldest.unwrap_or(self.at)),
                 ("the disk", node.disk_queue.until_empty(self.at)),
-                ("the unapplied log", unapplied.saturating_sub(paused)),
+                ("the unapplied log", unapplied),
             ] {
                 if queue >= MAX_QUEUE {
                     let text = format!("{place} of node {} has queued {} ms", node.id.0, queue / MILLISECOND);
@@ -307,9 +305,7 @@ impl World {
             let done = self.workloads.load.done.iter().filter(|(at, _)| period.contains(at));
             let (completed, served) =
                 (done.clone().count(), done.filter(|(_, is_awaited)| *is_awaited).count() as u64);
-            // Until its line is too long, a node cannot know that clients have left without a sign.
-            let useful = if load.closes || period == LATE_BURST { served } else { completed as u64 };
-            if useful * 10 < possible * 8 {
+            if served * 10 < possible * 8 {
                 let from = period.start / SECOND;
                 let text = format!(
                     "from {from} s, {served} of {completed} replies were in time, and {possible} possible"

@@ -150,6 +150,12 @@ impl<T> Gate<T> {
         !self.queue.is_empty()
     }
 
+    /// Whether a connection has a request waiting or in flight.
+    pub fn holds(&self, connection: u64) -> bool {
+        self.queue.first_of(connection).is_some()
+            || self.connections.get(&connection).is_some_and(|it| !it.window.is_idle())
+    }
+
     /// Whether [`Gate::next_decided`] may return a request.
     pub fn is_due(&self) -> bool {
         !self.decided.is_empty() || !self.due.is_empty()
