@@ -342,7 +342,7 @@ fn the_audit_trail_names_who_did_what_and_keeps_no_secret() {
 #[test]
 fn handover_raises_no_alarm() {
     let cluster = started();
-    until_ok(&cluster, 0, "KEYSPACE CREATE p: STRATEGY primary-replica GROUPS 1");
+    until_ok(&cluster, 0, "KEYSPACE CREATE p: STRATEGY primary-replica ACK sync GROUPS 1");
     until_ok(&cluster, 0, "SET p:k v");
     // Votes wait for syncs, so this makes each handover long enough to be seen.
     (0..3).for_each(|node| drop(until_ok(&cluster, node, "CONSORT FAULT DISK SLOW 30")));

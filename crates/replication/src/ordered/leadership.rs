@@ -98,13 +98,9 @@ impl Leadership {
     /// Call it after each change of the role, term or leader.
     pub fn track_handover(&mut self, raft: &Raft, now: Time) {
         let former_term = std::mem::replace(&mut self.led_term, raft.leader().map(|_| raft.term()));
-        let is_replaced = |term| {
-            raft.term() > term
-                || raft.group().is_some_and(|group| Some(group.configuration.primary) != self.last_leader)
-        };
-        if raft.leader().is_some() || (raft.role() == Role::PreCandidate && raft.group().is_none()) {
+        if raft.leader().is_some() || raft.role() == Role::PreCandidate {
             self.handover_until = None;
-        } else if former_term.is_some_and(is_replaced) {
+        } else if former_term.is_some_and(|term| term < raft.term()) {
             self.handover_until = Some(now + MAX_HANDOVER);
         }
     }

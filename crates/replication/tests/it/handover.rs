@@ -22,11 +22,11 @@ fn preferred_node_leads_first_although_the_others_miss_its_first_campaign() {
 fn handover_that_hangs_counts_as_the_lack_of_a_leader() {
     let mut cluster = Cluster::primary_replica(3, Acknowledgement::Sync, |_| {});
     cluster.run_for(Duration::from_secs(1));
-    cluster.isolate(NodeId(2));
+    cluster.set_disk_stuck(NodeId(2), true);
     cluster.configure(|group| group.appoint(NodeId(2), false));
     for (ms, outgoing) in [(10, Some(NodeId(1))), (2000, None)] {
         cluster.run_for(Duration::from_millis(ms));
-        let status = cluster.shard(NodeId(1)).status().remove(0);
+        let status = cluster.shard(NodeId(2)).status().remove(0);
         assert_eq!((status.leader, status.leader_or_outgoing()), (None, outgoing));
     }
 }
