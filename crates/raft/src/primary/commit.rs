@@ -88,8 +88,8 @@ impl Raft {
         let Some(appointed) = &mut self.appointed else { return };
         appointed.acknowledged = appointed.acknowledged.max(self.commit);
         consort_core::reached!(
-            "primary.first_entry_held_uncommitted",
-            !is_confirmed && stable_in_term && self.commit < first_index
+            "primary.first_entry_lacks_copies",
+            !is_confirmed && stable_in_term && enough < first_index
         );
         let becomes_stable = stable_before < first_index && first_index <= appointed.stable;
         if let (true, false, Some(leading)) = (becomes_stable, is_confirmed, &mut self.leading) {

@@ -113,6 +113,7 @@ impl Reconfiguration {
             }
             return;
         }
+        consort_core::reached!("raft.report_while_unsettled", self.report_at > Time::default());
         self.report_at = Time::default();
         self.target = Some(TargetMembership { voters, learners });
         self.advance(raft, is_serving, now);
