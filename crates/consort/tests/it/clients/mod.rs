@@ -3,7 +3,7 @@
 //!
 //! The scripts are in the repository's `clients/` folder. Their libraries are installed with pip and npm into
 //! the target folder, once per set of versions. If a tool is missing or installation fails, the test prints a
-//! notice and passes; with `CONSORT_REQUIRE_CLIENTS=1`, which `.ci/run` sets, it fails instead.
+//! notice and passes; with `CONSORT_REQUIRE_CLIENTS=1`, which `.ci/full` sets, it fails instead.
 #![allow(clippy::disallowed_methods)]
 
 pub mod cluster;
