@@ -127,7 +127,7 @@ consort_core::enum_with_all! {
         Databases,
         /// Hot keys, queues, long scripts and large values across groups, among the faults of `Transactions`.
         Contention,
-        /// Writes that commute in Redis, in a merged keyspace and through an upgrade from cluster version 3.
+        /// Writes that commute in Redis, in a merged keyspace and through an upgrade from version 3 or later.
         Commuting,
         /// Followers read under leases, and distant ones commit their own writes, among the faults of `raft`.
         Leases,

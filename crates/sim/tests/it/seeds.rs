@@ -1,5 +1,6 @@
 //! Whole simulations: a few seeds pass, cover every counter and are deterministic.
 
+use consort_replication::Version;
 use consort_sim::{Counters, Focus, LastingFault, Outage, Scenario};
 
 /// Seeds that every change has to pass before `cargo xtask sim` runs many more.
@@ -106,7 +107,7 @@ fn rolling_upgrades_roll_back_and_finalize_under_faults() {
             finalized_from.extend(scenario.upgrades_from.map(|version| version.0));
         }
     }
-    assert_eq!(finalized_from, [1, 2, 3].into());
+    assert_eq!(finalized_from, (Version::OLDEST.0..Version::NEWEST.0).collect());
     for name in
         ["upgrade.upgraded", "upgrade.rolled_back", "upgrade.finalization_refused", "upgrade.finalized"]
     {
@@ -127,7 +128,8 @@ fn first_cross_slot_request_races_with_the_automatic_split() {
         assert_eq!(outcome.violation, None, "seed {seed}");
         counters.merge(&outcome.counters);
     }
-    assert!([Some(2), Some(3), None].iter().all(|version| served_at.contains(version)), "{served_at:?}");
+    let mut versions = (Version::V2.0..Version::NEWEST.0).map(Some).chain([None]);
+    assert!(versions.all(|version| served_at.contains(&version)), "{served_at:?}");
     for name in ["growth.refused", "growth.split", "growth.replaced"] {
         assert!(counters.get(name) > 0, "{name} never happened");
     }
