@@ -44,7 +44,7 @@ enum Task {
     BenchPage(bench::PageArguments),
     /// Counts the instructions per write, which do not depend on machine load (needs valgrind).
     Instructions(instructions::Arguments),
-    /// Checks that no command's cost grows faster than Redis documents (needs valgrind).
+    /// Checks each command's cost against Redis' documentation and the baseline (needs valgrind).
     Scaling(scaling::Arguments),
     /// Fuzzes the decoders that read network input, backups and Redis' files.
     Fuzz(fuzz::Arguments),

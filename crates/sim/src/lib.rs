@@ -33,6 +33,7 @@ pub use client::workload::Workload;
 pub use consort_replication::causal::Bug as MergedBug;
 pub use counters::Counters;
 pub use network::Profile;
+pub use node::front::{Effects, Frontend};
 pub use oracle::Violation;
 pub use program::Program;
 pub use run::{Outcome, run};

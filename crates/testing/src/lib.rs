@@ -14,7 +14,7 @@ mod process;
 pub mod redis;
 mod wait;
 
-pub use allocator::{CountingAllocator, allocated_by};
+pub use allocator::{CountingAllocator, allocated_by, retained_by};
 pub use client::Client;
 pub use daemon::{Daemon, log_tail};
 pub use folder::Folder;

@@ -17,9 +17,12 @@ use consort_replication::model::replica_set::{
 use consort_replication::model::request::{Call, RequestId};
 use consort_replication::{Input, Output, Reply, Request, Shard};
 
+use super::connection::Connection;
+
 /// The keyspace's prefix. It is a hash tag, so any keys may be used together.
 pub const PREFIX: &str = "{k}";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_ROUNDS: u64 = 100_000;
 
 pub struct Cluster {
     now: Now,
@@ -30,6 +33,8 @@ pub struct Cluster {
     requests: u64,
     replies: Vec<Reply>,
     unanswered: usize,
+    /// While it is open, it takes all replies.
+    connection: Option<Connection>,
     /// The payloads of all nodes' log entries.
     pub logged_bytes: u64,
 }
@@ -61,7 +66,7 @@ fn policy_of(strategy: StrategyKind, nodes: u32) -> Policy {
     }
 }
 
-fn genesis(nodes: u64) -> Catalogue {
+fn genesis(nodes: u64, partitions: u32) -> Catalogue {
     let member = |number| Member {
         name: format!("n{number}"),
         client: format!("n{number}:7000"),
@@ -72,13 +77,17 @@ fn genesis(nodes: u64) -> Catalogue {
         format: number,
     };
     let settings = Settings { replication_factor: nodes as u32, moves_at_once: 1, ..Settings::default() };
-    Catalogue::genesis((1..=nodes).map(|number| (NodeId(number), member(number))).collect(), 1, settings)
+    Catalogue::genesis(
+        (1..=nodes).map(|number| (NodeId(number), member(number))).collect(),
+        partitions,
+        settings,
+    )
 }
 
 impl Cluster {
-    pub fn new(strategy: StrategyKind, nodes: u64) -> Cluster {
+    pub fn new(strategy: StrategyKind, nodes: u64, partitions: u32) -> Cluster {
         let now = Now { time: Time(1_000_000_000), wall_ms: 1_700_000_000_000 };
-        let founding = Arc::new(genesis(nodes));
+        let founding = Arc::new(genesis(nodes, partitions));
         let shard = |number| {
             let options = Options {
                 founding: Some(founding.clone()),
@@ -91,7 +100,7 @@ impl Cluster {
             Shard::new(
                 options,
                 Arc::new(founding.placement()),
-                vec![PartitionId(0), CATALOGUE],
+                (0..partitions).map(PartitionId).chain([CATALOGUE]).collect(),
                 Vec::new(),
                 now,
             )
@@ -105,6 +114,7 @@ impl Cluster {
             requests: 0,
             replies: Vec::new(),
             unanswered: 0,
+            connection: None,
             logged_bytes: 0,
         };
         cluster.idle(Duration::from_secs(3));
@@ -168,29 +178,77 @@ impl Cluster {
         std::mem::take(&mut self.replies)
     }
 
+    /// Returns once the others have taken over.
+    pub fn stop_last_node(&mut self) {
+        self.shards.pop();
+        self.inputs.pop();
+        self.idle(Duration::from_secs(5));
+    }
+
+    pub fn connect(&mut self, is_ordered: bool) {
+        self.connection = Some(Connection::new(self.catalogue().placement(), is_ordered));
+    }
+
+    pub fn disconnect(&mut self) {
+        self.connection = None;
+    }
+
+    /// Sends encoded commands, and returns the rounds until the last reply. A round is one message delay,
+    /// one sync, or a millisecond in which nothing happens.
+    pub fn pipeline(&mut self, commands: &str) -> Result<u64, String> {
+        let bytes = [commands.as_bytes(), b"*1\r\n$4\r\nPING\r\n"].concat();
+        self.connection.as_mut().expect("it is open").send(&bytes, &mut self.shards[0], self.now);
+        for round in 0..MAX_ROUNDS {
+            let connection = self.connection.as_mut().expect("it is open");
+            self.inputs[0].append(&mut connection.requests);
+            if connection.received.ends_with(b"+PONG\r\n") {
+                let replies = String::from_utf8(std::mem::take(&mut connection.received));
+                let replies = replies.map_err(|error| error.to_string())?;
+                self.settle();
+                let error = replies.lines().find(|line| line.starts_with('-'));
+                return error.map_or(Ok(round), |error| Err(error.into()));
+            }
+            if self.inputs.iter().all(Vec::is_empty) {
+                self.advance(1);
+            }
+            let arrived = Vec::from_iter(self.inputs.iter_mut().map(std::mem::take));
+            arrived.into_iter().enumerate().for_each(|(node, inputs)| self.step(node, inputs));
+        }
+        Err("the pipeline was not answered".into())
+    }
+
+    fn advance(&mut self, step_ms: u64) {
+        self.now.time = self.now.time + Duration::from_millis(step_ms);
+        self.now.wall_ms += step_ms;
+    }
+
     pub fn idle(&mut self, duration: Duration) {
         let until = self.now.time + duration;
         while self.now.time < until {
             let next = self.shards.iter().map(Shard::wake_at).fold(until, Time::min).max(self.now.time);
-            let step_ms = next.since(self.now.time).as_millis() as u64 + 1;
-            self.now.time = self.now.time + Duration::from_millis(step_ms);
-            self.now.wall_ms += step_ms;
+            self.advance(next.since(self.now.time).as_millis() as u64 + 1);
             self.settle();
         }
     }
 
     fn settle(&mut self) {
         loop {
-            (0..self.shards.len()).for_each(|node| self.step(node));
+            for node in 0..self.shards.len() {
+                let inputs = std::mem::take(&mut self.inputs[node]);
+                self.step(node, inputs);
+            }
             if self.inputs.iter().all(Vec::is_empty) {
                 return;
             }
         }
     }
 
-    fn step(&mut self, node: usize) {
+    fn step(&mut self, node: usize, mut inputs: Vec<Input>) {
+        if let (0, Some(connection)) = (node, &mut self.connection) {
+            connection.wake_if_due(self.now);
+            inputs.append(&mut connection.requests);
+        }
         let (shard, mut outputs) = (&mut self.shards[node], Vec::new());
-        let mut inputs = std::mem::take(&mut self.inputs[node]);
         if shard.wake_at() <= self.now.time {
             inputs.push(Input::Wake);
         }
@@ -203,6 +261,7 @@ impl Cluster {
         shard.finish(self.now, &mut outputs);
         for output in outputs {
             match output {
+                Output::Send { to, .. } if to.0 as usize > self.shards.len() => {}
                 Output::Send { to, message } => {
                     let (mut frame, from) = (BytesMut::new(), NodeId(node as u64 + 1));
                     wire::encode(&message, &mut frame);
@@ -221,11 +280,15 @@ impl Cluster {
                     }
                     self.inputs[node].push(Input::Persisted { number: batch.number });
                 }
-                Output::Reply { reply, .. } => {
+                Output::Reply { reply, .. } if self.connection.is_none() => {
                     self.unanswered -= 1;
                     self.replies.push(reply);
                 }
-                _ => {}
+                other => {
+                    if let (0, Some(connection)) = (node, &mut self.connection) {
+                        connection.on_output(other, self.now);
+                    }
+                }
             }
         }
     }

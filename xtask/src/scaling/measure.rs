@@ -13,6 +13,7 @@ use consort_replication::model::policy::StrategyKind;
 use consort_replication::model::request::Call;
 use consort_resp::Value;
 
+use super::baseline::Quantity;
 use super::case::{Case, Order, Values};
 use super::cluster::{Cluster, PREFIX};
 use super::{Arguments, counter, groups, pending};
@@ -31,9 +32,13 @@ pub struct Cost {
     pub logged_bytes: u64,
 }
 
-/// The costs at both sizes, by case index, and then those over the table and over pending writes.
-/// Cases that the strategy does not support are missing.
-pub type Costs = BTreeMap<usize, [Cost; 2]>;
+/// By index. What the strategy does not support is missing.
+#[derive(Default)]
+pub struct Costs {
+    /// The costs at both sizes, and then those over the table and over pending writes.
+    pub cases: BTreeMap<usize, [Cost; 2]>,
+    pub workloads: BTreeMap<usize, [(Quantity, u64); 4]>,
+}
 
 pub fn count(strategy: StrategyKind, arguments: &Arguments) -> Result<Costs, String> {
     let program =
@@ -47,19 +52,28 @@ pub fn count(strategy: StrategyKind, arguments: &Arguments) -> Result<Costs, Str
     if !output.status.success() {
         return Err(format!("{}: {}", strategy.name(), String::from_utf8_lossy(&output.stderr)));
     }
-    let (mut costs, mut before, mut after) = (Costs::new(), 0, 0);
+    let (mut costs, mut before, mut after) = (Costs::default(), 0, 0);
     for line in String::from_utf8_lossy(&output.stdout).lines() {
         if let Some(total) = counter::parse(line) {
             (before, after) = (after, total);
         }
-        let Some(line) = line.strip_prefix("case ") else { continue };
+        let Some((kind @ ("case" | "workload"), line)) = line.split_once(' ') else { continue };
         if after <= before {
             return Err("cannot find the counts in valgrind's output".into());
         }
         let numbers: Vec<usize> = line.split(' ').filter_map(|word| word.parse().ok()).collect();
+        if let ("workload", &[index, logged_bytes, memory_bytes, rounds]) = (kind, &numbers[..]) {
+            let figures = [
+                (Quantity::Work, after - before),
+                (Quantity::LogBytes, logged_bytes as u64),
+                (Quantity::MemoryBytes, memory_bytes as u64),
+                (Quantity::Rounds, rounds as u64),
+            ];
+            costs.workloads.insert(index, figures);
+        }
         let [index, scale, logged_bytes] = numbers[..] else { continue };
         let unmeasured = Cost { blocks: u64::MAX, logged_bytes: 0 };
-        let cost = &mut costs.entry(index).or_insert([unmeasured; 2])[scale];
+        let cost = &mut costs.cases.entry(index).or_insert([unmeasured; 2])[scale];
         cost.blocks = cost.blocks.min(after - before);
         cost.logged_bytes = cost.logged_bytes.max(logged_bytes as u64);
     }
@@ -70,7 +84,7 @@ pub fn run_cases(cases: &[Case], strategy: StrategyKind, arguments: &Arguments) 
     let mut errors = Vec::new();
     for (scale, size) in [arguments.size as usize, 10 * arguments.size as usize].into_iter().enumerate() {
         let values = Values { size, number: 0, reply: Bytes::new() };
-        let mut runner = Runner { cluster: Cluster::new(strategy, arguments.nodes), values, loaded: None };
+        let mut runner = Runner { cluster: Cluster::new(strategy, arguments.nodes, 1), values, loaded: None };
         if strategy == StrategyKind::Raft {
             errors.extend(groups::run_cases(cases, (scale, size)).err());
         }
