@@ -224,6 +224,8 @@ consort_core::planted_bugs! {
         ScriptOfOtherNodeRun,
         /// A read is answered although its key has an intent.
         ReadIgnoresIntent,
+        /// The request that establishes a session's position waits only for the writes of its own keys.
+        PositionCoversOwnKeys,
         /// A transaction across groups locks only the keys that it writes.
         ReadKeysUnlocked,
         /// A script writes a locked key that it has not declared.

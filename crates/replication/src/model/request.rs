@@ -79,6 +79,17 @@ pub struct RequestOptions {
 }
 
 impl RequestOptions {
+    pub fn is_in_session(&self) -> bool {
+        matches!(self.consistency, Some(Consistency::Session | Consistency::Bounded(_)))
+    }
+
+    /// Whether the position in the reply must cover all that any replica had shown when the request arrived.
+    /// Otherwise a `raft` group waits only for the writes of the request's own keys. A strong request has no
+    /// other use for a position, so it asks for this by carrying one.
+    pub fn needs_complete_position(&self) -> bool {
+        self.position.is_some() && self.consistency.is_none_or(|level| level == Consistency::Strong)
+    }
+
     pub fn boxed(self) -> Option<Box<RequestOptions>> {
         (self != RequestOptions::default()).then(|| Box::new(self))
     }

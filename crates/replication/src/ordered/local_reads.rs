@@ -67,7 +67,7 @@ impl Replica {
         let mode = outbox.locations.local_reads_of(&arguments[key]);
         self.lease_demand.on_reads(mode, 1, now);
         self.has_follower_lease(mode, now)
-            && self.index_needed_by(&work.call, self.raft.last_index()) <= self.state.applied()
+            && self.index_needed_by(work, self.raft.last_index()) <= self.state.applied()
             && !(work.ordered && self.has_waiting(work.connection))
     }
 

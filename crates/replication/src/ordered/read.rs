@@ -467,7 +467,7 @@ impl Replica {
         self.state.observe(clock_ms, now.time);
         let mut min_index = self.raft.commit();
         if self.raft.visible_index() > min_index {
-            min_index = min_index.max(self.index_needed_by(&work.call, self.raft.visible_index()));
+            min_index = min_index.max(self.index_needed_by(&work, self.raft.visible_index()));
         }
         // A client that has pushed an element must see that a blocked client took it.
         let has_pending_pop = self.blocked.has_pending_pop(self.state.applied());
@@ -663,7 +663,7 @@ impl Replica {
                     match waiting.is_outdated(&self.raft) {
                         true => waiting.abandon(self.partition, &self.raft, outbox),
                         false if waiting.work.weak_level().is_none() && self.has_received(index) => {
-                            let needed = self.index_needed_by(&waiting.work.call, index);
+                            let needed = self.index_needed_by(&waiting.work, index);
                             self.reads.wait_for_index(waiting, needed);
                         }
                         false => self.reads.wait_for_index(waiting, index),

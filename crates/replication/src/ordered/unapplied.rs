@@ -13,6 +13,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::Replica;
 use crate::bug::Bug;
+use crate::contract::outbox::Work;
 use crate::model::payload::PayloadRef;
 use crate::model::request::Call;
 
@@ -119,11 +120,15 @@ impl Replica {
         keys
     }
 
+    pub(super) fn needs_all_entries(&self, work: &Work) -> bool {
+        work.options.needs_complete_position() && !planted!(self.options.raft, Bug::PositionCoversOwnKeys)
+    }
+
     /// The index, at most `last`, that must be applied for a read to see what it would see at `last`. A
     /// leader knows intents by their locks.
-    pub(super) fn index_needed_by(&mut self, read: &Call, last: u64) -> u64 {
-        let has_unapplied = last > self.state.applied();
-        let Some(keys) = has_unapplied.then(|| keys_used(read)).flatten() else { return last };
+    pub(super) fn index_needed_by(&mut self, read: &Work, last: u64) -> u64 {
+        let may_skip = last > self.state.applied() && !self.needs_all_entries(read);
+        let Some(keys) = may_skip.then(|| keys_used(&read.call)).flatten() else { return last };
         let (is_leader, unapplied) = (self.raft.is_leader(), self.unapplied_keys(last));
         let intent = if is_leader { 0 } else { unapplied.last_intent };
         unapplied.last_write(keys).max(intent).min(last)

@@ -543,3 +543,27 @@ fn reset_starts_a_new_session() {
     assert_eq!(client.call("SET k 2"), Value::OK);
     assert_ne!(token(&mut client), "", "the session has seen its write");
 }
+
+#[test]
+fn session_and_its_token_cover_replies_that_carry_no_position() {
+    let cluster = Cluster::start(3, "partitions = 2\nworkers = 2\ntiming.election_timeout = '2s'");
+    let count = |reply: Value| text_of(&reply).parse::<u64>().unwrap();
+    let mut others = [0, 1, 2].map(|node| client_at_level(&cluster, node, "session"));
+    for round in 1..=90_u64 {
+        let node = round as usize % 3;
+        let mut client = cluster.client(node);
+        let seen = if round % 2 == 0 {
+            others[(node + 1) % 3].call_until_ok(&format!("SET {{b}}k {round}"));
+            count(elements(&client.call_until_success("MGET {a}x {b}k"))[1].clone())
+        } else {
+            client.call_until_ok(&format!("MSET {{b}}k {round} {{a}}x 1"));
+            round
+        };
+        client.call_until_ok("CLIENT CONSISTENCY session");
+        client.call_until_success("GET {b}other");
+        let (token, other) = (token(&mut client), &mut others[(node + 2) % 3]);
+        assert_eq!(count(client.call_until_success("GET {b}k")), seen);
+        other.call_until_ok(&format!("CLIENT SESSION RESUME {token}"));
+        assert_eq!(count(other.call_until_success("GET {b}k")), seen);
+    }
+}

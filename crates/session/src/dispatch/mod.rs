@@ -257,6 +257,7 @@ impl<H: Host> Dispatch<H> {
         let (partition_count, switched_at) = {
             let placement = self.node.borrow_placement();
             self.sequence.is_active |= placement.joins_groups();
+            self.host.state_mut().router.follow_task(&placement, in_flight > 0 || !self.deferred.is_empty());
             (placement.partition_count(), placement.switched_at)
         };
         if partition_count != self.partition_count {

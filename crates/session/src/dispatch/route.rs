@@ -227,6 +227,7 @@ impl<H: Host> Dispatch<H> {
             blocking,
             planted: self.options.planted,
         };
+        self.host.state_mut().router.record_task(&placement);
         let reply_mode = self.reply_mode();
         self.defer(Deferred::Block(reply_mode, blocked, bytes));
     }

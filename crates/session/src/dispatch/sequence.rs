@@ -319,6 +319,7 @@ impl<H: Host> Dispatch<H> {
         jobs.iter().for_each(|(_, job)| self.track_call(&job.call));
         // No reply carries a session position.
         let (placement, router) = (self.node.placement(), &mut self.host.state_mut().router);
+        router.record_task(&placement);
         for (command, arguments) in jobs.iter().flat_map(|(_, job)| job.call.commands()) {
             let Some(keys) = keys_read(command, arguments) else {
                 placement.raft_records().for_each(|(group, _)| router.record_untracked(group));

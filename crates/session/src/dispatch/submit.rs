@@ -259,6 +259,7 @@ impl<H: Host> Dispatch<H> {
         let (routed, deadline, ordered) = (self.node.routed(), self.deadline(), self.is_ordered(true));
         let target = self.reserve_slot(finish, 1, is_write, bytes)(0);
         self.sequence.is_active = true;
+        self.host.state_mut().router.record_task(&placement);
         self.send(Outgoing { group: None, routed, call, options, deadline, ordered, is_whole: true, target });
     }
 

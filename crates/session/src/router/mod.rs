@@ -3,7 +3,8 @@
 //! A connection's weak reads ([`Consistency`]) are pipelined like writes, but only with each other: a later
 //! command waits until they are answered, and a read behind a write follows the write's route. Session
 //! positions return with replies and are attached to later requests. If the session used a group without
-//! getting its position, its next session or bounded read there is upgraded to a strong one.
+//! getting its position, its next session or bounded read there is upgraded to a strong one, which asks for
+//! a [complete position](RequestOptions::needs_complete_position).
 //!
 //! For each command, the caller makes a [plan](SessionRouter::plan), [records](SessionRouter::record) it and
 //! submits the requests. Ordering and backpressure are the caller's.
@@ -54,13 +55,19 @@ pub struct Plan {
     /// One per request, without an acknowledgement level.
     pub options: Vec<RequestOptions>,
     pub is_weak: bool,
+    /// The untracked groups whose replies will cover the session's earlier requests.
+    covered: Vec<PartitionId>,
+    follows_others: bool,
 }
 
 #[derive(Debug, Default)]
 pub struct SessionRouter {
     history: SessionHistory,
-    /// Groups with an up-to-date request in flight whose reply will carry the session position.
-    awaiting_position: BTreeSet<PartitionId>,
+    /// The groups whose positions may be in flight, and whether all of those cover the untracked requests.
+    /// It is sorted, and unlike a map keeps its allocation between commands.
+    awaited: Vec<(PartitionId, bool)>,
+    /// The keyspace count with which a transaction across groups or a blocking command in flight began.
+    task_keyspaces: Option<u16>,
     /// The group last added to `history.untracked`, which saves a lookup for most requests.
     last_untracked: Option<PartitionId>,
     weak_reads_only: bool,
@@ -81,7 +88,7 @@ impl SessionRouter {
 
     /// Starts a new session. Its commands still wait for the weak reads in flight.
     pub fn reset(&mut self) {
-        *self = SessionRouter { weak_reads_only: self.weak_reads_only, ..SessionRouter::default() };
+        (self.history, self.last_untracked) = (SessionHistory::default(), None);
     }
 
     /// Whether the leader serves a request for `partition`, and those in flight, without session positions.
@@ -122,8 +129,20 @@ impl SessionRouter {
         if in_flight && self.weak_reads_only && !is_weak {
             return None;
         }
+        let mut covered = Vec::new();
         for ((partition, call), options) in calls.iter().zip(&mut options) {
             let is_merged = placement.is_merged(*partition);
+            // Even a former leader answers a repeated idempotency token.
+            let may_cover = !is_weak && options.wants_position && call.token().is_none();
+            if may_cover && self.history.untracked.contains(partition) {
+                if !placement.elects(*partition) {
+                    covered.push(*partition);
+                } else if is_write || options.is_in_session() {
+                    // Other reads have no use for the position, and must not wait for it.
+                    options.position = Some(SessionPosition::Log { term: 0, index: 0 });
+                    covered.push(*partition);
+                }
+            }
             // Later commands wait for all parts or for none, so if one part must be up to date, the other
             // ordered parts are upgraded too. Otherwise a lagging replica could show a later command's
             // effects.
@@ -140,7 +159,7 @@ impl SessionRouter {
                 options.position = self.history.positions.get(partition).cloned();
             }
         }
-        Some(Plan { options, is_weak })
+        Some(Plan { options, is_weak, covered, follows_others: in_flight })
     }
 
     /// Whether a read at `level` is weak and may stay so. Only an up-to-date read covers a use whose position
@@ -162,14 +181,16 @@ impl SessionRouter {
 
     pub fn record(&mut self, calls: &[(PartitionId, Call)], plan: &Plan) {
         self.weak_reads_only = plan.is_weak;
-        if plan.is_weak {
-            // Only weak reads are in flight, so earlier up-to-date requests have returned their positions or
-            // never will. A weak read's position does not replace theirs.
-            return self.awaiting_position.clear();
+        if !plan.follows_others {
+            self.awaited.clear();
         }
         for ((partition, _), options) in calls.iter().zip(&plan.options) {
             if options.wants_position {
-                self.awaiting_position.insert(*partition);
+                let covers = plan.covered.contains(partition);
+                match self.awaited.binary_search_by_key(partition, |(group, _)| *group) {
+                    Ok(at) => self.awaited[at].1 &= covers,
+                    Err(at) => self.awaited.insert(at, (*partition, covers)),
+                }
             } else {
                 self.record_untracked(*partition);
             }
@@ -179,16 +200,36 @@ impl SessionRouter {
     /// Records a request whose reply carries no position. Replies to earlier requests do not cover it.
     #[inline]
     pub fn record_untracked(&mut self, partition: PartitionId) {
-        self.awaiting_position.remove(&partition);
+        if let Ok(at) = self.awaited.binary_search(&(partition, true)) {
+            self.awaited[at].1 = false;
+        }
         if self.last_untracked != Some(partition) {
             self.history.untracked.insert(partition);
             self.last_untracked = Some(partition);
         }
     }
 
+    /// Records a transaction across groups or a blocking command. Such a task runs after the requests in
+    /// flight, and follows its keys to whichever group has them.
+    pub fn record_task(&mut self, placement: &Placement) {
+        self.weak_reads_only = false;
+        self.task_keyspaces.get_or_insert(placement.keyspaces_numbered);
+    }
+
+    /// If keyspaces have changed during a task, it may have used any ordered group.
+    #[inline]
+    pub fn follow_task(&mut self, placement: &Placement, in_flight: bool) {
+        let Some(before) = self.task_keyspaces else { return };
+        if before != placement.keyspaces_numbered {
+            let ordered = placement.all().filter(|group| !placement.is_merged(*group));
+            ordered.for_each(|group| self.record_untracked(group));
+        }
+        self.task_keyspaces = in_flight.then_some(placement.keyspaces_numbered);
+    }
+
     pub fn on_position(&mut self, partition: PartitionId, position: SessionPosition) {
         self.history.advance(partition, position);
-        if self.awaiting_position.remove(&partition) {
+        if self.awaited.binary_search(&(partition, true)).is_ok() {
             self.history.untracked.remove(&partition);
             self.last_untracked = None;
         }

@@ -116,3 +116,50 @@ fn mixed_keyspace_levels_read_as_strong() {
     assert_eq!(level("mget near:{a} bank:{a}"), Some(Strong));
     assert_eq!(level("mget bank:{a} near:{a}"), Some(Strong));
 }
+
+const POSITION: SessionPosition = SessionPosition::Log { term: 1, index: 5 };
+
+fn pipeline_read(router: &mut SessionRouter, group: PartitionId) -> Plan {
+    let calls = [(group, call("get k"))];
+    let plan = router.plan(&placement(), &at(Some(Session)), &calls, false, true).expect("it need not wait");
+    router.record(&calls, &plan);
+    plan
+}
+
+#[test]
+fn only_a_complete_position_covers_an_untracked_request() {
+    for (level, covers) in [(Strong, false), (Eventual, false), (Session, true), (Bounded(100), true)] {
+        let mut router = SessionRouter::default();
+        router.record_untracked(ONE);
+        assert_eq!(read(&mut router, Some(level), &[ONE]).options[0].needs_complete_position(), covers);
+        router.on_position(ONE, POSITION);
+        assert_eq!(router.history().untracked.is_empty(), covers, "{level:?}");
+    }
+}
+
+/// The later read may fail.
+#[test]
+fn position_from_before_a_transaction_does_not_count_for_a_read_behind_it() {
+    for level in [Strong, Session] {
+        let mut router = SessionRouter::default();
+        read(&mut router, Some(level), &[ONE]);
+        router.record_untracked(ONE);
+        router.record_task(&placement());
+        assert!(!pipeline_read(&mut router, TWO).is_weak, "a script may compute keys of any group");
+        pipeline_read(&mut router, ONE);
+        router.on_position(ONE, POSITION);
+        assert_eq!(router.history().untracked, [ONE].into());
+    }
+}
+
+#[test]
+fn task_may_have_followed_its_keys_to_another_keyspace() {
+    for in_flight in [true, false] {
+        let (mut router, mut placement) = (SessionRouter::default(), placement());
+        router.record_task(&placement);
+        router.follow_task(&placement, in_flight);
+        placement.keyspaces_numbered += 1;
+        router.follow_task(&placement, false);
+        assert_eq!(router.history().untracked.contains(&TWO), in_flight);
+    }
+}

@@ -14,6 +14,7 @@ mod pipelines;
 mod queues;
 mod receivers;
 mod scripts;
+mod sessions;
 mod time;
 pub mod transactions;
 mod turns;
@@ -39,6 +40,7 @@ pub enum Program {
     Channels,
     Caches,
     Pipelines,
+    Sessions,
     /// Keys move only between ordered keyspaces.
     Feed,
     MergedFeed,
@@ -61,7 +63,7 @@ const PROMPT: TrueTime = 300 * MILLISECOND;
 
 impl Program {
     pub fn spans_groups(self) -> bool {
-        matches!(self, Program::Transactions | Program::Time | Program::Contention)
+        matches!(self, Program::Transactions | Program::Time | Program::Contention | Program::Sessions)
     }
 
     /// Ends after the clients have been told to stop, or at the first violation.
@@ -85,6 +87,7 @@ impl Program {
                 ])
                 .await
             }
+            Program::Sessions => sessions::run(&io).await,
             Program::Pipelines => pipelines::run(&io).await,
             Program::Feed | Program::MergedFeed | Program::ChangedFeed => feed::run(&io, self).await,
             Program::Transactions => transactions::run(&io).await,

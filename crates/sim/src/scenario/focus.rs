@@ -133,6 +133,8 @@ consort_core::enum_with_all! {
         Leases,
         /// Nodes have different settings, which change at every start.
         Settings,
+        /// Sessions get replies by every route, with follower leases and among the faults of `Transactions`.
+        Sessions,
     }
 }
 
@@ -174,6 +176,7 @@ impl Scenario {
             Focus::Commuting => scenario = Scenario::draw_with_commuting_writes(random),
             Focus::Leases => scenario = Scenario::draw_with_leases(random),
             Focus::Settings => scenario = Scenario::draw_with_settings(random),
+            Focus::Sessions => scenario = Scenario::draw_with_sessions(random),
             Focus::Time => scenario = Scenario::draw_with_time(random),
             Focus::Transactions => scenario = Scenario::draw_with_transactions(random),
             Focus::Feeds => scenario = Scenario::draw_with_feed(random),

@@ -8,6 +8,12 @@ use crate::program::Program;
 use crate::random::Random;
 
 impl Scenario {
+    pub(super) fn draw_with_sessions(random: &mut Random) -> Scenario {
+        let drawn = std::iter::repeat_with(|| Scenario::draw_with_leases(random))
+            .find(|drawn| drawn.program == Some(Program::Transactions));
+        Scenario { program: Some(Program::Sessions), clients: 1, ..drawn.expect("it is endless") }
+    }
+
     pub(super) fn draw_with_leases(random: &mut Random) -> Scenario {
         use Focus::{
             Backups, Busy, Clocks, Elections, Exports, Hot, Members, Moves, Partial, Pauses, Pipelines,

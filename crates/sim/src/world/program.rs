@@ -165,7 +165,9 @@ impl World {
             if let (None, Some(process)) = (open.generation, &mut target.process) {
                 let reads_in_place = self.scenario.program == Some(Program::Pipelines);
                 process.frontend.connect(connection, false, false, reads_in_place);
-                let is_unordered = self.scenario.program == Some(Program::Contention) && connection % 4 < 2;
+                let is_unordered =
+                    matches!(self.scenario.program, Some(Program::Contention | Program::Sessions))
+                        && connection % 4 < 2;
                 if self.scenario.program.is_some_and(Program::spans_groups) && !is_unordered {
                     process.frontend.order_pipelines(connection);
                 }

@@ -28,7 +28,8 @@ impl Replica {
         let token = work.call.token().cloned();
         if draft.prepared.mutation.is_none() && token.is_none() {
             // Nothing changes, so nothing is logged, but the reply must be confirmed like a read.
-            let min_index = self.last_pending_seen_by(&work.call);
+            let shown = if self.needs_all_entries(&work) { self.raft.visible_index() } else { 0 };
+            let min_index = self.last_pending_seen_by(&work.call).max(shown);
             outbox.count(self.partition, draft.prepared.counts);
             self.wake_blocked(&work, None, now);
             return self.confirm(work, draft.prepared.reply, min_index, now, outbox);
