@@ -87,6 +87,15 @@ impl Work {
         (level != Consistency::Strong && is_eligible).then_some(level)
     }
 
+    /// Whether any replica may answer it: a weak read, or a session's read at a merged keyspace's default.
+    #[inline]
+    pub fn suits_any_replica(&self, partition: PartitionId, placement: &Placement) -> bool {
+        self.weak_level().is_some()
+            || (self.options.wants_position
+                && matches!(self.call, Call::Command { command, .. } if command.is_read())
+                && placement.is_merged(partition))
+    }
+
     /// Whether it must keep its place in its pipeline through a split.
     pub fn keeps_order(&self, orders_pipelines: bool, placement: &Placement) -> bool {
         (orders_pipelines || placement.was_founded_small)

@@ -218,6 +218,9 @@ impl Replica {
     pub fn handle(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
         let Some(mut work) = self.check_seal(work, outbox) else { return };
         self.require_relayed(&mut work);
+        if work.options.node_position.is_some() {
+            work.options.position = work.options.required_position();
+        }
         match self.in_force() {
             Some(options) if !matches!(work.call, Call::Admin(_)) => {
                 self.handle_leaderless(options, work, now, outbox);

@@ -13,7 +13,6 @@ const NEEDS_OTHER_GROUPS: &str = "the script needs keys of other groups, nothing
 const OVERTAKEN: &str = "a later request overtook this one between two nodes, nothing was done";
 const WRITE_TAKES: &str = "the write takes ";
 const LOCKS_LOST: &str = "the transaction lost its locks to another or in a failover, nothing was done";
-const SESSION_ENDED: &str = "the session has seen data that this node lacks, nothing was done; reconnect";
 const REPLY_EVICTED: &str = "the write with this token was done, but its reply is no longer stored";
 
 pub const WEAKER_ACK: Refusal = Refusal::constant(
@@ -36,8 +35,6 @@ pub enum Refusal {
     Overtaken,
     /// A leader has ended an attempt at a transaction across groups.
     LocksLost,
-    /// The session was diverted from a lagging replica that now has to serve again. Its connection is closed.
-    SessionEnded,
     /// A code, and a message for people.
     Coded(ErrorCode, Cow<'static, str>),
     /// A whole text without a known code.
@@ -72,7 +69,6 @@ impl Refusal {
             (ErrorCode::TryAgain, None) if message == NEEDS_OTHER_GROUPS => Refusal::NeedsOtherGroups,
             (ErrorCode::TryAgain, None) if message == OVERTAKEN => Refusal::Overtaken,
             (ErrorCode::TryAgain, None) if message == LOCKS_LOST => Refusal::LocksLost,
-            (ErrorCode::TryAgain, None) if message == SESSION_ENDED => Refusal::SessionEnded,
             _ => Refusal::new(code, message.to_owned()),
         }
     }
@@ -80,9 +76,7 @@ impl Refusal {
     pub fn code(&self) -> Option<ErrorCode> {
         match self {
             Refusal::TokenEvicted | Refusal::WriteTooLarge(_) => Some(ErrorCode::Generic),
-            Refusal::NeedsOtherGroups | Refusal::Overtaken | Refusal::LocksLost | Refusal::SessionEnded => {
-                Some(ErrorCode::TryAgain)
-            }
+            Refusal::NeedsOtherGroups | Refusal::Overtaken | Refusal::LocksLost => Some(ErrorCode::TryAgain),
             Refusal::Coded(code, _) => Some(*code),
             Refusal::Uncoded(_) => None,
         }
@@ -96,7 +90,6 @@ impl Refusal {
             Refusal::NeedsOtherGroups => NEEDS_OTHER_GROUPS.into(),
             Refusal::Overtaken => OVERTAKEN.into(),
             Refusal::LocksLost => LOCKS_LOST.into(),
-            Refusal::SessionEnded => SESSION_ENDED.into(),
             Refusal::Coded(_, message) => Cow::Borrowed(message),
             Refusal::Uncoded(text) => text.into(),
         }

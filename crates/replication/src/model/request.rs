@@ -63,12 +63,15 @@ pub struct RequestOptions {
     pub wants_position: bool,
     /// The session position. A replica that is behind it waits or forwards the request.
     pub position: Option<SessionPosition>,
+    /// The writes that the node has acknowledged to any connection. They are sent as part of `position`, but
+    /// kept apart here, because they are waived if the node is cut off while the request waits.
+    pub node_position: Option<SessionPosition>,
     /// An opaque id that an ordered group logs with the write, so that every replica can attribute the
     /// change. Needs cluster version 2.
     pub author: Option<u64>,
     /// A forwarded write may run only in this term, and its reply is logged with it. Needs cluster version 2.
     pub term: Option<NonZeroU64>,
-    /// The forwarding node is retrying the request after a leader failed. Not sent.
+    /// The forwarding node is retrying the request after its target failed. Not sent.
     pub is_retry: bool,
     /// The request is forwarded although the node has a `multi-primary` replica. Not sent.
     pub is_relayed: bool,
@@ -79,6 +82,12 @@ pub struct RequestOptions {
 }
 
 impl RequestOptions {
+    /// The position that a replica must have reached.
+    #[inline]
+    pub(crate) fn required_position(&self) -> Option<SessionPosition> {
+        self.position.iter().chain(&self.node_position).cloned().reduce(SessionPosition::merge)
+    }
+
     pub fn is_in_session(&self) -> bool {
         matches!(self.consistency, Some(Consistency::Session | Consistency::Bounded(_)))
     }

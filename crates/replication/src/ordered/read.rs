@@ -178,6 +178,10 @@ impl PendingRead {
 
     /// Abandons the request, which may be the retry of a write that had an effect.
     fn abandon(self, partition: PartitionId, raft: &Raft, outbox: &mut Outbox) {
+        // It stays weak, so that this follower can still answer it once it is cut off.
+        if matches!(self.stage, Stage::NeedsIndex | Stage::Evaluate) && self.work.weak_level().is_some() {
+            return outbox.redirected.push((partition, Work { ordered: true, ..self.work }, raft.leader()));
+        }
         match self.is_retry() {
             true => outbox.answers.push((self.work.requester, retry_unknown())),
             false => abandon_work(self.work, partition, raft, outbox),
@@ -361,7 +365,7 @@ impl Reads {
             |waiting: &mut PendingRead| waiting.work.weak_level().is_some() || selected(waiting);
         let lists = self.unapplied.values_mut().chain(self.requested.values_mut()).chain([&mut self.open]);
         for waiting in lists.flat_map(|reads| reads.extract_if(.., is_rerouted)) {
-            abandon_work(waiting.work, partition, raft, outbox);
+            waiting.abandon(partition, raft, outbox);
         }
         self.unapplied.retain(|_, reads| !reads.is_empty());
     }
@@ -426,7 +430,7 @@ impl Replica {
             // A read must not overtake waiting requests of its session.
             if !(is_sequenced && self.has_waiting(work.connection))
                 && knows_keys
-                && self.is_fresh_enough(level, work.options.position.as_ref(), now)
+                && self.is_fresh_enough(level, work.options.required_position().as_ref(), now)
             {
                 return self.answer_weak_read(work, level, now, outbox);
             }

@@ -105,7 +105,7 @@ impl Acknowledged {
     pub fn on_reply(&mut self, partition: PartitionId, work: &Work, position: &SessionPosition, now: Time) {
         if may_write(partition, &work.call) {
             self.record(partition, Some(&work.call), position);
-        } else if is_in_session(work) && matches!(position, SessionPosition::Log { .. }) {
+        } else if !matches!(work.call, Call::Admin(_)) {
             self.reads.insert((partition, work.connection), (position.clone(), now));
         }
     }
@@ -130,32 +130,51 @@ impl Acknowledged {
     }
 }
 
-fn is_in_session(work: &Work) -> bool {
-    matches!(work.options.consistency, Some(Consistency::Session | Consistency::Bounded(_)))
+/// Whether a request must see what its session has seen. An ordered group's writes do so anyway.
+#[inline]
+fn follows_session(work: &Work, is_merged: bool) -> bool {
+    match is_merged {
+        true => {
+            work.options.consistency != Some(Consistency::Eventual) && !matches!(work.call, Call::Admin(_))
+        }
+        false => work.options.is_in_session() && is_read(&work.call),
+    }
 }
 
 impl Shard {
-    /// Raises the session position of a local request.
+    /// Raises the position that a local request requires.
     #[inline]
     pub(super) fn require_acknowledged(&self, partition: PartitionId, work: &mut Work, now: Time) {
-        let needed = match self.forwards.acknowledged.merged.get(&partition) {
-            Some(written) => self.needed_vector(partition, work, written),
-            None if is_in_session(work) && is_read(&work.call) => self.needed_index(partition, work, now),
-            None => return,
-        };
-        work.options.position = merge_positions(work.options.position.take(), needed);
+        work.options.node_position = self.node_position(partition, work, now);
+        if work.options.wants_position && follows_session(work, self.placement.is_merged(partition)) {
+            // The local replica may have led, and the read may end up at another.
+            let applied = self.replicas.ordered(partition).map(|replica| replica.session_position());
+            let shown = self.forwards.acknowledged.reads.get(&(partition, work.connection));
+            let shown = shown.filter(|_| work.ordered).map(|(position, _)| position.clone());
+            work.options.position =
+                merge_positions(work.options.position.take(), merge_positions(applied, shown));
+        }
     }
 
-    fn needed_index(&self, partition: PartitionId, read: &Work, now: Time) -> Option<SessionPosition> {
-        let Acknowledged { ordered, reads, .. } = &self.forwards.acknowledged;
-        let replica = self.replicas.ordered(partition);
-        let applied = replica.map(|replica| replica.session_position());
-        let written = ordered.get(&partition).map(|writes| writes.needed_by(&read.call));
-        // The local replica may have led, and the read may end up at another.
-        let written = merge_positions(written, applied.clone());
-        let written = written.filter(|it| Some(it) == applied.as_ref() || !self.is_cut_off(partition, now));
-        let shown = reads.get(&(partition, read.connection)).filter(|_| read.ordered);
-        merge_positions(written, shown.map(|(position, _)| position.clone()))
+    /// The acknowledged writes that a request must see.
+    #[inline]
+    pub(super) fn node_position(
+        &self,
+        partition: PartitionId,
+        work: &Work,
+        now: Time,
+    ) -> Option<SessionPosition> {
+        let Acknowledged { ordered, merged, .. } = &self.forwards.acknowledged;
+        match merged.get(&partition) {
+            Some(written) => self.needed_vector(partition, work, written),
+            None if follows_session(work, false) => {
+                let written = ordered.get(&partition)?.needed_by(&work.call);
+                let applied = self.replicas.ordered(partition).map(|replica| replica.session_position());
+                let is_applied = merge_positions(applied.clone(), Some(written.clone())) == applied;
+                (!is_applied && !self.is_cut_off(partition, now)).then_some(written)
+            }
+            None => None,
+        }
     }
 
     /// Writes wait too, because they replace only what their replica has seen.
@@ -167,7 +186,7 @@ impl Shard {
     ) -> Option<SessionPosition> {
         let set = self.placement.replica_sets.get(&partition)?;
         let is_default = work.options.consistency.is_none() && set.leaderless.is_none();
-        if matches!(work.call, Call::Admin(_)) || !(is_default || is_in_session(work)) {
+        if matches!(work.call, Call::Admin(_)) || !(is_default || work.options.is_in_session()) {
             return None;
         }
         let is_up = |node: NodeId| node == self.options.node || self.peers.reachable(node).is_some();

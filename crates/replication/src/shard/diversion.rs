@@ -1,11 +1,10 @@
 //! Diverts requests from a local replica that [lags](super::lag) to a fresher one.
 //!
-//! An ordered replica diverts its weak reads to the leader. A merged replica diverts only `eventual` reads. A
-//! session that had read elsewhere would have to write there too, and could not go on during a cut.
+//! Only `eventual` reads are diverted. A session that had read elsewhere would be ahead of the local replica,
+//! and could not go on during a cut.
 //!
 //! Diverted replies share a link with the writes that the replica lacks, so nothing is diverted unless the
-//! link has room. If the fresher replica is lost, the local one serves again at once. The sessions that are
-//! ahead of it then end, because they could neither go back nor wait for the whole outage.
+//! link has room. If the fresher replica is lost, the local one serves again at once.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,18 +13,15 @@ use consort_core::{NodeId, Now, PartitionId, Time};
 use consort_data::reply_memory::memory_of;
 
 use super::Shard;
-use super::forward::merge_positions;
 use super::replica::Replica;
 use crate::contract::outbox::{Requester, Work};
 use crate::model::admission::Resource;
-use crate::model::consistency::{Consistency, SessionPosition};
-use crate::model::refusal::Refusal;
+use crate::model::consistency::Consistency;
 use crate::model::request::{Reply, RequestId};
 
 const DIVERT_FROM: Duration = Duration::from_secs(5);
 /// Below this lag a replica serves again. Above it, the size of its requests and replies is measured.
 const CAUGHT_UP: Duration = Duration::from_secs(1);
-const MAX_RETURN_WAIT: Duration = Duration::from_secs(3);
 const HOLD_DOWN: Duration = Duration::from_secs(30);
 /// The headers and positions of a forwarded request or its reply.
 const OVERHEAD_BYTES: usize = 64;
@@ -47,8 +43,6 @@ struct Diversion {
     stage: Stage,
     /// The replica to which requests go, or last went.
     peer: NodeId,
-    /// What other replicas have shown to this node's clients.
-    shown: Option<SessionPosition>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -56,8 +50,6 @@ enum Stage {
     #[default]
     Measuring,
     Active,
-    /// The local replica serves, once it has what was shown.
-    Returning(Time),
     /// The local replica serves although it lags.
     Abandoned(Time),
 }
@@ -76,13 +68,6 @@ impl Diversions {
         {
             self.bytes += memory_of(value);
         }
-    }
-
-    /// Records the position in the reply to a forwarded request.
-    pub fn on_shown(&mut self, partition: PartitionId, position: &SessionPosition) {
-        let diversion = self.groups.get_mut(&partition).filter(|it| it.stage != Stage::Measuring);
-        let Some(Diversion { shown, .. }) = diversion else { return };
-        *shown = merge_positions(shown.take(), Some(position.clone()));
     }
 }
 
@@ -109,26 +94,25 @@ impl Shard {
 
     /// Returns false once nothing is left to remember.
     fn advance_diversion(&self, partition: PartitionId, diversion: &mut Diversion, now: Now) -> bool {
-        let Some(replica) = self.replicas.get(partition) else { return false };
+        if !self.replicas.contains(partition) {
+            return false;
+        }
         let lag = self.lags.all().get(&partition);
         let (age, mut fresher) = lag.map(|lag| (lag.age, lag.fresher.clone())).unwrap_or_default();
-        let has_shown = diversion.shown.as_ref().is_none_or(|shown| replica.has_reached(shown, now));
         let has_room = |peer: NodeId, divisor: u64| {
             let rate = self.diversions.link_rates.get(&peer);
             rate.is_none_or(|rate| self.diversions.bytes_per_second <= rate / divisor)
         };
         match diversion.stage {
-            Stage::Active if age < CAUGHT_UP => diversion.stage = Stage::Returning(now.time),
+            Stage::Active if age < CAUGHT_UP => return false,
             Stage::Active => {
                 if !has_room(diversion.peer, 2) || (age >= DIVERT_FROM && !fresher.contains(&diversion.peer))
                 {
                     diversion.stage = Stage::Abandoned(now.time);
                 }
             }
-            Stage::Returning(since) if now.time.since(since) < MAX_RETURN_WAIT => {}
-            Stage::Returning(_) if !has_shown => diversion.stage = Stage::Abandoned(now.time),
             Stage::Abandoned(since) if now.time.since(since) < HOLD_DOWN => {}
-            _ if age < CAUGHT_UP => return !has_shown,
+            _ if age < CAUGHT_UP => return false,
             // Forwarding costs a busy worker more than serving.
             _ if age < DIVERT_FROM || self.overloaded().contains(&Resource::Processor) => {}
             _ => {
@@ -139,7 +123,7 @@ impl Shard {
                 });
                 self.retain_nearest(&mut fresher);
                 if let Some(&peer) = fresher.first() {
-                    *diversion = Diversion { stage: Stage::Active, peer, shown: None };
+                    *diversion = Diversion { stage: Stage::Active, peer };
                 }
             }
         }
@@ -163,47 +147,32 @@ impl Shard {
         let (Some(replica), Some(diversion)) = (replica, self.diversions.groups.get(&partition)) else {
             return Some(work);
         };
-        let is_eligible = match replica {
-            Replica::Merged(_) => work.weak_level() == Some(Consistency::Eventual) && !work.ordered,
-            _ => work.weak_level().is_some(),
-        };
+        let is_eligible = work.weak_level() == Some(Consistency::Eventual)
+            && match replica {
+                Replica::Merged(_) => !work.ordered,
+                // The connection has session reads too.
+                _ => work.options.position.is_none(),
+            };
         let (peer, mut stage) = (diversion.peer, diversion.stage);
         let sender = if let Requester::Remote { node, .. } = work.requester { Some(node) } else { None };
         if !is_eligible || sender == Some(peer) {
             return Some(work);
         }
-        if matches!(stage, Stage::Active | Stage::Returning(_))
-            && !self.takes_diverted(partition, peer, now.time)
-        {
+        if stage == Stage::Active && !self.takes_diverted(partition, peer, now.time) {
             stage = Stage::Abandoned(now.time);
         }
-        let lacks =
-            |it: &Option<SessionPosition>| it.as_ref().is_some_and(|it| !replica.has_reached(it, now));
-        let is_ahead = matches!(stage, Stage::Abandoned(_))
-            && lacks(&work.options.position)
-            && lacks(&diversion.shown)
-            // A follower forwards such reads by itself.
-            && matches!(replica, Replica::Ordered(_)) && self.is_cut_off(partition, now.time);
-        let is_diverted = (stage == Stage::Active
-            || (is_ahead && sender.is_some() && self.can_ask(peer, now.time)))
-            && !replica.has_waiting(work.connection);
+        let is_diverted = stage == Stage::Active && !replica.has_waiting(work.connection);
         self.diversions.groups.entry(partition).or_default().stage = stage;
         // A request that has waited is dispatched again, but counts once.
         if !matches!(work.requester, Requester::Local { id, .. } if !self.diversions.measured.insert(id)) {
             self.diversions.bytes += OVERHEAD_BYTES + work.call.argument_bytes().unwrap_or(0);
         }
-        if is_diverted {
-            // The session's next write must not wait for what this read shows.
-            work.options.wants_position &= !self.placement.is_merged(partition);
-            if sender.is_none() {
-                self.require_acknowledged(partition, &mut work, now.time);
-            }
-            self.outbox.redirected.push((partition, work, Some(peer)));
-        } else if is_ahead {
-            self.outbox.answers.push((work.requester, Reply::Refused(Refusal::SessionEnded)));
-        } else {
+        if !is_diverted {
             return Some(work);
         }
+        // The session's next write must not wait for what this read shows.
+        work.options.wants_position &= !self.placement.is_merged(partition);
+        self.outbox.redirected.push((partition, work, Some(peer)));
         None
     }
 }

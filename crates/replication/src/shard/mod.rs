@@ -478,6 +478,7 @@ impl Shard {
             );
             (self.forwards, self.outbox) = (forwards, outbox);
         }
+        self.withdraw_reads(now.time);
         self.hedge(now);
         for (partition, work) in self.forwards.due(now.time) {
             self.dispatch_rerouted(partition, work, now);
@@ -511,6 +512,7 @@ impl Shard {
             .min(self.reconciler.wake_at())
             .min(self.controller.wake_at())
             .min(self.forwards.next_sweep)
+            .min(self.forwards.withdraw_at)
     }
 
     /// For a graceful stop: transfers all leaderships and accepts no new ones. Keep stepping until

@@ -11,7 +11,7 @@ use super::liveness::Peers;
 use super::read_balancer::Loads;
 use super::reconcile::nodes_of;
 use crate::catalogue::LIVENESS_WINDOW;
-use crate::contract::outbox::has_reads;
+use crate::contract::outbox::{Work, has_reads};
 use crate::model::consistency::SessionPosition;
 use crate::model::nearest;
 use crate::model::placement::Placement;
@@ -24,7 +24,7 @@ use crate::ordered;
 const UNAVAILABLE_AFTER: Duration = Duration::from_secs(3);
 const UNAVAILABLE_WAIT: Duration = Duration::from_millis(200);
 
-fn readable_nodes(placement: &Placement, partition: PartitionId) -> impl Iterator<Item = NodeId> {
+pub(super) fn readable_nodes(placement: &Placement, partition: PartitionId) -> impl Iterator<Item = NodeId> {
     let read_replicas = placement.read_replicas_of(partition).iter().filter(|reader| reader.ready);
     let read_replicas: Vec<NodeId> = read_replicas.map(|reader| reader.node).collect();
     nodes_of(placement, partition).into_iter().chain(read_replicas)
@@ -84,10 +84,16 @@ impl Shard {
 
     pub(super) fn hedge(&mut self, now: Now) {
         let (placement, peers, me) = (&self.placement, &self.peers, self.options.node);
+        let silent = self.forwards.silent.clone();
         let mut other = |partition: PartitionId, original: NodeId, loads: &mut Loads| {
             let others = readable_nodes(placement, partition);
             let mut candidates: Vec<NodeId> = others
-                .filter(|node| *node != me && *node != original && peers.reachable(*node).is_some())
+                .filter(|node| {
+                    *node != me
+                        && *node != original
+                        && !silent.contains(node)
+                        && peers.reachable(*node).is_some()
+                })
                 .collect();
             retain_nearest(placement, peers, me, &mut candidates);
             let to = loads.pick(&candidates, now.time)?;
@@ -192,6 +198,7 @@ impl Shard {
         let mut candidates: Vec<NodeId> =
             others.filter(|node| *node != me && peers.reachable(*node).is_some()).collect();
         retain_joined(&self.placement, partition, &mut candidates);
+        nearest::prefer(&mut candidates, |node| self.answers_reads(*node, now.time));
         let (suggested, _) = self.forwards.recent_hint(partition, now.time);
         if let Some(suggested) = suggested.filter(|suggested| was_bounced && candidates.contains(suggested)) {
             return Some(suggested);
@@ -206,7 +213,7 @@ impl Shard {
     pub(super) fn pick_merged_replica(
         &self,
         partition: PartitionId,
-        connection: u64,
+        work: &Work,
         now: Now,
     ) -> Option<NodeId> {
         let (me, peers) = (self.options.node, &self.peers);
@@ -214,7 +221,9 @@ impl Shard {
         candidates.retain(|node| *node != me && peers.reachable(*node).is_some());
         retain_joined(&self.placement, partition, &mut candidates);
         let (hint, unhelpful) = self.forwards.recent_hint(partition, now.time);
-        if hint.is_some_and(|hint| candidates.contains(&hint)) {
+        let may_move = work.suits_any_replica(partition, &self.placement);
+        let is_suited = |node: &NodeId| !may_move || self.answers_reads(*node, now.time);
+        if hint.is_some_and(|hint| candidates.contains(&hint) && is_suited(&hint)) {
             return hint;
         }
         self.outbox.fitness.retain_fit(&mut candidates);
@@ -225,10 +234,11 @@ impl Shard {
         if let Some(set) = leaderless {
             nearest::retain_coordinators(&mut candidates, me, &self.placement.localities(), set);
         }
+        nearest::prefer(&mut candidates, is_suited);
         self.retain_nearest(&mut candidates);
         let writer = self.forwards.writer(partition).filter(|_| leaderless.is_none());
         nearest::prefer(&mut candidates, |node| Some(*node) == writer);
-        let turn = if leaderless.is_some() { connection } else { me.0.wrapping_add(partition.0.into()) };
+        let turn = if leaderless.is_some() { work.connection } else { me.0.wrapping_add(partition.0.into()) };
         candidates.get(turn.checked_rem(candidates.len() as u64)? as usize).copied()
     }
 

@@ -173,7 +173,7 @@ impl Shard {
                 Some(_) => self.pick_for_weak_read(partition, work.ordered, now),
                 None if family == Family::Merged => self
                     .tapped_replica(&work.call)
-                    .or_else(|| self.pick_merged_replica(partition, work.connection, now)),
+                    .or_else(|| self.pick_merged_replica(partition, &work, now)),
                 None => self.pick_member(partition, now),
             };
             return self.outbox.redirected.push((partition, work, to));
@@ -265,7 +265,11 @@ impl Shard {
             self.peers.record_bounce(node, incarnation, sequence, partition, generation, work.connection);
             return forward::answer_not_leader(node, incarnation, sequence, leader, &mut self.outbox);
         }
-        let work = self.with_local_position(partition, work);
+        let mut work = self.with_local_position(partition, work);
+        if work.weak_level().is_some() {
+            // The connection's earlier reads may have been answered while this one waited here.
+            self.require_acknowledged(partition, &mut work, now.time);
+        }
         match leader {
             Some(leader) if leader != self.options.node => {
                 let mut work = self.fenced(partition, work, leader);
@@ -385,7 +389,6 @@ impl Shard {
 
     /// Another replica has shown this position to a local session.
     fn on_relayed(&mut self, partition: PartitionId, position: &SessionPosition) {
-        self.diversions.on_shown(partition, position);
         match (self.replicas.get_mut(partition), position) {
             (Some(Replica::Merged(replica)), _) => replica.on_relayed(position),
             // The next read then need not wait for the leader's commit notice.

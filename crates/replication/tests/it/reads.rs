@@ -186,15 +186,15 @@ fn acknowledged_write_stays_visible_through_a_failover() {
 }
 
 #[test]
-fn lagging_follower_sends_weak_reads_to_the_leader_while_it_can() {
+fn lagging_follower_sends_eventual_reads_to_the_leader_while_it_can() {
     for (mut cluster, leader, follower) in with_lagging_follower() {
         assert_eq!(cluster.execute(leader, &["SET", "key", "after"]), ok());
         assert_eq!(get(&mut cluster, follower, Consistency::Session), bulk("before"));
         cluster.run_for(Duration::from_secs(11));
         assert!(cluster.shard(follower).status()[0].lagging.is_some());
-        for level in [Consistency::Session, Consistency::Eventual] {
-            assert_eq!(get(&mut cluster, follower, level), bulk("after"));
-        }
+        assert_eq!(get(&mut cluster, follower, Consistency::Eventual), bulk("after"));
+        let session = get(&mut cluster, follower, Consistency::Session);
+        assert_eq!(session, bulk("before"), "a session that is ahead could not go on after a cut");
         cluster.isolate(follower);
         cluster.run_for(SUSPECTED_AFTER);
         assert_eq!(get(&mut cluster, follower, Consistency::Session), bulk("before"));
@@ -203,5 +203,19 @@ fn lagging_follower_sends_weak_reads_to_the_leader_while_it_can() {
         cluster.converge();
         cluster.run_for(Duration::from_secs(1));
         assert_eq!(cluster.shard(follower).status()[0].lagging, None);
+    }
+}
+
+#[test]
+fn weak_reads_that_wait_for_the_leader_are_answered_after_a_cut() {
+    for lag_secs in [0, 7] {
+        let [(mut cluster, _, follower), _] = with_lagging_follower();
+        assert_eq!(cluster.execute(follower, &["SET", "key", "after"]), ok());
+        cluster.run_for(Duration::from_secs(lag_secs));
+        cluster.isolate(follower);
+        let levels = [Consistency::Session, Consistency::Eventual, Consistency::Bounded(60_000)];
+        for (level, read) in levels.map(|level| (level, cluster.send_get(follower, level, false))) {
+            assert_eq!(cluster.wait(read), bulk("before"), "{level:?} after {lag_secs} s");
+        }
     }
 }

@@ -59,13 +59,13 @@ mod operations {
     fn node_behind_a_narrow_link_reads_elsewhere_and_serves_when_cut_off() {
         let settings = "partitions = 1\ndevelopment.faults = 'yes'\npeer_compression = 'no'\n\
             timing.election_timeout = '2s'";
-        for (strategy, level) in [("primary-replica ACK async", "session"), ("multi-primary", "eventual")] {
+        for strategy in ["primary-replica ACK async", "multi-primary"] {
             let (cluster, admin) = start_with_admin_ports(3, settings);
             let serves = |node: usize| {
                 http::get(("127.0.0.1", admin[node]), "/health/serving").unwrap().status() == Some(200)
             };
             let (mut writer, mut reader) = (cluster.client(0), cluster.client(2));
-            writer.call_until_ok(&format!("KEYSPACE CREATE k: STRATEGY {strategy} READ {level}"));
+            writer.call_until_ok(&format!("KEYSPACE CREATE k: STRATEGY {strategy} READ eventual"));
             eventually("three copies", || {
                 writer.call_until_ok("SET k:key old");
                 writer.call("WAIT 2 1000") == Value::Integer(2)

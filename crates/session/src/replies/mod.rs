@@ -30,7 +30,6 @@ use bytes::{Bytes, BytesMut};
 use consort_core::{PartitionId, planted};
 use consort_data::route::Gather;
 use consort_replication::model::consistency::SessionPosition;
-use consort_replication::model::refusal::Refusal;
 use consort_replication::model::request::Reply;
 use consort_resp::{ErrorCode, Protocol, Value};
 
@@ -447,7 +446,6 @@ impl<S: Sink> Pipeline<S> {
         {
             return (Outcome::Refused, false);
         }
-        self.is_disconnected |= matches!(reply, Reply::Refused(Refusal::SessionEnded));
         let (mut value, outcome) = reply_value(reply);
         if slot < self.first {
             return (outcome, false);

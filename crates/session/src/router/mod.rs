@@ -71,6 +71,7 @@ pub struct SessionRouter {
     /// The group last added to `history.untracked`, which saves a lookup for most requests.
     last_untracked: Option<PartitionId>,
     weak_reads_only: bool,
+    has_session_reads: bool,
 }
 
 impl SessionRouter {
@@ -88,7 +89,8 @@ impl SessionRouter {
 
     /// Starts a new session. Its commands still wait for the weak reads in flight.
     pub fn reset(&mut self) {
-        (self.history, self.last_untracked) = (SessionHistory::default(), None);
+        (self.history, self.last_untracked, self.has_session_reads) =
+            (SessionHistory::default(), None, false);
     }
 
     /// Whether the leader serves a request for `partition`, and those in flight, without session positions.
@@ -151,7 +153,9 @@ impl SessionRouter {
             }
             let needs_position = match options.consistency {
                 Some(Consistency::Session | Consistency::Bounded(_)) => true,
-                Some(Consistency::Strong | Consistency::Eventual) => false,
+                Some(Consistency::Strong) => false,
+                // It keeps a lagging replica from diverting the read, which would put the session ahead.
+                Some(Consistency::Eventual) => !is_merged && self.has_session_reads,
                 // An ordered group's leader is always up to date.
                 None => is_merged && !matches!(call, Call::Admin(_)),
             };
@@ -185,6 +189,7 @@ impl SessionRouter {
             self.awaited.clear();
         }
         for ((partition, _), options) in calls.iter().zip(&plan.options) {
+            self.has_session_reads |= options.is_in_session();
             if options.wants_position {
                 let covers = plan.covered.contains(partition);
                 match self.awaited.binary_search_by_key(partition, |(group, _)| *group) {

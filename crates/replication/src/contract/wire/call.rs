@@ -294,7 +294,7 @@ fn put_options(options: &RequestOptions, out: &mut BytesMut) {
         out.put_u8(CONSISTENCY);
         out.put_u32_le(consistency.map_or(0, Consistency::rank));
     }
-    if let Some(position) = &options.position {
+    if let Some(position) = options.required_position() {
         out.put_u8(POSITION);
         put_string(&position.encode(), out);
     }
@@ -555,6 +555,7 @@ mod tests {
             position: Some(SessionPosition::Log { term: 2, index: 3 }),
             author: Some(5),
             term: 6.try_into().ok(),
+            node_position: None,
             is_retry: false,
             is_relayed: false,
             is_coalesced: true,

@@ -47,6 +47,7 @@ impl Forwards {
     }
 
     pub fn on_contact(&mut self, node: NodeId, has_restarted: bool, now: Time, outbox: &mut Outbox) {
+        self.silent.remove(&node);
         if has_restarted {
             self.broken_links.remove(&node);
             self.lost(node, now, outbox);

@@ -18,6 +18,7 @@ mod hedge;
 mod outcomes;
 mod scripts;
 mod sent_back;
+mod withdraw;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -78,6 +79,10 @@ pub(crate) struct Forwards {
     pub next_sweep: Time,
     /// When to ask for the outcomes of lost requests.
     pub query_at: Time,
+    /// When to look for reads to [`withdraw`].
+    pub withdraw_at: Time,
+    /// The nodes that have left a read unanswered, and have sent nothing since.
+    pub silent: BTreeSet<NodeId>,
     sent_scripts: SentScripts,
     pub received_scripts: ReceivedScripts,
 }
@@ -102,6 +107,9 @@ struct Stream {
     last_write: Option<(NodeId, LogPosition)>,
     /// The node that has last run a write.
     writer: Option<NodeId>,
+    /// Changes the connection ids that new flows send. A merged replica may hold a withdrawn read until its
+    /// deadline, and with it all later requests of that id.
+    alias: u8,
 }
 
 /// One connection's in-flight and waiting requests for a partition. Exists only while there are any.
@@ -111,13 +119,14 @@ struct Flow {
     waiting: usize,
     to: NodeId,
     generation: u64,
+    alias: u8,
     /// Whether its requests in flight have [`wire::BACKGROUND_FORWARD`].
     is_background: bool,
     /// The number of requests sent since the flow was last idle.
     sent_count: u64,
     /// Whether a hedged read is in flight. Nothing more is sent until one replica replies.
     hedged: bool,
-    /// Whether the flow has sent anything but weak reads, in which case it is never rerouted.
+    /// Whether the flow has sent a request that not any replica may answer. It is then never rerouted.
     mixed: bool,
     /// The time of the last reply or reroute.
     progress_at: Time,
@@ -223,6 +232,8 @@ impl Forwards {
             broken_links: BTreeMap::new(),
             next_sweep: Time::NEVER,
             query_at: Time::NEVER,
+            withdraw_at: Time::NEVER,
+            silent: BTreeSet::new(),
             sent_scripts: SentScripts::default(),
             received_scripts: ReceivedScripts::default(),
         }
@@ -322,6 +333,10 @@ impl Forwards {
         };
         self.next_sweep = self.next_sweep.min(sweep_at(work.deadline, now));
         let is_weak = work.weak_level().is_some();
+        let may_move = work.suits_any_replica(partition, &outbox.locations);
+        if may_move {
+            self.withdraw_at = self.withdraw_at.min(now + hedge::STUCK_AFTER);
+        }
         let stream = self.stream(partition);
         if !is_weak && !stream.large_sent_back.try_send(to, &work.call, now) {
             return self.wait(partition, work, now);
@@ -330,7 +345,7 @@ impl Forwards {
         let flow = stream.flows.entry(work.connection).or_default();
         if flow.in_flight == 0 {
             // This request already carries the session position of all earlier replies.
-            (flow.to, flow.generation, flow.sent_count) = (to, current, 0);
+            (flow.to, flow.generation, flow.alias, flow.sent_count) = (to, current, stream.alias, 0);
             flow.is_background = !outbox.congestion.0.is_empty()
                 && outbox.locations.version >= Version::V4
                 && matches!(
@@ -340,7 +355,7 @@ impl Forwards {
         }
         flow.in_flight += 1;
         flow.sent_count += 1;
-        flow.mixed |= !is_weak;
+        flow.mixed |= !may_move;
         let (generation, is_background) = (flow.generation, flow.is_background);
         let mut hedge_at = Time::NEVER;
         if is_weak {
@@ -361,9 +376,11 @@ impl Forwards {
             true => self.sent_scripts.encode((call, options), self.shard_index, (sent.to, sent.partition)),
             false => encode_call(call, options),
         };
+        let flow = || self.streams.get(&sent.partition)?.flows.get(&sent.work.connection);
+        let alias = if sent.partition.is_raft() { 0 } else { flow().map_or(0, |flow| flow.alias) };
         outbox.send(
             sent.to,
-            message(sent.partition, (&sent.work, call), incarnation, (sequence, generation), sent.at),
+            message(sent.partition, (&sent.work, call), incarnation, (sequence, generation, alias), sent.at),
         );
         self.loads.sent(sent.to);
         if sent.hedge_at < Time::NEVER {
@@ -645,7 +662,7 @@ fn message(
     partition: PartitionId,
     (work, call): (&Work, Bytes),
     receiver_incarnation: u64,
-    (sequence, generation): (u64, u64),
+    (sequence, generation, alias): (u64, u64, u8),
     now: Time,
 ) -> Message {
     Message::Forward {
@@ -653,7 +670,7 @@ fn message(
         receiver_incarnation,
         sequence,
         generation,
-        connection: work.connection,
+        connection: work.connection ^ (u64::from(alias) << 56),
         deadline_ms: work.deadline.since(now).as_millis().min(u128::from(u32::MAX)) as u32,
         routing_counts: pack_routing(work.partition_count, work.keyspace_count),
         call,

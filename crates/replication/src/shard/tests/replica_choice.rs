@@ -145,3 +145,53 @@ fn requests_are_diverted_only_while_the_link_has_room() {
         assert_eq!(seen, expected, "a read every {interval_ms} ms");
     }
 }
+
+#[test]
+fn reads_leave_a_paused_replica_and_return_to_it() {
+    for replica_set in [multi_primary(), leaderless(false)] {
+        for level in [None, Some(Consistency::Session), Some(Consistency::Eventual)] {
+            let mut cluster = Cluster::new(&[0; 4], replica_set.clone());
+            cluster.set_nearest(FOUR, ONE);
+            assert_eq!(cluster.execute(FOUR, "INCR k", 200), "1");
+            cluster.cut_off(&[ONE]);
+            let options = RequestOptions { consistency: level, wants_position: true, ..Default::default() };
+            let reads = [7, 7, 7, 8].map(|it| cluster.submit_with(FOUR, it, call("GET k"), options.clone()));
+            cluster.run_for(Duration::from_millis(400));
+            assert_eq!(reads.map(|read| cluster.reply(read)), ["1"; 4], "{level:?}");
+            assert!(!cluster.nodes[&FOUR].0.answers_reads(ONE, cluster.now.time));
+            let later = cluster.ask(FOUR, "GET k", level);
+            cluster.run_for(Duration::from_millis(60));
+            assert_eq!(cluster.reply(later), "1", "{level:?}");
+            cluster.cut.clear();
+            cluster.run_for(Duration::from_secs(1));
+            assert!(cluster.nodes[&FOUR].0.answers_reads(ONE, cluster.now.time));
+        }
+    }
+}
+
+#[test]
+fn moved_read_waits_for_its_session_but_not_for_waived_writes() {
+    let mut cluster = Cluster::new(&[0; 4], multi_primary());
+    assert_eq!(cluster.execute(ONE, "INCR k", 200), "1");
+    cluster.without_mutations.extend([TWO, THREE]);
+    cluster.set_nearest(FOUR, ONE);
+    let write = cluster.ask(FOUR, "INCR k", None);
+    cluster.cut_off(&[ONE]);
+    let position = cluster.positions.remove(&write);
+    let options = RequestOptions { position, wants_position: true, ..RequestOptions::default() };
+    let reads = [cluster.submit_with(FOUR, 7, call("GET k"), options), cluster.ask(FOUR, "GET k", None)];
+    cluster.run_for(Duration::from_millis(400));
+    assert_eq!(reads.map(|read| cluster.reply(read)), ["nothing"; 2]);
+    cluster.give(FOUR, Input::PeerLost { node: ONE });
+    cluster.run_for(Duration::from_millis(400));
+    assert_eq!(reads.map(|read| cluster.reply(read)), ["nothing", "1"]);
+}
+
+#[test]
+fn diverted_read_returns_when_its_replica_is_cut_off() {
+    let mut cluster = with_lagging_replica(multi_primary());
+    cluster.run_for(Duration::from_secs(7));
+    assert_eq!(cluster.read_eventually(THREE, 20), "2");
+    cluster.cut_off(&[THREE]);
+    assert_eq!(cluster.read_eventually(THREE, 1000), "1");
+}
