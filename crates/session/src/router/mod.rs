@@ -63,7 +63,7 @@ pub struct Plan {
 #[derive(Debug, Default)]
 pub struct SessionRouter {
     history: SessionHistory,
-    /// The groups whose positions may be in flight, and whether all of those cover the untracked requests.
+    /// The groups that may have requests in flight, and whether all of those cover the untracked ones.
     /// It is sorted, and unlike a map keeps its allocation between commands.
     awaited: Vec<(PartitionId, bool)>,
     /// The keyspace count with which a transaction across groups or a blocking command in flight began.
@@ -136,7 +136,8 @@ impl SessionRouter {
             let is_merged = placement.is_merged(*partition);
             // Even a former leader answers a repeated idempotency token.
             let may_cover = !is_weak && options.wants_position && call.token().is_none();
-            if may_cover && self.history.untracked.contains(partition) {
+            let is_too_early = || in_flight && self.awaited.binary_search(&(*partition, false)).is_ok();
+            if may_cover && self.history.untracked.contains(partition) && !is_too_early() {
                 if !placement.elects(*partition) {
                     covered.push(*partition);
                 } else if is_write || options.is_in_session() {
@@ -191,23 +192,26 @@ impl SessionRouter {
         for ((partition, _), options) in calls.iter().zip(&plan.options) {
             self.has_session_reads |= options.is_in_session();
             if options.wants_position {
-                let covers = plan.covered.contains(partition);
-                match self.awaited.binary_search_by_key(partition, |(group, _)| *group) {
-                    Ok(at) => self.awaited[at].1 &= covers,
-                    Err(at) => self.awaited.insert(at, (*partition, covers)),
-                }
+                self.await_reply(*partition, plan.covered.contains(partition));
             } else {
                 self.record_untracked(*partition);
             }
         }
     }
 
-    /// Records a request whose reply carries no position. Replies to earlier requests do not cover it.
+    #[inline]
+    fn await_reply(&mut self, partition: PartitionId, covers: bool) {
+        match self.awaited.binary_search_by_key(&partition, |(group, _)| *group) {
+            Ok(at) => self.awaited[at].1 &= covers,
+            Err(at) => self.awaited.insert(at, (partition, covers)),
+        }
+    }
+
+    /// Records a request whose reply carries no position. No request that is in flight with it covers it:
+    /// even a later one may be answered while this one waits for a write of its keys.
     #[inline]
     pub fn record_untracked(&mut self, partition: PartitionId) {
-        if let Ok(at) = self.awaited.binary_search(&(partition, true)) {
-            self.awaited[at].1 = false;
-        }
+        self.await_reply(partition, false);
         if self.last_untracked != Some(partition) {
             self.history.untracked.insert(partition);
             self.last_untracked = Some(partition);

@@ -137,12 +137,11 @@ fn only_a_complete_position_covers_an_untracked_request() {
     }
 }
 
-/// The later read may fail.
 #[test]
-fn position_from_before_a_transaction_does_not_count_for_a_read_behind_it() {
-    for level in [Strong, Session] {
+fn requests_in_flight_with_an_untracked_one_do_not_cover_it() {
+    for level in [None, Some(Strong), Some(Session)] {
         let mut router = SessionRouter::default();
-        read(&mut router, Some(level), &[ONE]);
+        read(&mut router, level, &[ONE]);
         router.record_untracked(ONE);
         router.record_task(&placement());
         assert!(!pipeline_read(&mut router, TWO).is_weak, "a script may compute keys of any group");
