@@ -99,6 +99,11 @@ fn script_that_leaves_its_slots_on_its_hundredth_run_keeps_its_place() {
         let commands = (1..=120).flat_map(|_| [script(source, "1 a b"), "INCR b".into()]);
         let expected = (1..=120).flat_map(|run| [run, run + run / 100 * 1000]).map(Value::Integer);
         assert_eq!(client.pipeline(&Vec::from_iter(commands)), Vec::from_iter(expected));
+        // Scripts that keep leaving share their transactions.
+        let pair = [script("return redis.call('incr', ARGV[1])", "1 a c"), "DECR c".into()];
+        let replies = client.pipeline(&Vec::from_iter(pair.into_iter().cycle().take(200)));
+        assert!(replies.chunks(2).all(|pair| pair == [1, 0].map(Value::Integer)), "{replies:?}");
+        assert!(attempts(&mut client) < 50);
     }
 }
 

@@ -304,12 +304,15 @@ impl<H: Host> Dispatch<H> {
         };
         let is_awaited =
             |next: &Outgoing<H::Node>| is_ordered || next.group.is_none() || self.may_compute_keys(next);
-        if !self.pipeline.borrow().is_answered_before(first.target.slot) || !fits(first) || !is_awaited(first)
-        {
+        if !self.pipeline.borrow().is_answered_before(first.target.slot) || !fits(first) {
             return 0;
         }
         let behind = || self.sequence.queue.iter().map(|(next, _)| next);
         let count = behind().take_while(|next| fits(next)).count();
+        // If `first` left alone, so would the script behind it, and then each of the next.
+        if !is_awaited(first) && !behind().take(count).any(|next| self.may_compute_keys(next)) {
+            return 0;
+        }
         let count = behind().take(count).rposition(is_awaited).map_or(0, |last| last + 1);
         let is_plain = |next: &Outgoing<H::Node>| next.group == first.group && !next.may_span_groups(node);
         if behind().take(count).chain([first]).all(is_plain) { 0 } else { count }
