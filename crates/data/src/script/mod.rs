@@ -16,6 +16,7 @@
 
 mod call;
 mod convert;
+mod declared;
 mod envelope;
 pub mod functions;
 mod host;
@@ -40,6 +41,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use call::{Caller, ScriptEnvironment};
 use consort_resp::Value;
+pub use declared::may_compute_keys;
 pub use envelope::ScriptEnvelope;
 use functions::Shebang;
 pub use host::{Abort, Host, RunningScript, set_host};

@@ -15,8 +15,9 @@ use consort_core::{PartitionId, Time, planted};
 use consort_data::KeyLocator;
 use consort_data::registry::Spread;
 use consort_data::route::keys_read;
+use consort_data::script::{is_script_command, may_compute_keys};
 use consort_replication::model::consistency::Consistency;
-use consort_replication::model::cross_slot::{CrossSlotPolicy, has_script};
+use consort_replication::model::cross_slot::CrossSlotPolicy;
 use consort_replication::model::request::{Call, RequestOptions};
 use consort_replication::model::version::Version;
 
@@ -134,9 +135,12 @@ impl<H: Host> Dispatch<H> {
 
     /// Any script may. It cannot run again across groups once later commands have overtaken it.
     fn may_compute_keys(&self, request: &Outgoing<H::Node>) -> bool {
-        has_script(&request.call)
-            && !self.host.is_cluster_aware()
+        let mut scripts = request.call.commands().filter(|(command, _)| is_script_command(command));
+        // Without batches, every pipeline of scripts would otherwise become a transaction.
+        let has_batches = || self.node.borrow_placement().version >= Version::V5;
+        !self.host.is_cluster_aware()
             && !planted!(self.options, Bug::ComputingScriptOvertaken)
+            && scripts.any(|(command, arguments)| has_batches() || may_compute_keys(command, arguments))
     }
 
     fn begins_script_batch(&self, request: &Outgoing<H::Node>) -> bool {
