@@ -252,7 +252,7 @@ pub(crate) fn for_command(
         let existed = matches!(change.before, Before::Live(_));
         let had_expired = matches!(change.before, Before::Expired | Before::Emptied);
         // In a merged keyspace an expired key remains until its expiry is settled, unless it is recreated.
-        if change.is_written || view.merged().is_none() {
+        if view.merged().is_none_or(|table| change.is_written && !table.is_held(key)) {
             sink.emit_expiry(&change);
         }
         if had_expired && !change.is_written || !change.is_changed {

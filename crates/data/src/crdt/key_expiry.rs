@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::element::{self, Element, HybridTime, Version};
+use super::held::HELD_OFFSET_MS;
 use super::lifetime::{self, Cutoff, Lifetime, Setting, created_after, deadline, is_deadline, is_extended};
 use super::table::read;
 use super::view::{Arena, visible_kind};
@@ -193,7 +194,7 @@ impl MergedTable {
 
     /// When the key must be checked for expiry, which may turn out not to apply.
     pub fn expire_at_ms(&self, key: &[u8]) -> Option<u64> {
-        self.expiry(key)?.expire_at_ms
+        self.expiry(key)?.expire_at_ms.map(|at_ms| at_ms % HELD_OFFSET_MS)
     }
 
     /// Whether the key has any expiry state, including `PERSIST` and state left by a deleted key.
@@ -201,7 +202,7 @@ impl MergedTable {
         self.expiry(key).is_some()
     }
 
-    fn expiry(&self, key: &[u8]) -> Option<Entry<'_>> {
+    pub(super) fn expiry(&self, key: &[u8]) -> Option<Entry<'_>> {
         let expiries = Some(self.table_of(CrdtKind::Expiry)).filter(|expiries| !expiries.is_empty());
         expiries?.get(key)
     }
@@ -215,6 +216,9 @@ fn has_lifetimes(expiry: &[u8], string: &[u8]) -> bool {
 /// The time under which a key's expiry is indexed.
 pub(super) fn check_at_ms(expiry: &Element) -> Option<u64> {
     match expiry.versions().iter().any(|version| is_extended(CrdtKind::Expiry, &version.value)) {
+        true if expiry.versions().iter().all(|version| lifetime::is_held(&version.value)) => {
+            lifetime::earliest_deadline(expiry).map(|at_ms| at_ms + HELD_OFFSET_MS)
+        }
         true => lifetime::earliest_deadline(expiry),
         false => effective_deadline(expiry.versions().iter()),
     }

@@ -31,6 +31,7 @@ const MARKER_BIT: u64 = 1 << 63;
 const RULE_MASK: u8 = 0x07;
 const WITH_STRING: u8 = 0x08;
 const REPEATED: u8 = 0x10;
+const HELD: u8 = 0x20;
 
 pub(crate) fn deadline(value: &[u8]) -> u64 {
     value.first_chunk().map_or(NEVER, |bytes| u64::from_le_bytes(*bytes))
@@ -56,6 +57,11 @@ pub(super) fn is_extended(crdt_kind: CrdtKind, value: &[u8]) -> bool {
     }
 }
 
+/// [`Setting::is_held`], for the encoded expiry of a key.
+pub(super) fn is_held(value: &[u8]) -> bool {
+    value.get(size_of::<u64>()).is_some_and(|flags| flags & HELD != 0)
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Setting {
     /// A deadline, [`NEVER`] or a marker.
@@ -69,6 +75,8 @@ pub(crate) struct Setting {
     pub since_ms: u64,
     /// The write that chose the deadline, if this one only repeats it.
     pub repeats: Option<Dot>,
+    /// It stands for the deletion of the expired key (see `held`). Needs cluster version 5.
+    pub is_held: bool,
     pub dot: Dot,
     pub time: HybridTime,
     pub seen: VersionVector,
@@ -83,7 +91,8 @@ impl Setting {
         }
         if is_extended {
             let with_string = if self.with_string { WITH_STRING } else { 0 };
-            out.push(self.rule as u8 | with_string | self.repeats.map_or(0, |_| REPEATED));
+            let held = if self.is_held { HELD } else { 0 };
+            out.push(self.rule as u8 | with_string | held | self.repeats.map_or(0, |_| REPEATED));
             varint::put(&mut out, self.before_deadline(self.since_ms));
             for number in self.repeats.iter().flat_map(|source| [source.origin, source.counter]) {
                 varint::put(&mut out, number);
@@ -101,6 +110,7 @@ impl Setting {
         let Ok(flags) = reader.byte() else { return Ok(setting) };
         (setting.rule, setting.with_string) =
             (Rule::from_number(flags & RULE_MASK)?, flags & WITH_STRING != 0);
+        setting.is_held = flags & HELD != 0;
         setting.since_ms = setting.before_deadline(reader.varint()?);
         if flags & REPEATED != 0 {
             setting.repeats = Some(Dot { origin: reader.varint()?, counter: reader.varint()? });
@@ -135,7 +145,7 @@ impl Setting {
     }
 
     pub fn repeated(self) -> Setting {
-        Setting { repeats: Some(self.source()), ..self }
+        Setting { repeats: Some(self.source()), is_held: false, ..self }
     }
 
     pub fn has_seen(&self, dot: Dot) -> bool {
@@ -271,9 +281,9 @@ impl Lifetime {
         let is_cancelled =
             |at_ms| settings.iter().any(|one| one.is_marker() && one.at_ms >= created_after(at_ms));
         let mut recreated = true;
-        if let Some(Setting { at_ms, .. }) = setting
-            .take_if(|setting| setting.deadline().is_some_and(|at_ms| at_ms <= now_ms || is_cancelled(at_ms)))
-        {
+        if let Some(Setting { at_ms, .. }) = setting.take_if(|setting| {
+            setting.deadline().is_some_and(|at_ms| at_ms <= now_ms || setting.is_held || is_cancelled(at_ms))
+        }) {
             cutoff.extend(&current, at_ms);
             recreated = settings.iter().any(|one| cutoff.precedes(one.dot, one.time));
         }

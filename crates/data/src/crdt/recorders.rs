@@ -7,6 +7,7 @@
 use bytes::Bytes;
 
 use super::copy::{RANGE, RecordedChanges};
+use super::held::HELD_OFFSET_MS;
 use super::patch::Span;
 use super::{ChangedNames, CrdtKind, MergedTable};
 use crate::collection::Kind;
@@ -77,7 +78,8 @@ impl MergedTable {
     /// Precedes a change of the key's expiry.
     pub(super) fn record_deadline(&mut self, key: &[u8]) {
         if let (table, Recorders { keys: Some(keys), .. }) = self.table_and_recorders(CrdtKind::Expiry) {
-            let at_ms = table.get(key).and_then(|expiry| expiry.expire_at_ms).unwrap_or(u64::MAX);
+            let at_ms = table.get(key).and_then(|expiry| expiry.expire_at_ms);
+            let at_ms = at_ms.map_or(u64::MAX, |at_ms| at_ms % HELD_OFFSET_MS);
             keys.push(key, Some((CrdtKind::Expiry, &at_ms.to_le_bytes())));
         }
     }

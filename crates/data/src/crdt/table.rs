@@ -12,9 +12,11 @@ use super::change::Block;
 use super::element::{
     self, CausalContext, CounterIncrement, Element, HybridTime, ObservedContribution, Version,
 };
+use super::held::HELD_OFFSET_MS;
 use super::key_expiry::{self, ExpiryCache};
+use super::key_set::KeySet;
 use super::lifetime::{deadline, is_deadline};
-use super::patch::{Baseless, Watched};
+use super::patch::Watched;
 use super::recorders::{Part, Recorders};
 use super::summary::{SUMMARIZED_BYTES, Summaries};
 use super::view::value_of;
@@ -53,7 +55,10 @@ pub struct MergedTable {
     /// Not part of the replicated state.
     pub(super) conflicts: Conflicts,
     pub(super) expiry_cache: ExpiryCache,
-    pub(super) baseless: Baseless,
+    /// The strings that consist only of patches, because their base was deleted concurrently.
+    baseless: KeySet,
+    /// The held keys that have a value.
+    pub(super) held: KeySet,
     pub(super) patch_cache: super::patch::Cache,
     pub(super) watched: Watched,
     pub(super) summaries: Summaries,
@@ -151,8 +156,12 @@ impl MergedTable {
         self.tables.iter().enumerate().fold(0, |sum: Digest, table| sum.wrapping_add(with_factor(table)))
     }
 
-    /// A key with several concurrent types counts once per type.
+    /// A key with several concurrent types counts once per type, and a held key is left out.
     pub fn len(&self) -> usize {
+        self.stored_len() - self.held.count()
+    }
+
+    fn stored_len(&self) -> usize {
         CrdtKind::VISIBLE.iter().map(|crdt_kind| self.table_of(*crdt_kind).len()).sum::<usize>()
             + self.baseless.count()
     }
@@ -166,7 +175,26 @@ impl MergedTable {
         let counts = |crdt_kind: &CrdtKind| self.table_of(*crdt_kind).counts_in(database);
         let keys = CrdtKind::VISIBLE.iter().map(|crdt_kind| counts(crdt_kind).keys).sum::<u64>()
             + self.baseless.count_in(database) as u64;
-        KeyCounts { keys, expiring: counts(&CrdtKind::Expiry).expiring }
+        let held = self.held.count_in(database) as u64;
+        KeyCounts { keys: keys - held, expiring: counts(&CrdtKind::Expiry).expiring - held }
+    }
+
+    /// Must follow each change that may create or remove a key's entry of this kind.
+    #[inline]
+    pub(super) fn recount(&mut self, key: &[u8], crdt_kind: CrdtKind) {
+        if crdt_kind == CrdtKind::Patch || (crdt_kind == CrdtKind::String && self.has_patches()) {
+            self.patch_cache.remove(key);
+            let is_baseless = self.string_bytes(key).is_empty() && self.patches(key).is_some();
+            self.baseless.set(key, is_baseless);
+        }
+        if !self.held.is_empty() {
+            self.recount_held(key);
+        }
+    }
+
+    /// Whether or not it has expired.
+    pub(crate) fn has_value(&self, key: &[u8]) -> bool {
+        VALUE_KINDS.iter().any(|crdt_kind| self.table_of(*crdt_kind).get(key).is_some())
     }
 
     /// The databases with any state, in order.
@@ -181,12 +209,13 @@ impl MergedTable {
     }
 
     pub fn expiring(&self) -> usize {
-        self.table_of(CrdtKind::Expiry).expiring()
+        self.table_of(CrdtKind::Expiry).expiring() - self.held.count()
     }
 
     pub fn next_expiry_ms(&self) -> Option<u64> {
         let fields = self.table_of(CrdtKind::FieldExpiry).next_field_expiry_ms();
-        self.table_of(CrdtKind::Expiry).next_expiry_ms().into_iter().chain(fields).min()
+        let keys = self.table_of(CrdtKind::Expiry).next_expiry_ms().filter(|at_ms| *at_ms < HELD_OFFSET_MS);
+        keys.into_iter().chain(fields).min()
     }
 
     /// The id of the replica that set the key's latest deadline, or that of a field that expires first.
@@ -469,6 +498,9 @@ impl MergedTable {
                 let is_expiry = crdt_kind == CrdtKind::Expiry;
                 let expire_at_ms = is_expiry.then(|| key_expiry::check_at_ms(element)).flatten();
                 table.put(&Entry { key, value: ValueRef::String(&bytes), expire_at_ms });
+                if expire_at_ms >= Some(HELD_OFFSET_MS) {
+                    self.recount_held(key);
+                }
             }
             Some(kind) if !element.is_absent() => {
                 let is_expiry = crdt_kind == CrdtKind::FieldExpiry;
@@ -576,16 +608,20 @@ impl MergedTable {
     pub fn load(&mut self, crdt_kind: CrdtKind, slice: &[u8]) -> Result<(), Malformed> {
         self.expiry_cache = ExpiryCache::default();
         let (table, mut large) = (&mut self.tables[crdt_kind as usize], Vec::new());
-        // Strings are loaded before patches.
-        let mut patched = Vec::new();
+        // Values are loaded before expiries, and strings before patches.
+        let mut uncounted = Vec::new();
         table.load_whole(slice, |entry| {
-            patched.extend((crdt_kind == CrdtKind::Patch).then(|| entry.key_bytes()));
+            let is_held = entry.expire_at_ms >= Some(HELD_OFFSET_MS);
+            uncounted.extend((crdt_kind == CrdtKind::Patch || is_held).then(|| entry.key_bytes()));
             self.summaries.remove(crdt_kind, entry.key);
             large.extend((entry.value.bytes() >= SUMMARIZED_BYTES).then(|| entry.key_bytes()));
             check(crdt_kind, entry)
         })?;
         large.iter().for_each(|key| self.summaries.build(crdt_kind, key, table));
-        patched.iter().for_each(|key| self.recount(key, crdt_kind));
+        for key in &uncounted {
+            self.recount(key, crdt_kind);
+            self.recount_held(key);
+        }
         Ok(())
     }
 
@@ -619,7 +655,7 @@ impl MergedTable {
 
     /// The key at `rank` modulo the number of keys.
     pub(crate) fn key_at_rank(&self, rank: u64) -> Option<&[u8]> {
-        let mut remaining = rank.checked_rem(self.len() as u64)?;
+        let mut remaining = rank.checked_rem(self.stored_len() as u64)?;
         for crdt_kind in CrdtKind::VISIBLE {
             let table = self.table_of(crdt_kind);
             match remaining.checked_sub(table.len() as u64) {

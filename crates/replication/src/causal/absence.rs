@@ -28,6 +28,10 @@ pub(super) struct Absence {
     pruned_bytes: usize,
     /// The applied vector at the time when the last exclusion ended.
     all_active_since: Option<VersionVector>,
+    /// The peers that are silent or stalled.
+    absent: Vec<NodeId>,
+    /// The applied vector when the last of them became so.
+    absent_since: VersionVector,
 }
 
 impl Absence {
@@ -59,6 +63,31 @@ impl Causal {
         self.absence.merges_states |= !planted!(self.options, Bug::FilledReplicasNotMerged);
     }
 
+    pub(super) fn track_absence(&mut self, now: Now) {
+        if now.time < self.absence.started_at + REPLICA_SILENT_AFTER {
+            return;
+        }
+        let absent = self.peers.iter().filter(|(node, peer)| self.is_absent(**node, peer, now));
+        let absent = Vec::from_iter(absent.map(|(node, _)| *node));
+        if absent.iter().any(|node| !self.absence.absent.contains(node)) {
+            self.absence.absent_since.clone_from(&self.vector);
+        }
+        self.absence.absent = absent;
+    }
+
+    fn is_absent(&self, node: NodeId, peer: &Peer, now: Now) -> bool {
+        !peer.is_live(REPLICA_SILENT_AFTER, now) || self.is_stalled(node, peer, now)
+    }
+
+    pub fn absent_peers(&self) -> &[NodeId] {
+        &self.absence.absent
+    }
+
+    /// While peers are absent: the mutations that were applied before the last one left.
+    pub fn absent_since(&self) -> Option<&VersionVector> {
+        (!self.absence.absent.is_empty()).then_some(&self.absence.absent_since)
+    }
+
     pub(super) fn merges_states(&self) -> bool {
         self.absence.merges_states
     }
@@ -88,7 +117,7 @@ impl Causal {
             return None;
         }
         let is_skipped = |node: NodeId, peer: &Peer| {
-            let is_absent = !peer.is_live(REPLICA_SILENT_AFTER, now) || self.is_stalled(node, peer, now);
+            let is_absent = self.is_absent(node, peer, now);
             let needs_state = peer.has_reported && !peer.durable.includes(&self.retained.base);
             is_absent && !self.repairs.is_sending_to(node) && (is_over || needs_state)
         };

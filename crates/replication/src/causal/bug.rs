@@ -94,6 +94,8 @@ consort_core::enum_with_all! {
         FilledReplicasNotMerged,
         /// Patches are folded into a string that a concurrent write may still hide.
         FoldedBeforeStable,
+        /// A majority deletes an expired key that an absent replica may have renewed.
+        RenewalsNotAwaited,
         /// Writes use the merge rules of cluster version 4 before it is active.
         NewRulesBeforeUpgrade,
         /// Writes keep the merge rules of cluster version 3.

@@ -546,6 +546,7 @@ impl Causal {
         self.repair(now);
         self.clock.advance(now.time);
         self.run_anti_entropy(now);
+        self.track_absence(now);
         if self.may_truncate() {
             self.track_exposure(now);
         }

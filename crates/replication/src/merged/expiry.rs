@@ -8,6 +8,9 @@
 //! only keys that the unreachable replicas cannot have seen: it polls the reachable ones for what they have
 //! sent to those.
 //!
+//! A replica outside that majority may have renewed the key too. Unless it cannot have seen the key, the
+//! content is therefore only *held*, and `held` deletes it later.
+//!
 //! Expiry follows the median clock, so a single wrong clock deletes nothing.
 //!
 //! The replica that last set a key's expiry deletes it; the others do so later if it does not. Hash
@@ -17,17 +20,19 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use consort_core::{NodeId, Now, Time};
+use consort_core::{NodeId, Now, Time, planted};
 use consort_data::crdt::{Change, VersionVector};
-use consort_data::prepare::merged::{purge_changes, purge_field_changes};
+use consort_data::prepare::merged::{hold_change, purge_changes, purge_field_changes};
 use consort_data::table::ExpiryCursor;
 use consort_data::{Counts, events};
 
 use super::Replica;
-use crate::causal::{Causal, PollReplies, PollReply};
+use crate::causal::{Bug, Causal, PollReplies, PollReply};
 use crate::contract::outbox::Outbox;
+use crate::model::replica_set::ReplicaSet;
+use crate::model::version::Version;
 
-const EXPIRY_BATCH: usize = 512;
+pub(super) const EXPIRY_BATCH: usize = 512;
 /// The delay, per rank, before this replica deletes a key that another replica should have deleted.
 const EXPIRE_FOR_OTHERS_MS: u64 = 5_000;
 /// This long after its expiry time, a key has expired by every replica's clock, and their earlier changes to
@@ -39,8 +44,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(super) struct ExpiryState {
-    /// All extensions of keys that expired by this time have been applied here.
+    /// A majority's extensions of keys that expired by this time have been applied here.
     settled_ms: u64,
+    /// Likewise for all members.
+    confirmed_ms: u64,
     round: Option<ExpiryRound>,
     round_started_at: Option<Time>,
     poll: Option<ExpiryPoll>,
@@ -54,10 +61,38 @@ pub(super) struct ExpiryState {
 
 /// A quorum round for all keys that expired by `until_ms`.
 #[derive(Debug)]
-struct ExpiryRound {
+pub(super) struct ExpiryRound {
     number: u64,
-    until_ms: u64,
+    pub until_ms: u64,
     replies: BTreeMap<NodeId, VersionVector>,
+}
+
+impl ExpiryRound {
+    pub fn start(causal: &mut Causal, until_ms: u64) -> ExpiryRound {
+        ExpiryRound { number: causal.start_quorum_round(), until_ms, replies: BTreeMap::new() }
+    }
+
+    pub fn resend(&self, causal: &mut Causal) {
+        causal.resend_quorum_query(self.number, |node| !self.replies.contains_key(&node));
+    }
+
+    /// Returns true if any of them answers this round, as a reply to a later round does.
+    pub fn on_replies(&mut self, replies: &[(NodeId, u64, VersionVector)]) -> bool {
+        let mut is_answered = false;
+        for (node, _, vector) in replies.iter().filter(|(_, number, _)| *number >= self.number) {
+            self.replies.entry(*node).or_insert_with(|| vector.clone());
+            is_answered = true;
+        }
+        is_answered
+    }
+
+    /// The number of other members whose replies list only mutations that are applied here.
+    pub fn applied(&self, causal: &Causal, replica_set: &ReplicaSet) -> usize {
+        let is_applied = |(node, vector): &(&NodeId, &VersionVector)| {
+            replica_set.members.contains_key(node) && causal.vector().includes(vector)
+        };
+        self.replies.iter().filter(is_applied).count()
+    }
 }
 
 #[derive(Debug)]
@@ -87,7 +122,13 @@ impl ExpiryState {
         }
         let is_old = |at: Time| at + POLL_INTERVAL + causal.round_trip() <= now.time;
         let is_stuck = self.round.is_some() && self.round_started_at.is_some_and(is_old);
-        if is_stuck && self.poll_started_at.is_none_or(is_old) && causal.tracks_absent_peer() {
+        if is_stuck && self.poll_started_at.is_none_or(is_old) {
+            self.start_poll(causal, now_ms, now);
+        }
+    }
+
+    fn start_poll(&mut self, causal: &mut Causal, now_ms: u64, now: Now) {
+        if causal.tracks_absent_peer() {
             self.poll_started_at = Some(now.time);
             let number = causal.start_poll();
             self.poll = Some(ExpiryPoll { number, until_ms: now_ms, replies: PollReplies::new() });
@@ -95,14 +136,31 @@ impl ExpiryState {
     }
 
     pub fn on_replies(&mut self, replies: &[(NodeId, u64, VersionVector)]) {
-        let Some(round) = &mut self.round else { return };
-        for (node, number, vector) in replies {
-            // A reply to a later round also answers earlier ones.
-            if *number >= round.number {
-                round.replies.entry(*node).or_insert_with(|| vector.clone());
-                self.scan_at = Time::default();
-            }
+        if self.round.as_mut().is_some_and(|round| round.on_replies(replies)) {
+            self.scan_at = Time::default();
         }
+    }
+
+    /// Whether the round should wait a little longer for the replies that make holding keys unnecessary.
+    fn awaits_more(&self, round: &ExpiryRound, causal: &Causal, now: Now) -> bool {
+        self.unexposed.as_ref().is_none_or(|(_, until_ms)| *until_ms < round.until_ms)
+            && self
+                .round_started_at
+                .is_some_and(|at| now.time < at + (RETRY_INTERVAL + causal.round_trip()) * 2)
+    }
+
+    /// Whether a renewal of this expired key may still arrive.
+    fn may_be_renewed(&self, key: &[u8], causal: &Causal, replica_set: &ReplicaSet) -> bool {
+        let at_ms = causal.table().expire_at_ms(key).unwrap_or(0);
+        let exposed = match &self.unexposed {
+            // Such a group has no polls.
+            _ if replica_set.leaderless.is_some() => causal.absent_since(),
+            Some((exposed, until_ms)) if at_ms <= *until_ms => Some(exposed),
+            _ => None,
+        };
+        at_ms > self.confirmed_ms
+            && !causal.is_unshared(key)
+            && !exposed.is_some_and(|exposed| causal.table().is_newer_than(key, exposed))
     }
 
     /// Returns true if a pending or finished round covers expiry times after `now_ms`.
@@ -122,17 +180,19 @@ impl Replica {
         (now.time + Duration::from_millis(wait_ms.clamp(5, 60_000))).max(self.expiry.scan_at)
     }
 
+    pub(super) fn may_purge(&self, outbox: &Outbox) -> bool {
+        let may_have_drained_feeds =
+            !self.feeds.is_empty() && self.seal() > outbox.locations.keyspaces_numbered;
+        !self.disk_full && !outbox.is_paused && self.is_serving() && !may_have_drained_feeds
+    }
+
     pub(super) fn expire_due(&mut self, now: Now, outbox: &mut Outbox) {
         let now_ms = self.now_ms(now).saturating_sub(MARGIN_MS);
         if self.expiry.is_ahead_of(now_ms) {
             // The clock was wrong and has gone back.
             self.expiry = ExpiryState::default();
         }
-        if self.disk_full || outbox.is_paused || !self.is_serving() || now.time < self.expiry.scan_at {
-            return;
-        }
-        if !self.feeds.is_empty() && self.seal() > outbox.locations.keyspaces_numbered {
-            // The feeds may have been drained already.
+        if now.time < self.expiry.scan_at || !self.may_purge(outbox) {
             return;
         }
         // Fast path: this runs on every batch, and usually nothing has expired.
@@ -146,17 +206,24 @@ impl Replica {
         let strict = self.replica_set.leaderless.filter(|options| options.is_strict(members) == Some(true));
         let asked = strict.map_or(0, |_| self.replica_set.needed(self.replica_set.covering_quorum()));
         let others_needed = asked.max(members / 2 + 1) - 1;
+        let holds = strict.is_none()
+            && others_needed + 1 < members
+            && outbox.locations.version >= Version::V5
+            && !planted!(self.options, Bug::RenewalsNotAwaited);
         let Some(causal) = &mut self.causal else { return };
         self.expiry.poll_without_majority(causal, now_ms, now);
         let table = causal.table();
         if let Some(round) = &self.expiry.round {
-            let is_applied = |(node, vector): &(&NodeId, &VersionVector)| {
-                self.replica_set.members.contains_key(node) && causal.vector().includes(vector)
-            };
+            let applied = round.applied(causal, &self.replica_set);
+            let is_by_all = applied >= causal.peer_count();
+            let waits = holds && !is_by_all && self.expiry.awaits_more(round, causal, now);
             // A replica that has just started and has no peer clocks yet may have started the round too
             // early.
             let knows_time = causal.median_clock().has_peers();
-            if knows_time && round.replies.iter().filter(is_applied).count() >= others_needed {
+            if knows_time && applied >= others_needed && !waits {
+                if is_by_all {
+                    self.expiry.confirmed_ms = round.until_ms;
+                }
                 self.expiry.settled_ms = round.until_ms;
                 (self.expiry.round, self.expiry.scan_position) = (None, None);
             }
@@ -205,22 +272,29 @@ impl Replica {
         });
         let expired_keys = gone.clone().count() as u32;
         let mut notifications = events::expired(gone, filter);
+        for change in changes.iter_mut().filter(|_| holds) {
+            if let Change::Clear { key, .. } = change
+                && self.expiry.may_be_renewed(key, causal, &self.replica_set)
+                && let Some(hold) = hold_change(key, table)
+            {
+                *change = hold;
+            }
+        }
         let fields = purge_field_changes(&hashes, table, dot, filter);
         changes.extend(fields.changes);
         notifications.extend(fields.events);
         if !open.is_empty() {
             match &mut self.expiry.round {
-                Some(round) => {
-                    let replies = &round.replies;
-                    causal.resend_quorum_query(round.number, |node| !replies.contains_key(&node));
-                }
+                Some(round) => round.resend(causal),
                 // Rate-limit the rounds, because keys may expire continuously.
                 None if self.expiry.round_started_at.is_some_and(|at| now.time < at + RETRY_INTERVAL) => {}
                 None => {
                     self.expiry.round_started_at = Some(now.time);
-                    let number = causal.start_quorum_round();
-                    self.expiry.round =
-                        Some(ExpiryRound { number, until_ms: now_ms, replies: BTreeMap::new() });
+                    // The poll goes first, so that its replies are here when the round's are.
+                    if holds {
+                        self.expiry.start_poll(causal, now_ms, now);
+                    }
+                    self.expiry.round = Some(ExpiryRound::start(causal, now_ms));
                 }
             }
         }

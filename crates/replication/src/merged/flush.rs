@@ -103,8 +103,10 @@ fn is_flush(call: &Call) -> bool {
 /// The database to flush in steps, if the call is a flush of many keys.
 pub(super) fn large_flush(call: &Call, prepared: &Prepared, table: &MergedTable) -> Option<u16> {
     let (database, keys) = match prepared.mutation.as_ref().filter(|_| is_flush(call))?.operations().next()? {
-        Ok(Operation::FlushDatabase { database }) => (database, table.counts_in(database).keys as usize),
-        Ok(Operation::Flush) => (database::ALL, table.len()),
+        Ok(Operation::FlushDatabase { database }) => {
+            (database, table.counts_in(database).keys as usize + table.held_count_in(database))
+        }
+        Ok(Operation::Flush) => (database::ALL, table.len() + table.held_count()),
         _ => return None,
     };
     (keys > ATOMIC_KEYS).then_some(database)

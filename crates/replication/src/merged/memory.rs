@@ -64,7 +64,7 @@ impl Replica {
         self.causal.as_mut()?.defragment(from, defrag)
     }
 
-    fn memory_pressure(&self, outbox: &Outbox) -> Option<(NodeId, MemoryUsage)> {
+    pub(super) fn memory_pressure(&self, outbox: &Outbox) -> Option<(NodeId, MemoryUsage)> {
         if outbox.memory.is_empty() {
             return None;
         }

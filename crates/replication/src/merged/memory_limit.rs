@@ -39,3 +39,9 @@ pub(super) fn admit(call: &Call, prepared: &Prepared, outbox: &mut Outbox) -> Op
     }
     refusal
 }
+
+/// Whether the key's keyspace has used nine tenths of its limit.
+pub(super) fn is_nearly_full(key: &[u8], outbox: &Outbox) -> bool {
+    longest_prefix(&outbox.locations.memory_limits, key)
+        .is_some_and(|(prefix, limit)| outbox.headroom.is_below(prefix, limit.max_bytes / 10))
+}

@@ -21,6 +21,7 @@ mod flush;
 mod fold;
 mod former_copies;
 mod freshness;
+mod held;
 mod history;
 mod keyspace_move;
 pub mod leaderless;
@@ -44,6 +45,7 @@ use self::escrow::EscrowWaits;
 use self::expiry::ExpiryState;
 use self::feed::Feeds;
 use self::freshness::Freshness;
+use self::held::HeldKeys;
 use self::keyspace_move::KeyspaceMove;
 use self::leaderless::quorum::Rounds;
 use self::leaderless::sloppy::FallbackSelection;
@@ -92,6 +94,7 @@ pub(crate) struct Replica {
     rounds: Rounds,
     freshness: Freshness,
     expiry: ExpiryState,
+    held: HeldKeys,
     folding: fold::Folding,
     sloppy: FallbackSelection,
     localities: Localities,
@@ -144,6 +147,7 @@ impl Replica {
             rounds: Rounds::default(),
             freshness: Freshness::default(),
             expiry: ExpiryState::default(),
+            held: HeldKeys::default(),
             folding: Default::default(),
             sloppy: FallbackSelection::default(),
             localities: Localities::default(),
@@ -185,6 +189,7 @@ impl Replica {
             self.membership.on_members_changed(replica_set.version);
             self.freshness.discard_polls();
             self.expiry.discard_poll();
+            self.held = HeldKeys::default();
         }
         self.rounds.invalidate_reachability();
         if self
@@ -365,6 +370,7 @@ impl Replica {
             .min(self.sloppy.wake_at())
             .min(self.keyspace_move.wake_at())
             .min(self.feeds.wake_at())
+            .min(self.held.wake_at())
             .min(self.folding.wake_at())
             .min(self.tap.as_deref().map_or(Time::NEVER, Tap::wake_at))
             .min(self.membership.wake_at())
@@ -390,6 +396,7 @@ impl Replica {
             self.finish_tap(now, outbox);
         }
         self.expire_due(now, outbox);
+        self.purge_held(now, outbox);
         self.fold_patches(now, outbox);
         self.resume_parked(now, outbox);
         self.finish_keyspace_move(now, outbox);

@@ -93,6 +93,10 @@ impl Headroom {
         ))
     }
 
+    pub fn is_below(&self, prefix: &[u8], bytes: u64) -> bool {
+        self.0.get(prefix).is_some_and(|headroom| headroom.saturating_sub_unsigned(bytes) < 0)
+    }
+
     pub fn deduct(&mut self, prefix: &[u8], bytes: u64) {
         if let Some(headroom) = self.0.get_mut(prefix) {
             *headroom = headroom.saturating_sub_unsigned(bytes);

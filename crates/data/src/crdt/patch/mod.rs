@@ -10,10 +10,8 @@ mod fold;
 mod span;
 mod watched;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use bytes::Bytes;
 pub(super) use cache::Cache;
 pub use fold::{FoldLimits, folded_value};
 use span::REGISTER_CLASS;
@@ -25,7 +23,7 @@ use super::view::value_of;
 use super::{CrdtKind, Dot, HybridTime, MergedTable, Version, element};
 use crate::collection::{CollectionRef, Content, Element as Stored};
 use crate::entry::ValueRef;
-use crate::{database, sketch};
+use crate::sketch;
 
 /// From this number on, a string's patches are not handled one by one where that can be avoided.
 pub(crate) const MANY_PATCHES: usize = if cfg!(test) { 6 } else { 256 };
@@ -180,24 +178,6 @@ impl<'a> PatchSet<'a> {
     }
 }
 
-/// The strings that consist only of patches, because their base was deleted concurrently. By database.
-#[derive(Debug, Default)]
-pub(super) struct Baseless(BTreeMap<u16, BTreeSet<Bytes>>);
-
-impl Baseless {
-    pub fn count(&self) -> usize {
-        self.0.values().map(BTreeSet::len).sum()
-    }
-
-    pub fn count_in(&self, database: u16) -> usize {
-        self.0.get(&database).map_or(0, BTreeSet::len)
-    }
-
-    pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
-        self.0.values().flatten().map(|key| &key[..])
-    }
-}
-
 impl MergedTable {
     pub fn has_patches(&self) -> bool {
         !self.table_of(CrdtKind::Patch).is_empty()
@@ -215,20 +195,6 @@ impl MergedTable {
     pub(crate) fn whole_string(&self, key: &[u8]) -> Vec<u8> {
         let base = value_of(CrdtKind::String, &self.element(key, CrdtKind::String, b"")).unwrap_or_default();
         self.patches(key).map(|patches| patches.whole(&base)).unwrap_or(base)
-    }
-
-    /// Must follow each change that may create or remove a key's entry of this kind.
-    #[inline]
-    pub(super) fn recount(&mut self, key: &[u8], crdt_kind: CrdtKind) {
-        if crdt_kind == CrdtKind::Patch || (crdt_kind == CrdtKind::String && self.has_patches()) {
-            self.patch_cache.remove(key);
-            let is_baseless = self.string_bytes(key).is_empty() && self.patches(key).is_some();
-            let keys = self.baseless.0.entry(database::number_of(key)).or_default();
-            match is_baseless {
-                true => keys.insert(Bytes::copy_from_slice(key)),
-                false => keys.remove(key),
-            };
-        }
     }
 }
 

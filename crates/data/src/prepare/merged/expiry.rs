@@ -37,6 +37,19 @@ pub fn purge_changes(keys: &[Bytes], table: &MergedTable, dot: Dot) -> Vec<Chang
     draft.changes
 }
 
+/// Replaces the deletion of a key in [`purge_changes`], if an absent replica may have renewed the key. `None`
+/// if there is nothing to hold. Needs cluster version 5.
+pub fn hold_change(key: &Bytes, table: &MergedTable) -> Option<Change> {
+    let (crdt_kind, at_ms) = (CrdtKind::Expiry, table.expire_at_ms(key).filter(|_| table.has_value(key))?);
+    let expiry = table.element(key, crdt_kind, b"");
+    let settings = expiry.versions().iter().map(|version| Setting::of(crdt_kind, version));
+    let ended = settings.filter(|setting| setting.at_ms == at_ms).min_by_key(|setting| setting.since_ms)?;
+    let with_string = ended.with_string && !table.hides_string(key);
+    let value = Setting { is_held: true, with_string, ..ended.repeated() }.encode(crdt_kind, true);
+    let (key, name, observed) = (key.clone(), Bytes::new(), Vec::new());
+    Some(Change::Put { key, crdt_kind, name, value, observed, rule: Rule::Always })
+}
+
 /// Removes some of the fields of these hashes that expired by the given times, and expiries that do not
 /// apply. The reply is null.
 pub fn purge_field_changes(

@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use consort_resp::Value;
 
-pub use self::expiry::{purge_changes, purge_field_changes};
+pub use self::expiry::{hold_change, purge_changes, purge_field_changes};
 use self::patches::PatchWrite;
 use crate::collection::{Field, Kind, Selector, block};
 use crate::counts::Counts;
@@ -235,7 +235,7 @@ impl Draft<'_> {
     /// Precedes a write to the key. One that `is_whole` clears the key itself.
     fn open(&mut self, key: &[u8], is_whole: bool) {
         let is_recreated = self.expired.remove(key);
-        if is_recreated {
+        if is_recreated && !self.table.is_held(key) {
             self.count_expired(key, self.now_ms);
         }
         if is_whole {

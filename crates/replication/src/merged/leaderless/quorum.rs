@@ -288,6 +288,7 @@ impl Replica {
         let Some(causal) = &mut self.causal else { return };
         let replies = causal.take_quorum_replies();
         self.expiry.on_replies(&replies);
+        self.held.on_replies(&replies);
         if let Some(tap) = &mut self.tap {
             tap.on_replies(&replies);
         }
