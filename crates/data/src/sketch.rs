@@ -49,6 +49,10 @@ impl Observation {
         Observation { register: hash as usize % REGISTERS, run: run as u8 }
     }
 
+    pub fn packed(self) -> [u8; 3] {
+        pack_register(self.register as u16, self.run)
+    }
+
     /// The byte offset and bit shift of the register in a dense string.
     fn offset(self) -> (usize, usize) {
         let bit = self.register * REGISTER_BITS;
@@ -129,17 +133,10 @@ pub(crate) fn raise_registers(value: &mut Vec<u8>, packed: &[u8]) {
     }
 }
 
-/// The registers in which `after` exceeds a sketch and its siblings. `None` if it has another header.
-pub(crate) fn raised_registers(
-    (before, siblings): (&[u8], &[Bytes]),
-    after: &[u8],
-) -> Option<Vec<(u16, u8)>> {
-    if before.get(..HEADER_BYTES) != after.get(..HEADER_BYTES) && siblings.is_empty() {
-        return None;
-    }
-    let (before, after) = (union(before, siblings).ok()?, Sketch::read(after).ok()?);
-    let runs = (0..).zip(after.registers).zip(before.registers);
-    Some(runs.filter(|((_, after), before)| after > before).map(|(raised, _)| raised).collect())
+/// Sorts [packed registers](pack_register), and keeps the highest value of each.
+pub(crate) fn keep_highest(registers: &mut Vec<[u8; 3]>) {
+    registers.sort_unstable_by_key(|&[high, low, run]| u32::from_be_bytes([0, high, low, !run]));
+    registers.dedup_by_key(|&mut [high, low, _]| (high, low));
 }
 
 impl Sketch {
@@ -163,6 +160,12 @@ impl Sketch {
         let is_higher = observation.run > *register;
         *register = observation.run.max(*register);
         is_higher
+    }
+
+    /// The [packed registers](pack_register) in which it exceeds `other`.
+    pub fn raised_above(&self, other: &Sketch) -> Vec<[u8; 3]> {
+        let runs = (0..).zip(&self.registers).zip(&other.registers);
+        runs.filter(|((_, own), other)| own > other).map(|((at, run), _)| pack_register(at, *run)).collect()
     }
 
     pub fn join(&mut self, other: &Sketch) {
@@ -206,8 +209,13 @@ impl Sketch {
 
     /// Returns `None` if the sparse form would be too long or cannot encode a register.
     fn write_sparse(&self) -> Option<Vec<u8>> {
-        let mut bytes = Vec::new();
-        for same in self.registers.chunk_by(|one, next| one == next) {
+        let (mut bytes, mut rest) = (Vec::new(), &self.registers[..]);
+        while let Some(&first) = rest.first() {
+            // Most registers are in long runs of zeros.
+            let zeros = 8 * rest.as_chunks::<8>().0.iter().take_while(|eight| **eight == [0; 8]).count();
+            let same;
+            (same, rest) =
+                rest.split_at(zeros + rest[zeros..].iter().take_while(|run| **run == first).count());
             match same[0] {
                 0 if same.len() <= 64 => bytes.push((same.len() - 1) as u8),
                 0 => bytes.extend_from_slice(&(0x4000 | (same.len() - 1) as u16).to_be_bytes()),

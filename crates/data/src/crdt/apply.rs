@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::change::Block;
 use super::element::{self, CausalContext, Element, HybridTime, ObservedContribution};
+use super::patch::Prune;
 use super::table::{MergedTable, read};
 use super::{Change, CrdtKind, CrdtMutation, Dot, Rule, VersionVector};
 use crate::collection::Digest;
@@ -58,9 +59,19 @@ impl MergedTable {
                 {
                     continue;
                 }
-                Change::Fold { key, base, ranges, registers, .. } => {
-                    self.apply_fold(key.as_ref(), *base, (ranges.as_ref(), registers.as_ref()), context)
+                Change::Prune { key, .. } if !is_new(CrdtKind::Patch, key.as_ref()) => continue,
+                Change::Prune { key, stable, kept } => {
+                    self.apply_prune(key.as_ref(), Prune { context, stable, kept: kept.as_ref() })
                 }
+                Change::Fold { key, crdt_kind: CrdtKind::Patch, name, .. } => {
+                    let (key, name) = (key.as_ref(), name.as_ref());
+                    let mut element = self.element(key, CrdtKind::Patch, name);
+                    element.apply_change(context, time, change);
+                    self.unnoticed(key, |table| table.store(key, CrdtKind::Patch, name, &element));
+                }
+                Change::Fold { key, base, ranges, registers, .. } => self.unnoticed(key.as_ref(), |table| {
+                    table.apply_fold(key.as_ref(), *base, (ranges.as_ref(), registers.as_ref()), context)
+                }),
                 Change::Put { key, crdt_kind, name, .. } => {
                     let (key, name) = (key.as_ref(), name.as_ref());
                     let mut element = remainder.take().unwrap_or_else(|| self.element(key, *crdt_kind, name));

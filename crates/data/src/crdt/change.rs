@@ -10,16 +10,17 @@
 //! 6 Put     as 1, then a rule (1 byte)
 //! 7 Remove  as 2, then a count, and for each spared write: origin, counter
 //! 8 Fold    key block, kind (1 byte), name block, base origin, base counter, ranges block, registers block
+//! 9 Prune   key block, vector, kept block
 //! observed  count, for each: origin, last, total
 //! vector    count, for each: origin, counter
 //! ```
 //! Numbers are varints, a *block* is a varint length followed by that many bytes, and an amount is two
-//! varints (see `element`). The tags from 6 on need cluster version 4.
+//! varints (see `element`). The tags from 6 on need cluster version 4, and 9 needs version 5.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::element::{CounterIncrement, HybridTime, ObservedContribution, put_amount, read_amount};
-use super::{CrdtKind, Dot, Rule, VersionVector, lifetime};
+use super::{CrdtKind, Dot, Rule, VersionVector, lifetime, patch};
 use crate::collection::Kind;
 use crate::errors::Malformed;
 use crate::varint::{self, Reader};
@@ -38,6 +39,7 @@ const EDIT: u8 = 5;
 const PUT_WITH_RULE: u8 = 6;
 const REMOVE_SPARING: u8 = 7;
 const FOLD: u8 = 8;
+const PRUNE: u8 = 9;
 
 /// `observed` records how much of each origin's increments the writer had observed. Borrowed bytes
 /// (`Change<&[u8]>`) halve the time to scan hundreds of thousands of changes.
@@ -80,7 +82,8 @@ pub enum Change<B = Bytes> {
         ranges: B,
         observed: Vec<ObservedContribution>,
     },
-    /// Revises the version `base` of a string, if it still exists (see `patch`).
+    /// Revises the version `base` of a string, if it still exists (see `patch`). For a layer, the ranges
+    /// are its whole new value.
     Fold {
         key: B,
         crdt_kind: CrdtKind,
@@ -88,6 +91,12 @@ pub enum Change<B = Bytes> {
         base: Dot,
         ranges: B,
         registers: B,
+    },
+    /// Removes the key's patches that `stable` covers, apart from those in `kept` (see `patch`).
+    Prune {
+        key: B,
+        stable: Box<VersionVector>,
+        kept: B,
     },
 }
 
@@ -129,6 +138,7 @@ impl Change {
             }
             Change::Remove { name, .. } | Change::Add { name, .. } => name.len(),
             Change::Clear { .. } => 0,
+            Change::Prune { kept, .. } => kept.len(),
             Change::Fold { ranges, registers, .. } => ranges.len() + registers.len(),
         };
         8 + self.key().len() + payload
@@ -142,6 +152,7 @@ impl Change {
                 key.len() + name.len() + value.len() + 32 * observed.len()
             }
             Change::Remove { key, name, observed, .. } => key.len() + name.len() + 32 * observed.len(),
+            Change::Prune { key, kept, .. } => key.len() + kept.len() + 32,
             Change::Add { key, name, .. } => key.len() + name.len(),
             Change::Fold { key, ranges, registers, .. } => key.len() + ranges.len() + registers.len(),
             Change::Clear { key, observed } => {
@@ -198,6 +209,9 @@ impl<B> Change<B> {
                 ranges: convert(ranges),
                 registers: convert(registers),
             },
+            Change::Prune { key, stable, kept } => {
+                Change::Prune { key: convert(key), stable: stable.clone(), kept: convert(kept) }
+            }
         }
     }
 
@@ -209,11 +223,11 @@ impl<B> Change<B> {
             | Change::Edit { crdt_kind, name, .. }
             | Change::Fold { crdt_kind, name, .. }
             | Change::Add { crdt_kind, name, .. } => Some((*crdt_kind, name)),
-            Change::Clear { .. } => None,
+            Change::Clear { .. } | Change::Prune { .. } => None,
         }
     }
 
-    pub(super) fn crdt_kind(&self) -> Option<CrdtKind> {
+    pub fn crdt_kind(&self) -> Option<CrdtKind> {
         self.element().map(|(crdt_kind, _)| crdt_kind)
     }
 
@@ -230,6 +244,7 @@ impl<B> Change<B> {
             | Change::Clear { key, .. }
             | Change::Edit { key, .. }
             | Change::Fold { key, .. }
+            | Change::Prune { key, .. }
             | Change::Add { key, .. } => key,
         }
     }
@@ -263,6 +278,14 @@ impl CrdtMutation {
             tag_of(change) >= PUT_WITH_RULE
                 || change.crdt_kind() == Some(CrdtKind::Patch)
                 || matches!(change, Change::Put { crdt_kind, value, .. } if lifetime::is_extended(*crdt_kind, value))
+        })
+    }
+
+    pub fn needs_version_5(&self) -> bool {
+        self.changes.iter().any(|change| match change {
+            Change::Prune { .. } => true,
+            Change::Put { crdt_kind: CrdtKind::Expiry, value, .. } => lifetime::is_held(value),
+            _ => matches!(change.element(), Some((CrdtKind::Patch, name)) if patch::is_layer(name)),
         })
     }
 
@@ -302,6 +325,7 @@ fn tag_of<B>(change: &Change<B>) -> u8 {
         Change::Add { .. } => ADD,
         Change::Edit { .. } => EDIT,
         Change::Fold { .. } => FOLD,
+        Change::Prune { .. } => PRUNE,
     }
 }
 
@@ -333,6 +357,10 @@ pub(super) fn write_change<B: AsRef<[u8]>>(change: &Change<B>, with_key: bool, o
             write_dot(*base, out);
             block(ranges.as_ref(), out);
             block(registers.as_ref(), out);
+        }
+        Change::Prune { stable, kept, .. } => {
+            stable.write(out);
+            block(kept.as_ref(), out);
         }
         Change::Clear { observed, .. } => {
             varint::put(out, observed.len() as u64);
@@ -396,6 +424,10 @@ pub(super) fn read_change<'a, B: Block<'a>>(
         Some(key) => key.clone(),
         None => B::from_slice(reader.block()?, buffer),
     };
+    if tag == PRUNE {
+        let stable = Box::new(VersionVector::read(reader)?);
+        return Ok(Change::Prune { key, stable, kept: B::from_slice(reader.block()?, buffer) });
+    }
     if tag == CLEAR {
         let mut observed = Vec::new();
         for _ in 0..reader.varint()? {
@@ -407,6 +439,7 @@ pub(super) fn read_change<'a, B: Block<'a>>(
     let crdt_kind = CrdtKind::from_number(reader.byte()?)?;
     let name = reader.block()?;
     crdt_kind.check_name(name)?;
+    let is_layer = crdt_kind == CrdtKind::Patch && patch::is_layer(name);
     let name = B::from_slice(name, buffer);
     match tag {
         PUT | PUT_WITH_RULE => {
@@ -438,7 +471,7 @@ pub(super) fn read_change<'a, B: Block<'a>>(
                 addition: CounterIncrement { first, before, amount, total },
             })
         }
-        EDIT | FOLD if crdt_kind == CrdtKind::String => {
+        EDIT | FOLD if crdt_kind == CrdtKind::String || (tag == FOLD && is_layer) => {
             let (base, ranges) = (read_dot(reader)?, reader.block()?);
             super::edit::check_ranges(ranges)?;
             let ranges = B::from_slice(ranges, buffer);

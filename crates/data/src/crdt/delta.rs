@@ -26,6 +26,7 @@ use super::delta_codec::{DeltaEntryReader, DeltaEntryWriter};
 use super::element::{CausalContext, ObservedContribution};
 #[cfg(test)]
 use super::element::{Fault, fault};
+use super::patch::Prune;
 use super::{Change, CrdtKind, CrdtMutation, Dot, HybridTime, VersionVector};
 use crate::collection::{Kind, compact};
 use crate::table::{Position, position_of};
@@ -147,7 +148,7 @@ impl<B> DeltaEntry<B> {
             | Change::Edit { observed, .. }
             | Change::Remove { observed, .. } => !observed.is_empty(),
             Change::Clear { observed, .. } => !observed.is_empty(),
-            Change::Add { .. } | Change::Fold { .. } => false,
+            Change::Add { .. } | Change::Fold { .. } | Change::Prune { .. } => false,
         }
     }
 
@@ -179,7 +180,7 @@ impl<B> DeltaEntry<B> {
                 let observed: Vec<_> = observed.filter(|(.., observed)| !observed.is_empty()).collect();
                 (!observed.is_empty()).then_some(Change::Clear { key: key.clone(), observed })?
             }
-            Change::Add { .. } | Change::Fold { .. } => return None,
+            Change::Add { .. } | Change::Fold { .. } | Change::Prune { .. } => return None,
         };
         Some(self.with(change))
     }
@@ -243,6 +244,16 @@ impl DeltaEntry {
     fn supersede(&mut self, earlier: &DeltaEntry) -> bool {
         match (&mut self.change, &earlier.change) {
             (Change::Remove { spared, .. }, _) if !spared.is_empty() => return false,
+            (Change::Prune { stable, kept, .. }, change) => {
+                let context = CausalContext { dot: self.dot, vector: &self.vector };
+                return Prune { context, stable, kept }.supersedes(earlier.dot, change);
+            }
+            // No later removal lists the contributions that it has removed.
+            (_, Change::Prune { .. }) => return false,
+            (
+                Change::Fold { crdt_kind: CrdtKind::Patch, name, base, .. },
+                Change::Fold { name: earlier_name, base: earlier_base, .. },
+            ) if (&*name, &*base) == (earlier_name, earlier_base) => {}
             (
                 Change::Put { crdt_kind, name, observed, .. }
                 | Change::Edit { crdt_kind, name, observed, .. }
@@ -283,7 +294,7 @@ impl DeltaEntry {
             Change::Clear { observed, .. } => {
                 observed.iter().map(|(crdt_kind, name, observed)| (*crdt_kind, name, &observed[..])).collect()
             }
-            Change::Add { .. } | Change::Fold { .. } => Vec::new(),
+            Change::Add { .. } | Change::Fold { .. } | Change::Prune { .. } => Vec::new(),
         }
     }
 
@@ -502,7 +513,7 @@ fn add(entries: &mut Vec<DeltaEntry>, mut entry: DeltaEntry) {
     }
     let last_unobserved = unobserved.values().max();
     let is_depended_on = |index: usize, earlier: &DeltaEntry| match &earlier.change {
-        Change::Add { .. } | Change::Fold { .. } => false,
+        Change::Add { .. } | Change::Fold { .. } | Change::Prune { .. } => false,
         Change::Clear { .. } => last_unobserved > Some(&index),
         Change::Put { crdt_kind, name, .. }
         | Change::Edit { crdt_kind, name, .. }
@@ -533,7 +544,9 @@ fn add(entries: &mut Vec<DeltaEntry>, mut entry: DeltaEntry) {
     if let Change::Clear { observed, .. } = &mut entry.change {
         absorb_all(observed);
     }
-    entries.insert(place.unwrap_or(entries.len()), entry);
+    // A pruned contribution must be gone before its origin's next one begins.
+    let index = if matches!(entry.change, Change::Prune { .. }) { 0 } else { place.unwrap_or(entries.len()) };
+    entries.insert(index, entry);
 }
 
 /// Returns the last key of the batch.

@@ -17,7 +17,8 @@ use bytes::{BufMut, Bytes};
 use smallvec::SmallVec;
 
 use super::change::Block;
-use super::{Change, Dot, Rule, VersionVector, lifetime};
+use super::patch::Layer;
+use super::{Change, CrdtKind, Dot, Rule, VersionVector, edited_value, lifetime};
 use crate::errors::Malformed;
 use crate::varint::{self, Reader};
 
@@ -127,7 +128,11 @@ pub struct Contribution {
 }
 
 impl Contribution {
-    fn last_dot(&self) -> Dot {
+    pub(super) fn first_dot(&self) -> Dot {
+        Dot { origin: self.origin, counter: self.first }
+    }
+
+    pub(super) fn last_dot(&self) -> Dot {
         Dot { origin: self.origin, counter: self.last }
     }
 
@@ -381,7 +386,7 @@ impl Element {
 
     /// The first increment of each contribution.
     pub(super) fn first_increments(&self) -> impl Iterator<Item = Dot> {
-        self.contributions.iter().map(|one| Dot { origin: one.origin, counter: one.first })
+        self.contributions.iter().map(Contribution::first_dot)
     }
 
     /// The result of the mutations of two states, each given with its vector. `observed` is from their
@@ -447,7 +452,13 @@ impl Element {
             }
             Change::Remove { observed, spared, .. } => self.remove_sparing(context, observed, spared),
             Change::Add { addition: increment, .. } => self.add(context.dot, increment),
-            Change::Clear { .. } | Change::Edit { .. } | Change::Fold { .. } => {}
+            Change::Fold { crdt_kind: CrdtKind::Patch, base, ranges, .. } => {
+                if let Some(layer) = self.versions.iter_mut().find(|version| version.dot == *base) {
+                    (layer.value, layer.revision) = (edited_value(&[], ranges.as_ref()), context.dot.counter);
+                    layer.time = layer.time.max(Layer::read(&layer.value).time);
+                }
+            }
+            Change::Clear { .. } | Change::Edit { .. } | Change::Fold { .. } | Change::Prune { .. } => {}
         }
     }
 
@@ -520,9 +531,13 @@ pub(crate) fn versions_in(bytes: &[u8]) -> impl Iterator<Item = Version<&[u8]>> 
 
 /// The last increment of each contribution to an encoded element.
 pub(crate) fn last_increments_in(bytes: &[u8]) -> impl Iterator<Item = Dot> {
+    contributions_in(bytes).map(|contribution| contribution.last_dot())
+}
+
+pub(super) fn contributions_in(bytes: &[u8]) -> impl Iterator<Item = Contribution> {
     let mut reader = Reader::new(bytes);
     (0..reader.varint().unwrap_or_default()).for_each(|_| _ = read_version(&mut reader));
-    std::iter::from_fn(move || Some(Contribution::read(&mut reader).ok()?.last_dot()))
+    std::iter::from_fn(move || Contribution::read(&mut reader).ok())
 }
 
 /// The version of an encoded element that has neither siblings nor increments.

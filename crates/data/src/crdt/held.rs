@@ -1,6 +1,6 @@
 //! Held keys: expired keys whose content stays, because an absent replica may have renewed them in time.
 //!
-//! In place of the deletion, a replica repeats the expiry with a flag. For clients the key is then deleted: its
+//! Instead of deleting it, a replica repeats the expiry with a flag. For clients the key is then deleted: its
 //! event has been sent, and no count includes it. A renewal wins over that expiry as over any repeated one.
 
 use bytes::Bytes;

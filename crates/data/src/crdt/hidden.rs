@@ -1,12 +1,14 @@
 //! Finds the conflicts between different elements of a key: writes of different types, and overlapping
 //! patches.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 
-use super::patch::{Effect, Span};
+use super::patch::{Effect, Patch, Span, patched};
 use super::table::read;
 use super::view::value_of;
-use super::{Conflict, CrdtKind, Dot, HybridTime, MergedTable, Version, element};
+use super::{Conflict, CrdtKind, Dot, HybridTime, MergedTable, element};
 
 /// A hidden collection is listed with at most this many elements.
 const MAX_LISTED_ELEMENTS: usize = 16;
@@ -73,27 +75,61 @@ impl MergedTable {
         has_seen: &dyn Fn(Dot) -> bool,
         found: &mut Vec<Conflict>,
     ) -> Option<()> {
-        let span = Span::from_name(name).filter(|span| span.effect == Effect::Assign)?;
-        let winner = |stored| element::winner_among(element::versions_in(stored));
-        for other in self.patches(key)?.overlapping(span.range()).iter().filter(|other| other.span != span) {
-            let Some(version) = winner(other.stored).filter(|version| !has_seen(version.dot)) else {
-                continue;
-            };
-            let mut both =
-                [(span, winner(self.element_bytes(key, CrdtKind::Patch, name)?)?), (other.span, version)];
-            both.sort_by_key(|(_, version)| (version.time, version.dot));
-            let [(lost_span, lost), (won_span, won)] = both;
-            let (start, mut overwritten, mut left) =
-                (lost_span.bytes().start, lost.value.to_vec(), lost.value.to_vec());
-            won_span.assign(won.value, &mut overwritten, start);
-            lost_span.assign(&overwritten, &mut left, start);
-            if left != lost.value {
-                let stamps = [&lost, &won].map(|Version { dot, time, .. }| (*dot, *time));
-                found.push(Conflict::new(CrdtKind::Patch, [key, &lost_span.name(), lost.value], stamps));
+        let span =
+            Span::from_name(name).filter(|span| matches!(span.effect, Effect::Assign | Effect::Layer))?;
+        let patches = self.patches(key)?;
+        if patches.has_only_single_bits() {
+            return None;
+        }
+        let bits = match span.effect {
+            Effect::Layer => {
+                0..8 * patches.layers().filter(|one| one.span == span).map(|one| one.layer().len).max()?
             }
+            _ => span.range(),
+        };
+        let mut all = patches.overlapping(bits);
+        all.extend(patches.layers());
+        let read = |bytes| {
+            let base = element::winner_among(element::versions_in(self.string_bytes(key)));
+            patches.read(base.map_or(&[][..], |base| base.value), bytes)
+        };
+        let written = Vec::from_iter(all.iter().copied().filter(|own| own.span == span));
+        for other in all.iter().filter(|other| !other.span.is_counter() && !has_seen(other.stamp.1)) {
+            let written = written.iter().filter(|own| own.stamp.1.origin != other.stamp.1.origin);
+            found.extend(written.filter_map(|own| hidden_bits(key, &read, *own.min(other), *own.max(other))));
         }
         Some(())
     }
+}
+
+/// Of a layer, only the bytes from the first to the last hidden one are listed.
+fn hidden_bits(
+    key: &[u8],
+    read: &dyn Fn(Range<u64>) -> Vec<u8>,
+    lost: Patch<'_>,
+    won: Patch<'_>,
+) -> Option<Conflict> {
+    let single = [lost, won].into_iter().find(|patch| patch.span.effect == Effect::Assign);
+    let bytes = single.map_or(0..lost.layer().len, |patch| patch.span.bytes());
+    let visible = patched(&[], bytes.clone(), &mut [lost, won]);
+    let mut restored = visible.clone();
+    lost.assign(&mut restored, bytes.start);
+    let differs = || visible.iter().zip(&restored).map(|(one, other)| one != other);
+    let (first, last) = (differs().position(|is| is)?, differs().rposition(|is| is)?);
+    let (span, value) = match lost.span.effect {
+        Effect::Layer => {
+            let span = Span::of_bytes(bytes.start + first as u64, last + 1 - first);
+            let mut value = read(span.bytes());
+            lost.assign(&mut value, span.bytes().start);
+            (span, value)
+        }
+        _ => (lost.span, lost.value.to_vec()),
+    };
+    Some(Conflict::new(
+        CrdtKind::Patch,
+        [key, &span.name(), &value],
+        [lost, won].map(|one| (one.stamp.1, one.stamp.0)),
+    ))
 }
 
 impl Conflict {

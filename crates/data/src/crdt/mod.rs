@@ -67,7 +67,7 @@ pub use element::{Contribution, CounterIncrement, Element, HybridTime, ObservedC
 pub use fragments::SliceLoader;
 pub(crate) use intent::Intent;
 pub use intent::Rule;
-pub use patch::{FoldLimits, folded_value};
+pub use patch::{FoldLimits, Folder, folded_value};
 pub use recorders::{ChangedElement, ChangedKeys, Recorders};
 pub use table::MergedTable;
 pub use vector::{Dot, VersionVector};

@@ -75,6 +75,15 @@ impl MergedTable {
         }
     }
 
+    /// Runs a change that leaves the visible value as it is, so a change feed has nothing to report. In a
+    /// delta, however, it also stands for the writes that it has replaced.
+    pub(super) fn unnoticed(&mut self, key: &[u8], change: impl FnOnce(&mut Self)) {
+        let mut keys = self.recorders.keys.take();
+        change(self);
+        keys.iter_mut().filter(|keys| keys.has_delta).for_each(|keys| keys.push(key, None));
+        self.recorders.keys = keys;
+    }
+
     /// Precedes a change of the key's expiry.
     pub(super) fn record_deadline(&mut self, key: &[u8]) {
         if let (table, Recorders { keys: Some(keys), .. }) = self.table_and_recorders(CrdtKind::Expiry) {

@@ -184,7 +184,8 @@ impl MergedTable {
     pub(super) fn recount(&mut self, key: &[u8], crdt_kind: CrdtKind) {
         if crdt_kind == CrdtKind::Patch || (crdt_kind == CrdtKind::String && self.has_patches()) {
             self.patch_cache.remove(key);
-            let is_baseless = self.string_bytes(key).is_empty() && self.patches(key).is_some();
+            let is_baseless =
+                self.string_bytes(key).is_empty() && self.table_of(CrdtKind::Patch).get(key).is_some();
             self.baseless.set(key, is_baseless);
         }
         if !self.held.is_empty() {

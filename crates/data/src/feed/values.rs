@@ -83,7 +83,8 @@ fn add_elements(
             (_, Found::String(string)) if string.len() <= MAX_REPEATED_STRING_BYTES => return None,
             (CrdtKind::Expiry, _) if is_ahead(deadline(name)) => {}
             (CrdtKind::Patch, Found::String(string)) => {
-                let span = Span::from_name(name).filter(|span| span.effect != Effect::Raise)?;
+                let span = Span::from_name(name)
+                    .filter(|span| !matches!(span.effect, Effect::Raise | Effect::Layer))?;
                 // Removing a patch may have shortened the string.
                 let bytes = Some(span.bytes()).filter(|bytes| bytes.end <= string.len())?;
                 let bytes =

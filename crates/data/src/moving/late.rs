@@ -45,7 +45,12 @@ pub fn late_writes(
 ) -> Vec<LateWrite> {
     let mut by_key: BTreeMap<&Bytes, Vec<&DeltaEntry>> = BTreeMap::new();
     let is_fold = |entry: &DeltaEntry| {
-        matches!(entry.change(), Change::Fold { .. } | Change::Remove { crdt_kind: CrdtKind::Patch, .. })
+        matches!(
+            entry.change(),
+            Change::Fold { crdt_kind: CrdtKind::String, .. }
+                | Change::Prune { .. }
+                | Change::Remove { crdt_kind: CrdtKind::Patch, .. }
+        )
     };
     let is_escrow = |entry: &DeltaEntry| matches!(element_of(entry), Some((CrdtKind::Escrow, _)));
     for entry in entries.iter().filter(|entry| !is_fold(entry) && !is_escrow(entry)) {
@@ -144,7 +149,11 @@ fn commutes(entry: &DeltaEntry, moved: &VersionVector) -> bool {
     match entry.change() {
         Change::Add { crdt_kind, .. } => *crdt_kind != CrdtKind::Patch && !moved.covers(entry.first_dot()),
         Change::Put { crdt_kind, .. } => *crdt_kind == CrdtKind::Set,
-        Change::Edit { .. } | Change::Fold { .. } | Change::Remove { .. } | Change::Clear { .. } => false,
+        Change::Edit { .. }
+        | Change::Fold { .. }
+        | Change::Remove { .. }
+        | Change::Clear { .. }
+        | Change::Prune { .. } => false,
     }
 }
 
@@ -160,7 +169,11 @@ fn is_whole(key: &[u8], entries: &[&DeltaEntry], moved: &VersionVector, view: &V
                     element.versions().is_empty() && element.contributions().count() == 1
                 })
         }
-        Change::Edit { .. } | Change::Fold { .. } | Change::Remove { .. } | Change::Clear { .. } => false,
+        Change::Edit { .. }
+        | Change::Fold { .. }
+        | Change::Remove { .. }
+        | Change::Clear { .. }
+        | Change::Prune { .. } => false,
     };
     let names: BTreeSet<&[u8]> =
         entries.iter().filter(is_set).filter_map(|entry| Some(&element_of(entry)?.1[..])).collect();

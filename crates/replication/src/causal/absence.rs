@@ -28,7 +28,7 @@ pub(super) struct Absence {
     pruned_bytes: usize,
     /// The applied vector at the time when the last exclusion ended.
     all_active_since: Option<VersionVector>,
-    /// The peers that are silent or stalled.
+    /// The peers that are suspected, silent or stalled.
     absent: Vec<NodeId>,
     /// The applied vector when the last of them became so.
     absent_since: VersionVector,
@@ -67,7 +67,8 @@ impl Causal {
         if now.time < self.absence.started_at + REPLICA_SILENT_AFTER {
             return;
         }
-        let absent = self.peers.iter().filter(|(node, peer)| self.is_absent(**node, peer, now));
+        let absent =
+            self.peers.iter().filter(|(node, peer)| peer.suspected || self.is_absent(**node, peer, now));
         let absent = Vec::from_iter(absent.map(|(node, _)| *node));
         if absent.iter().any(|node| !self.absence.absent.contains(node)) {
             self.absence.absent_since.clone_from(&self.vector);

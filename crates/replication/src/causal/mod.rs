@@ -461,10 +461,10 @@ impl Causal {
     }
 
     /// The mutations that all members have reported as durable, and those that any has. Excluded members
-    /// count, because they still write.
-    pub fn reported(&self) -> Option<[VersionVector; 2]> {
+    /// count, because they still write, but the `skipped` ones do not.
+    pub fn reported(&self, skipped: &[NodeId]) -> Option<[VersionVector; 2]> {
         let (mut by_all, mut by_any) = (self.log.durable().clone(), VersionVector::new());
-        for peer in self.peers.values() {
+        for (_, peer) in self.peers.iter().filter(|(node, _)| !skipped.contains(node)) {
             by_all.meet(&peer.durable);
             by_any.merge(&peer.durable);
         }

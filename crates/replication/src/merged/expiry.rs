@@ -257,7 +257,7 @@ impl Replica {
         let (mut keys, mut hashes) = (Vec::new(), Vec::new());
         for (_, key) in settled {
             let until_ms = settled_ms(&key);
-            match table.expire_at_ms(&key).is_some_and(|at_ms| at_ms <= until_ms) {
+            match table.expire_at_ms(&key).is_some_and(|at_ms| at_ms <= until_ms) && !table.is_held(&key) {
                 true if table.has_field_expiries(&key) && keys.contains(&key) => {}
                 true => keys.push(key),
                 false => hashes.push((key, until_ms)),

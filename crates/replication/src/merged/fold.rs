@@ -8,24 +8,37 @@ use std::time::Duration;
 
 use consort_core::{Now, Time, planted};
 use consort_data::Position;
-use consort_data::crdt::{FoldLimits, VersionVector};
+use consort_data::crdt::{FoldLimits, Folder, VersionVector};
 
 use super::Replica;
-use crate::causal::Bug;
+use super::serve::has_departed;
+use crate::causal::{Bug, Causal};
 use crate::contract::outbox::Outbox;
+use crate::model::version::Version;
 
-const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Between the mutations of one pass, so that requests get their turn.
-const STEP_INTERVAL: Duration = Duration::from_millis(2);
-const STEP_BYTES: usize = 64 << 10;
+pub(super) const STEP_INTERVAL: Duration = Duration::from_millis(2);
+pub(super) const STEP_BYTES: usize = 64 << 10;
 /// Strings may always grow by this much in a step, so that a full node still gets rid of its patches.
 const MIN_GROWTH_BYTES: u64 = 4 << 10;
+
+/// The result of [`Causal::reported`] at the previous check.
+#[derive(Debug, Default)]
+pub(super) struct Reports(Option<[VersionVector; 2]>);
+
+impl Reports {
+    /// The causally stable mutations, by the `latest` reports or the previous ones.
+    pub fn stable(&mut self, latest: Option<[VersionVector; 2]>, causal: &Causal) -> Option<VersionVector> {
+        let mut both = latest.clone().into_iter().chain(std::mem::replace(&mut self.0, latest));
+        both.find(|[_, by_any]| causal.vector().includes(by_any)).map(|[by_all, _]| by_all)
+    }
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Folding {
     stable: VersionVector,
-    /// The result of [`Causal::reported`](crate::causal::Causal::reported) at the previous check.
-    reported: Option<[VersionVector; 2]>,
+    reports: Reports,
     /// Where the pass over the patched strings continues.
     next: Option<Position>,
     due_at: Option<Time>,
@@ -38,6 +51,11 @@ impl Folding {
 }
 
 impl Replica {
+    pub(super) fn may_fold(&self, outbox: &Outbox) -> bool {
+        let is_sealed = self.seal() > outbox.locations.keyspaces_numbered;
+        !self.disk_full && !outbox.is_paused && !is_sealed && self.is_serving()
+    }
+
     pub(super) fn fold_patches(&mut self, now: Now, outbox: &Outbox) {
         let has_work = self.causal.as_ref().is_some_and(|causal| {
             causal.table().has_patches()
@@ -51,8 +69,7 @@ impl Replica {
             return;
         }
         self.folding.due_at = Some(now.time + CHECK_INTERVAL);
-        let is_sealed = self.seal() > outbox.locations.keyspaces_numbered;
-        if self.disk_full || outbox.is_paused || is_sealed || !self.is_serving() {
+        if !self.may_fold(outbox) {
             return;
         }
         let (now_ms, memory, is_full) =
@@ -61,11 +78,10 @@ impl Replica {
         if folding.next.is_none() {
             let latest = match planted!(self.options, Bug::FoldedBeforeStable) {
                 true => Some([causal.vector().clone(), VersionVector::new()]),
-                false => causal.reported(),
+                false => causal.reported(&[]),
             };
-            let mut both = latest.clone().into_iter().chain(std::mem::replace(&mut folding.reported, latest));
-            let stable = both.find(|[_, by_any]| causal.vector().includes(by_any));
-            if let Some([by_all, _]) = stable.filter(|[by_all, _]| *by_all != folding.stable) {
+            if let Some(by_all) = folding.reports.stable(latest, causal).filter(|all| *all != folding.stable)
+            {
                 (folding.stable, folding.next) = (by_all, Some(0));
             }
         }
@@ -77,9 +93,14 @@ impl Replica {
         };
         let limits = FoldLimits { bytes: STEP_BYTES.min(self.options.max_payload_bytes / 4), growth };
         let (origin, size_before) = (causal.next_dot().origin, causal.table().bytes());
+        let folder = Folder {
+            origin,
+            stable: &folding.stable,
+            is_version_5: outbox.locations.version >= Version::V5,
+            has_departed: &|origin| has_departed(origin, causal, &self.replica_set, now),
+        };
         let changes;
-        (changes, folding.next) =
-            causal.table().fold_changes((origin, &folding.stable), from, now_ms, limits);
+        (changes, folding.next) = causal.table().fold_changes(folder, from, now_ms, limits);
         if !changes.is_empty() {
             // The limits have bounded its size.
             let _ = causal.write(changes, usize::MAX, now);

@@ -28,6 +28,7 @@ pub mod leaderless;
 mod membership;
 mod memory;
 mod memory_limit;
+mod pack;
 mod regions;
 mod relayed;
 mod serve;
@@ -96,6 +97,7 @@ pub(crate) struct Replica {
     expiry: ExpiryState,
     held: HeldKeys,
     folding: fold::Folding,
+    packing: pack::Packing,
     sloppy: FallbackSelection,
     localities: Localities,
     regions: consort_raft::regions::RegionQuorum,
@@ -149,6 +151,7 @@ impl Replica {
             expiry: ExpiryState::default(),
             held: HeldKeys::default(),
             folding: Default::default(),
+            packing: Default::default(),
             sloppy: FallbackSelection::default(),
             localities: Localities::default(),
             regions: Default::default(),
@@ -372,6 +375,7 @@ impl Replica {
             .min(self.feeds.wake_at())
             .min(self.held.wake_at())
             .min(self.folding.wake_at())
+            .min(self.packing.wake_at())
             .min(self.tap.as_deref().map_or(Time::NEVER, Tap::wake_at))
             .min(self.membership.wake_at())
             .min(self.clock.wake_at());
@@ -398,6 +402,7 @@ impl Replica {
         self.expire_due(now, outbox);
         self.purge_held(now, outbox);
         self.fold_patches(now, outbox);
+        self.pack_patches(now, outbox);
         self.resume_parked(now, outbox);
         self.finish_keyspace_move(now, outbox);
         self.emit_effects(now, outbox);

@@ -201,6 +201,12 @@ fn is_gone(replica_set: &ReplicaSet, origin: u64) -> bool {
     origin <= replica_set.last_origin && replica_set.origins().all(|(_, other)| other != origin)
 }
 
+/// Whether a replica has left, and all its writes are here.
+pub(super) fn has_departed(origin: u64, causal: &super::Causal, replica_set: &ReplicaSet, now: Now) -> bool {
+    let all_writes = VersionVector::from_iter([(origin, u64::MAX)]);
+    causal.has_all_surviving(&all_writes, |origin| is_gone(replica_set, origin), now)
+}
+
 fn has_timed_out(work: &Work, now: Now) -> bool {
     // For a bounded read, the forwarding node can report the cause itself.
     let has_bound = matches!(work.options.consistency, Some(Consistency::Bounded(_)));
@@ -507,11 +513,11 @@ impl Replica {
                 return None;
             }
         }
-        let has_departed = &|origin| {
-            let all_writes = VersionVector::from_iter([(origin, u64::MAX)]);
-            causal.has_all_surviving(&all_writes, |origin| is_gone(&self.replica_set, origin), now)
-        };
-        let options = Options { edits, is_version_4, max_string_bytes, has_departed };
+        let has_departed = &|origin| has_departed(origin, causal, &self.replica_set, now);
+        let is_version_5 = outbox.locations.version >= Version::V5;
+        let absent_since = super::pack::absent_since(causal).filter(|_| is_version_5);
+        let options =
+            Options { edits, is_version_4, is_version_5, absent_since, max_string_bytes, has_departed };
         let prepared = Prepared::with_options(prepared, options, causal.table(), dot, time_ms);
         if prepared.changes.is_empty() {
             outbox.count(self.partition, prepared.counts.lookups());
@@ -566,6 +572,9 @@ impl Replica {
                     return Some(EscrowShortfall { work, key, missing });
                 }
             }
+        }
+        if absent_since.is_some() {
+            self.packing.on_write(&prepared.changes, dot);
         }
         let mut parts = parts_of(&work.call, prepared.changes, self.options.max_payload_bytes / 2);
         let last = parts.pop().unwrap_or_default();

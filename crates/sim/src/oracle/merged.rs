@@ -60,7 +60,7 @@ fn expand_edits(
     revisions: &mut BTreeMap<(Dot, Bytes), Dot>,
 ) -> Result<(), String> {
     for change in &mut mutation.changes {
-        if let Change::Fold { key, base, ranges, registers, .. } = change {
+        if let Change::Fold { key, crdt_kind: CrdtKind::String, base, ranges, registers, .. } = change {
             let previous = revisions.insert((*base, key.clone()), mutation.dot).unwrap_or(*base);
             let value = strings.get(&(previous, key.clone())).filter(|_| base.origin == mutation.dot.origin);
             let value = value.ok_or(format!("{:?} folds no version of its own", mutation.dot))?;

@@ -13,6 +13,7 @@ pub mod permissions;
 mod pipelines;
 mod queues;
 mod receivers;
+mod renewals;
 mod scripts;
 mod sessions;
 mod time;
@@ -53,6 +54,7 @@ pub enum Program {
     Databases,
     Contention,
     Commuting,
+    Renewals,
     LocalReads,
 }
 
@@ -94,6 +96,7 @@ impl Program {
             Program::Permissions => permissions::run(&io).await,
             Program::Databases => databases::run(&io).await,
             Program::Commuting => commuting::run(&io).await,
+            Program::Renewals => renewals::run(&io).await,
             Program::LocalReads => local_reads::run(&io).await,
             Program::Time => time::run(&io).await,
             Program::Contention => contention::run(&io).await,

@@ -82,6 +82,14 @@ impl Scenario {
                 scenario.remove_faults();
             }
         }
+        if matches!(base, Merged | Apart) && random.chance(500) {
+            // A renewal is in time only by steady clocks, and a full node deletes what it holds.
+            use Fault::{Freeze, MemoryFull, WallJump, WallStep, WallStepMajority};
+            scenario.faults.retain(|one| {
+                !matches!(one.fault, Freeze | MemoryFull | WallJump | WallStep | WallStepMajority)
+            });
+            return Scenario { program: Some(Program::Renewals), clients: 1, ..scenario };
+        }
         Scenario { program: Some(Program::Commuting), clients: 1, ..scenario }
     }
 

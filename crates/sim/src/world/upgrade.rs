@@ -26,8 +26,8 @@ pub(super) struct Upgrade {
 
 /// No entry of a merged log may be newer than the active version.
 pub(super) fn check_mutation_version(payload: &Bytes, active: Version) -> Result<(), Violation> {
-    let mutation = (active < Version::V4).then(|| CrdtMutation::decode(payload).ok()).flatten();
-    match mutation.filter(CrdtMutation::needs_version_4) {
+    let mutation = (active < Version::V5).then(|| CrdtMutation::decode(payload).ok()).flatten();
+    match mutation.filter(|one| one.needs_version_5() || (active < Version::V4 && one.needs_version_4())) {
         Some(mutation) => {
             Err(Violation::new("version", format!("{mutation:?} is logged at version {active}")))
         }

@@ -19,28 +19,57 @@ const MAX_PATCHES: usize = 64;
 
 pub(crate) fn pfadd(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let key = &arguments[1];
-    context.intend(Intent::Registers);
     let observations = arguments[2..].iter().map(|element| Observation::from_element(element));
     let Some(found) = context.string(key)? else {
         let mut sketch = Sketch::new();
-        for observation in observations {
-            sketch.raise(observation);
-        }
-        context.set(key, &sketch.write(), None);
+        let raised = raised_by(observations, |observation| sketch.raise(observation));
+        store(context, key, None, &sketch.write(), &raised);
         return Ok(Value::Integer(1));
     };
     let bytes = found.bytes();
-    if sketch::is_dense(&bytes)? && !context.merges() {
-        return Ok(Value::Integer(
-            add_in_place(context, key, bytes.into_owned(), &found, observations).into(),
-        ));
+    let (raised, value);
+    if sketch::is_dense(&bytes)? && context.siblings(key).is_empty() {
+        let mut bytes = bytes.into_owned();
+        if !context.merges() {
+            return Ok(Value::Integer(add_in_place(context, key, bytes, &found, observations).into()));
+        }
+        raised = raised_by(observations, |observation| observation.raise_in_dense(&mut bytes).is_some());
+        bytes[HEADER_BYTES - 1] |= COUNT_IS_STALE;
+        value = (!raised.is_empty()).then_some(bytes);
+    } else {
+        let mut sketch = read(context, key, &found)?;
+        raised = raised_by(observations, |observation| sketch.raise(observation));
+        value = (!raised.is_empty()).then(|| sketch.write());
     }
-    let mut sketch = read(context, key, &found)?;
-    let is_changed = observations.filter(|observation| sketch.raise(*observation)).count() > 0;
-    if is_changed {
-        context.set(key, &sketch.write(), found.expire_at_ms);
+    value.iter().for_each(|value| store(context, key, Some(&found), value, &raised));
+    Ok(Value::Integer(value.is_some().into()))
+}
+
+fn raised_by(
+    observations: impl Iterator<Item = Observation>,
+    mut raise: impl FnMut(Observation) -> bool,
+) -> Vec<[u8; 3]> {
+    observations.filter(|observation| raise(*observation)).map(Observation::packed).collect()
+}
+
+/// Writes a sketch that exceeds the one `found` in the `raised` registers.
+fn store(
+    context: &mut Context<'_>,
+    key: &Bytes,
+    found: Option<&FoundString<'_>>,
+    value: &[u8],
+    raised: &[[u8; 3]],
+) {
+    let keeps_header = || match found {
+        Some(found) => *found.read(0..HEADER_BYTES as u64) == value[..HEADER_BYTES],
+        None => sketch::is_dense(value) == Ok(false),
+    };
+    if context.merges() && (keeps_header() || !context.siblings(key).is_empty()) {
+        context.intend(Intent::Registers(raised.as_flattened()));
+    } else {
+        context.intend(Intent::Sketch);
     }
-    Ok(Value::Integer(is_changed.into()))
+    context.set(key, value, found.and_then(|found| found.expire_at_ms));
 }
 
 /// Updates a dense sketch by writing only the changed bytes, to avoid logging 12 KB per element.
@@ -75,10 +104,14 @@ pub(crate) fn pfcount(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<
 
 pub(crate) fn pfmerge(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Value, Value> {
     let key = &arguments[1];
-    context.intend(Intent::Registers);
     let joined = join(context, &arguments[1..])?;
-    let expire_at_ms = context.string(key)?.and_then(|found| found.expire_at_ms);
-    context.set(key, &joined.write(), expire_at_ms);
+    let found = context.string(key)?;
+    let raised = match &found {
+        _ if !context.merges() => Vec::new(),
+        Some(found) => joined.raised_above(&read(context, key, found)?),
+        None => joined.raised_above(&Sketch::new()),
+    };
+    store(context, key, found.as_ref(), &joined.write(), &raised);
     Ok(Value::OK)
 }
 

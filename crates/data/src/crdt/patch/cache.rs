@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::{MANY_PATCHES, Span};
+use super::{MANY_PATCHES, Span, is_layer};
 use crate::collection::Digest;
 use crate::crdt::{CrdtKind, MergedTable};
 
@@ -41,14 +41,14 @@ impl MergedTable {
     /// A range of a string that has patches but no registers, padded with zeros.
     pub(crate) fn read_patched(&self, key: &[u8], base: &[u8], bytes: Range<u64>) -> Vec<u8> {
         let patches = self.patches(key).expect("the caller has found them");
-        if patches.count() < MANY_PATCHES || bytes.end - bytes.start < MIN_READ_BYTES {
+        if bytes.end - bytes.start < MIN_READ_BYTES || patches.weight() < MANY_PATCHES {
             return patches.read(base, bytes);
         }
         let (len, digest) = (patches.end().max(base.len() as u64), self.string_digest(key));
         let mut all = self.patch_cache.0.borrow_mut();
         if all.get(key).is_none_or(|cached| cached.digest != digest) {
             // Filling it must not cost much more than the read.
-            if len > patches.count() as u64 * MAX_BYTES_PER_PATCH || len > 16 * (bytes.end - bytes.start) {
+            if len > patches.weight() as u64 * MAX_BYTES_PER_PATCH || len > 16 * (bytes.end - bytes.start) {
                 return patches.read(base, bytes);
             }
             let value = patches.read(base, 0..len);
@@ -72,10 +72,12 @@ impl MergedTable {
         let cached = cached.filter(|(_, cached)| cached.digest == self.string_digest(key));
         change(self);
         if let (Some((key, mut cached)), Some(span)) = (cached, Span::from_name(name))
-            && self.patches(&key).is_some_and(|patches| cached.stale.len() < patches.count() / 2)
+            && self.patches(&key).is_some_and(|patches| cached.stale.len() < patches.weight() / 2)
+            && !is_layer(name)
             && span.bytes().end <= 2 * cached.value.len() as u64
         {
-            cached.stale.push(span.bytes());
+            // It may replace a counter of a layer.
+            cached.stale.push(span.bytes().start.saturating_sub(8)..span.bytes().end + 8);
             cached.digest = self.string_digest(&key);
             self.patch_cache.0.get_mut().insert(key, cached);
         }

@@ -10,7 +10,8 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::{Effect, Patch, PatchSet, Span, patched};
+use super::pack::revision;
+use super::{Effect, Layer, Patch, PatchSet, Span, patched};
 use crate::crdt::edit::{edited_value, put_range};
 use crate::crdt::element::{self, CausalContext};
 use crate::crdt::table::read;
@@ -28,6 +29,23 @@ pub struct FoldLimits {
     pub bytes: usize,
     /// The growth of the strings. A patch far beyond the end takes no memory until it is folded.
     pub growth: u64,
+}
+
+/// The replica that folds.
+#[derive(Clone, Copy)]
+pub struct Folder<'a> {
+    pub origin: u64,
+    /// The causally stable mutations.
+    pub stable: &'a VersionVector,
+    pub is_version_5: bool,
+    /// Whether a replica has left, and all its writes are here.
+    pub has_departed: &'a dyn Fn(u64) -> bool,
+}
+
+impl std::fmt::Debug for Folder<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Folder").field("origin", &self.origin).finish_non_exhaustive()
+    }
 }
 
 /// The value that a fold leaves.
@@ -56,7 +74,56 @@ impl Ranges {
     }
 }
 
+impl Patch<'_> {
+    fn is_stable(&self, stable: &VersionVector) -> bool {
+        let dots = element::versions_in(self.stored).map(|version| version.revision_dot());
+        dots.chain(element::last_increments_in(self.stored)).all(|dot| stable.covers(dot))
+    }
+}
+
 impl<'a> PatchSet<'a> {
+    /// A layer may overlap any patch, so all stable ones but `kept` are folded together. Returns them and the
+    /// changed ranges, unless the others would then give another value.
+    fn foldable_with_layers(
+        self,
+        base: &[u8],
+        stable: &VersionVector,
+        kept: Option<Span>,
+    ) -> Option<(Vec<Patch<'a>>, Vec<u8>)> {
+        let is_folded = |patch: &Patch<'_>| Some(patch.span) != kept && patch.is_stable(stable);
+        self.layers().all(|patch| is_folded(&patch)).then_some(())?;
+        let len = self.end().max(base.len() as u64);
+        let (mut folded, mut rest): (Vec<_>, Vec<_>) =
+            self.affecting(0..8 * len).into_iter().partition(is_folded);
+        let value = patched(base, 0..folded.iter().map(Patch::least_len).max()?, &mut folded);
+        let mut ranges = Vec::new();
+        put_range(&mut ranges, 0, &value);
+        folded.retain(|patch| !patch.stored.is_empty());
+        (patched(&edited_value(base, &ranges), 0..len, &mut rest) == self.read(base, 0..len))
+            .then_some((folded, ranges))
+    }
+
+    fn removals(self, key: &Bytes, folded: &[Patch<'_>], folder: Folder<'_>) -> Vec<Change> {
+        let remove = |patch: &Patch<'_>| Change::Remove {
+            key: key.clone(),
+            crdt_kind: CrdtKind::Patch,
+            name: Bytes::copy_from_slice(&patch.span.name()),
+            observed: if patch.is_counter { read(patch.stored).observed() } else { Vec::new() },
+            spared: Vec::new(),
+        };
+        // Applying a prune reads all patches.
+        let prune = (folder.is_version_5 && self.count() <= 8 * folded.len()).then(|| {
+            let names = BTreeSet::from_iter(folded.iter().map(|patch| patch.span.name()));
+            self.prune(key, (folder.origin, folder.stable), |name, _| names.contains(name))
+        });
+        let counters = || folded.iter().filter(|patch| patch.is_counter);
+        let saved_bytes = (folded.len() - counters().count()) * (key.len() + REMOVAL_BYTES / 2);
+        match prune.filter(|prune| prune.weight() < saved_bytes) {
+            Some(prune) => counters().map(remove).chain([prune]).collect(),
+            None => folded.iter().map(remove).collect(),
+        }
+    }
+
     /// Stable patches that overlap no earlier one that would remain, apart from `kept`.
     fn foldable(
         self,
@@ -65,11 +132,7 @@ impl<'a> PatchSet<'a> {
         kept: Option<Span>,
         room: &mut usize,
     ) -> Vec<Patch<'a>> {
-        let is_stable = |patch: &Patch<'_>| {
-            let dots = element::versions_in(patch.stored).map(|version| version.dot);
-            Some(patch.span) != kept
-                && dots.chain(element::last_increments_in(patch.stored)).all(|dot| stable.covers(dot))
-        };
+        let is_stable = |patch: &Patch<'_>| Some(patch.span) != kept && patch.is_stable(stable);
         let bits_of = |patch: &Patch<'_>| (patch.span.effect != Effect::Raise).then(|| patch.span.range());
         let overhead = key.len() + REMOVAL_BYTES;
         let candidates = self.iter().filter(|patch| is_stable(patch) && !patch.has_siblings());
@@ -104,18 +167,19 @@ impl<'a> PatchSet<'a> {
 }
 
 impl MergedTable {
-    /// The changes with which the replica `origin` folds its strings from a position on, and where to
-    /// continue. `stable` are the causally stable mutations.
+    /// The changes with which a replica folds its strings from a position on, and where to continue.
     pub fn fold_changes(
         &self,
-        (origin, stable): (u64, &VersionVector),
+        folder: Folder<'_>,
         from: Position,
         now_ms: u64,
         mut limits: FoldLimits,
     ) -> (Vec<Change>, Option<Position>) {
         let mut changes = Vec::new();
         for (position, entry) in self.table_of(CrdtKind::Patch).entries_from(from) {
-            let folded = self.fold(entry.key, (origin, stable), now_ms, &mut limits);
+            let folded = self
+                .close_layer(entry.key, folder, &mut limits)
+                .or_else(|| self.fold(entry.key, folder, now_ms, &mut limits));
             let may_have_more = folded.is_some();
             changes.extend(folded.into_iter().flatten());
             limits.bytes = limits.bytes.saturating_sub(REMOVAL_BYTES);
@@ -126,45 +190,69 @@ impl MergedTable {
         (changes, None)
     }
 
+    /// The timestamps of the patches may then still decide what has expired.
+    pub(super) fn has_expired_writes(&self, key: &[u8], now_ms: u64) -> bool {
+        let lifetime = self.lifetime(key, now_ms);
+        lifetime.cutoff.is_some() || lifetime.expire_at_ms.is_some_and(|at_ms| at_ms <= now_ms)
+    }
+
+    /// Promises to pack no more into a layer that all replicas have. A concurrent fold would lose that.
+    fn close_layer(&self, key: &[u8], folder: Folder<'_>, limits: &mut FoldLimits) -> Option<Vec<Change>> {
+        let open = self.patches(key)?.open_layer(Dot { origin: folder.origin, counter: 0 });
+        let open = open.filter(|open| folder.stable.covers(open.stamp.1))?;
+        limits.bytes = limits.bytes.saturating_sub(key.len() + open.value.len());
+        Some(vec![revision(&Bytes::copy_from_slice(key), &open, Layer { is_open: false, ..open.layer() })])
+    }
+
     fn fold(
         &self,
         key: &[u8],
-        (origin, stable): (u64, &VersionVector),
+        folder: Folder<'_>,
         now_ms: u64,
         limits: &mut FoldLimits,
     ) -> Option<Vec<Change>> {
-        let string = self.string_bytes(key);
+        let (string, Folder { origin, stable, .. }) = (self.string_bytes(key), folder);
         let base =
             element::winner_among(element::versions_in(string)).filter(|base| base.dot.origin == origin)?;
-        // The timestamps of the patches may still decide what has expired.
-        let lifetime = self.lifetime(key, now_ms);
-        let has_expired =
-            lifetime.cutoff.is_some() || lifetime.expire_at_ms.is_some_and(|at_ms| at_ms <= now_ms);
-        if has_expired || !element::is_covered(string, |dot| stable.covers(dot)) {
+        if self.has_expired_writes(key, now_ms) || !element::is_covered(string, |dot| stable.covers(dot)) {
             return None;
         }
         let patches = self.patches(key)?;
+        if patches.layers().any(|patch| patch.layer().is_open && !(folder.has_departed)(patch.stamp.1.origin))
+        {
+            return None;
+        }
         // The latest timestamp decides the key's type.
-        let latest = || patches.iter().filter(|patch| !patch.is_counter).max().map(|patch| patch.span);
+        let latest = || {
+            patches
+                .iter()
+                .chain(patches.layers())
+                .filter(|patch| !patch.is_counter)
+                .max()
+                .map(|patch| patch.span)
+        };
         let kept = self.holds_several_types(key).then(latest).flatten();
         let growth = patches.end().saturating_sub(base.value.len() as u64);
         limits.growth = limits.growth.checked_sub(growth)?;
-        let mut folded =
-            Some(patches.foldable(key, stable, kept, &mut limits.bytes)).filter(|all| !all.is_empty())?;
+        let (folded, ranges) = if patches.layers().any(|patch| patch.least_len() > 0) {
+            limits.bytes = limits.bytes.saturating_sub(patches.all.bytes() + patches.end() as usize);
+            patches.foldable_with_layers(base.value, stable, kept)?
+        } else {
+            let mut folded = patches.foldable(key, stable, kept, &mut limits.bytes);
+            let mut bits = Vec::from_iter(folded.iter().copied().filter(|patch| patch.least_len() > 0));
+            for patch in patches.layers().filter(|patch| Some(patch.span) != kept && patch.is_stable(stable))
+            {
+                limits.bytes = limits.bytes.saturating_sub(key.len() + 2 * patch.value.len());
+                folded.push(patch);
+            }
+            (Some(folded).filter(|all| !all.is_empty())?, ranges_of(base.value, &mut bits))
+        };
         // Writing zeros takes time too.
         limits.bytes = limits.bytes.saturating_sub((growth / 64) as usize);
         let key = Bytes::copy_from_slice(key);
-        let mut changes = Vec::from_iter(folded.iter().map(|patch| Change::Remove {
-            key: key.clone(),
-            crdt_kind: CrdtKind::Patch,
-            name: Bytes::copy_from_slice(&patch.span.name()),
-            observed: if patch.is_counter { read(patch.stored).observed() } else { Vec::new() },
-            spared: Vec::new(),
-        }));
-        let raised = folded.extract_if(.., |patch| patch.span.effect == Effect::Raise);
-        let registers = raised.flat_map(|patch| patch.register()).collect();
-        let (crdt_kind, name, ranges) =
-            (CrdtKind::String, Bytes::new(), ranges_of(base.value, &mut folded).into());
+        let mut changes = patches.removals(&key, &folded, folder);
+        let registers = folded.into_iter().flat_map(Patch::raised).flatten().collect();
+        let (crdt_kind, name, ranges) = (CrdtKind::String, Bytes::new(), ranges.into());
         changes.push(Change::Fold { key, crdt_kind, name, base: base.dot, ranges, registers });
         Some(changes)
     }
@@ -176,8 +264,6 @@ impl MergedTable {
         (ranges, registers): (&[u8], &[u8]),
         context: CausalContext<'_>,
     ) {
-        // The visible value stays the same, so a change feed has nothing to report.
-        let keys = self.recorders.keys.take();
         let only = element::only_version(self.string_bytes(key))
             .filter(|only| only.dot == base && registers.is_empty());
         let header = only.map(|only| Version { revision: context.dot.counter, ..only.with_value(()) });
@@ -186,7 +272,6 @@ impl MergedTable {
             element.revise(base, context, |value| folded_value(value, ranges, registers));
             self.store(key, CrdtKind::String, b"", &element);
         }
-        self.recorders.keys = keys;
     }
 }
 

@@ -3,19 +3,26 @@
 //! A patch is an ordinary element ([`CrdtKind::Patch`]), named by its [`Span`]. The visible string is its
 //! *base*, the winning version, with the assignments applied in timestamp order, then the counters, and then
 //! the registers. A writer replaces the counters that it overlaps, so that order shows only among concurrent
-//! writes. `fold` moves patches into the base once all replicas have them.
+//! writes. `fold` moves patches into the base once all replicas have them, and `pack` keeps them
+//! small until then.
 
 mod cache;
 mod fold;
+mod layer;
+mod pack;
+mod prune;
 mod span;
+mod sparse;
 mod watched;
 
 use std::ops::Range;
 
 pub(super) use cache::Cache;
-pub use fold::{FoldLimits, folded_value};
-use span::REGISTER_CLASS;
-pub(crate) use span::{Effect, NAME_BYTES, Span};
+pub use fold::{FoldLimits, Folder, folded_value};
+pub(crate) use layer::Layer;
+pub(super) use prune::Prune;
+pub(crate) use span::{Effect, NAME_BYTES, Span, is_layer};
+use span::{LAYER_CLASS, REGISTER_CLASS};
 pub(super) use watched::Watched;
 
 use super::table::read;
@@ -30,16 +37,22 @@ pub(crate) const MANY_PATCHES: usize = if cfg!(test) { 6 } else { 256 };
 
 /// The patches of one string.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct PatchSet<'a>(CollectionRef<'a>);
+pub(crate) struct PatchSet<'a> {
+    all: CollectionRef<'a>,
+    /// Its class tells which searches are needless.
+    last: Stored<'a>,
+}
 
 /// Patches sort in the order in which they apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Patch<'a> {
     is_counter: bool,
-    stamp: (HybridTime, Dot),
+    pub(super) stamp: (HybridTime, Dot),
     pub span: Span,
-    value: &'a [u8],
-    /// The encoded element.
+    pub(super) value: &'a [u8],
+    /// The increments of a counter.
+    pub sum: i128,
+    /// The encoded element; empty for a counter in a layer.
     pub stored: &'a [u8],
 }
 
@@ -52,15 +65,34 @@ impl<'a> Patch<'a> {
         let (span, winner) = (span_of(&stored), element::winner_among(element::versions_in(stored.value)));
         let (stamp, value) =
             winner.map(|winner| ((winner.time, winner.dot), winner.value)).unwrap_or_default();
-        Patch { is_counter: span.is_counter(), stamp, span, value, stored: stored.value }
+        let sum = if span.is_counter() { read(stored.value).sum() } else { 0 };
+        Patch { is_counter: span.is_counter(), stamp, span, value, sum, stored: stored.value }
     }
 
-    pub fn sum(&self) -> i128 {
-        read(self.stored).sum()
+    /// Empty unless it is a layer.
+    pub(super) fn layer(&self) -> Layer<'a> {
+        if self.span.effect == Effect::Layer { Layer::read(self.value) } else { Layer::default() }
     }
 
-    fn register(&self) -> [u8; 3] {
-        sketch::pack_register(self.span.first as u16, self.value.first().copied().unwrap_or(0))
+    fn raised(self) -> impl Iterator<Item = [u8; 3]> {
+        let own = sketch::pack_register(self.span.first as u16, self.value.first().copied().unwrap_or(0));
+        (self.span.effect == Effect::Raise).then_some(own).into_iter().chain(self.layer().raised())
+    }
+
+    /// Applies an assignment or a layer to `out`, which begins at the byte `start`.
+    pub(super) fn assign(&self, out: &mut [u8], start: u64) {
+        match self.span.effect {
+            Effect::Assign => self.span.assign(self.value, out, start),
+            _ => self.layer().assign(out, start),
+        }
+    }
+
+    /// The length that it gives the string.
+    fn least_len(&self) -> u64 {
+        match self.span.effect {
+            Effect::Raise | Effect::Layer => self.layer().len,
+            _ => self.span.bytes().end,
+        }
     }
 
     /// The concurrent writes of other values to these bits. A single bit has only one other value, so that is
@@ -80,10 +112,14 @@ pub(crate) fn patched(base: &[u8], bytes: Range<u64>, patches: &mut [Patch<'_>])
     let mut out = vec![0; (bytes.end - bytes.start) as usize];
     Span::of_bytes(0, base.len()).assign(base, &mut out, bytes.start);
     patches.sort_unstable();
-    for patch in patches {
-        match patch.is_counter {
-            true => patch.span.add(patch.sum(), &mut out, bytes.start),
-            false => patch.span.assign(patch.value, &mut out, bytes.start),
+    // The parts of a counter saturate together.
+    for parts in patches.chunk_by(|one, next| one.is_counter && one.span == next.span) {
+        let Patch { span, is_counter, .. } = parts[0];
+        match is_counter {
+            false => parts[0].assign(&mut out, bytes.start),
+            true => {
+                span.add(parts.iter().fold(0, |sum, part| span.sum(sum, part.sum)), &mut out, bytes.start)
+            }
         }
     }
     out
@@ -91,29 +127,69 @@ pub(crate) fn patched(base: &[u8], bytes: Range<u64>, patches: &mut [Patch<'_>])
 
 impl<'a> PatchSet<'a> {
     pub fn count(self) -> usize {
-        self.0.len()
+        self.all.len()
     }
 
+    /// Also counts the registers and counters in layers, roughly.
+    pub fn weight(self) -> usize {
+        let layers = self.layers().map(|patch| patch.layer());
+        self.count() + layers.map(|layer| (layer.registers.len() + layer.counters.len()) / 2).sum::<usize>()
+    }
+
+    /// Without the layers.
     pub fn iter(self) -> impl Iterator<Item = Patch<'a>> {
-        self.0.elements().map(Patch::of)
+        self.all.elements().take_while(|one| !is_layer(one.name)).map(Patch::of)
+    }
+
+    /// With those of the layers.
+    pub fn spans(self) -> impl Iterator<Item = Span> {
+        self.all.elements().map(|one| span_of(&one))
+    }
+
+    /// Two assignments then overlap only if they have the same name.
+    pub(super) fn has_only_single_bits(self) -> bool {
+        self.last.name[0] == 0
+    }
+
+    pub fn has_layers(self) -> bool {
+        is_layer(self.last.name)
+    }
+
+    /// Replicas may choose the same name for their layers, so every version applies.
+    pub(super) fn layers(self) -> impl Iterator<Item = Patch<'a>> {
+        self.has_layers().then(|| self.seek(LAYER_CLASS, 0)).into_iter().flatten().flat_map(|stored| {
+            let patch = Patch::of(stored);
+            element::versions_in(stored.value).map(move |one| Patch {
+                stamp: (one.time, one.dot),
+                value: one.value,
+                ..patch
+            })
+        })
+    }
+
+    /// The numbers from this one on are unused.
+    pub fn next_layer(self) -> u64 {
+        if self.has_layers() { span_of(&self.last).first + 1 } else { 0 }
     }
 
     /// Those of a class that begin at `first` or later, and those of the higher classes.
     fn seek(self, class: u8, first: u64) -> Box<dyn Iterator<Item = Stored<'a>> + 'a> {
         let name = Span::lowest_name(class, first);
-        match self.0.content {
+        match self.all.content {
             Content::Tree(collection) => Box::new(collection.elements().iter_at(&name)),
-            Content::Packed(_) => Box::new(self.0.elements().skip_while(move |one| *one.name < name[..])),
+            Content::Packed(_) => Box::new(self.all.elements().skip_while(move |one| *one.name < name[..])),
         }
     }
 
     /// The last patch of each class of bits.
     fn last_of_classes(self) -> impl Iterator<Item = Stored<'a>> {
-        let last_below = move |class| match self.0.content {
+        let last_below = move |class: u8| match self.all.content {
+            _ if class == 0 => None,
+            _ if self.last.name[0] < class => Some(self.last),
             Content::Tree(collection) => {
                 collection.elements().iter_back_before(&Span::lowest_name(class, 0)).next()
             }
-            Content::Packed(_) => self.0.elements().take_while(|one| one.name[0] < class).last(),
+            Content::Packed(_) => self.all.elements().take_while(|one| one.name[0] < class).last(),
         };
         std::iter::successors(last_below(REGISTER_CLASS), move |last| last_below(last.name[0]))
     }
@@ -124,11 +200,38 @@ impl<'a> PatchSet<'a> {
             .filter(move |one| span_of(one).end() > bits.start)
     }
 
+    /// Without the layers.
     pub fn overlapping(self, bits: Range<u64>) -> Vec<Patch<'a>> {
         self.last_of_classes()
             .flat_map(|last| self.overlapping_in(last.name[0], bits.clone()))
             .map(Patch::of)
             .collect()
+    }
+
+    fn assigns(self, span: Span) -> bool {
+        let mut in_layers = self.layers().flat_map(|patch| patch.layer().assigned(span.bytes()));
+        in_layers.any(|(at, bits)| bits & span.mask_at(at) != 0)
+            || self.overlapping(span.range()).iter().any(|patch| !patch.is_counter)
+    }
+
+    /// The overlapping patches, the layers, and their overlapping counters. A writer cannot remove such a
+    /// counter, so any assignment to its bits replaces it.
+    pub fn affecting(self, bits: Range<u64>) -> Vec<Patch<'a>> {
+        let mut all = self.overlapping(bits.clone());
+        for patch in self.layers() {
+            let sums = patch.layer().sums(bits.clone()).filter(|(span, _)| !self.assigns(*span));
+            let stamp = Default::default();
+            all.extend(sums.map(|(span, sum)| Patch {
+                is_counter: true,
+                stamp,
+                span,
+                value: &[],
+                sum,
+                stored: &[],
+            }));
+            all.push(patch);
+        }
+        all
     }
 
     /// The least length of the string; 0 if there are only registers.
@@ -138,11 +241,17 @@ impl<'a> PatchSet<'a> {
             let further = (last.name[0] > 0).then(|| self.overlapping_in(last.name[0], end..u64::MAX));
             further.into_iter().flatten().map(|one| span_of(&one).end()).fold(end, u64::max)
         };
-        self.last_of_classes().map(furthest).max().unwrap_or(0).div_ceil(8)
+        let end = self.last_of_classes().map(furthest).max().unwrap_or(0).div_ceil(8);
+        self.layers().map(|patch| patch.least_len()).fold(end, u64::max)
     }
 
     pub fn has_registers(self) -> bool {
-        self.seek(REGISTER_CLASS, 0).next().is_some()
+        self.last.name[0] >= REGISTER_CLASS && self.raised().next().is_some()
+    }
+
+    fn raised(self) -> impl Iterator<Item = [u8; 3]> {
+        let single = self.seek(REGISTER_CLASS, 0).take_while(|one| !is_layer(one.name)).map(Patch::of);
+        single.chain(self.layers()).flat_map(Patch::raised)
     }
 
     /// Widens a range until it contains each counter that it overlaps, since a counter's bits depend on each
@@ -150,7 +259,7 @@ impl<'a> PatchSet<'a> {
     pub fn with_counters(self, bytes: Range<u64>) -> (Range<u64>, Vec<Patch<'a>>) {
         let mut bits = 8 * bytes.start..8 * bytes.end;
         loop {
-            let patches = self.overlapping(bits.clone());
+            let patches = self.affecting(bits.clone());
             let counters = patches.iter().filter(|patch| patch.is_counter).map(|patch| patch.span);
             let needed =
                 counters.fold(bits.clone(), |all, span| all.start.min(span.first)..all.end.max(span.end()));
@@ -172,8 +281,7 @@ impl<'a> PatchSet<'a> {
 
     pub fn whole(self, base: &[u8]) -> Vec<u8> {
         let mut value = self.read(base, 0..self.end().max(base.len() as u64));
-        let registers = self.seek(REGISTER_CLASS, 0).flat_map(|one| Patch::of(one).register());
-        sketch::raise_registers(&mut value, &Vec::from_iter(registers));
+        sketch::raise_registers(&mut value, Vec::from_iter(self.raised()).as_flattened());
         value
     }
 }
@@ -186,7 +294,13 @@ impl MergedTable {
     #[inline]
     pub(crate) fn patches(&self, key: &[u8]) -> Option<PatchSet<'_>> {
         match self.has_patches().then(|| self.table_of(CrdtKind::Patch).get(key))??.value {
-            ValueRef::Collection(all) => Some(PatchSet(all)),
+            ValueRef::Collection(all) => {
+                let last = match all.content {
+                    Content::Tree(collection) => collection.elements().iter_back_before(&[u8::MAX]).next(),
+                    Content::Packed(_) => all.elements().last(),
+                };
+                Some(PatchSet { all, last: last? })
+            }
             ValueRef::String(_) => None,
         }
     }

@@ -12,6 +12,7 @@ use crate::mutation::MAX_STRING_BYTES;
 pub(crate) const NAME_BYTES: usize = 12;
 /// Registers sort after all bits.
 pub(super) const REGISTER_CLASS: u8 = 0x40;
+pub(super) const LAYER_CLASS: u8 = 0x41;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
@@ -24,6 +25,8 @@ pub(crate) enum Effect {
     AddSignedSaturating,
     /// The value is a lower bound for the HyperLogLog register with the number `first`.
     Raise,
+    /// The value has many writes (see `layer`), and `first` only numbers it. Needs cluster version 5.
+    Layer,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,6 +41,10 @@ impl Span {
         Span { first: 8 * offset, bits: 8 * len as u64, effect: Effect::Assign }
     }
 
+    pub fn of_layer(number: u64) -> Span {
+        Span { first: number, bits: 1, effect: Effect::Layer }
+    }
+
     /// No span of this class that begins at `first` or later has a lower name.
     pub(super) fn lowest_name(class: u8, first: u64) -> [u8; NAME_BYTES] {
         let mut name = [0; NAME_BYTES];
@@ -49,6 +56,7 @@ impl Span {
     pub fn name(self) -> [u8; NAME_BYTES] {
         let class = match self.effect {
             Effect::Raise => REGISTER_CLASS,
+            Effect::Layer => LAYER_CLASS,
             _ => self.bits.next_power_of_two().ilog2() as u8,
         };
         let mut name = Span::lowest_name(class, self.first);
@@ -61,7 +69,7 @@ impl Span {
         use Effect::*;
         let name: &[u8; NAME_BYTES] = name.try_into().ok()?;
         let number = |bytes: &[u8]| bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte));
-        let effects = [Assign, AddWrapping, AddUnsignedSaturating, AddSignedSaturating, Raise];
+        let effects = [Assign, AddWrapping, AddUnsignedSaturating, AddSignedSaturating, Raise, Layer];
         let effect = *effects.get(usize::from(name[11].checked_sub(1)?))?;
         let span = Span { first: number(&name[1..6]), bits: number(&name[6..11]), effect };
         let fits =
@@ -83,7 +91,7 @@ impl Span {
     }
 
     pub fn is_counter(self) -> bool {
-        !matches!(self.effect, Effect::Assign | Effect::Raise)
+        !matches!(self.effect, Effect::Assign | Effect::Raise | Effect::Layer)
     }
 
     pub fn assigned(self) -> Span {
@@ -107,9 +115,21 @@ impl Span {
         let edges = [0, out.len() - 1].map(|index| (index, out[index]));
         out.copy_from_slice(&value[(from - bytes.start) as usize..][..out.len()]);
         for (index, before) in edges {
-            let bit = 8 * (from + index as u64);
-            let mask = 0xff >> self.first.saturating_sub(bit) & 0xff << (bit + 8).saturating_sub(self.end());
+            let mask = self.mask_at(from + index as u64);
             out[index] = out[index] & mask | before & !mask;
+        }
+    }
+
+    /// Its bits in one of [`Span::bytes`].
+    pub(super) fn mask_at(self, byte: u64) -> u8 {
+        0xff >> self.first.saturating_sub(8 * byte) & 0xff << (8 * byte + 8).saturating_sub(self.end())
+    }
+
+    /// Combines two amounts that are added to a counter.
+    pub(super) fn sum(self, one: i128, other: i128) -> i128 {
+        match self.effect {
+            Effect::AddWrapping => one.wrapping_add(other).rem_euclid(1 << self.bits),
+            _ => one.saturating_add(other),
         }
     }
 
@@ -143,4 +163,9 @@ impl Span {
     fn trailing_bits(self) -> u64 {
         8 * self.bytes().end - self.end()
     }
+}
+
+/// Whether this is the name of a layer.
+pub(crate) fn is_layer(name: &[u8]) -> bool {
+    name.first() == Some(&LAYER_CLASS)
 }

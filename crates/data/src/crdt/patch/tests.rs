@@ -4,7 +4,7 @@ use consort_core::Random;
 use consort_resp::Value;
 
 use crate::crdt::tests::examples::{Replica, prepare_text};
-use crate::crdt::{CrdtKind, CrdtMutation, EditPlanner, VersionVector};
+use crate::crdt::{CrdtKind, CrdtMutation, Delta, Dot, EditPlanner, VersionVector};
 use crate::{Table, View};
 
 fn replicas<const N: usize>() -> [Replica; N] {
@@ -227,4 +227,140 @@ fn concurrent_bits_on_a_counter_all_stay() {
     one.run("SETBIT k 5 1", 2);
     one.apply(&other.run("SETBIT k 6 1", 3).1.unwrap());
     assert_eq!((&one.query("GET k", 4)[..], one.table.conflicts().recorded), ("7", 0));
+}
+
+fn notice_absence(replica: &mut Replica) {
+    replica.absent_since = Some(Dot { origin: replica.origin, counter: replica.vector.get(replica.origin) });
+}
+
+/// Two replicas write concurrently while a third is away. Their twins get the same writes and never pack.
+#[test]
+fn packing_changes_no_value() {
+    let mut packs = 0;
+    for seed in 0..120 {
+        let (mut random, mut worlds) = (Random::new(seed), [(); 2].map(|()| (replicas::<3>(), Vec::new())));
+        let (mut stable, mut lagging) = (VersionVector::new(), Vec::new());
+        worlds[0].0[..2].iter_mut().for_each(notice_absence);
+        for at_ms in 1..80 {
+            let (at, syncs, number) = ((random.draw() % 2) as usize, random.draw() % 4 == 0, random.draw());
+            let text = match seed % 4 {
+                _ if number % 61 == 0 => "DEL k".into(),
+                0 => (0..=number % 6)
+                    .fold("PFADD k".into(), |text: String, one| format!("{text} {at_ms}.{one}")),
+                1 => {
+                    format!("BITFIELD k OVERFLOW SAT INCRBY i6 #{} {}", number % 7, (number % 41) as i64 - 20)
+                }
+                _ => draw_write(&mut random).replace("5000", "30"),
+            };
+            let mut seen = Vec::new();
+            for (all, log) in &mut worlds {
+                if syncs {
+                    all[..2].iter_mut().for_each(|replica| replica.catch_up(log));
+                }
+                if syncs && seen.is_empty() {
+                    stable = all[0].vector.clone();
+                    lagging.push(all[0].copy());
+                }
+                let (reply, mutation) = all[at].run(&text, at_ms);
+                log.extend(mutation);
+                log.extend(all[at].pack(&stable, at_ms).inspect(|_| packs += 1));
+                seen.push([reply, all[at].run("GET k", at_ms).0, all[at].run("GETRANGE k 3 3", at_ms).0]);
+            }
+            assert_eq!(seen[0], seen[1], "seed {seed} at {at_ms}: {text}");
+        }
+        let values = worlds.each_mut().map(|(all, log)| {
+            log.extend(all[2].run(if seed % 4 == 0 { "PFADD k far" } else { "SETBIT k 999 1" }, 80).1);
+            all.iter_mut().for_each(|replica| replica.catch_up(log));
+            all[2].run("GET k", 80).0
+        });
+        let [(mut all, mut log), _] = worlds;
+        for round in 0..12 {
+            let replica = &mut all[round % 3];
+            replica.catch_up(&log);
+            log.extend(replica.fold(&replica.vector.clone(), 81));
+            assert_eq!([&replica.run("GET k", 81).0, &values[0]], [&values[1]; 2], "seed {seed}");
+            if let Some(behind) = lagging.get(2 * round) {
+                let [mut by_delta, mut by_state] = [behind.copy(), behind.copy()];
+                by_delta.apply_as_delta(&log);
+                by_state.merge_state(replica, &log);
+                assert_eq!(
+                    [by_delta, by_state].map(|one| one.table.digest()),
+                    [replica.table.digest(); 2],
+                    "seed {seed}"
+                );
+            }
+        }
+        assert!(seed % 4 > 1 || !all[2].table.has_patches(), "seed {seed}");
+    }
+    assert!(packs > 500, "{packs}");
+}
+
+#[test]
+fn metadata_stays_near_the_size_of_the_value_while_a_replica_is_away() {
+    let writes: [fn(u64) -> String; 7] = [
+        |number| format!("PFADD k {number}"),
+        |number| format!("PFADD k a{number} b{number} c{number} d{number} e{number}"),
+        |number| format!("SETBIT k {} {}", number % 8000, number % 7 % 2),
+        |number| format!("SETRANGE k {} {}", number % 1000, number >> (number % 61)),
+        |number| format!("BITFIELD k SET u5 #{} 9", number % 1600),
+        |number| format!("BITFIELD k INCRBY u8 #{} 1 INCRBY u32 8000 1", number % 1000),
+        |number| format!("APPEND k {}", number % 10),
+    ];
+    for write in writes {
+        let ([mut one], mut random, mut delta) = (replicas(), Random::new(1), Delta::new());
+        notice_absence(&mut one);
+        for at_ms in 1..=2000 {
+            let stable = one.vector.clone();
+            let written = one.run(&write(random.draw()), at_ms).1;
+            let packed = (at_ms % 200 == 0).then(|| one.pack(&stable, at_ms)).flatten();
+            written.into_iter().chain(packed).for_each(|mutation| delta.push(mutation));
+        }
+        let len = one.query("STRLEN k", 2000).parse::<usize>().unwrap();
+        let sizes = [one.table.bytes() as usize, delta.bytes()];
+        assert!(sizes.iter().all(|bytes| *bytes < 4 * len), "{}: {sizes:?} for {len}", write(0));
+    }
+}
+
+#[test]
+fn many_registers_are_logged_and_stored_together() {
+    let [mut one] = replicas();
+    for batch in 0..4 {
+        let elements = String::from_iter((0..900).map(|number| format!(" {batch}.{number}")));
+        let logged = one.run(&format!("PFADD k{elements}"), 1).1.unwrap().encode().len() as u64;
+        let len = one.query("STRLEN k", 1).parse::<u64>().unwrap();
+        assert!(logged < len + 64 && one.table.bytes() < len * 3 / 2, "{batch}");
+    }
+}
+
+#[test]
+fn packed_bits_survive_a_deletion_that_missed_them_and_are_listed_if_hidden() {
+    for (write, count, conflicts) in
+        [("DEL k", "20", 0), ("SETBIT k 20 0", "20", 1), ("SETBIT k 1 1", "22", 0)]
+    {
+        let [mut one, mut away] = replicas();
+        away.apply(&one.run("SETBIT k 0 1", 1).1.unwrap());
+        notice_absence(&mut one);
+        (10..30).for_each(|bit| drop(one.run(&format!("SETBIT k {bit} 1"), 2)));
+        one.pack(&one.vector.clone(), 2).unwrap();
+        one.apply(&away.run(write, 3).1.unwrap());
+        assert_eq!(
+            (&one.query("BITCOUNT k", 4)[..], one.table.conflicts().recorded),
+            (count, conflicts),
+            "{write}"
+        );
+    }
+}
+
+#[test]
+fn a_replica_that_is_catching_up_loses_no_packed_registers() {
+    let [mut one, mut back, mut alone] = replicas();
+    notice_absence(&mut one);
+    let mut log = Vec::from_iter((0..200).filter_map(|number| one.run(&format!("PFADD k {number}"), 1).1));
+    log.push(one.pack(&one.vector.clone(), 1).unwrap());
+    back.catch_up(&log[..10]);
+    let adding = |from| (from..3000).fold("PFADD k".to_owned(), |text, number| format!("{text} {number}"));
+    back.run(&adding(200), 2);
+    back.catch_up(&log);
+    alone.run(&adding(0), 2);
+    assert_eq!(back.query("PFCOUNT k", 2), alone.query("PFCOUNT k", 2));
 }

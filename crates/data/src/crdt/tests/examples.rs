@@ -4,7 +4,7 @@ use bytes::Bytes;
 use consort_resp::Value;
 
 use crate::crdt::*;
-use crate::prepare::merged::{Options, Prepared, purge_changes, purge_field_changes};
+use crate::prepare::merged::{Options, Prepared, hold_change, purge_changes, purge_field_changes};
 use crate::view::View;
 use crate::{Command, Stamp};
 
@@ -20,6 +20,9 @@ pub(crate) struct Replica {
     pub is_version_3: bool,
     pub planner: Option<EditPlanner>,
     pub departed: Option<u64>,
+    pub absent_since: Option<Dot>,
+    /// It holds expired keys instead of deleting them.
+    pub holds: bool,
 }
 
 /// Prepares a command, or a transaction of several that are separated by commas.
@@ -56,8 +59,13 @@ impl Replica {
         let planned = self.planner.as_mut().zip(prepared.mutation.as_ref());
         let edits = planned.map(|(planner, mutation)| planner.plan(mutation, &self.table, at_ms, usize::MAX));
         let has_departed = &|origin| self.departed == Some(origin);
-        let options =
-            Options { edits: edits.unwrap_or_default(), is_version_4, has_departed, ..Options::default() };
+        let options = Options {
+            edits: edits.unwrap_or_default(),
+            is_version_4,
+            has_departed,
+            absent_since: self.absent_since,
+            ..Options::default()
+        };
         let prepared = Prepared::with_options(prepared, options, &self.table, dot, at_ms);
         if prepared.changes.is_empty() {
             return (prepared.reply, None);
@@ -84,8 +92,15 @@ impl Replica {
         let mut log = Vec::new();
         while let Some((_, key)) = { self.table.expired_after(None, at_ms).next() } {
             let (table, dot) = (&self.table, self.next_dot());
-            let changes = match table.expire_at_ms(&key).is_some_and(|due_ms| due_ms <= at_ms) {
-                true => purge_changes(&[key], table, dot),
+            let changes = match table.expire_at_ms(&key).is_some_and(|due_ms| due_ms <= at_ms)
+                && !table.is_held(&key)
+            {
+                true => match &purge_changes(std::slice::from_ref(&key), table, dot)[..] {
+                    [clear @ Change::Clear { .. }] if self.holds => {
+                        vec![hold_change(&key, table).unwrap_or(clear.clone())]
+                    }
+                    changes => changes.to_vec(),
+                },
                 false => purge_field_changes(&[(key, at_ms)], table, dot, Default::default()).changes,
             };
             assert!(!changes.is_empty() && log.len() < 100, "the purge makes no progress");
@@ -96,8 +111,16 @@ impl Replica {
 
     pub fn fold(&mut self, stable: &VersionVector, at_ms: u64) -> Option<CrdtMutation> {
         let limits = FoldLimits { bytes: 1 << 20, growth: u64::MAX };
-        let (changes, _) = self.table.fold_changes((self.origin, stable), 0, at_ms, limits);
+        let has_departed = &|origin| self.departed == Some(origin);
+        let folder = Folder { origin: self.origin, stable, is_version_5: true, has_departed };
+        let (changes, _) = self.table.fold_changes(folder, 0, at_ms, limits);
         (!changes.is_empty()).then(|| self.write(self.next_dot(), at_ms, changes))
+    }
+
+    /// Packs the patches of the key `k`.
+    pub fn pack(&mut self, stable: &VersionVector, at_ms: u64) -> Option<CrdtMutation> {
+        let changes = self.table.pack_changes(&"k".into(), (self.absent_since?, stable), at_ms, &mut 0)?;
+        Some(self.write(self.next_dot(), at_ms, changes.into()))
     }
 
     pub fn catch_up(&mut self, log: &[CrdtMutation]) {
@@ -108,11 +131,11 @@ impl Replica {
         }
     }
 
-    /// For an empty replica.
     pub fn apply_as_delta(&mut self, log: &[CrdtMutation]) {
         let (mut delta, mut entries) = (Delta::new(), Vec::new());
         log.iter().for_each(|mutation| delta.push(mutation.clone()));
         delta.for_each(|entry| entries.push(entry.to_owned_entry()));
+        let entries = resolve(entries, &self.table, |_, _| &self.vector, &Vec::new).unwrap();
         self.table.apply_entries(&entries, |_, _| &self.vector);
     }
 

@@ -327,7 +327,7 @@ impl World {
                         (other_key, other_kind, other_name) == (key, crdt_kind, name)
                     }
                     Change::Clear { key: other_key, .. } => other_key == key,
-                    Change::Add { .. } | Change::Fold { .. } => false,
+                    Change::Add { .. } | Change::Fold { .. } | Change::Prune { .. } => false,
                 };
                 let was_removed =
                     all.iter().any(|by| by.vector.covers(mutation.dot) && by.changes.iter().any(removes));

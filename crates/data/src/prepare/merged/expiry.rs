@@ -77,7 +77,7 @@ pub fn purge_field_changes(
             match lifetime.as_ref().and_then(|lifetime| lifetime.expire_at_ms) {
                 Some(at_ms) if at_ms <= until_ms => {
                     draft.remove_element(key, Kind::Hash, name);
-                    draft.counts.expired_fields += 1;
+                    draft.counts.expired_fields += u32::from(!table.is_held(key));
                     has_removed = true;
                 }
                 _ if lifetime.is_some() && table.has_field_lifetimes(key, name) => {
@@ -94,6 +94,7 @@ pub fn purge_field_changes(
         }
         purged.extend(has_removed.then_some((key, false)));
     }
+    purged.retain(|(key, _)| !table.is_held(key));
     let events = events::expired_fields(&purged, filter);
     Prepared { reply: Value::Null, changes: draft.changes, events, counts: draft.counts }
 }
@@ -196,7 +197,7 @@ impl Draft<'_> {
     }
 
     /// Removes all of an element but its `remainder`. Writing that again would undo a concurrent removal.
-    fn reduce(
+    pub(super) fn reduce(
         &mut self,
         key: &[u8],
         (crdt_kind, name): (CrdtKind, &[u8]),
@@ -214,6 +215,9 @@ impl Draft<'_> {
     }
 
     pub(super) fn count_expired(&mut self, key: &[u8], now_ms: u64) {
+        if self.table.is_held(key) {
+            return;
+        }
         let view = View::from_merged(self.table, self.dot, now_ms);
         self.counts += view.find(None, key).map(|found| found.expiry_counts(now_ms)).unwrap_or_default();
     }

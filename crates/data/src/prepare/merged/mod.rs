@@ -48,6 +48,9 @@ pub struct Options<'a> {
     pub edits: Edits,
     /// As in the view with which the command was prepared.
     pub is_version_4: bool,
+    pub is_version_5: bool,
+    /// While peers are absent: this replica's last mutation before one left. Needs cluster version 5.
+    pub absent_since: Option<Dot>,
     /// A key and its string must fit in this size to be patched, because a later write may log them whole.
     pub max_string_bytes: usize,
     /// Whether a replica has left, and all its writes are here.
@@ -59,6 +62,8 @@ impl Default for Options<'_> {
         Options {
             edits: Edits::default(),
             is_version_4: true,
+            is_version_5: true,
+            absent_since: None,
             max_string_bytes: usize::MAX,
             has_departed: &|_| false,
         }
@@ -235,7 +240,7 @@ impl Draft<'_> {
     /// Precedes a write to the key. One that `is_whole` clears the key itself.
     fn open(&mut self, key: &[u8], is_whole: bool) {
         let is_recreated = self.expired.remove(key);
-        if is_recreated && !self.table.is_held(key) {
+        if is_recreated {
             self.count_expired(key, self.now_ms);
         }
         if is_whole {
@@ -266,6 +271,11 @@ impl Draft<'_> {
                 self.drop_stale_expiry(key);
                 self.write_patches(key, writes);
                 return self.preserve_expiry(key);
+            }
+            if let (Intent::Registers(_) | Intent::Sketch, Operation::Set { value, .. }) = (intent, operation)
+                && self.put_sketch_below_layers(key, value)
+            {
+                return;
             }
             self.open(key, matches!(operation, Operation::Set { .. } | Operation::SetCollection { .. }));
             if matches!(operation, Operation::SetRange { .. } | Operation::Increase { kind: None, .. }) {

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::{Draft, annotated, value_of};
-use crate::crdt::element::{self, Version};
-use crate::crdt::patch::{Effect, MANY_PATCHES, NAME_BYTES, PatchSet, Span, patched};
+use crate::crdt::element;
+use crate::crdt::patch::{Effect, Layer, MANY_PATCHES, NAME_BYTES, PatchSet, Span, patched};
 use crate::crdt::{CrdtKind, Intent, Rule};
 use crate::mutation::{Mutation, Operation};
 use crate::sketch::{self, Sketch};
@@ -15,6 +15,10 @@ use crate::view::{Found, FoundString, Pending, View};
 /// Every read of a HyperLogLog applies all its patches, so beyond this number it is written whole. That loses
 /// nothing, because its siblings are joined.
 const MAX_REGISTERS: usize = 1024;
+/// A write of more registers is one layer, or a whole new string.
+const MAX_SINGLE_REGISTERS: usize = 3;
+/// A string with fewer patches gets no layer to pack them into.
+const MIN_PATCHES_FOR_LAYER: usize = 3;
 
 #[derive(Debug)]
 pub(super) enum PatchWrite {
@@ -31,6 +35,7 @@ struct Wanted {
     is_new: bool,
     spans: BTreeSet<Span>,
     raises: bool,
+    raised: Vec<[u8; 3]>,
     needs_whole: bool,
 }
 
@@ -47,8 +52,11 @@ fn wanted_by(mutation: &Mutation) -> BTreeMap<&[u8], Wanted> {
             (Intent::Bits(names), _) => {
                 wanted.spans.extend(names.chunks(NAME_BYTES).filter_map(Span::from_name))
             }
-            (Intent::Registers, _) => wanted.raises = true,
-            (Intent::Write(_), _) => wanted.needs_whole = true,
+            (Intent::Registers(raised), _) => {
+                wanted.raises = true;
+                wanted.raised.extend_from_slice(raised.as_chunks().0);
+            }
+            (Intent::Write(_) | Intent::Sketch, _) => wanted.needs_whole = true,
         }
     }
     all.retain(|_, wanted| !wanted.needs_whole && wanted.spans.is_empty() == wanted.raises);
@@ -62,12 +70,17 @@ impl Draft<'_> {
         own.record(0, mutation);
         let plan = |(key, wanted): (&[u8], Wanted)| {
             let Found::String(after) = view.find(Some(&own), key)? else { return None };
-            Some((Bytes::copy_from_slice(key), self.plan_string(key, &wanted, &after)?))
+            Some((Bytes::copy_from_slice(key), self.plan_string(key, wanted, &after)?))
         };
         wanted_by(mutation).into_iter().filter_map(plan).collect()
     }
 
-    fn plan_string(&self, key: &[u8], wanted: &Wanted, after: &FoundString<'_>) -> Option<Vec<PatchWrite>> {
+    fn plan_string(
+        &self,
+        key: &[u8],
+        mut wanted: Wanted,
+        after: &FoundString<'_>,
+    ) -> Option<Vec<PatchWrite>> {
         let table = (!wanted.is_new).then(|| self.table.live(key, self.now_ms).0);
         let stored = table.map_or(&[][..], |table| table.string_bytes(key));
         let patches = table.and_then(|table| table.patches(key));
@@ -89,28 +102,53 @@ impl Draft<'_> {
             Some(sum) => (None, &sum[..]),
             None => (origin, base),
         };
-        let written = element::versions_in(stored).filter(|version| version.rule != Rule::Base);
-        let siblings = written.filter(|version| wanted.raises && version.value != base);
-        let siblings = Vec::from_iter(siblings.map(|Version { value, .. }| Bytes::copy_from_slice(value)));
+        let mut written = element::versions_in(stored).filter(|version| version.rule != Rule::Base);
+        let has_siblings = wanted.raises && written.any(|version| version.value != base);
+        let is_batch = wanted.raised.len() > MAX_SINGLE_REGISTERS;
+        if is_batch && origin.is_none() && patches.is_none() {
+            return None;
+        }
         // Only the replica that wrote the base folds patches into it.
         let needs_base = origin.is_none_or(|origin| (self.options.has_departed)(origin));
         let empty = (wanted.raises && origin.is_none()).then(|| Sketch::new().write());
         let base = empty.as_deref().unwrap_or(base);
         let mut writes = Vec::from_iter(needs_base.then(|| PatchWrite::Base(base.to_vec())));
+        let next_layer = patches.map_or(0, PatchSet::next_layer);
+        let opens_layer = self.options.absent_since.zip(patches).is_some_and(|(since, patches)| {
+            patches.count() >= MIN_PATCHES_FOR_LAYER && patches.open_layer(since).is_none()
+        });
+        if opens_layer {
+            let open = Layer { is_open: true, ..Layer::default() };
+            writes.push(PatchWrite::Put(Span::of_layer(next_layer + 1), open.encode()));
+        }
         if !wanted.raises {
             plan_bits(&wanted.spans, (base, patches), after, &mut writes);
             return Some(writes);
         }
         // One replica joins the siblings. If all did, they would only create new ones.
-        if !siblings.is_empty() && (needs_base || origin == Some(self.dot.origin)) {
+        if has_siblings && (needs_base || origin == Some(self.dot.origin)) {
             return None;
         }
-        let before = patches.map_or_else(|| base.to_vec(), |patches| patches.whole(base));
-        let raised = sketch::raised_registers((&before, &siblings), &after.bytes())?;
-        let fits = raised.len() + patches.map_or(0, PatchSet::count) <= MAX_REGISTERS
-            && raised.len() * (key.len() + 2 * NAME_BYTES) <= self.options.max_string_bytes / 64;
-        let span = |register: u16| Span { first: register.into(), bits: 1, effect: Effect::Raise };
-        writes.extend(raised.into_iter().map(|(register, run)| PatchWrite::Put(span(register), vec![run])));
+        let spared = patches.into_iter().flat_map(|patches| patches.open_to_others(self.dot.origin));
+        let max_weight = MAX_REGISTERS + spared.map(|(_, weight)| weight).sum::<usize>();
+        if wanted.raised.len() + patches.map_or(0, PatchSet::weight) > max_weight {
+            return None;
+        }
+        sketch::keep_highest(&mut wanted.raised);
+        if is_batch && self.options.is_version_5 {
+            let registers = &Layer::encode_registers(&wanted.raised);
+            writes.push(PatchWrite::Put(
+                Span::of_layer(next_layer),
+                Layer { registers, ..Layer::default() }.encode(),
+            ));
+            return Some(writes);
+        }
+        let fits = wanted.raised.len() * (key.len() + 2 * NAME_BYTES) <= self.options.max_string_bytes / 64;
+        let span =
+            |register| Span { first: u16::from_be_bytes(register).into(), bits: 1, effect: Effect::Raise };
+        writes.extend(
+            wanted.raised.into_iter().map(|[high, low, run]| PatchWrite::Put(span([high, low]), vec![run])),
+        );
         (fits && !writes.is_empty()).then_some(writes)
     }
 
@@ -122,13 +160,40 @@ impl Draft<'_> {
                     self.put(key, CrdtKind::String, Bytes::new(), value.into(), Rule::Base)
                 }
                 PatchWrite::Put(span, value) => {
-                    let rule = if span.effect == Effect::Raise { Rule::IfGreater } else { Rule::Always };
+                    let rule = match span.effect {
+                        Effect::Raise => Rule::IfGreater,
+                        // Concurrent layers of one name are no conflict.
+                        Effect::Layer => Rule::Base,
+                        _ => Rule::Always,
+                    };
                     self.put(key, CrdtKind::Patch, name(span), value.into(), rule);
                 }
                 PatchWrite::Add(span, amount) => self.add(key, CrdtKind::Patch, name(span), amount),
                 PatchWrite::Remove(span) => self.remove(key, CrdtKind::Patch, name(span)),
             }
         }
+    }
+
+    /// Writes a whole HyperLogLog but spares the open layers of other replicas, which may hold registers that
+    /// have not arrived here. Returns false and does nothing if there are none.
+    pub(super) fn put_sketch_below_layers(&mut self, key: &[u8], value: &[u8]) -> bool {
+        let Some(patches) = self.table.patches(key) else { return false };
+        let spared = Vec::from_iter(patches.open_to_others(self.dot.origin).map(|(dot, _)| dot));
+        if spared.is_empty() || self.expired.contains(key) || self.cleared.contains(key) {
+            return false;
+        }
+        self.open(key, false);
+        self.drop_stale_expiry(key);
+        self.put(key, CrdtKind::String, Bytes::new(), Bytes::copy_from_slice(value), Rule::Always);
+        if self.absorbed.insert(Bytes::copy_from_slice(key)) {
+            for span in patches.spans() {
+                self.reduce(key, (CrdtKind::Patch, &span.name()), |patch| {
+                    patch.filtered(|version| spared.contains(&version.dot), |_| false)
+                });
+            }
+        }
+        self.preserve_expiry(key);
+        true
     }
 
     /// Precedes a write that derives a new version from the string. The version must include the patches,
@@ -152,7 +217,9 @@ impl Draft<'_> {
             return self.put_expiry(key, setting);
         }
         match element::only_version(table.string_bytes(key)) {
-            Some(base) if self.options.edits.contains(key) && !patches.has_registers() => {
+            Some(base)
+                if self.options.edits.contains(key) && !patches.has_registers() && !patches.has_layers() =>
+            {
                 let ranges = patches.iter().map(|patch| patch.span.bytes());
                 self.options
                     .edits
@@ -163,7 +230,7 @@ impl Draft<'_> {
                 self.put(key, CrdtKind::String, Bytes::new(), table.whole_string(key).into(), Rule::Always);
             }
         }
-        self.write_patches(key, patches.iter().map(|patch| PatchWrite::Remove(patch.span)).collect());
+        self.write_patches(key, patches.spans().map(PatchWrite::Remove).collect());
     }
 }
 
@@ -174,15 +241,14 @@ fn plan_bits(
     after: &FoundString<'_>,
     writes: &mut Vec<PatchWrite>,
 ) {
-    let overlapping =
-        |span: Span| patches.map(|patches| patches.overlapping(span.range())).unwrap_or_default();
+    let overlapping = |span: Span| patches.map(|patches| patches.affecting(span.range())).unwrap_or_default();
     // `None` if adding to the counter would not give the final bits.
     let increment = |span: Span| {
         let (counters, mut assignments): (Vec<_>, Vec<_>) =
             overlapping(span).into_iter().partition(|patch| patch.span.is_counter());
         let sum = counters
             .iter()
-            .map(|counter| (counter.span == span).then(|| counter.sum()))
+            .map(|counter| (counter.span == span).then_some(counter.sum))
             .sum::<Option<i128>>()?;
         let before = span.number(&patched(base, span.bytes(), &mut assignments)).checked_add(sum)?;
         let amount = span.number(&after.read(span.bytes())).checked_sub(before)?;
@@ -208,9 +274,10 @@ fn plan_bits(
         // All of these overlap the span, so with it the later ones cover one range.
         let (mut others, mut covered) = (overlapping(span), span.range());
         others.sort_unstable();
-        for other in others.iter().rev().map(|patch| patch.span) {
+        for patch in others.iter().rev().filter(|patch| patch.span.effect != Effect::Layer) {
+            let other = patch.span;
             if other.is_counter() {
-                replaced.insert(other);
+                replaced.extend((!patch.stored.is_empty()).then_some(other));
                 open.extend((!span.contains(other)).then(|| other.assigned()));
             } else if covered.start <= other.first && other.end() <= covered.end {
                 replaced.insert(other);

@@ -19,6 +19,7 @@ use crate::model::replica_set::{
 use crate::model::request::{Call, Reply, Request, RequestId, RequestOptions};
 use crate::model::version::Version;
 
+mod absence;
 mod clocks;
 mod flush;
 mod reconfiguration;

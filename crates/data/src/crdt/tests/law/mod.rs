@@ -130,11 +130,16 @@ impl<'a> Case<'a> {
         let contents =
             |replica: &Replica, at_ms| contents_of(&View::from_merged(&replica.table, Dot::default(), at_ms));
         let (mut tidied, end_ms) = (in_order.copy(), self.end_ms());
+        let mut holder = Replica { holds: true, ..in_order.copy() };
         for at_ms in [end_ms, end_ms + 5_000, end_ms + 150_000] {
+            holder.purge_all(at_ms);
             log.extend(tidied.purge_all(at_ms));
             for origin in 1..=3 {
                 tidied.origin = origin;
                 log.extend(tidied.fold(&tidied.vector.clone(), at_ms));
+            }
+            if contents(&holder, at_ms) != contents(&tidied, at_ms) {
+                return Err(format!("at {at_ms}, holding leaves {:?}", contents(&holder, at_ms)));
             }
             // A hidden type reappears once the last field of a hash is purged.
             let may_reappear =
@@ -280,6 +285,42 @@ fn two_concurrent_writes_give_the_result_of_some_order() {
 #[test]
 fn three_concurrent_writes_give_the_result_of_some_order() {
     assert_law(3, 1_500, 78);
+}
+
+/// The only client is on a replica that is cut off. The other one receives its writes late and one by one, so
+/// it finds the key expired after each.
+#[test]
+fn a_key_that_was_renewed_in_time_keeps_its_content() {
+    let contents = |one: &Replica| contents_of(&View::from_merged(&one.table, Dot::default(), LATE_MS));
+    for Section { states, writes } in sections() {
+        for state in states.iter().filter(|state| state.ends_with("EXPIRE k 5")) {
+            for (write, renewal) in
+                writes.iter().zip(["EXPIRE k 4", "EXPIRE k 4 GT", "PERSIST k"].iter().cycle())
+            {
+                let [mut away, mut other] =
+                    [1, 2].map(|origin| Replica { origin, holds: true, ..Replica::default() });
+                let mut log = Vec::from_iter(away.run(state, 1).1);
+                for at_ms in [3_000, 6_000, 9_000] {
+                    log.extend([write.text, renewal].into_iter().filter_map(|text| away.run(text, at_ms).1));
+                }
+                // The renewal of a field is not awaited.
+                if write.text.contains("FIELDS") {
+                    continue;
+                }
+                let (expected, mut purges) = (contents(&away), Vec::new());
+                for (index, mutation) in log.iter().enumerate() {
+                    other.apply(mutation);
+                    purges.extend(other.purge_all(LATE_MS));
+                    assert!(index > 0 || other.table.is_held(b"k") && other.query("EXISTS k", 1) == "0");
+                }
+                away.catch_up(&purges);
+                for replica in [&away, &other, &other.copy()] {
+                    assert_eq!(contents(replica), expected, "{state}; {}; {renewal}", write.text);
+                    assert_eq!(replica.table.len(), expected.values.len(), "{state}; {}", write.text);
+                }
+            }
+        }
+    }
 }
 
 #[test]
