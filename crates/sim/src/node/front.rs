@@ -83,6 +83,10 @@ impl Frontend {
         }
     }
 
+    pub fn raise_ack_levels(&self, is_on: bool) {
+        self.worker.raises_ack_levels.set(is_on);
+    }
+
     /// A plain client never sets a consistency level.
     pub fn connect(&mut self, connection: u64, checks_sessions: bool, is_plain: bool, reads_in_place: bool) {
         let options = dispatch::Options {

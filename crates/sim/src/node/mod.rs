@@ -129,6 +129,7 @@ pub struct StartOptions {
     pub options: Options,
     pub placement: Arc<Placement>,
     pub journal: consort_storage::journal::Options,
+    pub raises_ack_levels: bool,
     pub planted_session: Option<consort_session::bug::Bug>,
 }
 
@@ -178,6 +179,7 @@ impl Node {
         let incarnation = options.incarnation;
         let placement = start.placement.clone();
         let frontend = Frontend::new(&options, placement.clone(), start.planted_session);
+        frontend.raise_ack_levels(start.raises_ack_levels);
         let layout = options.shard_layout.clone();
         let owner = |group: PartitionId| {
             let placed = || layout.shard_of(group, options.shard_count, &placement);

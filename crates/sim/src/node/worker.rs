@@ -50,6 +50,8 @@ pub struct Worker {
     pub unheard_by: RefCell<BTreeSet<NodeId>>,
     /// Those of the catalogue that the node has read last.
     pub users: RefCell<BTreeMap<Bytes, User>>,
+    /// Off for a program whose clients must keep writing during a cut.
+    pub raises_ack_levels: Cell<bool>,
     next_request: Cell<u64>,
     /// With their deadlines.
     pub pending: RefCell<BTreeMap<RequestId, (ReplyTo, Time)>>,
@@ -84,6 +86,7 @@ impl Worker {
             statuses: RefCell::default(),
             unheard_by: RefCell::default(),
             users: RefCell::default(),
+            raises_ack_levels: Cell::new(true),
             next_request: Cell::new(0),
             pending: RefCell::default(),
             requests: RefCell::default(),
@@ -213,6 +216,7 @@ impl Node for Worker {
         // have the one level of their connection.
         if let Some(level) =
             [Acknowledgement::Sync, Acknowledgement::SemiSync(1)].get(request.id.0 as usize % 9)
+            && self.raises_ack_levels.get()
             && is_write(&request.call)
             && request.call.commands().all(|(command, _)| command.name != "flushdb")
             && !self.placement.borrow().elects(request.partition)

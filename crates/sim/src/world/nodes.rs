@@ -87,6 +87,7 @@ impl World {
             options,
             placement: self.placement.clone(),
             journal,
+            raises_ack_levels: self.scenario.program != Some(crate::program::Program::Renewals),
             planted_session: self.scenario.planted_session,
         };
         let started = self.nodes[node].start(self.at, start);
