@@ -234,9 +234,19 @@ fn info(connection: &mut redis::Connection, found: &mut BTreeSet<String>) {
 }
 
 fn http(address: &str, found: &mut BTreeSet<String>) {
-    for route in
-        ["/", "/api/state", "/metrics", "/health/live", "/health/ready", "/health/serving", "/api/history/5m"]
-    {
+    for route in [
+        "/",
+        "/api/state",
+        "/metrics",
+        "/health/live",
+        "/health/ready",
+        "/health/serving",
+        "/api/history/5m",
+        "/api/history/1h",
+        "/api/history/24h",
+        "/api/prefixes",
+        "/api/top",
+    ] {
         let response = consort_testing::http::get(address, route).unwrap();
         let (status, body) = (response.status().expect("a status"), response.body());
         // A node that is receiving a replica is not ready.

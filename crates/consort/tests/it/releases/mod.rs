@@ -4,6 +4,7 @@
 //! Each folder under `fixtures/` was recorded with a release's own binary; see `fixtures/README.md`.
 #![allow(clippy::disallowed_methods)]
 
+mod apart;
 mod backups;
 pub mod cluster;
 pub mod contents;
@@ -17,6 +18,7 @@ use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use cluster::{Cluster, eventually};
+use consort_replication::Version;
 
 fn fixtures() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures")
@@ -57,17 +59,19 @@ fn released_data_is_intact_before_and_after_finalization() {
     for release in releases() {
         let expected = lines(&release.join("contents.txt"));
         let mut cluster = Cluster::unpack(this_binary(), &release.join("data.tar.gz"));
+        let events = cluster.folder.join("n1/events");
+        let had_events = events.exists();
         contents::start_and_expect_hints(&mut cluster);
         contents::expect(&cluster, &expected);
-        let events = cluster.folder.join("n1/events");
-        assert!(!events.exists(), "the file is part of cluster version 4");
+        assert_eq!(events.exists(), had_events, "the file is part of cluster version 4");
 
         eventually("finalization", || cluster.request(0, "NODE UPGRADE FINALIZE"));
         eventually("the stored events", || events.metadata().map_err(|error| error.to_string()));
         // The next start of this node then spreads its groups.
         eventually("the new version in node.toml", || {
             let identity = std::fs::read_to_string(cluster.folder.join("n1/node.toml")).unwrap();
-            if identity.contains("version = 5") { Ok(()) } else { Err(identity) }
+            let expected = format!("version = {}", Version::NEWEST.0 + 1);
+            if identity.contains(&expected) { Ok(()) } else { Err(identity) }
         });
         cluster.kill_all();
         cluster.start_all();
