@@ -180,7 +180,7 @@ fn changes_of<'a>(
             (&operation, &change.before)
             && hash.is_hidden(name)
         {
-            change.removes_expired_fields = true;
+            change.removes_expired_fields |= !view.is_field_reported_expired(change.key, name);
             continue;
         }
         change.is_changed = true;
@@ -252,7 +252,7 @@ pub(crate) fn for_command(
         let existed = matches!(change.before, Before::Live(_));
         let had_expired = matches!(change.before, Before::Expired | Before::Emptied);
         // In a merged keyspace an expired key remains until its expiry is settled, unless it is recreated.
-        if view.merged().is_none_or(|table| change.is_written && !table.is_held(key)) {
+        if view.merged().is_none_or(|table| change.is_written && !table.is_reported_expired(key)) {
             sink.emit_expiry(&change);
         }
         if had_expired && !change.is_written || !change.is_changed {

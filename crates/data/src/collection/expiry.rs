@@ -99,6 +99,23 @@ impl<'a> CollectionRef<'a> {
         }
     }
 
+    /// The fields that expire at `from_ms` or later.
+    pub(crate) fn expiring_from(&self, from_ms: u64) -> Box<dyn Iterator<Item = &'a [u8]> + 'a> {
+        match self.content {
+            Content::Packed(run) => Box::new(
+                block::fields(run)
+                    .filter(move |field| field.expire_at_ms >= Some(from_ms))
+                    .map(|field| field.name),
+            ),
+            Content::Tree(collection) => {
+                let start = from_ms.to_be_bytes();
+                let index =
+                    collection.by_expiry.iter().flat_map(move |index| index.iter_from(index.rank_of(&start)));
+                Box::new(index.map(|element| split_index_name(element.name).1))
+            }
+        }
+    }
+
     /// Counts [`CollectionRef::due`] without reading the fields of a large hash.
     pub(crate) fn due_count(&self, until_ms: u64) -> usize {
         match self.content {

@@ -35,7 +35,7 @@ impl ExpiredFields<'_> {
     pub fn remove(
         &self,
         changes: Option<&Mutation>,
-        merges: bool,
+        (view, merges): (&View<'_>, bool),
         removals: &mut MutationBuilder,
         keys: &mut Vec<Bytes>,
     ) -> u32 {
@@ -45,7 +45,8 @@ impl ExpiredFields<'_> {
             |(key, name): &(&[u8], &[u8])| hashes.get(*key).is_some_and(|hash| hash.is_hidden(name));
         let rewritten: BTreeSet<_> = operations().filter_map(written_field).filter(is_hidden).collect();
         rewritten.iter().for_each(|(key, name)| removals.push(&removal(key, name)));
-        let mut count = rewritten.len() as u32;
+        let mut count =
+            rewritten.iter().filter(|(key, name)| !view.is_field_reported_expired(key, name)).count() as u32;
         if merges {
             return count;
         }

@@ -636,7 +636,7 @@ impl<'a> Context<'a> {
         if !self.expired_fields.is_empty() {
             self.counts.expired_fields += self.expired_fields.remove(
                 changes.as_ref(),
-                self.dot.is_some(),
+                (self.view, self.dot.is_some()),
                 &mut combined,
                 &mut self.expired,
             );

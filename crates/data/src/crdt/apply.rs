@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::change::Block;
 use super::element::{self, CausalContext, Element, HybridTime, ObservedContribution};
-use super::patch::Prune;
+use super::patch::{Layer, Prune, is_layer};
 use super::table::{MergedTable, read};
 use super::{Change, CrdtKind, CrdtMutation, Dot, Rule, VersionVector};
 use crate::collection::Digest;
@@ -72,7 +72,7 @@ impl MergedTable {
                 Change::Fold { key, base, ranges, registers, .. } => self.unnoticed(key.as_ref(), |table| {
                     table.apply_fold(key.as_ref(), *base, (ranges.as_ref(), registers.as_ref()), context)
                 }),
-                Change::Put { key, crdt_kind, name, .. } => {
+                Change::Put { key, crdt_kind, name, value, .. } => {
                     let (key, name) = (key.as_ref(), name.as_ref());
                     let mut element = remainder.take().unwrap_or_else(|| self.element(key, *crdt_kind, name));
                     element.apply_change(context, time, change);
@@ -80,7 +80,13 @@ impl MergedTable {
                         true => self.conflicts.record_derived(key, element.versions(), dot),
                         false => self.conflicts.record(key, *crdt_kind, name, element.versions(), dot),
                     }
-                    self.store(key, *crdt_kind, name, &element);
+                    match *crdt_kind == CrdtKind::Patch
+                        && is_layer(name)
+                        && Layer::read(value.as_ref()).is_empty()
+                    {
+                        true => self.unnoticed(key, |table| table.store(key, *crdt_kind, name, &element)),
+                        false => self.store(key, *crdt_kind, name, &element),
+                    }
                 }
                 Change::Edit { key, base, ranges, observed, .. } => {
                     self.apply_edit(key.as_ref(), (*base, ranges.as_ref()), observed, context, time)
@@ -98,7 +104,9 @@ impl MergedTable {
                     let mut element = self.element(key, *crdt_kind, name);
                     let was_absent = element.is_absent();
                     element.apply_change(context, time, change);
-                    if !(was_absent && element.is_absent()) {
+                    if element.is_absent() && self.is_element_reported_expired(key, *crdt_kind, name) {
+                        self.unnoticed(key, |table| table.store(key, *crdt_kind, name, &element));
+                    } else if !(was_absent && element.is_absent()) {
                         self.store(key, *crdt_kind, name, &element);
                     }
                 }
@@ -129,7 +137,14 @@ impl MergedTable {
                         }
                         _ => None,
                     };
-                    remainder = self.clear(key, context, observed, &is_new, next);
+                    if next.is_some() || !self.is_reported_expired(key) {
+                        remainder = self.clear(key, context, observed, &is_new, next);
+                        continue;
+                    }
+                    self.unnoticed(key, |table| drop(table.clear(key, context, observed, &is_new, None)));
+                    if self.has_value(key) {
+                        self.record_key(key);
+                    }
                 }
             }
             if let Change::Put { key, crdt_kind, name, .. }

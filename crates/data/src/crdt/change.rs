@@ -284,7 +284,7 @@ impl CrdtMutation {
     pub fn needs_version_5(&self) -> bool {
         self.changes.iter().any(|change| match change {
             Change::Prune { .. } => true,
-            Change::Put { crdt_kind: CrdtKind::Expiry, value, .. } => lifetime::is_held(value),
+            Change::Put { crdt_kind, value, .. } if lifetime::is_held(*crdt_kind, value) => true,
             _ => matches!(change.element(), Some((CrdtKind::Patch, name)) if patch::is_layer(name)),
         })
     }

@@ -17,7 +17,6 @@ use bytes::{BufMut, Bytes};
 use smallvec::SmallVec;
 
 use super::change::Block;
-use super::patch::Layer;
 use super::{Change, CrdtKind, Dot, Rule, VersionVector, edited_value, lifetime};
 use crate::errors::Malformed;
 use crate::varint::{self, Reader};
@@ -455,7 +454,6 @@ impl Element {
             Change::Fold { crdt_kind: CrdtKind::Patch, base, ranges, .. } => {
                 if let Some(layer) = self.versions.iter_mut().find(|version| version.dot == *base) {
                     (layer.value, layer.revision) = (edited_value(&[], ranges.as_ref()), context.dot.counter);
-                    layer.time = layer.time.max(Layer::read(&layer.value).time);
                 }
             }
             Change::Clear { .. } | Change::Edit { .. } | Change::Fold { .. } | Change::Prune { .. } => {}

@@ -32,13 +32,10 @@ pub(crate) enum Intent<'a> {
     Bits(&'a [u8]),
     /// The command only raises registers of a HyperLogLog: these, in packed form.
     Registers(&'a [u8]),
-    /// Likewise, but it also changes the header, so the string is written whole.
-    Sketch,
 }
 
 const BITS: u8 = 0x10;
 const REGISTERS: u8 = 0x11;
-const SKETCH: u8 = 0x12;
 
 impl<'a> Intent<'a> {
     /// The first byte alone is the same intent without spans, for a command's further operations.
@@ -48,7 +45,6 @@ impl<'a> Intent<'a> {
             Intent::Write(rule) => vec![rule as u8],
             Intent::Bits(names) => [&[BITS], names].concat(),
             Intent::Registers(raised) => [&[REGISTERS], raised].concat(),
-            Intent::Sketch => vec![SKETCH],
         }
     }
 
@@ -57,7 +53,6 @@ impl<'a> Intent<'a> {
             [] => Intent::Write(Rule::Always),
             [BITS, names @ ..] => Intent::Bits(names),
             [REGISTERS, raised @ ..] => Intent::Registers(raised),
-            [SKETCH, ..] => Intent::Sketch,
             [rule, ..] => Intent::Write(Rule::from_number(*rule).unwrap_or_default()),
         }
     }

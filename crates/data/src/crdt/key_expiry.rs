@@ -216,7 +216,11 @@ fn has_lifetimes(expiry: &[u8], string: &[u8]) -> bool {
 /// The time under which a key's expiry is indexed.
 pub(super) fn check_at_ms(expiry: &Element) -> Option<u64> {
     match expiry.versions().iter().any(|version| is_extended(CrdtKind::Expiry, &version.value)) {
-        true if expiry.versions().iter().all(|version| lifetime::is_held(&version.value)) => {
+        true if expiry
+            .versions()
+            .iter()
+            .all(|version| lifetime::is_held(CrdtKind::Expiry, &version.value)) =>
+        {
             lifetime::earliest_deadline(expiry).map(|at_ms| at_ms + HELD_OFFSET_MS)
         }
         true => lifetime::earliest_deadline(expiry),

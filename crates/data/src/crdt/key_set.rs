@@ -20,6 +20,11 @@ impl KeySet {
         self.0.get(&database).map_or(0, BTreeSet::len)
     }
 
+    #[inline]
+    pub fn contains(&self, key: &[u8]) -> bool {
+        !self.is_empty() && self.0.get(&database::number_of(key)).is_some_and(|keys| keys.contains(key))
+    }
+
     pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
         self.0.values().flatten().map(|key| &key[..])
     }

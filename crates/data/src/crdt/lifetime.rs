@@ -50,16 +50,20 @@ pub(crate) fn is_deadline(at_ms: u64) -> bool {
 
 /// Whether this is the value of an expiry in the format of cluster version 4.
 pub(super) fn is_extended(crdt_kind: CrdtKind, value: &[u8]) -> bool {
+    flags(crdt_kind, value).is_some()
+}
+
+fn flags(crdt_kind: CrdtKind, value: &[u8]) -> Option<&u8> {
     match crdt_kind {
-        CrdtKind::Expiry => value.len() > size_of::<u64>(),
-        CrdtKind::FieldExpiry => value.len() > 3 * size_of::<u64>(),
-        _ => false,
+        CrdtKind::Expiry => value.get(size_of::<u64>()),
+        CrdtKind::FieldExpiry => value.get(3 * size_of::<u64>()),
+        _ => None,
     }
 }
 
-/// [`Setting::is_held`], for the encoded expiry of a key.
-pub(super) fn is_held(value: &[u8]) -> bool {
-    value.get(size_of::<u64>()).is_some_and(|flags| flags & HELD != 0)
+/// [`Setting::is_held`], for an encoded value of any kind.
+pub(super) fn is_held(crdt_kind: CrdtKind, value: &[u8]) -> bool {
+    flags(crdt_kind, value).is_some_and(|flags| flags & HELD != 0)
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -75,7 +79,7 @@ pub(crate) struct Setting {
     pub since_ms: u64,
     /// The write that chose the deadline, if this one only repeats it.
     pub repeats: Option<Dot>,
-    /// It stands for the deletion of the expired key (see `held`). Needs cluster version 5.
+    /// It stands for the deletion of the expired key or field (see `held`). Needs cluster version 5.
     pub is_held: bool,
     pub dot: Dot,
     pub time: HybridTime,
@@ -146,6 +150,14 @@ impl Setting {
 
     pub fn repeated(self) -> Setting {
         Setting { repeats: Some(self.source()), is_held: false, ..self }
+    }
+
+    /// Repeats the setting of `expiry` that has ended at `at_ms`, to hold the value.
+    pub fn held(crdt_kind: CrdtKind, expiry: &Element, at_ms: u64) -> Option<Setting> {
+        let settings = expiry.versions().iter().map(|version| Setting::of(crdt_kind, version));
+        let ended =
+            settings.filter(|setting| setting.at_ms == at_ms).min_by_key(|setting| setting.since_ms)?;
+        Some(Setting { is_held: true, ..ended.repeated() })
     }
 
     pub fn has_seen(&self, dot: Dot) -> bool {

@@ -76,12 +76,7 @@ impl MergedTable {
 
     /// Whether none of the key's state stems from the mutations in `vector`.
     pub fn is_newer_than(&self, key: &[u8], vector: &VersionVector) -> bool {
-        let is_newer = |bytes: &[u8]| {
-            let element = read(bytes);
-            let mut dots =
-                element.versions().iter().map(|version| version.dot).chain(element.first_increments());
-            dots.all(|dot| !vector.covers(dot))
-        };
+        let is_newer = |bytes: &[u8]| read(bytes).is_newer_than(vector);
         self.kinds_in_use().all(|kind| match self.table_of(kind).get(key).map(|entry| entry.value) {
             Some(ValueRef::String(bytes)) => is_newer(bytes),
             Some(ValueRef::Collection(all)) => all.elements().all(|one| is_newer(kind.bytes_in(one.value))),
@@ -96,6 +91,11 @@ impl MergedTable {
 }
 
 impl Element {
+    pub(super) fn is_newer_than(&self, vector: &VersionVector) -> bool {
+        let mut dots = self.versions().iter().map(|version| version.dot).chain(self.first_increments());
+        dots.all(|dot| !vector.covers(dot))
+    }
+
     /// One of its writes that `vector` does not cover.
     pub(crate) fn write_after(&self, vector: &VersionVector) -> Option<Dot> {
         self.dots().find(|dot| !vector.covers(*dot))

@@ -84,6 +84,11 @@ impl MergedTable {
         self.recorders.keys = keys;
     }
 
+    /// Makes change feeds report the whole key.
+    pub(super) fn record_key(&mut self, key: &[u8]) {
+        self.recorders.keys.iter_mut().for_each(|keys| keys.push(key, None));
+    }
+
     /// Precedes a change of the key's expiry.
     pub(super) fn record_deadline(&mut self, key: &[u8]) {
         if let (table, Recorders { keys: Some(keys), .. }) = self.table_and_recorders(CrdtKind::Expiry) {

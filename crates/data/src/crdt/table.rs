@@ -12,10 +12,10 @@ use super::change::Block;
 use super::element::{
     self, CausalContext, CounterIncrement, Element, HybridTime, ObservedContribution, Version,
 };
-use super::held::HELD_OFFSET_MS;
+use super::held::{HELD_OFFSET_MS, Held};
 use super::key_expiry::{self, ExpiryCache};
 use super::key_set::KeySet;
-use super::lifetime::{deadline, is_deadline};
+use super::lifetime::{deadline, is_deadline, is_held};
 use super::patch::Watched;
 use super::recorders::{Part, Recorders};
 use super::summary::{SUMMARIZED_BYTES, Summaries};
@@ -57,8 +57,7 @@ pub struct MergedTable {
     pub(super) expiry_cache: ExpiryCache,
     /// The strings that consist only of patches, because their base was deleted concurrently.
     baseless: KeySet,
-    /// The held keys that have a value.
-    pub(super) held: KeySet,
+    pub(super) held: Held,
     pub(super) patch_cache: super::patch::Cache,
     pub(super) watched: Watched,
     pub(super) summaries: Summaries,
@@ -158,7 +157,7 @@ impl MergedTable {
 
     /// A key with several concurrent types counts once per type, and a held key is left out.
     pub fn len(&self) -> usize {
-        self.stored_len() - self.held.count()
+        self.stored_len() - self.held_count()
     }
 
     fn stored_len(&self) -> usize {
@@ -175,8 +174,8 @@ impl MergedTable {
         let counts = |crdt_kind: &CrdtKind| self.table_of(*crdt_kind).counts_in(database);
         let keys = CrdtKind::VISIBLE.iter().map(|crdt_kind| counts(crdt_kind).keys).sum::<u64>()
             + self.baseless.count_in(database) as u64;
-        let held = self.held.count_in(database) as u64;
-        KeyCounts { keys: keys - held, expiring: counts(&CrdtKind::Expiry).expiring - held }
+        let expiring = counts(&CrdtKind::Expiry).expiring - self.held.expiring.count_in(database) as u64;
+        KeyCounts { keys: keys - self.held_count_in(database) as u64, expiring }
     }
 
     /// Must follow each change that may create or remove a key's entry of this kind.
@@ -210,7 +209,7 @@ impl MergedTable {
     }
 
     pub fn expiring(&self) -> usize {
-        self.table_of(CrdtKind::Expiry).expiring() - self.held.count()
+        self.table_of(CrdtKind::Expiry).expiring() - self.held.expiring.count()
     }
 
     pub fn next_expiry_ms(&self) -> Option<u64> {
@@ -511,6 +510,11 @@ impl MergedTable {
                     Some(summary) => summary.include(element),
                     None => self.summaries.build(crdt_kind, key, table),
                 }
+                if check_at_ms.is_some()
+                    && element.versions().iter().all(|one| is_held(crdt_kind, &one.value))
+                {
+                    self.held.hashes.set(key, true);
+                }
             }
             Some(kind) => {
                 table.change_element(key, kind, name, None);
@@ -578,6 +582,7 @@ impl MergedTable {
             self.summaries.build(crdt_kind, key, table);
         }
         self.remove_if_empty(key, crdt_kind);
+        self.recount(key, crdt_kind);
         if self.holds_several_types(key) {
             all.for_each(|(context, _, change)| {
                 self.record_hidden(key, (crdt_kind, name(change)), |dot| context.covers(dot))
@@ -613,7 +618,10 @@ impl MergedTable {
         let mut uncounted = Vec::new();
         table.load_whole(slice, |entry| {
             let is_held = entry.expire_at_ms >= Some(HELD_OFFSET_MS);
-            uncounted.extend((crdt_kind == CrdtKind::Patch || is_held).then(|| entry.key_bytes()));
+            uncounted.extend(
+                (matches!(crdt_kind, CrdtKind::Patch | CrdtKind::FieldExpiry) || is_held)
+                    .then(|| entry.key_bytes()),
+            );
             self.summaries.remove(crdt_kind, entry.key);
             large.extend((entry.value.bytes() >= SUMMARIZED_BYTES).then(|| entry.key_bytes()));
             check(crdt_kind, entry)
@@ -642,6 +650,9 @@ impl MergedTable {
             None => self.summaries.build(crdt_kind, key, table),
         }
         self.recount(key, crdt_kind);
+        if crdt_kind == CrdtKind::FieldExpiry {
+            self.recount_held(key);
+        }
         Ok(())
     }
 

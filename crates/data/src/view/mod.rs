@@ -212,6 +212,11 @@ impl<'a> View<'a> {
     pub(crate) fn has_expired_fields(&self, now_ms: u64) -> bool {
         let table = self.merged().map_or(self.table, |table| table.table_of(CrdtKind::FieldExpiry));
         table.next_field_expiry_ms().is_some_and(|at_ms| at_ms <= now_ms)
+            || self.merged().is_some_and(|table| table.hashes_with_held_fields().next().is_some())
+    }
+
+    pub(crate) fn is_field_reported_expired(&self, key: &[u8], name: &[u8]) -> bool {
+        self.merged().is_some_and(|table| table.is_field_reported_expired(key, name))
     }
 
     /// Returns the value of `key` after the pending writes and those in `own`, even if it has expired.
@@ -260,7 +265,7 @@ impl<'a> View<'a> {
                     let crdt = Some((crdt_kind, scratch));
                     let expiries = if crdt_kind == CrdtKind::Hash { table.field_expiries(key) } else { None };
                     let found = FoundCollection::new(collection, kind, expire_at_ms, crdt);
-                    Found::Collection(found.with_merged_expiries(expiries))
+                    Found::Collection(found.with_merged_expiries(expiries, table.has_held_fields(key)))
                 }
                 (value, _) => {
                     let bytes = visible_value(crdt_kind, value.as_string()?, scratch);

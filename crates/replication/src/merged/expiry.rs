@@ -149,9 +149,14 @@ impl ExpiryState {
                 .is_some_and(|at| now.time < at + (RETRY_INTERVAL + causal.round_trip()) * 2)
     }
 
-    /// Whether a renewal of this expired key may still arrive.
-    fn may_be_renewed(&self, key: &[u8], causal: &Causal, replica_set: &ReplicaSet) -> bool {
-        let at_ms = causal.table().expire_at_ms(key).unwrap_or(0);
+    /// Whether a renewal of a key or field that expired at `at_ms` may still arrive.
+    fn may_be_renewed(
+        &self,
+        (key, field): (&[u8], Option<&[u8]>),
+        at_ms: u64,
+        causal: &Causal,
+        replica_set: &ReplicaSet,
+    ) -> bool {
         let exposed = match &self.unexposed {
             // Such a group has no polls.
             _ if replica_set.leaderless.is_some() => causal.absent_since(),
@@ -160,7 +165,10 @@ impl ExpiryState {
         };
         at_ms > self.confirmed_ms
             && !causal.is_unshared(key)
-            && !exposed.is_some_and(|exposed| causal.table().is_newer_than(key, exposed))
+            && !exposed.is_some_and(|exposed| match field {
+                Some(name) => causal.table().is_field_newer_than(key, name, exposed),
+                None => causal.table().is_newer_than(key, exposed),
+            })
     }
 
     /// Returns true if a pending or finished round covers expiry times after `now_ms`.
@@ -267,20 +275,23 @@ impl Replica {
         let mut changes: Vec<Change> = purge_changes(&keys, table, dot);
         // The other changes only remove expiry times that had no effect.
         let gone = changes.iter().filter_map(|change| match change {
-            Change::Clear { key, .. } => Some(&key[..]),
+            Change::Clear { key, .. } if !table.is_reported_expired(key) => Some(&key[..]),
             _ => None,
         });
         let expired_keys = gone.clone().count() as u32;
         let mut notifications = events::expired(gone, filter);
         for change in changes.iter_mut().filter(|_| holds) {
             if let Change::Clear { key, .. } = change
-                && self.expiry.may_be_renewed(key, causal, &self.replica_set)
+                && let Some(at_ms) = table.expire_at_ms(key)
+                && self.expiry.may_be_renewed((&key[..], None), at_ms, causal, &self.replica_set)
                 && let Some(hold) = hold_change(key, table)
             {
                 *change = hold;
             }
         }
-        let fields = purge_field_changes(&hashes, table, dot, filter);
+        let fields = purge_field_changes(&hashes, table, dot, filter, |key, name, at_ms| {
+            holds && self.expiry.may_be_renewed((key, Some(name)), at_ms, causal, &self.replica_set)
+        });
         changes.extend(fields.changes);
         notifications.extend(fields.events);
         if !open.is_empty() {

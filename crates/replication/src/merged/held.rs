@@ -1,11 +1,12 @@
-//! Deletes the expired keys that `expiry` has held for absent replicas: once every member's renewals are
-//! applied here, or when memory runs short. Clients have already been told that they expired.
+//! Deletes the expired keys and fields that `expiry` has held for absent replicas: once every member's
+//! renewals are applied here, or when memory runs short. Clients have already been told that they expired.
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use consort_core::{NodeId, Now, Time};
 use consort_data::crdt::VersionVector;
-use consort_data::prepare::merged::purge_changes;
+use consort_data::prepare::merged::{purge_changes, purge_held_field_changes};
 
 use super::Replica;
 use super::expiry::{EXPIRY_BATCH, ExpiryRound, MARGIN_MS};
@@ -39,8 +40,11 @@ impl Replica {
         if self.held.due_at.is_some_and(|at| now.time < at) {
             return;
         }
-        let Some(first) = self.causal.as_ref().and_then(|causal| causal.table().held_keys(u64::MAX).next())
-        else {
+        let first = self.causal.as_ref().and_then(|causal| {
+            let hash = || causal.table().hashes_with_held_fields().next().map(Bytes::copy_from_slice);
+            causal.table().held_keys(u64::MAX).next().or_else(hash)
+        });
+        let Some(first) = first else {
             self.held = HeldKeys::default();
             return;
         };
@@ -68,7 +72,10 @@ impl Replica {
             }
         };
         let keys = Vec::from_iter(causal.table().held_keys(until_ms).take(EXPIRY_BATCH));
-        let changes = purge_changes(&keys, causal.table(), causal.next_dot());
+        let changes = match keys.is_empty() {
+            true => purge_held_field_changes(causal.table(), causal.next_dot(), until_ms),
+            false => purge_changes(&keys, causal.table(), causal.next_dot()),
+        };
         if changes.is_empty() {
             (held.round, held.confirmed_at) = (None, None);
             return;

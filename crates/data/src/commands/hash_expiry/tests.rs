@@ -131,7 +131,7 @@ impl Store {
             let due: Vec<_> =
                 table.expired_after(None, self.now_ms).map(|(_, key)| (key, self.now_ms)).collect();
             let merged::Prepared { changes, events, .. } =
-                purge_field_changes(&due, table, self.dot(), notify);
+                purge_field_changes(&due, table, self.dot(), notify, |_, _, _| false);
             assert_eq!(changes.is_empty(), due.is_empty());
             self.events.extend(events);
             self.merge(changes);

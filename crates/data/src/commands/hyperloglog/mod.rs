@@ -66,8 +66,6 @@ fn store(
     };
     if context.merges() && (keeps_header() || !context.siblings(key).is_empty()) {
         context.intend(Intent::Registers(raised.as_flattened()));
-    } else {
-        context.intend(Intent::Sketch);
     }
     context.set(key, value, found.and_then(|found| found.expire_at_ms));
 }

@@ -6,6 +6,10 @@
 //! expiry that it was written with, or none. `lifetime` decides among the versions that apply, and has
 //! their format.
 
+mod held;
+
+pub(crate) use held::{HELD_AT_MS, held_in, max_held_in};
+
 #[cfg(test)]
 use super::element::{Fault, fault};
 use super::lifetime::{self, Cutoff, Lifetime, NEVER, Setting, is_extended};
@@ -78,7 +82,8 @@ pub(crate) fn live_value<'a>(
 /// because a snapshot reads the two at different times.
 pub(super) fn check_at_ms(expiry: &Element) -> Option<u64> {
     let earliest = if expiry.versions().iter().any(|version| is_extended(KIND, &version.value)) {
-        lifetime::earliest_deadline(expiry)
+        let is_held = expiry.versions().iter().all(|version| lifetime::is_held(KIND, &version.value));
+        if is_held { Some(HELD_AT_MS) } else { lifetime::earliest_deadline(expiry) }
     } else {
         let settings = Vec::from_iter(expiry.versions().iter().map(|version| Setting::of(KIND, version)));
         settings.iter().filter_map(|setting| latest_for(&settings, setting.target)?.deadline()).min()
@@ -121,7 +126,7 @@ impl MergedTable {
         let expiries = self.field_expiries(key)?;
         let at_ms = expiries
             .first_field_expiry_ms()
-            .filter(|at_ms| *at_ms < self.expire_at_ms(key).unwrap_or(NEVER))?;
+            .filter(|at_ms| *at_ms < self.expire_at_ms(key).unwrap_or(NEVER).min(HELD_AT_MS))?;
         let expiry = read(expiries.get(expiries.due(at_ms).next()?)?);
         Some(expiry.versions().iter().find(|version| lifetime::deadline(&version.value) == at_ms)?.dot.origin)
     }

@@ -39,7 +39,7 @@ fn state(replica: &Replica, field: &str, at_ms: u64) -> String {
 fn purge(replica: &mut Replica, at_ms: u64) -> CrdtMutation {
     let dot = Dot { origin: replica.origin, counter: replica.vector.get(replica.origin) + 1 };
     let due: Vec<_> = replica.table.expired_after(None, at_ms).map(|(_, key)| (key, at_ms)).collect();
-    let changes = purge_field_changes(&due, &replica.table, dot, Default::default()).changes;
+    let changes = purge_field_changes(&due, &replica.table, dot, Default::default(), |_, _, _| false).changes;
     replica.write(dot, at_ms, changes)
 }
 

@@ -7,9 +7,9 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::{MANY_PATCHES, Span, is_layer};
+use super::{Layer, MANY_PATCHES, Span, is_layer};
 use crate::collection::Digest;
-use crate::crdt::{CrdtKind, MergedTable};
+use crate::crdt::{CrdtKind, MergedTable, element};
 
 /// A shorter read meets few patches.
 const MIN_READ_BYTES: u64 = if cfg!(test) { 2 } else { 64 };
@@ -70,10 +70,15 @@ impl MergedTable {
     pub(in crate::crdt) fn change_patch(&mut self, key: &[u8], name: &[u8], change: impl FnOnce(&mut Self)) {
         let cached = self.patch_cache.0.get_mut().remove_entry(key);
         let cached = cached.filter(|(_, cached)| cached.digest == self.string_digest(key));
+        let has_packed_writes = |table: &Self| {
+            let stored = is_layer(name).then(|| table.element_bytes(key, CrdtKind::Patch, name)).flatten();
+            stored.into_iter().flat_map(element::versions_in).any(|one| !Layer::read(one.value).is_empty())
+        };
+        let cached = cached.filter(|_| !has_packed_writes(self));
         change(self);
         if let (Some((key, mut cached)), Some(span)) = (cached, Span::from_name(name))
             && self.patches(&key).is_some_and(|patches| cached.stale.len() < patches.weight() / 2)
-            && !is_layer(name)
+            && !has_packed_writes(self)
             && span.bytes().end <= 2 * cached.value.len() as u64
         {
             // It may replace a counter of a layer.

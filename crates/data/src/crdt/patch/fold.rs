@@ -178,7 +178,7 @@ impl MergedTable {
         let mut changes = Vec::new();
         for (position, entry) in self.table_of(CrdtKind::Patch).entries_from(from) {
             let folded = self
-                .close_layer(entry.key, folder, &mut limits)
+                .close_layers(entry.key, folder, &mut limits)
                 .or_else(|| self.fold(entry.key, folder, now_ms, &mut limits));
             let may_have_more = folded.is_some();
             changes.extend(folded.into_iter().flatten());
@@ -196,12 +196,17 @@ impl MergedTable {
         lifetime.cutoff.is_some() || lifetime.expire_at_ms.is_some_and(|at_ms| at_ms <= now_ms)
     }
 
-    /// Promises to pack no more into a layer that all replicas have. A concurrent fold would lose that.
-    fn close_layer(&self, key: &[u8], folder: Folder<'_>, limits: &mut FoldLimits) -> Option<Vec<Change>> {
-        let open = self.patches(key)?.open_layer(Dot { origin: folder.origin, counter: 0 });
-        let open = open.filter(|open| folder.stable.covers(open.stamp.1))?;
-        limits.bytes = limits.bytes.saturating_sub(key.len() + open.value.len());
-        Some(vec![revision(&Bytes::copy_from_slice(key), &open, Layer { is_open: false, ..open.layer() })])
+    /// Promises not to pack the layers that all replicas have. A concurrent fold would lose or repeat that.
+    fn close_layers(&self, key: &[u8], folder: Folder<'_>, limits: &mut FoldLimits) -> Option<Vec<Change>> {
+        let mut changes = Vec::new();
+        for open in self.patches(key)?.open_layers(Dot { origin: folder.origin, counter: 0 }) {
+            if limits.bytes > 0 && folder.stable.covers(open.stamp.1) {
+                limits.bytes = limits.bytes.saturating_sub(key.len() + open.value.len());
+                let closed = Layer { is_open: false, ..open.layer() };
+                changes.push(revision(&Bytes::copy_from_slice(key), &open, closed));
+            }
+        }
+        (!changes.is_empty()).then_some(changes)
     }
 
     fn fold(

@@ -1,7 +1,7 @@
 //! A layer: one patch that holds many writes of a replica, in about the space of the bytes that they change.
 //!
 //! ```text
-//! layer      is open (1 byte), milliseconds, logical, length, then blocks: registers, ones, zeros, counters
+//! layer      is open (1 byte), first, length, then blocks: registers, ones, zeros, counters
 //! registers  for each: the distance from the previous one, its value (1 byte)
 //! counters   for each array: the span of its first counter, the bytes of each sum (1 byte), sums (block)
 //! ```
@@ -11,7 +11,6 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::{NAME_BYTES, Span, sparse};
-use crate::crdt::HybridTime;
 use crate::errors::Malformed;
 use crate::mutation::MAX_STRING_BYTES;
 use crate::sketch;
@@ -19,10 +18,10 @@ use crate::varint::{self, Reader};
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Layer<'a> {
-    /// Its origin may still [pack](super::pack) patches into it.
+    /// Its origin may still [pack](super::pack) it and the patches that follow it.
     pub is_open: bool,
-    /// Of the latest packed write.
-    pub time: HybridTime,
+    /// The sequence number from which on writes have been packed into it; 0 if none have.
+    pub first: u64,
     /// The least length of the string.
     pub len: u64,
     pub registers: &'a [u8],
@@ -41,7 +40,7 @@ impl<'a> Layer<'a> {
     fn decode(reader: &mut Reader<'a>) -> Result<Layer<'a>, Malformed> {
         Ok(Layer {
             is_open: reader.byte()? != 0,
-            time: HybridTime { ms: reader.varint()?, logical: reader.varint()? as u32 },
+            first: reader.varint()?,
             len: reader.varint()?.min(MAX_STRING_BYTES),
             registers: reader.block()?,
             ones: reader.block()?,
@@ -50,9 +49,13 @@ impl<'a> Layer<'a> {
         })
     }
 
+    pub fn is_empty(self) -> bool {
+        self.len == 0 && self.registers.is_empty()
+    }
+
     pub fn encode(self) -> Vec<u8> {
         let mut out = vec![u8::from(self.is_open)];
-        for number in [self.time.ms, self.time.logical.into(), self.len] {
+        for number in [self.first, self.len] {
             varint::put(&mut out, number);
         }
         for block in [self.registers, self.ones, self.zeros, self.counters] {

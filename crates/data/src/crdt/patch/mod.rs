@@ -208,14 +208,20 @@ impl<'a> PatchSet<'a> {
             .collect()
     }
 
+    /// Whether all bits of a counter are assigned.
     fn assigns(self, span: Span) -> bool {
-        let mut in_layers = self.layers().flat_map(|patch| patch.layer().assigned(span.bytes()));
-        in_layers.any(|(at, bits)| bits & span.mask_at(at) != 0)
-            || self.overlapping(span.range()).iter().any(|patch| !patch.is_counter)
+        let (mut mask, start) = ([0; size_of::<u64>() + 1], span.bytes().start);
+        let mut include = |(at, bits): (u64, u8)| mask[(at - start) as usize] |= bits;
+        self.layers().flat_map(|patch| patch.layer().assigned(span.bytes())).for_each(&mut include);
+        for other in self.overlapping(span.range()).iter().filter(|patch| !patch.is_counter) {
+            let shared = span.bytes().filter(|at| other.span.bytes().contains(at));
+            shared.for_each(|at| include((at, other.span.mask_at(at))));
+        }
+        span.bytes().zip(mask).all(|(at, bits)| span.mask_at(at) & !bits == 0)
     }
 
     /// The overlapping patches, the layers, and their overlapping counters. A writer cannot remove such a
-    /// counter, so any assignment to its bits replaces it.
+    /// counter, so it replaces it by assigning all its bits.
     pub fn affecting(self, bits: Range<u64>) -> Vec<Patch<'a>> {
         let mut all = self.overlapping(bits.clone());
         for patch in self.layers() {

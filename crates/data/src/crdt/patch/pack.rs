@@ -1,11 +1,12 @@
 //! Bounds the patches that cannot be folded because a replica is absent.
 //!
-//! A writer then adds an open [`Layer`] to one of its writes, and *packs* its later patches into it once the
-//! present replicas have them. Like a fold, this keeps the layer's dot. The absent replicas have seen neither
-//! the layer nor those patches, and the present ones have seen both, so a removal takes all or none.
-//! Only a replica that is catching up can see the layer without all of them.
+//! A writer then adds an empty, open [`Layer`] to some of its writes. The first one stops folds. Once the
+//! present replicas have a later one, the writer *packs* its patches and layers from the first on into that.
+//! Like a fold, this keeps the layer's dot. No packed write is later than that dot, so a removal takes the
+//! layer only if it has seen them all.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
@@ -14,12 +15,19 @@ use super::{Effect, Layer, Patch, PatchSet, Span, patched, sparse};
 use crate::crdt::edit::put_range;
 use crate::crdt::{Change, CrdtKind, Dot, MergedTable, VersionVector, element};
 use crate::sketch;
+use crate::table::position_of;
 
 /// The approximate size of a stored patch, besides its value.
 const PATCH_BYTES: usize = 24;
 /// Patches are packed once they outweigh the string, within these limits. Each time logs the whole layer.
 const MIN_PACKED_BYTES: usize = if cfg!(test) { 1 } else { 8 * PATCH_BYTES };
 const MAX_UNPACKED_BYTES: usize = 1 << 20;
+/// The average size of the patches between two empty layers. Those after the last one stay unpacked.
+const LAYER_INTERVAL_BYTES: usize = 4 * PATCH_BYTES;
+/// The first one, one that has time to become stable, and one that follows the writes.
+const MAX_OPEN_LAYERS: usize = 3;
+/// A string with fewer patches gets no layer.
+const MIN_PATCHES_FOR_LAYER: usize = 3;
 
 /// Gives a layer a new value.
 pub(super) fn revision(key: &Bytes, of: &Patch<'_>, layer: Layer<'_>) -> Change {
@@ -36,23 +44,47 @@ pub(super) fn revision(key: &Bytes, of: &Patch<'_>, layer: Layer<'_>) -> Change 
 }
 
 impl<'a> PatchSet<'a> {
-    /// The one that a replica has opened after its mutation `since`.
-    pub fn open_layer(self, since: Dot) -> Option<Patch<'a>> {
+    /// Those that a replica has opened after its mutation `since`, oldest first.
+    pub(super) fn open_layers(self, since: Dot) -> Vec<Patch<'a>> {
         let is_later = |dot: Dot| dot.origin == since.origin && dot.counter > since.counter;
-        self.layers().find(|patch| is_later(patch.stamp.1) && patch.layer().is_open)
+        let mut all =
+            Vec::from_iter(self.layers().filter(|one| is_later(one.stamp.1) && one.layer().is_open));
+        all.sort_unstable_by_key(|patch| patch.stamp.1);
+        all
     }
 
-    /// The layers into which other replicas may still pack registers, each with its [weight](Self::weight).
-    pub fn open_to_others(self, origin: u64) -> impl Iterator<Item = (Dot, usize)> {
-        let layers = self.layers().map(|patch| (patch.stamp.1, patch.layer()));
-        let open = layers.filter(move |(dot, layer)| dot.origin != origin && layer.is_open && layer.len == 0);
-        open.map(|(dot, layer)| (dot, layer.registers.len() / 2))
+    /// The size from which patches are worth packing with the layer `first`.
+    fn min_packed_bytes(self, base: &[u8], first: &Patch<'_>) -> usize {
+        let len = base.len().max(self.end() as usize);
+        len.min(MAX_UNPACKED_BYTES).max(first.value.len() / 4).max(MIN_PACKED_BYTES)
     }
 
-    /// The stable writes of a layer's origin since it opened the layer. A counter has the dot of its first
-    /// increment.
-    fn packable(self, opened: Dot, stable: &VersionVector) -> Vec<Patch<'a>> {
-        let is_packable = |dot: Dot| dot.origin == opened.origin && dot >= opened && stable.covers(dot);
+    /// The empty layer, if any, to add to the mutation `dot`, which writes patches of these lengths.
+    pub fn layer_to_open(
+        self,
+        base: &[u8],
+        (since, dot): (Dot, Dot),
+        lengths: impl Iterator<Item = usize>,
+    ) -> Option<Span> {
+        // The mutation may use the next number for its registers.
+        let (open, new) = (self.open_layers(since), Span::of_layer(self.next_layer() + 1));
+        let Some((first, last)) = open.first().zip(open.last()) else {
+            return (self.count() >= MIN_PATCHES_FOR_LAYER).then_some(new);
+        };
+        let bytes = lengths.map(|len| PATCH_BYTES + len).sum::<usize>();
+        // A hash spaces the layers without a count for each key.
+        if position_of(&dot.counter.to_le_bytes()) as usize % LAYER_INTERVAL_BYTES >= bytes
+            || self.all.bytes() + bytes < first.value.len() + self.min_packed_bytes(base, first)
+        {
+            return None;
+        }
+        let is_replaceable = last.layer().is_empty() && element::version_count(last.stored) == 1;
+        Some(if open.len() >= MAX_OPEN_LAYERS && is_replaceable { last.span } else { new })
+    }
+
+    /// One replica's writes in a range, without open layers. A counter has the dot of its first increment.
+    fn packable(self, dots: RangeInclusive<Dot>) -> Vec<Patch<'a>> {
+        let is_packable = |dot: Dot| dots.contains(&dot);
         let mut all = Vec::new();
         for patch in self.iter().chain(self.layers()) {
             if patch.span.effect == Effect::Layer {
@@ -63,7 +95,7 @@ impl<'a> PatchSet<'a> {
             let versions = element::versions_in(patch.stored).filter(|version| is_packable(version.dot));
             all.extend(versions.map(|one| Patch { stamp: (one.time, one.dot), value: one.value, ..patch }));
             let own = element::contributions_in(patch.stored)
-                .find(|one| is_packable(one.first_dot()) && stable.covers(one.last_dot()));
+                .find(|one| is_packable(one.first_dot()) && is_packable(one.last_dot()));
             all.extend(own.filter(|_| !self.assigns(patch.span)).map(|one| Patch {
                 stamp: (Default::default(), one.first_dot()),
                 sum: one.total.wrapping_sub(one.floor),
@@ -73,33 +105,37 @@ impl<'a> PatchSet<'a> {
         all
     }
 
-    fn packed(self, key: &Bytes, open: &Patch<'a>, patches: &[Patch<'a>]) -> Change {
-        let layer = open.layer();
-        let time = patches.iter().map(|patch| patch.stamp.0).fold(open.stamp.0, Ord::max);
-        let len = patches.iter().map(Patch::least_len).fold(layer.len, u64::max);
-        let mut registers = Vec::from_iter(patches.iter().chain([open]).flat_map(|patch| patch.raised()));
+    fn packed(self, key: &Bytes, first: u64, target: &Patch<'a>, patches: &[Patch<'a>]) -> Change {
+        let patches = || patches.iter().chain([target]).copied();
+        let len = patches().map(|patch| patch.least_len()).fold(0, u64::max);
+        let mut registers = Vec::from_iter(patches().flat_map(Patch::raised));
         sketch::keep_highest(&mut registers);
-        let (mut sums, mut mask) = (BTreeMap::from_iter(layer.sums(0..8 * len)), vec![0; len as usize]);
-        layer.assigned(0..len).for_each(|(at, bits)| mask[at as usize] |= bits);
-        for Patch { span, sum, value, .. } in patches {
+        let (mut sums, mut mask) = (BTreeMap::new(), vec![0; len as usize]);
+        let mut add = |(span, sum): (Span, i128)| {
+            let total = sums.entry(span).or_default();
+            *total = span.sum(*total, sum);
+        };
+        for patch in patches() {
+            let Patch { span, sum, value, .. } = patch;
             if span.is_counter() {
-                let total = sums.entry(*span).or_default();
-                *total = span.sum(*total, *sum);
+                add((span, sum));
             } else if span.effect == Effect::Assign {
                 span.assign(&vec![0xff; value.len()], &mut mask, 0);
+            } else {
+                patch.layer().sums(0..8 * len).for_each(&mut add);
+                patch.layer().assigned(0..len).for_each(|(at, bits)| mask[at as usize] |= bits);
             }
         }
-        // The layer moves to a later time, so its bits take the values that others gave them until then.
-        let latest = (time, Dot { counter: u64::MAX, ..open.stamp.1 });
-        let assignments =
-            self.iter().filter(|patch| patch.span.effect == Effect::Assign).chain(self.layers());
-        let values =
-            patched(&[], 0..len, &mut Vec::from_iter(assignments.filter(|patch| patch.stamp <= latest)));
+        // The bits move to a later time, so they take the values that others gave them until then.
+        let siblings = patches().filter(|patch| element::version_count(patch.stored) > 1);
+        let assignments = self.iter().chain(siblings).filter(|patch| patch.span.effect == Effect::Assign);
+        let earlier = assignments.chain(self.layers()).filter(|patch| patch.stamp <= target.stamp);
+        let values = patched(&[], 0..len, &mut Vec::from_iter(earlier));
         let [ones, zeros] = &[0, 0xff].map(|flip: u8| {
             sparse::encode((0..).zip(values.iter().zip(&mask).map(|(value, mask)| (value ^ flip) & mask)))
         });
         let (registers, counters) = (&Layer::encode_registers(&registers), &Layer::encode_counters(&sums));
-        revision(key, open, Layer { is_open: true, time, len, registers, ones, zeros, counters })
+        revision(key, target, Layer { is_open: true, first, len, registers, ones, zeros, counters })
     }
 }
 
@@ -116,20 +152,36 @@ impl MergedTable {
     ) -> Option<[Change; 2]> {
         *budget = budget.saturating_sub(PATCH_BYTES);
         let patches = self.patches(key).filter(|_| !self.has_expired_writes(key, now_ms))?;
-        let open = patches.open_layer(since).filter(|open| stable.covers(open.stamp.1))?;
-        let len = self.string_bytes(key).len().max(patches.end() as usize);
-        let min_bytes = len.min(MAX_UNPACKED_BYTES).max(open.value.len() / 4).max(MIN_PACKED_BYTES);
-        if patches.all.bytes() < open.value.len() + min_bytes {
-            return None;
-        }
+        let mut open = patches.open_layers(Dot { counter: 0, ..since });
+        open.retain(|patch| stable.covers(patch.stamp.1));
+        // The peer that left last may have the older layers, so they stay apart from the newer ones. They are
+        // packed with each other, or else each restart would add one.
+        let (older, newer) = open.split_at(open.partition_point(|patch| patch.stamp.1 <= since));
+        let packs_older = older.len() > MAX_OPEN_LAYERS
+            || older.iter().filter(|patch| !patch.layer().is_empty()).count() > 1;
+        let (target, layers) = if packs_older { older } else { newer }.split_last()?;
+        let oldest = layers.first()?;
+        let first = match oldest.layer().first {
+            0 => oldest.stamp.1,
+            counter => Dot { counter, ..since },
+        };
         *budget = budget.saturating_sub(patches.all.bytes());
-        let packable = patches.packable(open.stamp.1, stable);
+        // The writes after the target count too, because only packing lets a later layer become stable.
+        let mut packable = patches.packable(first..=Dot { counter: stable.get(since.origin), ..since });
         let bytes = packable.iter().map(|patch| PATCH_BYTES + patch.value.len()).sum::<usize>();
-        if bytes < min_bytes.max(patches.count().saturating_sub(packable.len()) * KEPT_BYTES / 8) {
+        let kept_bytes = patches.count().saturating_sub(packable.len()) * KEPT_BYTES;
+        if !packs_older
+            && bytes < patches.min_packed_bytes(self.string_bytes(key), oldest).max(kept_bytes / 8)
+        {
             return None;
         }
+        packable = patches.packable(first..=target.stamp.1);
+        packable.extend(layers);
         let packed = BTreeSet::from_iter(packable.iter().map(|patch| (Some(patch.span), patch.stamp.1)));
         let is_packed = |name: &[u8], dot| packed.contains(&(Span::from_name(name), dot));
-        Some([patches.prune(key, (since.origin, stable), is_packed), patches.packed(key, &open, &packable)])
+        Some([
+            patches.prune(key, (since.origin, stable), is_packed),
+            patches.packed(key, first.counter, target, &packable),
+        ])
     }
 }

@@ -364,3 +364,58 @@ fn a_replica_that_is_catching_up_loses_no_packed_registers() {
     alone.run(&adding(0), 2);
     assert_eq!(back.query("PFCOUNT k", 2), alone.query("PFCOUNT k", 2));
 }
+
+/// The other replica writes after each prefix of the log.
+#[test]
+fn no_packed_write_is_lost_to_a_command_that_has_not_seen_it() {
+    for write in ["SETRANGE k # x", "BITFIELD k INCRBY u8 ## 120"] {
+        let ([mut one], mut log, mut counts) = (replicas(), Vec::new(), vec![0]);
+        log.extend(one.run("SETBIT k 399 0", 1).1);
+        notice_absence(&mut one);
+        for index in 0..40 {
+            let (before, after) = write.rsplit_once('#').unwrap();
+            log.extend(one.run(&format!("{before}{index}{after}"), 2 + index as u64).1);
+            log.extend((index % 10 == 9).then(|| one.pack(&one.vector.clone(), 2 + index as u64)).flatten());
+            counts.resize(log.len(), index + 1);
+        }
+        assert!(one.table.patches(b"k").unwrap().count() < 20);
+        for (last, seen) in counts.into_iter().enumerate() {
+            for command in ["DEL k", "APPEND k y", "SET k z", "SETBIT k 160 1"] {
+                let ([_, mut back], mut writer) = (replicas(), one.copy());
+                back.catch_up(&log[..=last]);
+                writer.apply(&back.run(command, 99).1.unwrap());
+                let mut by_delta = back.copy();
+                by_delta.apply_as_delta(&log);
+                back.catch_up(&log);
+                let case = format!("{command} after {seen} of {write}");
+                assert_eq!(
+                    [back.table.digest(), by_delta.table.digest()],
+                    [writer.table.digest(); 2],
+                    "{case}"
+                );
+                let value = back.table.whole_string(b"k");
+                assert!((seen..40).all(|at| at == 0 || value[at] & 0x7f == b'x'), "{case}: {value:?}");
+                assert!(seen < 40 || command != "DEL k" || back.table.is_empty(), "{case}");
+            }
+        }
+    }
+}
+
+/// The latest writes are never stable, as under load.
+#[test]
+fn restarts_during_an_absence_add_no_layers() {
+    let [mut one] = replicas();
+    let mut stable = VersionVector::new();
+    for bit in 0..2000 {
+        if bit % 100 == 0 {
+            notice_absence(&mut one);
+        }
+        one.run(&format!("SETBIT k {bit} 1"), 1 + bit);
+        if bit % 15 == 0 {
+            one.pack(&std::mem::replace(&mut stable, one.vector.clone()), 1 + bit);
+        }
+    }
+    let patches = one.table.patches(b"k").unwrap();
+    assert!(patches.layers().count() <= 6 && patches.count() < 120, "{}", patches.count());
+    assert_eq!(one.query("BITCOUNT k", 2000), "2000");
+}

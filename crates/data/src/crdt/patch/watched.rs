@@ -38,8 +38,10 @@ impl MergedTable {
         if offsets.is_empty() {
             return;
         }
+        let mut previous = None;
         for change in &mutation.changes {
             if let Change::Fold { key, .. } = change
+                && previous.replace(key) != Some(key)
                 && let Some(offset) = offsets.get_mut(key)
             {
                 *offset = update(*offset, self.digest_of(key));

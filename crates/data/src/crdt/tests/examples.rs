@@ -4,7 +4,9 @@ use bytes::Bytes;
 use consort_resp::Value;
 
 use crate::crdt::*;
-use crate::prepare::merged::{Options, Prepared, hold_change, purge_changes, purge_field_changes};
+use crate::prepare::merged::{
+    Options, Prepared, hold_change, purge_changes, purge_field_changes, purge_held_field_changes,
+};
 use crate::view::View;
 use crate::{Command, Stamp};
 
@@ -21,7 +23,7 @@ pub(crate) struct Replica {
     pub planner: Option<EditPlanner>,
     pub departed: Option<u64>,
     pub absent_since: Option<Dot>,
-    /// It holds expired keys instead of deleting them.
+    /// It holds expired keys and fields instead of deleting them.
     pub holds: bool,
 }
 
@@ -101,12 +103,29 @@ impl Replica {
                     }
                     changes => changes.to_vec(),
                 },
-                false => purge_field_changes(&[(key, at_ms)], table, dot, Default::default()).changes,
+                false => {
+                    purge_field_changes(&[(key, at_ms)], table, dot, Default::default(), |_, _, _| self.holds)
+                        .changes
+                }
             };
             assert!(!changes.is_empty() && log.len() < 100, "the purge makes no progress");
             log.push(self.write(dot, at_ms, changes));
         }
         log
+    }
+
+    pub fn purge_held(&mut self, at_ms: u64) {
+        loop {
+            let (table, dot) = (&self.table, self.next_dot());
+            let changes = match table.held_keys(at_ms).next() {
+                Some(key) => purge_changes(&[key], table, dot),
+                None => purge_held_field_changes(table, dot, at_ms),
+            };
+            if changes.is_empty() {
+                return;
+            }
+            assert!(self.write(dot, at_ms, changes).dot.counter < 1000, "the purge makes no progress");
+        }
     }
 
     pub fn fold(&mut self, stable: &VersionVector, at_ms: u64) -> Option<CrdtMutation> {
@@ -466,4 +485,35 @@ fn bitfield_makes_a_single_change() {
     let (_, mutation) = replica.run("BITFIELD k SET u8 0 65 SET u8 64 66 SET u8 136 67", 2);
     assert_eq!(mutation.expect("the command writes").changes.len(), 1);
     assert_eq!(replica.query("GET k", 3), "AbcdefghBjklmnop\0C");
+}
+
+#[test]
+fn what_is_held_is_hidden_and_reaches_a_feed_once() {
+    let is_told = |one: &mut Replica| {
+        let keys = one.table.recorders.keys.replace(ChangedKeys::new(true));
+        keys.is_some_and(|keys| keys.change_at(0).is_some())
+    };
+    let many = (0..600).fold("HSETEX k EX 1 FIELDS 600".to_owned(), |text, name| format!("{text} {name} v"));
+    for (write, left) in [
+        ("HSET k f v,EXPIRE k 1", 0),
+        ("HSETEX k EX 1 FIELDS 1 f v", 0),
+        ("HSETEX k EX 1 FIELDS 1 f v,EXPIRE k 99", 0),
+        ("HSETEX k EX 1 FIELDS 1 f v,HSETEX k EX 99 FIELDS 1 g v", 1),
+        (&many[..], 0),
+        (&format!("{many},HSET k g v")[..], 1),
+    ] {
+        let mut one = Replica { origin: 1, holds: true, ..Replica::default() };
+        one.run(write, 1);
+        is_told(&mut one);
+        one.purge_all(5_000);
+        assert!(is_told(&mut one) && one.table.holds(b"k"), "{write}");
+        for replica in [&one, &one.copy()] {
+            let replies = ["HLEN k", "EXISTS k", "DBSIZE"].map(|query| replica.query(query, 5_000));
+            assert_eq!(replies, [left; 3].map(|count: usize| count.to_string()), "{write}");
+            assert_eq!((replica.table.len(), replica.table.expiring()), (left, 0), "{write}");
+        }
+        one.purge_held(6_000);
+        assert!(!is_told(&mut one) && one.table.holds(b"k") == (left > 0), "{write}");
+        assert_eq!(one.table.elements_of(b"k", CrdtKind::Hash).len(), left, "{write}");
+    }
 }

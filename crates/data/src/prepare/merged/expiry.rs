@@ -1,15 +1,11 @@
 //! The changes that set and repeat the expiry of keys and fields, and that remove what has expired.
 
 use bytes::Bytes;
-use consort_resp::Value;
 
-use super::{Draft, Prepared};
-use crate::collection::Kind;
-use crate::context::REMOVAL_BYTES;
+use super::Draft;
 use crate::crdt::lifetime::{Lifetime, NEVER, Setting, created_after, deadline, is_deadline};
 use crate::crdt::view::visible_kind;
 use crate::crdt::{Change, CrdtKind, Dot, Element, MergedTable, Rule, Version, field_expiry};
-use crate::events::{self, NotificationFilter};
 use crate::view::View;
 
 /// If the expiry does not apply to the visible value, only the expiry is removed, along with the hidden
@@ -41,62 +37,11 @@ pub fn purge_changes(keys: &[Bytes], table: &MergedTable, dot: Dot) -> Vec<Chang
 /// if there is nothing to hold. Needs cluster version 5.
 pub fn hold_change(key: &Bytes, table: &MergedTable) -> Option<Change> {
     let (crdt_kind, at_ms) = (CrdtKind::Expiry, table.expire_at_ms(key).filter(|_| table.has_value(key))?);
-    let expiry = table.element(key, crdt_kind, b"");
-    let settings = expiry.versions().iter().map(|version| Setting::of(crdt_kind, version));
-    let ended = settings.filter(|setting| setting.at_ms == at_ms).min_by_key(|setting| setting.since_ms)?;
-    let with_string = ended.with_string && !table.hides_string(key);
-    let value = Setting { is_held: true, with_string, ..ended.repeated() }.encode(crdt_kind, true);
+    let held = Setting::held(crdt_kind, &table.element(key, crdt_kind, b""), at_ms)?;
+    let with_string = held.with_string && !table.hides_string(key);
+    let value = Setting { with_string, ..held }.encode(crdt_kind, true);
     let (key, name, observed) = (key.clone(), Bytes::new(), Vec::new());
     Some(Change::Put { key, crdt_kind, name, value, observed, rule: Rule::Always })
-}
-
-/// Removes some of the fields of these hashes that expired by the given times, and expiries that do not
-/// apply. The reply is null.
-pub fn purge_field_changes(
-    hashes: &[(Bytes, u64)],
-    table: &MergedTable,
-    dot: Dot,
-    filter: NotificationFilter,
-) -> Prepared {
-    let (mut draft, mut purged, mut bytes) = (Draft::new(table, dot), Vec::new(), 0);
-    for &(ref key, until_ms) in hashes {
-        draft.now_ms = until_ms;
-        if draft.are_all_fields_expired(key, until_ms) && !table.holds_several_types(key) {
-            draft.count_expired(key, until_ms);
-            draft.clear(key);
-            purged.push((key, true));
-            continue;
-        }
-        let mut has_removed = false;
-        for name in table.field_expiries(key).iter().flat_map(|expiries| expiries.due(until_ms)) {
-            if bytes >= REMOVAL_BYTES {
-                break;
-            }
-            bytes += key.len() + name.len() + 1;
-            let lifetime = table.field_lifetime(key, name, until_ms);
-            match lifetime.as_ref().and_then(|lifetime| lifetime.expire_at_ms) {
-                Some(at_ms) if at_ms <= until_ms => {
-                    draft.remove_element(key, Kind::Hash, name);
-                    draft.counts.expired_fields += u32::from(!table.is_held(key));
-                    has_removed = true;
-                }
-                _ if lifetime.is_some() && table.has_field_lifetimes(key, name) => {
-                    let setting = draft.remove_ended_field(key, name);
-                    draft.remove_lost_settings(key, (CrdtKind::FieldExpiry, name), setting.as_ref());
-                    let last = table.field_lifetime(key, name, u64::MAX).unwrap_or_default();
-                    if let Some(repeated) = draft.successor(setting, &last) {
-                        draft.put_field_expiry(key, name, repeated);
-                    }
-                }
-                Some(at_ms) => draft.put_field_expiry(key, name, Setting { at_ms, ..Setting::default() }),
-                None => draft.remove_field_expiry(key, name),
-            }
-        }
-        purged.extend(has_removed.then_some((key, false)));
-    }
-    purged.retain(|(key, _)| !table.is_held(key));
-    let events = events::expired_fields(&purged, filter);
-    Prepared { reply: Value::Null, changes: draft.changes, events, counts: draft.counts }
 }
 
 impl Draft<'_> {
@@ -131,7 +76,7 @@ impl Draft<'_> {
 
     /// Only the removed settings may have seen some writes, so the one in force is repeated to cover those.
     /// That would be wrong if a write outlives it, which the `last` lifetime shows.
-    fn successor(&mut self, in_force: Option<Setting>, last: &Lifetime) -> Option<Setting> {
+    pub(super) fn successor(&mut self, in_force: Option<Setting>, last: &Lifetime) -> Option<Setting> {
         // The table already holds formats of that version.
         self.options.is_version_4 = true;
         in_force.filter(|_| last.expire_at_ms.is_some()).map(Setting::repeated)
@@ -139,7 +84,7 @@ impl Draft<'_> {
 
     /// Removes and returns the settings that have passed without effect. The other losers go too, since they
     /// may have yielded only to those; but a hidden string keeps its own.
-    fn remove_lost_settings(
+    pub(super) fn remove_lost_settings(
         &mut self,
         key: &[u8],
         (crdt_kind, name): (CrdtKind, &[u8]),
@@ -215,7 +160,7 @@ impl Draft<'_> {
     }
 
     pub(super) fn count_expired(&mut self, key: &[u8], now_ms: u64) {
-        if self.table.is_held(key) {
+        if self.table.is_reported_expired(key) {
             return;
         }
         let view = View::from_merged(self.table, self.dot, now_ms);
@@ -231,7 +176,7 @@ impl Draft<'_> {
     }
 
     /// Ignores this mutation's changes.
-    fn are_all_fields_expired(&self, key: &[u8], now_ms: u64) -> bool {
+    pub(super) fn are_all_fields_expired(&self, key: &[u8], now_ms: u64) -> bool {
         self.table.has_field_expiries(key) && {
             let view = View::from_merged(self.table, self.dot, now_ms);
             view.find(None, key).is_some_and(|mut found| !found.hide_expired_fields(now_ms))

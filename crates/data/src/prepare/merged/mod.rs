@@ -8,6 +8,7 @@
 //! may have extended its life. Purging it requires asking the other replicas first.
 
 mod expiry;
+mod field_purge;
 mod patches;
 
 use std::borrow::Cow;
@@ -16,7 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use consort_resp::Value;
 
-pub use self::expiry::{hold_change, purge_changes, purge_field_changes};
+pub use self::expiry::{hold_change, purge_changes};
+pub use self::field_purge::{purge_field_changes, purge_held_field_changes};
 use self::patches::PatchWrite;
 use crate::collection::{Field, Kind, Selector, block};
 use crate::counts::Counts;
@@ -271,11 +273,6 @@ impl Draft<'_> {
                 self.drop_stale_expiry(key);
                 self.write_patches(key, writes);
                 return self.preserve_expiry(key);
-            }
-            if let (Intent::Registers(_) | Intent::Sketch, Operation::Set { value, .. }) = (intent, operation)
-                && self.put_sketch_below_layers(key, value)
-            {
-                return;
             }
             self.open(key, matches!(operation, Operation::Set { .. } | Operation::SetCollection { .. }));
             if matches!(operation, Operation::SetRange { .. } | Operation::Increase { kind: None, .. }) {

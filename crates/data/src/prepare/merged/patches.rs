@@ -17,8 +17,6 @@ use crate::view::{Found, FoundString, Pending, View};
 const MAX_REGISTERS: usize = 1024;
 /// A write of more registers is one layer, or a whole new string.
 const MAX_SINGLE_REGISTERS: usize = 3;
-/// A string with fewer patches gets no layer to pack them into.
-const MIN_PATCHES_FOR_LAYER: usize = 3;
 
 #[derive(Debug)]
 pub(super) enum PatchWrite {
@@ -56,7 +54,7 @@ fn wanted_by(mutation: &Mutation) -> BTreeMap<&[u8], Wanted> {
                 wanted.raises = true;
                 wanted.raised.extend_from_slice(raised.as_chunks().0);
             }
-            (Intent::Write(_) | Intent::Sketch, _) => wanted.needs_whole = true,
+            (Intent::Write(_), _) => wanted.needs_whole = true,
         }
     }
     all.retain(|_, wanted| !wanted.needs_whole && wanted.spans.is_empty() == wanted.raises);
@@ -114,24 +112,27 @@ impl Draft<'_> {
         let base = empty.as_deref().unwrap_or(base);
         let mut writes = Vec::from_iter(needs_base.then(|| PatchWrite::Base(base.to_vec())));
         let next_layer = patches.map_or(0, PatchSet::next_layer);
-        let opens_layer = self.options.absent_since.zip(patches).is_some_and(|(since, patches)| {
-            patches.count() >= MIN_PATCHES_FOR_LAYER && patches.open_layer(since).is_none()
-        });
-        if opens_layer {
-            let open = Layer { is_open: true, ..Layer::default() };
-            writes.push(PatchWrite::Put(Span::of_layer(next_layer + 1), open.encode()));
-        }
+        let with_layer = |mut writes: Vec<PatchWrite>| {
+            let lengths = writes
+                .iter()
+                .map(|write| if let PatchWrite::Put(_, value) = write { value.len() } else { 0 });
+            let absence = self.options.absent_since.zip(patches);
+            let span =
+                absence.and_then(|(since, patches)| patches.layer_to_open(base, (since, self.dot), lengths));
+            writes.extend(
+                span.map(|span| PatchWrite::Put(span, Layer { is_open: true, ..Layer::default() }.encode())),
+            );
+            writes
+        };
         if !wanted.raises {
             plan_bits(&wanted.spans, (base, patches), after, &mut writes);
-            return Some(writes);
+            return Some(with_layer(writes));
         }
         // One replica joins the siblings. If all did, they would only create new ones.
         if has_siblings && (needs_base || origin == Some(self.dot.origin)) {
             return None;
         }
-        let spared = patches.into_iter().flat_map(|patches| patches.open_to_others(self.dot.origin));
-        let max_weight = MAX_REGISTERS + spared.map(|(_, weight)| weight).sum::<usize>();
-        if wanted.raised.len() + patches.map_or(0, PatchSet::weight) > max_weight {
+        if wanted.raised.len() + patches.map_or(0, PatchSet::weight) > MAX_REGISTERS {
             return None;
         }
         sketch::keep_highest(&mut wanted.raised);
@@ -141,7 +142,7 @@ impl Draft<'_> {
                 Span::of_layer(next_layer),
                 Layer { registers, ..Layer::default() }.encode(),
             ));
-            return Some(writes);
+            return Some(with_layer(writes));
         }
         let fits = wanted.raised.len() * (key.len() + 2 * NAME_BYTES) <= self.options.max_string_bytes / 64;
         let span =
@@ -149,7 +150,7 @@ impl Draft<'_> {
         writes.extend(
             wanted.raised.into_iter().map(|[high, low, run]| PatchWrite::Put(span([high, low]), vec![run])),
         );
-        (fits && !writes.is_empty()).then_some(writes)
+        (fits && !writes.is_empty()).then(|| with_layer(writes))
     }
 
     pub(super) fn write_patches(&mut self, key: &[u8], writes: Vec<PatchWrite>) {
@@ -172,28 +173,6 @@ impl Draft<'_> {
                 PatchWrite::Remove(span) => self.remove(key, CrdtKind::Patch, name(span)),
             }
         }
-    }
-
-    /// Writes a whole HyperLogLog but spares the open layers of other replicas, which may hold registers that
-    /// have not arrived here. Returns false and does nothing if there are none.
-    pub(super) fn put_sketch_below_layers(&mut self, key: &[u8], value: &[u8]) -> bool {
-        let Some(patches) = self.table.patches(key) else { return false };
-        let spared = Vec::from_iter(patches.open_to_others(self.dot.origin).map(|(dot, _)| dot));
-        if spared.is_empty() || self.expired.contains(key) || self.cleared.contains(key) {
-            return false;
-        }
-        self.open(key, false);
-        self.drop_stale_expiry(key);
-        self.put(key, CrdtKind::String, Bytes::new(), Bytes::copy_from_slice(value), Rule::Always);
-        if self.absorbed.insert(Bytes::copy_from_slice(key)) {
-            for span in patches.spans() {
-                self.reduce(key, (CrdtKind::Patch, &span.name()), |patch| {
-                    patch.filtered(|version| spared.contains(&version.dot), |_| false)
-                });
-            }
-        }
-        self.preserve_expiry(key);
-        true
     }
 
     /// Precedes a write that derives a new version from the string. The version must include the patches,

@@ -18,8 +18,17 @@ impl Changes {
 }
 
 impl<'a> FoundCollection<'a> {
-    pub(in crate::view) fn with_merged_expiries(self, merged_expiries: Option<CollectionRef<'a>>) -> Self {
-        FoundCollection { merged_expiries, ..self }
+    pub(in crate::view) fn with_merged_expiries(
+        self,
+        merged_expiries: Option<CollectionRef<'a>>,
+        has_held_fields: bool,
+    ) -> Self {
+        FoundCollection { merged_expiries, has_held_fields, ..self }
+    }
+
+    /// The expiries, if any field is held. Such a field is expired at all times, but not indexed so.
+    fn held_expiries(&self) -> Option<CollectionRef<'a>> {
+        self.merged_expiries.filter(|_| self.has_held_fields)
     }
 
     /// Hides the fields that expire by `now_ms`.
@@ -52,6 +61,9 @@ impl<'a> FoundCollection<'a> {
     pub(crate) fn first_field_expiry_ms(&self) -> Option<u64> {
         if self.kind != Kind::Hash {
             return None;
+        }
+        if self.held_expiries().is_some() {
+            return Some(1);
         }
         let pending =
             self.layers().filter_map(|layer| Some(split_index_name(layer.in_order.iter().next()?).0));
@@ -125,8 +137,13 @@ impl<'a> FoundCollection<'a> {
         let Some(until_ms) = self.hidden_until_ms.map(NonZeroU64::get) else {
             return Box::new(std::iter::empty());
         };
-        let base =
-            self.expiry_indexes().flat_map(move |index| index.due(until_ms)).inspect(|_| self.count_steps(1));
+        let held = self.held_expiries().filter(|_| until_ms < field_expiry::HELD_AT_MS);
+        let held = held.into_iter().flat_map(field_expiry::held_in).map(|(name, _)| name);
+        let base = self
+            .expiry_indexes()
+            .flat_map(move |index| index.due(until_ms))
+            .chain(held)
+            .inspect(|_| self.count_steps(1));
         // A merged keyspace also indexes expiries that do not apply.
         let base =
             base.filter(|name| !self.is_shadowed(name, 0) && (self.crdt.is_none() || self.is_hidden(name)));
@@ -140,7 +157,12 @@ impl<'a> FoundCollection<'a> {
     pub(crate) fn has_at_most(&self, count: usize) -> bool {
         let max_expired = self.hidden_until_ms.map_or(0, |until_ms| {
             let pending = self.layers().map(|layer| layer.due(until_ms.get()).count());
-            self.expiry_indexes().map(|index| index.due_count(until_ms.get())).chain(pending).sum()
+            let held = self.held_expiries().map(field_expiry::max_held_in);
+            self.expiry_indexes()
+                .map(|index| index.due_count(until_ms.get()))
+                .chain(held)
+                .chain(pending)
+                .sum()
         });
         self.stored_len() <= count + max_expired && self.len() <= count
     }

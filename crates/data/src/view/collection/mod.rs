@@ -254,6 +254,7 @@ pub struct FoundCollection<'a> {
     layers: [Option<&'a Changes>; LAYERS],
     /// The encoded field expiries of a hash in a merged keyspace.
     merged_expiries: Option<CollectionRef<'a>>,
+    has_held_fields: bool,
     /// Set if fields of a hash may have expired. Those that expire by this time are hidden.
     hidden_until_ms: Option<NonZeroU64>,
     /// Wall-clock time.
@@ -276,6 +277,7 @@ impl<'a> FoundCollection<'a> {
             crdt,
             layers: [None; LAYERS],
             merged_expiries,
+            has_held_fields: false,
             hidden_until_ms,
             expire_at_ms,
         }

@@ -54,6 +54,24 @@ fn keys_that_a_cut_off_replica_renews_keep_their_content() {
 }
 
 #[test]
+fn fields_that_a_cut_off_replica_renews_keep_their_values() {
+    let mut cluster = cluster();
+    cluster.execute(ONE, "HSETEX k EX 4 FIELDS 2 renewed 7 idle 8", 500);
+    cluster.cut_off(&[ONE]);
+    for second in 0..30 {
+        if second == 25 {
+            assert_eq!((cluster.keys(TWO), table(&cluster, TWO).held_count()), (0, 1));
+            cluster.cut.clear();
+        }
+        cluster.execute(ONE, "HEXPIRE k 4 FIELDS 1 renewed", 1_000);
+    }
+    cluster.assert_everywhere("HSTRLEN k renewed", "1");
+    assert_eq!((cluster.keys(TWO), table(&cluster, TWO).hashes_with_held_fields().count()), (1, 0));
+    cluster.run_for(SECOND * 6);
+    assert_eq!(table(&cluster, TWO).bytes(), 0);
+}
+
+#[test]
 fn only_keys_that_an_absent_replica_may_know_are_held_until_memory_is_short() {
     let mut cluster = cluster();
     cluster.execute(ONE, "SET known v EX 2", 50);

@@ -303,10 +303,6 @@ fn a_key_that_was_renewed_in_time_keeps_its_content() {
                 for at_ms in [3_000, 6_000, 9_000] {
                     log.extend([write.text, renewal].into_iter().filter_map(|text| away.run(text, at_ms).1));
                 }
-                // The renewal of a field is not awaited.
-                if write.text.contains("FIELDS") {
-                    continue;
-                }
                 let (expected, mut purges) = (contents(&away), Vec::new());
                 for (index, mutation) in log.iter().enumerate() {
                     other.apply(mutation);
@@ -317,6 +313,35 @@ fn a_key_that_was_renewed_in_time_keeps_its_content() {
                 for replica in [&away, &other, &other.copy()] {
                     assert_eq!(contents(replica), expected, "{state}; {}; {renewal}", write.text);
                     assert_eq!(replica.table.len(), expected.values.len(), "{state}; {}", write.text);
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn a_field_that_was_renewed_in_time_keeps_its_value() {
+    let contents = |one: &Replica| contents_of(&View::from_merged(&one.table, Dot::default(), LATE_MS));
+    for state in ["HSET k f 1", "HSET k f 1 g 2", "HINCRBY k f 1", "HSET k f 1,EXPIRE k 99"] {
+        for write in ["HGET k f", "HINCRBY k f 1", "HSETEX k KEEPTTL FIELDS 1 f 2", "HSET k h 3"] {
+            for renewal in ["HEXPIRE k 4", "HEXPIRE k 4 GT", "HGETEX k EX 4", "HPERSIST k"] {
+                let [mut away, mut other] =
+                    [1, 2].map(|origin| Replica { origin, holds: true, ..Replica::default() });
+                let mut log = Vec::from_iter(away.run(&format!("{state},HEXPIRE k 5 FIELDS 1 f"), 1).1);
+                for at_ms in [3_000, 6_000, 9_000] {
+                    let texts = [write, &format!("{renewal} FIELDS 1 f")];
+                    log.extend(texts.into_iter().filter_map(|text| away.run(text, at_ms).1));
+                }
+                let (expected, mut purges) = (contents(&away), Vec::new());
+                for mutation in &log {
+                    other.apply(mutation);
+                    purges.extend(other.purge_all(LATE_MS));
+                }
+                away.catch_up(&purges);
+                other.purge_held(LATE_MS);
+                for replica in [&away, &other, &other.copy()] {
+                    assert_eq!(contents(replica), expected, "{state}; {write}; {renewal}");
+                    assert_eq!((replica.table.len(), &replica.query("HEXISTS k f", LATE_MS)[..]), (1, "1"));
                 }
             }
         }
