@@ -1,7 +1,6 @@
 //! Tells from a script's source that it stays in the slots of the keys that it declares.
 //!
 //! It knows only the plainest forms, so the answer for most other scripts is that they may compute keys.
-//! Only clusters before version 5 use it, because their leaders cannot run a batch of scripts.
 
 use bytes::Bytes;
 use memchr::memmem;

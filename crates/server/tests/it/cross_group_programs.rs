@@ -112,7 +112,7 @@ fn pipelined_scripts_with_tokens_run_once() {
     let cluster = Cluster::start(3, TWELVE);
     let mut client = cluster.client(0);
     client.call_until_success("DBSIZE");
-    let count = |key: i64| script("return redis.call('incr', KEYS[1])", &format!("1 k{key}"));
+    let count = |key: i64| script("return redis.call('incr', KEYS[1] .. '')", &format!("1 k{key}"));
     for tokens in [Vec::from_iter(0..20), (10..40).collect(), vec![40, 40, 44]] {
         let commands =
             Vec::from_iter(tokens.iter().map(|token| format!("IDEMPOTENT {token} {}", count(token % 4))));
@@ -128,7 +128,7 @@ fn pipelined_scripts_fail_and_take_their_time_by_themselves() {
     let cluster = Cluster::start(1, TWELVE);
     let mut client = cluster.client(0);
     client.call_until_success("DBSIZE");
-    let add = "redis.call('sadd', KEYS[1], table.concat(redis.call('time')))";
+    let add = "redis.call('sadd', KEYS[1] .. '', table.concat(redis.call('time')))";
     let endings =
         ["", "error('no')", "", "local ends = os.clock() + 0.15 while os.clock() < ends do end", ""];
     let sources = endings.map(|ending| format!("{add} {ending} return redis.call('scard', KEYS[1])"));

@@ -133,14 +133,13 @@ impl<H: Host> Dispatch<H> {
                 || self.pipeline.borrow().has_missed_repeat)
     }
 
-    /// Any script may. It cannot run again across groups once later commands have overtaken it.
+    /// Such a script cannot run again across groups once later commands have overtaken it. The others need no
+    /// batch, whose locks would make clients take turns at a shared key.
     fn may_compute_keys(&self, request: &Outgoing<H::Node>) -> bool {
         let mut scripts = request.call.commands().filter(|(command, _)| is_script_command(command));
-        // Without batches, every pipeline of scripts would otherwise become a transaction.
-        let has_batches = || self.node.borrow_placement().version >= Version::V5;
         !self.host.is_cluster_aware()
             && !planted!(self.options, Bug::ComputingScriptOvertaken)
-            && scripts.any(|(command, arguments)| has_batches() || may_compute_keys(command, arguments))
+            && scripts.any(|(command, arguments)| may_compute_keys(command, arguments))
     }
 
     fn begins_script_batch(&self, request: &Outgoing<H::Node>) -> bool {
@@ -252,6 +251,11 @@ impl<H: Host> Dispatch<H> {
             request.deadline = self.node.deadline();
         }
         self.send_directly(group, request);
+    }
+
+    /// Whether a script waits for the end of the turn.
+    pub fn gathers_scripts(&self) -> bool {
+        self.sequence.queue.front().is_some_and(|(first, _)| self.begins_script_batch(first))
     }
 
     /// Submits the scripts that have waited for the end of the turn.

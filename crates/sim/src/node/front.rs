@@ -363,7 +363,10 @@ impl Connection {
             progress = self.dispatch.run_next(&mut self.decoder, &mut self.input, lent);
             shard.take_if(|_| !self.reads_in_place);
             assert_ne!(progress, Progress::Malformed, "simulated clients send only valid RESP");
-            self.dispatch.end_turn();
+            // As in the server, the scripts of one read can leave together.
+            if !(self.reads_in_place && progress == Progress::Ran && self.dispatch.gathers_scripts()) {
+                self.dispatch.end_turn();
+            }
             effects.counted.append(&mut self.dispatch.host.counted);
         }
     }
