@@ -13,6 +13,8 @@ const MAX_ELEMENTS: usize = compact::MAX_ELEMENTS * 3 / 2;
 const ELEMENT_BYTES: usize = 4 * compact::LISTPACK_BYTES;
 /// Each page of a scan passes over all elements.
 const MAX_PAGES: usize = 8;
+/// A value that keeps its order may be as large as this many parts.
+const MAX_JOINED_PARTS: usize = 6;
 
 pub(super) type Tag = [u8; 2];
 
@@ -70,7 +72,8 @@ impl Tree {
     /// Parts follow the hashes, so a value whose order Redis would keep is not divided.
     pub(super) fn tagged_part(&self, cursor: &[u8], max_bytes: usize) -> (Vec<u8>, Option<Vec<u8>>) {
         let is_short = |field: Field<'_>| field.encoded_bytes() <= ELEMENT_BYTES;
-        if cursor.is_empty() && self.len <= compact::MAX_ELEMENTS && self.fields().all(is_short) {
+        let is_small = self.len <= compact::MAX_ELEMENTS && self.bytes / MAX_JOINED_PARTS <= max_bytes;
+        if cursor.is_empty() && is_small && self.fields().all(is_short) {
             return (Vec::from_iter(self.blocks()).concat(), None);
         }
         self.copied_to(Tree::new(Order::ByHash)).part(cursor, max_bytes)

@@ -147,7 +147,7 @@ fn snapshots_replays_and_undo_keep_the_order() {
                     log.push(mutation);
                 }
                 let mut slice = BytesMut::new();
-                next = ours.table.slice(&cursor, 1024, &mut slice);
+                next = ours.table.slice(&cursor, 1024.max(8 * size), &mut slice);
                 copy.table.load(&slice).unwrap();
             }
             copy.table.apply_all(log.iter().map(|mutation| &mutation.0[..]), 0).unwrap();
