@@ -189,7 +189,7 @@ fn longer_timeout_of_the_leader_does_not_extend_its_lease() {
     let mut rig = Rig::start("development.faults = 'yes'\ntiming.election_timeout = '300ms'");
     rig.cluster.client(0).call_until_success("SET key old");
     let node = &mut rig.cluster.nodes[0];
-    node.terminate();
+    node.kill();
     node.reconfigure("'300ms'", "'5s'");
     node.start(StartMode::Normal);
     rig.cluster.wait_until_serving(0);
