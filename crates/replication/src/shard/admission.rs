@@ -29,9 +29,10 @@ const COUNT_READS_FOR: Duration = Duration::from_secs(10);
 const CALM_WINDOW_BYTES: usize = 4 << 20;
 /// What a request adds to its arguments on a link.
 const OVERHEAD_BYTES: usize = 64;
-/// A small window must hold few requests that may take long, or that run after their turn because they wait
-/// for a read index or a quorum.
-const COSTLY_OVERHEAD_BYTES: usize = 2 << 10;
+/// Requests that wait for a read index or a quorum run after their turn, so a small window must hold few.
+const DEFERRED_OVERHEAD_BYTES: usize = 2 << 10;
+/// The same for scripts and transactions, which may take long. More would delay the backlog of a failover.
+const PROGRAM_OVERHEAD_BYTES: usize = 1 << 10;
 /// Slow disks and processors lengthen the windows by at most this much, in case load is what slows them.
 const MAX_EXTRA_SPAN: Duration = Duration::from_millis(1250);
 /// A resource is overloaded once work has waited for it for this long.
@@ -195,15 +196,19 @@ impl Shard {
         let Request { id, connection, partition, deadline, ordered, .. } = request;
         let (kind, overhead) = match is_read_only(&request.call) {
             true if ordered => (Kind::OrderedRead, OVERHEAD_BYTES),
-            true => (Kind::LoneRead, COSTLY_OVERHEAD_BYTES),
+            true => (Kind::LoneRead, DEFERRED_OVERHEAD_BYTES),
             false if bytes >= Some(LARGE_REQUEST_BYTES) => (Kind::LargeWrite, OVERHEAD_BYTES),
             false => (Kind::SmallWrite, OVERHEAD_BYTES),
         };
         // Size says nothing about the time of these, and no newer client can overtake those in a window.
         let is_program = matches!(request.call, Call::Transaction { .. }) || has_script(&request.call);
-        let is_costly = (is_program && !self.admission.gate.holds(connection))
-            || (self.outbox.quota.is_small() && self.placement.is_merged(partition));
-        let overhead = if is_costly { COSTLY_OVERHEAD_BYTES } else { overhead };
+        let overhead = if self.outbox.quota.is_small() && self.placement.is_merged(partition) {
+            DEFERRED_OVERHEAD_BYTES
+        } else if is_program && !self.admission.gate.holds(connection) {
+            overhead.max(PROGRAM_OVERHEAD_BYTES)
+        } else {
+            overhead
+        };
         // A group that is known to be down refuses its requests early.
         let is_up = self.effective_deadline(partition, deadline, now.time) == deadline;
         let class = bytes.filter(|_| is_up).map(|bytes| ((partition, kind), bytes + overhead));
