@@ -25,14 +25,16 @@ pub fn purge_field_changes(
     let (mut draft, mut purged, mut bytes) = (Draft::new(table, dot), Vec::new(), 0);
     for &(ref key, until_ms) in hashes {
         let Some(expiries) = table.field_expiries(key) else { continue };
+        // Held fields would keep hiding a concurrent value of another type.
+        let is_only_type = !table.holds_several_types(key);
         let holds = |name: &[u8]| {
-            may_be_renewed(key, name, until_ms) && {
+            is_only_type && may_be_renewed(key, name, until_ms) && {
                 let at_ms =
                     table.field_lifetime(key, name, until_ms).and_then(|lifetime| lifetime.expire_at_ms);
                 at_ms.is_some_and(|at_ms| at_ms <= until_ms && may_be_renewed(key, name, at_ms))
             }
         };
-        let mut is_emptied = draft.are_all_fields_expired(key, until_ms) && !table.holds_several_types(key);
+        let mut is_emptied = draft.are_all_fields_expired(key, until_ms) && is_only_type;
         if is_emptied && !table.has_held_fields(key) && !expiries.due(until_ms).any(holds) {
             draft.count_expired(key, until_ms);
             draft.clear(key);
