@@ -211,15 +211,13 @@ impl Sketch {
     fn write_sparse(&self) -> Option<Vec<u8>> {
         let (mut bytes, mut rest) = (Vec::new(), &self.registers[..]);
         while let Some(&first) = rest.first() {
-            // Most registers are in long runs of zeros.
-            let zeros = 8 * rest.as_chunks::<8>().0.iter().take_while(|eight| **eight == [0; 8]).count();
             let same;
-            (same, rest) =
-                rest.split_at(zeros + rest[zeros..].iter().take_while(|run| **run == first).count());
+            (same, rest) = rest.split_at(repeats(first, rest));
             match same[0] {
                 0 if same.len() <= 64 => bytes.push((same.len() - 1) as u8),
                 0 => bytes.extend_from_slice(&(0x4000 | (same.len() - 1) as u16).to_be_bytes()),
                 run if run > MAX_SPARSE_RUN => return None,
+                run if same.len() == 1 => bytes.push(0x80 | (run - 1) << 2),
                 run => {
                     let pieces = same.chunks(4);
                     bytes.extend(pieces.map(|piece| 0x80 | (run - 1) << 2 | (piece.len() - 1) as u8));
@@ -231,6 +229,18 @@ impl Sketch {
         }
         Some(bytes)
     }
+}
+
+/// The number of leading registers with this value. Compares eight at a time, since most are zero.
+fn repeats(run: u8, registers: &[u8]) -> usize {
+    let (pattern, mut rest) = (u64::from_le_bytes([run; 8]), registers);
+    while let &[a, b, c, d, e, f, g, h, ref tail @ ..] = rest {
+        match u64::from_le_bytes([a, b, c, d, e, f, g, h]) ^ pattern {
+            0 => rest = tail,
+            differing => return registers.len() - rest.len() + differing.trailing_zeros() as usize / 8,
+        }
+    }
+    registers.len() - rest.len() + rest.iter().take_while(|other| **other == run).count()
 }
 
 fn four_registers(bytes: &[u8]) -> [u8; 4] {

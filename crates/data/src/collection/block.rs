@@ -198,8 +198,8 @@ impl ElementSpan {
 
 /// Locates the element with this name, or its insertion point.
 pub(crate) fn find(run: &[u8], name: &[u8], order: Order) -> ElementSpan {
-    let mut reader = Reader::new(run);
-    let mut index = 0;
+    let (mut index, skipped) = if order == Order::ByName { skip_lower(run, name) } else { (0, 0) };
+    let mut reader = Reader::new(&run[skipped..]);
     loop {
         let start = run.len() - reader.remaining();
         if reader.is_empty() {
@@ -219,6 +219,33 @@ pub(crate) fn find(run: &[u8], name: &[u8], order: Order) -> ElementSpan {
         }
         index += 1;
     }
+}
+
+/// Passes the short elements that their first eight bytes put before `name`, without decoding them. Returns
+/// their number and size.
+#[inline]
+fn skip_lower(run: &[u8], name: &[u8]) -> (usize, usize) {
+    let bound = name.first_chunk().map_or(0, |first| u64::from_be_bytes(*first));
+    let (mut count, mut at) = (0, 0);
+    while let [name_len @ 8..0x80, a, b, c, d, e, f, g, h, ..] = run[at..]
+        && u64::from_be_bytes([a, b, c, d, e, f, g, h]) < bound
+        && let value_len @ ..0x80 = run[at + 1 + name_len as usize]
+    {
+        #[cfg(test)]
+        super::looked_at::record();
+        (count, at) = (count + 1, at + 2 + name_len as usize + value_len as usize);
+    }
+    (count, at)
+}
+
+/// Like [`get`], but stops early in name order.
+#[inline]
+pub(crate) fn get_in_order<'a>(run: &'a [u8], name: &[u8], order: Order) -> Option<Field<'a>> {
+    if order == Order::ByHash {
+        return get(run, name);
+    }
+    let span = find(run, name, order);
+    span.exists().then(|| Field::read(&mut Reader::new(&run[span.start..])))
 }
 
 pub(crate) fn get<'a>(run: &'a [u8], name: &[u8]) -> Option<Field<'a>> {

@@ -180,7 +180,7 @@ impl<'a> CollectionRef<'a> {
 
     pub(crate) fn field(&self, name: &[u8]) -> Option<Field<'a>> {
         match self.content {
-            Content::Packed(bytes) => block::get(bytes, name),
+            Content::Packed(bytes) => block::get_in_order(bytes, name, self.kind.order()),
             Content::Tree(collection) => collection.elements.field(name),
         }
     }

@@ -448,7 +448,7 @@ impl<'a> Context<'a> {
     /// The ranges that the command writes change no other bits.
     pub fn intend_bits(&mut self, spans: impl IntoIterator<Item = Span>) {
         if self.merges() {
-            self.intend(Intent::Bits(&Vec::from_iter(spans.into_iter().flat_map(Span::name))));
+            self.intend(Intent::Bits(Vec::from_iter(spans.into_iter().map(Span::name)).as_flattened()));
         }
     }
 

@@ -75,6 +75,9 @@ impl MergedTable {
         has_seen: &dyn Fn(Dot) -> bool,
         found: &mut Vec<Conflict>,
     ) -> Option<()> {
+        if self.summaries.get(CrdtKind::Patch, key).is_some_and(|all| all.has_only_versions(has_seen)) {
+            return None;
+        }
         let span =
             Span::from_name(name).filter(|span| matches!(span.effect, Effect::Assign | Effect::Layer))?;
         let patches = self.patches(key)?;

@@ -18,7 +18,7 @@ use super::key_set::KeySet;
 use super::lifetime::{deadline, is_deadline, is_held};
 use super::patch::Watched;
 use super::recorders::{Part, Recorders};
-use super::summary::{SUMMARIZED_BYTES, Summaries};
+use super::summary::{Summaries, summarized_bytes};
 use super::view::value_of;
 use super::{Change, Conflicts, CrdtKind, Dot, field_expiry};
 use crate::collection::{CollectionRef, Content, Digest, Kind, block, score};
@@ -490,8 +490,12 @@ impl MergedTable {
             self.reorder_field(key, name, field_expiry::check_at_ms(element));
         }
         self.expiry_cache.forget(key);
-        let table = &mut self.tables[crdt_kind as usize];
         let bytes = crdt_kind.bytes_of(element);
+        if crdt_kind == CrdtKind::Patch {
+            self.update_outline(key, name, (!element.is_absent()).then_some(&bytes));
+        }
+        let table = &mut self.tables[crdt_kind as usize];
+        let key_count = table.len();
         match crdt_kind.container() {
             None if element.is_absent() => table.remove(key),
             None => {
@@ -521,7 +525,12 @@ impl MergedTable {
                 self.remove_if_empty(key, crdt_kind);
             }
         }
-        self.recount(key, crdt_kind);
+        if crdt_kind != CrdtKind::Patch
+            || self.table_of(crdt_kind).len() != key_count
+            || !self.held.is_empty()
+        {
+            self.recount(key, crdt_kind);
+        }
         self.record(key, crdt_kind, Part::Element(name));
     }
 
@@ -623,7 +632,7 @@ impl MergedTable {
                     .then(|| entry.key_bytes()),
             );
             self.summaries.remove(crdt_kind, entry.key);
-            large.extend((entry.value.bytes() >= SUMMARIZED_BYTES).then(|| entry.key_bytes()));
+            large.extend((entry.value.bytes() >= summarized_bytes(crdt_kind)).then(|| entry.key_bytes()));
             check(crdt_kind, entry)
         })?;
         large.iter().for_each(|key| self.summaries.build(crdt_kind, key, table));

@@ -156,7 +156,7 @@ impl Tree {
         if self.has_insertion_order() {
             return self.tagged_runs(name).find_map(|(run_index, _)| block::get(&self.runs[run_index], name));
         }
-        block::get(&self.runs[self.find_run(name)], name)
+        block::get_in_order(&self.runs[self.find_run(name)], name, self.order)
     }
 
     /// Returns the previous value.
@@ -332,7 +332,8 @@ impl Tree {
         self.runs_at(name).flat_map(block::elements)
     }
 
-    fn runs_at<'t>(&'t self, name: &[u8]) -> impl Iterator<Item = &'t [u8]> + use<'t> {
+    /// Likewise, in packed runs.
+    pub fn runs_at<'t>(&'t self, name: &[u8]) -> impl Iterator<Item = &'t [u8]> + use<'t> {
         let run_index = self.find_run(name);
         let run = &self.runs[run_index];
         let rest = &run[block::find(run, name, self.order).start..];

@@ -7,9 +7,9 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::{Layer, MANY_PATCHES, Span, is_layer};
+use super::{MANY_PATCHES, Span};
 use crate::collection::Digest;
-use crate::crdt::{CrdtKind, MergedTable, element};
+use crate::crdt::{CrdtKind, MergedTable};
 
 /// A shorter read meets few patches.
 const MIN_READ_BYTES: u64 = if cfg!(test) { 2 } else { 64 };
@@ -68,17 +68,16 @@ impl MergedTable {
 
     /// Runs a change of one patch, and notes its bytes in the key's cached value.
     pub(in crate::crdt) fn change_patch(&mut self, key: &[u8], name: &[u8], change: impl FnOnce(&mut Self)) {
+        if self.patch_cache.0.get_mut().is_empty() {
+            return change(self);
+        }
         let cached = self.patch_cache.0.get_mut().remove_entry(key);
         let cached = cached.filter(|(_, cached)| cached.digest == self.string_digest(key));
-        let has_packed_writes = |table: &Self| {
-            let stored = is_layer(name).then(|| table.element_bytes(key, CrdtKind::Patch, name)).flatten();
-            stored.into_iter().flat_map(element::versions_in).any(|one| !Layer::read(one.value).is_empty())
-        };
-        let cached = cached.filter(|_| !has_packed_writes(self));
+        let cached = cached.filter(|_| !self.has_packed_writes(key, name));
         change(self);
         if let (Some((key, mut cached)), Some(span)) = (cached, Span::from_name(name))
             && self.patches(&key).is_some_and(|patches| cached.stale.len() < patches.weight() / 2)
-            && !has_packed_writes(self)
+            && !self.has_packed_writes(&key, name)
             && span.bytes().end <= 2 * cached.value.len() as u64
         {
             // It may replace a counter of a layer.

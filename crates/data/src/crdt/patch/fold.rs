@@ -76,6 +76,9 @@ impl Ranges {
 
 impl Patch<'_> {
     fn is_stable(&self, stable: &VersionVector) -> bool {
+        if let Some(only) = element::only_version(self.stored) {
+            return stable.covers(only.revision_dot());
+        }
         let dots = element::versions_in(self.stored).map(|version| version.revision_dot());
         dots.chain(element::last_increments_in(self.stored)).all(|dot| stable.covers(dot))
     }
@@ -113,6 +116,10 @@ impl<'a> PatchSet<'a> {
         };
         // Applying a prune reads all patches.
         let prune = (folder.is_version_5 && self.count() <= 8 * folded.len()).then(|| {
+            if folded.len() == self.count() && !self.has_layers() {
+                let stable = Box::new(folder.stable.clone());
+                return Change::Prune { key: key.clone(), stable, kept: Bytes::new() };
+            }
             let names = BTreeSet::from_iter(folded.iter().map(|patch| patch.span.name()));
             self.prune(key, (folder.origin, folder.stable), |name, _| names.contains(name))
         });
@@ -137,6 +144,11 @@ impl<'a> PatchSet<'a> {
         let overhead = key.len() + REMOVAL_BYTES;
         let candidates = self.iter().filter(|patch| is_stable(patch) && !patch.has_siblings());
         let mut open = Vec::from_iter(candidates.take(1 + *room / overhead));
+        let bytes = open.iter().map(|patch| overhead + patch.value.len()).sum::<usize>();
+        if open.len() == self.count() && bytes <= *room {
+            *room -= bytes;
+            return open;
+        }
         let mut found = BTreeSet::from_iter(open.iter().copied());
         let Some(latest) = found.last().copied() else { return Vec::new() };
         // Searching below each patch separately would be quadratic where many overlap.
@@ -256,7 +268,12 @@ impl MergedTable {
         limits.bytes = limits.bytes.saturating_sub((growth / 64) as usize);
         let key = Bytes::copy_from_slice(key);
         let mut changes = patches.removals(&key, &folded, folder);
-        let registers = folded.into_iter().flat_map(Patch::raised).flatten().collect();
+        let registers = folded
+            .into_iter()
+            .take_while(|_| patches.has_registers())
+            .flat_map(Patch::raised)
+            .flatten()
+            .collect();
         let (crdt_kind, name, ranges) = (CrdtKind::String, Bytes::new(), ranges.into());
         changes.push(Change::Fold { key, crdt_kind, name, base: base.dot, ranges, registers });
         Some(changes)

@@ -87,8 +87,12 @@ impl<'a> Layer<'a> {
     /// `out` begins at the byte `start`.
     pub fn assign(self, out: &mut [u8], start: u64) {
         let end = start + out.len() as u64;
-        sparse::read(self.ones, start, end).for_each(|(at, bits)| out[(at - start) as usize] |= bits);
-        sparse::read(self.zeros, start, end).for_each(|(at, bits)| out[(at - start) as usize] &= !bits);
+        if !self.ones.is_empty() {
+            sparse::read(self.ones, start, end).for_each(|(at, bits)| out[(at - start) as usize] |= bits);
+        }
+        if !self.zeros.is_empty() {
+            sparse::read(self.zeros, start, end).for_each(|(at, bits)| out[(at - start) as usize] &= !bits);
+        }
     }
 
     /// The offset and the assigned bits of the bytes in a range. A byte may appear twice.

@@ -9,17 +9,20 @@
 mod cache;
 mod fold;
 mod layer;
+mod outline;
 mod pack;
 mod prune;
 mod span;
 mod sparse;
 mod watched;
 
+use std::cell::Cell;
 use std::ops::Range;
 
 pub(super) use cache::Cache;
 pub use fold::{FoldLimits, Folder, folded_value};
 pub(crate) use layer::Layer;
+pub(super) use outline::Outline;
 pub(super) use prune::Prune;
 pub(crate) use span::{Effect, NAME_BYTES, Span, is_layer};
 use span::{LAYER_CLASS, REGISTER_CLASS};
@@ -28,7 +31,7 @@ pub(super) use watched::Watched;
 use super::table::read;
 use super::view::value_of;
 use super::{CrdtKind, Dot, HybridTime, MergedTable, Version, element};
-use crate::collection::{CollectionRef, Content, Element as Stored};
+use crate::collection::{CollectionRef, Content, Element as Stored, Order, block};
 use crate::entry::ValueRef;
 use crate::sketch;
 
@@ -39,8 +42,7 @@ pub(crate) const MANY_PATCHES: usize = if cfg!(test) { 6 } else { 256 };
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PatchSet<'a> {
     all: CollectionRef<'a>,
-    /// Its class tells which searches are needless.
-    last: Stored<'a>,
+    outline: Outline,
 }
 
 /// Patches sort in the order in which they apply.
@@ -57,7 +59,25 @@ pub(crate) struct Patch<'a> {
 }
 
 fn span_of(stored: &Stored<'_>) -> Span {
-    Span::from_name(stored.name).expect("stored names are well formed")
+    Span::read(stored.name).expect("stored names are well formed")
+}
+
+/// The patches of a class that begin at `first` or later, and those of the higher classes.
+fn seek(all: CollectionRef<'_>, class: u8, first: u64) -> impl Iterator<Item = Stored<'_>> {
+    let name = Span::lowest_name(class, first);
+    let (run, mut runs) = match all.content {
+        Content::Tree(collection) => (&[][..], Some(collection.elements().runs_at(&name))),
+        Content::Packed(run) => (&run[block::find(run, &name, Order::ByName).start..], None),
+    };
+    let mut elements = block::elements(run);
+    std::iter::from_fn(move || {
+        loop {
+            match elements.next() {
+                None => elements = block::elements(runs.as_mut()?.next()?),
+                found => return found,
+            }
+        }
+    })
 }
 
 impl<'a> Patch<'a> {
@@ -103,7 +123,7 @@ impl<'a> Patch<'a> {
     }
 
     pub fn has_siblings(self) -> bool {
-        self.siblings().next().is_some()
+        element::version_count(self.stored) > 1 && self.siblings().next().is_some()
     }
 }
 
@@ -148,64 +168,53 @@ impl<'a> PatchSet<'a> {
 
     /// Two assignments then overlap only if they have the same name.
     pub(super) fn has_only_single_bits(self) -> bool {
-        self.last.name[0] == 0
+        self.outline.classes <= 1 && !self.outline.has_packed_bits
     }
 
     pub fn has_layers(self) -> bool {
-        is_layer(self.last.name)
+        self.outline.has_layers
     }
 
     /// Replicas may choose the same name for their layers, so every version applies.
     pub(super) fn layers(self) -> impl Iterator<Item = Patch<'a>> {
-        self.has_layers().then(|| self.seek(LAYER_CLASS, 0)).into_iter().flatten().flat_map(|stored| {
-            let patch = Patch::of(stored);
-            element::versions_in(stored.value).map(move |one| Patch {
-                stamp: (one.time, one.dot),
-                value: one.value,
-                ..patch
-            })
-        })
+        let mut all = Vec::new();
+        if self.has_layers() {
+            for stored in seek(self.all, LAYER_CLASS, 0) {
+                let (span, stored) = (span_of(&stored), stored.value);
+                for Version { time, dot, value, .. } in element::versions_in(stored) {
+                    all.push(Patch { is_counter: false, stamp: (time, dot), span, value, sum: 0, stored });
+                }
+            }
+        }
+        all.into_iter()
     }
 
     /// The numbers from this one on are unused.
     pub fn next_layer(self) -> u64 {
-        if self.has_layers() { span_of(&self.last).first + 1 } else { 0 }
-    }
-
-    /// Those of a class that begin at `first` or later, and those of the higher classes.
-    fn seek(self, class: u8, first: u64) -> Box<dyn Iterator<Item = Stored<'a>> + 'a> {
-        let name = Span::lowest_name(class, first);
-        match self.all.content {
-            Content::Tree(collection) => Box::new(collection.elements().iter_at(&name)),
-            Content::Packed(_) => Box::new(self.all.elements().skip_while(move |one| *one.name < name[..])),
-        }
-    }
-
-    /// The last patch of each class of bits.
-    fn last_of_classes(self) -> impl Iterator<Item = Stored<'a>> {
-        let last_below = move |class: u8| match self.all.content {
-            _ if class == 0 => None,
-            _ if self.last.name[0] < class => Some(self.last),
-            Content::Tree(collection) => {
-                collection.elements().iter_back_before(&Span::lowest_name(class, 0)).next()
-            }
-            Content::Packed(_) => self.all.elements().take_while(|one| one.name[0] < class).last(),
-        };
-        std::iter::successors(last_below(REGISTER_CLASS), move |last| last_below(last.name[0]))
-    }
-
-    fn overlapping_in(self, class: u8, bits: Range<u64>) -> impl Iterator<Item = Stored<'a>> {
-        self.seek(class, bits.start.saturating_sub((1 << class) - 1))
-            .take_while(move |one| one.name[0] == class && span_of(one).first < bits.end)
-            .filter(move |one| span_of(one).end() > bits.start)
+        seek(self.all, LAYER_CLASS, 0).last().map_or(0, |last| span_of(&last).first + 1)
     }
 
     /// Without the layers.
     pub fn overlapping(self, bits: Range<u64>) -> Vec<Patch<'a>> {
-        self.last_of_classes()
-            .flat_map(|last| self.overlapping_in(last.name[0], bits.clone()))
-            .map(Patch::of)
-            .collect()
+        let (mut all, mut classes) = (Vec::new(), self.outline.classes);
+        while classes != 0 {
+            let class = classes.ilog2() as u8;
+            classes ^= 1 << class;
+            for stored in seek(self.all, class, bits.start.saturating_sub((1 << class) - 1)) {
+                let span = span_of(&stored);
+                if stored.name[0] != class || span.first >= bits.end {
+                    break;
+                } else if span.end() > bits.start {
+                    all.push(Patch::of(stored));
+                }
+            }
+        }
+        all
+    }
+
+    /// The patches that an assignment may replace, and perhaps some layers.
+    pub fn replaceable(self, bits: Range<u64>) -> Vec<Patch<'a>> {
+        if self.outline.has_packed_counters { self.affecting(bits) } else { self.overlapping(bits) }
     }
 
     /// Whether all bits of a counter are assigned.
@@ -220,11 +229,18 @@ impl<'a> PatchSet<'a> {
         span.bytes().zip(mask).all(|(at, bits)| span.mask_at(at) & !bits == 0)
     }
 
-    /// The overlapping patches, the layers, and their overlapping counters. A writer cannot remove such a
-    /// counter, so it replaces it by assigning all its bits.
+    /// The overlapping patches, the layers if any has bits, and their overlapping counters. A writer cannot
+    /// remove such a counter, so it replaces it by assigning all its bits.
     pub fn affecting(self, bits: Range<u64>) -> Vec<Patch<'a>> {
         let mut all = self.overlapping(bits.clone());
+        if !self.outline.has_packed_bits {
+            return all;
+        }
         for patch in self.layers() {
+            all.push(patch);
+            if !self.outline.has_packed_counters {
+                continue;
+            }
             let sums = patch.layer().sums(bits.clone()).filter(|(span, _)| !self.assigns(*span));
             let stamp = Default::default();
             all.extend(sums.map(|(span, sum)| Patch {
@@ -235,28 +251,21 @@ impl<'a> PatchSet<'a> {
                 sum,
                 stored: &[],
             }));
-            all.push(patch);
         }
         all
     }
 
     /// The least length of the string; 0 if there are only registers.
     pub fn end(self) -> u64 {
-        let furthest = |last: Stored<'a>| {
-            let end = span_of(&last).end();
-            let further = (last.name[0] > 0).then(|| self.overlapping_in(last.name[0], end..u64::MAX));
-            further.into_iter().flatten().map(|one| span_of(&one).end()).fold(end, u64::max)
-        };
-        let end = self.last_of_classes().map(furthest).max().unwrap_or(0).div_ceil(8);
-        self.layers().map(|patch| patch.least_len()).fold(end, u64::max)
+        self.outline.end
     }
 
     pub fn has_registers(self) -> bool {
-        self.last.name[0] >= REGISTER_CLASS && self.raised().next().is_some()
+        self.outline.has_registers
     }
 
     fn raised(self) -> impl Iterator<Item = [u8; 3]> {
-        let single = self.seek(REGISTER_CLASS, 0).take_while(|one| !is_layer(one.name)).map(Patch::of);
+        let single = seek(self.all, REGISTER_CLASS, 0).take_while(|one| !is_layer(one.name)).map(Patch::of);
         single.chain(self.layers()).flat_map(Patch::raised)
     }
 
@@ -280,8 +289,10 @@ impl<'a> PatchSet<'a> {
     pub fn read(self, base: &[u8], bytes: Range<u64>) -> Vec<u8> {
         let (wider, mut patches) = self.with_counters(bytes.clone());
         let mut out = patched(base, wider.clone(), &mut patches);
-        out.truncate((bytes.end - wider.start) as usize);
-        out.drain(..(bytes.start - wider.start) as usize);
+        if wider != bytes {
+            out.truncate((bytes.end - wider.start) as usize);
+            out.drain(..(bytes.start - wider.start) as usize);
+        }
         out
     }
 
@@ -301,11 +312,12 @@ impl MergedTable {
     pub(crate) fn patches(&self, key: &[u8]) -> Option<PatchSet<'_>> {
         match self.has_patches().then(|| self.table_of(CrdtKind::Patch).get(key))??.value {
             ValueRef::Collection(all) => {
-                let last = match all.content {
-                    Content::Tree(collection) => collection.elements().iter_back_before(&[u8::MAX]).next(),
-                    Content::Packed(_) => all.elements().last(),
-                };
-                Some(PatchSet { all, last: last? })
+                let kept = self.summaries.get(CrdtKind::Patch, key).map(|summary| &summary.outline);
+                let outline = kept.and_then(Cell::get).unwrap_or_else(|| Outline::of(all));
+                if let Some(kept) = kept {
+                    kept.set(Some(outline));
+                }
+                (!all.is_empty()).then_some(PatchSet { all, outline })
             }
             ValueRef::String(_) => None,
         }

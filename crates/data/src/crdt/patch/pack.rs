@@ -66,20 +66,23 @@ impl<'a> PatchSet<'a> {
         (since, dot): (Dot, Dot),
         lengths: impl Iterator<Item = usize>,
     ) -> Option<Span> {
-        // The mutation may use the next number for its registers.
-        let (open, new) = (self.open_layers(since), Span::of_layer(self.next_layer() + 1));
-        let Some((first, last)) = open.first().zip(open.last()) else {
-            return (self.count() >= MIN_PATCHES_FOR_LAYER).then_some(new);
-        };
         let bytes = lengths.map(|len| PATCH_BYTES + len).sum::<usize>();
         // A hash spaces the layers without a count for each key.
-        if position_of(&dot.counter.to_le_bytes()) as usize % LAYER_INTERVAL_BYTES >= bytes
-            || self.all.bytes() + bytes < first.value.len() + self.min_packed_bytes(base, first)
+        if self.has_layers()
+            && position_of(&dot.counter.to_le_bytes()) as usize % LAYER_INTERVAL_BYTES >= bytes
         {
             return None;
         }
+        // The mutation may use the next number for its registers.
+        let (open, new) = (self.open_layers(since), || Span::of_layer(self.next_layer() + 1));
+        let Some((first, last)) = open.first().zip(open.last()) else {
+            return (self.count() >= MIN_PATCHES_FOR_LAYER).then(new);
+        };
+        if self.all.bytes() + bytes < first.value.len() + self.min_packed_bytes(base, first) {
+            return None;
+        }
         let is_replaceable = last.layer().is_empty() && element::version_count(last.stored) == 1;
-        Some(if open.len() >= MAX_OPEN_LAYERS && is_replaceable { last.span } else { new })
+        Some(if open.len() >= MAX_OPEN_LAYERS && is_replaceable { last.span } else { new() })
     }
 
     /// One replica's writes in a range, without open layers. A counter has the dot of its first increment.

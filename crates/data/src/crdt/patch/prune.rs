@@ -11,6 +11,7 @@ use bytes::Bytes;
 
 use super::{NAME_BYTES, PatchSet};
 use crate::crdt::element::CausalContext;
+use crate::crdt::summary::Summary;
 use crate::crdt::table::read;
 use crate::crdt::{Change, CrdtKind, Dot, MergedTable, VersionVector, element};
 
@@ -86,6 +87,12 @@ impl PatchSet<'_> {
 
 impl MergedTable {
     pub(in crate::crdt) fn apply_prune(&mut self, key: &[u8], prune: Prune<'_>) {
+        let is_removed = |all: &Summary| {
+            all.is_covered(prune.context) && all.has_only_versions(|dot| prune.stable.covers(dot))
+        };
+        if prune.kept.is_empty() && self.summaries.get(CrdtKind::Patch, key).is_some_and(is_removed) {
+            return self.unnoticed(key, |table| table.remove_all(key, CrdtKind::Patch));
+        }
         let removed_in = |name, bytes| {
             let versions = element::versions_in(bytes).map(move |version| prune.removes(name, version.dot));
             let firsts = element::contributions_in(bytes).map(|one| one.first_dot());

@@ -47,34 +47,40 @@ impl Span {
 
     /// No span of this class that begins at `first` or later has a lower name.
     pub(super) fn lowest_name(class: u8, first: u64) -> [u8; NAME_BYTES] {
-        let mut name = [0; NAME_BYTES];
-        name[0] = class;
-        name[1..6].copy_from_slice(&first.to_be_bytes()[3..]);
-        name
+        let [.., a, b, c, d, e] = first.to_be_bytes();
+        [class, a, b, c, d, e, 0, 0, 0, 0, 0, 0]
     }
 
-    pub fn name(self) -> [u8; NAME_BYTES] {
-        let class = match self.effect {
+    fn class(self) -> u8 {
+        match self.effect {
             Effect::Raise => REGISTER_CLASS,
             Effect::Layer => LAYER_CLASS,
             _ => self.bits.next_power_of_two().ilog2() as u8,
-        };
-        let mut name = Span::lowest_name(class, self.first);
-        name[6..11].copy_from_slice(&self.bits.to_be_bytes()[3..]);
-        name[11] = self.effect as u8;
-        name
+        }
+    }
+
+    pub fn name(self) -> [u8; NAME_BYTES] {
+        let ([.., a, b, c, d, e], [.., f, g, h, i, j]) = (self.first.to_be_bytes(), self.bits.to_be_bytes());
+        [self.class(), a, b, c, d, e, f, g, h, i, j, self.effect as u8]
+    }
+
+    /// For a name that [`Span::from_name`] has accepted before.
+    #[inline]
+    pub(super) fn read(name: &[u8]) -> Option<Span> {
+        use Effect::*;
+        let &[_, a, b, c, d, e, f, g, h, i, j, effect @ 1..=6] = name else { return None };
+        let effects = [Assign, AddWrapping, AddUnsignedSaturating, AddSignedSaturating, Raise, Layer];
+        Some(Span {
+            first: u64::from_be_bytes([0, 0, 0, a, b, c, d, e]),
+            bits: u64::from_be_bytes([0, 0, 0, f, g, h, i, j]),
+            effect: effects[effect as usize - 1],
+        })
     }
 
     pub fn from_name(name: &[u8]) -> Option<Span> {
-        use Effect::*;
-        let name: &[u8; NAME_BYTES] = name.try_into().ok()?;
-        let number = |bytes: &[u8]| bytes.iter().fold(0, |number, byte| number << 8 | u64::from(*byte));
-        let effects = [Assign, AddWrapping, AddUnsignedSaturating, AddSignedSaturating, Raise, Layer];
-        let effect = *effects.get(usize::from(name[11].checked_sub(1)?))?;
-        let span = Span { first: number(&name[1..6]), bits: number(&name[6..11]), effect };
-        let fits =
-            span.bits > 0 && span.end() <= 8 * MAX_STRING_BYTES && (effect == Assign || span.bits <= 64);
-        (fits && span.name()[0] == name[0]).then_some(span)
+        let span = Span::read(name)?;
+        let fits = span.end() <= 8 * MAX_STRING_BYTES && (span.effect == Effect::Assign || span.bits <= 64);
+        (span.bits > 0 && fits && span.class() == name[0]).then_some(span)
     }
 
     pub fn end(self) -> u64 {
@@ -112,12 +118,12 @@ impl Span {
             return;
         }
         let out = &mut out[(from - start) as usize..(to - start) as usize];
-        let edges = [0, out.len() - 1].map(|index| (index, out[index]));
-        out.copy_from_slice(&value[(from - bytes.start) as usize..][..out.len()]);
-        for (index, before) in edges {
-            let mask = self.mask_at(from + index as u64);
-            out[index] = out[index] & mask | before & !mask;
-        }
+        let last = out.len() - 1;
+        let (head, tail) = (self.mask_at(from), self.mask_at(to - 1));
+        let kept = (out[0] & !head, out[last] & !tail);
+        out.copy_from_slice(&value[(from - bytes.start) as usize..(to - bytes.start) as usize]);
+        out[0] = out[0] & head | kept.0;
+        out[last] = out[last] & tail | kept.1;
     }
 
     /// Its bits in one of [`Span::bytes`].
@@ -167,5 +173,5 @@ impl Span {
 
 /// Whether this is the name of a layer.
 pub(crate) fn is_layer(name: &[u8]) -> bool {
-    name.first() == Some(&LAYER_CLASS)
+    matches!(name, [LAYER_CLASS, ..])
 }

@@ -1,16 +1,19 @@
 //! Turns writes to parts of a string into [patches](crate::crdt::patch).
 
+use std::borrow::Cow;
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use bytes::Bytes;
 
 use super::{Draft, annotated, value_of};
 use crate::crdt::element;
 use crate::crdt::patch::{Effect, Layer, MANY_PATCHES, NAME_BYTES, PatchSet, Span, patched};
-use crate::crdt::{CrdtKind, Intent, Rule};
+use crate::crdt::{Change, CrdtKind, Intent, Rule};
 use crate::mutation::{Mutation, Operation};
 use crate::sketch::{self, Sketch};
-use crate::view::{Found, FoundString, Pending, View};
+use crate::view::{Found, Pending, View};
 
 /// Every read of a HyperLogLog applies all its patches, so beyond this number it is written whole. That loses
 /// nothing, because its siblings are joined.
@@ -28,20 +31,33 @@ pub(super) enum PatchWrite {
 
 /// What a mutation does to one key.
 #[derive(Default)]
-struct Wanted {
+struct Wanted<'a> {
     /// The key is deleted first, or has expired.
     is_new: bool,
     spans: BTreeSet<Span>,
     raises: bool,
     raised: Vec<[u8; 3]>,
     needs_whole: bool,
+    /// The offset and the bytes of the last write.
+    last: (u64, &'a [u8]),
+    /// How far the writes reach.
+    end: u64,
 }
 
-fn wanted_by(mutation: &Mutation) -> BTreeMap<&[u8], Wanted> {
-    let mut all: BTreeMap<&[u8], Wanted> = BTreeMap::new();
+/// Reads a range of a string as the mutation leaves it.
+type After<'a, 'b> = &'a dyn Fn(Range<u64>) -> Cow<'b, [u8]>;
+
+fn wanted_by(mutation: &Mutation) -> BTreeMap<&[u8], Wanted<'_>> {
+    let mut all: BTreeMap<&[u8], Wanted<'_>> = BTreeMap::new();
     for (intent, operation) in annotated(mutation) {
         let Some(key) = operation.key() else { return BTreeMap::new() };
         let wanted = all.entry(key).or_default();
+        match operation {
+            Operation::SetRange { offset, bytes, .. } => wanted.last = (offset, bytes),
+            Operation::Set { value, .. } => wanted.last = (0, value),
+            _ => {}
+        }
+        wanted.end = wanted.end.max(wanted.last.0 + wanted.last.1.len() as u64);
         match (intent, operation) {
             (_, Operation::Expire { .. }) => {}
             (_, Operation::Delete { .. }) if wanted.spans.is_empty() && !wanted.raises => {
@@ -57,36 +73,49 @@ fn wanted_by(mutation: &Mutation) -> BTreeMap<&[u8], Wanted> {
             (Intent::Write(_), _) => wanted.needs_whole = true,
         }
     }
-    all.retain(|_, wanted| !wanted.needs_whole && wanted.spans.is_empty() == wanted.raises);
     all
 }
 
 impl Draft<'_> {
     /// The writes for each string that the mutation only patches.
     pub(super) fn plan_patches(&self, mutation: &Mutation) -> BTreeMap<Bytes, Vec<PatchWrite>> {
-        let (view, mut own) = (View::from_merged(self.table, self.dot, self.now_ms), Pending::default());
-        own.record(0, mutation);
-        let plan = |(key, wanted): (&[u8], Wanted)| {
-            let Found::String(after) = view.find(Some(&own), key)? else { return None };
-            Some((Bytes::copy_from_slice(key), self.plan_string(key, wanted, &after)?))
-        };
-        wanted_by(mutation).into_iter().filter_map(plan).collect()
+        let view = LazyCell::new(|| {
+            let mut own = Pending::default();
+            own.record(0, mutation);
+            (View::from_merged(self.table, self.dot, self.now_ms), own)
+        });
+        let mut planned = BTreeMap::new();
+        for (key, wanted) in wanted_by(mutation) {
+            if wanted.needs_whole || wanted.spans.is_empty() != wanted.raises {
+                continue;
+            }
+            let ((offset, last), found) = (wanted.last, LazyCell::new(|| view.0.find(Some(&view.1), key)));
+            let after = |bytes: Range<u64>| {
+                if offset <= bytes.start && bytes.end <= offset + last.len() as u64 {
+                    return last[(bytes.start - offset) as usize..(bytes.end - offset) as usize].into();
+                }
+                let Some(Found::String(string)) = &*found else { unreachable!("the mutation writes to it") };
+                string.read(bytes)
+            };
+            if let Some(writes) = self.plan_string(key, wanted, &after) {
+                planned.insert(Bytes::copy_from_slice(key), writes);
+            }
+        }
+        planned
     }
 
     fn plan_string(
         &self,
         key: &[u8],
-        mut wanted: Wanted,
-        after: &FoundString<'_>,
+        mut wanted: Wanted<'_>,
+        after: After<'_, '_>,
     ) -> Option<Vec<PatchWrite>> {
         let table = (!wanted.is_new).then(|| self.table.live(key, self.now_ms).0);
         let stored = table.map_or(&[][..], |table| table.string_bytes(key));
         let patches = table.and_then(|table| table.patches(key));
         let has_other_effects =
             |patches: PatchSet<'_>| if wanted.raises { patches.end() > 0 } else { patches.has_registers() };
-        if key.len() as u64 + after.len() > self.options.max_string_bytes as u64
-            || patches.is_some_and(has_other_effects)
-        {
+        if patches.is_some_and(has_other_effects) {
             return None;
         }
         let winner = element::winner_among(element::versions_in(stored));
@@ -100,6 +129,10 @@ impl Draft<'_> {
             Some(sum) => (None, &sum[..]),
             None => (origin, base),
         };
+        let len = wanted.end.max(base.len() as u64).max(patches.map_or(0, PatchSet::end));
+        if key.len() as u64 + len > self.options.max_string_bytes as u64 {
+            return None;
+        }
         let mut written = element::versions_in(stored).filter(|version| version.rule != Rule::Base);
         let has_siblings = wanted.raises && written.any(|version| version.value != base);
         let is_batch = wanted.raised.len() > MAX_SINGLE_REGISTERS;
@@ -111,7 +144,6 @@ impl Draft<'_> {
         let empty = (wanted.raises && origin.is_none()).then(|| Sketch::new().write());
         let base = empty.as_deref().unwrap_or(base);
         let mut writes = Vec::from_iter(needs_base.then(|| PatchWrite::Base(base.to_vec())));
-        let next_layer = patches.map_or(0, PatchSet::next_layer);
         let with_layer = |mut writes: Vec<PatchWrite>| {
             let lengths = writes
                 .iter()
@@ -139,7 +171,7 @@ impl Draft<'_> {
         if is_batch && self.options.is_version_5 {
             let registers = &Layer::encode_registers(&wanted.raised);
             writes.push(PatchWrite::Put(
-                Span::of_layer(next_layer),
+                Span::of_layer(patches.map_or(0, PatchSet::next_layer)),
                 Layer { registers, ..Layer::default() }.encode(),
             ));
             return Some(with_layer(writes));
@@ -167,7 +199,13 @@ impl Draft<'_> {
                         Effect::Layer => Rule::Base,
                         _ => Rule::Always,
                     };
-                    self.put(key, CrdtKind::Patch, name(span), value.into(), rule);
+                    let (crdt_kind, name, value) = (CrdtKind::Patch, name(span), Bytes::from(value));
+                    if !self.is_last {
+                        self.overwrite(key, crdt_kind, &name, Some(value.clone()));
+                    }
+                    // Increments have names of their own, so there are none to observe.
+                    let (key, observed) = (Bytes::copy_from_slice(key), Vec::new());
+                    self.changes.push(Change::Put { key, crdt_kind, name, value, observed, rule });
                 }
                 PatchWrite::Add(span, amount) => self.add(key, CrdtKind::Patch, name(span), amount),
                 PatchWrite::Remove(span) => self.remove(key, CrdtKind::Patch, name(span)),
@@ -217,20 +255,20 @@ impl Draft<'_> {
 fn plan_bits(
     spans: &BTreeSet<Span>,
     (base, patches): (&[u8], Option<PatchSet<'_>>),
-    after: &FoundString<'_>,
+    after: After<'_, '_>,
     writes: &mut Vec<PatchWrite>,
 ) {
-    let overlapping = |span: Span| patches.map(|patches| patches.affecting(span.range())).unwrap_or_default();
+    let affecting = |span: Span| patches.map(|patches| patches.affecting(span.range())).unwrap_or_default();
     // `None` if adding to the counter would not give the final bits.
     let increment = |span: Span| {
         let (counters, mut assignments): (Vec<_>, Vec<_>) =
-            overlapping(span).into_iter().partition(|patch| patch.span.is_counter());
+            affecting(span).into_iter().partition(|patch| patch.span.is_counter());
         let sum = counters
             .iter()
             .map(|counter| (counter.span == span).then_some(counter.sum))
             .sum::<Option<i128>>()?;
         let before = span.number(&patched(base, span.bytes(), &mut assignments)).checked_add(sum)?;
-        let amount = span.number(&after.read(span.bytes())).checked_sub(before)?;
+        let amount = span.number(&after(span.bytes())).checked_sub(before)?;
         match span.effect {
             Effect::AddWrapping => Some(amount.rem_euclid(1 << span.bits)),
             _ => span.bounds().contains(&before).then_some(amount),
@@ -251,7 +289,8 @@ fn plan_bits(
             continue;
         }
         // All of these overlap the span, so with it the later ones cover one range.
-        let (mut others, mut covered) = (overlapping(span), span.range());
+        let mut others = patches.map(|patches| patches.replaceable(span.range())).unwrap_or_default();
+        let mut covered = span.range();
         others.sort_unstable();
         for patch in others.iter().rev().filter(|patch| patch.span.effect != Effect::Layer) {
             let other = patch.span;
@@ -266,7 +305,7 @@ fn plan_bits(
         }
     }
     writes.extend(assigned.iter().map(|span| {
-        let bytes = after.read(span.bytes());
+        let bytes = after(span.bytes());
         let mut value = vec![0; bytes.len()];
         span.assign(&bytes, &mut value, span.bytes().start);
         PatchWrite::Put(*span, value)
