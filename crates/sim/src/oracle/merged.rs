@@ -85,6 +85,32 @@ fn expand_edits(
     Ok(())
 }
 
+/// Applies a mutation. It may pack only into its origin's layer, and only that origin's writes up to the
+/// layer's dot, or else a removal of the layer could take a write that it has not seen.
+fn apply_checking_packs(table: &mut MergedTable, mutation: &CrdtMutation) -> Result<(), String> {
+    let [Change::Prune { .. }, Change::Fold { key, crdt_kind: CrdtKind::Patch, base, .. }] =
+        &mutation.changes[..]
+    else {
+        table.apply(mutation);
+        return Ok(());
+    };
+    let unpackable = |table: &MergedTable| {
+        let mut dots = Vec::new();
+        for (_, element) in table.elements_of(key, CrdtKind::Patch) {
+            dots.extend(element.versions().iter().map(|version| version.dot));
+            dots.extend(element.observed().iter().map(|one| Dot { origin: one.origin, counter: one.last }));
+        }
+        dots.retain(|dot| dot.origin != base.origin || dot.counter > base.counter);
+        dots
+    };
+    let before = unpackable(table);
+    table.apply(mutation);
+    match base.origin == mutation.dot.origin && unpackable(table) == before {
+        true => Ok(()),
+        false => Err(format!("{:?} packs writes that {base:?} does not stand for", mutation.dot)),
+    }
+}
+
 impl MergedOracle {
     /// `has_more` means that the node has not opened all its data because it lacks the catalogue.
     pub fn on_disk(
@@ -260,7 +286,7 @@ impl MergedOracle {
             }
             applied.raise(mutation.dot.origin, mutation.dot.counter);
             expand_edits(mutation, &mut strings, &mut revisions)?;
-            table.apply(mutation);
+            apply_checking_packs(&mut table, mutation)?;
         }
         Ok((table, all))
     }
