@@ -627,6 +627,10 @@ pub(super) enum Fault {
     ExpiredWritesReturn,
     /// The expiry of a losing string applies to the winner.
     StringExpiryUnbound,
+    /// A layer takes writes that are later than its dot.
+    PackedBeyondLayer,
+    /// A layer keeps only one of the sums that are packed for a counter.
+    PackedSumReplaced,
 }
 
 #[cfg(test)]

@@ -13,6 +13,8 @@ use bytes::Bytes;
 use super::prune::KEPT_BYTES;
 use super::{Effect, Layer, Patch, PatchSet, Span, patched, sparse};
 use crate::crdt::edit::put_range;
+#[cfg(test)]
+use crate::crdt::element::{Fault, fault};
 use crate::crdt::{Change, CrdtKind, Dot, MergedTable, VersionVector, element};
 use crate::sketch;
 use crate::table::position_of;
@@ -22,8 +24,8 @@ const PATCH_BYTES: usize = 24;
 /// Patches are packed once they outweigh the string, within these limits. Each time logs the whole layer.
 const MIN_PACKED_BYTES: usize = if cfg!(test) { 1 } else { 8 * PATCH_BYTES };
 const MAX_UNPACKED_BYTES: usize = 1 << 20;
-/// The average size of the patches between two empty layers. Those after the last one stay unpacked.
-const LAYER_INTERVAL_BYTES: usize = 4 * PATCH_BYTES;
+/// One in this many small writes adds an empty layer. Those after the last one stay unpacked.
+const LAYER_INTERVAL: u64 = if cfg!(test) { 4 } else { 10 };
 /// The first one, one that has time to become stable, and one that follows the writes.
 const MAX_OPEN_LAYERS: usize = 3;
 /// A string with fewer patches gets no layer.
@@ -41,6 +43,14 @@ pub(super) fn revision(key: &Bytes, of: &Patch<'_>, layer: Layer<'_>) -> Change 
         ranges: ranges.into(),
         registers: Bytes::new(),
     }
+}
+
+/// Spaces the layers without a count for each key. Each interval has one, at a place that a hash picks so
+/// that no order of keys misses them. Larger writes get more.
+fn is_layer_due(dot: Dot, bytes: usize) -> bool {
+    let shift = position_of(&(dot.counter / LAYER_INTERVAL).to_le_bytes());
+    let place = shift.wrapping_add(dot.counter * PATCH_BYTES as u64) % (LAYER_INTERVAL * PATCH_BYTES as u64);
+    place < bytes as u64
 }
 
 impl<'a> PatchSet<'a> {
@@ -67,10 +77,7 @@ impl<'a> PatchSet<'a> {
         lengths: impl Iterator<Item = usize>,
     ) -> Option<Span> {
         let bytes = lengths.map(|len| PATCH_BYTES + len).sum::<usize>();
-        // A hash spaces the layers without a count for each key.
-        if self.has_layers()
-            && position_of(&dot.counter.to_le_bytes()) as usize % LAYER_INTERVAL_BYTES >= bytes
-        {
+        if self.has_layers() && !is_layer_due(dot, bytes) {
             return None;
         }
         // The mutation may use the next number for its registers.
@@ -95,6 +102,10 @@ impl<'a> PatchSet<'a> {
                 all.extend((is_batch && is_packable(patch.stamp.1)).then_some(patch));
                 continue;
             }
+            if !patch.is_counter && element::version_count(patch.stored) == 1 {
+                all.extend(is_packable(patch.stamp.1).then_some(patch));
+                continue;
+            }
             let versions = element::versions_in(patch.stored).filter(|version| is_packable(version.dot));
             all.extend(versions.map(|one| Patch { stamp: (one.time, one.dot), value: one.value, ..patch }));
             let own = element::contributions_in(patch.stored)
@@ -111,11 +122,16 @@ impl<'a> PatchSet<'a> {
     fn packed(self, key: &Bytes, first: u64, target: &Patch<'a>, patches: &[Patch<'a>]) -> Change {
         let patches = || patches.iter().chain([target]).copied();
         let len = patches().map(|patch| patch.least_len()).fold(0, u64::max);
-        let mut registers = Vec::from_iter(patches().flat_map(Patch::raised));
+        let mut registers =
+            Vec::from_iter(patches().take_while(|_| self.has_registers()).flat_map(Patch::raised));
         sketch::keep_highest(&mut registers);
         let (mut sums, mut mask) = (BTreeMap::new(), vec![0; len as usize]);
         let mut add = |(span, sum): (Span, i128)| {
             let total = sums.entry(span).or_default();
+            #[cfg(test)]
+            if fault::is(Fault::PackedSumReplaced) {
+                *total = 0;
+            }
             *total = span.sum(*total, sum);
         };
         for patch in patches() {
@@ -178,7 +194,16 @@ impl MergedTable {
         {
             return None;
         }
-        packable = patches.packable(first..=target.stamp.1);
+        let last = target.stamp.1;
+        #[cfg(test)]
+        let last = if fault::is(Fault::PackedBeyondLayer) { Dot { counter: u64::MAX, ..last } } else { last };
+        packable.retain(|patch| {
+            let is_later = |dot: Dot| dot.origin == last.origin && dot > last;
+            match patch.is_counter {
+                true => !element::last_increments_in(patch.stored).any(is_later),
+                false => !is_later(patch.stamp.1),
+            }
+        });
         packable.extend(layers);
         let packed = BTreeSet::from_iter(packable.iter().map(|patch| (Some(patch.span), patch.stamp.1)));
         let is_packed = |name: &[u8], dot| packed.contains(&(Span::from_name(name), dot));

@@ -3,6 +3,8 @@
 use consort_core::Random;
 use consort_resp::Value;
 
+use super::{Effect, Patch};
+use crate::crdt::element::{Fault, fault};
 use crate::crdt::tests::examples::{Replica, prepare_text};
 use crate::crdt::{CrdtKind, CrdtMutation, Delta, Dot, EditPlanner, VersionVector};
 use crate::{Table, View};
@@ -418,4 +420,47 @@ fn restarts_during_an_absence_add_no_layers() {
     let patches = one.table.patches(b"k").unwrap();
     assert!(patches.layers().count() <= 6 && patches.count() < 120, "{}", patches.count());
     assert_eq!(one.query("BITCOUNT k", 2000), "2000");
+}
+
+#[test]
+fn planted_packing_bugs_are_detected() {
+    for (planted, test) in [
+        (Fault::PackedBeyondLayer, no_packed_write_is_lost_to_a_command_that_has_not_seen_it as fn()),
+        (Fault::PackedSumReplaced, packing_changes_no_value),
+    ] {
+        fault::plant(Some(planted));
+        assert!(std::panic::catch_unwind(test).is_err(), "{planted:?}");
+    }
+}
+
+#[test]
+fn the_outline_agrees_with_a_scan_of_all_patches() {
+    for seed in 0..8 {
+        let ([mut one], mut random, mut stable) = (replicas(), Random::new(seed), VersionVector::new());
+        for at_ms in 1..250 {
+            let (number, value) = (random.draw() % 900, random.draw() >> (random.draw() % 64));
+            let text = match random.draw() % 3 {
+                _ if seed < 2 => format!("PFADD k {value}"),
+                0 => format!("SETBIT k {} 1", 8 * number),
+                1 => format!("SETRANGE k {number} {value}"),
+                _ => format!("BITFIELD k INCRBY u8 #{number} 1"),
+            };
+            one.run(&text, at_ms);
+            if at_ms == 1 && seed % 2 == 0 {
+                notice_absence(&mut one);
+            } else if at_ms % 50 == 0 {
+                let stable = std::mem::replace(&mut stable, one.vector.clone());
+                _ = one.pack(&stable, at_ms).or_else(|| one.fold(&stable, at_ms));
+            }
+            let Some(patches) = one.table.patches(b"k") else { continue };
+            let all = Vec::from_iter(patches.all.elements().map(Patch::of));
+            for outline in [patches.outline, super::Outline::of(patches.all)] {
+                let patches = super::PatchSet { outline, ..patches };
+                assert_eq!(Some(patches.end()), all.iter().map(Patch::least_len).max());
+                assert_eq!(patches.has_registers(), all.iter().any(|patch| patch.raised().next().is_some()));
+                let bits = all.iter().filter(|patch| patch.span.effect < Effect::Raise);
+                assert_eq!(patches.overlapping(0..u64::MAX).len(), bits.count());
+            }
+        }
+    }
 }
