@@ -220,6 +220,11 @@ fn next_replica_sets(input: &ControllerInput<'_>) -> Option<Change> {
                 if catalogue.version >= Version::V2 {
                     next.await_complete(&wanted);
                 }
+                // A rebuilt node's replica may be added only some time after its old one is dropped.
+                let is_whole = is_intact && next.members.values().all(|member| member.joined);
+                if catalogue.version >= Version::V5 && is_whole && next != *record {
+                    next.replaced = next.retired();
+                }
             }
             (None, None) => {}
         }

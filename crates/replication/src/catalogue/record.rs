@@ -14,6 +14,7 @@ use super::{Catalogue, GroupRecord, Member};
 use crate::model::consistency::Consistency;
 use crate::model::placement::PartitionPlacement;
 use crate::model::policy::{Keyspace, Policy};
+use crate::model::replica_set::ReplicaSet;
 use crate::model::version::Version;
 
 const VERSION: u8 = 1;
@@ -23,6 +24,8 @@ const VERSION_RELAXED: u8 = 2;
 const VERSION_DISMISSED: u8 = 3;
 /// The version byte of a keyspace whose payload is followed by its relaxed flag and [`Policy::groups`].
 const VERSION_GROUPS: u8 = 4;
+/// The version byte of a replica set whose payload is followed by [`ReplicaSet::replaced`].
+const VERSION_REPLACED: u8 = 5;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Record {
@@ -225,7 +228,7 @@ impl Record {
             Record::Group(number) => catalogue.groups.primary(*number).map(encode_group),
             Record::RaftGroup(number) => catalogue.groups.raft(*number).map(encode),
             Record::FirstFolder => catalogue.first_folder.as_ref().map(encode),
-            Record::ReplicaSet(number) => catalogue.groups.merged(*number).map(encode),
+            Record::ReplicaSet(number) => catalogue.groups.merged(*number).map(encode_replica_set),
             Record::ReadReplicas(number) => catalogue.read_replicas.get(number).map(encode),
             Record::KeyspacesNumbered => {
                 (catalogue.keyspaces_numbered > 0).then(|| encode(&catalogue.keyspaces_numbered))
@@ -381,6 +384,22 @@ fn decode_group(record: &Record, bytes: &[u8]) -> Result<Configuration, RecordEr
     Ok(Configuration { dismissed, ..group })
 }
 
+fn encode_replica_set(set: &ReplicaSet) -> Bytes {
+    match set.replaced {
+        0 => encode(set),
+        replaced => encode_as(VERSION_REPLACED, &(set, replaced)),
+    }
+}
+
+pub(super) fn decode_replica_set(record: &Record, bytes: &[u8]) -> Result<ReplicaSet, RecordError> {
+    if bytes.first() != Some(&VERSION_REPLACED) {
+        // Records written before former quorums were tracked lack the trailing fields.
+        return decode(record, bytes).or_else(|_| decode(record, &[bytes, &[0, 0]].concat()));
+    }
+    let (set, replaced): (ReplicaSet, u64) = decode_as(VERSION_REPLACED, record, bytes)?;
+    Ok(ReplicaSet { replaced, ..set })
+}
+
 pub(super) fn decode<T: DeserializeOwned>(record: &Record, bytes: &[u8]) -> Result<T, RecordError> {
     decode_as(VERSION, record, bytes)
 }
@@ -488,10 +507,7 @@ pub fn load(table: &Table) -> Result<Catalogue, RecordError> {
                 catalogue.read_replicas.insert(*number, decode(&record, bytes)?);
             }
             Record::ReplicaSet(number) => {
-                // Records written before former quorums were tracked lack the trailing fields.
-                let group =
-                    decode(&record, bytes).or_else(|_| decode(&record, &[bytes, &[0, 0]].concat()))?;
-                catalogue.groups.insert(*number, GroupRecord::Merged(group));
+                catalogue.groups.insert(*number, GroupRecord::Merged(decode_replica_set(&record, bytes)?));
             }
         }
     }

@@ -58,7 +58,7 @@ impl Membership {
 impl Causal {
     /// Whether this replica durably holds everything reported by `needed` of the peers that `counts` accepts.
     /// If no peer counts and all reports are empty, a majority of `member_count`, including itself, must have
-    /// reported instead.
+    /// reported instead. If no peer counts and some have data, all of them are needed.
     pub fn has_caught_up_with(
         &self,
         needed: usize,
@@ -70,6 +70,10 @@ impl Causal {
         let none_counts = !self.peers.keys().any(|node| counts(*node));
         if none_counts && reported.clone().all(|(_, peer)| peer.durable == nothing) {
             return 2 * (reported.count() + 1) > member_count;
+        }
+        if none_counts {
+            return reported.filter(|(_, peer)| self.log.durable().includes(&peer.durable)).count() + 1
+                >= member_count;
         }
         let has_all_of =
             |(node, peer): &(&NodeId, &Peer)| counts(**node) && self.log.durable().includes(&peer.durable);

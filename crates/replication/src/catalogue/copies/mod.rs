@@ -8,6 +8,9 @@
 //!
 //! During a move, the group itself drops the old copy only after the new one is complete. A rebuild and the
 //! removal of a dead node discard a copy without consulting the group, so they are checked here.
+//!
+//! A joining merged replica may wait for the very node that is to be discarded. It therefore stands in the
+//! way only if it replaces a discarded copy, whose writes may be left on that node alone.
 
 use std::collections::BTreeSet;
 
@@ -176,12 +179,16 @@ impl Catalogue {
         let counts =
             |other: NodeId| other != node && self.members.contains_key(&other) && is_reachable(other);
         let mut others = group.members.iter().filter(|(other, _)| counts(**other)).map(|(_, member)| member);
+        let founders = group.joining_founders().filter(|other| counts(*other)).count();
         if group.leaderless.is_some() {
             return !own.joined
-                || others.filter(|member| member.joined).count() >= group.needed_without_one();
+                || others.filter(|member| member.joined).count() + founders >= group.needed_without_one();
         }
         let none_reports = self.version < Version::V2 && !group.members.values().any(|member| member.joined);
-        others.any(|member| member.is_complete() || (none_reports && member.origin != 0 && !member.excluded))
+        founders > 0
+            || others.any(|member| {
+                member.is_complete() || (none_reports && member.origin != 0 && !member.excluded)
+            })
     }
 
     /// A `multi-primary` write may be on any two replicas, however many are complete. Replicas are therefore
@@ -191,10 +198,17 @@ impl Catalogue {
             return true;
         }
         let others = || group.members.iter().filter(|(other, member)| **other != node && !member.leaving);
-        let is_settled =
-            |(other, member): (&NodeId, &ReplicaSetMember)| member.joined && self.members.contains_key(other);
-        let complete = others().filter(|(other, member)| member.is_complete() && counts(**other)).count();
-        let staying = others().count();
+        let none_is_discarded = self.version >= Version::V2
+            && group.retired() == group.replaced
+            && group.members.keys().all(|other| self.members.contains_key(other));
+        let is_settled = |(other, member): (&NodeId, &ReplicaSetMember)| match member.joined {
+            true => self.members.contains_key(other),
+            false => none_is_discarded && member.origin != 0 && counts(*other),
+        };
+        let founders = group.joining_founders().filter(|other| counts(*other)).count();
+        let complete =
+            founders + others().filter(|(other, member)| member.is_complete() && counts(**other)).count();
+        let staying = founders + others().filter(|(_, member)| member.joined).count();
         let majority = staying.div_ceil(2) + 1;
         others().all(is_settled) && complete >= majority.min(staying).max(1)
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use consort_raft::group::{Acknowledgement, PrimaryReplica, Reconfiguration, ReconfigurationRequest};
 
 use super::*;
+use crate::catalogue::record::decode_replica_set;
 use crate::catalogue::{ControllerInput, Member, Report, Settings, next_change};
 use crate::model::replica_set::{Conflict, Counters, Leaderless, Level, MultiPrimary, Replicas};
 
@@ -151,6 +152,55 @@ fn rebuilt_merged_replica_blocks_next_rebuild_until_it_joins() {
         cluster.request(11, Reconfiguration::Join);
         assert_eq!(cluster.catalogue.pending_moves(&|_| false), []);
         assert!(cluster.may_rebuild(2));
+    }
+}
+
+/// They wait for the report of the node that is to be rebuilt or removed.
+#[test]
+fn joining_founders_block_neither_a_rebuild_nor_a_removal() {
+    for policy in [multi_primary(0), leaderless()] {
+        for joining in [&[2][..], &[1, 2], &[2, 3], &[1, 2, 3]] {
+            let mut cluster = Cluster::new(3, policy.clone());
+            for (node, member) in
+                cluster.catalogue.groups.all_merged_mut().flat_map(|(_, set)| &mut set.members)
+            {
+                member.joined = !joining.contains(&node.0);
+            }
+            cluster.down.push(NodeId(3));
+            assert!(cluster.may_rebuild(3), "{policy:?}, {joining:?}");
+            assert_eq!(cluster.catalogue.blocks_removal_of(NodeId(3), &|_| true), None);
+            cluster.rebuild(3);
+            cluster.run(&[]);
+            cluster.request(13, Reconfiguration::Claim(7));
+            cluster.request(1, Reconfiguration::Join);
+            assert!(!cluster.may_rebuild(1), "it may hold the last copy of a write");
+        }
+    }
+}
+
+#[test]
+fn target_of_a_move_blocks_a_rebuild_only_after_another_rebuild() {
+    for version in [Version::V4, Version::V5] {
+        let mut cluster = Cluster::new(5, multi_primary(0));
+        cluster.catalogue.version = version;
+        cluster.set_state(1, MemberState::Draining);
+        cluster.request(4, Reconfiguration::Claim(7));
+        assert!(cluster.may_rebuild(3));
+        cluster.request(4, Reconfiguration::Join);
+        cluster.request(1, Reconfiguration::Leave);
+        cluster.set_state(2, MemberState::Draining);
+        cluster.request(5, Reconfiguration::Claim(7));
+        assert_eq!(cluster.may_rebuild(3), version == Version::V5);
+
+        let record = Record::ReplicaSet(GROUP);
+        let stored = decode_replica_set(&record, &record.value(&cluster.catalogue).unwrap()).unwrap();
+        assert_eq!(Some(&stored), cluster.catalogue.groups.merged(GROUP));
+
+        cluster.rebuild(3);
+        cluster.run(&[]);
+        cluster.request(13, Reconfiguration::Claim(7));
+        cluster.request(5, Reconfiguration::Join);
+        assert!(!cluster.may_rebuild(4), "it may hold the last copy of a write");
     }
 }
 

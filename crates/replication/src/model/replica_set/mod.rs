@@ -235,6 +235,10 @@ pub struct ReplicaSet {
     /// The value of `copies` before it was raised, until all replicas are known to use the new one;
     /// otherwise 0.
     pub former_copies: u32,
+    /// [`ReplicaSet::retired`] when all members of a `multi-primary` group had last joined. Needs cluster
+    /// version 5.
+    #[serde(skip)]
+    pub replaced: u64,
 }
 
 impl ReplicaSet {
@@ -261,6 +265,7 @@ impl ReplicaSet {
             unsettled_version: 0,
             former_quorums: Vec::new(),
             former_copies: 0,
+            replaced: 0,
         }
     }
 
@@ -386,6 +391,22 @@ impl ReplicaSet {
         (self.copies as usize).saturating_sub(self.counted().count())
     }
 
+    /// The number of replica ids that no member has any longer.
+    pub fn retired(&self) -> u64 {
+        self.last_origin.saturating_sub(self.origins().count() as u64)
+    }
+
+    /// The first replicas of a group that have yet to join, while no replica has been retired. Every write is
+    /// then still on all the replicas that took it, so these are as good as joined ones that lag.
+    pub fn joining_founders(&self) -> impl Iterator<Item = NodeId> {
+        let is_founder = |(node, origin): &(NodeId, u64)| {
+            let member = self.members[node];
+            *origin <= u64::from(self.copies) && !member.joined && !member.excluded
+        };
+        let limit = if self.retired() == 0 { self.missing() } else { 0 };
+        self.origins().filter(is_founder).map(|(node, _)| node).take(limit)
+    }
+
     /// The nodes that count towards `leaderless` quorums.
     pub fn counted(&self) -> impl Iterator<Item = NodeId> {
         self.counted_origins().map(|(node, _)| node)
@@ -416,7 +437,10 @@ impl ReplicaSet {
             0 => self.needed(write),
             former_copies => write.required(former_copies as usize),
         };
-        let before = (counted + usize::from(rejoined)).max(self.copies as usize);
+        let before = match self.retired() {
+            0 => counted,
+            _ => (counted + usize::from(rejoined)).max(self.copies as usize),
+        };
         (before + 1).saturating_sub(held_by).clamp(1, counted.max(1))
     }
 

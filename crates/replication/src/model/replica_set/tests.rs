@@ -304,3 +304,10 @@ fn levels_parse_and_count() {
     assert_eq!(strict(Level::Count(1), Level::All), Some(true));
     assert_eq!(strict(Level::LocalQuorum, Level::All), None);
 }
+
+#[test]
+fn last_founder_joins_while_another_is_down() {
+    let (nodes, mut replica_set) = leaderless_group();
+    replica_set.members.get_mut(&nodes[1]).expect("it is a member").joined = false;
+    assert_eq!(replica_set.needed_to_join(nodes[1]), 1, "both others hold each write");
+}

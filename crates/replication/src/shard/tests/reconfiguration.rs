@@ -82,3 +82,21 @@ fn replicas_that_were_filled_by_different_donors_converge_without_them() {
         assert_eq!([THREE, FOUR].map(|node| cluster.keys(node)), [keys; 2], "{planted:?}");
     }
 }
+
+#[test]
+fn founders_join_after_the_only_joined_replica_is_discarded() {
+    for replica_set in [multi_primary(), leaderless(false)] {
+        let mut cluster = Cluster::new(&[0; 3], replica_set);
+        assert_eq!(cluster.execute(THREE, "SET k v", 50), "OK");
+        cluster.kill(THREE);
+        cluster.replica_set.members.iter_mut().for_each(|(node, member)| member.joined = *node == THREE);
+        [ONE, TWO].into_iter().for_each(|node| cluster.start(node));
+        cluster.run_for(Duration::from_secs(2));
+        assert_eq!(cluster.replica_set.joining_founders().count(), 2);
+        cluster.replica_set.members.remove(&THREE);
+        cluster.place();
+        cluster.run_for(Duration::from_secs(10));
+        assert!(cluster.replica_set.counted().eq([ONE, TWO]));
+        assert_eq!(cluster.execute(ONE, "GET k", 50), "v");
+    }
+}
