@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use consort_core::NodeId;
+use consort_data::Position;
 use consort_data::crdt::{HybridTime, VersionVector};
 
 use super::DigestRange;
@@ -58,6 +59,20 @@ pub enum Message {
         round: Round,
         reply: PollReply,
     },
+    /// The sender has applied `after`, and can store no more.
+    ChangedKeysQuery {
+        after: VersionVector,
+    },
+    ChangedKeys(ChangedKeys),
+}
+
+/// The keys of the mutations that `up_to` covers and `after` does not.
+#[derive(Clone, Debug, PartialEq)]
+pub struct ChangedKeys {
+    pub after: VersionVector,
+    pub up_to: VersionVector,
+    /// Sorted; `None` if they are unknown or too many.
+    pub keys: Option<Vec<Position>>,
 }
 
 #[derive(Clone, Debug, PartialEq)]

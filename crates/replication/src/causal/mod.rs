@@ -30,6 +30,7 @@
 mod absence;
 mod anti_entropy;
 mod bug;
+mod changed_keys;
 mod copies;
 mod edits;
 mod escrow;
@@ -68,11 +69,14 @@ use self::absence::Absence;
 use self::anti_entropy::AntiEntropy;
 pub use self::anti_entropy::DigestRange;
 pub use self::bug::Bug;
+use self::changed_keys::MissedChanges;
 use self::edits::EditState;
 use self::fallbacks::Fallback;
 use self::log::{Coverage, Log};
 use self::membership::Membership;
-pub use self::message::{Message, PieceBody, PollReply, RepairKind, RepairRequest, ReplicaProgress, Round};
+pub use self::message::{
+    ChangedKeys, Message, PieceBody, PollReply, RepairKind, RepairRequest, ReplicaProgress, Round,
+};
 pub use self::poll::PollReplies;
 use self::poll::Polls;
 use self::quorum_round::QuorumRounds;
@@ -321,6 +325,7 @@ pub struct Causal {
     anti_entropy: AntiEntropy,
     quorum_rounds: QuorumRounds,
     polls: Polls,
+    missed: MissedChanges,
 
     next_request_id: u64,
     effects: Effects,
@@ -353,6 +358,7 @@ impl Causal {
             anti_entropy: AntiEntropy::default(),
             quorum_rounds: QuorumRounds::default(),
             polls: Polls::default(),
+            missed: MissedChanges::default(),
             // Must differ from the request ids used before a restart.
             next_request_id: now.wall_ms << 20,
             effects: Effects::default(),

@@ -77,6 +77,8 @@ impl Causal {
             Message::QuorumReply { round, vector } => self.on_quorum_reply(from, round, vector, now),
             Message::Poll { round } => self.on_poll(from, round),
             Message::PollReply { round, reply } => self.on_poll_reply(from, round, reply),
+            Message::ChangedKeysQuery { after } => self.on_changed_keys_query(from, after),
+            Message::ChangedKeys(changed) => self.on_changed_keys(from, changed),
             // Only fallback nodes store hints.
             Message::Hint { .. } => {}
             Message::HintAck { vector, accepts_more } => self.on_hint_ack(from, vector, accepts_more, now),

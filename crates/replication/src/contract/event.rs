@@ -184,7 +184,9 @@ pub enum Event {
         partition: PartitionId,
         round: u64,
         needed: usize,
-        vector: VersionVector,
+        vector: Box<VersionVector>,
+        /// The keys of a read that may miss the mutations of other keys.
+        keys: Option<Vec<consort_data::Position>>,
     },
     Causal {
         partition: PartitionId,

@@ -321,6 +321,10 @@ impl Replica {
         {
             return;
         }
+        // A replica that can catch up serves the sender's reads instead, and its list would soon be outdated.
+        if matches!(message, Message::ChangedKeysQuery { .. }) && self.can_catch_up() {
+            return;
+        }
         // A replica that has not caught up cannot answer for the data it should hold.
         if matches!(message, Message::QuorumQuery { .. }) && !self.membership.is_filled() {
             return;
@@ -392,6 +396,7 @@ impl Replica {
         self.membership.expire_request(now);
         self.retry_escrow_waits(now, outbox);
         self.choose_fallbacks(now);
+        self.query_changed_keys(now, outbox);
         self.run_rounds(now, outbox);
         self.run_polls(now, outbox);
         self.continue_flush(now, outbox);

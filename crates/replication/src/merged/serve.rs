@@ -609,7 +609,7 @@ impl Replica {
         // A connection's later request needs less if a replica has become unreachable in between.
         let mut blocked = BTreeSet::new();
         let ready = parked.extract_if(.., |(position, work)| {
-            if !self.has_reached(position, now) {
+            if !self.has_reached(position, now) && !self.can_read_without(&work.call, position) {
                 blocked.insert(work.connection);
             }
             !blocked.contains(&work.connection)

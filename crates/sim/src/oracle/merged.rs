@@ -13,7 +13,7 @@ use consort_core::{NodeId, PartitionId};
 use consort_data::crdt::{
     Change, CrdtKind, CrdtMutation, Dot, MergedTable, Rule, VersionVector, edited_value, folded_value,
 };
-use consort_data::table::Digest;
+use consort_data::table::{Digest, Position, position_of};
 use consort_replication::causal::Causal;
 
 use super::Violation;
@@ -219,13 +219,14 @@ impl MergedOracle {
     }
 
     /// Regularity: the state must have every write acknowledged before the round began, except those that one
-    /// replica acknowledged alone before it lost its disk.
+    /// replica acknowledged alone before it lost its disk. With `keys`, only their writes are needed.
     pub fn on_round_completed(
         &self,
         node: NodeId,
         partition: PartitionId,
         round: u64,
         vector: &VersionVector,
+        keys: Option<&[Position]>,
         is_lost: impl Fn(u64) -> bool,
     ) -> Result<(), Violation> {
         let Some(before) = self.rounds.get(&(node, partition, round)) else {
@@ -237,7 +238,14 @@ impl MergedOracle {
         let mut missing = before.iter().flat_map(|last| {
             (vector.get(last.origin) + 1..=last.counter).map(move |counter| Dot { counter, ..last })
         });
-        match missing.all(|dot| is_lost(dot.origin) && !self.surviving.contains(&(partition, dot))) {
+        let spares_keys = |dot: Dot| {
+            let Some((keys, bytes)) = keys.zip(self.logged.get(&(partition, dot))) else { return false };
+            let is_read = |change: &Change| keys.contains(&position_of(change.key()));
+            CrdtMutation::decode(bytes).is_ok_and(|mutation| !mutation.changes.iter().any(is_read))
+        };
+        match missing.all(|dot| {
+            spares_keys(dot) || (is_lost(dot.origin) && !self.surviving.contains(&(partition, dot)))
+        }) {
             true => Ok(()),
             false => {
                 let text = format!(

@@ -64,7 +64,7 @@ impl World {
             ShardEvent::QuorumRoundStarted { partition, round } => {
                 self.oracles.merged.on_round_started(id, partition, round)
             }
-            ShardEvent::Covered { partition, round, needed, vector } => {
+            ShardEvent::Covered { partition, round, needed, vector, keys } => {
                 self.counters.add("quorum.covered");
                 let strict = self.operator.newest().groups.merged(partition).is_some_and(|group| {
                     let copies = group.copies as usize;
@@ -83,7 +83,14 @@ impl World {
                 if strict {
                     self.counters.add("check.quorum_reads");
                     let is_lost = |origin| self.has_lost_replica(partition, origin);
-                    self.oracles.merged.on_round_completed(id, partition, round, &vector, is_lost)?;
+                    self.oracles.merged.on_round_completed(
+                        id,
+                        partition,
+                        round,
+                        &vector,
+                        keys.as_deref(),
+                        is_lost,
+                    )?;
                 }
             }
             ShardEvent::Causal { event: causal::Event::HintsFull { .. }, .. } => {

@@ -7,7 +7,8 @@ use consort_data::crdt::{CrdtKind, HybridTime, VersionVector};
 use super::Malformed;
 use super::fields::{Reader, put_bytes, put_flag, put_number, put_option, put_position};
 use crate::causal::{
-    DigestRange, Message, PieceBody, PollReply, RepairKind, RepairRequest, ReplicaProgress, Round, state,
+    ChangedKeys, DigestRange, Message, PieceBody, PollReply, RepairKind, RepairRequest, ReplicaProgress,
+    Round, state,
 };
 
 mod kind {
@@ -28,6 +29,8 @@ mod kind {
     pub const HINT_ACK: u8 = 14;
     pub const POLL: u8 = 15;
     pub const POLL_REPLY: u8 = 16;
+    pub const CHANGED_KEYS_QUERY: u8 = 17;
+    pub const CHANGED_KEYS: u8 = 18;
 }
 
 fn put_vector(out: &mut BytesMut, vector: &VersionVector) {
@@ -160,6 +163,19 @@ pub(super) fn put_message(out: &mut BytesMut, message: &Message) {
                 put_vector(out, vector);
             }
         }
+        Message::ChangedKeysQuery { after } => {
+            out.put_u8(kind::CHANGED_KEYS_QUERY);
+            put_vector(out, after);
+        }
+        Message::ChangedKeys(ChangedKeys { after, up_to, keys }) => {
+            out.put_u8(kind::CHANGED_KEYS);
+            put_vector(out, after);
+            put_vector(out, up_to);
+            put_option(out, keys.as_ref(), |out, keys| {
+                put_number(out, keys.len() as u64);
+                keys.iter().for_each(|key| put_position(out, *key));
+            });
+        }
         Message::EscrowRequest { key, amount } => {
             out.put_u8(kind::ESCROW);
             put_bytes(out, key);
@@ -269,6 +285,12 @@ pub(super) fn message(reader: &mut Reader) -> Result<Message, Malformed> {
         kind::QUORUM_REPLY => Message::QuorumReply { round: round(reader)?, vector: vector(reader)? },
         kind::POLL => Message::Poll { round: round(reader)? },
         kind::POLL_REPLY => Message::PollReply { round: round(reader)?, reply: poll_reply(reader)? },
+        kind::CHANGED_KEYS_QUERY => Message::ChangedKeysQuery { after: vector(reader)? },
+        kind::CHANGED_KEYS => Message::ChangedKeys(ChangedKeys {
+            after: vector(reader)?,
+            up_to: vector(reader)?,
+            keys: reader.option(|reader| (0..reader.number()?).map(|_| reader.word()).collect())?,
+        }),
         kind::ESCROW => Message::EscrowRequest { key: reader.bytes()?, amount: reader.long_word()? as i128 },
         kind::GONE => Message::Piece { body: PieceBody::NotRetained, id: reader.word()? },
         _ => return Err(Malformed("unknown message kind")),

@@ -220,6 +220,10 @@ fn causal() -> impl Strategy<Value = causal::Message> {
         any::<u64>().prop_map(|round| M::Rebuild { round }),
         (round(), vector()).prop_map(|(round, vector)| M::QuorumQuery { round, vector }),
         (round(), vector()).prop_map(|(round, vector)| M::QuorumReply { round, vector }),
+        vector().prop_map(|after| M::ChangedKeysQuery { after }),
+        (vector(), vector(), any::<Option<Vec<u64>>>()).prop_map(|(after, up_to, keys)| M::ChangedKeys(
+            crate::causal::ChangedKeys { after, up_to, keys }
+        )),
         round().prop_map(|round| M::Poll { round }),
         (round(), any::<(u64, u64)>(), vector(), prop::collection::vec((any::<u64>(), vector()), 0..3))
             .prop_map(|(round, (origin, last_origin), vector, exposed)| {

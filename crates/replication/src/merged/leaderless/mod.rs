@@ -1,5 +1,6 @@
 //! The `leaderless` strategy: quorums and hinted handoff on top of the merged replica.
 
+mod changed_keys;
 pub mod hints;
 pub(crate) mod quorum;
 pub(crate) mod sloppy;

@@ -14,7 +14,8 @@
 //!
 //! A request is refused before it starts if too few replicas are reachable. A started write that does not
 //! reach W replicas in time is *unknown*. While the disk is full no mutations arrive, so requests that
-//! need them are forwarded to a peer that has them. One connection's requests run in order.
+//! need them are forwarded to a peer that has them, unless they can do without (`changed_keys`). One
+//! connection's requests run in order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -337,16 +338,25 @@ impl Replica {
                 .map(|(node, _)| *node)
                 .collect();
             // Use the current quorum size and members, which may have changed since the round started.
-            let is_reached = |level: Level, own: usize| {
+            let is_reached = |level: Level, own: usize, covered: &[NodeId]| {
                 self.quorums(level).all(|needed| {
                     own + covered.iter().filter(|node| self.counts(**node, needed.scope)).count()
                         >= needed.replicas
                 })
             };
-            let covers_all =
-                self.replica_set.leaderless.is_some() && is_reached(self.replica_set.covering_quorum(), 1);
+            let covers_all = self.replica_set.leaderless.is_some()
+                && is_reached(self.replica_set.covering_quorum(), 1, &covered);
             let own = 1 + usize::from(planted!(self.options, crate::causal::Bug::ReadQuorumShort));
-            let is_enough = |level: Option<Level>| level.is_none_or(|level| is_reached(level, own));
+            let is_enough = |level: Option<Level>| level.is_none_or(|level| is_reached(level, own, &covered));
+            let is_enough_for_keys = |pending: &PendingRequest| {
+                let Some(keys) = self.needed_keys(&pending.work.call) else { return false };
+                let vector = causal.vector_for(&keys);
+                let replies = round.replies.iter().filter(|(_, held)| vector.includes(held));
+                let covered = Vec::from_iter(replies.map(|(node, _)| *node));
+                let is_enough = pending.level.is_some_and(|level| is_reached(level, own, &covered));
+                consort_core::reached!("quorum.read_of_unchanged_keys", is_enough);
+                is_enough
+            };
             // Consecutive requests usually have the same level, so cache the last result.
             let mut cached: Option<(Option<Level>, bool)> = None;
             let mut is_ready = |pending: &mut PendingRequest| {
@@ -355,7 +365,9 @@ impl Replica {
                     _ => is_enough(pending.level),
                 };
                 cached = Some((pending.level, enough));
-                let is_ready = enough && room > 0 && !blocked.contains(&pending.work.connection);
+                let is_ready = room > 0
+                    && (enough || is_enough_for_keys(pending))
+                    && !blocked.contains(&pending.work.connection);
                 room -= usize::from(is_ready);
                 if !is_ready {
                     blocked.insert(pending.work.connection);
@@ -381,7 +393,8 @@ impl Replica {
                     self.localities.quorum(&self.replica_set, self.options.node, level).replicas,
                 );
                 let vector = self.causal.as_ref().map(|causal| causal.vector().clone()).unwrap_or_default();
-                outbox.event(Event::Covered { partition, round, needed, vector });
+                let keys = self.needed_keys(&pending.work.call);
+                outbox.event(Event::Covered { partition, round, needed, vector: Box::new(vector), keys });
             }
             self.run(pending.work, now, outbox);
         }
@@ -397,6 +410,7 @@ impl Replica {
             self.replica_set.counted().any(|other| other == **node)
                 && !causal.vector().includes(vector)
                 && (vector.includes(causal.vector()) || round.retry_at <= now)
+                && !self.can_read_without(&round.requests[0].work.call, vector)
         };
         let mut replies = waiting.flat_map(|round| round.replies.iter().map(move |reply| (round, reply)));
         consort_core::reached!(

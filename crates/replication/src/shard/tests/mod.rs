@@ -321,6 +321,42 @@ fn full_disk_serves_reads_and_refuses_writes_at_once() {
     assert!(cluster.execute(ONE, "SET k newer", 5).starts_with("DISKFULL"));
 }
 
+#[test]
+fn full_disks_with_concurrent_writes_serve_current_values() {
+    // With the smaller size, the missing mutations are compacted.
+    for log_bytes in [1 << 20, 1 << 10] {
+        let mut replica_set = leaderless(false);
+        let options = replica_set.leaderless.as_mut().expect("it is leaderless");
+        (options.read, options.write) = (Level::All, Level::Count(1));
+        let mut cluster =
+            Cluster::with(&[0; 3], replica_set, |options| options.snapshot_log_bytes = log_bytes);
+        cluster.version = Version::V5;
+        cluster.place();
+        for key in ["same", "k1", "k2", "k3", "gone"] {
+            assert_eq!(cluster.execute(ONE, &format!("SET {key} old"), 50), "OK");
+        }
+        cluster.cut_off(&[ONE, TWO, THREE]);
+        let quorum = Some(Quorum { read: Some(Level::Count(1)), write: None });
+        let writes = [(ONE, "SET k1 new"), (TWO, "SET k2 new"), (THREE, "SET k3 new"), (THREE, "DEL gone")];
+        for (node, write) in writes.into_iter().chain([ONE, TWO, THREE].map(|node| (node, "INCR all"))) {
+            cluster.submit_with(node, 1, call(write), RequestOptions { quorum, ..Default::default() });
+            cluster.run_for(STEP * 5);
+        }
+        [ONE, TWO, THREE].into_iter().for_each(|node| cluster.set_disk_full(node, true));
+        cluster.cut.clear();
+        cluster.run_for(Duration::from_secs(1));
+        for node in [ONE, TWO, THREE] {
+            assert_eq!(cluster.execute(node, "GET same", 200), "old");
+            assert_eq!(cluster.execute(node, "EXISTS gone", 200), "0");
+            (1..=3).for_each(|key| assert_eq!(cluster.execute(node, &format!("GET k{key}"), 200), "new"));
+        }
+        assert_eq!(cluster.execute(ONE, "GET all", 200), "nothing", "no replica has all increments");
+        [ONE, TWO, THREE].into_iter().for_each(|node| cluster.set_disk_full(node, false));
+        cluster.run_for(Duration::from_secs(6));
+        cluster.assert_everywhere("GET all", "3");
+    }
+}
+
 /// Its heartbeats keep arriving, so without exclusion the others would retain its missing mutations
 /// indefinitely.
 #[test]
