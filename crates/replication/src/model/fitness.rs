@@ -304,6 +304,11 @@ impl FitnessView {
             && !self.was_throttled(node, now)
     }
 
+    /// Whether a node has failed repeatedly, and last came back within its hold-down time.
+    pub fn keeps_returning(&self, node: NodeId, now: Time) -> bool {
+        self.failures.get(&node).is_some_and(|failures| now < failures.interrupted_at + failures.hold_down())
+    }
+
     /// The nodes that are likely to fail again within seconds.
     pub fn flapping(&self, now: Time) -> impl Iterator<Item = NodeId> {
         let flaps = move |failures: &Failures| {

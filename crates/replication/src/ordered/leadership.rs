@@ -36,6 +36,8 @@ pub(super) struct Leadership {
     /// Whether the last check found a faster leader.
     was_slow: bool,
     last_leader: Option<NodeId>,
+    /// The leader before `last_leader`, if it was the preferred one.
+    deposed: Option<NodeId>,
     /// Whether the replica has timed out since it last knew a leader.
     has_timed_out: bool,
     /// The term of the leader, while one is known.
@@ -55,6 +57,7 @@ impl Leadership {
             retiring: false,
             was_slow: false,
             last_leader: None,
+            deposed: None,
             has_timed_out: false,
             led_term: None,
             handover_until: None,
@@ -87,6 +90,7 @@ impl Leadership {
         let Some(former) = self.last_leader.replace(leader).filter(|former| *former != leader) else {
             return;
         };
+        self.deposed = self.preferred.filter(|preferred| *preferred == former);
         fitness.on_deposed(former, now);
         // A leader that heard nothing for a moment was never silent, and would be handed the group again.
         if has_timed_out && leader == self.node && self.preferred == Some(former) {
@@ -170,7 +174,17 @@ impl Leadership {
         let is_candidate = |node: &NodeId| is_ready(node) && self.rank(*node) == best;
         let faster_than = |node| raft.faster_leader(node, alive).filter(|other| self.rank(*other) <= best);
         let preferred = self.preferred.filter(|node| is_candidate(node) && faster_than(*node).is_none());
-        let preferred = preferred.filter(|node| pinned == Some(*node) || fitness.has_recovered(*node, now));
+        // The plan changes whenever a flapping node is replaced or returns, and that node has already cost
+        // this group several leaders.
+        let is_unsettled = |node: NodeId| {
+            let waits =
+                self.deposed.is_some_and(|other| other != node && fitness.keeps_returning(other, now));
+            consort_core::reached!("fitness.flapping_leader_replaced", waits);
+            waits
+        };
+        let preferred = preferred.filter(|node| {
+            pinned == Some(*node) || (fitness.has_recovered(*node, now) && !is_unsettled(*node))
+        });
         let suitable = voters().find(is_candidate).filter(|_| own.is_none() || self.rank(self.node) > best);
         let faster = faster_than(self.node).filter(is_ready);
         let was_slow = std::mem::replace(&mut self.was_slow, faster.is_some());
