@@ -171,7 +171,8 @@ mod tests {
         let nodes: Vec<NodeId> = group.members.keys().copied().collect();
         assert_eq!(needs(&catalogue, nodes[0].0), None);
         let last = |(_, group): (_, &mut crate::model::replica_set::ReplicaSet)| {
-            group.members.get_mut(&nodes[2]).into_iter().for_each(|set_member| set_member.joined = false);
+            group.last_origin = 3;
+            group.claim(nodes[2], 7);
         };
         catalogue.groups.all_merged_mut().for_each(last);
         assert!(needs(&catalogue, nodes[0].0).is_some(), "one of the others has not caught up");
