@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use consort_core::{Entry as RaftEntry, EntryKind, NodeId, PartitionId, PersistToken, Time, Write};
 use consort_raft::{Bug, Effects, HardState, Initial, Membership, Message, Options, Raft, SnapshotMeta};
+use consort_types::{Entry as RaftEntry, EntryKind, NodeId, PartitionId, PersistToken, Time, Write};
 
 use crate::core::{Append, Core, Entry, Id, Members, ObservedState, Response, Snapshot, Start, Vote};
 

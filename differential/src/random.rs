@@ -1,11 +1,11 @@
 //! Helpers for generating cases, built on the core's seeded generator.
 
-pub struct Random(consort_core::Random);
+pub struct Random(consort_types::Random);
 
 impl Random {
     pub fn new(seed: u64) -> Random {
         // Decorrelate consecutive seeds.
-        Random(consort_core::Random::new(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15)))
+        Random(consort_types::Random::new(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15)))
     }
 
     pub fn below(&mut self, bound: u64) -> u64 {

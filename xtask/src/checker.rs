@@ -6,7 +6,7 @@ use std::time::Instant;
 use clap::Args;
 use consort_check::model::{Register, RegisterInput, RegisterOutput};
 use consort_check::{Budget, Registers, check};
-use consort_core::Random;
+use consort_types::Random;
 
 #[derive(Args, Debug)]
 pub struct Arguments {

@@ -12,11 +12,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use consort_core::{NodeId, Now, PartitionId, Time};
-use consort_replication::contract::options::Options;
-use consort_replication::contract::{Input, Output, wire};
-use consort_replication::model::request::{Call, Request, RequestId};
-use consort_replication::{Placement, Shard};
+use consort_cluster::Placement;
+use consort_cluster::contract::options::Options;
+use consort_cluster::contract::{Input, Output, wire};
+use consort_cluster::model::request::{Call, Request, RequestId};
+use consort_shard::Shard;
+use consort_types::{NodeId, Now, PartitionId, Time};
 
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), NodeId(3)];
 /// Few enough that nearly all writes are overwrites, as in a table that has been in use.

@@ -5,7 +5,7 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use consort_replication::catalogue::{MemberState, Settings};
+use consort_cluster::catalogue::{MemberState, Settings};
 use consort_sim::large::{LargeCluster, TrafficCounts};
 
 const WRITES: u32 = 50_000;
@@ -78,7 +78,7 @@ fn run_until(
 }
 
 fn settled(large: &LargeCluster) -> bool {
-    let planned = consort_replication::catalogue::plan::plan(large.catalogue());
+    let planned = consort_cluster::catalogue::plan::plan(large.catalogue());
     let records = &large.catalogue().partitions;
     records.iter().zip(&planned).all(|(record, to)| record.moving_to.is_empty() && record.replicas == *to)
 }
@@ -134,7 +134,7 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
     phase.print("a node joined and received its share", nodes);
     println!("  in {} changes", large.catalogue().epoch - epoch);
 
-    let (epoch, gone) = (large.catalogue().epoch, consort_core::NodeId(nodes / 2));
+    let (epoch, gone) = (large.catalogue().epoch, consort_types::NodeId(nodes / 2));
     large.kill(gone);
     let is_silent = |large: &LargeCluster| {
         large.catalogue().members.get(&gone).is_some_and(|member| member.state == MemberState::Silent)

@@ -212,7 +212,7 @@ fn explain(scenario: &Scenario, arguments: &Arguments) {
     });
     let Some(smallest) = smallest else { return print_events(scenario, lines) };
     println!(
-        "\n---- the smallest scenario found with this failure; save it as crates/sim/scenarios/NAME.toml,"
+        "\n---- the smallest scenario found with this failure; save it as crates/test/sim/scenarios/NAME.toml,"
     );
     println!(
         "---- and remove its `alarm` line once the bug is fixed; rerun: cargo xtask sim --scenario FILE \

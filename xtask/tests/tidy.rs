@@ -218,7 +218,7 @@ fn links_and_headings_are_recognized() {
 /// The top-level modules of each layered crate, lowest first. Modules in one entry may not import each other.
 const LAYERS: [(&str, &[&str]); 5] = [
     (
-        "data",
+        "protocol/data",
         &[
             "counts defrag disposal errors eviction number",
             "database glob reply_memory varint",
@@ -243,7 +243,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
         ],
     ),
     (
-        "backup",
+        "tools/backup",
         &[
             "encryption format progress spool store time",
             "arguments dataset inventory",
@@ -256,20 +256,11 @@ const LAYERS: [(&str, &[&str]); 5] = [
         ],
     ),
     (
-        "replication",
-        &[
-            "bug causal",
-            "model",
-            "catalogue",
-            "recovery",
-            "contract",
-            "health ordered merged",
-            "shard",
-            "backup export feed_relay mover",
-        ],
+        "protocol/cluster",
+        &["bug", "model", "catalogue", "recovery", "contract", "health", "backup export feed_relay mover"],
     ),
     (
-        "session",
+        "protocol/session",
         &[
             "bug client errors router",
             "pubsub short_path transaction transaction_gate transaction_queues wait_list",
@@ -281,7 +272,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
             "dispatch",
         ],
     ),
-    ("server", &["polled", "peer", "worker", "ops", "client", "node"]),
+    ("node/server", &["polled", "peer", "worker", "ops", "client", "node"]),
 ];
 
 /// The line number and first segment of every path in `source` that starts at the crate root. `depth` is the
@@ -384,10 +375,10 @@ fn modules_and_tests_follow_one_convention() {
     let paths: Vec<String> = rust_files().map(|file| file.path).collect();
     let misplaced = paths.iter().filter(|path| {
         let children = format!("{}/", path.trim_end_matches(".rs"));
-        let in_tests = path.starts_with("crates/") && path.split('/').nth(2) == Some("tests");
+        let in_tests = path.starts_with("crates/") && path.split('/').nth(3) == Some("tests");
         path.ends_with("_tests.rs")
             || paths.iter().any(|other| other.starts_with(&children))
-            || in_tests && path.split('/').nth(3) != Some("it")
+            || in_tests && path.split('/').nth(4) != Some("it")
     });
     expect_none("use name/mod.rs, a child module `tests`, and tests/it", misplaced.cloned().collect());
     expect_none("a path attribute", lines_with(&[["#[pa", "th ="]], |path| path.ends_with(".rs")));
@@ -397,7 +388,10 @@ fn modules_and_tests_follow_one_convention() {
 fn architecture_names_existing_code() {
     let text = fs::read_to_string(root().join("ARCHITECTURE.md")).unwrap();
     let quoted = text.split('`').skip(1).step_by(2).filter_map(|path| path.split_once('/'));
-    let sources = quoted.map(|(name, path)| (root().join("crates").join(name).join("src"), path));
+    let sources = quoted.flat_map(|(name, path)| {
+        ["protocol", "node", "tools", "test"]
+            .map(|folder| (root().join(format!("crates/{folder}/{name}/src")), path))
+    });
     let paths: Vec<PathBuf> =
         sources.filter(|(src, _)| src.is_dir()).map(|(src, path)| src.join(path)).collect();
     assert!(paths.len() > 20, "the page names its files as `crate/path`");

@@ -8,9 +8,9 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use consort_core::Random;
 use consort_data::table::KEY_OVERHEAD_BYTES;
 use consort_resp::Value;
+use consort_types::Random;
 
 use super::children::{Supervisor, free_ports, wait_until};
 use super::systems::{Keyspace, Route, System};

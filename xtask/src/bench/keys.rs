@@ -1,7 +1,7 @@
 //! Benchmark keys and values. Keys are 16 bytes and evenly spread over the slots.
 
-use consort_core::Random;
 use consort_data::slot::{SLOTS, key_slot};
+use consort_types::Random;
 
 pub const KEY_BYTES: usize = 16;
 pub const VALUE_BYTES: usize = 64;

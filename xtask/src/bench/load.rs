@@ -10,8 +10,8 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use consort_core::Random;
 use consort_tls::Connector;
+use consort_types::Random;
 use hdrhistogram::Histogram;
 use mio::{Events, Interest, Poll, Token};
 

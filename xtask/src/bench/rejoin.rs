@@ -11,8 +11,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use consort_core::Random;
 use consort_resp::Value;
+use consort_types::Random;
 
 use super::children::Supervisor;
 use super::keys::key;

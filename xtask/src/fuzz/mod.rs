@@ -10,14 +10,14 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Instant;
 
 use bytes::{Bytes, BytesMut};
-use consort_core::{Entry, EntryKind, NodeId, PartitionId, Random};
+use consort_cluster::contract::wire;
+use consort_cluster::contract::wire::{Message, SnapshotAck, SnapshotChunk};
 use consort_data::Cursor;
 use consort_raft as raft;
 use consort_raft::{Membership, SnapshotMeta};
-use consort_replication::contract::wire;
-use consort_replication::contract::wire::{Message, SnapshotAck, SnapshotChunk};
 use consort_resp::{Limits, RequestDecoder, ValueDecoder};
 use consort_testing::allocated_by;
+use consort_types::{Entry, EntryKind, NodeId, PartitionId, Random};
 
 /// The allocation allowed per input byte. A one-byte argument takes a `Bytes`, a four-byte value takes a
 /// `Value`, and vectors grow by doubling.
@@ -267,7 +267,7 @@ fn messages() -> Vec<Message> {
         })),
         Message::SnapshotAck(SnapshotAck { partition, term: 2, index: 7, next: None }),
         Message::Digest {
-            version: consort_replication::model::version::Version::V2,
+            version: consort_cluster::model::version::Version::V2,
             partition,
             index: 7,
             digest: 1 << 100,

@@ -2,8 +2,8 @@
 
 use bytes::{Bytes, BytesMut};
 use consort_backup::redis::{self, Choices, Loader, Selected};
-use consort_core::Random;
 use consort_resp::encode_request;
+use consort_types::Random;
 
 use super::{STREAM_ALLOWANCE, TABLE_ALLOWANCE, Target, words};
 

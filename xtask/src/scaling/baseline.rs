@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::{env, fs, io};
 
-use consort_replication::model::policy::StrategyKind;
+use consort_cluster::model::policy::StrategyKind;
 
 const LIMIT_PERCENT: u64 = 130;
 
@@ -21,7 +21,8 @@ pub enum Quantity {
 impl Quantity {
     /// Only work depends on the build.
     fn file(self) -> String {
-        let profile = if cfg!(debug_assertions) { "test" } else { "release" };
+        let program = env::current_exe().unwrap_or_default();
+        let profile = program.parent().and_then(Path::file_name).unwrap_or_default().display();
         match self {
             Quantity::Work => format!("work-{}-{profile}.txt", env::consts::ARCH),
             Quantity::LogBytes => "log-bytes.txt".into(),

@@ -1,10 +1,10 @@
 //! Reads `cases.txt`, whose header describes the notation, and turns its templates into commands.
 
 use bytes::Bytes;
+use consort_cluster::model::policy::StrategyKind;
 use consort_data::database::Selection;
 use consort_data::registry::Kind;
 use consort_data::{Command, MutationBuilder, Operation};
-use consort_replication::model::policy::StrategyKind;
 
 use super::cluster::PREFIX;
 

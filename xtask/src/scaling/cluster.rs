@@ -5,17 +5,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
-use consort_core::{CATALOGUE, NodeId, Now, PartitionId, Time, Write};
+use consort_cluster::catalogue::{Catalogue, Change, Member, MemberState, Settings};
+use consort_cluster::contract::options::Options;
+use consort_cluster::contract::wire;
+use consort_cluster::model::policy::{Policy, StrategyKind};
+use consort_cluster::model::replica_set::{Conflict, Counters, Leaderless, Level, MultiPrimary, Replicas};
+use consort_cluster::model::request::{Call, RequestId};
+use consort_cluster::{Input, Output, Reply, Request};
 use consort_raft::group::{Acknowledgement, PrimaryReplica};
-use consort_replication::catalogue::{Catalogue, Change, Member, MemberState, Settings};
-use consort_replication::contract::options::Options;
-use consort_replication::contract::wire;
-use consort_replication::model::policy::{Policy, StrategyKind};
-use consort_replication::model::replica_set::{
-    Conflict, Counters, Leaderless, Level, MultiPrimary, Replicas,
-};
-use consort_replication::model::request::{Call, RequestId};
-use consort_replication::{Input, Output, Reply, Request, Shard};
+use consort_shard::Shard;
+use consort_types::{CATALOGUE, NodeId, Now, PartitionId, Time, Write};
 
 use super::connection::Connection;
 

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
-use consort_core::{NodeId, Now};
-use consort_replication::contract::options::Options;
-use consort_replication::{Input, Output, Placement, Shard};
+use consort_cluster::contract::options::Options;
+use consort_cluster::{Input, Output, Placement};
+use consort_shard::Shard;
 use consort_sim::{Effects, Frontend};
+use consort_types::{NodeId, Now};
 
 const ID: u64 = 1;
 

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use consort_cluster::Reply;
 use consort_data::cross_group::{DetachedGroups, Execution, Groups, Progress, Share, Step, replay};
 use consort_data::{Command, KeyLocation, KeyLocator, Mutation, SingleLocation, Stamp, Table, View};
-use consort_replication::Reply;
 use consort_resp::Value;
 
 use super::case::{Case, Values};

@@ -7,11 +7,11 @@ use std::env;
 use std::time::Duration;
 
 use bytes::Bytes;
-use consort_core::Watch;
-use consort_replication::Reply;
-use consort_replication::model::policy::StrategyKind;
-use consort_replication::model::request::Call;
+use consort_cluster::Reply;
+use consort_cluster::model::policy::StrategyKind;
+use consort_cluster::model::request::Call;
 use consort_resp::Value;
+use consort_types::Watch;
 
 use super::baseline::Quantity;
 use super::case::{Case, Order, Values};

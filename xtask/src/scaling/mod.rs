@@ -19,7 +19,7 @@ mod workloads;
 
 use std::collections::BTreeMap;
 
-use consort_replication::model::policy::StrategyKind;
+use consort_cluster::model::policy::StrategyKind;
 
 use self::baseline::{Figures, Quantity};
 use self::case::Case;

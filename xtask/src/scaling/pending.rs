@@ -2,6 +2,8 @@
 //! with its cost over the table. Only preparing is measured, because nothing else reads pending writes.
 
 use bytes::Bytes;
+use consort_cluster::Reply;
+use consort_cluster::model::policy::StrategyKind;
 use consort_data::crdt::{CrdtMutation, Dot, MergedTable};
 use consort_data::mutation::FieldChange;
 use consort_data::prepare::merged;
@@ -9,8 +11,6 @@ use consort_data::{
     Command, Mutation, MutationBuilder, Operation, Pending, Prepared, SingleLocation, Stamp, Table, View,
     prepare_transaction,
 };
-use consort_replication::Reply;
-use consort_replication::model::policy::StrategyKind;
 
 use super::case::{Case, Order, STRING_BYTES_PER_ELEMENT, Values};
 use super::{counter, measure};

@@ -1,6 +1,6 @@
 //! Compares the growth of a case's cost with its documented order.
 
-use consort_replication::model::policy::StrategyKind;
+use consort_cluster::model::policy::StrategyKind;
 
 use super::case::{Case, Order};
 use super::measure::Cost;

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use consort_replication::model::policy::StrategyKind;
+use consort_cluster::model::policy::StrategyKind;
 
 use super::cluster::{Cluster, PREFIX};
 use super::{counter, measure};

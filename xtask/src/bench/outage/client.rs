@@ -8,10 +8,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::BytesMut;
-use consort_core::Random;
 use consort_resp::Value;
 use consort_testing::Client;
 use consort_testing::client::text_of;
+use consort_types::Random;
 
 use super::cluster::{CLIENT_PORT, MASTER_NAME, Product, SECOND_PORT, socket};
 use super::machines::NODES;

@@ -1,0 +1,76 @@
+//! `KEYSPACE IMPORT`: starts, stops and reports an import from Redis.
+
+use consort_cluster::Version;
+use consort_cluster::model::policy::StrategyKind;
+use consort_state::imports::{Definition, Source};
+
+use super::{no_such_keyspace, prefix};
+use crate::command::node::no_catalogue;
+use crate::command::{Action, Call, error, lossy};
+
+pub(super) fn import(call: &mut Call<'_>) -> Action {
+    let prefix = prefix(call);
+    let words: Vec<String> = call.arguments[3..].iter().map(|word| lossy(word)).collect();
+    let lower: Vec<String> = words.iter().map(|word| consort_parse::word(word)).collect();
+    let imports = &call.context.imports;
+    let running = imports.get(&prefix);
+    let no_import =
+        || error("ERR this node has no import into that keyspace; ask the node on which it was started");
+    match lower.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        [] => running.map_or_else(no_import, |import| import.status()).into(),
+        ["stop"] | ["stop", "now"] => match running {
+            Some(import) => {
+                match words.len() {
+                    1 => import.finish(),
+                    _ => import.stop(),
+                }
+                Action::StopImport(import)
+            }
+            None => no_import().into(),
+        },
+        ["from", _, ref options @ ..]
+            if options.iter().all(|option| ["replace", "skip-other-types"].contains(option)) =>
+        {
+            let state = call.context.cluster.state();
+            let Some(catalogue) = &state.catalogue else { return no_catalogue().into() };
+            let Some(keyspace) = catalogue.keyspaces.get(&prefix) else {
+                return no_such_keyspace(&prefix).into();
+            };
+            // Merged keyspaces have no idempotency tokens, so a retried update could be applied twice.
+            let is_merged = |kind| matches!(kind, StrategyKind::MultiPrimary | StrategyKind::Leaderless);
+            let nested = catalogue.keyspaces.iter().filter(|(other, _)| other.starts_with(&prefix));
+            let mut nested = nested.map(|(other, keyspace)| (other, keyspace.policy.strategy()));
+            if let Some((other, kind)) = nested.find(|(_, kind)| is_merged(*kind)) {
+                let (other, kind) = (lossy(other), kind.name());
+                return error(format!(
+                    "ERR keys with this prefix may belong to the keyspace '{other}', whose strategy {kind} \
+                     does not support imports"
+                ))
+                .into();
+            }
+            let started =
+                Source::parse(&String::from_utf8_lossy(&call.arguments[4])).and_then(|mut source| {
+                    // The first cluster version has only database 0.
+                    if catalogue.version < Version::V2 {
+                        source.database.get_or_insert(0);
+                    }
+                    imports.begin(Definition {
+                        prefix,
+                        created_epoch: keyspace.created_epoch,
+                        source,
+                        skip_other_types: options.contains(&"skip-other-types"),
+                        replace: options.contains(&"replace"),
+                    })
+                });
+            match started {
+                Ok(import) => Action::Import(import),
+                Err(refusal) => error(refusal.to_string()).into(),
+            }
+        }
+        _ => error(
+            "ERR syntax error: KEYSPACE IMPORT <prefix> [FROM <source> [REPLACE] [SKIP-OTHER-TYPES] | \
+             STOP [NOW]]",
+        )
+        .into(),
+    }
+}

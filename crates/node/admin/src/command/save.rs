@@ -1,0 +1,54 @@
+//! `SAVE`, `BGSAVE` and `LASTSAVE`, which back up the whole cluster, and `BACKUP REPORT`.
+
+use consort_cluster::Version;
+use consort_cluster::catalogue::{Catalogue, Change};
+use consort_process::clock::wall_clock_ms;
+use consort_resp::Value;
+
+use super::{Action, Call, ChangeBuilder, error, integer, parse_integer, syntax_error};
+
+pub(super) fn save(call: &mut Call<'_>) -> Action {
+    start(call, false)
+}
+
+/// `SCHEDULE`, which clients send by default, only matters while Redis rewrites its append-only file.
+pub(super) fn bgsave(call: &mut Call<'_>) -> Action {
+    match call.arguments.len() {
+        1 => start(call, true),
+        2 if call.is(1, "schedule") => start(call, true),
+        _ => syntax_error().into(),
+    }
+}
+
+fn start(call: &Call<'_>, in_background: bool) -> Action {
+    if call.context.config.backup.destination.is_none() {
+        return error(
+            "ERR no backup destination is configured: set backup.destination, or run consort backup create. \
+             Acknowledged writes are on disk without it",
+        )
+        .into();
+    }
+    match call.context.cluster.state().placement.version.require(Version::V2, "a backup") {
+        Ok(()) => Action::Save { in_background },
+        Err(reason) => error(format!("ERR {reason}")).into(),
+    }
+}
+
+pub(super) fn lastsave(call: &mut Call<'_>) -> Action {
+    integer(call.context.saves.last(&call.context.cluster.state()).time_ms / 1000).into()
+}
+
+/// `BACKUP REPORT time-ms|FAILED`: only the tool knows whether a backup has reached its store.
+pub(super) fn report(call: &mut Call<'_>) -> Action {
+    ChangeBuilder::action(
+        call,
+        |arguments: &[bytes::Bytes], catalogue: &Catalogue| -> Result<Change, Value> {
+            let saved_ms = match parse_integer(&arguments[2]) {
+                Some(time_ms @ 1..) => Some(time_ms as u64),
+                None if arguments[2].eq_ignore_ascii_case(b"failed") => None,
+                _ => return Err(syntax_error()),
+            };
+            Ok(Change::LastBackup(catalogue.last_backup.after(saved_ms, wall_clock_ms())))
+        },
+    )
+}

@@ -1,0 +1,39 @@
+//! What commands ask of the other nodes directly, outside any replicated log.
+
+use consort_cluster::Version;
+use consort_state::Context;
+use consort_state::client_query::ClientQuery;
+use consort_state::long_scripts::ScriptKind;
+use consort_state::scripts::Name;
+use serde::{Deserialize, Serialize};
+
+/// Postcard numbers the variants, so new ones go last.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Request {
+    Load(Vec<u8>),
+    Flush,
+    Fetch(Vec<Name>),
+    /// Send the loaded scripts whose names follow this one.
+    Page(Name),
+    /// `CLIENT PAUSE`, which also concerns every node and needs no order.
+    Pause {
+        duration_ms: u64,
+        is_all: bool,
+    },
+    Unpause,
+    Kill(ScriptKind),
+    Prefixes,
+    Clients(ClientQuery),
+    RunId,
+    /// From cluster version 4 on, like the next.
+    Top,
+    SlotTotals,
+    /// From cluster version 5 on.
+    LongestScript(ScriptKind),
+}
+
+/// Whether there are peers and all of them understand these messages.
+pub fn is_enabled(context: &Context) -> bool {
+    let state = context.cluster.state();
+    state.placement.version >= Version::V2 && state.nodes.len() > 1
+}

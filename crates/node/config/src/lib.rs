@@ -1,0 +1,385 @@
+//! The node's startup configuration.
+//!
+//! There are three sources, each overriding the previous one: a TOML file, the environment (`CONSORT_...`)
+//! and flags (`--set field=value`). Every field is a row of the table in [`field`], with its name,
+//! documentation, accepted values, parser and printer, so the sources, the printed configuration and the
+//! error messages cannot disagree. A [`Config`] returned by [`load()`] has passed the cross-field checks in
+//! [`validate`].
+#![allow(clippy::disallowed_methods)]
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use consort_acl::profile::Profile;
+use consort_cluster::catalogue::DEFAULT_PARTITIONS;
+use consort_data::database::Selection;
+use consort_process::log;
+
+pub mod field;
+mod file;
+mod load;
+mod max_memory;
+mod nodes;
+mod parse;
+mod print;
+pub mod redact;
+mod redis_names;
+mod reload;
+pub mod runtime;
+mod secret;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+pub mod tls;
+pub mod tuning;
+pub mod units;
+mod validate;
+
+pub use consort_parse::Address;
+pub use file::decode;
+pub use load::{ConfigError, Loaded, Sources, edit_distance, is_field, load};
+pub use max_memory::MaxMemory;
+pub use nodes::MAX_WEIGHT;
+pub use redis_names::advice as redis_advice;
+pub use secret::Secret;
+
+pub use self::nodes::is_valid_zone;
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeConfig {
+    /// Unique in the cluster.
+    pub name: String,
+    /// Advertised verbatim to cluster clients, so they must be able to reach it.
+    pub client: Address,
+    pub peer: Address,
+    /// The failure domain. May be empty.
+    pub zone: String,
+    pub weight: u32,
+}
+
+/// The store that `SAVE` and `BGSAVE` write to.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Backup {
+    pub destination: Option<String>,
+    pub instance_credentials: bool,
+    pub recipients_file: Option<PathBuf>,
+}
+
+/// How the node answers Sentinel clients.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Sentinel {
+    /// The service name; `None` means that there is no service.
+    pub name: Option<String>,
+    /// The distance from the client port to the Sentinel port; 0 means that there is none.
+    pub port_offset: u16,
+    /// The password of the Sentinel port.
+    pub password: Secret,
+    /// Whether nodes other than the master report themselves as replicas.
+    pub replica_role: bool,
+}
+
+/// Settings for test clusters only.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Development {
+    /// Allows clients to inject faults into this node's peer links and disk.
+    pub faults: bool,
+    /// The HTTP address of the process that started this node. The status page offers its controls.
+    pub control: Option<Address>,
+    /// The simulated round trip to nodes of other regions.
+    pub region_round_trip: Duration,
+    /// This node's share of a machine that runs several.
+    pub processors: Option<usize>,
+}
+
+/// A node's configuration. Each field is documented for operators in [`field::fields`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Config {
+    pub cluster: String,
+    /// The name of this node, which is one of `nodes` or `unlisted`.
+    pub node: String,
+    /// Empty if the node has none.
+    pub region: String,
+    pub witness: bool,
+    pub peer_compression: bool,
+    /// Empty unless it overrides the zone in `nodes`; see [`Config::own_zone`].
+    pub zone: String,
+    /// The founders, including this node, or only this node if it joined later. Sorted by name, because the
+    /// initial placement depends on the order and must not vary between files.
+    pub nodes: Vec<NodeConfig>,
+    /// This node, if `auto` is on and `nodes` does not list it.
+    pub unlisted: Option<NodeConfig>,
+    /// Whether the node decides by itself what to do with an empty data folder.
+    pub auto: bool,
+    pub data: PathBuf,
+    pub listen_client: Address,
+    pub listen_peer: Address,
+    /// The HTTP address for the status page, metrics and health checks; `None` disables them.
+    pub listen_admin: Option<Address>,
+    /// Whether `/metrics` includes the series of the first release.
+    pub legacy_metrics: bool,
+    /// The initial number of partitions; `None` leaves it to [`Config::founding_partitions`].
+    pub partitions: Option<u32>,
+    /// The initial number of replicas of each partition.
+    pub replication_factor: usize,
+    /// `None` until the data folder is open, unless it is set. See [`Config::workers`].
+    pub workers: Option<usize>,
+    pub maxmemory: MaxMemory,
+    /// A percentage refers to `maxmemory`; `None` is `auto`.
+    pub maxmemory_clients: Option<MaxMemory>,
+    pub activedefrag: bool,
+    /// The silence after which a client is probed; zero means never.
+    pub tcp_keepalive: Duration,
+    pub password: Secret,
+    pub redirect: Redirect,
+    pub scan_scope: ScanScope,
+    /// `None` stands for `auto`.
+    pub ordered_pipelines: Option<bool>,
+    /// Whether the node presents itself as a single Redis instead of a Redis Cluster node.
+    pub is_standalone: bool,
+    /// Whether a command that a failover interrupts closes its connection instead of getting an error.
+    pub disconnect_on_failover: bool,
+    pub sentinel: Sentinel,
+    /// The eviction policy of the default keyspace, unless the catalogue already has one.
+    pub maxmemory_policy: consort_data::Eviction,
+    /// The number of databases.
+    pub databases: u16,
+    /// The profile for each number that is an alias of database 0.
+    pub select_profiles: BTreeMap<u32, Profile>,
+    /// The reads per second and replica at which a read replica is added; 0 means never.
+    pub hot_reads: u32,
+    /// Whether reads may rely on this node's monotonic clock.
+    pub lease_reads: bool,
+    pub peer_secret: Secret,
+    pub admin_password: Secret,
+    pub tls: tls::Tls,
+    pub limits: Limits,
+    pub timing: Timing,
+    pub storage: Storage,
+    pub tokens: Tokens,
+    pub hints: Hints,
+    pub membership: Membership,
+    pub backup: Backup,
+    pub development: Development,
+    /// The filter for the log on standard error: a level, or directives such as `info,server=debug`.
+    pub log: log::Filter,
+    pub log_format: log::Format,
+}
+
+impl Config {
+    /// The mode in `INFO` and `HELLO`.
+    pub fn redis_mode(&self) -> &'static str {
+        if self.is_standalone { "standalone" } else { "cluster" }
+    }
+
+    /// Whether a host must prove that it belongs to the cluster before the peer port admits it.
+    pub fn authenticates_peers(&self) -> bool {
+        self.peer_secret.is_set() || self.tls.mode(tls::Port::Peer) == tls::Mode::Required
+    }
+
+    pub fn has_port(&self, port: tls::Port) -> bool {
+        match port {
+            tls::Port::Client | tls::Port::Peer => true,
+            tls::Port::Sentinel => self.sentinel.port_offset > 0,
+            tls::Port::Admin => self.listen_admin.is_some(),
+        }
+    }
+
+    pub fn listen_sentinel(&self) -> Option<Address> {
+        let offset = Some(self.sentinel.port_offset).filter(|offset| *offset > 0)?;
+        Some(Address { port: self.listen_client.port.checked_add(offset)?, ..self.listen_client.clone() })
+    }
+}
+
+/// Which connections get `MOVED` for a slot that another node leads. All others are served by forwarding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Redirect {
+    Never,
+    /// Connections that have sent `CLUSTER SLOTS`, `CLUSTER SHARDS`, `READONLY`, `READWRITE` or `ASKING`.
+    Aware,
+    Always,
+}
+
+impl Redirect {
+    pub const NAMES: [(&'static str, Redirect); 3] =
+        [("never", Redirect::Never), ("aware", Redirect::Aware), ("always", Redirect::Always)];
+
+    pub fn parse(name: &str) -> Option<Redirect> {
+        Redirect::NAMES
+            .iter()
+            .find(|(candidate, _)| *candidate == consort_parse::word(name))
+            .map(|(_, redirect)| *redirect)
+    }
+
+    pub fn name(self) -> &'static str {
+        Redirect::NAMES.iter().find(|(_, candidate)| *candidate == self).map_or("", |(name, _)| name)
+    }
+}
+
+/// Which keys `DBSIZE`, `KEYS` and `SCAN` cover.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ScanScope {
+    /// All keys, for clients that ask one node.
+    Cluster,
+    /// This node's share, for clients that ask every primary and combine the replies.
+    Node,
+}
+
+impl ScanScope {
+    pub fn parse(name: &str) -> Option<ScanScope> {
+        [ScanScope::Cluster, ScanScope::Node]
+            .into_iter()
+            .find(|scope| scope.name() == consort_parse::word(name))
+    }
+
+    pub fn name(self) -> &'static str {
+        match self {
+            ScanScope::Cluster => "cluster",
+            ScanScope::Node => "node",
+        }
+    }
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Limits {
+    pub max_clients: usize,
+    pub bulk_bytes: usize,
+    pub request_bytes: usize,
+    /// The unsent reply bytes at which a slow client is disconnected.
+    pub output_buffer_bytes: usize,
+    /// Commands per connection.
+    pub in_flight: usize,
+    /// Connections idle for this long are closed; zero means never.
+    pub idle_timeout: Duration,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Timing {
+    /// The minimum time without a leader before an election.
+    pub election_timeout: Duration,
+    pub heartbeat: Duration,
+    /// The time after which a command fails as refused or unknown.
+    pub request_timeout: Duration,
+    /// How long a script runs before other clients get `BUSY`; zero means never.
+    pub busy_reply_threshold: Duration,
+    /// How long one command may occupy a worker.
+    pub busy_timeout: Duration,
+    /// The maximum time that a write waits to share a batch with other clients' writes.
+    pub commit_delay: Duration,
+    /// The minimum interval between shipments to asynchronous replicas.
+    pub ship_interval: Duration,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Storage {
+    /// A partition takes a snapshot when its log exceeds this size.
+    pub snapshot_log_bytes: u64,
+    pub segment_bytes: u64,
+    /// Zero turns scrubbing off.
+    pub scrub_interval: Duration,
+    pub scrub_bytes_per_second: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Membership {
+    /// A node that is silent for this long is replaced; zero means never.
+    pub replace_after: Duration,
+    pub split_after: Duration,
+    pub moves_at_once: u32,
+    /// The rate limit of each move; 0 means unlimited.
+    pub move_bytes_per_second: u64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Tokens {
+    pub retention: Duration,
+    /// Per partition.
+    pub limit: usize,
+}
+
+/// Limits on the hints stored for unreachable replicas in keyspaces with `SLOPPY yes`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Hints {
+    /// Per group.
+    pub bytes: u64,
+    /// How long new hints are accepted for a silent replica.
+    pub window: Duration,
+}
+
+pub const MAX_WORKERS: usize = 256;
+/// Each worker has its own log, and one group keeps no more than this many busy.
+const MAX_AUTO_WORKERS: usize = 8;
+
+/// The processors that this process may use, given its affinity and the quota of its control group.
+pub fn processors() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from)
+}
+
+impl Config {
+    /// The number of workers of a running node, or of a data folder that is formatted now. By default one
+    /// processor is left to the log's threads and the kernel.
+    pub fn workers(&self) -> usize {
+        let processors = || self.development.processors.unwrap_or_else(processors);
+        self.workers.unwrap_or_else(|| (processors() - 1).clamp(1, MAX_AUTO_WORKERS))
+    }
+
+    /// The number of partitions of a cluster founded now. All founders must agree on it, so it does not
+    /// depend on their processors.
+    pub fn founding_partitions(&self) -> u32 {
+        let is_small = self.nodes.len() <= self.replication_factor && self.workers.unwrap_or(1) == 1;
+        self.partitions.unwrap_or(if is_small { 1 } else { DEFAULT_PARTITIONS })
+    }
+
+    /// The limit on a log entry. The largest client request must fit, with room for the rest of the entry.
+    pub fn max_entry_bytes(&self) -> usize {
+        (self.limits.request_bytes + (1 << 20)).max(64 << 20)
+    }
+
+    /// The selection of a connection in `database`.
+    pub fn selection(&self, database: u16) -> Selection {
+        let aliases = self.select_profiles.keys().map(|number| *number as u16).collect();
+        Selection { database, count: self.databases, aliases }
+    }
+
+    /// Checks that there are enough nodes to found a cluster. Does not apply to nodes that join or restart.
+    pub fn check_founding(&self) -> Result<(), ConfigError> {
+        if self.unlisted.is_some() {
+            return Err(
+                format!("'{}' is not listed under [[nodes]], so it is not a founder", self.node).into()
+            );
+        }
+        let (factor, nodes) = (self.replication_factor, self.nodes.len());
+        match factor > nodes {
+            true => Err(format!(
+                "replication_factor is {factor}, but [[nodes]] has {nodes} entries; accepted: 1 to {nodes}, or more nodes"
+            ).into()),
+            false => Ok(()),
+        }
+    }
+
+    pub fn myself(&self) -> &NodeConfig {
+        self.nodes
+            .iter()
+            .chain(&self.unlisted)
+            .find(|node| node.name == self.node)
+            .expect("a validated configuration lists this node")
+    }
+
+    /// The zone that this node registers in the catalogue. Founding uses only the zones in `nodes`, because
+    /// all founders must compute the same placement.
+    pub fn own_zone(&self) -> &str {
+        if self.zone.is_empty() { &self.myself().zone } else { &self.zone }
+    }
+
+    pub fn other_founders(&self) -> impl Iterator<Item = &NodeConfig> {
+        self.nodes.iter().filter(|node| node.name != self.node)
+    }
+
+    /// Prints the configuration as TOML that [`load()`] reads back unchanged. `explained` adds a comment
+    /// before each field. Secrets are omitted unless `secrets` is set.
+    pub fn to_toml(&self, explained: bool, secrets: bool) -> String {
+        print::print(self, explained, secrets)
+    }
+}
+
+#[cfg(test)]
+mod tests;

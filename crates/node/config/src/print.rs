@@ -1,0 +1,148 @@
+//! Prints a configuration as TOML, and the table of fields as the reference page.
+
+use std::fmt::Write as _;
+
+use super::Config;
+#[cfg(test)]
+use super::field::env_name;
+use super::field::{fields, quoted};
+
+pub(super) fn print(config: &Config, explained: bool, secrets: bool) -> String {
+    let mut out = String::new();
+    let mut section = "";
+    for field in fields() {
+        let (in_section, key) = field.path.split_once('.').unwrap_or(("", field.path));
+        if in_section != section {
+            section = in_section;
+            let _ = writeln!(out, "\n[{section}]");
+        }
+        if explained {
+            let _ = writeln!(out, "{}", wrap_comment(field.about));
+        }
+        if field.secret && !secrets {
+            let _ = writeln!(out, "# {key} is not shown");
+        } else {
+            let _ = writeln!(out, "{key} = {}", (field.get)(config));
+        }
+    }
+    for node in &config.nodes {
+        let (name, client, peer) = (quoted(&node.name), node.client.to_string(), node.peer.to_string());
+        let _ = write!(
+            out,
+            "\n[[nodes]]\nname = {name}\nclient = {}\npeer = {}\n",
+            quoted(&client),
+            quoted(&peer)
+        );
+        if !node.zone.is_empty() {
+            let _ = writeln!(out, "zone = {}", quoted(&node.zone));
+        }
+        if node.weight != 1 {
+            let _ = writeln!(out, "weight = {}", node.weight);
+        }
+    }
+    out
+}
+
+/// Generates `docs/configuration.md`. A test checks that the file matches.
+#[cfg(test)]
+pub(super) fn reference(defaults: &Config) -> String {
+    let mut out = String::from(INTRODUCTION);
+    for field in fields() {
+        let default = match (field.get)(defaults).as_str() {
+            "\"\"" => "empty".to_string(),
+            _ if DERIVED_DEFAULTS.contains(&field.path) => "see above".to_string(),
+            value => format!("`{value}`"),
+        };
+        let (name, about, accepts) = (field.name(), field.about, field.accepts);
+        let _ = write!(
+            out,
+            "\n### `{name}`\n\n{about}\n\nAccepted: {accepts}. Default: {default}. Environment: `{}`.\n",
+            env_name(name)
+        );
+        if name != field.path {
+            let _ = writeln!(out, "Alias: `{}`, `{}`.", field.path, env_name(field.path));
+        }
+    }
+    out
+}
+
+#[cfg(test)]
+const DERIVED_DEFAULTS: [&str; 4] = ["name", "replication_factor", "listen.client", "listen.peer"];
+
+#[cfg(test)]
+const INTRODUCTION: &str = "\
+# Configuration
+
+<!-- Generated from the table of fields in crates/node/config/src/field. After changing it, run
+     CONSORT_WRITE_DOCS=1 cargo test -p consort-config reference -->
+
+A node is configured by a TOML file (`--config FILE`), environment variables, which override the file, and
+flags (`--set FIELD=VALUE`, `--name`, `--data`), which override both. `consort config` with the same sources
+prints the resulting configuration; `consort config --explain` adds the meaning of each field.
+
+An invalid value prevents the start, with a message that names the field, the value and what is accepted.
+All problems are reported at once. An unknown field is also an error, and a similar name is suggested. An
+unknown `CONSORT_` variable is only a warning, because container platforms set such variables themselves.
+
+For a Redis name such as `requirepass`, the message names Consort's equivalent or says why there is none.
+`consort config --config redis.conf` does this for a whole Redis configuration.
+
+## Values
+
+These spellings work in the file, the environment, flags, `CONFIG SET` and the options of Consort's own commands.
+Redis' other commands keep Redis' syntax.
+
+| Kind | Examples | Rules |
+|---|---|---|
+| Switch | `yes`, `true`, `on`, `1`; `no`, `false`, `off`, `0` | |
+| Word, field name | `allkeys-lru`, `ALLKEYS_LRU` | Any letter case; `-` and `_` are the same |
+| Number | `10000`, `10_000` | No commas |
+| Size | `4096`, `64MiB`, `64mb`, `64Mi`, `1.5GiB`, `64M` | `KiB`, `kb` and `Ki` are 1024 bytes and `k` is 1000, as in Redis; likewise `M`, `G` and `T` |
+| Duration | `300ms`, `0.5s`, `10m`, `1h30m`, `7d` | Whole milliseconds. Fields need a unit, except for `0`. In a command, a plain number has the option's documented unit |
+| Address to listen on | `192.0.2.1:9001`, `[::1]:9001`, `:9001`, `9001` | `:9001` is all IPv4 interfaces, and `9001` is loopback |
+| Address to connect to | `db1:7000`, `:7000`, `7000` | Without a host, loopback. Addresses under `[[nodes]]` need a host |
+
+In the file, everything except numbers, `true` and `false` is in quotes. The file may be UTF-8 or UTF-16.
+
+## Nodes
+
+Each founder's file lists all founders of the cluster. A node that joins later has the same list with `auto`, or
+lists only itself and is started with `--join`.
+
+    [[nodes]]
+    name = \"a\"
+    client = \"192.0.2.1:6379\"      # advertised to cluster clients, which must be able to reach it
+    peer = \"192.0.2.1:7379\"
+    zone = \"rack-1\"                # optional failure domain; replicas are spread over zones
+    weight = 1                     # optional share of partitions and leaderships; 0 means none
+
+In the environment and in flags the list is one line: `CONSORT_NODES=a=192.0.2.1:6379/192.0.2.1:7379,b=...`.
+Without a list the node forms a single-node cluster on ports 7000 and 17000 of the loopback interface.
+
+## Changing a running node
+
+`CONFIG SET` changes `maxmemory`, `maxclients`, `timeout`, `proto-max-bulk-len`, `client-output-buffer-limit`,
+`maxmemory-clients`, `activedefrag`, `tcp-keepalive`,
+`loglevel`, `requirepass` and `request-timeout` until the node stops; a cluster that has had a password keeps requiring
+one ([security](how-to/security.md)). SIGHUP applies `log` and `log_format`, and rereads secret and TLS files.
+Everything else needs a restart. `cluster` and `name` are fixed when
+the data folder is created, and `partitions` when the cluster is founded. `NODE SETTING` and
+`CONFIG SET notify-keyspace-events` make permanent, cluster-wide changes and can be run on any node.
+
+## Fields
+";
+
+fn wrap_comment(text: &str) -> String {
+    let mut out = String::from("#");
+    let mut width = 1;
+    for word in text.split(' ') {
+        if width + 1 + word.len() > 100 {
+            out.push_str("\n#");
+            width = 1;
+        }
+        out.push(' ');
+        out.push_str(word);
+        width += 1 + word.len();
+    }
+    out
+}

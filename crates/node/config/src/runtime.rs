@@ -1,0 +1,134 @@
+//! Settings that `CONFIG SET` can change at run time.
+
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+
+use consort_process::keepalive::Keepalive;
+use consort_process::log;
+use consort_process::stats::Counter;
+use consort_process::sync::RwLock;
+
+use crate::tuning::TuningValues;
+use crate::{Config, MaxMemory, Redirect, ScanScope};
+
+/// Initialized from the configuration and not persisted.
+#[derive(Debug, Default)]
+pub struct Settings {
+    pub max_clients: Counter,
+    /// 0 means no limit.
+    pub maxmemory_bytes: Counter,
+    pub maxmemory_clients: RwLock<Option<MaxMemory>>,
+    /// A change applies only to new connections.
+    pub bulk_bytes: Counter,
+    pub output_buffer_bytes: Counter,
+    /// 0 disables the timeout.
+    pub idle_timeout_ms: Counter,
+    pub request_timeout_ms: Counter,
+    /// 0 disables `BUSY` replies.
+    pub busy_reply_threshold_ms: Counter,
+    /// A signed number; a negative one turns the slow log off.
+    pub slow_log_micros: Counter,
+    pub slow_log_entries: Counter,
+    /// The thresholds of `COMMANDLOG`. -1 is stored as the largest number, which turns a log off.
+    pub large_request_bytes: Counter,
+    pub large_reply_bytes: Counter,
+    pub large_request_entries: Counter,
+    pub large_reply_entries: Counter,
+    /// 0 turns the latency monitor off.
+    pub latency_threshold_ms: Counter,
+    /// 0 means no limit.
+    pub tracked_keys: Counter,
+    pub keepalive: Keepalive,
+    pub defrag: DefragSettings,
+    pub tuning: TuningValues,
+    log_filter: RwLock<log::Filter>,
+    redirect: AtomicU8,
+    scans_by_node: AtomicBool,
+    password: RwLock<Option<String>>,
+}
+
+/// `activedefrag` and the `active-defrag-*` parameters.
+#[derive(Debug, Default)]
+pub struct DefragSettings {
+    /// 0 or 1.
+    pub enabled: Counter,
+    pub ignored_bytes: Counter,
+    pub lower_percent: Counter,
+    pub upper_percent: Counter,
+    pub min_effort_percent: Counter,
+    pub max_effort_percent: Counter,
+}
+
+impl Settings {
+    pub fn new(config: &Config) -> Settings {
+        let settings = Settings::default();
+        settings.max_clients.set(config.limits.max_clients as u64);
+        settings.maxmemory_bytes.set(config.maxmemory.bytes());
+        *settings.maxmemory_clients.write() = config.maxmemory_clients;
+        settings.bulk_bytes.set(config.limits.bulk_bytes as u64);
+        settings.output_buffer_bytes.set(config.limits.output_buffer_bytes as u64);
+        settings.idle_timeout_ms.set(config.limits.idle_timeout.as_millis() as u64);
+        settings.request_timeout_ms.set(config.timing.request_timeout.as_millis() as u64);
+        settings.busy_reply_threshold_ms.set(config.timing.busy_reply_threshold.as_millis() as u64);
+        settings.keepalive.set(config.tcp_keepalive.as_secs());
+        settings.defrag.enabled.set(config.activedefrag.into());
+        // Redis' defaults.
+        settings.defrag.ignored_bytes.set(100 << 20);
+        settings.defrag.lower_percent.set(10);
+        settings.defrag.upper_percent.set(100);
+        settings.defrag.min_effort_percent.set(1);
+        settings.defrag.max_effort_percent.set(25);
+        settings.slow_log_micros.set(10_000);
+        settings.slow_log_entries.set(128);
+        settings.large_request_bytes.set(1 << 20);
+        settings.large_request_entries.set(128);
+        settings.large_reply_bytes.set(1 << 20);
+        settings.large_reply_entries.set(128);
+        settings.tracked_keys.set(1_000_000);
+        *settings.log_filter.write() = config.log.clone();
+        settings.set_redirect(config.redirect);
+        settings.set_scan_scope(config.scan_scope);
+        settings.set_password(config.password.current());
+        settings
+    }
+
+    pub fn log_filter(&self) -> log::Filter {
+        self.log_filter.read().clone()
+    }
+
+    pub fn set_log_filter(&self, filter: log::Filter) {
+        let mut current = self.log_filter.write();
+        if *current != filter {
+            // Logged first, so that a log that falls silent says why.
+            tracing::warn!(from = %*current, to = %filter, "changing the log level");
+            log::set_filter(&filter);
+            *current = filter;
+        }
+    }
+
+    pub fn redirect(&self) -> Redirect {
+        Redirect::NAMES[usize::from(self.redirect.load(Ordering::Relaxed))].1
+    }
+
+    pub fn scan_scope(&self) -> ScanScope {
+        if self.scans_by_node.load(Ordering::Relaxed) { ScanScope::Node } else { ScanScope::Cluster }
+    }
+
+    pub fn set_scan_scope(&self, scope: ScanScope) {
+        self.scans_by_node.store(scope == ScanScope::Node, Ordering::Relaxed);
+    }
+
+    pub fn set_redirect(&self, redirect: Redirect) {
+        let index = Redirect::NAMES.iter().position(|(_, known)| *known == redirect);
+        self.redirect.store(index.unwrap_or_default() as u8, Ordering::Relaxed);
+    }
+
+    /// Only changes what `CONFIG GET requirepass` reports. Authentication uses the
+    /// user's password.
+    pub fn set_password(&self, password: Option<String>) {
+        *self.password.write() = password;
+    }
+
+    pub fn password(&self) -> Option<String> {
+        self.password.read().clone()
+    }
+}

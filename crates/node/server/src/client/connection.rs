@@ -1,0 +1,448 @@
+//! A client connection: decodes commands and sends replies.
+//!
+//! [`Connection::poll`] runs whenever there is something to read, flush or resume. It reads all available
+//! input, runs the commands in it and writes all ready replies with one call. While it waits only for input,
+//! replies are sent without waking it ([`crate::worker::replies`]). Its [`Dispatch`] interprets
+//! the commands.
+//!
+//! Backpressure: the number and size of commands in flight are limited, and no input is read while too many
+//! reply bytes are unsent. For a client that sends everything before reading, replies may accumulate up to a
+//! higher limit; if it still reads nothing for a while, it is disconnected. When the node's
+//! [budget](consort_state::client_memory) has no room for them, its requests are buffered instead, as long as
+//! they are smaller. An oversized request gets an error and is skipped; a malformed one gets an error and
+//! closes the connection.
+
+use std::cell::RefCell;
+use std::future::Future;
+use std::pin::{Pin, pin};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use consort_process::{allocator, charge};
+use consort_resp::{Limits, RequestDecoder};
+use consort_session::dispatch::{Progress, REPLY_BYTES};
+use consort_state::client_memory::NEGLIGIBLE_BYTES;
+use consort_state::clients::Client;
+use consort_state::session::Session;
+use consort_tls::{Detached, ReadHalf, Stream};
+use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
+use tokio::time::{Instant, Sleep, sleep};
+
+use crate::client::host::{Dispatch, ServerHost};
+use crate::client::input::Input;
+use crate::client::stall::StallTimer;
+use crate::ops::catalogue::wait_for_catalogue;
+use crate::ops::export;
+use crate::polled::Polled;
+use crate::worker::Worker;
+use crate::worker::account::{self, Account};
+use crate::worker::replies::{SendReplies, SharedPipeline};
+
+/// The rest of a partial request longer than this is read in place; other reads use the worker's scratch
+/// buffer.
+const LONG_REQUEST_BYTES: usize = 32 << 10;
+/// A connection yields once it has published this much, so that the messages are delivered.
+const PUBLISH_BYTES_PER_TURN: usize = 4 << 20;
+/// A parsed request is at most this many times as large as its text.
+const MAX_PARSED_FACTOR: usize = 6;
+/// A client with many pending replies that reads nothing for this long is assumed to be blocked on sending.
+const SEND_BLOCKED_AFTER: Duration = Duration::from_millis(300);
+/// A client at the output limit that reads nothing for this long is disconnected. The kernel reports a socket
+/// as writable only after much of its buffer has drained, so a client that reads less than about 50 kB/s
+/// appears stalled.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+/// The maximum consecutive reads before yielding to other connections.
+const READS_PER_TURN: usize = 8;
+/// How long a client may take to close after a protocol error, and how much it may still send.
+const LINGER: Duration = Duration::from_millis(500);
+const LINGER_BYTES: usize = 1 << 20;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum CloseReason {
+    /// All replies were sent after the client closed or sent `QUIT`, or the node is stopping.
+    Done,
+    /// The input was malformed or over a limit, and the client got an error.
+    Protocol,
+    TooSlow,
+    /// `CLIENT KILL` or the idle timeout.
+    Killed,
+    Broken,
+}
+
+struct Connection {
+    worker: Rc<Worker>,
+    socket: ReadHalf,
+    keepalive_seconds: u64,
+    decoder: RequestDecoder,
+    client: Arc<Client>,
+    input: Input,
+    received_bytes: u64,
+    progress: StallTimer,
+    /// The turn ends when the replies and messages in transit exceed this.
+    max_transit_bytes: usize,
+    pipeline: SharedPipeline,
+    dispatch: Dispatch,
+    output_limit: usize,
+    /// The limit on unsent replies while the budget has room.
+    reply_limit: usize,
+    /// While many replies are unsent: the bytes sent when the client last made progress, and the stall timer.
+    stall_timer: Option<(u64, Pin<Box<Sleep>>)>,
+    reading_ended: Option<CloseReason>,
+}
+
+/// Unregisters a connection from its worker on drop.
+struct ConnectionGuard {
+    worker: Rc<Worker>,
+    client: u64,
+    pipeline: SharedPipeline,
+}
+
+impl Drop for ConnectionGuard {
+    fn drop(&mut self) {
+        if let Ok(mut pipeline) = self.pipeline.try_borrow_mut() {
+            pipeline.abandon();
+            account::update(&mut pipeline);
+        }
+        self.worker.remove_connection(self.client);
+    }
+}
+
+/// Spawns the connection's task. A long script can answer the connection before that task first runs.
+pub fn start(worker: Rc<Worker>, stream: Detached, mut session: Session, pipeline: SharedPipeline) {
+    let client = session.client.clone();
+    let guard = ConnectionGuard { worker, client: client.id, pipeline };
+    let stream = match stream.attach() {
+        Ok(stream) => stream,
+        Err(error) => return tracing::warn!(client = client.id, %error, "cannot serve a connection"),
+    };
+    client.is_plain.store(!stream.is_tls(), Ordering::Relaxed);
+    if let Some(name) = stream.certificate().and_then(|certificate| certificate.common_name.clone()) {
+        session.present_certificate(name.into(), &guard.worker.node.context.users);
+    }
+    let connection = Rc::new(RefCell::new(open(&guard.worker, stream, session, &guard.pipeline)));
+    guard.worker.polled_clients.insert(Rc::<RefCell<Connection>>::downgrade(&connection));
+    tokio::task::spawn_local(async move {
+        let guard = guard;
+        run(&guard.worker, connection, client, &guard.pipeline).await;
+    });
+}
+
+fn open(worker: &Rc<Worker>, stream: Stream, session: Session, pipeline: &SharedPipeline) -> Connection {
+    let context = &worker.node.context;
+    let limits = Limits {
+        bulk_bytes: context.settings.bulk_bytes.get() as usize,
+        request_bytes: context.config.limits.request_bytes,
+        ..Limits::default()
+    };
+    let (read_half, write_half) = stream.into_split();
+    pipeline.borrow_mut().sink.socket = Some(write_half);
+    pipeline.borrow_mut().sink.account =
+        Some(Account::new(session.client.clone(), context.client_memory.clone()));
+    pipeline.borrow_mut().disconnects_on_failover = context.config.disconnect_on_failover;
+    Connection {
+        worker: worker.clone(),
+        socket: read_half,
+        keepalive_seconds: 0,
+        decoder: RequestDecoder::new(limits),
+        client: session.client.clone(),
+        input: Input::default(),
+        received_bytes: 0,
+        progress: StallTimer::default(),
+        max_transit_bytes: usize::MAX,
+        reply_limit: REPLY_BYTES,
+        pipeline: pipeline.clone(),
+        dispatch: ServerHost::dispatch(worker.clone(), session, pipeline.clone()),
+        output_limit: context.settings.output_buffer_bytes.get() as usize,
+        stall_timer: None,
+        reading_ended: None,
+    }
+}
+
+async fn run(
+    worker: &Rc<Worker>,
+    connection: Rc<RefCell<Connection>>,
+    client: Arc<Client>,
+    pipeline: &SharedPipeline,
+) {
+    wait_for_catalogue(worker).await;
+    let context = &worker.node.context;
+    let mut killed = pin!(client.killed());
+    let reason = std::future::poll_fn(|cx| connection.borrow_mut().poll(cx, killed.as_mut())).await;
+    let mut connection = Rc::into_inner(connection).expect("other references are weak").into_inner();
+    match reason {
+        CloseReason::Done => {
+            let Some(follower) = connection.dispatch.host.follower.take() else { return };
+            let Some(write_half) = pipeline.borrow_mut().sink.socket.take() else { return };
+            tokio::select! {
+                // Boxed because the future is large and few connections need it.
+                () = Box::pin(export::serve(worker, &client, follower, (connection.socket, write_half))) => {}
+                () = killed => {}
+            }
+        }
+        CloseReason::Killed => {}
+        CloseReason::Broken => connection.dispatch.send_remaining().await,
+        CloseReason::TooSlow => {
+            context.stats.output_buffer_disconnections.add(1);
+            tracing::info!(client = client.id, peer = %client.peer, "disconnected a client that does not read its replies");
+        }
+        CloseReason::Protocol => {
+            pipeline.borrow_mut().sink.socket = None;
+            let _ = tokio::time::timeout(LINGER, linger(&mut connection.socket)).await;
+        }
+    }
+}
+
+/// Drains the input so that the client can read its error. Closing with unread input would reset the
+/// connection and discard the reply.
+async fn linger(socket: &mut ReadHalf) {
+    let mut scratch = [0; 4096];
+    let mut remaining = LINGER_BYTES;
+    while let Ok(count @ 1..) = socket.read(&mut scratch).await {
+        remaining = remaining.saturating_sub(count);
+        if remaining == 0 {
+            return;
+        }
+    }
+}
+
+impl Polled for RefCell<Connection> {
+    /// Reads nothing from the script's own connection, or from those that wait for an earlier reply.
+    fn poll_now(&self) {
+        let Ok(mut connection) = self.try_borrow_mut() else { return };
+        // A reply from just before the script may be unsent, as on a socket not yet known to be writable.
+        connection.pipeline.borrow_mut().send_now(&connection.dispatch.host.context().stats);
+        if connection.reading_ended.is_some() || !connection.dispatch.accepts_more() {
+            return;
+        }
+        let Connection { socket, dispatch, input, .. } = &mut *connection;
+        let count = socket.read_now(&mut dispatch.host.scratch(), &mut input.unparsed);
+        dispatch.host.context().stats.client_bytes_in.add(count as u64);
+        if !input.unparsed.is_empty() {
+            connection.run_commands();
+            let mut pipeline = connection.pipeline.borrow_mut();
+            pipeline.send_now(&connection.dispatch.host.context().stats);
+            pipeline.wake();
+        }
+    }
+}
+
+impl Connection {
+    fn poll(
+        &mut self,
+        cx: &mut Context<'_>,
+        killed: Pin<&mut impl Future<Output = ()>>,
+    ) -> Poll<CloseReason> {
+        if killed.poll(cx).is_ready() {
+            return Poll::Ready(CloseReason::Killed);
+        }
+        self.worker.node.context.settings.keepalive.apply(self.socket.socket(), &mut self.keepalive_seconds);
+        let _counts = allocator::defer_counts();
+        self.max_transit_bytes = charge::transit_bytes() + PUBLISH_BYTES_PER_TURN;
+        let closed = self.take_turn(cx);
+        self.max_transit_bytes = usize::MAX;
+        self.report_memory(cx);
+        closed
+    }
+
+    fn has_published_enough(&self) -> bool {
+        charge::transit_bytes() > self.max_transit_bytes
+    }
+
+    fn report_memory(&mut self, cx: &mut Context<'_>) {
+        let Connection { client, input, dispatch, .. } = self;
+        let (mut pipeline, transaction) = (self.pipeline.borrow_mut(), dispatch.transaction());
+        input.release(pipeline.in_flight() > 0 || transaction.is_open());
+        // The bytes in flight include the expected replies, which may never come.
+        let in_flight = pipeline.in_flight_bytes().min(MAX_PARSED_FACTOR * input.shared_bytes());
+        let commands = input.shared_bytes().max(in_flight + transaction.queued_bytes());
+        // An idle decoder keeps a little memory, which is no reason to close its connection.
+        let unparsed = if input.unparsed.is_empty() {
+            0
+        } else {
+            input.allocated_bytes() + self.decoder.allocated_bytes()
+        };
+        if let Some(account) = &mut pipeline.sink.account {
+            account.request_bytes = unparsed + commands + dispatch.state_bytes() + client.name_bytes();
+        }
+        if client.is_tracking() {
+            dispatch.host.context().charge_tracking();
+        }
+        let is_listening = || client.is_subscribed() && unparsed == 0 && !transaction.is_open();
+        let waits_for_node = !pipeline.has_output() && (pipeline.in_flight() > 0 || is_listening());
+        let is_awaited = account::update(&mut pipeline) >= NEGLIGIBLE_BYTES && !waits_for_node;
+        let is_stalled = self.progress.is_stalled(cx, is_awaited, self.received_bytes + pipeline.sent());
+        client.is_stalled.store(is_stalled, Ordering::Relaxed);
+    }
+
+    /// Lowers the limit on unsent replies to the budget's room. Returns true if that holds back commands, so
+    /// that a client that is still sending needs its input buffered.
+    fn limit_replies(&mut self, unsent: usize) -> bool {
+        let mut limit = self.reply_limit;
+        if limit > REPLY_BYTES {
+            let affordable = unsent + self.worker.node.context.client_memory.room_bytes().min(REPLY_BYTES);
+            limit = affordable.max(self.input.unparsed.len()).clamp(REPLY_BYTES, limit);
+        }
+        self.dispatch.max_reply_bytes = limit;
+        (limit..self.reply_limit).contains(&unsent)
+    }
+
+    fn take_turn(&mut self, cx: &mut Context<'_>) -> Poll<CloseReason> {
+        let all_replies_sent = self.pipeline.borrow_mut().begin_poll(cx.waker());
+        if all_replies_sent && self.input.unparsed.is_empty() {
+            self.dispatch.on_all_replies_sent();
+        }
+        for _ in 0..READS_PER_TURN {
+            let stopped = self.run_commands();
+            let flushed = match self.pipeline.borrow_mut().poll_send(cx, &self.dispatch.host.context().stats)
+            {
+                Poll::Ready(Err(_)) => return Poll::Ready(CloseReason::Broken),
+                flushed => flushed.is_ready(),
+            };
+            let unsent = self.pipeline.borrow().reply_bytes();
+            self.dispatch.host.note_unsent(unsent);
+            if !flushed {
+                self.dispatch.host.mark_active();
+                if !self.wait_for_reader(cx, unsent) {
+                    return Poll::Ready(CloseReason::TooSlow);
+                }
+            }
+            if flushed && std::mem::replace(&mut self.reply_limit, REPLY_BYTES) > REPLY_BYTES {
+                self.pipeline.borrow_mut().encode_more(0);
+            }
+            let buffers_input = self.limit_replies(unsent);
+            if self.has_published_enough() {
+                break;
+            }
+            let accepts_more = self.dispatch.accepts_more();
+            if stopped && accepts_more {
+                continue; // the flush made room, and buffered input will not trigger a wakeup
+            }
+            if self.dispatch.host.is_draining() && self.reading_ended.is_none() {
+                self.reading_ended = Some(CloseReason::Done);
+            }
+            if let Some(end) = self.reading_ended {
+                let answered = flushed && self.pipeline.borrow().is_empty() && !self.dispatch.has_deferred();
+                return if answered { Poll::Ready(end) } else { Poll::Pending };
+            }
+            // A blocked command may wait forever, and only reading detects a disconnect.
+            let watches_for_close =
+                self.dispatch.is_blocked() && self.input.unparsed.len() < LONG_REQUEST_BYTES;
+            // A client usually sends nothing until a lone read is answered, so keep waiting for input and let
+            // the worker send the reply.
+            let awaits_input = !stopped && (accepts_more || self.dispatch.is_exclusive());
+            if !awaits_input && !watches_for_close && !buffers_input {
+                return Poll::Pending; // woken by the pipeline, or by the stream if it is not flushed
+            }
+            let read = self.poll_read(cx);
+            if matches!(read, Poll::Ready(Ok(0) | Err(_))) && self.pipeline.borrow().in_flight() == 1 {
+                self.worker.on_closed(self.client.id);
+            }
+            match read {
+                Poll::Pending => {
+                    // Only this task can release the input's memory once its commands are answered.
+                    if awaits_input && flushed && self.input.shared_bytes() == 0 {
+                        self.pipeline.borrow_mut().await_input();
+                    }
+                    return Poll::Pending;
+                }
+                Poll::Ready(Ok(0)) if watches_for_close => return Poll::Ready(CloseReason::Broken),
+                Poll::Ready(Ok(0)) => self.reading_ended = Some(CloseReason::Done),
+                Poll::Ready(Ok(_)) => {}
+                Poll::Ready(Err(_)) => return Poll::Ready(CloseReason::Broken),
+            }
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    }
+
+    /// Applies backpressure to a client with many unsent replies. Many clients send a whole pipeline before
+    /// reading, which would deadlock, so the limit is raised once for a client that reads nothing. Returns
+    /// false if it still reads nothing.
+    fn wait_for_reader(&mut self, cx: &mut Context<'_>, unsent: usize) -> bool {
+        let limit = self.reply_limit;
+        if unsent < limit {
+            self.stall_timer = None;
+            return true;
+        }
+        let is_last_chance = limit > REPLY_BYTES;
+        let timeout = if is_last_chance { STALL_TIMEOUT } else { SEND_BLOCKED_AFTER };
+        let sent = self.pipeline.borrow().sent();
+        let (before, timer) = self.stall_timer.get_or_insert_with(|| (sent, Box::pin(sleep(timeout))));
+        if sent > *before {
+            *before = sent;
+            timer.as_mut().reset(Instant::now() + timeout);
+        }
+        if timer.as_mut().poll(cx).is_pending() {
+            return true;
+        }
+        self.stall_timer = None;
+        if !is_last_chance {
+            self.reply_limit = unsent + self.output_limit;
+            self.pipeline.borrow_mut().encode_more(unsent + self.output_limit);
+        }
+        !is_last_chance
+    }
+
+    /// Runs the buffered commands up to the in-flight limits. Returns true if a limit stopped it, so that
+    /// more may remain.
+    fn run_commands(&mut self) -> bool {
+        if self.input.unparsed.is_empty() && !self.dispatch.has_deferred() {
+            return false;
+        }
+        if self.reading_ended.is_some_and(|end| end == CloseReason::Protocol) {
+            return false;
+        }
+        self.dispatch.host.note_input(self.input.unparsed.len());
+        let mut stopped = false;
+        while !stopped && (self.dispatch.has_deferred() || !self.input.unparsed.is_empty()) {
+            match self.dispatch.run_next(&mut self.decoder, &mut self.input.unparsed, &*self.worker) {
+                Progress::Ran => {
+                    self.input.on_command();
+                    stopped = self.has_published_enough();
+                }
+                Progress::NeedsInput => break,
+                Progress::Stopped => stopped = true,
+                Progress::Malformed => {
+                    self.input.unparsed.clear();
+                    self.reading_ended = Some(CloseReason::Protocol);
+                    break;
+                }
+            }
+        }
+        if self.dispatch.is_closing() {
+            self.input.unparsed.clear();
+            self.reading_ended.get_or_insert(CloseReason::Done);
+        }
+        self.input.are_commands_kept = self.dispatch.transaction().is_open() || self.dispatch.is_blocked();
+        self.input.shrink();
+        self.dispatch.end_turn();
+        if !self.input.unparsed.is_empty() {
+            self.dispatch.host.mark_active();
+        }
+        self.dispatch.host.note_input(self.input.unparsed.len());
+        stopped
+    }
+
+    /// Reads through the worker's scratch buffer into an allocation of exactly the right size. Idle
+    /// connections then hold little, commands in flight hold no more than they need, and reads avoid fresh
+    /// memory from the system, which costs more than the copy.
+    fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<std::io::Result<usize>> {
+        let count = if self.input.unparsed.len() < LONG_REQUEST_BYTES {
+            let mut scratch = self.dispatch.host.scratch();
+            let mut buf = ReadBuf::new(&mut scratch);
+            ready!(self.client.transfer(|| Pin::new(&mut self.socket).poll_read(cx, &mut buf)))?;
+            self.input.append(buf.filled());
+            buf.filled().len()
+        } else {
+            self.input.reserve();
+            let read = pin!(self.socket.read_buf(&mut self.input.unparsed));
+            ready!(self.client.transfer(|| read.poll(cx)))?
+        };
+        self.dispatch.host.context().stats.client_bytes_in.add(count as u64);
+        self.received_bytes += count as u64;
+        Poll::Ready(Ok(count))
+    }
+}

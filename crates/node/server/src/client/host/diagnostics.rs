@@ -1,0 +1,177 @@
+//! Counts and times a connection's commands as they pass through dispatch.
+
+use bytes::Bytes;
+use consort_data::Command;
+use consort_data::registry::Kind;
+use consort_process::clock::wall_clock_ms;
+use consort_resp::{Limits, Value};
+use consort_session::dispatch::Diagnostics;
+use consort_session::read_run::Answered;
+use consort_session::short_path::Taken;
+use consort_session::transaction::Transaction;
+use consort_state::diagnostics::CommandId;
+use consort_state::monitor;
+use consort_state::traffic::{Class, Row};
+
+use super::ServerHost;
+use crate::worker::audited::Audited;
+use crate::worker::recorder::Invocation;
+
+impl Diagnostics for ServerHost {
+    type Row = Row;
+
+    fn rows(&self) -> impl Fn(&[u8]) -> Row + use<> {
+        let rows = self.worker.traffic_rows.borrow().clone();
+        move |key| rows.of(|| Some(key))
+    }
+
+    fn end_turn(&mut self, commands: u64) {
+        if commands > 0 {
+            self.context().stats.commands.add(commands);
+        }
+    }
+
+    fn on_command(&mut self, command: &'static Command, arguments: &[Bytes], now_ms: u64) {
+        let id = CommandId::of(command, arguments);
+        self.session.touch(id, now_ms);
+        let mut invocation = Invocation::new(id, arguments, self.command_started);
+        if self.picks_any(1) {
+            invocation.sampled = self.pick_command(arguments);
+        }
+        self.pipeline.borrow_mut().invocation = Some(invocation);
+    }
+
+    fn monitor_line(&self, database: u16, command: &'static Command, arguments: &[Bytes]) -> Option<String> {
+        monitor::line(wall_clock_ms(), (database, &self.session.client.peer.to_string()), command, arguments)
+    }
+
+    fn on_admitted(
+        &self,
+        transaction: &Transaction,
+        command: &'static Command,
+        arguments: &[Bytes],
+        now_ms: u64,
+    ) {
+        self.sample(transaction, command, arguments, now_ms);
+        let Some(invocation) = &mut self.pipeline.borrow_mut().invocation else { return };
+        if let Some(sampled) = &mut invocation.sampled {
+            self.pick_keys(sampled, transaction, command, arguments);
+        }
+        // A queued command is recorded at `EXEC`.
+        if invocation.is_audited() && !transaction.is_open() {
+            invocation.audited = self.audited([(command, arguments)].into_iter());
+        }
+    }
+
+    fn on_routed(&self, command: &Command, arguments: &[Bytes]) {
+        let class = match command.kind {
+            _ if command.numkeys > 0 && consort_data::script::is_script_command(command) => Class::Script,
+            Kind::Write => Class::Write,
+            Kind::Read | Kind::Server => Class::Read,
+        };
+        let row = match command.has_keys() || command.resolve(arguments).has_keys() {
+            true => self.worker.traffic_rows.borrow().of(|| first_key(command, arguments)),
+            false => Row::default(),
+        };
+        self.classify(class, row);
+    }
+
+    fn on_exec(&self, transaction: &Transaction) {
+        if let Some(invocation) = &mut self.pipeline.borrow_mut().invocation {
+            let queued = transaction.queued_commands();
+            invocation.queued =
+                queued.map(|(command, arguments)| CommandId::of(command, arguments)).collect();
+            if invocation.queued.iter().any(|command| command.is_audited()) {
+                invocation.audited = self.audited(transaction.queued_commands());
+            }
+        }
+    }
+
+    fn on_transaction_routed(&self, commands: &[(&'static Command, Vec<Bytes>)]) {
+        let key = || commands.iter().find_map(|(command, arguments)| first_key(command, arguments));
+        self.classify(Class::Transaction, self.worker.traffic_rows.borrow().of(key));
+    }
+
+    fn on_answer(&mut self, reply: &Value, has_run: bool) {
+        let mut pipeline = self.pipeline.borrow_mut();
+        let Some(invocation) = pipeline.invocation.take() else { return };
+        let Some(recorder) = &mut pipeline.sink.recorder else { return };
+        recorder.add(invocation, reply, has_run, None);
+        self.command_started = recorder.flush().unwrap_or(self.command_started);
+    }
+
+    fn on_reads_sent(&mut self) {
+        self.reads_started = self.command_started;
+    }
+
+    #[inline]
+    fn on_reads_answered(&self, reads: Answered<'_>, replies: &[u8]) {
+        self.reads_in_turn.update(|count| count + reads.0.len() as u32);
+        if self.picks_any(reads.0.len()) {
+            self.pick_reads(reads, replies);
+        }
+    }
+
+    fn on_short_path(
+        &mut self,
+        (command, taken, row): (&'static Command, Taken, Row),
+        were_sent: bool,
+        limits: &Limits,
+        now_ms: u64,
+    ) {
+        self.sample_taken(command, &taken, limits, now_ms);
+        if !command.is_read() && self.picks_any(taken.count) {
+            self.pick_sets(&taken, limits);
+        }
+        let id = CommandId::of(command, &[]);
+        self.session.touch(id, now_ms);
+        self.session.record_served();
+        let started = if were_sent { self.reads_started } else { self.command_started };
+        let mut invocation = Invocation::of_many(id, taken, started);
+        (invocation.class, invocation.row) =
+            (if command.is_read() { Class::Read } else { Class::Write }, row);
+        let mut pipeline = self.pipeline.borrow_mut();
+        if !command.is_read() {
+            pipeline.invocation = Some(invocation);
+        } else if let Some(recorder) = &mut pipeline.sink.recorder {
+            recorder.add(invocation, &Value::Null, true, Some(false));
+            recorder.flush();
+        }
+    }
+
+    fn on_error(&self, text: &str) {
+        self.context().stats.error(text);
+    }
+
+    fn on_protocol_error(&self) {
+        self.context().stats.protocol_errors.add(1);
+    }
+
+    fn on_http(&self) {
+        tracing::warn!(peer = %self.session.client.peer, "closed a connection that sent HTTP: possible cross-protocol attack");
+    }
+}
+
+impl ServerHost {
+    fn audited<'a>(
+        &self,
+        commands: impl Iterator<Item = (&'static Command, &'a [Bytes])>,
+    ) -> Option<Box<Audited>> {
+        Audited::of(commands, (&self.session.client, self.session.database()), self.context())
+    }
+
+    /// Sets the latency histogram that counts the command being dispatched.
+    fn classify(&self, class: Class, row: Row) {
+        if let Some(invocation) = &mut self.pipeline.borrow_mut().invocation {
+            (invocation.class, invocation.row) = (class, row);
+        }
+    }
+}
+
+pub(super) fn first_key<'a>(command: &Command, arguments: &'a [Bytes]) -> Option<&'a [u8]> {
+    let index = match command.keys.first {
+        0 => *consort_data::route::keys_of(command, arguments).ok()?.first()?,
+        first => first as usize,
+    };
+    arguments.get(index).map(|key| &key[..])
+}

@@ -1,0 +1,155 @@
+//! Samples a connection's commands for the node's [load](consort_state::load).
+//!
+//! A command that is not picked only counts down the worker's sampling.
+
+use bytes::Bytes;
+use consort_cluster::model::sampling::sampled_key;
+use consort_data::route::keys_of;
+use consort_data::{Command, database};
+use consort_resp::{Limits, Value, peek_request};
+use consort_session::read_run::Answered;
+use consort_session::short_path::Taken;
+use consort_session::transaction::Transaction;
+use consort_state::diagnostics::wire_size;
+use consort_state::load::Sample;
+
+use super::ServerHost;
+use crate::worker::load::SampledCommand;
+
+impl ServerHost {
+    /// `HOTKEYS START` may ask for more samples.
+    #[inline]
+    pub(super) fn follow_sample_ratio(&self) {
+        self.worker.sampling.borrow_mut().set_max_stride(self.context().load.max_stride());
+    }
+
+    #[inline]
+    pub(super) fn picks_any(&self, commands: usize) -> bool {
+        !self.worker.sampling.borrow_mut().skips(commands)
+    }
+
+    #[inline(never)]
+    pub(super) fn pick_command(&self, arguments: &[Bytes]) -> Option<Box<SampledCommand>> {
+        let (_, weight) = self.worker.sampling.borrow_mut().pick(1).next()?;
+        Some(Box::new(SampledCommand {
+            load: self.context().load.clone(),
+            client: self.session.client.clone(),
+            keys: Vec::new(),
+            key_count: 0,
+            weight,
+            request_bytes: wire_size::of_request(arguments),
+            reply_bytes: 0,
+        }))
+    }
+
+    #[inline(never)]
+    pub(super) fn pick_keys(
+        &self,
+        sampled: &mut SampledCommand,
+        transaction: &Transaction,
+        command: &'static Command,
+        arguments: &[Bytes],
+    ) {
+        let sampling = &mut self.worker.sampling.borrow_mut();
+        let (picked, count) = match (command.name, arguments) {
+            // The queued commands were counted, but not their replies.
+            ("exec", _) => (sampling.some_keys(transaction.queued_commands().flat_map(keys)).0, 0),
+            ("idempotent", [_, _, name, ..]) => {
+                let inner = Command::lookup(name).filter(|inner| inner.check_arity(&arguments[2..]).is_ok());
+                let names = inner.into_iter().flat_map(|inner| keys((inner, &arguments[2..])));
+                let stored = |key| database::stored(self.session.database(), &database::shared_name_of(&key));
+                sampling.some_keys(names.map(stored))
+            }
+            _ => sampling.some_keys(keys((command, arguments))),
+        };
+        (sampled.keys, sampled.key_count) = (picked.iter().map(|key| sampled_key(key)).collect(), count);
+    }
+
+    #[inline(never)]
+    pub(super) fn pick_sets(&self, taken: &Taken, limits: &Limits) {
+        let (mut rest, mut next) = (&taken.requests[..], 0);
+        let mut sets = std::iter::from_fn(|| {
+            let ([name, _], length) = peek_request(rest, b"SET", limits)?;
+            rest = &rest[length..];
+            Some((name, length as u64))
+        });
+        let (client, reply_bytes) = (&self.session.client, wire_size::of_reply(&Value::OK));
+        for (index, weight) in self.worker.sampling.borrow_mut().pick(taken.count) {
+            let Some((name, request_bytes)) = sets.nth(index - next) else { return };
+            next = index + 1;
+            let keys = &[sampled_key(&database::stored_slice(self.session.database(), name))];
+            self.context().load.add_command(&Sample {
+                client,
+                keys,
+                key_count: 1,
+                weight,
+                request_bytes,
+                reply_bytes,
+            });
+        }
+    }
+
+    #[inline(never)]
+    pub(super) fn pick_reads(&self, reads: Answered<'_>, mut replies: &[u8]) {
+        let (load, client, mut next) = (&self.context().load, &self.session.client, 0);
+        let time = (self.command_started.elapsed(), self.reads_in_turn.get());
+        let mut sizes = std::iter::from_fn(|| skip_reply(&mut replies));
+        for (index, weight) in self.worker.sampling.borrow_mut().pick(reads.0.len()) {
+            let (read, arguments) = (&reads.0[index], &reads.1[reads.0[index].arguments.clone()]);
+            let keys = &Vec::from_iter(arguments[1..=read.key_count].iter().map(|key| sampled_key(key)));
+            let reply_bytes = sizes.nth(index - next).unwrap_or(0);
+            next = index + 1;
+            let (key_count, request_bytes) = (keys.len() as u64, wire_size::of_request(arguments));
+            load.add_command(&Sample { client, keys, key_count, weight, request_bytes, reply_bytes });
+            let row = self.worker.traffic_rows.borrow().of(|| Some(&keys.first()?.1));
+            load.add_read_in_place((row, keys), time, weight);
+        }
+    }
+}
+
+fn keys((command, arguments): (&'static Command, &[Bytes])) -> impl Iterator<Item = Bytes> {
+    keys_of(command, arguments)
+        .unwrap_or_default()
+        .into_iter()
+        .filter_map(|index| arguments.get(index).cloned())
+}
+
+/// Returns the length of the first encoded reply.
+fn skip_reply(replies: &mut &[u8]) -> Option<u64> {
+    let (before, mut missing) = (replies.len(), 1);
+    while missing > 0 {
+        let line = replies.split_off(..=replies.iter().position(|byte| *byte == b'\n')?)?;
+        let digits = line[1..].iter().take_while(|byte| byte.is_ascii_digit());
+        let length = || digits.fold(0, |length, digit| length * 10 + usize::from(digit - b'0'));
+        match line {
+            [_, b'-', ..] => {}
+            [b'$' | b'=', ..] => *replies = replies.get(length() + 2..)?,
+            [b'*' | b'~', ..] => missing += length(),
+            [b'%', ..] => missing += 2 * length(),
+            _ => {}
+        }
+        missing -= 1;
+    }
+    Some((before - replies.len()) as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::BytesMut;
+    use consort_resp::Protocol;
+
+    use super::*;
+
+    #[test]
+    fn replies_are_measured_without_decoding() {
+        let scalars = vec![Value::Null, Value::NullArray, Value::bulk("$1\r\n"), Value::Integer(i64::MAX)];
+        let nested = Value::Map(vec![(Value::Double(-1.5), Value::Set(scalars.clone()))]);
+        for protocol in [Protocol::Resp2, Protocol::Resp3] {
+            for value in scalars.iter().chain([&nested, &Value::Array(Vec::new())]) {
+                let mut twice = BytesMut::new();
+                (0..2).for_each(|_| consort_resp::encode(value, protocol, &mut twice));
+                assert_eq!(skip_reply(&mut &twice[..]), Some(twice.len() as u64 / 2), "{value:?}");
+            }
+        }
+    }
+}

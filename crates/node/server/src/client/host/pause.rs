@@ -1,0 +1,147 @@
+//! Holds back commands during `CLIENT PAUSE`, and during the switch of a keyspace move.
+
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use consort_cluster::model::keyspace_move::MovingKeys;
+use consort_cluster::model::request::Reply;
+use consort_data::registry::Kind;
+use consort_data::{Command, script};
+use consort_resp::Value;
+use consort_session::dispatch::Scripts;
+use consort_state::acl;
+use consort_state::load::Times;
+use consort_state::pause::Paused;
+
+use super::Dispatch;
+use super::diagnostics::first_key;
+
+/// How often a paused command checks whether its client has gone or the node is stopping.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Returns whether it has taken the command.
+#[inline]
+pub(super) fn hold(
+    dispatch: &mut Dispatch,
+    command: &'static Command,
+    arguments: &mut Vec<Bytes>,
+    now_ms: u64,
+) -> bool {
+    let host = &dispatch.host;
+    if host
+        .context()
+        .pause
+        .current(now_ms)
+        .is_some_and(|paused| is_paused(dispatch, paused, command, arguments))
+    {
+        wait_for_pause(dispatch, command, std::mem::take(arguments));
+    } else if host.worker.paused_keys().is_some_and(|moving| uses_keys(dispatch, &moving, command, arguments))
+    {
+        wait_for_switch(dispatch, command, std::mem::take(arguments));
+    } else {
+        return false;
+    }
+    true
+}
+
+/// Malformed commands get their error at once. Queued commands wait at `EXEC`.
+fn is_paused(dispatch: &Dispatch, paused: Paused, command: &'static Command, arguments: &[Bytes]) -> bool {
+    let is_exempt = command.check_arity(arguments).is_err()
+        || matches!(command.resolve(arguments).name, "client|unpause" | "auth" | "hello")
+        || !dispatch.host.session.authenticated
+        || dispatch.host.session.client.names().user == acl::INTERNAL_USER;
+    match (paused, command.name) {
+        _ if is_exempt => false,
+        (Paused::All, _) => true,
+        (Paused::Writes, "exec") => dispatch
+            .transaction()
+            .expanded_commands()
+            .any(|(command, arguments)| may_write(command, arguments)),
+        (Paused::Writes, _) if dispatch.transaction().is_open() => false,
+        (Paused::Writes, _) => {
+            let mut arguments = arguments.to_vec();
+            dispatch
+                .host
+                .expand_script(command, &mut arguments)
+                .is_ok_and(|command| may_write(command, &arguments))
+        }
+    }
+}
+
+/// Whether the command would send a request for the moving keys.
+fn uses_keys(
+    dispatch: &Dispatch,
+    moving: &MovingKeys,
+    command: &'static Command,
+    arguments: &[Bytes],
+) -> bool {
+    let concerns = |(command, arguments): (&Command, &[Bytes])| {
+        command.resolve(arguments).kind != Kind::Server && moving.concerns_command(command, arguments)
+    };
+    match command.name {
+        _ if command.check_arity(arguments).is_err() || !dispatch.host.session.authenticated => false,
+        "exec" => {
+            dispatch.transaction().watches() > 0 || dispatch.transaction().expanded_commands().any(concerns)
+        }
+        _ if dispatch.transaction().is_open() => false,
+        "watch" | "idempotent" | "migrate" | "evalsha" | "evalsha_ro" | "fcall" | "fcall_ro" => true,
+        _ => concerns((command, arguments)),
+    }
+}
+
+/// Returns a function that adds the time until then to the keyspace's latency. As in Redis, the slow log and
+/// the command statistics leave it out.
+fn time_wait(dispatch: &Dispatch, command: &'static Command, arguments: &[Bytes]) -> impl FnOnce() + use<> {
+    let (worker, began) = (dispatch.host.worker.clone(), Instant::now());
+    let queued = dispatch.transaction().queued_commands();
+    let key = queued.chain([(command, arguments)]).find_map(|(command, words)| first_key(command, words));
+    let is_write = !command.is_read() || script::is_script_command(command);
+    let kind = key.map(|key| (worker.traffic_rows.borrow().of(|| Some(key)), is_write));
+    move || {
+        let Some(kind) = kind else { return };
+        let waiting = began.elapsed().as_secs_f64();
+        worker.node.context.load.add_times(kind, &Times { total: waiting, waiting, ..Times::default() });
+    }
+}
+
+fn wait_for_switch(dispatch: &mut Dispatch, command: &'static Command, arguments: Vec<Bytes>) {
+    let record_wait = time_wait(dispatch, command, &arguments);
+    let (slot, worker, pipeline) =
+        (dispatch.hold(arguments), dispatch.host.worker.clone(), dispatch.host.pipeline.clone());
+    tokio::task::spawn_local(async move {
+        worker.await_switch().await;
+        record_wait();
+        pipeline.borrow_mut().complete(slot, 0, Reply::Done(Value::Null));
+    });
+}
+
+fn wait_for_pause(dispatch: &mut Dispatch, command: &'static Command, arguments: Vec<Bytes>) {
+    let record_wait = time_wait(dispatch, command, &arguments);
+    let slot = dispatch.hold(arguments);
+    let (worker, client, pipeline) =
+        (dispatch.host.worker.clone(), dispatch.host.session.client.clone(), dispatch.host.pipeline.clone());
+    client.paused.store(true, Ordering::Relaxed);
+    dispatch.set_blocked();
+    tokio::task::spawn_local(async move {
+        while !worker.node.context.pause.wait(CHECK_INTERVAL).await {
+            if worker.is_draining() || pipeline.borrow().is_abandoned() {
+                return client.kill();
+            }
+        }
+        client.paused.store(false, Ordering::Relaxed);
+        record_wait();
+        pipeline.borrow_mut().complete(slot, 0, Reply::Done(Value::Null));
+    });
+}
+
+/// As in Redis, this includes everything that may be replicated, such as `PUBLISH`.
+fn may_write(command: &Command, arguments: &[Bytes]) -> bool {
+    let row = command.resolve(arguments);
+    match row.name {
+        "eval" => !script::declares_no_writes(&arguments[1]),
+        "eval_ro" => false,
+        "publish" | "spublish" | "pfcount" | "idempotent" => true,
+        _ => row.kind == Kind::Write || row.has_flag("write"),
+    }
+}

@@ -1,0 +1,190 @@
+//! Prepares scripts for the leader of their keys, which has neither the script's digest nor the calling user.
+
+use std::cell::Cell;
+use std::time::Instant;
+
+use bytes::Bytes;
+use consort_admin::command::denial_message;
+use consort_cluster::catalogue::Catalogue;
+use consort_cluster::model::refusal::Refusal;
+use consort_cluster::model::request::Reply;
+use consort_cluster::model::version::Version;
+use consort_data::script::{ReportRequest, ScriptEnvelope, UserPermissions};
+use consort_data::{Command, script};
+use consort_process::clock::wall_clock_ms;
+use consort_resp::{ErrorCode, Value};
+use consort_session::dispatch::Scripts;
+use consort_session::tracking::TrackingState;
+use consort_state::acl::Denied;
+use consort_state::functions::Edit;
+use consort_state::load::Times;
+
+use super::actions::reply_with;
+use super::diagnostics::first_key;
+use super::{Dispatch, ServerHost};
+use crate::ops::catalogue::{change_catalogue, wait_until_applied};
+use crate::ops::error::OpError;
+use crate::peer::script_exchange;
+use crate::peer::script_exchange::Request;
+use crate::worker::Worker;
+use crate::worker::recorder::ReportedScripts;
+
+/// Changes the function libraries and waits until all reachable nodes have them, because a client may call a
+/// function through any node.
+pub(super) async fn change_libraries(worker: &Worker, edit: Edit) -> Result<Value, OpError> {
+    let (reply, functions) = (Cell::new(Value::OK), worker.node.context.functions.clone());
+    let usage = worker.node.context.memory.usage();
+    if usage.is_full() && matches!(edit, Edit::Load { .. } | Edit::Restore { .. }) {
+        return Err(Refusal::new(
+            ErrorCode::OutOfMemory,
+            "command not allowed when used memory > 'maxmemory'.",
+        )
+        .into());
+    }
+    let build = |catalogue: &Catalogue| {
+        let (build, edit_reply) = edit.change(catalogue, &functions)?;
+        reply.set(edit_reply);
+        Ok(build)
+    };
+    let catalogue = change_catalogue(worker, &build).await?;
+    wait_until_applied(worker, catalogue.epoch).await;
+    functions.acknowledge(&edit);
+    Ok(reply.into_inner())
+}
+
+pub(super) fn broadcast(dispatch: &mut Dispatch, update: Request, reply: Value) {
+    let worker = dispatch.host.worker.clone();
+    let Request::Kill(kind) = update else {
+        return reply_with(dispatch, async move {
+            script_exchange::broadcast(&*worker, update).await;
+            Reply::Done(reply)
+        });
+    };
+    let local = worker.node.context.long_scripts.kill_next(kind);
+    reply_with(dispatch, async move {
+        let has_killed = script_exchange::kill(&*worker, kind, &local).await;
+        Reply::Done(if has_killed { Value::OK } else { reply })
+    });
+}
+
+fn digests_in(arguments: &[Bytes]) -> &[Bytes] {
+    let is = |word: &Bytes, name: &str| word.eq_ignore_ascii_case(name.as_bytes());
+    let command = match arguments {
+        [name, _token, command @ ..] if is(name, "idempotent") => command,
+        _ => arguments,
+    };
+    match command {
+        [name, _, ..] if is(name, "evalsha") || is(name, "evalsha_ro") => &command[1..2],
+        [name, verb, digests @ ..] if is(name, "script") && is(verb, "exists") => digests,
+        _ => &[],
+    }
+}
+
+/// Holds back a command while the scripts that it names and this node lacks are fetched from other nodes.
+/// Returns whether it has taken the command.
+pub(super) fn fetch(dispatch: &mut Dispatch, arguments: &mut Vec<Bytes>) -> bool {
+    let digests = digests_in(arguments);
+    let context = dispatch.host.context();
+    let must_fetch = digests.iter().any(|digest| context.scripts.lacks(digest))
+        && dispatch.host.session.authenticated
+        && dispatch.host.worker.busy_error().is_none()
+        && script_exchange::is_enabled(context);
+    if !must_fetch {
+        return false;
+    }
+    let (worker, pipeline, digests) =
+        (dispatch.host.worker.clone(), dispatch.host.pipeline.clone(), digests.to_vec());
+    let slot = dispatch.hold(std::mem::take(arguments));
+    tokio::task::spawn_local(async move {
+        script_exchange::fetch(&*worker, &digests).await;
+        pipeline.borrow_mut().complete(slot, 0, Reply::Done(Value::Null));
+    });
+    true
+}
+
+impl Scripts for ServerHost {
+    fn expand_script(
+        &self,
+        command: &'static Command,
+        arguments: &mut Vec<Bytes>,
+    ) -> Result<&'static Command, Value> {
+        if command.group != "scripting" {
+            return Ok(command);
+        }
+        let called = command.name;
+        let command = match command.name {
+            "fcall" | "fcall_ro" => self.context().functions.expand(command, arguments)?,
+            _ => self.context().scripts.resolve_sha(command, arguments)?,
+        };
+        let user = &self.session.user;
+        let is_limited = script::is_script_command(command) && !user.is_unlimited();
+        if is_limited && self.is_version_1() && !user.permits_script(command, arguments) {
+            let user = self.session.client.names().user;
+            return Err(Value::error(denial_message(&Denied::Command(called), &user)));
+        }
+        // The dry run needs the permissions for `redis.acl_check_cmd`.
+        let needs_permissions = is_limited && arguments[2] == "0";
+        if needs_permissions {
+            self.attach_key_rules(command, arguments);
+        }
+        // Only a dry run asks for a seed.
+        let mut began = None;
+        script::infer_key(command, arguments, wall_clock_ms(), || {
+            began = Some(Instant::now());
+            consort_process::random::number()
+        })?;
+        if let Some(began) = began {
+            let row = self.worker.traffic_rows.borrow().of(|| first_key(command, arguments));
+            let times = Times { executing: began.elapsed().as_secs_f64(), ..Times::default() };
+            self.context().load.add_times((row, true), &times);
+        }
+        if needs_permissions {
+            // They may change before the script is sent, and must not affect an idempotency token.
+            let envelope = ScriptEnvelope::decode(&arguments[1]);
+            arguments[1] = ScriptEnvelope { rules: None, user: None, ..envelope }.encode();
+        }
+        Ok(command)
+    }
+
+    fn request_report(&self, command: &Command, arguments: &mut [Bytes], index: Option<usize>) {
+        if !script::is_script_command(command) || self.is_version_1() {
+            return;
+        }
+        let (context, mut pipeline) = (self.context(), self.pipeline.borrow_mut());
+        let Some(invocation) = &mut pipeline.invocation else { return };
+        let keys = self.session.state.tracking.as_ref().is_some_and(TrackingState::tracks_reads);
+        let scripts = invocation.scripts.get_or_insert_with(|| {
+            let tracked_since = keys.then(|| context.tracking.mark());
+            Box::new(ReportedScripts {
+                indexes: Vec::new(),
+                database: self.session.database(),
+                tracked_since,
+            })
+        });
+        scripts.indexes.extend(index);
+        let report = Some(ReportRequest { keys, commands: context.channels.has_monitors() });
+        arguments[1] = ScriptEnvelope { report, ..ScriptEnvelope::decode(&arguments[1]) }.encode();
+    }
+
+    fn attach_key_rules(&self, command: &'static Command, arguments: &mut [Bytes]) {
+        let user = &self.session.user;
+        if !script::is_script_command(command) || user.is_unlimited() {
+            return;
+        }
+        let mut envelope = ScriptEnvelope::decode(&arguments[1]);
+        if self.is_version_1() {
+            envelope.rules =
+                user.rules_for_keys(command, &consort_data::route::unqualified(command, arguments));
+        } else {
+            let name = self.session.client.names().user;
+            envelope.user = Some(UserPermissions { name, selectors: user.script_selectors() });
+        }
+        arguments[1] = envelope.encode();
+    }
+}
+
+impl ServerHost {
+    fn is_version_1(&self) -> bool {
+        self.worker.placement().version < Version::V2
+    }
+}

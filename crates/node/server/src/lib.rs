@@ -1,0 +1,39 @@
+//! The server: sockets, threads and clocks.
+//!
+//! [`run`] runs a whole node, from opening its data folder to its last reply. Each folder is a layer and
+//! imports only those listed before it:
+//!
+//! | folder | contents |
+//! |---|---|
+//! | `peer` | links to other nodes, which deliver to a `Sink` |
+//! | `worker` | one shard on one thread, its log writer and the sending of replies |
+//! | `ops` | operations that span several requests or nodes |
+//! | `client` | client connections, and the host of their `consort-session` dispatch |
+//! | `node` | startup, shutdown, listeners and background tasks |
+#![allow(clippy::disallowed_methods)]
+
+mod client;
+mod node;
+mod ops;
+mod peer;
+mod polled;
+mod worker;
+
+pub use consort_config as config;
+pub use consort_datadir::identity::StartMode;
+pub use consort_process::aliases::standard_name;
+pub use consort_process::allocator::{CountingAllocator, set_page_release};
+pub use consort_process::fd_limit::cap_max_clients;
+pub use consort_process::log;
+pub use consort_state::audit::audit_kinds;
+pub use consort_state::cluster_events::CLUSTER_EVENT_KINDS;
+pub use consort_state::saves::BackupWriter;
+pub use consort_storage::FolderLock;
+pub use node::{Failure, Node, run};
+pub use peer::frame::frame_bytes;
+pub use peer::handshake::dialer_name;
+
+#[cfg(test)]
+#[global_allocator]
+static ALLOCATOR: consort_process::allocator::CountingAllocator =
+    consort_process::allocator::CountingAllocator(&std::alloc::System);

@@ -1,0 +1,146 @@
+//! A node's lifecycle: startup, serving and shutdown.
+//!
+//! The caller's runtime accepts connections, does housekeeping and watches the workers. Each worker has a
+//! thread for its shard and clients, a log thread and a snapshot thread. Worker 0 owns the peer sockets.
+
+mod acceptor;
+mod assignment;
+mod auto;
+mod disk_probe;
+mod history;
+mod probes;
+mod rebuild;
+mod restart;
+mod runs;
+mod scrub;
+mod secrets;
+mod startup;
+mod tasks;
+mod waiting;
+mod workers;
+
+use std::fmt;
+use std::sync::Arc;
+
+use consort_admin::http;
+use consort_config::Config;
+use consort_datadir::identity::StartMode;
+use consort_datadir::removal;
+use consort_state::saves::BackupWriter;
+use consort_state::{Fatal, Shared};
+
+use crate::node::waiting::Waiting;
+use crate::node::workers::Workers;
+use crate::peer::probe;
+
+/// The reason why a node could not start or continue. The text tells the operator what to do.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Failure(pub String);
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for Failure {}
+
+/// A handle to a running node.
+#[derive(Clone, Debug)]
+pub struct Node(Arc<Shared>);
+
+impl Node {
+    /// Applies what can change without a restart. `config` has just been read again from its sources. A part
+    /// that fails keeps its previous state, and does not keep the other parts from reloading.
+    pub fn reload(&self, config: &Config) -> Result<(), Failure> {
+        consort_process::log::set_format(&self.0.identity.name, config.log_format);
+        self.0.context.settings.set_log_filter(config.log.clone());
+        let mut problems: Vec<String> = Vec::new();
+        problems.extend(secrets::reload(&self.0.context, config));
+        if !problems.is_empty() {
+            return Err(Failure(problems.join("; ")));
+        }
+        tracing::info!(node = self.0.identity.name, "reloaded");
+        Ok(())
+    }
+}
+
+/// Runs a node until `shutdown` completes or a client sends `SHUTDOWN`, then transfers leadership and answers
+/// the requests in flight. Needs a tokio runtime with I/O and time enabled, and also starts threads of its
+/// own. `on_ready` is called once all ports are open.
+///
+/// With `auto`, a node whose data folder is damaged or rejected executes the process's command line again.
+pub async fn run(
+    config: Config,
+    start: StartMode,
+    backup_writer: BackupWriter,
+    on_ready: impl FnOnce(Node),
+    shutdown: impl Future<Output = ()>,
+) -> Result<(), Failure> {
+    let mut shutdown = std::pin::pin!(shutdown);
+    consort_process::allocator::disable_huge_pages();
+    consort_datadir::permissions::restrict_if_empty(&config.data);
+    let restarts = config.auto && matches!(start, StartMode::Normal | StartMode::Join(_));
+    let open = async {
+        let waiting = Waiting::default();
+        let admin = if config.auto { waiting.begin(&config).await? } else { None };
+        Ok((startup::open(&config, start, &waiting).await?, admin))
+    };
+    let (opened, early_admin) = tokio::select! {
+        opened = open => opened.map_err(Failure)?,
+        () = &mut shutdown => return Ok(()),
+    };
+    let clients = acceptor::listen(&config.listen_client, "listen.client").await.map_err(Failure)?;
+    let peers = acceptor::listen(&config.listen_peer, "listen.peer").await.map_err(Failure)?;
+    let sentinel = match config.listen_sentinel() {
+        Some(address) => Some(acceptor::listen(&address, "sentinel.port_offset").await.map_err(Failure)?),
+        None => None,
+    };
+    let node = Arc::new(Shared::new(config, opened));
+    node.context.saves.writer.get_or_init(|| backup_writer);
+    let history = history::HistoryWriter::start(&node);
+    let started = Workers::start(&node).await;
+    // A folder that has just been rebuilt is not rebuilt again.
+    if let Some(damage) = node.damage_at_start.get().filter(|_| restarts && restart::damage().is_none()) {
+        restart::execute(Some(damage));
+    }
+    let mut workers = started.map_err(Failure)?;
+    let scrubber = scrub::start(&node, workers.logs()).map_err(Failure)?;
+    let recorder = runs::Recorder::start(&node).map_err(Failure)?;
+    early_admin.into_iter().for_each(http::AdminServer::stop);
+    http::start(&node.context).map_err(|error| Failure(error.into()))?;
+    tracing::info!(node = node.identity.name, clients = %node.context.config.listen_client, "ready");
+    on_ready(Node(node.clone()));
+    let watchdog = workers.watchdog();
+    let serve = async {
+        tokio::join!(
+            watchdog,
+            recorder.watch(),
+            acceptor::accept(&node, &mut workers, &clients, &peers),
+            acceptor::accept_sentinel_clients(&node, sentinel),
+            acceptor::run_housekeeping(&node),
+            secrets::watch(&node),
+            probe::announce(&node),
+            rebuild::watch(&node)
+        )
+    };
+    tokio::select! {
+        _ = serve => {}
+        () = &mut shutdown => {}
+        () = node.stop_requested() => {}
+        Fatal { reason, is_removed } = node.failure() => {
+            if is_removed {
+                removal::record(&node.context.config.data, node.identity.node());
+            }
+            runs::on_failure(&node, restarts);
+            return Err(Failure(reason));
+        }
+    }
+    drop((clients, peers, scrubber));
+    workers.stop().await.map_err(Failure)?;
+    if let Err(reason) = recorder.flush() {
+        tracing::warn!(reason, "outdated data folders may go undetected");
+    }
+    history.stop(&node.context).await;
+    Ok(())
+}

@@ -1,0 +1,85 @@
+//! `SAVE` and `BGSAVE`: feeds a backup stream to the binary's writer, and records the outcome.
+
+use std::rc::Rc;
+
+use consort_admin::operation::Start;
+use consort_cluster::backup::Checkpoint;
+use consort_cluster::catalogue::{Catalogue, Change};
+use consort_cluster::model::refusal::Refusal;
+use consort_process::clock::wall_clock_ms;
+use consort_resp::Value;
+use tokio::sync::{mpsc, oneshot};
+
+use crate::ops::backup::Stream;
+use crate::ops::catalogue::change_catalogue;
+use crate::ops::error::OpError;
+use crate::worker::Worker;
+
+pub async fn run(worker: Rc<Worker>, in_background: bool) -> Result<Value, OpError> {
+    if !worker.node.context.saves.begin() {
+        return Err(Refusal::generic("Background save already in progress").into());
+    }
+    // As a task, the save is completed even if its client disconnects.
+    let task = tokio::task::spawn_local(async move {
+        let saved = write(&worker).await;
+        match &saved {
+            Ok((location, _)) => tracing::info!(location, "saved a backup"),
+            Err(reason) => tracing::error!(reason = reason.to_string(), "the backup failed"),
+        }
+        record(&worker, saved.as_ref().ok().map(|(_, time_ms)| *time_ms)).await;
+        saved
+    });
+    match in_background {
+        true => Ok(Value::Simple("Background saving started".into())),
+        false => task.await.map_err(|_| OpError::unknown("this node is stopping"))?.map(|_| Value::OK),
+    }
+}
+
+async fn write(worker: &Rc<Worker>) -> Result<(String, u64), OpError> {
+    let context = &worker.node.context;
+    let (writer, config) = (*context.saves.writer.get().expect("set at startup"), context.config.clone());
+    let stream = Stream::start(worker, Start::Plain).await?;
+    let ((batches, receiver), (done, written)) = (mpsc::channel(1), oneshot::channel());
+    std::thread::Builder::new()
+        .name("backup".into())
+        .spawn(move || done.send(writer(&config, receiver)))
+        .map_err(|error| Refusal::generic(format!("cannot start the backup's thread: {error}")))?;
+    let streamed = async move {
+        loop {
+            let mut batch = stream.next().await?;
+            let cut = batch.cut.clone();
+            // Nothing continues from this checkpoint. It only identifies the cluster.
+            let catalogue = cut.as_ref().and_then(|_| context.cluster.state().catalogue.clone());
+            batch.checkpoint = catalogue.map(|catalogue| Checkpoint::new(&catalogue).encode());
+            if let Some(cut) = cut.as_ref().filter(|cut| !cut.missing.is_empty()) {
+                let nodes = cut.missing.join(", ");
+                tracing::warn!(nodes, "the backup lacks any writes that only these unreachable nodes hold");
+            }
+            if batches.send(batch).await.is_err() || cut.is_some() {
+                return Ok::<(), OpError>(());
+            }
+        }
+    }
+    .await;
+    // The writer is awaited in any case, since it deletes what it has stored of a broken stream.
+    let written = written.await.unwrap_or_else(|_| Err("its thread panicked".into()));
+    streamed?;
+    Ok(written.map_err(|reason| {
+        Refusal::generic(format!("the backup failed: {}", consort_resp::Printable(&reason)))
+    })?)
+}
+
+async fn record(worker: &Worker, saved_ms: Option<u64>) {
+    let change = |catalogue: &Catalogue| {
+        Ok(Change::LastBackup(catalogue.last_backup.after(saved_ms, wall_clock_ms())))
+    };
+    if let Err(reason) = change_catalogue(worker, &change).await {
+        tracing::warn!(
+            reason = reason.to_string(),
+            "cannot record the backup's outcome; only this node reports it"
+        );
+    }
+    let context = &worker.node.context;
+    context.saves.on_backup(saved_ms.unwrap_or(0), &context.stats);
+    context.saves.end(saved_ms, &context.cluster.state());
+}

@@ -1,0 +1,158 @@
+//! The joining node's side of `--join` and `--rebuild`. The member's side is `ops::admit`.
+
+use std::time::Duration;
+
+use consort_cluster::Version;
+use consort_config::{Address, Config};
+use consort_datadir::format::{finish_format, has_data};
+use consort_datadir::identity::Identity;
+use consort_datadir::rebuild;
+use consort_datadir::roster::Roster;
+use consort_process::clock::wall_clock_ms;
+use consort_process::denial::{Denial, DenialKind};
+use consort_process::random;
+use consort_raft::HardState;
+use consort_types::{CATALOGUE, NodeId};
+
+use crate::peer::handshake::{JoinRequest, Joined, Rebuilds, Rejection};
+use crate::peer::{handshake, link};
+
+const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// Allows for the catalogue electing a leader.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Creates an identity and has the cluster admit it, as a new node or in place of its former self.
+pub async fn join_cluster(
+    config: &Config,
+    roster: &Roster,
+    found: Option<Identity>,
+    seed: Option<Address>,
+    kind: Rebuilds,
+) -> Result<Identity, String> {
+    let rebuilds = kind != Rebuilds::No;
+    let others = || config.other_founders().map(|node| node.peer.clone());
+    let peer = roster.content().nodes.into_iter().filter(|(name, _)| *name != config.node);
+    let peer: Vec<Address> = peer.filter_map(|(_, peer)| Address::parse(&peer.peer)).collect();
+    let seeds: Vec<Address> = seed.into_iter().chain(peer).chain(others()).collect();
+    if seeds.is_empty() {
+        let text =
+            "--rebuild fetches everything from the other nodes, and none is known: name one with --join";
+        return Err(text.into());
+    }
+    if let Some(found) = &found {
+        found.check(config)?;
+    }
+    let has_old_files = rebuilds && has_data(config) && found.as_ref().is_none_or(|found| !found.rebuilding);
+    if has_old_files {
+        rebuild::check_replicated(&config.data)?;
+    }
+    // Resume an interrupted attempt, because its identity may already have been admitted.
+    let pending = match found.clone().filter(|found| found.rebuilding && found.joined) {
+        Some(pending) => Some(pending),
+        None => match Identity::load_pending(&config.data) {
+            Err(reason) if !rebuilds => return Err(reason.into()),
+            attempt => attempt.ok().flatten().filter(|attempt| attempt.check(config).is_ok()),
+        },
+    };
+    let mut is_resumed = pending.is_some();
+    let new_identity = || new_identity(config, found.as_ref().map_or(0, |found| found.created_ms));
+    let mut identity = pending.unwrap_or_else(new_identity);
+    let kind = if kind == Rebuilds::Kept && !has_data(config) { Rebuilds::Lost } else { kind };
+    let joined = loop {
+        identity.save_pending(&config.data)?;
+        match request_admission(config, &seeds, &request(config, &identity, kind)).await {
+            // The node stopped after withdrawing this request, but before deleting its file.
+            Err((_, denial)) if rebuilds && is_resumed && denial.kind == DenialKind::RetiredId => {
+                tracing::info!("the earlier request was withdrawn; asking again under a new id");
+                (identity, is_resumed) = (new_identity(), false);
+            }
+            Err((seed, denial)) => {
+                return Err(format!("the member at {seed} refused to admit this node: {denial}"));
+            }
+            Ok(joined) => break joined,
+        }
+    };
+    if has_old_files {
+        rebuild::set_aside(&config.data, identity.node);
+    }
+    finish(config, roster, identity, joined)
+}
+
+/// An unfinished identity with a random id, created later than `after_ms`.
+pub fn new_identity(config: &Config, after_ms: u64) -> Identity {
+    let (id, created_ms) = (NodeId(random::number().max(1)), wall_clock_ms().max(after_ms + 1));
+    Identity { joined: true, rebuilding: true, ..Identity::new(config, id, created_ms) }
+}
+
+pub fn request(config: &Config, identity: &Identity, rebuilds: Rebuilds) -> JoinRequest {
+    let myself = config.myself();
+    JoinRequest {
+        cluster: config.cluster.clone(),
+        name: config.node.clone(),
+        node: identity.node,
+        format: identity.format,
+        client: myself.client.to_string(),
+        peer: myself.peer.to_string(),
+        zone: config.own_zone().into(),
+        weight: myself.weight,
+        newest: Version::NEWEST,
+        rebuilds,
+    }
+}
+
+/// Formats the folder of an admitted node.
+pub fn finish(
+    config: &Config,
+    roster: &Roster,
+    mut identity: Identity,
+    Joined { layout, members, version }: Joined,
+) -> Result<Identity, String> {
+    identity = identity.with_cluster_version(version);
+    identity.partitions = layout.partitions;
+    identity.replication_factor = layout.replication_factor;
+    identity.nodes = layout.nodes;
+    identity.save(&config.data)?;
+    Identity::remove_pending(&config.data);
+    roster.replace(members)?;
+    let id = format!("{:016x}", identity.node);
+    tracing::info!(node = config.node, id, "joined the cluster");
+    finish_format(config, identity, vec![(CATALOGUE, HardState::default().after_drop())])
+        .map_err(String::from)
+}
+
+/// Tries the seeds in turn until one admits this node or refuses it permanently.
+async fn request_admission(
+    config: &Config,
+    seeds: &[Address],
+    request: &JoinRequest,
+) -> Result<Joined, (Address, Denial)> {
+    loop {
+        let mut reasons = Vec::new();
+        for seed in seeds {
+            match request_join(config, seed, request.clone()).await {
+                Ok(joined) => return Ok(joined),
+                Err(Rejection::TheyRefused(denial)) if denial.kind != DenialKind::Temporary => {
+                    return Err((seed.clone(), denial));
+                }
+                Err(other) => reasons.push(format!("{seed}: {other}")),
+            }
+        }
+        tracing::warn!(reasons = reasons.join("; "), "no member has admitted this node yet");
+        tokio::time::sleep(JOIN_RETRY_INTERVAL).await;
+    }
+}
+
+pub async fn request_join(
+    config: &Config,
+    address: &Address,
+    request: JoinRequest,
+) -> Result<Joined, Rejection> {
+    let attempt = async {
+        let mut stream = link::open(address, &config.tls).await?;
+        handshake::join(&mut stream, request, &config.peer_secret).await
+    };
+    match tokio::time::timeout(JOIN_TIMEOUT, attempt).await {
+        Ok(result) => result,
+        Err(_) => Err(Rejection::Network("the join request timed out".into())),
+    }
+}

@@ -1,0 +1,181 @@
+//! Supervises the scripts that a worker runs.
+//!
+//! A script runs on the worker's thread, so no task runs meanwhile. A long script therefore stops at times
+//! to read the worker's sockets itself: first those of peers, which may kill it, and after
+//! `timing.busy_reply_threshold` also those of clients, which then get `BUSY`.
+
+use std::cell::Cell;
+use std::rc::{Rc, Weak};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use bytes::Bytes;
+use consort_cluster::Version;
+use consort_cluster::contract::Input;
+use consort_cluster::contract::wire::Message;
+use consort_cluster::model::refusal::Refusal;
+use consort_cluster::model::request::Reply;
+use consort_data::Command;
+use consort_data::script::{Abort, Host, RunningScript, set_host};
+use consort_process::clock::monotonic;
+use consort_resp::{Escaped, Value};
+use consort_session::pubsub::ChannelKind;
+use consort_shard::refuse_forward;
+use consort_state::Context;
+use consort_state::long_scripts::ScriptKind;
+
+use super::Worker;
+use super::inbox::{Accepted, Delivery};
+
+/// Peers are answered during a script after this long, or after the threshold if that is shorter.
+const LONG_SCRIPT: Duration = Duration::from_millis(100);
+/// The script runs this many times as long as it took to poll the sockets, before they are polled again.
+const RUN_PER_POLL: u32 = 10;
+
+/// Runs a server command, which belongs to a higher layer.
+type RunCommand = fn(&Context, &Command, &[Bytes]) -> Option<Value>;
+
+#[derive(Debug)]
+struct ScriptHost {
+    worker: Weak<Worker>,
+    run_command: RunCommand,
+    /// When the sockets are next polled; `None` unless a long script runs.
+    next_poll: Cell<Option<Duration>>,
+    has_warned: Cell<bool>,
+}
+
+impl Worker {
+    /// Must be called on the worker's thread.
+    pub fn supervise_scripts(self: &Rc<Self>, run_command: RunCommand) {
+        set_host(Rc::new(ScriptHost {
+            worker: Rc::downgrade(self),
+            run_command,
+            next_poll: Cell::new(None),
+            has_warned: Cell::new(false),
+        }));
+    }
+
+    /// The error for commands that arrive while a script runs. Such commands must not use the shard.
+    pub fn busy_error(&self) -> Option<&'static str> {
+        self.busy_error.get()
+    }
+
+    fn script_time_limit(&self) -> Duration {
+        let timing = &self.node.context.config.timing;
+        match self.placement.borrow().version >= Version::V2 {
+            true => timing.busy_timeout,
+            // Peers cannot be told that this node is busy.
+            false => timing.election_timeout / 2,
+        }
+    }
+
+    /// Answers the clients of this worker, and the requests that reach it from other workers and nodes.
+    fn answer_busy(self: &Rc<Self>, error: &'static str) {
+        let must_answer = |delivery: &Delivery| match delivery {
+            Delivery::Input(Input::Message { message: Message::Forward { .. }, .. }) => true,
+            Delivery::Requests(_) | Delivery::Reads { .. } => true,
+            other => matches!(other, Delivery::Connection(Accepted::Client(..))),
+        };
+        let refusal = Refusal::decode(error);
+        for delivery in self.inbox.take_matching(must_answer) {
+            match delivery {
+                Delivery::Input(Input::Message { from, incarnation, message: Message::Forward { sequence, receiver_incarnation, .. } })
+                    // An earlier process may have run any other.
+                    if receiver_incarnation == self.node.context.incarnation =>
+                {
+                    self.bus.peers.send_message_now(Some(from), &refuse_forward(incarnation, sequence, &refusal));
+                }
+                Delivery::Requests(requests) => {
+                    for remote in requests {
+                        let reply = (remote.request.id.0, Reply::Refused(refusal.clone()), None);
+                        self.bus.inboxes[remote.worker].push(Delivery::Replies(vec![reply], Default::default()));
+                    }
+                }
+                // They return as requests, which are refused.
+                Delivery::Reads { worker, client, reads } => {
+                    self.bus.inboxes[worker].push(Delivery::ReadsAnswered { client, reads, charge: Default::default() });
+                }
+                Delivery::Connection(accepted) => (self.start_connection)(self, accepted),
+                _ => {}
+            }
+        }
+        self.busy_error.set(Some(error));
+        self.polled_clients.poll_all();
+        self.busy_error.set(None);
+    }
+}
+
+impl Host for ScriptHost {
+    fn now(&self) -> Duration {
+        monotonic()
+    }
+
+    fn poll(&self, script: RunningScript<'_>) -> Result<(), Abort> {
+        let Some(worker) = self.worker.upgrade() else { return Err(Abort::Stopping) };
+        if script.elapsed > worker.script_time_limit() {
+            return Err(Abort::TooLong);
+        }
+        let (context, began) = (&worker.node.context, monotonic());
+        let threshold_ms = context.settings.busy_reply_threshold_ms.get();
+        let is_overdue = threshold_ms > 0 && script.elapsed >= Duration::from_millis(threshold_ms);
+        if (script.elapsed < LONG_SCRIPT && !is_overdue)
+            || self.next_poll.get().is_some_and(|next| began < next)
+        {
+            return Ok(());
+        }
+        let check = || context.long_scripts.update(worker.index, &script, threshold_ms);
+        if check().is_ok() {
+            worker.queues_in_inbox.set(true);
+            worker.polled_peers.poll_all();
+        }
+        if is_overdue && check().is_ok() {
+            if !self.has_warned.replace(true) {
+                let elapsed_ms = script.elapsed.as_millis() as u64;
+                tracing::warn!(
+                    elapsed_ms,
+                    "a script is still running; clients get BUSY until it ends or is killed"
+                );
+            }
+            worker.answer_busy(ScriptKind::of(&script).busy_error());
+        }
+        let now = monotonic();
+        self.next_poll.set(Some(now + (now - began) * RUN_PER_POLL));
+        check()
+    }
+
+    fn on_end(&self) {
+        self.has_warned.set(false);
+        if let (Some(_), Some(worker)) = (self.next_poll.take(), self.worker.upgrade()) {
+            worker.node.context.long_scripts.remove(worker.index);
+        }
+    }
+
+    fn kill_flag(&self, is_function: bool) -> Arc<AtomicBool> {
+        let kind = if is_function { ScriptKind::Function } else { ScriptKind::Eval };
+        self.worker
+            .upgrade()
+            .map(|worker| worker.node.context.long_scripts.add_waiting(kind))
+            .unwrap_or_default()
+    }
+
+    fn run_command(&self, command: &Command, arguments: &[Bytes]) -> Option<Value> {
+        (self.run_command)(&self.worker.upgrade()?.node.context, command, arguments)
+    }
+
+    fn receivers(&self, is_sharded: bool, channel: &Bytes) -> usize {
+        let Some(worker) = self.worker.upgrade() else { return 0 };
+        let (context, kind) = (&worker.node.context, ChannelKind::of_message(is_sharded));
+        context.channels.receiver_count(kind, channel) + context.receivers.lock().count(kind, channel)
+    }
+
+    fn log(&self, level: u8, message: &[u8]) {
+        let text = Escaped(message);
+        match level {
+            0 => tracing::trace!(%text, "redis.log"),
+            1 => tracing::debug!(%text, "redis.log"),
+            2 => tracing::info!(%text, "redis.log"),
+            _ => tracing::warn!(%text, "redis.log"),
+        }
+    }
+}

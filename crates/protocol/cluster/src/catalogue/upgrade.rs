@@ -1,0 +1,94 @@
+//! Raises the [cluster version](crate::model::version), and keeps newer records out of an older catalogue.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use consort_types::NodeId;
+
+use super::change::refuse;
+use super::{Catalogue, Record, Refusal};
+use crate::model::version::Version;
+
+/// Activates `to`, given the newest version that each member has reported.
+///
+/// Every member has to report, whatever its state: one that is silent may return with an old binary.
+pub(super) fn finalize(
+    catalogue: &mut Catalogue,
+    touched: &mut BTreeSet<Record>,
+    to: Version,
+    supported: &BTreeMap<NodeId, Version>,
+) -> Result<(), Refusal> {
+    if to <= catalogue.version {
+        return Ok(());
+    }
+    let obstacles: Vec<String> = (catalogue.members.iter())
+        .filter_map(|(id, member)| match supported.get(id) {
+            Some(version) if *version >= to => None,
+            Some(version) => Some(format!("{} supports only version {version} (upgrade it)", member.name)),
+            None => Some(format!("{} does not answer (start it, or NODE REMOVE it)", member.name)),
+        })
+        .collect();
+    if !obstacles.is_empty() {
+        return refuse(format!("cluster version {to} cannot be activated: {}", obstacles.join(", ")));
+    }
+    catalogue.version = to;
+    touched.insert(Record::Version);
+    Ok(())
+}
+
+/// Refuses records that the active version does not have: an older binary stops when it reads one.
+pub(super) fn check_records(catalogue: &Catalogue, touched: &BTreeSet<Record>) -> Result<(), Refusal> {
+    touched
+        .iter()
+        .try_for_each(|record| catalogue.version.require(record.since(), "this change"))
+        .map_err(Refusal::from)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalogue::{Change, Member, MemberState, Settings};
+
+    fn first_release() -> Catalogue {
+        let member = |id: u64, state| {
+            let (client, peer, zone) = Default::default();
+            (NodeId(id), Member { name: format!("n{id}"), client, peer, zone, weight: 1, state, format: id })
+        };
+        let members =
+            [member(1, MemberState::Active), member(2, MemberState::Silent), member(3, MemberState::Leaving)];
+        let settings = Settings { replication_factor: 1, ..Settings::default() };
+        Catalogue { version: Version::V1, ..Catalogue::genesis(members.into(), 1, settings) }
+    }
+
+    fn finalize(supported: &[(u64, u16)]) -> Change {
+        let supported = supported.iter().map(|&(id, version)| (NodeId(id), Version(version))).collect();
+        Change::Finalize { to: Version::V2, supported }
+    }
+
+    #[test]
+    fn finalization_needs_every_member_regardless_of_state() {
+        let before = first_release();
+        let refusal = |supported| finalize(supported).apply(&before).unwrap_err().0;
+        assert!(refusal(&[(1, 2), (3, 2)]).contains("n2 does not answer"));
+        assert!(refusal(&[(1, 2), (2, 2), (9, 2)]).contains("n3 does not answer"));
+        assert!(refusal(&[(1, 1), (2, 2), (3, 2)]).contains("n1 supports only version 1"));
+        let (after, touched) = finalize(&[(1, 2), (2, 3), (3, 2)]).apply(&before).unwrap();
+        assert_eq!((after.version, after.placement().version), (Version::V2, Version::V2));
+        assert!(touched.contains(&Record::Version));
+    }
+
+    #[test]
+    fn finalizing_again_changes_nothing_and_the_version_never_falls() {
+        for active in [Version::V2, Version(3)] {
+            let before = Catalogue { version: active, ..first_release() };
+            assert_eq!(finalize(&[]).apply(&before), Ok((before, BTreeSet::new())));
+        }
+    }
+
+    #[test]
+    fn first_release_catalogue_refuses_newer_records() {
+        let before = first_release();
+        assert!(Record::all(&before).iter().all(|record| record.since() == Version::V1));
+        let refusal = check_records(&before, &[Record::Version].into()).unwrap_err();
+        assert!(refusal.0.contains("NODE UPGRADE FINALIZE"), "{refusal:?}");
+    }
+}

@@ -1,0 +1,400 @@
+//! Limits the work in flight to what has recently completed, so that no queue on its way grows long.
+//!
+//! The gate does not know which resource is short. A connection with nothing in flight waits in a line for
+//! that line's [`Window`]. The requests that follow in a pipeline have their connection's window instead, so
+//! that a pipeline cannot take the room of other clients.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
+
+use consort_raft::window::Window;
+use consort_types::{BugId, PartitionId, Time, planted};
+
+use super::LONG_WAIT_TTL;
+use super::peak::Peak;
+use super::queue::{LineId, Queue, Verdict};
+use crate::bug::Bug;
+
+/// Assumed until a read has been answered.
+const FIRST_REPLY_BYTES: usize = 512;
+/// A client that was served this recently waits for its replies, so it keeps its place in a line.
+const CONTINUES_WITHIN: Duration = Duration::from_secs(1);
+/// In a flood such places are hopeless, and a pool may have given the connection to a new client.
+const CONTINUES_IN_FLOOD_WITHIN: Duration = Duration::from_millis(10);
+/// Longer ones come from failovers, and say nothing about the next request.
+const MAX_LATENCY: Duration = Duration::from_secs(1);
+const FORGET_AFTER: Duration = Duration::from_secs(10);
+
+/// Requests of different kinds need different resources, and do not wait for each other.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Kind {
+    SmallWrite,
+    LargeWrite,
+    LoneRead,
+    /// It goes to the leader.
+    OrderedRead,
+    Transaction,
+}
+
+pub type Class = (PartitionId, Kind);
+
+#[derive(Clone, Copy, Debug)]
+pub struct Ticket {
+    pub id: u64,
+    pub connection: u64,
+    /// With the request's size. Without one it only waits for its connection's earlier requests.
+    pub class: Option<(Class, usize)>,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// Windows are in force after a request has taken this long.
+    pub long_wait: Duration,
+    /// They also are while this is set.
+    pub is_congested: bool,
+    pub is_disk_saturated: bool,
+    /// How long the bytes of a window may wait.
+    pub span: Duration,
+    pub min_bytes: usize,
+    /// The smallest window while nothing waits long. It bounds what a sudden overload can put into a queue.
+    pub calm_bytes: usize,
+    /// What a distant link needs in flight.
+    pub distant_bytes: usize,
+}
+
+#[derive(Debug)]
+pub struct Gate<T> {
+    pub limits: Limits,
+    queue: Queue<Class, (Ticket, T)>,
+    classes: BTreeMap<Class, Traffic>,
+    /// A waiting connection is in a line unless it has requests in flight.
+    connections: BTreeMap<u64, Connection>,
+    in_flight: BTreeMap<u64, InFlight>,
+    /// The id of one request in flight, and when it will have waited long. There is one for large writes,
+    /// which may be rare, and one for the rest.
+    samples: [Option<(u64, Time)>; 2],
+    limited_until: Time,
+    /// See [`Gate::set_budgets`].
+    budgets: BTreeMap<Class, usize>,
+    /// The lines that may have room.
+    due: BTreeSet<LineId<Class>>,
+    decided: VecDeque<(T, Verdict)>,
+}
+
+#[derive(Debug, Default)]
+struct Traffic {
+    /// For each of its two lines.
+    windows: [Window; 2],
+    /// The bytes in flight that have passed no line.
+    following_bytes: usize,
+    reply_bytes: Option<usize>,
+    completed_at: Time,
+    recent_latency: Duration,
+    lowest_latency: Option<Duration>,
+    peak: Peak,
+    /// Until then `peak` bounds the window.
+    flooded_until: Time,
+}
+
+#[derive(Debug, Default)]
+struct Connection {
+    window: Window,
+    completed_at: Time,
+}
+
+#[derive(Debug)]
+struct InFlight {
+    connection: u64,
+    class: Class,
+    bytes: usize,
+    charge: Charge,
+    began: Time,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Charge {
+    Line { is_pipelined: bool },
+    Following,
+    WrittenOff,
+}
+
+impl<T> Gate<T> {
+    pub fn new(limits: Limits, planted: Option<BugId>) -> Self {
+        Gate {
+            limits,
+            queue: Queue::new(planted),
+            classes: BTreeMap::new(),
+            connections: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
+            samples: [None; 2],
+            limited_until: Time(0),
+            budgets: BTreeMap::new(),
+            due: BTreeSet::new(),
+            decided: VecDeque::new(),
+        }
+    }
+
+    #[inline]
+    fn is_limited(&self, now: Time) -> bool {
+        let is_late = |sample: &Option<(u64, Time)>| sample.is_some_and(|(_, late_at)| late_at <= now);
+        self.limits.is_congested || now < self.limited_until || self.samples.iter().any(is_late)
+    }
+
+    /// Whether a small request may run without [`Gate::enter`], which saves processor time.
+    #[inline]
+    pub fn is_calm(&self, now: Time) -> bool {
+        self.queue.is_empty() && self.decided.is_empty() && !self.is_limited(now)
+    }
+
+    pub fn has_waiting(&self) -> bool {
+        !self.queue.is_empty()
+    }
+
+    /// Whether a connection has a request waiting or in flight.
+    pub fn holds(&self, connection: u64) -> bool {
+        self.queue.first_of(connection).is_some()
+            || self.connections.get(&connection).is_some_and(|it| !it.window.is_idle())
+    }
+
+    /// Whether [`Gate::next_decided`] may return a request.
+    pub fn is_due(&self) -> bool {
+        !self.decided.is_empty() || !self.due.is_empty()
+    }
+
+    /// Times a request that begins to run, unless another one is being timed.
+    #[inline]
+    pub fn sample(&mut self, id: u64, is_large: bool, now: Time) {
+        self.samples[usize::from(is_large)].get_or_insert_with(|| (id, now + self.limits.long_wait));
+    }
+
+    /// The item returns through [`Gate::next_decided`].
+    pub fn enter(&mut self, ticket: Ticket, item: T, deadline: Time, now: Time) {
+        if self.queue.first_of(ticket.connection).is_none() && self.try_start(ticket, false, now) {
+            self.decided.push_back((item, Verdict::Run { deadline }));
+        } else if self.queue.push(ticket.connection, (ticket, item), deadline, now) {
+            self.advance(ticket.connection, false, now);
+        }
+    }
+
+    /// The requests that must now run or be refused, in order.
+    pub fn next_decided(&mut self, now: Time) -> Option<(T, Verdict)> {
+        while let Some(line) = self.due.pop_first() {
+            while self.has_room(line, now)
+                && let Some(connection) = self.queue.next_in(line)
+            {
+                let ((ticket, item), verdict) = self.queue.pop(connection, now);
+                if verdict != Verdict::Refuse {
+                    self.start(ticket, Charge::Line { is_pipelined: line.1 }, now);
+                }
+                self.decided.push_back((item, verdict));
+                self.advance(connection, true, now);
+            }
+        }
+        match planted!(self.queue, Bug::AdmittedOutOfOrder) {
+            true => self.decided.pop_back(),
+            false => self.decided.pop_front(),
+        }
+    }
+
+    fn min_bytes(&self, kind: Kind, now: Time) -> usize {
+        let Limits { min_bytes, calm_bytes, distant_bytes, .. } = self.limits;
+        match kind {
+            _ if planted!(self.queue, Bug::AllWritesAdmitted) => usize::MAX,
+            _ if !self.is_limited(now) => calm_bytes + distant_bytes,
+            Kind::LargeWrite => min_bytes,
+            // These have no measurements to start from.
+            _ => min_bytes + distant_bytes / 8,
+        }
+    }
+
+    fn has_room(&mut self, (class, is_pipelined): LineId<Class>, now: Time) -> bool {
+        let (min_bytes, traffic) = (self.min_bytes(class.1, now), self.classes.entry(class).or_default());
+        let span = self.limits.span + traffic.lowest_latency.unwrap_or_default();
+        let window = &mut traffic.windows[usize::from(is_pipelined)];
+        let is_draining =
+            self.limits.is_congested && now < traffic.flooded_until && self.queue.has_line((class, false));
+        if is_draining || self.queue.is_flooded((class, false)) {
+            traffic.flooded_until = now + LONG_WAIT_TTL;
+        }
+        consort_types::reached!(
+            "admission.bounded_by_peak",
+            now < traffic.flooded_until && !traffic.peak.allows(window.in_flight_bytes())
+        );
+        consort_types::reached!(
+            "admission.reads_wait",
+            class.1 == Kind::LoneRead && self.queue.has_line((class, false))
+        );
+        consort_types::reached!("admission.sync_budget_spent", self.budgets.get(&class) == Some(&0));
+        (is_pipelined || now >= traffic.flooded_until || traffic.peak.allows(window.in_flight_bytes()))
+            && window.room(min_bytes, span, now) > 0
+            && (window.is_idle() || self.budgets.get(&class) != Some(&0))
+    }
+
+    /// Starts a connection's first request, unless it must wait.
+    fn try_start(&mut self, ticket: Ticket, is_pipelined: bool, now: Time) -> bool {
+        let Some((class, _)) = ticket.class else { return true };
+        let (min_bytes, line) = (self.min_bytes(class.1, now), (class, is_pipelined));
+        let charge = match self.connections.get_mut(&ticket.connection).filter(|it| !it.window.is_idle()) {
+            Some(connection) => {
+                let traffic = self.classes.entry(class).or_default();
+                let span = self.limits.span + traffic.lowest_latency.unwrap_or_default();
+                ((traffic.following_bytes < min_bytes && now >= traffic.flooded_until)
+                    || connection.window.room(0, span, now) > 0)
+                    .then_some(Charge::Following)
+            }
+            None => (!self.queue.has_line(line) && self.has_room(line, now))
+                .then_some(Charge::Line { is_pipelined }),
+        };
+        charge.inspect(|charge| self.start(ticket, *charge, now)).is_some()
+    }
+
+    fn start(&mut self, Ticket { id, connection, class }: Ticket, charge: Charge, now: Time) {
+        let Some((class, bytes)) = class else { return };
+        let traffic = self.classes.entry(class).or_default();
+        let guess = if class.1 == Kind::OrderedRead { FIRST_REPLY_BYTES } else { 0 };
+        let bytes = bytes + traffic.reply_bytes.unwrap_or(guess);
+        self.budgets.entry(class).and_modify(|budget| *budget = budget.saturating_sub(bytes));
+        match charge {
+            Charge::Line { is_pipelined } => traffic.windows[usize::from(is_pipelined)].on_send(bytes),
+            _ => traffic.following_bytes += bytes,
+        }
+        self.connections.entry(connection).or_default().window.on_send(bytes);
+        self.in_flight.insert(id, InFlight { connection, class, bytes, charge, began: now });
+        self.sample(id, class.1 == Kind::LargeWrite, now);
+    }
+
+    /// Decides the requests of a connection that is in no line, up to the first that must wait.
+    fn advance(&mut self, connection: u64, is_pipelined: bool, now: Time) {
+        while let Some(&(ticket, _)) = self.queue.first_of(connection) {
+            if self.queue.is_late(connection, now) || self.try_start(ticket, is_pipelined, now) {
+                let ((_, item), verdict) = self.queue.pop(connection, now);
+                self.decided.push_back((item, verdict));
+                continue;
+            }
+            let is_idle = self.connections.get(&connection).is_none_or(|it| it.window.is_idle());
+            if let Some((class, _)) = ticket.class.filter(|_| is_idle) {
+                self.queue.join((class, is_pipelined), connection, now);
+            }
+            return;
+        }
+    }
+
+    /// Ends a request. `reply_bytes` returns `None` unless it is done.
+    #[inline]
+    pub fn leave(&mut self, id: u64, reply_bytes: impl FnOnce() -> Option<usize>, now: Time) {
+        for sample in &mut self.samples {
+            if sample.take_if(|(sampled, _)| *sampled == id).is_some_and(|(_, late_at)| late_at <= now) {
+                self.limited_until = now + LONG_WAIT_TTL;
+            }
+        }
+        if let Some(request) = self.in_flight.remove(&id) {
+            self.complete(&request, reply_bytes(), now);
+        }
+    }
+
+    fn complete(&mut self, request: &InFlight, reply_bytes: Option<usize>, now: Time) {
+        let release = |window: &mut Window| match reply_bytes {
+            Some(_) => window.on_completed(request.bytes, now),
+            None => window.on_failed(request.bytes),
+        };
+        let traffic = self.classes.entry(request.class).or_default();
+        match request.charge {
+            Charge::Line { is_pipelined } => {
+                release(&mut traffic.windows[usize::from(is_pipelined)]);
+                self.due
+                    .extend(Some((request.class, is_pipelined)).filter(|line| self.queue.has_line(*line)));
+            }
+            Charge::Following => traffic.following_bytes -= request.bytes,
+            Charge::WrittenOff => {}
+        }
+        let connection = self.connections.entry(request.connection).or_default();
+        release(&mut connection.window);
+        if let Some(bytes) = reply_bytes {
+            let latency = now.since(request.began);
+            if latency >= self.limits.long_wait {
+                self.limited_until = now + LONG_WAIT_TTL;
+            }
+            (traffic.completed_at, connection.completed_at) = (now, now);
+            traffic.peak.add(request.bytes, self.limits.span, self.limits.is_disk_saturated, now);
+            traffic.reply_bytes = Some(traffic.reply_bytes.map_or(bytes, |mean| (mean * 7 + bytes) / 8));
+            traffic.recent_latency = latency.max(traffic.recent_latency * 7 / 8).min(MAX_LATENCY);
+            traffic.lowest_latency = Some(latency.min(traffic.lowest_latency.unwrap_or(MAX_LATENCY)));
+            let is_flooded = self.queue.is_flooded((request.class, false));
+            let within = if is_flooded { CONTINUES_IN_FLOOD_WITHIN } else { CONTINUES_WITHIN };
+            self.queue.on_served(request.connection, within, now);
+        }
+        self.advance(request.connection, true, now);
+    }
+
+    /// Limits the bytes that the lines of these classes release until the next call.
+    pub fn set_budgets(&mut self, budgets: BTreeMap<Class, usize>) {
+        for class in std::mem::replace(&mut self.budgets, budgets).into_keys() {
+            self.due.extend(
+                [(class, false), (class, true)].into_iter().filter(|line| self.queue.has_line(*line)),
+            );
+        }
+    }
+
+    /// Puts the windows in force.
+    pub fn on_long_wait(&mut self, now: Time) {
+        self.limited_until = now + LONG_WAIT_TTL;
+    }
+
+    /// The groups with recent requests.
+    pub fn groups(&self) -> impl Iterator<Item = PartitionId> {
+        self.classes.keys().map(|(group, _)| *group)
+    }
+
+    /// Frees the room of requests that may have been lost with a node. [`Gate::review`] must follow.
+    pub fn write_off(&mut self, is_selected: impl Fn(PartitionId) -> bool) {
+        for request in self.in_flight.values_mut().filter(|request| is_selected(request.class.0)) {
+            if let Charge::Line { is_pipelined } = request.charge {
+                let windows = &mut self.classes.entry(request.class).or_default().windows;
+                windows[usize::from(is_pipelined)].on_failed(request.bytes);
+                request.charge = Charge::WrittenOff;
+            }
+        }
+    }
+
+    /// Refuses what has no chance, and forgets old measurements. Call it several times a second.
+    pub fn review(&mut self, now: Time) {
+        if self.has_waiting() && self.is_limited(now) {
+            self.on_long_wait(now);
+        }
+        if self.limits.is_congested {
+            // A small request may put much on a link. Its reply would tell, but may never come in time.
+            let overdue = |request: &&InFlight| now >= request.began + self.limits.span + MAX_LATENCY;
+            for request in self.in_flight.values().filter(overdue).filter(|it| it.class.1 != Kind::LargeWrite)
+            {
+                self.classes.entry(request.class).or_default().flooded_until = now + LONG_WAIT_TTL;
+            }
+        }
+        let needs = |class| self.classes.get(&class).map_or(Duration::ZERO, |traffic| traffic.recent_latency);
+        for connection in self.queue.take_late(needs, now) {
+            let ((_, item), _) = self.queue.pop(connection, now);
+            self.decided.push_back((item, Verdict::Refuse));
+            self.advance(connection, true, now);
+        }
+        let longest_span = self.limits.span + MAX_LATENCY;
+        self.connections.retain(|_, connection| {
+            connection.window.room(0, longest_span, now);
+            !connection.window.is_idle() || now < connection.completed_at + longest_span
+        });
+        self.classes.retain(|class, traffic| {
+            let lines =
+                [(*class, false), (*class, true)].into_iter().filter(|line| self.queue.has_line(*line));
+            self.due.extend(lines);
+            traffic.following_bytes > 0
+                || !traffic.windows.iter().all(Window::is_idle)
+                || now < traffic.completed_at + FORGET_AFTER
+        });
+    }
+
+    pub fn on_closed(&mut self, connection: u64, now: Time) {
+        self.queue.on_closed(connection, now);
+    }
+
+    pub fn postpone_deadlines(&mut self, pause: Duration, now: Time) {
+        self.queue.postpone_deadlines(pause, now);
+    }
+}

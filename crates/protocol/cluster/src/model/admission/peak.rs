@@ -1,0 +1,36 @@
+//! A bound on the bytes in flight of a flooded line: the most that have recently completed within one span.
+//!
+//! The smallest window can hold seconds of costly requests, and a latency that was first measured during an
+//! overload includes its queue. This bound assumes neither. Requests that only wait for other traffic
+//! complete together, so it does not shrink their window.
+
+use std::time::Duration;
+
+use consort_types::Time;
+
+#[derive(Debug, Default)]
+pub(super) struct Peak {
+    /// By span, the latest first. A span begins with a completion.
+    bytes: [usize; 4],
+    began: Time,
+    /// From the start of the previous span to that of the latest.
+    period: Duration,
+}
+
+impl Peak {
+    pub fn add(&mut self, bytes: usize, span: Duration, is_disk_saturated: bool, now: Time) {
+        if now >= self.began + span {
+            self.bytes.rotate_right(1);
+            (self.bytes[0], self.period, self.began) = (0, now.since(self.began), now);
+        }
+        // The writes of one sync also complete together, but a saturated disk has needed the whole period.
+        let needed = if is_disk_saturated { self.period.clamp(span, span * 2) } else { span };
+        consort_types::reached!("admission.peak_of_long_sync", needed > span);
+        self.bytes[0] += (bytes as u64 * span.as_millis() as u64 / needed.as_millis() as u64) as usize;
+    }
+
+    /// The extra quarter lets the window grow.
+    pub fn allows(&self, in_flight_bytes: usize) -> bool {
+        self.bytes.iter().any(|bytes| in_flight_bytes <= bytes + bytes / 4)
+    }
+}

@@ -1,0 +1,174 @@
+//! The gate and the turns, with models of a resource and of a worker.
+
+use std::collections::VecDeque;
+
+use consort_types::{PartitionId, Time};
+
+use super::*;
+
+const TIMEOUT: Duration = Duration::from_secs(4);
+const GROUP: PartitionId = PartitionId(0);
+
+fn at(ms: u64) -> Time {
+    Time(ms * 1_000_000)
+}
+
+/// It has room for one request.
+fn narrow_gate() -> Gate<u64> {
+    let span = Duration::from_millis(250);
+    Gate::new(
+        Limits {
+            long_wait: LONG_WAIT,
+            is_congested: true,
+            is_disk_saturated: false,
+            span,
+            min_bytes: 1,
+            calm_bytes: 1,
+            distant_bytes: 0,
+        },
+        None,
+    )
+}
+
+fn enter(gate: &mut Gate<u64>, id: u64, connection: u64, now: Time) {
+    gate.enter(
+        Ticket { id, connection, class: Some(((GROUP, Kind::LargeWrite), 1000)) },
+        id,
+        now + TIMEOUT,
+        now,
+    );
+}
+
+fn refused(gate: &mut Gate<u64>, now: Time) -> Vec<u64> {
+    gate.review(now);
+    let decided = std::iter::from_fn(|| gate.next_decided(now));
+    decided.filter(|(_, verdict)| *verdict == Verdict::Refuse).map(|(id, _)| id).collect()
+}
+
+#[test]
+fn pipeline_keeps_a_resource_busy_and_its_queue_short() {
+    let (mut gate, mut resource) = (narrow_gate(), VecDeque::new());
+    (0..1000).for_each(|id| enter(&mut gate, id, 1, at(0)));
+    for turn in 0..1000 {
+        let now = at(turn * 15);
+        gate.review(now);
+        while let Some((id, verdict)) = gate.next_decided(now) {
+            assert_eq!(verdict, Verdict::Run { deadline: now + TIMEOUT });
+            resource.push_back(id);
+        }
+        assert!(resource.len() < 25, "{resource:?}");
+        assert_eq!(resource.pop_front(), Some(turn));
+        gate.leave(turn, || Some(0), at(turn * 15 + 15));
+    }
+}
+
+#[test]
+fn small_requests_that_fill_a_link_go_one_at_a_time() {
+    let mut gate = narrow_gate();
+    gate.limits.min_bytes = 32 << 10;
+    let mut admitted = |ids: std::ops::Range<u64>, now: Time| {
+        gate.review(now);
+        (0..ids.start).for_each(|id| gate.leave(id, || None, now));
+        for id in ids {
+            let class = Some(((GROUP, Kind::SmallWrite), 100));
+            gate.enter(Ticket { id, connection: id, class }, id, now + TIMEOUT, now);
+        }
+        std::iter::from_fn(|| gate.next_decided(now)).count()
+    };
+    assert_eq!(admitted(0..100, at(0)), 100);
+    assert_eq!(admitted(100..200, at(0) + TIMEOUT), 1, "after all have timed out");
+}
+
+#[test]
+fn clients_that_pause_after_each_reply_are_served_in_turn() {
+    // One round takes 3.6 s.
+    const CLIENTS: u64 = 180;
+    let (mut gate, mut resource, mut pausing) = (narrow_gate(), VecDeque::new(), VecDeque::new());
+    (0..CLIENTS).for_each(|id| enter(&mut gate, id, id, at(0)));
+    for turn in 0..1000 {
+        let now = at(turn * 20);
+        gate.review(now);
+        while let Some((id, verdict)) = gate.next_decided(now) {
+            assert_ne!(verdict, Verdict::Refuse, "in turn {turn}");
+            resource.push_back(id);
+        }
+        assert_eq!(resource.pop_front(), Some(turn));
+        gate.leave(turn, || Some(0), at(turn * 20 + 20));
+        pausing.push_back(turn);
+        if let Some(id) = pausing.pop_front_if(|id| *id + 5 <= turn) {
+            enter(&mut gate, id + CLIENTS, id % CLIENTS, at(turn * 20 + 20));
+        }
+    }
+}
+
+#[test]
+fn only_a_client_that_has_waited_gives_up_by_closing() {
+    let mut gate = narrow_gate();
+    (0..4).for_each(|id| enter(&mut gate, id, id, at(0)));
+    gate.on_closed(1, at(5));
+    gate.on_closed(2, at(1000));
+    assert_eq!(refused(&mut gate, at(1000)), [2]);
+    assert_eq!(refused(&mut gate, at(3600)), [1, 3], "before their deadlines");
+}
+
+#[test]
+fn lost_requests_free_their_room() {
+    let mut gate = narrow_gate();
+    (0..2).for_each(|id| enter(&mut gate, id, id, at(0)));
+    assert!(refused(&mut gate, at(300)).is_empty() && gate.has_waiting());
+    gate.write_off(|group| group == GROUP);
+    assert!(refused(&mut gate, at(400)).is_empty() && !gate.has_waiting());
+    gate.leave(0, || None, at(500));
+}
+
+/// Each item is its cost in milliseconds. Returns those that have run.
+fn run_batch(turns: &mut Turns<u64>, now: &mut Time) -> Vec<u64> {
+    let mut ran = Vec::new();
+    turns.begin_batch(*now);
+    assert_eq!(turns.take_late(*now), [0; 0]);
+    while turns.select().is_some() {
+        let (cost, verdict) = turns.take().expect("it is selected");
+        assert_ne!(verdict, Verdict::Refuse);
+        *now = *now + Duration::from_millis(cost);
+        turns.end_step(*now);
+        ran.push(cost);
+    }
+    ran
+}
+
+#[test]
+fn light_requests_pass_a_heavy_pipeline() {
+    let (mut turns, mut now) = (Turns::new(None), at(0));
+    (0..1000).for_each(|_| turns.push(0, (GROUP, 0, 15), now + TIMEOUT, now));
+    while now < at(6000) {
+        assert!(run_batch(&mut turns, &mut now).len() <= 1);
+    }
+    (1..=6).for_each(|client| turns.push(client, (PartitionId(client as u32 % 2), 0, 1), now + TIMEOUT, now));
+    let ran = (0..2).flat_map(|_| run_batch(&mut turns, &mut now));
+    assert_eq!(Vec::from_iter(ran.take(6)), [1; 6]);
+    while turns.has_waiting() {
+        run_batch(&mut turns, &mut now);
+    }
+    assert_eq!(now, at(15_006));
+}
+
+#[test]
+fn large_request_fills_a_batch() {
+    let mut turns = Turns::<u64>::new(None);
+    turns.begin_batch(at(0));
+    assert!(turns.try_run(15 << 20));
+    turns.end_step(at(0));
+    assert!(!turns.try_run(15 << 20));
+}
+
+#[test]
+fn requests_queue_after_one_that_has_ended_its_batch() {
+    let mut turns = Turns::<u64>::new(None);
+    turns.begin_batch(at(0));
+    assert!(turns.try_run(0));
+    turns.end_step(at(60));
+    turns.begin_batch(at(60));
+    assert!(!turns.try_run(0));
+    turns.begin_batch(at(61));
+    assert!(turns.try_run(0));
+}

@@ -1,0 +1,224 @@
+//! Shares a worker's time among its requests.
+//!
+//! Requests run as they arrive until they have used a batch's [`SLICE`]. The rest wait in the lines of their
+//! groups, and the line that has used the least time is next (start-time fair queueing: Goyal et al., 1996).
+//! Heartbeats, replication and disk completions never wait here.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use consort_types::{BugId, PartitionId, Time, planted};
+
+use super::MAX_BATCH_TIME;
+use super::queue::{LineId, Queue, Verdict};
+use crate::bug::Bug;
+
+/// Long enough for thousands of ordinary commands, so that they never need to queue.
+const SLICE: Duration = Duration::from_millis(10);
+/// A connection keeps its turn for this long.
+const TURN: Duration = Duration::from_millis(2);
+/// Copying a request to the log and to peers takes time after its step.
+const NANOS_PER_BYTE: u64 = 2;
+/// A long request delays all outputs of its batch, so it lets up to this many short batches go first.
+const MAX_DEFERRALS: u32 = 3;
+/// Covers the commit and the reply, which also wait for a few other turns.
+const CONTINUES_WITHIN: Duration = Duration::from_millis(100);
+
+#[derive(Debug)]
+pub struct Turns<T> {
+    /// With the group and the size of each.
+    queue: Queue<PartitionId, (PartitionId, usize, T)>,
+    accounts: BTreeMap<LineId<PartitionId>, Account>,
+    /// The lines by their used time. Some may have become empty.
+    order: BTreeSet<(Duration, LineId<PartitionId>)>,
+    /// The used time of the line that was served last. An idle line saves up nothing beyond it.
+    level: Duration,
+    /// Every other waiting connection is in a line.
+    current: Option<Turn>,
+    /// The size of the request that the current step runs.
+    running_bytes: Option<usize>,
+    /// `None` for a worker that reports no times, whose requests never wait.
+    batch: Option<Batch>,
+    deferrals: u32,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Account {
+    used: Duration,
+    last_turn: Duration,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Turn {
+    line: LineId<PartitionId>,
+    connection: u64,
+    used: Duration,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Batch {
+    began: Time,
+    step_began: Time,
+    /// The end of its latest step.
+    time: Time,
+    used_nanos: u64,
+    has_stepped: bool,
+    is_full: bool,
+    /// Requests that each end a batch must queue here, or heartbeats would wait behind all of them.
+    follows_long_request: bool,
+}
+
+impl<T> Turns<T> {
+    pub fn new(planted: Option<BugId>) -> Self {
+        Turns {
+            queue: Queue::new(planted),
+            accounts: BTreeMap::new(),
+            order: BTreeSet::new(),
+            level: Duration::ZERO,
+            current: None,
+            running_bytes: None,
+            batch: None,
+            deferrals: 0,
+        }
+    }
+
+    pub fn has_waiting(&self) -> bool {
+        !self.queue.is_empty()
+    }
+
+    pub fn holds(&self, connection: u64) -> bool {
+        self.queue.first_of(connection).is_some()
+    }
+
+    pub fn batch_time(&self) -> Duration {
+        self.batch.map_or(Duration::ZERO, |batch| batch.time.since(batch.began))
+    }
+
+    pub fn last_step_time(&self) -> Duration {
+        self.batch.map_or(Duration::ZERO, |batch| batch.time.since(batch.step_began))
+    }
+
+    pub fn begin_batch(&mut self, now: Time) {
+        if !planted!(self.queue, Bug::UnfairTurns) {
+            self.batch = Some(Batch {
+                began: now,
+                step_began: now,
+                time: now,
+                used_nanos: 0,
+                has_stepped: false,
+                is_full: false,
+                follows_long_request: self.batch.is_some_and(|last| last.is_full)
+                    && self.batch_time() >= MAX_BATCH_TIME,
+            });
+        }
+    }
+
+    /// Whether a request may run in the current step. Otherwise it must be [pushed](Turns::push).
+    #[inline]
+    pub fn try_run(&mut self, bytes: usize) -> bool {
+        let Some(batch) = &self.batch else { return true };
+        let is_free = !batch.is_full
+            && !batch.follows_long_request
+            && self.running_bytes.is_none()
+            && self.queue.is_empty();
+        if is_free {
+            self.running_bytes = Some(bytes);
+        }
+        is_free
+    }
+
+    pub fn push(&mut self, connection: u64, request: (PartitionId, usize, T), deadline: Time, now: Time) {
+        if self.queue.push(connection, request, deadline, now) {
+            self.join(connection, false, now);
+        }
+    }
+
+    fn join(&mut self, connection: u64, is_pipelined: bool, now: Time) {
+        let Some(&(group, ..)) = self.queue.first_of(connection) else { return };
+        self.queue.join((group, is_pipelined), connection, now);
+        self.schedule((group, is_pipelined), None);
+    }
+
+    /// Gives a line its place in the order, after it has had `turn`.
+    fn schedule(&mut self, line: LineId<PartitionId>, turn: Option<Duration>) {
+        let account = self.accounts.entry(line).or_default();
+        self.order.remove(&(account.used, line));
+        account.used = account.used.max(self.level) + turn.unwrap_or_default();
+        account.last_turn = turn.unwrap_or(account.last_turn);
+        self.order.insert((account.used, line));
+    }
+
+    /// The request that the next step must [take](Turns::take), if this batch has time for it.
+    pub fn select(&mut self) -> Option<&T> {
+        let batch = self.batch.as_mut().filter(|batch| !batch.is_full)?;
+        while self.current.is_none() {
+            let &(used, line) = self.order.first()?;
+            if self.queue.has_line(line) && self.accounts[&line].last_turn > SLICE / 2 {
+                if self.deferrals == 0 || (batch.has_stepped && self.deferrals < MAX_DEFERRALS) {
+                    (self.deferrals, batch.is_full) = (self.deferrals + 1, true);
+                    return None;
+                }
+                self.deferrals = 0;
+            }
+            self.order.pop_first();
+            if let Some(connection) = self.queue.next_in(line) {
+                (self.level, self.current) = (used, Some(Turn { line, connection, used: Duration::ZERO }));
+            }
+        }
+        self.queue.first_of(self.current?.connection).map(|(.., item)| item)
+    }
+
+    pub fn take(&mut self) -> Option<(T, Verdict)> {
+        let ((_, bytes, item), verdict) = self.queue.pop(self.current?.connection, self.batch?.time);
+        self.running_bytes = Some(bytes);
+        Some((item, verdict))
+    }
+
+    #[inline]
+    pub fn end_step(&mut self, now: Time) {
+        let Some(batch) = &mut self.batch else { return };
+        let began = std::mem::replace(&mut batch.time, now);
+        (batch.has_stepped, batch.step_began) = (true, began);
+        let Some(bytes) = self.running_bytes.take() else { return };
+        let nanos = now.0.saturating_sub(began.0) + bytes as u64 * NANOS_PER_BYTE;
+        batch.used_nanos += nanos;
+        batch.is_full = batch.used_nanos >= SLICE.as_nanos() as u64;
+        if let Some(turn) = self.current {
+            self.continue_turn(Turn { used: turn.used + Duration::from_nanos(nanos), ..turn }, now);
+        }
+    }
+
+    fn continue_turn(&mut self, turn: Turn, now: Time) {
+        self.queue.on_served(turn.connection, CONTINUES_WITHIN + turn.used * 4, now);
+        self.current = Some(turn).filter(|turn| turn.used < TURN && self.holds(turn.connection));
+        if self.current.is_none() {
+            self.schedule(turn.line, Some(turn.used));
+            self.join(turn.connection, true, now);
+        }
+    }
+
+    /// Takes the requests that have no chance. Call it several times a second.
+    pub fn take_late(&mut self, now: Time) -> Vec<T> {
+        let mut late = Vec::new();
+        for connection in self.queue.take_late(|_| Duration::ZERO, now) {
+            late.push(self.queue.pop(connection, now).0.2);
+            while self.queue.is_late(connection, now) {
+                late.push(self.queue.pop(connection, now).0.2);
+            }
+            self.join(connection, true, now);
+        }
+        if self.queue.is_empty() {
+            self.accounts.clear();
+            self.order.clear();
+        }
+        late
+    }
+
+    pub fn on_closed(&mut self, connection: u64, now: Time) {
+        self.queue.on_closed(connection, now);
+    }
+
+    pub fn postpone_deadlines(&mut self, pause: Duration, now: Time) {
+        self.queue.postpone_deadlines(pause, now);
+    }
+}

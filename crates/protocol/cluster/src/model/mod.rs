@@ -1,0 +1,37 @@
+//! The plain data that every layer uses: placement, policies, consistency levels and requests.
+
+pub mod admission;
+pub mod checkpoint;
+pub mod cluster_clock;
+pub mod congestion;
+pub mod consistency;
+pub mod cross_group;
+pub mod cross_slot;
+pub mod delay;
+pub mod export;
+pub mod feed;
+pub mod fitness;
+pub mod former_copies;
+pub mod keyspace_move;
+pub mod local_reads;
+pub mod locality;
+pub mod memory;
+pub mod memory_limit;
+pub mod nearest;
+pub mod outcomes;
+pub mod payload;
+pub mod placement;
+pub mod policy;
+pub mod read_list;
+pub mod refusal;
+pub mod regions;
+pub mod replica_set;
+pub mod request;
+pub mod route;
+pub mod runs;
+pub mod sampling;
+pub mod shard_layout;
+pub mod split;
+pub mod tap;
+pub mod token;
+pub mod version;

@@ -1,0 +1,117 @@
+//! The regions of a keyspace, and what follows from them for shards: where copies and hints may be, which
+//! nodes should lead, and how many regions acknowledge a write.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use consort_raft::regions::RegionQuorum;
+use consort_types::{CATALOGUE, NodeId, PartitionId};
+use serde::{Deserialize, Serialize};
+
+use crate::model::placement::Placement;
+
+/// The options `REGIONS`, `LEADER-REGION` and `ACK-REGIONS`. The default places a keyspace anywhere.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RegionPolicy {
+    /// The number of copies in each region.
+    pub copies: BTreeMap<String, u32>,
+    pub leader: Option<String>,
+    /// The number of regions that must hold a write before it is acknowledged; 0 for no requirement.
+    pub acknowledging: u32,
+}
+
+impl RegionPolicy {
+    pub fn is_set(&self) -> bool {
+        !self.copies.is_empty()
+    }
+
+    pub fn total_copies(&self) -> u32 {
+        self.copies.values().fold(0, |sum, copies| sum.saturating_add(*copies))
+    }
+
+    /// The value of `REGIONS`, as written in commands.
+    pub fn describe(&self) -> String {
+        if !self.is_set() {
+            return "any".into();
+        }
+        Vec::from_iter(self.copies.iter().map(|(name, copies)| format!("{name}={copies}"))).join(",")
+    }
+}
+
+/// The catalogue's regions, with numbers in place of their names.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Regions {
+    pub region_of: Arc<BTreeMap<NodeId, u16>>,
+    pub witness_nodes: BTreeSet<NodeId>,
+    /// By keyspace number, for the keyspaces with `REGIONS`.
+    pub keyspaces: BTreeMap<u16, KeyspaceRegions>,
+    /// By keyspace number, why a keyspace without a node in its regions refuses requests.
+    pub refusals: BTreeMap<u16, String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KeyspaceRegions {
+    pub allowed: BTreeSet<u16>,
+    pub leader: Option<u16>,
+    pub acknowledging: u32,
+}
+
+/// Reasons why a node should not lead a group, from the weakest to the strongest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Unsuitable {
+    OutsideLeaderRegion,
+    Witness,
+    /// The catalogue's leader copies the keys of a move, which must not leave their regions.
+    OutsideMove,
+}
+
+impl Regions {
+    /// Whether a node may hold data of the keyspace with this number.
+    pub fn allows(&self, keyspace: u16, node: NodeId) -> bool {
+        self.keyspaces.get(&keyspace).is_none_or(|regions| {
+            self.region_of.get(&node).is_some_and(|region| regions.allowed.contains(region))
+        })
+    }
+
+    /// Whether a node may carry the connection between two others: it may hold whatever both of them may.
+    pub fn may_relay(&self, relay: NodeId, ends: [NodeId; 2]) -> bool {
+        let is_shared = |keyspace: &&u16| ends.iter().all(|end| self.allows(**keyspace, *end));
+        !ends.contains(&relay)
+            && self.keyspaces.keys().filter(is_shared).all(|keyspace| self.allows(*keyspace, relay))
+    }
+
+    pub fn quorum(&self, keyspace: u16) -> RegionQuorum {
+        match self.keyspaces.get(&keyspace).map_or(0, |regions| regions.acknowledging) {
+            0 => RegionQuorum::default(),
+            needed => RegionQuorum { needed, region_of: self.region_of.clone() },
+        }
+    }
+}
+
+impl Placement {
+    /// Whether the keys of the current move may pass through a node.
+    pub fn may_run_move(&self, node: NodeId) -> bool {
+        self.moving.as_ref().is_none_or(|moving| {
+            self.regions.allows(moving.source, node) || self.regions.allows(moving.target, node)
+        })
+    }
+
+    /// The members that should hand the leadership of a group on, if a more suitable voter is up.
+    pub fn unsuitable_leaders(&self, group: PartitionId) -> BTreeMap<NodeId, Unsuitable> {
+        let Regions { region_of, witness_nodes, keyspaces, .. } = &self.regions;
+        let mut unsuitable = BTreeMap::new();
+        if let Some(leader) = keyspaces.get(&group.keyspace()).and_then(|regions| regions.leader) {
+            // An operator's choice of primary overrides the region.
+            let pinned = self.groups.get(&group).and_then(|group| group.configuration.pinned);
+            let is_outside = |node: &&NodeId| region_of.get(node) != Some(&leader) && Some(**node) != pinned;
+            let outside = self.members.iter().filter(is_outside);
+            unsuitable.extend(outside.map(|node| (*node, Unsuitable::OutsideLeaderRegion)));
+        }
+        unsuitable.extend(witness_nodes.iter().map(|node| (*node, Unsuitable::Witness)));
+        if group == CATALOGUE {
+            let outside = self.catalogue.iter().filter(|node| !self.may_run_move(**node));
+            unsuitable.extend(outside.map(|node| (*node, Unsuitable::OutsideMove)));
+        }
+        unsuitable
+    }
+}

@@ -1,0 +1,121 @@
+//! Placement by region, and the refusals that keep keys in their regions.
+
+use std::collections::BTreeSet;
+
+use consort_cluster::catalogue::{Catalogue, Change, Member, MemberState, MoveOrder, Settings, plan};
+use consort_cluster::model::policy::{Policy, RaftGroups};
+use consort_cluster::model::regions::RegionPolicy;
+use consort_types::NodeId;
+
+/// Each node has its own zone. Those of region `w` are witnesses.
+fn founded(regions: &[&str], partitions: u32) -> Catalogue {
+    let member = |number: u64| {
+        let (name, zone, state) = (format!("n{number}"), format!("z{number}"), MemberState::Active);
+        let (client, peer) = Default::default();
+        (NodeId(number), Member { name, client, peer, zone, weight: 1, state, format: number })
+    };
+    let settings = Settings { replication_factor: 3, moves_at_once: 1, ..Settings::default() };
+    let genesis = Catalogue::genesis((1..=regions.len() as u64).map(member).collect(), partitions, settings);
+    (1..).map(NodeId).zip(regions).fold(genesis, |catalogue, (node, region)| {
+        after(&catalogue, Change::Region { node, region: region.to_string(), is_witness: *region == "w" })
+    })
+}
+
+fn after(catalogue: &Catalogue, change: Change) -> Catalogue {
+    change.apply(catalogue).expect("the change is valid").0
+}
+
+fn refusal(catalogue: &Catalogue, change: Change) -> String {
+    change.apply(catalogue).expect_err("the change is invalid").0
+}
+
+fn raft(replicas: u32) -> Policy {
+    Policy::RaftGroups { number: 0, options: RaftGroups { groups: 8, replicas } }
+}
+
+fn create(prefix: &'static str, copies: &[(&str, u32)], leader: Option<&str>) -> Change {
+    let copies = copies.iter().map(|(region, copies)| (region.to_string(), *copies)).collect();
+    let regions = RegionPolicy { copies, leader: leader.map(String::from), acknowledging: 0 };
+    let policy = raft(regions.total_copies());
+    Change::CreateKeyspace { prefix: prefix.into(), policy, read: None, regions: Some(regions) }
+}
+
+fn regions_of<'a>(catalogue: &'a Catalogue, nodes: &[NodeId]) -> Vec<&'a str> {
+    nodes.iter().map(|node| catalogue.region_of(*node).unwrap_or_default()).collect()
+}
+
+#[test]
+fn groups_have_their_copies_in_each_region_and_a_witness_last() {
+    let cluster = founded(&["eu", "eu", "eu", "us", "us", "w"], 1);
+    let copies = [("eu", 2), ("us", 2), ("w", 1)];
+    let led = after(&cluster, create("k:", &copies, Some("us")));
+    for (_, group) in led.groups.all_raft() {
+        assert_eq!(regions_of(&led, &group.founders), ["us", "us", "eu", "eu", "w"]);
+    }
+    let free = after(&cluster, create("k:", &copies, None));
+    let leading = free.groups.all_raft().map(|(_, group)| regions_of(&free, &group.founders)[0]);
+    assert_eq!(BTreeSet::from_iter(leading), ["eu", "us"].into());
+}
+
+#[test]
+fn dead_node_is_replaced_only_within_its_region() {
+    let cluster = founded(&["eu", "eu", "eu", "us", "us"], 1);
+    let mut catalogue = after(&cluster, create("k:", &[("eu", 2)], None));
+    for (dead, candidates) in [(1, &[2, 3][..]), (2, &[1, 2, 3])] {
+        catalogue = after(&catalogue, Change::State { node: NodeId(dead), state: MemberState::Silent });
+        for nodes in catalogue.spread_groups().values() {
+            assert!(nodes.len() == 2 && nodes.iter().all(|node| candidates.contains(&node.0)), "{nodes:?}");
+        }
+    }
+}
+
+#[test]
+fn no_region_holds_a_majority_of_a_partition_or_the_catalogue() {
+    let mut catalogue = founded(&["eu", "eu", "eu", "us", "us", "us", "w"], 12);
+    let planned = plan::plan(&catalogue);
+    for nodes in &planned {
+        let regions = regions_of(&catalogue, nodes);
+        assert!(BTreeSet::from_iter(&regions).len() == 3 && regions[0] != "w", "{regions:?}");
+    }
+    catalogue.partitions.iter_mut().zip(&planned).for_each(|(record, nodes)| record.replicas = nodes.clone());
+    assert_eq!(plan::plan(&catalogue), planned, "the plan holds still");
+    let voters = plan::catalogue_voters(&catalogue);
+    assert_eq!(regions_of(&catalogue, &voters), ["eu", "eu", "us", "us", "w"]);
+}
+
+#[test]
+fn unsatisfiable_regions_are_refused_with_the_reason() {
+    let cluster = founded(&["eu", "eu", "us", "us", "w"], 1);
+    for (change, reason) in [
+        (create("k:", &[("ap", 1)], None), "no node is in region 'ap'; the regions are eu, us, w"),
+        (create("k:", &[("eu", 3)], None), "region eu has 2 active nodes for 3 copies"),
+        (create("k:", &[("eu", 2)], Some("us")), "LEADER-REGION us is not one of REGIONS eu=2"),
+        (create("k:", &[("eu", 2), ("w", 1)], Some("w")), "LEADER-REGION w has only witnesses"),
+    ] {
+        assert!(refusal(&cluster, change).starts_with(reason), "{reason}");
+    }
+    let placed = after(&cluster, create("k:", &[("eu", 2)], None));
+    let drain = |node| Change::State { node: NodeId(node), state: MemberState::Draining };
+    assert!(refusal(&placed, drain(1)).contains("region eu has 1 active nodes for 2 copies"));
+    assert!(refusal(&placed, Change::Weight { node: NodeId(1), weight: 0 }).contains("region eu"));
+    after(&placed, drain(3));
+}
+
+#[test]
+fn keys_do_not_leave_their_regions_by_omission() {
+    let placed = after(&founded(&["eu", "eu", "us", "us"], 1), create("k:", &[("eu", 2)], None));
+    let nested = Change::CreateKeyspace { prefix: "k:a".into(), policy: raft(2), read: None, regions: None };
+    assert!(refusal(&placed, nested).contains("give the new one REGIONS too"));
+    let order =
+        |prefix: &'static str, policy| MoveOrder { prefix: prefix.into(), policy, ..MoveOrder::default() };
+    let refused = |order| placed.after_move(&order).expect_err("the keys would leave").0;
+    assert!(refused(order("k:a", Some(raft(2)))).contains("give the new one REGIONS too"));
+    assert!(refused(order("k:", None)).contains("REGIONS ANY first"));
+    let group = placed.groups.all_raft().next().expect("there are groups").0;
+    assert!(refusal(&placed, Change::Place(vec![(group, vec![NodeId(1), NodeId(3)])])).contains("outside"));
+
+    let regrouped = Policy::RaftGroups { number: 0, options: RaftGroups { groups: 2, replicas: 2 } };
+    let moved = placed.after_move(&order("k:", Some(regrouped))).expect("the order is valid");
+    assert!(moved.groups.all_raft().all(|(_, group)| regions_of(&moved, &group.founders) == ["eu", "eu"]));
+    assert_eq!(moved.region_policies.len(), 1, "the former number's record is gone");
+}

@@ -1,0 +1,194 @@
+//! Turns a command into its reply and its mutation.
+//!
+//! Invariant: the same command, view and stamp produce the same reply and mutation, and the mutation no
+//! longer depends on time, randomness or prior state. A command that changes nothing produces no mutation and
+//! needs no log entry.
+//!
+//! See `context` for the interface that handlers use, and `commands` for the handlers.
+
+pub mod merged;
+
+use bytes::Bytes;
+use consort_resp::Value;
+use consort_types::Watch;
+
+use crate::context::{Context, Handler, Outcome, UNMEASURED_BYTES, delete_all};
+use crate::counts::Counts;
+use crate::crdt::{Dot, MergedTable};
+use crate::events::{self, NotificationFilter};
+use crate::feed::Entries;
+use crate::mutation::MAX_BYTES;
+use crate::registry::Command;
+use crate::reply_memory::{self, memory_of};
+use crate::stamp::Stamp;
+use crate::table::Table;
+pub use crate::transaction::Prepared;
+use crate::transaction::{Transaction, check_allowed_in_transaction, counts_of};
+use crate::view::View;
+use crate::{errors, script, watch};
+
+#[derive(Clone, Debug)]
+pub struct Answer {
+    /// Expired keys count as absent.
+    pub reply: Value,
+    /// Keys in the table that have expired or have expired fields. The reply is valid only once their removal
+    /// is committed, so that all replicas agree on when they disappeared. [`remove_expired`] prepares it.
+    pub expired: Vec<Bytes>,
+    /// Only the lookups.
+    pub counts: Counts,
+}
+
+/// Deletes the expired ones of `keys` and some expired fields of the others. The reply is null.
+pub fn remove_expired(
+    keys: &[Bytes],
+    table: &Table,
+    now_ms: u64,
+    notify: NotificationFilter,
+) -> Option<Prepared> {
+    let view = View::new(table, None, now_ms);
+    let find_all: Handler =
+        |context, keys| Ok(Value::Integer(keys.iter().filter_map(|key| context.find(key)).count() as i64));
+    let is_expired = |key: &Bytes| view.find(None, key).is_some_and(|found| found.is_expired(now_ms));
+    let (expired, hashes): (Vec<_>, Vec<_>) = keys.iter().cloned().partition(is_expired);
+    let Outcome { mutation: fields, counts, .. } =
+        Context::new(&view, None, now_ms, 0, "").run(find_all, &hashes);
+    let mut removals = delete_all(&expired);
+    fields.iter().for_each(|fields| removals.append(fields));
+    let mutation = removals.finish()?;
+    let events = events::for_expiry(&mutation, &view, notify);
+    let counts = Counts { hits: 0, misses: 0, expired_keys: expired.len() as u32, ..counts };
+    Some(Prepared { mutation: Some(mutation), events, counts, ..Prepared::reply_only(Value::Null) })
+}
+
+/// Prepares a write command. `arguments[0]` is the command name, and the caller has checked the arity
+/// ([`Command::check_arity`]). The mutation also deletes the expired keys that the command encountered.
+///
+/// The time comes from the stamp; [`View::now_ms`] is ignored.
+pub fn prepare(command: &Command, arguments: &[Bytes], view: &View<'_>, stamp: &Stamp) -> Prepared {
+    let Some(handler) = command.handler else {
+        return Transaction::new(view, stamp).finish(|transaction| run(transaction, command, arguments));
+    };
+    let context = Context::new(view, None, stamp.time_ms, stamp.seed, command.name);
+    let Outcome { reply, mutation, counts, .. } = context.run(handler, arguments);
+    let counts = counts_of(command, counts, mutation.is_some());
+    let mut feed_entries = Entries::default();
+    if let Some(mutation) = mutation.as_ref().filter(|_| !view.feeds.is_empty())
+        && let Err(error) =
+            feed_entries.add_command((command, arguments), mutation, (view, None), stamp.time_ms)
+    {
+        return Prepared::reply_only(error);
+    }
+    let emitted = events::for_command(
+        (command, arguments),
+        mutation.as_ref(),
+        (view, None),
+        stamp.notify,
+        stamp.time_ms,
+    );
+    let grows = mutation.is_some() && command.may_grow(arguments);
+    Prepared { reply, mutation, events: emitted, feed_entries, grows, declares_growth: false, counts }
+        .checked()
+}
+
+/// Prepares `MULTI ... EXEC`. Every command, including reads, sees the effects of the previous ones, and the
+/// mutation is atomic. If a watched key changed, the reply is `NullArray` and there is no mutation.
+///
+/// A failing command contributes its error to the reply and the others continue. Server commands, and
+/// commands such as `DBSIZE` if their keys span groups, fail in this way. If the combined replies or
+/// changes are too large, nothing is done.
+pub fn prepare_transaction(
+    commands: &[(&'static Command, Vec<Bytes>)],
+    watches: &[Watch],
+    view: &View<'_>,
+    stamp: &Stamp,
+) -> Prepared {
+    let unchanged = |watched| watch::is_unchanged(watched, 0, view, stamp.time_ms);
+    if !watches.iter().all(unchanged) {
+        return Prepared::reply_only(Value::NullArray);
+    }
+    Transaction::new(view, stamp).finish(|transaction| {
+        let mut replies = run_all(transaction, commands, UNMEASURED_BYTES)?;
+        if replies.len() < commands.len() {
+            *transaction = Transaction::new(view, stamp);
+            replies = run_all(transaction, commands, usize::MAX)?;
+        }
+        Ok(Value::Array(replies))
+    })
+}
+
+/// Once the replies exceed `retained_bytes`, further large ones are only measured and then dropped.
+fn run_all(
+    transaction: &mut Transaction<'_>,
+    commands: &[(&'static Command, Vec<Bytes>)],
+    retained_bytes: usize,
+) -> Result<Vec<Value>, Value> {
+    const SMALL_BYTES: usize = 256;
+    let (mut replies, mut total) = (Vec::with_capacity(commands.len()), 0);
+    for (command, arguments) in commands {
+        let reply = run(transaction, command, arguments)?;
+        let bytes = memory_of(&reply);
+        if total <= retained_bytes || bytes <= SMALL_BYTES {
+            replies.push(reply);
+        }
+        total += bytes;
+        if total > 2 * MAX_BYTES {
+            return Err(errors::REPLY_TOO_LARGE);
+        }
+    }
+    Ok(replies)
+}
+
+/// Like [`Transaction::run`], including scripts.
+pub(crate) fn run(
+    transaction: &mut Transaction<'_>,
+    command: &Command,
+    arguments: &[Bytes],
+) -> Result<Value, Value> {
+    if command.handler.is_some() || !script::is_script_command(command) {
+        return transaction.run(command, arguments);
+    }
+    Ok(match check_allowed_in_transaction(command, arguments) {
+        Ok(()) => script::run(transaction, command, arguments),
+        Err(error) => error,
+    })
+}
+
+/// Expired keys are removed only if the command recreates them.
+pub fn prepare_merged(
+    command: &Command,
+    arguments: &[Bytes],
+    table: &MergedTable,
+    dot: Dot,
+    stamp: &Stamp,
+) -> merged::Prepared {
+    let view = View::from_merged(table, dot, stamp.time_ms);
+    let prepared = prepare(command, arguments, &view, stamp);
+    merged::Prepared::new(prepared, table, dot, stamp.time_ms)
+}
+
+/// The mutation replicates atomically.
+pub fn prepare_merged_transaction(
+    commands: &[(&'static Command, Vec<Bytes>)],
+    watches: &[Watch],
+    table: &MergedTable,
+    dot: Dot,
+    stamp: &Stamp,
+) -> merged::Prepared {
+    let view = View::from_merged(table, dot, stamp.time_ms);
+    let prepared = prepare_transaction(commands, watches, &view, stamp);
+    merged::Prepared::new(prepared, table, dot, stamp.time_ms)
+}
+
+pub fn answer(command: &Command, arguments: &[Bytes], view: &View<'_>, seed: u64) -> Answer {
+    let context = Context::new(view, None, view.now_ms, seed, command.name);
+    let Outcome { mut reply, expired, counts, .. } = context.run(handler_of(command), arguments);
+    reply_memory::admit(&mut reply, false);
+    Answer { reply, expired, counts: counts.lookups() }
+}
+
+/// Server commands have no handler and get one that fails.
+fn handler_of(command: &Command) -> Handler {
+    command
+        .handler
+        .unwrap_or(|context, _| Err(Value::error(format!("ERR '{}' is not a command on keys", context.name))))
+}

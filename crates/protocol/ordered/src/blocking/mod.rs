@@ -1,0 +1,397 @@
+//! Clients in blocking commands such as `BLPOP` and `XREAD`.
+//!
+//! The leader tracks them and wakes one for each new element; for a stream, it wakes all for which
+//! [`consort_data::ready_waiters`] reports new entries. The client's node then retries the command as an
+//! ordinary write. Safety does not depend on this module: a client woken spuriously waits again and keeps its
+//! position.
+//!
+//! Redis serves blocked clients before it runs the pusher's next command. To match that, a pop is woken as
+//! soon as the push is proposed, and the push's reply is withheld until the retry is proposed too
+//! ([`Handover`]). The retry usually arrives before the push commits, so the pusher loses no time.
+//!
+//! Each worker keeps a [`WaitList`] here, which one request renews for all its clients. Before cluster
+//! version 3, each client has a request of its own.
+
+mod queues;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU64;
+use std::time::Duration;
+
+use bytes::Bytes;
+use consort_cluster::contract::outbox::{Outbox, Requester};
+use consort_cluster::model::request::{Call, Reply, WaitListUpdate, Waiter};
+use consort_data::{Kind, Mutation, Table, View};
+use consort_resp::Value;
+use consort_types::Time;
+
+use self::queues::{Place, Queues};
+
+/// How long a push waits for the woken clients, and an element for one that may have left without notice.
+const HANDOVER_TIMEOUT: Duration = Duration::from_millis(50);
+/// How long a worker may take to renew its list, or to fetch the element of a woken client.
+const WORKER_TIMEOUT: Duration = Duration::from_millis(500);
+
+#[derive(Debug)]
+struct BlockedClient {
+    waiter: Waiter,
+    source: Source,
+    /// The end of its handover or of its own request.
+    until: Time,
+    /// It is in the queues unless this is set.
+    handover: Option<Handover>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Source {
+    Request(Requester),
+    List(u64),
+}
+
+/// An element that is kept for a woken list or sorted set client.
+#[derive(Debug)]
+struct Handover {
+    key: Bytes,
+    cause: Option<Cause>,
+}
+
+/// The write that woke a client, directly or through a chain of `BLMOVE`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Cause {
+    /// Its reply is withheld.
+    requester: Requester,
+    until: Time,
+}
+
+#[derive(Debug, Default)]
+struct WaitList {
+    sequence: u64,
+    /// The latest update, until it is answered.
+    requester: Option<Requester>,
+    /// When that is answered, or else the list is dropped.
+    until: Time,
+    /// The ids for the next reply.
+    woken: Vec<Value>,
+}
+
+#[derive(Debug, Default)]
+pub struct BlockedClients {
+    clients: BTreeMap<Place, BlockedClient>,
+    next: u64,
+    queues: Queues,
+    deadlines: BTreeSet<(Time, Place)>,
+    lists: BTreeMap<u64, WaitList>,
+    by_id: BTreeMap<u64, Place>,
+    /// The clients without ids that have a handover.
+    anonymous: BTreeSet<Place>,
+    /// The number of handovers by key and kind.
+    claimed: BTreeMap<(Bytes, u8), usize>,
+    /// With their numbers of handovers, oldest first.
+    causes: Vec<(Cause, usize)>,
+    /// When to look at a stream again, in case the reader that was woken for its entry has disconnected.
+    stream_checks: BTreeMap<Bytes, Time>,
+    /// For the end of the batch.
+    answers: Vec<(Requester, Reply)>,
+    /// The replies to `causes`.
+    withheld: Vec<(Requester, Reply)>,
+    /// The log index of the last retry that took an element.
+    handed_over_at: u64,
+}
+
+impl BlockedClients {
+    fn enqueue(&mut self, waiter: Waiter, source: Source, until: Time, now: Time) {
+        let since = now.since(Time::default()).as_millis() as i64 - i64::from(waiter.waited_ms);
+        self.next += 1;
+        self.insert((since, self.next), BlockedClient { waiter, source, until, handover: None });
+    }
+
+    fn insert(&mut self, place: Place, client: BlockedClient) {
+        match client.source {
+            Source::List(_) => self.by_id.extend([(client.waiter.id, place)]),
+            Source::Request(_) => self.anonymous.extend(client.handover.is_some().then_some(place)),
+        }
+        if let Some(Handover { key, cause }) = &client.handover {
+            *self.claimed.entry((key.clone(), client.waiter.kind as u8)).or_default() += 1;
+            match self.causes.iter_mut().rfind(|(known, _)| Some(*known) == *cause) {
+                Some((_, handovers)) => *handovers += 1,
+                None => self.causes.extend(cause.map(|cause| (cause, 1))),
+            }
+        } else {
+            self.queues.insert(place, &client.waiter);
+        }
+        self.deadlines.insert((client.until, place));
+        self.clients.insert(place, client);
+    }
+
+    fn remove(&mut self, place: Place) -> BlockedClient {
+        let client = self.clients.remove(&place).expect("only blocked clients are indexed");
+        self.by_id.remove(&client.waiter.id);
+        self.anonymous.remove(&place);
+        self.deadlines.remove(&(client.until, place));
+        if let Some(Handover { key, cause }) = &client.handover {
+            if let Some((claim, count @ 2..)) =
+                self.claimed.remove_entry(&(key.clone(), client.waiter.kind as u8))
+            {
+                self.claimed.insert(claim, count - 1);
+            }
+            if let Some((_, handovers)) = self.causes.iter_mut().find(|(known, _)| Some(*known) == *cause) {
+                *handovers -= 1;
+            }
+        } else {
+            self.queues.remove(place, &client.waiter);
+        }
+        client
+    }
+
+    /// Returns the elements that were kept for the list's clients.
+    fn clear_list(&mut self, list: u64) -> Vec<Handover> {
+        let listed = self.clients.iter().filter(|(_, client)| client.source == Source::List(list));
+        let places: Vec<Place> = listed.map(|(place, _)| *place).collect();
+        places.into_iter().filter_map(|place| self.remove(place).handover).collect()
+    }
+
+    pub fn wake_at(&self) -> Time {
+        let lists = self.lists.values().map(|list| list.until);
+        lists
+            .chain(self.deadlines.first().map(|(until, _)| *until))
+            .chain(self.causes.first().map(|(cause, _)| cause.until))
+            .chain(self.stream_checks.values().copied())
+            .min()
+            .unwrap_or(Time::NEVER)
+    }
+
+    #[inline]
+    pub fn is_empty(&self) -> bool {
+        self.clients.is_empty()
+            && self.lists.is_empty()
+            && self.answers.is_empty()
+            && self.causes.is_empty()
+            && self.stream_checks.is_empty()
+    }
+
+    /// Whether a pusher may have its reply while the pop that it caused is not applied.
+    pub fn has_pending_pop(&self, applied: u64) -> bool {
+        self.handed_over_at > applied
+    }
+
+    /// `view` includes the pending writes.
+    pub fn on_await(
+        &mut self,
+        waiter: Waiter,
+        (requester, until): (Requester, Time),
+        view: &View<'_>,
+        now: Time,
+    ) {
+        let keys = waiter.keys.clone();
+        self.enqueue(waiter, Source::Request(requester), until, now);
+        keys.iter().for_each(|key| self.check_key(key, view, now));
+    }
+
+    pub fn on_update(
+        &mut self,
+        update: &WaitListUpdate,
+        requester: Requester,
+        copy: fn(&[u8]) -> Bytes,
+        view: &View<'_>,
+        now: Time,
+    ) {
+        let known = self.lists.get(&update.list).map(|list| list.sequence);
+        let is_next = match update.is_first {
+            true => known < Some(update.sequence),
+            false => known == Some(update.sequence.wrapping_sub(1)),
+        };
+        if !is_next {
+            return self.answers.push((requester, Reply::Done(Value::Null)));
+        }
+        let list = self.lists.entry(update.list).or_default();
+        list.sequence = update.sequence;
+        list.until = now + Duration::from_millis(update.timeout_ms.into());
+        if let Some(previous) = list.requester.replace(requester) {
+            self.answers.push((previous, Reply::Done(Value::Array(Vec::new()))));
+        }
+        let mut freed = Vec::new();
+        if update.is_first && known.is_some() {
+            list.woken.clear();
+            freed = self.clear_list(update.list);
+        }
+        for id in &update.removed {
+            freed.extend(self.by_id.get(id).copied().and_then(|place| self.remove(place).handover));
+        }
+        for waiter in &update.added {
+            if !self.by_id.contains_key(&waiter.id) {
+                // One waiter must not pin a peer's whole message.
+                let keep = |bytes: &Bytes| match requester {
+                    Requester::Remote { .. } => copy(bytes),
+                    _ => bytes.clone(),
+                };
+                let [keys, known] = [&waiter.keys, &waiter.known].map(|all| all.iter().map(keep).collect());
+                self.enqueue(Waiter { keys, known, ..*waiter }, Source::List(update.list), Time::NEVER, now);
+            }
+        }
+        freed.iter().for_each(|handover| self.wake_key(&handover.key, handover.cause, view, now));
+        let keys: BTreeSet<&Bytes> = update.added.iter().flat_map(|waiter| &waiter.keys).collect();
+        keys.into_iter().for_each(|key| self.check_key(key, view, now));
+    }
+
+    fn check_key(&mut self, key: &Bytes, view: &View<'_>, now: Time) {
+        self.wake_key(key, None, view, now);
+        // A stream with a pending write is checked when that write is applied.
+        if view.pending.is_none_or(|pending| pending.position_of(key).is_none()) {
+            self.wake_stream_readers(key, view.table, now);
+        }
+    }
+
+    /// The client whose retry this is. One without an id is known by its keys, so another client's equal
+    /// command may be taken for it.
+    fn retrying_client(&self, call: &Call, id: Option<NonZeroU64>) -> Option<Place> {
+        if let Some(id) = id {
+            return self.by_id.get(&id.get()).copied();
+        }
+        let (Call::Command { command, arguments, .. }, false) = (call, self.anonymous.is_empty()) else {
+            return None;
+        };
+        let retry = consort_data::blocking(command.name, arguments)?;
+        let is_retried = |waiter: &Waiter| waiter.kind == retry.kind && waiter.keys == retry.keys;
+        self.anonymous.iter().copied().find(|place| is_retried(&self.clients[place].waiter))
+    }
+
+    /// Wakes the clients that a write has made ready. `proposed` is its index and mutation, if it has one.
+    pub fn on_write(
+        &mut self,
+        (requester, call, id): (Requester, &Call, Option<NonZeroU64>),
+        proposed: Option<(u64, &Mutation)>,
+        view: &View<'_>,
+        now: Time,
+    ) {
+        let mut handover = None;
+        if let Some(place) = self.retrying_client(call, id) {
+            let mut client = self.remove(place);
+            handover = client.handover.take();
+            let is_empty = |key: &Bytes| view.element_count(key, client.waiter.kind) == 0;
+            if id.is_some() && proposed.is_none() && client.waiter.keys.iter().all(is_empty) {
+                // Another command has taken the element.
+                self.insert(place, BlockedClient { until: Time::NEVER, ..client });
+            }
+        }
+        let own = Cause { requester, until: now + HANDOVER_TIMEOUT };
+        let cause = handover.as_ref().map_or(Some(own), |handover| handover.cause);
+        if let Some((index, mutation)) = proposed {
+            for key in self.queues.awaited_keys(mutation) {
+                self.wake_key(&key, cause, view, now);
+            }
+            if handover.is_some() {
+                self.handed_over_at = index;
+            }
+        }
+        // The retry may have failed or taken another element.
+        if let Some(handover) = handover {
+            self.wake_key(&handover.key, cause, view, now);
+        }
+    }
+
+    /// Wakes the stream readers that an applied write has made ready, and the other clients if an earlier
+    /// leader proposed it.
+    pub fn on_applied(&mut self, mutation: &Mutation, view: &View<'_>, now: Time) {
+        for key in self.queues.awaited_keys(mutation) {
+            self.wake_key(&key, None, view, now);
+            self.wake_stream_readers(&key, view.table, now);
+        }
+    }
+
+    fn wake(&mut self, place: Place) -> BlockedClient {
+        let client = self.remove(place);
+        match client.source {
+            Source::Request(requester) => self.answers.push((requester, Reply::Done(Value::Integer(1)))),
+            Source::List(list) => {
+                let list = self.lists.get_mut(&list).expect("clients are dropped with their list");
+                list.woken.push(Value::Integer(client.waiter.id as i64));
+            }
+        }
+        client
+    }
+
+    fn wake_stream_readers(&mut self, key: &Bytes, table: &Table, now: Time) {
+        let ready = self.queues.ready_stream_readers(key, table);
+        let has_woken = !ready.is_empty();
+        ready.into_iter().for_each(|place| drop(self.wake(place)));
+        match has_woken && self.queues.has(key) {
+            true => self.stream_checks.insert(key.clone(), now + HANDOVER_TIMEOUT),
+            false => self.stream_checks.remove(key),
+        };
+    }
+
+    /// Wakes a list or sorted set client for each element that is not kept for another.
+    fn wake_key(&mut self, key: &Bytes, cause: Option<Cause>, view: &View<'_>, now: Time) {
+        let cause = cause.filter(|cause| now < cause.until);
+        for kind in [Kind::List, Kind::SortedSet] {
+            let claimed = self.claimed.get(&(key.clone(), kind as u8)).copied().unwrap_or(0);
+            for _ in claimed..view.element_count(key, kind) {
+                let Some(place) = self.queues.first(key, kind) else { break };
+                let client = self.wake(place);
+                let until = match client.source {
+                    Source::Request(_) => now + HANDOVER_TIMEOUT,
+                    Source::List(_) => now + WORKER_TIMEOUT,
+                };
+                let handover = Some(Handover { key: key.clone(), cause });
+                self.insert(place, BlockedClient { until, handover, ..client });
+            }
+        }
+    }
+
+    fn expire(&mut self, view: &View<'_>, now: Time) {
+        let is_silent = |_: &u64, list: &mut WaitList| list.requester.is_none() && list.until <= now;
+        let silent: Vec<_> = self.lists.extract_if(.., is_silent).collect();
+        let mut freed: Vec<_> = silent.into_iter().flat_map(|(list, _)| self.clear_list(list)).collect();
+        while let Some(&(_, place)) = self.deadlines.first().filter(|(until, _)| *until <= now) {
+            let client = self.remove(place);
+            if let (Source::Request(requester), None) = (client.source, &client.handover) {
+                self.answers.push((requester, Reply::Done(Value::Integer(0))));
+            }
+            freed.extend(client.handover);
+        }
+        freed.iter().for_each(|handover| self.wake_key(&handover.key, None, view, now));
+        let due: Vec<_> = self.stream_checks.extract_if(.., |_, due| *due <= now).collect();
+        due.iter().for_each(|(key, _)| self.check_key(key, view, now));
+        consort_types::reached!(
+            "blocking.stream_reader_replaced",
+            due.iter().any(|(key, _)| self.stream_checks.contains_key(key))
+        );
+    }
+
+    /// Ends a batch: handles timeouts, reports the woken clients, and withholds or releases the pushers'
+    /// replies.
+    pub fn finish(&mut self, view: &View<'_>, now: Time, outbox: &mut Outbox) {
+        self.expire(view, now);
+        for list in self.lists.values_mut().filter(|list| !list.woken.is_empty() || list.until <= now) {
+            if let Some(requester) = list.requester.take() {
+                outbox.answers.push((requester, Reply::Done(Value::Array(std::mem::take(&mut list.woken)))));
+                list.until = now + WORKER_TIMEOUT;
+            }
+        }
+        outbox.answers.append(&mut self.answers);
+        outbox.answers.append(&mut self.withheld);
+        self.causes.retain(|(cause, handovers)| *handovers > 0 && now < cause.until);
+        if !self.causes.is_empty() {
+            let is_cause = |(requester, _): &mut (Requester, Reply)| {
+                self.causes.iter().any(|(cause, _)| cause.requester == *requester)
+            };
+            self.withheld.extend(outbox.answers.extract_if(.., is_cause));
+        }
+    }
+
+    /// Releases all blocked clients, so that they wait elsewhere.
+    pub fn step_down(&mut self, outbox: &mut Outbox) {
+        let BlockedClients { clients, lists, answers, withheld, .. } = std::mem::take(self);
+        outbox.answers.extend(answers.into_iter().chain(withheld));
+        for client in clients.into_values() {
+            if let (Source::Request(requester), None) = (client.source, client.handover) {
+                outbox.answers.push((requester, Reply::Done(Value::Integer(0))));
+            }
+        }
+        let updates = lists.into_values().filter_map(|list| list.requester);
+        outbox.answers.extend(updates.map(|requester| (requester, Reply::Done(Value::Null))));
+    }
+}
+
+#[cfg(test)]
+mod tests;

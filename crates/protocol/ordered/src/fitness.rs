@@ -1,0 +1,141 @@
+//! Takes a leadership away from an [unfit](consort_cluster::model::fitness) node, without a write to that node's disk.
+//!
+//! The leader first tries a transfer, which loses nothing. If that fails, an elected leader steps down, and
+//! the replicas of a primary ask the catalogue for a failover.
+//!
+//! A leader without a working disk still serves reads, and an election needs a majority of working disks.
+//! Followers with nothing to log do not know whether theirs work, so the leader gives them an entry first.
+
+use std::time::Duration;
+
+use consort_cluster::bug::Bug;
+use consort_cluster::model::fitness::{Cause, FitnessView};
+use consort_raft::distance::allowance;
+use consort_raft::group::Acknowledgement;
+use consort_types::timing::DISK_REPORT_TIME;
+use consort_types::{NodeId, Time, planted};
+
+use super::Replica;
+
+/// The time for a transfer doubles at most this often.
+const MAX_DOUBLINGS: u32 = 6;
+const FORGET_AFTER: Duration = Duration::from_secs(3);
+
+/// The terms that an unfit node has led in close succession.
+#[derive(Debug, Default)]
+pub(super) struct UnfitTerms {
+    /// The latest one, and when its leader was found unfit.
+    latest: Option<(u64, Time)>,
+    earlier: u32,
+    observed_at: Time,
+    /// The term and index of the entry that tests the followers' disks.
+    probe: Option<(u64, u64)>,
+}
+
+impl UnfitTerms {
+    /// Returns for how long the leader of `term` has been known to be unfit.
+    fn observe(&mut self, term: u64, now: Time) -> Duration {
+        if now.since(self.observed_at) >= FORGET_AFTER {
+            *self = UnfitTerms::default();
+        }
+        self.observed_at = now;
+        self.earlier += u32::from(self.latest.take_if(|(latest, _)| *latest != term).is_some());
+        now.since(self.latest.get_or_insert((term, now)).1)
+    }
+}
+
+impl Replica {
+    pub fn set_in_contact(&mut self, is_in_contact: bool) {
+        self.raft.fitness_mut().is_out_of_contact = !is_in_contact;
+    }
+
+    pub fn set_congested(&mut self, is_congested: bool) {
+        self.raft.fitness_mut().is_congested = is_congested;
+    }
+
+    /// Returns true if the replica may have something to do.
+    pub fn follow_fitness(&mut self, view: &FitnessView, is_up: &dyn Fn(NodeId) -> bool, now: Time) -> bool {
+        let me = self.options.node;
+        let members = self.raft.membership().members();
+        let live = || members.iter().copied().filter(|node| *node == me || is_up(*node));
+        let better = |unfit| live().filter(move |node| view.is_worse(unfit, *node));
+        let is_untried = |unfit, node| {
+            view.condition(unfit).cause != Some(Cause::Starved) || !view.was_throttled(node, now)
+        };
+        // A load that has throttled half of the members would do the same to the rest.
+        let blames_load = |unfit| {
+            view.condition(unfit).cause == Some(Cause::Starved)
+                && live().any(|node| node != unfit && view.was_throttled(node, now))
+                && (better(unfit).count() * 2 <= live().filter(|node| *node != unfit).count()
+                    || !better(unfit).any(|node| is_untried(unfit, node)))
+        };
+        let can_relieve =
+            |unfit, node| (node == me || is_up(node)) && view.is_worse(unfit, node) && !blames_load(unfit);
+        let is_unfit = self.raft.could_continue_with(|node| can_relieve(me, node));
+        let mut unfit_members = members.clone();
+        // Only `ACK sync` makes every write wait for the narrowest link.
+        let awaited = self.raft.group().filter(|group| group.policy.acknowledgement == Acknowledgement::Sync);
+        let others =
+            || awaited.iter().flat_map(|group| &group.configuration.in_sync).filter(|node| **node != me);
+        unfit_members.retain(|node| {
+            view.is_worse(*node, me) || others().any(|other| is_up(*other) && view.is_narrower(*node, *other))
+        });
+        if !is_unfit && unfit_members.is_empty() {
+            self.unfit_terms = UnfitTerms::default();
+        }
+        let fitness = self.raft.fitness_mut();
+        (fitness.is_unfit, fitness.unfit_members) = (is_unfit, unfit_members);
+        fitness.flapping_members =
+            view.flapping(now).chain(live().filter(|node| view.was_outdone(*node))).collect();
+        if self.is_loading() || planted!(self.options.raft, Bug::UnfitLeaderStays) {
+            return false;
+        }
+        if self.raft.is_leader() && view.condition(me).cause == Some(Cause::Isolated) {
+            self.raft.resume_heartbeats(now);
+            return true;
+        }
+        let leader = self.raft.group().map(|group| group.configuration.primary).or(self.raft.leader());
+        let Some(leader) =
+            leader.filter(|leader| self.raft.could_continue_with(|node| can_relieve(*leader, node)))
+        else {
+            return false;
+        };
+        let unfit_for = self.unfit_terms.observe(self.raft.term(), now);
+        // An unfit node that leads again had the longest log, and needs time to pass it on.
+        let transfer_time = (self.options.raft.election_timeout + allowance(self.raft.round_trip()))
+            * (1 << self.unfit_terms.earlier.min(MAX_DOUBLINGS));
+        let has_disk_fault =
+            matches!(view.condition(leader).cause, Some(Cause::DiskFull | Cause::DiskStalled));
+        let is_probing = leader == me && has_disk_fault && self.probe_followers(now);
+        let limit =
+            if is_probing { DISK_REPORT_TIME + allowance(self.raft.round_trip()) } else { Duration::ZERO };
+        match (leader == me, unfit_for < transfer_time.max(limit)) {
+            (true, true) => {
+                let is_successor = |node| can_relieve(me, node) && is_untried(me, node);
+                self.leadership.transfer_to_best(&mut self.raft, now, &is_successor)
+            }
+            (true, false) => self.raft.resign(now),
+            (false, false) if self.raft.is_appointed() && self.raft.is_in_sync() => {
+                self.raft.request_failover(now)
+            }
+            (false, _) => {
+                // The report may come from another worker, before the leader has tested the followers' disks.
+                if has_disk_fault {
+                    self.raft.wake_leader(now);
+                }
+                // A quiesced follower would not notice that the leader's worker has stopped.
+                self.raft.suspect(leader, now);
+            }
+        }
+        true
+    }
+
+    /// Returns true until a majority has stored a new entry. A transfer waits for that too.
+    fn probe_followers(&mut self, now: Time) -> bool {
+        let (term, probe) = (self.raft.term(), &mut self.unfit_terms.probe);
+        if probe.is_none_or(|(of, _)| of != term) && !planted!(self.options.raft, Bug::HandoverToFullDisks) {
+            *probe = self.raft.probe_majority(now).map(|index| (term, index));
+        }
+        probe.is_some_and(|(_, index)| self.raft.commit() < index)
+    }
+}

@@ -1,0 +1,181 @@
+//! The writes that this replica has proposed and whose outcome is not decided.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::{Bytes, BytesMut};
+use consort_cluster::contract::outbox::{Outbox, Requester};
+use consort_cluster::model::payload::Payload;
+use consort_cluster::model::refusal::Refusal;
+use consort_cluster::model::request::Reply;
+use consort_cluster::model::token;
+use consort_data::events::KeyspaceEvent;
+use consort_data::reply_memory::HeldReply;
+use consort_data::{Mutation, Pending, Table};
+use consort_raft::group::{Acknowledgement, Group, PrimaryReplica};
+use consort_types::Time;
+
+use super::watch::Watched;
+
+#[derive(Debug)]
+pub(super) struct Proposal {
+    pub index: u64,
+    pub term: u64,
+    /// `None` if no client is waiting.
+    pub requester: Option<Requester>,
+    pub deadline: Time,
+    pub reply: HeldReply,
+    pub ack_level: Option<Acknowledgement>,
+    /// Keyspace events to emit once the write is stable.
+    pub events: Vec<KeyspaceEvent>,
+    /// The write begins before `index`, and may take effect in part.
+    pub has_several_entries: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Proposals {
+    /// In log order. They outlive leadership: the outcome is known once an entry at the same index is
+    /// applied.
+    queue: VecDeque<Proposal>,
+    /// Their mutations, on top of which later writes are prepared (leader only).
+    pending: Pending,
+    /// Their idempotency tokens, each with its index (leader only).
+    tokens: BTreeMap<Bytes, u64>,
+    /// Which of the keys under `WATCH` they have written (leader only).
+    watched: Watched,
+    buffer: BytesMut,
+}
+
+impl Proposals {
+    pub fn new(seed: u64) -> Proposals {
+        let (queue, pending, tokens, buffer) = Default::default();
+        Proposals { queue, pending, tokens, watched: Watched::new(seed), buffer }
+    }
+
+    pub fn watch(&mut self, keys: &[Bytes]) {
+        self.watched.watch(keys);
+    }
+
+    pub fn watched(&self) -> &Watched {
+        &self.watched
+    }
+
+    pub fn pending(&self) -> &Pending {
+        &self.pending
+    }
+
+    pub fn last_index(&self) -> Option<u64> {
+        self.queue.back().map(|proposal| proposal.index)
+    }
+
+    pub fn encode(&mut self, payload: &Payload) -> (Bytes, Option<Mutation>) {
+        payload.encode_into(&mut self.buffer)
+    }
+
+    pub fn encode_each(&mut self, payload: &Payload) -> impl Iterator<Item = Bytes> {
+        payload.encode_each(&mut self.buffer)
+    }
+
+    /// Records a proposed mutation, and the size of the data that it removes, which a primary's undo log
+    /// briefly retains.
+    pub fn record_mutation(&mut self, index: u64, mutation: &Mutation, table: &Table, group: Option<&Group>) {
+        self.pending.record(index, mutation);
+        self.watched.record(index, mutation);
+        let is_ahead = |policy: &&PrimaryReplica| policy.acknowledgement != Acknowledgement::Sync;
+        // A table within the limit can be removed entirely without exceeding it.
+        if let Some(policy) = group.map(|group| &group.policy).filter(is_ahead)
+            && table.bytes() > policy.max_lag_bytes
+        {
+            self.pending.record_displaced(index, table.displaced_bytes(mutation));
+        }
+    }
+
+    pub fn record_token(&mut self, token: Bytes, index: u64) {
+        self.tokens.insert(token, index);
+    }
+
+    pub fn forget_token(&mut self, token: &Bytes) {
+        self.tokens.remove(token);
+    }
+
+    pub fn check_caller(&self, token: &[u8]) -> Result<(), Refusal> {
+        token::check_caller(&self.tokens, token)
+    }
+
+    pub fn with_token(&self, token: &Bytes) -> Option<&Proposal> {
+        let index = *token::find(&self.tokens, token)?.1;
+        Some(&self.queue[self.queue.partition_point(|proposal| proposal.index < index)])
+    }
+
+    pub fn push(&mut self, proposal: Proposal) {
+        self.queue.push_back(proposal);
+    }
+
+    /// Decides the proposals up to `index`, where an entry of `term` is now applied: passes that entry's
+    /// proposal to `done` and refuses the others. `leads` is whether this replica leads `term`.
+    #[inline]
+    pub fn resolve(
+        &mut self,
+        (index, term): (u64, u64),
+        leads: bool,
+        outbox: &mut Outbox,
+        mut done: impl FnMut(Proposal, &mut Outbox),
+    ) {
+        self.pending.applied(index);
+        // Once an entry of this leader's term is committed, earlier terms' proposals that do not precede it
+        // were truncated and can never commit. Terms increase along the queue, so they are at the front.
+        while let Some(proposal) =
+            self.queue.pop_front_if(|proposal| proposal.index <= index || (leads && proposal.term < term))
+        {
+            if (proposal.index, proposal.term) == (index, term) {
+                done(proposal, outbox);
+            } else if let Some(requester) = proposal.requester {
+                outbox.answers.push((requester, leader_changed(&proposal)));
+            }
+        }
+    }
+
+    /// The proposals remain, but no more writes are prepared on top of them.
+    pub fn step_down(&mut self) {
+        self.pending.clear();
+        self.tokens.clear();
+        self.watched.forget();
+    }
+
+    /// Answers the proposals up to `index`, whose outcome this replica will never learn.
+    pub fn abandon(&mut self, index: u64, reason: &str, outbox: &mut Outbox) {
+        self.pending.clear();
+        let count = self.queue.partition_point(|proposal| proposal.index <= index);
+        for requester in self.queue.drain(..count).filter_map(|proposal| proposal.requester) {
+            outbox.answers.push((requester, Reply::Unknown(reason.into())));
+        }
+    }
+
+    pub fn deadlines(&mut self) -> impl Iterator<Item = &mut Time> {
+        self.queue.iter_mut().map(|proposal| &mut proposal.deadline)
+    }
+
+    /// Returns true if other clients are still waiting.
+    pub fn time_out(&mut self, now: Time, outbox: &mut Outbox) -> bool {
+        for proposal in self.queue.iter_mut().filter(|proposal| proposal.deadline <= now) {
+            if let Some(requester) = proposal.requester.take() {
+                let text = "the write was proposed but not committed in time: it may or may not happen";
+                outbox.answers.push((requester, Reply::Unknown(text.into())));
+            }
+        }
+        self.is_awaited()
+    }
+
+    pub fn is_awaited(&self) -> bool {
+        self.queue.iter().any(|proposal| proposal.requester.is_some())
+    }
+}
+
+fn leader_changed(proposal: &Proposal) -> Reply {
+    if proposal.has_several_entries {
+        return Reply::Unknown("the primary changed before all writes of the pipeline were committed".into());
+    }
+    let refusal = Refusal::try_again(
+        "the leader changed before the write was committed: it did not happen and never will",
+    );
+    Reply::Refused(refusal)
+}

@@ -1,0 +1,95 @@
+//! Answers reads straight from the table, in the cases where `read` would answer at once and without side
+//! effects.
+
+use bytes::Bytes;
+use consort_cluster::bug::Bug;
+use consort_cluster::contract::outbox::Outbox;
+use consort_data::View;
+use consort_data::events::NotificationFilter;
+use consort_data::read_run::{self, Output, Read};
+use consort_types::{Now, Time, planted};
+
+use super::Replica;
+
+impl Replica {
+    /// Returns the number of reads before the first that needs a request. They had arrived by `arrived`.
+    pub fn read_in_place(
+        &mut self,
+        reads: (&[Read], &[Bytes]),
+        partition_count: u32,
+        (arrived, now): (Time, Now),
+        outbox: &mut Outbox,
+        output: Output<'_>,
+    ) -> usize {
+        let Some(first) = reads.0.first() else { return 0 };
+        // A run stays within one keyspace.
+        let mode = outbox.locations.local_reads_of(&reads.1[first.arguments.start + 1]);
+        // The last entry that the reads must not miss.
+        let last = if self.is_serving() {
+            let is_current = (self.raft.has_lease(now.time)
+                || planted!(self.options.raft, Bug::ShortPathWithoutLease))
+                && self.raft.commit() <= self.state.applied()
+                && !self.blocked.has_pending_pop(self.state.applied());
+            is_current.then(|| self.raft.visible_index())
+        } else if self.reads.is_fresher_than(arrived) && self.has_usable_state() {
+            Some(0)
+        } else {
+            self.has_follower_lease(mode, now.time).then(|| self.raft.last_index())
+        };
+        let Some(last) = last else { return 0 };
+        if self.reads_have_effects()
+            || self.has_applied_intents()
+            || !self.owns_all_routed(partition_count)
+            || self.seal() > outbox.locations.keyspaces_numbered
+        {
+            return 0;
+        }
+        let reads = (&reads.0[..self.count_unaffected(reads, last)], reads.1);
+        let clock_ms = self.clock_ms(now);
+        if self.is_serving() {
+            self.state.observe(clock_ms, now.time);
+        }
+        let mut view = View::new(self.state.table(), None, clock_ms);
+        view.ahead_ms = self.state.clock().ahead_ms(now);
+        let (answered, counts) = read_run::answer(reads, &view, output);
+        outbox.count(self.partition, counts);
+        self.lease_demand.on_reads(mode, answered, now.time);
+        answered
+    }
+
+    /// The number of reads before the first whose keys an unapplied entry up to `last` may write.
+    #[inline]
+    fn count_unaffected(&mut self, (reads, arguments): (&[Read], &[Bytes]), last: u64) -> usize {
+        let applied = self.state.applied();
+        if last <= applied {
+            return reads.len();
+        }
+        let unapplied = self.unapplied_keys(last);
+        let keys_of = |read: &Read| &arguments[read.arguments.start + 1..][..read.key_count];
+        reads
+            .iter()
+            .take_while(|read| unapplied.last_write(keys_of(read)).max(unapplied.last_intent()) <= applied)
+            .count()
+    }
+
+    /// Whether this follower answers reads in place once it has applied a read index that is newer than they.
+    pub fn reads_in_place_as_follower(&self) -> bool {
+        self.has_usable_state() && !self.reads_have_effects()
+    }
+
+    /// Whether this replica is a follower that can answer strong reads from its table.
+    pub(super) fn has_usable_state(&self) -> bool {
+        self.raft.leader().is_some_and(|leader| leader != self.options.node)
+            && self.membership().contains(self.options.node)
+            && !self.is_removed()
+            && !self.is_loading()
+            && self.state.is_exact()
+            && !self.raft.applies_late()
+            && !self.transfers.is_receiving()
+    }
+
+    fn reads_have_effects(&self) -> bool {
+        self.state.table().is_accounted()
+            || self.options.notification_filter.filter().has(NotificationFilter::MISSED)
+    }
+}

@@ -1,0 +1,142 @@
+//! Runs a write against the state after the writes ahead of it. That yields a reply and an absolute mutation,
+//! and changes no data.
+
+use bytes::Bytes;
+use consort_cluster::contract::outbox::{Outbox, Work};
+use consort_cluster::model::memory::MemoryUsage;
+use consort_cluster::model::placement::Placement;
+use consort_cluster::model::request::Call;
+use consort_cluster::model::version::Version;
+use consort_data::table::{LARGE_VALUE_BYTES, Usage};
+use consort_data::{Mutation, Prepared, Stamp, View};
+use consort_resp::Value;
+use consort_types::{Now, Watch};
+
+use crate::Replica;
+
+/// A write that has run, but may yet be turned away.
+pub(super) struct Draft {
+    pub prepared: Prepared,
+    pub stamp: Stamp,
+    /// The usage of the fullest replica, if scripts were told that memory is full.
+    pub reported: Option<MemoryUsage>,
+    /// What it adds to limited keyspaces, once it is admitted.
+    pub growth: Vec<(Bytes, Usage)>,
+}
+
+impl Replica {
+    #[inline]
+    pub(super) fn prepare(&mut self, work: &Work, now: Now, outbox: &Outbox) -> Draft {
+        let stamp = self.stamp(now);
+        self.cross_slot.observe_script(work, self.partition, &outbox.locations, self.is_split());
+        let reported = self.usage_for_scripts(&work.call, now.time, outbox);
+        Draft {
+            prepared: self.run(&work.call, &stamp, &outbox.locations, reported.is_some(), now),
+            stamp,
+            reported,
+            growth: Vec::new(),
+        }
+    }
+
+    /// Runs a read-only call again, at a time at which it has no expired keys to delete.
+    #[cold]
+    pub(super) fn prepare_before_expiry(
+        &self,
+        call: &Call,
+        draft: &mut Draft,
+        placement: &Placement,
+        now: Now,
+    ) {
+        let deletions = draft.prepared.mutation.iter().flat_map(Mutation::operations).flatten();
+        draft.stamp.time_ms = self.time_before_expiry(deletions.filter_map(|operation| operation.key()));
+        draft.prepared = self.run(call, &draft.stamp, placement, draft.reported.is_some(), now);
+    }
+
+    pub(super) fn run(
+        &self,
+        call: &Call,
+        stamp: &Stamp,
+        placement: &Placement,
+        is_full: bool,
+        now: Now,
+    ) -> Prepared {
+        let locations = self.conservative_locations(placement);
+        let mut view = self.write_view(stamp.time_ms, placement, now);
+        (view.locator, view.is_out_of_memory) = (&locations, is_full);
+        if view.is_version_2 {
+            view.min_rename_bytes = self.min_rename_bytes();
+        }
+        match call {
+            Call::Command { command, arguments, .. } => {
+                consort_data::prepare(command, arguments, &view, stamp)
+            }
+            Call::Transaction { commands, .. } if call.token().is_some() => {
+                let prepared = consort_data::prepare_transaction(&commands[1..], &[], &view, stamp);
+                Prepared { reply: batch_reply(prepared.reply), ..prepared }
+            }
+            Call::Transaction { commands, watches } => {
+                let is_unchanged = |watch: &Watch| {
+                    let mark = self.proposals.watched().mark(&watch.key, u64::MAX);
+                    consort_data::watch::is_unchanged(watch, mark, &view, stamp.time_ms)
+                };
+                match watches.iter().all(is_unchanged) {
+                    true => consort_data::prepare_transaction(commands, &[], &view, stamp),
+                    false => Prepared::reply_only(Value::NullArray),
+                }
+            }
+            Call::Fingerprint { .. } | Call::Admin(_) => {
+                unreachable!("not a write")
+            }
+        }
+    }
+
+    #[inline]
+    pub(crate) fn write_view(&self, time_ms: u64, placement: &Placement, now: Now) -> View<'_> {
+        let mut view = View::new(self.state.table(), Some(self.proposals.pending()), time_ms);
+        (view.ahead_ms, view.transaction_records) =
+            (self.state.clock().ahead_ms(now), self.transactions.record_keys());
+        (view.hidden, view.feeds) = (self.keyspace_move.hidden.as_ref(), &self.feeds.captures);
+        view.trim_step = self.options.trim_step.load(std::sync::atomic::Ordering::Relaxed);
+        view.is_version_2 = placement.version >= Version::V2;
+        view.is_version_4 = placement.version >= Version::V4;
+        view.set_limits(self.options.max_payload_bytes, placement.version >= Version::V3);
+        view
+    }
+
+    /// A logged rename restarts the copies of the table that are being sent, so meanwhile values that easily
+    /// fit in an entry are copied.
+    pub(crate) fn min_rename_bytes(&self) -> usize {
+        match self.transfers.is_sending() || self.readers.is_copying() {
+            true => self.options.max_payload_bytes / 2,
+            false => LARGE_VALUE_BYTES,
+        }
+    }
+
+    pub(crate) fn next_seed(&mut self) -> u64 {
+        self.seed = self.seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.seed ^ (self.seed >> 31)
+    }
+
+    pub(crate) fn stamp(&mut self, now: Now) -> Stamp {
+        let time_ms = self.clock_ms(now);
+        let sequence = self.raft.last_index() + 1 + self.transactions.batched_requests;
+        Stamp {
+            time_ms,
+            logical: 0,
+            origin: self.options.node.0,
+            sequence,
+            seed: self.next_seed(),
+            notify: self.options.notification_filter.filter(),
+        }
+    }
+}
+
+/// Reduces a transaction's replies to the reply of a [batch](Call::batch).
+fn batch_reply(reply: Value) -> Value {
+    let Value::Array(replies) = reply else { return reply };
+    let failure = (0..).zip(replies).find_map(|(index, reply)| match reply {
+        Value::Error(text) => Some(Value::Array(vec![Value::Integer(index), Value::bulk(text.into_owned())])),
+        _ => None,
+    });
+    failure.unwrap_or(Value::OK)
+}

@@ -1,0 +1,230 @@
+//! A worker's transactions across groups that wait for others on the same keys.
+//!
+//! A lock is held for several round trips and a sync, so a key that all clients use would admit only a few
+//! transactions a second. Those that meet a running one therefore gather in its queue, and then run as one.
+
+use std::cell::{Cell, RefCell};
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::fmt;
+use std::rc::Rc;
+use std::task::Waker;
+
+use bytes::Bytes;
+use consort_cluster::model::request::{Call, Reply, RequestOptions};
+use consort_data::cross_group::lock_of;
+use consort_data::route::keys_of;
+use consort_data::script::is_script_command;
+use consort_types::PartitionId;
+
+/// Limits how many keys a batch locks, and for how long. A script counts as several commands.
+pub(crate) const MAX_BATCH_COMMANDS: usize = 512;
+/// The same for the [parts](Job::parts) of a batch, whose locks last for only one round trip.
+pub(crate) const MAX_PART_COMMANDS: usize = 4096;
+const COMMANDS_PER_SCRIPT: usize = 4;
+const BYTES_PER_COMMAND: usize = 8 << 10;
+/// A key that all clients use is among the first that a transaction names.
+const MAX_NOTED_KEYS: usize = 32;
+/// Calls of one script may meet at keys that they compute, so only this many run side by side.
+const QUEUES_PER_SCRIPT: u64 = 4;
+
+/// A request whose keys are all in `raft` groups.
+#[derive(Clone, Debug)]
+pub(crate) struct Job {
+    pub call: Call,
+    pub options: Option<Box<RequestOptions>>,
+    /// Its only group has found that it needs others.
+    pub was_refused: bool,
+    /// It stands for several requests, which run separately if it is refused.
+    pub is_batch: bool,
+    /// Those requests, if each group may commit its own without the others.
+    pub parts: Vec<Rc<Part>>,
+}
+
+impl Job {
+    pub fn new(call: Call, options: Option<Box<RequestOptions>>) -> Job {
+        Job { call, options, was_refused: false, is_batch: false, parts: Vec::new() }
+    }
+}
+
+/// A request for one group in a pipeline with scripts.
+#[derive(Debug)]
+pub(crate) struct Part {
+    pub job: Job,
+    pub state: Cell<PartState>,
+    /// Its group has refused a commit, while others may have committed later requests.
+    pub is_overtaken: Cell<bool>,
+    reply: RefCell<Option<Reply>>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PartState {
+    /// For the next batch.
+    Waiting,
+    RunsAlone,
+    LeavesSlots,
+}
+
+impl Part {
+    pub fn new(job: Job) -> Rc<Part> {
+        let (is_overtaken, reply) = Default::default();
+        Rc::new(Part { job, state: PartState::Waiting.into(), is_overtaken, reply })
+    }
+
+    pub fn leaves_slots(&self) -> bool {
+        self.state.get() == PartState::LeavesSlots
+    }
+
+    pub fn answer(&self, reply: Reply) {
+        self.reply.replace(Some(reply));
+    }
+
+    pub fn take_reply(&self) -> Option<Reply> {
+        self.reply.take()
+    }
+}
+
+/// A call's share of [`MAX_BATCH_COMMANDS`].
+pub(crate) fn weight_of(call: &Call) -> usize {
+    let weight = |(command, arguments): (_, &[Bytes])| {
+        let bytes: usize = arguments.iter().map(|word| word.len() + size_of::<Bytes>()).sum();
+        bytes / BYTES_PER_COMMAND + if is_script_command(command) { COMMANDS_PER_SCRIPT } else { 1 }
+    };
+    call.commands().map(weight).sum()
+}
+
+/// A job in a queue.
+pub(crate) struct Member {
+    pub job: Job,
+    pub client: u64,
+    pub queued_ms: Cell<u64>,
+    /// The time that it has once its turn comes.
+    pub timeout_ms: u64,
+    /// A job that is no longer wanted once it has its locks is refused.
+    pub is_wanted: Box<dyn Fn() -> bool>,
+    pub runs_alone: Cell<bool>,
+    pub outcome: Cell<Option<Outcome>>,
+    pub waker: Cell<Option<Waker>>,
+}
+
+pub(crate) enum Outcome {
+    Answered(Reply),
+    /// Its batch has had no effect for it.
+    RunsAlone,
+}
+
+impl Member {
+    pub fn finish(&self, outcome: Outcome) {
+        self.outcome.set(Some(outcome));
+        self.waker.take().into_iter().for_each(Waker::wake);
+    }
+}
+
+impl fmt::Debug for Member {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.job.fmt(f)
+    }
+}
+
+#[derive(Debug, Default)]
+struct Queue {
+    /// Each with the locks that it has noted.
+    waiting: VecDeque<(Rc<Member>, Vec<u64>)>,
+    running_locks: Vec<u64>,
+    /// The key at which the last member has met another.
+    hot_key: Option<Bytes>,
+}
+
+#[derive(Debug, Default)]
+struct Queues {
+    by_id: BTreeMap<u64, Queue>,
+    /// The queue whose members write a key, and their number.
+    by_lock: BTreeMap<u64, (u64, usize)>,
+    /// A queue of pipelines that has not begun to run, so that others lose no time by joining it.
+    for_pipelines: Option<u64>,
+}
+
+/// Shared by the coordinators of one worker.
+#[derive(Debug, Default)]
+pub struct TransactionQueues {
+    queues: RefCell<Queues>,
+    last_number: Cell<u64>,
+    /// The groups that have failed to answer their last request.
+    pub(crate) silent_groups: RefCell<BTreeSet<PartitionId>>,
+}
+
+impl TransactionQueues {
+    pub(crate) fn next_number(&self) -> u64 {
+        self.last_number.replace(self.last_number.get() + 1)
+    }
+
+    /// Returns the id of the member's queue if that is new, and must be run by the caller.
+    pub(crate) fn enter(&self, member: Rc<Member>, joins_pipelines: bool) -> Option<u64> {
+        let (Queues { by_id, by_lock, for_pipelines }, job) = (&mut *self.queues.borrow_mut(), &member.job);
+        let keys = job.call.commands().flat_map(|(command, arguments)| {
+            let is_written = !command.is_read() && command.name != "eval_ro";
+            let keys = keys_of(command, arguments).unwrap_or_default().into_iter();
+            keys.map(move |index| (lock_of(&arguments[index]), Some(&arguments[index]), is_written))
+        });
+        let mut locks = Vec::from_iter(keys.take(MAX_NOTED_KEYS));
+        if let Some((_, script)) =
+            job.call.commands().find(|(command, _)| job.was_refused && command.name == "eval")
+        {
+            let first = lock_of(&script[1]);
+            let free = (0..QUEUES_PER_SCRIPT).find(|number| !by_lock.contains_key(&(first ^ number)));
+            locks.push((first ^ free.unwrap_or(member.client % QUEUES_PER_SCRIPT), None, true));
+        }
+        let met = locks.iter().find_map(|(lock, key, _)| Some((by_lock.get(lock)?.0, *key)));
+        let id = match met {
+            Some((id, _)) => id,
+            None if joins_pipelines => *for_pipelines.get_or_insert_with(|| self.next_number()),
+            None => self.next_number(),
+        };
+        let (is_new, queue) = (!by_id.contains_key(&id), by_id.entry(id).or_default());
+        queue.hot_key = met.and_then(|(_, key)| key.cloned());
+        let note = |(lock, _, is_written): (u64, _, bool)| {
+            let (owner, count) = by_lock.entry(is_written.then_some(lock)?).or_insert((id, 0));
+            *count += usize::from(*owner == id);
+            (*owner == id).then_some(lock)
+        };
+        let noted = locks.into_iter().filter_map(note).collect();
+        queue.waiting.push_back((member, noted));
+        is_new.then_some(id)
+    }
+
+    /// A key for which members of the queue wait.
+    pub(crate) fn awaited_key(&self, id: u64) -> Option<Bytes> {
+        let queues = self.queues.borrow();
+        let queue = queues.by_id.get(&id)?;
+        let (last, _) = queue.waiting.back()?;
+        queue.hot_key.clone().or_else(|| last.job.call.keys().next().cloned())
+    }
+
+    /// The next batch, and a key that its members are likely to share. After `None` the queue is gone.
+    pub(crate) fn take_batch(&self, id: u64) -> Option<(Vec<Rc<Member>>, Option<Bytes>)> {
+        let Queues { by_id, by_lock, for_pipelines } = &mut *self.queues.borrow_mut();
+        let (queue, mut weight, mut batch) = (by_id.get_mut(&id)?, 0, Vec::<Rc<Member>>::new());
+        for_pipelines.take_if(|open| *open == id);
+        for lock in queue.running_locks.drain(..) {
+            if let Entry::Occupied(noted) = by_lock.entry(lock).and_modify(|(_, count)| *count -= 1)
+                && noted.get().1 == 0
+            {
+                noted.remove();
+            }
+        }
+        while let Some((member, locks)) = queue.waiting.pop_front_if(|(next, _)| {
+            let is_atomic = next.job.parts.is_empty();
+            let limit = if is_atomic { MAX_BATCH_COMMANDS } else { MAX_PART_COMMANDS };
+            weight += if next.runs_alone.get() { limit + 1 } else { weight_of(&next.job.call) };
+            batch.first().is_none_or(|first| weight <= limit && first.job.parts.is_empty() == is_atomic)
+        }) {
+            queue.running_locks.extend(locks);
+            batch.push(member);
+        }
+        if batch.is_empty() {
+            by_id.remove(&id);
+            return None;
+        }
+        Some((batch, queue.hot_key.clone()))
+    }
+}

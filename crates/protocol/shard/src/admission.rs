@@ -1,0 +1,376 @@
+//! The shard's side of [admission](consort_cluster::model::admission). A client's request passes the gate and then
+//! gets a turn, and a forwarded one only needs a turn. To the rest of the shard they merely arrive late.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use consort_cluster::contract::Input;
+use consort_cluster::contract::options::Options;
+use consort_cluster::contract::outbox::{Requester, Work, is_read_only};
+use consort_cluster::model::admission::{
+    DiskLoad, Gate, Kind, LONG_WAIT, LONG_WAIT_TTL, Limits, OVERLOADED, Resource, Ticket, Turns, Verdict,
+};
+use consort_cluster::model::congestion::{Congestion, TARGET_DELAY};
+use consort_cluster::model::cross_slot::has_script;
+use consort_cluster::model::refusal::Refusal;
+use consort_cluster::model::request::{Call, Reply, Request, RequestId};
+use consort_data::reply_memory::memory_of;
+use consort_raft::distance::extra_window_bytes;
+use consort_resp::ErrorCode;
+use consort_types::{CATALOGUE, NodeId, Now, PartitionId, Time};
+
+use super::Shard;
+
+/// Smaller requests are counted only while some wait long.
+const LARGE_REQUEST_BYTES: usize = 1 << 10;
+/// After such a reply from another node, reads are counted for a while.
+const LARGE_REPLY_BYTES: usize = 4 << 10;
+const COUNT_READS_FOR: Duration = Duration::from_secs(10);
+const CALM_WINDOW_BYTES: usize = 4 << 20;
+/// What a request adds to its arguments on a link.
+const OVERHEAD_BYTES: usize = 64;
+/// Requests that wait for a read index or a quorum run after their turn, so a small window must hold few.
+const DEFERRED_OVERHEAD_BYTES: usize = 2 << 10;
+/// The same for scripts and transactions, which may take long. More would delay the backlog of a failover.
+const PROGRAM_OVERHEAD_BYTES: usize = 1 << 10;
+/// Slow disks and processors lengthen the windows by at most this much, in case load is what slows them.
+const MAX_EXTRA_SPAN: Duration = Duration::from_millis(1250);
+/// A resource is overloaded once work has waited for it for this long.
+const OVERLOADED_AFTER: Duration = Duration::from_secs(3);
+
+#[derive(Debug)]
+pub(super) struct Admission {
+    gate: Gate<Request>,
+    turns: Turns<Task>,
+    pub disk: DiskLoad,
+    counts_reads_until: Time,
+    /// Since the last review.
+    had_long_batch: bool,
+    /// The leader of each group at the gate, and the number of working nodes, at the last review.
+    servers: BTreeMap<PartitionId, (Option<NodeId>, usize)>,
+    /// Since when work has waited for each resource, and when it last did.
+    shortages: BTreeMap<Resource, (Time, Time)>,
+}
+
+#[derive(Debug)]
+enum Task {
+    Local(Request),
+    Forwarded(PartitionId, Work),
+}
+
+/// `None` for what must not wait, because other work may depend on it.
+#[inline]
+fn size_of_call(partition: PartitionId, call: &Call) -> Option<usize> {
+    call.argument_bytes().filter(|_| partition != CATALOGUE)
+}
+
+impl Admission {
+    pub fn new(options: &Options) -> Admission {
+        let limits = Limits {
+            long_wait: LONG_WAIT,
+            is_congested: false,
+            is_disk_saturated: false,
+            span: TARGET_DELAY,
+            min_bytes: options.min_window_bytes,
+            calm_bytes: CALM_WINDOW_BYTES,
+            distant_bytes: 0,
+        };
+        Admission {
+            gate: Gate::new(limits, options.raft.planted),
+            turns: Turns::new(options.raft.planted),
+            disk: DiskLoad::default(),
+            counts_reads_until: Time(0),
+            had_long_batch: false,
+            servers: BTreeMap::new(),
+            shortages: BTreeMap::new(),
+        }
+    }
+
+    pub fn is_calm(&self, now: Time) -> bool {
+        self.gate.is_calm(now)
+    }
+
+    pub fn wake_at(&self) -> Time {
+        if self.gate.is_due() { Time(0) } else { Time::NEVER }
+    }
+
+    #[inline]
+    pub fn on_reply(&mut self, id: RequestId, reply: &Reply, now: Time) {
+        self.gate.leave(
+            id.0,
+            || if let Reply::Done(value) = reply { Some(memory_of(value)) } else { None },
+            now,
+        );
+    }
+
+    pub fn on_forwarded(&mut self, reply_bytes: usize, now: Time) {
+        if reply_bytes >= LARGE_REPLY_BYTES {
+            self.counts_reads_until = now + COUNT_READS_FOR;
+        }
+    }
+
+    pub fn on_closed(&mut self, connection: u64, now: Time) {
+        self.gate.on_closed(connection, now);
+        self.turns.on_closed(connection, now);
+    }
+
+    pub fn postpone_deadlines(&mut self, pause: Duration, now: Time) {
+        self.gate.postpone_deadlines(pause, now);
+        self.turns.postpone_deadlines(pause, now);
+    }
+
+    #[inline]
+    fn may_run(&mut self, connection: u64, bytes: Option<usize>) -> bool {
+        match bytes {
+            Some(bytes) => self.turns.try_run(bytes),
+            None => !self.turns.holds(connection),
+        }
+    }
+}
+
+impl Shard {
+    /// Has requests take turns once they have used their share of the batch. The worker must then call
+    /// [`Shard::end_step`] after each step and finish, and [`Shard::next_turn`] when it has no other input.
+    pub fn begin_batch(&mut self, now: Time) {
+        // Replies carry the time at which their batch began, so the gate cannot see this wait.
+        if self.admission.turns.batch_time() >= LONG_WAIT {
+            self.admission.gate.on_long_wait(now);
+            self.admission.had_long_batch = true;
+        }
+        self.admission.had_long_batch |= self.outbox.quota.on_finished(self.admission.turns.last_step_time());
+        self.trace_batch(self.admission.turns.batch_time(), now);
+        self.admission.turns.begin_batch(now);
+    }
+
+    /// `now` is the true time, not that of the batch.
+    #[inline]
+    pub fn end_step(&mut self, now: Time) {
+        self.admission.turns.end_step(now);
+        self.tracer.end_step(now);
+    }
+
+    /// The next input, if a request waits for its turn and the batch has time for it.
+    pub fn next_turn(&mut self) -> Option<Input> {
+        Some(match self.admission.turns.select()? {
+            Task::Local(request) => Input::Turn { from: None, connection: request.connection },
+            Task::Forwarded(_, Work { requester, connection, .. }) => Input::Turn {
+                from: if let Requester::Remote { node, .. } = requester { Some(*node) } else { None },
+                connection: connection ^ requester.connection_mask(),
+            },
+        })
+    }
+
+    /// Whether another batch is due at once, with or without inputs.
+    pub fn has_turns(&self) -> bool {
+        self.admission.turns.has_waiting()
+    }
+
+    /// The resources of this node for which work has been waiting.
+    pub fn overloaded(&self) -> BTreeSet<Resource> {
+        let lasting = self
+            .admission
+            .shortages
+            .iter()
+            .filter(|(_, (since, last))| last.since(*since) >= OVERLOADED_AFTER);
+        lasting.map(|(resource, _)| *resource).collect()
+    }
+
+    #[inline]
+    pub(super) fn admit(&mut self, request: Request, now: Now) {
+        let traced = (request.partition, &request.call, request.options.as_deref());
+        self.tracer.on_arrival(Requester::Local { id: request.id, position_group: None }, traced, now.time);
+        let (bytes, admission) = (size_of_call(request.partition, &request.call), &mut self.admission);
+        if bytes >= Some(LARGE_REQUEST_BYTES)
+            || !admission.gate.is_calm(now.time)
+            || (now.time < admission.counts_reads_until && is_read_only(&request.call))
+        {
+            return self.enter_gate(request, bytes, now);
+        }
+        if bytes.is_some() {
+            admission.gate.sample(request.id.0, false, now.time);
+        }
+        self.run_in_turn(request, bytes, now);
+    }
+
+    fn enter_gate(&mut self, request: Request, bytes: Option<usize>, now: Now) {
+        let Request { id, connection, partition, deadline, ordered, .. } = request;
+        let (kind, overhead) = match is_read_only(&request.call) {
+            true if ordered => (Kind::OrderedRead, OVERHEAD_BYTES),
+            true => (Kind::LoneRead, DEFERRED_OVERHEAD_BYTES),
+            false if bytes >= Some(LARGE_REQUEST_BYTES) => (Kind::LargeWrite, OVERHEAD_BYTES),
+            false => (Kind::SmallWrite, OVERHEAD_BYTES),
+        };
+        // Size says nothing about the time of these, and no newer client can overtake those in a window.
+        let is_program = matches!(request.call, Call::Transaction { .. }) || has_script(&request.call);
+        let overhead = if self.outbox.quota.is_small() && self.placement.is_merged(partition) {
+            DEFERRED_OVERHEAD_BYTES
+        } else if is_program && !self.admission.gate.holds(connection) {
+            overhead.max(PROGRAM_OVERHEAD_BYTES)
+        } else {
+            overhead
+        };
+        // A group that is known to be down refuses its requests early.
+        let is_up = self.effective_deadline(partition, deadline, now.time) == deadline;
+        let class = bytes.filter(|_| is_up).map(|bytes| ((partition, kind), bytes + overhead));
+        self.admission.gate.enter(Ticket { id: id.0, connection, class }, request, deadline, now.time);
+        self.continue_admission(now);
+    }
+
+    pub(super) fn continue_admission(&mut self, now: Now) {
+        while let Some((request, verdict)) = self.admission.gate.next_decided(now.time) {
+            let bytes = size_of_call(request.partition, &request.call);
+            match verdict {
+                Verdict::Run { deadline } => self.run_in_turn(Request { deadline, ..request }, bytes, now),
+                Verdict::Refuse => self.refuse_late(Task::Local(request), now.time),
+            }
+        }
+    }
+
+    #[inline]
+    fn run_in_turn(&mut self, request: Request, bytes: Option<usize>, now: Now) {
+        let Request { connection, partition, deadline, .. } = request;
+        if self.admission.may_run(connection, bytes) {
+            return self.on_request(request, now);
+        }
+        let task = (partition, bytes.unwrap_or(0), Task::Local(request));
+        self.admission.turns.push(connection, task, deadline, now.time);
+    }
+
+    #[inline]
+    pub(super) fn admit_forward(&mut self, partition: PartitionId, work: Work, now: Now) {
+        self.tracer.on_arrival(work.requester, (partition, &work.call, Some(&work.options)), now.time);
+        let (bytes, connection, deadline) =
+            (size_of_call(partition, &work.call), work.connection, work.deadline);
+        if self.admission.may_run(connection, bytes) {
+            return self.serve_forward(partition, work, now);
+        }
+        let task = (partition, bytes.unwrap_or(0), Task::Forwarded(partition, work));
+        self.admission.turns.push(connection, task, deadline, now.time);
+    }
+
+    pub(super) fn on_turn(&mut self, now: Now) {
+        match self.admission.turns.take() {
+            Some((Task::Local(request), Verdict::Run { deadline })) => {
+                self.on_request(Request { deadline, ..request }, now)
+            }
+            Some((Task::Forwarded(partition, work), Verdict::Run { deadline })) => {
+                let arrival = self.next_arrival();
+                self.serve_forward(partition, Work { deadline, arrival, ..work }, now)
+            }
+            Some((task, Verdict::Refuse)) => self.refuse_late(task, now.time),
+            None => {}
+        }
+    }
+
+    fn refuse_late(&mut self, task: Task, now: Time) {
+        let answer = match task {
+            Task::Local(Request { id, partition, .. }) => {
+                let is_down = self.replicas.ordered(partition).is_some_and(|it| it.leader().is_none())
+                    || self.effective_deadline(partition, Time::NEVER, now) < Time::NEVER;
+                let reason = || format!("{}, nothing was done", self.unavailability_reason(partition, now));
+                let refusal =
+                    if is_down { Refusal::new(ErrorCode::ClusterDown, reason()) } else { OVERLOADED };
+                (Requester::Local { id, position_group: None }, Reply::Refused(refusal))
+            }
+            Task::Forwarded(_, work) => (work.requester, work.timeout_reply(OVERLOADED)),
+        };
+        self.outbox.answers.push(answer);
+    }
+
+    /// A merged write is synced here before it is sent. If one sync took a whole window, this disk and those
+    /// of the peers would work in alternation.
+    pub(super) fn measure_sync(&mut self, number: u64, now: Time) {
+        let Admission { gate, disk, .. } = &mut self.admission;
+        disk.on_persisted(number, now);
+        let budgets = disk.sync_bytes(now).map_or_else(BTreeMap::new, |bytes| {
+            let merged = gate.groups().filter(|group| self.replicas.merged(*group).is_some());
+            merged
+                .flat_map(|group| [Kind::SmallWrite, Kind::LargeWrite].map(|kind| ((group, kind), bytes)))
+                .collect()
+        });
+        gate.set_budgets(budgets);
+    }
+
+    pub(super) fn on_congestion(&mut self, congestion: &Congestion, now: Now) {
+        self.outbox.congestion.clone_from(congestion);
+        self.outbox.fitness.record_congestion(self.options.node, congestion);
+        self.review_admission(now);
+    }
+
+    /// Runs with each round of heartbeats and each report of congestion.
+    pub(super) fn review_admission(&mut self, now: Now) {
+        self.set_limits(now.time);
+        self.follow_servers(now.time);
+        self.record_shortages(now.time);
+        for task in self.admission.turns.take_late(now.time) {
+            self.refuse_late(task, now.time);
+        }
+        self.admission.gate.review(now.time);
+        self.continue_admission(now);
+    }
+
+    /// Distance, and disks and processors that are slow under any load, are not queues.
+    fn set_limits(&mut self, now: Time) {
+        let (allowance, slowness) = (self.allowance(), self.outbox.fitness.longest_delay() * 3);
+        self.outbox.window_span = TARGET_DELAY + allowance + slowness;
+        let Admission { gate, disk, .. } = &mut self.admission;
+        let most = if disk.is_saturated(now) { Duration::ZERO } else { MAX_EXTRA_SPAN };
+        self.outbox.disk_queue =
+            if disk.is_saturated(now) { self.outbox.fitness.longest_delay() } else { Duration::ZERO };
+        // Other traffic may keep a queue long. Requests may then have half of it, however long they take.
+        let windows =
+            self.placement.members.len() * self.options.shard_count as usize * gate.groups().count();
+        let share = self.outbox.congestion.standing_bytes() / 2 / windows.max(1);
+        gate.limits = Limits {
+            long_wait: LONG_WAIT + allowance + most.min(disk.long_sync(now).unwrap_or_default() * 3),
+            is_congested: !self.outbox.congestion.0.is_empty(),
+            is_disk_saturated: disk.is_saturated(now),
+            span: TARGET_DELAY + allowance + most.min(slowness),
+            min_bytes: self.options.min_window_bytes.max(share),
+            calm_bytes: CALM_WINDOW_BYTES,
+            distant_bytes: extra_window_bytes(self.peers.distances().farthest(self.options.node, |_| true)),
+        };
+    }
+
+    /// Requests that a failed node will never answer must not hold up those for its successor.
+    fn follow_servers(&mut self, now: Time) {
+        let works = |node: &&NodeId| {
+            self.peers.is_alive(**node, now)
+                && !self.outbox.fitness.condition(**node).cause.is_some_and(|cause| cause.blocks_requests())
+        };
+        let working = self.placement.members.iter().filter(works).count();
+        let servers =
+            self.admission.gate.groups().map(|group| (group, (self.leader(group), working))).collect();
+        let before = std::mem::replace(&mut self.admission.servers, servers);
+        let Admission { gate, servers, .. } = &mut self.admission;
+        if *servers != before {
+            gate.write_off(|group| {
+                before.get(&group).is_some_and(|former| servers.get(&group) != Some(former))
+            });
+        }
+    }
+
+    fn record_shortages(&mut self, now: Time) {
+        let Admission { gate, turns, disk, shortages, had_long_batch, .. } = &mut self.admission;
+        for resource in Resource::ALL {
+            let is_overloaded =
+                shortages.get(&resource).is_some_and(|(since, last)| last.since(*since) >= OVERLOADED_AFTER);
+            let is_short = match resource {
+                Resource::Link => (self.outbox.congestion.0.iter()).any(|((from, _), queue)| {
+                    *from == self.options.node
+                        && (queue.bytes_per_second.is_some() || gate.has_waiting() || is_overloaded)
+                }),
+                Resource::Disk => {
+                    disk.long_sync(now).is_some() && (disk.is_saturated(now) || gate.has_waiting())
+                }
+                Resource::Processor => {
+                    (std::mem::take(had_long_batch) && gate.has_waiting()) || turns.has_waiting()
+                }
+            };
+            if is_short {
+                shortages.entry(resource).or_insert((now, now)).1 = now;
+            }
+        }
+        shortages.retain(|_, (_, last)| now < *last + LONG_WAIT_TTL);
+    }
+}

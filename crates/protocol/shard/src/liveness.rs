@@ -1,0 +1,552 @@
+//! Tracks the liveness of other nodes and deduplicates their forwards.
+//!
+//! Every node sends heartbeats to every other. Near peers (those that share a partition with it, or that vote
+//! with it on the catalogue) get them often enough for elections. All others get about one a second, which is
+//! enough to route forwards and to detect a member that is gone for good. A node in a large cluster therefore
+//! sends little more than one in a small cluster, and no gossip is needed.
+//!
+//! A live node may be silent while its machine is paused or overloaded. Without tolerance for this it would
+//! lose its leaderships again and again. So a shard that stalled reports for how long, and for a while all
+//! nodes extend their timeouts to 1.5 times that length (a failure detector that learns from its mistakes:
+//! Chandra and Toueg 1996, section 5). A long command is no stall while [notices](consort_cluster::contract::watchdog)
+//! cover it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use consort_cluster::contract::outbox::Outbox;
+use consort_cluster::contract::watchdog::BusyPeriod;
+use consort_cluster::contract::wire::{Message, forward_series};
+use consort_cluster::model::version::Version;
+use consort_raft::distance::{Distances, allowance};
+use consort_types::timing::{FAR_INTERVAL_FACTOR, MAX_GRACE_PERIOD, MAX_MINORITY_GRACE_PERIOD};
+use consort_types::{NodeId, Now, PartitionId, Time};
+
+use super::arrivals::{Arrival, Arrivals};
+
+/// The number of (incarnation, shard) records per peer above which those of earlier incarnations are dropped.
+const MAX_SEQUENCE_RECORDS: usize = 1024;
+/// A late message from a former member makes it a peer for this long.
+const NON_MEMBER_TTL: Duration = Duration::from_secs(30);
+
+/// Stalls shorter than the failure timeout divided by this are not reported.
+const STALL_THRESHOLD_DIVISOR: u32 = 4;
+const STALL_TTL: Duration = Duration::from_secs(60);
+
+/// A period in which a live shard sent nothing.
+#[derive(Clone, Copy, Debug, Default)]
+struct Stall {
+    length: Duration,
+    until: Time,
+}
+
+impl Stall {
+    /// Records a stall, unless a longer one is still remembered.
+    fn record(&mut self, length: Duration, now: Time) {
+        if length >= self.at(now) && length > Duration::ZERO {
+            *self = Stall { length, until: now + STALL_TTL };
+        }
+    }
+
+    fn at(&self, now: Time) -> Duration {
+        if now < self.until { self.length } else { Duration::ZERO }
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Peers {
+    /// This shard's own stall.
+    stall: Stall,
+    grace_period: Duration,
+    peers: BTreeMap<NodeId, Peer>,
+    heartbeat_interval: Duration,
+    dead_after: Duration,
+    next_heartbeat: Time,
+    rounds: u32,
+    distances: Arc<Distances>,
+    /// The end of the latest pause for which the timers have been postponed.
+    paused_until: Time,
+}
+
+#[derive(Debug, Default)]
+struct Peer {
+    incarnation: Option<u64>,
+    heard_at: Time,
+    /// When it was first heard again after missing a heartbeat.
+    resumed_at: Time,
+    stall: Stall,
+    /// Its wall clock in its latest heartbeat, and when that arrived.
+    clock: Option<Now>,
+    suspected: bool,
+    /// Its latest heartbeat says that it hears nothing from this node.
+    is_deaf_to_us: bool,
+    /// The additional silence that its distance excuses.
+    allowance: Duration,
+    /// Until this time its latest notice of being busy counts.
+    busy_until: Time,
+    /// Whether it shares a partition with this node, or both vote on the catalogue.
+    near: bool,
+    /// Whether it has left the cluster. No heartbeats are sent or expected unless it is heard from again. Its
+    /// forward sequences are kept, since duplicates may still be in flight.
+    removed: bool,
+    /// Whether the placement lists it. Other peers are removed again when they fall silent.
+    is_member: bool,
+    /// The forwards received from each (incarnation, shard). Earlier incarnations are kept, since
+    /// their messages may still be in flight.
+    accepted: BTreeMap<(u64, u16), Arrivals>,
+    /// The latest generation of forwards that was bounced and their connections, by incarnation, shard and
+    /// partition.
+    bounced: BTreeMap<(u64, u16, PartitionId), (u64, BTreeSet<u64>)>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SenderState {
+    Same,
+    /// A new process: requests sent to the previous one will not be answered.
+    Restarted,
+}
+
+impl Peers {
+    pub fn new(heartbeat_interval: Duration, dead_after: Duration, now: Time) -> Peers {
+        Peers {
+            stall: Stall::default(),
+            grace_period: Duration::ZERO,
+            peers: BTreeMap::new(),
+            heartbeat_interval,
+            dead_after,
+            next_heartbeat: now,
+            rounds: 0,
+            distances: Arc::default(),
+            paused_until: now,
+        }
+    }
+
+    pub fn replace(&mut self, nodes: &BTreeSet<NodeId>, near: &BTreeSet<NodeId>, now: Time) {
+        for (node, peer) in &mut self.peers {
+            peer.is_member = nodes.contains(node);
+            peer.removed |= !peer.is_member;
+        }
+        self.add(nodes.iter().copied(), now);
+        for (node, peer) in &mut self.peers {
+            peer.near = near.contains(node);
+        }
+    }
+
+    pub fn silent_for(&self, node: NodeId, now: Time) -> Duration {
+        self.peers.get(&node).map_or(Duration::ZERO, |peer| now.since(peer.heard_at))
+    }
+
+    /// Whether a near peer has been silent for long enough to interrupt the groups that need it.
+    pub fn is_overdue(&self, node: NodeId, now: Time) -> bool {
+        let limit = |peer: &Peer| (self.dead_after / 2 + peer.allowance).max(self.grace_period);
+        self.peers.get(&node).is_some_and(|peer| peer.near && now.since(peer.heard_at) >= limit(peer))
+    }
+
+    pub fn resumed_at(&self, node: NodeId) -> Time {
+        self.peers.get(&node).map_or(Time::default(), |peer| peer.resumed_at)
+    }
+
+    pub fn has_been_heard(&self, node: NodeId) -> bool {
+        self.peers.get(&node).is_some_and(|peer| peer.incarnation.is_some())
+    }
+
+    /// Adds peers. Previously unknown ones are near.
+    pub fn add(&mut self, nodes: impl Iterator<Item = NodeId>, now: Time) {
+        for node in nodes {
+            let unknown = || Peer { removed: true, near: true, ..Peer::default() };
+            let peer = self.peers.entry(node).or_insert_with(unknown);
+            peer.is_member = true;
+            if std::mem::take(&mut peer.removed) {
+                peer.heard_at = now;
+            }
+        }
+    }
+
+    pub fn on_message(&mut self, node: NodeId, incarnation: u64, now: Time) -> SenderState {
+        let peer = self.peers.entry(node).or_default();
+        if peer.suspected
+            || (peer.near && now.since(peer.heard_at) > self.heartbeat_interval * 5 / 2 + peer.allowance)
+        {
+            peer.resumed_at = now;
+        }
+        peer.heard_at = now;
+        (peer.suspected, peer.removed) = (false, false);
+        if peer.incarnation == Some(incarnation) {
+            return SenderState::Same;
+        }
+        let restarted = peer.incarnation.is_some();
+        peer.incarnation = Some(incarnation);
+        if peer.accepted.len() > MAX_SEQUENCE_RECORDS {
+            peer.accepted.retain(|&(sender, _), _| sender == incarnation);
+            peer.bounced.retain(|&(sender, ..), _| sender == incarnation);
+        }
+        if restarted { SenderState::Restarted } else { SenderState::Same }
+    }
+
+    /// The current incarnation of `node`, if it has been heard from and is not suspected.
+    pub fn reachable(&self, node: NodeId) -> Option<u64> {
+        self.peers.get(&node).filter(|peer| !peer.suspected)?.incarnation
+    }
+
+    pub fn on_forward(&mut self, node: NodeId, incarnation: u64, sequence: u64) -> Arrival {
+        let Some(peer) = self.peers.get_mut(&node) else { return Arrival::Repeated };
+        peer.accepted.entry((incarnation, forward_series(sequence))).or_default().record(sequence)
+    }
+
+    pub fn record_bounce(
+        &mut self,
+        node: NodeId,
+        incarnation: u64,
+        sequence: u64,
+        partition: PartitionId,
+        generation: u64,
+        connection: u64,
+    ) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            let latest = peer.bounced.entry((incarnation, forward_series(sequence), partition)).or_default();
+            if generation > latest.0 {
+                *latest = (generation, BTreeSet::new());
+            }
+            latest.1.insert(connection);
+        }
+    }
+
+    /// Whether an earlier forward of this generation was bounced, in which case this one must be too. A weak
+    /// read names its connection, because it needs no leader and others may be bounced in every generation.
+    pub fn was_bounced(
+        &self,
+        node: NodeId,
+        incarnation: u64,
+        sequence: u64,
+        partition: PartitionId,
+        generation: u64,
+        weak_reader: Option<u64>,
+    ) -> bool {
+        let peer = self.peers.get(&node);
+        peer.and_then(|peer| peer.bounced.get(&(incarnation, forward_series(sequence), partition)))
+            .is_some_and(|(latest, connections)| {
+                consort_types::reached!(
+                    "forward.weak_read_not_bounced",
+                    generation == *latest && weak_reader.is_some_and(|it| !connections.contains(&it))
+                );
+                generation < *latest
+                    || (generation == *latest && weak_reader.is_none_or(|it| connections.contains(&it)))
+            })
+    }
+
+    pub fn is_alive(&self, node: NodeId, now: Time) -> bool {
+        self.peers.get(&node).is_some_and(|peer| peer.incarnation.is_some() && !self.is_silent(peer, now))
+    }
+
+    /// Whether a node is alive and not busy, so that it can take over a leadership.
+    pub fn is_responsive(&self, node: NodeId, now: Time) -> bool {
+        self.is_alive(node, now) && self.peers.get(&node).is_some_and(|peer| now >= peer.busy_until)
+    }
+
+    /// Whether fewer than `needed` peers are heard. With `is_strict`, an overdue peer is not.
+    pub fn is_isolated(&self, needed: usize, is_strict: bool, now: Time) -> bool {
+        // The long timeout of the peers that are not near would hide that this node has become deaf.
+        let far_interval = self.heartbeat_interval * (FAR_INTERVAL_FACTOR + 1);
+        let is_heard = |(node, peer): &(&NodeId, &Peer)| {
+            !(peer.removed || self.is_silent(peer, now) || (is_strict && self.is_overdue(**node, now)))
+                && (peer.near || now.since(peer.heard_at) < far_interval + peer.allowance)
+        };
+        self.peers.iter().filter(is_heard).take(needed).count() < needed
+    }
+
+    /// Whether `needed` peers were heard just now, and have been for long enough that others could have
+    /// replied too. One is enough if it is not near, because the heartbeats of those rarely coincide.
+    pub fn is_in_contact(&self, needed: usize, now: Time) -> bool {
+        let is_heard = |peer: &&Peer| {
+            !peer.suspected
+                && now.since(peer.heard_at) < self.heartbeat_interval * 5 / 3 + peer.allowance
+                && now.since(peer.resumed_at) >= self.heartbeat_interval + peer.allowance / 2
+        };
+        let mut heard = (1..).zip(self.peers.values().filter(is_heard));
+        needed == 0 || heard.any(|(count, peer)| count >= needed || !peer.near)
+    }
+
+    /// By how much the next round of heartbeats is overdue, if it is due.
+    pub fn lateness(&self, now: Time) -> Option<Duration> {
+        // The first round follows startup, which is not a stall.
+        (now >= self.next_heartbeat)
+            .then(|| if self.rounds == 0 { Duration::ZERO } else { now.since(self.next_heartbeat) })
+    }
+
+    /// The peers that get a heartbeat in the latest round.
+    pub fn heartbeat_recipients(&self) -> impl Iterator<Item = NodeId> {
+        let has_turn =
+            |node: NodeId| self.rounds.wrapping_add(node.0 as u32).is_multiple_of(FAR_INTERVAL_FACTOR);
+        let due =
+            self.peers.iter().filter(move |(node, peer)| !peer.removed && (peer.near || has_turn(**node)));
+        due.map(|(node, _)| *node)
+    }
+
+    pub fn distances(&self) -> &Arc<Distances> {
+        &self.distances
+    }
+
+    pub fn set_distances(&mut self, me: NodeId, distances: Arc<Distances>) {
+        for (node, peer) in &mut self.peers {
+            peer.allowance = allowance(distances.farthest(me, |other| other == *node));
+        }
+        self.distances = distances;
+    }
+
+    pub fn record_busy(&mut self, node: NodeId, now: Time) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.busy_until = now + self.heartbeat_interval;
+        }
+    }
+
+    fn is_silent(&self, peer: &Peer, now: Time) -> bool {
+        let dead_after = (self.dead_after + peer.allowance).max(self.grace_period);
+        now.since(peer.heard_at) >= if peer.near { dead_after } else { dead_after * FAR_INTERVAL_FACTOR }
+    }
+
+    /// Returns true if `node` was not already suspected.
+    pub fn on_link_lost(&mut self, node: NodeId) -> bool {
+        self.peers.get_mut(&node).is_some_and(|peer| !std::mem::replace(&mut peer.suspected, true))
+    }
+
+    /// Sends heartbeats when due, and returns the suspected nodes. They are returned every time, because a
+    /// partition may quiesce after its leader has died.
+    pub fn wake(
+        &mut self,
+        Now { time: now, wall_ms }: Now,
+        version: Version,
+        outbox: &mut Outbox,
+    ) -> Vec<NodeId> {
+        let Some(late) = self.lateness(now) else { return Vec::new() };
+        if late >= self.dead_after / STALL_THRESHOLD_DIVISOR {
+            self.stall.record(late, now);
+            // Nothing could be received during the stall, so it does not count as the peers' silence.
+            self.peers.values_mut().for_each(|peer| peer.heard_at = now.min(peer.heard_at + late));
+        }
+        let stalled_ms = self.stall.at(now).as_millis().min(MAX_GRACE_PERIOD.as_millis()) as u32;
+        self.next_heartbeat = now + self.heartbeat_interval;
+        self.rounds = self.rounds.wrapping_add(1);
+        let members = || self.peers.iter().filter(|(_, peer)| !peer.removed);
+        for node in self.heartbeat_recipients() {
+            let is_unheard = version >= Version::V3 && self.is_silent(&self.peers[&node], now);
+            outbox.send(node, Message::NodeHeartbeat { stalled_ms, wall_ms, is_unheard });
+        }
+        let suspected = |peer: &Peer| peer.suspected || self.is_silent(peer, now);
+        let silent: Vec<NodeId> =
+            members().filter(|(_, peer)| suspected(peer)).map(|(&node, _)| node).collect();
+        for node in &silent {
+            let is_gone = self.silent_for(*node, now) >= NON_MEMBER_TTL;
+            let peer = self.peers.entry(*node).or_default();
+            consort_types::reached!("peer.former_member_suspected", !peer.is_member);
+            (peer.suspected, peer.removed) = (true, is_gone && !peer.is_member);
+        }
+        silent
+    }
+
+    /// This shard could not receive during `period`. Returns the part of it that earlier calls did not cover.
+    pub fn on_own_pause(&mut self, period: BusyPeriod, now: Time) -> Duration {
+        let pause = now.since(std::mem::replace(&mut self.paused_until, now).max(period.since));
+        self.peers.values_mut().for_each(|peer| peer.heard_at = now.min(peer.heard_at + pause));
+        // Until then, the peers knew that this node was busy.
+        self.next_heartbeat = self.next_heartbeat.max(period.covered_until);
+        pause
+    }
+
+    pub fn record_stall(&mut self, node: NodeId, stalled_ms: u32, now: Time) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.stall.record(Duration::from_millis(u64::from(stalled_ms)), now);
+        }
+    }
+
+    pub fn record_unheard(&mut self, node: NodeId, is_unheard: bool) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.is_deaf_to_us = is_unheard;
+        }
+    }
+
+    /// Whether `node` is alive but hears nothing from this one.
+    pub fn is_deaf_to_us(&self, node: NodeId, now: Time) -> bool {
+        self.is_alive(node, now) && self.peers.get(&node).is_some_and(|peer| peer.is_deaf_to_us)
+    }
+
+    /// A heartbeat that has waited on a link looks like a clock that fell behind. `queued` excuses that, and
+    /// twice over, because its report is late too.
+    pub fn record_clock(&mut self, node: NodeId, wall_ms: u64, queued: Duration, now: Time) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            let expected = |last: Now| last.wall_ms.saturating_add(now.since(last.time).as_millis() as u64);
+            let latest = wall_ms.saturating_add((queued.as_millis() as u64).saturating_mul(2));
+            let wall_ms = peer.clock.map_or(wall_ms, expected).clamp(wall_ms, latest);
+            peer.clock = Some(Now { time: now, wall_ms });
+        }
+    }
+
+    /// The [offsets](Now::offset_ms) of the wall clocks of reachable peers. Old samples are left out: the
+    /// clock may have been corrected since.
+    pub fn clock_offsets(&self, now: Time) -> Vec<i64> {
+        let reachable = self.peers.values().filter(|peer| !peer.removed && !peer.suspected);
+        let is_recent =
+            |sample: &Now| now.since(sample.time) <= self.heartbeat_interval * FAR_INTERVAL_FACTOR * 2;
+        reachable.filter_map(|peer| peer.clock).filter(is_recent).map(Now::offset_ms).collect()
+    }
+
+    /// The number of other members, reachable or not.
+    pub fn members(&self) -> usize {
+        self.peers.values().filter(|peer| !peer.removed).count()
+    }
+
+    /// How long to wait for a silent peer because of recent stalls.
+    pub fn grace_period(&self) -> Duration {
+        self.grace_period
+    }
+
+    /// Recomputes the grace period and returns it if it changed.
+    pub fn update_grace_period(&mut self, now: Time) -> Option<Duration> {
+        let near = self.peers.values().filter(|peer| peer.near && !peer.removed);
+        let stalls = near.map(|peer| peer.stall.at(now)).chain([self.stall.at(now)]);
+        let longest = stalls.clone().max().unwrap_or_default();
+        let is_common = stalls.clone().filter(|stall| *stall * 4 >= longest).count() * 2 >= stalls.count();
+        let limit = if is_common { MAX_GRACE_PERIOD } else { MAX_MINORITY_GRACE_PERIOD };
+        let grace_period = (longest + longest / 2).min(limit);
+        (std::mem::replace(&mut self.grace_period, grace_period) != grace_period).then_some(grace_period)
+    }
+
+    pub fn wake_at(&self) -> Time {
+        self.next_heartbeat
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn at(time: Time) -> Now {
+        Now { time, wall_ms: 0 }
+    }
+
+    /// If a node leaves and returns, or is not yet known here, its earlier forwards must not run again.
+    #[test]
+    fn forwards_of_a_non_member_are_remembered() {
+        let node = NodeId(2);
+        let mut peers = Peers::new(Duration::from_millis(100), Duration::from_millis(500), Time(0));
+        peers.on_message(node, 7, Time(1));
+        assert_eq!(peers.on_forward(node, 7, 0x200), Arrival::InOrder);
+        peers.replace(&BTreeSet::from([NodeId(3)]), &BTreeSet::from([NodeId(3)]), Time(2));
+        let mut outbox = Outbox::default();
+        peers.wake(at(Time(3)), Version::V3, &mut outbox);
+        assert_eq!(outbox.outputs.len(), 1, "nothing is sent to a removed node");
+        peers.on_message(node, 7, Time(4));
+        assert_eq!(peers.on_forward(node, 7, 0x200), Arrival::Repeated);
+        assert_eq!(peers.on_forward(node, 7, 0x100), Arrival::Overtaken);
+        assert_eq!(peers.members(), 2);
+        for tenths in 1..400 {
+            peers.wake(at(Time(0) + Duration::from_millis(100) * tenths), Version::V3, &mut outbox);
+        }
+        assert_eq!(peers.members(), 1, "a late message does not bring it back for good");
+    }
+
+    #[test]
+    fn only_the_queue_of_a_link_excuses_a_clock_that_falls_behind() {
+        for (wall_ms, queued_ms, offset_ms) in
+            [(8500, 1000, 0), (8500, 0, -1500), (1000, 1000, -7000), (12_000, 1000, 2000)]
+        {
+            let mut peers = Peers::new(Duration::from_millis(100), Duration::from_millis(500), Time(0));
+            let (node, now) = (NodeId(2), Time(0) + Duration::from_secs(10));
+            peers.on_message(node, 7, Time(0));
+            peers.record_clock(node, 0, Duration::ZERO, Time(0));
+            peers.record_clock(node, wall_ms, Duration::from_millis(queued_ms), now);
+            assert_eq!(peers.clock_offsets(now), [offset_ms]);
+        }
+    }
+
+    #[test]
+    fn far_peers_get_fewer_heartbeats_and_are_suspected_later() {
+        let (near, far) = (NodeId(2), NodeId(3));
+        let (interval, dead_after) = (Duration::from_millis(100), Duration::from_millis(500));
+        let mut peers = Peers::new(interval, dead_after, Time(0));
+        peers.replace(&BTreeSet::from([near, far]), &BTreeSet::from([near]), Time(0));
+        let mut now = Time(0);
+        for node in [near, far] {
+            peers.on_message(node, 7, now);
+        }
+        let mut heartbeats: BTreeMap<NodeId, u32> = BTreeMap::new();
+        let mut suspected_at: BTreeMap<NodeId, Time> = BTreeMap::new();
+        for _ in 0..48 {
+            let mut outbox = Outbox::default();
+            for node in peers.wake(at(now), Version::V3, &mut outbox) {
+                suspected_at.entry(node).or_insert(now);
+            }
+            for output in outbox.outputs {
+                let consort_cluster::contract::Output::Send { to, .. } = output else { continue };
+                *heartbeats.entry(to).or_default() += 1;
+            }
+            now = now + interval;
+        }
+        assert_eq!(heartbeats, BTreeMap::from([(near, 48), (far, 6)]));
+        assert_eq!(
+            suspected_at,
+            BTreeMap::from([(near, Time(0) + dead_after), (far, Time(0) + dead_after * FAR_INTERVAL_FACTOR)])
+        );
+    }
+
+    #[test]
+    fn stall_extends_the_grace_period_on_all_nodes_for_a_while() {
+        let node = NodeId(2);
+        let second = Duration::from_secs(1);
+        let new = || Peers::new(Duration::from_millis(100), Duration::from_millis(600), Time(0));
+        let (mut late, mut other) = (new(), new());
+        for peers in [&mut late, &mut other] {
+            peers.add([node].into_iter(), Time(0));
+        }
+        late.wake(at(Time(0)), Version::V3, &mut Outbox::default());
+        let mut now = Time(0) + Duration::from_millis(100) + second;
+        let mut outbox = Outbox::default();
+        late.on_message(node, 7, Time(1));
+        assert!(
+            late.wake(at(now), Version::V3, &mut outbox).is_empty(),
+            "its own stall does not count as the peer's silence"
+        );
+        let [
+            consort_cluster::contract::Output::Send {
+                message: Message::NodeHeartbeat { stalled_ms, .. },
+                ..
+            },
+        ] = outbox.outputs[..]
+        else {
+            panic!("{:?}", outbox.outputs)
+        };
+        assert_eq!(stalled_ms, 1000);
+        assert_eq!(late.update_grace_period(now), Some(second * 3 / 2));
+        other.on_message(node, 7, now);
+        other.record_stall(node, stalled_ms, now);
+        assert_eq!(other.update_grace_period(now), Some(second * 3 / 2));
+        assert_eq!(other.update_grace_period(now), None);
+        assert!(other.is_alive(node, now + second), "alive only because of the grace period");
+        now = now + STALL_TTL;
+        assert_eq!(other.update_grace_period(now), Some(Duration::ZERO));
+    }
+
+    #[test]
+    fn forward_runs_once_per_shard_and_incarnation() {
+        let node = NodeId(2);
+        let mut peers = Peers::new(Duration::from_millis(100), Duration::from_millis(500), Time(0));
+        assert_eq!(peers.on_message(node, 7, Time(1)), SenderState::Same);
+        assert_eq!(peers.on_forward(node, 7, 0x100), Arrival::InOrder);
+        assert_eq!(peers.on_forward(node, 7, 0x100), Arrival::Repeated, "a duplicate");
+        assert_eq!(peers.on_forward(node, 7, 0x300), Arrival::InOrder);
+        assert_eq!(peers.on_forward(node, 7, 0x200), Arrival::Overtaken);
+        assert_eq!(peers.on_forward(node, 7, 0x101), Arrival::InOrder, "another shard");
+        assert_eq!(peers.on_message(node, 8, Time(2)), SenderState::Restarted);
+        assert_eq!(
+            peers.on_forward(node, 8, 0x100),
+            Arrival::InOrder,
+            "a new incarnation has its own sequences"
+        );
+        assert_eq!(peers.on_message(node, 7, Time(3)), SenderState::Restarted);
+        assert_eq!(
+            peers.on_forward(node, 7, 0x100),
+            Arrival::Repeated,
+            "a late duplicate from the previous incarnation"
+        );
+    }
+}

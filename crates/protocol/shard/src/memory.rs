@@ -1,0 +1,119 @@
+//! Exchanges [memory pressure](consort_cluster::model::memory) with the nodes that share a group with this shard,
+//! and keeps its logs short enough for a restart to fit into memory.
+
+use std::collections::BTreeSet;
+
+use consort_cluster::contract::wire::Message;
+use consort_cluster::model::memory::MemoryUsage;
+use consort_cluster::model::version::Version;
+use consort_types::timing::MEMORY_REPORT_TTL;
+use consort_types::{NodeId, Now, Time};
+
+use super::Shard;
+
+/// The part of `maxmemory` that a node's unwritten log entries may take, over all its ordered groups.
+const INFLIGHT_DIVISOR: u64 = 16;
+const MIN_INFLIGHT_BYTES: u64 = 256 << 10;
+
+impl Shard {
+    pub(super) fn on_memory(&mut self, usage: MemoryUsage, now: Now) {
+        let before = std::mem::replace(&mut self.outbox.memory.own, usage);
+        self.replicas.all_hints_mut().for_each(|(_, hints)| hints.set_memory_full(usage.is_full()));
+        self.record_pressure(self.options.node, usage, now.time, Time::NEVER);
+        let level = |usage: MemoryUsage| (usage.is_full(), usage.excess_bytes() > 0);
+        if level(before) != level(usage) {
+            self.report_memory();
+        }
+    }
+
+    pub(super) fn on_peer_memory(&mut self, node: NodeId, usage: MemoryUsage, now: Now) {
+        self.record_pressure(node, usage, now.time, now.time + MEMORY_REPORT_TTL);
+        self.fitness.memory.record(node, usage);
+        self.answer_memory_report(node, usage);
+    }
+
+    fn record_pressure(&mut self, node: NodeId, usage: MemoryUsage, now: Time, until: Time) {
+        let was_awaited = self.outbox.memory.awaits_eviction(|other| other == node, now);
+        self.outbox.memory.record(node, usage, now, until);
+        if usage.excess_bytes() > 0 || was_awaited {
+            // Leaders may evict, or resume writes.
+            self.touch_ordered();
+        }
+    }
+
+    /// Runs with each round of heartbeats.
+    pub(super) fn refresh_pressure(&mut self, now: Now) {
+        self.outbox.memory.expire(now.time);
+        self.limit_retention();
+        self.limit_inflight();
+        self.review_memory_fault(now.time);
+        if self.outbox.memory.own.excess_bytes() > 0 {
+            self.report_memory();
+        }
+    }
+
+    /// A follower with a slow disk holds a full window of every group, and after a crash recovers as much
+    /// that it cannot apply yet. This node's limit and groups stand in for the follower's.
+    fn limit_inflight(&mut self) {
+        let groups = self.replicas.all_ordered().count() as u64 * u64::from(self.options.shard_count);
+        let bytes = match self.outbox.memory.own.limit_bytes {
+            0 => usize::MAX,
+            limit => (limit / INFLIGHT_DIVISOR / groups.max(1)).max(MIN_INFLIGHT_BYTES) as usize,
+        };
+        self.replicas.all_ordered_mut().for_each(|(_, replica)| replica.limit_inflight(bytes));
+    }
+
+    fn limit_retention(&mut self) {
+        let limit = Some(self.outbox.memory.own.limit_bytes).filter(|bytes| *bytes > 0);
+        let sets =
+            self.placement.replica_sets.values().filter(|set| set.members.contains_key(&self.options.node));
+        let retained =
+            self.replicas.all_merged().filter_map(|(_, replica)| Some(replica.causal()?.retained_bytes()));
+        self.outbox.memory.max_retained_bytes = limit.map(|bytes| bytes / 8 / sets.count().max(1) as u64);
+        self.outbox.memory.retains_too_much = limit.is_some_and(|bytes| retained.sum::<u64>() > bytes / 4);
+    }
+
+    /// The size of the log entries that a restart would load on top of the snapshots.
+    pub fn log_bytes(&mut self) -> u64 {
+        self.replicas.all_mut().filter_map(|(_, replica)| Some(replica.footprint()?.log_bytes())).sum()
+    }
+
+    /// Requests snapshots of the replicas with the longest logs. Snapshots in progress count towards `bytes`.
+    pub(super) fn shorten_logs(&mut self, mut bytes: u64) {
+        let mut candidates = Vec::new();
+        for (partition, replica) in self.replicas.all_mut() {
+            let is_in_progress = replica.snapshot_progress().is_some();
+            match replica.footprint().filter(|footprint| !footprint.is_paused()) {
+                Some(footprint) if is_in_progress => bytes = bytes.saturating_sub(footprint.log_bytes()),
+                Some(footprint) if footprint.log_bytes() > 0 => candidates.push((partition, footprint)),
+                _ => {}
+            }
+        }
+        candidates.sort_by_key(|(_, footprint)| footprint.log_bytes());
+        while let Some((partition, footprint)) = candidates.pop().filter(|_| bytes > 0 && !self.disk_full) {
+            bytes = bytes.saturating_sub(footprint.log_bytes());
+            footprint.request();
+            self.schedule.touch(partition);
+        }
+    }
+
+    fn report_memory(&mut self) {
+        if self.placement.version < Version::V2 {
+            return;
+        }
+        let mut nodes = BTreeSet::new();
+        for (_, replica) in self.replicas.all_ordered() {
+            // A new replica knows its leader before it knows its membership.
+            nodes.extend(replica.membership().members().into_iter().chain(replica.leader()));
+        }
+        for (partition, _) in self.replicas.all_merged() {
+            nodes.extend(
+                self.placement.replica_sets.get(&partition).iter().flat_map(|set| set.members.keys()),
+            );
+        }
+        nodes.remove(&self.options.node);
+        for node in nodes {
+            self.outbox.send(node, Message::Memory(self.reported_memory()));
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! Tests of a leader with a wrong wall clock, and of reads without leases.
+
+use std::time::Duration;
+
+use consort_cluster::Reply;
+use consort_cluster::model::consistency::Consistency;
+use consort_raft::group::Acknowledgement;
+use consort_resp::Value;
+use consort_types::NodeId;
+
+use crate::support::{Cluster, bulk, integer, ok};
+
+const HOURS_8: i64 = 8 * 3_600_000;
+
+fn both_strategies() -> [Cluster; 2] {
+    [Cluster::new(3), Cluster::primary_replica(3, Acknowledgement::Sync, |_| {})]
+}
+
+fn ttl(cluster: &mut Cluster, node: NodeId, key: &str) -> i64 {
+    match cluster.execute(node, &["TTL", key]) {
+        Reply::Done(Value::Integer(seconds)) => seconds,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[test]
+fn ttls_survive_a_leader_with_a_wrong_clock() {
+    for error_ms in [HOURS_8, -HOURS_8] {
+        for mut cluster in both_strategies() {
+            let leader = cluster.leader();
+            assert_eq!(cluster.execute(leader, &["SET", "before", "1", "EX", "100"]), ok());
+            cluster.set_wall_error(leader, error_ms);
+            assert_eq!(cluster.execute(leader, &["GET", "before"]), bulk("1"), "before any heartbeat");
+            cluster.run_for(Duration::from_secs(20));
+            assert_eq!(cluster.execute(leader, &["SET", "during", "1", "EX", "100"]), ok());
+            assert!(cluster.shard(leader).clock_status().alarm);
+            cluster.set_wall_error(leader, 0);
+            cluster.run_for(Duration::from_secs(10));
+            assert!(!cluster.shard(leader).clock_status().alarm);
+            assert_eq!([ttl(&mut cluster, leader, "before"), ttl(&mut cluster, leader, "during")], [70, 90]);
+        }
+    }
+}
+
+#[test]
+fn leader_starting_with_a_wrong_clock_expires_nothing() {
+    for other_is_down in [false, true] {
+        let mut cluster = Cluster::new(3);
+        let leader = cluster.leader();
+        assert_eq!(cluster.execute(leader, &["SET", "key", "1", "EX", "100"]), ok());
+        cluster.converge();
+        cluster.set_wall_error(leader, HOURS_8);
+        cluster.ids().into_iter().for_each(|id| cluster.restart(id));
+        if other_is_down {
+            cluster.kill(NodeId(3));
+        }
+        assert_eq!(cluster.leader(), leader);
+        assert_eq!(cluster.execute(leader, &["EXISTS", "key"]), integer(1));
+        assert!((95..=100).contains(&ttl(&mut cluster, leader, "key")));
+    }
+}
+
+#[test]
+fn stream_ids_follow_cluster_time() {
+    let mut cluster = Cluster::new(3);
+    let leader = cluster.leader();
+    cluster.set_wall_error(leader, HOURS_8);
+    cluster.run_for(Duration::from_secs(1));
+    let Reply::Done(Value::Bulk(id)) = cluster.execute(leader, &["XADD", "stream", "*", "a", "1"]) else {
+        panic!("XADD should return an id")
+    };
+    assert!(id.starts_with(b"170000000"), "{id:?}");
+}
+
+/// A paused machine cannot tell how long it has been isolated: by its clock, the network partition has only
+/// just begun.
+#[test]
+fn isolated_replica_without_leases_serves_no_strong_or_bounded_read() {
+    for lease_reads in [true, false] {
+        for consistency in [Consistency::Strong, Consistency::Bounded(1000)] {
+            let mut cluster = Cluster::with(3, |options| options.raft.lease_reads = lease_reads);
+            let leader = cluster.leader();
+            assert_eq!(cluster.execute(leader, &["SET", "key", "1"]), ok());
+            let read = cluster.send_get(leader, consistency, false);
+            assert_eq!(cluster.wait(read), bulk("1"));
+            cluster.isolate(leader);
+            let read = cluster.send_get(leader, consistency, false);
+            assert_eq!(cluster.wait(read) == bulk("1"), lease_reads, "{consistency:?}");
+        }
+    }
+}

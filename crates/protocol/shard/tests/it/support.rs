@@ -1,0 +1,703 @@
+//! A cluster of shards whose network, disks and clocks are driven by the test.
+//!
+//! Nothing happens on its own: [`Cluster::run_for`] advances time and delivers the messages that are not
+//! blocked. A disk keeps writes in order, and only synced ones survive [`Cluster::restart`]. The harness is
+//! independent of the strategy, so tests need not name roles or messages.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use consort_cluster::contract::event::Event;
+use consort_cluster::contract::options::Options;
+use consort_cluster::contract::recovered::Recovered;
+use consort_cluster::contract::watchdog::BusyPeriod;
+use consort_cluster::contract::wire;
+use consort_cluster::contract::wire::Message;
+use consort_cluster::model::consistency::Consistency;
+use consort_cluster::model::cross_slot::CrossSlotPolicy;
+use consort_cluster::model::memory_limit::MemoryLimit;
+use consort_cluster::model::placement::PartitionPlacement;
+use consort_cluster::model::request::{Call, RequestId, RequestOptions};
+use consort_cluster::{Input, Output, Placement, Reply, Request};
+use consort_data::{Command, Table};
+use consort_raft::group::{
+    Acknowledgement, Configuration, Group, PrimaryReplica, Reconfiguration, ReconfigurationRequest,
+};
+use consort_resp::Value;
+use consort_shard::Shard;
+use consort_types::{Batch, Lost, NodeId, Now, PartitionId, SnapshotWrite, Time, Write};
+
+const PARTITION: PartitionId = PartitionId(0);
+/// The only group of a `primary-replica` keyspace.
+const GROUP: PartitionId = PartitionId(1 << 16);
+/// The catalogue's only voter, played by the test itself.
+const CONTROLLER: NodeId = NodeId(1000);
+const STEP: Duration = Duration::from_millis(1);
+
+#[derive(Debug, Default)]
+struct Disk {
+    durable: Vec<Write>,
+    waiting: VecDeque<Batch>,
+    chunks: BTreeMap<(PartitionId, u64), Vec<Bytes>>,
+    snapshots: BTreeMap<PartitionId, (u64, Bytes, Vec<Bytes>)>,
+}
+
+#[derive(Debug)]
+struct Node {
+    shard: Option<Shard>,
+    inputs: VecDeque<Input>,
+    disk: Disk,
+    /// The disk accepts writes but never reports them durable.
+    stuck: bool,
+    incarnation: u64,
+    /// The number of timer wake-ups.
+    wakes: u64,
+    wall_error_ms: i64,
+}
+
+#[derive(Debug)]
+pub struct Cluster {
+    /// The target of all requests.
+    partition: PartitionId,
+    nodes: BTreeMap<NodeId, Node>,
+    placement: Arc<Placement>,
+    now: Now,
+    pub cut: BTreeSet<(NodeId, NodeId)>,
+    pub duplicate: bool,
+    pub drops_read_indexes: bool,
+    /// A node that gets all messages but entries, as behind a narrow link.
+    pub without_entries: Option<NodeId>,
+    pub corrupts_digests: bool,
+    replies: BTreeMap<RequestId, Reply>,
+    next_request: u64,
+    pub events: Vec<(NodeId, Event)>,
+    pub refused_forwards: u64,
+    pub largest_chunk_bytes: usize,
+    /// A node whose snapshot writes wait in `unwritten_chunks` for [`Cluster::write_one_chunk`].
+    pub slow_disk: Option<NodeId>,
+    pub unwritten_chunks: VecDeque<Input>,
+    pub reconfigurations: Vec<Reconfiguration>,
+    /// The options of nodes started from now on.
+    pub options: Options,
+}
+
+impl Cluster {
+    /// Nodes 1 to `size`, all replicas of one partition, with default options.
+    pub fn new(size: u64) -> Cluster {
+        Cluster::with(size, |_| {})
+    }
+
+    pub fn with(size: u64, adjust: impl FnOnce(&mut Options)) -> Cluster {
+        let ids: Vec<NodeId> = (1..=size).map(NodeId).collect();
+        let placement = Placement::round_robin(&ids, 1, size as usize);
+        Cluster::from_placement(PARTITION, ids, placement, adjust)
+    }
+
+    /// Nodes 1 to `size`, all in sync in the only group of a `primary-replica` keyspace. The first is the
+    /// primary.
+    pub fn primary_replica(
+        size: u64,
+        acknowledgement: Acknowledgement,
+        adjust: impl FnOnce(&mut Options),
+    ) -> Cluster {
+        let ids: Vec<NodeId> = (1..=size).map(NodeId).collect();
+        let configuration =
+            Configuration::initial((0, consort_data::slot::SLOTS - 1), ids.clone(), acknowledgement);
+        let group = Group {
+            regions: Default::default(),
+            configuration,
+            policy: PrimaryReplica::new(acknowledgement),
+            read_replicas: Vec::new(),
+        };
+        let mut placement = Placement::round_robin(&[CONTROLLER], 1, 1);
+        placement.catalogue = vec![CONTROLLER];
+        placement.members = ids.iter().copied().chain([CONTROLLER]).collect();
+        placement.keyspaces_numbered = 1;
+        placement.groups.insert(GROUP, group);
+        let mut cluster = Cluster::from_placement(GROUP, ids, placement, adjust);
+        // Let the nodes compare clocks: a primary waits until it has heard from a peer.
+        cluster.run_for(STEP * 3);
+        cluster
+    }
+
+    fn from_placement(
+        partition: PartitionId,
+        ids: Vec<NodeId>,
+        placement: Placement,
+        adjust: impl FnOnce(&mut Options),
+    ) -> Cluster {
+        let mut options = Options::new(NodeId(0), 0, 7);
+        adjust(&mut options);
+        let mut cluster = Cluster {
+            partition,
+            nodes: BTreeMap::new(),
+            placement: Arc::new(placement),
+            now: Now { time: Time(1_000_000_000), wall_ms: 1_700_000_000_000 },
+            cut: BTreeSet::new(),
+            duplicate: false,
+            drops_read_indexes: false,
+            without_entries: None,
+            corrupts_digests: false,
+            replies: BTreeMap::new(),
+            next_request: 0,
+            events: Vec::new(),
+            refused_forwards: 0,
+            largest_chunk_bytes: 0,
+            slow_disk: None,
+            unwritten_chunks: VecDeque::new(),
+            reconfigurations: Vec::new(),
+            options,
+        };
+        for id in ids {
+            cluster.add(id);
+        }
+        cluster
+    }
+
+    pub fn add(&mut self, id: NodeId) {
+        let disk = Disk::default();
+        let node = Node {
+            shard: None,
+            inputs: VecDeque::new(),
+            disk,
+            stuck: false,
+            incarnation: 0,
+            wakes: 0,
+            wall_error_ms: 0,
+        };
+        self.nodes.insert(id, node);
+        self.restart(id);
+    }
+
+    pub fn ids(&self) -> Vec<NodeId> {
+        self.nodes.keys().copied().collect()
+    }
+
+    /// Kills a node, losing its unsynced writes.
+    pub fn kill(&mut self, id: NodeId) {
+        let node = self.node(id);
+        node.shard = None;
+        node.inputs.clear();
+        node.disk.waiting.clear();
+        node.disk.chunks.clear();
+        let others = self.ids();
+        for other in others {
+            if other != id && self.node(other).shard.is_some() {
+                self.node(other).inputs.push_back(Input::PeerLost { node: id });
+            }
+        }
+    }
+
+    /// Starts or restarts a node from its durable state.
+    pub fn restart(&mut self, id: NodeId) {
+        self.kill(id);
+        let (placement, now, mut options) = (self.placement.clone(), self.now_at(id), self.options.clone());
+        let partition = self.partition;
+        let node = self.node(id);
+        node.incarnation += 1;
+        node.stuck = false;
+        options.node = id;
+        options.incarnation = id.0 * 1000 + node.incarnation;
+        options.seed = options.incarnation;
+        let recovered = vec![node.disk.recover(partition)];
+        let held = placement.get(PARTITION).filter(|placed| placed.replicas.contains(&id));
+        let held = held.map(|_| PARTITION).into_iter().collect();
+        node.shard = Some(Shard::new(options, placement.clone(), held, recovered, now));
+        node.inputs.push_back(Input::Placement(placement));
+        node.inputs.push_back(Input::Wake);
+    }
+
+    fn node(&mut self, id: NodeId) -> &mut Node {
+        self.nodes.get_mut(&id).expect("a node of the cluster")
+    }
+
+    pub fn place(&mut self, change: impl FnOnce(&mut PartitionPlacement)) {
+        let mut placement = (*self.placement).clone();
+        placement.epoch += 1;
+        // The catalogue is on an absent node, so reports to it are discarded.
+        placement.catalogue = vec![CONTROLLER];
+        change(&mut placement.partitions[0]);
+        self.placement = Arc::new(placement);
+        self.send_placement();
+    }
+
+    /// Orders a split, but never records its child.
+    pub fn split(&mut self, split: consort_cluster::model::placement::Split) {
+        Arc::make_mut(&mut self.placement).split = Some(split);
+        self.place(|_| {});
+    }
+
+    /// Changes the group's configuration, as the catalogue would.
+    pub fn configure(&mut self, change: impl FnOnce(&mut Configuration)) {
+        self.alter(|group| change(&mut group.configuration));
+    }
+
+    /// Like `configure`, but can also change the policy and the read replicas.
+    pub fn alter(&mut self, change: impl FnOnce(&mut Group)) {
+        let mut placement = (*self.placement).clone();
+        placement.epoch += 1;
+        let group = placement.groups.get_mut(&GROUP).expect("cluster has a group");
+        group.configuration.version += 1;
+        change(group);
+        self.placement = Arc::new(placement);
+        self.send_placement();
+    }
+
+    pub fn report_memory(&mut self, id: NodeId, usage: consort_cluster::model::memory::MemoryUsage) {
+        self.node(id).inputs.push_back(Input::Memory(usage));
+    }
+
+    /// Sets the keyspaces and their limits in a new epoch, of which only the nodes in `to` learn.
+    pub fn limit_memory(&mut self, limits: &[(&'static str, MemoryLimit)], to: &[NodeId]) {
+        let mut placement = (*self.placement).clone();
+        placement.epoch += 1;
+        (placement.members, placement.version) = (self.ids(), consort_cluster::Version::V2);
+        placement.memory_limits =
+            limits.iter().map(|(prefix, limit)| (Bytes::from(*prefix), *limit)).collect();
+        let placement = Arc::new(placement);
+        to.iter().for_each(|id| self.node(*id).inputs.push_back(Input::Placement(placement.clone())));
+        self.placement = placement;
+        self.run_for(Duration::from_millis(50));
+    }
+
+    pub fn set_version(&mut self, version: consort_cluster::Version) {
+        let placement = Arc::make_mut(&mut self.placement);
+        placement.epoch += 1;
+        placement.version = version;
+        self.send_placement();
+    }
+
+    pub fn set_cross_slot_policy(&mut self, cross_slot: CrossSlotPolicy) {
+        let placement = Arc::make_mut(&mut self.placement);
+        placement.epoch += 1;
+        placement.cross_slot = cross_slot;
+        self.send_placement();
+    }
+
+    /// Sends the placement to all nodes that are not isolated.
+    pub fn send_placement(&mut self) {
+        for id in self.ids() {
+            let input = Input::Placement(self.placement.clone());
+            if !self.cut.contains(&(id, id)) {
+                self.node(id).inputs.push_back(input);
+            }
+        }
+    }
+
+    pub fn set_disk_stuck(&mut self, id: NodeId, stuck: bool) {
+        self.node(id).stuck = stuck;
+    }
+
+    pub fn write_one_chunk(&mut self, id: NodeId) {
+        let written = self.unwritten_chunks.pop_front();
+        self.node(id).inputs.extend(written);
+    }
+
+    pub fn set_disk_full(&mut self, id: NodeId, full: bool) {
+        self.node(id).inputs.push_back(Input::Disk { full });
+    }
+
+    pub fn isolate(&mut self, id: NodeId) {
+        for other in self.ids() {
+            self.cut.insert((id, other));
+            self.cut.insert((other, id));
+        }
+    }
+
+    pub fn heal(&mut self) {
+        self.cut.clear();
+    }
+
+    /// Moves every node's wall clock, and waits until heartbeats have confirmed the step.
+    pub fn advance_wall(&mut self, by_ms: i64) {
+        self.now.wall_ms = self.now.wall_ms.saturating_add_signed(by_ms);
+        self.run_for(self.options.raft.heartbeat_interval * 3);
+    }
+
+    pub fn set_paused(&mut self, is_paused: bool) {
+        self.nodes
+            .values_mut()
+            .filter_map(|node| node.shard.as_mut())
+            .for_each(|shard| shard.set_paused(is_paused));
+    }
+
+    pub fn set_wall_error(&mut self, id: NodeId, error_ms: i64) {
+        self.node(id).wall_error_ms = error_ms;
+    }
+
+    fn now_at(&self, id: NodeId) -> Now {
+        Now { wall_ms: self.now.wall_ms.saturating_add_signed(self.nodes[&id].wall_error_ms), ..self.now }
+    }
+
+    pub fn send(&mut self, to: NodeId, call: Call, ordered: bool) -> RequestId {
+        self.send_with(to, call, RequestOptions::default(), ordered)
+    }
+
+    pub fn send_get(&mut self, to: NodeId, level: Consistency, ordered: bool) -> RequestId {
+        let options =
+            RequestOptions { consistency: Some(level), wants_position: true, ..RequestOptions::default() };
+        self.send_with(to, command(&["GET", "key"], None), options, ordered)
+    }
+
+    fn send_with(&mut self, to: NodeId, call: Call, options: RequestOptions, ordered: bool) -> RequestId {
+        self.next_request += 1;
+        let id = RequestId(self.next_request);
+        let deadline = self.now.time + Duration::from_secs(3);
+        // Ordered requests share one connection.
+        let connection = if ordered { 0 } else { id.0 };
+        let (partition, keyspaces) = (self.partition, self.placement.keyspaces_numbered);
+        let request = Request {
+            id,
+            connection,
+            partition,
+            partition_count: 1,
+            keyspaces,
+            call,
+            options: options.boxed(),
+            deadline,
+            ordered,
+        };
+        self.node(to).inputs.push_back(Input::Request(request));
+        id
+    }
+
+    pub fn send_command(&mut self, to: NodeId, words: &[&str]) -> RequestId {
+        self.send(to, command(words, None), false)
+    }
+
+    pub fn reply(&self, id: RequestId) -> Option<&Reply> {
+        self.replies.get(&id)
+    }
+
+    pub fn execute(&mut self, to: NodeId, words: &[&str]) -> Reply {
+        let id = self.send_command(to, words);
+        self.wait(id)
+    }
+
+    pub fn wait(&mut self, id: RequestId) -> Reply {
+        for _ in 0..10_000 {
+            if let Some(reply) = self.replies.get(&id) {
+                return reply.clone();
+            }
+            self.run_for(STEP);
+        }
+        panic!("request {id:?} was never answered");
+    }
+
+    /// Advances time. A message or a sync takes one millisecond.
+    pub fn run_for(&mut self, duration: Duration) {
+        let until = self.now.time + duration;
+        while self.now.time < until {
+            self.now.time = self.now.time + STEP;
+            self.now.wall_ms += 1;
+            for id in self.ids() {
+                self.step_node(id);
+            }
+        }
+    }
+
+    /// The node's next batch takes this long, and its messages leave only then. Its peers get busy notices.
+    pub fn run_long_batch(&mut self, id: NodeId, duration: Duration) {
+        let since = self.now.time;
+        self.step_node(id);
+        self.now.time = since + duration;
+        self.now.wall_ms += duration.as_millis() as u64;
+        let period = BusyPeriod { since, covered_until: self.now.time };
+        self.node(id).inputs.push_front(Input::Busy(period));
+        for peer in self.ids().into_iter().filter(|peer| *peer != id) {
+            self.deliver(id, peer, &Message::Busy { elapsed_ms: duration.as_millis() as u32 });
+        }
+        self.step_node(id);
+    }
+
+    fn step_node(&mut self, id: NodeId) {
+        let now = self.now_at(id);
+        let node = self.node(id);
+        let Some(mut shard) = node.shard.take() else { return };
+        let mut outputs = Vec::new();
+        let mut inputs = std::mem::take(&mut node.inputs);
+        if let Some(batch) = node.disk.waiting.back().filter(|_| !node.stuck) {
+            inputs.push_back(Input::Persisted { number: batch.number });
+            let batches: Vec<Batch> = node.disk.waiting.drain(..).collect();
+            node.disk.durable.extend(batches.into_iter().flat_map(|batch| batch.writes));
+        }
+        if shard.wake_at() <= now.time {
+            node.wakes += 1;
+            inputs.push_back(Input::Wake);
+        }
+        if !inputs.is_empty() {
+            for input in inputs {
+                shard.step(now, input, &mut outputs);
+            }
+            shard.finish(now, &mut outputs);
+        }
+        node.shard = Some(shard);
+        for output in outputs {
+            self.handle_output(id, output);
+        }
+    }
+
+    fn handle_output(&mut self, id: NodeId, output: Output) {
+        match output {
+            Output::Send {
+                message: Message::Reconfigure(ReconfigurationRequest { reconfiguration, .. }),
+                ..
+            } => self.reconfigurations.push(reconfiguration),
+            Output::Send { message, .. }
+                if self.drops_read_indexes && format!("{message:?}").contains("ReadIndexOk") => {}
+            Output::Send { to, message: Message::Raft { message, .. } }
+                if self.without_entries == Some(to) && message.carries_entries() => {}
+            Output::Send { to, message: Message::Many(mut messages) } if self.without_entries == Some(to) => {
+                messages.retain(|(_, message)| !message.carries_entries());
+                self.deliver(id, to, &Message::Many(messages));
+            }
+            Output::Send { to, message } => self.deliver(id, to, &message),
+            Output::Persist(batch) => self.node(id).disk.waiting.push_back(batch),
+            Output::Fetch { partition, from, to, .. } => {
+                let log = self.node(id).disk.log(partition);
+                let entries = log.1.into_iter().filter(|entry| (from..=to).contains(&entry.index)).collect();
+                self.node(id).inputs.push_back(Input::Fetched { partition, from, entries });
+            }
+            Output::Snapshot(write) => {
+                let written = self.node(id).disk.snapshot(write);
+                match self.slow_disk == Some(id) {
+                    true => self.unwritten_chunks.extend(written),
+                    false => self.node(id).inputs.extend(written),
+                }
+            }
+            Output::Reply { id: request, reply, .. } => {
+                let former = self.replies.insert(request, reply);
+                assert!(former.is_none(), "request {request:?} was answered twice");
+            }
+            Output::ReadSnapshot { partition, snapshot, offset } => {
+                // Offsets count chunks here.
+                let node = self.node(id);
+                let bytes = node.disk.snapshots[&partition].2[offset as usize].clone();
+                node.inputs.push_back(Input::SnapshotRead { partition, snapshot, bytes, next: offset + 1 });
+            }
+            Output::Reclaim { .. } | Output::Restore { .. } => {}
+            Output::Event(event) => self.events.push((id, event)),
+        }
+    }
+
+    fn deliver(&mut self, from: NodeId, to: NodeId, message: &Message) {
+        if self.cut.contains(&(from, to)) || self.nodes.get(&to).is_none_or(|node| node.shard.is_none()) {
+            return;
+        }
+        self.refused_forwards += u64::from(matches!(message, Message::Forwarded { outcome: 1, .. }));
+        let incarnation = from.0 * 1000 + self.node(from).incarnation;
+        let mut bytes = BytesMut::new();
+        wire::encode(message, &mut bytes);
+        let bytes = bytes.freeze();
+        if matches!(message, Message::SnapshotChunk(_)) {
+            self.largest_chunk_bytes = self.largest_chunk_bytes.max(bytes.len());
+        }
+        for _ in 0..if self.duplicate { 2 } else { 1 } {
+            let mut message = wire::decode(bytes.clone()).expect("encoded message decodes");
+            if let Message::Digest { digest, .. } = &mut message {
+                *digest ^= u128::from(self.corrupts_digests);
+            }
+            self.node(to).inputs.push_back(Input::Message { from, incarnation, message });
+        }
+    }
+
+    pub fn inject(&mut self, from: NodeId, to: NodeId, message: Message) {
+        let incarnation = from.0 * 1000 + self.nodes[&from].incarnation;
+        self.node(to).inputs.push_back(Input::Message { from, incarnation, message });
+    }
+
+    /// Delivers a forward with arbitrary, possibly malformed, call bytes.
+    pub fn forward(&mut self, from: NodeId, to: NodeId, sequence: u64, call: Vec<u8>) {
+        let incarnation = from.0 * 1000 + self.node(from).incarnation;
+        let receiver_incarnation = to.0 * 1000 + self.node(to).incarnation;
+        let message = Message::Forward {
+            partition: self.partition,
+            receiver_incarnation,
+            sequence,
+            generation: 0,
+            connection: 1,
+            deadline_ms: 1000,
+            routing_counts: 0,
+            call: call.into(),
+        };
+        self.node(to).inputs.push_back(Input::Message { from, incarnation, message });
+    }
+
+    /// Begins a graceful shutdown of the node.
+    pub fn retire(&mut self, id: NodeId) {
+        let now = self.now;
+        let node = self.node(id);
+        node.shard.as_mut().expect("node is running").hand_over(now);
+        node.inputs.push_back(Input::Wake);
+    }
+
+    pub fn wakes(&self, id: NodeId) -> u64 {
+        self.nodes[&id].wakes
+    }
+
+    pub fn shard(&self, id: NodeId) -> &Shard {
+        self.nodes[&id].shard.as_ref().expect("node is running")
+    }
+
+    /// Advances time until a majority of the nodes agrees on a running leader, and returns it.
+    pub fn leader(&mut self) -> NodeId {
+        for _ in 0..10_000 {
+            self.run_for(STEP);
+            let running: Vec<NodeId> =
+                self.ids().into_iter().filter(|id| self.nodes[id].shard.is_some()).collect();
+            let reported: Vec<NodeId> =
+                running.iter().filter_map(|&id| self.shard(id).leader(self.partition)).collect();
+            for &leader in &running {
+                let votes = reported.iter().filter(|&&reported| reported == leader).count();
+                if votes * 2 > self.nodes.len() && !self.shard(leader).leads_none() {
+                    return leader;
+                }
+            }
+        }
+        panic!("no leader");
+    }
+
+    pub fn follower(&mut self) -> NodeId {
+        let leader = self.leader();
+        let others = self.ids().into_iter().filter(|&id| id != leader && self.nodes[&id].shard.is_some());
+        others.into_iter().next().expect("a follower")
+    }
+
+    /// Advances time until all running replicas have the same applied index and digest.
+    pub fn converge(&mut self) {
+        for _ in 0..10_000 {
+            self.run_for(STEP);
+            let states: BTreeSet<(u64, u128)> = self
+                .nodes
+                .values()
+                .filter_map(|node| node.shard.as_ref())
+                .flat_map(|shard| shard.status().into_iter().map(|status| (status.applied, status.digest)))
+                .collect();
+            if states.len() == 1 {
+                return;
+            }
+        }
+        panic!("the replicas do not converge");
+    }
+
+    pub fn assert_no_digest_mismatch(&self) {
+        for (node, event) in &self.events {
+            assert!(!matches!(event, Event::DigestMismatch { .. }), "{node:?}: {event:?}");
+        }
+    }
+}
+
+impl Disk {
+    /// A partition's log: the index after which it begins, and its entries.
+    fn log(&self, target: PartitionId) -> (u64, Vec<consort_types::Entry>) {
+        let (mut start, mut entries) = (0, Vec::<consort_types::Entry>::new());
+        for write in &self.durable {
+            match write {
+                Write::Append { partition, entry } if *partition == target => {
+                    entries.retain(|former| former.index < entry.index);
+                    entries.push(entry.clone());
+                }
+                Write::Trim { partition, index } if *partition == target && *index > start => {
+                    start = *index;
+                    entries.retain(|entry| entry.index > *index);
+                }
+                Write::Reset { partition, index } if *partition == target => {
+                    start = *index;
+                    entries.clear();
+                }
+                _ => {}
+            }
+        }
+        (start, entries)
+    }
+
+    fn recover(&self, target: PartitionId) -> Recovered {
+        let state = self.durable.iter().rev().find_map(|write| match write {
+            Write::State { partition, state } if *partition == target => Some(state.clone()),
+            _ => None,
+        });
+        let lost: Option<Vec<Lost>> = self.durable.iter().rev().find_map(|write| match write {
+            Write::Lost { partition, entries } if *partition == target => Some(entries.clone()),
+            _ => None,
+        });
+        let (log_start, entries) = self.log(target);
+        let found = self.snapshots.get(&target);
+        let snapshot = found.map(|(_, meta, chunks)| {
+            let mut table = Table::with_slots(0, consort_data::slot::SLOTS - 1);
+            for chunk in chunks {
+                table.load(chunk).expect("a slice");
+            }
+            (meta.clone(), table)
+        });
+        let newest_snapshot = found.map_or(0, |(id, ..)| *id);
+        Recovered {
+            partition: target,
+            state,
+            snapshot: snapshot.map(|(meta, table)| {
+                (meta, consort_cluster::contract::recovered::SnapshotContent::Table(table))
+            }),
+            newest_snapshot,
+            log_start,
+            entries: entries.into_iter().collect(),
+            lost: lost.unwrap_or_default(),
+        }
+    }
+
+    fn snapshot(&mut self, write: SnapshotWrite) -> Option<Input> {
+        match write {
+            SnapshotWrite::Chunk { partition, snapshot, sequence, bytes } => {
+                let chunks = self.chunks.entry((partition, snapshot)).or_default();
+                assert_eq!(chunks.len() as u64, sequence, "chunks come in order");
+                chunks.push(bytes);
+                Some(Input::SnapshotWritten { partition, snapshot, sequence })
+            }
+            SnapshotWrite::Finish { partition, snapshot, sequence, meta } => {
+                let chunks = self.chunks.remove(&(partition, snapshot)).unwrap_or_default();
+                assert_eq!(chunks.len() as u64, sequence);
+                self.snapshots.insert(partition, (snapshot, meta, chunks));
+                Some(Input::SnapshotWritten { partition, snapshot, sequence })
+            }
+            SnapshotWrite::Abort { partition, snapshot } => {
+                self.chunks.remove(&(partition, snapshot));
+                None
+            }
+            SnapshotWrite::Discard { partition } => {
+                self.chunks.retain(|(target, _), _| *target != partition);
+                self.snapshots.remove(&partition);
+                None
+            }
+        }
+    }
+}
+
+fn arguments(words: &[&str]) -> Vec<Bytes> {
+    words.iter().map(|word| Bytes::copy_from_slice(word.as_bytes())).collect()
+}
+
+pub fn command(words: &[&str], token: Option<&str>) -> Call {
+    let command = Command::lookup(words[0].as_bytes()).expect("a known command");
+    let token = token.map(|token| Bytes::copy_from_slice(token.as_bytes()));
+    Call::Command { command, arguments: arguments(words), token }
+}
+
+pub fn transaction(commands: &[&[&str]], watches: Vec<consort_types::Watch>) -> Call {
+    let commands = commands.iter().map(|words| {
+        let command = Command::lookup(words[0].as_bytes()).expect("a known command");
+        (command, arguments(words))
+    });
+    Call::Transaction { commands: commands.collect(), watches }
+}
+
+pub fn bulk(text: &str) -> Reply {
+    Reply::Done(Value::Bulk(Bytes::copy_from_slice(text.as_bytes())))
+}
+
+pub fn ok() -> Reply {
+    Reply::Done(Value::OK)
+}
+
+pub fn integer(number: i64) -> Reply {
+    Reply::Done(Value::Integer(number))
+}

@@ -1,0 +1,374 @@
+//! Drives the shipped [`Dispatch`] of each connection to a simulated process, and checks that every request
+//! is answered exactly once and in time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use consort_acl::User;
+use consort_cluster::contract::options::Options;
+use consort_cluster::contract::status::PartitionStatus;
+use consort_cluster::model::consistency::SessionPosition;
+use consort_cluster::model::request::{Call, RequestId};
+use consort_cluster::{Event, Placement, Reply, Request};
+use consort_resp::{ErrorCode, Limits, RequestDecoder, peek_request};
+use consort_session::bug::Bug;
+use consort_session::client::Client;
+use consort_session::coordinator::finish_orphan;
+use consort_session::dispatch;
+use consort_session::dispatch::{Dispatch, Host, Progress};
+use consort_session::node::{Node, Routed};
+use consort_session::pubsub::Push;
+use consort_session::replies::{Pipeline, SharedPipeline};
+use consort_session::router::SessionHistory;
+use consort_shard::Shard;
+use consort_types::{NodeId, Now, PartitionId, Time};
+
+use super::host::SimHost;
+pub use super::worker::BusMessage;
+use super::worker::{NoSocket, ReplyTo, SimClient, Worker};
+use crate::oracle::Violation;
+use crate::task::Task;
+
+/// A reply this far past its deadline counts as missing.
+const OVERDUE: Duration = Duration::from_secs(2);
+
+#[derive(Debug)]
+pub struct Frontend {
+    worker: Rc<Worker>,
+    connections: BTreeMap<u64, Connection>,
+    /// Blocking commands, `WAIT` and transactions across groups.
+    tasks: Vec<Task<'static>>,
+}
+
+#[derive(Debug)]
+struct Connection {
+    decoder: RequestDecoder,
+    input: BytesMut,
+    pipeline: SharedPipeline<NoSocket>,
+    dispatch: Dispatch<SimHost>,
+    /// Its first `GET`s take the general path, which the short path would otherwise hide on a leader.
+    is_new: bool,
+    /// For the same reason, only `GET`s find the shard free unless this is set.
+    reads_in_place: bool,
+}
+
+/// A session's positions.
+#[derive(Clone, Debug, Default)]
+pub struct SessionToken {
+    /// The partition count when it was captured.
+    pub partition_count: u32,
+    pub history: SessionHistory,
+}
+
+#[derive(Debug, Default)]
+pub struct Effects {
+    pub requests: Vec<Request>,
+    /// The counters to increment.
+    pub counted: Vec<&'static str>,
+    /// Reply bytes, by connection. None at all close it.
+    pub answers: Vec<(u64, Bytes)>,
+    /// For the other nodes.
+    pub published: Vec<BusMessage>,
+}
+
+impl Frontend {
+    pub fn new(options: &Options, placement: Arc<Placement>, planted: Option<Bug>) -> Frontend {
+        Frontend {
+            worker: Rc::new(Worker::new(options, placement, planted)),
+            connections: BTreeMap::new(),
+            tasks: Vec::new(),
+        }
+    }
+
+    pub fn raise_ack_levels(&self, is_on: bool) {
+        self.worker.raises_ack_levels.set(is_on);
+    }
+
+    /// A plain client never sets a consistency level.
+    pub fn connect(&mut self, connection: u64, checks_sessions: bool, is_plain: bool, reads_in_place: bool) {
+        let options = dispatch::Options {
+            in_flight: 1024,
+            request_bytes: Limits::default().request_bytes,
+            max_entry_bytes: usize::MAX,
+            // The server queries local replicas for a client's token. Simulated clients take their session
+            // along without a query.
+            wants_local_positions: checks_sessions && !is_plain,
+            seed: connection,
+            planted: self.worker.tracking().planted,
+        };
+        let (host, pipeline) = (SimHost::new(self.worker.clone(), connection, is_plain), Pipeline::shared());
+        let dispatch = Dispatch::new(self.worker.clone(), host, pipeline.clone(), options);
+        let decoder = RequestDecoder::new(Limits::default());
+        self.connections.insert(
+            connection,
+            Connection { decoder, input: BytesMut::new(), pipeline, dispatch, is_new: true, reads_in_place },
+        );
+    }
+
+    pub fn order_pipelines(&mut self, connection: u64) {
+        self.connections.entry(connection).and_modify(|open| {
+            (open.dispatch.host.orders_pipelines, open.reads_in_place) = (true, connection.is_multiple_of(2));
+        });
+    }
+
+    pub fn resume(&mut self, connection: u64, token: SessionToken) {
+        if let Some(open) = self.connections.get_mut(&connection) {
+            let router = &mut open.dispatch.host.state_mut().router;
+            router.resume(token.history);
+            router.on_split(&self.worker.placement(), token.partition_count);
+        }
+    }
+
+    pub fn session(&mut self, connection: u64) -> Option<SessionToken> {
+        let dispatch = &mut self.connections.get_mut(&connection)?.dispatch;
+        dispatch.collect_positions();
+        Some(SessionToken {
+            partition_count: dispatch.partition_count(),
+            history: dispatch.host.state().router.history().clone(),
+        })
+    }
+
+    /// The connection's requests keep running.
+    pub fn disconnect(&mut self, connection: u64) {
+        if let Some(closed) = self.connections.remove(&connection) {
+            closed.pipeline.borrow_mut().abandon();
+            self.worker.tracking().end(connection);
+        }
+    }
+
+    pub fn open_connections(&self) -> Vec<u64> {
+        self.connections.keys().copied().collect()
+    }
+
+    /// No bytes close the connection. `shard` is `None` during a batch.
+    pub fn on_bytes(
+        &mut self,
+        connection: u64,
+        bytes: &[u8],
+        (shard, now): (Option<&mut Shard>, Now),
+    ) -> Effects {
+        match self.connections.get_mut(&connection) {
+            Some(open) if !bytes.is_empty() => {
+                if open.input.is_empty() && open.pipeline.borrow().is_empty() {
+                    open.dispatch.on_all_replies_sent();
+                }
+                open.input.extend_from_slice(bytes);
+            }
+            _ => self.disconnect(connection),
+        }
+        self.run(vec![connection], shard, now)
+    }
+
+    /// Builds a request from the simulator itself, whose reply is discarded.
+    pub fn request(&mut self, partition: PartitionId, call: Call, now: Now) -> Request {
+        self.worker.now.set(now.time);
+        let routed = Routed { partition_count: u32::MAX, keyspaces: u16::MAX };
+        self.worker.register((partition, routed), call, ReplyTo::Simulator)
+    }
+
+    /// Fails if the reply is unsolicited or a duplicate, or if its text contradicts its kind.
+    pub fn on_reply(
+        &mut self,
+        id: RequestId,
+        (reply, position): (Reply, Option<(PartitionId, SessionPosition)>),
+        (shard, now): (Option<&mut Shard>, Now),
+    ) -> Result<Effects, Violation> {
+        let Some((reply_to, _)) = self.worker.pending.borrow_mut().remove(&id) else {
+            return Err(Violation::new(
+                "replies",
+                format!("request {} was answered again with {reply:?}", id.0),
+            ));
+        };
+        if let Reply::Refused(refusal) = &reply
+            && refusal.code() == Some(ErrorCode::Unknown)
+        {
+            return Err(Violation::new("replies", format!("refused with {:?}", refusal.to_string())));
+        }
+        let mut woken = self.deliver(|push| push.topic.is_none());
+        match reply_to {
+            ReplyTo::Connection(target) => {
+                let mut pipeline = target.pipeline.borrow_mut();
+                pipeline.session_positions.extend(position);
+                pipeline.complete(target.slot, target.part, reply);
+                woken.push(target.client);
+            }
+            ReplyTo::Task(slot) => *slot.borrow_mut() = Some(reply),
+            ReplyTo::Simulator => {}
+        }
+        let shard = shard.filter(|_| self.connections.values().any(|open| open.reads_in_place));
+        Ok(self.run(woken, shard, now))
+    }
+
+    pub fn on_placement(&self, placement: &Arc<Placement>) {
+        let before = self.worker.placement.replace(placement.clone());
+        self.worker.push(self.worker.tracking().on_placement(&before, placement));
+    }
+
+    pub fn set_cluster_time(&self, now: Now) {
+        self.worker.cluster_now.set(now);
+    }
+
+    pub fn on_event(&self, event: &Event) {
+        if let Event::Catalogue(catalogue, _) = event {
+            let users =
+                catalogue.users.iter().map(|(name, record)| (name.clone(), User::from_record(record)));
+            self.worker.users.replace(users.collect());
+        }
+        if let Event::Orphan(orphan) = event {
+            self.worker.spawn(finish_orphan(self.worker.clone(), (**orphan).clone()));
+            self.worker.wake_at.set(self.worker.now.get());
+        }
+        self.worker.push(self.worker.tracking().on_event(event, |author| self.worker.client_of(author)));
+    }
+
+    pub fn on_statuses(&self, statuses: &[PartitionStatus]) {
+        let find = |number| statuses.iter().find(|status| status.partition == PartitionId(number)).cloned();
+        self.worker.statuses.replace((0..self.worker.placement().partition_count()).map(find).collect());
+    }
+
+    pub fn on_bus_message(&self, from: NodeId, message: BusMessage) {
+        match message {
+            BusMessage::Published(message) => _ = self.worker.bus.deliver(&message),
+            BusMessage::Receivers(_, message) => self.worker.bus.receivers().on_message(from, message),
+        }
+    }
+
+    pub fn report_subscribers(&self, nodes: &[NodeId]) -> Vec<BusMessage> {
+        self.worker.report_subscribers(nodes);
+        std::mem::take(&mut *self.worker.bus.published())
+    }
+
+    pub fn sweep_tracking(&self, unheard_by: BTreeSet<NodeId>) {
+        self.worker.unheard_by.replace(unheard_by);
+        self.worker.push(self.worker.tracking().sweep(&*self.worker.replicas()));
+    }
+
+    /// When [`Frontend::wake`] is due. As in the server, published messages reach their connections in a
+    /// later batch, and invalidations before the next reply.
+    pub fn wake_at(&self) -> Time {
+        if self.worker.bus.pushes().is_empty() { self.worker.wake_at.get() } else { self.worker.now.get() }
+    }
+
+    pub fn wake(&mut self, now: Now) -> Effects {
+        self.deliver(|_| true);
+        self.run(self.open_connections(), None, now)
+    }
+
+    /// Passes the selected pushes to their connections, and returns those.
+    fn deliver(&self, is_selected: impl FnMut(&mut Push<SimClient>) -> bool) -> Vec<u64> {
+        let pushes: Vec<_> = self.worker.bus.pushes().extract_if(.., is_selected).collect();
+        let receivers = pushes.iter().map(|push| push.subscriber.id).collect();
+        for push in pushes.into_iter().filter(|push| self.worker.channels().is_expected(push)) {
+            if let Some(open) = self.connections.get(&push.subscriber.id) {
+                open.pipeline.borrow_mut().push_message(
+                    push.subscriber.protocol(),
+                    push.message,
+                    push.topic.is_none(),
+                    false,
+                );
+            }
+        }
+        receivers
+    }
+
+    /// Runs these connections and all tasks until each waits.
+    fn run(&mut self, mut woken: Vec<u64>, shard: Option<&mut Shard>, now: Now) -> Effects {
+        let (mut effects, mut shard) = (Effects::default(), shard.map(|shard| (shard, now)));
+        self.worker.now.set(now.time);
+        loop {
+            self.worker.wake_at.set(Time::NEVER);
+            let running = self.tasks.len();
+            if !self.tasks.is_empty() {
+                self.tasks.retain_mut(|task| task.poll().is_pending());
+                woken.extend(self.connections.keys());
+            }
+            for id in woken.drain(..) {
+                if self.connections.get_mut(&id).is_some_and(|open| !open.run(id, shard.take(), &mut effects))
+                {
+                    self.disconnect(id);
+                    effects.answers.push((id, Bytes::new()));
+                }
+            }
+            // A task that has ended may have woken others.
+            if self.worker.spawned.borrow().is_empty() && self.tasks.len() == running {
+                break;
+            }
+            self.tasks.extend(self.worker.spawned.take());
+        }
+        let published = std::mem::take(&mut *self.worker.bus.published());
+        Effects { requests: self.worker.requests.take(), published, ..effects }
+    }
+
+    /// Gives the pending requests more time before they count as overdue.
+    pub fn excuse_delay(&mut self, delay: Duration) {
+        self.worker.pending.borrow_mut().values_mut().for_each(|(_, deadline)| *deadline = *deadline + delay);
+    }
+
+    /// The request waits for a running transaction, which does not count against its timeout.
+    pub fn postpone_deadline(&mut self, id: RequestId, now: Now) {
+        if let Some((_, deadline)) = self.worker.pending.borrow_mut().get_mut(&id) {
+            *deadline = (now.time + consort_cluster::contract::wire::LOCK_WAIT).max(*deadline);
+        }
+    }
+
+    /// On congested links, the timeout of a pipelined request starts when the one before it is done.
+    pub fn restart_timeouts_behind(&mut self, done: RequestId, now: Now) {
+        let client_of =
+            |to: &ReplyTo| if let ReplyTo::Connection(target) = to { Some(target.client) } else { None };
+        let mut pending = self.worker.pending.borrow_mut();
+        let Some(client) = pending.get(&done).and_then(|(to, _)| client_of(to)) else { return };
+        self.worker.now.set(now.time);
+        for (_, deadline) in pending.values_mut().filter(|(to, _)| client_of(to) == Some(client)) {
+            *deadline = consort_session::node::Node::deadline(&*self.worker).max(*deadline);
+        }
+    }
+
+    pub fn check_overdue(&self, now: Now) -> Result<(), Violation> {
+        match self.worker.pending.borrow().iter().find(|(_, (_, deadline))| *deadline + OVERDUE < now.time) {
+            None => Ok(()),
+            Some((id, (_, deadline))) => {
+                let since = now.time.since(*deadline).as_millis();
+                Err(Violation::new(
+                    "replies",
+                    format!("request {} has no reply {since} ms after its deadline", id.0),
+                ))
+            }
+        }
+    }
+}
+
+impl Connection {
+    /// Sends each reply as soon as it is ready. Returns false if the connection must close.
+    fn run(&mut self, id: u64, mut shard: Option<(&mut Shard, Now)>, effects: &mut Effects) -> bool {
+        let is_get = || peek_request::<1>(&self.input, b"GET", self.decoder.limits()).is_some();
+        if !self.reads_in_place && (std::mem::take(&mut self.is_new) || !is_get()) {
+            shard = None;
+        }
+        let mut progress = Progress::Ran;
+        loop {
+            let sent = self.pipeline.borrow_mut().send_with(|_, output| {
+                effects.answers.push((id, Bytes::copy_from_slice(output)));
+                Poll::Ready(Ok(output.len()))
+            });
+            if matches!(sent, Poll::Ready(Err(_))) {
+                return false;
+            }
+            if progress != Progress::Ran {
+                return !(self.dispatch.is_closing() && self.pipeline.borrow().is_empty());
+            }
+            let lent = shard.as_mut().map(|(shard, now)| (&mut **shard, *now));
+            progress = self.dispatch.run_next(&mut self.decoder, &mut self.input, lent);
+            shard.take_if(|_| !self.reads_in_place);
+            assert_ne!(progress, Progress::Malformed, "simulated clients send only valid RESP");
+            // As in the server, the scripts of one read can leave together.
+            if !(self.reads_in_place && progress == Progress::Ran && self.dispatch.gathers_scripts()) {
+                self.dispatch.end_turn();
+            }
+            effects.counted.append(&mut self.dispatch.host.counted);
+        }
+    }
+}

@@ -1,0 +1,251 @@
+//! Whole simulations: a few seeds pass, cover every counter and are deterministic.
+
+use consort_cluster::Version;
+use consort_sim::{Counters, Focus, LastingFault, Outage, Scenario};
+
+/// Seeds that every change has to pass before `cargo xtask sim` runs many more.
+const SEEDS: std::ops::RangeInclusive<u64> = 1..=24;
+
+#[test]
+fn seeds_pass_and_cover_every_counter() {
+    let mut counters = Counters::default();
+    for seed in SEEDS {
+        let outcome = consort_sim::run(&Scenario::from_seed(seed), false);
+        if let Some(violation) = outcome.violation {
+            panic!(
+                "seed {seed}: {violation}\nreproduce with: cargo xtask sim --seeds 1 --first-seed {seed} \
+                 --story"
+            );
+        }
+        counters.merge(&outcome.counters);
+    }
+    println!("{counters}");
+    // Needs more seeds, because a snapshot transfer must be interrupted halfway.
+    let rare = ["raft.snapshot_resumed"];
+    let missing: Vec<_> = counters.missing().into_iter().filter(|name| !rare.contains(name)).collect();
+    assert!(missing.is_empty(), "never happened: {missing:?}");
+}
+
+#[test]
+#[ignore = "long: ./test simulator"]
+fn every_lasting_fault_is_survived() {
+    for fault in LastingFault::ALL {
+        let mut scenarios = (100..1000).map(|seed| (seed, Scenario::from_seed_focused(seed, Focus::Partial)));
+        let has_fault =
+            |scenario: &Scenario| scenario.partial.iter().any(|partial| partial.faults.contains(&fault));
+        let (seed, scenario) = scenarios.find(|(_, scenario)| has_fault(scenario)).expect("it is drawn");
+        assert_eq!(consort_sim::run(&scenario, false).violation, None, "{fault:?}, seed {seed}");
+    }
+}
+
+/// The first scenario of the focus `probes` with this outage, in a `multi-primary` or a `raft` keyspace.
+pub fn with_outage(outage: Outage) -> Scenario {
+    let is_wanted = |scenario: &Scenario| {
+        scenario.partial.iter().any(|partial| partial.outage == Some(outage))
+            && scenario.merged == (outage == Outage::SitesApart)
+            && scenario.acknowledgement.is_none()
+            && scenario.leaderless.is_none()
+    };
+    (1..1000)
+        .map(|seed| Scenario::from_seed_focused(seed, Focus::Probes))
+        .find(is_wanted)
+        .expect("it is drawn")
+}
+
+#[test]
+#[ignore = "long: ./test simulator"]
+fn probes_make_no_outage_worse() {
+    for outage in Outage::ALL {
+        assert_eq!(consort_sim::run(&with_outage(outage), false).violation, None, "{outage:?}");
+    }
+}
+
+#[test]
+fn seed_is_deterministic_with_or_without_its_story() {
+    for seed in [3, 4] {
+        let (first, second) = (
+            consort_sim::run(&Scenario::from_seed(seed), false),
+            consort_sim::run(&Scenario::from_seed(seed), true),
+        );
+        assert_eq!(first.trace, second.trace, "seed {seed}");
+        assert_eq!(first.simulated_ns, second.simulated_ns);
+        assert_eq!(first.counters, second.counters);
+        assert!(first.story.is_empty() && second.story.len() > 1000);
+    }
+    assert_ne!(
+        consort_sim::run(&Scenario::from_seed(3), false).trace,
+        consort_sim::run(&Scenario::from_seed(4), false).trace
+    );
+}
+
+#[test]
+fn backups_are_cut_under_faults() {
+    let mut counters = Counters::default();
+    for seed in 1..=8 {
+        let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, Focus::Backups), false);
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        counters.merge(&outcome.counters);
+    }
+    for name in ["backup.slices", "backup.changes", "backup.keys", "backup.cuts_under_faults"] {
+        assert!(counters.get(name) > 0, "{name} never happened");
+    }
+}
+
+#[test]
+fn rolling_upgrades_roll_back_and_finalize_under_faults() {
+    let mut counters = Counters::default();
+    let mut finalized_from = std::collections::BTreeSet::new();
+    for seed in 1..=24 {
+        let scenario = Scenario::from_seed_focused(seed, Focus::Upgrades);
+        if seed > 8 && scenario.upgrades_from.is_some_and(|version| finalized_from.contains(&version.0)) {
+            continue;
+        }
+        let outcome = consort_sim::run(&scenario, false);
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        counters.merge(&outcome.counters);
+        if outcome.counters.get("upgrade.finalized") > 0 {
+            finalized_from.extend(scenario.upgrades_from.map(|version| version.0));
+        }
+    }
+    assert_eq!(finalized_from, (Version::OLDEST.0..Version::NEWEST.0).collect());
+    for name in
+        ["upgrade.upgraded", "upgrade.rolled_back", "upgrade.finalization_refused", "upgrade.finalized"]
+    {
+        assert!(counters.get(name) > 0, "{name} never happened");
+    }
+}
+
+#[test]
+#[ignore = "long: ./test simulator"]
+fn first_cross_slot_request_races_with_the_automatic_split() {
+    let (mut counters, mut served_at) = (Counters::default(), Vec::new());
+    for seed in 1..=80 {
+        let scenario = Scenario::from_seed_focused(seed, Focus::Growth);
+        let outcome = consort_sim::run(&scenario, false);
+        if outcome.counters.get("growth.served") > 0 {
+            served_at.push(scenario.version.map(|version| version.0));
+        }
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        counters.merge(&outcome.counters);
+    }
+    let mut versions = (Version::V2.0..Version::NEWEST.0).map(Some).chain([None]);
+    assert!(versions.all(|version| served_at.contains(&version)), "{served_at:?}");
+    for name in ["growth.refused", "growth.split", "growth.replaced"] {
+        assert!(counters.get(name) > 0, "{name} never happened");
+    }
+}
+
+#[test]
+#[ignore = "long: ./test simulator"]
+fn groups_keep_their_promises_while_they_move() {
+    let mut counters = Counters::default();
+    for seed in 1..=12 {
+        let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, Focus::Groups), false);
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        counters.merge(&outcome.counters);
+    }
+    assert!(counters.get("catalogue.moving") > 0);
+}
+
+#[test]
+#[ignore = "long: ./test simulator"]
+fn printed_promises_hold() {
+    let mut counters = Counters::default();
+    for seed in 1..=24 {
+        let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, Focus::Promises), false);
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        counters.merge(&outcome.counters);
+    }
+    for name in ["copies", "one_copy", "fresh", "locally_fresh", "stale", "served", "refused", "altered"] {
+        assert!(counters.get(&format!("printed.{name}")) > 0, "{name} never happened");
+    }
+}
+
+#[test]
+fn disk_space_returns_under_faults() {
+    let mut counters = Counters::default();
+    for seed in 1..=6 {
+        let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, Focus::Disk), false);
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        counters.merge(&outcome.counters);
+    }
+    for name in ["disk.reclaimed", "disk.compaction_steps"] {
+        assert!(counters.get(name) > 0, "{name} never happened");
+    }
+}
+
+#[test]
+#[ignore = "long: ./test simulator"]
+fn caches_evict_only_their_own_keys_under_faults() {
+    let mut counters = Counters::default();
+    for seed in 1..=12 {
+        let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, Focus::Eviction), false);
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        counters.merge(&outcome.counters);
+    }
+    for name in ["eviction.keys", "check.evictions", "split.applied", "memory.full"] {
+        assert!(counters.get(name) > 0, "{name} never happened");
+    }
+}
+
+#[test]
+#[ignore = "long: ./test simulator"]
+fn busy_workers_keep_their_leaderships_and_stuck_ones_lose_them() {
+    let mut counters = Counters::default();
+    for seed in 1..=30 {
+        let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, Focus::Busy), false);
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        counters.merge(&outcome.counters);
+    }
+    for name in ["fault.stuck", "busy.notices", "busy.leadership_kept", "busy.failed_over"] {
+        assert!(counters.get(name) > 0, "{name} never happened");
+    }
+}
+
+#[test]
+#[ignore = "long: ./test simulator"]
+fn programs_block_wait_subscribe_and_cache_under_faults() {
+    for (focus, expected) in [
+        (Focus::Blocking, &["check.turns", "jobs.acknowledged", "jobs.timed_out", "jobs.never_received"][..]),
+        (Focus::Streams, &["jobs.acknowledged", "jobs.timed_out", "jobs.tailed"]),
+        (Focus::Transactions, &["check.transactions", "transaction.orphans"]),
+        (Focus::Time, &["check.read_times", "check.derived_times", "time.all_expired", "time.none_expired"]),
+        (
+            Focus::Contention,
+            &[
+                "check.hot_counts",
+                "check.popped_jobs",
+                "check.chains",
+                "check.renamed_values",
+                "check.computed_keys",
+                "check.scripts_that_stayed",
+            ],
+        ),
+        (Focus::Sessions, &["check.session_routes"]),
+        (Focus::Pipelines, &["check.pipelined_reads", "client.shared_read_index"]),
+        (Focus::Feeds, &["check.feed_replayed", "feed.initial", "feed.expired", "feed.flushed"]),
+        (Focus::Permissions, &["check.permissions", "check.revocations"]),
+        (Focus::Databases, &["check.databases"]),
+        (Focus::Wait, &["check.waited_writes", "wait.enough", "wait.too_few"]),
+        (Focus::PubSub, &["check.messages", "check.announced_writes", "check.scripts", "check.receivers"]),
+        (
+            Focus::Tracking,
+            &[
+                "check.cached_values",
+                "check.own_writes",
+                "tracking.keys_invalidated",
+                "tracking.all_invalidated",
+            ],
+        ),
+    ] {
+        let mut counters = Counters::default();
+        for seed in 1..=5 {
+            let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, focus), false);
+            assert_eq!(outcome.violation, None, "seed {seed} of {focus:?}");
+            counters.merge(&outcome.counters);
+        }
+        for name in expected {
+            assert!(counters.get(name) > 0, "{name} never happened in {focus:?}");
+        }
+    }
+}

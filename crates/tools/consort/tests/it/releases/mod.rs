@@ -1,0 +1,108 @@
+//! Compatibility with earlier releases: their data folders and backups open without loss, their interface
+//! still exists, and programs get the same results.
+//!
+//! Each folder under `fixtures/` was recorded with a release's own binary; see `fixtures/README.md`.
+#![allow(clippy::disallowed_methods)]
+
+mod apart;
+mod backups;
+pub mod cluster;
+pub mod contents;
+mod grown;
+mod interface;
+mod moving;
+mod programs;
+pub mod record;
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use cluster::{Cluster, eventually};
+use consort_cluster::Version;
+
+fn fixtures() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures")
+}
+
+fn releases() -> Vec<PathBuf> {
+    let entries = std::fs::read_dir(fixtures()).unwrap().map(|entry| entry.unwrap().path());
+    let releases: Vec<PathBuf> = entries.filter(|path| path.is_dir()).collect();
+    assert!(!releases.is_empty());
+    releases
+}
+
+/// The first release had neither keyspace moves nor backups.
+fn later_releases() -> Vec<PathBuf> {
+    let later: Vec<PathBuf> = releases().into_iter().filter(|path| !path.ends_with("691f990")).collect();
+    assert!(!later.is_empty());
+    later
+}
+
+fn released_binary() -> PathBuf {
+    std::env::var_os("RELEASE_BINARY").expect("RELEASE_BINARY names the binary").into()
+}
+
+fn write_lines(path: &Path, lines: impl IntoIterator<Item = String>) {
+    std::fs::write(path, lines.into_iter().map(|line| line + "\n").collect::<String>()).unwrap();
+}
+
+fn this_binary() -> &'static Path {
+    Path::new(env!("CARGO_BIN_EXE_consort"))
+}
+
+fn lines(path: &Path) -> Vec<String> {
+    std::fs::read_to_string(path).unwrap().lines().map(str::to_owned).collect()
+}
+
+#[test]
+fn released_data_is_intact_before_and_after_finalization() {
+    for release in releases() {
+        let expected = lines(&release.join("contents.txt"));
+        let mut cluster = Cluster::unpack(this_binary(), &release.join("data.tar.gz"));
+        let events = cluster.folder.join("n1/events");
+        let had_events = events.exists();
+        contents::start_and_expect_hints(&mut cluster);
+        contents::expect(&cluster, &expected);
+        assert_eq!(events.exists(), had_events, "the file is part of cluster version 4");
+
+        eventually("finalization", || cluster.request(0, "NODE UPGRADE FINALIZE"));
+        eventually("the stored events", || events.metadata().map_err(|error| error.to_string()));
+        // The next start of this node then spreads its groups.
+        eventually("the new version in node.toml", || {
+            let identity = std::fs::read_to_string(cluster.folder.join("n1/node.toml")).unwrap();
+            let expected = format!("version = {}", Version::NEWEST.0 + 1);
+            if identity.contains(&expected) { Ok(()) } else { Err(identity) }
+        });
+        cluster.kill_all();
+        cluster.start_all();
+        contents::expect(&cluster, &expected);
+        contents::expect(&cluster, &["NODE UPGRADE STATUS | state => [finalized]".into()]);
+        assert!(cluster.log(0).contains("changed the number of workers or their groups"));
+        contents::expect_writable(&cluster);
+    }
+}
+
+#[test]
+fn released_data_is_intact_with_other_numbers_of_workers() {
+    for (release, workers) in releases().iter().flat_map(|release| [(release, 1), (release, 3)]) {
+        let mut cluster = Cluster::unpack(this_binary(), &release.join("data.tar.gz"));
+        let settings = std::fs::read_to_string(cluster.config()).unwrap();
+        std::fs::write(cluster.config(), settings.replace("workers = 2", &format!("workers = {workers}")))
+            .unwrap();
+        contents::start_and_expect_hints(&mut cluster);
+        contents::expect(&cluster, &lines(&release.join("contents.txt")));
+        contents::expect_writable(&cluster);
+        assert!(cluster.log(0).contains("changed the number of workers"));
+    }
+}
+
+#[test]
+fn released_interface_still_exists() {
+    for release in releases() {
+        let released: BTreeSet<String> = lines(&release.join("interface.txt")).into_iter().collect();
+        let mut cluster = Cluster::unpack(this_binary(), &release.join("data.tar.gz"));
+        cluster.start_all();
+        contents::expect(&cluster, &lines(&release.join("contents.txt")));
+        interface::survey(&mut cluster, &released);
+    }
+}
