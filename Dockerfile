@@ -10,7 +10,8 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry,sharing=locked \
     --mount=type=cache,target=/source/target,sharing=locked \
     if [ "$BUILD" = pgo ]; then rustup component add llvm-tools && cargo run --release --locked --package xtask -- pgo; \
     else cargo build --release --locked; fi \
-    && strip --strip-debug -o /consort "target/$BUILD/consort"
+    && cp "target/$BUILD/consort" /consort \
+    && deploy/licences /licences
 
 FROM debian:bookworm-slim
 RUN groupadd --gid 10001 consort \
@@ -20,7 +21,9 @@ RUN groupadd --gid 10001 consort \
 # Backups to S3 need the public root certificates.
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/ca-certificates.crt
 COPY --from=build /consort /usr/local/bin/consort
-COPY LICENSE /usr/share/doc/consort/LICENSE
+COPY --from=build /licences /usr/share/doc/consort
+# A binary that cannot run on this base fails the build.
+RUN consort --version
 
 # These settings give one node that opens only its client port, and does not start without a password.
 # The data is in a subfolder, because the root of a volume may belong to another user.

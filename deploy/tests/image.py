@@ -23,6 +23,8 @@ class Image:
         match instruction:
             case "RUN":
                 run("chroot", self.root, "env", f"PATH={SYSTEM_PATH}", "sh", "-c", text)
+            case "COPY" if "/licences" in text:
+                pass
             case "COPY":
                 *_, source, target = text.split()
                 run("install", "-D", BINARY if source == "/consort" else REPOSITORY / source, f"{self.root}{target}")

@@ -1,5 +1,6 @@
 """Builds the .deb, and follows docs/how-to/deploy.md on three private roots that each run systemd."""
 
+import filecmp
 import hashlib
 import os
 import re
@@ -88,6 +89,8 @@ def check_defaults(machine: Machine, package: Path) -> None:
     step("install, start with the defaults, back up, and purge")
     shutil.copy(package, machine.root / "srv")
     machine.run(f"dpkg --install {package.name}")
+    assert filecmp.cmp(sandbox.BINARY, machine.root / "usr/bin/consort", shallow=False), "the binary was changed"
+    machine.run("grep -q Lua.org /usr/share/doc/consort/licences/crates.txt")
     assert machine.unit("ActiveState") == "inactive"
     assert machine.run("systemd-analyze verify --man=no consort.service 2>&1") == ""
     print(machine.run("systemd-analyze security --offline=true --threshold=20 consort.service").splitlines()[-1])

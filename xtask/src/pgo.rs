@@ -34,10 +34,10 @@ pub fn run() -> Result<(), String> {
     println!("3 of {steps}: optimised build");
     // Generic code is instantiated per crate and the copies can differ, so silence mismatch warnings. BOLT
     // needs relocations to move code.
-    let flags = format!(
-        "-Cprofile-use={}\x1f-Cllvm-args=-no-pgo-warn-mismatch\x1f-Clink-arg=-Wl,--emit-relocs",
-        profile.display()
-    );
+    let mut flags = format!("-Cprofile-use={}\x1f-Cllvm-args=-no-pgo-warn-mismatch", profile.display());
+    if bolt.is_some() {
+        flags.push_str("\x1f-Clink-arg=-Wl,--emit-relocs");
+    }
     let guided = build(root, &folder.join("guided"), &host, &flags)?;
     let program = folder.join("consort");
     match bolt {
@@ -50,6 +50,8 @@ pub fn run() -> Result<(), String> {
             fs::copy(&guided, &program).map_err(|error| format!("{}: {error}", program.display()))?;
         }
     }
+    println!("checking the result under the same workload");
+    bench::train(&program, &folder)?;
     println!("{}", program.display());
     Ok(())
 }
