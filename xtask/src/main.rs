@@ -6,6 +6,7 @@
 
 mod bench;
 mod checker;
+mod dist;
 mod fuzz;
 mod instructions;
 mod large;
@@ -55,6 +56,8 @@ enum Task {
     /// Builds the binary with profile-guided optimisation. Takes three builds and saves 10-20% of CPU
     /// time.
     Pgo,
+    /// Builds a release's archives and Debian packages, and runs each of them.
+    Dist(dist::Arguments),
     /// Kills a benchmark's processes when it exits; started by `bench`.
     #[command(hide = true)]
     BenchKeeper,
@@ -80,6 +83,7 @@ fn main() -> ExitCode {
         Task::Checker(arguments) => exit_code(checker::run(&arguments)),
         Task::Mutants(arguments) => exit_code(mutants::run(&arguments)),
         Task::Pgo => exit_code(pgo::run()),
+        Task::Dist(arguments) => exit_code(dist::run(&arguments)),
         Task::BenchKeeper => exit_code(bench::run_reaper()),
         Task::BenchLimit(arguments) => exit_code(bench::run_limit(&arguments)),
     }
