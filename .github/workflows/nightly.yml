@@ -24,3 +24,13 @@ jobs:
           fetch-depth: 0
       - uses: ./.github/actions/tools
       - run: ${{ matrix.script }}
+
+  oldest-rust:
+    runs-on: ubuntu-24.04
+    # The rust-version of Cargo.toml.
+    container: rust:1.93-bookworm
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - run: cargo check --locked

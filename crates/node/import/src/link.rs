@@ -99,7 +99,7 @@ impl SourceLink {
         }
         self.request(&["REPLCONF", "listening-port", &self.local_port.to_string()]).await?;
         // Release 0.3 replies with an error, and sends all keys.
-        self.request(&[b"REPLCONF", &b"prefix"[..], prefix]).await?;
+        self.request(&[b"REPLCONF".as_slice(), b"prefix", prefix]).await?;
         self.export_port = Some(self.local_port);
         Ok(())
     }

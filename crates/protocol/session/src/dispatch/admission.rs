@@ -36,9 +36,8 @@ impl<H: Host> Dispatch<H> {
             return Ok(());
         }
         self.host.check_serves_keys()?;
-        if let needed = Version(command.min_version)
-            && needed > Version::OLDEST
-        {
+        let needed = Version(command.min_version);
+        if needed > Version::OLDEST {
             let allowed = self.node.placement().version.require(needed, &command.name.to_uppercase());
             allowed.map_err(|reason| Value::error(format!("ERR {reason}")))?;
         }
