@@ -10,7 +10,7 @@ use consort_data::route::{key_at, keys_read};
 use consort_data::table::position_of;
 use consort_types::Now;
 
-use crate::merged::Replica;
+use crate::Replica;
 
 impl Replica {
     pub(crate) fn query_changed_keys(&mut self, now: Now, outbox: &Outbox) {

@@ -18,12 +18,12 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use consort_causal::{Guarantee, Level, causal, session};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::ReadError;
 use super::json_lines::{complete_lines, header, header_line, json, read, read_as};
+use crate::causal::{Guarantee, Level, causal, session};
 use crate::convergent::{ReplicaState, convergent};
 use crate::durable::{WriteOutcome, durable};
 use crate::expiry::{ExpiringInput, expiring};
