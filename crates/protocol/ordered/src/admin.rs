@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use consort_cluster::contract::outbox::{Outbox, Work};
 use consort_cluster::model::consistency::SessionPosition;
+use consort_cluster::model::export::ExportReply;
 use consort_cluster::model::refusal::Refusal;
 use consort_cluster::model::request::{Admin, Call, Reply, Waiter};
 use consort_data::View;
@@ -11,8 +12,8 @@ use consort_raft::ProposeRefused;
 use consort_resp::Value;
 use consort_types::Now;
 
-use super::Replica;
 use super::read::PendingRead;
+use super::{Replica, context};
 
 impl Replica {
     pub(super) fn admin(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
@@ -85,8 +86,17 @@ impl Replica {
 
     pub(super) fn on_export(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
         let Call::Admin(Admin::Export(request)) = &work.call else { unreachable!("not an export") };
-        let reason = match self.is_serving().then(|| self.export(request, now, outbox)) {
-            Some(Some(answer)) => return self.confirm(work, Value::Bulk(answer.encode()), 0, now, outbox),
+        let answer = self.is_serving().then(|| self.readers.export(context!(self), request, now, outbox));
+        let reason = match answer {
+            Some(Some(answer)) => {
+                let answer = match answer {
+                    ExportReply::Batch(batch) if self.has_applied_intents() => {
+                        ExportReply::BatchWithIntents(batch, self.applied_intents())
+                    }
+                    answer => answer,
+                };
+                return self.confirm(work, Value::Bulk(answer.encode()), 0, now, outbox);
+            }
             Some(None) => "the leader is reading its log, nothing was done",
             None => "the leader is new or is transferring leadership, nothing was done",
         };

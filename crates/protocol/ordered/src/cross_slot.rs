@@ -17,12 +17,11 @@ use consort_cluster::model::cross_slot::{
 };
 use consort_cluster::model::placement::Placement;
 use consort_cluster::model::refusal::Refusal;
-use consort_cluster::model::request::{Call, Reply};
+use consort_cluster::model::request::Call;
 use consort_cluster::model::version::Version;
 use consort_resp::ErrorCode;
-use consort_types::{CATALOGUE, Now, PartitionId, Time, planted};
+use consort_types::{CATALOGUE, PartitionId, Time, planted};
 
-use super::Replica;
 use super::detour::Detour;
 
 /// How often uses are sent to the controller until the catalogue has them.
@@ -167,40 +166,10 @@ impl CrossSlot {
         self.held_connections.insert(work.connection);
         self.held.push(work);
     }
-}
 
-impl Replica {
-    pub(super) fn hold_cross_slot(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
-        if self.raft.is_leader() {
-            self.gate.note_deadline(work.deadline, now.time);
-            return self.cross_slot.hold(work);
-        }
-        // Earlier reads of the connection must not see a later state than this request.
-        self.reroute_waiting_reads(outbox);
-        let work =
-            if work.weak_level().is_some() { Work { ordered: true, ..work.into_strong() } } else { work };
-        outbox.redirected.push((self.partition, work, self.raft.leader()));
-    }
-
-    /// Resumes the held requests once the catalogue has decided.
-    pub(super) fn resume_cross_slot(&mut self, now: Now, outbox: &mut Outbox) {
-        if self.cross_slot.is_holding() && outbox.locations.cross_slot != CrossSlotPolicy::Undecided {
-            for work in self.cross_slot.take_held() {
-                // Its keys may belong to a keyspace that was created meanwhile.
-                if work.keyspace_count < outbox.locations.keyspaces_numbered {
-                    let refusal =
-                        Refusal::try_again("keyspaces or partitions changed meanwhile, nothing was done");
-                    outbox.answers.push((work.requester, Reply::Refused(refusal)));
-                } else {
-                    self.handle(work, now, outbox);
-                }
-            }
-        }
-    }
-
-    pub(super) fn report_cross_slot(&mut self, now: Now, outbox: &mut Outbox) {
-        let CrossSlot { unrecorded, report_at, .. } = &mut self.cross_slot;
-        if unrecorded.is_empty() || now.time < *report_at {
+    pub fn report(&mut self, now: Time, outbox: &mut Outbox) {
+        let CrossSlot { unrecorded, report_at, .. } = self;
+        if unrecorded.is_empty() || now < *report_at {
             return;
         }
         let is_wanted = match &outbox.locations.cross_slot {
@@ -208,7 +177,7 @@ impl Replica {
             CrossSlotPolicy::Undecided => true,
             CrossSlotPolicy::Allowed(recorded) => !recorded.includes(unrecorded),
         };
-        *report_at = now.time + REPORT_INTERVAL;
+        *report_at = now + REPORT_INTERVAL;
         if !is_wanted {
             *unrecorded = CrossSlotUses::default();
         } else if outbox.locations.version >= Version::V2 {

@@ -7,9 +7,10 @@ use consort_cluster::contract::event::Event;
 use consort_cluster::contract::outbox::Outbox;
 use consort_cluster::contract::wire::Message;
 use consort_cluster::model::version::Version;
-use consort_types::NodeId;
+use consort_data::Table;
+use consort_types::{NodeId, PartitionId};
 
-use super::Replica;
+use super::Context;
 
 const DIGEST_INTERVAL: u64 = 256;
 const MAX_DIGESTS: usize = 16;
@@ -22,6 +23,13 @@ struct Mismatch {
     ours: u128,
     theirs: u128,
     peer: NodeId,
+}
+
+impl Mismatch {
+    fn event(self, partition: PartitionId) -> Event {
+        let Mismatch { index, ours, theirs, peer } = self;
+        Event::DigestMismatch { partition, index, ours, theirs, peer }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -127,102 +135,96 @@ impl Digests {
         self.mismatches += 1;
         Some(Mismatch { index, ours, theirs, peer })
     }
-}
 
-impl Replica {
-    /// `None` if the log already uses a later cluster version.
-    pub(super) fn digest_in(&self, version: Version) -> Option<u128> {
-        let table = self.state.table();
-        if version >= Version::V2 { Some(table.digest()) } else { table.digest_v1() }
+    fn current(&mut self, cx: &Context<'_>, outbox: &Outbox) -> Option<u128> {
+        self.set_version(outbox.locations.version.min(NEWEST_FORMAT));
+        digest_in(cx.state.table(), self.version)
     }
 
-    fn current_digest(&mut self, outbox: &Outbox) -> Option<u128> {
-        self.digests.set_version(outbox.locations.version.min(NEWEST_FORMAT));
-        self.digest_in(self.digests.version)
-    }
-
-    pub(super) fn check_digest(&mut self, index: u64, outbox: &mut Outbox) {
-        let Some(digest) = self.current_digest(outbox) else { return };
-        if let Some(mismatch) = self.digests.record(index, digest) {
-            self.report_mismatch(mismatch, outbox);
+    pub fn check(&mut self, cx: &Context<'_>, index: u64, outbox: &mut Outbox) {
+        let Some(digest) = self.current(cx, outbox) else { return };
+        if let Some(mismatch) = self.record(index, digest) {
+            outbox.event(mismatch.event(cx.partition));
         }
-        if self.raft.is_leader() {
+        if cx.raft.is_leader() {
             // An unstable state may be rolled back, and peers would then compare a different state with it.
-            match self.raft.may_roll_back(index) {
-                true => self.digests.unsent.push_back((index, digest)),
-                false => self.send_digest(index, digest, outbox),
+            match cx.raft.may_roll_back(index) {
+                true => self.unsent.push_back((index, digest)),
+                false => self.send(cx, index, digest, outbox),
             }
         }
     }
 
     /// Sends and compares the digests whose index has become stable.
-    pub(super) fn release_digests(&mut self, outbox: &mut Outbox) {
-        let stable = self.raft.stable();
-        while let Some((index, digest)) = self.digests.unsent.pop_front_if(|(index, _)| *index <= stable) {
-            if self.raft.is_leader() {
-                self.send_digest(index, digest, outbox);
+    #[inline]
+    pub fn release(&mut self, cx: &Context<'_>, outbox: &mut Outbox) {
+        let stable = cx.raft.stable();
+        while let Some((index, digest)) = self.unsent.pop_front_if(|(index, _)| *index <= stable) {
+            if cx.raft.is_leader() {
+                self.send(cx, index, digest, outbox);
             }
         }
         consort_types::reached!(
             "digest.of_former_leader",
-            self.digests
-                .deferred
-                .is_some_and(|(index, _, from)| index <= stable && self.raft.leader() != Some(from))
+            self.deferred.is_some_and(|(index, _, from)| index <= stable && cx.raft.leader() != Some(from))
         );
         // After a forced failover, the entries here may differ from those of the digest's sender.
-        if let Some((index, digest, from)) = self.digests.take_deferred(stable)
-            && self.raft.leader() == Some(from)
+        if let Some((index, digest, from)) = self.take_deferred(stable)
+            && cx.raft.leader() == Some(from)
         {
-            self.on_digest(from, index, (self.digests.version, digest), outbox);
+            self.on_digest(cx, from, index, (self.version, digest), outbox);
         }
     }
 
-    fn send_digest(&self, index: u64, digest: u128, outbox: &mut Outbox) {
-        for node in self.raft.membership().members().into_iter().filter(|&node| node != self.options.node) {
+    fn send(&self, cx: &Context<'_>, index: u64, digest: u128, outbox: &mut Outbox) {
+        for node in cx.raft.membership().members().into_iter().filter(|&node| node != cx.options.node) {
             outbox.send(
                 node,
-                Message::Digest { version: self.digests.version, partition: self.partition, index, digest },
+                Message::Digest { version: self.version, partition: cx.partition, index, digest },
             );
         }
     }
 
     /// Compares digests when the group quiesces, since no other comparison will happen for a while.
-    pub(super) fn compare_on_quiesce(&mut self, outbox: &mut Outbox) {
-        let quiesced = self.raft.is_quiesced();
+    #[inline]
+    pub fn compare_on_quiesce(&mut self, cx: &Context<'_>, outbox: &mut Outbox) {
+        let quiesced = cx.raft.is_quiesced();
         if quiesced
-            && !self.digests.was_quiesced
-            && self.raft.is_leader()
-            && self.state.is_exact()
-            && let Some(digest) = self.current_digest(outbox)
+            && !self.was_quiesced
+            && cx.raft.is_leader()
+            && cx.state.is_exact()
+            && let Some(digest) = self.current(cx, outbox)
         {
-            self.send_digest(self.state.applied(), digest, outbox);
+            self.send(cx, cx.state.applied(), digest, outbox);
         }
-        self.digests.was_quiesced = quiesced;
+        self.was_quiesced = quiesced;
     }
 
     pub fn on_digest(
         &mut self,
+        cx: &Context<'_>,
         from: NodeId,
         index: u64,
         (version, digest): (Version, u128),
         outbox: &mut Outbox,
     ) {
-        if !self.state.is_exact() || !self.raft.matches_leader_up_to(index) {
+        if !cx.state.is_exact() || !cx.raft.matches_leader_up_to(index) {
             return;
         }
-        let Some(ours) = self.current_digest(outbox).filter(|_| version == self.digests.version) else {
+        let Some(ours) = self.current(cx, outbox).filter(|_| version == self.version) else {
             return;
         };
-        let present = (self.state.applied(), ours);
-        let stable = if self.raft.is_appointed() { self.raft.stable() } else { u64::MAX };
-        if let Some(mismatch) = self.digests.on_peer_digest(index, digest, from, present, stable) {
-            self.report_mismatch(mismatch, outbox);
+        let present = (cx.state.applied(), ours);
+        let stable = if cx.raft.is_appointed() { cx.raft.stable() } else { u64::MAX };
+        if let Some(mismatch) = self.on_peer_digest(index, digest, from, present, stable) {
+            outbox.event(mismatch.event(cx.partition));
         }
     }
+}
 
-    fn report_mismatch(&self, Mismatch { index, ours, theirs, peer }: Mismatch, outbox: &mut Outbox) {
-        outbox.event(Event::DigestMismatch { partition: self.partition, index, ours, theirs, peer });
-    }
+/// `None` if the log already uses a later cluster version.
+pub(super) fn digest_in(table: &Table, version: Version) -> Option<u128> {
+    if version >= Version::V2 { Some(table.digest()) } else { table.digest_v1() }
 }
 
 #[cfg(test)]

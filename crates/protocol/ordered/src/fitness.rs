@@ -9,13 +9,15 @@
 use std::time::Duration;
 
 use consort_cluster::bug::Bug;
+use consort_cluster::contract::options::Options;
 use consort_cluster::model::fitness::{Cause, FitnessView};
+use consort_raft::Raft;
 use consort_raft::distance::allowance;
 use consort_raft::group::Acknowledgement;
 use consort_types::timing::DISK_REPORT_TIME;
 use consort_types::{NodeId, Time, planted};
 
-use super::Replica;
+use super::leadership::Leadership;
 
 /// The time for a transfer doubles at most this often.
 const MAX_DOUBLINGS: u32 = 6;
@@ -42,21 +44,18 @@ impl UnfitTerms {
         self.earlier += u32::from(self.latest.take_if(|(latest, _)| *latest != term).is_some());
         now.since(self.latest.get_or_insert((term, now)).1)
     }
-}
 
-impl Replica {
-    pub fn set_in_contact(&mut self, is_in_contact: bool) {
-        self.raft.fitness_mut().is_out_of_contact = !is_in_contact;
-    }
-
-    pub fn set_congested(&mut self, is_congested: bool) {
-        self.raft.fitness_mut().is_congested = is_congested;
-    }
-
-    /// Returns true if the replica may have something to do.
-    pub fn follow_fitness(&mut self, view: &FitnessView, is_up: &dyn Fn(NodeId) -> bool, now: Time) -> bool {
-        let me = self.options.node;
-        let members = self.raft.membership().members();
+    pub fn follow(
+        &mut self,
+        (raft, leadership): (&mut Raft, &mut Leadership),
+        options: &Options,
+        is_loading: bool,
+        view: &FitnessView,
+        is_up: &dyn Fn(NodeId) -> bool,
+        now: Time,
+    ) -> bool {
+        let me = options.node;
+        let members = raft.membership().members();
         let live = || members.iter().copied().filter(|node| *node == me || is_up(*node));
         let better = |unfit| live().filter(move |node| view.is_worse(unfit, *node));
         let is_untried = |unfit, node| {
@@ -71,71 +70,68 @@ impl Replica {
         };
         let can_relieve =
             |unfit, node| (node == me || is_up(node)) && view.is_worse(unfit, node) && !blames_load(unfit);
-        let is_unfit = self.raft.could_continue_with(|node| can_relieve(me, node));
+        let is_unfit = raft.could_continue_with(|node| can_relieve(me, node));
         let mut unfit_members = members.clone();
         // Only `ACK sync` makes every write wait for the narrowest link.
-        let awaited = self.raft.group().filter(|group| group.policy.acknowledgement == Acknowledgement::Sync);
+        let awaited = raft.group().filter(|group| group.policy.acknowledgement == Acknowledgement::Sync);
         let others =
             || awaited.iter().flat_map(|group| &group.configuration.in_sync).filter(|node| **node != me);
         unfit_members.retain(|node| {
             view.is_worse(*node, me) || others().any(|other| is_up(*other) && view.is_narrower(*node, *other))
         });
         if !is_unfit && unfit_members.is_empty() {
-            self.unfit_terms = UnfitTerms::default();
+            *self = UnfitTerms::default();
         }
-        let fitness = self.raft.fitness_mut();
+        let fitness = raft.fitness_mut();
         (fitness.is_unfit, fitness.unfit_members) = (is_unfit, unfit_members);
         fitness.flapping_members =
             view.flapping(now).chain(live().filter(|node| view.was_outdone(*node))).collect();
-        if self.is_loading() || planted!(self.options.raft, Bug::UnfitLeaderStays) {
+        if is_loading || planted!(options.raft, Bug::UnfitLeaderStays) {
             return false;
         }
-        if self.raft.is_leader() && view.condition(me).cause == Some(Cause::Isolated) {
-            self.raft.resume_heartbeats(now);
+        if raft.is_leader() && view.condition(me).cause == Some(Cause::Isolated) {
+            raft.resume_heartbeats(now);
             return true;
         }
-        let leader = self.raft.group().map(|group| group.configuration.primary).or(self.raft.leader());
+        let leader = raft.group().map(|group| group.configuration.primary).or(raft.leader());
         let Some(leader) =
-            leader.filter(|leader| self.raft.could_continue_with(|node| can_relieve(*leader, node)))
+            leader.filter(|leader| raft.could_continue_with(|node| can_relieve(*leader, node)))
         else {
             return false;
         };
-        let unfit_for = self.unfit_terms.observe(self.raft.term(), now);
+        let unfit_for = self.observe(raft.term(), now);
         // An unfit node that leads again had the longest log, and needs time to pass it on.
-        let transfer_time = (self.options.raft.election_timeout + allowance(self.raft.round_trip()))
-            * (1 << self.unfit_terms.earlier.min(MAX_DOUBLINGS));
+        let transfer_time = (options.raft.election_timeout + allowance(raft.round_trip()))
+            * (1 << self.earlier.min(MAX_DOUBLINGS));
         let has_disk_fault =
             matches!(view.condition(leader).cause, Some(Cause::DiskFull | Cause::DiskStalled));
-        let is_probing = leader == me && has_disk_fault && self.probe_followers(now);
-        let limit =
-            if is_probing { DISK_REPORT_TIME + allowance(self.raft.round_trip()) } else { Duration::ZERO };
+        let is_probing = leader == me && has_disk_fault && self.probe_followers(raft, options, now);
+        let limit = if is_probing { DISK_REPORT_TIME + allowance(raft.round_trip()) } else { Duration::ZERO };
         match (leader == me, unfit_for < transfer_time.max(limit)) {
             (true, true) => {
                 let is_successor = |node| can_relieve(me, node) && is_untried(me, node);
-                self.leadership.transfer_to_best(&mut self.raft, now, &is_successor)
+                leadership.transfer_to_best(raft, now, &is_successor)
             }
-            (true, false) => self.raft.resign(now),
-            (false, false) if self.raft.is_appointed() && self.raft.is_in_sync() => {
-                self.raft.request_failover(now)
-            }
+            (true, false) => raft.resign(now),
+            (false, false) if raft.is_appointed() && raft.is_in_sync() => raft.request_failover(now),
             (false, _) => {
                 // The report may come from another worker, before the leader has tested the followers' disks.
                 if has_disk_fault {
-                    self.raft.wake_leader(now);
+                    raft.wake_leader(now);
                 }
                 // A quiesced follower would not notice that the leader's worker has stopped.
-                self.raft.suspect(leader, now);
+                raft.suspect(leader, now);
             }
         }
         true
     }
 
     /// Returns true until a majority has stored a new entry. A transfer waits for that too.
-    fn probe_followers(&mut self, now: Time) -> bool {
-        let (term, probe) = (self.raft.term(), &mut self.unfit_terms.probe);
-        if probe.is_none_or(|(of, _)| of != term) && !planted!(self.options.raft, Bug::HandoverToFullDisks) {
-            *probe = self.raft.probe_majority(now).map(|index| (term, index));
+    fn probe_followers(&mut self, raft: &mut Raft, options: &Options, now: Time) -> bool {
+        let (term, probe) = (raft.term(), &mut self.probe);
+        if probe.is_none_or(|(of, _)| of != term) && !planted!(options.raft, Bug::HandoverToFullDisks) {
+            *probe = raft.probe_majority(now).map(|index| (term, index));
         }
-        probe.is_some_and(|(_, index)| self.raft.commit() < index)
+        probe.is_some_and(|(_, index)| raft.commit() < index)
     }
 }

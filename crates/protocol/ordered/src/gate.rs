@@ -71,6 +71,11 @@ impl Replica {
         }
     }
 
+    /// A paused follower accepts no entries. A leader goes on until it has handed over.
+    pub fn set_paused(&mut self, is_paused: bool) {
+        self.raft.set_disk_full(self.gate.is_disk_full() || (is_paused && !self.raft.is_leader()));
+    }
+
     /// The catalogue does not wait for cluster time: its keys never expire, and it defines which clocks
     /// count.
     pub fn set_clock_usable(&mut self, usable: bool) {

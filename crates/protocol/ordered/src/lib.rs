@@ -6,8 +6,8 @@
 //! known to include everything committed when the read arrived. Expiry is also a write: a key exists until
 //! its deletion commits.
 //!
-//! [`Replica`] composes parts whose fields are private to their modules. Start reading at `write` and
-//! `read`.
+//! [`Replica`] composes parts whose fields are private to their modules. A feature that neither proposes
+//! nor resumes requests sees only a `Context`. Start reading at `write` and `read`.
 //!
 //! Invariants: clients never see uncommitted data. A request leaves in exactly one way: it is answered
 //! through [`Outbox::answers`], or returned unchanged through [`Outbox::redirected`], which is allowed only
@@ -18,6 +18,7 @@ mod admin;
 mod blocking;
 mod catch_up;
 mod chunk_window;
+mod context;
 mod cross_slot;
 mod detour;
 mod digests;
@@ -64,11 +65,14 @@ use consort_cluster::contract::recovered::{Recovered, SnapshotContent};
 use consort_cluster::contract::status::{FamilyStatus, OrderedStatus, PartitionStatus};
 use consort_cluster::model::consistency::SessionPosition;
 use consort_cluster::model::fitness::FitnessView;
+use consort_cluster::model::outcomes::{OutcomeQuery, Outcomes};
 use consort_cluster::model::placement::PartitionPlacement;
 use consort_cluster::model::regions::Unsuitable;
 use consort_cluster::model::request::{Call, Reply};
 use consort_cluster::model::version::Version;
 use consort_data::Table;
+use consort_data::defrag::Defragmenter;
+use consort_data::table::DefragCursor;
 use consort_raft as raft;
 use consort_raft::group::{Group, ReconfigurationRequest};
 use consort_raft::{Effects, Fetch, Raft};
@@ -76,6 +80,7 @@ use consort_types::{CATALOGUE, Lost, NodeId, Now, PartitionId, Role, Time, plant
 
 use self::acks::Acks;
 use self::blocking::BlockedClients;
+use self::context::{Context, context};
 use self::cross_slot::CrossSlot;
 use self::digests::Digests;
 use self::eviction::Evictions;
@@ -86,6 +91,7 @@ use self::gate::Gate;
 use self::keyspace_move::KeyspaceMove;
 use self::leadership::Leadership;
 use self::local_reads::LeaseDemand;
+use self::memory::GroupMemory;
 use self::proposals::Proposals;
 use self::read::Reads;
 use self::readers::Readers;
@@ -289,6 +295,42 @@ impl Replica {
         self.raft.appoint(group, now.time);
     }
 
+    pub fn on_digest(&mut self, from: NodeId, index: u64, digest: (Version, u128), outbox: &mut Outbox) {
+        self.digests.on_digest(context!(self), from, index, digest, outbox);
+    }
+
+    pub fn set_in_contact(&mut self, is_in_contact: bool) {
+        self.raft.fitness_mut().is_out_of_contact = !is_in_contact;
+    }
+
+    pub fn set_congested(&mut self, is_congested: bool) {
+        self.raft.fitness_mut().is_congested = is_congested;
+    }
+
+    /// Returns true if the replica may have something to do.
+    pub fn follow_fitness(&mut self, view: &FitnessView, is_up: &dyn Fn(NodeId) -> bool, now: Time) -> bool {
+        let (is_loading, replica) = (self.is_loading(), (&mut self.raft, &mut self.leadership));
+        self.unfit_terms.follow(replica, &self.options, is_loading, view, is_up, now)
+    }
+
+    pub fn outcomes(&self, query: OutcomeQuery, node: NodeId, incarnation: u64) -> Option<Outcomes> {
+        outcomes::find(context!(self), query, node, incarnation)
+    }
+
+    pub fn defragment(&mut self, from: DefragCursor, defrag: &mut Defragmenter) -> Option<DefragCursor> {
+        self.state.defragment(from, defrag)
+    }
+
+    /// Lowers the bytes of entries that may be on their way to each follower's disk.
+    pub fn limit_inflight(&mut self, bytes: usize) {
+        self.raft.set_max_inflight_bytes(bytes);
+    }
+
+    #[inline]
+    fn memory(&self) -> GroupMemory<'_> {
+        GroupMemory::new(self.partition, &self.options, &self.raft)
+    }
+
     pub fn is_quiesced(&self) -> bool {
         self.raft.is_quiesced()
     }
@@ -422,14 +464,16 @@ impl Replica {
             let is_serving = self.is_serving();
             self.reconfiguration.reconcile(self.partition, &mut self.raft, is_serving, now.time, outbox);
         }
-        self.count_moving_keys(now.time);
+        self.keyspace_move.count_keys(&mut self.state, now.time);
         self.prepare_split(now.time);
         self.advance_split(now);
-        self.report_cross_slot(now, outbox);
+        self.cross_slot.report(now.time, outbox);
         self.raft.keep_awake(self.reconfiguration.is_changing() || self.splits.is_wanted());
-        self.compare_on_quiesce(outbox);
+        self.digests.compare_on_quiesce(context!(self), outbox);
         self.take_snapshot(outbox);
-        self.report_lease(now, outbox);
+        if self.options.announce_applied {
+            self.lease_demand.report(self.partition, &self.raft, now.time, outbox);
+        }
     }
 
     /// Returns true if resumed requests may have caused proposals.
@@ -516,7 +560,7 @@ impl Replica {
         if self.is_serving()
             && !self.gate.parked().is_empty()
             && !self.must_delay_writes(now)
-            && !self.awaits_eviction(now.time, outbox)
+            && !self.memory().awaits_eviction(now.time, outbox)
         {
             more = true;
             for work in self.gate.take_parked() {
@@ -585,7 +629,7 @@ impl Replica {
             expiring: self.state.table().expiring() as u64,
             databases: self.state.table().databases().collect(),
             bytes: self.state.table().bytes(),
-            digest: self.digest_in(version).unwrap_or_else(|| self.state.table().digest()),
+            digest: digests::digest_in(self.table(), version).unwrap_or_else(|| self.table().digest()),
             digest_mismatches: self.digests.mismatches(),
             quiesced: self.raft.is_quiesced(),
             lagging: None,

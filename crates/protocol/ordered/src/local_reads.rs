@@ -8,9 +8,10 @@ use consort_cluster::model::local_reads::LocalReads;
 use consort_cluster::model::request::Call;
 use consort_cluster::model::version::Version;
 use consort_data::route::keys_of;
-use consort_types::{CATALOGUE, Now, Time};
+use consort_raft::Raft;
+use consort_types::{CATALOGUE, Now, PartitionId, Time};
 
-use super::Replica;
+use super::{Replica, context};
 
 /// Reads and writes are compared over this period.
 const WINDOW: Duration = Duration::from_millis(250);
@@ -50,6 +51,31 @@ impl LeaseDemand {
         }
         self.is_read_heavy
     }
+
+    /// Reports the lease to the oracles, which check that leases never overlap. A reported lease that is
+    /// released early, for a transfer, is reported as ending now.
+    pub fn report(&mut self, partition: PartitionId, raft: &Raft, now: Time, outbox: &mut Outbox) {
+        self.report_follower_lease(partition, raft, now, outbox);
+        let until = match raft.has_lease(now) {
+            true => raft.lease_until(),
+            false if self.reported_as_leader > now => now,
+            false => return,
+        };
+        if until != self.reported_as_leader {
+            self.reported_as_leader = until;
+            outbox.event(Event::Lease { partition, term: raft.term(), until });
+        }
+    }
+
+    /// The oracles check that no replica applies an entry that a holder lacks.
+    fn report_follower_lease(&mut self, partition: PartitionId, raft: &Raft, now: Time, outbox: &mut Outbox) {
+        let (until, last_index) = (raft.follower_lease_until(), raft.last_index());
+        let reported = &mut self.reported;
+        if now < until.max(reported.0) && *reported != (until, last_index) {
+            *reported = (until, last_index);
+            outbox.event(Event::FollowerLease { partition, term: raft.term(), last_index, until });
+        }
+    }
 }
 
 impl Replica {
@@ -67,7 +93,7 @@ impl Replica {
         let mode = outbox.locations.local_reads_of(&arguments[key]);
         self.lease_demand.on_reads(mode, 1, now);
         self.has_follower_lease(mode, now)
-            && self.index_needed_by(work, self.raft.last_index()) <= self.state.applied()
+            && self.unapplied.needed_by(context!(self), work, self.raft.last_index()) <= self.state.applied()
             && !(work.ordered && self.has_waiting(work.connection))
     }
 
@@ -100,39 +126,5 @@ impl Replica {
             && self.has_usable_state()
             && !self.leadership.is_retiring();
         self.raft.want_follower_lease(is_wanted);
-    }
-
-    /// Reports the lease to the oracles, which check that leases never overlap. A reported lease that is
-    /// released early, for a transfer, is reported as ending now.
-    pub(super) fn report_lease(&mut self, now: Now, outbox: &mut Outbox) {
-        if !self.options.announce_applied {
-            return;
-        }
-        self.report_follower_lease(now.time, outbox);
-        let until = match self.raft.has_lease(now.time) {
-            true => self.raft.lease_until(),
-            false if self.lease_demand.reported_as_leader > now.time => now.time,
-            false => return,
-        };
-        if until != self.lease_demand.reported_as_leader {
-            let (partition, term) = (self.partition, self.raft.term());
-            self.lease_demand.reported_as_leader = until;
-            outbox.event(Event::Lease { partition, term, until });
-        }
-    }
-
-    /// The oracles check that no replica applies an entry that a holder lacks.
-    fn report_follower_lease(&mut self, now: Time, outbox: &mut Outbox) {
-        let (until, last_index) = (self.raft.follower_lease_until(), self.raft.last_index());
-        let reported = &mut self.lease_demand.reported;
-        if now < until.max(reported.0) && *reported != (until, last_index) {
-            *reported = (until, last_index);
-            outbox.event(Event::FollowerLease {
-                partition: self.partition,
-                term: self.raft.term(),
-                last_index,
-                until,
-            });
-        }
     }
 }

@@ -44,7 +44,7 @@ use consort_types::histogram::{Histogram, RecentHistogram};
 use consort_types::{Now, PartitionId, Time, planted};
 
 use super::split::check_slots;
-use super::{Replica, retry_unknown};
+use super::{Replica, context, retry_unknown};
 
 /// How long reads wait for a follower to catch up before they are rerouted to the leader.
 const MAX_CATCH_UP_WAIT: Duration = Duration::from_millis(100);
@@ -471,7 +471,8 @@ impl Replica {
         self.state.observe(clock_ms, now.time);
         let mut min_index = self.raft.commit();
         if self.raft.visible_index() > min_index {
-            min_index = min_index.max(self.index_needed_by(&work, self.raft.visible_index()));
+            min_index =
+                min_index.max(self.unapplied.needed_by(context!(self), &work, self.raft.visible_index()));
         }
         // A client that has pushed an element must see that a blocked client took it.
         let has_pending_pop = self.blocked.has_pending_pop(self.state.applied());
@@ -667,7 +668,7 @@ impl Replica {
                     match waiting.is_outdated(&self.raft) {
                         true => waiting.abandon(self.partition, &self.raft, outbox),
                         false if waiting.work.weak_level().is_none() && self.has_received(index) => {
-                            let needed = self.index_needed_by(&waiting.work, index);
+                            let needed = self.unapplied.needed_by(context!(self), &waiting.work, index);
                             self.reads.wait_for_index(waiting, needed);
                         }
                         false => self.reads.wait_for_index(waiting, index),

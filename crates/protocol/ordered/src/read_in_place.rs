@@ -64,7 +64,8 @@ impl Replica {
         if last <= applied {
             return reads.len();
         }
-        let unapplied = self.unapplied_keys(last);
+        let unapplied = &mut self.unapplied;
+        unapplied.index(&self.raft, &self.options, applied, last);
         let keys_of = |read: &Read| &arguments[read.arguments.start + 1..][..read.key_count];
         reads
             .iter()
@@ -86,6 +87,11 @@ impl Replica {
             && self.state.is_exact()
             && !self.raft.applies_late()
             && !self.transfers.is_receiving()
+    }
+
+    /// Whether this follower of an elected leader can index the entries up to `index`.
+    pub(super) fn has_received(&self, index: u64) -> bool {
+        !self.raft.is_appointed() && self.has_usable_state() && self.raft.received_index() >= index
     }
 
     fn reads_have_effects(&self) -> bool {

@@ -6,16 +6,18 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use consort_cluster::bug::Bug;
+use consort_cluster::contract::options::Options;
 use consort_cluster::contract::outbox::Work;
 use consort_cluster::model::payload::PayloadRef;
 use consort_cluster::model::request::Call;
 use consort_data::cross_group::records;
 use consort_data::route::keys_read;
 use consort_data::{Mutation, Operation, database};
+use consort_raft::Raft;
 use consort_types::{Entry, EntryKind, planted};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::Replica;
+use super::Context;
 
 /// Further writes count as writes of every key.
 const MAX_WRITES: usize = 1 << 14;
@@ -78,6 +80,36 @@ impl UnappliedKeys {
     pub fn last_intent(&self) -> u64 {
         self.last_intent
     }
+
+    /// Indexes the entries up to `last`, where the log must match the current leader's.
+    pub fn index(&mut self, raft: &Raft, options: &Options, applied: u64, last: u64) {
+        let term = raft.term();
+        if self.term != term {
+            *self = UnappliedKeys { term, ..UnappliedKeys::default() };
+        }
+        self.forget_until(applied);
+        let skips_renames = planted!(options.raft, Bug::RenameTargetNotIndexed);
+        for index in self.indexed.max(applied) + 1..=last {
+            if raft.entry_at(index).and_then(|entry| self.add(entry, skips_renames)).is_none() {
+                self.last_of_all = index;
+            }
+            self.indexed = index;
+        }
+        if planted!(options.raft, Bug::UnappliedIntentIgnored) {
+            self.last_intent = 0;
+        }
+    }
+
+    /// The index, at most `last`, that must be applied for a read to see what it would see at `last`. A
+    /// leader knows intents by their locks.
+    #[inline]
+    pub fn needed_by(&mut self, cx: &Context<'_>, read: &Work, last: u64) -> u64 {
+        let may_skip = last > cx.state.applied() && !needs_all_entries(read, cx.options);
+        let Some(keys) = may_skip.then(|| keys_used(&read.call)).flatten() else { return last };
+        self.index(cx.raft, cx.options, cx.state.applied(), last);
+        let intent = if cx.raft.is_leader() { 0 } else { self.last_intent };
+        self.last_write(keys).max(intent).min(last)
+    }
 }
 
 /// `None` if the call may use keys that it does not name.
@@ -94,43 +126,6 @@ pub(super) fn keys_used(call: &Call) -> Option<Vec<&Bytes>> {
     Some(keys)
 }
 
-impl Replica {
-    /// Whether this follower of an elected leader can index the entries up to `index`.
-    pub(super) fn has_received(&self, index: u64) -> bool {
-        !self.raft.is_appointed() && self.has_usable_state() && self.raft.received_index() >= index
-    }
-
-    /// Indexes the entries up to `last`, where the log must match the current leader's.
-    pub(super) fn unapplied_keys(&mut self, last: u64) -> &UnappliedKeys {
-        let (keys, term, applied) = (&mut self.unapplied, self.raft.term(), self.state.applied());
-        if keys.term != term {
-            *keys = UnappliedKeys { term, ..UnappliedKeys::default() };
-        }
-        keys.forget_until(applied);
-        let skips_renames = planted!(self.options.raft, Bug::RenameTargetNotIndexed);
-        for index in keys.indexed.max(applied) + 1..=last {
-            if self.raft.entry_at(index).and_then(|entry| keys.add(entry, skips_renames)).is_none() {
-                keys.last_of_all = index;
-            }
-            keys.indexed = index;
-        }
-        if planted!(self.options.raft, Bug::UnappliedIntentIgnored) {
-            keys.last_intent = 0;
-        }
-        keys
-    }
-
-    pub(super) fn needs_all_entries(&self, work: &Work) -> bool {
-        work.options.needs_complete_position() && !planted!(self.options.raft, Bug::PositionCoversOwnKeys)
-    }
-
-    /// The index, at most `last`, that must be applied for a read to see what it would see at `last`. A
-    /// leader knows intents by their locks.
-    pub(super) fn index_needed_by(&mut self, read: &Work, last: u64) -> u64 {
-        let may_skip = last > self.state.applied() && !self.needs_all_entries(read);
-        let Some(keys) = may_skip.then(|| keys_used(&read.call)).flatten() else { return last };
-        let (is_leader, unapplied) = (self.raft.is_leader(), self.unapplied_keys(last));
-        let intent = if is_leader { 0 } else { unapplied.last_intent };
-        unapplied.last_write(keys).max(intent).min(last)
-    }
+pub(super) fn needs_all_entries(work: &Work, options: &Options) -> bool {
+    work.options.needs_complete_position() && !planted!(options.raft, Bug::PositionCoversOwnKeys)
 }

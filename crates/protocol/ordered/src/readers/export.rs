@@ -20,8 +20,10 @@ use consort_data::table::{first_position, slot_of};
 use consort_data::{Mutation, Position};
 use consort_types::{Entry, Now, Time, planted};
 
+use super::Readers;
 use super::log::{Reader, Rest};
-use crate::Replica;
+use crate::Context;
+use crate::state::StateMachine;
 
 const RETENTION: Duration = Duration::from_secs(30);
 const MAX_TRACKED_BYTES: usize = 8 << 20;
@@ -102,28 +104,29 @@ impl Changes {
     }
 }
 
-impl Replica {
+impl Readers {
     /// The replica must be a serving leader. `None` while it reads its log.
-    pub(crate) fn export(
+    pub fn export(
         &mut self,
+        cx: &Context<'_>,
         request: &ExportRequest,
         now: Now,
         outbox: &mut Outbox,
     ) -> Option<ExportReply> {
-        let position = LogPosition { term: self.state.applied_term(), index: self.state.applied() };
-        let changed = match self.changed_since(request.since.unwrap_or(position), now.time, outbox)? {
+        let position = LogPosition { term: cx.state.applied_term(), index: cx.state.applied() };
+        let changed = match self.changed_since(cx, request.since.unwrap_or(position), now.time, outbox)? {
             Ok(changed) => changed,
-            Err(End::Behind) if planted!(self.options.raft, Bug::ExportSkipsChanges) => Vec::new(),
-            Err(End::RolledBack) if planted!(self.options.raft, Bug::ExportKeepsLostWrites) => Vec::new(),
+            Err(End::Behind) if planted!(cx.options.raft, Bug::ExportSkipsChanges) => Vec::new(),
+            Err(End::RolledBack) if planted!(cx.options.raft, Bug::ExportKeepsLostWrites) => Vec::new(),
             Err(end) => return Some(ExportReply::Ended(end)),
         };
-        let ahead_ms = self.state.clock().ahead_ms(now);
+        let ahead_ms = cx.state.clock().ahead_ms(now);
         let (mut values, mut bytes) = (Vec::new(), 0);
-        for key in request.keys.iter().take_while(|key| self.holds_slot(key_slot(key))) {
-            if self.state.table().memory_bytes(key) > Some(MAX_VALUE_BYTES) {
+        for key in request.keys.iter().take_while(|key| holds_slot(cx, key_slot(key))) {
+            if cx.state.table().memory_bytes(key) > Some(MAX_VALUE_BYTES) {
                 return Some(ExportReply::Ended(End::TooLarge));
             }
-            let value = Dumped::from_table(self.state.table(), key, ahead_ms).map(
+            let value = Dumped::from_table(cx.state.table(), key, ahead_ms).map(
                 |Dumped { payload, expire_at_ms }| {
                     bytes += payload.len();
                     // 0 would mean no expiry.
@@ -136,45 +139,33 @@ impl Replica {
             }
         }
         let page =
-            request.list_from.filter(|from| self.holds_slot(slot_of(*from))).map(|from| self.page(from));
-        let batch = ExportBatch { position, changed, values, page };
-        Some(match self.has_applied_intents() {
-            true => ExportReply::BatchWithIntents(batch, self.applied_intents()),
-            false => ExportReply::Batch(batch),
-        })
-    }
-
-    /// The exporter may not know of a split yet.
-    fn holds_slot(&self, slot: u16) -> bool {
-        if planted!(self.options.raft, Bug::ExportMissesChildKeys) {
-            return true;
-        }
-        let (first, last) = self.state.slots();
-        (first..=last).contains(&slot)
+            request.list_from.filter(|from| holds_slot(cx, slot_of(*from))).map(|from| page(cx.state, from));
+        Some(ExportReply::Batch(ExportBatch { position, changed, values, page }))
     }
 
     fn changed_since(
         &mut self,
+        cx: &Context<'_>,
         known: LogPosition,
         now: Time,
         outbox: &mut Outbox,
     ) -> Option<Result<Vec<Bytes>, End>> {
         // An elected leader holds every entry ever applied, even if it no longer knows the term.
-        let is_in_log = match self.raft.term_at(known.index) {
+        let is_in_log = match cx.raft.term_at(known.index) {
             Some(term) => term == known.term,
-            None => !self.raft.leader_may_lack_committed(),
+            None => !cx.raft.leader_may_lack_committed(),
         };
-        if !is_in_log || known.index > self.state.applied() {
+        if !is_in_log || known.index > cx.state.applied() {
             return Some(Err(End::RolledBack));
         }
-        let changes = self.readers.export.get_or_insert_with(|| Changes::new(self.state.applied()));
+        let changes = self.export.get_or_insert_with(|| Changes::new(cx.state.applied()));
         changes.expires_at = now + RETENTION;
         if (changes.earliest..changes.after).contains(&known.index) {
             let new = || Backfill { start: known.index, reached: known, found: Changes::new(known.index) };
             changes.backfill.get_or_insert_with(|| new().into());
-            self.backfill(None, now, outbox);
+            self.backfill(cx, None, now, outbox);
         }
-        let changes = self.readers.export.as_ref()?;
+        let changes = self.export.as_ref()?;
         match known.index {
             index if index >= changes.after => Some(Ok(changes.since(index))),
             index if index < changes.earliest => Some(Err(End::Behind)),
@@ -182,48 +173,65 @@ impl Replica {
         }
     }
 
-    pub(super) fn export_fetched(&mut self, from: u64, entries: &[Entry], now: Time, outbox: &mut Outbox) {
-        let backfill = self.readers.export.as_ref().and_then(|changes| changes.backfill.as_ref());
+    pub fn export_fetched(
+        &mut self,
+        cx: &Context<'_>,
+        from: u64,
+        entries: &[Entry],
+        now: Time,
+        outbox: &mut Outbox,
+    ) {
+        let backfill = self.export.as_ref().and_then(|changes| changes.backfill.as_ref());
         if backfill.is_some_and(|backfill| backfill.reached.index + 1 == from) {
-            self.backfill(Some(entries), now, outbox);
+            self.backfill(cx, Some(entries), now, outbox);
         }
     }
 
-    fn backfill(&mut self, fetched: Option<&[Entry]>, now: Time, outbox: &mut Outbox) {
-        let Some(mut changes) = self.readers.export.take_if(|_| !self.readers.fetches.has(Reader::Export))
-        else {
+    fn backfill(&mut self, cx: &Context<'_>, fetched: Option<&[Entry]>, now: Time, outbox: &mut Outbox) {
+        let is_fetching = self.is_fetching(Reader::Export);
+        let Some(mut changes) = self.export.take_if(|_| !is_fetching) else {
             return;
         };
         if let Some(mut backfill) = changes.backfill.take() {
-            let (mutations, read) = self.read_log(backfill.reached, changes.after, fetched, LOG_READ_BYTES);
+            let (mutations, read) =
+                self.read_log(cx, backfill.reached, changes.after, fetched, LOG_READ_BYTES);
             backfill.reached = read.position;
             for bytes in mutations {
                 backfill.found.record(read.position.index, &Mutation(bytes), now);
             }
             let has_all_keys = backfill.found.after <= backfill.start
                 && backfill.found.bytes + changes.bytes <= MAX_TRACKED_BYTES;
-            match has_all_keys.then(|| self.continue_read(Reader::Export, read, outbox)) {
+            match has_all_keys.then(|| self.continue_read(cx, Reader::Export, read, outbox)) {
                 Some(Rest::Nothing) => changes.prepend(backfill.found),
                 Some(Rest::InMemory | Rest::Fetching) => changes.backfill = Some(backfill),
                 Some(Rest::Gone) | None => changes.earliest = backfill.start + 1,
             }
         }
-        self.readers.export = Some(changes);
+        self.export = Some(changes);
     }
+}
 
-    /// Keys at the same position stay in one page, because the next page starts after all of them.
-    fn page(&self, from: Position) -> Page {
-        let (mut keys, mut bytes, mut last) = (Vec::new(), 0, None);
-        for (position, entry) in self.state.table().entries_from(from) {
-            if bytes >= ANSWER_BYTES && last != Some(position) {
-                return Page { keys, next: Some(position) };
-            }
-            keys.push(Bytes::copy_from_slice(entry.key));
-            (bytes, last) = (bytes + entry.key.len() + KEY_OVERHEAD_BYTES, Some(position));
-        }
-        let next_slot = self.state.slots().1 + 1;
-        Page { keys, next: (next_slot < SLOTS).then(|| first_position(next_slot)) }
+/// The exporter may not know of a split yet.
+fn holds_slot(cx: &Context<'_>, slot: u16) -> bool {
+    if planted!(cx.options.raft, Bug::ExportMissesChildKeys) {
+        return true;
     }
+    let (first, last) = cx.state.slots();
+    (first..=last).contains(&slot)
+}
+
+/// Keys at the same position stay in one page, because the next page starts after all of them.
+fn page(state: &StateMachine, from: Position) -> Page {
+    let (mut keys, mut bytes, mut last) = (Vec::new(), 0, None);
+    for (position, entry) in state.table().entries_from(from) {
+        if bytes >= ANSWER_BYTES && last != Some(position) {
+            return Page { keys, next: Some(position) };
+        }
+        keys.push(Bytes::copy_from_slice(entry.key));
+        (bytes, last) = (bytes + entry.key.len() + KEY_OVERHEAD_BYTES, Some(position));
+    }
+    let next_slot = state.slots().1 + 1;
+    Page { keys, next: (next_slot < SLOTS).then(|| first_position(next_slot)) }
 }
 
 #[cfg(test)]

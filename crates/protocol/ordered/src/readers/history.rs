@@ -10,9 +10,11 @@ use consort_cluster::contract::footprint::ENTRY_OVERHEAD_BYTES;
 use consort_cluster::contract::options::Options;
 use consort_cluster::contract::recovered::Recovered;
 use consort_cluster::model::placement::Placement;
-use consort_types::planted;
+use consort_raft::Raft;
+use consort_types::{PartitionId, planted};
 
-use crate::Replica;
+use super::log_budget;
+use crate::Context;
 
 /// A checkpoint holds back this multiple of the log size at which a snapshot is due. Beyond it, copying the
 /// group again is cheaper than reading its log, which a starting node also loads into memory.
@@ -75,52 +77,37 @@ impl History {
     fn bytes_after(&self, index: u64) -> u64 {
         self.counted.1 - self.samples[self.sample_before(index)].1
     }
-}
 
-impl Replica {
-    /// Keeps the recovered log until the catalogue has been read, which may have a checkpoint in it.
-    pub fn await_checkpoints(&mut self) {
-        let starts = self.readers.history.recovered_starts.filter(|_| self.raft.last_index() > 0);
-        consort_types::reached!("log.kept_for_unread_checkpoint", starts.is_some());
-        self.readers.history.checkpoints.extend(starts.map(|(on_disk, _)| on_disk));
+    /// Returns true if the checkpoints have changed.
+    pub fn follow(&mut self, partition: PartitionId, placement: &Placement) -> bool {
+        let indexes =
+            placement.checkpoints_in(partition).filter_map(|position| Some(position?.in_log()?.index));
+        std::mem::replace(&mut self.checkpoints, indexes.collect()) != self.checkpoints
     }
 
-    /// Returns true if it trimmed the log.
-    pub fn follow_checkpoints(&mut self, placement: &Placement) -> bool {
-        let indexes =
-            placement.checkpoints_in(self.partition).filter_map(|position| Some(position?.in_log()?.index));
-        let start = self.raft.log_start();
-        if std::mem::replace(&mut self.readers.history.checkpoints, indexes.collect())
-            != self.readers.history.checkpoints
-        {
-            self.compact();
-        }
-        self.raft.log_start() > start
+    pub fn await_checkpoints(&mut self, raft: &Raft) {
+        let starts = self.recovered_starts.filter(|_| raft.last_index() > 0);
+        consort_types::reached!("log.kept_for_unread_checkpoint", starts.is_some());
+        self.checkpoints.extend(starts.map(|(on_disk, _)| on_disk));
     }
 
     /// The highest index up to which the checkpoints within their budget allow the log to be trimmed.
-    pub(crate) fn needed_by_checkpoints(&self) -> u64 {
-        if self.readers.history.checkpoints.is_empty()
-            || self.gate.is_disk_full()
-            || planted!(self.options.raft, Bug::LogTrimmedPastCheckpoint)
-        {
+    #[inline]
+    pub fn needed(&self, cx: &Context<'_>) -> u64 {
+        if self.checkpoints.is_empty() || planted!(cx.options.raft, Bug::LogTrimmedPastCheckpoint) {
             return u64::MAX;
         }
-        let budget = self.log_budget(BUDGET_FACTOR);
-        let first = self.history_start().max(self.readers.history.damaged);
-        let is_kept = |index: &u64| *index >= first && self.readers.history.bytes_after(*index) <= budget;
-        self.readers.history.checkpoints.iter().copied().filter(is_kept).min().unwrap_or(u64::MAX)
+        let budget = log_budget(cx, BUDGET_FACTOR);
+        let first = self.start(cx.raft).max(self.damaged);
+        let is_kept = |index: &u64| *index >= first && self.bytes_after(*index) <= budget;
+        self.checkpoints.iter().copied().filter(is_kept).min().unwrap_or(u64::MAX)
     }
 
     /// The entries after this index can be fetched.
-    pub(super) fn history_start(&self) -> u64 {
-        match self.readers.history.recovered_starts {
-            Some((on_disk, start))
-                if start == self.raft.log_start() && !self.readers.history.checkpoints.is_empty() =>
-            {
-                on_disk
-            }
-            _ => self.raft.log_start(),
+    pub fn start(&self, raft: &Raft) -> u64 {
+        match self.recovered_starts {
+            Some((on_disk, start)) if start == raft.log_start() && !self.checkpoints.is_empty() => on_disk,
+            _ => raft.log_start(),
         }
     }
 }

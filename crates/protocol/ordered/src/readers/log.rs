@@ -1,6 +1,6 @@
 //! Reads the applied log for any reader, from memory or from disk.
 //!
-//! A reader calls [`Replica::read_log`], and then [`Replica::continue_read`] if it wants the rest. When a
+//! A reader calls [`Readers::read_log`], and then [`Readers::continue_read`] if it wants the rest. When a
 //! disk read ends, the reader is called with the entries and repeats both steps.
 
 use bytes::Bytes;
@@ -10,13 +10,14 @@ use consort_cluster::contract::footprint::ENTRY_OVERHEAD_BYTES;
 use consort_cluster::contract::outbox::Outbox;
 use consort_cluster::model::export::LogPosition;
 use consort_cluster::model::payload::Payload;
-use consort_types::{Entry, EntryKind, Now};
+use consort_types::{Entry, EntryKind};
 
+use super::Readers;
 use super::tap::WaitingRead;
-use crate::Replica;
+use crate::Context;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Reader {
+pub(crate) enum Reader {
     Backup,
     Move,
     Export,
@@ -35,10 +36,6 @@ struct Fetch {
 }
 
 impl Fetches {
-    pub fn has(&self, reader: Reader) -> bool {
-        self.0.iter().any(|fetch| fetch.reader == reader)
-    }
-
     /// Makes a request wait for the disk read that has just begun.
     pub fn wait(&mut self, waiting: WaitingRead) {
         self.0.last_mut().expect("a disk read has begun").waiting = Some(waiting);
@@ -49,16 +46,16 @@ impl Fetches {
     }
 
     /// Reads from the same index are interchangeable.
-    fn take(&mut self, from: u64) -> Option<Fetch> {
+    pub fn take(&mut self, from: u64) -> Option<(Reader, Option<WaitingRead>)> {
         let matching = self.0.iter().enumerate().filter(|(_, fetch)| fetch.from == from);
-        let (at, _) = matching.min_by_key(|(_, fetch)| fetch.reader)?;
-        Some(self.0.remove(at))
+        let (at, &Fetch { reader, .. }) = matching.min_by_key(|(_, fetch)| fetch.reader)?;
+        Some((reader, self.0.remove(at).waiting))
     }
 }
 
 /// How far a read has come.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct LogRead {
+pub(crate) struct LogRead {
     pub position: LogPosition,
     /// The size of the entries read.
     pub bytes: u64,
@@ -70,31 +67,36 @@ pub(super) struct LogRead {
 
 /// Where the entries after a read are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Rest {
+pub(crate) enum Rest {
     Nothing,
     InMemory,
     Fetching,
     Gone,
 }
 
-impl Replica {
+impl Readers {
+    pub fn is_fetching(&self, reader: Reader) -> bool {
+        self.fetches.0.iter().any(|fetch| fetch.reader == reader)
+    }
+
     /// Whether this once stable entry is part of this replica's history.
-    pub(super) fn has_applied(&self, LogPosition { term, index }: LogPosition) -> bool {
-        index <= self.state.applied()
-            && match self.raft.term_at(index) {
+    pub fn has_applied(&self, cx: &Context<'_>, LogPosition { term, index }: LogPosition) -> bool {
+        index <= cx.state.applied()
+            && match cx.raft.term_at(index) {
                 Some(own) => own == term,
                 // Only a forced recovery replaces committed entries of an elected leader.
                 None => {
-                    index >= self.history_start()
-                        && !self.raft.leader_may_lack_committed()
-                        && generation(term) == generation(self.raft.term())
+                    index >= self.history.start(cx.raft)
+                        && !cx.raft.leader_may_lack_committed()
+                        && generation(term) == generation(cx.raft.term())
                 }
             }
     }
 
     /// Reads towards the index `last`, from `fetched` and from memory, and returns the mutations.
-    pub(super) fn read_log(
+    pub fn read_log(
         &self,
+        cx: &Context<'_>,
         after: LogPosition,
         last: u64,
         fetched: Option<&[Entry]>,
@@ -105,9 +107,9 @@ impl Replica {
         while position.index < last && bytes < max_bytes as u64 {
             let index = position.index + 1;
             let is_next = |entry: &&Entry| {
-                entry.index == index && self.has_applied(LogPosition { term: entry.term, index })
+                entry.index == index && self.has_applied(cx, LogPosition { term: entry.term, index })
             };
-            let Some(entry) = fetched.next().filter(is_next).or_else(|| self.raft.entry_at(index)) else {
+            let Some(entry) = fetched.next().filter(is_next).or_else(|| cx.raft.entry_at(index)) else {
                 break;
             };
             if entry.kind == EntryKind::Normal {
@@ -124,31 +126,25 @@ impl Replica {
     }
 
     /// Begins a disk read if the next entry is only there.
-    pub(super) fn continue_read(&mut self, reader: Reader, read: LogRead, outbox: &mut Outbox) -> Rest {
+    pub fn continue_read(
+        &mut self,
+        cx: &Context<'_>,
+        reader: Reader,
+        read: LogRead,
+        outbox: &mut Outbox,
+    ) -> Rest {
         let LogRead { position, last, max_bytes, has_failed, .. } = read;
-        let (from, to) = (position.index + 1, last.min(self.raft.durable_index()));
+        let (from, to) = (position.index + 1, last.min(cx.raft.durable_index()));
         if from > last {
             Rest::Nothing
-        } else if self.raft.entry_at(from).is_some() {
+        } else if cx.raft.entry_at(from).is_some() {
             Rest::InMemory
-        } else if has_failed || position.index < self.history_start() {
+        } else if has_failed || position.index < self.history.start(cx.raft) {
             Rest::Gone
         } else {
-            self.readers.fetches.0.push(Fetch { reader, from, waiting: None });
-            outbox.outputs.push(Output::Fetch { partition: self.partition, from, to, max_bytes });
+            self.fetches.0.push(Fetch { reader, from, waiting: None });
+            outbox.outputs.push(Output::Fetch { partition: cx.partition, from, to, max_bytes });
             Rest::Fetching
-        }
-    }
-
-    pub fn fetched(&mut self, from: u64, entries: Vec<Entry>, now: Now, outbox: &mut Outbox) {
-        let Some(Fetch { reader, waiting, .. }) = self.readers.fetches.take(from) else {
-            return self.raft.fetched(from, entries, now.time);
-        };
-        match (reader, waiting) {
-            (Reader::Backup, Some(waiting)) => self.read_tap(waiting, Some(&entries), now, outbox),
-            (Reader::Backup, None) => {}
-            (Reader::Move, _) => self.move_fetched(from, &entries, outbox),
-            (Reader::Export, _) => self.export_fetched(from, &entries, now.time, outbox),
         }
     }
 }

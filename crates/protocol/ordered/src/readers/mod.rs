@@ -6,21 +6,21 @@
 mod export;
 mod history;
 mod log;
-mod move_resumption;
 mod tap;
 
 use consort_cluster::contract::options::Options;
 use consort_cluster::contract::outbox::Outbox;
 use consort_cluster::contract::recovered::Recovered;
+use consort_cluster::model::placement::Placement;
 use consort_data::Mutation;
-use consort_types::{Now, Time};
+use consort_types::{Entry, Now, Time};
 
 use self::export::Changes;
 use self::history::History;
 use self::log::Fetches;
-pub(super) use self::move_resumption::LogScan;
+pub(super) use self::log::{Reader, Rest};
 use self::tap::Tap;
-use super::Replica;
+use super::{Context, Replica, context};
 
 #[derive(Debug)]
 pub(super) struct Readers {
@@ -85,6 +85,11 @@ impl Readers {
     }
 }
 
+/// A multiple of the log size at which a snapshot is due.
+fn log_budget(cx: &Context<'_>, factor: u64) -> u64 {
+    cx.options.snapshot_log_bytes.max(cx.state.table().bytes()).saturating_mul(factor)
+}
+
 impl Replica {
     /// Counts an entry against the budgets of the readers that lack it.
     #[inline]
@@ -100,23 +105,53 @@ impl Replica {
     /// The highest index up to which present and absent readers allow the log to be trimmed.
     #[inline]
     pub(super) fn needed_by_readers(&self) -> u64 {
-        self.needed_by_cursors().min(self.needed_by_checkpoints())
-    }
-
-    /// A multiple of the log size at which a snapshot is due.
-    fn log_budget(&self, factor: u64) -> u64 {
-        self.options.snapshot_log_bytes.max(self.state.table().bytes()).saturating_mul(factor)
+        let by_cursors = self.readers.tap.as_ref().map_or(u64::MAX, |tap| tap.needed(context!(self)));
+        by_cursors.min(self.needed_by_checkpoints())
     }
 
     pub(super) fn expire_readers(&mut self, now: Time) {
         self.readers.export.take_if(|changes| changes.expires_at() <= now);
-        self.expire_cursors(now);
+        if self.readers.tap.as_mut().is_some_and(|tap| tap.expire_cursors(now)) {
+            self.compact();
+        }
     }
 
     #[inline]
     pub(super) fn finish_readers(&mut self, now: Now, outbox: &mut Outbox) {
-        if self.readers.tap.is_some() {
-            self.finish_tap(now, outbox);
+        if let Some(tap) = &mut self.readers.tap {
+            tap.finish(context!(self), &self.transactions, now, outbox);
+            self.readers.tap.take_if(|tap| tap.is_idle());
+        }
+    }
+
+    pub(super) fn needed_by_checkpoints(&self) -> u64 {
+        if self.gate.is_disk_full() { u64::MAX } else { self.readers.history.needed(context!(self)) }
+    }
+
+    /// Keeps the recovered log until the catalogue has been read, which may have a checkpoint in it.
+    pub fn await_checkpoints(&mut self) {
+        self.readers.history.await_checkpoints(&self.raft);
+    }
+
+    /// Returns true if it trimmed the log.
+    pub fn follow_checkpoints(&mut self, placement: &Placement) -> bool {
+        let start = self.raft.log_start();
+        if self.readers.history.follow(self.partition, placement) {
+            self.compact();
+        }
+        self.raft.log_start() > start
+    }
+
+    pub fn fetched(&mut self, from: u64, entries: Vec<Entry>, now: Now, outbox: &mut Outbox) {
+        let Some((reader, waiting)) = self.readers.fetches.take(from) else {
+            return self.raft.fetched(from, entries, now.time);
+        };
+        let cx = context!(self);
+        match (reader, waiting) {
+            (Reader::Backup, Some(waiting)) => self.read_tap(waiting, Some(&entries), now, outbox),
+            (Reader::Backup, None) => {}
+            (Reader::Move, _) => self.keyspace_move.fetched(cx, &mut self.readers, from, &entries, outbox),
+            (Reader::Export, _) => self.readers.export_fetched(cx, from, &entries, now.time, outbox),
         }
     }
 }

@@ -22,7 +22,10 @@ use consort_types::timing::MAX_PROPOSAL_HOLD;
 use consort_types::{Entry, Now, Time, planted};
 
 use super::log::{Reader, Rest};
-use crate::Replica;
+use super::log_budget;
+use crate::state::StateMachine;
+use crate::transactions::Transactions;
+use crate::{Context, Replica, context};
 
 /// A cursor holds back this multiple of the log size at which a snapshot is due.
 const BUDGET_FACTOR: u64 = 4;
@@ -74,6 +77,19 @@ pub(super) fn refuse(work: Work, refusal: Refusal, outbox: &mut Outbox) {
     outbox.answers.push((work.requester, Reply::Refused(refusal)));
 }
 
+fn mark(state: &StateMachine, began_ms: u64, now: Now) -> Mark {
+    Mark {
+        position: LogPosition { term: state.applied_term(), index: state.applied() },
+        digest: state.table().digest(),
+        slots: state.slots(),
+        began_ms,
+        time_ms: now.wall_ms,
+        ahead_ms: state.clock().ahead_ms(now),
+        vector: Vec::new(),
+        missing: Vec::new(),
+    }
+}
+
 impl Tap {
     pub fn grow_log(&mut self, bytes: u64) {
         self.log_bytes += bytes;
@@ -102,8 +118,60 @@ impl Tap {
         }
     }
 
-    fn is_idle(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         self.cursors.is_empty() && self.unstable.is_empty() && self.hold.is_none()
+    }
+
+    /// The cursor stays before the entries that are being sent, because the reply may be lost.
+    fn move_cursor(&mut self, reader: u64, index: u64, read_bytes: u64, now: Time) {
+        let before = self.cursors.get(&reader).map_or(self.log_bytes, |cursor| cursor.log_bytes);
+        let log_bytes = before.saturating_add(read_bytes).min(self.log_bytes);
+        let is_copying = self.cursors.get(&reader).is_some_and(|cursor| cursor.is_copying);
+        self.cursors
+            .insert(reader, Cursor { index, log_bytes, expires_at: now + READER_TIMEOUT, is_copying });
+    }
+
+    /// Forgets readers that have stopped asking. Returns whether there were any.
+    pub fn expire_cursors(&mut self, now: Time) -> bool {
+        self.cursors.extract_if(.., |_, cursor| cursor.expires_at <= now).count() > 0
+    }
+
+    /// The highest index up to which the readers within their budget allow the log to be trimmed.
+    pub fn needed(&self, cx: &Context<'_>) -> u64 {
+        let budget = log_budget(cx, BUDGET_FACTOR);
+        let within = self.cursors.values().filter(|cursor| self.log_bytes - cursor.log_bytes <= budget);
+        within.map(|cursor| cursor.index).min().unwrap_or(u64::MAX)
+    }
+
+    /// Sends the replies that have become certain or have timed out.
+    pub fn finish(&mut self, cx: &Context<'_>, transactions: &Transactions, now: Now, outbox: &mut Outbox) {
+        let is_held = self.holds_writes(now.time);
+        // An open intent may belong to a transaction that has committed in another group.
+        let has_intents = self.hold.is_some()
+            && transactions.has_intents()
+            && !planted!(cx.options.raft, Bug::CutIgnoresIntent);
+        let is_settled = cx.state.applied() == cx.raft.last_index() && !has_intents;
+        if let Some(hold) = self.hold.as_mut().filter(|_| is_settled) {
+            for (work, began_ms) in hold.marks.drain(..) {
+                let mark = TapReply::Mark(mark(cx.state, began_ms, now));
+                outbox.answers.push((work.requester, Reply::Done(mark.to_value())));
+            }
+        }
+        for (work, _) in self.hold.take_if(|_| !is_held).into_iter().flat_map(|hold| hold.marks) {
+            refuse(work, NOT_HELD, outbox);
+        }
+        let takes_unstable = planted!(cx.options.raft, Bug::BackupTakesUnstable);
+        for (work, position, reply) in std::mem::take(&mut self.unstable) {
+            if cx.raft.term_at(position.index).is_some_and(|term| term != position.term) {
+                refuse(work, NOT_SERVING, outbox);
+            } else if position.index <= cx.raft.stable() || takes_unstable {
+                outbox.answers.push((work.requester, Reply::Done(reply)));
+            } else if work.deadline <= now.time {
+                refuse(work, NOT_STABLE, outbox);
+            } else {
+                self.unstable.push((work, position, reply));
+            }
+        }
     }
 }
 
@@ -129,13 +197,13 @@ impl Replica {
 
     fn hold(&mut self, work: Work, reader: u64, hold_ms: u32, now: Now, outbox: &mut Outbox) {
         if planted!(self.options.raft, Bug::BackupCutByClock) {
-            let mark = TapReply::Mark(self.mark(now.wall_ms, now));
+            let mark = TapReply::Mark(mark(&self.state, now.wall_ms, now));
             return outbox.answers.push((work.requester, Reply::Done(mark.to_value())));
         }
         // Requests that one hold delayed run before the next hold begins.
         if !self.gate.parked().is_empty()
             && !self.readers.holds_writes(now.time)
-            && !self.awaits_eviction(now.time, outbox)
+            && !self.memory().awaits_eviction(now.time, outbox)
         {
             return refuse(
                 work,
@@ -148,19 +216,6 @@ impl Replica {
         let hold = tap.hold.get_or_insert_with(|| Hold { until, readers: Vec::new(), marks: Vec::new() });
         hold.readers.push(reader);
         hold.marks.push((work, now.wall_ms));
-    }
-
-    fn mark(&self, began_ms: u64, now: Now) -> Mark {
-        Mark {
-            position: LogPosition { term: self.state.applied_term(), index: self.state.applied() },
-            digest: self.state.table().digest(),
-            slots: self.state.slots(),
-            began_ms,
-            time_ms: now.wall_ms,
-            ahead_ms: self.state.clock().ahead_ms(now),
-            vector: Vec::new(),
-            missing: Vec::new(),
-        }
     }
 
     /// `fetched` is the result of a disk read that this request started.
@@ -176,17 +231,19 @@ impl Replica {
         }
         let applied = LogPosition { term: self.state.applied_term(), index: self.state.applied() };
         let after = read.after.unwrap_or(applied);
-        if !self.has_applied(after) {
+        if !self.readers.has_applied(context!(self), after) {
             // Only the current leader can tell that entries are gone.
             return self.confirm(work, TapReply::Gone.to_value(), 0, now, outbox);
         }
         let (slice_bytes, max_bytes) = read.limits(self.options.snapshot_log_bytes);
         let last = applied.index.min(read.until.unwrap_or(u64::MAX));
-        let (changes, progress) = self.read_log(after, last, fetched, max_bytes);
+        let (changes, progress) = self.readers.read_log(context!(self), after, last, fetched, max_bytes);
         let (position, bytes) = (progress.position, progress.bytes);
-        self.move_cursor(reader, after.index, if position == applied { u64::MAX } else { bytes }, now.time);
+        let tap = self.readers.tap.get_or_insert_default();
+        tap.move_cursor(reader, after.index, if position == applied { u64::MAX } else { bytes }, now.time);
+        self.compact();
         if position == after && after.index < last {
-            return match self.continue_read(Reader::Backup, progress, outbox) {
+            return match self.readers.continue_read(context!(self), Reader::Backup, progress, outbox) {
                 Rest::Fetching => self.readers.fetches.wait((work, reader, read)),
                 _ => self.confirm(work, TapReply::Gone.to_value(), 0, now, outbox),
             };
@@ -213,64 +270,5 @@ impl Replica {
             position,
             TapReply::Batch(batch).to_value(),
         ));
-    }
-
-    /// The cursor stays before the entries that are being sent, because the reply may be lost.
-    fn move_cursor(&mut self, reader: u64, index: u64, read_bytes: u64, now: Time) {
-        let tap = self.readers.tap.get_or_insert_default();
-        let before = tap.cursors.get(&reader).map_or(tap.log_bytes, |cursor| cursor.log_bytes);
-        let log_bytes = before.saturating_add(read_bytes).min(tap.log_bytes);
-        let is_copying = tap.cursors.get(&reader).is_some_and(|cursor| cursor.is_copying);
-        tap.cursors.insert(reader, Cursor { index, log_bytes, expires_at: now + READER_TIMEOUT, is_copying });
-        self.compact();
-    }
-
-    /// The highest index up to which the readers within their budget allow the log to be trimmed.
-    pub(super) fn needed_by_cursors(&self) -> u64 {
-        let Some(tap) = &self.readers.tap else { return u64::MAX };
-        let budget = self.log_budget(BUDGET_FACTOR);
-        let within = tap.cursors.values().filter(|cursor| tap.log_bytes - cursor.log_bytes <= budget);
-        within.map(|cursor| cursor.index).min().unwrap_or(u64::MAX)
-    }
-
-    /// Forgets readers that have stopped asking.
-    pub(super) fn expire_cursors(&mut self, now: Time) {
-        let Some(tap) = &mut self.readers.tap else { return };
-        if tap.cursors.extract_if(.., |_, cursor| cursor.expires_at <= now).count() > 0 {
-            self.compact();
-        }
-    }
-
-    /// Sends the replies that have become certain or have timed out.
-    pub(super) fn finish_tap(&mut self, now: Now, outbox: &mut Outbox) {
-        let is_held = self.readers.holds_writes(now.time);
-        let Some(mut tap) = self.readers.tap.take() else { return };
-        // An open intent may belong to a transaction that has committed in another group.
-        let has_intents = tap.hold.is_some()
-            && self.transactions.has_intents()
-            && !planted!(self.options.raft, Bug::CutIgnoresIntent);
-        let is_settled = self.state.applied() == self.raft.last_index() && !has_intents;
-        if let Some(hold) = tap.hold.as_mut().filter(|_| is_settled) {
-            for (work, began_ms) in hold.marks.drain(..) {
-                let mark = TapReply::Mark(self.mark(began_ms, now));
-                outbox.answers.push((work.requester, Reply::Done(mark.to_value())));
-            }
-        }
-        for (work, _) in tap.hold.take_if(|_| !is_held).into_iter().flat_map(|hold| hold.marks) {
-            refuse(work, NOT_HELD, outbox);
-        }
-        let takes_unstable = planted!(self.options.raft, Bug::BackupTakesUnstable);
-        for (work, position, reply) in std::mem::take(&mut tap.unstable) {
-            if self.raft.term_at(position.index).is_some_and(|term| term != position.term) {
-                refuse(work, NOT_SERVING, outbox);
-            } else if position.index <= self.raft.stable() || takes_unstable {
-                outbox.answers.push((work.requester, Reply::Done(reply)));
-            } else if work.deadline <= now.time {
-                refuse(work, NOT_STABLE, outbox);
-            } else {
-                tap.unstable.push((work, position, reply));
-            }
-        }
-        self.readers.tap = Some(tap).filter(|tap| !tap.is_idle());
     }
 }

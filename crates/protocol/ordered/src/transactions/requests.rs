@@ -338,13 +338,13 @@ impl Replica {
             return Err(Refusal::decode(text));
         }
         prepared.declares_growth = prepared.grows && begins_by_growing;
-        if let Some(refusal) = self.oom_refusal(outbox)
-            && must_refuse(&prepared, self.memory_pressure(outbox).map(|(_, usage)| usage))
+        if let Some(refusal) = self.memory().oom_refusal(outbox)
+            && must_refuse(&prepared, self.memory().pressure(outbox).map(|(_, usage)| usage))
         {
-            return Err(if self.awaits_eviction(now.time, outbox) { NOT_NOW } else { refusal });
+            return Err(if self.memory().awaits_eviction(now.time, outbox) { NOT_NOW } else { refusal });
         }
         let call = Call::Transaction { commands: Vec::new(), watches: Vec::new() };
-        self.reserve_padding(&call, &prepared, now.time, outbox)?;
+        self.memory().reserve_padding(&call, &prepared, self.table(), now.time, outbox)?;
         self.check_limits(&call, &prepared, now, outbox)?;
         self.add_feed_entries(&mut prepared, (true, FeedRoom::Checked), now, &outbox.locations)?;
         Ok(prepared)

@@ -65,10 +65,10 @@ impl Replica {
         if self.transactions.has_computed_keys() {
             self.check_computed_keys(&work.call, now)?;
         }
-        if self.is_out_of_memory(outbox) && must_refuse(&draft.prepared, draft.reported) {
-            return Err(self.delay_or_refuse(now.time, outbox));
+        if self.memory().is_full(outbox) && must_refuse(&draft.prepared, draft.reported) {
+            return Err(self.memory().delay_or_refuse(now.time, outbox));
         }
-        self.reserve_padding(&work.call, &draft.prepared, now.time, outbox)?;
+        self.memory().reserve_padding(&work.call, &draft.prepared, self.table(), now.time, outbox)?;
         if draft.prepared.mutation.is_some() && is_read_only(&work.call) && !self.may_delete() {
             self.prepare_before_expiry(&work.call, draft, &outbox.locations, now);
             self.check_computed_keys(&work.call, now)?;
@@ -108,7 +108,7 @@ impl Replica {
     #[inline]
     fn check_memory(&mut self, work: &Work, now: Now, outbox: &mut Outbox) -> Result<(), Detour> {
         let may_grow = || work.call.may_grow() || planted!(self.options.raft, Bug::DeletesRefused);
-        if !self.is_out_of_memory(outbox) || !may_grow() {
+        if !self.memory().is_full(outbox) || !may_grow() {
             return Ok(());
         }
         if planted!(self.options.raft, Bug::OomAfterProposing) {
@@ -117,7 +117,7 @@ impl Replica {
             let work = Work { requester: Requester::Internal, ..work.clone() };
             self.propose_entry(work, prepared, None, stamp.time_ms, now, outbox);
         }
-        Err(self.delay_or_refuse(now.time, outbox))
+        Err(self.memory().delay_or_refuse(now.time, outbox))
     }
 
     /// The sender of such a request may already have retried it.

@@ -10,7 +10,7 @@ use consort_cluster::model::payload::Payload;
 use consort_data::table::Hint;
 use consort_types::{Entry, EntryKind, Now, planted};
 
-use crate::Replica;
+use crate::{Replica, context};
 
 /// The hash by which oracles identify an entry.
 pub(crate) fn hash_of(term: u64, payload: &[u8]) -> u64 {
@@ -129,7 +129,7 @@ impl Replica {
         let announce = self.options.announce_applied.then_some(self.partition);
         self.undo.release(self.raft.stable(), announce, outbox);
         if self.raft.is_appointed() {
-            self.release_digests(outbox);
+            self.digests.release(context!(self), outbox);
             self.compact();
         }
     }

@@ -18,7 +18,7 @@ use consort_types::{Now, Time};
 use super::prepare::Draft;
 use crate::Replica;
 use crate::proposals::Proposal;
-use crate::unapplied::keys_used;
+use crate::unapplied::{keys_used, needs_all_entries};
 
 const MAX_LOGGED_REPLY_BYTES: usize = 256 << 10;
 
@@ -28,7 +28,7 @@ impl Replica {
         let token = work.call.token().cloned();
         if draft.prepared.mutation.is_none() && token.is_none() {
             // Nothing changes, so nothing is logged, but the reply must be confirmed like a read.
-            let shown = if self.needs_all_entries(&work) { self.raft.visible_index() } else { 0 };
+            let shown = if needs_all_entries(&work, &self.options) { self.raft.visible_index() } else { 0 };
             let min_index = self.last_pending_seen_by(&work.call).max(shown);
             outbox.count(self.partition, draft.prepared.counts);
             self.wake_blocked(&work, None, now);

@@ -8,7 +8,7 @@ use consort_cluster::model::payload::{Payload, process_id};
 use consort_data::View;
 use consort_types::{Entry, Now, planted};
 
-use crate::Replica;
+use crate::{Replica, context};
 
 impl Replica {
     #[inline]
@@ -49,7 +49,7 @@ impl Replica {
             self.blocked.on_applied(mutation, &view, now.time);
         }
         if self.state.is_exact() && self.digests.wants(index) {
-            self.check_digest(index, outbox);
+            self.digests.check(context!(self), index, outbox);
         }
     }
 

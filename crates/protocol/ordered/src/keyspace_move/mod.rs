@@ -1,6 +1,8 @@
 //! An ordered group's part in a [keyspace move](consort_cluster::model::keyspace_move). Seals, loads and purges are log
 //! entries. The session lives on the leader, and replies wait until the log before them is stable.
 
+mod resumption;
+
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -23,18 +25,19 @@ use consort_data::table::KEY_OVERHEAD_BYTES;
 use consort_data::{Mutation, View};
 use consort_types::{Entry, EntryKind, Lost, Now, PartitionId, Time, Watch, planted};
 
-use super::Replica;
+use self::resumption::LogScan;
 use super::detour::Detour;
-use super::readers::LogScan;
+use super::state::StateMachine;
+use super::{Context, Replica, context};
 
 const COUNT_STEP_KEYS: usize = 16_384;
 const COUNT_INTERVAL: Duration = Duration::from_millis(2);
 
 #[derive(Debug, Default)]
 pub(super) struct KeyspaceMove {
-    pub session: Option<Session>,
-    pub reader: Option<Box<Reader>>,
-    pub scan: Option<LogScan>,
+    session: Option<Session>,
+    reader: Option<Box<Reader>>,
+    scan: Option<LogScan>,
     /// The idempotency tokens that the target lacks.
     tokens: VecDeque<Token>,
     /// Replies with the index that must be stable first, and their deadlines.
@@ -52,7 +55,7 @@ impl KeyspaceMove {
         self.close_reader();
     }
 
-    pub fn close_reader(&mut self) {
+    fn close_reader(&mut self) {
         (self.reader, self.tokens, self.scan) = Default::default();
         self.session.iter_mut().for_each(|session| session.checkpoint = None);
     }
@@ -99,6 +102,24 @@ impl KeyspaceMove {
                 .push((requester, if index <= stable { reply } else { MoveReply::NotYet.to_reply() }));
         }
     }
+
+    fn open_reader(&mut self, cx: &Context<'_>) {
+        if let KeyspaceMove { session: Some(session), reader: reader @ None, tokens, .. } = self {
+            *reader = Some(session.new_reader(batch_bytes(cx.options.snapshot_log_bytes)));
+            if !session.moving.rules.to_merged {
+                tokens.extend(cx.state.tokens().all());
+            }
+        }
+    }
+
+    #[inline]
+    pub fn count_keys(&mut self, state: &mut StateMachine, now: Time) {
+        let KeyspaceMove { counted, count_at, .. } = self;
+        if counted.is_some() && count_at.is_none_or(|at| at <= now) {
+            let is_done = state.count_scope(counted.as_ref(), COUNT_STEP_KEYS);
+            *count_at = (!is_done).then(|| now + COUNT_INTERVAL);
+        }
+    }
 }
 
 fn mutation_of(entry: &Entry) -> Option<Mutation> {
@@ -127,15 +148,6 @@ impl Replica {
             // A follower may lack keys that have moved here, and blocked clients may wait in the wrong group.
             self.reads.renew_freshness();
             self.blocked.step_down(outbox);
-        }
-    }
-
-    #[inline]
-    pub(super) fn count_moving_keys(&mut self, now: Time) {
-        let KeyspaceMove { counted, count_at, .. } = &mut self.keyspace_move;
-        if counted.is_some() && count_at.is_none_or(|at| at <= now) {
-            let is_done = self.state.count_scope(counted.as_ref(), COUNT_STEP_KEYS);
-            *count_at = (!is_done).then(|| now + COUNT_INTERVAL);
         }
     }
 
@@ -217,6 +229,7 @@ impl Replica {
         if let Some(reply) = Session::admit(&mut self.keyspace_move.session, request, known, new_id)? {
             return Ok(reply);
         }
+        let (cx, log) = (context!(self), &mut self.readers);
         let reply = match &request.verb {
             MoveVerb::ReadPosition => self
                 .keyspace_move
@@ -231,8 +244,10 @@ impl Replica {
             MoveVerb::Verify(..) if outbox.locations.is_staged(self.partition) => {
                 Some(MoveReply::Resumable(true))
             }
-            MoveVerb::Verify(position, _) => self.resume_move(position, None, outbox),
-            MoveVerb::Resume(source) => self.resume_move(&source.position, Some(source), outbox),
+            MoveVerb::Verify(position, _) => self.keyspace_move.resume(cx, log, position, None, outbox),
+            MoveVerb::Resume(source) => {
+                self.keyspace_move.resume(cx, log, &source.position, Some(source), outbox)
+            }
             MoveVerb::Keep(kept) => {
                 self.keyspace_move.session.iter_mut().for_each(|session| session.kept.clone_from(kept));
                 Some(MoveReply::Done)
@@ -266,19 +281,8 @@ impl Replica {
         Some(MoveReply::Sealed { session: self.keyspace_move.session.as_ref()?.id, vector: Vec::new() })
     }
 
-    pub(super) fn open_move_reader(&mut self) {
-        if let KeyspaceMove { session: Some(session), reader: reader @ None, tokens, .. } =
-            &mut self.keyspace_move
-        {
-            *reader = Some(session.new_reader(batch_bytes(self.options.snapshot_log_bytes)));
-            if !session.moving.rules.to_merged {
-                tokens.extend(self.state.tokens().all());
-            }
-        }
-    }
-
     fn read_moving_keys(&mut self, is_sealed: bool, now: Now, placement: &Placement) -> Option<MoveReply> {
-        self.open_move_reader();
+        self.keyspace_move.open_reader(context!(self));
         let (max_bytes, clock_ms) = (batch_bytes(self.options.snapshot_log_bytes), self.clock_ms(now));
         // Keys that have expired by this time are not copied, so they must not reappear.
         self.state.observe(clock_ms, now.time);
@@ -307,8 +311,8 @@ impl Replica {
     /// Always proposes an entry, whose commit proves that no other leader has written meanwhile.
     fn write_moving_keys(&mut self, verb: &MoveVerb, now: Now, outbox: &Outbox) -> Option<MoveReply> {
         if let MoveVerb::Load { operations, tokens, .. } = verb {
-            if let Some(refusal) = self.oom_refusal(outbox).filter(|_| operations.is_some()) {
-                return (!self.awaits_eviction(now.time, outbox))
+            if let Some(refusal) = self.memory().oom_refusal(outbox).filter(|_| operations.is_some()) {
+                return (!self.memory().awaits_eviction(now.time, outbox))
                     .then(|| MoveReply::Failed(refusal.to_string()));
             }
             self.propose_tokens(tokens, now)?;
