@@ -74,12 +74,12 @@ pub(super) fn sample_for_reply<'a>(
 
 /// The collection must not be empty.
 pub(super) fn sample<'a>(found: &FoundCollection<'a>, count: SampleSize, seed: u64) -> Vec<Element<'a>> {
-    let chance = |index| random_at(seed, index);
+    let random = |index| random_at(seed, index);
     let sampler = Sampler::new(found);
     match count {
-        SampleSize::One => sampler.draw(chance(0)).into_iter().collect(),
+        SampleSize::One => sampler.draw(random(0)).into_iter().collect(),
         SampleSize::WithRepetition(count) => {
-            (0..count).filter_map(|index| sampler.draw(chance(index))).collect()
+            (0..count).filter_map(|index| sampler.draw(random(index))).collect()
         }
         SampleSize::Distinct(count) if count >= found.len() as u64 => {
             let mut all = Vec::from_iter(found.listed());
@@ -98,7 +98,7 @@ pub(super) fn sample<'a>(found: &FoundCollection<'a>, count: SampleSize, seed: u
             let (mut names, mut drawn) = (BTreeSet::new(), Vec::new());
             let mut index = 0;
             while (drawn.len() as u64) < count {
-                if let Some(element) = sampler.draw(chance(index))
+                if let Some(element) = sampler.draw(random(index))
                     && names.insert(element.name)
                 {
                     drawn.push(element);

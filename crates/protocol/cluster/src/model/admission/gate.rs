@@ -1,7 +1,7 @@
 //! Limits the work in flight to what has recently completed, so that no queue on its way grows long.
 //!
-//! The gate does not know which resource is short. A connection with nothing in flight waits in a line for
-//! that line's [`Window`]. The requests that follow in a pipeline have their connection's window instead, so
+//! The gate does not know which resource is short. A connection with nothing in flight waits in a queue for
+//! that queue's [`Window`]. The requests that follow in a pipeline have their connection's window instead, so
 //! that a pipeline cannot take the room of other clients.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -12,12 +12,12 @@ use consort_types::{BugId, PartitionId, Time, planted};
 
 use super::LONG_WAIT_TTL;
 use super::peak::Peak;
-use super::queue::{LineId, Queue, Verdict};
+use super::queue::{QueueId, Queues, Verdict};
 use crate::bug::Bug;
 
 /// Assumed until a read has been answered.
 const FIRST_REPLY_BYTES: usize = 512;
-/// A client that was served this recently waits for its replies, so it keeps its place in a line.
+/// A client that was served this recently waits for its replies, so it keeps its place in a queue.
 const CONTINUES_WITHIN: Duration = Duration::from_secs(1);
 /// In a flood such places are hopeless, and a pool may have given the connection to a new client.
 const CONTINUES_IN_FLOOD_WITHIN: Duration = Duration::from_millis(10);
@@ -65,9 +65,9 @@ pub struct Limits {
 #[derive(Debug)]
 pub struct Gate<T> {
     pub limits: Limits,
-    queue: Queue<Class, (Ticket, T)>,
+    queues: Queues<Class, (Ticket, T)>,
     classes: BTreeMap<Class, Traffic>,
-    /// A waiting connection is in a line unless it has requests in flight.
+    /// A waiting connection is in a queue unless it has requests in flight.
     connections: BTreeMap<u64, Connection>,
     in_flight: BTreeMap<u64, InFlight>,
     /// The id of one request in flight, and when it will have waited long. There is one for large writes,
@@ -76,16 +76,16 @@ pub struct Gate<T> {
     limited_until: Time,
     /// See [`Gate::set_budgets`].
     budgets: BTreeMap<Class, usize>,
-    /// The lines that may have room.
-    due: BTreeSet<LineId<Class>>,
+    /// The queues that may have room.
+    due: BTreeSet<QueueId<Class>>,
     decided: VecDeque<(T, Verdict)>,
 }
 
 #[derive(Debug, Default)]
 struct Traffic {
-    /// For each of its two lines.
+    /// For each of its two queues.
     windows: [Window; 2],
-    /// The bytes in flight that have passed no line.
+    /// The bytes in flight that have passed no queue.
     following_bytes: usize,
     reply_bytes: Option<usize>,
     completed_at: Time,
@@ -113,7 +113,7 @@ struct InFlight {
 
 #[derive(Clone, Copy, Debug)]
 enum Charge {
-    Line { is_pipelined: bool },
+    Queue { is_pipelined: bool },
     Following,
     WrittenOff,
 }
@@ -122,7 +122,7 @@ impl<T> Gate<T> {
     pub fn new(limits: Limits, planted: Option<BugId>) -> Self {
         Gate {
             limits,
-            queue: Queue::new(planted),
+            queues: Queues::new(planted),
             classes: BTreeMap::new(),
             connections: BTreeMap::new(),
             in_flight: BTreeMap::new(),
@@ -143,16 +143,16 @@ impl<T> Gate<T> {
     /// Whether a small request may run without [`Gate::enter`], which saves processor time.
     #[inline]
     pub fn is_calm(&self, now: Time) -> bool {
-        self.queue.is_empty() && self.decided.is_empty() && !self.is_limited(now)
+        self.queues.is_empty() && self.decided.is_empty() && !self.is_limited(now)
     }
 
     pub fn has_waiting(&self) -> bool {
-        !self.queue.is_empty()
+        !self.queues.is_empty()
     }
 
     /// Whether a connection has a request waiting or in flight.
     pub fn holds(&self, connection: u64) -> bool {
-        self.queue.first_of(connection).is_some()
+        self.queues.first_of(connection).is_some()
             || self.connections.get(&connection).is_some_and(|it| !it.window.is_idle())
     }
 
@@ -169,28 +169,28 @@ impl<T> Gate<T> {
 
     /// The item returns through [`Gate::next_decided`].
     pub fn enter(&mut self, ticket: Ticket, item: T, deadline: Time, now: Time) {
-        if self.queue.first_of(ticket.connection).is_none() && self.try_start(ticket, false, now) {
+        if self.queues.first_of(ticket.connection).is_none() && self.try_start(ticket, false, now) {
             self.decided.push_back((item, Verdict::Run { deadline }));
-        } else if self.queue.push(ticket.connection, (ticket, item), deadline, now) {
+        } else if self.queues.push(ticket.connection, (ticket, item), deadline, now) {
             self.advance(ticket.connection, false, now);
         }
     }
 
     /// The requests that must now run or be refused, in order.
     pub fn next_decided(&mut self, now: Time) -> Option<(T, Verdict)> {
-        while let Some(line) = self.due.pop_first() {
-            while self.has_room(line, now)
-                && let Some(connection) = self.queue.next_in(line)
+        while let Some(queue) = self.due.pop_first() {
+            while self.has_room(queue, now)
+                && let Some(connection) = self.queues.next_in(queue)
             {
-                let ((ticket, item), verdict) = self.queue.pop(connection, now);
+                let ((ticket, item), verdict) = self.queues.pop(connection, now);
                 if verdict != Verdict::Refuse {
-                    self.start(ticket, Charge::Line { is_pipelined: line.1 }, now);
+                    self.start(ticket, Charge::Queue { is_pipelined: queue.1 }, now);
                 }
                 self.decided.push_back((item, verdict));
                 self.advance(connection, true, now);
             }
         }
-        match planted!(self.queue, Bug::AdmittedOutOfOrder) {
+        match planted!(self.queues, Bug::AdmittedOutOfOrder) {
             true => self.decided.pop_back(),
             false => self.decided.pop_front(),
         }
@@ -199,7 +199,7 @@ impl<T> Gate<T> {
     fn min_bytes(&self, kind: Kind, now: Time) -> usize {
         let Limits { min_bytes, calm_bytes, distant_bytes, .. } = self.limits;
         match kind {
-            _ if planted!(self.queue, Bug::AllWritesAdmitted) => usize::MAX,
+            _ if planted!(self.queues, Bug::AllWritesAdmitted) => usize::MAX,
             _ if !self.is_limited(now) => calm_bytes + distant_bytes,
             Kind::LargeWrite => min_bytes,
             // These have no measurements to start from.
@@ -207,13 +207,13 @@ impl<T> Gate<T> {
         }
     }
 
-    fn has_room(&mut self, (class, is_pipelined): LineId<Class>, now: Time) -> bool {
+    fn has_room(&mut self, (class, is_pipelined): QueueId<Class>, now: Time) -> bool {
         let (min_bytes, traffic) = (self.min_bytes(class.1, now), self.classes.entry(class).or_default());
         let span = self.limits.span + traffic.lowest_latency.unwrap_or_default();
         let window = &mut traffic.windows[usize::from(is_pipelined)];
         let is_draining =
-            self.limits.is_congested && now < traffic.flooded_until && self.queue.has_line((class, false));
-        if is_draining || self.queue.is_flooded((class, false)) {
+            self.limits.is_congested && now < traffic.flooded_until && self.queues.contains((class, false));
+        if is_draining || self.queues.is_flooded((class, false)) {
             traffic.flooded_until = now + LONG_WAIT_TTL;
         }
         consort_types::reached!(
@@ -222,7 +222,7 @@ impl<T> Gate<T> {
         );
         consort_types::reached!(
             "admission.reads_wait",
-            class.1 == Kind::LoneRead && self.queue.has_line((class, false))
+            class.1 == Kind::LoneRead && self.queues.contains((class, false))
         );
         consort_types::reached!("admission.sync_budget_spent", self.budgets.get(&class) == Some(&0));
         (is_pipelined || now >= traffic.flooded_until || traffic.peak.allows(window.in_flight_bytes()))
@@ -233,7 +233,7 @@ impl<T> Gate<T> {
     /// Starts a connection's first request, unless it must wait.
     fn try_start(&mut self, ticket: Ticket, is_pipelined: bool, now: Time) -> bool {
         let Some((class, _)) = ticket.class else { return true };
-        let (min_bytes, line) = (self.min_bytes(class.1, now), (class, is_pipelined));
+        let (min_bytes, queue) = (self.min_bytes(class.1, now), (class, is_pipelined));
         let charge = match self.connections.get_mut(&ticket.connection).filter(|it| !it.window.is_idle()) {
             Some(connection) => {
                 let traffic = self.classes.entry(class).or_default();
@@ -242,8 +242,8 @@ impl<T> Gate<T> {
                     || connection.window.room(0, span, now) > 0)
                     .then_some(Charge::Following)
             }
-            None => (!self.queue.has_line(line) && self.has_room(line, now))
-                .then_some(Charge::Line { is_pipelined }),
+            None => (!self.queues.contains(queue) && self.has_room(queue, now))
+                .then_some(Charge::Queue { is_pipelined }),
         };
         charge.inspect(|charge| self.start(ticket, *charge, now)).is_some()
     }
@@ -255,7 +255,7 @@ impl<T> Gate<T> {
         let bytes = bytes + traffic.reply_bytes.unwrap_or(guess);
         self.budgets.entry(class).and_modify(|budget| *budget = budget.saturating_sub(bytes));
         match charge {
-            Charge::Line { is_pipelined } => traffic.windows[usize::from(is_pipelined)].on_send(bytes),
+            Charge::Queue { is_pipelined } => traffic.windows[usize::from(is_pipelined)].on_send(bytes),
             _ => traffic.following_bytes += bytes,
         }
         self.connections.entry(connection).or_default().window.on_send(bytes);
@@ -263,17 +263,17 @@ impl<T> Gate<T> {
         self.sample(id, class.1 == Kind::LargeWrite, now);
     }
 
-    /// Decides the requests of a connection that is in no line, up to the first that must wait.
+    /// Decides the requests of a connection that is in no queue, up to the first that must wait.
     fn advance(&mut self, connection: u64, is_pipelined: bool, now: Time) {
-        while let Some(&(ticket, _)) = self.queue.first_of(connection) {
-            if self.queue.is_late(connection, now) || self.try_start(ticket, is_pipelined, now) {
-                let ((_, item), verdict) = self.queue.pop(connection, now);
+        while let Some(&(ticket, _)) = self.queues.first_of(connection) {
+            if self.queues.is_late(connection, now) || self.try_start(ticket, is_pipelined, now) {
+                let ((_, item), verdict) = self.queues.pop(connection, now);
                 self.decided.push_back((item, verdict));
                 continue;
             }
             let is_idle = self.connections.get(&connection).is_none_or(|it| it.window.is_idle());
             if let Some((class, _)) = ticket.class.filter(|_| is_idle) {
-                self.queue.join((class, is_pipelined), connection, now);
+                self.queues.join((class, is_pipelined), connection, now);
             }
             return;
         }
@@ -299,10 +299,10 @@ impl<T> Gate<T> {
         };
         let traffic = self.classes.entry(request.class).or_default();
         match request.charge {
-            Charge::Line { is_pipelined } => {
+            Charge::Queue { is_pipelined } => {
                 release(&mut traffic.windows[usize::from(is_pipelined)]);
                 self.due
-                    .extend(Some((request.class, is_pipelined)).filter(|line| self.queue.has_line(*line)));
+                    .extend(Some((request.class, is_pipelined)).filter(|queue| self.queues.contains(*queue)));
             }
             Charge::Following => traffic.following_bytes -= request.bytes,
             Charge::WrittenOff => {}
@@ -319,18 +319,18 @@ impl<T> Gate<T> {
             traffic.reply_bytes = Some(traffic.reply_bytes.map_or(bytes, |mean| (mean * 7 + bytes) / 8));
             traffic.recent_latency = latency.max(traffic.recent_latency * 7 / 8).min(MAX_LATENCY);
             traffic.lowest_latency = Some(latency.min(traffic.lowest_latency.unwrap_or(MAX_LATENCY)));
-            let is_flooded = self.queue.is_flooded((request.class, false));
+            let is_flooded = self.queues.is_flooded((request.class, false));
             let within = if is_flooded { CONTINUES_IN_FLOOD_WITHIN } else { CONTINUES_WITHIN };
-            self.queue.on_served(request.connection, within, now);
+            self.queues.on_served(request.connection, within, now);
         }
         self.advance(request.connection, true, now);
     }
 
-    /// Limits the bytes that the lines of these classes release until the next call.
+    /// Limits the bytes that the queues of these classes release until the next call.
     pub fn set_budgets(&mut self, budgets: BTreeMap<Class, usize>) {
         for class in std::mem::replace(&mut self.budgets, budgets).into_keys() {
             self.due.extend(
-                [(class, false), (class, true)].into_iter().filter(|line| self.queue.has_line(*line)),
+                [(class, false), (class, true)].into_iter().filter(|queue| self.queues.contains(*queue)),
             );
         }
     }
@@ -348,7 +348,7 @@ impl<T> Gate<T> {
     /// Frees the room of requests that may have been lost with a node. [`Gate::review`] must follow.
     pub fn write_off(&mut self, is_selected: impl Fn(PartitionId) -> bool) {
         for request in self.in_flight.values_mut().filter(|request| is_selected(request.class.0)) {
-            if let Charge::Line { is_pipelined } = request.charge {
+            if let Charge::Queue { is_pipelined } = request.charge {
                 let windows = &mut self.classes.entry(request.class).or_default().windows;
                 windows[usize::from(is_pipelined)].on_failed(request.bytes);
                 request.charge = Charge::WrittenOff;
@@ -356,7 +356,7 @@ impl<T> Gate<T> {
         }
     }
 
-    /// Refuses what has no chance, and forgets old measurements. Call it several times a second.
+    /// Refuses what cannot finish in time, and forgets old measurements. Call it several times a second.
     pub fn review(&mut self, now: Time) {
         if self.has_waiting() && self.is_limited(now) {
             self.on_long_wait(now);
@@ -370,8 +370,8 @@ impl<T> Gate<T> {
             }
         }
         let needs = |class| self.classes.get(&class).map_or(Duration::ZERO, |traffic| traffic.recent_latency);
-        for connection in self.queue.take_late(needs, now) {
-            let ((_, item), _) = self.queue.pop(connection, now);
+        for connection in self.queues.take_late(needs, now) {
+            let ((_, item), _) = self.queues.pop(connection, now);
             self.decided.push_back((item, Verdict::Refuse));
             self.advance(connection, true, now);
         }
@@ -381,9 +381,9 @@ impl<T> Gate<T> {
             !connection.window.is_idle() || now < connection.completed_at + longest_span
         });
         self.classes.retain(|class, traffic| {
-            let lines =
-                [(*class, false), (*class, true)].into_iter().filter(|line| self.queue.has_line(*line));
-            self.due.extend(lines);
+            let queues =
+                [(*class, false), (*class, true)].into_iter().filter(|queue| self.queues.contains(*queue));
+            self.due.extend(queues);
             traffic.following_bytes > 0
                 || !traffic.windows.iter().all(Window::is_idle)
                 || now < traffic.completed_at + FORGET_AFTER
@@ -391,10 +391,10 @@ impl<T> Gate<T> {
     }
 
     pub fn on_closed(&mut self, connection: u64, now: Time) {
-        self.queue.on_closed(connection, now);
+        self.queues.on_closed(connection, now);
     }
 
     pub fn postpone_deadlines(&mut self, pause: Duration, now: Time) {
-        self.queue.postpone_deadlines(pause, now);
+        self.queues.postpone_deadlines(pause, now);
     }
 }

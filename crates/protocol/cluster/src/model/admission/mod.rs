@@ -1,7 +1,7 @@
 //! Admission: work that would wait long for a link, a disk or a processor waits here instead.
 //!
 //! Here it has had no effect and costs nothing, so it can be reordered and refused. `queue` decides who is
-//! next, and who has no chance. [`Gate`] releases work on its client's node, as fast as earlier work
+//! next, and who cannot finish in time. [`Gate`] releases work on its client's node, as fast as earlier work
 //! completes. `Turns` releases it on the node that runs it, whenever the worker has time.
 
 mod disk;

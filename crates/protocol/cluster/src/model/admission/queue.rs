@@ -1,7 +1,7 @@
-//! Waiting requests: each connection's in order, and the connections in lines.
+//! Waiting requests: each connection's in order, and the connections in queues.
 //!
-//! Once a line is too long to be served in time, the newest connections go first. Otherwise every request
-//! would wait until its client has given up, and the retries would keep the line long for ever.
+//! Once a queue is too long to be served in time, the newest connections go first. Otherwise every request
+//! would wait until its client has given up, and the retries would keep the queue long for ever.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -19,14 +19,14 @@ pub enum Verdict {
     Refuse,
 }
 
-/// What the requests of a line have in common, and whether they continue pipelines. Those have their own
-/// lines, in which nobody overtakes: their clients are being served, and have not given up.
-pub(super) type LineId<K> = (K, bool);
+/// What the requests of a queue have in common, and whether they continue pipelines. Those have their own
+/// queues, in which nobody overtakes: their clients are being served, and have not given up.
+pub(super) type QueueId<K> = (K, bool);
 
 #[derive(Debug)]
-pub(super) struct Queue<K, T> {
+pub(super) struct Queues<K, T> {
     /// None is empty.
-    lines: BTreeMap<LineId<K>, Line>,
+    queues: BTreeMap<QueueId<K>, Queue>,
     /// None is empty.
     waiting: BTreeMap<u64, Waiting<T>>,
     /// A connection that sends again by this time slows down by itself, so it is not new.
@@ -35,7 +35,7 @@ pub(super) struct Queue<K, T> {
 }
 
 #[derive(Debug, Default)]
-struct Line {
+struct Queue {
     in_turn: VecDeque<Place>,
     /// Served before the others, and from the end.
     newest: Vec<u64>,
@@ -47,7 +47,7 @@ struct Line {
 struct Place {
     connection: u64,
     since: Time,
-    /// The length of the line at that time.
+    /// The length of the queue at that time.
     number: u32,
 }
 
@@ -78,7 +78,7 @@ impl<T> Waiting<T> {
     }
 }
 
-impl Line {
+impl Queue {
     fn is_empty(&self) -> bool {
         self.in_turn.is_empty() && self.newest.is_empty()
     }
@@ -93,9 +93,9 @@ impl Line {
     }
 }
 
-impl<K: Copy + Ord, T> Queue<K, T> {
+impl<K: Copy + Ord, T> Queues<K, T> {
     pub fn new(planted: Option<BugId>) -> Self {
-        Queue { lines: BTreeMap::new(), waiting: BTreeMap::new(), expected_until: BTreeMap::new(), planted }
+        Queues { queues: BTreeMap::new(), waiting: BTreeMap::new(), expected_until: BTreeMap::new(), planted }
     }
 
     #[inline]
@@ -103,13 +103,13 @@ impl<K: Copy + Ord, T> Queue<K, T> {
         self.waiting.is_empty()
     }
 
-    pub fn has_line(&self, line: LineId<K>) -> bool {
-        self.lines.contains_key(&line)
+    pub fn contains(&self, queue: QueueId<K>) -> bool {
+        self.queues.contains_key(&queue)
     }
 
-    /// Whether more requests wait in a line than can be served in time.
-    pub fn is_flooded(&self, line: LineId<K>) -> bool {
-        self.lines.get(&line).is_some_and(|line| !line.newest.is_empty() || line.has_overflowed)
+    /// Whether more requests wait in a queue than can be served in time.
+    pub fn is_flooded(&self, queue: QueueId<K>) -> bool {
+        self.queues.get(&queue).is_some_and(|queue| !queue.newest.is_empty() || queue.has_overflowed)
     }
 
     #[inline]
@@ -125,23 +125,23 @@ impl<K: Copy + Ord, T> Queue<K, T> {
         entries.len() == 1
     }
 
-    /// The connection must have a request, and be in no line.
-    pub fn join(&mut self, id: LineId<K>, connection: u64, now: Time) {
+    /// The connection must have a request, and be in no queue.
+    pub fn join(&mut self, id: QueueId<K>, connection: u64, now: Time) {
         let is_new = !id.1 && self.expected_until.get(&connection).is_none_or(|until| *until < now);
-        let (line, timeout) =
-            (self.lines.entry(id).or_default(), self.waiting[&connection].entries[0].timeout);
-        if is_new && line.is_too_long(timeout, now) && !planted!(self, Bug::OldestWritesServed) {
-            return line.newest.push(connection);
+        let (queue, timeout) =
+            (self.queues.entry(id).or_default(), self.waiting[&connection].entries[0].timeout);
+        if is_new && queue.is_too_long(timeout, now) && !planted!(self, Bug::OldestWritesServed) {
+            return queue.newest.push(connection);
         }
-        line.in_turn.push_back(Place { connection, since: now, number: line.in_turn.len() as u32 + 1 });
+        queue.in_turn.push_back(Place { connection, since: now, number: queue.in_turn.len() as u32 + 1 });
     }
 
-    /// Takes the next connection out of a line.
-    pub fn next_in(&mut self, id: LineId<K>) -> Option<u64> {
-        let line = self.lines.get_mut(&id)?;
-        let next = line.newest.pop().or_else(|| line.in_turn.pop_front().map(|place| place.connection));
-        if line.is_empty() {
-            self.lines.remove(&id);
+    /// Takes the next connection out of a queue.
+    pub fn next_in(&mut self, id: QueueId<K>) -> Option<u64> {
+        let queue = self.queues.get_mut(&id)?;
+        let next = queue.newest.pop().or_else(|| queue.in_turn.pop_front().map(|place| place.connection));
+        if queue.is_empty() {
+            self.queues.remove(&id);
         }
         next
     }
@@ -152,7 +152,7 @@ impl<K: Copy + Ord, T> Queue<K, T> {
             && !planted!(self, Bug::ExpiredWriteProposed)
     }
 
-    /// Takes the first request of a connection that is in no line.
+    /// Takes the first request of a connection that is in no queue.
     pub fn pop(&mut self, connection: u64, now: Time) -> (T, Verdict) {
         let is_late = self.is_late(connection, now);
         let waiting = self.waiting.get_mut(&connection).expect("it has a request");
@@ -168,7 +168,7 @@ impl<K: Copy + Ord, T> Queue<K, T> {
     pub fn on_served(&mut self, connection: u64, within: Duration, now: Time) {
         match self.waiting.get_mut(&connection) {
             Some(waiting) => waiting.advanced_at = now,
-            None if self.lines.is_empty() => {}
+            None if self.queues.is_empty() => {}
             None => _ = self.expected_until.insert(connection, now + within),
         }
     }
@@ -181,12 +181,12 @@ impl<K: Copy + Ord, T> Queue<K, T> {
         }
     }
 
-    /// Time that a node spends on a long command counts against no request, unless new ones flood its line.
+    /// Time that a node spends on a long command counts against no request, unless new ones flood its queue.
     pub fn postpone_deadlines(&mut self, pause: Duration, now: Time) {
-        let flooded = self.lines.values().filter(|line| line.newest.len() > line.in_turn.len());
+        let flooded = self.queues.values().filter(|queue| queue.newest.len() > queue.in_turn.len());
         let excess: BTreeSet<u64> = flooded
-            .flat_map(|line| {
-                line.in_turn.iter().map(|place| place.connection).chain(line.newest.iter().copied())
+            .flat_map(|queue| {
+                queue.in_turn.iter().map(|place| place.connection).chain(queue.newest.iter().copied())
             })
             .collect();
         for (_, waiting) in self.waiting.iter_mut().filter(|(connection, _)| !excess.contains(connection)) {
@@ -195,30 +195,30 @@ impl<K: Copy + Ord, T> Queue<K, T> {
         }
     }
 
-    /// Takes the connections out of the lines whose first requests have no chance. A request that runs
-    /// `needs` some time too, or its outcome would be unknown.
+    /// Takes the connections out of the queues whose first requests cannot finish in time. A request that
+    /// runs `needs` some time too, or its outcome would be unknown.
     pub fn take_late(&mut self, needs: impl Fn(K) -> Duration, now: Time) -> Vec<u64> {
         self.expected_until.retain(|_, until| now <= *until);
         let mut late = Vec::new();
         if planted!(self, Bug::ExpiredWriteProposed) {
             return late;
         }
-        self.lines.retain(|(key, _), line| {
+        self.queues.retain(|(key, _), queue| {
             let (needs, before) = (needs(*key), late.len());
             let mut stays = |connection: u64, (eighths, needs)| {
                 let is_late = self.waiting[&connection].is_late(eighths, needs, now);
                 late.extend(is_late.then_some(connection));
                 !is_late
             };
-            // If nobody overtakes, the line may be a single burst that just fits.
-            let eighths = if line.newest.is_empty() && !needs.is_zero() { 8 } else { 7 };
-            line.in_turn.retain(|place| stays(place.connection, (eighths, needs)));
+            // If nobody overtakes, the queue may be a single burst that just fits.
+            let eighths = if queue.newest.is_empty() && !needs.is_zero() { 8 } else { 7 };
+            queue.in_turn.retain(|place| stays(place.connection, (eighths, needs)));
             // Those that newer ones have overtaken have little chance, and late retries would prolong the
             // overload.
-            let limit = if line.has_overflowed { (1, Duration::ZERO) } else { (7, needs) };
-            line.newest.retain(|connection| stays(*connection, limit));
-            line.has_overflowed |= late.len() > before;
-            !line.is_empty()
+            let limit = if queue.has_overflowed { (1, Duration::ZERO) } else { (7, needs) };
+            queue.newest.retain(|connection| stays(*connection, limit));
+            queue.has_overflowed |= late.len() > before;
+            !queue.is_empty()
         });
         late
     }

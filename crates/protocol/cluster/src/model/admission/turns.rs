@@ -1,7 +1,7 @@
 //! Shares a worker's time among its requests.
 //!
-//! Requests run as they arrive until they have used a batch's [`SLICE`]. The rest wait in the lines of their
-//! groups, and the line that has used the least time is next (start-time fair queueing: Goyal et al., 1996).
+//! Requests run as they arrive until they have used a batch's [`SLICE`]. The rest wait in the queues of their
+//! groups, and the queue that has used the least time is next (start-time fair queueing: Goyal et al., 1996).
 //! Heartbeats, replication and disk completions never wait here.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +10,7 @@ use std::time::Duration;
 use consort_types::{BugId, PartitionId, Time, planted};
 
 use super::MAX_BATCH_TIME;
-use super::queue::{LineId, Queue, Verdict};
+use super::queue::{QueueId, Queues, Verdict};
 use crate::bug::Bug;
 
 /// Long enough for thousands of ordinary commands, so that they never need to queue.
@@ -27,13 +27,13 @@ const CONTINUES_WITHIN: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub struct Turns<T> {
     /// With the group and the size of each.
-    queue: Queue<PartitionId, (PartitionId, usize, T)>,
-    accounts: BTreeMap<LineId<PartitionId>, Account>,
-    /// The lines by their used time. Some may have become empty.
-    order: BTreeSet<(Duration, LineId<PartitionId>)>,
-    /// The used time of the line that was served last. An idle line saves up nothing beyond it.
+    queues: Queues<PartitionId, (PartitionId, usize, T)>,
+    accounts: BTreeMap<QueueId<PartitionId>, Account>,
+    /// The queues by their used time. Some may have become empty.
+    order: BTreeSet<(Duration, QueueId<PartitionId>)>,
+    /// The used time of the queue that was served last. An idle queue saves up nothing beyond it.
     level: Duration,
-    /// Every other waiting connection is in a line.
+    /// Every other waiting connection is in a queue.
     current: Option<Turn>,
     /// The size of the request that the current step runs.
     running_bytes: Option<usize>,
@@ -50,7 +50,7 @@ struct Account {
 
 #[derive(Clone, Copy, Debug)]
 struct Turn {
-    line: LineId<PartitionId>,
+    queue: QueueId<PartitionId>,
     connection: u64,
     used: Duration,
 }
@@ -71,7 +71,7 @@ struct Batch {
 impl<T> Turns<T> {
     pub fn new(planted: Option<BugId>) -> Self {
         Turns {
-            queue: Queue::new(planted),
+            queues: Queues::new(planted),
             accounts: BTreeMap::new(),
             order: BTreeSet::new(),
             level: Duration::ZERO,
@@ -83,11 +83,11 @@ impl<T> Turns<T> {
     }
 
     pub fn has_waiting(&self) -> bool {
-        !self.queue.is_empty()
+        !self.queues.is_empty()
     }
 
     pub fn holds(&self, connection: u64) -> bool {
-        self.queue.first_of(connection).is_some()
+        self.queues.first_of(connection).is_some()
     }
 
     pub fn batch_time(&self) -> Duration {
@@ -99,7 +99,7 @@ impl<T> Turns<T> {
     }
 
     pub fn begin_batch(&mut self, now: Time) {
-        if !planted!(self.queue, Bug::UnfairTurns) {
+        if !planted!(self.queues, Bug::UnfairTurns) {
             self.batch = Some(Batch {
                 began: now,
                 step_began: now,
@@ -120,7 +120,7 @@ impl<T> Turns<T> {
         let is_free = !batch.is_full
             && !batch.follows_long_request
             && self.running_bytes.is_none()
-            && self.queue.is_empty();
+            && self.queues.is_empty();
         if is_free {
             self.running_bytes = Some(bytes);
         }
@@ -128,32 +128,32 @@ impl<T> Turns<T> {
     }
 
     pub fn push(&mut self, connection: u64, request: (PartitionId, usize, T), deadline: Time, now: Time) {
-        if self.queue.push(connection, request, deadline, now) {
+        if self.queues.push(connection, request, deadline, now) {
             self.join(connection, false, now);
         }
     }
 
     fn join(&mut self, connection: u64, is_pipelined: bool, now: Time) {
-        let Some(&(group, ..)) = self.queue.first_of(connection) else { return };
-        self.queue.join((group, is_pipelined), connection, now);
+        let Some(&(group, ..)) = self.queues.first_of(connection) else { return };
+        self.queues.join((group, is_pipelined), connection, now);
         self.schedule((group, is_pipelined), None);
     }
 
-    /// Gives a line its place in the order, after it has had `turn`.
-    fn schedule(&mut self, line: LineId<PartitionId>, turn: Option<Duration>) {
-        let account = self.accounts.entry(line).or_default();
-        self.order.remove(&(account.used, line));
+    /// Gives a queue its place in the order, after it has had `turn`.
+    fn schedule(&mut self, queue: QueueId<PartitionId>, turn: Option<Duration>) {
+        let account = self.accounts.entry(queue).or_default();
+        self.order.remove(&(account.used, queue));
         account.used = account.used.max(self.level) + turn.unwrap_or_default();
         account.last_turn = turn.unwrap_or(account.last_turn);
-        self.order.insert((account.used, line));
+        self.order.insert((account.used, queue));
     }
 
     /// The request that the next step must [take](Turns::take), if this batch has time for it.
     pub fn select(&mut self) -> Option<&T> {
         let batch = self.batch.as_mut().filter(|batch| !batch.is_full)?;
         while self.current.is_none() {
-            let &(used, line) = self.order.first()?;
-            if self.queue.has_line(line) && self.accounts[&line].last_turn > SLICE / 2 {
+            let &(used, queue) = self.order.first()?;
+            if self.queues.contains(queue) && self.accounts[&queue].last_turn > SLICE / 2 {
                 if self.deferrals == 0 || (batch.has_stepped && self.deferrals < MAX_DEFERRALS) {
                     (self.deferrals, batch.is_full) = (self.deferrals + 1, true);
                     return None;
@@ -161,15 +161,15 @@ impl<T> Turns<T> {
                 self.deferrals = 0;
             }
             self.order.pop_first();
-            if let Some(connection) = self.queue.next_in(line) {
-                (self.level, self.current) = (used, Some(Turn { line, connection, used: Duration::ZERO }));
+            if let Some(connection) = self.queues.next_in(queue) {
+                (self.level, self.current) = (used, Some(Turn { queue, connection, used: Duration::ZERO }));
             }
         }
-        self.queue.first_of(self.current?.connection).map(|(.., item)| item)
+        self.queues.first_of(self.current?.connection).map(|(.., item)| item)
     }
 
     pub fn take(&mut self) -> Option<(T, Verdict)> {
-        let ((_, bytes, item), verdict) = self.queue.pop(self.current?.connection, self.batch?.time);
+        let ((_, bytes, item), verdict) = self.queues.pop(self.current?.connection, self.batch?.time);
         self.running_bytes = Some(bytes);
         Some((item, verdict))
     }
@@ -189,25 +189,25 @@ impl<T> Turns<T> {
     }
 
     fn continue_turn(&mut self, turn: Turn, now: Time) {
-        self.queue.on_served(turn.connection, CONTINUES_WITHIN + turn.used * 4, now);
+        self.queues.on_served(turn.connection, CONTINUES_WITHIN + turn.used * 4, now);
         self.current = Some(turn).filter(|turn| turn.used < TURN && self.holds(turn.connection));
         if self.current.is_none() {
-            self.schedule(turn.line, Some(turn.used));
+            self.schedule(turn.queue, Some(turn.used));
             self.join(turn.connection, true, now);
         }
     }
 
-    /// Takes the requests that have no chance. Call it several times a second.
+    /// Takes the requests that cannot finish in time. Call it several times a second.
     pub fn take_late(&mut self, now: Time) -> Vec<T> {
         let mut late = Vec::new();
-        for connection in self.queue.take_late(|_| Duration::ZERO, now) {
-            late.push(self.queue.pop(connection, now).0.2);
-            while self.queue.is_late(connection, now) {
-                late.push(self.queue.pop(connection, now).0.2);
+        for connection in self.queues.take_late(|_| Duration::ZERO, now) {
+            late.push(self.queues.pop(connection, now).0.2);
+            while self.queues.is_late(connection, now) {
+                late.push(self.queues.pop(connection, now).0.2);
             }
             self.join(connection, true, now);
         }
-        if self.queue.is_empty() {
+        if self.queues.is_empty() {
             self.accounts.clear();
             self.order.clear();
         }
@@ -215,10 +215,10 @@ impl<T> Turns<T> {
     }
 
     pub fn on_closed(&mut self, connection: u64, now: Time) {
-        self.queue.on_closed(connection, now);
+        self.queues.on_closed(connection, now);
     }
 
     pub fn postpone_deadlines(&mut self, pause: Duration, now: Time) {
-        self.queue.postpone_deadlines(pause, now);
+        self.queues.postpone_deadlines(pause, now);
     }
 }
