@@ -3,6 +3,16 @@
 //!
 //! Start reading at `contract` (a shard's inputs and outputs), `model::placement` (slots to partitions,
 //! partitions to nodes) and `catalogue` (cluster metadata and its controller).
+//!
+//! | modules, lowest layer first | contents |
+//! |---|---|
+//! | `bug` | Planted bugs |
+//! | `model` | Placement, policies, requests |
+//! | `catalogue` | Cluster metadata, planner, controller |
+//! | `recovery` | Forced recovery |
+//! | `contract` | `Input`, `Output`, peer messages |
+//! | `health` | Alarms, probes, availability and tolerated failures, from one node's observations |
+//! | `export`, `backup`, `feed_relay`, `mover` | Streams for a Redis replica, backups, change feeds and keyspace moves |
 
 pub mod backup;
 pub mod bug;

@@ -9,7 +9,21 @@
 //! are reapplied too, which makes a snapshot taken during writes exact after replay.
 //!
 //! Start with `registry` (the command table), `table` (the state), `collection` (values made of elements),
-//! `view` (the state plus pending writes) and `mutation`. `ARCHITECTURE.md` lists the layers.
+//! `view` (the state plus pending writes) and `mutation`.
+//!
+//! | modules, lowest layer first | contents |
+//! |---|---|
+//! | `counts`, `defrag`, `disposal`, `errors`, `eviction`, `number`, `glob`, `reply_memory`, `varint` | Utilities, error replies |
+//! | `database`, `slot`, `location`, `capture` | A key's database, slot, keyspace and change feeds |
+//! | `collection`, `sketch`, `entry`, `mutation`, `item` | Values and their changes |
+//! | `table`, `crdt` | Ordered and merged state |
+//! | `view`, `context`, `rdb`, `watch` | Reading state and pending writes; Redis' format |
+//! | `commands`, `load` | Command handlers; bulk loading |
+//! | `registry`, `route` | Command table; a command's keys and partitions |
+//! | `events`, `feed`, `stamp`, `transaction` | Keyspace events; entries of change feeds; several commands as one write |
+//! | `script` | Lua, which runs commands in a transaction |
+//! | `prepare`, `moving`, `read_run` | Commands to replies and mutations; copies between keyspaces; reads in place |
+//! | `cross_group` | Commands divided into steps for several groups; each group's locks and uncommitted writes |
 
 mod capture;
 pub mod collection;

@@ -1,5 +1,5 @@
-//! A merged replica's part in [change feeds](consort_cluster::model::feed): it remembers which keys have changed, and
-//! returns their current values.
+//! A merged replica's part in [change feeds](consort_cluster::model::feed): it remembers which keys have
+//! changed, and returns their current values.
 //!
 //! A cursor holds a version vector, so any replica can continue whose history reaches back to it. If none
 //! does, one sends `resync` and all its keys.

@@ -1,4 +1,5 @@
-//! A merged replica as a [former copy](consort_cluster::model::former_copies), and as the target of a salvage.
+//! A merged replica as a [former copy](consort_cluster::model::former_copies), and as the target of a
+//! salvage.
 
 use consort_cluster::contract::outbox::Outbox;
 use consort_cluster::contract::recovered::Recovered;

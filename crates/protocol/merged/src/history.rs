@@ -1,5 +1,5 @@
-//! Lists the elements that have changed since the [checkpoints](consort_cluster::model::checkpoint) in the catalogue,
-//! so that this replica can continue a copy that another began. The list is in memory only.
+//! Lists the elements that have changed since the [checkpoints](consort_cluster::model::checkpoint) in the
+//! catalogue, so that this replica can continue a copy that another began. The list is in memory only.
 
 use consort_cluster::model::checkpoint::GroupPosition;
 use consort_cluster::model::placement::Placement;

@@ -1,6 +1,6 @@
-//! A merged replica's part in a [keyspace move](consort_cluster::model::keyspace_move). Each replica stores its own
-//! seal, because each accepts writes. One replica per group reads, loads or purges, once it has applied what
-//! all of them had when they were sealed.
+//! A merged replica's part in a [keyspace move](consort_cluster::model::keyspace_move). Each replica stores
+//! its own seal, because each accepts writes. One replica per group reads, loads or purges, once it has
+//! applied what all of them had when they were sealed.
 
 use std::sync::Arc;
 

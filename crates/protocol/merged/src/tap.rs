@@ -1,5 +1,5 @@
-//! A merged replica's side of a [tap](consort_cluster::model::tap): its changed elements, slices of its table, and the
-//! state that it contributes to a cut.
+//! A merged replica's side of a [tap](consort_cluster::model::tap): its changed elements, slices of its
+//! table, and the state that it contributes to a cut.
 //!
 //! Replicas apply mutations in different orders, so a position is valid only on the replica that named it.
 //! The changes are kept in memory, up to a budget. Another replica continues by recording once more the

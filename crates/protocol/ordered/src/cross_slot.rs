@@ -1,5 +1,5 @@
-//! Serves a [cross-slot](consort_cluster::model::cross_slot) request only once the cluster can no longer split by
-//! itself.
+//! Serves a [cross-slot](consort_cluster::model::cross_slot) request only once the cluster can no longer
+//! split by itself.
 //!
 //! The leader holds the first such request, asks the controller to record it, and waits for a catalogue that
 //! either has a record or has decided on the split. A stale catalogue only makes it wait. Later requests of

@@ -1,4 +1,5 @@
-//! Takes a leadership away from an [unfit](consort_cluster::model::fitness) node, without a write to that node's disk.
+//! Takes a leadership away from an [unfit](consort_cluster::model::fitness) node, without a write to that
+//! node's disk.
 //!
 //! The leader first tries a transfer, which loses nothing. If that fails, an elected leader steps down, and
 //! the replicas of a primary ask the catalogue for a failover.

@@ -1,6 +1,6 @@
-//! An ordered replica's [former copies](consort_cluster::model::former_copies). Its group decides when moved keys
-//! leave the table, by a purge or a snapshot, so the replica keeps them beside it. Snapshots include the kept
-//! batches, and replaying a purge recreates them.
+//! An ordered replica's [former copies](consort_cluster::model::former_copies). Its group decides when moved
+//! keys leave the table, by a purge or a snapshot, so the replica keeps them beside it. Snapshots include the
+//! kept batches, and replaying a purge recreates them.
 
 use bytes::Bytes;
 use consort_cluster::bug::Bug;

@@ -6,8 +6,8 @@
 //! known to include everything committed when the read arrived. Expiry is also a write: a key exists until
 //! its deletion commits.
 //!
-//! [`Replica`] composes parts whose fields are private to their modules. A feature that neither proposes
-//! nor resumes requests sees only a `Context`. Start reading at `write` and `read`.
+//! [`Replica`] composes parts whose fields are private to their modules. A part's methods read the rest of
+//! the replica through a `Context`. Start reading at `write` and `read`.
 //!
 //! Invariants: clients never see uncommitted data. A request leaves in exactly one way: it is answered
 //! through [`Outbox::answers`], or returned unchanged through [`Outbox::redirected`], which is allowed only

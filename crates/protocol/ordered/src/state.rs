@@ -46,7 +46,8 @@ pub(super) struct StateMachine {
     clock: CommandClock,
     tokens: Tokens,
     split: SplitState,
-    /// The highest [seal](consort_cluster::model::keyspace_move). It may be ahead of the log, and is never undone.
+    /// The highest [seal](consort_cluster::model::keyspace_move). It may be ahead of the log, and is never
+    /// undone.
     seal: u16,
     /// The slots according to the catalogue. The log overrides them once a split involves the partition.
     slots: Option<(u16, u16)>,

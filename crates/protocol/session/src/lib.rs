@@ -3,6 +3,17 @@
 //! Nothing here does I/O, reads a clock or draws randomness. The server and the simulator each implement
 //! [`node::Node`] and [`dispatch::Host`], and feed the connection's input to a [`dispatch::Dispatch`].
 //! Start reading there; [`replies`] is the way back.
+//!
+//! | modules, lowest layer first | contents |
+//! |---|---|
+//! | `client`, `errors`, `router` | A connection as others see it; shared errors; read levels and session positions |
+//! | `pubsub`, `short_path`, `transaction`, `transaction_gate`, `transaction_queues`, `wait_list` | Subscriptions; runs of `SET`s; `MULTI` and `WATCH`; a worker's waiting transactions and blocked clients |
+//! | `publish`, `read_run`, `receivers`, `tracking` | Messages that wait for earlier replies; runs of reads; other nodes' subscriber counts; client-side caching |
+//! | `replies`, `state` | The reply queue; protocol and reply mode |
+//! | `node` | The trait through which connections reach partitions, time and each other |
+//! | `coordinator` | Transactions across `raft` groups: batches, attempts, retries and lost outcomes |
+//! | `blocking` | `BLPOP`, `XREAD BLOCK` and the like |
+//! | `dispatch` | Order, routing and `WAIT`; `host.rs` lists what is left to the server |
 
 mod blocking;
 pub mod bug;

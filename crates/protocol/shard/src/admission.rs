@@ -1,5 +1,5 @@
-//! The shard's side of [admission](consort_cluster::model::admission). A client's request passes the gate and then
-//! gets a turn, and a forwarded one only needs a turn. To the rest of the shard they merely arrive late.
+//! The shard's side of [admission](consort_cluster::model::admission). A client's request passes the gate and
+//! then gets a turn, and a forwarded one only needs a turn. To the rest of the shard they merely arrive late.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! The effects of [busy workers](consort_cluster::contract::watchdog) on a shard. The time that a node spends on a long
-//! command counts neither as silence nor against the deadlines of the requests that wait for it.
+//! The effects of [busy workers](consort_cluster::contract::watchdog) on a shard. The time that a node spends
+//! on a long command counts neither as silence nor against the deadlines of the requests that wait for it.
 
 use std::time::Duration;
 

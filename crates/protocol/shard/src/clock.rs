@@ -1,5 +1,5 @@
-//! Feeds the [cluster clock](consort_cluster::model::cluster_clock) with the peers' heartbeats and passes its time on
-//! to replicas.
+//! Feeds the [cluster clock](consort_cluster::model::cluster_clock) with the peers' heartbeats and passes its
+//! time on to replicas.
 
 use consort_causal::hlc::MedianClock;
 use consort_cluster::bug::Bug;

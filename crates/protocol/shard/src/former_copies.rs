@@ -1,5 +1,5 @@
-//! Keeps, releases and reads the shard's [former copies](consort_cluster::model::former_copies). The replica of a group
-//! that a move has replaced stops, and its files stay as they are.
+//! Keeps, releases and reads the shard's [former copies](consort_cluster::model::former_copies). The replica
+//! of a group that a move has replaced stops, and its files stay as they are.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
 //! Manages the hints that this shard stores for groups with no local replica
-//! ([`consort_merged::leaderless::hints`]). A hint store opens when a member sends a hint, and closes once all
-//! members have its mutations.
+//! ([`consort_merged::leaderless::hints`]). A hint store opens when a member sends a hint, and closes once
+//! all members have its mutations.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! The shard's part in a [keyspace move](consort_cluster::model::keyspace_move): requests that address this node, and
-//! the lost writes of retired groups.
+//! The shard's part in a [keyspace move](consort_cluster::model::keyspace_move): requests that address this
+//! node, and the lost writes of retired groups.
 
 use consort_cluster::contract::outbox::Work;
 use consort_cluster::model::keyspace_move::{Forced, MoveReply, MoveRequest, MoveVerb};

@@ -8,8 +8,8 @@
 //! A live node may be silent while its machine is paused or overloaded. Without tolerance for this it would
 //! lose its leaderships again and again. So a shard that stalled reports for how long, and for a while all
 //! nodes extend their timeouts to 1.5 times that length (a failure detector that learns from its mistakes:
-//! Chandra and Toueg 1996, section 5). A long command is no stall while [notices](consort_cluster::contract::watchdog)
-//! cover it.
+//! Chandra and Toueg 1996, section 5). A long command is no stall while
+//! [notices](consort_cluster::contract::watchdog) cover it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Exchanges [memory pressure](consort_cluster::model::memory) with the nodes that share a group with this shard,
-//! and keeps its logs short enough for a restart to fit into memory.
+//! Exchanges [memory pressure](consort_cluster::model::memory) with the nodes that share a group with this
+//! shard, and keeps its logs short enough for a restart to fit into memory.
 
 use std::collections::BTreeSet;
 

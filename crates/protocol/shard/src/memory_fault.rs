@@ -1,8 +1,8 @@
 //! A node whose memory is full of something other than data, through fragmentation or a leak for example.
 //!
 //! Its peers hold the same data with room to spare, so neither `OOM` nor eviction is the remedy. The node
-//! pauses replication as if its disk were full, reports itself [unfit](consort_cluster::model::fitness), and no longer
-//! asks its peers to refuse writes. It resumes once it has room, or one of its groups needs it.
+//! pauses replication as if its disk were full, reports itself [unfit](consort_cluster::model::fitness), and
+//! no longer asks its peers to refuse writes. It resumes once it has room, or one of its groups needs it.
 //!
 //! Peers keep one report per node, so each shard decides from facts about the whole node.
 

@@ -2,6 +2,8 @@
 //!
 //! Every node polls a [`FeedRelay`]. It works for the streams whose groups the node leads, which keeps the
 //! entries within the stream's regions, and only reads the status of the others. It stores nothing.
+//!
+//! A change reaches its feed once, and the changes of one key arrive in order.
 
 mod source;
 

@@ -3,7 +3,7 @@
 //! Each version of an expiry element is a [`Setting`]. A setting that began before the others' deadline
 //! competes with them. One that began later belongs to a value that was created again, so the earlier
 //! deadline has taken effect, as a removal of what its writers had seen: a [`Cutoff`]. All this follows from
-//! the state, so it holds as soon as the writes arrive, by whatever way.
+//! the state, so it holds as soon as the writes arrive, by whatever way. What has expired never returns.
 //!
 //! ```text
 //! value  deadline (8 bytes); for a field, the target's origin and counter (8 bytes each);

@@ -3,6 +3,8 @@
 //!
 //! Commands that can be split (see [`Spread`]) are atomic within each partition, but not across partitions.
 //! They are not split if all keys are in one partition.
+//!
+//! An atomic command stays in one slot or group, unless all its groups are `raft` groups.
 
 mod batch;
 mod databases;

@@ -1,4 +1,6 @@
 //! Writes that were prepared and not yet applied.
+//!
+//! Later writes are prepared against them, but no client sees them before they commit.
 
 use std::cell::{Cell, OnceCell, Ref, RefCell};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

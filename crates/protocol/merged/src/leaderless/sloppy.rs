@@ -8,8 +8,8 @@
 //!
 //! Nodes in the least represented zones are preferred; ties are broken by a hash that is the same for all
 //! replicas of a group. A node that does not reply, or is full, is skipped for a while. After
-//! [`Options::hint_window`](consort_cluster::contract::options::Options), a silent replica no longer gets a fallback
-//! node, since it will probably need a full state when it returns.
+//! [`Options::hint_window`](consort_cluster::contract::options::Options), a silent replica no longer gets a
+//! fallback node, since it will probably need a full state when it returns.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

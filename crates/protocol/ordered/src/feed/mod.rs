@@ -1,6 +1,6 @@
-//! An ordered group's part in [change feeds](consort_cluster::model::feed). The leader adds a write's entries to the
-//! write's own mutation: to the stream if that is here, and otherwise to the backlog, from which the relay
-//! takes them with `requests`. `upkeep` trims both, and scans for `INITIAL`.
+//! An ordered group's part in [change feeds](consort_cluster::model::feed). The leader adds a write's entries
+//! to the write's own mutation: to the stream if that is here, and otherwise to the backlog, from which the
+//! relay takes them with `requests`. `upkeep` trims both, and scans for `INITIAL`.
 
 mod requests;
 mod upkeep;

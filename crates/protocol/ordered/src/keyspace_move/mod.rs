@@ -1,5 +1,6 @@
-//! An ordered group's part in a [keyspace move](consort_cluster::model::keyspace_move). Seals, loads and purges are log
-//! entries. The session lives on the leader, and replies wait until the log before them is stable.
+//! An ordered group's part in a [keyspace move](consort_cluster::model::keyspace_move). Seals, loads and
+//! purges are log entries. The session lives on the leader, and replies wait until the log before them is
+//! stable.
 
 mod resumption;
 

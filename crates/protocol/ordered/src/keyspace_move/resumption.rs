@@ -1,5 +1,5 @@
-//! Resumes a keyspace move from a [checkpoint](consort_cluster::model::checkpoint), by reading the log after it. A
-//! source marks the keys that have changed, and a target looks for flushes.
+//! Resumes a keyspace move from a [checkpoint](consort_cluster::model::checkpoint), by reading the log after
+//! it. A source marks the keys that have changed, and a target looks for flushes.
 
 use consort_cluster::bug::Bug;
 use consort_cluster::contract::outbox::Outbox;

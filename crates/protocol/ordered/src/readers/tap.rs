@@ -1,5 +1,5 @@
-//! The leader's side of a [tap](consort_cluster::model::tap): log entries, slices of the table, and the hold that lets
-//! a backup cut all groups at one moment.
+//! The leader's side of a [tap](consort_cluster::model::tap): log entries, slices of the table, and the hold
+//! that lets a backup cut all groups at one moment.
 //!
 //! Entries come from memory or from the log on disk. A reply is sent once everything in it is stable, so a
 //! reader never receives a write that a failover can undo, and any later leader can continue from its

@@ -4,6 +4,9 @@
 //! prepared. Intents and decisions are in the table, from which a new leader restores their locks. `requests`
 //! serves coordinators, `waiting` holds the requests that need locked keys, and `time` decides
 //! at what time steps run. `batch` uses the same locks for pipelines with scripts.
+//!
+//! A transaction commits only in its home group's log, and that decision outlives its intents. Splits,
+//! keyspace moves and a backup's cut wait for open intents.
 
 mod batch;
 mod intent;

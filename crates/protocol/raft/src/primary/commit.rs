@@ -1,4 +1,6 @@
 //! The commit and stable indexes of a `primary-replica` group, derived from the members' copies.
+//!
+//! A write commits once its copies meet the keyspace's acknowledgement level.
 
 use std::time::Duration;
 
