@@ -105,17 +105,17 @@ pub fn parse_consistency(words: &[Bytes]) -> Option<(Consistency, usize)> {
 }
 
 /// Parses `async`, `semi-sync <n>` or `sync`, and returns the number of words consumed.
-pub fn parse_ack_level(words: &[Bytes]) -> Result<(Acknowledgement, usize), &'static str> {
-    let invalid = "ERR ACK must be one of async, semi-sync <replicas>, sync";
+pub fn parse_ack_level(words: &[Bytes]) -> Result<(Acknowledgement, usize), InvalidRule> {
+    let invalid = "ACK must be one of async, semi-sync <replicas>, sync";
     match keyword(words.first().ok_or(invalid)?).as_str() {
         "async" => return Ok((Acknowledgement::Async, 1)),
         "sync" => return Ok((Acknowledgement::Sync, 1)),
         "semi-sync" => {}
-        _ => return Err(invalid),
+        _ => return Err(invalid.into()),
     }
     let copies = words.get(1).and_then(|bytes| consort_parse::number::<u32>(str::from_utf8(bytes).ok()?));
     let copies = copies
         .filter(|copies| *copies > 0)
-        .ok_or("ERR ACK semi-sync takes the number of replicas besides the primary: at least 1")?;
+        .ok_or("ACK semi-sync takes the number of replicas besides the primary: at least 1")?;
     Ok((Acknowledgement::SemiSync(copies), 2))
 }

@@ -150,7 +150,7 @@ fn ack(call: &mut Call<'_>) -> Action {
             call.session.overrides.acknowledgement = Some(acknowledgement);
             Value::OK.into()
         }
-        Err(text) => error(text).into(),
+        Err(reason) => error(format!("ERR {reason}")).into(),
     }
 }
 

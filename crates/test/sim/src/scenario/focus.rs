@@ -1,6 +1,6 @@
 //! The focuses, and the function that draws the scenarios of each.
 
-use super::Scenario;
+use super::{ParseError, Scenario};
 use crate::program::Program;
 use crate::random::Random;
 
@@ -139,12 +139,12 @@ consort_types::enum_with_all! {
 }
 
 impl std::str::FromStr for Focus {
-    type Err = String;
+    type Err = ParseError;
 
-    fn from_str(text: &str) -> Result<Focus, String> {
+    fn from_str(text: &str) -> Result<Focus, ParseError> {
         let name = |focus: Focus| format!("{focus:?}").to_lowercase();
         let found = Focus::ALL.into_iter().find(|&focus| name(focus).eq_ignore_ascii_case(text));
-        found.ok_or_else(|| format!("accepted: {}", Focus::ALL.map(name).join(", ")))
+        found.ok_or_else(|| ParseError(format!("accepted: {}", Focus::ALL.map(name).join(", "))))
     }
 }
 

@@ -304,7 +304,8 @@ fn parse_primary_replica(
         match name.as_str() {
             "ack" => {
                 has_ack = true;
-                (options.acknowledgement, consumed) = parse_ack_level(&rest[1..]).map_err(error)?;
+                (options.acknowledgement, consumed) =
+                    parse_ack_level(&rest[1..]).map_err(|reason| error(format!("ERR {reason}")))?;
                 consumed += 1;
             }
             "durability" if value.eq_ignore_ascii_case(b"durable") => options.relaxed = false,
