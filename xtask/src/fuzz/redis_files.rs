@@ -1,7 +1,7 @@
 //! Targets for Redis' files. Whatever is read must also survive being written as an RDB file and read again.
 
 use bytes::{Bytes, BytesMut};
-use consort_backup::redis::{self, Choices, Loader, Selected};
+use consort_backup::redis::{self, Choices, LoadError, Loader, Selected};
 use consort_resp::encode_request;
 use consort_types::Random;
 
@@ -46,7 +46,7 @@ fn encode(lines: &str) -> Vec<u8> {
     out.to_vec()
 }
 
-fn load(input: &[u8], to_ms: Option<u64>) -> Result<Selected, String> {
+fn load(input: &[u8], to_ms: Option<u64>) -> Result<Selected, LoadError> {
     let mut loader = Loader::new(10, to_ms);
     loader.load("file", Bytes::copy_from_slice(input), true)?;
     loader.select("file", Choices { database: Some(0), drop_field_expiry: true, skip_unsupported: true }, &[])

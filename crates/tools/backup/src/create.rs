@@ -109,9 +109,9 @@ pub async fn run(options: Create) -> Result<ExitCode, String> {
 
 fn write_rdb(out: &mut dyn Write, time_ms: u64, dataset: &Dataset) -> io::Result<Written> {
     let mut failure = None;
-    let items = dataset.items().map_while(|item| item.map_err(|reason| failure = Some(reason)).ok());
+    let items = dataset.items().map_while(|item| item.map_err(|error| failure = Some(error)).ok());
     let written = redis::write(out, time_ms, dataset.libraries.values(), items);
-    failure.map_or(written, |reason| Err(io::Error::other(reason)))
+    failure.map_or(written, Err)
 }
 
 /// Starts again with a new stream, on any node, when one breaks and cannot be continued.

@@ -4,6 +4,7 @@
 //! that neighbours belong to the same group.
 
 use std::collections::BTreeMap;
+use std::io;
 
 use bytes::Bytes;
 use consort_cluster::backup::Metadata;
@@ -150,9 +151,10 @@ impl Dataset {
         (0..count).map(move |section| Keys { next: start(section), end: start(section + 1), ..self.keys() })
     }
 
-    pub fn items(&self) -> impl Iterator<Item = Result<Item, String>> {
+    pub fn items(&self) -> impl Iterator<Item = io::Result<Item>> {
         let mut keys = self.keys();
         std::iter::from_fn(move || Some(keys.next_head().transpose()?.and_then(|head| keys.item(&head))))
+            .map(|item| item.map_err(io::Error::other))
     }
 }
 

@@ -3,6 +3,7 @@
 use bytes::BytesMut;
 use consort_resp::{Limits, RequestDecoder};
 
+use crate::format::DecodeError;
 use crate::inventory;
 use crate::store::{Access, Listing, Store};
 
@@ -84,7 +85,7 @@ impl Found {
 }
 
 /// Returns the base file and the incremental files, in order.
-pub fn parse_manifest(text: &[u8]) -> Result<Vec<String>, String> {
+pub fn parse_manifest(text: &[u8]) -> Result<Vec<String>, DecodeError> {
     let (mut base, mut increments, mut last_number, mut next_offset) = (None, Vec::new(), 0, 0);
     for line in text.split_inclusive(|byte| *byte == b'\n') {
         let offset = next_offset;
@@ -92,7 +93,7 @@ pub fn parse_manifest(text: &[u8]) -> Result<Vec<String>, String> {
         if line.starts_with(b"#") {
             continue;
         }
-        let fail = |reason: &str| Err(format!("at offset {offset}: {reason}"));
+        let fail = |reason: &str| Err(DecodeError::Damaged(format!("at offset {offset}: {reason}")));
         // Redis splits and unquotes the line like an inline command.
         let words = RequestDecoder::new(Limits::default()).decode(&mut BytesMut::from(line));
         let words = words.ok().flatten().unwrap_or_default();

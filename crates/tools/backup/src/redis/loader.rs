@@ -14,6 +14,25 @@ use crate::time::format_time;
 /// The limit in Redis for a length or an annotation.
 const MAX_LINE_BYTES: usize = 1024;
 
+/// Why Redis' files give no dataset.
+#[derive(Debug)]
+pub enum LoadError {
+    /// A file is damaged or cannot be read or replayed, or a temporary file has failed.
+    Unreadable(String),
+    /// The data is not known to be that of the requested time.
+    NoRestorePoint(String),
+    /// Consort cannot hold some contents, and no option leaves them out.
+    Unsupported(String),
+}
+
+impl From<LoadError> for String {
+    fn from(error: LoadError) -> String {
+        let (LoadError::Unreadable(text) | LoadError::NoRestorePoint(text) | LoadError::Unsupported(text)) =
+            error;
+        text
+    }
+}
+
 /// Reads the files of one Redis in order.
 #[derive(Debug, Default)]
 pub struct Loader {
@@ -45,9 +64,9 @@ impl Loader {
     }
 
     /// `source` must never wait. `file` names it in messages.
-    pub fn load(&mut self, file: &str, source: impl Source, is_last: bool) -> Result<(), String> {
+    pub fn load(&mut self, file: &str, source: impl Source, is_last: bool) -> Result<(), LoadError> {
         if self.stopped_at_ms.is_none() {
-            self.load_file(file, source, is_last)?;
+            self.load_file(file, source, is_last).map_err(LoadError::Unreadable)?;
             self.contents.finish_flushes();
         }
         if is_last && !self.contents.migrations.is_empty() {

@@ -17,7 +17,7 @@ mod write;
 use chunks::Chunks;
 use consort_client::terminal;
 pub use files::parse_manifest;
-pub use loader::Loader;
+pub use loader::{LoadError, Loader};
 pub use select::Selected;
 pub use write::{Destination, Written, write};
 
@@ -63,7 +63,7 @@ async fn load(source: &Source, prefixes: &[String]) -> Result<Option<Selected>, 
         return Err(format!("{location} is empty"));
     }
     let prefixes: Vec<_> = prefixes.iter().map(String::as_bytes).collect();
-    loader.select(&location, source.choices, &prefixes).map(Some)
+    Ok(Some(loader.select(&location, source.choices, &prefixes)?))
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use consort_data::table::Entry;
 use consort_resp::{Escaped, Value};
 
 use super::base::Found;
-use super::loader::Loader;
+use super::loader::{LoadError, Loader};
 use crate::arguments::Choices;
 use crate::dataset::{Dataset, Live};
 
@@ -100,8 +100,8 @@ impl Keys<'_> {
 
 impl Loader {
     /// With `prefixes`, only the keys that begin with one are wanted, so nothing else can cause an error.
-    pub fn select(self, location: &str, choices: Choices, prefixes: &[&[u8]]) -> Result<Selected, String> {
-        self.check_time(location)?;
+    pub fn select(self, location: &str, choices: Choices, prefixes: &[&[u8]]) -> Result<Selected, LoadError> {
+        self.check_time(location).map_err(LoadError::NoRestorePoint)?;
         let Loader { mut contents, base, mut warnings, time_ms, undated, .. } = self;
         if !prefixes.is_empty() {
             contents.libraries.clear();
@@ -113,7 +113,8 @@ impl Loader {
                 let is_new =
                     contents.databases.get(&found.database).is_none_or(|own| !own.contains(found.entry.key));
                 keys.add(found).map(|()| is_new)
-            })?;
+            })
+            .map_err(LoadError::Unreadable)?;
         }
         for (database, own) in contents.databases {
             for (_, entry) in own.table.entries_from(0) {
@@ -121,7 +122,8 @@ impl Loader {
                     database,
                     entry,
                     other_type: own.other_types.get(entry.key).map(String::as_str),
-                })?;
+                })
+                .map_err(LoadError::Unreadable)?;
             }
         }
         let Keys { mut dataset, other_databases, unsupported, made_persistent, .. } = keys;
@@ -150,7 +152,8 @@ impl Loader {
             report(found, choices.skip_unsupported, "left out", "--skip-unsupported leaves it out");
         }
         if !errors.is_empty() {
-            return Err(format!("{location} has contents that Consort cannot hold:\n{}", errors.join("\n")));
+            let text = format!("{location} has contents that Consort cannot hold:\n{}", errors.join("\n"));
+            return Err(LoadError::Unsupported(text));
         }
         if let Some(key) = contents.ambiguous.first() {
             warnings.push(format!(

@@ -44,7 +44,7 @@ fn read(location: &Path, options: &str) -> Result<Selected, String> {
 fn read_bytes(bytes: &[u8], to_ms: Option<u64>) -> Result<Selected, String> {
     let mut loader = Loader::new(now_ms(), to_ms);
     loader.load("file", Bytes::copy_from_slice(bytes), true)?;
-    loader.select("file", Choices::default(), &[])
+    Ok(loader.select("file", Choices::default(), &[])?)
 }
 
 /// Everything that clients can see of each key, in a form that does not depend on the server.
