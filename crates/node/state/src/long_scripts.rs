@@ -28,6 +28,13 @@ pub enum ScriptKind {
     Function,
 }
 
+#[derive(Clone, Copy, Debug)]
+pub enum KillError {
+    NotBusy,
+    /// Only scripts of this other kind are too long.
+    Busy(ScriptKind),
+}
+
 impl ScriptKind {
     pub fn of(script: &RunningScript<'_>) -> ScriptKind {
         if script.function_call.is_some() { ScriptKind::Function } else { ScriptKind::Eval }
@@ -137,12 +144,12 @@ impl LongScripts {
         self.waiting(kind).into_iter().map(|(_, elapsed)| elapsed).chain(running).max()
     }
 
-    /// Kills this node's scripts of one kind that are too long, or returns the error for the client.
-    pub fn kill(&self, kind: ScriptKind, threshold_ms: u64) -> Result<(), &'static str> {
-        let mut result = Err(NOT_BUSY);
+    /// Kills this node's scripts of one kind that are too long.
+    pub fn kill(&self, kind: ScriptKind, threshold_ms: u64) -> Result<(), KillError> {
+        let mut result = Err(KillError::NotBusy);
         for script in self.by_worker.lock().values_mut().filter(|it| is_too_long(it.elapsed, threshold_ms)) {
             script.is_killed |= script.kind == kind;
-            result = if script.kind == kind { Ok(()) } else { result.or(Err(script.kind.busy_error())) };
+            result = if script.kind == kind { Ok(()) } else { result.or(Err(KillError::Busy(script.kind))) };
         }
         for (flag, _) in self.waiting(kind).iter().filter(|(_, elapsed)| is_too_long(*elapsed, threshold_ms))
         {

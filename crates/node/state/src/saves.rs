@@ -17,7 +17,7 @@ use crate::cluster_view::ClusterState;
 /// Stores a stream, up to its first cut, at the configured destination. It blocks, and returns the backup's
 /// location and the time of the cut. The binary supplies it, so that the server does not depend on object
 /// stores.
-pub type BackupWriter = fn(&Config, Receiver<Batch>) -> Result<(String, u64), String>;
+pub type BackupWriter = fn(&Config, Receiver<Batch>) -> std::io::Result<(String, u64)>;
 
 /// Each stream buffers megabytes, and delays all writes for its cuts.
 const MAX_STREAMS: usize = 16;

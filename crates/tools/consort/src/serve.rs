@@ -183,7 +183,7 @@ const WRITE_BACKUP: consort_server::BackupWriter = |config, batches| {
     let warn = |reason: String| tracing::warn!(reason, "backup.recipients_file is not set");
     let recipients_file = config.backup.recipients_file.clone();
     consort_backup::save(destination, access, recipients_file, &config.cluster, batches, warn)
-        .map_err(|failure| failure.to_string())
+        .map_err(std::io::Error::other)
 };
 
 /// The allocator returns freed memory to the system only during a later call. Without this task, a node that

@@ -1,7 +1,7 @@
 //! `SCRIPT`: the script cache, which the nodes share.
 
 use consort_resp::Value;
-use consort_state::long_scripts::{NOT_BUSY, ScriptKind};
+use consort_state::long_scripts::{KillError, NOT_BUSY, ScriptKind};
 use consort_state::scripts::Origin;
 
 use super::subcommand::{Container, row};
@@ -59,11 +59,11 @@ pub(super) fn kill(call: &Call<'_>, kind: ScriptKind) -> Action {
     let scripts = &call.context.long_scripts;
     match scripts.kill(kind, call.context.settings.busy_reply_threshold_ms.get()) {
         Ok(()) => Value::OK.into(),
-        Err(NOT_BUSY) if scripts.longest(kind).is_some() => {
+        Err(KillError::NotBusy) if scripts.longest(kind).is_some() => {
             Action::Scripts(Request::Kill(kind), error(NOT_BUSY))
         }
-        Err(NOT_BUSY) => broadcast(call, Request::Kill(kind), error(NOT_BUSY)),
-        Err(busy) => error(busy).into(),
+        Err(KillError::NotBusy) => broadcast(call, Request::Kill(kind), error(NOT_BUSY)),
+        Err(KillError::Busy(other)) => error(other.busy_error()).into(),
     }
 }
 

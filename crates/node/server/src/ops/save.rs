@@ -62,10 +62,10 @@ async fn write(worker: &Rc<Worker>) -> Result<(String, u64), OpError> {
     }
     .await;
     // The writer is awaited in any case, since it deletes what it has stored of a broken stream.
-    let written = written.await.unwrap_or_else(|_| Err("its thread panicked".into()));
+    let written = written.await.unwrap_or_else(|_| Err(std::io::Error::other("its thread panicked")));
     streamed?;
     Ok(written.map_err(|reason| {
-        Refusal::generic(format!("the backup failed: {}", consort_resp::Printable(&reason)))
+        Refusal::generic(format!("the backup failed: {}", consort_resp::Printable(&reason.to_string())))
     })?)
 }
 

@@ -42,9 +42,15 @@ pub fn run() {
     let ran = runtime.block_on(async {
         let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())
             .expect("signals can be handled");
-        consort_server::run(config, start, |_, _| Err("these nodes have no store".into()), drop, async move {
-            terminate.recv().await;
-        })
+        consort_server::run(
+            config,
+            start,
+            |_, _| Err(std::io::Error::other("these nodes have no store")),
+            drop,
+            async move {
+                terminate.recv().await;
+            },
+        )
         .await
     });
     match ran {
