@@ -53,7 +53,7 @@ fn describe(catalogue: &Catalogue, is_shown: &dyn Fn(&[u8]) -> bool) -> Value {
         let shown = prefixes.listed.iter().filter(|prefix| is_shown(prefix));
         let shown: Vec<Value> = shown.map(|prefix| Value::Bulk(Bytes::copy_from_slice(prefix))).collect();
         let effect = match survives_split(command) {
-            _ if catalogue.runs_across_groups(command) => "is slower, and fails if long or large",
+            _ if catalogue.runs_across_groups(command) => "is slower",
             true => "is no longer atomic",
             false => "fails",
         };

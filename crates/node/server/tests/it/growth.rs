@@ -20,7 +20,7 @@ fn uses(growth: &Value) -> Vec<String> {
     let describe = |used: &Value| {
         let prefixes: Vec<String> = elements(field(used, "prefixes")).iter().map(text_of).collect();
         let [command, effect] = ["command", "after_split"].map(|name| text_of(field(used, name)));
-        let effect = effect.replace("is slower, and fails if long or large", "slower");
+        let effect = effect.replace("is slower", "slower");
         format!("{command} {}: {effect}", prefixes.join(" "))
     };
     elements(field(growth, "cross_slot_uses")).iter().map(describe).collect()
