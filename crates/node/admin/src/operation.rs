@@ -10,8 +10,8 @@ use consort_cluster::model::feed::{DEFAULT_MAX_BYTES, FeedOptions};
 use consort_cluster::model::refusal::Refusal;
 use consort_cluster::recovery::Order;
 use consort_data::feed::Values;
-use consort_state::load::Reader;
-use consort_state::session::ReplconfOptions;
+use consort_state::clients::session::ReplconfOptions;
+use consort_state::diagnostics::load::Reader;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Upgrade {

@@ -1,10 +1,10 @@
 //! What commands ask of the other nodes directly, outside any replicated log.
 
 use consort_cluster::Version;
-use consort_state::Context;
-use consort_state::client_query::ClientQuery;
-use consort_state::long_scripts::ScriptKind;
+use consort_state::clients::query::ClientQuery;
+use consort_state::cluster_view::ClusterView;
 use consort_state::scripts::Name;
+use consort_state::scripts::long_running::ScriptKind;
 use serde::{Deserialize, Serialize};
 
 /// Postcard numbers the variants, so new ones go last.
@@ -33,7 +33,7 @@ pub enum Request {
 }
 
 /// Whether there are peers and all of them understand these messages.
-pub fn is_enabled(context: &Context) -> bool {
-    let state = context.cluster.state();
+pub fn is_enabled(cluster: &ClusterView) -> bool {
+    let state = cluster.state();
     state.placement.version >= Version::V2 && state.nodes.len() > 1
 }

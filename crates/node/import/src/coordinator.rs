@@ -9,7 +9,7 @@ use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 use consort_process::random;
-use consort_state::imports::{STOP_POLL_INTERVAL, Shard};
+use consort_state::jobs::imports::{STOP_POLL_INTERVAL, Shard};
 use tokio::task::JoinHandle;
 
 use super::feed::{self, Control};

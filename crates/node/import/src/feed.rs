@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::rc::Rc;
 
 use consort_datadir::imports as files;
-use consort_state::imports::{Endpoint, Phase, STOP_POLL_INTERVAL, Shard, ShardProgress};
+use consort_state::jobs::imports::{Endpoint, Phase, STOP_POLL_INTERVAL, Shard, ShardProgress};
 use serde::{Deserialize, Serialize};
 
 use super::batch::{Attempt, Batch, Writer};

@@ -9,7 +9,7 @@ use consort_cluster::Version;
 use consort_data::database::Selection;
 use consort_data::rdb;
 use consort_datadir::imports as files;
-use consort_state::imports::{Import, Phase};
+use consort_state::jobs::imports::{Import, Phase};
 
 use crate::worker::Worker;
 
@@ -115,7 +115,7 @@ impl Job {
     pub fn is_own_member(&self, tag: &str) -> bool {
         let state = self.worker.node().context.cluster.state();
         let mut members = state.catalogue.iter().flat_map(|catalogue| catalogue.members.values());
-        members.any(|member| consort_state::names::member_tag(member) == tag)
+        members.any(|member| consort_state::cluster_view::names::member_tag(member) == tag)
     }
 
     /// Fails if the keyspace was dropped. Call it before writing, because the keys would otherwise land in

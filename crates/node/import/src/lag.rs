@@ -6,7 +6,7 @@
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
-use consort_state::imports::{Endpoint, Import};
+use consort_state::jobs::imports::{Endpoint, Import};
 use tokio::time::{sleep, timeout};
 
 use super::export;

@@ -44,7 +44,7 @@ use consort_cluster::model::refusal::Refusal;
 use consort_cluster::model::request::Reply;
 use consort_datadir::imports as files;
 use consort_resp::Value;
-use consort_state::imports::{Import, Phase};
+use consort_state::jobs::imports::{Import, Phase};
 use job::{Interruption, Job, RETRY_DELAY, blocking};
 
 pub use crate::worker::Worker;

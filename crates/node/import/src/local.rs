@@ -8,7 +8,8 @@ use consort_config::Config;
 use consort_config::tls::Port;
 use consort_process::scan;
 use consort_resp::{Limits, Value, ValueDecoder, encode_request};
-use consort_state::{Shared, acl};
+use consort_state::Shared;
+use consort_state::users;
 use consort_tls::Stream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -70,7 +71,8 @@ impl Local {
         if self.stream.is_none() {
             let stream = connect(&self.node.context.config).await;
             self.stream = Some(stream.map_err(|error| format!("this node cannot reach itself: {error}"))?);
-            let login = [b"AUTH".as_slice(), acl::INTERNAL_USER, self.node.context.users.internal_password()];
+            let login =
+                [b"AUTH".as_slice(), users::INTERNAL_USER, self.node.context.users.internal_password()];
             encode_request(&login, &mut out);
             encode_request(&["SELECT", &self.database.to_string()], &mut out);
             // The import's writes belong to no session.

@@ -6,7 +6,7 @@ use std::pin::pin;
 
 use bytes::Bytes;
 use consort_process::clock::monotonic_ms;
-use consort_state::imports::{Endpoint, Phase};
+use consort_state::jobs::imports::{Endpoint, Phase};
 use tokio::io::AsyncReadExt;
 
 use super::batch::{Attempt, Batch, Write};

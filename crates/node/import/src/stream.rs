@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::{Bytes, BytesMut};
 use consort_process::clock::monotonic_ms;
 use consort_resp::{Limits, RequestDecoder, encode_request};
-use consort_state::imports::{Endpoint, Phase, STOP_POLL_INTERVAL};
+use consort_state::jobs::imports::{Endpoint, Phase, STOP_POLL_INTERVAL};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::batch::{Attempt, Batch};

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use consort_data::slot::SLOTS;
 use consort_resp::Value;
-use consort_state::imports::source::Sentinel;
-use consort_state::imports::{Endpoint, Slots};
+use consort_state::jobs::imports::source::Sentinel;
+use consort_state::jobs::imports::{Endpoint, Slots};
 
 use super::job::{Interruption, Job};
 use super::link::{Dialer, QUERY_TIMEOUT, SourceLink, field};

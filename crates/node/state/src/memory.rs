@@ -1,6 +1,6 @@
 //! The node's memory as `maxmemory` counts it.
 //!
-//! That is the allocated memory without [that of clients](super::client_memory), with a surcharge in two
+//! That is the allocated memory without [that of clients](crate::clients::memory), with a surcharge in two
 //! cases in which it understates the danger: the logs have grown so long that a restart could not load them,
 //! or the resident set is close to the system's limit.
 

@@ -24,9 +24,9 @@ use consort_types::{NodeId, PartitionId};
 use tokio::sync::Notify;
 
 use crate::Context;
-use crate::acl::Stage;
+use crate::cluster_view::runs::Runs;
 use crate::cluster_view::{ClusterView, NodeView};
-use crate::runs::Runs;
+use crate::users::Stage;
 
 /// The error that stops a node.
 #[derive(Clone, Debug)]
@@ -155,12 +155,13 @@ impl Shared {
         };
         self.record_changes(catalogue);
         self.context.follow_users(catalogue);
-        self.context.keyspace_names.follow(catalogue);
-        self.context.traffic.follow(catalogue.keyspaces.keys());
-        self.context.saves.on_backup(catalogue.last_backup.time_ms, &self.context.stats);
-        self.context.functions.follow(&catalogue.libraries);
+        self.context.cluster.keyspace_names().follow(catalogue);
+        self.context.diagnostics.traffic().follow(catalogue.keyspaces.keys());
+        self.context.jobs.saves().on_backup(catalogue.last_backup.time_ms, &self.context.stats);
+        self.context.scripts.functions().follow(&catalogue.libraries);
         self.context
-            .notification_filter
+            .clients
+            .notification_filter()
             .set_filter(NotificationFilter::parse(&catalogue.notification_filter).unwrap_or_default());
         let placement = Arc::new(catalogue.placement());
         *self.latest_placement.write() = placement.clone();
@@ -174,8 +175,8 @@ impl Shared {
         let (state, startup_epoch) =
             (self.context.cluster.state(), self.startup_epoch.load(Ordering::Acquire));
         if let Some(before) = state.catalogue.as_ref().filter(|before| before.epoch >= startup_epoch) {
-            for event in crate::cluster_events::between(before, catalogue) {
-                self.context.audit.record(&state, event);
+            for event in crate::cluster_view::events::between(before, catalogue) {
+                self.context.diagnostics.audit().record(&state, event);
             }
         }
     }

@@ -47,7 +47,7 @@ pub fn context_without_catalogue(config: Config) -> Context {
 }
 
 /// Loads the catalogue of three nodes, of which n2 and n3 are unreachable.
-pub fn load_catalogue(context: &Context) {
+pub fn load_catalogue(cluster: &ClusterView) {
     let member = |number: u64| Member {
         name: format!("n{number}"),
         client: String::new(),
@@ -62,7 +62,7 @@ pub fn load_catalogue(context: &Context) {
         Settings { replication_factor: 3, replace_after_ms: 0, moves_at_once: 1, move_bytes_per_second: 0 };
     let catalogue = Arc::new(Catalogue::genesis(members, 2, settings));
     let placement = Arc::new(catalogue.placement());
-    context.cluster.set_catalogue(catalogue, placement, Vec::new());
+    cluster.set_catalogue(catalogue, placement, Vec::new());
     let silent = [2, 3].map(|number| (NodeId(number), Duration::from_millis(1234)));
-    context.cluster.set_silent(0, silent.into());
+    cluster.set_silent(0, silent.into());
 }

@@ -8,9 +8,9 @@ use consort_cluster::model::refusal::Refusal;
 use consort_data::Command;
 use consort_process::clock::wall_clock_ms;
 use consort_resp::Value;
-use consort_state::acl;
-use consort_state::acl::{DEFAULT, Denied, LogEntry, User, Users};
-use consort_state::session::Session;
+use consort_state::clients::session::Session;
+use consort_state::users;
+use consort_state::users::{DEFAULT, Denied, LogEntry, User, Users};
 
 use super::subcommand::{Container, row};
 use super::{Action, Call, Context, bulk, error, integer, lossy, map, parse_integer, simple, wrong_arity};
@@ -90,7 +90,7 @@ impl Edit {
                     None if name == DEFAULT => (*users.default_user()).clone(),
                     None => User::with_id(consort_process::random::number()),
                 };
-                for rule in acl::parse_rules(rules).map_err(|invalid| Refusal::generic(invalid.0))? {
+                for rule in users::parse_rules(rules).map_err(|invalid| Refusal::generic(invalid.0))? {
                     let rule = Bytes::from(rule);
                     check_pattern(&rule).map_err(Refusal::generic)?;
                     user.set(&rule).map_err(|reason| {
@@ -173,7 +173,7 @@ pub fn check_permission(
         Denied::Key(key) => ("key", key.clone()),
         Denied::Channel(channel) => ("channel", channel.clone()),
     };
-    context.log_denial(&session.client, reason, log_context, object, user.clone());
+    context.users.log_denial(&session.client, reason, log_context, object, user.clone());
     Err(error(denial_message(&denied, &user)))
 }
 
@@ -204,9 +204,9 @@ fn edit(edit: Edit) -> Action {
 
 fn cat(call: &mut Call<'_>) -> Action {
     match call.arguments {
-        [_, _] => Value::Array(acl::categories().into_iter().map(bulk).collect()).into(),
+        [_, _] => Value::Array(users::categories().into_iter().map(bulk).collect()).into(),
         [_, _, category] => {
-            let names = acl::commands_of(&lossy(category).to_ascii_lowercase());
+            let names = users::commands_of(&lossy(category).to_ascii_lowercase());
             match names.is_empty() {
                 true => error(format!("ERR Unknown category '{}'", lossy(category))).into(),
                 false => Value::Array(names.into_iter().map(bulk).collect()).into(),
@@ -218,7 +218,7 @@ fn cat(call: &mut Call<'_>) -> Action {
 
 fn dry_run(call: &mut Call<'_>) -> Action {
     let (name, command_line) = (&call.arguments[2], &call.arguments[3..]);
-    let Some(user) = call.context.users.find(name).filter(|_| name != acl::INTERNAL_USER) else {
+    let Some(user) = call.context.users.find(name).filter(|_| name != users::INTERNAL_USER) else {
         return error(format!("ERR User '{}' not found", lossy(name))).into();
     };
     let Some(command) = Command::lookup(&command_line[0]) else {
@@ -261,7 +261,7 @@ fn generate(call: &mut Call<'_>) -> Action {
 
 fn get_user(call: &mut Call<'_>) -> Action {
     let name = &call.arguments[2];
-    let Some(user) = call.context.users.find(name).filter(|_| name != acl::INTERNAL_USER) else {
+    let Some(user) = call.context.users.find(name).filter(|_| name != users::INTERNAL_USER) else {
         return Value::Null.into();
     };
     let profile: Vec<String> = user.profile().rules().collect();

@@ -10,7 +10,7 @@ use consort_process::clock::monotonic_ms;
 use consort_resp::Value;
 use consort_session::router::SessionHistory;
 use consort_session::state::{ReplyMode, ResumedAt};
-use consort_state::client_query::{ClientQuery, Filter};
+use consort_state::clients::query::{ClientQuery, Filter};
 
 use super::subcommand::{Container, row};
 use super::{
@@ -379,17 +379,17 @@ fn pause(call: &mut Call<'_>) -> Action {
     if let Err(reason) = call.context.cluster.state().placement.version.require(Version::V2, "CLIENT PAUSE") {
         return error(format!("ERR {reason}")).into();
     }
-    call.context.pause.begin(duration_ms, is_all);
+    call.context.clients.pause().begin(duration_ms, is_all);
     on_all_nodes(call, Request::Pause { duration_ms, is_all })
 }
 
 fn unpause(call: &mut Call<'_>) -> Action {
-    call.context.pause.end();
+    call.context.clients.pause().end();
     on_all_nodes(call, Request::Unpause)
 }
 
 fn on_all_nodes(call: &Call<'_>, request: Request) -> Action {
-    if peer_request::is_enabled(call.context) {
+    if peer_request::is_enabled(&call.context.cluster) {
         Action::Scripts(request, Value::OK)
     } else {
         Value::OK.into()

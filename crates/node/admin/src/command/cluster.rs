@@ -140,7 +140,7 @@ pub(super) fn cluster(call: &mut Call<'_>) -> Action {
 
 fn slots(call: &mut Call<'_>) -> Action {
     call.session.cluster_aware = true;
-    let replies = cached(call.context);
+    let replies = cached(&call.context.cluster);
     // redis-py demotes a primary when one of its slots moves to a listed replica, and then leaves it out of
     // scans. That loses keys unless every node scans the whole cluster.
     match call.session.readonly && call.context.settings.scan_scope() == ScanScope::Cluster {
@@ -151,11 +151,11 @@ fn slots(call: &mut Call<'_>) -> Action {
 
 fn shards(call: &mut Call<'_>) -> Action {
     call.session.cluster_aware = true;
-    cached(call.context).shards.clone().into()
+    cached(&call.context.cluster).shards.clone().into()
 }
 
 fn nodes(call: &mut Call<'_>) -> Action {
-    let nodes = cached(call.context).nodes.clone();
+    let nodes = cached(&call.context.cluster).nodes.clone();
     Value::Verbatim(*b"txt", nodes).into()
 }
 

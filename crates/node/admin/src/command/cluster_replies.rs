@@ -10,31 +10,23 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use consort_resp::Value;
-use consort_state::cluster_view::{ClusterState, NodeView, SlotRange};
-use consort_state::{ClusterReplies, Context};
+use consort_state::cluster_view::{ClusterReplies, ClusterState, ClusterView, NodeView, SlotRange};
 use consort_types::NodeId;
 
 use super::{bulk, integer, map};
 
-pub fn cached(context: &Context) -> Arc<ClusterReplies> {
-    let state = context.cluster.state();
-    let mut latest = context.cluster_replies.lock();
-    match &*latest {
-        Some(rendered) if rendered.version == state.version => rendered.clone(),
-        _ => {
-            let with_all_replicas = state.ranges();
-            let ranges = with_one_role(&with_all_replicas);
-            let rendered = Arc::new(ClusterReplies {
-                version: state.version,
-                slots: slots(&state, &ranges).encoded(),
-                slots_with_all_replicas: slots_with_all_replicas(&state, &with_all_replicas).encoded(),
-                shards: shards(&state, &ranges).encoded(),
-                nodes: Bytes::from(nodes(&state, &ranges)),
-            });
-            *latest = Some(rendered.clone());
-            rendered
+pub fn cached(cluster: &ClusterView) -> Arc<ClusterReplies> {
+    cluster.replies(|state| {
+        let with_all_replicas = state.ranges();
+        let ranges = with_one_role(&with_all_replicas);
+        ClusterReplies {
+            version: state.version,
+            slots: slots(state, &ranges).encoded(),
+            slots_with_all_replicas: slots_with_all_replicas(state, &with_all_replicas).encoded(),
+            shards: shards(state, &ranges).encoded(),
+            nodes: Bytes::from(nodes(state, &ranges)),
         }
-    }
+    })
 }
 
 /// A node id in Redis' format of 40 hexadecimal digits. The last 24 are zero.

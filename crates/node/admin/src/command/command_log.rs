@@ -57,9 +57,9 @@ pub(super) fn commandlog(call: &mut Call<'_>) -> Action {
 fn with_log(call: &Call<'_>, name: &[u8], run: impl FnOnce(&mut SlowLog) -> Value) -> Action {
     let diagnostics = &call.context.diagnostics;
     let log = match &name.to_ascii_lowercase()[..] {
-        b"slow" => &diagnostics.slow_log,
-        b"large-request" => &diagnostics.large_requests,
-        b"large-reply" => &diagnostics.large_replies,
+        b"slow" => diagnostics.slow_log(),
+        b"large-request" => diagnostics.large_requests(),
+        b"large-reply" => diagnostics.large_replies(),
         _ => {
             return error("ERR type should be one of the following: slow, large-request, large-reply").into();
         }

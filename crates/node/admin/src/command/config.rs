@@ -202,7 +202,7 @@ const PARAMETERS: &[Parameter] = &[
             Some(MaxMemory::Bytes(bytes)) => bytes.to_string(),
             Some(share) => share.to_string(),
             // Tools expect a number.
-            None => context.client_memory.budget_bytes().to_string(),
+            None => context.clients.memory().budget_bytes().to_string(),
         },
         setter: Setter::ClientMemory,
     },
@@ -408,9 +408,9 @@ fn get(call: &mut Call<'_>) -> Action {
 
 fn resetstat(call: &mut Call<'_>) -> Action {
     call.context.stats.reset();
-    call.context.load.reset_slot_totals();
-    call.context.client_memory.evicted_clients.set(0);
-    call.context.diagnostics.commands.reset();
+    call.context.diagnostics.load().reset_slot_totals();
+    call.context.clients.memory().evicted_clients.set(0);
+    call.context.diagnostics.commands().reset();
     Value::OK.into()
 }
 

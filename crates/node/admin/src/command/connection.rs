@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
 use consort_resp::{Protocol, Value, known_error};
-use consort_state::acl::{DEFAULT, User};
-use consort_state::sentinel::{listed_replicas, note_role_query, replica_of};
+use consort_state::cluster_view::sentinel::{listed_replicas, note_role_query, replica_of};
+use consort_state::users::{DEFAULT, User};
 
 use super::{
     Action, Call, REDIS_VERSION, bulk, error, integer, parse_integer, simple, syntax_error, wrong_arity,
@@ -96,7 +96,7 @@ fn authenticate(call: &mut Call<'_>, name: &Bytes, password: &[u8]) -> Result<Ar
         return Err(super::NO_CATALOGUE);
     }
     authenticated.ok_or_else(|| {
-        call.context.log_denial(&call.session.client, "auth", "toplevel", name.clone(), name.clone());
+        call.context.users.log_denial(&call.session.client, "auth", "toplevel", name.clone(), name.clone());
         call.session.fail_login();
         call.session.login_delay =
             call.context.on_failed_login("the client port", call.session.client.peer, name);
@@ -179,7 +179,7 @@ pub(super) fn role(call: &mut Call<'_>) -> Action {
         let (host, port) = (bulk(master.host.clone()), integer(master.port));
         return Value::Array(vec![bulk("slave"), host, port, bulk("connected"), integer(offset)]).into();
     }
-    let replicas = listed_replicas(call.context, &state).into_iter().map(|node| {
+    let replicas = listed_replicas(&call.context.config, &state).into_iter().map(|node| {
         let (host, port) = (node.client.host.clone(), node.client.port.to_string());
         Value::Array(vec![bulk(host), bulk(port), bulk(offset.to_string())])
     });

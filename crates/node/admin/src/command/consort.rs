@@ -10,10 +10,10 @@ use consort_cluster::model::placement::{PartitionPlacement, ReadReplica, Split};
 use consort_cluster::model::request::Admin;
 use consort_cluster::recovery;
 use consort_resp::Value;
-use consort_state::cluster_view::{ClusterState, NodeView};
-use consort_state::names::role_name;
-use consort_state::replication_lag::LagReport;
-use consort_state::status;
+use consort_state::cluster_view::names::role_name;
+use consort_state::cluster_view::replication_lag::{self, LagReport};
+use consort_state::cluster_view::{ClusterState, NodeView, copies};
+use consort_state::diagnostics::status;
 use consort_storage::fault::{self as disk, DiskFault};
 use consort_types::{NodeId, PartitionId};
 
@@ -105,7 +105,7 @@ pub(super) fn consort(call: &mut Call<'_>) -> Action {
 }
 
 fn events(call: &mut Call<'_>) -> Action {
-    let row = |event: consort_state::audit::Event| {
+    let row = |event: consort_state::diagnostics::audit::Event| {
         map([
             ("time_ms", integer(event.time_ms)),
             ("kind", bulk(event.kind)),
@@ -114,12 +114,12 @@ fn events(call: &mut Call<'_>) -> Action {
             ("text", bulk(event.text)),
         ])
     };
-    Value::Array(call.context.audit.events().into_iter().map(row).collect()).into()
+    Value::Array(call.context.diagnostics.audit().events().into_iter().map(row).collect()).into()
 }
 
 fn report(call: &mut Call<'_>) -> Action {
     let context = call.context;
-    let charts = context.history.windows(consort_process::clock::monotonic_ms());
+    let charts = context.diagnostics.history().windows(consort_process::clock::monotonic_ms());
     map([
         ("config", bulk(context.config.to_toml(false, false))),
         ("metrics", bulk(crate::metrics::text(context).unwrap_or_default())),
@@ -162,7 +162,8 @@ fn fault(call: &mut Call<'_>) -> Action {
         return disk_fault(call).unwrap_or_else(|error| error).into();
     }
     let state = call.context.cluster.state();
-    let peers = call.context.link_faults.names.lock().clone();
+    let faults = call.context.cluster.link_faults();
+    let peers = faults.names.lock().clone();
     let peer_at = |at: usize| peers.get(&*call.text(at)).map_or_else(|| node(call, at, &state), |id| Ok(*id));
     let others = |from: usize, to: usize| -> Result<Vec<NodeId>, Value> {
         let named: Vec<NodeId> = (from..to).map(peer_at).collect::<Result<_, Value>>()?;
@@ -178,13 +179,13 @@ fn fault(call: &mut Call<'_>) -> Action {
             let last = end - 1;
             let (sends, receives) = (!call.is(last, "in"), !call.is(last, "out"));
             let nodes = others(3, if sends && receives { end } else { last })?;
-            nodes.iter().for_each(|peer| call.context.link_faults.for_peer(*peer).cut(sends, receives));
+            nodes.iter().for_each(|peer| faults.for_peer(*peer).cut(sends, receives));
             Ok(nodes)
         }
         () if call.is(2, "delay") && end > 4 => {
             let delay = fault_delay_ms(call, 3)?;
             let nodes = others(4, end)?;
-            nodes.iter().for_each(|peer| call.context.link_faults.for_peer(*peer).delay(delay as u32));
+            nodes.iter().for_each(|peer| faults.for_peer(*peer).delay(delay as u32));
             Ok(nodes)
         }
         () if call.is(2, "narrow") && end > 3 => {
@@ -192,7 +193,7 @@ fn fault(call: &mut Call<'_>) -> Action {
             let rate =
                 rate.ok_or_else(|| error("ERR the rate must be a number of bytes per second, or 0"))?;
             let nodes = if end == 4 { peers.values().copied().collect() } else { others(4, end)? };
-            nodes.iter().for_each(|peer| call.context.link_faults.for_peer(*peer).narrow(rate));
+            nodes.iter().for_each(|peer| faults.for_peer(*peer).narrow(rate));
             Ok(nodes)
         }
         () if end == 4 && call.is(2, "memory") && call.is(3, "full") => {
@@ -207,9 +208,9 @@ fn fault(call: &mut Call<'_>) -> Action {
             if nodes.is_empty() {
                 disk::set(None);
                 call.context.memory.has_injected_fault.store(false, Ordering::Relaxed);
-                nodes = call.context.link_faults.all().into_iter().map(|(peer, _)| peer).collect();
+                nodes = faults.all().into_iter().map(|(peer, _)| peer).collect();
             }
-            nodes.iter().for_each(|peer| call.context.link_faults.for_peer(*peer).heal());
+            nodes.iter().for_each(|peer| faults.for_peer(*peer).heal());
             Ok(nodes)
         }
         () => Err(super::syntax_error()),
@@ -218,7 +219,7 @@ fn fault(call: &mut Call<'_>) -> Action {
         Err(error) => error.into(),
         Ok(_) if end > 2 => Value::OK.into(),
         Ok(_) => {
-            let row = |peer: NodeId, fault: &consort_state::link_faults::LinkFault| {
+            let row = |peer: NodeId, fault: &consort_state::cluster_view::link_faults::LinkFault| {
                 let name =
                     state.node(peer).map_or_else(|| format!("{:016x}", peer.0), |node| node.name.clone());
                 map([
@@ -229,8 +230,7 @@ fn fault(call: &mut Call<'_>) -> Action {
                     ("bytes_per_second", integer(fault.bytes_per_second())),
                 ])
             };
-            let faults =
-                call.context.link_faults.all().into_iter().filter(|(peer, _)| state.node(*peer).is_some());
+            let faults = faults.all().into_iter().filter(|(peer, _)| state.node(*peer).is_some());
             Value::Array(faults.map(|(peer, fault)| row(peer, &fault)).collect()).into()
         }
     }
@@ -379,7 +379,7 @@ fn status(call: &mut Call<'_>) -> Action {
         ("tolerated_failures", integer(tolerance.now)),
         ("configured_failures", integer(tolerance.configured)),
     ]);
-    let warnings = consort_state::security::warnings(context, context.users.is_open());
+    let warnings = consort_state::users::security::warnings(context, context.users.is_open());
     map([
         ("version", bulk(env!("CARGO_PKG_VERSION"))),
         ("cluster", bulk(context.config.cluster.as_str())),
@@ -392,13 +392,8 @@ fn status(call: &mut Call<'_>) -> Action {
         ("groups", Value::Array(state.groups.values().map(|status| group_entry(status, &state)).collect())),
         ("catalogue_epoch", integer(state.catalogue.as_ref().map_or(0, |catalogue| catalogue.epoch))),
         ("moves", moves_reply(&state).unwrap_or(Value::Array(Vec::new()))),
-        ("moves_known", Value::Boolean(consort_state::copies::catalogue(&state).is_some())),
-        (
-            "keyspaces",
-            Value::Array(
-                consort_state::replication_lag::reports(&state).iter().map(keyspace_entry).collect(),
-            ),
-        ),
+        ("moves_known", Value::Boolean(copies::catalogue(&state).is_some())),
+        ("keyspaces", Value::Array(replication_lag::reports(&state).iter().map(keyspace_entry).collect())),
         ("counters", counters(context, &state, &observed)),
         ("warnings", Value::Array(warnings.into_iter().map(bulk).collect())),
         ("alarms", Value::Array(alarms.into_iter().map(|alarm| bulk(alarm.text)).collect())),
@@ -505,7 +500,7 @@ fn counters(context: &Context, state: &ClusterState, observed: &Observations<'_>
         ("used_memory_bytes", integer(consort_process::allocator::allocated_bytes())),
         ("maxmemory_bytes", integer(context.settings.maxmemory_bytes.get())),
         ("memory_full", Value::Boolean(context.memory.usage().is_full())),
-        ("clients", integer(context.clients.len())),
+        ("clients", integer(context.clients.registry().len())),
         ("commands", integer(stats.commands.get())),
         ("commands_per_second", integer(stats.rates().commands)),
         ("fsyncs", integer(stats.fsyncs.get())),
@@ -513,7 +508,7 @@ fn counters(context: &Context, state: &ClusterState, observed: &Observations<'_>
         ("log_bytes", integer(stats.log_bytes.get())),
         ("disk_full", Value::Boolean(stats.full_logs.get() != 0)),
         ("unfit", Value::Boolean(observed.unfit.contains_key(&state.myself))),
-        ("not_serving", Value::Boolean(context.health.serving(observed).is_err())),
+        ("not_serving", Value::Boolean(context.diagnostics.health().serving(observed).is_err())),
         ("without_quorum", Value::Boolean(state.group_without_quorum().is_some())),
         ("clock_skew_alarm", Value::Boolean(state.clock().alarm)),
         ("clock_skew_ms", integer(state.clock().skew_ms)),

@@ -8,9 +8,10 @@ use consort_cluster::catalogue::{Answer, Catalogue, Explanation, Fault, RegionLa
 use consort_config::Config;
 use consort_process::clock::monotonic_ms;
 use consort_resp::{Value, known_error};
-use consort_state::availability::{current_fault, explain, latency, name};
+use consort_state::Context;
 use consort_state::cluster_view::ClusterState;
-use consort_state::{Context, status};
+use consort_state::diagnostics::availability::{current_fault, explain, latency, name};
+use consort_state::diagnostics::status;
 use consort_types::NodeId;
 
 use super::node::no_catalogue;
@@ -224,7 +225,7 @@ pub(super) fn partitions(call: &mut Call<'_>) -> Action {
             Some(Answer::PossiblyStale) => "possibly stale",
             _ => "unaffected",
         };
-        let availability = call.context.availability.availability(prefix);
+        let availability = call.context.diagnostics.availability().availability(prefix);
         let since = availability.map(|availability| monotonic_ms().saturating_sub(availability.since_ms));
         keyspaces.push(map([
             ("prefix", Value::Bulk(bytes::Bytes::copy_from_slice(prefix))),
@@ -236,7 +237,7 @@ pub(super) fn partitions(call: &mut Call<'_>) -> Action {
             ("why", Value::Array(side.reasons.iter().map(|reason| bulk(reason.clone())).collect())),
         ]));
     }
-    let events = call.context.availability.events().into_iter().map(|event| {
+    let events = call.context.diagnostics.availability().events().into_iter().map(|event| {
         let ago = monotonic_ms().saturating_sub(event.at_ms);
         map([("ago_ms", integer(ago)), ("what", bulk(event.text))])
     });

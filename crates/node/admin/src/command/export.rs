@@ -38,8 +38,8 @@ pub(super) fn psync(call: &mut Call<'_>) -> Action {
     let patterns = user.readable_patterns(command, call.arguments).into_iter();
     let prefix = options.prefix.as_deref().unwrap_or_default();
     let patterns: Vec<_> = patterns.filter_map(|pattern| narrow(pattern, prefix)).collect();
-    let replica_count =
-        call.context.clients.all().iter().filter(|client| client.export_progress().is_some()).count();
+    let clients = call.context.clients.registry().all();
+    let replica_count = clients.iter().filter(|client| client.export_progress().is_some()).count();
     let refusal = if !options.supports_eof {
         "the snapshot length is not known in advance: send REPLCONF capa eof first".into()
     } else if patterns.is_empty() {

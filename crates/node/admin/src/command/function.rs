@@ -6,8 +6,8 @@ use bytes::Bytes;
 use consort_data::glob;
 use consort_data::script::functions::{Function, Library};
 use consort_resp::Value;
-use consort_state::functions::{Edit, RestorePolicy};
-use consort_state::long_scripts::ScriptKind;
+use consort_state::scripts::functions::{Edit, RestorePolicy};
+use consort_state::scripts::long_running::ScriptKind;
 
 use super::subcommand::{Container, row};
 use super::{Action, Call, bulk, error, integer, lossy, map, simple};
@@ -23,7 +23,7 @@ pub(super) const FUNCTION: Container = Container {
             2,
             "DUMP",
             "Return all libraries in a format that RESTORE accepts, in Consort or Redis.",
-            |call| Value::Bulk(call.context.functions.registry().dump()).into(),
+            |call| Value::Bulk(call.context.scripts.functions().registry().dump()).into(),
         ),
         row("flush", -2, "FLUSH [ASYNC|SYNC]", "Delete all libraries on all nodes.", flush),
         row("kill", 2, "KILL", "Kill the function that keeps a node busy.", |call| {
@@ -128,7 +128,7 @@ fn list(call: &mut Call<'_>) -> Action {
             return error(format!("ERR Unknown argument {}", lossy(word))).into();
         }
     }
-    let registry = call.context.functions.registry();
+    let registry = call.context.scripts.functions().registry();
     let is_match = |library: &Library| {
         let name = library.name.to_ascii_lowercase();
         pattern.as_ref().is_none_or(|pattern: &glob::Pattern| pattern.matches(name.as_bytes()))
@@ -159,12 +159,12 @@ fn describe_library(library: &Arc<Library>, text: Option<&Bytes>) -> Value {
 }
 
 fn stats(call: &mut Call<'_>) -> Action {
-    let registry = call.context.functions.registry();
+    let registry = call.context.scripts.functions().registry();
     let lua = map([
         ("libraries_count", integer(registry.libraries().count())),
         ("functions_count", integer(registry.function_count())),
     ]);
-    let running = call.context.long_scripts.function().map_or(Value::Null, |(command, elapsed)| {
+    let running = call.context.scripts.long_running().function().map_or(Value::Null, |(command, elapsed)| {
         map([
             ("name", Value::Bulk(command[1].clone())),
             ("command", Value::Array(command.into_iter().map(Value::Bulk).collect())),

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use consort_data::slot::SLOTS;
 use consort_process::clock::{monotonic_ms, wall_clock_ms};
 use consort_resp::Value;
-use consort_state::load::hot_keys::{HotKeys, Metric};
-use consort_state::load::{MAX_RANKED, top};
+use consort_state::diagnostics::load::hot_keys::{HotKeys, Metric};
+use consort_state::diagnostics::load::{MAX_RANKED, top};
 
 use super::load::{in_range, reader, slot};
 use super::process::process;
@@ -49,7 +49,7 @@ fn process_seconds() -> [f64; 2] {
 
 fn start(call: &Call<'_>) -> Result<Value, Value> {
     let new = parse(call);
-    call.context.load.with_hot_keys(|session| {
+    call.context.diagnostics.load().with_hot_keys(|session| {
         if session.as_ref().is_some_and(is_active) {
             return Err(error("ERR hotkey tracking session already in progress"));
         }
@@ -110,7 +110,7 @@ fn take_slots(count: &[u8], rest: &mut &[Bytes]) -> Result<BTreeSet<u16>, Value>
 }
 
 fn stop(call: &mut Call<'_>) -> Action {
-    call.context.load.with_hot_keys(|session| match session {
+    call.context.diagnostics.load().with_hot_keys(|session| match session {
         Some(session) if is_active(session) => {
             session.ends_ms = monotonic_ms();
             Value::OK.into()
@@ -120,7 +120,7 @@ fn stop(call: &mut Call<'_>) -> Action {
 }
 
 fn reset(call: &mut Call<'_>) -> Action {
-    call.context.load.with_hot_keys(|session| {
+    call.context.diagnostics.load().with_hot_keys(|session| {
         if session.as_ref().is_some_and(is_active) {
             return error("ERR hotkey tracking session in progress, stop tracking first").into();
         }
@@ -130,7 +130,9 @@ fn reset(call: &mut Call<'_>) -> Action {
 }
 
 fn get(call: &mut Call<'_>) -> Action {
-    let Some(session) = call.context.load.with_hot_keys(|it| it.clone()) else { return Value::Null.into() };
+    let Some(session) = call.context.diagnostics.load().with_hot_keys(|it| it.clone()) else {
+        return Value::Null.into();
+    };
     let (state, reader) = (call.context.cluster.state(), reader(call));
     let keys = |metric: &Metric, unit: u64| {
         let shown =

@@ -7,7 +7,7 @@ use bytes::{Bytes, BytesMut};
 use consort_cluster::Version;
 use consort_data::Command;
 use consort_resp::{Limits, Value, ValueDecoder};
-use consort_state::clients::Clients;
+use consort_state::clients::ClientRegistry;
 
 use super::{Action, COMMANDS, Call, Context};
 
@@ -20,7 +20,7 @@ pub fn run(context: &Context, command: &Command, arguments: &[Bytes]) -> Option<
     let (_, run) = COMMANDS.iter().find(|(name, _)| *name == command.name)?;
     // As in Redis, the script is a client of its own, which is not listed.
     let nowhere = SocketAddr::from(([0; 4], 0));
-    let mut session = Arc::<Clients>::default().register(nowhere, nowhere, &context.users);
+    let mut session = Arc::<ClientRegistry>::default().register(nowhere, nowhere, &context.users);
     match run(&mut Call { arguments, session: &mut session, context }) {
         Action::Reply(Value::Encoded(both)) => {
             ValueDecoder::new(Limits::default()).decode(&mut BytesMut::from(&both[1][..])).ok()?

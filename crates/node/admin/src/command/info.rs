@@ -14,10 +14,9 @@ use consort_process::{allocator, system_memory};
 use consort_resp::Value;
 use consort_session::pubsub::ChannelKind;
 use consort_state::clients::ExportProgress;
-use consort_state::cluster_view::ClusterState;
+use consort_state::cluster_view::replication_lag::LagReport;
+use consort_state::cluster_view::{ClusterState, sentinel};
 use consort_state::diagnostics::CommandTotals;
-use consort_state::replication_lag::LagReport;
-use consort_state::sentinel;
 use consort_types::PartitionId;
 
 use super::cluster_replies::hex_id;
@@ -137,7 +136,7 @@ fn server(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("arch_bits", usize::BITS);
     lines.add("process_id", std::process::id());
     lines.add("process_supervised", "no");
-    let run_id = match state.nodes.first().filter(|_| sentinel::is_one_server(context)) {
+    let run_id = match state.nodes.first().filter(|_| sentinel::is_one_server(&context.config)) {
         // Earlier versions cannot exchange their ids.
         Some(first)
             if state.nodes.len() > 1
@@ -145,7 +144,7 @@ fn server(lines: &mut Lines, context: &Context, state: &ClusterState) {
         {
             hex_id(first.id)
         }
-        Some(_) => format!("{:040x}", context.run_id.get()),
+        Some(_) => format!("{:040x}", context.scripts.run_id().get()),
         None => format!("{:016x}{:024x}", context.incarnation, state.myself.0),
     };
     lines.add("run_id", run_id);
@@ -174,7 +173,7 @@ fn tls(lines: &mut Lines, context: &Context, _: &ClusterState) {
     lines.add("tls_ca_certificates", own.authorities.count());
     lines.add("tls_ca_expiry_time", own.authorities.expiry);
     lines.add("tls_client_certificates", tls.client_certificates());
-    let clients = context.clients.all();
+    let clients = context.clients.registry().all();
     lines.add(
         "tls_plain_clients",
         clients.iter().filter(|client| client.is_plain.load(Ordering::Relaxed)).count(),
@@ -187,7 +186,7 @@ fn tls(lines: &mut Lines, context: &Context, _: &ClusterState) {
 }
 
 fn clients(lines: &mut Lines, context: &Context, state: &ClusterState) {
-    let all = context.clients.all();
+    let all = context.clients.registry().all();
     let max_over_clients = |bytes: &dyn Fn(&consort_state::clients::Client) -> usize| {
         all.iter().map(|client| bytes(client)).max().unwrap_or(0)
     };
@@ -196,7 +195,7 @@ fn clients(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("maxclients", context.settings.max_clients.get());
     lines.add("client_recent_max_input_buffer", max_over_clients(&|client| client.buffered_bytes().0));
     lines.add("client_recent_max_output_buffer", max_over_clients(&|client| client.buffered_bytes().1));
-    lines.add("blocked_clients", context.clients.blocked());
+    lines.add("blocked_clients", context.clients.registry().blocked());
     lines.add("tracking_clients", all.iter().filter(|client| client.is_tracking()).count());
     lines.add("clients_in_timeout_table", 0);
     for (name, on_deletion) in [("total_blocking_keys", false), ("total_blocking_keys_on_nokey", true)] {
@@ -215,7 +214,7 @@ fn memory(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add_bytes("used_memory_peak", context.memory.peak_bytes());
     lines.add("used_memory_overhead", used.saturating_sub(dataset));
     lines.add("used_memory_dataset", dataset);
-    let (scripts, script_bytes) = context.scripts.size();
+    let (scripts, script_bytes) = context.scripts.cache().size();
     lines.add("number_of_cached_scripts", scripts);
     lines.add_bytes("used_memory_scripts", script_bytes as u64);
     lines.add_bytes("total_system_memory", system_memory::total_bytes());
@@ -227,21 +226,21 @@ fn memory(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines
         .add("mem_fragmentation_ratio", format!("{:.2}", process.resident_bytes as f64 / used.max(1) as f64));
     lines.add("mem_fragmentation_bytes", process.resident_bytes as i64 - used as i64);
-    lines.add("active_defrag_running", context.defrag.effort_percent.get());
+    lines.add("active_defrag_running", context.jobs.defrag().effort_percent.get());
     // Deleted values are freed at once.
     lines.add("lazyfree_pending_objects", 0);
     lines.add("lazyfreed_objects", 0);
     lines.add("mem_not_counted_for_evict", allocator::client_bytes());
     lines.add(
         "mem_clients_normal",
-        context.clients.all().iter().map(|client| client.held_bytes()).sum::<usize>(),
+        context.clients.registry().all().iter().map(|client| client.held_bytes()).sum::<usize>(),
     );
     lines.add("mem_allocator", "mimalloc");
 }
 
 /// Reported as Redis' append-only file with `appendfsync always`, because acknowledged writes are on disk.
 fn persistence(lines: &mut Lines, context: &Context, state: &ClusterState) {
-    let (last, save) = (context.saves.last(state), context.saves.local());
+    let (last, save) = (context.jobs.saves().last(state), context.jobs.saves().local());
     let seconds = |duration: Option<std::time::Duration>| duration.map_or(-1, |time| time.as_secs() as i64);
     let full = context.stats.full_logs.get() != 0;
     lines.add("loading", 0);
@@ -253,7 +252,7 @@ fn persistence(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("rdb_last_bgsave_time_sec", seconds(save.last_duration));
     lines.add("rdb_current_bgsave_time_sec", seconds(save.running_since.map(|since| since.elapsed())));
     lines.add("aof_enabled", 1);
-    let rewrite = context.rewrite.status();
+    let rewrite = context.jobs.rewrite().status();
     let seconds = |time: Option<std::time::Duration>| time.map_or(-1, |time| time.as_secs() as i64);
     lines.add("aof_rewrite_in_progress", u8::from(rewrite.started.is_some()));
     lines.add("aof_rewrite_scheduled", 0);
@@ -281,17 +280,17 @@ fn stats(lines: &mut Lines, context: &Context, _: &ClusterState) {
     lines.add("expired_keys", stats.expired_keys.get());
     lines.add("expired_subkeys", stats.expired_subkeys.get());
     lines.add("evicted_keys", stats.evicted_keys.get());
-    lines.add("evicted_clients", context.client_memory.evicted_clients.get());
+    lines.add("evicted_clients", context.clients.memory().evicted_clients.get());
     lines.add("active_defrag_hits", stats.defrag_hits.get());
     lines.add("active_defrag_misses", stats.defrag_misses.get());
     lines.add("keyspace_hits", stats.keyspace_hits.get());
     lines.add("keyspace_misses", stats.keyspace_misses.get());
-    lines.add("pubsub_channels", context.channels.names(ChannelKind::Channels).len());
-    lines.add("pubsub_patterns", context.channels.names(ChannelKind::Patterns).len());
+    lines.add("pubsub_channels", context.clients.channels().names(ChannelKind::Channels).len());
+    lines.add("pubsub_patterns", context.clients.channels().names(ChannelKind::Patterns).len());
     lines.add("oom_refusals", stats.errors().get("OOM").copied().unwrap_or(0));
     lines.add("latest_fork_usec", 0);
     lines.add("migrate_cached_sockets", 0);
-    let [keys, items, prefixes] = context.tracking.totals();
+    let [keys, items, prefixes] = context.clients.tracking().totals();
     lines.add("tracking_total_keys", keys);
     lines.add("tracking_total_items", items);
     lines.add("tracking_total_prefixes", prefixes);
@@ -300,7 +299,7 @@ fn stats(lines: &mut Lines, context: &Context, _: &ClusterState) {
 /// Every node accepts writes, so by default it reports itself as a master with the other nodes as replicas.
 fn replication(lines: &mut Lines, context: &Context, state: &ClusterState) {
     let offset: u64 = state.statuses().map(|status| status.applied).sum();
-    let mut peers = sentinel::listed_replicas(context, state);
+    let mut peers = sentinel::listed_replicas(&context.config, state);
     let master = sentinel::replica_of(context, state);
     lines.add("role", if master.is_some() { "slave" } else { "master" });
     if let Some(master) = master {
@@ -327,7 +326,7 @@ fn replication(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("master_repl_offset", offset);
     lines.add("second_repl_offset", -1);
     lines.add("repl_backlog_active", 0);
-    let clients = context.clients.all();
+    let clients = context.clients.registry().all();
     let exports: Vec<_> =
         clients.iter().filter_map(|client| Some((client.peer.ip(), client.export_progress()?))).collect();
     lines.add("exports_begun", context.stats.full_syncs.get());
@@ -356,7 +355,7 @@ fn cpu(lines: &mut Lines, _: &Context, _: &ClusterState) {
 
 fn commandstats(lines: &mut Lines, context: &Context, _: &ClusterState) {
     for (name, CommandTotals { calls, micros, rejected, failed, .. }) in
-        context.diagnostics.commands.total().used()
+        context.diagnostics.commands().total().used()
     {
         let mean = *micros as f64 / (*calls).max(1) as f64;
         let row = format!(
@@ -367,7 +366,7 @@ fn commandstats(lines: &mut Lines, context: &Context, _: &ClusterState) {
 }
 
 fn latencystats(lines: &mut Lines, context: &Context, _: &ClusterState) {
-    for (name, CommandTotals { durations, .. }) in context.diagnostics.commands.total().used() {
+    for (name, CommandTotals { durations, .. }) in context.diagnostics.commands().total().used() {
         if durations.count() > 0 {
             let [p50, p99, p999] =
                 [0.5, 0.99, 0.999].map(|share| durations.quantile(share).as_secs_f64() * 1e6);
@@ -406,7 +405,7 @@ fn consort(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("node_name", &config.node);
     lines.add("node_id", format!("{:016x}", state.myself.0));
     let member = state.catalogue.as_ref().and_then(|catalogue| catalogue.members.get(&state.myself));
-    lines.add("member_tag", member.map(consort_state::names::member_tag).unwrap_or_default());
+    lines.add("member_tag", member.map(consort_state::cluster_view::names::member_tag).unwrap_or_default());
     lines.add("partitions", state.placement.partitions.len());
     lines.add("partitions_held", state.statuses().count());
     lines.add("partitions_led", state.led_partitions().count());
@@ -433,7 +432,7 @@ fn consort(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("scrubbed_bytes", stats.scrubbed_bytes.get());
     lines.add("damaged_files", stats.damaged_files.get());
     lines.add("repaired_files", stats.repaired_files.get());
-    let last_backup = context.saves.last(state);
+    let last_backup = context.jobs.saves().last(state);
     lines.add("backup_last_time_seconds", last_backup.time_ms / 1000);
     lines.add("backup_last_failed", u8::from(last_backup.has_failed));
     lines.add("cluster_version", state.placement.version);
@@ -471,8 +470,10 @@ fn consort(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add("hints", hints().map(|status| status.hints).sum::<u64>());
     lines.add("hints_bytes", hints().map(|status| status.bytes).sum::<u64>());
     let availability = super::explain::availability_counts(context, state);
-    let (observed, moves) =
-        (consort_state::status::observe(context, state), consort_state::status::moves(state));
+    let (observed, moves) = (
+        consort_state::diagnostics::status::observe(context, state),
+        consort_state::diagnostics::status::moves(state),
+    );
     lines.add("alarms", observed.alarms(&moves).len());
     lines.add("tolerated_failures", observed.tolerance(&moves).now);
     lines.add("unreachable_nodes", state.unreachable().count());
@@ -488,7 +489,7 @@ fn consort(lines: &mut Lines, context: &Context, state: &ClusterState) {
     for number in 0..state.placement.partitions.len() {
         partition(lines, state, PartitionId(number as u32));
     }
-    for report in consort_state::replication_lag::reports(state) {
+    for report in consort_state::cluster_view::replication_lag::reports(state) {
         primary_replica_row(lines, &report);
     }
     for status in state.groups.values() {
@@ -584,7 +585,7 @@ fn partition(lines: &mut Lines, state: &ClusterState, partition: PartitionId) {
     let row = format!(
         "role={},leader={},term={},commit={},applied={},last={},log_start={},keys={},bytes={},tokens={},\
          mismatches={},quiet={}",
-        consort_state::names::role_name(status.role),
+        consort_state::cluster_view::names::role_name(status.role),
         leader.as_deref().unwrap_or("none"),
         status.term,
         status.commit,

@@ -43,7 +43,7 @@ pub(super) fn latency(call: &mut Call<'_>) -> Action {
 }
 
 fn named_event(call: &Call<'_>) -> Option<LatencyHistory> {
-    call.context.diagnostics.events.lock().0.get(&*call.text(2)).cloned()
+    call.context.diagnostics.events().lock().0.get(&*call.text(2)).cloned()
 }
 
 fn latest(call: &mut Call<'_>) -> Action {
@@ -51,7 +51,7 @@ fn latest(call: &mut Call<'_>) -> Action {
         let (second, ms) = *history.samples.back()?;
         Some(Value::Array(vec![bulk(*name), integer(second), integer(ms), integer(history.max_ms)]))
     };
-    Value::Array(call.context.diagnostics.events.lock().0.iter().filter_map(row).collect()).into()
+    Value::Array(call.context.diagnostics.events().lock().0.iter().filter_map(row).collect()).into()
 }
 
 fn history(call: &mut Call<'_>) -> Action {
@@ -61,7 +61,7 @@ fn history(call: &mut Call<'_>) -> Action {
 }
 
 fn reset(call: &mut Call<'_>) -> Action {
-    let (names, events) = (&call.arguments[2..], &mut call.context.diagnostics.events.lock().0);
+    let (names, events) = (&call.arguments[2..], &mut call.context.diagnostics.events().lock().0);
     let before = events.len();
     events.retain(|event, _| !names.is_empty() && !names.iter().any(|name| name == event));
     integer(before - events.len()).into()
@@ -85,7 +85,7 @@ fn graph(call: &mut Call<'_>) -> Action {
 
 fn doctor(call: &mut Call<'_>) -> Action {
     let (threshold, events) =
-        (call.context.settings.latency_threshold_ms.get(), &call.context.diagnostics.events.lock().0);
+        (call.context.settings.latency_threshold_ms.get(), &call.context.diagnostics.events().lock().0);
     let mut out = String::new();
     for (name, history) in events {
         let (count, total) =
@@ -118,7 +118,7 @@ fn histogram(call: &mut Call<'_>) -> Action {
             |name: &Bytes| [command, container].iter().any(|own| name.eq_ignore_ascii_case(own.as_bytes()));
         names.is_empty() || names.iter().any(matches)
     };
-    let commands = call.context.diagnostics.commands.total();
+    let commands = call.context.diagnostics.commands().total();
     let timed = commands.used().filter(|(name, totals)| totals.durations.count() > 0 && is_requested(name));
     Value::Map(timed.map(|(name, totals)| (bulk(name), distribution(&totals.durations))).collect()).into()
 }

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use consort_data::Command;
 use consort_data::slot::SLOTS;
 use consort_resp::Value;
-use consort_state::load::{MAX_RANKED, Reader, top};
+use consort_state::diagnostics::load::{MAX_RANKED, Reader, top};
 
 use super::cluster_replies::primary_of;
 use super::{Action, Call, error, syntax_error};

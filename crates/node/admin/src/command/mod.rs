@@ -49,9 +49,10 @@ use consort_data::Command;
 use consort_process::aliases::map;
 use consort_resp::{Value, known_error};
 use consort_session::errors::lossy;
-use consort_state::client_query::ClientQuery;
-use consort_state::session::Session;
-use consort_state::{Context, functions};
+use consort_state::Context;
+use consort_state::clients::query::ClientQuery;
+use consort_state::clients::session::Session;
+use consort_state::scripts::functions;
 use consort_types::{NodeId, PartitionId};
 pub use keyspace::{compare_keyspace, describe_feed};
 
@@ -122,9 +123,9 @@ pub enum Action {
         prefix: Bytes,
         node: NodeId,
     },
-    Import(Arc<consort_state::imports::Import>),
+    Import(Arc<consort_state::jobs::imports::Import>),
     /// Replies once the import's stop request is on disk.
-    StopImport(Arc<consort_state::imports::Import>),
+    StopImport(Arc<consort_state::jobs::imports::Import>),
     /// `PSYNC`: stop taking commands and stream keys and their changes to the client.
     Export(crate::operation::RedisReplica),
     /// `CLUSTER COUNTKEYSINSLOT` and `GETKEYSINSLOT`, served from the local replica. Without one, the reply
@@ -199,7 +200,7 @@ impl Call<'_> {
         if context.config.is_standalone && can_ask_peers {
             return Action::QueryClients(query);
         }
-        let answer = query.answer(context, Some(caller.id));
+        let answer = query.answer(&context.clients, Some(caller.id));
         if query.kills(caller) { Action::Close(query.reply(answer)) } else { query.reply(answer).into() }
     }
 

@@ -9,9 +9,9 @@ use consort_config::MAX_WEIGHT;
 use consort_config::units::Accepts;
 use consort_process::aliases::NODE_SETTINGS;
 use consort_resp::Value;
-use consort_state::cluster_view::ClusterState;
-use consort_state::names::state_name;
-use consort_state::{copies, status};
+use consort_state::cluster_view::names::state_name;
+use consort_state::cluster_view::{ClusterState, copies};
+use consort_state::diagnostics::status;
 use consort_types::{NodeId, PartitionId};
 
 use super::subcommand::{Container, Subcommand};
@@ -372,7 +372,8 @@ fn can_stop(call: &mut Call<'_>) -> Action {
         let observed = status::observe(call.context, &state);
         let mut objections = observed.objections_to_stopping(node, &status::moves(&state));
         // A disk that has just begun to hang makes its node unfit only seconds later.
-        if node != observed.me && observed.is_working(node) && call.context.health.probe_disk() {
+        if node != observed.me && observed.is_working(node) && call.context.diagnostics.health().probe_disk()
+        {
             objections.push(format!("node {} is waiting for its disk", observed.own_name));
         }
         map([

@@ -1,7 +1,7 @@
 //! `PUBSUB`: introspection of the subscriptions.
 
 use consort_data::glob::Pattern;
-use consort_state::client_query::ClientQuery;
+use consort_state::clients::query::ClientQuery;
 
 use super::subcommand::{Container, row};
 use super::{Action, Call, wrong_arity};

@@ -35,7 +35,7 @@ fn start(call: &Call<'_>, in_background: bool) -> Action {
 }
 
 pub(super) fn lastsave(call: &mut Call<'_>) -> Action {
-    integer(call.context.saves.last(&call.context.cluster.state()).time_ms / 1000).into()
+    integer(call.context.jobs.saves().last(&call.context.cluster.state()).time_ms / 1000).into()
 }
 
 /// `BACKUP REPORT time-ms|FAILED`: only the tool knows whether a backup has reached its store.

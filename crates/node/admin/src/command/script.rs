@@ -1,8 +1,8 @@
 //! `SCRIPT`: the script cache, which the nodes share.
 
 use consort_resp::Value;
-use consort_state::long_scripts::{KillError, NOT_BUSY, ScriptKind};
 use consort_state::scripts::Origin;
+use consort_state::scripts::long_running::{KillError, NOT_BUSY, ScriptKind};
 
 use super::subcommand::{Container, row};
 use super::{Action, Call, bulk, error, syntax_error};
@@ -32,7 +32,7 @@ pub(super) fn script(call: &mut Call<'_>) -> Action {
 }
 
 fn exists(call: &mut Call<'_>) -> Action {
-    let is_known = |name| Value::Integer(call.context.scripts.contains(name).into());
+    let is_known = |name| Value::Integer(call.context.scripts.cache().contains(name).into());
     Value::Array(call.arguments[2..].iter().map(|name| is_known(name)).collect()).into()
 }
 
@@ -41,7 +41,7 @@ fn flush(call: &mut Call<'_>) -> Action {
     if call.arguments.len() > 3 || call.arguments.len() == 3 && !is_mode {
         return syntax_error().into();
     }
-    call.context.scripts.flush();
+    call.context.scripts.cache().flush();
     broadcast(call, Request::Flush, Value::OK)
 }
 
@@ -50,13 +50,13 @@ fn load(call: &mut Call<'_>) -> Action {
     if let Err(error) = consort_data::script::check(text) {
         return error.into();
     }
-    let digest = call.context.scripts.insert(text, Origin::Load);
+    let digest = call.context.scripts.cache().insert(text, Origin::Load);
     broadcast(call, Request::Load(text.to_vec()), bulk(digest))
 }
 
 /// The other nodes are asked only if this one runs no script that is too long.
 pub(super) fn kill(call: &Call<'_>, kind: ScriptKind) -> Action {
-    let scripts = &call.context.long_scripts;
+    let scripts = call.context.scripts.long_running();
     match scripts.kill(kind, call.context.settings.busy_reply_threshold_ms.get()) {
         Ok(()) => Value::OK.into(),
         Err(KillError::NotBusy) if scripts.longest(kind).is_some() => {
@@ -68,5 +68,9 @@ pub(super) fn kill(call: &Call<'_>, kind: ScriptKind) -> Action {
 }
 
 fn broadcast(call: &Call<'_>, update: Request, reply: Value) -> Action {
-    if peer_request::is_enabled(call.context) { Action::Scripts(update, reply) } else { reply.into() }
+    if peer_request::is_enabled(&call.context.cluster) {
+        Action::Scripts(update, reply)
+    } else {
+        reply.into()
+    }
 }

@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 
 use consort_config::Address;
 use consort_resp::Value;
-use consort_state::cluster_view::{ClusterState, NodeView};
-use consort_state::sentinel;
+use consort_state::cluster_view::{ClusterState, NodeView, sentinel};
 use consort_types::NodeId;
 
 use super::cluster_replies::hex_id;
@@ -102,8 +101,8 @@ impl<'a> Service<'a> {
     fn new(call: &Call<'a>, state: &'a ClusterState) -> Option<Service<'a>> {
         let (config, is_known) = (&call.context.config, call.context.users.is_known());
         let name = config.sentinel.name.as_deref()?;
-        let master = call.context.announcer.observe(name, state).filter(|_| is_known);
-        let beyond_cut = || call.context.announcer.beyond_cut(state).filter(|_| is_known);
+        let master = call.context.cluster.announcer().observe(name, state).filter(|_| is_known);
+        let beyond_cut = || call.context.cluster.announcer().beyond_cut(state).filter(|_| is_known);
         let is_sentinel_port = call.session.client.local.port() != config.listen_client.port;
         Some(Service {
             name,

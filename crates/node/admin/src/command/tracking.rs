@@ -20,7 +20,7 @@ pub(super) fn tracking(call: &mut Call<'_>) -> Action {
                 return error.into();
             }
             call.session.state.tracking = None;
-            call.context.tracking.end(call.session.client.id);
+            call.context.clients.tracking().end(call.session.client.id);
             Value::OK.into()
         }
         _ => syntax_error().into(),
@@ -56,7 +56,8 @@ impl Options {
                         return Err(error("ERR A client can only redirect to a single other client"));
                     }
                     let id = parse_integer(id).ok_or_else(not_an_integer)?;
-                    let other = u64::try_from(id).ok().and_then(|id| call.context.clients.find(id));
+                    let other =
+                        u64::try_from(id).ok().and_then(|id| call.context.clients.registry().find(id));
                     options.redirect = Some(
                         other
                             .map(|other| other.id)
@@ -145,7 +146,7 @@ fn enable(call: &mut Call<'_>) -> Result<Value, Value> {
     let (redirect, no_loop) = (options.redirect, options.no_loop);
     let mode = options.mode(call.session.state.tracking.as_ref().map(|state| &state.mode))?;
     let state = TrackingState::new(mode, redirect, no_loop);
-    call.context.tracking.begin(&call.session.client, &state);
+    call.context.clients.tracking().begin(&call.session.client, &state);
     call.session.state.tracking = Some(state);
     Ok(Value::OK)
 }
@@ -199,7 +200,7 @@ pub(super) fn trackinginfo(call: &mut Call<'_>) -> Action {
             "caching-no"
         }));
         flags.extend(state.no_loop.then_some("noloop"));
-        let is_gone = |id: u64| call.context.clients.find(id).is_none();
+        let is_gone = |id: u64| call.context.clients.registry().find(id).is_none();
         flags.extend(state.redirect.is_some_and(is_gone).then_some("broken_redirect"));
     }
     map([

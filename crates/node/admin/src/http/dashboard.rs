@@ -7,12 +7,12 @@ use consort_cluster::health::{AlarmKind, Observations, headlines};
 use consort_config::Config;
 use consort_data::Command;
 use consort_process::clock::wall_clock_ms;
-use consort_state::availability::{current_fault, explain, latency};
-use consort_state::cluster_view::ClusterState;
-use consort_state::diagnostics::SlowEntry;
-use consort_state::health::Summary;
-use consort_state::lag_history::ReplicaLag;
-use consort_state::{Context, names, status};
+use consort_state::Context;
+use consort_state::cluster_view::{ClusterState, names};
+use consort_state::diagnostics::availability::{current_fault, explain, latency};
+use consort_state::diagnostics::health::Summary;
+use consort_state::diagnostics::lag_history::ReplicaLag;
+use consort_state::diagnostics::{Diagnostics, SlowEntry, status};
 use consort_types::histogram::Histogram;
 use serde_json::{Value, json};
 
@@ -35,14 +35,14 @@ pub fn state(context: &Context) -> Value {
         return json!({ "node": context.config.node, "cluster": context.config.cluster, "ready": false, "control": control });
     };
     let (observed, moves) = (status::observe(context, &state), status::moves(&state));
-    let mut summaries = context.health.summaries.lock().clone();
+    let mut summaries = context.diagnostics.health().summaries.lock().clone();
     summaries.retain(|node, _| !observed.unreachable.contains(node));
     let own = observed.alarms(&moves).into_iter().map(|alarm| (alarm.kind.name(), alarm.text));
     summaries.insert(state.myself, Summary { alarms: own.collect(), ..status::resources(context, &state) });
     let mut members: Vec<_> = catalogue.members.iter().collect();
     members.sort_by_key(|(_, member)| &member.name);
     let mut lags = BTreeMap::<_, ReplicaLag>::new();
-    for ((_, node), lag) in context.lag.current() {
+    for ((_, node), lag) in context.diagnostics.lag().current() {
         let total = lags.entry(node).or_default();
         (total.entries, total.age) = (total.entries + lag.entries, total.age.max(lag.age));
     }
@@ -96,7 +96,7 @@ pub fn state(context: &Context) -> Value {
             keyspace_json(&context.config, &state, catalogue, (&fault, &observed), prefix, keyspace)
         })
         .collect();
-    let events: Vec<Value> = (context.audit.events().into_iter().rev())
+    let events: Vec<Value> = (context.diagnostics.audit().events().into_iter().rev())
         .filter(|event| EVENT_KINDS.contains(&event.kind))
         .take(EVENTS)
         .map(|event| json!({ "at_ms": event.time_ms, "kind": event.kind, "what": event.text }))
@@ -107,7 +107,7 @@ pub fn state(context: &Context) -> Value {
         Vec::from_iter(summary.broken_links.iter().map(|peer| [name(node), name(peer)]))
     };
     let broken_links: Vec<_> = summaries.iter().flat_map(of_node).collect();
-    let (tolerance, backup) = (observed.tolerance(&moves), context.saves.last(&state));
+    let (tolerance, backup) = (observed.tolerance(&moves), context.jobs.saves().last(&state));
     json!({
         "node": context.config.node, "cluster": context.config.cluster, "ready": true, "control": control,
         "alarms": alarms.iter().map(|(_, text)| text).collect::<Vec<_>>(),
@@ -118,12 +118,12 @@ pub fn state(context: &Context) -> Value {
         },
         "cluster_version": catalogue.version.0, "feeds": feeds(&state, catalogue),
         "backup": { "age_ms": (backup.time_ms > 0).then(|| wall_clock_ms().saturating_sub(backup.time_ms)), "has_failed": backup.has_failed },
-        "slow_log": slow_log(context), "broken_links": broken_links,
+        "slow_log": slow_log(&context.diagnostics), "broken_links": broken_links,
         "epoch": catalogue.epoch, "fault": fault_text,
         "times": { "read": latency_summary(&stats.recent_latencies(false)), "write": latency_summary(&stats.recent_latencies(true)) },
         "rates": { "commands": rates.commands, "in": rates.bytes_in, "out": rates.bytes_out },
         "counters": {
-            "clients": context.clients.len(), "commands": stats.commands.get(),
+            "clients": context.clients.registry().len(), "commands": stats.commands.get(),
             "refused": stats.replies_refused.get(), "unknown": stats.replies_unknown.get(),
             "lost_writes": stats.lost_writes.get(), "leader_changes": stats.leader_changes.get(), "hints": hints,
         },
@@ -132,8 +132,8 @@ pub fn state(context: &Context) -> Value {
 }
 
 /// `null` until the first sample is ready.
-pub fn prefixes(context: &Context) -> Value {
-    context.largest_prefixes.request().map_or(Value::Null, |rows| json!(rows))
+pub fn prefixes(diagnostics: &Diagnostics) -> Value {
+    diagnostics.largest_prefixes().request().map_or(Value::Null, |rows| json!(rows))
 }
 
 /// The figures are `null` if the stream cannot be reached.
@@ -169,7 +169,7 @@ fn resources_json(summary: &Summary) -> Value {
 }
 
 /// Without keys and values, since the admin port knows no key permissions.
-fn slow_log(context: &Context) -> Vec<Value> {
+fn slow_log(diagnostics: &Diagnostics) -> Vec<Value> {
     let row = |entry: SlowEntry| {
         let command = entry.arguments.first().and_then(|name| Command::lookup(name));
         json!({
@@ -178,7 +178,7 @@ fn slow_log(context: &Context) -> Vec<Value> {
             "client": entry.address.to_string(),
         })
     };
-    context.diagnostics.slow_log.lock().entries().take(SLOW_ENTRIES).map(row).collect()
+    diagnostics.slow_log().lock().entries().take(SLOW_ENTRIES).map(row).collect()
 }
 
 fn latency_summary(histogram: &Histogram) -> Value {

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use consort_state::{Context, copies, status};
+use consort_state::Context;
+use consort_state::cluster_view::copies;
+use consort_state::diagnostics::status;
 
 /// How long a node that has just started is not ready because it lacks a link.
 const LINK_GRACE_PERIOD: Duration = Duration::from_secs(5);
@@ -18,7 +20,7 @@ fn respond(result: Result<(), impl ToString>, success: &'static str) -> Response
 
 /// Fails if the node should be restarted.
 pub fn live(context: &Context) -> Response {
-    respond(context.health.live(&status::observe(context, &context.cluster.state())), "alive\n")
+    respond(context.diagnostics.health().live(&status::observe(context, &context.cluster.state())), "alive\n")
 }
 
 /// Tells load balancers whether to send clients here.
@@ -26,7 +28,8 @@ pub fn serving(context: &Context) -> Response {
     let result = match context.config.witness {
         true => Err("this node is a witness".into()),
         false => context
-            .health
+            .diagnostics
+            .health()
             .serving(&status::observe(context, &context.cluster.state()))
             .map_err(|failure| failure.to_string()),
     };
@@ -49,7 +52,7 @@ fn check_ready(context: &Context, allows_outage: bool) -> Result<(), String> {
     }
     let (observed, mut moves) = (status::observe(context, &state), status::moves(&state));
     if allows_outage && observed.is_outage_shared() {
-        context.health.serving(&observed).map_err(|failure| failure.to_string())?;
+        context.diagnostics.health().serving(&observed).map_err(|failure| failure.to_string())?;
         moves.retain(|pending| !observed.awaits_majority(pending));
     } else if let Some(reason) = observed.degradation() {
         return Err(reason);

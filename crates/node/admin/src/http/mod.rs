@@ -92,14 +92,17 @@ fn router(context: Context) -> Router {
         .route("/api/state", get(async |State(context): State<Context>| Json(dashboard::state(&context))))
         .route(
             "/api/prefixes",
-            get(async |State(context): State<Context>| Json(dashboard::prefixes(&context))),
+            get(async |State(context): State<Context>| Json(dashboard::prefixes(&context.diagnostics))),
         )
         .route("/api/history/{window}", get(history))
         .route(
             "/charts.js",
             get(async || ([(header::CONTENT_TYPE, "text/javascript; charset=utf-8")], CHARTS)),
         )
-        .route("/api/top", get(async |State(context): State<Context>| Json(context.load.dashboard.request())))
+        .route(
+            "/api/top",
+            get(async |State(context): State<Context>| Json(context.diagnostics.load().dashboard.request())),
+        )
         .route("/top.js", get(async || ([(header::CONTENT_TYPE, "text/javascript; charset=utf-8")], TOP)))
         .route("/metrics", metrics::route(&context))
         .route("/health/live", get(async |State(context): State<Context>| health::live(&context)))
@@ -115,7 +118,7 @@ fn router(context: Context) -> Router {
 }
 
 async fn history(State(context): State<Context>, Path(window): Path<String>) -> Response {
-    match context.history.window(&window, monotonic_ms()) {
+    match context.diagnostics.history().window(&window, monotonic_ms()) {
         Some(window) => Json(window).into_response(),
         None => (StatusCode::NOT_FOUND, "the windows are 5m, 1h and 24h\n").into_response(),
     }
@@ -185,7 +188,7 @@ mod tests {
         assert!(status == 200 && page.contains("<title>Consort</title>"));
         assert_eq!(http_get(&address, "/nothing").0, 404);
 
-        load_catalogue(&context);
+        load_catalogue(&context.cluster);
         assert_eq!(http_get(&address, "/health/ready"), (200, "ready\n".into()));
         let (_, state) = http_get(&address, "/api/state");
         let state: Value = serde_json::from_str(state.trim()).expect("valid JSON");

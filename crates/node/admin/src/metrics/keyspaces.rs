@@ -6,17 +6,17 @@ use bytes::Bytes;
 use consort_cluster::catalogue::Catalogue;
 use consort_state::Context;
 use consort_state::cluster_view::ClusterState;
-use consort_state::lag_history::ReplicaLag;
-use consort_state::names::{RAFT_KEYSPACES, keyspace_name};
-use consort_state::status;
-use consort_state::traffic::{Class, Scope};
+use consort_state::cluster_view::names::{RAFT_KEYSPACES, keyspace_name};
+use consort_state::diagnostics::lag_history::ReplicaLag;
+use consort_state::diagnostics::traffic::{Class, Scope};
+use consort_state::diagnostics::{Diagnostics, status};
 use consort_types::histogram::Histogram;
 
 use super::encoder::{Encoder, Labels};
 use super::node::peer_label;
 
 pub fn encode(out: &mut Encoder<'_>, context: &Context, state: &ClusterState) {
-    latency(out, context);
+    latency(out, &context.diagnostics);
     let Some(catalogue) = &state.catalogue else { return };
     policies(out, context, catalogue, state);
     // The replicas of a keyspace that was just dropped have no name, and are left out.
@@ -26,7 +26,7 @@ pub fn encode(out: &mut Encoder<'_>, context: &Context, state: &ClusterState) {
     });
     let names: BTreeMap<u16, Labels> = numbered.collect();
     replicas(out, &names, state);
-    lag(out, &names, context, state);
+    lag(out, &names, &context.diagnostics, state);
 }
 
 fn keyspace_label(prefix: &[u8]) -> Labels {
@@ -41,9 +41,9 @@ fn with(labels: &Labels, name: &'static str, value: &str) -> Labels {
     [&labels[..], &[(name, value.to_owned())]].concat()
 }
 
-fn latency(out: &mut Encoder<'_>, context: &Context) {
+fn latency(out: &mut Encoder<'_>, diagnostics: &Diagnostics) {
     let mut rows = Vec::new();
-    for (scope, classes) in context.traffic.totals() {
+    for (scope, classes) in diagnostics.traffic().totals() {
         let labels = label(&scope.name());
         let is_default = scope == Scope::Keyspace(Bytes::new());
         for (class, durations) in Class::ALL.into_iter().zip(classes) {
@@ -54,7 +54,7 @@ fn latency(out: &mut Encoder<'_>, context: &Context) {
     }
     let help = "Time from a command's arrival to its reply, without blocking commands.";
     out.histograms("command_duration_seconds", help, rows);
-    let rows = context.traffic.failures().into_iter().flat_map(|(scope, class, failed)| {
+    let rows = diagnostics.traffic().failures().into_iter().flat_map(|(scope, class, failed)| {
         let labels = with(&label(&scope.name()), "class", class.name());
         [("refused", failed.refused), ("unknown", failed.unknown)]
             .map(|(outcome, count)| (with(&labels, "outcome", outcome), count))
@@ -125,10 +125,15 @@ fn replicas(out: &mut Encoder<'_>, names: &BTreeMap<u16, Labels>, state: &Cluste
     out.gauges("read_staleness_seconds", "Measured staleness of recent weak reads.", rows);
 }
 
-fn lag(out: &mut Encoder<'_>, names: &BTreeMap<u16, Labels>, context: &Context, state: &ClusterState) {
+fn lag(
+    out: &mut Encoder<'_>,
+    names: &BTreeMap<u16, Labels>,
+    diagnostics: &Diagnostics,
+    state: &ClusterState,
+) {
     // A node that is being rebuilt has two ids for a while.
     let mut by_labels = BTreeMap::<Labels, ReplicaLag>::new();
-    for ((number, node), lag) in context.lag.current() {
+    for ((number, node), lag) in diagnostics.lag().current() {
         let (Some(keyspace), Some(node)) = (names.get(&number), state.node(node)) else { continue };
         let worst = by_labels.entry([&keyspace[..], &[peer_label(&node.name)]].concat()).or_default();
         (worst.entries, worst.age) = (worst.entries.max(lag.entries), worst.age.max(lag.age));

@@ -5,7 +5,7 @@ use consort_cluster::catalogue::{Catalogue, Side};
 use consort_cluster::contract::status::PartitionStatus;
 use consort_state::Context;
 use consort_state::cluster_view::ClusterState;
-use consort_state::status;
+use consort_state::diagnostics::status;
 use consort_types::Role;
 
 use super::encoder::Encoder;

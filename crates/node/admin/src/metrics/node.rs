@@ -11,8 +11,9 @@ use consort_process::allocator::{allocated_bytes, client_bytes};
 use consort_process::clock::wall_clock_ms;
 use consort_resp::Escaped;
 use consort_session::pubsub::ChannelKind;
-use consort_state::cluster_view::ClusterState;
-use consort_state::{Context, copies, status};
+use consort_state::Context;
+use consort_state::cluster_view::{ClusterState, copies};
+use consort_state::diagnostics::status;
 
 use super::encoder::{Encoder, Labels};
 use crate::command::process::process;
@@ -75,13 +76,13 @@ fn tls(out: &mut Encoder<'_>, context: &Context, _: &ClusterState) {
 }
 
 fn clients(out: &mut Encoder<'_>, context: &Context, _: &ClusterState) {
-    let (stats, all) = (&context.stats, context.clients.all());
+    let (stats, all) = (&context.stats, context.clients.registry().all());
     out.gauge("connected_clients", "Open client connections.", all.len());
     out.gauge("max_clients", "The limit on client connections.", context.settings.max_clients.get());
-    out.gauge("blocked_clients", "Clients in a blocking command.", context.clients.blocked());
+    out.gauge("blocked_clients", "Clients in a blocking command.", context.clients.registry().blocked());
     let tracking = all.iter().filter(|client| client.is_tracking()).count();
     out.gauge("tracking_clients", "Clients that use client-side caching.", tracking);
-    let names = |kind| context.channels.names(kind).len();
+    let names = |kind| context.clients.channels().names(kind).len();
     out.gauge("pubsub_channels", "Channels with a local subscriber.", names(ChannelKind::Channels));
     out.gauge("pubsub_patterns", "Patterns with a local subscriber.", names(ChannelKind::Patterns));
     for (name, help, counter) in [
@@ -92,7 +93,11 @@ fn clients(out: &mut Encoder<'_>, context: &Context, _: &ClusterState) {
             "Clients closed for unread replies.",
             &stats.output_buffer_disconnections,
         ),
-        ("evicted_clients", "Clients closed at maxmemory-clients.", &context.client_memory.evicted_clients),
+        (
+            "evicted_clients",
+            "Clients closed at maxmemory-clients.",
+            &context.clients.memory().evicted_clients,
+        ),
         ("client_received_bytes", "Bytes received from clients.", &stats.client_bytes_in),
         ("client_sent_bytes", "Bytes sent to clients.", &stats.client_bytes_out),
     ] {
@@ -270,7 +275,7 @@ fn health(out: &mut Encoder<'_>, context: &Context, state: &ClusterState) {
     out.optional_gauge(
         "disk_free_bytes",
         "The free space of the data folder's disk.",
-        *context.health.free_disk_bytes.lock(),
+        *context.diagnostics.health().free_disk_bytes.lock(),
     );
     out.gauge(
         "unfit",
@@ -296,7 +301,7 @@ fn clocks(out: &mut Encoder<'_>, _: &Context, state: &ClusterState) {
 }
 
 fn backups(out: &mut Encoder<'_>, context: &Context, state: &ClusterState) {
-    let last = context.saves.last(state);
+    let last = context.jobs.saves().last(state);
     let help = "The Unix time of the cluster's latest restore point, or 0.";
     out.gauge("backup_last_time_seconds", help, last.time_ms / 1000);
     let age = (last.time_ms > 0).then(|| seconds(wall_clock_ms().saturating_sub(last.time_ms)));

@@ -18,7 +18,7 @@ fn read(path: &str) -> String {
 
 fn context(legacy_metrics: bool) -> Context {
     let context = context_without_catalogue(Config { legacy_metrics, ..three_nodes() });
-    load_catalogue(&context);
+    load_catalogue(&context.cluster);
     context
 }
 
@@ -94,7 +94,7 @@ fn values_are_in_base_units() {
     ["WRONGTYPE x", "\"a\nb", &"A".repeat(100)].into_iter().for_each(|text| context.stats.error(text));
     let state = context.cluster.state();
     assert!(!scrape(&context).contains("\nconsort_backup_age_seconds "), "there is no backup");
-    context.saves.end(Some(consort_process::clock::wall_clock_ms() - 7_200_000), &state);
+    context.jobs.saves().end(Some(consort_process::clock::wall_clock_ms() - 7_200_000), &state);
     let text = scrape(&context);
     for line in [
         "consort_fsync_duration_seconds_bucket{le=\"0.001\"} 0\n",
@@ -115,7 +115,8 @@ fn values_are_in_base_units() {
 
 #[test]
 fn lag_sums_the_entries_and_takes_the_oldest_age_of_the_groups() {
-    let lag = context(false).lag;
+    let diagnostics = context(false).diagnostics;
+    let lag = diagnostics.lag();
     let leader = |partition, last_index, lacking: [u64; 2]| {
         let mut status = status(partition, Some(1));
         status.last_index = last_index;

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use consort_data::Command;
 use consort_data::registry::Kind;
-use consort_state::imports::{Import, Slots};
+use consort_state::jobs::imports::{Import, Slots};
 use normalize::{normalize, number};
 
 use super::batch::Write;

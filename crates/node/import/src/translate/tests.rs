@@ -1,7 +1,7 @@
 //! Examples of translated commands.
 
 use consort_process::clock::wall_clock_ms;
-use consort_state::imports::{Definition, Imports, Source};
+use consort_state::jobs::imports::{Definition, Imports, Source};
 
 use super::*;
 use crate::expiry;

@@ -8,8 +8,8 @@
 //! Backpressure: the number and size of commands in flight are limited, and no input is read while too many
 //! reply bytes are unsent. For a client that sends everything before reading, replies may accumulate up to a
 //! higher limit; if it still reads nothing for a while, it is disconnected. When the node's
-//! [budget](consort_state::client_memory) has no room for them, its requests are buffered instead, as long as
-//! they are smaller. An oversized request gets an error and is skipped; a malformed one gets an error and
+//! [budget](consort_state::clients::memory) has no room for them, its requests are buffered instead, as long
+//! as they are smaller. An oversized request gets an error and is skipped; a malformed one gets an error and
 //! closes the connection.
 
 use std::cell::RefCell;
@@ -24,9 +24,9 @@ use std::time::Duration;
 use consort_process::{allocator, charge};
 use consort_resp::{Limits, RequestDecoder};
 use consort_session::dispatch::{Progress, REPLY_BYTES};
-use consort_state::client_memory::NEGLIGIBLE_BYTES;
 use consort_state::clients::Client;
-use consort_state::session::Session;
+use consort_state::clients::memory::NEGLIGIBLE_BYTES;
+use consort_state::clients::session::Session;
 use consort_tls::{Detached, ReadHalf, Stream};
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
@@ -140,7 +140,7 @@ fn open(worker: &Rc<Worker>, stream: Stream, session: Session, pipeline: &Shared
     let (read_half, write_half) = stream.into_split();
     pipeline.borrow_mut().sink.socket = Some(write_half);
     pipeline.borrow_mut().sink.account =
-        Some(Account::new(session.client.clone(), context.client_memory.clone()));
+        Some(Account::new(session.client.clone(), context.clients.memory().clone()));
     pipeline.borrow_mut().disconnects_on_failover = context.config.disconnect_on_failover;
     Connection {
         worker: worker.clone(),
@@ -268,7 +268,7 @@ impl Connection {
             account.request_bytes = unparsed + commands + dispatch.state_bytes() + client.name_bytes();
         }
         if client.is_tracking() {
-            dispatch.host.context().charge_tracking();
+            dispatch.host.context().clients.charge_tracking();
         }
         let is_listening = || client.is_subscribed() && unparsed == 0 && !transaction.is_open();
         let waits_for_node = !pipeline.has_output() && (pipeline.in_flight() > 0 || is_listening());
@@ -282,7 +282,7 @@ impl Connection {
     fn limit_replies(&mut self, unsent: usize) -> bool {
         let mut limit = self.reply_limit;
         if limit > REPLY_BYTES {
-            let affordable = unsent + self.worker.node.context.client_memory.room_bytes().min(REPLY_BYTES);
+            let affordable = unsent + self.worker.node.context.clients.memory().room_bytes().min(REPLY_BYTES);
             limit = affordable.max(self.input.unparsed.len()).clamp(REPLY_BYTES, limit);
         }
         self.dispatch.max_reply_bytes = limit;

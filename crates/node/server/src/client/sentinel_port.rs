@@ -15,10 +15,11 @@ use consort_process::aliases::map;
 use consort_process::clock::monotonic_ms;
 use consort_resp::{Limits, Protocol, RequestDecoder, Value};
 use consort_session::pubsub::{ChannelKind, Channels, Subscriptions};
+use consort_state::Context;
 use consort_state::clients::Client;
+use consort_state::clients::session::Session;
+use consort_state::cluster_view::sentinel;
 use consort_state::diagnostics::CommandId;
-use consort_state::session::Session;
-use consort_state::{Context, sentinel};
 use consort_tls::Stream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -40,7 +41,7 @@ struct Connection {
 pub async fn serve(context: Context, mut stream: Stream, session: Session) {
     let (client, channels) = (session.client.clone(), Arc::<Channels<Client>>::default());
     client.is_plain.store(!stream.is_tls(), Ordering::Relaxed);
-    let mut switches = context.announcer.subscribe();
+    let mut switches = context.cluster.announcer().subscribe();
     let (mut keepalive_changes, mut keepalive_seconds) = (context.settings.keepalive.changes(), 0);
     let mut connection = Connection {
         is_authenticated: !context.config.sentinel.password.is_set(),

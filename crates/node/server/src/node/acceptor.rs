@@ -13,8 +13,9 @@ use consort_config::{Address, Config};
 use consort_process::clock::monotonic_ms;
 use consort_process::preauth::PreAuthLimiter;
 use consort_resp::known_error;
-use consort_state::session::Session;
-use consort_state::{Context, Shared, status};
+use consort_state::clients::session::Session;
+use consort_state::diagnostics::status;
+use consort_state::{Context, Shared};
 use consort_tls::Detached;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::Semaphore;
@@ -137,7 +138,7 @@ fn register(
     peer: SocketAddr,
 ) -> Option<(TcpStream, Session)> {
     context.stats.connections_received.add(1);
-    if context.clients.len() as u64 >= context.settings.max_clients.get() {
+    if context.clients.registry().len() as u64 >= context.settings.max_clients.get() {
         context.stats.connections_rejected.add(1);
         reject(context.config.clone(), port, stream);
         return None;
@@ -146,7 +147,7 @@ fn register(
         .set_nodelay(true)
         .and_then(|()| stream.local_addr())
         .inspect_err(|error| tracing::debug!(%error, "client disconnected before it was served"));
-    Some((stream, context.clients.register(peer, local.ok()?, &context.users)))
+    Some((stream, context.clients.registry().register(peer, local.ok()?, &context.users)))
 }
 
 /// Tells a client that there are too many. With TLS that holds a descriptor, so only a few are told at once.
@@ -172,7 +173,7 @@ const ALARM_INTERVAL: Duration = Duration::from_millis(500);
 /// Runs until cancelled.
 pub async fn run_housekeeping(node: &Shared) {
     super::disk_probe::start(&node.context);
-    let defrag = node.context.defrag.run(&node.context.settings);
+    let defrag = node.context.jobs.defrag().run(&node.context.settings);
     tokio::join!(sample_and_sweep(node), follow_alarms(&node.context), defrag);
 }
 
@@ -198,28 +199,31 @@ async fn sample_and_sweep(node: &Shared) {
         node.context.memory.sample(now_ms);
         node.context.check_client_memory();
         let sampled = std::mem::replace(&mut lag_version, node.context.cluster.state().lag_version);
-        if sampled != lag_version || node.context.lag.has_lag() {
-            node.context.lag.sample(node.context.cluster.state().statuses(), now_ms);
+        if sampled != lag_version || node.context.diagnostics.lag().has_lag() {
+            node.context.diagnostics.lag().sample(node.context.cluster.state().statuses(), now_ms);
         }
         if count % SAMPLES_PER_AVAILABILITY_CHECK == 0 {
             let (context, state) = (&node.context, node.context.cluster.state());
-            context.health.sample(&context.traffic);
+            context.diagnostics.health().sample(context.diagnostics.traffic());
             let observed = status::observe(context, &state);
-            context.health.follow(&observed);
-            context.availability.sample(&state, &observed, now_ms);
-            for text in context.availability.found_at(now_ms) {
-                context.audit.record(&state, consort_state::audit::Event::of_node("availability", text));
+            context.diagnostics.health().follow(&observed);
+            context.diagnostics.availability().sample(&state, &observed, now_ms);
+            for text in context.diagnostics.availability().found_at(now_ms) {
+                context
+                    .diagnostics
+                    .audit()
+                    .record(&state, consort_state::diagnostics::audit::Event::of_node("availability", text));
             }
-            context.audit.flush();
+            context.diagnostics.audit().flush();
         }
         if count % SAMPLES_PER_SWEEP == 0 {
-            node.context.load.end_period(&node.context, now_ms);
-            let Context { history, traffic, lag, cluster, .. } = &node.context;
-            history.sample(traffic, lag, &cluster.state(), now_ms);
+            node.context.diagnostics.load().end_period(&node.context, now_ms);
+            let Context { diagnostics, cluster, .. } = &node.context;
+            diagnostics.history().sample(diagnostics.traffic(), diagnostics.lag(), &cluster.state(), now_ms);
         }
         let timeout_ms = node.context.settings.idle_timeout_ms.get();
         if timeout_ms > 0 && count % SAMPLES_PER_SWEEP == 0 {
-            let all = node.context.clients.all();
+            let all = node.context.clients.registry().all();
             all.iter().filter(|client| client.is_idle(now_ms, timeout_ms)).for_each(|client| client.kill());
         }
     }

@@ -23,7 +23,7 @@ const LOW_SPACE_BYTES: u64 = 1 << 20;
 /// so the node, from ending.
 pub fn start(context: &Context) {
     let (health, stats, folder) =
-        (Arc::downgrade(&context.health), context.stats.clone(), context.config.data.clone());
+        (Arc::downgrade(context.diagnostics.health()), context.stats.clone(), context.config.data.clone());
     let run = move || {
         let (mut file, mut fsyncs, mut is_woken) = (None, u64::MAX, false);
         while let Some(health) = health.upgrade() {
@@ -45,7 +45,7 @@ pub fn start(context: &Context) {
         }
     };
     match std::thread::Builder::new().name("disk-probe".into()).spawn(run) {
-        Ok(probe) => _ = context.health.disk_probe_thread.set(probe.thread().clone()),
+        Ok(probe) => _ = context.diagnostics.health().disk_probe_thread.set(probe.thread().clone()),
         Err(error) => tracing::warn!(%error, "cannot probe the disk"),
     }
 }
@@ -56,12 +56,12 @@ pub async fn report(worker: Rc<Worker>) {
     let (mut was_slow, mut took_before) = (false, Duration::ZERO);
     loop {
         tokio::time::sleep(REPORT_INTERVAL).await;
-        let pending = worker.node.context.health.disk_probe_wait();
+        let pending = worker.node.context.diagnostics.health().disk_probe_wait();
         let is_slow = pending >= REPORT_INTERVAL;
         if std::mem::replace(&mut was_slow, is_slow) || is_slow {
             worker.bus.broadcast(|| Delivery::Input(Input::DiskProbe { pending }));
         }
-        let took = worker.node.context.health.disk_probe_took.lock().take();
+        let took = worker.node.context.diagnostics.health().disk_probe_took.lock().take();
         if let Some(took) = took
             && std::mem::replace(&mut took_before, took).max(took) >= NOTICEABLE_DELAY
         {

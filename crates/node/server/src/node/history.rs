@@ -10,7 +10,7 @@ use std::time::Duration;
 use consort_cluster::Version;
 use consort_datadir::line_file::LineFile;
 use consort_process::clock::{monotonic_ms, wall_clock_ms};
-use consort_state::audit::Event;
+use consort_state::diagnostics::audit::Event;
 use consort_state::{Context, Shared};
 use tokio::sync::oneshot;
 
@@ -52,9 +52,10 @@ impl HistoryWriter {
         let (context, folder_version) = (node.context.clone(), node.identity.cluster_version());
         let [mut events, mut charts] = ["events", "charts"]
             .map(|name| Stored { file: LineFile::new(context.config.data.join(name)), position: 0 });
-        context.audit.restore(&events.file.read());
-        context.history.restore(&charts.file.read(), monotonic_ms(), wall_clock_ms());
-        let has_crashed = context.audit.latest("process").is_some_and(|event| event.text != STOPPED);
+        context.diagnostics.audit().restore(&events.file.read());
+        context.diagnostics.history().restore(&charts.file.read(), monotonic_ms(), wall_clock_ms());
+        let has_crashed =
+            context.diagnostics.audit().latest("process").is_some_and(|event| event.text != STOPPED);
         let note = if has_crashed { "; the previous run recorded no stop" } else { "" };
         record(&context, format!("started release {}{note}", env!("CARGO_PKG_VERSION")));
 
@@ -62,8 +63,10 @@ impl HistoryWriter {
             if context.cluster.state().placement.version.max(folder_version) < Version::V4 {
                 return Ok(());
             }
-            let written = events.update(|position| context.audit.lines_after(position));
-            let samples = |position| context.history.lines_after(position, monotonic_ms(), wall_clock_ms());
+            let written = events.update(|position| context.diagnostics.audit().lines_after(position));
+            let samples = |position| {
+                context.diagnostics.history().lines_after(position, monotonic_ms(), wall_clock_ms())
+            };
             written.and(charts.update(samples))
         };
         let (stop, stopped) = mpsc::channel::<oneshot::Sender<()>>();
@@ -98,5 +101,5 @@ impl HistoryWriter {
 }
 
 fn record(context: &Context, text: String) {
-    context.audit.record(&context.cluster.state(), Event::of_node("process", text));
+    context.record_event(Event::of_node("process", text));
 }

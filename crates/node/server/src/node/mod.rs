@@ -26,7 +26,7 @@ use consort_admin::http;
 use consort_config::Config;
 use consort_datadir::identity::StartMode;
 use consort_datadir::removal;
-use consort_state::saves::BackupWriter;
+use consort_state::jobs::saves::BackupWriter;
 use consort_state::{Fatal, Shared};
 
 use crate::node::waiting::Waiting;
@@ -97,7 +97,7 @@ pub async fn run(
         None => None,
     };
     let node = Arc::new(Shared::new(config, opened));
-    node.context.saves.writer.get_or_init(|| backup_writer);
+    node.context.jobs.saves().writer.get_or_init(|| backup_writer);
     let history = history::HistoryWriter::start(&node);
     let started = Workers::start(&node).await;
     // A folder that has just been rebuilt is not rebuilt again.

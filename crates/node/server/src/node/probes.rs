@@ -43,7 +43,7 @@ pub async fn probe_keyspaces(worker: Rc<Worker>) {
             if index % turns != round % turns && !cursor.has_failed {
                 continue;
             }
-            let served = context.health.writes_served(prefix);
+            let served = context.diagnostics.health().writes_served(prefix);
             let is_idle = std::mem::replace(&mut cursor.writes_served, served) == served;
             let groups: Vec<PartitionId> = match keyspace.policy.number() {
                 0 => (0..state.placement.partition_count()).map(PartitionId).collect(),
@@ -58,7 +58,7 @@ pub async fn probe_keyspaces(worker: Rc<Worker>) {
         for ((prefix, _), result) in probes.into_iter().zip(results) {
             let cursor = cursors.entry(prefix.clone()).or_default();
             (cursor.group, cursor.has_failed) = (cursor.group + usize::from(result.is_ok()), result.is_err());
-            context.health.record_probe(prefix.clone(), result);
+            context.diagnostics.health().record_probe(prefix.clone(), result);
         }
     }
 }

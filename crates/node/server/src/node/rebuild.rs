@@ -10,8 +10,8 @@ use consort_cluster::catalogue::Change;
 use consort_cluster::contract::Input;
 use consort_datadir::identity::Identity;
 use consort_datadir::rebuild::{old_files, record_unreplicated};
-use consort_state::cluster_view::ClusterState;
-use consort_state::{Shared, copies};
+use consort_state::Shared;
+use consort_state::cluster_view::{ClusterState, copies};
 use consort_types::PartitionId;
 
 use crate::ops::catalogue::change_catalogue;

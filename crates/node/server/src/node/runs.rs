@@ -10,7 +10,7 @@ use std::time::Duration;
 use consort_cluster::Version;
 use consort_datadir::{runs, verdict};
 use consort_state::Shared;
-use consort_state::runs::Phase;
+use consort_state::cluster_view::runs::Phase;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 

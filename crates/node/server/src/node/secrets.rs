@@ -1,10 +1,11 @@
-//! Follows the secret and TLS files, and logs each new [security warning](consort_state::security).
+//! Follows the secret and TLS files, and logs each new [security warning](consort_state::users::security).
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use consort_config::Config;
-use consort_state::{Context, Shared, security};
+use consort_state::users::security;
+use consort_state::{Context, Shared};
 
 /// The files are polled by path, because Kubernetes replaces a link to their folder and not the files.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

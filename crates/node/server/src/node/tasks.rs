@@ -12,7 +12,8 @@ use consort_cluster::model::refusal::Refusal;
 use consort_cluster::model::request::{Call, Reply};
 use consort_data::Eviction;
 use consort_resp::Value;
-use consort_state::{Shared, or_fail, sentinel};
+use consort_state::cluster_view::sentinel;
+use consort_state::{Shared, or_fail};
 use consort_types::CATALOGUE;
 use tokio::task::LocalSet;
 
@@ -65,7 +66,7 @@ pub fn spawn(worker: &Rc<Worker>, local: &LocalSet) {
     local.spawn_local(or_fail(node.clone(), super::rebuild::withdraw(worker.clone())));
     local.spawn_local(or_fail(node.clone(), crate::ops::keyspace_move::run(worker.clone())));
     local.spawn_local(or_fail(node.clone(), crate::ops::feed::run_relay(worker.clone())));
-    for import in node.context.imports.load(&node.context.config.data) {
+    for import in node.context.jobs.imports().load(&node.context.config.data) {
         local.spawn_local(consort_import::run(worker.clone(), import));
     }
     let worker = worker.clone();
@@ -164,7 +165,7 @@ async fn sweep_tracking(worker: Rc<Worker>) {
     let context = &worker.node.context;
     loop {
         tokio::time::sleep(TRACKING_SWEEP_INTERVAL).await;
-        worker.bus.send_to_subscribers(context.tracking.sweep(&*context.cluster.state()));
+        worker.bus.send_to_subscribers(context.clients.tracking().sweep(&*context.cluster.state()));
     }
 }
 
@@ -172,11 +173,11 @@ async fn sweep_tracking(worker: Rc<Worker>) {
 async fn announce_master(worker: Rc<Worker>) {
     let context = &worker.node.context;
     let Some(name) = &context.config.sentinel.name else { return };
-    let mut switches = context.announcer.subscribe();
+    let mut switches = context.cluster.announcer().subscribe();
     loop {
-        let master = context.announcer.poll(name, &context.cluster.state()).map(|master| master.id);
+        let master = context.cluster.announcer().poll(name, &context.cluster.state()).map(|master| master.id);
         if context.config.sentinel.replica_role && master == Some(worker.node.identity.node()) {
-            sentinel::disconnect_misinformed(context);
+            sentinel::disconnect_misinformed(&context.clients);
         }
         if let Ok(Ok(message)) = tokio::time::timeout(MASTER_POLL_INTERVAL, switches.recv()).await {
             worker.bus.deliver(&message);

@@ -106,7 +106,7 @@ impl Workers {
     /// Transfers leadership, drains clients and stops the threads.
     pub async fn stop(self) -> Result<(), String> {
         let node = self.node.clone();
-        node.context.long_scripts.kill_for_shutdown();
+        node.context.scripts.long_running().kill_for_shutdown();
         let alone = self.node.context.cluster.state().nodes.len() == 1;
         if !self.node.stops_now() && !alone {
             self.bus.broadcast(|| Delivery::HandOver);
@@ -116,9 +116,9 @@ impl Workers {
             }
         }
         self.bus.broadcast(|| Delivery::Drain);
-        if !wait_for(DRAIN_TIMEOUT, || self.node.context.clients.is_empty()).await {
+        if !wait_for(DRAIN_TIMEOUT, || self.node.context.clients.registry().is_empty()).await {
             tracing::warn!(
-                clients = self.node.context.clients.len(),
+                clients = self.node.context.clients.registry().len(),
                 "closing clients that did not drain in time"
             );
         }
@@ -241,7 +241,7 @@ fn make_shard(index: usize, node: &Shared, recovered: Vec<Recovered>) -> Shard {
         commit_delay: config.timing.commit_delay,
         ship_interval: config.timing.ship_interval,
         trim_step: node.context.settings.tuning.trim_step.clone(),
-        notification_filter: node.context.notification_filter.clone(),
+        notification_filter: node.context.clients.notification_filter().clone(),
         copy_for_client: consort_process::charge::copy_for_client,
         rebuild_pending: node.pending_rebuild.is_some(),
         founding: founding_catalogue(node),

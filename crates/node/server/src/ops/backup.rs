@@ -73,7 +73,7 @@ impl Stream {
                 Coordinator::resume(random::number(), catalogue, *checkpoint)
             }
         };
-        let permit = worker.node.context.saves.admit_stream()?;
+        let permit = worker.node.context.jobs.saves().admit_stream()?;
         let shared = Rc::new(Shared {
             coordinator: RefCell::new(coordinator),
             charge: MeasuredCharge::default(),

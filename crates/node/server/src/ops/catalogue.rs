@@ -125,7 +125,7 @@ pub async fn wait_until_applied(worker: &Worker, epoch: u64) {
             }
         }
         if is_late() {
-            let peer = consort_state::names::node_name(&state(), node);
+            let peer = consort_state::cluster_view::names::node_name(&state(), node);
             tracing::warn!(epoch, peer, "a reachable node has not applied the catalogue yet");
         }
     };

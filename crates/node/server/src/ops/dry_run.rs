@@ -23,7 +23,7 @@ pub async fn run(worker: &Rc<Worker>, builder: &ChangeBuilder) -> Result<Value, 
     if let Some(order) = change.move_order() {
         (after, size) = (before.after_move(order)?, preflight::check(worker, &before, order, true).await?);
     }
-    let mut fields = compare_keyspace(&worker.node.context, prefix, &before, &after);
+    let mut fields = compare_keyspace(&worker.node.context.cluster, prefix, &before, &after);
     fields.extend([("keys_to_copy", integer(size.keys)), ("bytes_to_copy", integer(size.bytes))]);
     if let Some(order) = change.move_order() {
         let recent = RecentCommands::collect(worker).await;

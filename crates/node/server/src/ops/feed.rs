@@ -31,7 +31,8 @@ pub async fn run(worker: &Worker, order: &FeedOrder, client: &Client) -> Result<
         if order.may_refuse_writes || !existing.options.refuses {
             return Ok(());
         }
-        worker.node.context.log_denial(client, "key", "toplevel", order.prefix.clone(), client.names().user);
+        let users = &worker.node.context.users;
+        users.log_denial(client, "key", "toplevel", order.prefix.clone(), client.names().user);
         Err(Refusal::new(ErrorCode::NoPerm, "No permissions to access a key"))
     };
     let feed =

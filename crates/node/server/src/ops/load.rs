@@ -1,4 +1,5 @@
-//! `CONSORT TOP` and `CLUSTER SLOT-STATS`: combines the [samples](consort_state::load) of all nodes.
+//! `CONSORT TOP` and `CLUSTER SLOT-STATS`: combines the [samples](consort_state::diagnostics::load) of all
+//! nodes.
 
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -8,7 +9,7 @@ use consort_admin::command::integer;
 use consort_admin::operation::{LoadQuery, SLOT_METRICS, SlotStats};
 use consort_process::aliases::map;
 use consort_resp::Value;
-use consort_state::load::{Reader, SlotTotals, top};
+use consort_state::diagnostics::load::{Reader, SlotTotals, top};
 use futures_util::future::join_all;
 use serde_json::Value as Json;
 
@@ -29,7 +30,7 @@ pub async fn run(worker: &Worker, query: LoadQuery, has_written: bool) -> Value 
 
 /// Runs as long as the node.
 pub async fn serve_dashboard(worker: Rc<Worker>) {
-    let latest = &worker.node.context.load.dashboard;
+    let latest = &worker.node.context.diagnostics.load().dashboard;
     loop {
         latest.wanted.notified().await;
         // The admin port knows no key permissions, so it gets no key names.
@@ -40,8 +41,8 @@ pub async fn serve_dashboard(worker: Rc<Worker>) {
 
 async fn document(worker: &Worker, count: usize, reader: Option<&Reader>) -> Json {
     let context = &worker.node.context;
-    let mut reports =
-        vec![context.load.report(context, worker.node.identity.node(), |group| worker.node.owner(group))];
+    let (load, myself) = (context.diagnostics.load(), worker.node.identity.node());
+    let mut reports = vec![load.report(context, myself, |group| worker.node.owner(group))];
     gather(worker, Request::Top, |report| reports.push(report)).await;
     top::document(&context.cluster.state(), &reports, count, reader)
 }
@@ -60,7 +61,7 @@ fn to_reply(document: Json) -> Value {
 }
 
 async fn slot_stats(worker: &Worker, query: SlotStats, has_written: bool) -> Value {
-    let mut totals = worker.node.context.load.slot_totals();
+    let mut totals = worker.node.context.diagnostics.load().slot_totals();
     let add = |more: Vec<SlotTotals>| {
         for (sum, more) in totals.iter_mut().zip(more) {
             sum.processor_ns += more.processor_ns;

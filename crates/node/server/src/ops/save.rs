@@ -16,7 +16,7 @@ use crate::ops::error::OpError;
 use crate::worker::Worker;
 
 pub async fn run(worker: Rc<Worker>, in_background: bool) -> Result<Value, OpError> {
-    if !worker.node.context.saves.begin() {
+    if !worker.node.context.jobs.saves().begin() {
         return Err(Refusal::generic("Background save already in progress").into());
     }
     // As a task, the save is completed even if its client disconnects.
@@ -37,7 +37,8 @@ pub async fn run(worker: Rc<Worker>, in_background: bool) -> Result<Value, OpErr
 
 async fn write(worker: &Rc<Worker>) -> Result<(String, u64), OpError> {
     let context = &worker.node.context;
-    let (writer, config) = (*context.saves.writer.get().expect("set at startup"), context.config.clone());
+    let (writer, config) =
+        (*context.jobs.saves().writer.get().expect("set at startup"), context.config.clone());
     let stream = Stream::start(worker, Start::Plain).await?;
     let ((batches, receiver), (done, written)) = (mpsc::channel(1), oneshot::channel());
     std::thread::Builder::new()
@@ -80,6 +81,6 @@ async fn record(worker: &Worker, saved_ms: Option<u64>) {
         );
     }
     let context = &worker.node.context;
-    context.saves.on_backup(saved_ms.unwrap_or(0), &context.stats);
-    context.saves.end(saved_ms, &context.cluster.state());
+    context.jobs.saves().on_backup(saved_ms.unwrap_or(0), &context.stats);
+    context.jobs.saves().end(saved_ms, &context.cluster.state());
 }

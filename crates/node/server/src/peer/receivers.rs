@@ -5,7 +5,7 @@ use std::time::Duration;
 use consort_cluster::Version;
 use consort_process::charge::Charge;
 use consort_session::receivers::{Message, TICK_MS};
-use consort_state::Context;
+use consort_state::clients::Clients;
 use consort_types::NodeId;
 
 use crate::peer::Sink;
@@ -19,8 +19,8 @@ fn send(peers: &Peers, to: NodeId, message: &Message) {
     peers.send_now(Some(to), &body);
 }
 
-pub fn announce(context: &Context, peers: &Peers) {
-    context.receivers.lock().announce(&context.channels, |to, message| send(peers, to, &message));
+pub fn announce(clients: &Clients, peers: &Peers) {
+    clients.receivers().lock().announce(clients.channels(), |to, message| send(peers, to, &message));
 }
 
 pub async fn run(sink: &impl Sink) {
@@ -30,8 +30,8 @@ pub async fn run(sink: &impl Sink) {
         let state = context.cluster.state();
         let is_told = |id: &NodeId| *id != state.myself && state.placement.version >= Version::V3;
         let peers: Vec<NodeId> = state.nodes.iter().map(|node| node.id).filter(is_told).collect();
-        let mut receivers = context.receivers.lock();
-        receivers.tick(context.incarnation, &peers, &context.channels, |to, message| {
+        let mut receivers = context.clients.receivers().lock();
+        receivers.tick(context.incarnation, &peers, context.clients.channels(), |to, message| {
             send(sink.peers(), to, &message)
         });
         charge.set(receivers.memory_bytes());
@@ -39,8 +39,8 @@ pub async fn run(sink: &impl Sink) {
 }
 
 /// `frame` excludes the tag.
-pub fn on_frame(context: &Context, from: NodeId, frame: &[u8]) -> std::io::Result<()> {
+pub fn on_frame(clients: &Clients, from: NodeId, frame: &[u8]) -> std::io::Result<()> {
     let message = postcard::from_bytes(frame).map_err(|error| std::io::Error::other(error.to_string()))?;
-    context.receivers.lock().on_message(from, message);
+    clients.receivers().lock().on_message(from, message);
     Ok(())
 }

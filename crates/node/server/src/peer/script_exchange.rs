@@ -29,11 +29,11 @@ use consort_data::script::sha1_hex;
 use consort_process::clock::monotonic_ms;
 use consort_process::sync::Mutex;
 use consort_resp::ErrorCode;
-use consort_state::client_query::{Answer, ClientQuery};
-use consort_state::long_scripts::{PendingKill, ScriptKind};
-use consort_state::prefixes::Sample;
-use consort_state::scripts::{Name, Origin, Scripts};
-use consort_state::sentinel::is_one_server;
+use consort_state::clients::query::{Answer, ClientQuery};
+use consort_state::cluster_view::sentinel::is_one_server;
+use consort_state::diagnostics::prefixes::Sample;
+use consort_state::scripts::long_running::{PendingKill, ScriptKind};
+use consort_state::scripts::{Name, Origin, ScriptCache};
 use consort_state::{Context, Shared};
 use consort_types::NodeId;
 use serde::de::DeserializeOwned;
@@ -91,11 +91,11 @@ pub async fn kill(sink: &impl Sink, kind: ScriptKind, local: &PendingKill) -> bo
     loop {
         if local.has_killed()
             || kill_own(context, kind)
-            || (is_enabled(context) && kill_on_peers(sink, kind).await)
+            || (is_enabled(&context.cluster) && kill_on_peers(sink, kind).await)
         {
             return true;
         }
-        let (waited, mut longest) = (began.elapsed(), context.long_scripts.longest(kind));
+        let (waited, mut longest) = (began.elapsed(), context.scripts.long_running().longest(kind));
         if context.cluster.state().placement.version >= Version::V5 {
             gather(sink, Request::LongestScript(kind), |other: Option<Duration>| {
                 longest = longest.max(other)
@@ -110,7 +110,7 @@ pub async fn kill(sink: &impl Sink, kind: ScriptKind, local: &PendingKill) -> bo
 }
 
 fn kill_own(context: &Context, kind: ScriptKind) -> bool {
-    context.long_scripts.kill(kind, context.settings.busy_reply_threshold_ms.get()).is_ok()
+    context.scripts.long_running().kill(kind, context.settings.busy_reply_threshold_ms.get()).is_ok()
 }
 
 async fn kill_on_peers(sink: &impl Sink, kind: ScriptKind) -> bool {
@@ -126,7 +126,7 @@ async fn kill_on_peers(sink: &impl Sink, kind: ScriptKind) -> bool {
 /// Returns the samples of all nodes, and the number of nodes that did not send theirs.
 pub async fn prefix_samples(sink: &impl Sink) -> (Vec<Sample>, usize) {
     let context = &sink.node().context;
-    let (mut samples, peers) = (context.prefixes.samples(monotonic_ms()), peers(context));
+    let (mut samples, peers) = (context.diagnostics.prefixes().samples(monotonic_ms()), peers(context));
     let mut missing = peers.len();
     let on_response = |response: Response| {
         if let Some(Ok(more)) = response.first().map(|(bytes, _)| postcard::from_bytes::<Vec<Sample>>(bytes))
@@ -136,7 +136,7 @@ pub async fn prefix_samples(sink: &impl Sink) -> (Vec<Sample>, usize) {
         }
         false
     };
-    if is_enabled(context) {
+    if is_enabled(&context.cluster) {
         call(sink, peers, Request::Prefixes, deadline(context), on_response).await;
     }
     (samples, missing)
@@ -161,7 +161,7 @@ pub async fn query_clients(sink: &impl Sink, query: ClientQuery, caller: u64) ->
         return too_large();
     }
     let context = &sink.node().context;
-    let (mut total, mut is_too_large) = (query.answer(context, Some(caller)), false);
+    let (mut total, mut is_too_large) = (query.answer(&context.clients, Some(caller)), false);
     let on_response = |response: Response| {
         match response.first().and_then(|(bytes, _)| postcard::from_bytes::<Answer>(bytes).ok()) {
             Some(answer) => total.merge(answer),
@@ -184,7 +184,7 @@ fn encode_bounded(value: &impl Serialize) -> Option<Vec<u8>> {
 /// Copies the scripts that this node lacks from any peer that has them.
 pub async fn fetch(sink: &impl Sink, names: &[Bytes]) {
     let context = &sink.node().context;
-    let (scripts, deadline) = (&context.scripts, deadline(context));
+    let (scripts, deadline) = (context.scripts.cache(), deadline(context));
     for names in names.chunks(FETCH_NAMES).take_while(|_| Instant::now() < deadline) {
         let missing = || names.iter().filter(|name| scripts.lacks(name));
         if missing().next().is_some() {
@@ -203,7 +203,7 @@ pub async fn copy_from_peers(sink: &impl Sink, is_catalogue_loaded: impl Fn() ->
     let context = &sink.node().context;
     let mut copied = BTreeSet::new();
     loop {
-        if is_catalogue_loaded() && is_enabled(context) {
+        if is_catalogue_loaded() && is_enabled(&context.cluster) {
             let peers = peers(context);
             for &peer in &peers {
                 if !copied.contains(&peer) && copy_from(sink, peer).await {
@@ -218,10 +218,10 @@ pub async fn copy_from_peers(sink: &impl Sink, is_catalogue_loaded: impl Fn() ->
     }
 }
 
-/// Keeps this node on the oldest [run id](consort_state::run_id) among its peers.
+/// Keeps this node on the oldest [run id](consort_state::scripts::run_id) among its peers.
 pub async fn share_run_id(sink: &impl Sink) {
     let (context, [mut pause, max_pause]) = (&sink.node().context, RUN_ID_PAUSES);
-    while is_one_server(context) {
+    while is_one_server(&context.config) {
         let is_supported = context.cluster.state().placement.version >= Version::V4;
         if !is_supported {
             sleep(RESEND_INTERVAL).await;
@@ -231,14 +231,14 @@ pub async fn share_run_id(sink: &impl Sink) {
         let on_response = |response: Response| {
             let answer =
                 response.first().and_then(|(bytes, _)| postcard::from_bytes::<(u128, u64)>(bytes).ok());
-            older = answer.filter(|(id, _)| *id < context.run_id.get());
+            older = answer.filter(|(id, _)| *id < context.scripts.run_id().get());
             older.is_some()
         };
         call(sink, peers(context), Request::RunId, deadline(context), on_response).await;
         if let Some((id, peer)) = older
             && copy_from(sink, NodeId(peer)).await
         {
-            context.run_id.set(id);
+            context.scripts.run_id().set(id);
             continue;
         }
         sleep(pause).await;
@@ -258,7 +258,7 @@ async fn copy_from(sink: &impl Sink, peer: NodeId) -> bool {
         call(sink, BTreeSet::from([peer]), Request::Page(after), deadline(&sink.node().context), on_response)
             .await;
         let Some(page) = page else { return false };
-        insert_all(&sink.node().context.scripts, &page);
+        insert_all(sink.node().context.scripts.cache(), &page);
         let Some((last, _)) = page.last() else { return true };
         after = sha1_hex(last).into_bytes();
     }
@@ -281,7 +281,8 @@ pub fn on_frame(sink: &impl Sink, from: NodeId, frame: &[u8]) {
             }
         }
         Err(error) => {
-            let peer = consort_state::names::node_name(&sink.node().context.cluster.state(), from);
+            let peer =
+                consort_state::cluster_view::names::node_name(&sink.node().context.cluster.state(), from);
             tracing::warn!(peer, %error, "dropped a malformed script message");
         }
     }
@@ -293,31 +294,34 @@ fn encoded_response(answer: &impl Serialize) -> Response {
 
 fn respond(node: &Shared, from: NodeId, request: Request) -> Response {
     let context = &node.context;
-    let scripts = &context.scripts;
+    let scripts = context.scripts.cache();
     match request {
         Request::Pause { duration_ms, is_all } => {
-            context.pause.begin(duration_ms, is_all);
+            context.clients.pause().begin(duration_ms, is_all);
             Response::new()
         }
         Request::Prefixes => {
-            let samples = postcard::to_extend(&context.prefixes.samples(monotonic_ms()), Vec::new());
+            let samples =
+                postcard::to_extend(&context.diagnostics.prefixes().samples(monotonic_ms()), Vec::new());
             vec![(samples.expect("numbers and bytes always encode"), Origin::Eval)]
         }
-        Request::Clients(query) => encoded_response(&query.answer(context, None)),
-        Request::Top => encoded_response(&context.load.report(context, from, |group| node.owner(group))),
-        Request::SlotTotals => encoded_response(&context.load.slot_totals()),
+        Request::Clients(query) => encoded_response(&query.answer(&context.clients, None)),
+        Request::Top => {
+            encoded_response(&context.diagnostics.load().report(context, from, |group| node.owner(group)))
+        }
+        Request::SlotTotals => encoded_response(&context.diagnostics.load().slot_totals()),
         Request::Unpause => {
-            context.pause.end();
+            context.clients.pause().end();
             Response::new()
         }
         Request::Kill(kind) => Vec::from_iter(kill_own(context, kind).then(|| (Vec::new(), Origin::Eval))),
-        Request::LongestScript(kind) => encoded_response(&context.long_scripts.longest(kind)),
+        Request::LongestScript(kind) => encoded_response(&context.scripts.long_running().longest(kind)),
         Request::Load(text) => {
             scripts.insert(&text, Origin::Load);
             Response::new()
         }
         Request::RunId => {
-            let answer = (context.run_id.get(), context.cluster.state().myself.0);
+            let answer = (context.scripts.run_id().get(), context.cluster.state().myself.0);
             Vec::from_iter(encode_bounded(&answer).map(|bytes| (bytes, Origin::Eval)))
         }
         Request::Flush => {
@@ -383,7 +387,7 @@ fn encode(message: &Message) -> Vec<u8> {
     postcard::to_extend(message, vec![FRAME_TAG]).expect("numbers and bytes always encode")
 }
 
-fn insert_all(scripts: &Scripts, response: &Response) {
+fn insert_all(scripts: &ScriptCache, response: &Response) {
     for (text, origin) in response {
         scripts.insert(text, *origin);
     }

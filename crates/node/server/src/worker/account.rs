@@ -1,11 +1,11 @@
-//! Reports one connection's memory to the [budget](consort_state::client_memory).
+//! Reports one connection's memory to the [budget](consort_state::clients::memory).
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use consort_process::charge::Charge;
-use consort_state::client_memory::{ClientMemory, NEGLIGIBLE_BYTES};
 use consort_state::clients::Client;
+use consort_state::clients::memory::{ClientMemory, NEGLIGIBLE_BYTES};
 
 use crate::worker::replies::Pipeline;
 

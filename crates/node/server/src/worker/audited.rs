@@ -6,9 +6,9 @@ use bytes::Bytes;
 use consort_data::Command;
 use consort_resp::{ErrorCode, Value};
 use consort_state::Context;
-use consort_state::audit::{self, Audit, Event};
 use consort_state::clients::Client;
 use consort_state::cluster_view::ClusterView;
+use consort_state::diagnostics::audit::{self, Audit, Event};
 
 /// Records its commands when it is dropped, since a client may leave before the reply.
 #[derive(Debug)]
@@ -34,7 +34,7 @@ impl Audited {
             Some((index, Event::of_client(command.name, text, &client.names().user, client.peer)))
         };
         let events: Vec<_> = commands.enumerate().filter_map(event).collect();
-        let (audit, cluster) = (&context.audit, &context.cluster);
+        let (audit, cluster) = (context.diagnostics.audit(), &context.cluster);
         (!events.is_empty()).then(|| {
             Box::new(Audited {
                 audit: audit.clone(),

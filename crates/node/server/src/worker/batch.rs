@@ -31,8 +31,8 @@ use consort_session::coordinator::finish_orphan;
 use consort_session::pubsub::Push;
 use consort_session::replies::Outcome;
 use consort_shard::Shard;
-use consort_state::client_memory::NEGLIGIBLE_BYTES;
 use consort_state::clients::Client;
+use consort_state::clients::memory::NEGLIGIBLE_BYTES;
 use consort_types::{CATALOGUE, PartitionId, Time, Urgency};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -141,10 +141,10 @@ impl Worker {
             state.inputs.push_back(Input::Wake);
         }
         self.check_logs(state, now.time);
-        state.shard.set_paused(self.node.context.pause.is_active());
+        state.shard.set_paused(self.node.context.clients.pause().is_active());
         let mut time = now.time;
         let late_at = time + MAX_BATCH_TIME;
-        state.shard.trace_one_in(self.node.context.load.max_stride());
+        state.shard.trace_one_in(self.node.context.diagnostics.load().max_stride());
         state.shard.begin_batch(time);
         state.replies.renew_shares(&self.bus.peers);
         while time <= late_at && state.has_input() {
@@ -270,7 +270,7 @@ impl Worker {
 
     /// Delivers a message to a subscriber, and disconnects it if its output buffer is over the limit.
     fn deliver(&self, state: &mut State, push: Push<Client>) {
-        if push.subscriber.is_killed() || !self.node.context.channels.is_expected(&push) {
+        if push.subscriber.is_killed() || !self.node.context.clients.channels().is_expected(&push) {
             return;
         }
         let Push { subscriber: client, topic, message } = push;
@@ -365,7 +365,10 @@ impl Worker {
                                 let before = self.placement();
                                 self.bus.share_placement(self.index, &placement);
                                 self.set_placement(&placement);
-                                self.invalidate(state, context.tracking.on_placement(&before, &placement));
+                                self.invalidate(
+                                    state,
+                                    context.clients.tracking().on_placement(&before, &placement),
+                                );
                             }
                         }
                         Event::CheckpointNeeded(catalogue, read_at) => {
@@ -380,7 +383,8 @@ impl Worker {
                         Event::KeyspaceEvents(events) => self.bus.publish_keyspace_events(events),
                         _ => {}
                     }
-                    let invalidations = context.tracking.on_event(&event, |author| context.client_of(author));
+                    let invalidations =
+                        context.clients.tracking().on_event(&event, |author| context.client_of(author));
                     if !invalidations.is_empty() {
                         self.invalidate(state, invalidations);
                     }

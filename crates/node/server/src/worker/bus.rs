@@ -69,7 +69,7 @@ impl Bus {
     }
 
     pub fn publish_keyspace_events(&self, events: &[KeyspaceEvent]) {
-        let filter = self.node.context.notification_filter.filter();
+        let filter = self.node.context.clients.notification_filter().filter();
         for KeyspaceEvent { name, key } in events {
             let (database, key) = (database::number_of(key), &database::shared_name_of(key));
             let publish = |kind: &str, suffix: &[u8], text: Bytes| {
@@ -96,14 +96,14 @@ impl Bus {
 
     /// Delivers a published message to local subscribers and returns their number.
     pub fn deliver(&self, message: &Publication) -> usize {
-        let outgoing = self.node.context.channels.deliveries_for(message);
+        let outgoing = self.node.context.clients.channels().deliveries_for(message);
         let count = outgoing.len();
         self.send_to_subscribers(outgoing);
         count
     }
 
     pub fn send_to_subscribers(&self, outgoing: Vec<Push<Client>>) {
-        let (budget, recipients) = (&self.node.context.client_memory, outgoing.len());
+        let (budget, recipients) = (self.node.context.clients.memory(), outgoing.len());
         for outgoing in outgoing.into_iter().filter(|push| !push.subscriber.is_killed()) {
             // Bound the queue: one write may delete a million keys.
             let client = &outgoing.subscriber;
@@ -129,16 +129,18 @@ impl Publisher for Bus {
     /// As in Redis Cluster, the count includes only local subscribers, unless the node poses as one Redis.
     fn publish(&self, message: &Publication) -> usize {
         // A slow peer must leave room for replies.
-        let share = self.node.context.client_memory.transit_limit_bytes() / 2;
+        let share = self.node.context.clients.memory().transit_limit_bytes() / 2;
         self.peers.publish(message, share.max(MAX_QUEUED_EVENT_BYTES));
         let (context, kind) = (self.context(), ChannelKind::of_message(message.sharded));
-        let remote =
-            context.config.is_standalone.then(|| context.receivers.lock().count(kind, &message.channel));
+        let remote = context
+            .config
+            .is_standalone
+            .then(|| context.clients.receivers().lock().count(kind, &message.channel));
         self.deliver(message) + remote.unwrap_or(0)
     }
 
     fn announce(&self) {
-        crate::peer::receivers::announce(self.context(), &self.peers);
+        crate::peer::receivers::announce(&self.context().clients, &self.peers);
     }
 }
 

@@ -1,4 +1,5 @@
-//! Runs the [defragmentation passes](consort_state::defrag) of one worker, in slices between its batches.
+//! Runs the [defragmentation passes](consort_state::jobs::defrag) of one worker, in slices between its
+//! batches.
 
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -14,7 +15,7 @@ const MAX_SLICE: Duration = Duration::from_millis(10);
 impl Worker {
     /// Runs until the worker stops.
     pub async fn defragment(self: Rc<Self>) {
-        let defrag = &self.node.context.defrag;
+        let defrag = self.node.context.jobs.defrag();
         loop {
             defrag.starts[self.index].notified().await;
             allocator::reset_block_cache(false);
@@ -25,7 +26,7 @@ impl Worker {
     }
 
     async fn run_defrag_pass(&self) {
-        let (defrag, stats) = (&self.node.context.defrag, &self.node.context.stats);
+        let (defrag, stats) = (self.node.context.jobs.defrag(), &self.node.context.stats);
         let mut pass = self.state.borrow().shard.begin_defrag();
         let mut has_more = true;
         while has_more && let effort @ 1.. = defrag.effort_percent.get() as u32 {

@@ -16,7 +16,7 @@ use consort_process::sync::Mutex;
 use consort_session::pubsub::Push;
 use consort_session::read_run::RemoteReads;
 use consort_state::clients::Client;
-use consort_state::session::Session;
+use consort_state::clients::session::Session;
 use consort_tls::Detached;
 use consort_types::PartitionId;
 use tokio::sync::{Notify, oneshot};

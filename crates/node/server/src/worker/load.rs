@@ -1,4 +1,4 @@
-//! Passes a worker's samples to the node's [load](consort_state::load).
+//! Passes a worker's samples to the node's [load](consort_state::diagnostics::load).
 
 use std::sync::Arc;
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 use consort_cluster::model::request::Call;
 use consort_data::script::is_script_command;
 use consort_state::clients::Client;
-use consort_state::load::{Load, Sample, Times};
+use consort_state::diagnostics::load::{Load, Sample, Times};
 use consort_types::Time;
 
 use super::{State, Worker};
@@ -37,7 +37,7 @@ impl Worker {
     pub(super) fn publish_timings(&self, state: &mut State, now: Time) {
         self.sampling.borrow_mut().review(now);
         let timings = state.shard.take_timings(now);
-        self.node.context.load.add_timings(self.index, &self.traffic_rows.borrow(), &timings);
+        self.node.context.diagnostics.load().add_timings(self.index, &self.traffic_rows.borrow(), &timings);
     }
 
     #[inline(never)]
@@ -45,6 +45,6 @@ impl Worker {
         let row = self.traffic_rows.borrow().of(|| call.keys().next().map(|key| &key[..]));
         let is_read =
             matches!(call, Call::Command { command, .. } if command.is_read() && !is_script_command(command));
-        self.node.context.load.add_times((row, !is_read), times);
+        self.node.context.diagnostics.load().add_times((row, !is_read), times);
     }
 }

@@ -90,7 +90,7 @@ impl ShardReplies {
     /// Limits the replies of the next step. One without a connection may answer any reads that have waited.
     #[inline]
     pub fn set_limits(&mut self, connection: Option<ConnectionId>, context: &Context) {
-        let (budget, in_transit) = (&context.client_memory, charge::transit_bytes());
+        let (budget, in_transit) = (context.clients.memory(), charge::transit_bytes());
         let request_bytes = context.config.limits.request_bytes;
         let limit = budget.transit_limit_bytes().max(request_bytes);
         if in_transit < limit && !self.shares.is_empty() {
@@ -193,7 +193,7 @@ impl Worker {
         }
         state.memory.next_log_check = now + LOG_CHECK_INTERVAL;
         // Defragmentation must not get back the blocks that it has just left.
-        allocator::reset_block_cache(self.node.context.defrag.busy_workers.get() == 0);
+        allocator::reset_block_cache(self.node.context.jobs.defrag().busy_workers.get() == 0);
         let is_mostly_overhead = self.node.context.memory.record_data(self.index, state.shard.data_bytes());
         state.shard.set_mostly_overhead(is_mostly_overhead);
         let bytes = self.node.context.memory.record_logs(self.index, state.shard.log_bytes());

@@ -44,7 +44,7 @@ use consort_session::transaction_queues::TransactionQueues;
 use consort_session::wait_list::WaitLists;
 use consort_shard::Shard;
 use consort_state::Shared;
-use consort_state::traffic::Rows;
+use consort_state::diagnostics::traffic::Rows;
 use consort_types::{PartitionId, Time};
 use tokio::sync::{Notify, oneshot};
 
@@ -222,7 +222,7 @@ impl Worker {
             placement: RefCell::new(node.first_placement.clone()),
             placement_changed: Notify::new(),
             paused_until: Cell::new(None),
-            traffic_rows: RefCell::new(node.context.traffic.rows()),
+            traffic_rows: RefCell::new(node.context.diagnostics.traffic().rows()),
             sampling: RefCell::new(Sampling::new(consort_process::random::number())),
             scratch: RefCell::new(vec![0; READ_BYTES].into_boxed_slice()),
             inbox: bus.inboxes[index].clone(),
@@ -267,7 +267,7 @@ impl Worker {
         if placement.epoch >= current.epoch {
             self.follow_switch(&current, placement);
             *current = placement.clone();
-            self.traffic_rows.replace(self.node.context.traffic.rows());
+            self.traffic_rows.replace(self.node.context.diagnostics.traffic().rows());
         }
     }
 
@@ -386,7 +386,7 @@ impl Worker {
 
     pub fn remove_connection(&self, client: u64) {
         self.connections.borrow_mut().remove(&client);
-        self.node.context.tracking.end(client);
+        self.node.context.clients.tracking().end(client);
     }
 
     /// Wakes the connections whenever `tcp-keepalive` changes, so that they apply it.

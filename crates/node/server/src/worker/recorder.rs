@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use consort_cluster::health::Outcomes;
+use consort_config::runtime::Settings;
 use consort_data::script::{CallCounts, Denial, ScriptReport};
 use consort_data::{Command, KeyLocator, NO_FREQUENCY};
 use consort_process::clock::wall_clock_ms;
@@ -14,11 +15,11 @@ use consort_resp::{ErrorCode, Value};
 use consort_session::short_path::Taken;
 use consort_session::tracking;
 use consort_session::tracking::ChangeMark;
-use consort_state::audit::Event;
-use consort_state::clients::Client;
+use consort_state::Context;
+use consort_state::clients::{Client, monitor};
+use consort_state::diagnostics::audit::Event;
+use consort_state::diagnostics::traffic::{Class, Row};
 use consort_state::diagnostics::{CommandId, Completion, LatencyEvents, SlowCall, SlowLog, wire_size};
-use consort_state::traffic::{Class, Row};
-use consort_state::{Context, monitor};
 
 use crate::worker::Worker;
 use crate::worker::audited::Audited;
@@ -119,8 +120,8 @@ impl Invocation {
     }
 }
 
-fn slow_threshold(context: &Context) -> Option<Duration> {
-    let micros = context.settings.slow_log_micros.get();
+fn slow_threshold(settings: &Settings) -> Option<Duration> {
+    let micros = settings.slow_log_micros.get();
     (micros as i64 >= 0).then(|| Duration::from_micros(micros))
 }
 
@@ -151,7 +152,7 @@ impl Recorder {
         }
         if let (Value::Array(replies), false) = (reply, invocation.queued.is_empty()) {
             let context = self.bus.context();
-            let mut commands = context.diagnostics.commands.of_worker(self.worker);
+            let mut commands = context.diagnostics.commands().of_worker(self.worker);
             for (command, reply) in invocation.queued.iter().zip(replies) {
                 commands.count(*command, completion_of(reply), 1);
                 if let Value::Error(text) = reply {
@@ -175,10 +176,11 @@ impl Recorder {
         };
         let (request_bytes, reply_bytes) = (invocation.request_bytes, wire_size::of_reply(reply));
         if request_bytes >= settings.large_request_bytes.get() {
-            add(&mut diagnostics.large_requests.lock(), request_bytes, settings.large_request_entries.get());
+            let max_entries = settings.large_request_entries.get();
+            add(&mut diagnostics.large_requests().lock(), request_bytes, max_entries);
         }
         if reply_bytes >= settings.large_reply_bytes.get() {
-            add(&mut diagnostics.large_replies.lock(), reply_bytes, settings.large_reply_entries.get());
+            add(&mut diagnostics.large_replies().lock(), reply_bytes, settings.large_reply_entries.get());
         }
     }
 
@@ -192,7 +194,7 @@ impl Recorder {
             _ => Outcomes::is_failure(*code),
         };
         if let Some(code) = ErrorCode::of(error).filter(is_failure) {
-            self.bus.context().traffic.record_failure(
+            self.bus.context().diagnostics.traffic().record_failure(
                 invocation.row,
                 invocation.class,
                 code,
@@ -235,9 +237,9 @@ impl Recorder {
                 let name = command.command().name;
                 let text = format!("{} in a script", name.replace('|', " ").to_ascii_uppercase());
                 let event = Event::of_client(name, text, &self.client.names().user, self.client.peer);
-                context.audit.record(&context.cluster.state(), event);
+                context.record_event(event);
             }
-            let mut commands = context.diagnostics.commands.of_worker(self.worker);
+            let mut commands = context.diagnostics.commands().of_worker(self.worker);
             commands.count(command, Completion::Succeeded, succeeded);
             commands.count(command, Completion::Failed, failed);
             commands.count(command, Completion::Rejected, rejected);
@@ -250,7 +252,7 @@ impl Recorder {
                 Denial::Command(name) => ("command", name),
                 Denial::Key(key) => ("key", key),
             };
-            context.log_denial(&self.client, reason, "lua", object, self.client.names().user);
+            context.users.log_denial(&self.client, reason, "lua", object, self.client.names().user);
         }
         for arguments in report.commands {
             let command = arguments.first().and_then(|name| Command::lookup(name));
@@ -258,7 +260,7 @@ impl Recorder {
             if let Some(line) =
                 command.and_then(|command| monitor::line(wall_clock_ms(), from, command, &arguments))
             {
-                self.bus.send_to_subscribers(context.channels.monitor_deliveries(line));
+                self.bus.send_to_subscribers(context.clients.channels().monitor_deliveries(line));
             }
         }
         if let Some(since) = scripts.tracked_since {
@@ -267,7 +269,7 @@ impl Recorder {
             let is_observed =
                 |key: &[u8]| tracking::observes(&*state, placement.group_at(placement.location_of(key)));
             let invalidations =
-                context.tracking.track_after_read(self.client.id, report.keys, since, is_observed);
+                context.clients.tracking().track_after_read(self.client.id, report.keys, since, is_observed);
             self.bus.send_to_subscribers(invalidations);
         }
     }
@@ -279,8 +281,8 @@ impl Recorder {
         }
         let (context, now) = (self.bus.context(), Instant::now());
         let (settings, diagnostics) = (&context.settings, &context.diagnostics);
-        let (slow, spike_ms) = (slow_threshold(context), settings.latency_threshold_ms.get());
-        let mut commands = diagnostics.commands.of_worker(self.worker);
+        let (slow, spike_ms) = (slow_threshold(&context.settings), settings.latency_threshold_ms.get());
+        let mut commands = diagnostics.commands().of_worker(self.worker);
         // The commands of a pipeline start together.
         let (mut started, mut duration) = (None, Duration::ZERO);
         for &(ref invocation, completion, is_write) in &self.answered {
@@ -291,7 +293,7 @@ impl Recorder {
             let calls = invocation.calls.into();
             commands.record(invocation.command, completion, duration, calls);
             if started.is_some() {
-                context.traffic.record(self.worker, invocation.row, invocation.class, duration, calls);
+                diagnostics.traffic().record(self.worker, invocation.row, invocation.class, duration, calls);
                 if let Some(is_write) = is_write {
                     context.stats.record_latency(is_write, duration, calls);
                 }
@@ -303,11 +305,11 @@ impl Recorder {
                 let (command, max_entries) =
                     (invocation.command.command(), settings.slow_log_entries.get() as usize);
                 let call = SlowCall { command, duration, bytes: None, client: &self.client, max_entries };
-                invocation.add_to(&mut diagnostics.slow_log.lock(), call);
+                invocation.add_to(&mut diagnostics.slow_log().lock(), call);
             }
             if LatencyEvents::is_spike(duration, spike_ms) {
                 let is_fast = invocation.command.command().has_flag("fast");
-                diagnostics.events.lock().add(if is_fast { "fast-command" } else { "command" }, duration);
+                diagnostics.events().lock().add(if is_fast { "fast-command" } else { "command" }, duration);
             }
         }
         drop(commands);

@@ -23,7 +23,7 @@ use consort_resp::{Escaped, Value};
 use consort_session::pubsub::ChannelKind;
 use consort_shard::refuse_forward;
 use consort_state::Context;
-use consort_state::long_scripts::ScriptKind;
+use consort_state::scripts::long_running::ScriptKind;
 
 use super::Worker;
 use super::inbox::{Accepted, Delivery};
@@ -124,7 +124,7 @@ impl Host for ScriptHost {
         {
             return Ok(());
         }
-        let check = || context.long_scripts.update(worker.index, &script, threshold_ms);
+        let check = || context.scripts.long_running().update(worker.index, &script, threshold_ms);
         if check().is_ok() {
             worker.queues_in_inbox.set(true);
             worker.polled_peers.poll_all();
@@ -147,7 +147,7 @@ impl Host for ScriptHost {
     fn on_end(&self) {
         self.has_warned.set(false);
         if let (Some(_), Some(worker)) = (self.next_poll.take(), self.worker.upgrade()) {
-            worker.node.context.long_scripts.remove(worker.index);
+            worker.node.context.scripts.long_running().remove(worker.index);
         }
     }
 
@@ -155,7 +155,7 @@ impl Host for ScriptHost {
         let kind = if is_function { ScriptKind::Function } else { ScriptKind::Eval };
         self.worker
             .upgrade()
-            .map(|worker| worker.node.context.long_scripts.add_waiting(kind))
+            .map(|worker| worker.node.context.scripts.long_running().add_waiting(kind))
             .unwrap_or_default()
     }
 
@@ -166,7 +166,8 @@ impl Host for ScriptHost {
     fn receivers(&self, is_sharded: bool, channel: &Bytes) -> usize {
         let Some(worker) = self.worker.upgrade() else { return 0 };
         let (context, kind) = (&worker.node.context, ChannelKind::of_message(is_sharded));
-        context.channels.receiver_count(kind, channel) + context.receivers.lock().count(kind, channel)
+        context.clients.channels().receiver_count(kind, channel)
+            + context.clients.receivers().lock().count(kind, channel)
     }
 
     fn log(&self, level: u8, message: &[u8]) {

@@ -17,9 +17,9 @@ use consort_session::transaction_gate::TransactionGate;
 use consort_session::transaction_queues::TransactionQueues;
 use consort_session::wait_list::WaitLists;
 use consort_state::clients::Client;
+use consort_state::clients::tracking::Connections;
 use consort_state::cluster_view::ClusterState;
-use consort_state::load::Times;
-use consort_state::tracking::Connections;
+use consort_state::diagnostics::load::Times;
 use consort_types::{NodeId, Now, PartitionId, Time};
 
 use super::{ReplyTo, Worker};
@@ -113,11 +113,11 @@ impl Node for Worker {
     }
 
     fn channels(&self) -> &Arc<Channels<Client>> {
-        &self.node.context.channels
+        self.node.context.clients.channels()
     }
 
     fn tracking(&self) -> &Tracking<Connections> {
-        &self.node.context.tracking
+        self.node.context.clients.tracking()
     }
 
     fn push(&self, pushes: Vec<Push<Client>>) {

@@ -6,6 +6,15 @@
 //!
 //! Invariant: [`ClusterState::ranges`] covers every slot exactly once, however incomplete the view is.
 
+pub mod copies;
+pub mod events;
+pub mod link_faults;
+pub mod links;
+pub mod names;
+pub mod replication_lag;
+pub mod runs;
+pub mod sentinel;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,10 +34,14 @@ use consort_data::slot::SLOTS;
 use consort_data::table::Usage;
 use consort_process::sync::Mutex;
 use consort_raft::Membership;
+use consort_resp::Value;
 use consort_types::histogram::Histogram;
 use consort_types::{NodeId, PartitionId, Time};
 
-use crate::links::Links;
+use self::link_faults::LinkFaults;
+use self::links::Links;
+use self::names::KeyspaceNames;
+use self::sentinel::Announcer;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeView {
@@ -329,9 +342,27 @@ impl ClusterState {
 #[derive(Debug, Default)]
 pub struct ClusterView {
     state: Mutex<Arc<ClusterState>>,
+    /// For the most recently requested version of the state.
+    replies: Mutex<Option<Arc<ClusterReplies>>>,
+    keyspace_names: KeyspaceNames,
+    announcer: Announcer,
+    link_faults: Arc<LinkFaults>,
+}
+
+#[derive(Debug)]
+pub struct ClusterReplies {
+    pub version: u64,
+    /// `slots` and `shards` are pre-encoded, because thousands of clients may ask at once after a failover.
+    pub slots: Value,
+    /// `CLUSTER SLOTS` for clients that read from replicas.
+    pub slots_with_all_replicas: Value,
+    pub shards: Value,
+    pub nodes: Bytes,
 }
 
 impl ClusterView {
+    accessors! { keyspace_names: KeyspaceNames, announcer: Announcer, link_faults: Arc<LinkFaults> }
+
     pub fn new(myself: NodeId, mut nodes: Vec<NodeView>, placement: Arc<Placement>) -> ClusterView {
         nodes.sort_by_key(|node| node.id);
         let partitions = placement.partitions.iter().map(|_| None).collect();
@@ -345,7 +376,17 @@ impl ClusterView {
             version: 1,
             ..ClusterState::default()
         };
-        ClusterView { state: Mutex::new(Arc::new(state)) }
+        let (replies, keyspace_names, announcer, link_faults) = Default::default();
+        ClusterView { state: Mutex::new(Arc::new(state)), replies, keyspace_names, announcer, link_faults }
+    }
+
+    /// The `CLUSTER` replies, which are rendered once for each version of the state.
+    pub fn replies(&self, render: fn(&ClusterState) -> ClusterReplies) -> Arc<ClusterReplies> {
+        let (state, mut latest) = (self.state(), self.replies.lock());
+        match &*latest {
+            Some(rendered) if rendered.version == state.version => rendered.clone(),
+            _ => latest.insert(Arc::new(render(&state))).clone(),
+        }
     }
 
     pub fn state(&self) -> Arc<ClusterState> {

@@ -9,8 +9,7 @@ use consort_data::Command;
 use consort_process::clock::wall_clock_ms;
 use consort_resp::{Limits, RequestDecoder};
 
-use crate::clients::Client;
-use crate::monitor;
+use crate::clients::{Client, monitor};
 
 const MAX_ARGUMENT_BYTES: usize = 128;
 /// An entry outlives its client, whose name may take megabytes.

@@ -2,7 +2,7 @@
 
 use consort_cluster::Version;
 use consort_cluster::model::policy::StrategyKind;
-use consort_state::imports::{Definition, Source};
+use consort_state::jobs::imports::{Definition, Source};
 
 use super::{no_such_keyspace, prefix};
 use crate::command::node::no_catalogue;
@@ -12,7 +12,7 @@ pub(super) fn import(call: &mut Call<'_>) -> Action {
     let prefix = prefix(call);
     let words: Vec<String> = call.arguments[3..].iter().map(|word| lossy(word)).collect();
     let lower: Vec<String> = words.iter().map(|word| consort_parse::word(word)).collect();
-    let imports = &call.context.imports;
+    let imports = call.context.jobs.imports();
     let running = imports.get(&prefix);
     let no_import =
         || error("ERR this node has no import into that keyspace; ask the node on which it was started");

@@ -157,7 +157,7 @@ fn mistaken_pattern(call: &Call<'_>) -> Option<Value> {
     let catalogue = call.context.cluster.state().catalogue.clone()?;
     let exists = catalogue.keyspaces.contains_key(prefix)
         || catalogue.keyspace_moves.order_of(prefix).is_some()
-        || call.is(1, "import") && call.context.imports.get(prefix).is_some();
+        || call.is(1, "import") && call.context.jobs.imports().get(prefix).is_some();
     pattern_error(prefix, known_error::NO_LITERAL_PREFIX).filter(|_| !exists)
 }
 

@@ -6,7 +6,7 @@ use consort_cluster::model::cross_group::Joined;
 use consort_cluster::model::keyspace_move::Stage;
 use consort_data::KeyLocator;
 use consort_resp::Value;
-use consort_state::Context;
+use consort_state::cluster_view::ClusterView;
 
 use super::describe::entry;
 use crate::command::{Action, Call, ChangeBuilder, bulk, integer};
@@ -32,12 +32,12 @@ pub(super) fn action(call: &Call<'_>, build_fn: fn(&[Bytes], &Catalogue) -> Resu
 
 /// The fields of a `DRY-RUN` that set a keyspace before a change beside the same one after it.
 pub fn compare_keyspace(
-    context: &Context,
+    cluster: &ClusterView,
     prefix: &[u8],
     before: &Catalogue,
     after: &Catalogue,
 ) -> Vec<(&'static str, Value)> {
-    let state = context.cluster.state();
+    let state = cluster.state();
     let [from, to] = [before, after].map(|catalogue| {
         let described = catalogue
             .keyspace_of(prefix)

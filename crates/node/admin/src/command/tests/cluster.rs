@@ -176,7 +176,7 @@ fn host_names_appear_in_cluster_nodes() {
 #[test]
 fn replies_are_cached_per_version() {
     let fixture = Fixture::new(&[]);
-    let replies = |fixture: &Fixture| cached(&fixture.context);
+    let replies = |fixture: &Fixture| cached(&fixture.context.cluster);
     let first = replies(&fixture);
     fixture.context.cluster.set_status(vec![status(0, Some(1))], consort_types::Time::default());
     let second = replies(&fixture);

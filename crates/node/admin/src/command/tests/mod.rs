@@ -14,8 +14,8 @@ use consort_config::{Sources, load};
 use consort_raft::group::{Acknowledgement, PrimaryReplica};
 use consort_resp::{Limits, Protocol, Value, ValueDecoder};
 use consort_session::state::ReplyMode;
+use consort_state::clients::session::Session;
 use consort_state::cluster_view::testing::{status, three_nodes};
-use consort_state::session::Session;
 use consort_types::{NodeId, PartitionId};
 
 use super::cluster_replies::hex_id;
@@ -45,8 +45,8 @@ impl Fixture {
 
     fn connect(context: &Context) -> Session {
         let address = |port: u16| std::net::SocketAddr::from(([127, 0, 0, 1], port));
-        context.clients.register(
-            address(50_000 + context.clients.len() as u16),
+        context.clients.registry().register(
+            address(50_000 + context.clients.registry().len() as u16),
             address(7001),
             &context.users,
         )

@@ -14,7 +14,7 @@ use consort_data::Command;
 use consort_resp::Value;
 use consort_session::dispatch::{COMMAND_OVERHEAD_BYTES, Diagnostics};
 use consort_session::replies::Finisher;
-use consort_state::acl;
+use consort_state::users;
 
 use super::{Dispatch, Step, admission, scripts};
 use crate::ops::acl::passwords;
@@ -34,7 +34,7 @@ pub(super) fn run_local(dispatch: &mut Dispatch, command: &'static Command, argu
     // Operators' tools and imports act on the errors.
     if dispatch.host.context().config.disconnect_on_failover
         && (matches!(command.name, "consort" | "keyspace" | "node" | "backup" | "acl")
-            || dispatch.host.session.client.names().user == consort_state::acl::INTERNAL_USER)
+            || dispatch.host.session.client.names().user == consort_state::users::INTERNAL_USER)
     {
         dispatch.host.pipeline.borrow_mut().disconnects_on_failover = false;
     }
@@ -146,7 +146,7 @@ fn unless_delayed(dispatch: &mut Dispatch, reply: Value) -> Option<Value> {
 }
 
 fn begin_rewrite(dispatch: &Dispatch) -> Value {
-    if !dispatch.host.context().rewrite.begin(dispatch.host.worker.node.workers()) {
+    if !dispatch.host.context().jobs.rewrite().begin(dispatch.host.worker.node.workers()) {
         return Value::error("ERR Background append only file rewriting already in progress");
     }
     dispatch.host.worker.bus.broadcast(|| Delivery::Input(Input::Reclaim { on_demand: true }));
@@ -194,7 +194,7 @@ pub(super) fn begin_action(dispatch: &mut Dispatch, action: Action) {
             let changed = change_catalogue(&worker, &change).await;
             if let Ok(catalogue) = &changed {
                 let _ = tokio::time::timeout(
-                    acl::PROPAGATION_TIMEOUT,
+                    users::PROPAGATION_TIMEOUT,
                     wait_until_applied(&worker, catalogue.epoch),
                 )
                 .await;

@@ -12,8 +12,8 @@ use consort_data::route::unqualified;
 use consort_data::{Command, Eviction};
 use consort_resp::{ErrorCode, Value};
 use consort_session::dispatch::{Admission, Host, changes_state, is_client_subcommand, subscribes};
-use consort_state::acl::needs_authentication;
 use consort_state::clients::Client;
+use consort_state::users::needs_authentication;
 
 use super::{Dispatch, ServerHost};
 
@@ -100,7 +100,7 @@ impl Admission for ServerHost {
         self.session.authenticated
             && self.session.user.is_unlimited()
             && self.context().users.is_known()
-            && self.context().pause.current(now_ms).is_none()
+            && self.context().clients.pause().current(now_ms).is_none()
             && settings.large_request_bytes.get().min(settings.large_reply_bytes.get()) >= UNMEASURED_BYTES
     }
 

@@ -9,9 +9,9 @@ use consort_session::dispatch::Diagnostics;
 use consort_session::read_run::Answered;
 use consort_session::short_path::Taken;
 use consort_session::transaction::Transaction;
+use consort_state::clients::monitor;
 use consort_state::diagnostics::CommandId;
-use consort_state::monitor;
-use consort_state::traffic::{Class, Row};
+use consort_state::diagnostics::traffic::{Class, Row};
 
 use super::ServerHost;
 use crate::worker::audited::Audited;

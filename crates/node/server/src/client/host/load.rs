@@ -1,4 +1,4 @@
-//! Samples a connection's commands for the node's [load](consort_state::load).
+//! Samples a connection's commands for the node's [load](consort_state::diagnostics::load).
 //!
 //! A command that is not picked only counts down the worker's sampling.
 
@@ -10,8 +10,8 @@ use consort_resp::{Limits, Value, peek_request};
 use consort_session::read_run::Answered;
 use consort_session::short_path::Taken;
 use consort_session::transaction::Transaction;
+use consort_state::diagnostics::load::Sample;
 use consort_state::diagnostics::wire_size;
-use consort_state::load::Sample;
 
 use super::ServerHost;
 use crate::worker::load::SampledCommand;
@@ -20,7 +20,7 @@ impl ServerHost {
     /// `HOTKEYS START` may ask for more samples.
     #[inline]
     pub(super) fn follow_sample_ratio(&self) {
-        self.worker.sampling.borrow_mut().set_max_stride(self.context().load.max_stride());
+        self.worker.sampling.borrow_mut().set_max_stride(self.context().diagnostics.load().max_stride());
     }
 
     #[inline]
@@ -32,7 +32,7 @@ impl ServerHost {
     pub(super) fn pick_command(&self, arguments: &[Bytes]) -> Option<Box<SampledCommand>> {
         let (_, weight) = self.worker.sampling.borrow_mut().pick(1).next()?;
         Some(Box::new(SampledCommand {
-            load: self.context().load.clone(),
+            load: self.context().diagnostics.load().clone(),
             client: self.session.client.clone(),
             keys: Vec::new(),
             key_count: 0,
@@ -78,7 +78,7 @@ impl ServerHost {
             let Some((name, request_bytes)) = sets.nth(index - next) else { return };
             next = index + 1;
             let keys = &[sampled_key(&database::stored_slice(self.session.database(), name))];
-            self.context().load.add_command(&Sample {
+            self.context().diagnostics.load().add_command(&Sample {
                 client,
                 keys,
                 key_count: 1,
@@ -91,7 +91,7 @@ impl ServerHost {
 
     #[inline(never)]
     pub(super) fn pick_reads(&self, reads: Answered<'_>, mut replies: &[u8]) {
-        let (load, client, mut next) = (&self.context().load, &self.session.client, 0);
+        let (load, client, mut next) = (self.context().diagnostics.load(), &self.session.client, 0);
         let time = (self.command_started.elapsed(), self.reads_in_turn.get());
         let mut sizes = std::iter::from_fn(|| skip_reply(&mut replies));
         for (index, weight) in self.worker.sampling.borrow_mut().pick(reads.0.len()) {

@@ -36,9 +36,10 @@ use consort_raft::group::Acknowledgement;
 use consort_resp::Value;
 use consort_session::dispatch::{Host, Options};
 use consort_session::state::SessionState;
+use consort_state::Context;
 use consort_state::clients::Client;
-use consort_state::session::Session;
-use consort_state::{Context, acl};
+use consort_state::clients::session::Session;
+use consort_state::users;
 use consort_types::PartitionId;
 use sha2::{Digest, Sha256};
 
@@ -129,7 +130,7 @@ impl ServerHost {
 
     /// An import sends all its commands to its own node.
     fn is_import(&self) -> bool {
-        self.session.client.names().user == acl::INTERNAL_USER
+        self.session.client.names().user == users::INTERNAL_USER
     }
 }
 
@@ -295,7 +296,7 @@ impl Host for ServerHost {
     }
 
     fn has_notifications(&self) -> bool {
-        !self.context().notification_filter.filter().is_disabled()
+        !self.context().clients.notification_filter().filter().is_disabled()
     }
 }
 

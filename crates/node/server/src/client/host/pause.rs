@@ -10,9 +10,9 @@ use consort_data::registry::Kind;
 use consort_data::{Command, script};
 use consort_resp::Value;
 use consort_session::dispatch::Scripts;
-use consort_state::acl;
-use consort_state::load::Times;
-use consort_state::pause::Paused;
+use consort_state::clients::pause::Paused;
+use consort_state::diagnostics::load::Times;
+use consort_state::users;
 
 use super::Dispatch;
 use super::diagnostics::first_key;
@@ -29,12 +29,8 @@ pub(super) fn hold(
     now_ms: u64,
 ) -> bool {
     let host = &dispatch.host;
-    if host
-        .context()
-        .pause
-        .current(now_ms)
-        .is_some_and(|paused| is_paused(dispatch, paused, command, arguments))
-    {
+    let paused = host.context().clients.pause().current(now_ms);
+    if paused.is_some_and(|paused| is_paused(dispatch, paused, command, arguments)) {
         wait_for_pause(dispatch, command, std::mem::take(arguments));
     } else if host.worker.paused_keys().is_some_and(|moving| uses_keys(dispatch, &moving, command, arguments))
     {
@@ -50,7 +46,7 @@ fn is_paused(dispatch: &Dispatch, paused: Paused, command: &'static Command, arg
     let is_exempt = command.check_arity(arguments).is_err()
         || matches!(command.resolve(arguments).name, "client|unpause" | "auth" | "hello")
         || !dispatch.host.session.authenticated
-        || dispatch.host.session.client.names().user == acl::INTERNAL_USER;
+        || dispatch.host.session.client.names().user == users::INTERNAL_USER;
     match (paused, command.name) {
         _ if is_exempt => false,
         (Paused::All, _) => true,
@@ -101,7 +97,8 @@ fn time_wait(dispatch: &Dispatch, command: &'static Command, arguments: &[Bytes]
     move || {
         let Some(kind) = kind else { return };
         let waiting = began.elapsed().as_secs_f64();
-        worker.node.context.load.add_times(kind, &Times { total: waiting, waiting, ..Times::default() });
+        let load = worker.node.context.diagnostics.load();
+        load.add_times(kind, &Times { total: waiting, waiting, ..Times::default() });
     }
 }
 
@@ -124,7 +121,7 @@ fn wait_for_pause(dispatch: &mut Dispatch, command: &'static Command, arguments:
     client.paused.store(true, Ordering::Relaxed);
     dispatch.set_blocked();
     tokio::task::spawn_local(async move {
-        while !worker.node.context.pause.wait(CHECK_INTERVAL).await {
+        while !worker.node.context.clients.pause().wait(CHECK_INTERVAL).await {
             if worker.is_draining() || pipeline.borrow().is_abandoned() {
                 return client.kill();
             }

@@ -1,4 +1,4 @@
-//! Notes which commands are used on which [key prefixes](consort_state::prefixes).
+//! Notes which commands are used on which [key prefixes](consort_state::diagnostics::prefixes).
 
 use std::cell::RefCell;
 
@@ -11,7 +11,7 @@ use consort_merged::leaderless::is_conditional_write;
 use consort_resp::{Limits, PeekedRequest};
 use consort_session::short_path::Taken;
 use consort_session::transaction::Transaction;
-use consort_state::prefixes::{Sampler, Span, Use, first_segment, prefix_of};
+use consort_state::diagnostics::prefixes::{Sampler, Span, Use, first_segment, prefix_of};
 
 use super::ServerHost;
 
@@ -84,7 +84,7 @@ impl ServerHost {
         }
         SAMPLER.with_borrow_mut(|sampler| {
             for key in others.into_iter().chain([first]) {
-                sampler.record(&self.context().prefixes, key, &used, 1, now_ms);
+                sampler.record(self.context().diagnostics.prefixes(), key, &used, 1, now_ms);
             }
         });
     }
@@ -109,7 +109,7 @@ impl ServerHost {
                         if !seen.contains(&prefix_of(key)) {
                             seen.push(prefix_of(key));
                             sampler.record(
-                                &self.context().prefixes,
+                                self.context().diagnostics.prefixes(),
                                 key,
                                 &Use::plain(command.name),
                                 count,

@@ -15,9 +15,9 @@ use consort_process::clock::wall_clock_ms;
 use consort_resp::{ErrorCode, Value};
 use consort_session::dispatch::Scripts;
 use consort_session::tracking::TrackingState;
-use consort_state::acl::Denied;
-use consort_state::functions::Edit;
-use consort_state::load::Times;
+use consort_state::diagnostics::load::Times;
+use consort_state::scripts::functions::Edit;
+use consort_state::users::Denied;
 
 use super::actions::reply_with;
 use super::diagnostics::first_key;
@@ -32,7 +32,7 @@ use crate::worker::recorder::ReportedScripts;
 /// Changes the function libraries and waits until all reachable nodes have them, because a client may call a
 /// function through any node.
 pub(super) async fn change_libraries(worker: &Worker, edit: Edit) -> Result<Value, OpError> {
-    let (reply, functions) = (Cell::new(Value::OK), worker.node.context.functions.clone());
+    let (reply, functions) = (Cell::new(Value::OK), worker.node.context.scripts.functions().clone());
     let usage = worker.node.context.memory.usage();
     if usage.is_full() && matches!(edit, Edit::Load { .. } | Edit::Restore { .. }) {
         return Err(Refusal::new(
@@ -60,7 +60,7 @@ pub(super) fn broadcast(dispatch: &mut Dispatch, update: Request, reply: Value) 
             Reply::Done(reply)
         });
     };
-    let local = worker.node.context.long_scripts.kill_next(kind);
+    let local = worker.node.context.scripts.long_running().kill_next(kind);
     reply_with(dispatch, async move {
         let has_killed = script_exchange::kill(&*worker, kind, &local).await;
         Reply::Done(if has_killed { Value::OK } else { reply })
@@ -85,10 +85,10 @@ fn digests_in(arguments: &[Bytes]) -> &[Bytes] {
 pub(super) fn fetch(dispatch: &mut Dispatch, arguments: &mut Vec<Bytes>) -> bool {
     let digests = digests_in(arguments);
     let context = dispatch.host.context();
-    let must_fetch = digests.iter().any(|digest| context.scripts.lacks(digest))
+    let must_fetch = digests.iter().any(|digest| context.scripts.cache().lacks(digest))
         && dispatch.host.session.authenticated
         && dispatch.host.worker.busy_error().is_none()
-        && script_exchange::is_enabled(context);
+        && script_exchange::is_enabled(&context.cluster);
     if !must_fetch {
         return false;
     }
@@ -113,8 +113,8 @@ impl Scripts for ServerHost {
         }
         let called = command.name;
         let command = match command.name {
-            "fcall" | "fcall_ro" => self.context().functions.expand(command, arguments)?,
-            _ => self.context().scripts.resolve_sha(command, arguments)?,
+            "fcall" | "fcall_ro" => self.context().scripts.functions().expand(command, arguments)?,
+            _ => self.context().scripts.cache().resolve_sha(command, arguments)?,
         };
         let user = &self.session.user;
         let is_limited = script::is_script_command(command) && !user.is_unlimited();
@@ -136,7 +136,7 @@ impl Scripts for ServerHost {
         if let Some(began) = began {
             let row = self.worker.traffic_rows.borrow().of(|| first_key(command, arguments));
             let times = Times { executing: began.elapsed().as_secs_f64(), ..Times::default() };
-            self.context().load.add_times((row, true), &times);
+            self.context().diagnostics.load().add_times((row, true), &times);
         }
         if needs_permissions {
             // They may change before the script is sent, and must not affect an idempotency token.
@@ -154,7 +154,7 @@ impl Scripts for ServerHost {
         let Some(invocation) = &mut pipeline.invocation else { return };
         let keys = self.session.state.tracking.as_ref().is_some_and(TrackingState::tracks_reads);
         let scripts = invocation.scripts.get_or_insert_with(|| {
-            let tracked_since = keys.then(|| context.tracking.mark());
+            let tracked_since = keys.then(|| context.clients.tracking().mark());
             Box::new(ReportedScripts {
                 indexes: Vec::new(),
                 database: self.session.database(),
@@ -162,7 +162,7 @@ impl Scripts for ServerHost {
             })
         });
         scripts.indexes.extend(index);
-        let report = Some(ReportRequest { keys, commands: context.channels.has_monitors() });
+        let report = Some(ReportRequest { keys, commands: context.clients.channels().has_monitors() });
         arguments[1] = ScriptEnvelope { report, ..ScriptEnvelope::decode(&arguments[1]) }.encode();
     }
 

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use consort_cluster::Version;
 use consort_cluster::catalogue::Catalogue;
 use consort_state::Shared;
-use consort_state::acl::Stage;
 use consort_state::cluster_view::ClusterState;
+use consort_state::users::Stage;
 
 use super::probe;
 use crate::ops::catalogue::confirmed_catalogue;
@@ -71,7 +71,7 @@ fn confirm(node: &Shared, began_at_v1: bool) {
     context.users.change_passwords(|passwords| passwords.may_be_incomplete = may_be_incomplete);
     if !context.users.is_current() {
         context.users.set_current(true);
-        context.recheck_clients();
+        context.clients.recheck(&context.users);
     }
 }
 

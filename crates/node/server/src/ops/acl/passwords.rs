@@ -1,4 +1,4 @@
-//! Publishes this node's [password](consort_state::acl::passwords) in the catalogue.
+//! Publishes this node's [password](consort_state::users::passwords) in the catalogue.
 
 use std::rc::Rc;
 use std::time::Duration;

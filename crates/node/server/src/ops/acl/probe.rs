@@ -12,7 +12,7 @@ use consort_config::Address;
 use consort_config::tls::{Mode, Port, Tls};
 use consort_resp::{ErrorCode, KnownError};
 use consort_state::Shared;
-use consort_state::acl::passwords;
+use consort_state::users::passwords;
 use consort_tls::Stream;
 use consort_types::NodeId;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -71,7 +71,9 @@ impl Prober {
         if is_locked && !node.context.users.passwords().is_locked {
             tracing::warn!("other members require a password: set it here too, or run NODE UPGRADE FINALIZE");
         }
-        passwords::update(&node.context, |passwords| passwords.is_locked = is_locked);
+        passwords::update(&node.context.users, &node.context.clients, |passwords| {
+            passwords.is_locked = is_locked
+        });
     }
 }
 

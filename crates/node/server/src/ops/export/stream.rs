@@ -199,8 +199,8 @@ mod tests {
     use std::sync::Arc;
     use std::time::Duration;
 
-    use consort_state::acl::User;
-    use consort_state::session::ReplconfOptions;
+    use consort_state::clients::session::ReplconfOptions;
+    use consort_state::users::User;
 
     use super::*;
 

@@ -1,5 +1,5 @@
-//! `KEYSPACE PREFIXES`: combines the nodes' [samples of commands](consort_state::prefixes) with a sample of
-//! the keys.
+//! `KEYSPACE PREFIXES`: combines the nodes' [samples of commands](consort_state::diagnostics::prefixes) with
+//! a sample of the keys.
 
 mod sizes;
 
@@ -15,8 +15,8 @@ use consort_data::Command;
 use consort_data::registry::Kind;
 use consort_raft::group::{Acknowledgement, PrimaryReplica};
 use consort_resp::{ErrorCode, Value};
-use consort_state::largest_prefixes::Row;
-use consort_state::prefixes::{MAX_CHILDREN, Sample, Use, first_segment, prefix_of};
+use consort_state::diagnostics::largest_prefixes::Row;
+use consort_state::diagnostics::prefixes::{MAX_CHILDREN, Sample, Use, first_segment, prefix_of};
 
 use crate::ops::error::OpError;
 use crate::peer::script_exchange::prefix_samples;
@@ -87,7 +87,7 @@ pub async fn report(worker: &Rc<Worker>, count: usize) -> Result<Value, OpError>
 
 /// Runs as long as the node.
 pub async fn sample_for_dashboard(worker: Rc<Worker>) {
-    let largest = &worker.node.context.largest_prefixes;
+    let largest = worker.node.context.diagnostics.largest_prefixes();
     loop {
         largest.wanted.notified().await;
         if !worker.is_catalogue_loaded() || worker.placement().version < Version::V2 {

@@ -8,7 +8,7 @@ use consort_cluster::model::request::{Call, Reply};
 use consort_data::Command;
 use consort_data::database::{self, Selection};
 use consort_resp::Value;
-use consort_state::prefixes::first_segment;
+use consort_state::diagnostics::prefixes::first_segment;
 use consort_types::PartitionId;
 use tokio::task::JoinSet;
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::{Buf, BytesMut};
 use consort_process::sync::Mutex;
-use consort_state::link_faults::LinkFault;
+use consort_state::cluster_view::link_faults::LinkFault;
 use consort_tls::WriteHalf;
 
 const QUEUE_BYTES: usize = 1 << 20;

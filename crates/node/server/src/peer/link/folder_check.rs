@@ -23,7 +23,7 @@ use consort_cluster::model::runs::{Mark, Position, Probe, Record, Report, Verdic
 use consort_datadir::verdict;
 use consort_process::clock::monotonic_ms;
 use consort_state::Shared;
-use consort_state::runs::Phase;
+use consort_state::cluster_view::runs::Phase;
 use consort_tls::Stream;
 use futures_util::future::join_all;
 use tokio::time::timeout;

@@ -19,7 +19,7 @@ use consort_process::clock::monotonic_ms;
 use consort_process::preauth::PreAuthPermit;
 use consort_process::{allocator, planted};
 use consort_session::pubsub::Publication;
-use consort_state::link_faults::LinkFault;
+use consort_state::cluster_view::link_faults::LinkFault;
 use consort_tls::{ReadHalf, Stream};
 use consort_types::{NodeId, Time};
 use futures_util::future::OptionFuture;
@@ -105,7 +105,7 @@ async fn accept<S: Sink>(
     sink.peers().record_address(&hello);
     let (reader, writer) = stream.into_split();
     let hop = relay.unwrap_or(hello.identity.node());
-    let control = Arc::new(ControlLane::new(writer, node.context.link_faults.for_peer(hop)));
+    let control = Arc::new(ControlLane::new(writer, node.context.cluster.link_faults().for_peer(hop)));
     let link = sink.peers().get(hello.identity.node());
     link.iter().for_each(|link| link.replaced.notify_waiters());
     let replaced = OptionFuture::from(link.as_ref().map(|link| link.replaced.notified()));
@@ -153,8 +153,8 @@ pub(super) async fn read_frames<S: Sink>(
         lane: FrameBuffer { bytes: BytesMut::with_capacity(read_bytes), ..FrameBuffer::default() },
         streams: BTreeMap::new(),
         piece: (0, 0),
-        fault: sink.node().context.link_faults.for_peer(hello.identity.node()),
-        hop_fault: sink.node().context.link_faults.for_peer(hop),
+        fault: sink.node().context.cluster.link_faults().for_peer(hello.identity.node()),
+        hop_fault: sink.node().context.cluster.link_faults().for_peer(hop),
         ack_at_ms: u64::MAX,
         delayed: Rc::default(),
         peers_version: sink.peers().version.load(Ordering::Acquire),
@@ -196,7 +196,7 @@ impl FrameBuffer {
         self.charge.set(0);
         // Whatever one request can write can be read.
         let is_small = frame_bytes <= 2 * context.config.limits.request_bytes;
-        if context.client_memory.make_room_for_message(frame_bytes) || is_small {
+        if context.clients.memory().make_room_for_message(frame_bytes) || is_small {
             self.bytes.reserve(bytes - self.bytes.len());
             return self.charge.set(bytes);
         }
@@ -383,7 +383,7 @@ impl<S: Sink> Inbound<S> {
             }
             Some(&receivers::FRAME_TAG) if hop_fault.drops_incoming() => return Ok(()),
             Some(&receivers::FRAME_TAG) => {
-                return receivers::on_frame(&sink.node().context, hello.identity.node(), &frame[1..]);
+                return receivers::on_frame(&sink.node().context.clients, hello.identity.node(), &frame[1..]);
             }
             Some(&folder_check::MARK_TAG) => return folder_check::on_mark(sink.node(), hello, &frame[1..]),
             Some(&ping::TAG) => match ping::Frame::decode(&frame[1..])? {

@@ -35,7 +35,7 @@ use consort_process::stats::{Counter, Stats};
 use consort_process::sync::{Mutex, RwLock};
 use consort_session::pubsub::Publication;
 use consort_state::Shared;
-use consort_state::link_faults::{LinkFault, LinkFaults};
+use consort_state::cluster_view::link_faults::{LinkFault, LinkFaults};
 use consort_tls::Stream;
 use consort_types::{NodeId, Time};
 use tokio::net::TcpStream;
@@ -194,7 +194,7 @@ pub struct Peers {
 impl Peers {
     /// Creates the links to the known members. [`run_links`] connects them.
     pub fn new(node: &Shared) -> Peers {
-        let peers = Peers { faults: node.context.link_faults.clone(), ..Peers::default() };
+        let peers = Peers { faults: node.context.cluster.link_faults().clone(), ..Peers::default() };
         peers.follow_roster(node);
         peers
     }

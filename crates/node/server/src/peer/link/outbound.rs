@@ -14,7 +14,7 @@ use consort_link::route::{Route, trial_pause};
 use consort_process::clock::monotonic;
 use consort_process::random;
 use consort_process::stats::Stats;
-use consort_state::names::node_name;
+use consort_state::cluster_view::names::node_name;
 use consort_state::or_fail;
 use consort_tls::{Stream, WriteHalf};
 use tokio::io::AsyncWriteExt;
@@ -78,14 +78,14 @@ async fn run_link<S: Sink>(sink: Rc<S>, link: Arc<Link>) {
                 last_reason.clear();
                 node.context.stats.peer_connects.add(1);
                 let hop = if let Route::Via(relay) = route { relay } else { link.id };
-                *link.hop_fault.write() = node.context.link_faults.for_peer(hop);
+                *link.hop_fault.write() = node.context.cluster.link_faults().for_peer(hop);
                 link.selector.lock().on_connected(node.clock.time());
                 node.context.cluster.set_route(link.id, route);
                 link.reset();
                 link.connected.store(true, Ordering::Release);
                 node.context.cluster.set_alive(link.id, true);
                 tracing::info!(peer = link.name, id = %hexadecimal(link.id), "connected");
-                node.context.health.rejections.lock().remove(&link.id);
+                node.context.diagnostics.health().rejections.lock().remove(&link.id);
                 let state = node.context.cluster.state();
                 if let Some(text) = describe_route([state.myself, link.id], route, |id| node_name(&state, id))
                 {
@@ -181,7 +181,7 @@ pub(super) async fn introduce(
 /// Tries a handshake with each peer in turn. An open connection outlives a wrong secret or an expired
 /// certificate, which would otherwise show only at the next restart.
 pub async fn try_handshakes<S: Sink>(sink: Rc<S>) {
-    let rejections = &sink.node().context.health.rejections;
+    let rejections = &sink.node().context.diagnostics.health().rejections;
     let mut took = Duration::ZERO;
     for turn in 0usize.. {
         tokio::time::sleep(trial_pause(std::mem::take(&mut took), random::number())).await;

@@ -15,8 +15,8 @@ use consort_link::sender::Path;
 use consort_process::clock::{monotonic, monotonic_ms};
 use consort_raft::distance::{Distances, allowance};
 use consort_state::Shared;
-use consort_state::health::Summary;
-use consort_state::links::{LinkBytes, RoundTrips};
+use consort_state::cluster_view::links::{LinkBytes, RoundTrips};
+use consort_state::diagnostics::health::Summary;
 use consort_types::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -131,7 +131,9 @@ pub fn on_frame(sink: &impl Sink, link: &Link, frame: Frame) {
         }
         Frame::KeepAlive | Frame::AckRequest | Frame::Ack | Frame::CallBack | Frame::Marker(_) => {}
         Frame::Congested(links) => link.on_congested(links),
-        Frame::Summary(summary) => _ = sink.node().context.health.summaries.lock().insert(link.id, summary),
+        Frame::Summary(summary) => {
+            _ = sink.node().context.diagnostics.health().summaries.lock().insert(link.id, summary)
+        }
         Frame::RoundTrips(row) => {
             let row = row.into_iter().map(|(node, us)| (node, Duration::from_micros(us.into()))).collect();
             sink.node().context.cluster.state().links.lock().set_round_trips(link.id, row);
@@ -174,7 +176,8 @@ pub async fn measure_links<S: Sink>(sink: Rc<S>) {
         });
         let is_summary_due =
             node.version.get() >= Version::V3 && (round / turns).is_multiple_of(PINGS_PER_ROW);
-        let own_summary = || node.context.health.summaries.lock().get(&node.identity.node()).cloned();
+        let own_summary =
+            || node.context.diagnostics.health().summaries.lock().get(&node.identity.node()).cloned();
         let summary =
             is_summary_due.then(own_summary).flatten().map(|summary| Frame::Summary(summary).encode());
         for link in links.iter().skip(round % turns).step_by(turns).filter(|link| link.is_usable()) {

@@ -3,7 +3,7 @@
 use consort_cluster::catalogue::{Catalogue, Change, Repair};
 use consort_cluster::model::replica_set::ReplicaSet;
 use consort_state::Context;
-use consort_state::names::{name_in, node_name, partition_name, state_name};
+use consort_state::cluster_view::names::{name_in, node_name, partition_name, state_name};
 use consort_types::{CATALOGUE, NodeId, PartitionId};
 
 /// One change may cover all partitions of all keyspaces.
@@ -41,7 +41,7 @@ impl Describer<'_> {
             return None;
         }
         let number = partition.hinted_group().unwrap_or(partition).keyspace();
-        let names = &self.context.keyspace_names;
+        let names = self.context.cluster.keyspace_names();
         let name = names.get(number).or_else(|| {
             names.follow(self.catalogue?);
             names.get(number)

@@ -5,8 +5,9 @@ mod describe;
 use consort_causal as causal;
 use consort_cluster::Event;
 use consort_cluster::catalogue::Catalogue;
-use consort_state::names::{partition_name, role_name};
-use consort_state::{Context, audit};
+use consort_state::Context;
+use consort_state::cluster_view::names::{partition_name, role_name};
+use consort_state::diagnostics::audit;
 use consort_types::{CATALOGUE, PartitionId, Role};
 
 use self::describe::Describer;
@@ -78,7 +79,7 @@ pub fn record(event: &Event, context: &Context, catalogue: Option<&Catalogue>) -
                     None => format!("partition {}", partition_name(*partition)),
                 };
                 let text = format!("became the leader of {group} in term {term}");
-                context.audit.record(&context.cluster.state(), audit::Event::of_node("leader", text));
+                context.record_event(audit::Event::of_node("leader", text));
             } else {
                 log!(
                     debug,

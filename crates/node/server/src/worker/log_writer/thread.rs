@@ -269,7 +269,7 @@ impl<D: Disk> LogThread<D> {
                      split or waiting for a quorum"
                 ),
             }
-            self.writer.node.context.rewrite.finish_worker(succeeded);
+            self.writer.node.context.jobs.rewrite().finish_worker(succeeded);
         }
     }
 

@@ -1,0 +1,157 @@
+//! Gives the [health model](consort_cluster::health) this node's observations, and follows its alarms.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use consort_cluster::catalogue::Move;
+use consort_cluster::health::{Alarm, AlarmKind, Observations};
+use consort_process::allocator;
+
+use crate::Context;
+use crate::cluster_view::{ClusterState, copies};
+use crate::diagnostics::audit::Event;
+use crate::diagnostics::health::{DiskError, Summary, planted_bug};
+
+/// The limit on the alarms, and on the broken links, that a node tells its peers.
+const MAX_SHARED: usize = 16;
+
+pub fn observe<'a>(context: &'a Context, state: &'a ClusterState) -> Observations<'a> {
+    let (health, stats) = (context.diagnostics.health(), &context.stats);
+    let mut peers =
+        BTreeMap::from_iter(health.summaries.lock().iter().map(|(node, summary)| (*node, summary.report())));
+    peers.remove(&state.myself);
+    let disk_error = match health.disk_error() {
+        Some(DiskError::Other(error)) => Some(error),
+        Some(DiskError::Full) | None => None,
+    };
+    let mut rejections = health.rejections.lock().clone();
+    rejections.retain(|node, _| state.node(*node).is_some());
+    Observations {
+        me: state.myself,
+        own_name: &context.config.node,
+        roster: state.nodes.iter().map(|node| (node.id, &*node.name)).collect(),
+        catalogue: state.catalogue.as_deref(),
+        replicas: state.statuses().collect(),
+        unreachable: state.out_of_contact(),
+        unfit: state.unfit(),
+        overloaded: state.overloaded_by_worker.values().flatten().copied().collect(),
+        peers,
+        round_trip: state.nodes.iter().filter_map(|node| state.round_trip(node.id)).max().unwrap_or_default(),
+        routes: state.indirect_routes().collect(),
+        rejections,
+        clock: state.clock(),
+        is_disk_full: is_disk_full(context),
+        is_disk_stalled: health.is_disk_stalled(),
+        disk_error,
+        is_memory_full: context.memory.usage().is_full(),
+        damaged_files: stats.damaged_files.get(),
+        feeds: state.feeds.clone(),
+        failures: health.failures(),
+        planted: planted_bug(),
+    }
+    .with_stalled_disks()
+}
+
+pub fn is_disk_full(context: &Context) -> bool {
+    context.stats.full_logs.get() != 0 || context.diagnostics.health().disk_error() == Some(DiskError::Full)
+}
+
+/// The groups with an incomplete or moving copy.
+pub fn moves(state: &ClusterState) -> Vec<Move> {
+    copies::catalogue(state).map_or(Vec::new(), |catalogue| copies::moves(state, catalogue))
+}
+
+pub fn alarms(context: &Context, state: &ClusterState) -> Vec<Alarm> {
+    observe(context, state).alarms(&moves(state))
+}
+
+/// Records in the audit trail when alarms begin and end.
+#[derive(Debug, Default)]
+pub struct AlarmLog {
+    previous: Vec<Alarm>,
+    recorded: Vec<Alarm>,
+}
+
+impl AlarmLog {
+    /// Also renews this node's [`Summary`]. An alarm must last for two calls to be recorded.
+    pub fn sample(&mut self, context: &Context) {
+        let state = context.cluster.state();
+        let alarms = alarms(context, &state);
+        let kinds = |alarms: &[Alarm]| alarms.iter().map(|alarm| alarm.kind).collect::<BTreeSet<AlarmKind>>();
+        let (now, known) = (kinds(&alarms), kinds(&self.recorded));
+        let record = |text| context.diagnostics.audit().record(&state, Event::of_node("alarm", text));
+        for kind in known.difference(&now) {
+            record(format!("{} has ended", kind.name()));
+        }
+        self.recorded.retain(|alarm| now.contains(&alarm.kind));
+        let before = kinds(&self.previous);
+        for alarm in &alarms {
+            let is_new_kind = !known.contains(&alarm.kind) && before.contains(&alarm.kind);
+            // Texts with a measurement change all the time.
+            let is_new_text = self.previous.contains(alarm) && alarm.kind != AlarmKind::ClockSkew;
+            if (is_new_kind || is_new_text) && !self.recorded.contains(alarm) {
+                record(format!("{}: {}", alarm.kind.name(), alarm.text));
+                self.recorded.retain(|old| old.kind != alarm.kind || alarms.contains(old));
+                self.recorded.push(alarm.clone());
+            }
+        }
+        let shared = alarms.iter().take(MAX_SHARED).map(|alarm| (alarm.kind.name(), alarm.text.clone()));
+        let summary = Summary { alarms: shared.collect(), ..resources(context, &state) };
+        let mut summaries = context.diagnostics.health().summaries.lock();
+        summaries.retain(|node, _| state.is_reachable(*node));
+        summaries.insert(state.myself, summary);
+        self.previous = alarms;
+    }
+}
+
+/// This node's [`Summary`] without its alarms.
+pub fn resources(context: &Context, state: &ClusterState) -> Summary {
+    let report = observe(context, state).report();
+    Summary {
+        broken_links: report.broken_links.into_iter().take(MAX_SHARED).collect(),
+        version: env!("CARGO_PKG_VERSION").into(),
+        used_memory_bytes: allocator::counted_bytes(),
+        maxmemory_bytes: context.settings.maxmemory_bytes.get(),
+        used_disk_bytes: context.stats.disk_bytes.get(),
+        free_disk_bytes: *context.diagnostics.health().free_disk_bytes.lock(),
+        is_disk_stalled: report.is_disk_stalled,
+        is_degraded: report.is_degraded,
+        alarms: Vec::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use consort_cluster::contract::status::{Lagging, PartitionStatus};
+    use consort_cluster::health::{PeerReport, Probes};
+    use consort_types::{NodeId, Time};
+
+    use super::*;
+    use crate::cluster_view::testing::{load_catalogue, status, three_nodes};
+
+    #[test]
+    fn lag_always_raises_an_alarm_but_fails_the_probe_only_of_a_minority() {
+        let view = three_nodes(1);
+        load_catalogue(&view, view.state().nodes.clone());
+        let state = view.state();
+        for (has_fresher, is_degraded, serves) in
+            [(true, false, false), (true, true, true), (false, false, true)]
+        {
+            let replica = PartitionStatus { lagging: Some(Lagging { has_fresher }), ..status(0, Some(2)) };
+            let follower = PeerReport { is_degraded, ..PeerReport::default() };
+            let seen = Observations {
+                me: NodeId(1),
+                catalogue: state.catalogue.as_deref(),
+                replicas: vec![&replica],
+                peers: [(NodeId(2), PeerReport::default()), (NodeId(3), follower)].into(),
+                ..Observations::default()
+            };
+            assert!(seen.alarms(&[]).iter().any(|alarm| alarm.kind == AlarmKind::ReplicationLag));
+            let mut probes = Probes::default();
+            let [_, settled] =
+                [0, 5].map(|seconds| probes.serving(&seen, Time(0) + Duration::from_secs(seconds)));
+            assert_eq!(settled.is_ok(), serves, "{has_fresher}, {is_degraded}");
+        }
+    }
+}
