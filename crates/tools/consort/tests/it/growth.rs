@@ -2,7 +2,6 @@
 #![allow(clippy::disallowed_methods)]
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -30,7 +29,7 @@ fn call<T: FromRedisValue>(cluster: &Cluster, words: &[&str]) -> T {
 }
 
 fn shell(line: &str) -> Result<String, String> {
-    let folder = Path::new(env!("CARGO_BIN_EXE_consort")).parent().unwrap();
+    let folder = crate::binary().parent().unwrap();
     let output = Command::new("/bin/sh").env_clear().env("PATH", folder).args(["-c", line]).output().unwrap();
     if output.status.success() { Ok(tools::text(&output)) } else { Err(tools::text(&output)) }
 }

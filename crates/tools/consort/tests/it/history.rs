@@ -1,17 +1,16 @@
 //! What an operator can learn afterwards: the events and charts of earlier runs, and `consort ctl report`.
 
 use std::fs;
-use std::path::Path;
 use std::process::Command;
 
 use consort_testing::http;
 use serde_json::Value;
 
-use crate::lost_quorum::{BINARY, ctl, until_ok, wait_for_log};
+use crate::lost_quorum::{ctl, until_ok, wait_for_log};
 use crate::releases::cluster::{Cluster, eventually};
 
 fn started(nodes: usize, flags: &[&str]) -> Cluster {
-    let mut cluster = Cluster::with_nodes(Path::new(BINARY), nodes);
+    let mut cluster = Cluster::with_nodes(crate::binary(), nodes);
     (0..nodes).for_each(|node| cluster.start(node, &[&["--bootstrap"], flags].concat()));
     (0..nodes).for_each(|node| drop(until_ok(&cluster, node, "SET k v")));
     cluster
@@ -93,7 +92,7 @@ fn joins_splits_and_backups_are_listed_once() {
     let mut cluster = started(1, &[]);
     let backups = cluster.folder.join("backups");
     let arguments = ["backup", "create", "--addr", &cluster.client_address(0)];
-    assert!(Command::new(BINARY).args(arguments).arg(backups).output().unwrap().status.success());
+    assert!(crate::command().args(arguments).arg(backups).output().unwrap().status.success());
     let nodes = format!("nodes=n2={}/{}", cluster.client_address(1), cluster.peer_address(1));
     cluster.start(1, &["--join", &cluster.peer_address(0), "--set", &nodes]);
     until_ok(&cluster, 1, "SET k v");

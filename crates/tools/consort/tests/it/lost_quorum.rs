@@ -2,13 +2,12 @@
 #![allow(clippy::disallowed_methods)]
 
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use redis::Value;
 
 use crate::releases::cluster::{Cluster, eventually, field, name, request, text};
 
-pub const BINARY: &str = env!("CARGO_BIN_EXE_consort");
 pub const FLAG: &str = "--force-new-cluster";
 const KEYSPACES: [(&str, &str); 6] = [
     ("r:", "raft"),
@@ -30,7 +29,7 @@ pub fn wait_for_log(cluster: &Cluster, node: usize, expected: &str) {
 
 /// Returns whether it succeeded, and all that it printed.
 pub fn ctl(cluster: &Cluster, node: usize, arguments: &str) -> (bool, String) {
-    let mut command = Command::new(BINARY);
+    let mut command = crate::command();
     command.arg("ctl").args(arguments.split(' ')).env("CONSORT_ADDR", cluster.client_address(node));
     let output = command.env_remove("CONSORT_PASSWORD").output().unwrap();
     (output.status.success(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
@@ -46,7 +45,7 @@ pub fn wait_until_healthy(cluster: &Cluster, node: usize) {
 
 /// Founds a cluster whose replicas all hold every key of every strategy.
 fn filled(nodes: usize) -> Cluster {
-    let mut cluster = Cluster::with_nodes(Path::new(BINARY), nodes);
+    let mut cluster = Cluster::with_nodes(crate::binary(), nodes);
     (0..nodes).for_each(|node| cluster.start(node, &["--bootstrap"]));
     for (prefix, strategy) in KEYSPACES {
         eventually("a keyspace", || {
@@ -105,7 +104,7 @@ fn rebuild_empty(cluster: &mut Cluster, nodes: &[usize]) {
 
 /// Founds three nodes, each of which has loaded the catalogue.
 pub fn founded() -> Cluster {
-    let mut cluster = Cluster::with_nodes(Path::new(BINARY), 3);
+    let mut cluster = Cluster::with_nodes(crate::binary(), 3);
     (0..3).for_each(|node| cluster.start(node, &["--bootstrap"]));
     (0..3).for_each(|node| drop(until_ok(&cluster, node, "SET key 1")));
     cluster
@@ -113,7 +112,7 @@ pub fn founded() -> Cluster {
 
 #[test]
 fn founder_that_has_not_seen_the_users_takes_no_recovery_orders() {
-    let mut cluster = Cluster::with_nodes(Path::new(BINARY), 3);
+    let mut cluster = Cluster::with_nodes(crate::binary(), 3);
     cluster.start(0, &["--bootstrap"]);
     until_ok(&cluster, 0, "CONSORT STATUS");
     assert!(cluster.request(0, "CONSORT RECOVER").unwrap_err().starts_with("CLUSTERDOWN"));
@@ -229,7 +228,7 @@ mod survival {
     /// hint, beside a replica that lacks the write or beside the other fallback node.
     fn recover_first_release(keeps_replica: bool) {
         let release = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures/691f990");
-        let mut cluster = Cluster::unpack(Path::new(BINARY), &release.join("data.tar.gz"));
+        let mut cluster = Cluster::unpack(crate::binary(), &release.join("data.tar.gz"));
         let holds_hints = |cluster: &Cluster, node| {
             !text(&until_ok(cluster, node, "INFO consort")).contains("\\nhints:0\\r")
         };
@@ -380,7 +379,7 @@ mod survival {
         assert!(!is_done && refusal.contains("n2 is declared dead but answers"), "{refusal}");
 
         // A survivor dies in the middle, and the same command finishes the job.
-        let mut first = Command::new(BINARY);
+        let mut first = crate::command();
         let first = first.arg("ctl").args(apply.split(' ')).stdout(Stdio::null());
         let mut first = first.stderr(Stdio::null()).spawn().unwrap();
         wait_for_log(&cluster, 1, "these nodes are fenced out");

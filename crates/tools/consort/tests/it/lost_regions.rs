@@ -5,7 +5,7 @@ mod survival {
 
     use redis::Value;
 
-    use crate::lost_quorum::{BINARY, FLAG, assert_ctl, ctl, plan, until_ok, wait_for_log};
+    use crate::lost_quorum::{FLAG, assert_ctl, ctl, plan, until_ok, wait_for_log};
     use crate::releases::cluster::{Cluster, eventually, field, name, text};
 
     const KEYSPACES: [(&str, &str); 4] =
@@ -17,7 +17,7 @@ mod survival {
     }
 
     fn filled() -> Cluster {
-        let mut cluster = Cluster::new(Path::new(BINARY));
+        let mut cluster = Cluster::new(crate::binary());
         (0..5).for_each(|node| start(&mut cluster, node, "--bootstrap"));
         for (prefix, strategy) in KEYSPACES {
             until_ok(&cluster, 0, &format!("KEYSPACE CREATE {prefix} STRATEGY {strategy} REGIONS eu=2"));
@@ -78,8 +78,7 @@ mod survival {
         assert_eq!(until_ok(&cluster, 0, "DBSIZE"), Value::Int(101));
         let (address, backups) = (cluster.client_address(0), cluster.folder.join("backups"));
         for verb in [&["create", "--addr", &address][..], &["verify"][..]] {
-            let output =
-                std::process::Command::new(BINARY).arg("backup").args(verb).arg(&backups).output().unwrap();
+            let output = crate::command().arg("backup").args(verb).arg(&backups).output().unwrap();
             assert!(output.status.success(), "{output:?}");
         }
 

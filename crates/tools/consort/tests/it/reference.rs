@@ -11,13 +11,9 @@ fn printed(command: &mut Command) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-fn consort() -> Command {
-    Command::new(env!("CARGO_BIN_EXE_consort"))
-}
-
 #[test]
 fn version_names_a_commit_of_this_repository() {
-    let version = printed(consort().arg("--version"));
+    let version = printed(crate::command().arg("--version"));
     let commit = version.strip_prefix(concat!("consort ", env!("CARGO_PKG_VERSION"), " (")).unwrap();
     let commit = commit.strip_suffix(")\n").unwrap();
     assert_eq!(printed(Command::new("git").args(["cat-file", "-t", commit])), "commit\n");
@@ -25,7 +21,7 @@ fn version_names_a_commit_of_this_repository() {
 
 #[test]
 fn bash_completes_subcommands_and_flags() {
-    let script = printed(consort().args(["completions", "bash"]));
+    let script = printed(crate::command().args(["completions", "bash"]));
     let folder = Folder::new("completions");
     fs::write(folder.path().join("script"), script).unwrap();
     for (before, word, expected) in [("", "ser", "server\n"), ("server", "--boot", "--bootstrap\n")] {
@@ -39,7 +35,7 @@ fn bash_completes_subcommands_and_flags() {
         );
     }
     for shell in ["zsh", "fish", "elvish", "powershell"] {
-        assert!(printed(consort().args(["completions", shell])).contains("bootstrap"), "{shell}");
+        assert!(printed(crate::command().args(["completions", shell])).contains("bootstrap"), "{shell}");
     }
 }
 
@@ -47,7 +43,7 @@ fn bash_completes_subcommands_and_flags() {
 fn man_pages_cover_subcommands_without_values_of_the_environment() {
     let folder = Folder::new("man");
     let pages = folder.path().join("man1");
-    printed(consort().arg("man").arg(&pages).env("CONSORT_PASSWORD", "hunter2"));
+    printed(crate::command().arg("man").arg(&pages).env("CONSORT_PASSWORD", "hunter2"));
     let page = |name: &str| fs::read_to_string(pages.join(name)).unwrap();
     assert!(page("consort.1").contains("consort\\-server(1)"));
     assert!(page("consort-server.1").contains("bootstrap"));

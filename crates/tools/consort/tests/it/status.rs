@@ -2,12 +2,11 @@
 #![allow(clippy::disallowed_methods)]
 
 use std::fs;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
 use consort_testing::http;
 
-use crate::lost_quorum::{BINARY, FLAG, ctl, until_ok, wait_until_healthy};
+use crate::lost_quorum::{FLAG, ctl, until_ok, wait_until_healthy};
 use crate::releases::cluster::{Cluster, eventually, request};
 
 fn started() -> Cluster {
@@ -15,7 +14,7 @@ fn started() -> Cluster {
 }
 
 fn started_with(flags: &[&str]) -> Cluster {
-    let mut cluster = Cluster::with_nodes(Path::new(BINARY), 3);
+    let mut cluster = Cluster::with_nodes(crate::binary(), 3);
     let config = fs::read_to_string(cluster.config()).unwrap();
     fs::write(cluster.config(), config.replace("partitions = 2", "partitions = 1")).unwrap();
     (0..3).for_each(|node| cluster.start(node, flags));
@@ -158,7 +157,7 @@ fn a_full_leader_keeps_serving_reads_if_the_idle_disks_are_full_too() {
 
 #[test]
 fn sites_that_are_apart_pass_their_probes_also_after_a_restart() {
-    let mut cluster = Cluster::with_nodes(Path::new(BINARY), 4);
+    let mut cluster = Cluster::with_nodes(crate::binary(), 4);
     (0..4).for_each(|node| cluster.start(node, &["--bootstrap"]));
     until_ok(&cluster, 0, "KEYSPACE CREATE m: STRATEGY multi-primary REPLICAS 4");
     (0..4).for_each(|node| drop(until_ok(&cluster, node, "KEYSPACE INFO m:")));
@@ -259,7 +258,7 @@ fn observed_failures_override_the_prediction() {
 
 #[test]
 fn a_wrong_peer_secret_raises_an_alarm_before_any_restart() {
-    let mut cluster = Cluster::with_nodes(Path::new(BINARY), 3);
+    let mut cluster = Cluster::with_nodes(crate::binary(), 3);
     let config = fs::read_to_string(cluster.config()).unwrap();
     let shared: String = config
         .lines()

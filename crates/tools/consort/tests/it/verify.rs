@@ -2,13 +2,13 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
+use std::process::Output;
 
 use consort_testing::Folder;
 use serde_json::Value as Json;
 
 fn consort(arguments: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_consort")).args(arguments).output().expect("it runs")
+    crate::command().args(arguments).output().expect("it runs")
 }
 
 fn output_text(output: &Output) -> String {

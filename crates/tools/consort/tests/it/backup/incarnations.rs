@@ -12,7 +12,7 @@ const KEYS: usize = 1000;
 
 #[test]
 fn empty_successor_neither_hides_nor_deletes_the_backups() {
-    let mut cluster = Cluster::with_nodes(env!("CARGO_BIN_EXE_consort").as_ref(), 1);
+    let mut cluster = Cluster::with_nodes(crate::binary(), 1);
     let tool = Tool(vec![("CONSORT_ADDR", cluster.client_address(0))]);
     let [followed, created, saved, older] =
         ["followed", "created", "saved", "older"].map(|name| cluster.folder.join(name).display().to_string());

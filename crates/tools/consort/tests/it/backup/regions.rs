@@ -1,7 +1,5 @@
 //! A restore puts keys outside their regions only with `--adapt`, and then says so.
 
-use std::process::Command;
-
 use super::restore::{assert_mentions, create, restore, run_all};
 use super::support::{address, call, eventually};
 use crate::clients::cluster::Cluster;
@@ -61,8 +59,7 @@ fn keys_of_a_lost_region_are_not_restored_elsewhere() {
     let backup = create(&cluster);
     (1..3).for_each(|node| cluster.kill(node));
     let run = |line: &str| {
-        let output =
-            Command::new(env!("CARGO_BIN_EXE_consort")).env_clear().args(line.split(' ')).output().unwrap();
+        let output = crate::command().env_clear().args(line.split(' ')).output().unwrap();
         if output.status.success() { Ok(tools::text(&output)) } else { Err(tools::text(&output)) }
     };
     eventually("the recovery", || {

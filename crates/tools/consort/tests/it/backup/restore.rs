@@ -203,7 +203,7 @@ fn default_keyspace_is_restored_with_its_strategy() {
     let [source, target] =
         ["restore-moved", "restore-unmoved"].map(|name| Cluster::start_single(name, &settings));
     run_all(&source, &["SET a 1"]);
-    let mut alter = std::process::Command::new(env!("CARGO_BIN_EXE_consort"));
+    let mut alter = crate::command();
     alter.args([
         "ctl",
         "keyspace",

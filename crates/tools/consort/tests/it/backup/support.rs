@@ -26,7 +26,7 @@ pub struct Tool(pub Vec<(&'static str, String)>);
 
 impl Tool {
     fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_consort"));
+        let mut command = crate::command();
         command.env_clear().envs(self.0.iter().cloned()).arg("backup").args(arguments);
         command
     }

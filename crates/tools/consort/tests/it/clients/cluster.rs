@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::net::SocketAddr;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -115,7 +115,7 @@ impl Cluster {
     pub fn restart_with(&self, node: usize, flags: &[&str]) -> Child {
         let folder = self.folder.join(format!("n{}", node + 1));
         let log = File::options().append(true).open(folder.join("log")).unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_consort"));
+        let mut command = crate::command();
         command
             .env_clear()
             .args(["server", "--stop-with-stdin", "--config"])

@@ -36,7 +36,7 @@ pub fn join_command(cluster: &Cluster, number: u16) -> (SocketAddr, Vec<String>)
         format!("listen.peer={peer}"),
         format!("data={}", cluster.folder().join(format!("n{number}-data")).display()),
     ];
-    let start = [env!("CARGO_BIN_EXE_consort"), "server", "--join", &seed.to_string()].map(String::from);
+    let start = [crate::binary().to_str().unwrap(), "server", "--join", &seed.to_string()].map(String::from);
     (
         client,
         start.into_iter().chain(settings.into_iter().flat_map(|setting| ["--set".into(), setting])).collect(),

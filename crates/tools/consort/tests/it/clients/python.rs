@@ -168,7 +168,7 @@ fn the_verify_report_in_a_browser() {
     let start = |test: &str| Cluster::start_single(test, &[]);
     in_browser("the_verify_report_in_a_browser", "report.py", start, |command, cluster| {
         let out = cluster.folder().join("report");
-        let mut verify = Command::new(env!("CARGO_BIN_EXE_consort"));
+        let mut verify = crate::command();
         verify.args(["verify", "--cluster", &cluster.addresses(), "--minutes", "0.15", "--rate", "100"]);
         tools::run(verify.args(["--seed", "1", "--fault", "<img>=true", "--out"]).arg(&out), cluster);
         command.env("CLIENT_TEST_REPORT", out);

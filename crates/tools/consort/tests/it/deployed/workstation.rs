@@ -14,7 +14,6 @@ use rustix::process::{Pid, Signal, kill_process_group};
 
 use super::pages;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_consort");
 /// Other tests listen on 127.0.0.1.
 const NETWORK: &str = "127.0.2.";
 
@@ -38,7 +37,7 @@ impl Workstation {
         );
         let mut shell = Command::new("bash");
         shell.args(["-euo", "pipefail"]).current_dir(folder.path()).env_clear();
-        shell.env("PATH", path).env("HOME", folder.path()).env("BINARY", BINARY);
+        shell.env("PATH", path).env("HOME", folder.path()).env("BINARY", crate::binary());
         shell.env("MACHINES", folder.join("machines")).env("UNIT", folder.join("consort.service"));
         // The nodes share the shell's new process group, and end with it.
         let shell = Process::spawn(shell.stdin(Stdio::piped()).process_group(0));

@@ -1,14 +1,12 @@
 //! `consort ctl` against a `consort dev` that it finds by itself.
 
-use std::process::Command;
-
 use serde_json::{Value, json};
 
 use super::harness::{Dev, Folder, eventually, free_base_port};
 
 /// Returns the exit code and the standard output.
 fn ctl(folder: &Folder, line: &str) -> (i32, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_consort"));
+    let mut command = crate::command();
     command.arg("ctl").args(line.split(' ')).current_dir(folder.path()).env_remove("CONSORT_ADDR");
     let output = command.output().expect("starts");
     (output.status.code().expect("exits"), String::from_utf8(output.stdout).expect("is UTF-8"))
@@ -70,10 +68,7 @@ fn manages_keyspaces_and_prints_json() {
     assert_eq!(json(&folder, "keyspace lost cart:", 0), json!([]));
     assert_eq!(json(&folder, "prefixes --count 5", 0)["missing_nodes"], 0);
     assert!(ctl(&folder, "prefixes").1.starts_with("PREFIX"));
-    let mistyped = std::process::Command::new(env!("CARGO_BIN_EXE_consort"))
-        .args(["ctl", "keyspace", "craete"])
-        .output()
-        .unwrap();
+    let mistyped = crate::command().args(["ctl", "keyspace", "craete"]).output().unwrap();
     assert!(String::from_utf8_lossy(&mistyped.stderr).contains("similar subcommand exists: 'create'"));
     assert_eq!(ctl(&folder, "keyspace drop cart:").0, 2);
     assert_eq!(ctl(&folder, "keyspace drop cart: --yes").0, 0);
@@ -114,8 +109,7 @@ fn arguments_of_redis_programs_get_tips() {
         ("config redis.conf", "--config FILE"),
         ("ctl -p 1 status", "--addr HOST:PORT"),
     ] {
-        let output =
-            Command::new(env!("CARGO_BIN_EXE_consort")).args(line.split(' ')).output().expect("starts");
+        let output = crate::command().args(line.split(' ')).output().expect("starts");
         let text = String::from_utf8_lossy(&output.stderr);
         assert!(text.contains(tip) && !text.contains("hunter2"), "{text}");
     }

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::process::Command;
 
 use consort_testing::http;
 
@@ -14,7 +13,7 @@ const HOSTILE: &str = "a\nforged\x1b[2J\u{9b},ack=none\"<b>";
 const SHOWN: &str = r"a\nforged\x1b[2J\u009b";
 
 fn consort(arguments: &[&str]) -> String {
-    let output = Command::new(env!("CARGO_BIN_EXE_consort")).args(arguments).output().expect("it starts");
+    let output = crate::command().args(arguments).output().expect("it starts");
     String::from_utf8([output.stdout, output.stderr].concat()).expect("it is UTF-8")
 }
 

@@ -34,6 +34,7 @@ impl NodeEntry {
     pub fn restart_with(&self, flags: &str, log: &Path) -> Process {
         let log = std::fs::File::options().create(true).append(true).open(log).expect("it is writable");
         let mut command = Command::new("sh");
+        consort_testing::nodes::clear_settings(&mut command);
         command.args(["-c", &format!("exec {} {flags}", self.restart)]);
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
         Process::spawn(&mut command)
@@ -48,8 +49,7 @@ pub struct Dev {
 
 impl Dev {
     pub fn command(folder: &Folder, base_port: u16, nodes: u16) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_consort"));
-        consort_testing::nodes::clear_settings(&mut command);
+        let mut command = crate::command();
         command.args(["dev", "--base-port", &base_port.to_string(), "--nodes", &nodes.to_string()]);
         command.arg("--data").arg(folder.path()).stdin(Stdio::null());
         command

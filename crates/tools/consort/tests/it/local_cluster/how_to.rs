@@ -12,8 +12,6 @@ use super::manual::map_ports;
 use crate::clients::tools;
 use crate::releases::cluster::eventually;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_consort");
-
 /// On these pages, only the first block of code is about the local cluster.
 const FIRST_BLOCK_ONLY: [&str; 4] = ["install.md", "tls.md", "regions.md", "distant-links.md"];
 
@@ -52,8 +50,7 @@ fn commands(page: &Path) -> Vec<String> {
 }
 
 fn shell(line: &str, folder: &Path) -> Command {
-    let path =
-        format!("{}:{}", Path::new(BINARY).parent().unwrap().display(), std::env::var("PATH").unwrap());
+    let path = format!("{}:{}", crate::binary().parent().unwrap().display(), std::env::var("PATH").unwrap());
     let mut shell = Command::new("sh");
     // FAKETTY makes redis-cli mark error replies.
     shell.args(["-ec", line]).current_dir(folder).env_clear().env("PATH", path).env("FAKETTY", "1");

@@ -36,7 +36,7 @@ fn run_page(name: &str) {
     let folder = Folder::new(&name.replace('/', "-"));
     let binaries = folder.path().join("target/release");
     fs::create_dir_all(&binaries).unwrap();
-    std::os::unix::fs::symlink(env!("CARGO_BIN_EXE_consort"), binaries.join("consort")).unwrap();
+    std::os::unix::fs::symlink(crate::binary(), binaries.join("consort")).unwrap();
     let base_port = free_base_port(3);
     let steps = parse(&map_ports(&page, base_port));
     assert!(!steps.is_empty(), "{name} has no commands");

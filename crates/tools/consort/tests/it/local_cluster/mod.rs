@@ -84,7 +84,7 @@ fn ctl_works_on_a_single_node_cluster() {
     assert!(keyspace.contains("db0:keys=1,expires=1,"), "INFO reflects the last write: {keyspace}");
 
     let ctl = |arguments: &[&str]| {
-        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_consort"));
+        let mut command = crate::command();
         command.args(["ctl", "--addr", &nodes[0].client]).args(arguments).output().expect("starts")
     };
     let output = ctl(&["status", "--json"]);
@@ -141,7 +141,7 @@ fn invalid_settings_are_reported_before_startup() {
 
 #[test]
 fn config_is_printed_and_unknown_fields_are_reported() {
-    let output = std::process::Command::new(env!("CARGO_BIN_EXE_consort"))
+    let output = crate::command()
         .args(["config", "--set", "timing.heartbeat=20ms"])
         .env_clear()
         .env("CONSORT_WORKERS", "2")
@@ -152,11 +152,8 @@ fn config_is_printed_and_unknown_fields_are_reported() {
         output.status.success() && text.contains("heartbeat = \"20ms\"") && text.contains("workers = 2"),
         "{text}"
     );
-    let output = std::process::Command::new(env!("CARGO_BIN_EXE_consort"))
-        .args(["server", "--set", "wrokers=2"])
-        .env_clear()
-        .output()
-        .expect("starts");
+    let output =
+        crate::command().args(["server", "--set", "wrokers=2"]).env_clear().output().expect("starts");
     let text = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(1));
     assert!(text.contains("unknown field --set wrokers; did you mean workers?"), "{text}");

@@ -1,7 +1,5 @@
 //! Tests `consort dev --regions` and `--witness`, and the round trips in `consort ctl status`.
 
-use std::process::Command;
-
 use super::harness::{Dev, Folder, eventually, free_base_port};
 
 #[test]
@@ -11,10 +9,7 @@ fn status_shows_the_regions_and_the_simulated_round_trip() {
     let dev = Dev::run(command.args(["--regions", "eu=2,us=1", "--rtt", "80ms"]), &folder);
     let address = &dev.wait_until_ready()[0].client;
     eventually("the round trip from us to eu", || {
-        let output = Command::new(env!("CARGO_BIN_EXE_consort"))
-            .args(["ctl", "status", "--addr", address])
-            .output()
-            .unwrap();
+        let output = crate::command().args(["ctl", "status", "--addr", address]).output().unwrap();
         String::from_utf8_lossy(&output.stdout).lines().any(|line| {
             let words: Vec<&str> = line.split([' ', ':']).filter(|word| !word.is_empty()).collect();
             matches!(words[..], ["n3", "us", "n1", ms, ..] if ms.parse::<f64>().unwrap() >= 80.0)

@@ -1,14 +1,13 @@
 //! The tools on a cluster with secret files, the admin port's password, and the security warnings.
 
 use std::fs;
-use std::process::Command;
 
 use consort_testing::http;
 
 use super::harness::{Dev, Folder, eventually, free_base_port, send};
 
 fn consort(arguments: &[&str], environment: &[(&str, &str)]) -> (bool, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_consort"));
+    let mut command = crate::command();
     let output = command.args(arguments).envs(environment.iter().copied()).output().expect("it starts");
     (
         output.status.success(),

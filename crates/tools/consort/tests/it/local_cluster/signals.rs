@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use consort_testing::{Process, ephemeral_ports};
 
@@ -22,7 +22,7 @@ impl Server {
         let config = folder.path().join("consort.toml");
         let node = format!("[[nodes]]\nname = \"n\"\nclient = \"{client}\"\npeer = \"{peer}\"\n");
         fs::write(&config, format!("cluster = \"test\"\nname = \"n\"\n{node}")).expect("it is writable");
-        let mut command = Command::new(env!("CARGO_BIN_EXE_consort"));
+        let mut command = crate::command();
         command.args(["server", "--bootstrap", "--config"]).arg(config);
         command.arg("--data").arg(folder.path().join("data")).stdin(Stdio::null()).stderr(stderr);
         let server = Server { child: Process::spawn(&mut command), port: ports[0] };

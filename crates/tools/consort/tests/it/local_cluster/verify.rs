@@ -16,7 +16,7 @@ use serde_json::json;
 use super::harness::{Dev, Folder, eventually, free_base_port, send, signal};
 
 fn verify(node: &str, out: &Path) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_consort"));
+    let mut command = crate::command();
     command.args(["verify", "--cluster", node, "--rate", "300", "--out"]).arg(out);
     command
 }
@@ -170,7 +170,7 @@ fn broken_queues_are_detected() {
     let mut runs = Vec::new();
     for (seed, (workload, name, change, check)) in bugs.into_iter().enumerate() {
         let seed = seed.to_string();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_consort"));
+        let mut command = crate::command();
         command.args(["verify", "--cluster", &altering_proxy(base + 1, name, change), "--seed", &seed]);
         command.args([
             "--minutes",

@@ -102,7 +102,7 @@ impl Cluster {
             }
         };
         let name = format!("n{node}");
-        command.args([env!("CARGO_BIN_EXE_consort"), "server", "--bootstrap", "--stop-with-stdin"]);
+        command.args([crate::binary(), "server", "--bootstrap", "--stop-with-stdin"]);
         command.args(["--set", "development.processors=1"]);
         command
             .args(["--config", "consort.toml", "--name", &name, "--data", &name])

@@ -1,7 +1,5 @@
 //! A writer fills the cluster; a full node restarts, and then catches up with different data on a slow disk.
 
-use std::process::Command;
-
 use consort_testing::client::{request, request_of};
 
 use super::{CAP_BYTES, Cluster, NODES};
@@ -57,9 +55,7 @@ fn fill_and_restart(strategy: &str) -> Cluster {
 
     cluster.eventually("a lower limit", || cluster.call::<()>(1, "CONFIG SET maxmemory 100mb"));
     cluster.eventually("the alarm", || {
-        let status = Command::new(env!("CARGO_BIN_EXE_consort"))
-            .args(["ctl", "status", "--addr", &cluster.address(0)])
-            .output();
+        let status = crate::command().args(["ctl", "status", "--addr", &cluster.address(0)]).output();
         String::from_utf8_lossy(&status.ok()?.stdout).contains("node n1: memory is full").then_some(())
     });
     cluster.eventually("the old limit", || cluster.call::<()>(1, "CONFIG SET maxmemory 200mb"));

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use super::backups::succeed;
 use super::cluster::{Cluster, eventually, request, text};
-use super::{contents, fixtures, interface, lines, this_binary, write_lines};
+use super::{contents, fixtures, interface, lines, write_lines};
 
 const ARCHIVE: &str = "apart.tar.gz";
 const INTERFACE: &str = "apart-interface.txt";
@@ -238,11 +238,11 @@ fn restore(binary: &Path) {
 fn released_patches_and_lifetimes_merge_before_and_after_finalization() {
     let released = lines(&release().join(INTERFACE)).into_iter().collect();
     for finalizes in [false, true] {
-        heal(this_binary(), finalizes, &released);
+        heal(crate::binary(), finalizes, &released);
     }
 }
 
 #[test]
 fn released_backup_with_patches_restores() {
-    restore(this_binary());
+    restore(crate::binary());
 }

@@ -9,7 +9,7 @@ use consort_testing::Process;
 
 use super::cluster::{Cluster, NODES, eventually, text};
 use super::contents::{self, HINTED_KEY};
-use super::{later_releases, lines, this_binary};
+use super::{later_releases, lines};
 use crate::clients::tools;
 
 const ARCHIVE: &str = "backups.tar.gz";
@@ -61,5 +61,5 @@ pub fn check(binary: &Path, release: &Path) {
 
 #[test]
 fn released_backups_restore() {
-    later_releases().iter().for_each(|release| check(this_binary(), release));
+    later_releases().iter().for_each(|release| check(crate::binary(), release));
 }

@@ -13,7 +13,7 @@ use consort_testing::Process;
 
 use super::backups::succeed;
 use super::cluster::{Cluster, eventually, field, name, node_named, request, text};
-use super::{contents, fixtures, interface, lines, this_binary, write_lines};
+use super::{contents, fixtures, interface, lines, write_lines};
 
 const ARCHIVE: &str = "grown.tar.gz";
 const INTERFACE: &str = "grown-interface.txt";
@@ -156,7 +156,7 @@ fn reopen(binary: &Path, release: &Path, finalizes: bool, released: &BTreeSet<St
     cluster.run("DEL half");
     succeed(cluster.tool("backup restore encrypted --identity-file identity --keyspace half"));
     expect(&cluster, 0, &["GET half => newer"]);
-    if binary == this_binary() {
+    if binary == crate::binary() {
         let marks = [
             "KEYSPACE INFO job: | origin => [growth]",
             "KEYSPACE INFO \"\" | excluded_by_growth => [[job: queue:]]",
@@ -189,11 +189,11 @@ fn release() -> PathBuf {
 fn released_intent_feed_and_backup_continue_before_and_after_finalization() {
     let released = lines(&release().join(INTERFACE)).into_iter().collect();
     for finalizes in [false, true] {
-        reopen(this_binary(), &release(), finalizes, &released);
+        reopen(crate::binary(), &release(), finalizes, &released);
     }
 }
 
 #[test]
 fn released_encrypted_backup_restores() {
-    restore(this_binary(), &release());
+    restore(crate::binary(), &release());
 }

@@ -46,10 +46,6 @@ fn write_lines(path: &Path, lines: impl IntoIterator<Item = String>) {
     std::fs::write(path, lines.into_iter().map(|line| line + "\n").collect::<String>()).unwrap();
 }
 
-fn this_binary() -> &'static Path {
-    Path::new(env!("CARGO_BIN_EXE_consort"))
-}
-
 fn lines(path: &Path) -> Vec<String> {
     std::fs::read_to_string(path).unwrap().lines().map(str::to_owned).collect()
 }
@@ -58,7 +54,7 @@ fn lines(path: &Path) -> Vec<String> {
 fn released_data_is_intact_before_and_after_finalization() {
     for release in releases() {
         let expected = lines(&release.join("contents.txt"));
-        let mut cluster = Cluster::unpack(this_binary(), &release.join("data.tar.gz"));
+        let mut cluster = Cluster::unpack(crate::binary(), &release.join("data.tar.gz"));
         let events = cluster.folder.join("n1/events");
         let had_events = events.exists();
         contents::start_and_expect_hints(&mut cluster);
@@ -85,7 +81,7 @@ fn released_data_is_intact_before_and_after_finalization() {
 #[test]
 fn released_data_is_intact_with_other_numbers_of_workers() {
     for (release, workers) in releases().iter().flat_map(|release| [(release, 1), (release, 3)]) {
-        let mut cluster = Cluster::unpack(this_binary(), &release.join("data.tar.gz"));
+        let mut cluster = Cluster::unpack(crate::binary(), &release.join("data.tar.gz"));
         let settings = std::fs::read_to_string(cluster.config()).unwrap();
         std::fs::write(cluster.config(), settings.replace("workers = 2", &format!("workers = {workers}")))
             .unwrap();
@@ -100,7 +96,7 @@ fn released_data_is_intact_with_other_numbers_of_workers() {
 fn released_interface_still_exists() {
     for release in releases() {
         let released: BTreeSet<String> = lines(&release.join("interface.txt")).into_iter().collect();
-        let mut cluster = Cluster::unpack(this_binary(), &release.join("data.tar.gz"));
+        let mut cluster = Cluster::unpack(crate::binary(), &release.join("data.tar.gz"));
         cluster.start_all();
         contents::expect(&cluster, &lines(&release.join("contents.txt")));
         interface::survey(&mut cluster, &released);

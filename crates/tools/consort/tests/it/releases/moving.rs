@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use super::cluster::{Cluster, eventually, field, text};
-use super::{contents, interface, later_releases, lines, this_binary, write_lines};
+use super::{contents, interface, later_releases, lines, write_lines};
 
 const ARCHIVE: &str = "moving.tar.gz";
 const INTERFACE: &str = "moving-interface.txt";
@@ -105,7 +105,7 @@ fn released_move_finishes_before_and_after_finalization() {
     for release in later_releases() {
         let released = lines(&release.join(INTERFACE)).into_iter().collect();
         for finalizes in [false, true] {
-            finish(this_binary(), &release, finalizes, &released);
+            finish(crate::binary(), &release, finalizes, &released);
         }
     }
 }

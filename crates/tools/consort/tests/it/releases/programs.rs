@@ -7,7 +7,7 @@ use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
-use super::{released_binary, this_binary};
+use super::released_binary;
 use crate::clients::tools;
 use crate::local_cluster::harness::{Dev, Folder, free_base_port};
 
@@ -61,7 +61,7 @@ fn transcripts(partitions: &str, changes: &[&str], sections: &[&str]) -> Option<
     let settings = [partitions, "workers=1"];
     let (released, new) = thread::scope(|scope| {
         let released = scope.spawn(|| transcript(&released_binary(), &settings, sections));
-        let new = transcript(this_binary(), &[&settings, changes].concat(), sections);
+        let new = transcript(crate::binary(), &[&settings, changes].concat(), sections);
         released.join().unwrap().zip(new)
     })?;
     assert_eq!(released.len(), new.len());

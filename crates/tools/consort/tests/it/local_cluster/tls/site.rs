@@ -33,7 +33,7 @@ impl Site {
     fn command(&self, line: &str) -> Command {
         let mut words = line.split_whitespace();
         let program = words.next().filter(|program| *program != "consort");
-        let mut command = Command::new(program.unwrap_or(env!("CARGO_BIN_EXE_consort")));
+        let mut command = program.map_or_else(crate::command, Command::new);
         command.args(words).current_dir(self.folder.path());
         command
     }
