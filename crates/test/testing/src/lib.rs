@@ -5,6 +5,7 @@
 
 mod allocator;
 pub mod client;
+mod cluster;
 mod daemon;
 mod folder;
 pub mod http;
@@ -16,6 +17,7 @@ mod wait;
 
 pub use allocator::{CountingAllocator, allocated_by, retained_by};
 pub use client::Client;
+pub use cluster::{Cluster, Node};
 pub use daemon::{Daemon, log_tail};
 pub use folder::Folder;
 pub use ports::{ephemeral_ports, free_base_port, free_ports, is_free};

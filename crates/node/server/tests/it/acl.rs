@@ -1,7 +1,6 @@
 //! `ACL`: cluster-wide users, and the profiles they carry for clients limited to Redis commands.
 
 use consort_resp::Value;
-use consort_server::StartMode;
 
 use crate::support::client::{bulk, elements, error_of, field, is_error, text_of};
 use crate::support::{Client, Cluster, eventually};
@@ -74,7 +73,7 @@ fn users_are_cluster_wide_and_survive_restarts() {
         cluster.nodes[node].kill();
     }
     for node in 0..3 {
-        cluster.nodes[node].start(StartMode::Normal);
+        cluster.nodes[node].start(&[]);
     }
     let mut alice = login(&cluster, 1, "alice", "pw");
     assert_eq!(alice.call_until_success("GET a:1"), bulk("x"));
@@ -117,7 +116,7 @@ fn default_user_can_be_disabled() {
     // users.
     assert_eq!(early.call("PING"), Value::Simple("PONG".into()));
     cluster.nodes[1].kill();
-    cluster.nodes[1].start(StartMode::Normal);
+    cluster.nodes[1].start(&[]);
     let mut first =
         eventually("the node to accept connections", || Client::connect(cluster.nodes[1].port).ok());
     let reply = eventually("a reply", || first.try_call("GET a").ok());

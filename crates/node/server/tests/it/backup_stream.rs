@@ -11,7 +11,7 @@ use consort_resp::Value;
 use consort_testing::StopOnDrop;
 
 use crate::support::client::{elements, error_of, is_error, text_of};
-use crate::support::{Client, Cluster, eventually};
+use crate::support::{Client, Cluster, eventually, start_unfinalized};
 
 const KEYSPACES: [(&str, &str); 3] =
     [("p:", "primary-replica ACK async GROUPS 1"), ("m:", "multi-primary"), ("l:", "leaderless")];
@@ -206,7 +206,7 @@ fn cuts_are_of_one_moment_through_a_split_and_a_crash() {
 
 #[test]
 fn a_stream_needs_a_start_all_keys_and_the_cluster_version() {
-    let cluster = Cluster::start_unfinalized(2, "");
+    let cluster = start_unfinalized(2, "");
     let mut client = cluster.client(0);
     assert!(error_of(&client.call("BACKUP START")).contains("NODE UPGRADE FINALIZE"));
     let load = "BACKUP LOAD KEEP VALUES \x01\x01\x01k\x01v";

@@ -36,10 +36,7 @@ fn every_node_serves_every_command() {
 fn multiple_workers_act_as_one_node() {
     let mut cluster = Cluster::prepare(3, "workers = 2\npartitions = 7");
     cluster.nodes[1].reconfigure("workers = 2", "workers = 1");
-    for node in &mut cluster.nodes {
-        node.start(consort_server::StartMode::Bootstrap);
-    }
-    (0..3).for_each(|node| cluster.wait_until_serving(node));
+    cluster.start_all(&["--bootstrap"]);
     for node in 0..3 {
         // Two connections, one on each worker.
         let (mut one, mut other) = (cluster.client(node), cluster.client(node));

@@ -1,10 +1,9 @@
 //! Commands that cluster clients send to one node or to all primaries: scripts, functions and scans.
 
 use consort_resp::Value;
-use consort_server::StartMode;
 
 use crate::support::client::{bulk, elements, is_error};
-use crate::support::{Client, Cluster, eventually};
+use crate::support::{Client, Cluster, eventually, start_unfinalized};
 
 /// Nodes do not wait for a peer that seems dead, which a busy machine must not cause here.
 const SLOW_ELECTIONS: &str = "timing.election_timeout = \"2s\"";
@@ -64,7 +63,7 @@ fn loaded_script_survives_the_loss_of_every_node_that_received_it() {
     };
     runs(&mut cluster.client(1));
 
-    cluster.nodes[0].start(StartMode::Normal);
+    cluster.nodes[0].start(&[]);
     let joined = cluster.add(SLOW_ELECTIONS);
     cluster.join(joined, 1);
     for node in [0, joined] {
@@ -83,7 +82,7 @@ fn loaded_script_survives_the_loss_of_every_node_that_received_it() {
 /// The first release closes a peer link when it receives an unknown frame.
 #[test]
 fn scripts_are_shared_only_after_the_upgrade_is_finalized() {
-    let cluster = Cluster::start_unfinalized(3, SLOW_ELECTIONS);
+    let cluster = start_unfinalized(3, SLOW_ELECTIONS);
     let (text, digest) = script(1);
     assert_eq!(cluster.client(0).call(&format!("SCRIPT LOAD {text}")), bulk(&digest));
     let (mut other, run) = (cluster.client(1), format!("EVALSHA {digest} 1 k"));

@@ -8,7 +8,6 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use consort_resp::Value;
-use consort_server::StartMode;
 
 use crate::support::client::{bulk, elements, field};
 use crate::support::{Cluster, eventually, request};
@@ -43,7 +42,7 @@ impl Rig {
             fs::write(&path, [0; 64]).expect("the control file can be written");
             controls.push(File::options().write(true).open(&path).expect("the control file opens"));
             node.environment = vec![("LD_PRELOAD", library.clone()), ("VERIFY_FAULTS", path)];
-            node.start(StartMode::Bootstrap);
+            node.start(&["--bootstrap"]);
         }
         (0..3).for_each(|node| cluster.wait_until_serving(node));
         Rig { cluster, controls }
@@ -115,7 +114,7 @@ fn replication_continues_after_two_of_three_clocks_were_ahead() {
     client.call_until_success("SET l:k future");
     (0..2).for_each(|node| rig.set(node, Control::WallClock, 0));
     rig.wait_until_timestamps_are_ahead(0);
-    rig.cluster.nodes[2].start(StartMode::Normal);
+    rig.cluster.nodes[2].start(&[]);
     rig.wait_until_timestamps_are_ahead(2);
     rig.wait_for_alarm(false);
     write_everywhere(&rig, "after");
@@ -191,7 +190,7 @@ fn longer_timeout_of_the_leader_does_not_extend_its_lease() {
     let node = &mut rig.cluster.nodes[0];
     node.kill();
     node.reconfigure("'300ms'", "'5s'");
-    node.start(StartMode::Normal);
+    node.start(&[]);
     rig.cluster.wait_until_serving(0);
     eventually("the preferred leader leads again", || (rig.leader() == 0).then_some(()));
     cut_off_node_answers_no_stale_read(&rig.cluster, 0);

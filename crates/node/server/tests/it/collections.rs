@@ -3,7 +3,6 @@
 use std::time::{Duration, Instant};
 
 use consort_resp::Value;
-use consort_server::StartMode;
 
 use crate::support::client::{Client, bulk, elements, text_of};
 use crate::support::{Cluster, eventually};
@@ -66,10 +65,7 @@ fn collections_match_on_every_node_and_survive_a_full_crash() {
     for node in &mut cluster.nodes {
         node.kill();
     }
-    for node in &mut cluster.nodes {
-        node.start(StartMode::Normal);
-    }
-    (0..3).for_each(|node| cluster.wait_until_serving(node));
+    cluster.start_all(&[]);
     check_all(&cluster, &prefixes, "after a full crash");
     // RESP3 uses its own types for collections, on any node.
     for node in 0..3 {
@@ -236,7 +232,7 @@ fn value_larger_than_a_log_entry_is_renamed_and_survives_a_kill() {
     let replies = client.pipeline(&["RENAME a b", "APPEND b y", "SET a new"].map(String::from));
     assert_eq!(replies, [Value::OK, Value::Integer(OFFSET as i64 + 2), Value::OK]);
     cluster.nodes[0].kill();
-    cluster.nodes[0].start(StartMode::Normal);
+    cluster.nodes[0].start(&[]);
     cluster.wait_until_serving(0);
     let mut client = cluster.client(0);
     assert_eq!(client.call_until_success(&format!("GETRANGE b {OFFSET} -1")), bulk("xy"));

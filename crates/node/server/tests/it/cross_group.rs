@@ -3,11 +3,10 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use consort_resp::Value;
-use consort_server::StartMode;
 use consort_testing::StopOnDrop;
 
 use crate::support::client::{bulk, elements, is_error, request, text_of};
-use crate::support::{Client, Cluster, eventually};
+use crate::support::{Client, Cluster, eventually, start_at_version};
 
 const ORDERED: &str = "partitions = 12\nordered_pipelines = 'yes'";
 /// Increments the key that the first one names.
@@ -40,7 +39,7 @@ fn twelve_partitions_and_a_keyspace_reply_like_one_partition() {
 
 #[test]
 fn earlier_cluster_version_refuses() {
-    let cluster = Cluster::start_at_version(2, 3, "partitions = 12");
+    let cluster = start_at_version(2, 3, "partitions = 12");
     let mut client = cluster.client(0);
     client.call_until_ok("MSET a 1 name b");
     assert!(is_error(&client.call("RENAME a b"), "CROSSSLOT"));
@@ -174,7 +173,7 @@ fn keyspace_that_is_down_is_not_dropped_while_it_has_a_decision() {
         assert!(reply.is_error(), "{reply:?}");
         is_error(&reply, "ERR the keyspace is down and has the outcome of a transaction")
     });
-    cluster.nodes[home].start(StartMode::Normal);
+    cluster.nodes[home].start(&[]);
     assert_eq!(client.call_until_success("GET b"), client.call_until_success("GET own:a"));
     client.call_until_ok("KEYSPACE DROP own: own:");
 }

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use consort_resp::Value;
-use consort_server::StartMode;
 
 use crate::support::client::bulk;
 use crate::support::{Client, Cluster, eventually};
@@ -118,7 +117,7 @@ fn damage_is_detected_at_startup_and_repaired_by_a_rebuild() {
         cluster.nodes[VICTIM].kill();
         damage(&folder);
         let before = cluster.nodes[VICTIM].log().len();
-        cluster.nodes[VICTIM].start(StartMode::Normal);
+        cluster.nodes[VICTIM].start(&[]);
         assert_eq!(cluster.nodes[VICTIM].wait().code(), Some(1), "{description}");
         let log = cluster.nodes[VICTIM].log()[before..].to_owned();
         assert!(log.contains("damaged at offset"), "{description}: {log}");
@@ -127,13 +126,13 @@ fn damage_is_detected_at_startup_and_repaired_by_a_rebuild() {
             "{description}: the message names no file: {log}"
         );
         assert_round(&cluster, 1, round);
-        cluster.nodes[VICTIM].start(StartMode::Rebuild(None));
+        cluster.nodes[VICTIM].start(&["--rebuild"]);
         cluster.wait_until_serving(VICTIM);
         cluster.wait_until_member(VICTIM);
         // Now the rebuilt node is needed for a majority.
         cluster.nodes[1].kill();
         assert_round(&cluster, VICTIM, round);
-        cluster.nodes[1].start(StartMode::Normal);
+        cluster.nodes[1].start(&[]);
         cluster.wait_until_serving(1);
     }
 }
@@ -171,8 +170,7 @@ fn acknowledged_writes_survive_a_full_crash_under_load() {
             stop.store(true, Ordering::Relaxed);
         });
         assert_ne!(before, acknowledged, "something was written");
-        cluster.nodes.iter_mut().for_each(|node| node.start(StartMode::Normal));
-        (0..3).for_each(|node| cluster.wait_until_serving(node));
+        cluster.start_all(&[]);
         for (writer, acknowledged) in acknowledged.iter_mut().enumerate() {
             let reply = cluster.client(writer % 3).call(&format!("GET count{writer}"));
             // The write in flight may also have happened.

@@ -1,11 +1,10 @@
 //! Numbered databases: isolation in every strategy, and their effect on each feature of a connection.
 
 use consort_resp::Value;
-use consort_server::StartMode;
 
 use crate::support::client::{field, text_of};
 use crate::support::redis::{Redis, content};
-use crate::support::{Client, Cluster, eventually, request};
+use crate::support::{Client, Cluster, eventually, request, start_unfinalized};
 
 const ONE_NODE: &str = "partitions = 1\nreplication_factor = 1";
 
@@ -102,7 +101,7 @@ fn databases_are_isolated_in_every_strategy_and_survive_crashes() {
     );
 
     cluster.nodes.iter_mut().for_each(|node| node.kill());
-    cluster.nodes.iter_mut().for_each(|node| node.start(StartMode::Normal));
+    cluster.nodes.iter_mut().for_each(|node| node.start(&[]));
     cluster.wait_until_serving(1);
     for (database, name, read, value) in
         [(0, "b", "HGET _ f", "v"), (1, "a", "GET _", "one"), (3, "a", "GET _", "zero")]
@@ -273,7 +272,7 @@ fn conflicts_are_listed_and_restored_in_their_database() {
 
 #[test]
 fn other_databases_wait_for_the_upgrade() {
-    let cluster = Cluster::start_unfinalized(2, "partitions = 1\nreplication_factor = 2");
+    let cluster = start_unfinalized(2, "partitions = 1\nreplication_factor = 2");
     let mut client = cluster.client(0);
     expect(
         &mut client,

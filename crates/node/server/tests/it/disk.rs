@@ -4,7 +4,6 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 
 use consort_resp::Value;
-use consort_server::StartMode;
 
 use crate::support::client::{bulk, text_of};
 use crate::support::{Cluster, eventually};
@@ -75,7 +74,7 @@ fn bgrewriteaof_returns_the_space_of_flushed_keys_and_keeps_the_rest() {
         assert!(persistence(&cluster, node, "aof_current_size").parse::<u64>().unwrap() < EMPTY_BYTES);
     }
     cluster.nodes.iter_mut().for_each(|node| node.kill());
-    cluster.nodes.iter_mut().for_each(|node| node.start(StartMode::Normal));
+    cluster.nodes.iter_mut().for_each(|node| node.start(&[]));
     for (prefix, _) in STRATEGIES {
         let get = |key: &str| cluster.client(2).call(&format!("GET {prefix}{key}"));
         eventually("the kept key", || (get("kept") == bulk("1")).then_some(()));
@@ -110,7 +109,7 @@ mod survival {
         }
         client.call_until_ok("KEYSPACE DROP m: m:");
         cluster.nodes[2].kill();
-        cluster.nodes[2].start(StartMode::Normal);
+        cluster.nodes[2].start(&[]);
         for node in 0..3 {
             eventually("the space", || (disk_bytes(&cluster, node) < EMPTY_BYTES).then_some(()));
         }

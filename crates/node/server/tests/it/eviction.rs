@@ -156,7 +156,7 @@ fn the_policy_setting_applies_once_and_a_restart_does_not_undo_config_set() {
     assert!(error_of(&client.call("CONFIG SET maxmemory-policy oldest")).contains("volatile-ttl"));
     client.call_until_ok("CONFIG SET maxmemory-policy noeviction notify-keyspace-events Ee");
     cluster.nodes[0].kill();
-    cluster.nodes[0].start(consort_server::StartMode::Normal);
+    cluster.nodes[0].start(&[]);
     cluster.wait_until_serving(0);
     eventually("the warning", || cluster.nodes[0].log().contains("another maxmemory_policy").then_some(()));
     assert_eq!(info_field(&mut cluster.client(0), "maxmemory_policy"), "noeviction");

@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use consort_resp::Value;
-use consort_server::StartMode;
 
 use crate::support::client::{bulk, is_error, text_of};
 use crate::support::redis::{Redis, content};
@@ -103,7 +102,7 @@ fn redis_follows_through_failovers_and_takes_over() {
             wait_until_followed(&cluster);
             cluster.nodes[victim].kill();
             wait_until_followed(&cluster);
-            cluster.nodes[victim].start(StartMode::Normal);
+            cluster.nodes[victim].start(&[]);
             cluster.wait_until_serving(victim);
             cluster.wait_until_caught_up(victim);
             eventually("all replicas to be in sync", || {
@@ -203,7 +202,7 @@ fn replica_continues_after_its_connection_or_its_node_ends() {
         run_all(&mut client, &[format!("MSET a {event} b {event}"), format!("DEL gone{round}")]);
         files().filter(|_| event == "damage").for_each(|file| std::fs::write(file, "damaged").unwrap());
         if event != "disconnect" {
-            cluster.nodes[0].start(StartMode::Normal);
+            cluster.nodes[0].start(&[]);
             cluster.wait_until_serving(0);
         }
         wait_until_followed(&cluster);

@@ -3,7 +3,6 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use consort_resp::Value;
-use consort_server::StartMode;
 
 use crate::support::client::bulk;
 use crate::support::{Client, Cluster, eventually};
@@ -50,7 +49,7 @@ fn no_acknowledged_write_is_lost_when_nodes_are_killed_under_load() {
             eventually("a write in every partition without the dead node", || {
                 matches!(client.call("MSET a 1 b 2 c 3 d 4 e 5 f 6 g 7 h 8"), Value::Simple(_)).then_some(())
             });
-            cluster.nodes[victim].start(StartMode::Normal);
+            cluster.nodes[victim].start(&[]);
             cluster.wait_until_serving(victim);
         }
         stop.store(true, Ordering::Relaxed);
@@ -77,7 +76,7 @@ fn all_data_survives_a_full_crash() {
         node.kill();
     }
     for node in &mut cluster.nodes {
-        node.start(StartMode::Normal);
+        node.start(&[]);
     }
     for node in 0..3 {
         cluster.wait_until_serving(node);
@@ -101,7 +100,7 @@ fn restarted_node_catches_up() {
             client.pipeline(&commands).iter().all(|reply| *reply == Value::OK).then_some(())
         });
     }
-    cluster.nodes[0].start(StartMode::Normal);
+    cluster.nodes[0].start(&[]);
     cluster.wait_until_serving(0);
     // With another node down, the restarted one is needed for every majority.
     cluster.nodes[2].kill();
@@ -126,7 +125,7 @@ fn stopping_node_transfers_leadership_and_drains() {
         assert!(idle.read().is_err(), "closed");
         let log = cluster.nodes[victim].log();
         assert!(!log.contains("leadership transfer timed out"), "{log}");
-        cluster.nodes[victim].start(StartMode::Normal);
+        cluster.nodes[victim].start(&[]);
         cluster.wait_until_serving(victim);
     }
     // SHUTDOWN does the same.
@@ -149,6 +148,6 @@ fn reads_and_writes_fail_without_a_majority() {
         assert!(reply.is_error(), "{command}: {reply:?}");
     }
     assert_eq!(client.call("PING"), Value::Simple("PONG".into()));
-    cluster.nodes[1].start(StartMode::Normal);
+    cluster.nodes[1].start(&[]);
     eventually("reads to work again", || matches!(client.call("GET a"), Value::Bulk(_)).then_some(()));
 }

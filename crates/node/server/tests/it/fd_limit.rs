@@ -1,13 +1,11 @@
 //! A node that cannot open any file or socket for a while.
 
 use consort_resp::Value;
-use consort_server::StartMode;
 use consort_testing::{free_ports, http};
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 
 use crate::support::client::bulk;
-use crate::support::process::Node;
-use crate::support::{Client, Cluster, LIMIT, eventually};
+use crate::support::{Client, Cluster, LIMIT, Node, eventually};
 
 const SMALL_FILES: &str = "[storage]\nsegment_bytes = \"4MiB\"\nsnapshot_log_bytes = \"1MiB\"\n";
 
@@ -55,7 +53,7 @@ fn catalogue_changes_reach_a_node_without_descriptors() {
     restore_descriptors(&cluster.nodes[0]);
     eventually("the new member in peers.toml", || read("peers.toml").contains("n3").then_some(()));
     cluster.nodes[0].kill();
-    cluster.nodes[0].start(StartMode::Normal);
+    cluster.nodes[0].start(&[]);
     let mut client = cluster.client(0);
     eventually("the key", || (client.call("GET new:k") == bulk("3")).then_some(()));
 }
@@ -94,7 +92,7 @@ fn node_without_descriptors_refuses_writes_and_recovers() {
     let response = http::receive(page).expect("the admin port answers").text;
     assert!(response.contains("200 OK"), "{response}");
     cluster.nodes[0].kill();
-    cluster.nodes[0].start(StartMode::Normal);
+    cluster.nodes[0].start(&[]);
     cluster.wait_until_serving(0);
     assert_eq!(cluster.client(0).call("DBSIZE"), Value::Integer(written + 2));
 }

@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 
 use consort_resp::Value;
-use consort_server::StartMode;
 
 use crate::support::client::{Client, bulk, elements, error_of, field, text_of};
-use crate::support::{Cluster, admin, eventually};
+use crate::support::{Cluster, admin, eventually, start_at_version};
 
 fn ok(client: &mut Client, command: &str) {
     assert_eq!(client.call(command), Value::OK, "{command}");
@@ -171,7 +170,7 @@ fn gap_stands_for_the_oldest_part_of_an_overflowing_backlog() {
     for number in 0..40 {
         client.call_until_success(&format!("SET k:{{a}}{number} {number:0>50000} NX"));
     }
-    cluster.nodes[holder].start(StartMode::Normal);
+    cluster.nodes[holder].start(&[]);
     await_entry(client, "key k:{a}39 ");
     let all = entries(client);
     assert_eq!(all[1], "seq 2 db * key k: event gap slots 8192-16383 last 1");
@@ -213,7 +212,7 @@ fn feed_follows_a_keyspace_through_strategies_and_kills() {
         cluster.nodes[node].kill();
         client.call_until_ok(&format!("SET k:a {strategy}"));
         await_entry(client, &format!("value {strategy}"));
-        cluster.nodes[node].start(StartMode::Normal);
+        cluster.nodes[node].start(&[]);
         cluster.wait_until_serving(node);
         client.call_until_ok(&format!("KEYSPACE ALTER k: STRATEGY {strategy}"));
         eventually(strategy, || {
@@ -284,7 +283,7 @@ fn entries_after_an_omitted_list_apply_to_what_lscan_reads() {
 
 #[test]
 fn flush_publishes_no_keyspace_events() {
-    let cluster = Cluster::start_at_version(3, 2, "partitions = 2\nreplication_factor = 2");
+    let cluster = start_at_version(3, 2, "partitions = 2\nreplication_factor = 2");
     let (client, listener) = (&mut cluster.client(0), &mut cluster.client(0));
     client.call_until_ok("CONFIG SET notify-keyspace-events EAn");
     client.call_until_ok("KEYSPACE FEED k: TO out");

@@ -1,11 +1,10 @@
 //! Hash field expiry on real clusters: in every strategy, through failures, in an export and in an upgrade.
 
 use consort_resp::Value;
-use consort_server::StartMode;
 
 use crate::support::client::{bulk, elements, error_of, text_of};
 use crate::support::redis::Redis;
-use crate::support::{Client, Cluster, eventually};
+use crate::support::{Client, Cluster, eventually, start_unfinalized};
 
 const LATER_MS: i64 = 4_000_000_000_000;
 
@@ -59,7 +58,7 @@ fn fields_expire_in_every_strategy_and_expiries_survive_kills() {
     cluster.nodes[0].kill();
     check(&mut cluster.client(1));
     (1..3).for_each(|node| cluster.nodes[node].kill());
-    (0..3).for_each(|node| cluster.nodes[node].start(StartMode::Normal));
+    (0..3).for_each(|node| cluster.nodes[node].start(&[]));
     for node in 0..3 {
         cluster.wait_until_serving(node);
         check(&mut cluster.client(node));
@@ -93,7 +92,7 @@ fn redis_replicas_of_any_version_follow_expiring_hashes() {
 
 #[test]
 fn field_expiry_waits_for_the_cluster_version() {
-    let cluster = Cluster::start_unfinalized(3, "");
+    let cluster = start_unfinalized(3, "");
     let mut client = cluster.client(0);
     client.call_until_success("HSET h a 1");
     let script: &[&[u8]] =

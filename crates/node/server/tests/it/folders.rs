@@ -5,10 +5,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use consort_resp::Value;
-use consort_server::StartMode;
 
 use crate::support::client::{bulk, elements, field};
-use crate::support::{Client, Cluster, eventually};
+use crate::support::{Client, Cluster, eventually, start_unfinalized};
 
 const OUTDATED: &str = "is an outdated copy";
 const KEYSPACES: [(&str, &str); 4] =
@@ -80,13 +79,13 @@ fn stop(cluster: &mut Cluster, node: usize) {
 
 fn restart(cluster: &mut Cluster, nodes: &[usize]) {
     nodes.iter().for_each(|node| cluster.nodes[*node].kill());
-    nodes.iter().for_each(|node| cluster.nodes[*node].start(StartMode::Normal));
+    nodes.iter().for_each(|node| cluster.nodes[*node].start(&[]));
     nodes.iter().for_each(|node| cluster.wait_until_serving(*node));
 }
 
 fn start_auto(cluster: &mut Cluster, node: usize) {
     cluster.nodes[node].reconfigure("partitions", "auto = \"yes\"\npartitions");
-    cluster.nodes[node].start(StartMode::Normal);
+    cluster.nodes[node].start(&[]);
 }
 
 fn wait_for_log(cluster: &Cluster, node: usize, text: &str) {
@@ -96,7 +95,7 @@ fn wait_for_log(cluster: &Cluster, node: usize, text: &str) {
 fn assert_exits(cluster: &mut Cluster, node: usize, text: &str) {
     let node = &mut cluster.nodes[node];
     let before = node.log().len();
-    node.start(StartMode::Normal);
+    node.start(&[]);
     eventually(text, || node.log()[before..].contains(text).then_some(()));
     assert_eq!(node.wait().code(), Some(1));
 }
@@ -110,12 +109,12 @@ fn leads(cluster: &Cluster, node: usize) -> bool {
 fn add_clone(cluster: &mut Cluster, node: usize) -> usize {
     let new = cluster.add("");
     let (original, clone) = (&cluster.nodes[node], &cluster.nodes[new]);
-    let text = fs::read_to_string(original.data().with_file_name("consort.toml")).unwrap();
+    let text = fs::read_to_string(&original.config).unwrap();
     let text = text
         .replace(&format!("/{}/data", original.name), &format!("/{}/data", clone.name))
         .replace(&format!(":{}", original.port), &format!(":{}", clone.port))
         .replace(&format!(":{}", original.peer), &format!(":{}", clone.peer));
-    fs::write(clone.data().with_file_name("consort.toml"), text).unwrap();
+    fs::write(&clone.config, text).unwrap();
     copy(&saved(cluster, node), &clone.data());
     new
 }
@@ -136,8 +135,8 @@ fn follower_on_an_old_copy_exits_until_it_is_rebuilt() {
 
     others.iter().for_each(|other| cluster.nodes[*other].kill());
     assert_exits(&mut cluster, node, OUTDATED);
-    others.iter().for_each(|other| cluster.nodes[*other].start(StartMode::Normal));
-    cluster.nodes[node].start(StartMode::Rebuild(None));
+    others.iter().for_each(|other| cluster.nodes[*other].start(&[]));
+    cluster.nodes[node].start(&["--rebuild"]);
     expect(&cluster, &[node], "a");
     restart(&mut cluster, &[node]);
 }
@@ -157,7 +156,7 @@ fn auto_rebuilds_a_leader_from_a_running_copy_after_all_nodes_were_killed() {
     cluster.nodes[node].reconfigure("workers = 2", "workers = 1");
     start_auto(&mut cluster, node);
     cluster.client(node).call("PING");
-    others.iter().for_each(|other| cluster.nodes[*other].start(StartMode::Normal));
+    others.iter().for_each(|other| cluster.nodes[*other].start(&[]));
     wait_for_log(&cluster, node, "joined the cluster");
     // With reused dots, the peers would take these writes for those of round b.
     write(&cluster, node, "c");
@@ -214,7 +213,7 @@ fn auto_keeps_an_outdated_folder_that_holds_the_last_copy() {
 
     cluster.nodes[2].kill();
     fs::write(cluster.nodes[2].data().join("unreplicated"), "").unwrap();
-    cluster.nodes[2].start(StartMode::Normal);
+    cluster.nodes[2].start(&[]);
     wait_for_log(&cluster, 2, "writes that no other replica holds");
     let [before, after] = [saved(&cluster, 2), cluster.nodes[2].data()]
         .map(|data| fs::read(data.join("shard-0/shard.toml")).unwrap());
@@ -279,7 +278,7 @@ fn copies_of_all_folders_can_be_restored() {
 
 #[test]
 fn copy_from_before_an_upgrade_was_finalized_is_outdated() {
-    let mut cluster = Cluster::start_unfinalized(3, "partitions = 1\nworkers = 1");
+    let mut cluster = start_unfinalized(3, "partitions = 1\nworkers = 1");
     save_running(&cluster, 2);
     assert!(["runs", "seen"].iter().all(|file| !saved(&cluster, 2).join(file).exists()));
     cluster.client(0).call_until_success("NODE UPGRADE FINALIZE");

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 
 use consort_resp::Value;
-use consort_server::StartMode;
 
 use crate::support::client::{bulk, elements, field, is_error, text_of};
 use crate::support::{Client, Cluster, eventually};
@@ -64,7 +63,7 @@ fn raft_group_stays_whole_through_a_split_and_kills() {
         cluster.nodes[node].kill();
         let mut client = cluster.client((node + 1) % 3);
         expect(&mut client, &format!("COPY q:{node} q:copy REPLACE"), Value::Integer(1));
-        cluster.nodes[node].start(StartMode::Normal);
+        cluster.nodes[node].start(&[]);
         cluster.wait_until_serving(node);
         expect(&mut cluster.client(node), "GET q:copy", bulk(&node.to_string()));
     }
@@ -96,7 +95,7 @@ fn groups_spread_to_a_new_node_and_survive_a_kill_of_all() {
     cluster.wait_until_serving(joined);
     (0..4).rev().for_each(|node| wait_for_replicas(&cluster, &[node], 12));
     cluster.nodes.iter_mut().for_each(|node| node.kill());
-    cluster.nodes.iter_mut().for_each(|node| node.start(StartMode::Normal));
+    cluster.nodes.iter_mut().for_each(|node| node.start(&[]));
     cluster.wait_until_serving(joined);
     let mut client = cluster.client(joined);
     keyspaces.iter().for_each(|(prefix, _)| expect_keys(&mut client, prefix));

@@ -3,7 +3,6 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use consort_resp::Value;
-use consort_server::StartMode;
 
 use crate::support::client::{elements, error_of, field, is_error, text_of};
 use crate::support::{Client, Cluster, eventually};
@@ -114,7 +113,7 @@ fn one_read_prevents_the_split_through_a_crash_of_all_nodes() {
     let mut cluster = Cluster::start(3, &format!("{DEFAULT}\n{SHORT_WAIT}"));
     assert_eq!(cluster.client(1).call_until_success("SUNION tags:a tags:b"), Value::Array(Vec::new()));
     cluster.nodes.iter_mut().for_each(|node| node.kill());
-    cluster.nodes.iter_mut().for_each(|node| node.start(StartMode::Normal));
+    cluster.nodes.iter_mut().for_each(|node| node.start(&[]));
     cluster.wait_until_serving(0);
 
     let joined = add_node(&mut cluster);

@@ -7,7 +7,6 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use consort_resp::Value;
-use consort_server::StartMode;
 
 use crate::support::client::{Client, bulk, elements, error_of, field, is_error, text_of};
 use crate::support::{Cluster, eventually, request};
@@ -383,7 +382,7 @@ fn a_move_survives_the_death_of_each_node() {
         });
         cluster.nodes[victim].kill();
         client.call_until_ok("NODE SETTING move-bytes-per-second 0");
-        cluster.nodes[victim].start(StartMode::Normal);
+        cluster.nodes[victim].start(&[]);
         cluster.wait_until_serving(victim);
         await_strategy(&cluster, "k:", strategy);
         load.finish(&cluster);
@@ -422,7 +421,7 @@ fn a_cut_off_replica_is_awaited_or_lists_its_writes() {
     // The first start lists the writes, and the second must still have the list.
     for _ in 0..2 {
         cluster.nodes[2].kill();
-        cluster.nodes[2].start(StartMode::Normal);
+        cluster.nodes[2].start(&[]);
         cluster.wait_until_serving(2);
         await_lost(
             &mut client,
@@ -487,7 +486,7 @@ fn an_absent_former_primary_lists_its_writes() {
         await_info(&mut client, "k:", "strategy", Some(bulk(strategy)));
         if restarts {
             cluster.nodes[2].kill();
-            cluster.nodes[2].start(StartMode::Normal);
+            cluster.nodes[2].start(&[]);
         } else {
             ok(&mut apart, "CONSORT FAULT HEAL");
         }
@@ -535,7 +534,7 @@ fn moves_go_on_without_a_dead_node() {
         client.call_until_ok(&format!("KEYSPACE ALTER k: STRATEGY {strategy}"));
         await_info(&mut client, "k:", "strategy", strategy.split(' ').next().map(bulk));
     }
-    cluster.nodes[2].start(StartMode::Normal);
+    cluster.nodes[2].start(&[]);
     cluster.wait_until_serving(2);
     assert_eq!(cluster.client(2).call_until_success("GET k:999"), bulk(&format!("{:0>200}", 999)));
 

@@ -1,7 +1,6 @@
 //! Leaderless keyspaces: any node takes a request and consults the configured number of replicas.
 
 use consort_resp::Value;
-use consort_server::StartMode;
 
 use crate::support::client::{bulk, elements, error_of, field};
 use crate::support::{Client, Cluster, eventually};
@@ -75,8 +74,8 @@ fn requests_succeed_with_a_quorum_and_are_refused_without() {
     assert_eq!(client.call("CLIENT QUORUM R 1 W 1"), Value::OK);
     assert_eq!(client.call("SET p:alone 2"), Value::OK, "W 1 needs only one replica");
     assert_eq!(client.call("DEL p:1"), Value::Integer(1));
-    cluster.nodes[1].start(StartMode::Normal);
-    cluster.nodes[2].start(StartMode::Normal);
+    cluster.nodes[1].start(&[]);
+    cluster.nodes[2].start(&[]);
     for node in 0..3 {
         let mut client = cluster.client(node);
         assert_eq!(client.call_until_success("GET p:count"), bulk("60"));
@@ -208,11 +207,11 @@ fn fallback_nodes_store_hints_and_hand_them_off() {
         });
     }
     cluster.nodes[others[1]].kill();
-    cluster.nodes[others[1]].start(StartMode::Normal);
+    cluster.nodes[others[1]].start(&[]);
     // Kill the only replica that has all the writes.
     cluster.nodes[replicas[0]].kill();
-    cluster.nodes[replicas[1]].start(StartMode::Normal);
-    cluster.nodes[replicas[2]].start(StartMode::Normal);
+    cluster.nodes[replicas[1]].start(&[]);
+    cluster.nodes[replicas[2]].start(&[]);
     for node in [replicas[1], replicas[2], others[0]] {
         let mut client = cluster.client(node);
         eventually("the writes made during the outage", || {
@@ -225,7 +224,7 @@ fn fallback_nodes_store_hints_and_hand_them_off() {
         });
     }
     assert_eq!(cluster.client(replicas[1]).call_until_success("DEL p:first"), Value::Integer(1));
-    cluster.nodes[replicas[0]].start(StartMode::Normal);
+    cluster.nodes[replicas[0]].start(&[]);
     for node in 0..5 {
         eventually("all hints to be delivered", || {
             (info(&cluster, node, "hints:", None)? == "0").then_some(())
@@ -300,7 +299,7 @@ fn quorum_change_takes_effect_once_all_replicas_have_it() {
         (reply.is_error() && error_of(&reply).starts_with("NOQUORUM")).then_some(())
     });
     for node in [1, 2] {
-        cluster.nodes[node].start(StartMode::Normal);
+        cluster.nodes[node].start(&[]);
     }
     settled(&mut client, "yes");
     client.call_until_success("SET p:a all");
@@ -326,7 +325,7 @@ fn local_quorum_keeps_each_zone_available() {
         }
     }
     for node in &mut cluster.nodes {
-        node.start(StartMode::Bootstrap);
+        node.start(&["--bootstrap"]);
     }
     (0..4).for_each(|node| cluster.wait_until_serving(node));
     create(&cluster, "REPLICAS 4 R LOCAL-QUORUM W LOCAL-QUORUM");
@@ -362,7 +361,7 @@ fn local_quorum_keeps_each_zone_available() {
     let mut alone = cluster.client(0);
     eventually("half a zone to refuse", || alone.call("SET p:alone 1").is_error().then_some(()));
     assert_eq!(cluster.client(2).call("SET p:other 1"), Value::OK, "the other zone keeps serving");
-    cluster.nodes[1].start(StartMode::Normal);
+    cluster.nodes[1].start(&[]);
     for node in [0, 2, 3] {
         assert_eq!(cluster.client(node).call("CONSORT FAULT HEAL"), Value::OK);
     }

@@ -6,7 +6,7 @@ use consort_resp::Value;
 
 use crate::faults::write_until;
 use crate::support::client::{bulk, elements, field, text_of};
-use crate::support::{Client, Cluster, eventually};
+use crate::support::{Client, Cluster, eventually, start_at_version};
 
 /// Waits until no moves remain, and returns each member's name, replica count and leader count.
 fn settled(cluster: &Cluster, via: usize) -> Vec<(String, i64, i64)> {
@@ -151,12 +151,12 @@ fn invalid_joins_are_explained_and_members_survive_a_restart() {
         twin.add("");
     });
     twin.nodes[3].peer = cluster.nodes[0].peer;
-    let seed = consort_server::config::Address::loopback(cluster.nodes[0].peer);
-    twin.nodes[3].start(consort_server::StartMode::Join(seed.clone()));
+    let seed = format!("127.0.0.1:{}", cluster.nodes[0].peer);
+    twin.nodes[3].start(&["--join", &seed]);
     assert_eq!(twin.nodes[3].wait().code(), Some(1), "its name is taken");
     assert!(twin.nodes[3].log().contains("the name 'n3' is already used by node"), "{}", twin.nodes[3].log());
     twin.nodes[2].reconfigure("cluster = \"test\"", "cluster = \"other\"");
-    twin.nodes[2].start(consort_server::StartMode::Join(seed));
+    twin.nodes[2].start(&["--join", &seed]);
     assert_eq!(twin.nodes[2].wait().code(), Some(1), "another cluster");
     assert!(
         twin.nodes[2].log().contains("this is the cluster 'test', not 'other'"),
@@ -168,7 +168,7 @@ fn invalid_joins_are_explained_and_members_survive_a_restart() {
         node.kill();
     }
     for node in &mut cluster.nodes {
-        node.start(consort_server::StartMode::Normal);
+        node.start(&[]);
     }
     for node in 0..4 {
         cluster.wait_until_serving(node);
@@ -197,7 +197,7 @@ fn silent_node_is_replaced_and_readmitted() {
     eventually("the node's replicas to be replaced", || {
         (state(&cluster) == (bulk("silent"), Value::Integer(0))).then_some(())
     });
-    cluster.nodes[1].start(consort_server::StartMode::Normal);
+    cluster.nodes[1].start(&[]);
     cluster.wait_until_serving(1);
     eventually("the node to be readmitted", || (state(&cluster).0 == bulk("active")).then_some(()));
     settled(&cluster, 1);
@@ -365,7 +365,7 @@ fn keyspaces_are_replicated_and_survive_restarts() {
     let refused = cluster.client(0).call("KEYSPACE DROP cart: cart:");
     assert!(refused.is_error(), "{refused:?}");
     for node in [1, 2] {
-        cluster.nodes[node].start(consort_server::StartMode::Normal);
+        cluster.nodes[node].start(&[]);
     }
     cluster.wait_until_serving(2);
     assert_eq!(cluster.client(2).call("KEYSPACE DROP cart:vip: cart:vip:"), Value::OK);
@@ -386,7 +386,7 @@ fn leader_of_catalogue(cluster: &Cluster) -> usize {
 #[test]
 fn node_with_a_stale_catalogue_deletes_no_keys_of_other_keyspaces() {
     // Later versions relay around the cut.
-    let cluster = Cluster::start_at_version(2, 3, "partitions = 12\ndevelopment.faults = \"yes\"");
+    let cluster = start_at_version(2, 3, "partitions = 12\ndevelopment.faults = \"yes\"");
     let leads = leader_of_catalogue(&cluster);
     let (behind, other) = ((leads + 1) % 3, (leads + 2) % 3);
 
@@ -425,7 +425,7 @@ fn groups_regain_primaries_with_a_drained_catalogue_leader_and_a_dead_node() {
     std::thread::sleep(std::time::Duration::from_secs(2));
     cluster.nodes[victim].kill();
     std::thread::sleep(std::time::Duration::from_secs(5));
-    cluster.nodes[victim].start(consort_server::StartMode::Normal);
+    cluster.nodes[victim].start(&[]);
     cluster.wait_until_serving(victim);
     for key in 0..24 {
         set(&cluster, other, &format!("p:{key}"), "v");

@@ -1,7 +1,6 @@
 //! Multi-primary keyspaces, in which every replica accepts writes.
 
 use consort_resp::Value;
-use consort_server::StartMode;
 
 use crate::support::client::{bulk, elements, field, is_error, text_of};
 use crate::support::{Client, Cluster, eventually};
@@ -71,7 +70,7 @@ fn every_node_accepts_writes_that_survive_a_crash() {
     assert_eq!(client.call("GET m:alone"), bulk("1"));
     cluster.nodes[0].kill();
     for node in 0..3 {
-        cluster.nodes[node].start(StartMode::Normal);
+        cluster.nodes[node].start(&[]);
     }
     wait_for_reply(&cluster, &[0, 1, 2], "GET m:sum", &bulk("70"));
     wait_for_reply(&cluster, &[0, 1, 2], "SCARD m:set", &Value::Integer(60));
@@ -98,7 +97,7 @@ fn node_that_starts_alone_serves_merged_keyspaces() {
     for node in 0..3 {
         cluster.nodes[node].kill();
     }
-    cluster.nodes[0].start(StartMode::Normal);
+    cluster.nodes[0].start(&[]);
     let mut client =
         eventually("the node to accept connections", || Client::connect(cluster.nodes[0].port).ok());
     let first = client.call("GET m:a");
@@ -114,7 +113,7 @@ fn node_that_starts_alone_serves_merged_keyspaces() {
     assert!(client.call("GET a").is_error());
     assert!(client.call("KEYSPACE CREATE n: STRATEGY multi-primary").is_error());
     for node in 1..3 {
-        cluster.nodes[node].start(StartMode::Normal);
+        cluster.nodes[node].start(&[]);
     }
     wait_for_reply(&cluster, &[0, 1, 2], "GET m:b", &bulk("2"));
     wait_for_reply(&cluster, &[0, 1, 2], "GET l:b", &bulk("2"));
@@ -328,7 +327,7 @@ fn bounded_counter_stays_non_negative_and_can_be_fully_spent() {
         reply => panic!("{reply:?}"),
     }
     assert_eq!(other.call("DECRBY b:away 2"), Value::Integer(11));
-    cluster.nodes[0].start(StartMode::Normal);
+    cluster.nodes[0].start(&[]);
     assert_eq!(other.call_until_success("DECRBY b:away 11"), Value::Integer(0));
     wait_for_convergence(&cluster, &[0, 1, 2]);
 }
@@ -369,7 +368,7 @@ fn excluded_replica_returns_with_its_writes() {
             (info_field(&mut client, "kept_bytes") < 64 << 10).then_some(())
         });
     }
-    cluster.nodes[2].start(StartMode::Normal);
+    cluster.nodes[2].start(&[]);
     eventually("the replica to be active again", || (info_field(&mut client, "away") == 0).then_some(()));
     wait_for_convergence(&cluster, &[0, 1, 2]);
     wait_for_reply(&cluster, &[0, 1, 2], "SMEMBERS m:set", &Value::Array(vec![bulk("of-the-one-away")]));

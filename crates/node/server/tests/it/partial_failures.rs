@@ -4,13 +4,12 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use consort_resp::Value;
-use consort_server::StartMode;
 use consort_testing::{free_ports, http};
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::support::admin::start_with_admin_ports;
 use crate::support::client::{bulk, elements, field, is_error, text_of};
-use crate::support::{Cluster, eventually, request};
+use crate::support::{Cluster, eventually, request, start_at_version};
 
 const SETTINGS: &str = "partitions = 1\ndevelopment.faults = \"yes\"";
 const KEYSPACES: [&str; 4] = [
@@ -129,7 +128,7 @@ fn leader_that_hangs_in_its_checkpoint_is_relieved() {
 
 #[test]
 fn node_answers_while_its_new_cluster_version_waits_for_the_disk() {
-    let cluster = Cluster::start_at_version(3, 3, SETTINGS);
+    let cluster = start_at_version(3, 3, SETTINGS);
     (0..3).for_each(|node| cluster.wait_until_member(node));
     let mut hung = cluster.client(2);
     assert_eq!(hung.call("CONSORT FAULT DISK HANG"), Value::OK);
@@ -257,7 +256,7 @@ fn node_that_cannot_be_dialed_calls_back() {
     cluster.nodes[2].kill();
     let moved = format!("listen.peer = \"127.0.0.1:{}\"\npartitions", free_ports(1)[0]);
     cluster.nodes[2].reconfigure("partitions", &moved);
-    cluster.nodes[2].start(StartMode::Normal);
+    cluster.nodes[2].start(&[]);
     cluster.wait_until_serving(2);
     cluster.nodes[0].terminate();
     cluster.nodes[0].wait();

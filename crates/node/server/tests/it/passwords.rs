@@ -1,10 +1,9 @@
 //! A password protects the cluster, not only the nodes whose configuration has it.
 
 use consort_resp::Value;
-use consort_server::StartMode;
 
 use crate::support::client::{bulk, is_error};
-use crate::support::{Client, Cluster, eventually};
+use crate::support::{Client, Cluster, eventually, start_unfinalized};
 
 const PASSWORD: &str = "password = \"secret\"";
 const SMALL: &str =
@@ -58,7 +57,7 @@ fn is_open(cluster: &Cluster, node: usize) -> bool {
 
 fn start_protected() -> Cluster {
     let mut cluster = Cluster::prepare(3, &format!("{PASSWORD}\n{SMALL}"));
-    cluster.nodes.iter_mut().for_each(|node| node.start(StartMode::Bootstrap));
+    cluster.nodes.iter_mut().for_each(|node| node.start(&["--bootstrap"]));
     for node in 0..3 {
         // Answered once the catalogue has this node's password.
         login(&cluster, node, "secret").call_until_ok("CONFIG SET requirepass secret");
@@ -66,7 +65,7 @@ fn start_protected() -> Cluster {
     cluster
 }
 
-fn restart_without_password(cluster: &mut Cluster, node: usize, start: StartMode) {
+fn restart_without_password(cluster: &mut Cluster, node: usize, start: &[&str]) {
     cluster.nodes[node].kill();
     cluster.nodes[node].reconfigure(PASSWORD, "");
     cluster.nodes[node].start(start);
@@ -76,7 +75,7 @@ fn restart_without_password(cluster: &mut Cluster, node: usize, start: StartMode
 fn joined_or_rebuilt_node_without_the_setting_requires_the_password() {
     let mut cluster = start_protected();
     login(&cluster, 0, "secret").call_until_ok("SET k v");
-    restart_without_password(&mut cluster, 2, StartMode::Rebuild(None));
+    restart_without_password(&mut cluster, 2, &["--rebuild"]);
     assert_protected(&cluster, 2);
     let joined = cluster.add(SMALL);
     cluster.join(joined, 0);
@@ -95,7 +94,7 @@ fn joined_node_serves_nobody_before_loading_the_catalogue() {
     assert_eq!(cluster.nodes[joined].wait().code(), Some(1));
     drop(taken);
     (0..3).for_each(|node| cluster.nodes[node].pause());
-    cluster.nodes[joined].start(StartMode::Normal);
+    cluster.nodes[joined].start(&[]);
     assert_refuses_anonymous(&cluster, joined);
     let [mut early, mut guesser] = [joined; 2].map(|node| cluster.client(node));
     for command in ["INFO", "CONFIG GET *", "SHUTDOWN", "CLIENT LIST", "ACL LIST"] {
@@ -115,7 +114,7 @@ fn only_a_command_removes_the_password() {
     let mut cluster = start_protected();
     cluster.nodes.iter_mut().for_each(|node| node.kill());
     for node in 0..3 {
-        restart_without_password(&mut cluster, node, StartMode::Normal);
+        restart_without_password(&mut cluster, node, &[]);
         // The first node to restart has no peers.
         assert_protected(&cluster, node);
     }
@@ -128,7 +127,7 @@ fn only_a_command_removes_the_password() {
 fn one_founder_with_a_password_protects_all() {
     let mut cluster = Cluster::prepare(3, SMALL);
     cluster.nodes[0].reconfigure("partitions", &format!("{PASSWORD}\npartitions"));
-    cluster.nodes.iter_mut().for_each(|node| node.start(StartMode::Bootstrap));
+    cluster.nodes.iter_mut().for_each(|node| node.start(&["--bootstrap"]));
     (0..3).for_each(|node| assert_protected(&cluster, node));
     login(&cluster, 2, "secret");
 }
@@ -136,7 +135,7 @@ fn one_founder_with_a_password_protects_all() {
 #[test]
 fn password_is_rotated_node_by_node() {
     let mut cluster = start_protected();
-    restart_without_password(&mut cluster, 2, StartMode::Normal);
+    restart_without_password(&mut cluster, 2, &[]);
     let mut old = login(&cluster, 2, "secret");
     login(&cluster, 0, "secret").call_until_ok("CONFIG SET requirepass next");
     assert!(is_error(&cluster.client(0).call("AUTH secret"), "WRONGPASS"));
@@ -146,7 +145,7 @@ fn password_is_rotated_node_by_node() {
 
     cluster.nodes[1].kill();
     cluster.nodes[1].reconfigure(PASSWORD, "password = \"next\"");
-    cluster.nodes[1].start(StartMode::Normal);
+    cluster.nodes[1].start(&[]);
     login(&cluster, 1, "next");
     eventually("the old password to be rejected", || {
         is_error(&cluster.client(2).call("AUTH secret"), "WRONGPASS").then_some(())
@@ -178,7 +177,7 @@ fn clients_admitted_by_an_isolated_node_are_rechecked() {
 
 #[test]
 fn upgraded_cluster_is_protected_before_and_after_finalization() {
-    let mut cluster = Cluster::start_unfinalized(3, SMALL);
+    let mut cluster = start_unfinalized(3, SMALL);
     let mut anonymous = cluster.client(2);
     assert!(!anonymous.call("PING").is_error());
     cluster.client(0).call_until_ok("CONFIG SET requirepass secret");

@@ -1,7 +1,6 @@
 //! `REGIONS`, `LEADER-REGION`, `ACK-REGIONS` and witnesses.
 
 use consort_resp::Value;
-use consort_server::StartMode;
 
 use crate::support::client::{bulk, elements, error_of, field, is_error, text_of};
 use crate::support::{Client, Cluster, eventually};
@@ -14,7 +13,7 @@ fn start(regions: &[&str]) -> Cluster {
     for (node, region) in cluster.nodes.iter_mut().zip(regions) {
         node.reconfigure("REGION", region);
         node.reconfigure("WITNESS", if *region == "w" { "yes" } else { "no" });
-        node.start(StartMode::Bootstrap);
+        node.start(&["--bootstrap"]);
     }
     cluster.wait_until_serving(0);
     let mut client = cluster.client(0);
@@ -125,7 +124,7 @@ fn two_regions_and_a_witness_survive_the_loss_of_either() {
         eventually("the witness to follow", || (!leads_group(&cluster, 4)).then_some(()));
         let members = client.call_until_success("NODE LIST");
         assert!(elements(&members).iter().all(|member| *field(member, "state") == bulk("active")));
-        cluster.nodes[lost.clone()].iter_mut().for_each(|node| node.start(StartMode::Normal));
+        cluster.nodes[lost.clone()].iter_mut().for_each(|node| node.start(&[]));
         lost.for_each(|node| cluster.wait_until_serving(node));
     }
 }

@@ -5,11 +5,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use consort_resp::Value;
-use consort_server::StartMode;
 use consort_testing::StopOnDrop;
 
 use crate::support::client::{bulk, elements, error_of, field, is_error, text_of};
-use crate::support::{Client, Cluster, eventually};
+use crate::support::{Client, Cluster, eventually, start_at_version};
 
 fn create(cluster: &Cluster, prefix: &str, options: &str) {
     let created =
@@ -74,7 +73,7 @@ fn no_acknowledged_write_is_lost_when_primaries_are_killed() {
                     writes.all(|reply| reply == Value::OK).then_some(())
                 });
             }
-            cluster.nodes[victim].start(StartMode::Normal);
+            cluster.nodes[victim].start(&[]);
             cluster.wait_until_serving(victim);
             eventually("the node to be in sync again", || {
                 let info = cluster.client(victim).call("KEYSPACE INFO s:");
@@ -234,7 +233,7 @@ fn unacknowledgeable_write_is_refused_before_it_takes_effect() {
     });
     assert!(error_of(&refused).starts_with("NOREPLICAS 2 replicas are in sync"), "{refused:?}");
     assert_eq!(cluster.client(0).call("GET m:w"), bulk("4"));
-    cluster.nodes[2].start(StartMode::Normal);
+    cluster.nodes[2].start(&[]);
     eventually("the write to succeed with all replicas in sync", || {
         (cluster.client(0).call("SET m:w 6") == Value::OK).then_some(())
     });
@@ -269,8 +268,7 @@ fn relaxed_durability_survives_process_and_machine_crashes() {
     // Kill all processes at once: their writes are still in the page cache.
     assert_eq!(write_keys(&mut client, "r:", "b"), 300);
     cluster.nodes.iter_mut().for_each(|node| node.kill());
-    cluster.nodes.iter_mut().for_each(|node| node.start(StartMode::Normal));
-    (0..3).for_each(|node| cluster.wait_until_serving(node));
+    cluster.start_all(&[]);
     eventually("all keys to be readable", || (wrong(&mut cluster.client(1), "r:", "b") == 0).then_some(()));
     // Fake a machine crash in `boot.toml`. The node then no longer vouches for its data, and the others do.
     eventually("all replicas to be in sync", || {
@@ -287,7 +285,7 @@ fn relaxed_durability_survives_process_and_machine_crashes() {
             let other =
                 text.lines().map(|line| if line.starts_with("boot") { "boot = \"other\"" } else { line });
             std::fs::write(&file, other.collect::<Vec<_>>().join("\n")).unwrap();
-            cluster.nodes[node].start(StartMode::Normal);
+            cluster.nodes[node].start(&[]);
         }
         victims.iter().for_each(|&node| cluster.wait_until_serving(node));
         eventually("all keys to be readable", || {
@@ -352,7 +350,7 @@ fn starting_node_loads_keyspaces_before_serving_keys() {
     for round in 0..6 {
         let victim = round % 3;
         cluster.nodes[victim].kill();
-        cluster.nodes[victim].start(StartMode::Normal);
+        cluster.nodes[victim].start(&[]);
         let mut client = cluster.nodes[victim].client();
         assert_eq!(client.call("READONLY"), Value::OK);
         eventually("a read through the node", || {
@@ -391,7 +389,7 @@ fn retried_write_meets_the_current_ack_level() {
     assert_eq!(client.call("CLIENT ACK semi-sync 2"), Value::OK);
     let unknown = client.call(write);
     assert!(error_of(&unknown).starts_with("UNKNOWN"), "only two replicas hold the write: {unknown:?}");
-    cluster.nodes[2].start(StartMode::Normal);
+    cluster.nodes[2].start(&[]);
     eventually("all three replicas to hold the write", || (client.call(write) == Value::OK).then_some(()));
 }
 
@@ -415,7 +413,7 @@ fn new_replica_catches_up_under_continuous_writes() {
             });
         }
         let stopping = StopOnDrop(&stop);
-        cluster.nodes[2].start(StartMode::Rebuild(None));
+        cluster.nodes[2].start(&["--rebuild"]);
         eventually("the new node to be in sync", || {
             let info = cluster.client(0).call("KEYSPACE INFO a:");
             (field(&info, "in_sync_at_least") == &Value::Integer(3)).then_some(())
@@ -497,13 +495,13 @@ fn forced_failover_lists_lost_writes_when_the_old_primary_returns() {
         error_of(&refused).starts_with("ERR n1 does not answer").then_some(())
     });
     cluster.nodes[0].kill();
-    cluster.nodes[1].start(StartMode::Normal);
+    cluster.nodes[1].start(&[]);
     eventually("writes in groups whose only member in sync is gone", || {
         let mut client = cluster.nodes[1].client();
         // This is refused until both survivors have noticed the dead node.
         (client.call("KEYSPACE FAILOVER f: TO n1 FORCE") == Value::OK).then(|| write(&mut client, "new"))?
     });
-    cluster.nodes[0].start(StartMode::Normal);
+    cluster.nodes[0].start(&[]);
     eventually("the old primary to be in sync", || {
         let info = cluster.nodes[0].client().call("KEYSPACE INFO f:");
         (!info.is_error() && field(&info, "in_sync_at_least") == &Value::Integer(2)).then_some(())
@@ -529,7 +527,7 @@ fn forced_failover_lists_lost_writes_when_the_old_primary_returns() {
 #[test]
 fn primary_unreachable_from_only_one_node_is_not_forced_out() {
     // Later versions relay around the cut.
-    let cluster = Cluster::start_at_version(2, 3, "development.faults = \"yes\"\n");
+    let cluster = start_at_version(2, 3, "development.faults = \"yes\"\n");
     create(&cluster, "f:", "ACK sync REPLICAS 2");
     let Value::Array(mut nodes) = cluster.client(0).call("NODE LIST") else { panic!("a list") };
     // The first node leads the catalogue, so both others can request changes.

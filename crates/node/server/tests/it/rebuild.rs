@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 
 use consort_resp::Value;
-use consort_server::StartMode;
 use consort_testing::{free_ports, http};
 
 use crate::support::client::{bulk, elements, field};
@@ -61,7 +60,7 @@ fn rebuilding_all_nodes_in_turn_keeps_the_keys_of_every_strategy() {
         // Shutdown must replicate this write.
         ok(&cluster, node, &format!("SET m:last{node} 1"));
         stop(&mut cluster, node);
-        cluster.nodes[node].start(StartMode::Rebuild(None));
+        cluster.nodes[node].start(&["--rebuild"]);
         wait_for_moves(&cluster, node);
     }
     STRATEGIES.iter().for_each(|(prefix, _)| expect_keys(&cluster, 2, prefix));
@@ -77,7 +76,7 @@ fn incomplete_multi_primary_copy_is_visible_and_blocks_the_next_rebuild() {
     cluster.nodes[0].reconfigure(FAULTS, &format!("{FAULTS}\nadmin.listen = \"127.0.0.1:{port}\""));
     stop(&mut cluster, 4);
     stop(&mut cluster, 0);
-    cluster.nodes[0].start(StartMode::Rebuild(None));
+    cluster.nodes[0].start(&["--rebuild"]);
     for node in [0, 1] {
         eventually("the keyspace alone in NODE MOVES", || {
             let Value::Array(moves) = cluster.client(node).call("NODE MOVES") else { return None };
@@ -96,12 +95,12 @@ fn incomplete_multi_primary_copy_is_visible_and_blocks_the_next_rebuild() {
     assert!(old.join("node.toml").exists() && old.join("shard-0/shard.toml").exists());
 
     stop(&mut cluster, 1);
-    cluster.nodes[1].start(StartMode::Rebuild(None));
+    cluster.nodes[1].start(&["--rebuild"]);
     let refused = |cluster: &Cluster| cluster.nodes[1].log().contains("too few nodes hold the keyspace 'm:'");
     eventually("the refusal", || refused(&cluster).then_some(()));
     cluster.nodes[1].kill();
-    cluster.nodes[4].start(StartMode::Normal);
-    cluster.nodes[1].start(StartMode::Normal);
+    cluster.nodes[4].start(&[]);
+    cluster.nodes[1].start(&[]);
     eventually("readiness", || http_get(port, "/health/ready").contains("200 OK").then_some(()));
     eventually("the deletion of the old files", || old_files(&cluster, 0).is_none().then_some(()));
     expect_keys(&cluster, 0, "m:");
@@ -116,14 +115,14 @@ fn node_with_the_only_copy_of_a_write_is_not_rebuilt() {
     let marker = cluster.nodes[0].data().join("unreplicated");
     eventually("the marker", || marker.exists().then_some(()));
     cluster.nodes[0].kill();
-    cluster.nodes[0].start(StartMode::Rebuild(None));
+    cluster.nodes[0].start(&["--rebuild"]);
     assert_eq!(cluster.nodes[0].wait().code(), Some(1));
     assert!(cluster.nodes[0].log().contains("a rebuild would lose them"), "{}", cluster.nodes[0].log());
 
-    cluster.nodes[0].start(StartMode::Normal);
+    cluster.nodes[0].start(&[]);
     eventually("the removal of the marker", || (!marker.exists()).then_some(()));
     stop(&mut cluster, 0);
-    cluster.nodes[0].start(StartMode::Rebuild(None));
+    cluster.nodes[0].start(&["--rebuild"]);
     wait_for_moves(&cluster, 0);
     eventually("the write", || (cluster.client(0).call("GET m:alone") == bulk("1")).then_some(()));
 }
@@ -135,11 +134,11 @@ fn node_takes_no_merged_writes_until_its_rebuild_request_is_withdrawn() {
     stop(&mut cluster, 0);
     (1..3).for_each(|node| cluster.nodes[node].kill());
     let asked = cluster.nodes[0].data().join("asked.toml");
-    cluster.nodes[0].start(StartMode::Rebuild(None));
+    cluster.nodes[0].start(&["--rebuild"]);
     let request = eventually("the request", || std::fs::read_to_string(&asked).ok());
     cluster.nodes[0].kill();
 
-    cluster.nodes[0].start(StartMode::Normal);
+    cluster.nodes[0].start(&[]);
     let is_serving = || cluster.nodes[0].log().contains("serving from the catalogue checkpoint");
     eventually("the start without a majority", || is_serving().then_some(()));
     let reply = eventually("the end of the start", || {
@@ -148,7 +147,7 @@ fn node_takes_no_merged_writes_until_its_rebuild_request_is_withdrawn() {
     });
     assert!(matches!(&reply, Value::Error(text) if !text.starts_with("UNKNOWN")), "{reply:?}");
 
-    (1..3).for_each(|node| cluster.nodes[node].start(StartMode::Normal));
+    (1..3).for_each(|node| cluster.nodes[node].start(&[]));
     eventually("the withdrawal", || (!asked.exists()).then_some(()));
     cluster.client(0).call_until_success("CONSORT FAULT CUT n1 n2");
     ok(&cluster, 0, "SET m:alone 1");
@@ -159,7 +158,7 @@ fn node_takes_no_merged_writes_until_its_rebuild_request_is_withdrawn() {
     // The same request is refused when it arrives late, and the node asks again under a new id.
     stop(&mut cluster, 0);
     std::fs::write(&asked, request).unwrap();
-    cluster.nodes[0].start(StartMode::Rebuild(None));
+    cluster.nodes[0].start(&["--rebuild"]);
     wait_for_moves(&cluster, 0);
     assert!(cluster.nodes[0].log().contains("the earlier request was withdrawn"));
     assert_eq!(cluster.client(0).call_until_success("EXISTS m:fenced"), Value::Integer(0));
@@ -179,10 +178,10 @@ fn first_release_folder_is_not_rebuilt_until_its_writes_are_replicated() {
     std::fs::write(&boot, std::fs::read_to_string(&boot).unwrap().replace("tracks_writes = true", ""))
         .unwrap();
 
-    cluster.nodes[0].start(StartMode::Rebuild(None));
+    cluster.nodes[0].start(&["--rebuild"]);
     assert_eq!(cluster.nodes[0].wait().code(), Some(1));
     assert!(cluster.nodes[0].log().contains("a rebuild would lose them"), "{}", cluster.nodes[0].log());
-    cluster.nodes[0].start(StartMode::Normal);
+    cluster.nodes[0].start(&[]);
     eventually("the removal of the marker", || (!marker.exists()).then_some(()));
     let mut others = [cluster.client(1), cluster.client(2)];
     assert!(others.iter_mut().any(|other| other.call("GET m:alone") == bulk("1")));

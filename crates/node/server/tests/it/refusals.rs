@@ -1,7 +1,6 @@
 //! A temporary refusal never changes the meaning of the commands behind it on the same connection.
 
 use consort_resp::Value;
-use consort_server::StartMode;
 
 use crate::support::client::{bulk, is_error};
 use crate::support::{Client, Cluster, eventually};
@@ -29,7 +28,7 @@ fn isolate(cluster: &Cluster, verb: &str) {
 
 fn restart(cluster: &mut Cluster) {
     cluster.nodes[2].kill();
-    cluster.nodes[2].start(StartMode::Normal);
+    cluster.nodes[2].start(&[]);
 }
 
 #[test]

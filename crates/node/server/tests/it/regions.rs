@@ -1,16 +1,15 @@
 //! Nodes in different regions, and distant links.
 
 use consort_resp::Value;
-use consort_server::StartMode;
 
 use crate::support::client::{bulk, elements, field, is_error, text_of};
-use crate::support::{Cluster, eventually};
+use crate::support::{Cluster, eventually, start_unfinalized};
 
 pub fn start(regions: [&str; 3], extra: &str) -> Cluster {
     let mut cluster = Cluster::prepare(3, &format!("partitions = 3\nregion = \"REGION\"\n{extra}"));
     for (node, region) in cluster.nodes.iter_mut().zip(regions) {
         node.reconfigure("REGION", region);
-        node.start(StartMode::Bootstrap);
+        node.start(&["--bootstrap"]);
     }
     for node in 0..3 {
         cluster.wait_until_serving(node);
@@ -48,7 +47,7 @@ fn distant_member_gives_up_its_leaderships_and_answers_bounded_reads() {
 
     cluster.nodes[2].kill();
     cluster.nodes[2].reconfigure("\"us\"", "\"eu\"");
-    cluster.nodes[2].start(StartMode::Normal);
+    cluster.nodes[2].start(&[]);
     cluster.wait_until_serving(2);
     eventually("a partition and a group to return", || (leaderships(&cluster, 2) == 2).then_some(()));
 }
@@ -90,7 +89,7 @@ fn merged_keyspace_is_listed_while_the_other_site_is_gone() {
 
 #[test]
 fn region_and_pings_wait_for_finalization() {
-    let cluster = Cluster::start_unfinalized(2, "partitions = 1\nregion = \"eu\"");
+    let cluster = start_unfinalized(2, "partitions = 1\nregion = \"eu\"");
     assert_eq!(listed(&cluster, 0, "region"), [bulk(""), bulk("")]);
     assert_eq!(listed(&cluster, 0, "round_trip_us"), [Value::Null, Value::Null]);
     cluster.client(0).call_until_success("NODE UPGRADE FINALIZE");
@@ -104,7 +103,7 @@ fn start_with_local_quorums(region: &str) -> Cluster {
     let mut cluster = Cluster::prepare(3, &settings);
     for (node, zone) in cluster.nodes.iter_mut().zip(["a", "b", "c"]) {
         node.reconfigure("ZONE", zone);
-        node.start(StartMode::Bootstrap);
+        node.start(&["--bootstrap"]);
     }
     (0..3).for_each(|node| cluster.wait_until_serving(node));
     eventually("all zones", || (listed(&cluster, 0, "zone") == ["a", "b", "c"].map(bulk)).then_some(()));

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use consort_server::{StartMode, dialer_name};
+use consort_server::dialer_name;
 use consort_testing::free_ports;
 
 use crate::partial_failures::alarms;
@@ -105,8 +105,7 @@ fn start(count: usize) -> (Cluster, Arc<Mutex<Link>>) {
             }
         });
     }
-    cluster.nodes.iter_mut().for_each(|node| node.start(StartMode::Bootstrap));
-    (0..count).for_each(|node| cluster.wait_until_serving(node));
+    cluster.start_all(&["--bootstrap"]);
     eventually("the preferred leader", || {
         cluster.client(1).call_until_ok("SET k before");
         cluster.roles_and_terms(0)[0][0] == bulk("leader") && alarms(&cluster, 1).is_empty()

@@ -1,10 +1,9 @@
 //! `EVAL` on any node, in every strategy.
 
 use consort_resp::Value;
-use consort_server::StartMode;
 
 use crate::support::client::{bulk, is_error, text_of};
-use crate::support::{Client, Cluster, eventually};
+use crate::support::{Client, Cluster, eventually, start_unfinalized};
 
 fn call(client: &mut Client, words: &[&str]) -> Value {
     client.call_args(&words.iter().map(|word| word.as_bytes()).collect::<Vec<_>>())
@@ -101,9 +100,7 @@ fn script_publishes_after_it_is_done() {
 /// In cluster version 1 peers cannot be told that a node is busy, so the limit is short.
 #[test]
 fn endless_script_is_aborted() {
-    for cluster in
-        [Cluster::start(3, "[timing]\nbusy_timeout = \"200ms\""), Cluster::start_unfinalized(3, "")]
-    {
+    for cluster in [Cluster::start(3, "[timing]\nbusy_timeout = \"200ms\""), start_unfinalized(3, "")] {
         let mut client = cluster.client(0);
         client.call_until_ok("SET k before");
         let reply =
@@ -178,7 +175,7 @@ fn function_loaded_on_one_node_runs_on_all() {
         assert!(client.call("FCALL_RO add 1 sum 2").is_error());
     }
     cluster.nodes[1].kill();
-    cluster.nodes[1].start(StartMode::Normal);
+    cluster.nodes[1].start(&[]);
     let mut client =
         eventually("the node to accept connections", || Client::connect(cluster.nodes[1].port).ok());
     eventually("the node to load the catalogue", || {

@@ -5,7 +5,6 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use consort_resp::Value;
-use consort_server::StartMode;
 
 use crate::support::admin::{samples, start_with_admin_ports};
 use crate::support::client::{bulk, elements, field, text_of};
@@ -101,7 +100,7 @@ fn wait_for_log(cluster: &Cluster, node: usize, text: &str) {
 
 fn restart_all(cluster: &mut Cluster) {
     cluster.nodes.iter_mut().for_each(|node| node.kill());
-    cluster.nodes.iter_mut().for_each(|node| node.start(StartMode::Normal));
+    cluster.nodes.iter_mut().for_each(|node| node.start(&[]));
     (0..cluster.nodes.len()).for_each(|node| cluster.wait_until_serving(node));
 }
 
@@ -171,7 +170,7 @@ fn unreplicated_writes_are_repaired_without_peers_and_never_discarded_by_auto() 
     cluster.nodes[0].kill();
     let segment = &files(&cluster, 0, "wal-")[0];
     flip(segment, 20);
-    cluster.nodes.iter_mut().for_each(|node| node.start(StartMode::Normal));
+    cluster.nodes.iter_mut().for_each(|node| node.start(&[]));
     wait_for_log(&cluster, 0, "writes that no other replica holds");
     flip(segment, 20);
     restart_all(&mut cluster);
@@ -188,7 +187,7 @@ fn auto_rebuilds_a_damaged_node_only_while_enough_copies_exist() {
     let damaged = [files(&cluster, 1, "wal-").remove(0), files(&cluster, 2, "snap-").remove(0)];
     for (node, path) in (1..).zip(&damaged) {
         flip(path, 20);
-        cluster.nodes[node].start(StartMode::Normal);
+        cluster.nodes[node].start(&[]);
         wait_for_log(&cluster, node, "in place of its damaged data folder");
     }
     for (node, path) in (1..).zip(&damaged) {
@@ -198,7 +197,7 @@ fn auto_rebuilds_a_damaged_node_only_while_enough_copies_exist() {
 
     cluster.nodes[1].kill();
     flip(&damaged[0], 20);
-    cluster.nodes[1].start(StartMode::Normal);
+    cluster.nodes[1].start(&[]);
     cluster.wait_until_serving(2);
     expect(&cluster, "saved");
     assert!(id(&cluster, 1) == ids[1] && id(&cluster, 2) != ids[2]);
@@ -215,7 +214,7 @@ fn auto_rebuilds_a_node_with_a_damaged_log_in_every_strategy() {
     let before = id(&cluster, 2);
     cluster.nodes[2].kill();
     flip(&files(&cluster, 2, "wal-")[0], 20);
-    cluster.nodes[2].start(StartMode::Normal);
+    cluster.nodes[2].start(&[]);
     cluster.wait_until_serving(2);
     assert_ne!(id(&cluster, 2), before);
     for name in 0..strategies.len() {
@@ -230,7 +229,7 @@ fn auto_rebuilds_a_node_with_a_damaged_small_file() {
     let before = id(&cluster, 2);
     cluster.nodes[2].kill();
     fs::write(cluster.nodes[2].data().join("peers.toml"), [0xff]).unwrap();
-    cluster.nodes[2].start(StartMode::Normal);
+    cluster.nodes[2].start(&[]);
     cluster.wait_until_serving(2);
     expect(&cluster, "saved");
     assert_ne!(id(&cluster, 2), before);

@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use consort_resp::Value;
-use consort_server::StartMode;
 use consort_testing::StopOnDrop;
 
 use crate::support::client::{bulk, elements, field, is_error, text_of};
@@ -69,7 +68,7 @@ fn terms(client: &mut Client) -> Vec<Value> {
 fn rotation_under_load_fails_no_write_and_causes_no_election() {
     let mut cluster = Cluster::prepare(3, SETTINGS);
     let mut volumes: Vec<Volume> = (0..3).map(|node| Volume::mount(&cluster, node, &[OLD])).collect();
-    cluster.nodes.iter_mut().for_each(|node| node.start(StartMode::Bootstrap));
+    cluster.nodes.iter_mut().for_each(|node| node.start(&["--bootstrap"]));
     let mut clients: Vec<Client> = (0..3).map(|node| login(&cluster, node, OLD)).collect();
     // The balancer moves the leadership there after the first election.
     eventually("the first node leads", || {

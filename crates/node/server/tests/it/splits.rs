@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use consort_resp::Value;
-use consort_server::StartMode;
 use consort_testing::StopOnDrop;
 
 use crate::support::client::{elements, text_of};
@@ -107,7 +106,7 @@ fn splits_under_load_lose_refuse_and_reorder_nothing() {
         cluster.nodes[node].kill();
     }
     for node in 0..3 {
-        cluster.nodes[node].start(StartMode::Normal);
+        cluster.nodes[node].start(&[]);
     }
     for node in 0..3 {
         cluster.wait_until_serving(node);

@@ -1,10 +1,9 @@
 //! With `redis_mode = standalone`, the nodes appear as one server.
 
 use consort_resp::Value;
-use consort_server::StartMode;
 
 use crate::support::client::{Client, bulk, elements, is_error, text_of};
-use crate::support::{Cluster, eventually};
+use crate::support::{Cluster, eventually, start_at_version};
 
 const STANDALONE: &str = "redis_mode = 'standalone'\npartitions = 1";
 
@@ -60,7 +59,7 @@ fn connections_of_all_nodes_are_counted_listed_and_killed() {
 /// Cluster clients add up the nodes' replies, and peers before version 3 cannot be asked.
 #[test]
 fn otherwise_each_node_reports_its_own() {
-    for cluster in [Cluster::start(3, "partitions = 1"), Cluster::start_at_version(2, 3, STANDALONE)] {
+    for cluster in [Cluster::start(3, "partitions = 1"), start_at_version(2, 3, STANDALONE)] {
         let (_subscribers, mut client) = (subscribers(&cluster), cluster.client(1));
         assert_eq!(client.call("PUBSUB NUMSUB all"), counted("all", 1));
         assert_eq!(text_of(&client.call("CLIENT LIST TYPE pubsub")).lines().count(), 1);
@@ -78,7 +77,7 @@ fn all_nodes_are_the_same_master() {
         assert!(info.contains("role:master\r\nconnected_slaves:0\r\n") && !info.contains("slave0"), "{info}");
     }
     common_run_id(&cluster);
-    common_run_id(&Cluster::start_at_version(3, 2, STANDALONE));
+    common_run_id(&start_at_version(3, 2, STANDALONE));
 }
 
 fn common_run_id(cluster: &Cluster) -> String {
@@ -100,15 +99,14 @@ fn run_id_lasts_as_long_as_the_loaded_scripts() {
         let script = format!("EVALSHA {} 0", text_of(&cluster.client(0).call("SCRIPT LOAD return(7)")));
         for node in (0..count).filter(|_| count > 1) {
             cluster.nodes[node].kill();
-            cluster.nodes[node].start(StartMode::Normal);
+            cluster.nodes[node].start(&[]);
             cluster.wait_until_serving(node);
             assert_eq!(common_run_id(&cluster), before);
         }
         eventually("the script", || (cluster.client(0).call(&script) == Value::Integer(7)).then_some(()));
 
         cluster.nodes.iter_mut().for_each(|node| node.kill());
-        cluster.nodes.iter_mut().for_each(|node| node.start(StartMode::Normal));
-        (0..count).for_each(|node| cluster.wait_until_serving(node));
+        cluster.start_all(&[]);
         assert!(is_error(&cluster.client(0).call(&script), "NOSCRIPT"));
         assert_ne!(common_run_id(&cluster), before);
     }

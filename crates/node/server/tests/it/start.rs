@@ -3,7 +3,6 @@
 use std::fs;
 
 use consort_resp::Value;
-use consort_server::StartMode;
 
 use crate::support::client::{bulk, elements, field};
 use crate::support::{Cluster, eventually};
@@ -12,14 +11,14 @@ use crate::support::{Cluster, eventually};
 fn empty_folder_needs_a_flag() {
     let mut cluster = Cluster::prepare(1, "");
     let node = &mut cluster.nodes[0];
-    node.start(StartMode::Normal);
+    node.start(&[]);
     assert_eq!(node.wait().code(), Some(1));
     assert!(node.log().contains("--bootstrap") && node.log().contains("--rebuild"), "{}", node.log());
-    node.start(StartMode::Bootstrap);
+    node.start(&["--bootstrap"]);
     cluster.wait_until_serving(0);
     assert_eq!(cluster.client(0).call("SET a 1"), Value::OK);
     // The flag may be left on, but a setting fixed at formatting may not change.
-    for start in [StartMode::Bootstrap, StartMode::Normal] {
+    for start in [&["--bootstrap"], &[]] {
         cluster.nodes[0].kill();
         cluster.nodes[0].start(start);
         cluster.wait_until_serving(0);
@@ -28,7 +27,7 @@ fn empty_folder_needs_a_flag() {
     let node = &mut cluster.nodes[0];
     node.kill();
     node.reconfigure("cluster = \"test\"", "cluster = \"other\"");
-    node.start(StartMode::Normal);
+    node.start(&[]);
     assert_eq!(node.wait().code(), Some(1));
     assert!(node.log().contains("formatted with cluster = test"), "{}", node.log());
 }
@@ -41,7 +40,7 @@ fn one_folder_serves_one_process() {
     let data = cluster.nodes[0].data();
     twin.nodes[0].reconfigure(&twin.nodes[0].data().display().to_string(), &data.display().to_string());
     assert_ne!(port, twin.nodes[0].port);
-    twin.nodes[0].start(StartMode::Normal);
+    twin.nodes[0].start(&[]);
     assert_eq!(twin.nodes[0].wait().code(), Some(1));
     assert!(twin.nodes[0].log().contains("another process has the folder open"), "{}", twin.nodes[0].log());
     assert_eq!(cluster.client(0).call("SET a 1"), Value::OK);
@@ -53,7 +52,7 @@ fn node_of_another_cluster_is_rejected() {
     let mut cluster = Cluster::prepare(3, "");
     cluster.nodes[2].reconfigure("cluster = \"test\"", "cluster = \"other\"");
     for node in &mut cluster.nodes {
-        node.start(StartMode::Bootstrap);
+        node.start(&["--bootstrap"]);
     }
     cluster.wait_until_serving(0);
     assert_eq!(cluster.client(1).call("SET a 1"), Value::OK);
@@ -68,13 +67,11 @@ fn node_of_another_cluster_is_rejected() {
 #[test]
 fn node_list_order_and_later_edits_do_not_matter() {
     let mut cluster = Cluster::prepare(3, "");
-    cluster.nodes[2].reverse_nodes();
-    for node in &mut cluster.nodes {
-        node.start(StartMode::Bootstrap);
-    }
-    for node in 0..3 {
-        cluster.wait_until_serving(node);
-    }
+    let text = fs::read_to_string(&cluster.nodes[2].config).expect("read the configuration");
+    let mut parts: Vec<&str> = text.split("[[nodes]]").collect();
+    parts[1..].reverse();
+    fs::write(&cluster.nodes[2].config, parts.join("[[nodes]]")).expect("write the configuration");
+    cluster.start_all(&["--bootstrap"]);
     let voters = |cluster: &Cluster, node: usize| -> Vec<Value> {
         let status = cluster.client(node).call("CONSORT STATUS");
         let partitions = elements(field(&status, "partitions"));
@@ -86,7 +83,7 @@ fn node_list_order_and_later_edits_do_not_matter() {
     node.kill();
     let fourth = "[[nodes]]\nname = \"a\"\nclient = \"127.0.0.1:1\"\npeer = \"127.0.0.1:2\"\n\n[[nodes]]\nname = \"n0\"";
     node.reconfigure("[[nodes]]\nname = \"n0\"", fourth);
-    node.start(StartMode::Normal);
+    node.start(&[]);
     cluster.wait_until_serving(1);
     assert_eq!(voters(&cluster, 1), voters(&cluster, 0), "the list only matters for founding");
 }
@@ -97,7 +94,7 @@ fn node_with_a_missing_shard_does_not_start() {
     let node = &mut cluster.nodes[0];
     node.kill();
     fs::remove_dir_all(node.data().join("shard-0")).unwrap();
-    node.start(StartMode::Bootstrap);
+    node.start(&["--bootstrap"]);
     assert_eq!(node.wait().code(), Some(1));
     assert!(node.log().contains("shard-0 does not belong to the node.toml beside it"), "{}", node.log());
 }
@@ -107,14 +104,14 @@ fn peers_must_share_the_secret() {
     let mut cluster = Cluster::prepare(3, "peer_secret = \"one\"");
     cluster.nodes[2].reconfigure("peer_secret = \"one\"", "peer_secret = \"two\"");
     for node in &mut cluster.nodes {
-        node.start(StartMode::Bootstrap);
+        node.start(&["--bootstrap"]);
     }
     cluster.wait_until_serving(0);
     let text = "`peer_secret` differs";
     eventually("the reason in the log", || cluster.nodes[2].log().contains(text).then_some(()));
     cluster.nodes[2].kill();
     cluster.nodes[2].reconfigure("peer_secret = \"two\"", "peer_secret = \"one\"");
-    cluster.nodes[2].start(StartMode::Normal);
+    cluster.nodes[2].start(&[]);
     cluster.wait_until_serving(2);
 }
 
@@ -125,9 +122,9 @@ fn node_with_every_file_damaged_is_rebuilt() {
     for file in ["node.toml", "peers.toml", "boot.toml", "catalogue.toml"] {
         fs::write(cluster.nodes[2].data().join(file), "no = sense").unwrap();
     }
-    cluster.nodes[2].start(StartMode::Normal);
+    cluster.nodes[2].start(&[]);
     assert_eq!(cluster.nodes[2].wait().code(), Some(1));
-    cluster.nodes[2].start(StartMode::Rebuild(None));
+    cluster.nodes[2].start(&["--rebuild"]);
     cluster.wait_until_serving(2);
     cluster.wait_until_member(2);
 }
@@ -140,13 +137,13 @@ fn wiped_node_must_be_rebuilt_and_then_holds_everything() {
     cluster.nodes[2].kill();
     fs::remove_dir_all(cluster.nodes[2].data()).unwrap();
 
-    cluster.nodes[2].start(StartMode::Normal);
+    cluster.nodes[2].start(&[]);
     assert_eq!(cluster.nodes[2].wait().code(), Some(1), "an empty folder");
-    cluster.nodes[2].start(StartMode::Bootstrap);
+    cluster.nodes[2].start(&["--bootstrap"]);
     assert_eq!(cluster.nodes[2].wait().code(), Some(1), "the peers know it with another disk");
     assert!(cluster.nodes[2].log().contains("Start it with --rebuild"), "{}", cluster.nodes[2].log());
 
-    cluster.nodes[2].start(StartMode::Rebuild(None));
+    cluster.nodes[2].start(&["--rebuild"]);
     cluster.wait_until_serving(2);
     // Once the rebuilt node is a full member everywhere, the cluster can lose another node.
     cluster.wait_until_member(2);
@@ -157,7 +154,7 @@ fn wiped_node_must_be_rebuilt_and_then_holds_everything() {
         eventually("a reply", || (client.call(&format!("GET k{key}")) == expected).then_some(()));
     }
     // The old identity stays retired, even on a node that restarts.
-    cluster.nodes[1].start(StartMode::Normal);
+    cluster.nodes[1].start(&[]);
     cluster.wait_until_serving(1);
     assert_eq!(cluster.client(1).call("DBSIZE"), Value::Integer(200));
 }
@@ -171,17 +168,17 @@ fn second_rebuild_waits_for_the_first() {
     let commands: Vec<String> = (0..400).map(|key| format!("SET k{key} {long}")).collect();
     assert!(cluster.client(0).pipeline(&commands).iter().all(|reply| *reply == Value::OK));
     cluster.nodes[2].kill();
-    cluster.nodes[2].start(StartMode::Rebuild(None));
+    cluster.nodes[2].start(&["--rebuild"]);
     cluster.wait_until_serving(2);
     // By now the node is a catalogue voter.
     std::thread::sleep(std::time::Duration::from_secs(2));
 
     cluster.nodes[1].kill();
-    cluster.nodes[1].start(StartMode::Rebuild(None));
+    cluster.nodes[1].start(&["--rebuild"]);
     let reason = "too few nodes hold partition 0";
     eventually("the reason in the log", || cluster.nodes[1].log().contains(reason).then_some(()));
     cluster.nodes[1].kill();
-    cluster.nodes[1].start(StartMode::Normal);
+    cluster.nodes[1].start(&[]);
     cluster.wait_until_serving(1);
     assert_eq!(cluster.client(0).call("NODE SETTING move-bytes-per-second 0"), Value::OK);
     cluster.wait_until_member(2);
@@ -190,7 +187,7 @@ fn second_rebuild_waits_for_the_first() {
     });
 
     cluster.nodes[1].kill();
-    cluster.nodes[1].start(StartMode::Rebuild(None));
+    cluster.nodes[1].start(&["--rebuild"]);
     cluster.wait_until_serving(1);
     cluster.wait_until_member(1);
     assert_eq!(cluster.client(1).call("DBSIZE"), Value::Integer(400));

@@ -1,7 +1,6 @@
 //! Metrics, `INFO`, the dashboard and `CLUSTER PARTITIONS` while a node is down.
 
 use consort_resp::Value;
-use consort_server::StartMode;
 
 use crate::support::admin::{get, samples, start_with_admin_ports};
 use crate::support::client::{bulk, elements, field, text_of};
@@ -59,7 +58,7 @@ fn after_a_failover_writes_are_accepted_and_the_dead_replica_lags() {
     let peer = info.lines().find(|line| line.starts_with("peer_n2:")).expect("a row for the peer");
     assert!(peer.contains("lag_entries=") && !peer.ends_with("lag_entries=0"), "{peer}");
 
-    cluster.nodes[2].start(StartMode::Normal);
+    cluster.nodes[2].start(&[]);
     for metric in ["consort_group_lag_entries{", "consort_replication_lag_"] {
         eventually("no lag", || samples(survivors, metric).iter().all(|lag| *lag == 0.0).then_some(()));
     }

@@ -88,7 +88,7 @@ fn pending_entries_survive_node_failures() {
             _ => None,
         });
         assert_eq!(pending[..2], [Value::Integer(1), bulk("1-0")]);
-        cluster.nodes[node].start(consort_server::StartMode::Normal);
+        cluster.nodes[node].start(&[]);
         cluster.wait_until_serving(node);
     }
     let mut client = cluster.client(1);
@@ -121,7 +121,7 @@ fn a_message_is_recognised_after_a_failover_and_a_restart() {
     for node in 0..3 {
         cluster.nodes[node].kill();
         assert_eq!(cluster.client((node + 1) % 3).call_until_success(add), id);
-        cluster.nodes[node].start(consort_server::StartMode::Normal);
+        cluster.nodes[node].start(&[]);
         cluster.wait_until_serving(node);
     }
     assert_eq!(cluster.client(0).call_until_success("XLEN s"), Value::Integer(1));

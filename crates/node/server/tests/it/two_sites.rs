@@ -1,7 +1,6 @@
 //! `multi-primary` keyspaces in two sites that are apart: memory, the conflict log and bounded reads.
 
 use consort_resp::Value;
-use consort_server::StartMode;
 
 use crate::support::client::{bulk, elements, field, is_error, text_of};
 use crate::support::{Client, Cluster, eventually};
@@ -15,7 +14,7 @@ fn start(count: usize, extra: &str, keyspace: &str) -> Cluster {
     );
     for (number, node) in cluster.nodes.iter_mut().enumerate() {
         node.reconfigure("SITE", if number < 2 { "eu" } else { "us" });
-        node.start(StartMode::Bootstrap);
+        node.start(&["--bootstrap"]);
     }
     (0..count).for_each(|node| cluster.wait_until_serving(node));
     cluster.client(0).call_until_ok(&format!("KEYSPACE CREATE m: STRATEGY multi-primary {keyspace}"));
@@ -91,7 +90,7 @@ fn sites_that_are_apart_retain_little_and_merge_afterwards() {
         });
     }
     cluster.nodes[0].kill();
-    SITES[0].iter().for_each(|node| cluster.nodes[*node].start(StartMode::Normal));
+    SITES[0].iter().for_each(|node| cluster.nodes[*node].start(&[]));
     expect(&cluster, 1, "EXISTS m:brief m:both", &Value::Integer(1));
 
     // Keys that only this site knows are deleted when they expire, although it has no majority.
@@ -146,7 +145,7 @@ fn conflict_log_covers_all_groups_from_any_node_after_restarts() {
     let mut client = cluster.client(0);
     Vec::from_iter(writes).chunks(30).for_each(|batch| drop(client.pipeline(batch)));
     cluster.nodes.iter_mut().for_each(|node| node.kill());
-    cluster.nodes.iter_mut().for_each(|node| node.start(StartMode::Normal));
+    cluster.nodes.iter_mut().for_each(|node| node.start(&[]));
     for node in 0..3 {
         cluster.wait_until_serving(node);
         let all = log(&cluster, node, "");

@@ -4,11 +4,9 @@ use std::fs;
 
 use consort_cluster::Version;
 use consort_resp::Value;
-use consort_server::StartMode;
 
 use crate::support::client::{bulk, elements, field};
-use crate::support::process::Node;
-use crate::support::{Cluster, eventually};
+use crate::support::{Cluster, Node, eventually, start_at_version};
 
 const NEWEST: i64 = Version::NEWEST.0 as i64;
 
@@ -23,7 +21,7 @@ fn finalization_waits_for_every_member_and_then_marks_every_folder() {
 }
 
 fn finalize_from(version: u16) {
-    let mut cluster = Cluster::start_at_version(version, 3, "partitions = 2");
+    let mut cluster = start_at_version(version, 3, "partitions = 2");
     let version = i64::from(version);
     let status = cluster.client(0).call("NODE UPGRADE STATUS");
     assert_eq!(field(&status, "state"), &bulk("ready"));
@@ -43,14 +41,14 @@ fn finalize_from(version: u16) {
         "the old binary can still return"
     );
 
-    cluster.nodes[2].start(StartMode::Normal);
+    cluster.nodes[2].start(&[]);
     client.call_until_ok("NODE UPGRADE FINALIZE");
     eventually("marked folders", || {
         cluster.nodes.iter().all(|node| folder_version(node) == NEWEST + 1).then_some(())
     });
 
     cluster.nodes.iter_mut().for_each(|node| node.kill());
-    cluster.nodes.iter_mut().for_each(|node| node.start(StartMode::Normal));
+    cluster.nodes.iter_mut().for_each(|node| node.start(&[]));
     cluster.wait_until_serving(1);
     let mut client = cluster.client(1);
     assert_eq!(field(&client.call("NODE UPGRADE STATUS"), "state"), &bulk("finalized"));
@@ -71,7 +69,7 @@ fn new_cluster_and_joining_node_use_the_newest_version() {
 
 #[test]
 fn member_that_is_cut_off_blocks_the_finalization_unless_a_relay_reaches_it() {
-    let cluster = Cluster::start_at_version(4, 3, "partitions = 1\ndevelopment.faults = \"yes\"");
+    let cluster = start_at_version(4, 3, "partitions = 1\ndevelopment.faults = \"yes\"");
     (0..3).for_each(|node| cluster.wait_until_member(node));
     let mut client = cluster.client(0);
     let inject = |nodes: &[usize], fault: &str| {

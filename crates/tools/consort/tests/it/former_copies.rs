@@ -44,7 +44,7 @@ mod survival {
             (keys.parse::<usize>().unwrap() >= KEYS + 2).then_some(()).ok_or(keys)
         });
         wait_until_healthy(&cluster, 0);
-        cluster.kill(SURVIVOR);
+        cluster.nodes[SURVIVOR].kill();
         cluster
     }
 
@@ -72,7 +72,7 @@ mod survival {
     }
 
     fn recover(cluster: &mut Cluster) {
-        (0..2).for_each(|node| cluster.kill(node));
+        (0..2).for_each(|node| cluster.nodes[node].kill());
         let (plan, apply) = plan(cluster, SURVIVOR, "");
         assert!(plan.contains("keys of 'k:': those that no former copy holds"), "{plan}");
         assert_ctl(cluster, SURVIVOR, &apply);
@@ -95,7 +95,7 @@ mod survival {
         cluster.start(SURVIVOR, &[FLAG]);
         wait_for_log(&cluster, SURVIVOR, "forced a new cluster");
         assert_all_keys(&cluster);
-        assert!(cluster.log(SURVIVOR).contains("keys of 'k:': those that no former copy holds"));
+        assert!(cluster.nodes[SURVIVOR].log().contains("keys of 'k:': those that no former copy holds"));
     }
 
     #[test]

@@ -46,7 +46,7 @@ fn events_and_charts_survive_a_kill_a_stop_and_damage() {
         get(cluster, "/api/history/1h")["keyspaces"]["(default)"]["commands_per_second"][0].as_f64().unwrap()
     };
     let rate = first_rate(&cluster);
-    cluster.kill(0);
+    cluster.nodes[0].kill();
     let damaged = wait_for_file(&cluster, "events", "").replace("first", "frost") + "0123 torn";
     fs::write(cluster.folder.join("n1/events"), damaged).unwrap();
     cluster.start(0, &[]);
@@ -59,8 +59,8 @@ fn events_and_charts_survive_a_kill_a_stop_and_damage() {
     assert!(shown.contains("recorded no stop") && !shown.contains("NOTE"), "{shown}");
 
     wait_for_file(&cluster, "events", "recorded no stop");
-    cluster.signal(0, "-TERM");
-    assert!(cluster.wait(0).success());
+    cluster.nodes[0].signal("-TERM");
+    assert!(cluster.nodes[0].wait().success());
     fs::write(cluster.folder.join("n1/charts"), [0xff; 5000]).unwrap();
     cluster.start(0, &[]);
     let events = events_with(&cluster, "stopped");
@@ -100,7 +100,7 @@ fn joins_splits_and_backups_are_listed_once() {
     let expected = ["a backup stored the restore point", "node n2 joined", "partition 2 was split from"];
     expected.iter().for_each(|text| drop(wait_for_file(&cluster, "events", text)));
     // A restart reads these changes from the log again.
-    cluster.kill(0);
+    cluster.nodes[0].kill();
     cluster.start(0, &[]);
     until_ok(&cluster, 0, "SET k v");
     for events in [events_with(&cluster, "no stop"), wait_for_file(&cluster, "events", "no stop")] {
@@ -127,7 +127,7 @@ fn a_report_covers_the_reachable_nodes_and_names_no_key_value_or_secret() {
         let reply = format!("{:?}", cluster.request(0, "CONSORT REPORT")?);
         reply.contains("private-stream").then_some(()).ok_or(reply)
     });
-    cluster.kill(2);
+    cluster.nodes[2].kill();
     events_with(&cluster, "n3 cannot be reached from here");
     until_ok(&cluster, 0, "CONFIG SET requirepass private-login");
     let file = cluster.folder.join("report.tar.gz");

@@ -24,7 +24,7 @@ pub fn until_ok(cluster: &Cluster, node: usize, command: &str) -> Value {
 }
 
 pub fn wait_for_log(cluster: &Cluster, node: usize, expected: &str) {
-    eventually(expected, || cluster.log(node).contains(expected).then_some(()).ok_or(name(node)));
+    eventually(expected, || cluster.nodes[node].log().contains(expected).then_some(()).ok_or(name(node)));
 }
 
 /// Returns whether it succeeded, and all that it printed.
@@ -126,7 +126,7 @@ mod survival {
     #[ignore = "long: ./test survival"]
     fn flag_spares_running_members_and_keeps_their_password() {
         let mut cluster = founded();
-        cluster.kill(0);
+        cluster.nodes[0].kill();
         cluster.start(0, &[FLAG, "--set", "peer_secret=not the secret of the others"]);
         wait_for_log(&cluster, 0, "ignored because another member answers");
 
@@ -134,10 +134,10 @@ mod survival {
         cluster.kill_all();
         cluster.start(1, &[FLAG]);
         wait_for_log(&cluster, 1, "checking that no other member answers");
-        cluster.signal(1, "-STOP");
+        cluster.nodes[1].signal("-STOP");
         cluster.start(2, &[]);
         std::thread::sleep(std::time::Duration::from_millis(4500));
-        cluster.signal(1, "-CONT");
+        cluster.nodes[1].signal("-CONT");
         wait_for_log(&cluster, 1, "ignored because another member answers");
 
         // Only a dead node had the password in its settings.
@@ -153,7 +153,7 @@ mod survival {
         cluster.start(0, &[FLAG]);
         wait_for_log(&cluster, 0, "forced a new cluster");
         is_closed(&cluster).unwrap();
-        cluster.kill(0);
+        cluster.nodes[0].kill();
         cluster.start(0, &[]);
         eventually("a login", || match ctl(&cluster, 0, "moves --password secret") {
             (true, _) => Ok(()),
@@ -174,7 +174,7 @@ mod survival {
             (false, refusal) if refusal.contains("CLUSTERDOWN") => Ok(()),
             (_, other) => Err(other),
         });
-        cluster.kill(0);
+        cluster.nodes[0].kill();
         cluster.start(0, &["--set", "password=secret"]);
         let (_, apply) = plan(&cluster, 0, " --password secret");
         assert_ctl(&cluster, 0, &apply);
@@ -187,7 +187,7 @@ mod survival {
         });
 
         rebuild_empty(&mut cluster, &[1, 2]);
-        [1, 2].into_iter().for_each(|node| cluster.kill(node));
+        [1, 2].into_iter().for_each(|node| cluster.nodes[node].kill());
         plan(&cluster, 0, "");
         let (is_done, refusal) = ctl(&cluster, 0, apply.trim_end_matches(" --password secret"));
         assert!(!is_done && refusal.contains("out of date"), "{refusal}");
@@ -200,7 +200,7 @@ mod survival {
         until_ok(&cluster, 0, "KEYSPACE CREATE l: STRATEGY leaderless R 1 W 3");
         until_ok(&cluster, 0, "SET l:early 1");
         wait_until_healthy(&cluster, 0);
-        cluster.kill(0);
+        cluster.nodes[0].kill();
         until_ok(&cluster, 1, "KEYSPACE ALTER l: R 2 W 2");
         cluster.kill_all();
         cluster.start(0, &[]);
@@ -243,7 +243,7 @@ mod survival {
         wait_for_handoff(&cluster);
         let slot = text(&until_ok(&cluster, 0, &format!("CLUSTER KEYSLOT {HINTED_KEY}")));
         let replicas = contents::replicas_of(&cluster, "sloppy:", slot.parse::<usize>().unwrap() / 8192);
-        replicas[1..].iter().for_each(|node| cluster.kill(*node));
+        replicas[1..].iter().for_each(|node| cluster.nodes[*node].kill());
         until_ok(&cluster, replicas[0], &format!("SET {HINTED_KEY} again"));
         let mut survivors = Vec::from_iter((0..5).filter(|node| !replicas.contains(node)));
         // `INFO` shows the hints of another worker only after its next status update.
@@ -294,7 +294,7 @@ mod survival {
         // The flag takes effect although the first attempt is killed after it has fenced the others.
         cluster.start(0, &["--bootstrap", FLAG]);
         wait_for_log(&cluster, 0, "these nodes are fenced out");
-        cluster.kill(0);
+        cluster.nodes[0].kill();
         cluster.start(0, &["--bootstrap", FLAG]);
         wait_for_log(&cluster, 0, "forced a new cluster");
         assert_keys(&cluster, 0, &["r:", "p:", "s:", "m:"]);
@@ -306,7 +306,7 @@ mod survival {
         let (is_healthy, report) = ctl(&cluster, 0, "status");
         let names = |prefix| report.contains(&format!("cannot serve keyspace '{prefix}': slots 0-16383: 1 "));
         assert!(!is_healthy && names("s:") && names("l:"), "{report}");
-        assert!(cluster.log(0).contains("'l:' refuses reads and writes until it has 3 replicas"));
+        assert!(cluster.nodes[0].log().contains("'l:' refuses reads and writes until it has 3 replicas"));
         until_ok(&cluster, 0, "KEYSPACE ALTER l: R 1 W 1");
         assert_keys(&cluster, 0, &["l:"]);
         until_ok(&cluster, 0, "KEYSPACE ALTER s: ACK sync MIN-IN-SYNC 1");
@@ -319,15 +319,20 @@ mod survival {
             let files = [1, 2].map(|node| log_files(&cluster, node));
             [1, 2].into_iter().for_each(|node| cluster.start(node, &[]));
             for node in [1, 2] {
-                assert!(!cluster.wait(node).success());
+                assert!(!cluster.nodes[node].wait().success());
                 assert!(
-                    cluster.log(node).lines().last().unwrap().contains("declared dead in a forced recovery")
+                    cluster.nodes[node]
+                        .log()
+                        .lines()
+                        .last()
+                        .unwrap()
+                        .contains("declared dead in a forced recovery")
                 );
             }
             assert!(log_files(&cluster, 1) >= files[0] && log_files(&cluster, 2) >= files[1]);
             if is_survivor_up {
                 assert_eq!(text(&until_ok(&cluster, 0, "GET r:new")), "1");
-                cluster.kill(0);
+                cluster.nodes[0].kill();
             }
         }
 
@@ -341,7 +346,7 @@ mod survival {
         cluster.kill_all();
         cluster.start(1, &[FLAG]);
         wait_for_log(&cluster, 1, "no majority is reachable");
-        assert!(!cluster.log(1).contains("fenced out"));
+        assert!(!cluster.nodes[1].log().contains("fenced out"));
         cluster.start(2, &[FLAG]);
         assert_keys(&cluster, 1, &KEYSPACES.map(|(prefix, _)| prefix));
         assert_eq!(text(&until_ok(&cluster, 2, "GET p:new")), "1");
@@ -383,7 +388,7 @@ mod survival {
         let first = first.arg("ctl").args(apply.split(' ')).stdout(Stdio::null());
         let mut first = first.stderr(Stdio::null()).spawn().unwrap();
         wait_for_log(&cluster, 1, "these nodes are fenced out");
-        cluster.kill(1);
+        cluster.nodes[1].kill();
         first.wait().unwrap();
         cluster.start(1, &[]);
         eventually("the recovery", || match ctl(&cluster, 0, &apply) {
@@ -400,8 +405,8 @@ mod survival {
 
         (2..5).for_each(|node| cluster.start(node, &[]));
         for node in 2..5 {
-            assert!(!cluster.wait(node).success());
-            assert!(cluster.log(node).contains("declared dead in a forced recovery"));
+            assert!(!cluster.nodes[node].wait().success());
+            assert!(cluster.nodes[node].log().contains("declared dead in a forced recovery"));
         }
         std::fs::remove_dir_all(cluster.folder.join(name(2))).unwrap();
         cluster.start(2, &["--rebuild"]);

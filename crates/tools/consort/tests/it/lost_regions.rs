@@ -63,7 +63,7 @@ mod survival {
         (0..100).for_each(|key| drop(until_ok(&cluster, 0, &format!("SET k:{key} {key:0>2000}"))));
         until_ok(&cluster, 0, "NODE SETTING move-bytes-per-second 1024");
         until_ok(&cluster, 0, "KEYSPACE ALTER k: STRATEGY primary-replica ACK sync REGIONS eu=2");
-        (3..5).for_each(|node| cluster.kill(node));
+        (3..5).for_each(|node| cluster.nodes[node].kill());
         eventually("a refusal", || match cluster.request(0, "NODE REMOVE n4 FORCE").unwrap_err() {
             error if error.contains("alter REGIONS first") => Ok(()),
             error => Err(error),
@@ -100,7 +100,7 @@ mod survival {
         cluster.kill_all();
         start(&mut cluster, 0, FLAG);
         wait_for_log(&cluster, 0, "forced a new cluster");
-        assert_refused(&cluster, &cluster.log(0));
+        assert_refused(&cluster, &cluster.nodes[0].log());
         assert!(!has_secret(&cluster.folder.join(name(0))));
         for (prefix, _) in KEYSPACES {
             until_ok(&cluster, 0, &format!("KEYSPACE ALTER {prefix} REGIONS us=1"));

@@ -15,8 +15,7 @@ fn started() -> Cluster {
 
 fn started_with(flags: &[&str]) -> Cluster {
     let mut cluster = Cluster::with_nodes(crate::binary(), 3);
-    let config = fs::read_to_string(cluster.config()).unwrap();
-    fs::write(cluster.config(), config.replace("partitions = 2", "partitions = 1")).unwrap();
+    cluster.nodes[0].reconfigure("partitions = 2", "partitions = 1");
     (0..3).for_each(|node| cluster.start(node, flags));
     until_ok(&cluster, 1, "SET k v");
     wait_until_healthy(&cluster, 0);
@@ -165,7 +164,7 @@ fn sites_that_are_apart_pass_their_probes_also_after_a_restart() {
     (0..2).for_each(|node| drop(cluster.request(node, "CONSORT FAULT CUT n3 n4").unwrap()));
     wait_for_page(&cluster, 2, "/health/ready", 503, "");
     assert_probes_pass(&cluster, &[0, 1, 2, 3], "INCR m:count", 4);
-    cluster.kill(2);
+    cluster.nodes[2].kill();
     cluster.start(2, &[]);
     until_ok(&cluster, 2, "INCR m:count");
     wait_for_page(&cluster, 2, "/health/ready?allow=outage", 200, "");
@@ -177,7 +176,7 @@ fn errors_of_an_idle_disk_raise_an_alarm_and_keep_the_others_running() {
     let cluster = idle();
     // A leader would soon write in order to hand over, and a failed sync of the log ends the process.
     let elected = |node: &usize| {
-        let log = cluster.log(*node);
+        let log = cluster.nodes[*node].log();
         log.lines().rfind(|line| line.contains("the leader partition=\"catalogue\"")).map(String::from)
     };
     let node = (1..3).min_by_key(elected).unwrap();
@@ -334,8 +333,8 @@ fn the_audit_trail_names_who_did_what_and_keeps_no_secret() {
         "{events}"
     );
     assert!(!events.contains("no-such-setting"), "{events}");
-    assert!(cluster.log(1).contains("FLUSHALL"));
-    assert!(![events, cluster.log(0), cluster.log(1)].concat().contains("s3cret"));
+    assert!(cluster.nodes[1].log().contains("FLUSHALL"));
+    assert!(![events, cluster.nodes[0].log(), cluster.nodes[1].log()].concat().contains("s3cret"));
 }
 
 #[test]

@@ -5,7 +5,6 @@ mod operations;
 use std::fs;
 
 use consort_resp::Value;
-use consort_server::StartMode;
 use consort_testing::{free_ports, http};
 
 use crate::support::client::{bulk, elements, field};
@@ -14,7 +13,7 @@ use crate::support::{Client, Cluster, eventually};
 const AUTO: &str = "auto = \"yes\"\npartitions = \"auto\"\npeer_secret = \"a secret that all nodes share\"";
 
 fn start(cluster: &mut Cluster, nodes: &[usize]) {
-    nodes.iter().for_each(|node| cluster.nodes[*node].start(StartMode::Normal));
+    nodes.iter().for_each(|node| cluster.nodes[*node].start(&[]));
 }
 
 /// Founds a cluster of all prepared nodes, and stores a key.
@@ -38,11 +37,11 @@ fn add_unlisted(cluster: &mut Cluster) -> usize {
     let (founder, node) = (&cluster.nodes[0], &cluster.nodes[new]);
     let listen =
         format!("listen.client = \"127.0.0.1:{}\"\nlisten.peer = \"127.0.0.1:{}\"", node.port, node.peer);
-    let text = fs::read_to_string(founder.data().with_file_name("consort.toml")).unwrap();
+    let text = fs::read_to_string(&founder.config).unwrap();
     let text = text.replacen("name = \"n0\"", &format!("name = \"{}\"\n{listen}", node.name), 1);
     let text = text.replace("/n0/data", &format!("/{}/data", node.name));
     let lines: Vec<&str> = text.lines().filter(|line| !line.starts_with("admin.listen")).collect();
-    fs::write(node.data().with_file_name("consort.toml"), lines.join("\n")).unwrap();
+    fs::write(&node.config, lines.join("\n")).unwrap();
     new
 }
 
@@ -112,7 +111,7 @@ fn two_empty_nodes_found_no_second_cluster_beside_the_third() {
     cluster.client(0).call_until_ok("SET key acknowledged");
     (0..2).for_each(|peer| wait_for_log(&cluster, 2, &format!("connected peer=\"n{peer}\"")));
     wipe(&mut cluster, &[0, 1]);
-    (0..2).for_each(|node| cluster.nodes[node].start(StartMode::Bootstrap));
+    (0..2).for_each(|node| cluster.nodes[node].start(&["--bootstrap"]));
     for node in &mut cluster.nodes[..2] {
         assert_eq!(node.wait().code(), Some(1));
         assert!(node.log().contains("--bootstrap would found a second cluster"), "{}", node.log());

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::*;
+use crate::support::start_unfinalized;
 
 fn wait_until_complete(cluster: &Cluster, nodes: &[usize]) {
     for node in nodes {
@@ -33,7 +34,7 @@ fn lost_majority_waits_for_a_forced_recovery_and_then_rejoins() {
     start(&mut cluster, &[0]);
     assert_waits(&cluster, 0, "has seen the cluster, and will not found another");
 
-    cluster.nodes[2].start(StartMode::ForceNewCluster(Box::new(StartMode::Normal)));
+    cluster.nodes[2].start(&["--force-new-cluster"]);
     (0..3).for_each(|node| assert_has_key(&mut cluster, node));
     assert_eq!(member_count(&cluster, 2), 3);
 }
@@ -141,7 +142,7 @@ fn node_with_the_only_copy_of_a_keyspace_is_replaced_only_on_command() {
     start(&mut cluster, &[1]);
     assert_waits(&cluster, 1, "too few nodes hold partition");
     cluster.nodes[1].kill();
-    cluster.nodes[1].start(StartMode::Rebuild(None));
+    cluster.nodes[1].start(&["--rebuild"]);
     wait_for_log(&cluster, 1, "joined the cluster");
 }
 
@@ -160,7 +161,7 @@ fn second_node_with_a_running_members_name_waits() {
 #[test]
 #[ignore = "long: ./test operations"]
 fn node_is_replaced_before_an_upgrade_is_finalized() {
-    let mut cluster = Cluster::start_unfinalized(3, "partitions = 1");
+    let mut cluster = start_unfinalized(3, "partitions = 1");
     cluster.client(0).call_until_ok("SET key acknowledged");
     wipe(&mut cluster, &[2]);
     cluster.nodes[2].reconfigure("partitions", "auto = \"yes\"\npartitions");

@@ -1,7 +1,6 @@
 //! Imports from another Consort cluster.
 
 use consort_resp::Value;
-use consort_server::StartMode;
 
 use super::phase;
 use super::whole::{
@@ -51,7 +50,7 @@ fn cluster_is_moved_through_restarts_of_both_sides() {
             wait_for_progress(&mut new.client(0));
             for cluster in [&mut old, &mut new] {
                 cluster.nodes[0].kill();
-                cluster.nodes[0].start(StartMode::Normal);
+                cluster.nodes[0].start(&[]);
                 cluster.wait_until_serving(0);
             }
             wait_for_progress(&mut new.client(0));
@@ -118,7 +117,7 @@ fn stop_waits_while_the_source_has_no_majority() {
     );
     wait_for(&mut late.client(0), "a refusal that is retried", waits_for("-"));
     assert_eq!(phase(&status(&mut target)), "following");
-    old.nodes[1].start(StartMode::Normal);
+    old.nodes[1].start(&[]);
     for mut client in [target, late.client(0)] {
         finish(&mut client);
         assert_eq!(client.call("GET k"), bulk("v"));

@@ -13,7 +13,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use consort_resp::Value;
-use consort_server::StartMode;
 
 use crate::support::client::{bulk, field, text_of};
 use crate::support::redis::{Redis, content};
@@ -137,7 +136,7 @@ fn live_redis_is_imported_without_loss_or_duplication() {
             let killed = redis.client().call("CLIENT KILL TYPE replica");
             assert!(!killed.is_error(), "{killed:?}");
             std::thread::sleep(Duration::from_millis(300));
-            cluster.nodes[victim].start(StartMode::Normal);
+            cluster.nodes[victim].start(&[]);
             cluster.wait_until_serving(victim);
             eventually("all replicas to be in sync", || {
                 let info = cluster.client(0).call("KEYSPACE INFO in:");
@@ -447,7 +446,7 @@ fn lag_is_measured_against_the_source_offset() {
     wait_for("an unknown lag", &|status| field(status, "lag_bytes") == &Value::Null);
     redis.signal("CONT");
 
-    [1, 2].into_iter().for_each(|node| cluster.nodes[node].start(StartMode::Normal));
+    [1, 2].into_iter().for_each(|node| cluster.nodes[node].start(&[]));
     wait_for("no lag", &|status| field(status, "lag_bytes") == &Value::Integer(0));
     assert_eq!(cluster.client(0).call("KEYSPACE IMPORT in: STOP"), Value::OK);
     wait_for("a complete import", &|status| field(status, "complete") == &bulk("yes"));

@@ -4,18 +4,17 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
 use consort_resp::Value;
-use consort_server::StartMode;
 
 use super::whole::{self, DEFAULT, assert_same, count, data, while_writing, writes};
 use crate::support::client::{bulk, elements, field, text_of};
 use crate::support::redis::Redis;
-use crate::support::{Cluster, eventually};
+use crate::support::{Cluster, eventually, start_unfinalized};
 
 const PASSWORD: &str = "s3cret-word";
 
 fn restart(cluster: &mut Cluster, node: usize) {
     cluster.nodes[node].kill();
-    cluster.nodes[node].start(StartMode::Normal);
+    cluster.nodes[node].start(&[]);
     cluster.wait_until_serving(node);
 }
 
@@ -175,7 +174,7 @@ fn unfinalized_cluster_imports_database_0() {
     let Some(redis) = Redis::start(&[]) else { return };
     let mut source = redis.client();
     source.pipeline(&["SELECT 1".into(), "SET other x".into(), "SELECT 0".into()]);
-    let mut cluster = Cluster::start_unfinalized(3, "");
+    let mut cluster = start_unfinalized(3, "");
     whole::start(&mut cluster.client(0), &format!("redis://127.0.0.1:{}", redis.port), &[]);
     let write = |round| drop(source.pipeline(&writes(round)));
     while_writing(write, || {

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use consort_resp::Value;
-use consort_server::StartMode;
 use consort_testing::{Folder, free_ports};
 
 use super::phase;
@@ -149,7 +148,7 @@ fn import_cluster_under_faults(program: &str, settings: &str) {
         source.end_migration(SLOTS[1], 2, 1);
         source.nodes[0].signal("KILL");
         cluster.nodes[0].kill();
-        cluster.nodes[0].start(StartMode::Normal);
+        cluster.nodes[0].start(&[]);
         cluster.wait_until_serving(0);
         wait_for_info(&source.nodes[3], "INFO replication", "role:master");
         whole::wait_for_progress(&mut cluster.client(0));

@@ -6,7 +6,6 @@ use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use consort_server::StartMode;
 use consort_testing::{Process, free_ports};
 use serde_json::Value;
 
@@ -144,7 +143,7 @@ fn prometheus_answers_the_dashboard_and_alerts_on_a_killed_node() {
     // One node serves the legacy series too, which Prometheus must accept beside the others.
     cluster.nodes[2].kill();
     cluster.nodes[2].reconfigure("legacy = \"no\"", "legacy = \"yes\"");
-    cluster.nodes[2].start(StartMode::Normal);
+    cluster.nodes[2].start(&[]);
     let prometheus = Prometheus::start(cluster.nodes[0].data().parent().unwrap(), &ports);
     let mut client = cluster.client(0);
     client.call_until_success("KEYSPACE CREATE p: STRATEGY primary-replica ACK async MAXMEMORY 100000000");
@@ -189,8 +188,8 @@ fn prometheus_answers_the_dashboard_and_alerts_on_a_killed_node() {
     {
         eventually(alert, || prometheus.query(&format!("ALERTS{{alertstate='firing',{alert}}}")).pop());
     }
-    cluster.nodes[1].start(StartMode::Normal);
-    cluster.nodes[2].start(StartMode::Normal);
+    cluster.nodes[1].start(&[]);
+    cluster.nodes[2].start(&[]);
     prometheus.expect_alerts(&[]);
     let rules = get(prometheus.port, "/api/v1/rules");
     assert!(rules.contains(r#""health":"ok""#) && !rules.contains(r#""health":"err""#), "{rules}");

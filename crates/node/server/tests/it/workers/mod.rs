@@ -5,8 +5,6 @@ mod operations;
 use std::collections::BTreeSet;
 use std::fs;
 
-use consort_server::StartMode;
-
 use crate::support::client::{bulk, text_of};
 use crate::support::{Cluster, eventually};
 
@@ -64,7 +62,7 @@ fn restart(cluster: &mut Cluster, node: usize, workers: usize) {
     let before = shard_folders(cluster, node);
     cluster.nodes[node].kill();
     cluster.nodes[node].reconfigure(&format!("workers = {before}"), &format!("workers = {workers}"));
-    cluster.nodes[node].start(StartMode::Normal);
+    cluster.nodes[node].start(&[]);
     cluster.wait_until_serving(node);
     assert_eq!(shard_folders(cluster, node), workers);
 }
@@ -142,7 +140,7 @@ fn default_node_spreads_its_groups_over_its_processors() {
             take_snapshots(&cluster);
         }
         cluster.nodes[0].kill();
-        cluster.nodes[0].start(StartMode::Normal);
+        cluster.nodes[0].start(&[]);
         cluster.wait_until_serving(0);
         expect(&cluster, 0, round);
     }

@@ -7,7 +7,6 @@ use std::process::Command;
 
 use consort_cluster::contract::recovered::{Recovered, SnapshotContent};
 use consort_data::Table;
-use consort_server::StartMode;
 use consort_storage::journal::Options;
 use consort_storage::{Journal, RealDisk};
 
@@ -44,7 +43,7 @@ fn start_with_fault(cluster: &mut Cluster, call: &str, fault: &str) -> bool {
     let trace = node.data().with_file_name("trace");
     let words = format!("strace -f -e trace={call} -e inject={call}:{fault} -o");
     node.launcher = words.split(' ').map(String::from).chain([trace.display().to_string()]).collect();
-    node.start(StartMode::Normal);
+    node.start(&[]);
     node.wait();
     node.launcher.clear();
     let trace = fs::read_to_string(trace).unwrap();
@@ -82,7 +81,7 @@ fn kill_or_full_disk_at_any_step_loses_nothing() {
                 assert!(step > 1, "{call} is never called");
                 break;
             }
-            cluster.nodes[0].start(StartMode::Normal);
+            cluster.nodes[0].start(&[]);
             cluster.nodes[0].wait();
             assert!(
                 cluster.nodes[0].log().lines().last().unwrap().contains("cannot listen"),
@@ -93,6 +92,6 @@ fn kill_or_full_disk_at_any_step_loses_nothing() {
         }
     }
     drop(port);
-    cluster.nodes[0].start(StartMode::Normal);
+    cluster.nodes[0].start(&[]);
     expect(&cluster, 0, 1);
 }

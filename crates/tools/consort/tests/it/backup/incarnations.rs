@@ -33,7 +33,7 @@ fn empty_successor_neither_hides_nor_deletes_the_backups() {
     tool.wait_for_keys(&followed, KEYS);
     back_up(&cluster);
 
-    cluster.kill(0);
+    cluster.nodes[0].kill();
     fs::remove_dir_all(cluster.folder.join("n1")).unwrap();
     // The names of backups have whole seconds.
     std::thread::sleep(Duration::from_secs(1));

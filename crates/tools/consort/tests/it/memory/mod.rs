@@ -11,10 +11,9 @@ mod survival;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use consort_testing::{Daemon, Folder, Wait, nodes};
+use consort_testing::{Folder, Node, Wait};
 
 const CAP_BYTES: u64 = 400 << 20;
 const NODES: usize = 3;
@@ -51,10 +50,8 @@ impl Drop for Cgroup {
 }
 
 struct Cluster {
+    nodes: Vec<Node>,
     folder: Folder,
-    /// A unique loopback address, so that the fixed ports do not collide with other tests.
-    host: String,
-    daemons: [Daemon; NODES],
     cgroups: [Option<Cgroup>; NODES],
     slow_disk: Option<Cgroup>,
     is_capped: bool,
@@ -73,41 +70,28 @@ impl Cluster {
     }
 
     fn launch(count: usize, settings: &str, is_capped: bool) -> Cluster {
-        let folder = Folder::new("memory").kept_on_failure();
+        let consort_testing::Cluster { nodes, folder } =
+            consort_testing::Cluster::of_binary(crate::binary(), 0..NODES, count, settings);
         let name = folder.file_name().unwrap().display().to_string();
-        let host = nodes::unique_host();
         let cap = || ["memory.limit_in_bytes", "memory.max"].map(|file| (file, CAP_BYTES.to_string()));
         let cgroups = std::array::from_fn(|node| {
             is_capped.then(|| Cgroup::create("memory", &format!("{name}-{node}"), cap()))?
         });
-        let entry = |node| nodes::entry(&format!("n{node}"), &host, 6400 + node as u16, 6500 + node as u16);
-        let nodes: String = (0..count).map(entry).collect();
-        fs::write(folder.join("consort.toml"), format!("{settings}\n{nodes}")).unwrap();
-        let daemons = std::array::from_fn(|node| Daemon::new(folder.join(format!("n{node}.log"))));
-        let mut cluster = Cluster { folder, host, daemons, cgroups, slow_disk: None, is_capped };
+        let mut cluster = Cluster { nodes, folder, cgroups, slow_disk: None, is_capped };
         (0..count).for_each(|node| cluster.start_node(node));
         cluster
     }
 
     fn start_node(&mut self, node: usize) {
-        let mut command = Command::new("sh");
-        match &self.cgroups[node] {
-            Some(group) => command.args(["-c", r#"echo $$ > "$0/cgroup.procs" && exec "$@""#]).arg(&group.0),
-            None if !self.is_capped => command.args(["-c", r#"exec "$@""#, "sh"]),
-            None => {
-                println!("no cgroup can be created: checking the peak resident set instead");
-                command
-                    .args(["-c", r#"exec "$@""#, "sh"])
-                    .env("CONSORT_MAXMEMORY", (CAP_BYTES / 2).to_string())
-            }
-        };
-        let name = format!("n{node}");
-        command.args([crate::binary(), "server", "--bootstrap", "--stop-with-stdin"]);
-        command.args(["--set", "development.processors=1"]);
-        command
-            .args(["--config", "consort.toml", "--name", &name, "--data", &name])
-            .current_dir(self.folder.path());
-        self.daemons[node].start(command.stdin(Stdio::piped()));
+        let (group, node) = (&self.cgroups[node], &mut self.nodes[node]);
+        if let Some(Cgroup(path)) = group {
+            let script = r#"echo $$ > "$0/cgroup.procs" && exec "$@""#;
+            node.launcher = ["sh", "-c", script, path.to_str().unwrap()].map(String::from).into();
+        } else if self.is_capped {
+            println!("no cgroup can be created: checking the peak resident set instead");
+            node.environment = vec![("CONSORT_MAXMEMORY", (CAP_BYTES / 2).to_string().into())];
+        }
+        node.start(&["--bootstrap", "--set", "development.processors=1"]);
     }
 
     /// Throttles the writes of a running node, where the system allows it.
@@ -121,18 +105,14 @@ impl Cluster {
         // In the unified hierarchy this names the group that already caps the node's memory.
         let name = format!("{}-{node}", self.folder.file_name().unwrap().display());
         self.slow_disk = Cgroup::create("blkio", &name, limits);
-        let pid = self.daemons[node].pid().to_string();
+        let pid = self.nodes[node].pid().to_string();
         if self.slow_disk.as_ref().is_none_or(|group| fs::write(group.0.join("cgroup.procs"), pid).is_err()) {
             println!("the disk cannot be throttled: the node catches up at full speed");
         }
     }
 
-    fn kill(&mut self, node: usize) {
-        self.daemons[node].kill();
-    }
-
     fn address(&self, node: usize) -> String {
-        format!("{}:640{node}", self.host)
+        format!("{}:{}", self.nodes[node].host, self.nodes[node].port)
     }
 
     fn connect(&self, node: usize) -> Option<redis::Connection> {
@@ -153,7 +133,7 @@ impl Cluster {
 
     /// A size that the kernel reports for a node, which must be running.
     fn status_bytes(&self, node: usize, field: &str) -> u64 {
-        let pid = self.daemons[node].pid();
+        let pid = self.nodes[node].pid();
         let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
         let size = status.lines().find_map(|line| line.strip_prefix(field)?.split_whitespace().nth(1));
         size.unwrap_or_else(|| panic!("node {node} died")).parse::<u64>().unwrap() << 10
@@ -169,7 +149,7 @@ impl Cluster {
     fn eventually<T>(&self, description: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
         Wait { timeout_secs: 180, pause_ms: 10 }.until(description, || {
             let result = attempt();
-            for node in (0..NODES).filter(|node| self.daemons[*node].is_started()) {
+            for node in (0..NODES).filter(|node| self.nodes[*node].is_started()) {
                 self.peak_bytes(node);
             }
             result
@@ -179,7 +159,7 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        (0..NODES).for_each(|node| self.kill(node));
-        (0..NODES).for_each(|node| drop(fs::remove_dir_all(self.folder.join(format!("n{node}")))));
+        (0..NODES).for_each(|node| self.nodes[node].kill());
+        (0..NODES).for_each(|node| drop(fs::remove_dir_all(self.nodes[node].data())));
     }
 }

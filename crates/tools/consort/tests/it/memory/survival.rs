@@ -48,7 +48,7 @@ fn fill_and_restart(strategy: &str) -> Cluster {
     let data_bytes = wait_until_equal(&cluster);
     let steady = cluster.peak_bytes(2);
 
-    cluster.kill(2);
+    cluster.nodes[2].kill();
     cluster.start_node(2);
     assert_eq!(wait_until_equal(&cluster), data_bytes);
     let restart = cluster.peak_bytes(2);
@@ -66,7 +66,7 @@ fn fill_and_restart(strategy: &str) -> Cluster {
 
 fn survives(strategy: &str) {
     let mut cluster = fill_and_restart(strategy);
-    cluster.kill(2);
+    cluster.nodes[2].kill();
     cluster.eventually("a read", || cluster.call::<u64>(0, "DBSIZE").filter(|keys| *keys > 0));
     cluster.eventually("the flush", || cluster.call::<()>(0, "FLUSHALL"));
     cluster.eventually("memory to return", || {

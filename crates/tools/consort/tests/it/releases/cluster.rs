@@ -1,12 +1,11 @@
 //! A five-node cluster of a given binary, on fresh or unpacked data folders.
 
 use std::fs;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use consort_testing::{Daemon, Folder, Wait, nodes};
+use consort_testing::{Folder, Node, Wait};
 use redis::Value;
 
 pub const NODES: usize = 5;
@@ -27,9 +26,7 @@ pub struct Cluster {
     pub binary: PathBuf,
     /// The password with which connections log in.
     pub password: Option<&'static str>,
-    /// A unique loopback address, so that the fixed ports do not collide with other tests.
-    host: String,
-    daemons: [Daemon; NODES],
+    pub nodes: Vec<Node>,
     pub folder: Folder,
 }
 
@@ -54,18 +51,8 @@ impl Cluster {
 
     /// A cluster of only the first `count` nodes.
     pub fn with_nodes(binary: &Path, count: usize) -> Cluster {
-        let folder = Folder::new("release").kept_on_failure();
-        let host = nodes::unique_host();
-        drop(TcpListener::bind((host.as_str(), 0)).expect("all of 127.0.0.0/8 is loopback"));
-        let daemons = std::array::from_fn(|node| Daemon::new(folder.join(format!("{}.log", name(node)))));
-        let cluster = Cluster { binary: binary.to_owned(), folder, password: None, host, daemons };
-        let entry = |node: usize| {
-            let (client, peer) = (cluster.client_address(node), cluster.peer_address(node));
-            format!("[[nodes]]\nname = \"{}\"\nclient = \"{client}\"\npeer = \"{peer}\"\n", name(node))
-        };
-        let nodes: String = (0..count).map(entry).collect();
-        fs::write(cluster.config(), format!("{SETTINGS}{nodes}")).unwrap();
-        cluster
+        let cluster = consort_testing::Cluster::of_binary(binary, 1..NODES + 1, count, SETTINGS);
+        Cluster { binary: binary.to_owned(), password: None, nodes: cluster.nodes, folder: cluster.folder }
     }
 
     pub fn unpack(binary: &Path, archive: &Path) -> Cluster {
@@ -130,62 +117,36 @@ impl Cluster {
         self.folder.join("consort.toml")
     }
 
-    fn address(&self, base: usize, node: usize) -> String {
-        format!("{}:{}", self.host, base + node)
-    }
-
     pub fn client_address(&self, node: usize) -> String {
-        self.address(6100, node)
+        format!("{}:{}", self.nodes[node].host, self.nodes[node].port)
     }
 
     pub fn peer_address(&self, node: usize) -> String {
-        self.address(6200, node)
+        format!("{}:{}", self.nodes[node].host, self.nodes[node].peer)
     }
 
     pub fn admin_address(&self, node: usize) -> String {
-        self.address(6300, node)
+        format!("{}:{}", self.nodes[node].host, 6300 + node)
     }
 
+    /// Replaces any running process.
     pub fn start(&mut self, node: usize, flags: &[&str]) {
-        let mut command = Command::new(&self.binary);
-        command.args(["server", "--stop-with-stdin", "--name", &name(node)]).args(flags);
-        command.envs(self.clock_variables());
-        command.arg("--config").arg(self.config()).arg("--data").arg(self.folder.join(name(node)));
-        command.args(["--set", &format!("admin.listen={}", self.admin_address(node))]);
-        self.daemons[node].start(command.stdin(Stdio::piped()));
+        let admin = format!("admin.listen={}", self.admin_address(node));
+        self.nodes[node].kill();
+        self.nodes[node].environment = self.clock_variables().collect();
+        self.nodes[node].start(&[flags, &["--set", &admin]].concat());
     }
 
     pub fn start_all(&mut self) {
         for node in 0..NODES {
-            if !self.is_running(node) {
+            if !self.nodes[node].is_started() {
                 self.start(node, &[]);
             }
         }
     }
 
-    pub fn is_running(&self, node: usize) -> bool {
-        self.daemons[node].is_started()
-    }
-
-    pub fn kill(&mut self, node: usize) {
-        self.daemons[node].kill();
-    }
-
-    pub fn signal(&self, node: usize, signal: &str) {
-        self.daemons[node].signal(signal);
-    }
-
-    /// Waits for the process to exit by itself.
-    pub fn wait(&mut self, node: usize) -> std::process::ExitStatus {
-        self.daemons[node].wait()
-    }
-
-    pub fn log(&self, node: usize) -> String {
-        self.daemons[node].log()
-    }
-
     pub fn kill_all(&mut self) {
-        (0..NODES).for_each(|node| self.kill(node));
+        (0..NODES).for_each(|node| self.nodes[node].kill());
     }
 
     pub fn connect(&self, node: usize) -> Result<redis::Connection, String> {

@@ -111,7 +111,7 @@ pub fn leave_a_hint(cluster: &mut Cluster) {
         text(&cluster.request(0, &format!("CLUSTER KEYSLOT {HINTED_KEY}")).unwrap()).parse().unwrap();
     let replicas = replicas_of(cluster, "sloppy:", slot / 8192);
     assert_eq!(replicas.len(), 3);
-    replicas[1..].iter().for_each(|node| cluster.kill(*node));
+    replicas[1..].iter().for_each(|node| cluster.nodes[*node].kill());
     eventually("a sloppy write", || cluster.request(replicas[0], &format!("SET {HINTED_KEY} delivered")));
     std::fs::write(cluster.folder.join(HINT_WRITER_FILE), name(replicas[0])).unwrap();
 }

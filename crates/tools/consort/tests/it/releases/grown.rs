@@ -99,7 +99,8 @@ fn record() {
 
 /// Cuts off the home group's node while it syncs the decision.
 fn leave_an_intent_and_a_backlog(cluster: &Cluster) {
-    let home = (0..NODES).find(|node| cluster.log(*node).contains("became the leader keyspace=\"own:\""));
+    let home =
+        (0..NODES).find(|node| cluster.nodes[*node].log().contains("became the leader keyspace=\"own:\""));
     let (home, other) = home.map(|home| (home, (home + 1) % NODES)).unwrap();
     fs::write(cluster.folder.join(HOME_FILE), name(home)).unwrap();
     let members = cluster.run("NODE LIST").into_sequence().unwrap();

@@ -84,12 +84,12 @@ pub fn stable(survey: impl Fn() -> BTreeSet<String>) -> BTreeSet<String> {
 pub fn survey_replies(cluster: &Cluster, commands: &[&str], released: &BTreeSet<String>) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     // After a smooth start the dashboard has no event whose fields could be seen.
-    cluster.signal(1, "-STOP");
+    cluster.nodes[1].signal("-STOP");
     eventually("an event", || {
         http(&cluster.admin_address(0), &mut found);
         found.contains("json /api/state: events what").then_some(()).ok_or_else(String::new)
     });
-    cluster.signal(1, "-CONT");
+    cluster.nodes[1].signal("-CONT");
     eventually("the released interface", || {
         for command in commands {
             fields(&format!("reply {command}:"), &cluster.request(0, command)?, &mut found);
@@ -143,7 +143,7 @@ fn start_import_and_move(cluster: &Cluster) {
 
 fn list(cluster: &Cluster) -> BTreeSet<String> {
     let mut found = BTreeSet::new();
-    for node in (0..NODES).filter(|node| cluster.is_running(*node)) {
+    for node in (0..NODES).filter(|node| cluster.nodes[*node].is_started()) {
         let mut connection = eventually("a connection", || cluster.connect(node));
         commands(&request(&mut connection, "COMMAND").unwrap(), &mut found);
         replies(&mut connection, &mut found);

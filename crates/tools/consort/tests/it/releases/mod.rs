@@ -73,7 +73,7 @@ fn released_data_is_intact_before_and_after_finalization() {
         cluster.start_all();
         contents::expect(&cluster, &expected);
         contents::expect(&cluster, &["NODE UPGRADE STATUS | state => [finalized]".into()]);
-        assert!(cluster.log(0).contains("changed the number of workers or their groups"));
+        assert!(cluster.nodes[0].log().contains("changed the number of workers or their groups"));
         contents::expect_writable(&cluster);
     }
 }
@@ -82,13 +82,11 @@ fn released_data_is_intact_before_and_after_finalization() {
 fn released_data_is_intact_with_other_numbers_of_workers() {
     for (release, workers) in releases().iter().flat_map(|release| [(release, 1), (release, 3)]) {
         let mut cluster = Cluster::unpack(crate::binary(), &release.join("data.tar.gz"));
-        let settings = std::fs::read_to_string(cluster.config()).unwrap();
-        std::fs::write(cluster.config(), settings.replace("workers = 2", &format!("workers = {workers}")))
-            .unwrap();
+        cluster.nodes[0].reconfigure("workers = 2", &format!("workers = {workers}"));
         contents::start_and_expect_hints(&mut cluster);
         contents::expect(&cluster, &lines(&release.join("contents.txt")));
         contents::expect_writable(&cluster);
-        assert!(cluster.log(0).contains("changed the number of workers"));
+        assert!(cluster.nodes[0].log().contains("changed the number of workers"));
     }
 }
 

@@ -1,0 +1,224 @@
+//! Clusters of child processes on loopback. A node ends with the test process, which holds its input open.
+
+use std::fs;
+use std::ops::{Deref, DerefMut, Range};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use consort_resp::Value;
+
+use crate::client::{elements, field};
+use crate::{Client, Daemon, Folder, eventually, free_ports, nodes};
+
+pub struct Node {
+    pub name: String,
+    pub host: String,
+    pub port: u16,
+    pub peer: u16,
+    pub config: PathBuf,
+    pub environment: Vec<(&'static str, PathBuf)>,
+    /// A command that executes the node's command line, which is appended to it.
+    pub launcher: Vec<String>,
+    /// `None` stands for this test program, whose ignored test `node_process` acts as `consort server`.
+    binary: Option<PathBuf>,
+    data: PathBuf,
+    daemon: Daemon,
+}
+
+impl Node {
+    fn new(name: String, host: &str, ports: &[u16], [config, data, log]: [PathBuf; 3]) -> Node {
+        let (host, daemon) = (host.to_owned(), Daemon::new(log).without_stdout());
+        let (environment, launcher, binary) = Default::default();
+        Node {
+            name,
+            host,
+            port: ports[0],
+            peer: ports[1],
+            config,
+            environment,
+            launcher,
+            binary,
+            data,
+            daemon,
+        }
+    }
+
+    fn with_own_folder(parent: &Path, index: usize) -> Node {
+        let name = format!("n{index}");
+        let folder = parent.join(&name);
+        fs::create_dir_all(&folder).expect("create a temporary folder");
+        let paths = ["consort.toml", "data", "log"].map(|file| folder.join(file));
+        Node::new(name, "127.0.0.1", &free_ports(2), paths)
+    }
+
+    fn entry(&self) -> String {
+        nodes::entry(&self.name, &self.host, self.port, self.peer)
+    }
+
+    fn configure(&self, settings: &str) {
+        let (name, data) = (&self.name, self.data.display());
+        let text = format!("cluster = \"test\"\nname = \"{name}\"\ndata = \"{data}\"\n{settings}");
+        fs::write(&self.config, text).expect("write the configuration");
+    }
+
+    /// `flags` are those of `consort server`.
+    pub fn start(&mut self, flags: &[&str]) {
+        assert!(!self.is_started(), "the node is already running");
+        let mut words: Vec<PathBuf> = self.launcher.iter().map(PathBuf::from).collect();
+        words.push(self.binary.clone().unwrap_or_else(|| std::env::current_exe().expect("it has a path")));
+        let mut command = Command::new(&words[0]);
+        nodes::clear_settings(command.args(&words[1..]));
+        match self.binary {
+            Some(_) => command.args(["server", "--name", &self.name, "--data"]).arg(&self.data),
+            // The test runner takes the remaining words for names of tests, and finds none.
+            None => command.args("--exact --ignored --nocapture --test-threads 1 -- node_process".split(' ')),
+        };
+        command.args(["--stop-with-stdin", "--config"]).arg(&self.config).args(flags);
+        self.daemon.start(command.envs(self.environment.iter().cloned()).stdin(Stdio::piped()));
+    }
+
+    pub fn terminate(&mut self) {
+        self.signal("-TERM");
+    }
+
+    pub fn data(&self) -> PathBuf {
+        self.data.clone()
+    }
+
+    pub fn reconfigure(&self, from: &str, to: &str) {
+        let text = fs::read_to_string(&self.config).expect("read the configuration");
+        assert!(text.contains(from), "{from} is not in {text}");
+        fs::write(&self.config, text.replace(from, to)).expect("write the configuration");
+    }
+
+    /// Connects to the node, waiting until it listens.
+    pub fn client(&self) -> Client {
+        eventually("a connection", || Client::connect_to(&self.host, self.port).ok())
+    }
+}
+
+impl Deref for Node {
+    type Target = Daemon;
+
+    fn deref(&self) -> &Daemon {
+        &self.daemon
+    }
+}
+
+impl DerefMut for Node {
+    fn deref_mut(&mut self) -> &mut Daemon {
+        &mut self.daemon
+    }
+}
+
+/// Its folder is kept if the test fails.
+pub struct Cluster {
+    pub nodes: Vec<Node>,
+    pub folder: Folder,
+}
+
+impl Cluster {
+    /// Prepares nodes without starting them. `extra` is added to each node's configuration. There are twelve
+    /// partitions unless it sets `partitions`; `partitions = "auto"` gives the server's default.
+    pub fn prepare(count: usize, extra: &str) -> Cluster {
+        let sets_partitions = extra.lines().any(|line| line.starts_with("partitions"));
+        let extra = if sets_partitions { extra.to_owned() } else { format!("partitions = 12\n{extra}") };
+        let folder = Folder::new("cluster").kept_on_failure();
+        let nodes = Vec::from_iter((0..count).map(|index| Node::with_own_folder(&folder, index)));
+        let list: String = nodes.iter().map(Node::entry).collect();
+        nodes.iter().for_each(|node| node.configure(&format!("{extra}\n{list}")));
+        Cluster { nodes, folder }
+    }
+
+    /// Prepares nodes of `binary`, named after `numbers`, with fixed ports on an address of their own. They
+    /// share one configuration, which lists the first `founders`.
+    pub fn of_binary(binary: &Path, numbers: Range<usize>, founders: usize, settings: &str) -> Cluster {
+        let (folder, host) = (Folder::new("cluster").kept_on_failure(), nodes::unique_host());
+        let nodes = Vec::from_iter(numbers.zip(0..).map(|(number, index)| {
+            let name = format!("n{number}");
+            let paths = ["consort.toml", &name, &format!("{name}.log")].map(|file| folder.join(file));
+            Node {
+                binary: Some(binary.into()),
+                ..Node::new(name, &host, &[6100 + index, 6200 + index], paths)
+            }
+        }));
+        let list: String = nodes[..founders].iter().map(Node::entry).collect();
+        fs::write(&nodes[0].config, format!("{settings}\n{list}")).expect("write the configuration");
+        Cluster { nodes, folder }
+    }
+
+    /// Prepares another node, whose configuration lists only itself. Returns its index.
+    pub fn add(&mut self, extra: &str) -> usize {
+        let node = Node::with_own_folder(&self.folder, self.nodes.len());
+        node.configure(&format!("{extra}\n{}", node.entry()));
+        self.nodes.push(node);
+        self.nodes.len() - 1
+    }
+
+    pub fn join(&mut self, node: usize, through: usize) {
+        let seed = format!("{}:{}", self.nodes[through].host, self.nodes[through].peer);
+        self.nodes[node].start(&["--join", &seed]);
+    }
+
+    pub fn start(count: usize, extra: &str) -> Cluster {
+        let mut cluster = Cluster::prepare(count, extra);
+        cluster.start_all(&["--bootstrap"]);
+        cluster
+    }
+
+    /// Waits until the cluster serves.
+    pub fn start_all(&mut self, flags: &[&str]) {
+        self.nodes.iter_mut().for_each(|node| node.start(flags));
+        (0..self.nodes.len()).for_each(|node| self.wait_until_serving(node));
+    }
+
+    pub fn wait_until_serving(&mut self, node: usize) {
+        let description = format!("node {node} serving every partition; see {}", self.folder.display());
+        eventually(&description, || {
+            let node = &mut self.nodes[node];
+            let ended = node.exit_status();
+            assert!(ended.is_none(), "{} ended: {}", node.name, node.log());
+            let mut client = Client::connect_to(&node.host, node.port).ok()?;
+            matches!(client.try_call("DBSIZE"), Ok(Value::Integer(_))).then_some(())
+        });
+    }
+
+    /// Waits until a node's current id is a voter in every partition and no membership change is in progress.
+    pub fn wait_until_member(&self, node: usize) {
+        let status = self.client(node).call("CONSORT STATUS");
+        let id = field(&status, "id");
+        let other = (node + 1) % self.nodes.len();
+        eventually("the node's membership", || {
+            let status = self.client(other).call("CONSORT STATUS");
+            let is_member = |partition: &Value| {
+                let replica = field(partition, "replica");
+                let settled = ["outgoing", "learners"].map(|ids| elements(field(replica, ids)).is_empty());
+                settled == [true; 2] && elements(field(partition, "voters")).contains(id)
+            };
+            elements(field(&status, "partitions")).iter().all(is_member).then_some(())
+        });
+    }
+
+    /// Waits until each of a node's replicas serves weak reads itself.
+    pub fn wait_until_caught_up(&self, node: usize) {
+        let is_true = |flag: &Value| matches!(flag, Value::Boolean(true) | Value::Integer(1));
+        eventually("the node's replicas catching up", || {
+            self.replicas(node).iter().all(|replica| is_true(field(replica, "caught_up"))).then_some(())
+        });
+    }
+
+    pub fn roles_and_terms(&self, node: usize) -> Vec<[Value; 2]> {
+        let role_and_term = |replica: &Value| ["role", "term"].map(|name| field(replica, name).clone());
+        self.replicas(node).iter().map(role_and_term).collect()
+    }
+
+    pub fn replicas(&self, node: usize) -> Vec<Value> {
+        let status = self.client(node).call("CONSORT STATUS");
+        let all = ["partitions", "groups"].into_iter().flat_map(|name| elements(field(&status, name)));
+        all.map(|group| field(group, "replica").clone()).filter(|replica| *replica != Value::Null).collect()
+    }
+
+    pub fn client(&self, node: usize) -> Client {
+        self.nodes[node].client()
+    }
+}
