@@ -94,6 +94,26 @@ impl<S: Read + Write> Client<S> {
         self.try_call_args(words).expect("the connection is open")
     }
 
+    /// Pipelines commands that may be repeated, and resumes at the first that fails. It times out only if it
+    /// makes no progress.
+    #[track_caller]
+    pub fn load(&mut self, commands: impl IntoIterator<Item = String>) -> Vec<Value> {
+        let (commands, mut replies) = (Vec::from_iter(commands), Vec::new());
+        while let Some(batch) = commands[replies.len()..].chunks(500).next() {
+            replies.extend(eventually(&format!("{:.80}", batch[0]), || match self.pipeline(batch) {
+                received if received[0].is_error() => Err(format!("{:?}", received[0])),
+                received => Ok(received.into_iter().take_while(|reply| !reply.is_error())),
+            }));
+        }
+        replies
+    }
+
+    /// Like [`Client::load`], for commands that reply `OK`.
+    #[track_caller]
+    pub fn load_ok(&mut self, commands: impl IntoIterator<Item = String>) {
+        assert_eq!(self.load(commands).into_iter().find(|reply| *reply != Value::OK), None);
+    }
+
     pub fn pipeline(&mut self, commands: &[String]) -> Vec<Value> {
         let bytes: Vec<u8> = commands.iter().flat_map(|command| request(command)).collect();
         self.send(&bytes).expect("the connection is open");

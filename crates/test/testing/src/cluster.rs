@@ -166,6 +166,14 @@ impl Cluster {
         cluster
     }
 
+    /// For tests without faults, in which a busy machine must cause neither elections nor timeouts.
+    pub fn start_with_long_timeouts(count: usize, extra: &str) -> Cluster {
+        Cluster::start(
+            count,
+            &format!("timing.election_timeout = '2s'\ntiming.request_timeout = '30s'\n{extra}"),
+        )
+    }
+
     /// Waits until the cluster serves.
     pub fn start_all(&mut self, flags: &[&str]) {
         self.nodes.iter_mut().for_each(|node| node.start(flags));

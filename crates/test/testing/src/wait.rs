@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 /// The default timeout. It is long because the machine may be busy; no test depends on its value.
 pub const LIMIT: Duration = Duration::from_secs(60);
 
-/// Repeats an attempt until it succeeds, for at most [`LIMIT`].
+/// Repeats an attempt until it succeeds or [`LIMIT`] has passed.
 #[track_caller]
 pub fn eventually<O: Outcome>(description: &str, attempt: impl FnMut() -> O) -> O::Value {
     Wait { timeout_secs: LIMIT.as_secs(), pause_ms: 20 }.until(description, attempt)
@@ -23,14 +23,13 @@ impl Wait {
     pub fn until<O: Outcome>(self, description: &str, mut attempt: impl FnMut() -> O) -> O::Value {
         let (start, timeout) = (Instant::now(), Duration::from_secs(self.timeout_secs));
         loop {
+            // Only an attempt that begins after the deadline is the last, since one may take that long.
+            let is_last = start.elapsed() >= timeout;
             let reason = match attempt().into_result() {
                 Ok(value) => return value,
                 Err(reason) => reason,
             };
-            assert!(
-                start.elapsed() < timeout,
-                "timed out after {timeout:?} waiting for: {description}\n{reason}"
-            );
+            assert!(!is_last, "timed out after {timeout:?} waiting for: {description}\n{reason}");
             std::thread::sleep(Duration::from_millis(self.pause_ms));
         }
     }

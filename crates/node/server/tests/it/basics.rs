@@ -7,7 +7,7 @@ use crate::support::{Cluster, eventually};
 
 #[test]
 fn every_node_serves_every_command() {
-    let cluster = Cluster::start(3, "");
+    let cluster = Cluster::start_with_long_timeouts(3, "");
     let mut clients: Vec<_> = (0..3).map(|node| cluster.client(node)).collect();
     for round in 0..60 {
         let writer = round % 3;
@@ -51,7 +51,7 @@ fn multiple_workers_act_as_one_node() {
 
 #[test]
 fn pipelines_keep_order_and_read_their_writes() {
-    let cluster = Cluster::start(3, "");
+    let cluster = Cluster::start_with_long_timeouts(3, "");
     for node in 0..3 {
         let mut client = cluster.client(node);
         let mut commands = Vec::new();
@@ -77,7 +77,7 @@ fn pipelines_keep_order_and_read_their_writes() {
 
 #[test]
 fn scan_finds_every_key_once() {
-    let cluster = Cluster::start(3, "");
+    let cluster = Cluster::start_with_long_timeouts(3, "");
     let mut client = cluster.client(1);
     let commands: Vec<String> = (0..300).map(|key| format!("SET scan:{key} x")).collect();
     client.pipeline(&commands);
@@ -130,7 +130,7 @@ fn killing_a_client_does_not_affect_others() {
 #[test]
 fn half_closed_client_gets_its_replies() {
     use std::io::Read;
-    let cluster = Cluster::start(3, "");
+    let cluster = Cluster::start_with_long_timeouts(3, "");
     let mut client = cluster.client(0);
     client.send(b"SET half 1\r\nGET half\r\nSET other 2\r\n").unwrap();
     client.stream.shutdown(std::net::Shutdown::Write).unwrap();
@@ -141,7 +141,7 @@ fn half_closed_client_gets_its_replies() {
 
 #[test]
 fn command_with_a_token_runs_once() {
-    let cluster = Cluster::start(3, "");
+    let cluster = Cluster::start_with_long_timeouts(3, "");
     for node in 0..3 {
         let reply = cluster.client(node).call("IDEMPOTENT token-1 INCR counter");
         assert_eq!(reply, Value::Integer(1), "sent again through node {node}");

@@ -7,13 +7,13 @@ use consort_resp::Value;
 
 use crate::partial_failures::alarms;
 use crate::support::client::{bulk, elements, error_of, field, is_error};
-use crate::support::{Client, Cluster, eventually, request_of};
+use crate::support::{Client, Cluster, eventually, request_of, reserve_processor};
 
 /// The election timeout is long enough that a loaded machine causes no elections.
 const SETTINGS: &str =
-    "partitions = 1\n[timing]\nelection_timeout = \"700ms\"\nbusy_reply_threshold = \"50ms\"";
+    "partitions = 1\n[timing]\nelection_timeout = \"1500ms\"\nbusy_reply_threshold = \"50ms\"";
 /// Longer than a silent leader lasts with those settings.
-const FAILOVER_TIME: Duration = Duration::from_millis(2200);
+const FAILOVER_TIME: Duration = Duration::from_millis(4700);
 const ENDLESS: &str = "redis.call('SET', KEYS[1], 'x') while true do end";
 
 fn send(client: &mut Client, words: &[&str]) {
@@ -57,6 +57,7 @@ fn busy_node(cluster: &Cluster) -> usize {
 
 #[test]
 fn leader_of_an_endless_script_stays_until_it_is_killed() {
+    let _processor = reserve_processor();
     let mut cluster = start_with_keyspaces(SETTINGS, &["p: STRATEGY primary-replica ACK sync GROUPS 1"]);
     for key in ["k", "p:k"] {
         let (before, mut caller) = (terms(&cluster, 0), cluster.client(1));
@@ -82,6 +83,7 @@ fn leader_of_an_endless_script_stays_until_it_is_killed() {
 
 #[test]
 fn script_may_outlast_the_request_timeout_in_every_strategy() {
+    let _processor = reserve_processor();
     let keyspaces = [
         "p: STRATEGY primary-replica ACK async GROUPS 1",
         "m: STRATEGY multi-primary",
@@ -103,7 +105,9 @@ fn script_may_outlast_the_request_timeout_in_every_strategy() {
 
 #[test]
 fn leader_of_an_endless_command_is_replaced_at_the_limit() {
-    let cluster = start_with_keyspaces(&format!("{SETTINGS}\nbusy_timeout = \"4s\""), &[]);
+    let _processor = reserve_processor();
+    let cluster =
+        start_with_keyspaces(&format!("{SETTINGS}\nbusy_timeout = '9s'\nrequest_timeout = '9s'"), &[]);
     cluster.client(0).call_until_ok(&format!("SET k {}", "ab".repeat(5000)));
     let is_follower = |node: &usize| cluster.roles_and_terms(*node)[0][0] == bulk("follower");
     let follower = (0..3).find(is_follower).expect("a follower");
@@ -162,6 +166,7 @@ fn busy_node_serves_the_commands_that_redis_allows() {
 
 #[test]
 fn kill_spares_scripts_below_the_threshold() {
+    let _processor = reserve_processor();
     let settings = "partitions = 12\n[timing]\nelection_timeout = '2s'\nbusy_reply_threshold = '25s'";
     let cluster = Cluster::start(3, settings);
     let mut caller = cluster.client(0);
@@ -226,6 +231,7 @@ fn requests_from_other_workers_get_busy() {
 
 #[test]
 fn pipelines_of_scripts_slow_down_and_let_others_pass() {
+    let _processor = reserve_processor();
     const SCRIPTS: usize = 1000;
     const SLOW: &str = "if redis.call('EXISTS', KEYS[1]) == 1 then return 0 end \
                         local ends = os.clock() + 0.015 while os.clock() < ends do end return 1";

@@ -77,7 +77,7 @@ fn each_level_keeps_its_promise_without_a_majority() {
 
 #[test]
 fn session_reads_its_writes_on_any_node() {
-    let cluster = Cluster::start(3, "");
+    let cluster = Cluster::start_with_long_timeouts(3, "");
     create(&cluster);
     for (prefix, _) in ORDERED {
         let mut carried = String::new();
@@ -111,7 +111,7 @@ fn session_reads_its_writes_on_any_node() {
 /// Blocking pops and writes at another level do not report a session position.
 #[test]
 fn session_reads_writes_that_reported_no_position() {
-    let cluster = Cluster::start(3, "");
+    let cluster = Cluster::start_with_long_timeouts(3, "");
     create(&cluster);
     for (prefix, _) in ORDERED {
         let mut clients = [0, 1, 2].map(|node| client_at_level(&cluster, node, "session"));
@@ -136,7 +136,7 @@ fn session_reads_writes_that_reported_no_position() {
 
 #[test]
 fn pipelined_reads_and_writes_keep_their_order() {
-    let cluster = Cluster::start(3, "");
+    let cluster = Cluster::start_with_long_timeouts(3, "");
     create(&cluster);
     for (prefix, _) in ORDERED {
         for (node, level) in

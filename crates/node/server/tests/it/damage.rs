@@ -20,11 +20,8 @@ const VICTIM: usize = 2;
 
 fn write_round(cluster: &Cluster, node: usize, round: usize) {
     let filler = "x".repeat(300);
-    let commands: Vec<String> = (0..600).map(|key| format!("SET k{key} {round}.{key}.{filler}")).collect();
     let mut client = cluster.client(node);
-    eventually("a round of writes", || {
-        client.pipeline(&commands).iter().all(|reply| *reply == Value::OK).then_some(())
-    });
+    client.load_ok((0..600).map(|key| format!("SET k{key} {round}.{key}.{filler}")));
 }
 
 fn assert_round(cluster: &Cluster, node: usize, round: usize) {

@@ -36,11 +36,7 @@ fn follow(redis: &Redis, cluster: &Cluster) {
 
 /// Retries until all commands succeed. They may run twice, so an election in between is harmless.
 fn run_all(client: &mut Client, commands: &[String]) {
-    for batch in commands.chunks(500) {
-        eventually("the commands to succeed", || {
-            client.pipeline(batch).iter().all(|reply| !reply.is_error()).then_some(())
-        });
-    }
+    client.load(commands.to_vec());
 }
 
 fn run(client: &mut Client, command: &str) {

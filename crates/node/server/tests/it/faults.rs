@@ -95,10 +95,7 @@ fn restarted_node_catches_up() {
     let mut client = cluster.client(1);
     let filler = "x".repeat(500);
     for round in 0..20 {
-        let commands: Vec<String> = (0..500).map(|key| format!("SET k{key} {round}{filler}")).collect();
-        eventually("a round of writes", || {
-            client.pipeline(&commands).iter().all(|reply| *reply == Value::OK).then_some(())
-        });
+        client.load_ok((0..500).map(|key| format!("SET k{key} {round}{filler}")));
     }
     cluster.nodes[0].start(&[]);
     cluster.wait_until_serving(0);

@@ -42,10 +42,7 @@ fn alter(cluster: &Cluster, strategy: &str) {
 }
 
 fn fill(client: &mut Client, keys: usize) {
-    let commands: Vec<_> = (0..keys).map(|number| format!("SET k:{number} {number:0>200}")).collect();
-    eventually("all keys", || {
-        client.pipeline(&commands).iter().all(|reply| *reply == Value::OK).then_some(())
-    });
+    client.load_ok((0..keys).map(|number| format!("SET k:{number} {number:0>200}")));
 }
 
 /// Makes a copy last until the limit is lifted.

@@ -5,7 +5,7 @@ use std::io::{Read, Write};
 use consort_resp::Value;
 
 use crate::support::client::{bulk, is_error, text_of};
-use crate::support::{Client, Cluster, eventually, request, request_of};
+use crate::support::{Client, Cluster, eventually, request, request_of, reserve_processor};
 
 fn read_until_closed(client: &mut Client) -> String {
     let mut output = Vec::new();
@@ -164,7 +164,8 @@ fn commands_beyond_the_in_flight_limit_wait() {
 /// Running them all at once would keep the nodes busy for longer than the election timeout.
 #[test]
 fn many_long_pipelines_cause_no_election() {
-    let cluster = Cluster::start(3, "");
+    let _processor = reserve_processor();
+    let cluster = Cluster::start_with_long_timeouts(3, "");
     let mut clients: Vec<Client> = (0..100).map(|_| cluster.client(0)).collect();
     let commands: Vec<u8> = (0..1000).flat_map(|number| request(&format!("SET key:{number} v"))).collect();
     for client in &mut clients {
@@ -192,7 +193,7 @@ fn password_is_required() {
 
 #[test]
 fn large_values_round_trip_on_every_node() {
-    let cluster = Cluster::start(3, "");
+    let cluster = Cluster::start_with_long_timeouts(3, "");
     let value: Vec<u8> = (0..5_000_000u32).map(|number| (number % 251) as u8).collect();
     for node in 0..3 {
         let mut client = cluster.client(node);
@@ -339,6 +340,7 @@ fn blocked_client_survives_the_idle_timeout_and_a_type_change() {
 /// Without backpressure the leader would produce all replies at once and send no heartbeats meanwhile.
 #[test]
 fn pipeline_of_large_reads_causes_no_election() {
+    let _processor = reserve_processor();
     const READS: usize = 600;
     let cluster = Cluster::start(3, "");
     let value = vec![b'v'; 1 << 20];
@@ -374,6 +376,7 @@ fn pipeline_of_large_reads_causes_no_election() {
 /// requests.
 #[test]
 fn large_forwarded_replies_do_not_block_other_clients() {
+    let _processor = reserve_processor();
     // With few processors, a leader that builds such replies may be silent for longer than usual.
     let timing = "partitions = 1\n[timing]\nrequest_timeout = \"30s\"\nelection_timeout = \"3s\"";
     let cluster = Cluster::start(3, timing);

@@ -6,7 +6,7 @@ use consort_resp::Value;
 
 use crate::faults::write_until;
 use crate::support::client::{bulk, elements, field, text_of};
-use crate::support::{Client, Cluster, eventually, start_at_version};
+use crate::support::{Client, Cluster, eventually, reserve_processor, start_at_version};
 
 /// Waits until no moves remain, and returns each member's name, replica count and leader count.
 fn settled(cluster: &Cluster, via: usize) -> Vec<(String, i64, i64)> {
@@ -250,15 +250,13 @@ fn a_keyspace_is_created_inside_one_with_a_busy_replica() {
 /// A `raft` keyspace has no groups of its own whose removal would delete its keys.
 #[test]
 fn dropping_a_keyspace_deletes_its_keys() {
-    let cluster = Cluster::start(3, "");
+    let cluster = Cluster::start_with_long_timeouts(3, "");
     let mut client = cluster.client(0);
     let mut call = |line: &str| client.call(line);
     for prefix in ["cart:", "cart:vip:"] {
         assert_eq!(call(&format!("KEYSPACE CREATE {prefix} STRATEGY raft")), Value::OK);
     }
-    for number in 0..1500 {
-        assert_eq!(call(&format!("SET cart:{number} v")), Value::OK);
-    }
+    cluster.client(0).load_ok((0..1500).map(|number| format!("SET cart:{number} v")));
     for key in ["cart:vip:1", "cart", "other"] {
         assert_eq!(call(&format!("SET {key} v")), Value::OK);
     }
@@ -290,11 +288,11 @@ fn dropping_a_keyspace_deletes_its_keys() {
 
 #[test]
 fn keyspace_created_inside_one_being_dropped_keeps_its_keys() {
-    let cluster = Cluster::start(3, "");
+    let _processor = reserve_processor();
+    let cluster = Cluster::start_with_long_timeouts(3, "");
     let mut client = cluster.client(0);
     assert_eq!(client.call("KEYSPACE CREATE cart: STRATEGY raft"), Value::OK);
-    let commands: Vec<String> = (0..50_000).map(|number| format!("SET cart:{number} v")).collect();
-    assert!(client.pipeline(&commands).iter().all(|reply| *reply == Value::OK));
+    client.load_ok((0..50_000).map(|number| format!("SET cart:{number} v")));
     let written: Vec<String> = (0..500).map(|number| format!("cart:vip:{number}")).collect();
     std::thread::scope(|scope| {
         let mut other = cluster.client(1);

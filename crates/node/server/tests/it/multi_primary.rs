@@ -149,7 +149,7 @@ fn transactions_span_keys_and_unmergeable_commands_are_refused() {
     let mut client = cluster.client(2);
     assert_eq!(client.call("CLIENT ACK semi-sync 2"), Value::OK);
     assert_eq!(client.call("SET m:held 1"), Value::OK);
-    assert_eq!(client.call("WAIT 2 5000"), Value::Integer(2));
+    assert_eq!(client.call("WAIT 2 50000"), Value::Integer(2));
     assert!(client.call("CLIENT ACK semi-sync 3") == Value::OK && client.call("SET m:held 2").is_error());
     assert_eq!(client.call("GET m:held"), bulk("1"), "the second write was refused");
     // An expired key disappears everywhere and is deleted once.
@@ -351,14 +351,10 @@ fn excluded_replica_returns_with_its_writes() {
     // Create and delete keys until the dead replica's backlog exceeds the live data.
     let mut client = cluster.client(0);
     eventually("the dead replica to be excluded", || {
-        for number in 0..2000 {
-            client.call_until_success(&format!("SET m:k{number} {}", "x".repeat(200)));
-        }
+        client.load((0..2000).map(|number| format!("SET m:k{number} {}", "x".repeat(200))));
         client.call_until_success("DEL m:sum");
         client.call_until_success("SREM m:set both");
-        for number in 0..2000 {
-            client.call_until_success(&format!("DEL m:k{number}"));
-        }
+        client.load((0..2000).map(|number| format!("DEL m:k{number}")));
         (info_field(&mut client, "away") == 1).then_some(())
     });
     for node in 0..2 {
@@ -413,12 +409,12 @@ fn with_unreplicated_write() -> (Cluster, Client) {
     for node in &replicas {
         let mut client = cluster.client(*node);
         client.call_until_success(&format!("SET m:of{node} 1"));
-        assert_eq!(client.call("WAIT 2 10000"), Value::Integer(2));
+        assert_eq!(client.call("WAIT 2 50000"), Value::Integer(2));
     }
     let without = (0..4).find(|node| !replicas.contains(node)).expect("a node without a replica");
     let mut session = cluster.client(without);
     session.call_until_success("SET m:first 1");
-    assert_eq!(session.call("WAIT 2 10000"), Value::Integer(2), "all replicas hold the write");
+    assert_eq!(session.call("WAIT 2 50000"), Value::Integer(2), "all replicas hold the write");
     cut(&cluster, &[replicas[0], without], &replicas[1..]);
     session.call_until_success("SET m:own 1");
     // In this order, the node never reaches both sides.

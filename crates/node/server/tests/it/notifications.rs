@@ -59,7 +59,7 @@ fn notifications_reach_other_nodes_once_and_in_order() {
 
 #[test]
 fn every_strategy_notifies_once_per_write() {
-    let cluster = Cluster::start(3, "");
+    let cluster = Cluster::start_with_long_timeouts(3, "");
     let mut admin = cluster.client(0);
     for (prefix, strategy) in
         [("m:", "multi-primary"), ("l:", "leaderless"), ("p:", "primary-replica ACK sync")]

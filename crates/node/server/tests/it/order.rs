@@ -196,7 +196,7 @@ fn in_pipelines(client: &mut Client, program: &[Piece], run: &str, sizes: &[usiz
 
 #[test]
 fn pipelined_and_sequential_replies_match() {
-    let cluster = Cluster::start(3, "");
+    let cluster = Cluster::start_with_long_timeouts(3, "");
     let mut client = cluster.client(0);
     for keyspace in [
         "p: STRATEGY primary-replica ACK async",
@@ -255,7 +255,7 @@ fn pipelined_and_sequential_replies_match() {
 
 #[test]
 fn pipelined_command_sees_the_preceding_catalogue_change() {
-    let cluster = Cluster::start(3, "");
+    let cluster = Cluster::start_with_long_timeouts(3, "");
     let mut other = cluster.client(2);
     for (number, strategy) in
         ["primary-replica ACK async", "multi-primary", "leaderless"].into_iter().enumerate()

@@ -169,8 +169,8 @@ fn unacknowledgeable_write_is_refused_before_it_takes_effect() {
     create(&cluster, "m:", "ACK sync MIN-IN-SYNC 2");
     let mut client = cluster.client(0);
     assert_eq!(client.call("SET a:w 1"), Value::OK);
-    assert_eq!(client.call("WAIT 2 5000"), Value::Integer(2));
-    assert_eq!(client.call("WAITAOF 1 2 5000"), Value::Array(vec![Value::Integer(1), Value::Integer(2)]));
+    assert_eq!(client.call("WAIT 2 50000"), Value::Integer(2));
+    assert_eq!(client.call("WAITAOF 1 2 50000"), Value::Array(vec![Value::Integer(1), Value::Integer(2)]));
     assert_eq!(client.call("CLIENT ACK SYNC"), Value::OK);
     assert_eq!(client.call("SET a:w 2"), Value::OK);
     assert_eq!(client.call("WAIT 2 1"), Value::Integer(2), "both replicas acknowledged the write");
@@ -263,8 +263,8 @@ fn relaxed_durability_survives_process_and_machine_crashes() {
     assert_eq!(field(&info, "durability"), &bulk("relaxed"));
     let mut client = cluster.client(0);
     assert_eq!(write_keys(&mut client, "r:", "a"), 300);
-    assert_eq!(client.call("WAIT 2 5000"), Value::Integer(2));
-    assert_eq!(client.call("WAITAOF 1 2 5000"), Value::Array(vec![Value::Integer(1), Value::Integer(2)]));
+    assert_eq!(client.call("WAIT 2 50000"), Value::Integer(2));
+    assert_eq!(client.call("WAITAOF 1 2 50000"), Value::Array(vec![Value::Integer(1), Value::Integer(2)]));
     // Kill all processes at once: their writes are still in the page cache.
     assert_eq!(write_keys(&mut client, "r:", "b"), 300);
     cluster.nodes.iter_mut().for_each(|node| node.kill());
@@ -568,7 +568,7 @@ fn lost_writes_are_replayed_unless_their_keys_changed() {
     let set =
         |value: &str| -> Vec<String> { (0..24).map(|key| format!("SET a:first{key} {value}")).collect() };
     assert!(old.pipeline(&set("before")).iter().all(|reply| *reply == Value::OK));
-    assert_eq!(old.call("WAIT 2 5000"), Value::Integer(2));
+    assert_eq!(old.call("WAIT 2 50000"), Value::Integer(2));
     // Its lease is still valid, so it briefly keeps acknowledging writes alone.
     let mut commands = set("lost");
     commands.insert(0, "CONSORT FAULT CUT n1 n2".into());

@@ -30,7 +30,7 @@ pub fn wait_for_messages_from_all(cluster: &Cluster, subscriber: &mut Client, ch
 
 #[test]
 fn published_messages_reach_other_nodes_in_order() {
-    let cluster = Cluster::start(3, "");
+    let cluster = Cluster::start_with_long_timeouts(3, "");
     let mut subscriber = cluster.client(0);
     assert_eq!(
         subscriber.call("SUBSCRIBE news"),

@@ -21,7 +21,7 @@ fn histogram(client: &mut Client, command: &str, draws: usize) -> BTreeMap<Strin
 
 #[test]
 fn reads_and_scripts_use_fresh_randomness_in_every_strategy() {
-    let cluster = Cluster::start(3, "");
+    let cluster = Cluster::start_with_long_timeouts(3, "");
     let mut writer = cluster.client(0);
     for keyspace in
         ["p: STRATEGY primary-replica ACK sync", "m: STRATEGY multi-primary", "l: STRATEGY leaderless"]

@@ -3,7 +3,7 @@
 use consort_resp::Value;
 
 use crate::support::client::{bulk, elements, text_of};
-use crate::support::{Cluster, eventually};
+use crate::support::{Cluster, eventually, reserve_processor};
 
 fn page(reply: &Value) -> (String, Vec<String>) {
     let [cursor, keys] = elements(reply) else { panic!("{reply:?}") };
@@ -14,7 +14,7 @@ fn page(reply: &Value) -> (String, Vec<String>) {
 
 #[test]
 fn one_call_covers_all_partitions_while_its_reply_has_room() {
-    let cluster = Cluster::start(3, "");
+    let cluster = Cluster::start_with_long_timeouts(3, "");
     let mut client = cluster.client(1);
     client.call_until_ok("KEYSPACE CREATE m: STRATEGY multi-primary");
     client.call_until_ok("KEYSPACE CREATE p: STRATEGY primary-replica ACK sync");
@@ -49,6 +49,7 @@ fn one_call_covers_all_partitions_while_its_reply_has_room() {
 
 #[test]
 fn keys_over_many_keys_is_paged_and_keeps_its_place_in_a_pipeline() {
+    let _processor = reserve_processor();
     const COUNT: usize = 51_000;
     let cluster = Cluster::start(1, "partitions = 2");
     let mut client = cluster.client(0);

@@ -22,7 +22,7 @@ const RELEASE: &str =
 
 #[test]
 fn script_runs_on_its_keys_leader_in_every_strategy() {
-    let cluster = Cluster::start(3, "");
+    let cluster = Cluster::start_with_long_timeouts(3, "");
     let mut first = cluster.client(0);
     let keyspaces = [
         "p: STRATEGY primary-replica ACK semi-sync 1",
@@ -48,7 +48,7 @@ fn script_runs_on_its_keys_leader_in_every_strategy() {
 
 #[test]
 fn script_runs_by_digest_in_a_transaction_and_with_a_token() {
-    let cluster = Cluster::start(3, "");
+    let cluster = Cluster::start_with_long_timeouts(3, "");
     let (mut one, mut other) = (cluster.client(0), cluster.client(1));
     let Value::Bulk(name) = call(&mut one, &["SCRIPT", "LOAD", RELEASE]) else { panic!("a name") };
     let name = String::from_utf8(name.to_vec()).expect("hexadecimal digits");
@@ -75,7 +75,7 @@ fn script_runs_by_digest_in_a_transaction_and_with_a_token() {
 /// Mirrors Redisson's unlock script.
 #[test]
 fn script_publishes_after_it_is_done() {
-    let cluster = Cluster::start(3, "");
+    let cluster = Cluster::start_with_long_timeouts(3, "");
     let (mut listener, mut client) = (cluster.client(0), cluster.client(1));
     listener.call("SUBSCRIBE {lock}:channel");
     let unlock = "if redis.call('hexists', KEYS[1], ARGV[2]) == 0 then return nil end \
@@ -112,7 +112,7 @@ fn endless_script_is_aborted() {
 
 #[test]
 fn script_runs_with_its_users_permissions_through_any_node() {
-    let cluster = Cluster::start(3, "");
+    let cluster = Cluster::start_with_long_timeouts(3, "");
     cluster.client(0).call_until_ok("ACL SETUSER ann on nopass ~{a}* +eval +get +set");
     for node in 0..3 {
         let mut client = cluster.client(node);
@@ -130,7 +130,7 @@ fn script_runs_with_its_users_permissions_through_any_node() {
 /// Job queues build key names from a prefix in this way.
 #[test]
 fn script_may_use_undeclared_keys_in_its_own_group() {
-    let cluster = Cluster::start(3, "");
+    let cluster = Cluster::start_with_long_timeouts(3, "");
     let mut first = cluster.client(0);
     for keyspace in
         ["p: STRATEGY primary-replica ACK semi-sync 1", "m: STRATEGY multi-primary", "l: STRATEGY leaderless"]
@@ -189,7 +189,7 @@ fn function_loaded_on_one_node_runs_on_all() {
 #[test]
 fn transaction_calls_a_long_script_many_times() {
     const CALLS: usize = 2000;
-    let cluster = Cluster::start(3, "partitions = 1");
+    let cluster = Cluster::start_with_long_timeouts(3, "partitions = 1");
     let script = format!("return redis.call('INCR', KEYS[1]) {}", "-".repeat(50_000));
     let name = text_of(&call(&mut cluster.client(0), &["SCRIPT", "LOAD", &script]));
     for node in 0..2 {

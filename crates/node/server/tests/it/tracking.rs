@@ -47,7 +47,7 @@ fn call_with_cache(client: &mut Client, cache: &mut [Option<Value>], command: &s
 
 #[test]
 fn write_on_another_node_invalidates_a_read_key() {
-    let cluster = Cluster::start(3, "");
+    let cluster = Cluster::start_with_long_timeouts(3, "");
     for number in 0..30 {
         let (mut client, mut other) =
             (tracking_client(&cluster, number % 3, ""), cluster.client((number + 1) % 3));
@@ -62,7 +62,7 @@ fn write_on_another_node_invalidates_a_read_key() {
 /// However reads and writes interleave, a cached reply that was never invalidated ends up current.
 #[test]
 fn no_stale_value_stays_cached() {
-    let cluster = Cluster::start(3, "");
+    let cluster = Cluster::start_with_long_timeouts(3, "");
     let done = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -79,6 +79,10 @@ fn no_stale_value_stays_cached() {
                 let mut cache: [Option<Value>; 10] = Default::default();
                 let mut at = 0;
                 while !done.load(std::sync::atomic::Ordering::Acquire) {
+                    if cache.iter().all(Option::is_some) {
+                        // Wait for an invalidation, since polling would starve the writer.
+                        client.has_more();
+                    }
                     at = (at + 1) % 10;
                     match cache[at] {
                         None => {
@@ -156,7 +160,7 @@ fn unobserved_key_is_invalidated_soon() {
 /// The key may have changed since the blocking read was served.
 #[test]
 fn result_of_a_blocking_read_is_invalidated() {
-    let cluster = Cluster::start(3, "");
+    let cluster = Cluster::start_with_long_timeouts(3, "");
     let mut other = cluster.client(1);
     assert_eq!(other.call("XADD s 1-1 f v"), bulk("1-1"));
     let mut client = tracking_client(&cluster, 0, "");
@@ -166,7 +170,7 @@ fn result_of_a_blocking_read_is_invalidated() {
 
 #[test]
 fn noloop_hides_only_the_connections_own_writes() {
-    let cluster = Cluster::start(3, "partitions = 1");
+    let cluster = Cluster::start_with_long_timeouts(3, "partitions = 1");
     for node in 0..3 {
         let (mut client, mut other) =
             (tracking_client(&cluster, node, " BCAST NOLOOP"), cluster.client(node));
@@ -199,7 +203,7 @@ fn keys_beyond_the_limit_are_invalidated() {
 
 #[test]
 fn script_tracks_the_keys_that_it_reads() {
-    let cluster = Cluster::start(3, "partitions = 1");
+    let cluster = Cluster::start_with_long_timeouts(3, "partitions = 1");
     for node in 0..3 {
         let (mut client, mut other) = (tracking_client(&cluster, node, ""), cluster.client((node + 1) % 3));
         let script = format!("EVAL \"return redis.call('get', 'read{node}')\" 1 declared");

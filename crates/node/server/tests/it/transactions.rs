@@ -11,7 +11,7 @@ fn queued() -> Value {
 
 #[test]
 fn transaction_is_all_or_nothing() {
-    let cluster = Cluster::start(3, "");
+    let cluster = Cluster::start_with_long_timeouts(3, "");
     for node in 0..3 {
         let mut client = cluster.client(node);
         let tag = format!("{{t{node}}}");
@@ -58,7 +58,7 @@ fn queueing_error_aborts_the_transaction() {
 
 #[test]
 fn changed_watched_key_aborts_the_transaction() {
-    let cluster = Cluster::start(3, "");
+    let cluster = Cluster::start_with_long_timeouts(3, "");
     let (mut ours, mut theirs) = (cluster.client(0), cluster.client(2));
     assert_eq!(ours.call("SET {w}a 1"), Value::OK);
 
@@ -88,7 +88,7 @@ fn changed_watched_key_aborts_the_transaction() {
 
 #[test]
 fn watch_makes_read_modify_write_atomic() {
-    let cluster = Cluster::start(3, "");
+    let cluster = Cluster::start_with_long_timeouts(3, "");
     const CLIENTS: usize = 6;
     const EACH: usize = 15;
     std::thread::scope(|scope| {
@@ -139,7 +139,7 @@ fn queued_write_is_refused_after_its_key_changes_keyspace() {
 /// Programs written for a single Redis rely on this.
 #[test]
 fn single_group_keyspace_allows_cross_slot_commands() {
-    let cluster = Cluster::start(3, "");
+    let cluster = Cluster::start_with_long_timeouts(3, "");
     let mut client = cluster.client(1);
     eventually("the keyspace", || {
         let created = client.call("KEYSPACE CREATE rq: STRATEGY primary-replica ACK sync GROUPS 1");
@@ -167,7 +167,7 @@ fn single_group_keyspace_allows_cross_slot_commands() {
 /// While the command is blocked, its keys come to belong to two keyspaces.
 #[test]
 fn blocked_move_loses_nothing_when_a_keyspace_is_created() {
-    let cluster = Cluster::start(3, "partitions = 1");
+    let cluster = Cluster::start_with_long_timeouts(3, "partitions = 1");
     let (mut client, mut blocked) = (cluster.client(0), cluster.client(1));
     assert_eq!(client.call("RPUSH any:1 x"), Value::Integer(1), "the partition serves");
     blocked.send(b"BLMOVE source done:1 LEFT RIGHT 0\r\n").unwrap();

@@ -46,7 +46,7 @@ fn wait_for_page(cluster: &Cluster, node: usize, path: &str, status: u16, text: 
 fn a_cut_off_node_raises_alarms_and_alone_may_stop() {
     let cluster = started();
     assert!(ctl(&cluster, 0, "status").1.contains("node failures tolerated: 1 of 1"));
-    assert!(ctl(&cluster, 0, "node can-stop n2 --wait --timeout 20s").0);
+    assert!(ctl(&cluster, 0, "node can-stop n2 --wait --timeout 60s").0);
     // With `OUT` it still hears its peers, and learns of the fault only from them.
     for cut in ["CONSORT FAULT CUT n1 n2", "CONSORT FAULT CUT n1 n2 OUT"] {
         cluster.request(2, cut).unwrap();
@@ -65,7 +65,7 @@ fn a_cut_off_node_raises_alarms_and_alone_may_stop() {
         wait_for_page(&cluster, 0, "/metrics", 200, "consort_alarm{name=\"ConsortPeerUnreachable\"} 1");
         let (can_stop, text) = ctl(&cluster, 0, "node can-stop n2");
         assert!(!can_stop && text.contains("the default keyspace refuses commands without"), "{text}");
-        let (can_stop, text) = ctl(&cluster, 2, "node can-stop n3 --wait --timeout 20s");
+        let (can_stop, text) = ctl(&cluster, 2, "node can-stop n3 --wait --timeout 60s");
         assert!(can_stop, "{text}");
         cluster.request(2, "CONSORT FAULT HEAL").unwrap();
         assert!(ctl(&cluster, 0, "node can-stop n2 --wait --timeout 60s").0);
@@ -187,7 +187,7 @@ fn errors_of_an_idle_disk_raise_an_alarm_and_keep_the_others_running() {
         cluster.request(node, &format!("CONSORT FAULT DISK {fault}")).unwrap();
         assert!(!ctl(&cluster, 0, &format!("node can-stop {other}")).0, "{fault}");
         wait_for_alarms(&cluster, 0, &[&format!("{name}{alarm}"), "tolerated: 0 of 1"]);
-        assert!(ctl(&cluster, 0, &format!("node can-stop {name} --wait --timeout 20s")).0, "{fault}");
+        assert!(ctl(&cluster, 0, &format!("node can-stop {name} --wait --timeout 60s")).0, "{fault}");
         cluster.request(node, "CONSORT FAULT HEAL").unwrap();
         wait_until_healthy(&cluster, 0);
     }

@@ -5,6 +5,14 @@ pub mod process;
 pub mod redis;
 mod versions;
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
 pub use consort_testing::client::{self, request, request_of};
 pub use consort_testing::{Client, Cluster, LIMIT, Node, eventually};
 pub use versions::{start_at_version, start_unfinalized};
+
+/// Tests that saturate a processor run one at a time, because a starved leader is replaced.
+pub fn reserve_processor() -> MutexGuard<'static, ()> {
+    static PROCESSOR: Mutex<()> = Mutex::new(());
+    PROCESSOR.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -16,7 +16,7 @@ use crate::clients::tools;
 
 const START_CLUSTER: &str = "cargo run --release -- dev";
 const DEFAULT_BASE_PORT: u16 = 7000;
-const REPEAT_TIMEOUT: Duration = Duration::from_secs(15);
+const REPEAT_TIMEOUT: Duration = consort_testing::LIMIT;
 
 #[test]
 fn readme_runs_as_shown() {
