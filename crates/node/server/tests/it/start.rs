@@ -18,7 +18,7 @@ fn empty_folder_needs_a_flag() {
     cluster.wait_until_serving(0);
     assert_eq!(cluster.client(0).call("SET a 1"), Value::OK);
     // The flag may be left on, but a setting fixed at formatting may not change.
-    for start in [&["--bootstrap"], &[]] {
+    for start in [&["--bootstrap"][..], &[]] {
         cluster.nodes[0].kill();
         cluster.nodes[0].start(start);
         cluster.wait_until_serving(0);

@@ -8,8 +8,8 @@ use std::net::SocketAddr;
 use std::process::{Command, Stdio};
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
+use std::thread;
 use std::time::Duration;
-use std::{env, thread};
 
 use consort_testing::{Process, StopOnDrop, eventually};
 use redis::cluster::{ClusterClient, ClusterConnection};
