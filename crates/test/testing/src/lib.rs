@@ -23,8 +23,3 @@ pub use folder::Folder;
 pub use ports::{ephemeral_ports, free_base_port, free_ports, is_free};
 pub use process::{Process, signal, try_signal};
 pub use wait::{LIMIT, Outcome, StopOnDrop, Wait, eventually};
-
-/// The number of random cases to run: all in `./test simulator`, and an eighth in an unoptimised build.
-pub fn cases(all: u64) -> u64 {
-    if cfg!(debug_assertions) { all.div_ceil(8) } else { all }
-}

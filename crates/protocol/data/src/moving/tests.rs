@@ -164,7 +164,7 @@ fn random_write(random: &mut Random, has_streams: bool) -> String {
 
 #[test]
 fn the_target_ends_with_the_values_of_the_source() {
-    for (seed, resumes) in (0..consort_testing::cases(80)).flat_map(|seed| [(seed, false), (seed, true)]) {
+    for (seed, resumes) in (0..80).flat_map(|seed| [(seed, false), (seed, true)]) {
         let (mut source, mut target) = (Store::new(seed & 1 == 1), Store::new(seed & 2 == 2));
         let (mut random, rules) =
             (Random::new(seed), Rules { to_merged: target.is_merged, ..Rules::default() });

@@ -174,7 +174,7 @@ fn line() -> impl Strategy<Value = String> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(consort_testing::cases(96) as u32))]
+    #![proptest_config(ProptestConfig { cases: 96, ..ProptestConfig::default() })]
 
     /// Over pending writes, undo, a snapshot taken meanwhile, and the commands that replay lost writes.
     #[test]

@@ -8,7 +8,6 @@ fn scenario(seed: u64) -> Scenario {
 }
 
 #[test]
-#[ignore = "long: ./test simulator"]
 fn survivors_recover_and_the_old_majority_stays_out() {
     let mut counters = Counters::default();
     for seed in 1..=3 {
@@ -22,7 +21,6 @@ fn survivors_recover_and_the_old_majority_stays_out() {
 }
 
 #[test]
-#[ignore = "long: ./test simulator"]
 fn former_copies_are_salvaged_and_lost_regions_are_awaited() {
     for (focus, event) in [(Focus::Returns, "recovery.salvaged"), (Focus::Residency, "recovery.closed")] {
         let happens = |seed| {

@@ -7,19 +7,6 @@ use consort_sim::{Counters, Focus, LastingFault, Outage, Scenario};
 const SEEDS: std::ops::RangeInclusive<u64> = 1..=24;
 
 #[test]
-fn first_seeds_pass() {
-    assert_eq!(consort_sim::run(&Scenario::from_seed(1), false).violation, None);
-    for focus in [Focus::Backups, Focus::Upgrades, Focus::Disk, Focus::Recovery] {
-        assert_eq!(
-            consort_sim::run(&Scenario::from_seed_focused(1, focus), false).violation,
-            None,
-            "{focus:?}"
-        );
-    }
-}
-
-#[test]
-#[ignore = "long: ./test simulator"]
 fn seeds_pass_and_cover_every_counter() {
     let mut counters = Counters::default();
     for seed in SEEDS {
@@ -92,7 +79,6 @@ fn seed_is_deterministic_with_or_without_its_story() {
 }
 
 #[test]
-#[ignore = "long: ./test simulator"]
 fn backups_are_cut_under_faults() {
     let mut counters = Counters::default();
     for seed in 1..=8 {
@@ -106,7 +92,6 @@ fn backups_are_cut_under_faults() {
 }
 
 #[test]
-#[ignore = "long: ./test simulator"]
 fn rolling_upgrades_roll_back_and_finalize_under_faults() {
     let mut counters = Counters::default();
     let mut finalized_from = std::collections::BTreeSet::new();
@@ -177,7 +162,6 @@ fn printed_promises_hold() {
 }
 
 #[test]
-#[ignore = "long: ./test simulator"]
 fn disk_space_returns_under_faults() {
     let mut counters = Counters::default();
     for seed in 1..=6 {

@@ -35,7 +35,7 @@ fn draw_write(random: &mut Random) -> String {
 /// patches leaves that string as it is.
 #[test]
 fn writes_and_folds_are_exact_on_any_merged_state() {
-    for seed in 0..consort_testing::cases(300) {
+    for seed in 0..300 {
         let (mut all, mut random, mut log) = (replicas::<3>(), Random::new(seed), Vec::<CrdtMutation>::new());
         let mut earlier = VersionVector::new();
         for at_ms in 1..60 {

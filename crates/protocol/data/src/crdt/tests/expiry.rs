@@ -299,7 +299,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(consort_testing::cases(3000) as u32))]
+    #![proptest_config(ProptestConfig { cases: 3000, ..ProptestConfig::default() })]
 
     /// Holds for any delivery order, purge timing and clock skew.
     #[test]

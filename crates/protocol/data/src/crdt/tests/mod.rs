@@ -581,7 +581,7 @@ fn compacting_a_huge_write_is_not_quadratic() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(consort_testing::cases(1500) as u32))]
+    #![proptest_config(ProptestConfig { cases: 1500, ..ProptestConfig::default() })]
 
     /// Replicas with the same mutations are therefore equal.
     #[test]
@@ -673,7 +673,6 @@ fn detects(planted: Fault, steps: impl Strategy<Value = Vec<Step>>) -> bool {
 }
 
 #[test]
-#[ignore = "long: ./test simulator"]
 fn every_planted_bug_is_detected() {
     for planted in [
         Fault::RemovedWithoutContext,
@@ -694,7 +693,6 @@ fn every_planted_bug_is_detected() {
 }
 
 #[test]
-#[ignore = "long: ./test simulator"]
 fn every_planted_delta_bug_is_detected() {
     for planted in [Fault::DeltaDropsUnobserved, Fault::DeltaDropsIncrementBase, Fault::DeltaLosesObserved] {
         let found = detects(planted, single_element_steps());

@@ -137,9 +137,7 @@ fn compare(workload: &str, is_merged: bool, seed: u64) {
 
 #[test]
 fn replies_equal_those_of_single_applied_commands() {
-    for (workload, seed) in
-        WORKLOADS.iter().flat_map(|workload| (0..consort_testing::cases(3)).map(move |seed| (workload, seed)))
-    {
+    for (workload, seed) in WORKLOADS.iter().flat_map(|workload| (0..3).map(move |seed| (workload, seed))) {
         compare(workload, false, seed);
         compare(workload, true, seed);
     }

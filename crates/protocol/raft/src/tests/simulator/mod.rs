@@ -41,14 +41,6 @@ fn seeds(default: std::ops::Range<u64>) -> std::ops::Range<u64> {
 const REGRESSIONS: [u64; 1] = [849];
 
 #[test]
-fn first_seeds_pass() {
-    for seed in REGRESSIONS.into_iter().chain(0..20) {
-        run(seed, None);
-    }
-}
-
-#[test]
-#[ignore = "long: ./test simulator"]
 fn safe_under_faults_and_live_after_healing() {
     let mut sum = Counters::default();
     for seed in REGRESSIONS.into_iter().chain(seeds(0..300)) {
@@ -72,7 +64,6 @@ fn first_detecting_seed(bug: Bug, seeds: std::ops::Range<u64>) -> Option<u64> {
 macro_rules! planted {
     ($($name:ident: $bug:ident,)*) => {$(
         #[test]
-        #[ignore = "long: ./test simulator"]
         fn $name() {
             let found = first_detecting_seed(Bug::$bug, 0..1_000);
             println!("{:?} found by seed {found:?}", Bug::$bug);

@@ -36,7 +36,6 @@ fn scatter(
 }
 
 #[test]
-#[ignore = "long: ./test survival"]
 fn growing_values_stay_near_maxmemory() {
     const LIMIT_BYTES: u64 = 256 << 20;
     let cluster = Cluster::uncapped(1, "maxmemory = \"256mb\"");
@@ -54,7 +53,6 @@ fn growing_values_stay_near_maxmemory() {
 }
 
 #[test]
-#[ignore = "long: ./test survival"]
 fn every_type_of_value_is_moved() {
     const TOTAL_BYTES: usize = 24 << 20;
     // Each case has its own block size, so that none fills the gaps of another.

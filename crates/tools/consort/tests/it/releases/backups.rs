@@ -60,7 +60,6 @@ pub fn check(binary: &Path, release: &Path) {
 }
 
 #[test]
-#[ignore = "long: ./test upgrade"]
 fn released_backups_restore() {
     later_releases().iter().for_each(|release| check(crate::binary(), release));
 }

@@ -20,17 +20,11 @@ use std::path::{Path, PathBuf};
 use cluster::{Cluster, eventually};
 use consort_cluster::Version;
 
-const LAST_RELEASE: &str = "2d573dd";
-
 fn fixtures() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures")
 }
 
-/// The unoptimised program opens only the last release. `./test upgrade` opens all with a release build.
 fn releases() -> Vec<PathBuf> {
-    if std::env::var_os("CONSORT_BINARY").is_none() {
-        return vec![fixtures().join(LAST_RELEASE)];
-    }
     let entries = std::fs::read_dir(fixtures()).unwrap().map(|entry| entry.unwrap().path());
     let releases: Vec<PathBuf> = entries.filter(|path| path.is_dir()).collect();
     assert!(!releases.is_empty());
@@ -85,7 +79,6 @@ fn released_data_is_intact_before_and_after_finalization() {
 }
 
 #[test]
-#[ignore = "long: ./test upgrade"]
 fn released_data_is_intact_with_other_numbers_of_workers() {
     for (release, workers) in releases().iter().flat_map(|release| [(release, 1), (release, 3)]) {
         let mut cluster = Cluster::unpack(crate::binary(), &release.join("data.tar.gz"));

@@ -101,7 +101,6 @@ fn finish(binary: &Path, release: &Path, finalizes: bool, released: &BTreeSet<St
 }
 
 #[test]
-#[ignore = "long: ./test upgrade"]
 fn released_move_finishes_before_and_after_finalization() {
     for release in later_releases() {
         let released = lines(&release.join(INTERFACE)).into_iter().collect();

@@ -283,7 +283,6 @@ fn two_concurrent_writes_give_the_result_of_some_order() {
 }
 
 #[test]
-#[ignore = "long: ./test simulator"]
 fn three_concurrent_writes_give_the_result_of_some_order() {
     assert_law(3, 1_500, 78);
 }
