@@ -246,7 +246,7 @@ fn fallback_nodes_store_hints_and_hand_them_off() {
 /// The node delivers its hints to its own new replica, whichever worker owns that.
 #[test]
 fn fallback_node_that_becomes_a_replica_drains_its_hints() {
-    let extra = "workers = 2\npartitions = 2\nreplication_factor = 3\nmembership.replace_after = \"4s\"";
+    let extra = "workers = 2\npartitions = 2\nreplication_factor = 3";
     let mut cluster = Cluster::start(4, extra);
     create(&cluster, "REPLICAS 3 SLOPPY yes");
     let has_both = |cluster: &Cluster, node: usize| {
@@ -263,6 +263,7 @@ fn fallback_node_that_becomes_a_replica_drains_its_hints() {
         (0..40).for_each(|key| drop(client.call(&format!("SET p:{key} 1"))));
         survivors.iter().any(|node| hint_count(*node).is_some_and(|hints| hints > 0)).then_some(())
     });
+    client.call_until_success("NODE SETTING replace-after 4000");
     for node in survivors {
         eventually("all groups to be complete and all hints delivered", || {
             (has_both(&cluster, node) && hint_count(node)? == 0).then_some(())
