@@ -165,7 +165,7 @@ fn commands_beyond_the_in_flight_limit_wait() {
 #[test]
 fn many_long_pipelines_cause_no_election() {
     let _processor = reserve_processor();
-    let cluster = Cluster::start_with_long_timeouts(3, "");
+    let cluster = Cluster::start(3, "");
     let mut clients: Vec<Client> = (0..100).map(|_| cluster.client(0)).collect();
     let commands: Vec<u8> = (0..1000).flat_map(|number| request(&format!("SET key:{number} v"))).collect();
     for client in &mut clients {
