@@ -25,7 +25,7 @@ const PATCH_BYTES: usize = 24;
 const MIN_PACKED_BYTES: usize = if cfg!(test) { 1 } else { 8 * PATCH_BYTES };
 const MAX_UNPACKED_BYTES: usize = 1 << 20;
 /// One in this many small writes adds an empty layer. Those after the last one stay unpacked.
-const LAYER_INTERVAL: u64 = if cfg!(test) { 4 } else { 10 };
+const LAYER_INTERVAL: u64 = 4;
 /// The first one, one that has time to become stable, and one that follows the writes.
 const MAX_OPEN_LAYERS: usize = 3;
 /// A string with fewer patches gets no layer.
