@@ -135,7 +135,7 @@ pub fn survey(cluster: &mut Cluster, released: &BTreeSet<String>) -> BTreeSet<St
 
 fn start_import_and_move(cluster: &Cluster) {
     // The source is an unused port on this cluster's own address.
-    let import = format!("KEYSPACE IMPORT raft: FROM redis://{}", cluster.client_address(NODES));
+    let import = format!("KEYSPACE IMPORT raft: FROM redis://{}:6399", cluster.nodes[0].host);
     for command in [&import, "NODE SETTING move-bytes-per-second 1", "NODE SETTING replication-factor 4"] {
         eventually(command, || cluster.request(0, command));
     }
