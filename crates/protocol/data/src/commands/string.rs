@@ -46,6 +46,10 @@ pub(crate) fn append(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<V
     };
     let length = check_length(found.len(), value.len())?;
     if !value.is_empty() {
+        // A new version would include increments that their writer may have packed, and those would stay.
+        if context.merged_for(key).is_some_and(|table| table.may_have_packed_counters(key)) {
+            context.intend_bits([Span::of_bytes(found.len(), value.len())]);
+        }
         context.set_range(key, found.len(), value);
     }
     Ok(Value::Integer(length as i64))

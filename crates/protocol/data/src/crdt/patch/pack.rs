@@ -159,6 +159,14 @@ impl<'a> PatchSet<'a> {
 }
 
 impl MergedTable {
+    /// Whether some replica may have packed increments of this string with later ones.
+    pub(crate) fn may_have_packed_counters(&self, key: &[u8]) -> bool {
+        self.patches(key).is_some_and(|patches| {
+            patches.layers().any(|patch| patch.layer().is_open)
+                && (patches.outline.has_packed_counters || patches.spans().any(|span| span.is_counter()))
+        })
+    }
+
     /// The changes with which a replica packs its patches of a key, if worthwhile. `since` is its last
     /// mutation before a peer became absent, and `stable` are causally stable among the present replicas.
     /// Deducts the bytes that it reads from `budget`.

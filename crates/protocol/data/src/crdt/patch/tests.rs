@@ -245,7 +245,7 @@ fn packing_changes_no_value() {
         worlds[0].0[..2].iter_mut().for_each(notice_absence);
         for at_ms in 1..80 {
             let (at, syncs, number) = ((random.draw() % 2) as usize, random.draw() % 4 == 0, random.draw());
-            let text = match seed % 4 {
+            let mut text = match seed % 4 {
                 _ if number % 61 == 0 => "DEL k".into(),
                 0 => (0..=number % 6)
                     .fold("PFADD k".into(), |text: String, one| format!("{text} {at_ms}.{one}")),
@@ -263,7 +263,12 @@ fn packing_changes_no_value() {
                     stable = all[0].vector.clone();
                     lagging.push(all[0].copy());
                 }
+                let appends_range = text == "APPEND k x" && all[at].table.may_have_packed_counters(b"k");
+                let end = all[at].query("STRLEN k", at_ms);
                 let (reply, mutation) = all[at].run(&text, at_ms);
+                if appends_range {
+                    text = format!("SETRANGE k {end} x");
+                }
                 log.extend(mutation);
                 log.extend(all[at].pack(&stable, at_ms).inspect(|_| packs += 1));
                 seen.push([reply, all[at].run("GET k", at_ms).0, all[at].run("GETRANGE k 3 3", at_ms).0]);
@@ -397,6 +402,10 @@ fn no_packed_write_is_lost_to_a_command_that_has_not_seen_it() {
                 );
                 let value = back.table.whole_string(b"k");
                 assert!((seen..40).all(|at| at == 0 || value[at] & 0x7f == b'x'), "{case}: {value:?}");
+                assert!(
+                    command != "APPEND k y" || (value[..40] == [b'x'; 40] && value[50] == b'y'),
+                    "{case}"
+                );
                 assert!(seen < 40 || command != "DEL k" || back.table.is_empty(), "{case}");
             }
         }
