@@ -27,6 +27,8 @@ pub struct Permissions {
     first_arguments: BTreeSet<(usize, String)>,
     /// Whether all commands and keys are allowed.
     unlimited: bool,
+    /// Every call of a script needs [`Permissions::list_commands`].
+    listed: (bool, Bytes),
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,6 +36,8 @@ struct KeyPattern {
     reads: bool,
     writes: bool,
     pattern: Bytes,
+    /// The pattern is literal text followed by `*`.
+    is_prefix: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -161,6 +165,7 @@ impl Permissions {
             allowed,
             first_arguments: BTreeSet::new(),
             unlimited: false,
+            listed: Default::default(),
         };
         none.add_command_rule(false, "@all".into());
         none
@@ -214,6 +219,13 @@ impl Permissions {
 
     pub fn is_unlimited(&self) -> bool {
         self.unlimited
+    }
+
+    /// True if the command may use the key with any options. False decides nothing.
+    #[inline]
+    pub fn surely_permits(&self, command: &'static Command, key: &[u8]) -> bool {
+        self.unlimited
+            || (self.has(bits().first[command.number()]) && self.permits_key(key, true, !command.is_read()))
     }
 
     /// Checks a command with its keys and channels. A command whose keys cannot be determined is refused
@@ -272,6 +284,12 @@ impl Permissions {
 
     /// These permissions in the form that travels with a script.
     pub fn selector(&self) -> Selector {
+        let (lists_allowed, commands) = self.listed.clone();
+        Selector { lists_allowed, commands, keys: self.keys.iter().map(KeyPattern::rule).collect() }
+    }
+
+    /// True and the allowed commands, or false and the denied ones, whichever are fewer.
+    fn list_commands(&self) -> (bool, Bytes) {
         let lists_allowed =
             2 * self.allowed.iter().map(|word| word.count_ones()).sum::<u32>() < bits().count as u32;
         let listed = rows().filter(|(bit, _)| self.has(*bit) == lists_allowed);
@@ -279,11 +297,7 @@ impl Permissions {
         for (bit, argument) in &self.first_arguments {
             commands.extend(rows().nth(*bit).map(|(_, row)| format!(" +{}|{argument}", row.name)));
         }
-        Selector {
-            lists_allowed,
-            commands: commands.into(),
-            keys: self.keys.iter().map(KeyPattern::rule).collect(),
-        }
+        (lists_allowed, commands.into())
     }
 
     pub fn readable(&self) -> impl Iterator<Item = Bytes> {
@@ -308,7 +322,7 @@ impl Permissions {
     /// A single pattern must allow all accesses to the key, as in Redis.
     fn permits_key(&self, key: &[u8], reads: bool, writes: bool) -> bool {
         self.keys.iter().any(|allowed| {
-            (allowed.reads || !reads) && (allowed.writes || !writes) && matches(&allowed.pattern, key)
+            (allowed.reads || !reads) && (allowed.writes || !writes) && allowed.matches(key)
         })
     }
 
@@ -409,12 +423,20 @@ impl Permissions {
         }
         self.first_arguments.extend(first_argument_of(&target).filter(|_| allow));
         self.command_rules.push((allow, target));
+        self.listed = self.list_commands();
     }
 }
 
 impl KeyPattern {
     fn all() -> KeyPattern {
-        KeyPattern { reads: true, writes: true, pattern: Bytes::from_static(b"*") }
+        KeyPattern { reads: true, writes: true, pattern: Bytes::from_static(b"*"), is_prefix: true }
+    }
+
+    fn matches(&self, key: &[u8]) -> bool {
+        match self.is_prefix {
+            true => key.starts_with(&self.pattern[..self.pattern.len() - 1]),
+            false => matches(&self.pattern, key),
+        }
     }
 
     fn rule(&self) -> KeyRule {
@@ -440,7 +462,9 @@ impl KeyPattern {
         if !reads && !writes {
             return Err("Syntax error".into());
         }
-        Ok(KeyPattern { reads, writes, pattern })
+        let is_literal = |text: &[u8]| !text.iter().any(|byte| b"*?[\\".contains(byte));
+        let is_prefix = pattern.strip_suffix(b"*").is_some_and(is_literal);
+        Ok(KeyPattern { reads, writes, pattern, is_prefix })
     }
 
     fn text(&self) -> Vec<u8> {

@@ -428,3 +428,36 @@ fn script_carries_the_key_patterns_that_allow_it() {
     assert_eq!(rules(&with_selector, "EVAL text 1 b:1"), both("b:*"));
     assert_eq!(rules(&with_selector, "EVAL text 1 a:1"), Some(Vec::new()), "no selector allows the script");
 }
+
+#[test]
+fn quick_checks_agree_with_the_full_one() {
+    let rules = ["~a* +@all -@dangerous", "%R~a* %W~b* +@all", "~a* +@read (~b* +@all)", "~a* ~b +get|a +set"];
+    let lines = ["a", "b", "c", "a b", "a a", "a BY b* GET b* STORE b", "a 1 GET", "b 1 GET"];
+    let mut quick = 0;
+    for user in rules.map(user) {
+        for command in Command::all().iter().filter(|it| it.has_one_key() || it.is_simple_read()) {
+            for line in lines {
+                let arguments = Vec::from_iter([command.name].into_iter().chain(line.split(' ')).map(Bytes::from));
+                let is_permitted = user.permissions().any(|set| set.permits(command, &arguments).is_ok());
+                assert_eq!(user.permits(command, &arguments).is_ok(), is_permitted, "{arguments:?}");
+                let keys = if command.has_one_key() { &arguments[1..2] } else { &arguments[1..] };
+                if command.is_simple_read() && keys.iter().all(|key| user.surely_permits(command, key)) {
+                    assert!(is_permitted, "{arguments:?}");
+                    quick += 1;
+                }
+            }
+        }
+    }
+    assert!(quick > 100);
+}
+
+#[test]
+fn only_literal_patterns_are_compared_as_prefixes() {
+    for pattern in ["*", "a*", "a", "a?*", "[ab]*", "a\\*", "a\\b*", "*a*", "a**"] {
+        let user = user(&format!("+get ~{pattern}"));
+        for key in ["", "a", "ab", "ba", "a*", "a\\", "a\\b", "[ab]"] {
+            let is_match = consort_data::glob::matches(pattern.as_bytes(), key.as_bytes());
+            assert_eq!(check(&user, &format!("GET {key}")).is_ok(), is_match, "{pattern} {key}");
+        }
+    }
+}

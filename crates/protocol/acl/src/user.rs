@@ -12,6 +12,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use consort_data::Command;
+use consort_data::registry::Kind;
 use consort_data::script::{KeyRule, Selector};
 use sha2::{Digest, Sha256};
 
@@ -191,9 +192,21 @@ impl User {
         self.permissions().any(Permissions::is_unlimited)
     }
 
+    /// For a command on data that names all its keys: it is permitted if this holds for each of them.
+    #[inline]
+    pub fn surely_permits(&self, command: &'static Command, key: &[u8]) -> bool {
+        // One set must allow all keys of a command.
+        let is_enough = |set: &&Permissions| command.has_one_key() || set.is_unlimited();
+        self.root.surely_permits(command, key)
+            || self.selectors.iter().filter(is_enough).any(|set| set.surely_permits(command, key))
+    }
+
     /// A command whose keys cannot be determined is refused elsewhere.
     pub fn permits(&self, command: &'static Command, arguments: &[Bytes]) -> Result<(), Denied> {
-        if !super::needs_authentication(command) {
+        let uses_one_key = command.has_one_key() && (command.kind == Kind::Write || command.is_simple_read());
+        if (uses_one_key && arguments.get(1).is_some_and(|key| self.surely_permits(command, key)))
+            || !super::needs_authentication(command)
+        {
             return Ok(());
         }
         let mut denied = None;

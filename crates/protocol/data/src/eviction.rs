@@ -83,7 +83,12 @@ impl Accesses {
         (self.0 & 0xff).saturating_sub(periods) as u8
     }
 
-    pub fn record(&mut self, now_ms: u64, random: &mut Random) {
+    #[inline]
+    pub fn record(&mut self, eviction: Eviction, now_ms: u64, random: &mut Random) {
+        if !eviction.counts_frequency() {
+            *self = Accesses::first(now_ms);
+            return;
+        }
         let frequency = self.frequency(now_ms);
         let odds = u64::from(frequency.saturating_sub(INITIAL_FREQUENCY)) * LOG_FACTOR + 1;
         *self = Accesses::new(now_ms, frequency.saturating_add(u8::from(random.one_in(odds))));
@@ -147,4 +152,10 @@ impl Eviction {
             _ => random.below(1 << 32),
         }
     }
+}
+
+/// As in Redis, a command that only inspects a key does not count as an access.
+#[inline]
+pub fn is_access(command: &str) -> bool {
+    !matches!(command, "exists" | "type" | "ttl" | "pttl" | "expiretime" | "pexpiretime" | "object" | "memory")
 }

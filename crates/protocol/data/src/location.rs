@@ -126,6 +126,9 @@ impl Scope {
 /// The entry with the longest prefix of the name of `key`.
 pub fn longest_prefix<'a, T>(map: &'a BTreeMap<Bytes, T>, key: &[u8]) -> Option<(&'a Bytes, &'a T)> {
     let key = name_of(key);
+    if map.len() <= 1 {
+        return map.first_key_value().filter(|(prefix, _)| prefix.is_empty() || key.starts_with(prefix));
+    }
     // A key's prefixes sort before it, longest last. Any other entry in between shares a shorter prefix with
     // it.
     let mut end = key.len();

@@ -9,8 +9,10 @@ use consort_resp::{Protocol, Value};
 use crate::context::{Context, Outcome};
 use crate::counts::Counts;
 use crate::entry::{Entry, ValueRef};
+use crate::eviction::is_access;
 use crate::registry::Command;
 use crate::reply_memory;
+use crate::table::{Position, position_of};
 use crate::view::View;
 
 /// A run cannot be interrupted, and its replies are not limited one by one. It therefore ends before a reply
@@ -30,11 +32,13 @@ pub struct Read {
 /// Where the replies go.
 pub type Output<'a> = (&'a mut BytesMut, Protocol);
 
-/// Returns the number of reads before the first that is large, fails or meets expired data.
+/// Returns the number of reads before the first that is large, fails or meets expired data. Adds the
+/// positions of the keys that those accessed to `accessed`.
 pub fn answer(
     (mut reads, arguments): (&[Read], &[Bytes]),
     view: &View<'_>,
     (output, protocol): Output<'_>,
+    mut accessed: Option<&mut Vec<Position>>,
 ) -> (usize, Counts) {
     let _limit = reply_memory::lower_max_reply_bytes(MAX_BYTES);
     let keys_of = |read: &Read| &arguments[read.arguments.start + 1..][..read.key_count];
@@ -54,6 +58,12 @@ pub fn answer(
                     output.truncate(begin);
                     return (answered, counts);
                 }
+            }
+            if let Some(accessed) = accessed.as_mut().filter(|_| is_access(read.command.name)) {
+                if first.is_some() {
+                    accessed.push(view.table.position_at(&own[0]));
+                }
+                keys_of(read)[1..].iter().for_each(|key| accessed.push(position_of(key)));
             }
             (reads, answered) = (later, answered + 1);
         }

@@ -18,7 +18,7 @@ use consort_cluster::model::memory_limit::Share;
 use consort_cluster::model::placement::Placement;
 use consort_cluster::model::refusal::Refusal;
 use consort_cluster::model::request::Call;
-use consort_data::eviction::{Coldness, RestoredAccesses};
+use consort_data::eviction::{Coldness, RestoredAccesses, is_access};
 use consort_data::feed::Cause;
 use consort_data::table::{AccountingRules, Usage, position_of};
 use consort_data::{Command, Mutation, MutationBuilder, Operation, Position, Prepared, events, route};
@@ -32,10 +32,8 @@ const MAX_BATCH_BYTES: usize = 256 << 10;
 /// Reads are passed on to the other replicas after this delay, or as soon as there are this many.
 const SHARE_READS_AFTER: Duration = Duration::from_millis(10);
 const SHARE_READS_COUNT: usize = 1024;
-
-/// Commands that inspect a key without counting as an access, as in Redis.
-const INSPECTIONS: [&str; 8] =
-    ["exists", "type", "ttl", "pttl", "expiretime", "pexpiretime", "object", "memory"];
+/// Reads in place do not wake the shard. Those beyond this number stay local until it runs.
+const MAX_UNSHARED_READS: usize = 16 * SHARE_READS_COUNT;
 
 /// A proposal's effect on one keyspace.
 #[derive(Debug)]
@@ -55,6 +53,8 @@ pub(super) struct Evictions {
     totals: BTreeMap<Bytes, [Usage; 2]>,
     /// The keys of this leader's unapplied `RESTORE` commands that set an access record, by log index.
     restored: VecDeque<(u64, Bytes, RestoredAccesses)>,
+    /// The keys for [`Replica::record_accessed`].
+    pub accessed: Vec<Position>,
     /// The keys read here that the other replicas do not know of yet.
     read: Vec<Position>,
     share_reads_at: Time,
@@ -103,6 +103,7 @@ impl Evictions {
             term: 0,
             totals: BTreeMap::new(),
             restored: VecDeque::new(),
+            accessed: Vec::new(),
             read: Vec::new(),
             share_reads_at: Time::NEVER,
             random: Random::new(seed),
@@ -270,7 +271,7 @@ impl Replica {
         }
         // A simple write counts as an access when it is applied. Others may also read keys.
         let is_simple = matches!(call, Call::Command { command, arguments, .. }
-            if route::keys_read(command, arguments).is_some_and(|keys| keys.len() == 1));
+            if command.name == "mset" || route::keys_read(command, arguments).is_some_and(|keys| keys.len() == 1));
         if !is_simple || prepared.mutation.is_none() {
             self.record_commands(call.commands(), now);
         }
@@ -330,27 +331,34 @@ impl Replica {
         now: Now,
     ) {
         if self.state.table().is_accounted() {
-            self.state.set_access_time(millis(now));
-            commands.for_each(|(command, arguments)| self.record_command(command, arguments, now));
+            for (command, arguments) in commands.filter(|(command, _)| is_access(command.name)) {
+                let keys = route::keys_of(command, arguments).unwrap_or_default();
+                self.evictions.accessed.extend(keys.iter().map(|index| position_of(&arguments[*index])));
+            }
+            self.record_accessed(now);
         }
     }
 
-    fn record_command(&mut self, command: &Command, arguments: &[Bytes], now: Now) {
-        if INSPECTIONS.contains(&command.name) {
-            return;
-        }
-        for index in route::keys_of(command, arguments).unwrap_or_default() {
-            let position = position_of(&arguments[index]);
-            if self.state.record_read(position) {
-                self.evictions.read.push(position);
-                let delay = if self.evictions.read.len() < SHARE_READS_COUNT {
-                    SHARE_READS_AFTER
-                } else {
-                    Duration::ZERO
-                };
-                self.evictions.share_reads_at = self.evictions.share_reads_at.min(now.time + delay);
+    pub(super) fn record_accessed(&mut self, now: Now) {
+        let Evictions { accessed, read, share_reads_at, .. } = &mut self.evictions;
+        let is_shared = read.len() < MAX_UNSHARED_READS;
+        self.state.record_reads(accessed, millis(now), |position| {
+            if is_shared {
+                read.push(position);
             }
+        });
+        accessed.clear();
+        accessed.shrink_to(SHARE_READS_COUNT);
+        if !read.is_empty() {
+            let delay = if read.len() < SHARE_READS_COUNT { SHARE_READS_AFTER } else { Duration::ZERO };
+            *share_reads_at = (now.time + delay).min(*share_reads_at);
         }
+    }
+
+    /// When the other voters should learn of the reads here.
+    #[inline]
+    pub fn share_reads_at(&self) -> Option<Time> {
+        (!self.evictions.read.is_empty()).then_some(self.evictions.share_reads_at)
     }
 
     /// Tells the other voters which keys were read here. A lost message only makes those keys seem colder.
@@ -366,9 +374,6 @@ impl Replica {
     }
 
     pub fn on_keys_read(&mut self, positions: &[Position], now: Now) {
-        self.state.set_access_time(millis(now));
-        for position in positions {
-            self.state.record_read(*position);
-        }
+        self.state.record_reads(positions, millis(now), drop);
     }
 }

@@ -1,5 +1,5 @@
-//! Answers reads straight from the table, in the cases where `read` would answer at once and without side
-//! effects.
+//! Answers reads straight from the table, in the cases where `read` would answer at once and without writes or
+//! notifications.
 
 use bytes::Bytes;
 use consort_cluster::bug::Bug;
@@ -51,7 +51,12 @@ impl Replica {
         }
         let mut view = View::new(self.state.table(), None, clock_ms);
         view.ahead_ms = self.state.clock().ahead_ms(now);
-        let (answered, counts) = read_run::answer(reads, &view, output);
+        let accessed = view.table.counts_reads().then_some(&mut self.evictions.accessed);
+        let (answered, counts) = read_run::answer(reads, &view, output, accessed);
+        drop(view);
+        if !self.evictions.accessed.is_empty() {
+            self.record_accessed(now);
+        }
         outbox.count(self.partition, counts);
         self.lease_demand.on_reads(mode, answered, now.time);
         answered
@@ -95,7 +100,6 @@ impl Replica {
     }
 
     fn reads_have_effects(&self) -> bool {
-        self.state.table().is_accounted()
-            || self.options.notification_filter.filter().has(NotificationFilter::MISSED)
+        self.options.notification_filter.filter().has(NotificationFilter::MISSED)
     }
 }

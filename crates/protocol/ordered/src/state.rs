@@ -301,17 +301,14 @@ impl StateMachine {
         self.table.scan_usage(scan)
     }
 
-    /// Returns true if an eviction policy counts the read.
-    pub fn record_read(&mut self, position: Position) -> bool {
-        self.table.record_read(position)
+    /// Passes on the reads that an eviction policy counts.
+    pub fn record_reads(&mut self, positions: &[Position], now_ms: u64, on_counted: impl FnMut(Position)) {
+        self.table.set_access_time(now_ms);
+        self.table.record_reads(positions, on_counted);
     }
 
     pub fn restore_accesses(&mut self, key: &[u8], accesses: consort_data::eviction::RestoredAccesses) {
         self.table.restore_accesses(key, accesses);
-    }
-
-    pub fn set_access_time(&mut self, now_ms: u64) {
-        self.table.set_access_time(now_ms);
     }
 
     pub fn record_token(&mut self, token: &[u8], reply: &[u8], time_ms: u64, options: &Options) {

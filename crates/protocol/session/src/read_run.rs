@@ -89,7 +89,7 @@ pub(crate) struct ReadRun {
 impl ReadRun {
     /// The connection must have nothing in flight and no consistency level.
     pub fn collect(
-        path: &mut ShortPath<'_, impl FnMut(&[u8]) -> bool>,
+        path: &mut ShortPath<'_, impl FnMut(&'static Command, &[u8]) -> bool>,
         input: &[u8],
         router: &SessionRouter,
         worker_of: impl Fn(PartitionId) -> Option<usize>,
@@ -104,8 +104,8 @@ impl ReadRun {
         let (database, limits, placement) = (path.database, path.limits, path.placement);
         for index in 0..path.max_commands {
             let (mut group, last) = (None, run.segments.last().map(|last| last.group));
-            let accepts = |key: &[u8]| {
-                path.group_of(key).is_some_and(|own| {
+            let accepts = |command, key: &[u8]| {
+                path.group_of(command, key).is_some_and(|own| {
                     *group.get_or_insert(own) == own
                         && (last == Some(own) || router.is_plain(placement, None, own))
                 })

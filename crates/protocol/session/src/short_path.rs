@@ -1,14 +1,15 @@
 //! Takes consecutive simple reads, or plain `SET`s, from a connection's input as one unit.
 //!
 //! Reads become a [run](crate::read_run). `SET`s become one request for each group, or one transaction.
-//! Both stop at the first command that needs the general path. The caller has checked that the connection
-//! may run these commands on any key, and that its decoder is between requests.
+//! Both stop at the first command that needs the general path. The connection's decoder must be between
+//! requests.
 
 use std::borrow::Cow;
 
 use bytes::{Bytes, BytesMut};
 use consort_cluster::model::placement::Placement;
 use consort_cluster::model::version::Version;
+use consort_data::route::longest_prefix;
 use consort_data::{Command, KeyLocator, database};
 use consort_resp::{Limits, PeekedRequest, Value, peek_request};
 use consort_types::PartitionId;
@@ -17,6 +18,7 @@ use crate::router::SessionRouter;
 
 /// Coalesced `SET`s are admitted or refused together, so they must be small beside any memory or lag limit.
 const MAX_SET_BYTES: usize = 16 << 10;
+const MIN_LIMIT_BYTES: u64 = 256 * MAX_SET_BYTES as u64;
 /// Fewer `SET`s for several groups gain too little from being coalesced.
 const MIN_SCATTERED_SETS: usize = 12;
 
@@ -45,12 +47,12 @@ pub fn peek_read(input: &[u8], limits: &Limits) -> Option<&'static Command> {
     Command::lookup(PeekedRequest::new(input, limits)?.next()?).filter(|command| command.is_simple_read())
 }
 
-impl<F: FnMut(&[u8]) -> bool> ShortPath<'_, F> {
+impl<F: FnMut(&'static Command, &[u8]) -> bool> ShortPath<'_, F> {
     /// The group of a stored key, if its command may be taken.
     #[inline]
-    pub(crate) fn group_of(&mut self, key: &[u8]) -> Option<PartitionId> {
+    pub(crate) fn group_of(&mut self, command: &'static Command, key: &[u8]) -> Option<PartitionId> {
         let is_paused = self.placement.moving.as_ref().is_some_and(|moving| moving.is_switching());
-        (self.placement.version >= Version::V2 && !is_paused && (self.accepts)(key))
+        (self.placement.version >= Version::V2 && !is_paused && (self.accepts)(command, key))
             .then(|| self.placement.group_at(self.placement.location_of(key)))
     }
 
@@ -58,18 +60,28 @@ impl<F: FnMut(&[u8]) -> bool> ShortPath<'_, F> {
     /// no consistency level. The group is `None` if they are for several `raft` or several merged groups.
     pub fn coalesce_sets(
         &mut self,
+        set: &'static Command,
         input: &mut BytesMut,
         router: &SessionRouter,
     ) -> Option<(Option<PartitionId>, Vec<Bytes>, Taken)> {
         let (mut target, mut end, mut spans) = (None, 0, Vec::with_capacity(32));
         // The number and the end of the `SET`s before the first for another group.
         let mut first_run = None;
-        let limits = self.limits;
+        let (limits, memory_limits, mut first_prefix) = (self.limits, &self.placement.memory_limits, None);
+        // A full keyspace must not refuse the writes to another.
+        let mut suits_limit = |key: &[u8]| {
+            let limit = longest_prefix(memory_limits, key).filter(|(_, limit)| limit.max_bytes > 0);
+            let prefix = limit.map(|(prefix, _)| prefix);
+            *first_prefix.get_or_insert(prefix) == prefix
+                && limit.is_none_or(|(_, limit)| limit.max_bytes >= MIN_LIMIT_BYTES)
+        };
         let span_of = |part: &[u8]| (part.as_ptr() as usize - input.as_ptr() as usize, part.len());
         while spans.len() < self.max_commands
             && let Some(([name, value], length)) = peek_request(&input[end..], b"SET", &limits)
             && end + length <= MAX_SET_BYTES
-            && let Some(group) = self.group_of(&database::stored_slice(self.database, name))
+            && let key = database::stored_slice(self.database, name)
+            && let Some(group) = self.group_of(set, &key)
+            && (memory_limits.is_empty() || suits_limit(&key))
         {
             if target != Some(group) {
                 let is_joined = |first| {
@@ -105,10 +117,9 @@ impl<F: FnMut(&[u8]) -> bool> ShortPath<'_, F> {
         Some((group, arguments, Taken { count, requests }))
     }
 
-    /// Memory limits and bounded counters judge each key.
+    /// Bounded counters judge each key.
     fn may_coalesce(&self, group: PartitionId, router: &SessionRouter) -> bool {
-        self.placement.memory_limits.is_empty()
-            && match self.placement.replica_sets.get(&group) {
+        match self.placement.replica_sets.get(&group) {
                 Some(set) => {
                     !set.bounded && (set.leaderless.is_none() || self.placement.version >= Version::V4)
                 }

@@ -31,7 +31,7 @@ impl Shard {
         for requests in &reads.segments {
             let mut end = 0;
             while end < requests.len() && list.reads.len() < MAX_SEGMENT_READS {
-                end = list.push((requests, end), reads.database, &Limits::default(), |_| true)?;
+                end = list.push((requests, end), reads.database, &Limits::default(), |_, _| true)?;
             }
             let mut output = BytesMut::with_capacity(list.reads.len() * 128);
             let answered = replica.read_in_place(
@@ -47,6 +47,9 @@ impl Shard {
                 break;
             }
             list.clear();
+        }
+        if let Some(at) = replica.share_reads_at() {
+            self.schedule.set_timer(partition, at);
         }
         Some(replies)
     }

@@ -50,7 +50,11 @@ impl ReadsInPlace for Shard {
         let is_routed = routed.keyspaces_numbered >= self.placement.keyspaces_numbered
             && !self.placement.awaits_salvage(partition);
         let Some(replica) = self.replicas.ordered_mut(partition).filter(|_| is_routed) else { return 0 };
-        replica.read_in_place(reads, routed.partition_count(), (arrived, now), &mut self.outbox, output)
+        let answered = replica.read_in_place(reads, routed.partition_count(), (arrived, now), &mut self.outbox, output);
+        if let Some(at) = replica.share_reads_at() {
+            self.schedule.set_timer(partition, at);
+        }
+        answered
     }
 
     fn leads(&self, partition: PartitionId) -> bool {
@@ -64,7 +68,7 @@ impl ReadsInPlace for Shard {
         let (me, distances) = (self.options.node, self.peers.distances());
         let round_trip = match self.replicas.ordered(partition) {
             Some(replica) => (replica.leader())
-                .filter(|leader| *leader != me && !replica.table().is_accounted())
+                .filter(|leader| *leader != me)
                 .map(|leader| distances.farthest(me, |node| node == leader)),
             None => Some(distances.farthest(me, |node| nodes_of(&self.placement, partition).contains(&node))),
         };

@@ -26,7 +26,7 @@ impl ReadList {
         (requests, begin): (&Bytes, usize),
         database: u16,
         limits: &Limits,
-        mut accepts: impl FnMut(&[u8]) -> bool,
+        mut accepts: impl FnMut(&'static Command, &[u8]) -> bool,
     ) -> Option<usize> {
         let mut request = PeekedRequest::new(&requests[begin..], limits)?;
         let command = Command::lookup(request.next()?).filter(|command| command.is_simple_read())?;
@@ -35,7 +35,7 @@ impl ReadList {
         for name in request.by_ref().take(if command.has_one_key() { 1 } else { usize::MAX }) {
             key_count = Some(key_count + 1).filter(|count| *count <= Table::PREFETCH_BATCH)?;
             self.arguments.push(match database::stored_slice(database, name) {
-                key if !accepts(&key) => return None,
+                key if !accepts(command, &key) => return None,
                 Cow::Owned(key) => key.into(),
                 Cow::Borrowed(key) => requests.slice_ref(key),
             });
@@ -98,7 +98,7 @@ mod tests {
             let request = request.freeze();
             for length in 0..=request.len() {
                 let end =
-                    list.push((&request.slice(..length), 0), 0, &Limits::default(), |key| key != b"refused");
+                    list.push((&request.slice(..length), 0), 0, &Limits::default(), |_, key| key != b"refused");
                 assert_eq!(end, (is_added && length == request.len()).then_some(length), "{line}");
             }
             assert_eq!(list.reads.len(), usize::from(is_added), "{line}");

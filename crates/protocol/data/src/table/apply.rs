@@ -15,14 +15,15 @@ impl Table {
 
     /// Like `apply`, with a hint for the location of the first operation's key. A wrong hint is harmless.
     pub fn apply_with(&mut self, mutation: &Mutation, hint: Option<Hint>) -> Result<(), Malformed> {
-        if self.is_accounted() {
-            return self.apply_accounted(mutation);
-        }
         let mut operations = mutation.operations();
         let Some(first) = operations.next().transpose()? else { return Ok(()) };
         let has_more = !operations.rest().is_empty();
         if has_more {
             operations.clone().try_for_each(|operation| operation.map(drop))?;
+        }
+        if self.is_accounted() {
+            self.apply_accounted((&first, hint), operations);
+            return Ok(());
         }
         if has_more && !matches!(first, Operation::Set { .. }) {
             self.next_hint = hint;
@@ -34,7 +35,11 @@ impl Table {
             self.apply_one(&first);
         }
         if has_more {
-            self.apply_prefetched(&mut operations);
+            self.apply_prefetched(&mut operations, |table, operation, hint| {
+                if !table.overwrite(hint, operation) {
+                    table.apply_one(operation);
+                }
+            });
             self.apply_in_turn(operations.next().and_then(Result::ok), operations);
         }
         Ok(())
@@ -59,7 +64,7 @@ impl Table {
     }
 
     /// For operations that probably each have another key. It stops at a stream's entries.
-    fn apply_prefetched(&mut self, operations: &mut Operations<'_>) {
+    pub(super) fn apply_prefetched<'o>(&mut self, operations: &mut Operations<'o>, mut apply: impl FnMut(&mut Table, &Operation<'o>, Hint)) {
         let mut batch = Vec::new();
         while !operations.rest().is_empty() && !operations.is_at_stream_entry() {
             let next = || if operations.is_at_stream_entry() { None } else { operations.next()?.ok() };
@@ -67,15 +72,13 @@ impl Table {
             batch.extend(std::iter::from_fn(next).take(Table::PREFETCH_BATCH));
             let hints = self.prefetch(batch.iter().map(|operation| operation.key().unwrap_or_default()));
             for (operation, hint) in batch.drain(..).zip(hints) {
-                if !self.overwrite(hint, &operation) {
-                    self.apply_one(&operation);
-                }
+                apply(self, &operation, hint);
             }
         }
     }
 
     /// Fast path for an inline string of unchanged length. Returns whether the operation was applied.
-    fn overwrite(&mut self, Hint { leaf, index }: Hint, operation: &Operation<'_>) -> bool {
+    pub(super) fn overwrite(&mut self, Hint { leaf, index }: Hint, operation: &Operation<'_>) -> bool {
         let (Operation::Set { key, value, expire_at_ms }
         | Operation::Increase { key, kind: None, value, expire_at_ms, .. }) = *operation
         else {
@@ -131,7 +134,7 @@ impl Table {
     }
 
     /// The key's position and leaf, and its index there or else its insertion point.
-    fn locate(&mut self, key: &[u8]) -> (Position, usize, Result<usize, usize>) {
+    pub(super) fn locate(&mut self, key: &[u8]) -> (Position, usize, Result<usize, usize>) {
         if let Some(Hint { leaf, index }) = self.next_hint.filter(|hint| self.entry_at(hint, key).is_some()) {
             return (self.leaves.leaf(leaf).position(index), leaf, Ok(index));
         }

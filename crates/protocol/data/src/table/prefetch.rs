@@ -9,7 +9,7 @@
 //! key.
 
 use crate::entry::Entry;
-use crate::table::{Table, position_of};
+use crate::table::{Position, Table, position_of};
 
 /// Maximum keys per batch: enough to overlap cache misses, few enough to avoid evicting prefetched lines.
 const PREFETCH_BATCH: usize = 32;
@@ -63,6 +63,12 @@ impl Table {
     pub(super) fn entry_at(&self, hint: &Hint, key: &[u8]) -> Option<Entry<'_>> {
         let leaf = self.leaves.get(hint.leaf).filter(|leaf| hint.index < leaf.len())?;
         Some(leaf.entry(hint.index)).filter(|entry| entry.key == key)
+    }
+
+    /// The hint must name an entry.
+    #[inline]
+    pub(crate) fn position_at(&self, hint: &Hint) -> Position {
+        self.leaves.leaf(hint.leaf).position(hint.index)
     }
 
     pub const PREFETCH_BATCH: usize = PREFETCH_BATCH;

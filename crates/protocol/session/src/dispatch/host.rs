@@ -174,7 +174,11 @@ pub trait Admission {
         |_, _| None
     }
 
-    /// Whether every command would be admitted at once.
+    /// For a restricted user, a quick check of each key of a simple read or a `SET`. What it rejects is left
+    /// to [`Admission::permit`].
+    fn key_check(&self) -> Option<impl Fn(&'static Command, &[u8]) -> bool + use<Self>>;
+
+    /// Whether every permitted command would be admitted at once.
     fn admits_all(&self, _now_ms: u64) -> bool {
         true
     }

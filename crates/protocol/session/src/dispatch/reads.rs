@@ -27,7 +27,7 @@ const MAX_WAITING_READS: usize = 128;
 const MIN_READS: usize = 4;
 const MIN_READS_BEFORE_INPUT: usize = 16;
 /// After most of the reads that it waited for were declined, a connection waits for none for this long. The
-/// cause, such as long values or eviction, usually lasts.
+/// cause, such as long values, usually lasts.
 const DECLINED_PAUSE_MS: u64 = 100;
 /// The part of the request timeout in which a run waits for leaders.
 const TIMEOUT_DIVISOR: u64 = 8;

@@ -3,6 +3,7 @@
 use bytes::BytesMut;
 use consort_cluster::Placement;
 use consort_data::Command;
+use consort_data::database::name_of;
 use consort_resp::{Limits, peek_request};
 use consort_types::planted;
 
@@ -56,7 +57,7 @@ impl<H: Host> Dispatch<H> {
         }
         let (placement, mut row) = (self.node.placement(), None);
         let sets =
-            self.short_path(&placement, limits, &mut row).coalesce_sets(input, &self.host.state().router);
+            self.short_path(&placement, limits, &mut row).coalesce_sets(command, input, &self.host.state().router);
         let Some((group, arguments, taken)) = sets else { return false };
         let bytes = taken.requests.len() + taken.count * SET_CHARGE_BYTES;
         self.may_coalesce = true;
@@ -72,21 +73,22 @@ impl<H: Host> Dispatch<H> {
         placement: &'a Placement,
         limits: &Limits,
         first_row: &'a mut Option<H::Row>,
-    ) -> ShortPath<'a, impl FnMut(&[u8]) -> bool + use<'a, H>> {
+    ) -> ShortPath<'a, impl FnMut(&'static Command, &[u8]) -> bool + use<'a, H>> {
         let row_of = self.host.rows();
-        let accepts = move |key: &[u8]| {
+        let permits = self.host.key_check().filter(|_| !planted!(self.options, Bug::ShortPathIgnoresPermissions));
+        let accepts = move |command: &'static Command, key: &[u8]| {
             let row = row_of(key);
-            *first_row.get_or_insert(row) == row
+            *first_row.get_or_insert(row) == row && permits.as_ref().is_none_or(|permits| permits(command, name_of(key)))
         };
         let (database, max_commands) = (self.host.database(), self.options.in_flight);
         let database = if planted!(self.options, Bug::ShortPathIgnoresDatabase) { 0 } else { database };
         ShortPath { placement, limits: *limits, database, max_commands, accepts }
     }
 
-    /// Whether the general path would do nothing but route the command, whatever its key.
+    /// Whether the general path would do nothing but check permissions and route the command.
     fn is_plain(&self, command: &Command, now_ms: u64) -> bool {
         let session = self.host.state();
-        (self.host.admits_all(now_ms) || planted!(self.options, Bug::ShortPathIgnoresPermissions))
+        self.host.admits_all(now_ms)
             && session.reply_mode == ReplyMode::On
             && session.tracking.is_none()
             && self.host.consistency().is_none()

@@ -176,8 +176,9 @@ impl Admission for SimHost {
         move |command, arguments| denial(&worker, user.as_ref()?, command, &unqualified(command, arguments))
     }
 
-    fn admits_all(&self, _now_ms: u64) -> bool {
-        self.user.as_ref().is_none_or(|user| self.worker.users.borrow()[user].is_unlimited())
+    fn key_check(&self) -> Option<impl Fn(&'static Command, &[u8]) -> bool + use<>> {
+        let (user, worker) = (self.user.clone()?, self.worker.clone());
+        Some(move |command, key: &[u8]| worker.users.borrow()[&user].surely_permits(command, key))
     }
 }
 

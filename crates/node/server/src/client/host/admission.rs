@@ -95,10 +95,14 @@ impl Admission for ServerHost {
         }
     }
 
+    fn key_check(&self) -> Option<impl Fn(&'static Command, &[u8]) -> bool + use<>> {
+        let user = Some(&self.session.user).filter(|user| !user.is_unlimited())?.clone();
+        Some(move |command, key: &[u8]| user.surely_permits(command, key))
+    }
+
     fn admits_all(&self, now_ms: u64) -> bool {
         let settings = &self.context().settings;
         self.session.authenticated
-            && self.session.user.is_unlimited()
             && self.context().users.is_known()
             && self.context().clients.pause().current(now_ms).is_none()
             && settings.large_request_bytes.get().min(settings.large_reply_bytes.get()) >= UNMEASURED_BYTES

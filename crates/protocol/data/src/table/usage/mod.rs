@@ -19,8 +19,8 @@ use consort_types::Random;
 use crate::entry::Entry;
 use crate::eviction::{Accesses, Coldness, Eviction, RestoredAccesses};
 use crate::location::longest_prefix;
-use crate::mutation::{FieldChange, Mutation, Operation};
-use crate::table::{Malformed, Position, Table, position_of};
+use crate::mutation::{FieldChange, Mutation, Operation, Operations};
+use crate::table::{Hint, Position, Table, position_of};
 
 /// The bytes that a key counts for besides its name and value: its slot, header and record of accesses.
 pub const KEY_OVERHEAD_BYTES: u64 = 48;
@@ -169,7 +169,10 @@ impl Accounting {
     }
 
     fn account_of(&self, key: &[u8]) -> Option<(&Bytes, &Account)> {
-        self.accounts.get_key_value(longest_prefix(&self.rules, key)?.0)
+        match self.rules.len() == self.accounts.len() {
+            true => longest_prefix(&self.accounts, key),
+            false => self.accounts.get_key_value(longest_prefix(&self.rules, key)?.0),
+        }
     }
 
     fn account_mut(&mut self, key: &[u8]) -> Option<&mut Account> {
@@ -243,13 +246,39 @@ impl Table {
     }
 
     /// [`Table::apply`] for a table with accounts.
-    pub(super) fn apply_accounted(&mut self, mutation: &Mutation) -> Result<(), Malformed> {
-        mutation.operations().try_for_each(|operation| operation.map(|_| ()))?;
+    pub(super) fn apply_accounted<'o>(&mut self, (first, hint): (&Operation<'o>, Option<Hint>), mut rest: Operations<'o>) {
         let mut previous = None;
-        for operation in mutation.operations().map_while(Result::ok) {
-            self.apply_one_accounted(&operation, &mut previous);
+        let mut apply = |table: &mut Table, operation: &Operation<'o>, hint: Option<Hint>| match (hint, operation) {
+            (Some(hint), Operation::Set { key, expire_at_ms, .. } | Operation::Increase { key, expire_at_ms, .. })
+                if table.overwrite(hint, operation) =>
+            {
+                previous = Some(*key);
+                table.record_overwrite(table.position_at(&hint), *expire_at_ms);
+            }
+            _ => {
+                table.next_hint = hint.or(table.next_hint);
+                table.apply_one_accounted(operation, &mut previous);
+            }
+        };
+        apply(self, first, hint);
+        if matches!(first, Operation::Set { .. }) {
+            self.apply_prefetched(&mut rest, |table, operation, hint| apply(table, operation, Some(hint)));
         }
-        Ok(())
+        rest.map_while(Result::ok).for_each(|operation| apply(self, &operation, None));
+    }
+
+    /// For a write that changes neither the key's size nor whether it expires.
+    fn record_overwrite(&mut self, position: Position, expire_at_ms: Option<u64>) {
+        let Some(Accounting { accounts, now_ms, random, .. }) = self.accounting.as_deref_mut() else { return };
+        for Account { eviction, candidates, .. } in accounts.values_mut() {
+            let Some(accesses) = candidates.get_mut(position) else { continue };
+            match expire_at_ms {
+                Some(at_ms) if *eviction == Eviction::VolatileTtl => *accesses = Accesses::expiring(at_ms),
+                _ if eviction.counts_writes() => accesses.record(*eviction, *now_ms, random),
+                _ => {}
+            }
+            return;
+        }
     }
 
     /// `previous` is the last key that the mutation changed: changing several elements is one access.
@@ -270,23 +299,20 @@ impl Table {
 
     /// Runs `change`, which affects only `key`, and updates the key's account.
     pub(super) fn change_accounted(&mut self, key: &[u8], is_access: bool, change: impl FnOnce(&mut Table)) {
-        let position = position_of(key);
-        let is_counted = |accounting: &mut Box<Accounting>| {
-            accounting.is_counted(position) && accounting.account_of(key).is_some()
-        };
-        let Some(mut accounting) = self.accounting.take_if(is_counted) else { return change(self) };
-        let before = self.get_at(position, key).as_ref().map(Footprint::of);
+        let Some(mut accounting) = self.accounting.take() else { return change(self) };
+        let (position, before) = self.footprint_of(key);
         change(self);
-        let after = self.get_at(position, key).as_ref().map(Footprint::of);
+        let is_counted = accounting.is_counted(position);
         let Accounting { rules, accounts, now_ms, random, .. } = &mut *accounting;
-        if let Some((prefix, _)) = longest_prefix(rules, key)
+        if let Some((prefix, _)) = longest_prefix(rules, key).filter(|_| is_counted)
             && let Some(account) = accounts.get_mut(prefix)
         {
+            let (_, after) = self.footprint_of(key);
             let mut accesses = account.candidates.get(position);
             if let Some(accesses) =
                 accesses.as_mut().filter(|_| is_access && account.eviction.counts_writes())
             {
-                accesses.record(*now_ms, random);
+                accesses.record(account.eviction, *now_ms, random);
             }
             before.into_iter().for_each(|before| account.subtract(self.totals.is_upper(position), before));
             if let Some(after) = after {
@@ -303,6 +329,11 @@ impl Table {
             }
         }
         self.accounting = Some(accounting);
+    }
+
+    fn footprint_of(&mut self, key: &[u8]) -> (Position, Option<Footprint>) {
+        let (position, leaf, found) = self.locate(key);
+        (position, found.ok().map(|index| Footprint::of(&self.leaves.leaf(leaf).entry(index))))
     }
 
     /// An entry at `position` that belongs to the keyspace and that its policy may evict.
@@ -365,14 +396,25 @@ impl Table {
         all
     }
 
-    /// Records a read of the key at `position`. Returns true if a policy counts it.
-    pub fn record_read(&mut self, position: Position) -> bool {
-        let Some(Accounting { accounts, now_ms, random, .. }) = self.accounting.as_deref_mut() else {
-            return false;
-        };
-        let mut counting = accounts.values_mut().filter(|account| account.eviction.counts_reads());
-        let accesses = counting.find_map(|account| account.candidates.get_mut(position));
-        accesses.map(|accesses| accesses.record(*now_ms, random)).is_some()
+    /// Whether some policy ranks keys by their reads.
+    #[inline]
+    pub fn counts_reads(&self) -> bool {
+        let counts = |account: &Account| account.eviction.counts_reads();
+        self.accounting.as_ref().is_some_and(|accounting| accounting.accounts.values().any(counts))
+    }
+
+    /// Records reads of the keys at these positions, and passes on those that a policy counts. The cache
+    /// misses of one call overlap.
+    pub fn record_reads(&mut self, positions: &[Position], mut on_counted: impl FnMut(Position)) {
+        let Some(Accounting { accounts, now_ms, random, .. }) = self.accounting.as_deref_mut() else { return };
+        for account in accounts.values_mut().filter(|account| account.eviction.counts_reads()) {
+            for &position in positions {
+                if let Some(accesses) = account.candidates.get_mut(position) {
+                    accesses.record(account.eviction, *now_ms, random);
+                    on_counted(position);
+                }
+            }
+        }
     }
 
     /// Has no effect unless the key's policy ranks by this kind of record.

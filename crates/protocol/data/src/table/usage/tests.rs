@@ -113,7 +113,7 @@ fn evicted(eviction: Eviction, set_options: impl Fn(u64) -> String, then: impl F
 #[test]
 fn each_policy_evicts_its_coldest_keys() {
     let read_first_half = |table: &mut Table| {
-        (0..200).for_each(|number| _ = table.record_read(position_of(format!("c:{number}").as_bytes())));
+        (0..200).for_each(|number| table.record_reads(&[position_of(format!("c:{number}").as_bytes())], drop));
     };
     let in_first_half = |numbers: Vec<u64>| numbers.iter().filter(|number| **number < 200).count();
     let plain = |eviction| in_first_half(evicted(eviction, |_| String::new(), read_first_half));
@@ -142,7 +142,9 @@ fn object_reports_accesses_which_survive_splits_and_new_rules() {
     }
     let digest = table.digest();
     assert_eq!(run(&mut table, "object freq f"), Value::Integer(5));
-    (0..1000).for_each(|_| assert!(table.record_read(position_of(b"f"))));
+    let mut counted = 0;
+ table.record_reads(&[position_of(b"f"); 1000], |_| counted += 1);
+ assert_eq!(counted, 1000);
     let Value::Integer(frequency @ 12..=26) = run(&mut table, "object freq f") else {
         panic!("out of range")
     };
@@ -193,5 +195,31 @@ fn prepared_split_visits_no_key() {
         assert_exact(&half);
         assert_eq!((half.digest(), half.expiring()), (half.recompute_digest(), half.entries_from(0).count()));
         assert_eq!(half.expired(u64::MAX, usize::MAX).len(), 2 * half.len());
+    }
+}
+
+#[test]
+fn hints_change_neither_accounts_nor_ranks() {
+    for eviction in [Eviction::AllKeysLru, Eviction::VolatileLrm, Eviction::VolatileTtl] {
+        let [mut hinted, mut plain] = [(); 2].map(|()| accounted(&[("1", Some(eviction)), ("11", None)]));
+        let mut random = Random::new(1);
+        for at_ms in 1..500 {
+            let [one, other, value] = [(); 3].map(|()| random.below(20));
+            let line = match random.below(5) {
+                0 => format!("mset {one} {value} {other} {value}"),
+                1 => format!("incr {one}"),
+                2 => format!("del {one} {other}"),
+                _ => format!("set {one} {value} ex {at_ms}"),
+            };
+            let Some(mutation) = prepared(&plain, &line).mutation else { continue };
+            hinted.set_access_time(at_ms);
+            plain.set_access_time(at_ms);
+            let hint = hinted.prefetch([one.to_string().as_bytes()].into_iter())[0];
+            hinted.apply_with(&mutation, Some(hint)).expect("well formed");
+            mutation.operations().flatten().for_each(|one| plain.apply_one_accounted(&one, &mut None));
+            assert_exact(&hinted);
+            let ranks = |table: &Table| table.sample_coldness(b"1", 20, &mut Random::new(at_ms));
+            assert_eq!((hinted.digest(), ranks(&hinted)), (plain.digest(), ranks(&plain)), "{line}");
+        }
     }
 }
