@@ -30,6 +30,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(40);
 pub struct Target {
     pub addresses: Vec<String>,
     pub login: Login,
+    /// The restricted user that a [`Client`] logs in as, instead of `login`.
+    user: Option<Login>,
     /// The read consistency level to set with `CLIENT CONSISTENCY`, or `None` for the default.
     level: Option<String>,
     /// The level to set with `CLIENT ACK`.
@@ -47,12 +49,23 @@ impl Target {
         Target {
             addresses,
             login,
+            user: None,
             level: None,
             ack: None,
             started: Instant::now(),
             is_over: Arc::default(),
             holds_merged: Arc::default(),
         }
+    }
+
+    /// The same run, for clients that log in as `user`.
+    pub fn with_user(&self, user: Option<Login>) -> Arc<Target> {
+        Arc::new(Target { user, ..self.clone() })
+    }
+
+    /// The same run, for clients that send admin commands.
+    pub fn for_operator(&self) -> Arc<Target> {
+        self.with_user(None)
     }
 
     /// The same run, for clients that read at `level`.
@@ -66,7 +79,8 @@ impl Target {
     }
 
     async fn open(&self, address: &str, timeout: Duration) -> Result<Connection, String> {
-        let mut connection = Connection::open(address, &self.login, timeout).await?;
+        let login = self.user.as_ref().unwrap_or(&self.login);
+        let mut connection = Connection::open(address, login, timeout).await?;
         for (option, level) in [("CONSISTENCY", &self.level), ("ACK", &self.ack)] {
             let Some(level) = level else { continue };
             let words: Vec<&str> = ["CLIENT", option].into_iter().chain(level.split(' ')).collect();

@@ -46,7 +46,8 @@ impl Feeds {
         let (mut tasks, lossy) = (JoinSet::new(), keyspaces.iter().filter(|prefix| **prefix == "async:"));
         for (number, keyspace) in [keyspace_moves::PREFIX, ""].iter().chain(lossy).enumerate() {
             let (prefix, stream) = (format!("{keyspace}fed:"), format!("changes:{number}"));
-            let (mut client, deadline) = (Client::new(target, number), Instant::now() + SETTLE_TIMEOUT);
+            let (mut client, deadline) =
+                (Client::new(&target.for_operator(), number), Instant::now() + SETTLE_TIMEOUT);
             loop {
                 match client.request(&["KEYSPACE", "FEED", &prefix, "TO", &stream, "VALUES", "both"]).await {
                     CommandOutcome::Done(_) => break,

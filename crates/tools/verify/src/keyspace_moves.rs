@@ -61,7 +61,8 @@ impl MovingKeyspace {
     /// No move begins while `is_held` is set, because each one makes a running backup start again.
     pub async fn start(target: &Arc<Target>, seed: u64, is_held: Arc<AtomicBool>) -> Result<Self, String> {
         let first = (seed % CYCLE.len() as u64) as usize;
-        if let CommandOutcome::Refused(reason) = order(&mut Client::new(target, 0), "CREATE", first).await {
+        let mut operator = Client::new(&target.for_operator(), 0);
+        if let CommandOutcome::Refused(reason) = order(&mut operator, "CREATE", first).await {
             return Err(format!("cannot create {PREFIX}: {reason}"));
         }
         // A write to multi-primary would otherwise be lost with one disk.
@@ -134,7 +135,7 @@ async fn cycle(shared: Arc<Shared>, first: usize, is_held: Arc<AtomicBool>) -> R
             match &mut informed {
                 None if is_held.load(SeqCst) => {}
                 None => {
-                    let mut client = Client::pinned_forwarding(&shared.target, attempt);
+                    let mut client = Client::pinned_forwarding(&shared.target.for_operator(), attempt);
                     if let CommandOutcome::Done(_) = order(&mut client, "ALTER", step).await {
                         informed = Some(client);
                     }
@@ -185,7 +186,7 @@ async fn read(
 
 async fn check_settled(shared: &Shared) -> Result<(), String> {
     for node in 0..shared.target.addresses.len() {
-        let mut client = Client::pinned_forwarding(&shared.target, node);
+        let mut client = Client::pinned_forwarding(&shared.target.for_operator(), node);
         settled_strategy(&mut client).await?;
         for (index, counter) in shared.counters.iter().enumerate() {
             let checked = read(shared, &mut client, (node, index), counter.acknowledged.load(SeqCst)).await;

@@ -1,12 +1,23 @@
-//! Starts the local cluster that the options describe, and creates its keyspaces.
+//! Starts the local cluster that the options describe, and creates its user and keyspaces.
 
 use std::path::Path;
 
+use consort_client::connection::Login;
 use consort_resp::redact;
 
 use crate::cluster::{Cluster, ClusterSpec};
 use crate::screen::Screen;
 use crate::{Options, PeerFraming, convergence, faultfile, is_wanted, keyspaces, residency, transactions};
+
+const USER: &str = "workload";
+const PASSWORD: &str = "verify";
+/// Only the keys of [`transactions`] have no colon.
+const RULES: &str = "~serial-* ~*:* +@all -@dangerous";
+
+/// The workloads' restricted user.
+pub fn user() -> Login {
+    Login { user: Some(USER.into()), password: Some(PASSWORD.into()), ..Login::default() }
+}
 
 pub async fn start(
     options: &Options,
@@ -35,8 +46,8 @@ pub async fn start(
         ["partitions=6", "storage.snapshot_log_bytes=256KiB", "storage.segment_bytes=1MiB"]
             .map(str::to_owned)
             .to_vec();
-    // Two workers exercise the case where one has newer state than the other.
-    settings.push(format!("workers={}", 1 + seed % 2));
+    // Several workers exercise the case where one has newer state than the other.
+    settings.push(format!("workers={}", if seed.is_multiple_of(2) { 1 } else { 3 }));
     settings.extend(options.topology.setting());
     settings.extend(transactions::order_setting(options));
     let field = |setting: &str| consort_parse::word(setting.split('=').next().unwrap_or_default());
@@ -75,6 +86,8 @@ pub async fn start(
 
 async fn prepare(options: &Options, cluster: &mut Cluster) -> Result<(), String> {
     convergence::wait(cluster.nodes.len(), || cluster.statuses()).await?;
+    let create_user = format!("ACL SETUSER {USER} on >{PASSWORD} {RULES}");
+    keyspaces::change(&cluster.nodes[0].client, &Vec::from_iter(create_user.split(' '))).await?;
     // A single node has no replica to acknowledge a write.
     let possible = |prefix: &str| {
         (options.topology.nodes() > 1 || !["semi:", "relaxed:"].contains(&prefix))

@@ -140,7 +140,7 @@ impl Trial<'_> {
         if keyspaces.is_empty() && !has_moves {
             return Err("no such keyspace; --keyspaces accepts prefixes and 'default'".into());
         }
-        let target = Arc::new(Target::new(addresses, options.login.clone()));
+        let target = Target::new(addresses, options.login.clone()).with_user(cluster.map(|_| local::user()));
         Ok(Subject { target, keyspaces, is_consort, has_backup, has_moves })
     }
 
