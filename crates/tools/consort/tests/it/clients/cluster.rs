@@ -13,6 +13,8 @@ use consort_testing::{Daemon, Folder, eventually, free_base_port, log_tail, try_
 use crate::local_cluster::harness::{Dev, NodeEntry};
 
 const NODES: u16 = 3;
+/// Unlike `workers=3`, this leaves the default number of partitions at one.
+pub const THREE_WORKERS: &str = "development.processors=4";
 
 /// A running `consort dev`, stopped and removed on drop. If the test fails, its folder is kept for the logs.
 pub struct Cluster {
@@ -38,11 +40,6 @@ impl Cluster {
         Self::start_with(test, &[])
     }
 
-    /// A cluster as a new user gets it.
-    pub fn start_default(test: &str) -> Self {
-        Self::start_with(test, &["--set", "partitions=auto"])
-    }
-
     /// There are twelve partitions unless `options` set them; `--set partitions=auto` gives the default.
     pub fn start_with(test: &str, options: &[&str]) -> Self {
         Self::start_nodes(test, NODES, options)
@@ -56,7 +53,8 @@ impl Cluster {
 
     /// Five nodes, so that each lacks some groups, with links of 2 ms.
     pub fn start_distant(test: &str) -> Self {
-        let cluster = Self::start_nodes(test, 5, &["--set", "timing.election_timeout=2s"]);
+        let cluster =
+            Self::start_nodes(test, 5, &["--set", "timing.election_timeout=2s", "--set", THREE_WORKERS]);
         for (number, node) in (1..).zip(&cluster.nodes) {
             let others =
                 String::from_iter((1..=5).filter(|other| *other != number).map(|other| format!(" n{other}")));

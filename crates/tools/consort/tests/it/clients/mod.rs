@@ -12,4 +12,5 @@ mod node;
 mod python;
 mod redis_crate;
 mod redis_tools;
+mod setup;
 pub mod tools;

@@ -15,8 +15,11 @@ use consort_testing::{Process, StopOnDrop, eventually};
 use redis::cluster::{ClusterClient, ClusterConnection};
 use redis::{Client, Commands, Value};
 
-use crate::clients::cluster::Cluster;
-use crate::clients::tools;
+use crate::clients::cluster::{Cluster, THREE_WORKERS};
+use crate::clients::{setup, tools};
+
+/// What [`disturb`] needs.
+const GRANTS: &str = "+node|list +node|setting +node|drain";
 
 /// The fourth node; killed when dropped.
 struct Joined {
@@ -48,6 +51,7 @@ fn join(cluster: &Cluster) -> Joined {
     let log = File::create(cluster.folder().join("n4.log")).unwrap();
     let process = Command::new(&command[0])
         .args(&command[1..])
+        .args(["--set", THREE_WORKERS])
         .stdin(Stdio::null())
         .stdout(log.try_clone().unwrap())
         .stderr(log)
@@ -128,10 +132,11 @@ fn disturb(cluster: &Cluster, joined: &Joined, failover: impl FnOnce()) {
 /// The script prints `going` once started and exits when its stdin closes. A `strict` cluster redirects every
 /// connection, like Redis Cluster, not only those that requested the slot map.
 fn with_script(test: &str, strict: bool, mut command: Command) {
-    let cluster = Cluster::start_for_faults(test);
+    let cluster = setup::start_for_faults(test);
     for node in cluster.nodes().iter().filter(|_| strict) {
         request(node.client, &["CONFIG", "SET", "cluster-redirect", "always"]).unwrap();
     }
+    setup::restrict(&cluster, GRANTS);
     let address = cluster.nodes()[0].client;
     let new = SocketAddr::new(address.ip(), address.port() + 3);
     let mut script = command
@@ -200,7 +205,8 @@ fn write_and_read_back(
 #[test]
 #[ignore = "long: ./test clients"]
 fn redis_crate_cluster_through_moves_and_a_failover() {
-    let cluster = Cluster::start_for_faults("redis_crate_cluster_through_moves_and_a_failover");
+    let cluster = setup::start_for_faults("redis_crate_cluster_through_moves_and_a_failover");
+    setup::restrict(&cluster, GRANTS);
     let addresses: Vec<String> =
         cluster.nodes().iter().map(|node| format!("redis://{}", node.client)).collect();
     let (failover, ended) = (AtomicBool::new(false), AtomicBool::new(false));

@@ -3,10 +3,10 @@
 use std::process::Command;
 
 use crate::clients::cluster::Cluster;
-use crate::clients::tools;
+use crate::clients::{setup, tools};
 
 fn with_node(test: &str, script: &str) {
-    with_node_on(test, script, Cluster::start);
+    with_node_on(test, script, setup::start);
 }
 
 fn with_node_on(test: &str, script: &str, start: fn(&str) -> Cluster) {
@@ -15,6 +15,7 @@ fn with_node_on(test: &str, script: &str, start: fn(&str) -> Cluster) {
         Err(missing) => return tools::skip(test, &missing),
     };
     let cluster = start(test);
+    setup::restrict_for_script(&cluster, script);
     let mut command = Command::new("node");
     command.env("NODE_PATH", modules).arg(tools::scripts("node").join(script));
     tools::run(&mut command, &cluster);
@@ -59,13 +60,13 @@ fn bullmq() {
 #[test]
 #[ignore = "long: ./test clients"]
 fn bullmq_with_sentinel_survives_a_leader_kill() {
-    with_node_on("bullmq_with_sentinel_survives_a_leader_kill", "single_redis.js", Cluster::start_default);
+    with_node_on("bullmq_with_sentinel_survives_a_leader_kill", "single_redis.js", setup::start_default);
 }
 
 #[test]
 #[ignore = "long: ./test clients"]
 fn socket_io_survives_a_leader_kill() {
     with_node_on("socket_io_survives_a_leader_kill", "socket_io.js", |test| {
-        Cluster::start_with(test, &["--set", "partitions=auto", "--set", "redis_mode=standalone"])
+        setup::start_with(test, &["--set", "partitions=auto", "--set", "redis_mode=standalone"])
     });
 }

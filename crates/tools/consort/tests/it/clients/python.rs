@@ -7,11 +7,11 @@ use std::process::Command;
 use consort_check::format::file::run_checks;
 use consort_check::linearizable::Budget;
 
-use crate::clients::cluster::Cluster;
-use crate::clients::tools;
+use crate::clients::cluster::{Cluster, THREE_WORKERS};
+use crate::clients::{setup, tools};
 
 fn without_faults(test: &str, script: &str) {
-    with_python(test, script, Cluster::start, |_, _| {});
+    with_python(test, script, setup::start, |_, _| {});
 }
 
 fn with_python(
@@ -28,6 +28,7 @@ fn with_python(
         }
     };
     let cluster = start(test);
+    setup::restrict_for_script(&cluster, script);
     let mut command = Command::new(python);
     command.env("PYTHONDONTWRITEBYTECODE", "1").arg(tools::scripts("python").join(script));
     prepare(&mut command, &cluster);
@@ -58,7 +59,7 @@ fn redis_py_and_glide_see_all_primaries() {
 fn glide_reads_in_its_zone() {
     let start = |test: &str| {
         let zones = ["--regions", "a=1,b=1,c=1"];
-        Cluster::start_with(
+        setup::start_with(
             test,
             &[zones, ["--set", "partitions=1"], ["--set", "timing.election_timeout=2s"]].concat(),
         )
@@ -88,7 +89,7 @@ fn redis_py_users_and_levels() {
 #[ignore = "long: ./test clients"]
 fn redis_py_pipeline_across_a_temporary_refusal() {
     let test = "redis_py_pipeline_across_a_temporary_refusal";
-    with_python(test, "interrupted.py", Cluster::start_for_faults, |_, _| {});
+    with_python(test, "interrupted.py", setup::start_for_faults, |_, _| {});
 }
 
 #[test]
@@ -107,7 +108,7 @@ fn rq_and_celery() {
 #[ignore = "long: ./test clients"]
 fn programs_for_one_redis_survive_leader_kills() {
     let test = "programs_for_one_redis_survive_leader_kills";
-    with_python(test, "single_redis.py", Cluster::start_default, |_, _| {});
+    with_python(test, "single_redis.py", setup::start_default, |_, _| {});
 }
 
 #[test]
@@ -119,10 +120,11 @@ fn job_queues_survive_growth() {
         Ok(modules) => modules,
         Err(missing) => return tools::skip(test, &missing),
     };
-    let start = |test: &str| Cluster::start_with(test, &["--set", "partitions=auto", "--set", WAIT]);
+    let start = |test: &str| setup::start_with(test, &["--set", "partitions=auto", "--set", WAIT]);
     with_python(test, "growth.py", start, |command, cluster| {
         let join = |number| {
-            [super::moves::join_command(cluster, number).1, vec!["--set".into(), WAIT.into()]].concat()
+            let settings = ["--set", WAIT, "--set", THREE_WORKERS].map(String::from);
+            [super::moves::join_command(cluster, number).1, settings.to_vec()].concat()
         };
         command
             .env("NODE_PATH", modules)
@@ -144,17 +146,14 @@ fn in_browser(test: &str, script: &str, start: fn(&str) -> Cluster, prepare: fn(
 #[test]
 #[ignore = "long: ./test clients"]
 fn the_page_in_a_browser() {
-    in_browser("the_page_in_a_browser", "page.py", Cluster::start_for_faults, |_, _| {});
+    in_browser("the_page_in_a_browser", "page.py", setup::start_for_faults, |_, _| {});
 }
 
 #[test]
 #[ignore = "long: ./test clients"]
 fn charts_and_colours_in_a_browser() {
     let start = |test: &str| {
-        Cluster::start_with(
-            test,
-            &["--tls", "--set", "tls.client_mode=off", "--set", "admin_password=sesame"],
-        )
+        setup::start_with(test, &["--tls", "--set", "tls.client_mode=off", "--set", "admin_password=sesame"])
     };
     in_browser("charts_and_colours_in_a_browser", "dashboard.py", start, |command, cluster| {
         command.env("CLIENT_TEST_PAGES", cluster.dashboard_urls().replace("http:", "https:"));
@@ -165,7 +164,7 @@ fn charts_and_colours_in_a_browser() {
 #[test]
 #[ignore = "long: ./test clients"]
 fn the_verify_report_in_a_browser() {
-    let start = |test: &str| Cluster::start_single(test, &[]);
+    let start = |test: &str| Cluster::start_single(test, &[THREE_WORKERS]);
     in_browser("the_verify_report_in_a_browser", "report.py", start, |command, cluster| {
         let out = cluster.folder().join("report");
         let mut verify = crate::command();
@@ -180,7 +179,7 @@ fn the_verify_report_in_a_browser() {
 fn leaders_killed_under_load_lose_nothing() {
     let history = |cluster: &Cluster| cluster.folder().join("history.jsonl");
     let test = "leaders_killed_under_load_lose_nothing";
-    let cluster = with_python(test, "failover.py", Cluster::start_for_faults, |command, cluster| {
+    let cluster = with_python(test, "failover.py", setup::start_for_faults, |command, cluster| {
         command.env("CLIENT_TEST_HISTORY", history(cluster));
     });
     let Some(cluster) = cluster else { return };

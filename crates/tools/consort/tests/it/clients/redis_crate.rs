@@ -12,6 +12,7 @@ use redis::{
 };
 
 use crate::clients::cluster::Cluster;
+use crate::clients::setup;
 
 const BIG: usize = 5 << 20;
 
@@ -147,7 +148,8 @@ fn pipeline(r: &mut Connection) {
 #[test]
 #[ignore = "long: ./test clients"]
 fn redis_crate() {
-    let cluster = Cluster::start("redis_crate");
+    let cluster = setup::start("redis_crate");
+    setup::restrict(&cluster, "+flushall +config|get");
     for protocol in [2, 3] {
         let mut r = connect(&cluster, 0, protocol);
         let () = redis::cmd("FLUSHALL").query(&mut r).unwrap();
@@ -183,7 +185,8 @@ fn leaders_are_balanced(r: &mut Connection) -> bool {
 #[test]
 #[ignore = "long: ./test clients"]
 fn redis_crate_cluster() {
-    let cluster = Cluster::start("redis_crate_cluster");
+    let cluster = setup::start("redis_crate_cluster");
+    setup::restrict(&cluster, "");
     // This client's pipelines do not follow redirects, and many leaders move just after a cluster starts.
     eventually("the preferred leaders take over", || leaders_are_balanced(&mut connect(&cluster, 0, 2)));
     let addresses = cluster.nodes().iter().map(|node| format!("redis://{}", node.client));

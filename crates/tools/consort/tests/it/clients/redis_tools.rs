@@ -4,15 +4,17 @@ use std::io::Write;
 use std::process::{Command, Stdio};
 
 use crate::clients::cluster::Cluster;
-use crate::clients::tools;
+use crate::clients::{setup, tools};
 
-fn with_tools(test: &str, run: impl FnOnce(&Cluster)) {
+fn with_tools(test: &str, grants: &str, run: impl FnOnce(&Cluster)) {
     for program in ["redis-cli", "redis-benchmark"] {
         if let Err(missing) = tools::require_program(program) {
             return tools::skip(test, &missing);
         }
     }
-    run(&Cluster::start(test));
+    let cluster = setup::start(test);
+    setup::restrict(&cluster, grants);
+    run(&cluster);
 }
 
 fn tool(program: &str, cluster: &Cluster, node: usize, arguments: &[&str]) -> Command {
@@ -41,7 +43,7 @@ fn cli_with_input(cluster: &Cluster, arguments: &[&str], input: &[u8]) -> String
 #[test]
 #[ignore = "long: ./test clients"]
 fn redis_cli() {
-    with_tools("redis_cli", |cluster| {
+    with_tools("redis_cli", "", |cluster| {
         assert_eq!(cli(cluster, 0, &["ping"]), "PONG");
         for number in 0..30 {
             let (key, node) = (format!("key:{number}"), number % 3);
@@ -60,7 +62,7 @@ fn redis_cli() {
 #[test]
 #[ignore = "long: ./test clients"]
 fn redis_cli_on_many_keys() {
-    with_tools("redis_cli_on_many_keys", |cluster| {
+    with_tools("redis_cli_on_many_keys", "+flushall", |cluster| {
         const KEYS: usize = 5000;
         let value = |number: usize| format!("value-{number:05}");
         let commands: String = (0..KEYS)
@@ -104,7 +106,7 @@ fn benchmark(cluster: &Cluster, arguments: &[&str]) {
 #[test]
 #[ignore = "long: ./test clients"]
 fn redis_benchmark() {
-    with_tools("redis_benchmark", |cluster| {
+    with_tools("redis_benchmark", "+config|get", |cluster| {
         benchmark(cluster, &[]);
         benchmark(cluster, &["-P", "16", "-r", "100000"]);
     });
@@ -113,7 +115,7 @@ fn redis_benchmark() {
 #[test]
 #[ignore = "long: ./test clients"]
 fn redis_benchmark_cluster() {
-    with_tools("redis_benchmark_cluster", |cluster| {
+    with_tools("redis_benchmark_cluster", "+config|get", |cluster| {
         benchmark(cluster, &["--cluster"]);
         benchmark(cluster, &["--cluster", "-P", "16", "-r", "100000"]);
     });
