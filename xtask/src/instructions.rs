@@ -7,6 +7,7 @@
 //! woken up is limited by its size.
 
 use std::env;
+use std::path::PathBuf;
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,12 +37,18 @@ pub struct Arguments {
     /// Also count instruction and data cache misses, which takes longer.
     #[arg(long)]
     cache: bool,
+    /// Count a whole server of this binary instead: bare, with a restricted user, and with allkeys-lru.
+    #[arg(long, conflicts_with_all = ["writes", "partitions", "cache"])]
+    program: Option<PathBuf>,
     /// Run the measured workload (used under valgrind).
     #[arg(long, hide = true)]
     counted: bool,
 }
 
 pub fn run(arguments: &Arguments) -> Result<(), String> {
+    if let Some(program) = &arguments.program {
+        return crate::bench::count_instructions(program);
+    }
     let events = if arguments.cache {
         "instructions, instruction cache misses, data cache misses"
     } else {

@@ -8,12 +8,14 @@
 
 mod backup;
 mod children;
+mod deployed;
 mod failover;
 mod feed;
 mod groups;
 mod growth;
 mod heal;
 mod hit_rate;
+mod instructions;
 mod keys;
 mod keyspace_move;
 mod limit;
@@ -38,6 +40,7 @@ use std::{env, fs, thread};
 
 use children::Supervisor;
 pub use children::run_reaper;
+pub use instructions::count_instructions;
 pub use limit::{Arguments as LimitArguments, run as run_limit};
 use load::KeyOrder;
 pub use outage::{CaseArguments, run_case};

@@ -3,13 +3,14 @@
 //! Each part replaces the text between `<!-- NAME -->` and `<!-- /NAME -->` as soon as it is measured.
 
 pub(super) mod chart;
+mod headline;
 mod rates;
 mod workers;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
-use std::{fs, thread};
+use std::{env, fs, thread};
 
 use clap::ValueEnum;
 
@@ -24,9 +25,9 @@ const ROUNDS: u32 = 3;
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Part {
+    Headline,
     Faults,
     Overload,
-    Headline,
     Throughput,
     Limits,
     Workers,
@@ -49,8 +50,8 @@ pub struct Arguments {
     /// The parts of the page to measure [default: all]
     #[arg(long, value_enum, value_delimiter = ',')]
     parts: Vec<Part>,
-    /// Milliseconds of load in each of a measurement's three rounds, and a fifth of that in `workers`. Short
-    /// ones inflate the ratios to etcd
+    /// Milliseconds of load in each of a measurement's three rounds, a quarter of that in `headline` and a
+    /// fifth in `workers`. Short ones inflate the ratios to etcd
     #[arg(long, default_value_t = 5_000, value_parser = clap::value_parser!(u64).range(1..))]
     round_ms: u64,
     /// The folder of the manual
@@ -61,6 +62,7 @@ pub struct Arguments {
 }
 
 pub fn run(arguments: &Arguments) -> Result<(), String> {
+    require_release(&env::current_exe().map_err(|error| format!("cannot find xtask: {error}"))?)?;
     let page = arguments.docs.join("benchmarks.md");
     let rewrite = |name: &str, text: &str| {
         let old = fs::read_to_string(&page).map_err(|error| format!("{}: {error}", page.display()))?;
@@ -68,13 +70,13 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
     };
     let (program, folder) = arguments.common.program_and_folder()?;
     let (program, folder, options) = (program.as_path(), folder.as_path(), &arguments.common.options);
-    // That part needs no etcd, and names its own Valkey.
-    if !matches!(arguments.parts[..], [Part::Workers]) {
+    require_release(program)?;
+    // These parts need no etcd, and name their own Valkey.
+    if !outage::or_all(&arguments.parts).iter().all(|part| matches!(part, Part::Headline | Part::Workers)) {
         rewrite("setup", &setup()?)?;
     }
     // Each part names its version, because the parts can be measured separately.
-    let generator = if cfg!(debug_assertions) { ", under a debug build of `xtask`" } else { "" };
-    let source = format!("Measured with Consort {}{generator}.", version(program)?);
+    let source = format!("Measured with Consort {}.", version(program)?);
     let illustrate = |name: &str, description: &str, (table, chart): (String, String)| {
         let path = format!("pictures/{name}.svg");
         write(&arguments.docs.join(&path), &chart).map(|()| format!("![{description}]({path})\n\n{table}"))
@@ -93,7 +95,7 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
                 "Completed and offered load",
                 overload::measure(options, program, folder)?,
             )?,
-            Part::Headline => rates.headline()?,
+            Part::Headline => headline::measure(folder, program, rates.round / 4)?,
             Part::Throughput => {
                 illustrate("benchmarks", "Throughput relative to etcd and Valkey", rates.throughput()?)?
             }
@@ -114,6 +116,17 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
         println!("{part:?} took {} s", started.elapsed().as_secs());
     }
     if failures.is_empty() { Ok(()) } else { Err(failures.join("\n")) }
+}
+
+/// Every profile but `release` checks for overflow, which leaves its panic messages in the binary.
+fn require_release(program: &Path) -> Result<(), String> {
+    let bytes = fs::read(program).map_err(|error| format!("{}: {error}", program.display()))?;
+    let text = String::from_utf8_lossy(&bytes);
+    // The messages are assembled here, or `xtask` would always contain them.
+    if ["negate", "multiply"].iter().all(|verb| text.contains(&format!("attempt to {verb} with overflow"))) {
+        return Err(format!("{} is a debug or test build; build it with --release", program.display()));
+    }
+    Ok(())
 }
 
 fn write(path: &Path, text: &str) -> Result<(), String> {
@@ -177,6 +190,13 @@ fn footprints(program: &Path, folder: &Path) -> Result<String, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_build_with_overflow_checks_is_refused() {
+        let has_checks = std::panic::catch_unwind(|| -std::hint::black_box(i32::MIN)).is_err();
+        assert_eq!(require_release(&env::current_exe().unwrap()).is_err(), has_checks);
+        assert_eq!(require_release(Path::new("Cargo.toml")), Ok(()));
+    }
 
     #[test]
     fn every_table_is_written_by_a_part() {

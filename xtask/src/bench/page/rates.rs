@@ -34,17 +34,6 @@ pub struct Rates<'a> {
 }
 
 impl Rates<'_> {
-    /// The figures that the README quotes.
-    pub fn headline(&self) -> Result<String, String> {
-        let results = self.measure(3, &[Keyspace::Raft], &[Peer::Etcd, Peer::RedisEverysec], &PLAIN_LOADS)?;
-        let rows = results.iter().map(|(load, figures)| {
-            let to = |other: &Figures| format!("{:.2}", figures[0].throughput / other.throughput);
-            vec![load.clone(), thousands(&figures[0]), to(&figures[1]), to(&figures[2])]
-        });
-        let head = ["Load", "`raft`, 1,000 requests/s", "To etcd", "To Valkey, `everysec`"];
-        Ok(markdown_table(&head, rows) + &self.conditions(&results))
-    }
-
     /// Returns a table of each system's figures, and a chart of their ratios.
     pub fn throughput(&self) -> Result<(String, String), String> {
         let results = self.measure(3, &KEYSPACES, &PEERS, &LOADS)?;
