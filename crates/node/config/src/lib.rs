@@ -89,6 +89,7 @@ pub struct Development {
     pub region_round_trip: Duration,
     /// This node's share of a machine that runs several.
     pub processors: Option<usize>,
+    pub rotate_connections: bool,
 }
 
 /// A node's configuration. Each field is documented for operators in [`field::fields`].

@@ -37,6 +37,7 @@ pub struct Stats {
     pub connections_received: Counter,
     /// Connections rejected because of the client limit.
     pub connections_rejected: Counter,
+    pub connections_moved: Counter,
     pub output_buffer_disconnections: Counter,
     /// Requests that were not valid RESP or exceeded a limit.
     pub protocol_errors: Counter,
@@ -235,6 +236,7 @@ impl Stats {
         let counters = [
             &self.connections_received,
             &self.connections_rejected,
+            &self.connections_moved,
             &self.output_buffer_disconnections,
             &self.protocol_errors,
             &self.evicted_keys,

@@ -76,6 +76,12 @@ impl Stream {
         self.reader.socket.reunite(self.writer.socket.take().expect(HAS_SOCKET)).map_err(io::Error::other)
     }
 
+    /// Keeps the TLS session, with any input that it has buffered.
+    pub fn detach(self) -> io::Result<Detached> {
+        let session = self.reader.session.clone();
+        Detached::new(self.into_socket()?, session)
+    }
+
     pub fn into_split(self) -> (ReadHalf, WriteHalf) {
         (self.reader, self.writer)
     }

@@ -321,9 +321,9 @@ impl Permissions {
 
     /// A single pattern must allow all accesses to the key, as in Redis.
     fn permits_key(&self, key: &[u8], reads: bool, writes: bool) -> bool {
-        self.keys.iter().any(|allowed| {
-            (allowed.reads || !reads) && (allowed.writes || !writes) && allowed.matches(key)
-        })
+        self.keys
+            .iter()
+            .any(|allowed| (allowed.reads || !reads) && (allowed.writes || !writes) && allowed.matches(key))
     }
 
     fn has(&self, bit: usize) -> bool {

@@ -431,13 +431,15 @@ fn script_carries_the_key_patterns_that_allow_it() {
 
 #[test]
 fn quick_checks_agree_with_the_full_one() {
-    let rules = ["~a* +@all -@dangerous", "%R~a* %W~b* +@all", "~a* +@read (~b* +@all)", "~a* ~b +get|a +set"];
+    let rules =
+        ["~a* +@all -@dangerous", "%R~a* %W~b* +@all", "~a* +@read (~b* +@all)", "~a* ~b +get|a +set"];
     let lines = ["a", "b", "c", "a b", "a a", "a BY b* GET b* STORE b", "a 1 GET", "b 1 GET"];
     let mut quick = 0;
     for user in rules.map(user) {
         for command in Command::all().iter().filter(|it| it.has_one_key() || it.is_simple_read()) {
             for line in lines {
-                let arguments = Vec::from_iter([command.name].into_iter().chain(line.split(' ')).map(Bytes::from));
+                let arguments =
+                    Vec::from_iter([command.name].into_iter().chain(line.split(' ')).map(Bytes::from));
                 let is_permitted = user.permissions().any(|set| set.permits(command, &arguments).is_ok());
                 assert_eq!(user.permits(command, &arguments).is_ok(), is_permitted, "{arguments:?}");
                 let keys = if command.has_one_key() { &arguments[1..2] } else { &arguments[1..] };

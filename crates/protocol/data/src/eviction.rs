@@ -157,5 +157,8 @@ impl Eviction {
 /// As in Redis, a command that only inspects a key does not count as an access.
 #[inline]
 pub fn is_access(command: &str) -> bool {
-    !matches!(command, "exists" | "type" | "ttl" | "pttl" | "expiretime" | "pexpiretime" | "object" | "memory")
+    !matches!(
+        command,
+        "exists" | "type" | "ttl" | "pttl" | "expiretime" | "pexpiretime" | "object" | "memory"
+    )
 }

@@ -120,11 +120,9 @@ impl<F: FnMut(&'static Command, &[u8]) -> bool> ShortPath<'_, F> {
     /// Bounded counters judge each key.
     fn may_coalesce(&self, group: PartitionId, router: &SessionRouter) -> bool {
         match self.placement.replica_sets.get(&group) {
-                Some(set) => {
-                    !set.bounded && (set.leaderless.is_none() || self.placement.version >= Version::V4)
-                }
-                None => router.is_plain(self.placement, None, group),
-            }
+            Some(set) => !set.bounded && (set.leaderless.is_none() || self.placement.version >= Version::V4),
+            None => router.is_plain(self.placement, None, group),
+        }
     }
 }
 

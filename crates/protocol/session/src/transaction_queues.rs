@@ -154,6 +154,11 @@ pub struct TransactionQueues {
 }
 
 impl TransactionQueues {
+    /// Each worker has its own numbers, so that a connection's attempts stay distinct when it moves.
+    pub fn of_worker(index: usize) -> Self {
+        TransactionQueues { last_number: Cell::new((index as u64) << 48), ..Self::default() }
+    }
+
     pub(crate) fn next_number(&self) -> u64 {
         self.last_number.replace(self.last_number.get() + 1)
     }

@@ -50,7 +50,8 @@ impl ReadsInPlace for Shard {
         let is_routed = routed.keyspaces_numbered >= self.placement.keyspaces_numbered
             && !self.placement.awaits_salvage(partition);
         let Some(replica) = self.replicas.ordered_mut(partition).filter(|_| is_routed) else { return 0 };
-        let answered = replica.read_in_place(reads, routed.partition_count(), (arrived, now), &mut self.outbox, output);
+        let answered =
+            replica.read_in_place(reads, routed.partition_count(), (arrived, now), &mut self.outbox, output);
         if let Some(at) = replica.share_reads_at() {
             self.schedule.set_timer(partition, at);
         }

@@ -275,6 +275,7 @@ fn stats(lines: &mut Lines, context: &Context, _: &ClusterState) {
     lines.add("instantaneous_input_kbps", format!("{:.2}", rates.bytes_in as f64 / 1024.0));
     lines.add("instantaneous_output_kbps", format!("{:.2}", rates.bytes_out as f64 / 1024.0));
     lines.add("rejected_connections", stats.connections_rejected.get());
+    lines.add("moved_connections", stats.connections_moved.get());
     lines.add("client_output_buffer_limit_disconnections", stats.output_buffer_disconnections.get());
     lines.add("total_error_replies", stats.errors().values().sum::<u64>());
     lines.add("expired_keys", stats.expired_keys.get());

@@ -88,6 +88,7 @@ fn clients(out: &mut Encoder<'_>, context: &Context, _: &ClusterState) {
     for (name, help, counter) in [
         ("connections_received", "Client connections received.", &stats.connections_received),
         ("connections_rejected", "Connections rejected at the client limit.", &stats.connections_rejected),
+        ("connections_moved", "Moves of connections between workers.", &stats.connections_moved),
         (
             "slow_client_disconnections",
             "Clients closed for unread replies.",

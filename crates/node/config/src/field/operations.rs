@@ -98,6 +98,14 @@ pub(super) const DEVELOPMENT: &[Field] = &[
         secret: false,
     },
     Field {
+        path: "development.rotate_connections",
+        about: "Moves each client connection to the next worker as often as possible, to test such moves.",
+        accepts: Accepts::Other("no or yes"),
+        set: |draft, text| put(&mut draft.config.development.rotate_connections, yes_or_no(text)?),
+        get: |config| quoted(if config.development.rotate_connections { "yes" } else { "no" }),
+        secret: false,
+    },
+    Field {
         path: "development.processors",
         about: "The number of processors from which the default of `workers` follows. consort dev sets it to \
              each node's share of the machine.",

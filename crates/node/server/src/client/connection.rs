@@ -31,6 +31,7 @@ use consort_tls::{Detached, ReadHalf, Stream};
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
+use crate::client::departure::Departure;
 use crate::client::host::{Dispatch, ServerHost};
 use crate::client::input::Input;
 use crate::client::stall::StallTimer;
@@ -39,6 +40,7 @@ use crate::ops::export;
 use crate::polled::Polled;
 use crate::worker::Worker;
 use crate::worker::account::{self, Account};
+use crate::worker::inbox::{Accepted, Delivery, Moved};
 use crate::worker::replies::{SendReplies, SharedPipeline};
 
 /// The rest of a partial request longer than this is read in place; other reads use the worker's scratch
@@ -70,6 +72,8 @@ enum CloseReason {
     /// `CLIENT KILL` or the idle timeout.
     Killed,
     Broken,
+    /// The connection continues on this worker.
+    Moves(usize),
 }
 
 struct Connection {
@@ -81,6 +85,7 @@ struct Connection {
     input: Input,
     received_bytes: u64,
     progress: StallTimer,
+    departure: Departure,
     /// The turn ends when the replies and messages in transit exceed this.
     max_transit_bytes: usize,
     pipeline: SharedPipeline,
@@ -98,6 +103,7 @@ struct ConnectionGuard {
     worker: Rc<Worker>,
     client: u64,
     pipeline: SharedPipeline,
+    has_moved: bool,
 }
 
 impl Drop for ConnectionGuard {
@@ -107,30 +113,55 @@ impl Drop for ConnectionGuard {
             account::update(&mut pipeline);
         }
         self.worker.remove_connection(self.client);
+        if !self.has_moved {
+            self.worker.node.context.clients.tracking().end(self.client);
+        }
     }
 }
 
 /// Spawns the connection's task. A long script can answer the connection before that task first runs.
-pub fn start(worker: Rc<Worker>, stream: Detached, mut session: Session, pipeline: SharedPipeline) {
+pub fn start(
+    worker: Rc<Worker>,
+    stream: Detached,
+    mut session: Session,
+    pipeline: SharedPipeline,
+    moved: Option<Moved>,
+) {
     let client = session.client.clone();
-    let guard = ConnectionGuard { worker, client: client.id, pipeline };
+    let guard = ConnectionGuard { worker, client: client.id, pipeline, has_moved: false };
     let stream = match stream.attach() {
         Ok(stream) => stream,
         Err(error) => return tracing::warn!(client = client.id, %error, "cannot serve a connection"),
     };
     client.is_plain.store(!stream.is_tls(), Ordering::Relaxed);
-    if let Some(name) = stream.certificate().and_then(|certificate| certificate.common_name.clone()) {
+    let epoch = moved.as_ref().map(|moved| moved.dispatch.epoch);
+    if moved.is_none()
+        && let Some(name) = stream.certificate().and_then(|certificate| certificate.common_name.clone())
+    {
         session.present_certificate(name.into(), &guard.worker.node.context.users);
     }
-    let connection = Rc::new(RefCell::new(open(&guard.worker, stream, session, &guard.pipeline)));
+    let connection = Rc::new(RefCell::new(open(&guard.worker, stream, session, &guard.pipeline, moved)));
     guard.worker.polled_clients.insert(Rc::<RefCell<Connection>>::downgrade(&connection));
     tokio::task::spawn_local(async move {
-        let guard = guard;
-        run(&guard.worker, connection, client, &guard.pipeline).await;
+        let mut guard = guard;
+        if epoch.is_none() {
+            wait_for_catalogue(&guard.worker).await;
+        }
+        // The workers learn of a placement one after another.
+        while Some(guard.worker.placement().epoch) < epoch {
+            sleep(Duration::from_millis(1)).await;
+        }
+        run(&mut guard, connection, client).await;
     });
 }
 
-fn open(worker: &Rc<Worker>, stream: Stream, session: Session, pipeline: &SharedPipeline) -> Connection {
+fn open(
+    worker: &Rc<Worker>,
+    stream: Stream,
+    session: Session,
+    pipeline: &SharedPipeline,
+    moved: Option<Moved>,
+) -> Connection {
     let context = &worker.node.context;
     let limits = Limits {
         bulk_bytes: context.settings.bulk_bytes.get() as usize,
@@ -142,36 +173,55 @@ fn open(worker: &Rc<Worker>, stream: Stream, session: Session, pipeline: &Shared
     pipeline.borrow_mut().sink.account =
         Some(Account::new(session.client.clone(), context.clients.memory().clone()));
     pipeline.borrow_mut().disconnects_on_failover = context.config.disconnect_on_failover;
+    let mut input = Input::default();
+    let (suspended, decoder, keepalive_seconds, output_limit) = match moved {
+        Some(Moved { dispatch, decoder, unparsed, keepalive_seconds, output_limit }) => {
+            input.append(&unparsed);
+            (Some(dispatch), decoder, keepalive_seconds, output_limit)
+        }
+        None => (None, RequestDecoder::new(limits), 0, context.settings.output_buffer_bytes.get() as usize),
+    };
     Connection {
         worker: worker.clone(),
         socket: read_half,
-        keepalive_seconds: 0,
-        decoder: RequestDecoder::new(limits),
+        keepalive_seconds,
+        decoder,
         client: session.client.clone(),
-        input: Input::default(),
+        input,
         received_bytes: 0,
         progress: StallTimer::default(),
+        departure: Departure::new(worker, session.client.id, suspended.is_some()),
         max_transit_bytes: usize::MAX,
         reply_limit: REPLY_BYTES,
         pipeline: pipeline.clone(),
-        dispatch: ServerHost::dispatch(worker.clone(), session, pipeline.clone()),
-        output_limit: context.settings.output_buffer_bytes.get() as usize,
+        dispatch: ServerHost::dispatch(worker.clone(), session, pipeline.clone(), suspended),
+        output_limit,
         stall_timer: None,
         reading_ended: None,
     }
 }
 
-async fn run(
-    worker: &Rc<Worker>,
-    connection: Rc<RefCell<Connection>>,
-    client: Arc<Client>,
-    pipeline: &SharedPipeline,
-) {
-    wait_for_catalogue(worker).await;
-    let context = &worker.node.context;
+async fn run(guard: &mut ConnectionGuard, connection: Rc<RefCell<Connection>>, client: Arc<Client>) {
+    let (worker, pipeline, context) = (&guard.worker, &guard.pipeline, &guard.worker.node.context);
+    let take = |shared: Rc<RefCell<Connection>>| {
+        Rc::into_inner(shared).expect("other references are weak").into_inner()
+    };
     let mut killed = pin!(client.killed());
-    let reason = std::future::poll_fn(|cx| connection.borrow_mut().poll(cx, killed.as_mut())).await;
-    let mut connection = Rc::into_inner(connection).expect("other references are weak").into_inner();
+    let reason = loop {
+        let reason = std::future::poll_fn(|cx| connection.borrow_mut().poll(cx, killed.as_mut())).await;
+        let CloseReason::Moves(to) = reason else { break reason };
+        {
+            // The lock keeps later messages behind the connection in the new worker's inbox.
+            let mut deliveries = client.deliveries.lock();
+            if deliveries.pending == 0 {
+                deliveries.worker = to;
+                guard.has_moved = take(connection).hand_over(to).is_ok();
+                return;
+            }
+        }
+        tokio::task::yield_now().await;
+    };
+    let mut connection = take(connection);
     match reason {
         CloseReason::Done => {
             let Some(follower) = connection.dispatch.host.follower.take() else { return };
@@ -182,7 +232,7 @@ async fn run(
                 () = killed => {}
             }
         }
-        CloseReason::Killed => {}
+        CloseReason::Killed | CloseReason::Moves(_) => {}
         CloseReason::Broken => connection.dispatch.send_remaining().await,
         CloseReason::TooSlow => {
             context.stats.output_buffer_disconnections.add(1);
@@ -230,6 +280,22 @@ impl Polled for RefCell<Connection> {
 }
 
 impl Connection {
+    /// Passes the connection to another worker.
+    fn hand_over(self, to: usize) -> std::io::Result<()> {
+        let writer = self.pipeline.borrow_mut().sink.socket.take().ok_or(std::io::ErrorKind::NotConnected)?;
+        let stream = Stream { reader: self.socket, writer }.detach()?;
+        // From now on, only the other worker reports the client's memory.
+        self.pipeline.borrow_mut().sink.account = None;
+        let (host, dispatch) = self.dispatch.suspend();
+        let Connection { decoder, keepalive_seconds, output_limit, .. } = self;
+        let moved =
+            Moved { dispatch, decoder, unparsed: self.input.unparsed, keepalive_seconds, output_limit };
+        self.worker.node.context.stats.connections_moved.add(1);
+        let accepted = Accepted::Client(stream, Box::new(host.into_session()), Some(Box::new(moved)));
+        self.worker.bus.inboxes[to].push(Delivery::Connection(accepted));
+        Ok(())
+    }
+
     fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -294,6 +360,9 @@ impl Connection {
         if all_replies_sent && self.input.unparsed.is_empty() {
             self.dispatch.on_all_replies_sent();
         }
+        if self.received_bytes > 0 {
+            self.departure.consider(&self.worker, &self.dispatch);
+        }
         for _ in 0..READS_PER_TURN {
             let stopped = self.run_commands();
             let flushed = match self.pipeline.borrow_mut().poll_send(cx, &self.dispatch.host.context().stats)
@@ -335,6 +404,12 @@ impl Connection {
             let awaits_input = !stopped && (accepts_more || self.dispatch.is_exclusive());
             if !awaits_input && !watches_for_close && !buffers_input {
                 return Poll::Pending; // woken by the pipeline, or by the stream if it is not flushed
+            }
+            if self.departure.is_planned() {
+                let needs_client = !flushed || self.input.unparsed.len() >= LONG_REQUEST_BYTES;
+                if let Some(to) = ready!(self.departure.poll(cx, &self.dispatch, needs_client)) {
+                    return Poll::Ready(CloseReason::Moves(to));
+                }
             }
             let read = self.poll_read(cx);
             if matches!(read, Poll::Ready(Ok(0) | Err(_))) && self.pipeline.borrow().in_flight() == 1 {

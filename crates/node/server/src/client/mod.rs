@@ -1,6 +1,7 @@
 //! Client connections.
 
 pub mod connection;
+mod departure;
 mod host;
 mod input;
 pub mod sentinel_port;

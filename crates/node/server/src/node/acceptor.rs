@@ -66,12 +66,12 @@ pub async fn accept(node: &Shared, workers: &mut Workers, clients: &TcpListener,
                 if node.context.config.tls.mode(Port::Client) != Mode::Off {
                     handshakes.spawn(handshake(node.context.config.clone(), Port::Client, socket, session));
                 } else if let Ok(stream) = Detached::plain(socket) {
-                    workers.assign(Accepted::Client(stream, Box::new(session)));
+                    workers.assign(Accepted::Client(stream, Box::new(session), None));
                 }
             }),
             Some(finished) = handshakes.join_next() => {
                 if let Ok(Some((stream, session))) = finished {
-                    workers.assign(Accepted::Client(stream, Box::new(session)));
+                    workers.assign(Accepted::Client(stream, Box::new(session), None));
                 }
                 continue;
             }

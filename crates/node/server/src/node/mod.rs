@@ -4,7 +4,6 @@
 //! thread for its shard and clients, a log thread and a snapshot thread. Worker 0 owns the peer sockets.
 
 mod acceptor;
-mod assignment;
 mod auto;
 mod disk_probe;
 mod history;

@@ -21,7 +21,6 @@ use tokio::sync::oneshot;
 use tokio::task::LocalSet;
 
 use crate::client::connection;
-use crate::node::assignment::Assignment;
 use crate::ops::admit::admit;
 use crate::peer::link;
 use crate::worker::bus::Bus;
@@ -42,7 +41,7 @@ pub struct Workers {
     threads: Vec<JoinHandle<()>>,
     logs: Vec<LogHandle>,
     clocks: Vec<ThreadClock>,
-    assignment: Assignment,
+    assigned: u32,
 }
 
 impl Workers {
@@ -54,7 +53,7 @@ impl Workers {
             threads: Vec::new(),
             logs: Vec::new(),
             clocks: Vec::new(),
-            assignment: Assignment::default(),
+            assigned: 0,
         };
         let mut started = Vec::new();
         for index in 0..node.workers() {
@@ -84,19 +83,25 @@ impl Workers {
         self.logs.clone()
     }
 
-    /// Tells the peers whenever a worker is busy, until it is cancelled.
+    /// Measures the workers' loads, and tells the peers whenever one is busy, until it is cancelled.
     pub fn watchdog(&self) -> impl Future<Output = ()> + use<> {
-        watchdog::watch(self.node.clone(), self.bus.clone(), raft_options(&self.node), self.clocks.clone())
+        let bus = self.bus.clone();
+        let watch =
+            watchdog::watch(self.node.clone(), bus.clone(), raft_options(&self.node), self.clocks.clone());
+        async move {
+            tokio::join!(watch, bus.balance.measure());
+        }
     }
 
-    /// Passes a connection to a worker: clients as the [`Assignment`] says, peers to worker 0.
+    /// Passes clients to the partitions' workers in turn, unless those are saturated, and peers to worker 0.
     pub fn assign(&mut self, accepted: Accepted) {
         let index = match accepted {
             Accepted::Client(..) => {
+                self.assigned = self.assigned.wrapping_add(1);
                 let placement = self.node.latest_placement();
-                let owners = placement.all().map(|group| self.node.owner_in(&placement, group));
-                self.assignment.follow(placement.epoch, self.node.workers(), owners);
-                self.assignment.next_worker()
+                let partition = PartitionId(self.assigned % placement.partition_count().max(1));
+                let owner = self.node.owner_in(&placement, partition);
+                self.bus.balance.better_worker(owner, None, self.assigned as usize).unwrap_or(owner)
             }
             Accepted::Peer(..) => 0,
         };
@@ -163,7 +168,12 @@ fn run_worker(
     consort_process::allocator::batch_counts();
     let folder = shard_folder(&node.context.config.data, index);
     let opened = log_writer::open(node.clone(), bus.inboxes[index].clone(), index, &folder);
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().enable_time().build();
+    let mut builder = tokio::runtime::Builder::new_current_thread();
+    if node.workers() > 1 {
+        let report = |bus: Arc<Bus>, is_asleep| move || bus.balance.set_asleep(index, is_asleep);
+        builder.on_thread_park(report(bus.clone(), true)).on_thread_unpark(report(bus.clone(), false));
+    }
+    let runtime = builder.enable_io().enable_time().build();
     let (log, mut recovered, runtime) = match (opened, runtime) {
         (Ok((log, recovered)), Ok(runtime)) => (log, recovered, runtime),
         (Err(error), _) => return drop(started.send(Err(error))),
@@ -196,9 +206,9 @@ fn run_worker(
 fn start_connection(worker: &Rc<Worker>, accepted: Accepted) {
     let worker = worker.clone();
     match accepted {
-        Accepted::Client(stream, session) => {
+        Accepted::Client(stream, session, moved) => {
             let pipeline = worker.add_connection(session.client.id);
-            connection::start(worker, stream, *session, pipeline);
+            connection::start(worker, stream, *session, pipeline, moved.map(|moved| *moved));
         }
         Accepted::Peer(stream, permit) => {
             tokio::task::spawn_local(or_fail(worker.node.clone(), async move {

@@ -195,6 +195,10 @@ pub async fn expire_checkpoints(worker: Rc<Worker>) {
 pub struct ConnectionStream(Rc<RefCell<Option<Rc<Stream>>>>);
 
 impl ConnectionStream {
+    pub fn is_open(&self) -> bool {
+        self.0.borrow().is_some()
+    }
+
     /// Ends the previous stream first. Returns the reply: the first checkpoint of a resumable stream.
     pub async fn start(&self, worker: &Rc<Worker>, start: Start) -> Result<Value, Refusal> {
         self.end();

@@ -243,7 +243,7 @@ impl Worker {
                 state.for_workers[worker].replies.push((id, Reply::Done(answer), None));
             }
             Delivery::Published(push, _charge) => {
-                push.subscriber.pending_deliveries.fetch_sub(1, Ordering::Relaxed);
+                push.subscriber.deliveries.lock().pending -= 1;
                 self.deliver(state, push);
             }
             Delivery::Connection(accepted) => (self.start_connection)(self, accepted),
@@ -297,7 +297,7 @@ impl Worker {
 
     /// This worker's connections get their invalidations in the same batch as the reply to the write.
     fn invalidate(&self, state: &mut State, mut pushes: Vec<Push<Client>>) {
-        let is_local = |push: &mut Push<Client>| push.subscriber.worker.load(Ordering::Relaxed) == self.index;
+        let is_local = |push: &mut Push<Client>| self.connections.borrow().contains_key(&push.subscriber.id);
         pushes.extract_if(.., is_local).for_each(|push| self.deliver(state, push));
         self.bus.send_to_subscribers(pushes);
     }

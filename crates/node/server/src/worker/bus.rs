@@ -2,7 +2,7 @@
 //! subscribers, and placements to all workers.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 
 use bytes::Bytes;
 use consort_cluster::Placement;
@@ -20,6 +20,7 @@ use consort_state::clients::Client;
 use consort_types::NodeId;
 
 use super::Worker;
+use super::balance::Balance;
 use super::watchdog::Pulse;
 use crate::peer::Sink;
 use crate::peer::link::Peers;
@@ -39,6 +40,7 @@ pub struct Bus {
     node: Arc<Shared>,
     pub inboxes: Vec<Arc<Inbox>>,
     pub peers: Peers,
+    pub balance: Balance,
     /// Per worker: whether its shard has transferred all its leaderships during shutdown.
     pub handed_over: Vec<AtomicBool>,
     pub(super) pulses: Vec<Pulse>,
@@ -49,6 +51,7 @@ impl Bus {
         Bus {
             inboxes: (0..node.workers()).map(|_| Arc::default()).collect(),
             peers: Peers::new(&node),
+            balance: Balance::new(node.workers()),
             handed_over: (0..node.workers()).map(|_| AtomicBool::new(false)).collect(),
             pulses: (0..node.workers()).map(|_| Pulse::default()).collect(),
             node,
@@ -109,8 +112,11 @@ impl Bus {
             let client = &outgoing.subscriber;
             let is_full = charge::transit_bytes() > budget.transit_limit_bytes() + MAX_QUEUED_EVENT_BYTES;
             let max_pending = if is_full { MAX_PENDING_WHEN_FULL } else { MAX_PENDING_MESSAGES };
-            if client.pending_deliveries.fetch_add(1, Ordering::Relaxed) >= max_pending {
-                client.pending_deliveries.fetch_sub(1, Ordering::Relaxed);
+            let mut deliveries = client.deliveries.lock();
+            let (worker, has_room) = (deliveries.worker, deliveries.pending < max_pending);
+            deliveries.pending += usize::from(has_room);
+            drop(deliveries);
+            if !has_room {
                 budget.evict(client);
                 continue;
             }
@@ -120,7 +126,7 @@ impl Bus {
                 message => memory_of(message),
             };
             let charge = TransitCharge::new(bytes + 2 * size_of::<Delivery>());
-            self.inboxes[client.worker.load(Ordering::Relaxed)].push(Delivery::Published(outgoing, charge));
+            self.inboxes[worker].push(Delivery::Published(outgoing, charge));
         }
     }
 }

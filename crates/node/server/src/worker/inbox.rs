@@ -6,6 +6,7 @@
 use std::net::TcpStream;
 use std::sync::Arc;
 
+use bytes::BytesMut;
 use consort_cluster::contract::Input;
 use consort_cluster::model::consistency::SessionPosition;
 use consort_cluster::model::request::{Reply, Request};
@@ -13,6 +14,8 @@ use consort_cluster::recovery::{Order, Survey};
 use consort_process::charge::TransitCharge;
 use consort_process::preauth::PreAuthPermit;
 use consort_process::sync::Mutex;
+use consort_resp::RequestDecoder;
+use consort_session::dispatch::Suspended;
 use consort_session::pubsub::Push;
 use consort_session::read_run::RemoteReads;
 use consort_state::clients::Client;
@@ -42,9 +45,19 @@ pub struct KeysInSlot {
     pub limit: Option<usize>,
 }
 
+/// The state of a client connection that another worker has served so far.
+#[derive(Debug)]
+pub struct Moved {
+    pub dispatch: Suspended<Client>,
+    pub decoder: RequestDecoder,
+    pub unparsed: BytesMut,
+    pub keepalive_seconds: u64,
+    pub output_limit: usize,
+}
+
 #[derive(Debug)]
 pub enum Accepted {
-    Client(Detached, Box<Session>),
+    Client(Detached, Box<Session>, Option<Box<Moved>>),
     /// Worker 0 owns all peer sockets.
     Peer(TcpStream, PreAuthPermit),
 }

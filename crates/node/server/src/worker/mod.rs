@@ -6,6 +6,7 @@
 
 pub mod account;
 pub mod audited;
+pub mod balance;
 mod batch;
 pub mod bus;
 mod checkpoint;
@@ -238,7 +239,7 @@ impl Worker {
             queues_in_inbox: Cell::new(false),
             wait_lists: WaitLists::default(),
             transaction_gate: TransactionGate::default(),
-            transaction_queues: TransactionQueues::default(),
+            transaction_queues: TransactionQueues::of_worker(index),
             connections: RefCell::default(),
         })
     }
@@ -276,7 +277,7 @@ impl Worker {
     }
 
     /// A group keeps its worker, so the node's latest placement, which has a lock, matters only for new ones.
-    fn owner(&self, group: PartitionId) -> usize {
+    pub fn owner(&self, group: PartitionId) -> usize {
         let placement = self.placement.borrow();
         match self.is_catalogue_loaded() && placement.has(group) {
             true => self.node.owner_in(&placement, group),
@@ -386,7 +387,6 @@ impl Worker {
 
     pub fn remove_connection(&self, client: u64) {
         self.connections.borrow_mut().remove(&client);
-        self.node.context.clients.tracking().end(client);
     }
 
     /// Wakes the connections whenever `tcp-keepalive` changes, so that they apply it.

@@ -5,7 +5,8 @@ use consort_resp::Value;
 use crate::support::client::{bulk, error_of, field, text_of};
 use crate::support::{Client, Cluster, eventually, start_at_version};
 
-const SETTINGS: &str = "partitions = 1\nworkers = 3\ndevelopment.faults = 'yes'\ntiming.election_timeout = '2s'\n\
+const SETTINGS: &str = "partitions = 1\nworkers = 3\ndevelopment.rotate_connections = 'yes'\n\
+                        development.faults = 'yes'\ntiming.election_timeout = '2s'\n\
                         timing.request_timeout = '1s'";
 
 fn has_lease(cluster: &Cluster, node: usize) -> bool {

@@ -5,6 +5,9 @@ use consort_resp::Value;
 use crate::support::client::{bulk, elements, is_error, text_of};
 use crate::support::{Client, Cluster, eventually};
 
+/// Connections are mostly not on the group's worker.
+const ROTATING: &str = "partitions = 1\nworkers = 3\ndevelopment.rotate_connections = 'yes'";
+
 fn pipeline(client: &mut Client, commands: &str) -> Vec<Value> {
     client.pipeline(&commands.split("; ").map(String::from).collect::<Vec<_>>())
 }
@@ -14,10 +17,9 @@ fn replies_match_those_of_the_general_path() {
     compare_paths(&Cluster::start(3, "partitions = 1"));
 }
 
-/// With three workers, connections are never on the group's worker.
 #[test]
 fn gets_cross_to_the_worker_of_their_group() {
-    let start = || Cluster::start(1, "partitions = 1\nworkers = 3");
+    let start = || Cluster::start(1, ROTATING);
     check_accounting(&start());
     let cluster = start();
     compare_paths(&cluster);
@@ -93,7 +95,7 @@ fn reads_of_an_ordered_pipeline_keep_their_order_across_workers() {
 
 #[test]
 fn an_asynchronous_replica_sends_a_run_to_its_primary_as_one_request() {
-    let cluster = Cluster::start(3, "partitions = 1\nworkers = 2");
+    let cluster = Cluster::start(3, ROTATING);
     let mut writer = cluster.client(0);
     writer.call_until_ok("KEYSPACE CREATE p: STRATEGY primary-replica ACK async GROUPS 1");
     for node in 0..3 {
@@ -119,8 +121,8 @@ fn compare_paths(cluster: &Cluster) {
     let mut admin = cluster.client(0);
     admin.call_until_ok("KEYSPACE CREATE p: STRATEGY primary-replica ACK async GROUPS 1");
     admin.call_until_ok("KEYSPACE CREATE m: STRATEGY multi-primary");
-    // A user with any restriction never takes the short path.
-    admin.call_until_ok("ACL SETUSER slow on nopass ~* &* +@all -shutdown");
+    admin.call_until_ok("ACL SETUSER fast on nopass ~* &* +@all -shutdown");
+    admin.call_until_ok("ACL SETUSER slow on nopass ~* &* +@all");
     let script = format!(
         "SET #a 0 EX 1000; RPUSH #list x; RPUSH #b x; SET #gone 1 PXAT 1\n\
          SET #a 1; set #b 2; SET #a 3; SET #long {long}; SET #c 4; SET #d 5; GET #a; TTL #a\n\
@@ -138,10 +140,14 @@ fn compare_paths(cluster: &Cluster) {
     for (node, prefix) in
         (0..cluster.nodes.len()).flat_map(|node| ["", "p:", "m:"].map(|prefix| (node, prefix)))
     {
-        let [fast, slow] = ["default", "slow"].map(|user| {
+        let [default, fast, slow] = ["default", "fast", "slow"].map(|user| {
             let mut client = cluster.client(node);
             client.call_until_ok(&format!("AUTH {user} x"));
             client.call_until_ok(&format!("SET {prefix}ready 1"));
+            // A tracking client never takes the short path.
+            if user == "slow" {
+                client.call_until_ok("CLIENT TRACKING ON OPTIN");
+            }
             let script = script.replace('#', &format!("{prefix}{user}{node}"));
             script.lines().map(|line| pipeline(&mut client, line)).collect::<Vec<_>>()
         });
@@ -150,13 +156,61 @@ fn compare_paths(cluster: &Cluster) {
             [bulk("3"), bulk("2"), Value::Null, Value::Null, bulk("4")],
             "{prefix} at {node}"
         );
-        assert_eq!(fast, slow, "{prefix} at {node}");
+        assert_eq!([&default, &fast], [&slow; 2], "{prefix} at {node}");
     }
 }
 
 #[test]
 fn each_command_is_counted_logged_and_refused() {
     check_accounting(&Cluster::start(1, "partitions = 1"));
+}
+
+#[test]
+fn a_restricted_user_of_a_cache_is_checked_for_each_key() {
+    let cluster = Cluster::start(1, "partitions = 1");
+    let mut client = cluster.client(0);
+    client.call_until_ok("CONFIG SET maxmemory-policy volatile-lru");
+    client.call_until_ok("ACL SETUSER app on nopass ~k* %R~r* %W~w* +@all -strlen (~s* +get +mget)");
+    client.call_until_ok("AUTH app x");
+    for database in [0, 2] {
+        client.call_until_ok(&format!("SELECT {database}"));
+        for line in [
+            "SET k1 1; SET k2 2; !SET r 3; SET k3 3; SET w 4; !SET s 5; !SET x 6; SET k4 4",
+            "GET k1; GET r; GET s; !GET w; GET k2; !STRLEN k1; MGET k1 r; !MGET k1 s; MGET s s2; !MGET k1 x",
+        ] {
+            let replies = pipeline(&mut client, &line.replace('!', ""));
+            for (command, reply) in line.split("; ").zip(&replies) {
+                assert_eq!(is_error(reply, "NOPERM"), command.starts_with('!'), "{command}: {reply:?}");
+            }
+        }
+    }
+    client.call_until_ok("ACL SETUSER app resetkeys");
+    assert!(pipeline(&mut client, "GET k1; SET k1 1; SET k2 2").iter().all(|it| is_error(it, "NOPERM")));
+    let mut admin = cluster.client(0);
+    assert_eq!(admin.call("EXISTS r s x"), Value::Integer(0));
+}
+
+#[test]
+fn reads_in_place_count_as_accesses_on_every_replica() {
+    let cluster = Cluster::start(3, "partitions = 1");
+    cluster.client(0).call_until_ok("CONFIG SET maxmemory-policy allkeys-lfu");
+    let mut clients = [0, 1, 2].map(|node| cluster.client(node));
+    let frequency = |client: &mut Client, key: &str| {
+        client.call_until_ok("CLIENT CONSISTENCY eventual");
+        if let Value::Integer(count) = client.call(&format!("OBJECT FREQ {key}")) { count } else { 0 }
+    };
+    for node in 0..3 {
+        let mut reader = cluster.client(node);
+        reader.call_until_ok(&format!("MSET a{node} 1 b{node} 1 c{node} 1"));
+        let reads = vec![format!("GET a{node}; MGET none b{node}; EXISTS c{node}"); 40].join("; ");
+        for client in &mut clients {
+            eventually("the accesses", || {
+                pipeline(&mut reader, &reads);
+                ["a", "b"].iter().all(|key| frequency(client, &format!("{key}{node}")) > 9).then_some(())
+            });
+            assert!(frequency(client, &format!("c{node}")) <= 6);
+        }
+    }
 }
 
 fn check_accounting(cluster: &Cluster) {
@@ -213,7 +267,7 @@ fn a_follower_answers_a_pipeline_of_reads_from_its_own_table() {
 
 #[test]
 fn a_follower_on_another_worker_answers_a_pipeline_of_reads() {
-    check_local_lookups(&Cluster::start(3, "partitions = 1\nworkers = 3"));
+    check_local_lookups(&Cluster::start(3, ROTATING));
 }
 
 fn check_local_lookups(cluster: &Cluster) {

@@ -254,7 +254,7 @@ fn caching_outlasts_other_client_commands() {
 /// The nodes are a leader, two followers and one without a replica.
 #[test]
 fn own_write_is_invalidated_before_the_next_reply() {
-    let cluster = Cluster::start(4, "partitions = 1\nworkers = 2");
+    let cluster = Cluster::start(4, "partitions = 1\nworkers = 2\ndevelopment.rotate_connections = 'yes'");
     cluster.client(0).call_until_ok("KEYSPACE CREATE k1 STRATEGY primary-replica ACK sync");
     cluster.client(0).call_until_ok("KEYSPACE CREATE k2 STRATEGY multi-primary");
     for (node, key) in (0..4).flat_map(|node| (0..3).map(move |key| (node, key))) {

@@ -36,6 +36,13 @@ impl Default for Names {
     }
 }
 
+/// The messages on their way to a connection. It moves to another worker only while there are none.
+#[derive(Debug, Default)]
+pub struct Deliveries {
+    pub worker: usize,
+    pub pending: usize,
+}
+
 /// The state of a connection that other connections can see. Mutable fields are atomic or locked.
 #[derive(Debug)]
 pub struct Client {
@@ -59,9 +66,7 @@ pub struct Client {
     pub is_stalled: AtomicBool,
     /// Subscription counts: channels, patterns, shard channels and `MONITOR`.
     pub subscription_counts: [AtomicUsize; 4],
-    /// The number of messages in flight to the connection's worker.
-    pub pending_deliveries: AtomicUsize,
-    pub worker: AtomicUsize,
+    pub deliveries: Mutex<Deliveries>,
     /// The client that receives this one's invalidations: 0 for itself, -1 if tracking is off.
     pub tracking_redirect: AtomicI64,
     /// The RESP version, 2 or 3.
@@ -113,8 +118,7 @@ impl Client {
             name_bytes: AtomicUsize::new(0),
             is_stalled: AtomicBool::new(false),
             subscription_counts: Default::default(),
-            pending_deliveries: AtomicUsize::new(0),
-            worker: AtomicUsize::new(0),
+            deliveries: Mutex::default(),
             tracking_redirect: AtomicI64::new(-1),
             protocol: AtomicUsize::new(2),
             readonly: AtomicBool::new(false),

@@ -97,8 +97,8 @@ mod tests {
             consort_resp::encode_request(&Vec::from_iter(line.split(' ')), &mut request);
             let request = request.freeze();
             for length in 0..=request.len() {
-                let end =
-                    list.push((&request.slice(..length), 0), 0, &Limits::default(), |_, key| key != b"refused");
+                let end = list
+                    .push((&request.slice(..length), 0), 0, &Limits::default(), |_, key| key != b"refused");
                 assert_eq!(end, (is_added && length == request.len()).then_some(length), "{line}");
             }
             assert_eq!(list.reads.len(), usize::from(is_added), "{line}");

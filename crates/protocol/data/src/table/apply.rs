@@ -64,7 +64,11 @@ impl Table {
     }
 
     /// For operations that probably each have another key. It stops at a stream's entries.
-    pub(super) fn apply_prefetched<'o>(&mut self, operations: &mut Operations<'o>, mut apply: impl FnMut(&mut Table, &Operation<'o>, Hint)) {
+    pub(super) fn apply_prefetched<'o>(
+        &mut self,
+        operations: &mut Operations<'o>,
+        mut apply: impl FnMut(&mut Table, &Operation<'o>, Hint),
+    ) {
         let mut batch = Vec::new();
         while !operations.rest().is_empty() && !operations.is_at_stream_entry() {
             let next = || if operations.is_at_stream_entry() { None } else { operations.next()?.ok() };

@@ -1,8 +1,8 @@
 //! Tracks the groups that a connection has written to, for `WAIT`.
 
-use std::cell::Cell;
 use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use consort_types::PartitionId;
 
@@ -16,7 +16,7 @@ struct FirstWrite {
     /// groups.
     term: u64,
     /// Whether a `WAIT` has reported the outcome of all these writes.
-    reported: Rc<Cell<bool>>,
+    reported: Arc<AtomicBool>,
 }
 
 #[derive(Clone, Debug)]
@@ -24,22 +24,22 @@ pub(super) struct WaitTarget {
     pub group: PartitionId,
     /// The term that must still be current.
     pub term: u64,
-    reported: Rc<Cell<bool>>,
+    reported: Arc<AtomicBool>,
 }
 
 impl WaitTarget {
     /// Records that the client has learned whether its writes are replicated or may be lost.
     pub fn mark_reported(&self) {
-        self.reported.set(true);
+        self.reported.store(true, Ordering::Relaxed);
     }
 }
 
 impl WrittenGroups {
     pub fn record(&mut self, group: PartitionId, term: u64) {
-        let new = || FirstWrite { term, reported: Rc::default() };
+        let new = || FirstWrite { term, reported: Arc::default() };
         let first = self.0.entry(group).or_insert_with(new);
         // Writes of an earlier term may be lost, and later writes must not hide that from the next `WAIT`.
-        if first.reported.get() {
+        if first.reported.load(Ordering::Relaxed) {
             *first = new();
         }
     }

@@ -21,6 +21,7 @@ mod sequence;
 mod short_path;
 mod submit;
 mod subscribe;
+mod suspend;
 mod wait;
 
 use std::collections::VecDeque;
@@ -43,6 +44,8 @@ use self::last_write::WrittenGroups;
 use self::reads::Reads;
 use self::sequence::Sequence;
 use self::submit::Submission;
+use self::suspend::Streak;
+pub use self::suspend::Suspended;
 use self::wait::WaitRequest;
 use crate::blocking::BlockedCommand;
 use crate::bug::Bug;
@@ -104,6 +107,7 @@ pub struct Options {
     pub planted: Option<Bug>,
 }
 
+/// A field that outlasts the commands in flight also belongs in [`Suspended`].
 #[derive(Debug)]
 pub struct Dispatch<H: Host> {
     node: Rc<H::Node>,
@@ -146,13 +150,24 @@ pub struct Dispatch<H: Host> {
     /// The deadline for the commands of this turn.
     turn_deadline: Option<Time>,
     commands: u64,
+    streak: Streak,
 }
 
 impl<H: Host> Dispatch<H> {
     pub fn new(node: Rc<H::Node>, host: H, pipeline: HostPipeline<H>, options: Options) -> Self {
+        let subscriptions = Subscriptions::new(node.channels().clone(), host.client().clone());
+        Dispatch::with_subscriptions(node, host, pipeline, options, subscriptions)
+    }
+
+    fn with_subscriptions(
+        node: Rc<H::Node>,
+        host: H,
+        pipeline: HostPipeline<H>,
+        options: Options,
+        subscriptions: Subscriptions<ClientOf<H::Node>>,
+    ) -> Self {
         let partition_count = node.borrow_placement().partition_count();
         pipeline.borrow_mut().planted = options.planted;
-        let subscriptions = Subscriptions::new(node.channels().clone(), host.client().clone());
         Dispatch {
             node,
             host,
@@ -180,6 +195,7 @@ impl<H: Host> Dispatch<H> {
             turn_ms: None,
             turn_deadline: None,
             commands: 0,
+            streak: Streak::NONE,
         }
     }
 

@@ -47,9 +47,9 @@ pub(super) struct Reads<Row> {
     /// The number of workers that have segments of the open run.
     pub awaited_workers: usize,
     indexed_input: Option<IndexedInput>,
-    expects_to_wait: bool,
+    pub expects_to_wait: bool,
     /// The end of the pause for runs below [`MIN_READS`], and for longer ones, which succeed more often.
-    paused_until_ms: [u64; 2],
+    pub paused_until_ms: [u64; 2],
 }
 
 impl<Row> Reads<Row> {
@@ -96,7 +96,10 @@ impl<H: Host> Dispatch<H> {
             return false;
         };
         open.arrived = open.conditions.arrived.unwrap_or(now);
-        open.run.groups().for_each(|group| self.host.state_mut().router.record_untracked(group));
+        for group in open.run.groups() {
+            self.host.state_mut().router.record_untracked(group);
+            self.streak.record(group);
+        }
         self.reads.expects_to_wait = open.run.unanswered() > 0;
         self.advance_reads(open, input, limits)
     }

@@ -56,8 +56,11 @@ impl<H: Host> Dispatch<H> {
             return false;
         }
         let (placement, mut row) = (self.node.placement(), None);
-        let sets =
-            self.short_path(&placement, limits, &mut row).coalesce_sets(command, input, &self.host.state().router);
+        let sets = self.short_path(&placement, limits, &mut row).coalesce_sets(
+            command,
+            input,
+            &self.host.state().router,
+        );
         let Some((group, arguments, taken)) = sets else { return false };
         let bytes = taken.requests.len() + taken.count * SET_CHARGE_BYTES;
         self.may_coalesce = true;
@@ -75,10 +78,12 @@ impl<H: Host> Dispatch<H> {
         first_row: &'a mut Option<H::Row>,
     ) -> ShortPath<'a, impl FnMut(&'static Command, &[u8]) -> bool + use<'a, H>> {
         let row_of = self.host.rows();
-        let permits = self.host.key_check().filter(|_| !planted!(self.options, Bug::ShortPathIgnoresPermissions));
+        let permits =
+            self.host.key_check().filter(|_| !planted!(self.options, Bug::ShortPathIgnoresPermissions));
         let accepts = move |command: &'static Command, key: &[u8]| {
             let row = row_of(key);
-            *first_row.get_or_insert(row) == row && permits.as_ref().is_none_or(|permits| permits(command, name_of(key)))
+            *first_row.get_or_insert(row) == row
+                && permits.as_ref().is_none_or(|permits| permits(command, name_of(key)))
         };
         let (database, max_commands) = (self.host.database(), self.options.in_flight);
         let database = if planted!(self.options, Bug::ShortPathIgnoresDatabase) { 0 } else { database };

@@ -192,6 +192,7 @@ impl<H: Host> Dispatch<H> {
         is_write: bool,
         bytes: usize,
     ) {
+        self.streak.record(partition);
         // The common case takes a fast path that is equivalent to `submit_parts`.
         let is_plain = self.host.state().router.is_plain(
             &self.node.borrow_placement(),

@@ -11,6 +11,7 @@
 //! those stuck behind an unanswered command, so that the connection can apply backpressure.
 
 mod held;
+mod history;
 mod output;
 pub mod partial;
 mod pushes;
@@ -33,6 +34,7 @@ use consort_data::route::Gather;
 use consort_resp::{ErrorCode, Protocol, Value};
 use consort_types::{PartitionId, planted};
 
+pub(crate) use self::history::ReplyHistory;
 use self::output::Output;
 use self::partial::{join, join_sets};
 pub(crate) use self::repeat::Repeatable;

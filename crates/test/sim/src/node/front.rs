@@ -151,6 +151,11 @@ impl Frontend {
         bytes: &[u8],
         (shard, now): (Option<&mut Shard>, Now),
     ) -> Effects {
+        if connection % 3 == 2
+            && self.connections.get(&connection).is_some_and(|open| open.dispatch.may_suspend())
+        {
+            self.suspend_and_resume(connection);
+        }
         match self.connections.get_mut(&connection) {
             Some(open) if !bytes.is_empty() => {
                 if open.input.is_empty() && open.pipeline.borrow().is_empty() {
@@ -161,6 +166,14 @@ impl Frontend {
             _ => self.disconnect(connection),
         }
         self.run(vec![connection], shard, now)
+    }
+
+    /// As when the server moves a connection to another worker.
+    fn suspend_and_resume(&mut self, connection: u64) {
+        let Some(open) = self.connections.remove(&connection) else { return };
+        let ((host, suspended), pipeline) = (open.dispatch.suspend(), Pipeline::shared());
+        let dispatch = Dispatch::resume(self.worker.clone(), host, pipeline.clone(), suspended);
+        self.connections.insert(connection, Connection { pipeline, dispatch, ..open });
     }
 
     /// Builds a request from the simulator itself, whose reply is discarded.

@@ -34,7 +34,7 @@ use consort_process::clock::monotonic_at;
 use consort_process::random;
 use consort_raft::group::Acknowledgement;
 use consort_resp::Value;
-use consort_session::dispatch::{Host, Options};
+use consort_session::dispatch::{Host, Options, Suspended};
 use consort_session::state::SessionState;
 use consort_state::Context;
 use consort_state::clients::Client;
@@ -76,7 +76,12 @@ pub struct ServerHost {
 }
 
 impl ServerHost {
-    pub fn dispatch(worker: Rc<Worker>, session: Session, pipeline: SharedPipeline) -> Dispatch {
+    pub fn dispatch(
+        worker: Rc<Worker>,
+        session: Session,
+        pipeline: SharedPipeline,
+        suspended: Option<Suspended<Client>>,
+    ) -> Dispatch {
         let config = &worker.node.context.config;
         let options = Options {
             in_flight: config.limits.in_flight.max(1),
@@ -86,7 +91,7 @@ impl ServerHost {
             seed: random::number(),
             planted: None,
         };
-        session.client.worker.store(worker.index, Ordering::Relaxed);
+        session.client.deliveries.lock().worker = worker.index;
         pipeline.borrow_mut().sink.recorder = Some(Recorder::new(&worker, session.client.clone()));
         let now = Instant::now();
         let host = ServerHost {
@@ -99,7 +104,19 @@ impl ServerHost {
             reads_started: now,
             reads_in_turn: Cell::new(0),
         };
-        Dispatch::new(worker, host, pipeline, options)
+        match suspended {
+            Some(suspended) => Dispatch::resume(worker, host, pipeline, suspended),
+            None => Dispatch::new(worker, host, pipeline, options),
+        }
+    }
+
+    pub fn into_session(self) -> Session {
+        self.session
+    }
+
+    /// The tasks of a backup stream tie the connection to its worker.
+    pub fn has_backup(&self) -> bool {
+        self.backup.is_open()
     }
 
     pub fn context(&self) -> &Context {

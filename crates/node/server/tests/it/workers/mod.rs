@@ -1,5 +1,6 @@
 //! Changing `workers` at a restart.
 
+mod connections;
 mod operations;
 
 use std::collections::BTreeSet;

@@ -246,20 +246,26 @@ impl Table {
     }
 
     /// [`Table::apply`] for a table with accounts.
-    pub(super) fn apply_accounted<'o>(&mut self, (first, hint): (&Operation<'o>, Option<Hint>), mut rest: Operations<'o>) {
+    pub(super) fn apply_accounted<'o>(
+        &mut self,
+        (first, hint): (&Operation<'o>, Option<Hint>),
+        mut rest: Operations<'o>,
+    ) {
         let mut previous = None;
-        let mut apply = |table: &mut Table, operation: &Operation<'o>, hint: Option<Hint>| match (hint, operation) {
-            (Some(hint), Operation::Set { key, expire_at_ms, .. } | Operation::Increase { key, expire_at_ms, .. })
-                if table.overwrite(hint, operation) =>
-            {
-                previous = Some(*key);
-                table.record_overwrite(table.position_at(&hint), *expire_at_ms);
-            }
-            _ => {
-                table.next_hint = hint.or(table.next_hint);
-                table.apply_one_accounted(operation, &mut previous);
-            }
-        };
+        let mut apply =
+            |table: &mut Table, operation: &Operation<'o>, hint: Option<Hint>| match (hint, operation) {
+                (
+                    Some(hint),
+                    Operation::Set { key, expire_at_ms, .. } | Operation::Increase { key, expire_at_ms, .. },
+                ) if table.overwrite(hint, operation) => {
+                    previous = Some(*key);
+                    table.record_overwrite(table.position_at(&hint), *expire_at_ms);
+                }
+                _ => {
+                    table.next_hint = hint.or(table.next_hint);
+                    table.apply_one_accounted(operation, &mut previous);
+                }
+            };
         apply(self, first, hint);
         if matches!(first, Operation::Set { .. }) {
             self.apply_prefetched(&mut rest, |table, operation, hint| apply(table, operation, Some(hint)));
@@ -269,7 +275,9 @@ impl Table {
 
     /// For a write that changes neither the key's size nor whether it expires.
     fn record_overwrite(&mut self, position: Position, expire_at_ms: Option<u64>) {
-        let Some(Accounting { accounts, now_ms, random, .. }) = self.accounting.as_deref_mut() else { return };
+        let Some(Accounting { accounts, now_ms, random, .. }) = self.accounting.as_deref_mut() else {
+            return;
+        };
         for Account { eviction, candidates, .. } in accounts.values_mut() {
             let Some(accesses) = candidates.get_mut(position) else { continue };
             match expire_at_ms {
@@ -406,7 +414,9 @@ impl Table {
     /// Records reads of the keys at these positions, and passes on those that a policy counts. The cache
     /// misses of one call overlap.
     pub fn record_reads(&mut self, positions: &[Position], mut on_counted: impl FnMut(Position)) {
-        let Some(Accounting { accounts, now_ms, random, .. }) = self.accounting.as_deref_mut() else { return };
+        let Some(Accounting { accounts, now_ms, random, .. }) = self.accounting.as_deref_mut() else {
+            return;
+        };
         for account in accounts.values_mut().filter(|account| account.eviction.counts_reads()) {
             for &position in positions {
                 if let Some(accesses) = account.candidates.get_mut(position) {

@@ -113,7 +113,8 @@ fn evicted(eviction: Eviction, set_options: impl Fn(u64) -> String, then: impl F
 #[test]
 fn each_policy_evicts_its_coldest_keys() {
     let read_first_half = |table: &mut Table| {
-        (0..200).for_each(|number| table.record_reads(&[position_of(format!("c:{number}").as_bytes())], drop));
+        (0..200)
+            .for_each(|number| table.record_reads(&[position_of(format!("c:{number}").as_bytes())], drop));
     };
     let in_first_half = |numbers: Vec<u64>| numbers.iter().filter(|number| **number < 200).count();
     let plain = |eviction| in_first_half(evicted(eviction, |_| String::new(), read_first_half));
@@ -143,8 +144,8 @@ fn object_reports_accesses_which_survive_splits_and_new_rules() {
     let digest = table.digest();
     assert_eq!(run(&mut table, "object freq f"), Value::Integer(5));
     let mut counted = 0;
- table.record_reads(&[position_of(b"f"); 1000], |_| counted += 1);
- assert_eq!(counted, 1000);
+    table.record_reads(&[position_of(b"f"); 1000], |_| counted += 1);
+    assert_eq!(counted, 1000);
     let Value::Integer(frequency @ 12..=26) = run(&mut table, "object freq f") else {
         panic!("out of range")
     };
