@@ -432,7 +432,7 @@ fn script_carries_the_key_patterns_that_allow_it() {
 #[test]
 fn quick_checks_agree_with_the_full_one() {
     let rules =
-        ["~a* +@all -@dangerous", "%R~a* %W~b* +@all", "~a* +@read (~b* +@all)", "~a* ~b +get|a +set"];
+        ["~a* +@all -@dangerous", "%R~a* %W~b* +@all", "~a* +@read (~b*\t+@all)", "~a* ~b +get|a +set"];
     let lines = ["a", "b", "c", "a b", "a a", "a BY b* GET b* STORE b", "a 1 GET", "b 1 GET"];
     let mut quick = 0;
     for user in rules.map(user) {

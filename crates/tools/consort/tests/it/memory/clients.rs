@@ -123,7 +123,8 @@ fn unread_replies_through_a_follower_cost_no_keys() {
     cache.frees_all();
 
     // After short replies the follower forwards many reads at once, whose replies queue on the leader's link.
-    let burst = [request("GET none").repeat(2000), request("GET large").repeat(1000)].concat();
+    // Only replies on the general path count.
+    let burst = [request("SRANDMEMBER none").repeat(2000), request("GET large").repeat(1000)].concat();
     cache.closes("bursts", || cache.hoarders(2, &burst));
     let transaction =
         [request("MULTI"), request("INCR probe"), request("GET large").repeat(900), request("EXEC")];
