@@ -1,5 +1,5 @@
-//! Answers reads straight from the table, in the cases where `read` would answer at once and without writes or
-//! notifications.
+//! Answers reads straight from the table, in the cases where `read` would answer at once and without writes
+//! or notifications.
 
 use bytes::Bytes;
 use consort_cluster::bug::Bug;

@@ -17,6 +17,8 @@ pub fn start_at_version(version: u16, count: usize, extra: &str) -> Cluster {
         node.start(&["--bootstrap"]);
         eventually("formatting", || node.log().contains("data folder formatted").then_some(()));
         node.kill();
+        // It may have got far enough to store its run.
+        let _ = fs::remove_file(node.data().join("runs"));
         let path = node.data().join("node.toml");
         let identity = fs::read_to_string(&path).expect("the folder is formatted");
         let mut identity: toml::Table = identity.parse().expect("node.toml is valid");

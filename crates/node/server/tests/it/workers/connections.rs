@@ -76,11 +76,11 @@ fn a_moving_subscriber_gets_each_message_and_reply_in_order() {
 fn a_connection_leaves_its_saturated_worker_and_returns() {
     let cluster = Cluster::start(1, "partitions = 1\nworkers = 2");
     let mut client = cluster.client(0);
-    let slow = "EVAL \"local ends = os.clock() + 0.02 while os.clock() < ends do end\" 1 k";
-    for (what, command, count) in [("a move", slow, 25), ("the return", "GET k", 1)] {
+    let slow = ["EVAL", "local ends = os.clock() + 0.02 while os.clock() < ends do end", "1", "k"];
+    for (what, command, count) in [("a move", &slow[..], 25), ("the return", &["GET", "k"][..], 1)] {
         let before = moves(&mut client);
         eventually(what, || {
-            (0..count).for_each(|_| drop(client.call(command)));
+            (0..count).for_each(|_| drop(client.try_call_args(command).unwrap()));
             (moves(&mut client) > before).then_some(())
         });
     }
