@@ -21,6 +21,8 @@ async function leaderDiesUnderLoad() {
   const stalls = { lockDuration: 2000, stalledInterval: 1000, maxStalledCount: 100 };
   const worker = new Worker('mail', async (job) => ran.add(job.id).size, { connection, concurrency: 5, ...stalls });
   const client = new Redis({ ...connection, failoverDetector: true });
+  // With that option, ioredis gives up for good if `+switch-master` arrives while it asks for the master.
+  client.on('end', () => client.connect().catch(() => {}));
   for (const emitter of [queue, events, worker, client]) emitter.on('error', (error) => console.log(error.message));
 
   let isAdding = true;
