@@ -28,6 +28,9 @@ impl Replica {
     /// The checks that reads and administrative requests pass too.
     #[inline]
     pub(crate) fn admit_request(&mut self, work: &Work, outbox: &Outbox) -> Result<(), Detour> {
+        if !outbox.redirected.is_empty() && self.follows_redirected(work, outbox) {
+            return Err(Detour::Redirect(self.raft.leader()));
+        }
         if self.transactions.waiting.precedes(work) {
             return Err(Detour::FollowLocked);
         }
@@ -124,6 +127,17 @@ impl Replica {
     pub(crate) fn is_for_another_term(&self, work: &Work) -> bool {
         work.options.term.is_some_and(|term| term.get() != self.raft.term())
             && matches!(work.requester, Requester::Remote { .. })
+    }
+
+    /// Whether an earlier request of its connection has just been sent back because of its term. Requests
+    /// that have waited here resume together, before the shard can stop the later ones.
+    #[cold]
+    fn follows_redirected(&self, work: &Work, outbox: &Outbox) -> bool {
+        self.raft.is_leader()
+            && outbox.redirected.iter().rev().any(|(partition, earlier, _)| {
+                (*partition, earlier.connection) == (self.partition, work.connection)
+                    && self.is_for_another_term(earlier)
+            })
     }
 
     /// Whether a write must wait for a cut, or until earlier ones are applied or held by the in-sync members.
