@@ -50,7 +50,7 @@ impl Scenario {
             network: Profile::reliable(),
             sync_time: vec![(100_000, 400_000); self.nodes],
             // The changes since a checkpoint stay within the limit.
-            snapshot_log_bytes: if self.backups { 1 << 20 } else { 64 << 10 },
+            snapshot_log_bytes: if self.backups { 1 << 20 } else { 128 << 10 },
             ..self
         }
     }
