@@ -214,8 +214,8 @@ impl Replica {
         let strict = self.replica_set.leaderless.filter(|options| options.is_strict(members) == Some(true));
         let asked = strict.map_or(0, |_| self.replica_set.needed(self.replica_set.covering_quorum()));
         let others_needed = asked.max(members / 2 + 1) - 1;
-        let holds = strict.is_none()
-            && others_needed + 1 < members
+        // Also with strict quorums, since a client may lower its own.
+        let holds = others_needed + 1 < members
             && outbox.locations.version >= Version::V5
             && !planted!(self.options, Bug::RenewalsNotAwaited);
         let Some(causal) = &mut self.causal else { return };

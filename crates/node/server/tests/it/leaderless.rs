@@ -2,7 +2,7 @@
 
 use consort_resp::Value;
 
-use crate::support::client::{bulk, elements, error_of, field};
+use crate::support::client::{bulk, elements, error_of, field, text_of};
 use crate::support::{Client, Cluster, eventually};
 
 /// Creates the keyspace `p:` and waits until all its replicas are active.
@@ -372,4 +372,22 @@ fn local_quorum_keeps_each_zone_available() {
             eventually(key, || matches!(client.call(&format!("GET {key}")), Value::Bulk(_)).then_some(()));
         }
     }
+}
+
+#[test]
+fn key_that_a_client_renewed_with_a_lower_quorum_keeps_its_content() {
+    let cluster = Cluster::start(3, "development.faults = 'yes'");
+    create(&cluster, "");
+    let (mut near, mut far) = (cluster.client(0), cluster.client(2));
+    far.call_until_ok("CLIENT QUORUM R 1 W 1");
+    for command in ["CLIENT QUORUM W ALL", "SADD p:k a b", "EXPIRE p:k 8", "CLIENT QUORUM DEFAULT"] {
+        near.call_until_success(command);
+    }
+    far.call_until_success("CONSORT FAULT CUT n0 n1");
+    assert_eq!(far.call("EXPIRE p:k 1000"), Value::Integer(1));
+    let has_expired =
+        |node| !text_of(&cluster.client(node).call("INFO stats")).contains("\nexpired_keys:0\r");
+    eventually("the expiry", || (0..2).any(has_expired));
+    far.call_until_success("CONSORT FAULT HEAL");
+    eventually("the content", || near.call("SCARD p:k") == Value::Integer(2));
 }
