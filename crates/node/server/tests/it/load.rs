@@ -65,7 +65,10 @@ fn distance_is_replication_and_key_names_stay_in_their_regions() {
         *field(&outside.call_until_success("KEYSPACE OF eu:"), "prefix") == bulk("eu:")
     });
     outside.call_until_ok("HOTKEYS START METRICS 2 CPU NET");
-    assert_eq!(blamed(&mut outside, "SET eu:ann v", "eu:", "replication"), name_of(&cluster, 0));
+    // A node that measures the distance before the others seems to be the only one with slow links.
+    eventually("the distant node", || {
+        blamed(&mut outside, "SET eu:ann v", "eu:", "replication") == name_of(&cluster, 0)
+    });
     eventually("the key on both nodes", || {
         inside.call("GET eu:ann");
         find(&mut inside, "keys", &[("key", "eu:ann")]).and(find(
