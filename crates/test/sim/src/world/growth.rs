@@ -72,8 +72,12 @@ impl World {
             return;
         }
         self.log(|| format!("a cross-slot request is answered with {reply:?}"));
+        // A request that has waited beyond the split is routed again, and may then span groups.
+        let placement = self.nodes[request.0].process.as_ref().map(|process| &process.placement);
+        let may_span =
+            placement.is_some_and(|placement| placement.partition_count() > 1 && placement.joins_groups());
         match reply {
-            Reply::Done(value) if !value.is_error() => {
+            Reply::Done(value) if !value.is_error() && !may_span => {
                 self.counters.add("growth.served");
                 self.procedures.growth.was_served = true;
             }
