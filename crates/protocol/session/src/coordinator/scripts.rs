@@ -87,8 +87,16 @@ impl<N: Node> Coordinator<N> {
         let mut reply = Reply::Refused(TIMED_OUT);
         match group.filter(|_| first.is_overtaken.get() && has_script(&job.call)) {
             // Across groups it could see the later requests.
-            Some(group) if node.now_ms() < until_ms => {
-                reply = node.request((group, node.routed()), job.call, job.options).await;
+            Some(_) => {
+                let mut delay_ms = 0;
+                while let Some(group) = self.group_of(first).filter(|_| node.now_ms() < until_ms) {
+                    reply = node.request((group, node.routed()), job.call.clone(), job.options.clone()).await;
+                    if !matches!(&reply, Reply::Refused(it) if it.invites_retry() && !it.needs_transaction())
+                    {
+                        break;
+                    }
+                    self.back_off(&mut delay_ms).await;
+                }
             }
             _ => self.run_pipeline(vec![job], until_ms, |own| reply = own).await,
         }
