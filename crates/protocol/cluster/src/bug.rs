@@ -208,6 +208,8 @@ consort_types::planted_bugs! {
         LoggedReplyIgnored,
         /// A leader answers reads in place although its lease has ended.
         ShortPathWithoutLease,
+        /// A run is prepared without the writes that are proposed before it.
+        RunMissesPendingWrites,
         /// A read does not wait for an unapplied entry that renames another key to its own.
         RenameTargetNotIndexed,
         /// A follower's read does not wait for an unapplied intent.

@@ -80,8 +80,8 @@ pub use item::{Item, ItemValue};
 pub use location::{KeyLocation, KeyLocator, SingleLocation};
 pub use mutation::{Mutation, MutationBuilder, Operation};
 pub use prepare::{
-    Answer, Prepared, answer, prepare, prepare_merged, prepare_merged_transaction, prepare_transaction,
-    remove_expired,
+    Answer, Prepared, answer, prepare, prepare_merged, prepare_merged_transaction, prepare_run,
+    prepare_transaction, remove_expired,
 };
 pub use registry::Command;
 pub use route::{Route, route};

@@ -143,6 +143,8 @@ pub(crate) struct Transaction<'a> {
     allows_oom: bool,
     is_in_script: bool,
     has_rolled_back: bool,
+    /// Whether a later command may read the current one's changes.
+    is_read_later: bool,
     /// In a batch, the number of requests that have ended.
     batched: Option<u64>,
 }
@@ -169,6 +171,7 @@ impl<'a> Transaction<'a> {
             allows_oom: false,
             is_in_script: false,
             has_rolled_back: false,
+            is_read_later: true,
             batched: None,
         }
     }
@@ -332,7 +335,9 @@ impl<'a> Transaction<'a> {
             );
             self.events.extend(emitted);
             self.grows |= !self.allows_oom && command.may_grow(arguments);
-            self.pending.record(self.changes.len() as u64, &mutation);
+            if self.is_read_later {
+                self.pending.record(self.changes.len() as u64, &mutation);
+            }
             self.changed_bytes += mutation.0.len() + if self.is_in_script { SCRIPT_CHANGE_BYTES } else { 0 };
             self.changes.push(mutation);
         }
@@ -341,6 +346,20 @@ impl<'a> Transaction<'a> {
             true if self.max_changed_bytes < MAX_MUTATION_BYTES => Err(errors::SCRIPT_TOO_LARGE),
             true => Err(errors::CHANGES_TOO_LARGE),
             false => Ok(reply),
+        }
+    }
+
+    /// Runs a command whose reply is limited by itself. Also returns whether it has changed anything.
+    pub fn run_apart(
+        &mut self,
+        (handler, command, arguments): (Handler, &Command, &[Bytes]),
+        is_read_later: bool,
+    ) -> Result<(Value, bool), Value> {
+        (self.reply_bytes, self.is_read_later) = (0, is_read_later);
+        let before = self.changes.len();
+        match (self.run_with(handler, command, arguments), self.changes.len() > before) {
+            (Err(error), true) => Err(error),
+            (Ok(reply) | Err(reply), has_changed) => Ok((reply, has_changed)),
         }
     }
 

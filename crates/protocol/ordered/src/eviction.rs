@@ -257,23 +257,26 @@ impl Replica {
         }
     }
 
-    /// Returns what a prepared write adds to limited keyspaces, or its refusal if it may grow a full one.
     #[inline]
-    pub(super) fn check_limits(
-        &mut self,
-        call: &Call,
-        prepared: &Prepared,
-        now: Now,
-        outbox: &Outbox,
-    ) -> Result<Vec<(Bytes, Usage)>, Refusal> {
-        if !self.state.table().is_accounted() {
-            return Ok(Vec::new());
-        }
+    pub(super) fn record_reads_of_write(&mut self, call: &Call, prepared: &Prepared, now: Now) {
         // A simple write counts as an access when it is applied. Others may also read keys.
         let is_simple = matches!(call, Call::Command { command, arguments, .. }
             if command.name == "mset" || route::keys_read(command, arguments).is_some_and(|keys| keys.len() == 1));
         if !is_simple || prepared.mutation.is_none() {
             self.record_commands(call.commands(), now);
+        }
+    }
+
+    /// Returns what a prepared write adds to limited keyspaces, or its refusal if it may grow a full one.
+    #[inline]
+    pub(super) fn check_limits(
+        &self,
+        call: &Call,
+        prepared: &Prepared,
+        outbox: &Outbox,
+    ) -> Result<Vec<(Bytes, Usage)>, Refusal> {
+        if !self.state.table().is_accounted() {
+            return Ok(Vec::new());
         }
         let growth = self.growth_of(prepared);
         let refusal = growth

@@ -233,7 +233,7 @@ pub(super) fn check_slots(
     }
     let (first, last) = state.slots.unwrap_or((0, u16::MAX));
     let last = proposed.map_or(last, |first_slot| last.min(first_slot - 1));
-    // Coalesced `SET`s that were just sent back may write keys that stay here.
+    // Coalesced commands that were just sent back may write keys that stay here.
     let precedes = |other: &Work| {
         other.options.is_coalesced && other.connection == work.connection && other.arrival < work.arrival
     };

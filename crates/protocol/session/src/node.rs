@@ -16,14 +16,15 @@ use consort_types::{NodeId, Now, PartitionId, Time};
 use crate::publish::Publisher;
 use crate::pubsub::{Channels, Push};
 use crate::read_run::RemoteReads;
-use crate::replies::{ReplySlot, SharedPipeline, Sink};
+pub use crate::replies::ReplyTarget;
+use crate::replies::Sink;
 use crate::tracking::{LocalReplicas, Registry, Tracking};
 use crate::transaction_gate::TransactionGate;
 use crate::transaction_queues::TransactionQueues;
 use crate::wait_list::WaitLists;
 
 /// The version of the placement that a request was routed with.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Routed {
     pub partition_count: u32,
     pub keyspaces: u16,
@@ -39,18 +40,6 @@ impl Routed {
     pub fn without_atomicity(self) -> Routed {
         if self.partition_count == 1 { Routed { partition_count: 0, ..self } } else { self }
     }
-}
-
-/// The destination of a reply: one part of a command on a connection.
-#[derive(Debug)]
-pub struct ReplyTarget<S: Sink> {
-    /// The connection id.
-    pub client: u64,
-    pub pipeline: SharedPipeline<S>,
-    pub slot: ReplySlot,
-    pub part: u32,
-    /// The memory that the command uses until it is answered, charged to its first part.
-    pub bytes: usize,
 }
 
 pub type ClientOf<N> = <<N as Node>::Registry as Registry>::Client;

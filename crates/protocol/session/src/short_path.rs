@@ -8,17 +8,14 @@ use std::borrow::Cow;
 
 use bytes::{Bytes, BytesMut};
 use consort_cluster::model::placement::Placement;
+use consort_cluster::model::run::{MAX_BYTES, shared_limit};
 use consort_cluster::model::version::Version;
-use consort_data::route::longest_prefix;
 use consort_data::{Command, KeyLocator, database};
 use consort_resp::{Limits, PeekedRequest, Value, peek_request};
 use consort_types::PartitionId;
 
 use crate::router::SessionRouter;
 
-/// Coalesced `SET`s are admitted or refused together, so they must be small beside any memory or lag limit.
-const MAX_SET_BYTES: usize = 16 << 10;
-const MIN_LIMIT_BYTES: u64 = 256 * MAX_SET_BYTES as u64;
 /// Fewer `SET`s for several groups gain too little from being coalesced.
 const MIN_SCATTERED_SETS: usize = 12;
 
@@ -67,21 +64,15 @@ impl<F: FnMut(&'static Command, &[u8]) -> bool> ShortPath<'_, F> {
         let (mut target, mut end, mut spans) = (None, 0, Vec::with_capacity(32));
         // The number and the end of the `SET`s before the first for another group.
         let mut first_run = None;
-        let (limits, memory_limits, mut first_prefix) = (self.limits, &self.placement.memory_limits, None);
-        // A full keyspace must not refuse the writes to another.
-        let mut suits_limit = |key: &[u8]| {
-            let limit = longest_prefix(memory_limits, key).filter(|(_, limit)| limit.max_bytes > 0);
-            let prefix = limit.map(|(prefix, _)| prefix);
-            *first_prefix.get_or_insert(prefix) == prefix
-                && limit.is_none_or(|(_, limit)| limit.max_bytes >= MIN_LIMIT_BYTES)
-        };
+        let (limits, mut first_limit) = (self.limits, None);
         let span_of = |part: &[u8]| (part.as_ptr() as usize - input.as_ptr() as usize, part.len());
         while spans.len() < self.max_commands
             && let Some(([name, value], length)) = peek_request(&input[end..], b"SET", &limits)
-            && end + length <= MAX_SET_BYTES
+            && end + length <= MAX_BYTES
             && let key = database::stored_slice(self.database, name)
             && let Some(group) = self.group_of(set, &key)
-            && (memory_limits.is_empty() || suits_limit(&key))
+            && shared_limit(self.placement, &key)
+                .is_some_and(|limit| *first_limit.get_or_insert(limit) == limit)
         {
             if target != Some(group) {
                 let is_joined = |first| {

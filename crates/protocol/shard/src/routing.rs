@@ -25,7 +25,7 @@ use consort_types::{CATALOGUE, NodeId, Now, PartitionId, Time, planted};
 
 use super::acknowledged::may_write;
 use super::replica::Replica;
-use super::short_path::SeparatedSets;
+use super::short_path::Separated;
 use super::{Shard, forward};
 
 #[derive(Debug)]
@@ -34,7 +34,7 @@ pub(super) struct Router {
     routes_since: u16,
     /// The number of the latest request.
     arrivals: u64,
-    separated_sets: SeparatedSets,
+    separated: Separated,
     /// Before this time no node can have been silent long enough for its requests to be abandoned.
     earliest_peer_timeout: Time,
     /// The time of the next check for such nodes, if any may exist.
@@ -46,7 +46,7 @@ impl Router {
         Router {
             routes_since: placement.keyspaces_numbered,
             arrivals: 0,
-            separated_sets: SeparatedSets::default(),
+            separated: Separated::default(),
             earliest_peer_timeout: Time::default(),
             next_peer_timeout_check: Time::default(),
         }
@@ -62,9 +62,9 @@ impl Router {
         work.keyspace_count >= self.routes_since
     }
 
-    /// Makes the reply to request `id` wait for those of its `count` separated `SET`s.
+    /// Makes the reply to request `id` wait for those of its `count` separated commands.
     pub fn await_parts(&mut self, id: RequestId, count: usize) {
-        self.separated_sets.begin(id, count);
+        self.separated.begin(id, count);
     }
 
     /// Whether some node may have been silent long enough for its requests to be abandoned. `earliest`
@@ -123,7 +123,7 @@ impl Shard {
         };
         self.tracer.on_run(requester, connection);
         self.note_own_write(id, partition, &mut work);
-        // Coalesced `SET`s need a number each if they are separated.
+        // Coalesced commands need a number each if they are separated.
         self.router.arrivals += u64::from(work.commands()) - 1;
         if self.parted.has(connection) {
             return self.dispatch_rerouted(partition, work, now);
@@ -430,7 +430,7 @@ impl Shard {
             match requester {
                 Requester::Internal => {}
                 Requester::Part { id, index } => {
-                    if let Some(reply) = self.router.separated_sets.join(id, index, reply) {
+                    if let Some(reply) = self.router.separated.join(id, index, reply) {
                         self.emit_reply(Output::Reply { id, reply, position: None }, None, now.time, outputs);
                     }
                 }

@@ -1,4 +1,4 @@
-//! The shard's side of the short path: reads outside a batch, and coalesced `SET`s that a split separates.
+//! Reads outside a batch, and coalesced commands that a split separates.
 
 use std::collections::BTreeMap;
 
@@ -18,16 +18,16 @@ use consort_types::{Now, PartitionId, Time};
 use super::Shard;
 use super::reconcile::nodes_of;
 
-/// The replies so far of each request whose `SET`s were separated.
+/// The replies so far of each request whose commands were separated.
 #[derive(Debug, Default)]
-pub(super) struct SeparatedSets(BTreeMap<RequestId, Vec<Option<Value>>>);
+pub(super) struct Separated(BTreeMap<RequestId, Vec<Option<Value>>>);
 
-impl SeparatedSets {
+impl Separated {
     pub fn begin(&mut self, id: RequestId, count: usize) {
         self.0.insert(id, vec![None; count]);
     }
 
-    /// Returns the request's reply once all its `SET`s are answered.
+    /// Returns the request's reply once all its commands are answered.
     pub fn join(&mut self, id: RequestId, index: usize, reply: Reply) -> Option<Reply> {
         let replies = self.0.get_mut(&id)?;
         replies[index] = Some(reply.into_value());
@@ -104,16 +104,22 @@ impl Shard {
         }
     }
 
-    /// Dispatches coalesced `SET`s one by one, with the arrival numbers that were reserved for them.
-    pub(super) fn separate_sets(&mut self, work: Work, now: Now) {
-        let (Call::Command { arguments, .. }, Requester::Local { id, .. }) = (&work.call, work.requester)
-        else {
-            unreachable!("only local commands are coalesced and wait for a route")
+    /// Dispatches coalesced commands one by one, with the arrival numbers that were reserved for them.
+    pub(super) fn separate(&mut self, work: Work, now: Now) {
+        let Requester::Local { id, .. } = work.requester else {
+            unreachable!("only local commands wait for a route")
         };
-        let command = Command::lookup(b"set").expect("known command");
-        self.router.await_parts(id, arguments.len() / 2);
-        for (index, pair) in arguments[1..].chunks_exact(2).enumerate() {
-            let arguments = [&[Bytes::from_static(b"SET")], pair].concat();
+        let set = Command::lookup(b"set").expect("known command");
+        let commands = match work.call {
+            Call::Command { arguments, .. } => (arguments[1..].chunks_exact(2))
+                .map(|pair| (set, [&[Bytes::from_static(b"SET")], pair].concat()))
+                .collect(),
+            Call::Transaction { commands, .. } => commands,
+            Call::Fingerprint { .. } | Call::Admin(_) => unreachable!("not coalesced"),
+        };
+        self.router.await_parts(id, commands.len());
+        for (index, (command, arguments)) in commands.into_iter().enumerate() {
+            let group = self.placement.group_at(self.placement.location_of(&arguments[1]));
             let part = Work {
                 requester: Requester::Part { id, index },
                 call: Call::Command { command, arguments, token: None },
@@ -121,7 +127,7 @@ impl Shard {
                 arrival: work.arrival + index as u64,
                 ..work
             };
-            self.dispatch_in_turn(self.placement.group_at(self.placement.location_of(&pair[0])), part, now);
+            self.dispatch_in_turn(group, part, now);
         }
     }
 }

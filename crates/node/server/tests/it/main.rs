@@ -64,6 +64,7 @@ mod refusals;
 mod regions;
 mod replica_choice;
 mod routes;
+mod runs;
 mod sampling;
 mod scan;
 mod scripts;

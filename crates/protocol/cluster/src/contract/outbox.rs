@@ -38,7 +38,7 @@ pub enum Requester {
         generation: u64,
         position_group: Option<PartitionId>,
     },
-    /// One of the coalesced `SET`s of a local request, after a split has separated them.
+    /// One of the coalesced commands of a local request, after a split has separated them.
     Part { id: RequestId, index: usize },
     /// The shard itself, which needs no reply and observes the effect instead.
     Internal,
@@ -109,8 +109,15 @@ impl Work {
     pub fn commands(&self) -> u32 {
         match &self.call {
             Call::Command { arguments, .. } if self.options.is_coalesced => arguments.len() as u32 / 2,
+            Call::Transaction { commands, .. } if self.options.is_coalesced => commands.len() as u32,
             _ => 1,
         }
+    }
+
+    /// Whether it is a [run](crate::model::run).
+    #[inline]
+    pub fn is_run(&self) -> bool {
+        self.options.is_coalesced && matches!(self.call, Call::Transaction { .. })
     }
 
     #[must_use]

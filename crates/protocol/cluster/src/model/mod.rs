@@ -28,6 +28,7 @@ pub mod regions;
 pub mod replica_set;
 pub mod request;
 pub mod route;
+pub mod run;
 pub mod runs;
 pub mod sampling;
 pub mod shard_layout;

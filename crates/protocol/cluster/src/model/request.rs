@@ -75,7 +75,8 @@ pub struct RequestOptions {
     pub is_retry: bool,
     /// The request is forwarded although the node has a `multi-primary` replica. Not sent.
     pub is_relayed: bool,
-    /// The `MSET` stands for consecutive `SET`s, and need not be atomic. Needs cluster version 2.
+    /// The `MSET` stands for consecutive `SET`s, and need not be atomic. Needs cluster version 2. On a
+    /// transaction it marks a [run](super::run).
     pub is_coalesced: bool,
     /// The request is an attempt of this [`Waiter`]. Needs cluster version 3.
     pub waiter: Option<NonZeroU64>,

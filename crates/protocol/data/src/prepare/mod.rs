@@ -16,12 +16,13 @@ use crate::context::{Context, Handler, Outcome, UNMEASURED_BYTES, delete_all};
 use crate::counts::Counts;
 use crate::crdt::{Dot, MergedTable};
 use crate::events::{self, NotificationFilter};
+use crate::eviction::is_access;
 use crate::feed::Entries;
 use crate::mutation::MAX_BYTES;
 use crate::registry::Command;
 use crate::reply_memory::{self, memory_of};
 use crate::stamp::Stamp;
-use crate::table::Table;
+use crate::table::{Position, Table, position_of};
 pub use crate::transaction::Prepared;
 use crate::transaction::{Transaction, check_allowed_in_transaction, counts_of};
 use crate::view::View;
@@ -114,6 +115,44 @@ pub fn prepare_transaction(
         }
         Ok(Value::Array(replies))
     })
+}
+
+/// Prepares independent commands, whose first argument is their only key, as one mutation. If the table
+/// counts reads, adds the keys that are accessed but not written to `accessed`.
+pub fn prepare_run(
+    commands: &[(&'static Command, Vec<Bytes>)],
+    view: &View<'_>,
+    stamp: &Stamp,
+    accessed: &mut Vec<Position>,
+) -> Prepared {
+    let keys = |first: usize| commands[first..].iter().filter_map(|(_, arguments)| arguments.get(1));
+    view.table.prefetch(keys(0).map(|key| &key[..]));
+    let (mut replies, mut total) = (Vec::with_capacity(commands.len()), 0);
+    let counts_reads = view.table.counts_reads();
+    let mut prepared = Transaction::new(view, stamp).finish(|transaction| {
+        for (next, (command, arguments)) in (1..).zip(commands) {
+            command.check_arity(arguments)?;
+            // A read rarely changes anything, so the search would cost more than it saves.
+            let is_read_later = command.is_read() || keys(next).any(|key| Some(key) == arguments.get(1));
+            let (mut reply, has_changed) =
+                transaction.run_apart((handler_of(command), command, arguments), is_read_later)?;
+            if !has_changed && counts_reads && is_access(command.name) {
+                accessed.extend(arguments.get(1).map(|key| position_of(key)));
+            }
+            // All replies must fit in one message to a peer.
+            if total > MAX_BYTES && !has_changed {
+                reply = errors::NO_ROOM_FOR_REPLY;
+            }
+            reply_memory::admit(&mut reply, has_changed);
+            total += memory_of(&reply);
+            replies.push(reply);
+        }
+        Ok(Value::Null)
+    });
+    if !prepared.reply.is_error() {
+        prepared.reply = Value::Array(replies);
+    }
+    prepared
 }
 
 /// Once the replies exceed `retained_bytes`, further large ones are only measured and then dropped.

@@ -345,7 +345,7 @@ impl Replica {
         }
         let call = Call::Transaction { commands: Vec::new(), watches: Vec::new() };
         self.memory().reserve_padding(&call, &prepared, self.table(), now.time, outbox)?;
-        self.check_limits(&call, &prepared, now, outbox)?;
+        self.check_limits(&call, &prepared, outbox)?;
         self.add_feed_entries(&mut prepared, (true, FeedRoom::Checked), now, &outbox.locations)?;
         Ok(prepared)
     }

@@ -79,7 +79,10 @@ impl Replica {
         self.cross_slot.admit_script(&work.call, &outbox.locations, &self.options)?;
         self.keyspace_move.on_prepared(self.partition, draft.prepared.mutation.as_ref());
         if self.state.table().is_accounted() {
-            draft.growth = self.check_limits(&work.call, &draft.prepared, now, outbox)?;
+            if !work.is_run() {
+                self.record_reads_of_write(&work.call, &draft.prepared, now);
+            }
+            draft.growth = self.check_limits(&work.call, &draft.prepared, outbox)?;
         }
         if !draft.prepared.feed_entries.is_empty() {
             let mode = (!work.options.is_coalesced, FeedRoom::Checked);

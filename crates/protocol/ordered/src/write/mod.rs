@@ -10,6 +10,7 @@ mod prepare;
 mod propose;
 mod publish;
 mod retry;
+mod run;
 
 use consort_cluster::contract::outbox::{Outbox, Work};
 use consort_cluster::model::payload::Payload;

@@ -109,7 +109,8 @@ impl Replica {
             self.raft.on_forwarded_write(node, index);
         }
         outbox.writers.push(work.connection);
-        outbox.count(self.partition, Counts { writes: counts.writes * work.commands(), ..counts });
+        let writes = counts.writes * if work.is_run() { 1 } else { work.commands() };
+        outbox.count(self.partition, Counts { writes, ..counts });
         if let Some(mutation) = &mutation {
             self.record_proposed(index, mutation, time_ms);
         }

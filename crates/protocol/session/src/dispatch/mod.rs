@@ -15,6 +15,7 @@ mod last_write;
 mod multi;
 mod reads;
 mod route;
+mod run;
 mod scan;
 mod scope;
 mod sequence;
@@ -42,6 +43,7 @@ pub use self::host::{Admission, Diagnostics, Host, HostPipeline, Scripts};
 pub use self::input::Progress;
 use self::last_write::WrittenGroups;
 use self::reads::Reads;
+use self::run::Run;
 use self::sequence::Sequence;
 use self::submit::Submission;
 use self::suspend::Streak;
@@ -120,6 +122,7 @@ pub struct Dispatch<H: Host> {
     /// deferred.
     deferred: VecDeque<Deferred<H>>,
     sequence: Sequence<H::Node>,
+    run: Option<Run<H::Node>>,
     has_more_input: bool,
     /// Whether to try to coalesce `SET`s in this turn.
     may_coalesce: bool,
@@ -177,6 +180,7 @@ impl<H: Host> Dispatch<H> {
             subscriptions,
             deferred: VecDeque::new(),
             sequence: Sequence::new(),
+            run: None,
             has_more_input: false,
             may_coalesce: true,
             reads: Reads::default(),

@@ -294,8 +294,8 @@ impl<H: Host> Dispatch<H> {
             let (client, pipeline) = (self.host.client().id(), self.pipeline.clone());
             let slot =
                 pipeline.borrow_mut().wait(ReplyStyle { protocol, silent: true }, finisher, 1, false, bytes);
-            let target = ReplyTarget { client, pipeline, slot, part: 0, bytes };
-            self.node.submit((group, routed), call, None, deadline, is_for_leader, target);
+            let target = ReplyTarget::new(client, pipeline, slot, 0, bytes);
+            self.submit((group, routed), call, None, deadline, is_for_leader, target);
         }
         let arrived =
             if planted!(self.options, Bug::OlderReadIndexAccepted) { Time(0) } else { open.arrived };

@@ -198,7 +198,7 @@ impl<H: Host> Dispatch<H> {
         let copy =
             || Box::new(Repeatable { slot, call: call.clone(), options: options.clone(), refusal: None });
         self.pipeline.borrow_mut().repeatable = may_span.then(copy);
-        self.node.submit((group, routed), call, options, deadline, ordered, target);
+        self.submit((group, routed), call, options, deadline, ordered, target);
     }
 
     /// Submits the waiting requests whose turn has come.
@@ -258,9 +258,10 @@ impl<H: Host> Dispatch<H> {
         self.sequence.queue.front().is_some_and(|(first, _)| self.begins_script_batch(first))
     }
 
-    /// Submits the scripts that have waited for the end of the turn.
+    /// Submits the commands that have waited for the end of the turn.
     pub(super) fn send_gathered(&mut self) {
         self.sequence.is_in_turn = false;
+        self.end_run();
         if !self.sequence.queue.is_empty() && self.node.busy_error().is_none() {
             self.send_due();
         }

@@ -227,7 +227,7 @@ impl<H: Host> Dispatch<H> {
                 is_whole: true,
                 target,
             }),
-            false => self.node.submit((partition, routed), call, options, deadline, ordered, target),
+            false => self.submit((partition, routed), call, options, deadline, ordered, target),
         }
     }
 
@@ -382,7 +382,7 @@ impl<H: Host> Dispatch<H> {
                     is_whole,
                     target,
                 }),
-                false => self.node.submit((partition, routed), call, options, deadline, ordered, target),
+                false => self.submit((partition, routed), call, options, deadline, ordered, target),
             }
         }
     }
@@ -408,7 +408,7 @@ impl<H: Host> Dispatch<H> {
         let (client, pipeline) = (self.host.client().id(), self.pipeline.clone());
         move |part| {
             let bytes = if part == 0 { bytes } else { 0 };
-            ReplyTarget { client, pipeline: pipeline.clone(), slot, part, bytes }
+            ReplyTarget::new(client, pipeline.clone(), slot, part, bytes)
         }
     }
 }

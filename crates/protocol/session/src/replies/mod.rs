@@ -17,6 +17,7 @@ pub mod partial;
 mod pushes;
 mod repeat;
 mod scan;
+mod target;
 
 use std::borrow::Cow;
 use std::cell::RefCell;
@@ -39,6 +40,7 @@ use self::output::Output;
 use self::partial::{join, join_sets};
 pub(crate) use self::repeat::Repeatable;
 pub use self::scan::ScanProgress;
+pub use self::target::ReplyTarget;
 use crate::bug::Bug;
 use crate::publish::{DeferredPublish, Publisher, TransactionPublishes};
 use crate::read_run::RemoteReads;

@@ -16,6 +16,7 @@
 mod failover;
 mod hedge;
 mod outcomes;
+mod run;
 mod scripts;
 mod sent_back;
 mod withdraw;
@@ -157,6 +158,8 @@ struct Sent {
     busy_for: Duration,
     /// The start of its timeout.
     timed_from: Time,
+    /// The half of a run's reply that has arrived.
+    received: Option<Box<run::Received>>,
 }
 
 impl Sent {
@@ -174,6 +177,7 @@ impl Sent {
             queried_since: None,
             busy_for: Duration::ZERO,
             timed_from: at,
+            received: None,
         }
     }
 }
@@ -400,14 +404,15 @@ impl Forwards {
         now: Time,
         outbox: &mut Outbox,
     ) {
-        if self.sent.get(&sequence).is_none_or(|sent| sent.to != from) {
-            return;
+        let Some(sent) = self.sent.get_mut(&sequence).filter(|sent| sent.to == from) else { return };
+        match outcome {
+            wire::AWAITS_LOCKS => return outbox.postpone_for_locks(&mut sent.work, now),
+            wire::READ_VALUES => return self.on_read_values(sequence, value.clone(), now, outbox),
+            _ if sent.work.is_run() && sent.awaits_values(outcome, (value, position)) => return,
+            _ => {}
         }
-        if outcome == wire::AWAITS_LOCKS {
-            let postpone = |sent: &mut Sent| outbox.postpone_for_locks(&mut sent.work, now);
-            return self.sent.get_mut(&sequence).into_iter().for_each(postpone);
-        }
-        let Some(Sent { partition, at, work, hedge_at, twin, .. }) = self.sent.remove(&sequence) else {
+        let Some(Sent { partition, at, work, hedge_at, twin, received, .. }) = self.sent.remove(&sequence)
+        else {
             return;
         };
         self.hedges.remove(&(hedge_at, sequence));
@@ -431,6 +436,7 @@ impl Forwards {
         let text = || String::from_utf8_lossy(value);
         let reply = match outcome {
             DONE => match decode_value(value) {
+                Some(value) if work.is_run() => Reply::Done(run::with_values(value, received.as_deref())),
                 Some(value) => Reply::Done(value),
                 None => {
                     Reply::Unknown("the reply from the node that served the request cannot be decoded".into())
@@ -548,6 +554,7 @@ impl Forwards {
             }
         }
         for sequence in self.sequences(|sent| sent.work.deadline <= now) {
+            self.give_up_values(sequence, now, outbox);
             let Some(Sent { partition, to, at, work, twin, .. }) = self.sent.remove(&sequence) else {
                 continue;
             };

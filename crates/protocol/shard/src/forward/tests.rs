@@ -459,3 +459,50 @@ fn writes_do_not_wait_for_an_election_if_only_the_link_broke() {
     forwards.on_contact(OLD, false, Time(0) + Duration::from_secs(1), &mut outbox);
     assert_eq!(outcomes(&outbox), [(1, "unknown")]);
 }
+
+#[test]
+fn a_run_is_answered_once_both_halves_have_arrived_or_one_is_lost() {
+    use consort_cluster::model::run::{READ_UNANSWERED, take_read_values};
+    use consort_resp::Value;
+
+    let command = |name: &'static str| {
+        (consort_data::Command::lookup(name.as_bytes()).unwrap(), vec![name.into(), "k".into()])
+    };
+    let call = Call::Transaction { commands: vec![command("incr"), command("get")], watches: Vec::new() };
+    let reply_with = |read| Value::Array(vec![Value::Integer(1), read]);
+    let mut logged = reply_with(Value::bulk("1"));
+    let values = encode_value(&Value::Array(take_read_values(&call, &mut logged)));
+    let (logged, none, end) = (encode_value(&logged), Bytes::new(), Time(1 << 40));
+    for events in
+        ["values done", "done values", "done term done values", "done lost", "lost done", "done late"]
+    {
+        let (_, peers, mut outbox) = one_in_flight();
+        let options = RequestOptions { is_coalesced: true, term: 1.try_into().ok(), ..Default::default() };
+        let work = Work { call: call.clone(), options, deadline: end, ..write(7, 1) };
+        let (mut forwards, now, outbox) = (Forwards::new(0), Time(0), &mut outbox);
+        forwards.forward(PARTITION, work, OLD, &peers, now, outbox);
+        for event in events.split(' ') {
+            assert!(outbox.answers.is_empty(), "{events}");
+            match event {
+                "values" => {
+                    forwards.on_forwarded(OLD, SEQUENCE, wire::READ_VALUES, (&values, &none), now, outbox)
+                }
+                "done" => forwards.on_forwarded(OLD, SEQUENCE, DONE, (&logged, &none), now, outbox),
+                "lost" => forwards.lost(OLD, now, outbox),
+                "late" => forwards.sweep(end, &|_| String::new(), outbox),
+                _ => {
+                    outbox.log_outcomes.push(LogOutcome::NewTerm {
+                        partition: PARTITION,
+                        term: 2,
+                        skipped_to: 0,
+                    });
+                    forwards.follow_logs(now, outbox);
+                }
+            }
+        }
+        let refused = Reply::Refused(READ_UNANSWERED).into_value();
+        let expected = reply_with(if events.contains("values") { Value::bulk("1") } else { refused });
+        assert_eq!(outbox.answers, [(write(7, 1).requester, Reply::Done(expected))], "{events}");
+        assert!(!forwards.must_wait(PARTITION, 7, None), "{events}");
+    }
+}

@@ -10,7 +10,7 @@ use consort_cluster::contract::outbox::Work;
 use consort_cluster::contract::recovered::{Recovered, SnapshotContent};
 use consort_cluster::model::placement::{PartitionPlacement, Placement};
 use consort_cluster::model::refusal::Refusal;
-use consort_cluster::model::request::{Call, Reply};
+use consort_cluster::model::request::Reply;
 use consort_cluster::model::split::ChildState;
 use consort_data::slot::key_slot;
 use consort_ordered::split::{Destination, destination_of, refuse_after_split};
@@ -168,11 +168,10 @@ impl Shard {
     /// restarted during the split.
     fn has_left_shard(&self, partition: PartitionId, work: &Work) -> bool {
         let has_left = |holder| holder != partition && !self.options.owns(holder, &self.placement);
-        match (&work.call, destination_of(&work.call, &*self.placement)) {
-            (_, Destination::Group(number)) => has_left(PartitionId(number)),
-            (Call::Command { arguments, .. }, _) if work.options.is_coalesced => {
-                let mut keys = arguments[1..].iter().step_by(2);
-                keys.any(|key| has_left(self.placement.partition_of(key_slot(key))))
+        match destination_of(&work.call, &*self.placement) {
+            Destination::Group(number) => has_left(PartitionId(number)),
+            _ if work.options.is_coalesced => {
+                work.call.keys().any(|key| has_left(self.placement.partition_of(key_slot(key))))
             }
             _ => false,
         }
@@ -211,7 +210,7 @@ impl Shard {
             }
             Destination::Any => Some((partition, work)),
             Destination::Multiple if work.options.is_coalesced => {
-                self.separate_sets(work, now);
+                self.separate(work, now);
                 None
             }
             Destination::Multiple => {

@@ -38,6 +38,8 @@ const OVERDUE: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub struct Frontend {
+    /// Otherwise each command ends its turn, as if it had arrived in a packet of its own.
+    pub joins_runs: bool,
     worker: Rc<Worker>,
     connections: BTreeMap<u64, Connection>,
     /// Blocking commands, `WAIT` and transactions across groups.
@@ -54,6 +56,7 @@ struct Connection {
     is_new: bool,
     /// For the same reason, only `GET`s find the shard free unless this is set.
     reads_in_place: bool,
+    joins_runs: bool,
 }
 
 /// A session's positions.
@@ -78,6 +81,7 @@ pub struct Effects {
 impl Frontend {
     pub fn new(options: &Options, placement: Arc<Placement>, planted: Option<Bug>) -> Frontend {
         Frontend {
+            joins_runs: true,
             worker: Rc::new(Worker::new(options, placement, planted)),
             connections: BTreeMap::new(),
             tasks: Vec::new(),
@@ -105,7 +109,15 @@ impl Frontend {
         let decoder = RequestDecoder::new(Limits::default());
         self.connections.insert(
             connection,
-            Connection { decoder, input: BytesMut::new(), pipeline, dispatch, is_new: true, reads_in_place },
+            Connection {
+                decoder,
+                input: BytesMut::new(),
+                pipeline,
+                dispatch,
+                is_new: true,
+                reads_in_place,
+                joins_runs: self.joins_runs,
+            },
         );
     }
 
@@ -206,7 +218,7 @@ impl Frontend {
             ReplyTo::Connection(target) => {
                 let mut pipeline = target.pipeline.borrow_mut();
                 pipeline.session_positions.extend(position);
-                pipeline.complete(target.slot, target.part, reply);
+                target.divide(reply, |slot, reply| pipeline.complete(slot, target.part, reply));
                 woken.push(target.client);
             }
             ReplyTo::Task(slot) => *slot.borrow_mut() = Some(reply),
@@ -377,8 +389,11 @@ impl Connection {
             progress = self.dispatch.run_next(&mut self.decoder, &mut self.input, lent);
             shard.take_if(|_| !self.reads_in_place);
             assert_ne!(progress, Progress::Malformed, "simulated clients send only valid RESP");
-            // As in the server, the scripts of one read can leave together.
-            if !(self.reads_in_place && progress == Progress::Ran && self.dispatch.gathers_scripts()) {
+            // As in the server, the commands of one read can leave together.
+            let gathers = (self.reads_in_place && self.dispatch.gathers_scripts())
+                || (self.joins_runs && self.dispatch.run_length() > 0);
+            effects.counted.extend((self.dispatch.run_length() == 2).then_some("client.runs"));
+            if !gathers || progress != Progress::Ran {
                 self.dispatch.end_turn();
             }
             effects.counted.append(&mut self.dispatch.host.counted);

@@ -130,6 +130,7 @@ pub struct StartOptions {
     pub placement: Arc<Placement>,
     pub journal: consort_storage::journal::Options,
     pub raises_ack_levels: bool,
+    pub joins_runs: bool,
     pub planted_session: Option<consort_session::bug::Bug>,
 }
 
@@ -178,7 +179,8 @@ impl Node {
         }
         let incarnation = options.incarnation;
         let placement = start.placement.clone();
-        let frontend = Frontend::new(&options, placement.clone(), start.planted_session);
+        let mut frontend = Frontend::new(&options, placement.clone(), start.planted_session);
+        frontend.joins_runs = start.joins_runs;
         frontend.raise_ack_levels(start.raises_ack_levels);
         let layout = options.shard_layout.clone();
         let owner = |group: PartitionId| {

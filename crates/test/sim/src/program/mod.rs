@@ -14,6 +14,7 @@ mod pipelines;
 mod queues;
 mod receivers;
 mod renewals;
+mod runs;
 mod scripts;
 mod sessions;
 mod time;
@@ -56,6 +57,7 @@ pub enum Program {
     Commuting,
     Renewals,
     LocalReads,
+    Runs,
 }
 
 pub type Checked = Result<(), Violation>;
@@ -98,6 +100,7 @@ impl Program {
             Program::Commuting => commuting::run(&io).await,
             Program::Renewals => renewals::run(&io).await,
             Program::LocalReads => local_reads::run(&io).await,
+            Program::Runs => runs::run(&io).await,
             Program::Time => time::run(&io).await,
             Program::Contention => contention::run(&io).await,
             Program::Caches => caches::run(&io).await,

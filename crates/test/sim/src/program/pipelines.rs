@@ -51,7 +51,7 @@ async fn client(io: &Io, highest: &[Cell<u64>]) -> Checked {
     Ok(())
 }
 
-fn value_in(reply: &Value) -> Result<u64, Violation> {
+pub(super) fn value_in(reply: &Value) -> Result<u64, Violation> {
     match reply {
         Value::Null => Ok(0),
         Value::Array(values) => values.first().map_or(Ok(0), value_in),

@@ -135,6 +135,8 @@ consort_types::enum_with_all! {
         Settings,
         /// Sessions get replies by every route, with follower leases and among the faults of `Transactions`.
         Sessions,
+        /// Pipelines of short writes and reads in `raft` groups, through failovers, splits and refusals.
+        Runs,
     }
 }
 
@@ -176,6 +178,7 @@ impl Scenario {
             Focus::Commuting => scenario = Scenario::draw_with_commuting_writes(random),
             Focus::Leases => scenario = Scenario::draw_with_leases(random),
             Focus::Settings => scenario = Scenario::draw_with_settings(random),
+            Focus::Runs => scenario = Scenario::draw_with_runs(random),
             Focus::Sessions => scenario = Scenario::draw_with_sessions(random),
             Focus::Time => scenario = Scenario::draw_with_time(random),
             Focus::Transactions => scenario = Scenario::draw_with_transactions(random),

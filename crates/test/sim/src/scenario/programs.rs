@@ -92,6 +92,18 @@ impl Scenario {
         Scenario { program: Some(Program::Commuting), clients: 1, ..scenario }
     }
 
+    pub(super) fn draw_with_runs(random: &mut Random) -> Scenario {
+        use Focus::{Elections, Leases, Moves, Partial, Pauses, Splits, Upgrades};
+        let base =
+            *random.pick(&[Elections, Elections, Leases, Moves, Partial, Pauses, Splits, Splits, Upgrades]);
+        let mut scenario = std::iter::repeat_with(|| Scenario::draw_focused(base, random))
+            .find(|drawn| drawn.acknowledgement.is_none() && !drawn.merged && !drawn.keyspace_moves)
+            .expect("it is endless");
+        // A forced recovery may lose increments.
+        scenario.faults.retain(|planned| planned.fault != Fault::LoseQuorum);
+        Scenario { program: Some(Program::Runs), ..scenario }
+    }
+
     fn remove_faults(&mut self) {
         self.faults.clear();
         self.network = Profile::reliable();

@@ -123,6 +123,9 @@ pub const BACKGROUND_FORWARD: u64 = 1 << 60;
 /// From cluster version 4 on: an `outcome` that does not end its forward. The request waits for a running
 /// transaction, and has at least [`LOCK_WAIT`] more.
 pub const AWAITS_LOCKS: u8 = 4;
+/// From cluster version 5 on: another such `outcome`, with the values that a [run](crate::model::run) has
+/// read. They hold only if it commits.
+pub const READ_VALUES: u8 = 5;
 pub const LOCK_WAIT: std::time::Duration = std::time::Duration::from_millis(1500);
 
 /// The forwards of one series must arrive in order. It is below 512, and names the priority and the sending

@@ -1,0 +1,63 @@
+//! Pipelines mix short writes and reads, which nodes join into runs. A client's own counters show exactly its
+//! earlier increments, apart from those with an unknown outcome. A shared counter never goes back.
+
+use std::cell::Cell;
+
+use consort_resp::{ErrorCode, Value};
+
+use super::io::Io;
+use super::pipelines::value_in;
+use super::{Checked, run_all};
+use crate::oracle::Violation;
+use crate::task::Task;
+
+const SHARED: usize = 2;
+
+pub async fn run(io: &Io) -> Checked {
+    let highest = Cell::new(0);
+    run_all((0..3).map(|number| Task::new(client(io, number, &highest))).collect()).await
+}
+
+async fn client(io: &Io, number: usize, highest: &Cell<u64>) -> Checked {
+    // A split may separate the second key from the others.
+    let keys = [format!("run{{r}}{number}"), format!("run{number}"), "run{r}".into()];
+    let (mut socket, mut least, mut most) = (io.connect().await, [0; 3], [0, 0, u64::MAX / 2]);
+    while io.is_running() {
+        let draw = |_| {
+            let key = [0, 0, 0, 1, SHARED, SHARED][io.between(0, 5) as usize];
+            let command = match io.between(0, 9) {
+                0..4 => format!("HINCRBY {} n 1", keys[key]),
+                4..9 => format!("HGET {} n", keys[key]),
+                // It joins no run.
+                _ => format!("HVALS {}", keys[key]),
+            };
+            (key, command)
+        };
+        let (used, commands): (Vec<_>, Vec<_>) = (0..io.between(2, 24)).map(draw).unzip();
+        least[SHARED] = highest.get();
+        let replies = socket.pipeline(&commands).await;
+        for (index, (key, command)) in used.into_iter().zip(&commands).enumerate() {
+            let (added, reply) = (u64::from(command.starts_with("HINCRBY")), replies.get(index));
+            let Some(reply) = reply.filter(|reply| reply.error_code() != Some(ErrorCode::Unknown)) else {
+                most[key] += added;
+                continue;
+            };
+            if matches!(reply, Value::Error(text) if !text.is_empty()) {
+                continue;
+            }
+            let (value, allowed) = (value_in(reply)?, least[key] + added..=most[key] + added);
+            if !allowed.contains(&value) {
+                let text = format!("reply {index} is not in {allowed:?}: {commands:?}, {replies:?}");
+                return Err(Violation::new("run", text));
+            }
+            (least[key], most[key]) = (value, *allowed.end());
+            io.count("check.runs");
+        }
+        highest.update(|known| known.max(least[SHARED]));
+        if replies.len() < commands.len() || io.chance(20) {
+            socket = io.connect().await;
+        }
+        io.think(60).await;
+    }
+    Ok(())
+}
