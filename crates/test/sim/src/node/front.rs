@@ -27,7 +27,7 @@ use consort_session::router::SessionHistory;
 use consort_shard::Shard;
 use consort_types::{NodeId, Now, PartitionId, Time};
 
-use super::host::SimHost;
+use super::host::{DEFAULT_USER, SimHost};
 pub use super::worker::BusMessage;
 use super::worker::{NoSocket, ReplyTo, SimClient, Worker};
 use crate::oracle::Violation;
@@ -90,6 +90,12 @@ impl Frontend {
 
     pub fn raise_ack_levels(&self, is_on: bool) {
         self.worker.raises_ack_levels.set(is_on);
+    }
+
+    /// The pattern matches every simulated key, but only a check of the key can tell.
+    pub fn limit_default_user(&self) {
+        let user = User::from_record(b"on nopass ~[a-z{]* &* +@all -@dangerous +flushdb +flushall");
+        self.worker.users.borrow_mut().insert(DEFAULT_USER, user);
     }
 
     /// A plain client never sets a consistency level.
@@ -241,7 +247,7 @@ impl Frontend {
         if let Event::Catalogue(catalogue, _) = event {
             let users =
                 catalogue.users.iter().map(|(name, record)| (name.clone(), User::from_record(record)));
-            self.worker.users.replace(users.collect());
+            self.worker.users.borrow_mut().extend(users);
         }
         if let Event::Orphan(orphan) = event {
             self.worker.spawn(finish_orphan(self.worker.clone(), (**orphan).clone()));

@@ -24,6 +24,7 @@ use consort_session::tracking::{TrackingMode, TrackingState};
 use super::worker::{SimClient, Worker};
 
 pub const DATABASES: u16 = 100;
+pub const DEFAULT_USER: Bytes = Bytes::from_static(b"default");
 
 #[derive(Debug)]
 pub struct SimHost {
@@ -34,7 +35,7 @@ pub struct SimHost {
     ack_level: Option<Acknowledgement>,
     /// `None` before the first `SELECT`.
     database: Option<u16>,
-    /// `None` stands for the default user, who may do everything.
+    /// `None` stands for a default user who may do everything.
     user: Option<Bytes>,
     /// Whether the client ignores `CLIENT CONSISTENCY`.
     is_plain: bool,
@@ -46,6 +47,7 @@ pub struct SimHost {
 impl SimHost {
     pub fn new(worker: Rc<Worker>, id: u64, is_plain: bool) -> SimHost {
         let client = Arc::new(SimClient { id, ..SimClient::default() });
+        let user = worker.users.borrow().contains_key(&DEFAULT_USER).then_some(DEFAULT_USER);
         SimHost {
             worker,
             client,
@@ -53,7 +55,7 @@ impl SimHost {
             consistency: None,
             ack_level: None,
             database: None,
-            user: None,
+            user,
             is_plain,
             orders_pipelines: false,
             counted: Vec::new(),

@@ -15,14 +15,16 @@ mod worker;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::time::Duration;
 
 use consort_cluster::Placement;
 use consort_cluster::catalogue::Catalogue;
 use consort_cluster::contract::Input;
 use consort_cluster::contract::options::Options;
 use consort_cluster::contract::recovered::advance_commit;
-use consort_cluster::contract::watchdog::{BusyPeriod, ProcessorMeter, Watchdog};
+use consort_cluster::contract::watchdog::{BusyPeriod, ProcessorMeter, Watchdog, WorkerProgress};
 use consort_cluster::model::shard_layout::ShardLayout;
+use consort_cluster::model::version::Version;
 use consort_raft::HardState;
 use consort_shard::Shard;
 use consort_storage::MemoryDisk;
@@ -93,14 +95,11 @@ pub struct Process {
     pub placement: Arc<Placement>,
     pub threads: Vec<Thread>,
     layout: ShardLayout,
-    /// Of the first worker.
     pub long_batch: Option<LongBatch>,
     /// Peers' messages, which the first worker passes on between its batches.
     pub received: Vec<Input>,
     /// The workers share one log. These are its unsynced batches, each with its worker and its number there.
     unsynced: VecDeque<(u64, usize, u64)>,
-    /// The error of the wall clock at its latest step.
-    pub wall_error_ms: i64,
     pub synced: u64,
     pub syncing: bool,
     /// The deadline for syncing written batches; `None` means at once.
@@ -115,6 +114,7 @@ pub struct Process {
 /// A batch that takes seconds. It runs at its end, but with the clock reading and the inputs of its start.
 #[derive(Debug)]
 pub struct LongBatch {
+    pub worker: usize,
     pub began: Now,
     pub inputs: usize,
     pub ends_at: TrueTime,
@@ -122,6 +122,18 @@ pub struct LongBatch {
     pub watchdog: Watchdog,
     /// Set once the watchdog has sent a notice.
     pub period: Option<BusyPeriod>,
+}
+
+impl LongBatch {
+    pub fn progress(&self, version: Version) -> WorkerProgress {
+        let used = match (self.is_computing, self.ends_at % 2) {
+            (true, _) => self.watchdog.interval(),
+            // Half of the stuck workers are throttled rather than blocked.
+            (false, 0) => self.watchdog.interval() / 50,
+            (false, _) => Duration::ZERO,
+        };
+        WorkerProgress { due_at: self.began.time, used, version }
+    }
 }
 
 pub struct StartOptions {
@@ -207,7 +219,6 @@ impl Node {
             long_batch: None,
             received: Vec::new(),
             unsynced: VecDeque::new(),
-            wall_error_ms: 0,
             synced: 0,
             syncing: false,
             sync_by: Some(TrueTime::MAX),

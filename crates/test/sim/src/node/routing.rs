@@ -10,6 +10,11 @@ impl Process {
         self.layout.shard_of(group, self.threads.len() as u8, &self.placement).into()
     }
 
+    pub fn on_applied(&mut self, group: PartitionId) {
+        let worker = self.owner(group);
+        self.threads[worker].immediate_wakes = 0;
+    }
+
     /// Returns the batch's number in the log.
     pub fn number_batch(&mut self, worker: usize, own_number: u64) -> u64 {
         let number = own_number.max(self.unsynced.back().map_or(self.synced, |last| last.0) + 1);
@@ -57,8 +62,12 @@ impl Process {
             Input::Distances(distances) => to_all(&|| Input::Distances(distances.clone())),
             Input::Congestion(congestion) => to_all(&|| Input::Congestion(congestion.clone())),
             Input::Closed { connection } => to_all(&|| Input::Closed { connection }),
+            Input::Memory(usage) => to_all(&|| Input::Memory(usage)),
+            Input::ShortenLogs { bytes } => to_all(&|| Input::ShortenLogs { bytes }),
+            Input::Reclaim { on_demand } => to_all(&|| Input::Reclaim { on_demand }),
+            Input::RebuildWithdrawn => to_all(&|| Input::RebuildWithdrawn),
             Input::Wake => to_all(&|| Input::Wake),
-            input => panic!("scenarios with several workers do not support {input:?}"),
+            input => panic!("{input:?} must be addressed to one worker"),
         }
     }
 }

@@ -1,8 +1,8 @@
 //! The shards of a process, which the oracles inspect as if they were one.
 
 use std::collections::BTreeMap;
-use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
+use std::time::Duration;
 
 use consort_causal::Causal;
 use consort_cluster::catalogue::Catalogue;
@@ -14,23 +14,8 @@ use consort_data::crdt::Dot;
 use consort_shard::Shard;
 use consort_types::{Lost, NodeId, PartitionId, Time};
 
-/// Dereferences to the first, whose worker has the connections and speaks for the node.
 #[derive(Debug)]
 pub struct Shards(pub Vec<Shard>);
-
-impl Deref for Shards {
-    type Target = Shard;
-
-    fn deref(&self) -> &Shard {
-        &self.0[0]
-    }
-}
-
-impl DerefMut for Shards {
-    fn deref_mut(&mut self) -> &mut Shard {
-        &mut self.0[0]
-    }
-}
 
 impl Shards {
     pub fn catalogue(&self) -> Option<&Arc<Catalogue>> {
@@ -79,6 +64,13 @@ impl Shards {
 
     pub fn status(&self) -> Vec<PartitionStatus> {
         self.0.iter().flat_map(Shard::status).collect()
+    }
+
+    /// As in the server, a node must be silent for every worker.
+    pub fn silent(&self, now: Time) -> BTreeMap<NodeId, Duration> {
+        let mut silent = self.0[0].silent(now);
+        silent.retain(|node, _| self.0[1..].iter().all(|shard| shard.silent(now).contains_key(node)));
+        silent
     }
 
     pub fn unfit(&self, now: Time) -> BTreeMap<NodeId, Cause> {

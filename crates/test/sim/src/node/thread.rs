@@ -39,6 +39,8 @@ pub struct Thread {
     pub ended: Time,
     /// The epoch of a placement that the running batch has taken.
     pub applied_epoch: Option<u64>,
+    /// The error of the wall clock at its latest step.
+    pub wall_error_ms: i64,
     pub watchdog: Watchdog,
     /// The watchdog's report for the next batch.
     pub busy: Option<BusyPeriod>,
@@ -59,6 +61,7 @@ impl Thread {
             began: Time(0),
             ended: Time::NEVER,
             applied_epoch: None,
+            wall_error_ms: 0,
             watchdog: Watchdog::new(options.raft.clone(), Duration::from_nanos(BUSY_LIMIT)),
             busy: None,
             unmeasured: 0,
@@ -93,6 +96,9 @@ impl Thread {
     fn step_inputs(&mut self, shard: &mut Shard, now: Now, count: usize) -> Vec<Output> {
         let mut outputs = Vec::new();
         for (input, _) in self.inbox.drain(..count) {
+            if let Input::Placement(placement) = &input {
+                self.applied_epoch = Some(placement.epoch);
+            }
             shard.step(now, input, &mut outputs);
         }
         outputs
@@ -116,7 +122,7 @@ impl Node {
     pub fn run_batch(&mut self, worker: usize, costs: Option<Resources>, at: TrueTime) -> Vec<Output> {
         let now = self.now(at);
         let Some(process) = &mut self.process else { return Vec::new() };
-        process.wall_error_ms = now.wall_ms as i64 - true_wall_ms(at) as i64;
+        process.threads[worker].wall_error_ms = now.wall_ms as i64 - true_wall_ms(at) as i64;
         let (thread, shard) = (&mut process.threads[worker], &mut process.shard.0[worker]);
         (thread.batch, thread.began) = (at..at, now.time);
         let Some(costs) = costs else {
@@ -152,18 +158,25 @@ impl Node {
 }
 
 impl Process {
-    /// Whether the first worker is between two batches, so that connections may borrow its shard.
-    pub fn is_free(&self) -> bool {
-        self.long_batch.is_none() && self.threads[0].unsent.is_none()
+    pub fn is_in_long_batch(&self, worker: usize) -> bool {
+        self.long_batch.as_ref().is_some_and(|batch| batch.worker == worker)
     }
 
-    pub fn end_long_batch(&mut self, now: Now, at: TrueTime) -> Vec<Output> {
-        let Some(batch) = self.long_batch.take() else { return Vec::new() };
-        let mut outputs = self.threads[0].step_inputs(&mut self.shard, batch.began, batch.inputs);
-        self.shard.finish_late(batch.began, now.time, &mut outputs);
+    /// Whether the worker is between two batches, so that connections may borrow its shard.
+    pub fn is_free(&self, worker: usize) -> bool {
+        !self.is_in_long_batch(worker) && self.threads[worker].unsent.is_none()
+    }
+
+    pub fn end_long_batch(&mut self, now: Now, at: TrueTime) -> Option<(usize, Vec<Output>)> {
+        let batch = self.long_batch.take()?;
+        let (thread, shard) = (&mut self.threads[batch.worker], &mut self.shard.0[batch.worker]);
+        let mut outputs = thread.unsent.take().unwrap_or_default();
+        outputs.extend(thread.step_inputs(shard, batch.began, batch.inputs));
+        shard.finish_late(batch.began, now.time, &mut outputs);
+        thread.ended = now.time;
         if let Some(period) = batch.period {
-            self.threads[0].report_busy(period, now, at);
+            thread.report_busy(period, now, at);
         }
-        outputs
+        Some((batch.worker, outputs))
     }
 }

@@ -48,7 +48,7 @@ pub struct Worker {
     pub placement: RefCell<Arc<Placement>>,
     pub statuses: RefCell<Arc<[Option<PartitionStatus>]>>,
     pub unheard_by: RefCell<BTreeSet<NodeId>>,
-    /// Those of the catalogue that the node has read last.
+    /// The catalogue's, which are never deleted, and the default user if that is limited.
     pub users: RefCell<BTreeMap<Bytes, User>>,
     /// Off for a program whose clients must keep writing during a cut.
     pub raises_ack_levels: Cell<bool>,

@@ -39,8 +39,17 @@ const KINDS: [(Fault, u32); 23] = [
 
 impl Scenario {
     pub fn from_seed(seed: u64) -> Scenario {
-        if seed.is_multiple_of(LONG_RUN_ONE_IN) {
-            return Scenario::from_seed_focused(seed, Focus::Hours);
+        Scenario::bare(seed, None).deployed_in_half(seed)
+    }
+
+    pub fn from_seed_focused(seed: u64, focus: Focus) -> Scenario {
+        Scenario::bare(seed, Some(focus)).deployed_in_half(seed)
+    }
+
+    /// The seed's scenario without its deployment.
+    pub fn bare(seed: u64, focus: Option<Focus>) -> Scenario {
+        if let Some(focus) = focus.or(seed.is_multiple_of(LONG_RUN_ONE_IN).then_some(Focus::Hours)) {
+            return Scenario::draw_focused(focus, &mut Random::new(seed));
         }
         let mut scenario = Scenario::draw(&mut Random::new(seed));
         let mut random = Random::for_stream(seed, CHURN_STREAM);
@@ -66,10 +75,6 @@ impl Scenario {
             at += random.between(200, 8000) * MILLISECOND;
         }
         self.faults.sort_by_key(|planned| planned.at);
-    }
-
-    pub fn from_seed_focused(seed: u64, focus: Focus) -> Scenario {
-        Scenario::draw_focused(focus, &mut Random::new(seed))
     }
 
     pub(super) fn draw(random: &mut Random) -> Scenario {
@@ -118,6 +123,7 @@ impl Scenario {
             upgrades: false,
             upgrades_from: None,
             memory: false,
+            deployed: false,
             grows: false,
             slow_splits: false,
             interrupts_purge: false,

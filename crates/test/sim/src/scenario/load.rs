@@ -97,7 +97,7 @@ impl Scenario {
             let base = *random.pick(&[Merged, Pipelines, Primary, Quorums, Reads, Splits, Transactions]);
             (load.bytes_per_ms, load.value_bytes, load.burst_percent) = (300, 40_000, 120);
             let mut scenario = Scenario::draw_focused(base, random);
-            if random.chance(500) && scenario.supports_workers() {
+            if random.chance(500) {
                 scenario.draw_limit(&mut load, random);
             }
             return Scenario { load: Some(load), ..scenario };

@@ -281,6 +281,9 @@ pub struct Scenario {
     /// The nodes have a `maxmemory`, and are too close to it for a second copy of a table or a long log.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub memory: bool,
+    /// Clients are a user with a key pattern, and nodes usually use 70 % of a `maxmemory`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub deployed: bool,
     /// The cluster's one partition splits when a node joins, unless a cross-slot request came first.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub grows: bool,

@@ -30,7 +30,7 @@ consort_types::enum_with_all! {
         Starved,
         /// The worker is blocked.
         Stuck,
-        /// The node is above `maxmemory`, while the others use half of it.
+        /// The node is above `maxmemory`, while the others have room.
         MemoryFull,
         /// No node is better than another, so no leader may change.
         AllDisksSlow,

@@ -1,4 +1,4 @@
-//! The finite disks and processors of a scenario, and the scenarios of [`Focus::Workers`].
+//! The finite disks and processors of a scenario, its deployment, and the scenarios of [`Focus::Workers`].
 
 use serde::{Deserialize, Serialize};
 
@@ -6,6 +6,8 @@ use super::schedules::frequent_faults;
 use super::{Fault, Focus, Scenario, milliseconds};
 use crate::clock::TrueTime;
 use crate::random::Random;
+
+const DEPLOYMENT_STREAM: u64 = 1 << 30;
 
 /// What each node has. Without it a node has one worker, and neither bytes nor steps take time.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
@@ -38,9 +40,15 @@ impl Resources {
 }
 
 impl Scenario {
-    /// The simulator's own backups, moves, recoveries and lasting faults know only a node's first worker.
-    pub(super) fn supports_workers(&self) -> bool {
-        !self.backups && !self.keyspace_moves && self.partial.is_none()
+    /// Deploys a random one of each two seeds, because a sweep may give a focus only even ones.
+    pub(super) fn deployed_in_half(self, seed: u64) -> Scenario {
+        let mut random = Random::for_stream(seed / 2, DEPLOYMENT_STREAM);
+        if random.below(2) != seed % 2 {
+            return self;
+        }
+        let workers = *random.pick(&[3, 3, 4, 5]);
+        let resources = Resources { workers, ..self.resources.unwrap_or(Resources::ample(workers)) };
+        Scenario { deployed: true, resources: Some(resources), ..self }
     }
 
     pub(super) fn draw_with_workers(random: &mut Random) -> Scenario {
@@ -49,9 +57,7 @@ impl Scenario {
         };
         let bases =
             [Elections, Leaderless, Merged, Moves, Primary, Reads, Relaxed, Sloppy, Splits, Transactions];
-        let mut scenario = std::iter::repeat_with(|| Scenario::draw_focused(*random.pick(&bases), random))
-            .find(Scenario::supports_workers)
-            .expect("it is endless");
+        let mut scenario = Scenario::draw_focused(*random.pick(&bases), random);
         scenario.resources = Some(Resources {
             disk_bytes_per_ms: *random.pick(&[1_000, 200_000]),
             disk_buffer_bytes: *random.pick(&[0, 256 << 10]),

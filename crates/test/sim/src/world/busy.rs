@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use consort_cluster::contract::watchdog::{Watchdog, WorkerProgress};
+use consort_cluster::contract::watchdog::Watchdog;
 use consort_types::{NodeId, PartitionId};
 
 use super::faults::FaultEnd;
@@ -22,25 +22,35 @@ pub struct Expectation {
 }
 
 impl World {
-    /// The node's next batch takes `lasts`. A worker that is not computing is blocked, as on its disk.
+    /// One worker's next batch takes `lasts`. A worker that is not computing is blocked, as on its disk.
     pub(super) fn begin_long_batch(&mut self, number: u64, node: usize, lasts: TrueTime, is_computing: bool) {
         let (id, generation, at) = (self.nodes[node].id, self.nodes[node].generation, self.at);
         let watchdog = Watchdog::new(self.scenario.raft(), Duration::from_nanos(BUSY_LIMIT));
+        let partition = PartitionId::of_keyspace(u16::from(self.scenario.acknowledgement.is_some()), 0);
+        let is_judged = self.scenario.is_only_busy();
         let began = self.nodes[node].now(at);
         let Some(process) = self.process(node, generation).filter(|process| process.long_batch.is_none())
         else {
             return;
         };
-        let inputs = process.threads[0].waiting_inputs();
-        process.long_batch =
-            Some(LongBatch { began, inputs, ends_at: at + lasts, is_computing, watchdog, period: None });
+        let any = (at / MILLISECOND) as usize % process.threads.len();
+        let worker = if is_judged { process.owner(partition) } else { any };
+        let inputs = process.threads[worker].waiting_inputs();
+        process.long_batch = Some(LongBatch {
+            worker,
+            began,
+            inputs,
+            ends_at: at + lasts,
+            is_computing,
+            watchdog,
+            period: None,
+        });
         self.queue.push(at, Event::Watchdog { node, generation });
         let (state, counter) = if is_computing { ("busy", "fault.busy") } else { ("stuck", "fault.stuck") };
-        self.log(|| format!("the worker of node {} is {state} for {} ms", id.0, lasts / MILLISECOND));
+        self.log(|| format!("worker {worker} of node {} is {state} for {} ms", id.0, lasts / MILLISECOND));
         self.counters.add(counter);
 
-        let partition = PartitionId::of_keyspace(u16::from(self.scenario.acknowledgement.is_some()), 0);
-        if !self.scenario.is_only_busy() || self.oracles.leaders.latest(partition) != Some(id) {
+        if !is_judged || self.oracles.leaders.latest(partition) != Some(id) {
             return;
         }
         let expect = |is_kept| {
@@ -62,6 +72,8 @@ impl World {
     pub(super) fn on_watchdog(&mut self, node: usize, generation: u64) -> Result<(), Violation> {
         let (at, now) = (self.at, self.nodes[node].now(self.at).time);
         let is_paused = self.nodes[node].paused_until > at;
+        // With resources, `check_workers` watches all workers.
+        let is_watching = !is_paused && self.scenario.resources.is_none();
         let Some(process) = self.process(node, generation) else { return Ok(()) };
         let version = process.placement.version;
         let Some(batch) = &mut process.long_batch else { return Ok(()) };
@@ -71,13 +83,7 @@ impl World {
             self.excuse_delay(elapsed);
             return self.end_long_batch(node, generation);
         }
-        let used = match (batch.is_computing, batch.ends_at % 2) {
-            (true, _) => interval,
-            // Half of the stuck workers are throttled rather than blocked.
-            (false, 0) => interval / 50,
-            (false, _) => Duration::ZERO,
-        };
-        let progress = WorkerProgress { due_at: batch.began.time, used, version };
+        let progress = batch.progress(version);
         let mut check = || {
             let (notice, period) = batch.watchdog.check(progress, now).unzip();
             batch.period = period.or(batch.period);
@@ -86,7 +92,7 @@ impl World {
                 .map(|notice| (notice, "busy.notices"))
                 .or(report.map(|report| (report, "busy.stuck_reports")))
         };
-        if !is_paused && let Some((notice, counter)) = check() {
+        if is_watching && let Some((notice, counter)) = check() {
             self.check_message_version(node, &notice)?;
             self.counters.add(counter);
             for other in (0..self.nodes.len()).filter(|other| *other != node) {

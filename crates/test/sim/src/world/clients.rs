@@ -261,7 +261,8 @@ impl World {
         }
         let now = self.nodes[node].now(self.at);
         if let Some(process) = self.process(node, generation) {
-            let shard = process.is_free().then_some(&mut *process.shard);
+            let worker = connection as usize / 2 % process.threads.len();
+            let shard = process.is_free(worker).then_some(&mut process.shard.0[worker]);
             let effects = process.frontend.on_bytes(connection, &bytes, (shard, now));
             self.on_frontend_effects(node, generation, effects);
         }

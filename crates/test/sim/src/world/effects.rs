@@ -111,8 +111,7 @@ impl World {
             ShardEvent::Applied { partition, index, term, hash } => {
                 self.counters.add("raft.applied");
                 if let Some(process) = &mut self.nodes[node].process {
-                    let worker = process.owner(partition);
-                    process.threads[worker].immediate_wakes = 0;
+                    process.on_applied(partition);
                 }
                 if self.oracles.logs.is_void((partition, index, term)) {
                     // The replica has not yet learned of the forced failover.

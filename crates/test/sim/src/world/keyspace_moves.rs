@@ -234,9 +234,9 @@ impl World {
         let (machine, state) = (&mut self.nodes[node], &mut self.procedures.keyspace_moves);
         let (id, generation, now) = (machine.id, machine.generation, machine.now(self.at));
         let process = machine.process.as_mut().filter(|process| process.shard.leader(CATALOGUE) == Some(id));
-        let Some(process) =
-            process.filter(|process| machine.paused_until <= self.at && !process.shard.is_recovering())
-        else {
+        let Some(process) = process.filter(|process| {
+            machine.paused_until <= self.at && !process.shard.0[process.owner(CATALOGUE)].is_recovering()
+        }) else {
             return;
         };
         let Some(catalogue) =

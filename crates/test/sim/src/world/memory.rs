@@ -18,6 +18,8 @@ use crate::oracle::Violation;
 const LIMIT_BYTES: u64 = 16 << 10;
 /// Under lasting faults the healthy nodes need room for the writes that they retain.
 const ROOMY_LIMIT_BYTES: u64 = 4 << 20;
+/// A load writes tens of megabytes.
+const LOADED_LIMIT_BYTES: u64 = 256 << 20;
 /// An unfit node hands over its leaderships within this time.
 const HANDOVER: TrueTime = 3000 * MILLISECOND;
 /// Far below the time after which a report expires, even if the node pauses in between.
@@ -51,6 +53,18 @@ impl World {
         self.procedures.memory.faults.entry(node).and_modify(|faults| *faults -= 1);
     }
 
+    pub(super) fn usual_memory(&self) -> MemoryUsage {
+        let limit_bytes = match &self.scenario {
+            scenario if scenario.memory && scenario.partial.is_none() => LIMIT_BYTES,
+            scenario if scenario.load.is_some() => LOADED_LIMIT_BYTES,
+            _ => ROOMY_LIMIT_BYTES,
+        };
+        MemoryUsage {
+            used_bytes: limit_bytes / 20 * if self.scenario.deployed { 14 } else { 10 },
+            limit_bytes,
+        }
+    }
+
     /// Plays the worker's part, at every tick.
     pub(super) fn measure_memory(&mut self) {
         if !self.scenario.memory {
@@ -58,16 +72,16 @@ impl World {
         }
         self.procedures.memory.ticks += 1;
         let is_lasting = self.scenario.partial.is_some();
-        let limit_bytes = if is_lasting { ROOMY_LIMIT_BYTES } else { LIMIT_BYTES };
+        let MemoryUsage { used_bytes, limit_bytes } = self.usual_memory();
         for node in 0..self.nodes.len() {
             let is_full = self.procedures.memory.faults.get(&node).is_some_and(|faults| *faults > 0);
             // In half of the runs the nodes stay near their limit, so that merged replicas drop their tables.
             let is_near =
                 !is_lasting && self.scenario.chance.is_multiple_of(2) && self.at < self.scenario.breaks_until;
-            let used_bytes =
-                if is_full { limit_bytes + 1 } else { limit_bytes / 20 * if is_near { 19 } else { 10 } };
+            let used_bytes = if is_near { limit_bytes / 20 * 19 } else { used_bytes };
+            let used_bytes = if is_full { limit_bytes + 1 } else { used_bytes };
             if let Some(process) = &mut self.nodes[node].process {
-                process.shard.set_mostly_overhead(is_full && !is_near);
+                process.shard.0.iter_mut().for_each(|shard| shard.set_mostly_overhead(is_full && !is_near));
             }
             let shard = self.nodes[node].process.as_ref().map(|process| &process.shard);
             let groups = self.operator.newest().groups.all_merged();

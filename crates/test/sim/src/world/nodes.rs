@@ -135,6 +135,10 @@ impl World {
         if self.scenario.resources.is_some() {
             self.queue.push(self.at, Event::CheckWorkers { node, generation });
         }
+        if let Some(process) = self.nodes[node].process.as_mut().filter(|_| self.scenario.deployed) {
+            process.frontend.limit_default_user();
+            self.enqueue(node, generation, Input::Memory(self.usual_memory()));
+        }
         self.restore_fence(node);
         Ok(())
     }
@@ -292,7 +296,7 @@ impl World {
                     self.on_moving_client_reply((node, generation, id), &reply)?;
                     let now = self.nodes[node].now(self.at);
                     let Some(process) = self.process(node, generation) else { return Ok(()) };
-                    let shard = process.is_free().then_some(&mut *process.shard);
+                    let shard = process.is_free(worker.index).then_some(&mut process.shard.0[worker.index]);
                     let effects = process.frontend.on_reply(id, (reply, position), (shard, now))?;
                     self.on_frontend_effects(node, generation, effects);
                 }

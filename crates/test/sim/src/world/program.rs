@@ -211,7 +211,7 @@ impl World {
             }
         }
         if let Some(process) = &self.nodes[from].process {
-            process.frontend.set_cluster_time(process.shard.cluster_now());
+            process.frontend.set_cluster_time(process.shard.0[0].cluster_now());
             let at = self.nodes[from].clock.true_at(process.frontend.wake_at(), self.at + BATCH_GAP);
             self.set_program_timer(at, Some(from));
         }
@@ -227,7 +227,7 @@ impl World {
                 process.frontend.on_statuses(&process.shard.status());
                 if is_full_second {
                     let now = self.nodes[node].now(self.at).time;
-                    process.frontend.sweep_tracking(process.shard.unheard_by(now));
+                    process.frontend.sweep_tracking(process.shard.0[0].unheard_by(now));
                 }
                 let reports = process
                     .frontend

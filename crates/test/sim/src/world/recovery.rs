@@ -14,13 +14,13 @@ use consort_cluster::contract::wire;
 use consort_cluster::model::request::Call;
 use consort_cluster::recovery::{Action, Obstacle, Order, Recovery, Step, Survey};
 use consort_data::{Command, KeyLocator};
-use consort_shard::Shard;
 use consort_types::{NodeId, PartitionId, Role};
 
 use super::former_copies::EarlierMarkers;
 use super::keyspace_moves::PREFIXES;
 use super::{Stage, World};
 use crate::clock::{SECOND, TrueTime};
+use crate::node::shards::Shards;
 use crate::oracle::Violation;
 use crate::oracle::leaders::Leaders;
 use crate::random::Random;
@@ -110,7 +110,7 @@ impl Disaster {
     }
 }
 
-fn holds(shard: &Shard, partition: PartitionId, key: &[u8]) -> bool {
+fn holds(shard: &Shards, partition: PartitionId, key: &[u8]) -> bool {
     shard.table(partition).is_some_and(|table| table.get(key).is_some())
         || shard.causal(partition).is_some_and(|causal| causal.table().holds(key))
 }
@@ -207,11 +207,8 @@ impl World {
     pub(super) fn on_event_after_loss(&mut self, node: usize, event: &ShardEvent) -> Result<bool, Violation> {
         let id = self.nodes[node].id;
         match event {
-            ShardEvent::Applied { .. } => {
-                self.nodes[node]
-                    .process
-                    .iter_mut()
-                    .for_each(|process| process.threads[0].immediate_wakes = 0);
+            ShardEvent::Applied { partition, .. } => {
+                self.nodes[node].process.iter_mut().for_each(|process| process.on_applied(*partition));
             }
             ShardEvent::Role { term, .. }
                 if self.procedures.disaster.is_dead(id) && generation(*term) > 0 =>
@@ -346,7 +343,7 @@ impl World {
         let survey = |node: usize| {
             let node = &self.nodes[node];
             let process = node.process.as_ref().filter(|_| node.paused_until <= self.at)?;
-            Some(process.shard.survey(node.now(self.at)))
+            process.shard.0.iter().map(|shard| shard.survey(node.now(self.at))).reduce(Survey::merge)
         };
         let surveys: Option<Vec<Survey>> = self.member_nodes().into_iter().map(survey).collect();
         let step = match surveys {
@@ -483,7 +480,7 @@ impl World {
             (self.nodes[node].id, self.nodes[node].generation, self.nodes[node].now(self.at));
         let Some(process) = self.process(node, generation) else { return };
         assert!(order.is_valid_for(id), "{order:?}");
-        process.shard.recover(order, now);
+        process.shard.0.iter_mut().for_each(|shard| shard.recover(order, now));
         if matches!(order, Order::Fence(_)) {
             self.procedures.disaster.fenced.insert(id);
         }

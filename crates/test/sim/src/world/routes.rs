@@ -208,7 +208,7 @@ impl World {
     pub(super) fn is_running(&self, node: usize) -> bool {
         let node = &self.nodes[node];
         node.paused_until <= self.at
-            && node.process.as_ref().is_some_and(|process| process.long_batch.is_none())
+            && node.process.as_ref().is_some_and(|process| !process.is_in_long_batch(0))
     }
 
     /// A connection needs both directions of each hop.
@@ -241,7 +241,7 @@ impl World {
 
     fn relay(&mut self, (from, to): Link, id: NodeId, message: &wire::Message, bytes: usize) -> Delivery {
         let is_up = |relay: &usize| {
-            self.nodes[*relay].process.as_ref().is_some_and(|process| process.long_batch.is_none())
+            self.nodes[*relay].process.as_ref().is_some_and(|process| !process.is_in_long_batch(0))
         };
         let Some(relay) = self.index_of.get(&id).copied().filter(is_up) else {
             return Delivery { cut: true, ..Delivery::default() };

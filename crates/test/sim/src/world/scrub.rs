@@ -5,9 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use consort_cluster::contract::Input;
 use consort_cluster::model::placement::Family;
 use consort_raft::group::Acknowledgement;
 use consort_storage::DamageEvent;
+use consort_storage::journal::Needs;
 use consort_storage::log::is_segment;
 use consort_types::{Entry, NodeId, PartitionId, planted};
 
@@ -86,7 +88,7 @@ impl World {
         let repair = process.store.is_damaged().then(|| process.store.repair(random.between(1, 12)));
         let events = process.store.take_damage_events();
         match repair {
-            Some(Ok(Some(input))) => self.enqueue(node, generation, input),
+            Some(Ok(Some(needs))) => self.report_damage(node, &needs),
             Some(Err(error)) => self.on_disk_result(node, Err(error)),
             Some(Ok(None)) | None => {}
         }
@@ -104,6 +106,21 @@ impl World {
             }
         }
         Ok(())
+    }
+
+    /// Each worker hears only of its own groups, as if it had its own log.
+    fn report_damage(&mut self, node: usize, needs: &Needs) {
+        for worker in self.workers_of(node) {
+            let stored_by = &self.nodes[node].stored_by;
+            let is_own = |group: &PartitionId| *stored_by.get(group).unwrap_or(&0) == worker.index as u8;
+            let input = Input::Damaged {
+                snapshots: needs.snapshots.iter().copied().filter(is_own).collect(),
+                lost_writes: needs.lost_writes.iter().copied().filter(is_own).collect(),
+                entries: needs.entries.iter().filter(|(group, _)| is_own(group)).cloned().collect(),
+                segment: needs.segment,
+            };
+            self.enqueue_for(worker, input);
+        }
     }
 
     fn crash_during_repair(&mut self, node: usize, random: &mut Random) {

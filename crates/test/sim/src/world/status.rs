@@ -194,7 +194,7 @@ impl World {
             me,
             catalogue,
             replicas: statuses.iter().filter(|status| status.partition != CATALOGUE).collect(),
-            unreachable: shard.silent(now).into_keys().chain(shard.unheard_by(now)).collect(),
+            unreachable: shard.silent(now).into_keys().chain(shard.0[0].unheard_by(now)).collect(),
             unfit: shard.unfit(now),
             overloaded: shard.0.iter().flat_map(|shard| shard.overloaded()).collect(),
             routes,

@@ -39,6 +39,8 @@ impl World {
                 if thread.unsent.is_some() { thread.began } else { shard.wake_at().max(thread.ended) };
             let progress =
                 WorkerProgress { due_at, used: thread.take_used(&machine.throttle, self.at), version };
+            let long_batch = process.long_batch.as_ref().filter(|batch| batch.worker == index);
+            let progress = long_batch.map_or(progress, |batch| batch.progress(version));
             used += progress.used.as_nanos() as TrueTime;
             let busy = thread.watchdog.check(progress, now);
             reports.extend(thread.watchdog.check_stuck(index as u8, progress, now));
@@ -54,10 +56,11 @@ impl World {
         }
         let watchdogs = process.threads.iter().map(|thread| &thread.watchdog);
         reports.extend(process.processor.check(watchdogs, version, now));
+        let overdue = process.long_batch.as_ref().map(|batch| batch.worker);
         for message in reports {
             self.counters.add("busy.stuck_reports");
             self.send_to_peers(node, &message)?;
-            for worker in self.workers_of(node) {
+            for worker in self.workers_of(node).filter(|worker| Some(worker.index) != overdue) {
                 self.enqueue_for(worker, Input::Message { from, incarnation, message: message.clone() });
             }
         }

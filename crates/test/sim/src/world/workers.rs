@@ -39,7 +39,7 @@ impl World {
         }
         if process.threads.len() == 1 {
             self.enqueue_for(WorkerId { node, generation, index: 0 }, input);
-        } else if matches!(input, Input::Message { .. }) && !process.is_free() {
+        } else if matches!(input, Input::Message { .. }) && !process.is_free(0) {
             process.received.push(input);
         } else {
             for (index, input) in process.route(input) {
@@ -97,7 +97,7 @@ impl World {
         if let Some(outputs) = process.threads[worker.index].unsent.take() {
             return self.end_batch(worker, outputs);
         }
-        if worker.index == 0 && process.long_batch.is_some() {
+        if process.is_in_long_batch(worker.index) {
             return Ok(());
         }
         let mut outputs = self.nodes[worker.node].run_batch(worker.index, self.scenario.resources, at);
@@ -115,8 +115,8 @@ impl World {
     pub(super) fn end_long_batch(&mut self, node: usize, generation: u64) -> Result<(), Violation> {
         let (now, at) = (self.nodes[node].now(self.at), self.at);
         let Some(process) = self.process(node, generation) else { return Ok(()) };
-        let outputs = process.end_long_batch(now, at);
-        self.end_batch(WorkerId { node, generation, index: 0 }, outputs)
+        let Some((index, outputs)) = process.end_long_batch(now, at) else { return Ok(()) };
+        self.end_batch(WorkerId { node, generation, index }, outputs)
     }
 
     fn end_batch(&mut self, worker: WorkerId, outputs: Vec<Output>) -> Result<(), Violation> {
@@ -128,7 +128,7 @@ impl World {
             thread.waits_since().is_some() || thread.busy.is_some() || process.shard.0[index].has_turns();
         let applied =
             thread.applied_epoch.take().map(|epoch| Input::AppliedEpoch { shard: index as u8, epoch });
-        let received = std::mem::take(&mut process.received);
+        let received = if index == 0 { std::mem::take(&mut process.received) } else { Vec::new() };
         if process.shard.0[index].delays_writes() {
             self.counters.add("client.anticipated");
         }

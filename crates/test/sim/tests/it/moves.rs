@@ -33,7 +33,7 @@ const SPLIT_VICTIMS: [Fault; 5] = [
 /// A fault-free cluster of four nodes with one partition, which is moved or split once. `chance` selects the
 /// replica to move or the slot to split at.
 fn base_scenario(fault: Fault, chance: u64, lasts: u64, replaces_silent: bool) -> Scenario {
-    let drawn = Scenario::from_seed_focused(1, Focus::Moves);
+    let drawn = Scenario::bare(1, Some(Focus::Moves));
     Scenario {
         // `chance / 16` selects the speed of moves, and `chance % 3` whether silent nodes are replaced.
         chance: 48 * chance + u64::from(replaces_silent),

@@ -20,10 +20,7 @@ enum Sabotage {
 }
 
 fn scenario(seed: u64, focus: Option<Focus>, sabotage: Sabotage) -> Scenario {
-    let drawn = match focus {
-        Some(focus) => Scenario::from_seed_focused(seed, focus),
-        None => Scenario::from_seed(seed),
-    };
+    let drawn = Scenario::bare(seed, focus);
     match sabotage {
         Sabotage::SyncsLie => Scenario { syncs_lie: true, ..drawn },
         Sabotage::Consensus(bug) => Scenario { planted: Some(bug), ..drawn },

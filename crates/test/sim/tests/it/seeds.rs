@@ -79,6 +79,17 @@ fn seed_is_deterministic_with_or_without_its_story() {
 }
 
 #[test]
+fn half_of_the_seeds_of_every_focus_are_deployed() {
+    for focus in Focus::ALL.map(Some).into_iter().chain([None]) {
+        let draw = |seed| {
+            focus.map_or_else(|| Scenario::from_seed(seed), |it| Scenario::from_seed_focused(seed, it))
+        };
+        let is_deployed = |it: &Scenario| it.deployed && it.resources.is_some_and(|has| has.workers >= 3);
+        assert_eq!((0..40).map(draw).filter(is_deployed).count(), 20, "{focus:?}");
+    }
+}
+
+#[test]
 fn backups_are_cut_under_faults() {
     let mut counters = Counters::default();
     for seed in 1..=8 {

@@ -4,11 +4,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use consort_cluster::Placement;
-use consort_cluster::contract::Input;
 use consort_cluster::contract::recovered::Recovered;
 use consort_data::crdt::CrdtMutation;
 use consort_raft::HardState;
-use consort_shard::Shard;
 use consort_storage::journal::{Journal, Needs, Options};
 use consort_storage::log::is_segment;
 use consort_storage::scrub::{Pass, Target};
@@ -16,6 +14,7 @@ use consort_storage::{DamageEvent, MemoryDisk};
 use consort_types::{Batch, Entry, PartitionId, Write};
 
 use super::{Store, StoreError};
+use crate::node::shards::Shards;
 
 const BLOCK_BYTES: u64 = 4096;
 
@@ -112,12 +111,12 @@ impl Store {
         self.journal.take_damage_events()
     }
 
-    /// Returns the request to the shard, if it gets that far in `steps`.
-    pub fn repair(&mut self, steps: u64) -> Result<Option<Input>, StoreError> {
+    /// Returns the request to the shards, if it gets that far in `steps`.
+    pub fn repair(&mut self, steps: u64) -> Result<Option<Needs>, StoreError> {
         self.finish_direct_write()?;
         for _ in 0..steps {
-            if let Some(Needs { snapshots, lost_writes, entries, segment }) = self.journal.repair()? {
-                return Ok(Some(Input::Damaged { snapshots, lost_writes, entries, segment }));
+            if let Some(needs) = self.journal.repair()? {
+                return Ok(Some(needs));
             }
         }
         Ok(None)
@@ -151,7 +150,7 @@ impl Store {
     pub fn check_copy(
         &self,
         copy: &MemoryDisk,
-        shard: &Shard,
+        shard: &Shards,
         placement: &Placement,
     ) -> Result<(), StoreError> {
         let Some(scrub) = self.scrub.as_ref().filter(|_| self.held_back.is_empty()) else { return Ok(()) };
