@@ -105,12 +105,13 @@ impl Shard {
     #[inline]
     pub(super) fn emit_reply(
         &mut self,
-        reply: Output,
+        mut reply: Output,
         reported: Option<&SessionPosition>,
         now: Time,
         outputs: &mut Vec<Output>,
     ) {
-        let Output::Reply { id, reply: outcome, .. } = &reply else { unreachable!("not a reply") };
+        let Output::Reply { id, reply: outcome, .. } = &mut reply else { unreachable!("not a reply") };
+        self.forwards.complete_run(*id, outcome);
         self.admission.on_reply(*id, outcome, now);
         let Some(write) = self.own_writes.in_flight.remove(id) else { return outputs.push(reply) };
         // After a split, the position may be that of the child.

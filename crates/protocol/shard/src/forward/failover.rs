@@ -154,7 +154,11 @@ impl Forwards {
             let connection = sent.work.connection;
             let answered = self.stream(partition).flows.get(&connection).map_or(0, |flow| flow.answered);
             let is_last = answered < sent.work.arrival && !undecided.contains(&connection);
-            if is_void && self.leave_to_twin(sent.twin) {
+            if sent.has_outcome() {
+                undecided.insert(connection);
+                let kept = if has_ended && is_last { self.retry_last_reads(sent, now) } else { Some(sent) };
+                self.sent.extend(kept.map(|sent| (sequence, sent)));
+            } else if is_void && self.leave_to_twin(sent.twin) {
                 self.loads.abandoned(sent.to);
             } else if is_void && sent.busy_for >= LONG_COMMAND {
                 self.loads.abandoned(sent.to);

@@ -34,9 +34,9 @@ use consort_cluster::model::admission::LONG_WAIT;
 use consort_cluster::model::consistency::SessionPosition;
 use consort_cluster::model::export::LogPosition;
 use consort_cluster::model::refusal::{Refusal, Uncertainty};
-use consort_cluster::model::request::{Admin, Call, Reply};
+use consort_cluster::model::request::{Admin, Call, Reply, RequestId};
 use consort_cluster::model::version::Version;
-use consort_resp::ErrorCode;
+use consort_resp::{ErrorCode, Value};
 use consort_types::{NodeId, PartitionId, Time};
 
 use self::scripts::{ReceivedScripts, SentScripts, has_long_script};
@@ -84,6 +84,8 @@ pub(crate) struct Forwards {
     pub withdraw_at: Time,
     /// The nodes that have left a read unanswered, and have sent nothing since.
     pub silent: BTreeSet<NodeId>,
+    /// The replies of the runs whose last reads are being retried.
+    retried_runs: BTreeMap<RequestId, Vec<Value>>,
     sent_scripts: SentScripts,
     pub received_scripts: ReceivedScripts,
 }
@@ -238,6 +240,7 @@ impl Forwards {
             query_at: Time::NEVER,
             withdraw_at: Time::NEVER,
             silent: BTreeSet::new(),
+            retried_runs: BTreeMap::new(),
             sent_scripts: SentScripts::default(),
             received_scripts: ReceivedScripts::default(),
         }

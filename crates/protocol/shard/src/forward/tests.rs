@@ -463,7 +463,6 @@ fn writes_do_not_wait_for_an_election_if_only_the_link_broke() {
 #[test]
 fn a_run_is_answered_once_both_halves_have_arrived_or_one_is_lost() {
     use consort_cluster::model::run::{READ_UNANSWERED, take_read_values};
-    use consort_resp::Value;
 
     let command = |name: &'static str| {
         (consort_data::Command::lookup(name.as_bytes()).unwrap(), vec![name.into(), "k".into()])
@@ -473,9 +472,7 @@ fn a_run_is_answered_once_both_halves_have_arrived_or_one_is_lost() {
     let mut logged = reply_with(Value::bulk("1"));
     let values = encode_value(&Value::Array(take_read_values(&call, &mut logged)));
     let (logged, none, end) = (encode_value(&logged), Bytes::new(), Time(1 << 40));
-    for events in
-        ["values done", "done values", "done term done values", "done lost", "lost done", "done late"]
-    {
+    for events in ["values done", "done values", "done lost term", "lost done term", "done late"] {
         let (_, peers, mut outbox) = one_in_flight();
         let options = RequestOptions { is_coalesced: true, term: 1.try_into().ok(), ..Default::default() };
         let work = Work { call: call.clone(), options, deadline: end, ..write(7, 1) };
@@ -497,11 +494,16 @@ fn a_run_is_answered_once_both_halves_have_arrived_or_one_is_lost() {
                         skipped_to: 0,
                     });
                     forwards.follow_logs(now, outbox);
+                    let (_, retried) = forwards.due(now).pop().expect("the read is retried");
+                    assert!(retried.call.commands().map(|(command, _)| command.name).eq(["get"]));
+                    let mut reply = Reply::Done(Value::Array(vec![Value::bulk("1")]));
+                    forwards.complete_run(RequestId(1), &mut reply);
+                    outbox.answers.push((retried.requester, reply));
                 }
             }
         }
         let refused = Reply::Refused(READ_UNANSWERED).into_value();
-        let expected = reply_with(if events.contains("values") { Value::bulk("1") } else { refused });
+        let expected = reply_with(if events.ends_with("late") { refused } else { Value::bulk("1") });
         assert_eq!(outbox.answers, [(write(7, 1).requester, Reply::Done(expected))], "{events}");
         assert!(!forwards.must_wait(PARTITION, 7, None), "{events}");
     }

@@ -88,7 +88,8 @@ impl World {
             placement: self.placement.clone(),
             journal,
             raises_ack_levels: self.scenario.program != Some(crate::program::Program::Renewals),
-            joins_runs: self.scenario.deployed || self.scenario.program == Some(crate::program::Program::Runs),
+            joins_runs: self.scenario.deployed
+                || self.scenario.program == Some(crate::program::Program::Runs),
             planted_session: self.scenario.planted_session,
         };
         let started = self.nodes[node].start(self.at, start);
