@@ -74,5 +74,7 @@ consort_types::enum_with_all! {
         QueuedSelectIgnored,
         /// A write for several groups is sent although one of them must refuse its acknowledgement level.
         WeakAckRefusedInPart,
+        /// A connection forgets its watched keys when it moves to another worker.
+        WatchLostBetweenWorkers,
     }
 }

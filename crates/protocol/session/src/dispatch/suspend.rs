@@ -2,10 +2,11 @@
 
 use std::rc::Rc;
 
-use consort_types::PartitionId;
+use consort_types::{PartitionId, planted};
 
 use super::last_write::WrittenGroups;
 use super::{Dispatch, Host, HostPipeline, Options};
+use crate::bug::Bug;
 use crate::client::Client;
 use crate::node::{ClientOf, Node};
 use crate::pubsub::Subscriptions;
@@ -68,6 +69,9 @@ impl<H: Host> Dispatch<H> {
     pub fn suspend(mut self) -> (H, Suspended<ClientOf<H::Node>>) {
         assert!(self.may_suspend(), "a reply would be lost");
         self.collect_positions();
+        if planted!(self.options, Bug::WatchLostBetweenWorkers) {
+            self.transaction = Transaction::default();
+        }
         let suspended = Suspended {
             options: Options { seed: self.seed, ..self.options },
             transaction: self.transaction,
