@@ -9,9 +9,10 @@ use consort_cluster::bug::Bug;
 use consort_cluster::contract::footprint::ENTRY_OVERHEAD_BYTES;
 use consort_cluster::contract::options::Options;
 use consort_cluster::contract::recovered::Recovered;
+use consort_cluster::model::keyspace_move::Stage;
 use consort_cluster::model::placement::Placement;
 use consort_raft::Raft;
-use consort_types::{PartitionId, planted};
+use consort_types::{CATALOGUE, PartitionId, planted};
 
 use super::log_budget;
 use crate::Context;
@@ -20,6 +21,8 @@ use crate::Context;
 /// group again is cheaper than reading its log, which a starting node also loads into memory.
 const BUDGET_FACTOR: u64 = 2;
 const SAMPLES_PER_THRESHOLD: u64 = 16;
+/// Stands for the first checkpoint of a move, whose position is already past when the catalogue stores it.
+const UPCOMING: u64 = u64::MAX;
 
 #[derive(Debug, Default)]
 pub(super) struct History {
@@ -82,6 +85,11 @@ impl History {
     pub fn follow(&mut self, partition: PartitionId, placement: &Placement) -> bool {
         let indexes =
             placement.checkpoints_in(partition).filter_map(|position| Some(position?.in_log()?.index));
+        let copying = placement.moving.as_ref().filter(|moving| moving.stage == Stage::Copying);
+        let is_upcoming = partition != CATALOGUE
+            && copying.is_some_and(|moving| moving.source == partition.keyspace())
+            && placement.checkpoints_in(partition).any(|position| position.is_none());
+        let indexes = indexes.chain(is_upcoming.then_some(UPCOMING));
         std::mem::replace(&mut self.checkpoints, indexes.collect()) != self.checkpoints
     }
 
@@ -100,7 +108,10 @@ impl History {
         let budget = log_budget(cx, BUDGET_FACTOR);
         let first = self.start(cx.raft).max(self.damaged);
         let is_kept = |index: &u64| *index >= first && self.bytes_after(*index) <= budget;
-        self.checkpoints.iter().copied().filter(is_kept).min().unwrap_or(u64::MAX)
+        let is_upcoming = self.checkpoints.contains(&UPCOMING);
+        consort_types::reached!("log.kept_for_first_checkpoint", is_upcoming);
+        let possible = self.samples.iter().take_while(|_| is_upcoming).map(|(index, _)| first.max(*index));
+        self.checkpoints.iter().copied().chain(possible).filter(is_kept).min().unwrap_or(u64::MAX)
     }
 
     /// The entries after this index can be fetched.
