@@ -43,7 +43,7 @@ impl World {
                 let status = shard.clock_status();
                 // The correction is that of the latest step, which may precede a change of the wall clock.
                 let error_ms = thread.wall_error_ms + status.correction_ms;
-                // Without a majority, a starting node may lose a tie to a slow clock, but never to a fast one.
+                // Without a majority, a starting node may lose a tie to a slow clock, never to a fast one.
                 let is_guaranteed = status.is_confirmed || (status.is_settled && error_ms > 0);
                 if is_guaranteed && error_ms.unsigned_abs() > 3 * TOLERANCE_MS {
                     let text = format!("the cluster time of node {} is off by {error_ms} ms", node.id.0);
