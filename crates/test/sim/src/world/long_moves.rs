@@ -1,5 +1,8 @@
 //! Makes moves last for seconds, and checks that routine events do not set them back.
 
+use consort_cluster::Placement;
+use consort_data::KeyLocator;
+
 use super::World;
 use super::keyspace_moves::PREFIXES;
 use crate::clock::{SECOND, TrueTime};
@@ -24,6 +27,17 @@ pub(super) struct LongMoves {
 /// Counters with long names, most of which are not written again after they were copied.
 pub(super) fn draw_name(random: &mut Random) -> Name {
     (format!("{}{:0>900}", PREFIXES[0], random.below(200)), None)
+}
+
+/// The share of requests that use those.
+pub(super) fn long_per_mille(kind: Resumption, placement: &Placement, at: TrueTime) -> u32 {
+    let is_merged = placement.is_merged(placement.group_at(placement.location_of(PREFIXES[0].as_bytes())));
+    match kind {
+        _ if at < FIRST_MOVE_AT => 900,
+        // Progress is promised only while the changed names fit their limit, which holds about eighteen.
+        Resumption::Routine if is_merged && placement.moving.is_some() => 30,
+        _ => 100,
+    }
 }
 
 impl World {

@@ -95,8 +95,8 @@ impl World {
         }
         let retry =
             (!tokens.is_empty() && random.chance(50)).then(|| tokens.swap_remove(random.index(tokens.len())));
-        let is_long = self.scenario.resumption.is_some()
-            && random.chance(if self.at < long_moves::FIRST_MOVE_AT { 900 } else { 100 });
+        let is_long = (self.scenario.resumption)
+            .is_some_and(|kind| random.chance(long_moves::long_per_mille(kind, placement, self.at)));
         let draw = if is_long { long_moves::draw_name } else { draw_name };
         let name = retry.as_ref().map_or_else(|| draw(random), |(name, _)| name.clone());
         let group = placement.group_at(placement.location_of(name.0.as_bytes()));
