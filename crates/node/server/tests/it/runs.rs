@@ -26,7 +26,7 @@ fn replies_match_those_of_single_commands() {
         SELECT 0; INCR #a; GET long; GET #a; GET long";
     for partitions in [1, 2] {
         let cluster = Cluster::start(3, &format!("partitions = {partitions}\nworkers = 3"));
-        cluster.client(0).call_until_ok("SETRANGE long 3000000 x");
+        cluster.client(0).call_until_ok(&format!("SET long {}", "x".repeat(3_000_000)));
         for node in 0..3 {
             let mut client = client_with_short_replies(&cluster, node);
             client.call(&format!("HELLO {}", 1 + partitions));
