@@ -67,11 +67,23 @@ fn full_memory_refuses_only_the_commands_that_grow_data() {
     for (node, client) in clients.iter_mut().enumerate() {
         eventually("full memory", || is_error(&client.call("SET a 1"), "OOM").then_some(()));
         let replies =
-            pipeline(client, &format!("INCR a; GET a; INCR a; INCR a; GETDEL b{node}; GET b{node}; INCR a"));
+            pipeline(client, &format!("INCR a; GET a; INCR a; INCR a; DEL b{node}; GET b{node}; INCR a"));
         let served = Vec::from_iter(replies.into_iter().enumerate().filter(|(_, it)| !is_error(it, "OOM")));
-        assert_eq!(served, [(1, bulk("1")), (4, bulk("x")), (5, Value::Null)]);
+        assert_eq!(served, [(1, bulk("1")), (4, Value::Integer(1)), (5, Value::Null)]);
         let info = text_of(&client.call("INFO commandstats"));
         let line = info.lines().find(|line| line.starts_with("cmdstat_incr:")).expect("INCR is counted");
         assert!(line.contains("rejected_calls=4,"), "{line}");
     }
+}
+
+#[test]
+fn a_full_keyspace_refuses_only_the_commands_that_change_it() {
+    let cluster = Cluster::start(1, "partitions = 1");
+    let mut client = cluster.client(0);
+    client.call_until_ok("KEYSPACE CREATE k: STRATEGY raft MAXMEMORY 5mb");
+    client.call_until_ok(&format!("MSET k:a 1 k:long {}", "x".repeat(6 << 20)));
+    eventually("a full keyspace", || is_error(&client.call("INCR k:a"), "OOM").then_some(()));
+    let replies = pipeline(&mut client, "INCR k:a; SETNX k:a 2; SET k:a 3 NX; DEL k:a; SETNX k:a 4");
+    let served = Vec::from_iter(replies.into_iter().enumerate().filter(|(_, it)| !is_error(it, "OOM")));
+    assert_eq!(served, [(1, Value::Integer(0)), (2, Value::Null), (3, Value::Integer(1))]);
 }

@@ -7,9 +7,11 @@
 //! sends them [ahead](crate::contract::wire::READ_VALUES), and logs a placeholder for each.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use consort_data::registry::Spread;
+use consort_data::registry::{Spread, returns_values};
+use consort_data::reply_memory::{HeldReply, memory_of};
 use consort_data::route::longest_prefix;
 use consort_data::{Command, Table};
 use consort_resp::{ErrorCode, Value};
@@ -32,11 +34,12 @@ const PLACEHOLDER: Value = Value::Error(Cow::Borrowed(""));
 pub fn may_join(command: &Command, arguments: &[Bytes]) -> bool {
     let is_short = match command.name {
         "set" | "setex" | "psetex" | "del" => true,
-        "lpop" | "rpop" | "spop" | "zpopmin" | "zpopmax" => arguments.len() == 2,
-        "move" | "xautoclaim" => false,
+        "move" => false,
         _ => command.is_fast,
     };
+    // The replies to writes are logged together.
     is_short
+        && (command.is_read() || !returns_values(command, arguments))
         && (command.has_one_key() || (arguments.len() == 2 && matches!(command.spread, Spread::Parts(_))))
 }
 
@@ -66,24 +69,68 @@ pub fn outcome_of(reply: Value) -> Reply {
     }
 }
 
-/// Replaces the values that a run has read by placeholders, and returns them.
-pub fn take_read_values(call: &Call, reply: &mut Value) -> Vec<Value> {
-    let Value::Array(replies) = reply else { return Vec::new() };
-    let reads = call.commands().zip(replies).filter(|((command, _), reply)| {
-        command.is_read() && !matches!(reply, Value::Integer(_) | Value::Null)
-    });
-    reads.map(|(_, reply)| std::mem::replace(reply, PLACEHOLDER)).collect()
-}
-
-pub fn lacks_read_values(reply: &Value) -> bool {
-    matches!(reply, Value::Array(replies) if replies.contains(&PLACEHOLDER))
-}
-
-/// Without the values, the reads are refused. The writes keep their replies.
-pub fn restore_read_values(reply: &mut Value, values: Option<Value>) {
+/// Replaces the values that a run has read by placeholders. Sends them in arrays of indexes and values, of
+/// which a long value ends one, so that no more than that is copied at a time.
+pub fn send_read_values(call: &Call, reply: &mut Value, mut send: impl FnMut(Value)) {
     let Value::Array(replies) = reply else { return };
-    let mut values = if let Some(Value::Array(values)) = values { values } else { Vec::new() }.into_iter();
-    for reply in replies.iter_mut().filter(|reply| **reply == PLACEHOLDER) {
-        *reply = values.next().unwrap_or_else(|| Reply::Refused(READ_UNANSWERED).into_value());
+    let (count, mut values, mut bytes) = (replies.len(), Vec::new(), 0);
+    for (index, ((command, _), reply)) in call.commands().zip(replies).enumerate() {
+        if command.is_read() && !matches!(reply, Value::Integer(_) | Value::Null) {
+            bytes += memory_of(reply);
+            values.extend([Value::Integer(index as i64), std::mem::replace(reply, PLACEHOLDER)]);
+        }
+        if bytes > MAX_BYTES || (bytes > 0 && index + 1 == count) {
+            send(Value::Array(std::mem::take(&mut values)));
+            bytes = 0;
+        }
+    }
+}
+
+/// The values that have arrived, by the index of their command.
+#[derive(Debug, Default)]
+pub struct ReadValues(BTreeMap<i64, HeldReply>);
+
+impl ReadValues {
+    pub fn add(&mut self, message: Value) {
+        let Value::Array(mut values) = message else { return };
+        while let (Some(value), Some(Value::Integer(index))) = (values.pop(), values.pop()) {
+            self.0.insert(index, value.into());
+        }
+    }
+
+    pub fn suffice_for(&self, reply: &Value) -> bool {
+        let Value::Array(replies) = reply else { return true };
+        replies.iter().filter(|reply| **reply == PLACEHOLDER).count() <= self.0.len()
+    }
+
+    /// A read without its value is refused. The writes keep their replies.
+    pub fn restore(mut self, mut reply: Value) -> Value {
+        let Value::Array(replies) = &mut reply else { return reply };
+        for (index, reply) in (0..).zip(replies).filter(|(_, reply)| **reply == PLACEHOLDER) {
+            let refused = || Reply::Refused(READ_UNANSWERED).into_value();
+            *reply = self.0.remove(&index).map_or_else(refused, HeldReply::release);
+        }
+        reply
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_values_travel_one_by_one_and_may_arrive_in_any_order() {
+        let get = (Command::lookup(b"get").unwrap(), vec!["GET".into(), "k".into()]);
+        let call = Call::Transaction { commands: vec![get; 4], watches: Vec::new() };
+        let whole =
+            Value::Array([1, MAX_BYTES, 2 * MAX_BYTES, 2].map(|len| Value::bulk("x".repeat(len))).into());
+        let (mut reply, mut messages, mut values) = (whole.clone(), Vec::new(), ReadValues::default());
+        send_read_values(&call, &mut reply, |message| messages.push(message));
+        assert_eq!(messages.len(), 3);
+        for index in [2, 0, 2, 1] {
+            assert!(!values.suffice_for(&reply));
+            values.add(messages[index].clone());
+        }
+        assert!(values.suffice_for(&reply) && values.restore(reply) == whole);
     }
 }

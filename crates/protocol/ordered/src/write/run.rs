@@ -1,16 +1,15 @@
 //! Takes a [run](consort_cluster::model::run) through the stages of a write. A refusal applies only to the
 //! commands that would get it alone; the others are admitted again without them.
 
-use std::borrow::Cow;
-
 use consort_cluster::bug::Bug;
 use consort_cluster::contract::outbox::{Outbox, Requester, Work};
 use consort_cluster::contract::wire::call::encode_value;
 use consort_cluster::contract::wire::{Message, READ_VALUES};
-use consort_cluster::model::refusal::Refusal;
 use consort_cluster::model::request::{Call, Reply};
-use consort_cluster::model::run::take_read_values;
-use consort_resp::{ErrorCode, Value};
+use consort_cluster::model::run::{MAX_BYTES, send_read_values};
+use consort_data::cross_group::Commands;
+use consort_data::reply_memory::memory_of;
+use consort_resp::Value;
 use consort_types::{Now, planted};
 
 use super::prepare::Draft;
@@ -19,27 +18,62 @@ use crate::detour::Detour;
 
 impl Replica {
     pub(crate) fn write_run(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
-        let (mut rest, mut refused) = (Cow::Borrowed(&work), Vec::new());
-        let mut draft = loop {
-            match self.draft_run(&rest, now, outbox) {
-                Ok(draft) => break draft,
-                Err(Detour::Refuse(refusal)) if remove(&mut rest.to_mut().call, &refusal, &mut refused) => {}
-                Err(detour) => return self.divert(work, detour, now, outbox),
+        let drafted = match self.draft_run(&work, now, outbox) {
+            Err(Detour::Refuse(refusal)) => {
+                self.draft_permitted(&work, now, outbox).unwrap_or(Err(refusal.into()))
             }
+            other => other,
         };
-        if let Value::Array(replies) = &mut draft.prepared.reply {
-            refused.into_iter().rev().for_each(|(index, error)| replies.insert(index, error));
-        }
-        if draft.prepared.mutation.is_some()
-            && let Requester::Remote { node, incarnation: sender_incarnation, sequence, .. } = work.requester
-            && let values = take_read_values(&work.call, &mut draft.prepared.reply)
-            && !values.is_empty()
+        let mut draft = match drafted {
+            Ok(draft) => draft,
+            Err(detour) => return self.divert(work, detour, now, outbox),
+        };
+        if let Requester::Remote { node, incarnation: sender_incarnation, sequence, .. } = work.requester
+            && (draft.prepared.mutation.is_some() || memory_of(&draft.prepared.reply) > MAX_BYTES)
         {
-            let (outcome, value, position) =
-                (READ_VALUES, encode_value(&Value::Array(values)), Default::default());
-            outbox.send(node, Message::Forwarded { sequence, sender_incarnation, outcome, value, position });
+            send_read_values(&work.call, &mut draft.prepared.reply, |values| {
+                let (outcome, value, position) = (READ_VALUES, encode_value(&values), Default::default());
+                outbox.send(
+                    node,
+                    Message::Forwarded { sequence, sender_incarnation, outcome, value, position },
+                );
+            });
         }
         self.propose(work, draft, now, outbox);
+    }
+
+    /// Tries each write behind the permitted writes of its key, and leaves out those that are refused.
+    /// `None` if nothing is left.
+    #[cold]
+    fn draft_permitted(
+        &mut self,
+        work: &Work,
+        now: Now,
+        outbox: &mut Outbox,
+    ) -> Option<Result<Draft, Detour>> {
+        let with = |commands| Work {
+            call: Call::Transaction { commands, watches: Vec::new() },
+            options: work.options.clone(),
+            ..*work
+        };
+        let (mut kept, mut refused) = (Commands::new(), Vec::new());
+        for (index, (command, arguments)) in work.call.commands().enumerate() {
+            kept.push((command, arguments.to_vec()));
+            let writes =
+                kept.iter().filter(|(other, its)| !other.is_read() && its.get(1) == arguments.get(1));
+            if !command.is_read()
+                && let Err(Detour::Refuse(refusal)) =
+                    self.draft_run(&with(writes.cloned().collect()), now, outbox)
+            {
+                kept.pop();
+                refused.push((index, Reply::Refused(refusal).into_value()));
+            }
+        }
+        let mut drafted = (!kept.is_empty()).then(|| self.draft_run(&with(kept), now, outbox))?;
+        if let Ok(Value::Array(replies)) = drafted.as_mut().map(|draft| &mut draft.prepared.reply) {
+            refused.into_iter().for_each(|(index, error)| replies.insert(index, error));
+        }
+        Some(drafted)
     }
 
     fn draft_run(&mut self, work: &Work, now: Now, outbox: &mut Outbox) -> Result<Draft, Detour> {
@@ -57,24 +91,4 @@ impl Replica {
         let mut draft = Draft { prepared, stamp, reported: None, growth: Vec::new() };
         self.admit_draft(work, &mut draft, now, outbox).map(|()| draft)
     }
-}
-
-/// Removes the commands that a refusal concerns, and notes the index that each had at its removal. Returns
-/// false if it concerns all or none.
-#[cold]
-fn remove(call: &mut Call, refusal: &Refusal, refused: &mut Vec<(usize, Value)>) -> bool {
-    let Call::Transaction { commands, .. } = call else { return false };
-    let (count, mut index) = (commands.len(), 0);
-    commands.retain(|(command, arguments)| {
-        let stays = match refusal.code() {
-            Some(ErrorCode::OutOfMemory) => !command.may_grow(arguments),
-            _ => command.is_read(),
-        };
-        match stays {
-            true => index += 1,
-            false => refused.push((index, Reply::Refused(refusal.clone()).into_value())),
-        }
-        stays
-    });
-    (1..count).contains(&commands.len())
 }

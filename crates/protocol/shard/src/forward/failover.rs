@@ -86,7 +86,7 @@ impl Forwards {
     /// connection may have been served. The exception is a flow of only weak reads.
     pub(super) fn end_lost(&mut self, selected: impl Fn(&Sent) -> bool, now: Time, outbox: &mut Outbox) {
         for sequence in self.sequences(|sent| sent.is_lost && selected(sent)) {
-            self.give_up_values(sequence, now, outbox);
+            self.on_read_values(sequence, None, now, outbox);
             let Some(Sent { partition, work, twin, .. }) = self.sent.remove(&sequence) else { continue };
             if self.leave_to_twin(twin) {
                 continue;

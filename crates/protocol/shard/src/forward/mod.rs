@@ -160,7 +160,7 @@ struct Sent {
     busy_for: Duration,
     /// The start of its timeout.
     timed_from: Time,
-    /// The half of a run's reply that has arrived.
+    /// The part of a run's reply that has arrived.
     received: Option<Box<run::Received>>,
 }
 
@@ -410,7 +410,7 @@ impl Forwards {
         let Some(sent) = self.sent.get_mut(&sequence).filter(|sent| sent.to == from) else { return };
         match outcome {
             wire::AWAITS_LOCKS => return outbox.postpone_for_locks(&mut sent.work, now),
-            wire::READ_VALUES => return self.on_read_values(sequence, value.clone(), now, outbox),
+            wire::READ_VALUES => return self.on_read_values(sequence, decode_value(value), now, outbox),
             _ if sent.work.is_run() && sent.awaits_values(outcome, (value, position)) => return,
             _ => {}
         }
@@ -439,7 +439,9 @@ impl Forwards {
         let text = || String::from_utf8_lossy(value);
         let reply = match outcome {
             DONE => match decode_value(value) {
-                Some(value) if work.is_run() => Reply::Done(run::with_values(value, received.as_deref())),
+                Some(value) if work.is_run() => {
+                    Reply::Done(received.map(|it| it.values).unwrap_or_default().restore(value))
+                }
                 Some(value) => Reply::Done(value),
                 None => {
                     Reply::Unknown("the reply from the node that served the request cannot be decoded".into())
@@ -557,7 +559,7 @@ impl Forwards {
             }
         }
         for sequence in self.sequences(|sent| sent.work.deadline <= now) {
-            self.give_up_values(sequence, now, outbox);
+            self.on_read_values(sequence, None, now, outbox);
             let Some(Sent { partition, to, at, work, twin, .. }) = self.sent.remove(&sequence) else {
                 continue;
             };

@@ -7,67 +7,75 @@ use consort_cluster::contract::outbox::{Outbox, Requester, has_reads};
 use consort_cluster::contract::wire::call::decode_value;
 use consort_cluster::model::consistency::SessionPosition;
 use consort_cluster::model::request::{Call, Reply, RequestId};
-use consort_cluster::model::run::{lacks_read_values, restore_read_values};
+use consort_cluster::model::run::ReadValues;
 use consort_resp::Value;
 use consort_types::Time;
 
 use super::{DONE, Forwards, Sent};
 
-#[derive(Debug)]
-pub(super) enum Received {
-    Values(Bytes),
-    Outcome { reply: Bytes, position: Bytes },
+#[derive(Debug, Default)]
+pub(super) struct Received {
+    pub values: ReadValues,
+    /// The encoded reply and position of a run that is done, while values are missing.
+    outcome: Option<(Bytes, Bytes)>,
+    is_given_up: bool,
 }
 
 impl Sent {
-    /// Keeps a run's outcome if the values are missing, and may still arrive or be read again.
+    /// Keeps a run's outcome if values are missing, and may still arrive or be read again.
     pub(super) fn awaits_values(&mut self, outcome: u8, (reply, position): (&Bytes, &Bytes)) -> bool {
-        if self.received.is_none()
-            && outcome == DONE
+        if outcome == DONE
             && (!self.is_lost || self.work.options.term.is_some())
             && has_reads(&self.work.call)
-            && decode_value(reply).is_some_and(|reply| lacks_read_values(&reply))
+            && let received = self.received.get_or_insert_default()
+            && !received.is_given_up
+            && decode_value(reply).is_some_and(|reply| !received.values.suffice_for(&reply))
         {
-            self.received =
-                Some(Box::new(Received::Outcome { reply: reply.clone(), position: position.clone() }));
+            received.outcome = Some((reply.clone(), position.clone()));
         }
         self.has_outcome()
     }
 
     pub(super) fn has_outcome(&self) -> bool {
-        matches!(self.received.as_deref(), Some(Received::Outcome { .. }))
+        self.received.as_ref().is_some_and(|received| received.outcome.is_some())
     }
 }
 
-pub(super) fn with_values(mut reply: Value, received: Option<&Received>) -> Value {
-    let values = if let Some(Received::Values(values)) = received { decode_value(values) } else { None };
-    restore_read_values(&mut reply, values);
-    reply
-}
-
 impl Forwards {
-    pub(super) fn on_read_values(&mut self, sequence: u64, values: Bytes, now: Time, outbox: &mut Outbox) {
-        let Some(sent) = self.sent.get_mut(&sequence) else { return };
-        let (from, earlier) = (sent.to, sent.received.replace(Box::new(Received::Values(values))));
-        if let Some(Received::Outcome { reply, position }) = earlier.as_deref() {
-            self.on_forwarded(from, sequence, DONE, (reply, position), now, outbox);
+    /// With `None`, a run whose outcome is known is answered without the missing values.
+    pub(super) fn on_read_values(
+        &mut self,
+        sequence: u64,
+        values: Option<Value>,
+        now: Time,
+        outbox: &mut Outbox,
+    ) {
+        let Some(sent) = self.sent.get_mut(&sequence).filter(|sent| sent.work.is_run()) else { return };
+        let (from, received) = (sent.to, sent.received.get_or_insert_default());
+        match values {
+            Some(values) => received.values.add(values),
+            None => received.is_given_up = true,
+        }
+        if let Some((reply, position)) = received.outcome.take() {
+            self.on_forwarded(from, sequence, DONE, (&reply, &position), now, outbox);
         }
     }
 
     /// Requeues the last reads of a run that is done. Returns the run if it has none.
     pub(super) fn retry_last_reads(&mut self, mut sent: Sent, now: Time) -> Option<Sent> {
-        let last_write = sent.work.call.commands().enumerate().filter(|(_, (it, _))| !it.is_read()).last();
-        let first = last_write.map_or(0, |(index, _)| index + 1);
-        if first < sent.work.commands() as usize
-            && let Requester::Local { id, .. } = sent.work.requester
-            && let Some(Received::Outcome { reply, position }) = sent.received.as_deref()
-            && let Some(Value::Array(replies)) = decode_value(reply).map(|reply| with_values(reply, None))
+        let writes = sent.work.call.commands().zip(1..).filter(|((command, _), _)| !command.is_read());
+        let first_read = writes.last().map(|(_, next)| next).filter(|next| *next < sent.work.commands());
+        if let (Some(first_read), Requester::Local { id, .. }) = (first_read, sent.work.requester)
+            && let Some(Received { values, outcome: Some((reply, position)), .. }) =
+                sent.received.as_deref_mut()
+            && let Some(Value::Array(replies)) =
+                decode_value(reply).map(|it| std::mem::take(values).restore(it))
         {
             if let Some(position) = SessionPosition::decode(position) {
                 self.acknowledged.on_reply(sent.partition, &sent.work, &position, now);
             }
             if let Call::Transaction { commands, .. } = &mut sent.work.call {
-                commands.drain(..first);
+                commands.drain(..first_read as usize);
             }
             self.retried_runs.insert(id, replies);
             self.loads.abandoned(sent.to);
@@ -86,12 +94,5 @@ impl Forwards {
             replies.append(reads);
         }
         *reply = Reply::Done(Value::Array(replies));
-    }
-
-    /// Answers a run whose outcome is known without its values. Has no effect on other requests.
-    pub(super) fn give_up_values(&mut self, sequence: u64, now: Time, outbox: &mut Outbox) {
-        if self.sent.get(&sequence).is_some_and(Sent::has_outcome) {
-            self.on_read_values(sequence, Bytes::new(), now, outbox);
-        }
     }
 }

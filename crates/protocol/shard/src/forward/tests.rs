@@ -462,7 +462,7 @@ fn writes_do_not_wait_for_an_election_if_only_the_link_broke() {
 
 #[test]
 fn a_run_is_answered_once_both_halves_have_arrived_or_one_is_lost() {
-    use consort_cluster::model::run::{READ_UNANSWERED, take_read_values};
+    use consort_cluster::model::run::{READ_UNANSWERED, send_read_values};
 
     let command = |name: &'static str| {
         (consort_data::Command::lookup(name.as_bytes()).unwrap(), vec![name.into(), "k".into()])
@@ -470,7 +470,8 @@ fn a_run_is_answered_once_both_halves_have_arrived_or_one_is_lost() {
     let call = Call::Transaction { commands: vec![command("incr"), command("get")], watches: Vec::new() };
     let reply_with = |read| Value::Array(vec![Value::Integer(1), read]);
     let mut logged = reply_with(Value::bulk("1"));
-    let values = encode_value(&Value::Array(take_read_values(&call, &mut logged)));
+    let mut values = Bytes::new();
+    send_read_values(&call, &mut logged, |sent| values = encode_value(&sent));
     let (logged, none, end) = (encode_value(&logged), Bytes::new(), Time(1 << 40));
     for events in ["values done", "done values", "done lost term", "lost done term", "done late"] {
         let (_, peers, mut outbox) = one_in_flight();
