@@ -415,6 +415,7 @@ impl Replica {
     }
 
     /// Whether a member has reported this replica's removal, which its own log may not show.
+    #[inline]
     pub fn is_removed(&self) -> bool {
         self.raft.is_removed()
     }
@@ -674,6 +675,7 @@ impl Replica {
         self.state.table()
     }
 
+    #[inline]
     pub fn membership(&self) -> &raft::Membership {
         self.raft.membership()
     }

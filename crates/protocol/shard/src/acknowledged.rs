@@ -145,7 +145,7 @@ impl Shard {
     /// Raises the position that a local request requires.
     #[inline]
     pub(super) fn require_acknowledged(&self, partition: PartitionId, work: &mut Work, now: Time) {
-        work.options.node_position = self.node_position(partition, work, now);
+        work.options.node_position = self.node_position(partition, work, now).map(Box::new);
         if work.options.wants_position && follows_session(work, self.placement.is_merged(partition)) {
             // The local replica may have led, and the read may end up at another.
             let applied = self.replicas.ordered(partition).map(|replica| replica.session_position());

@@ -244,8 +244,9 @@ impl Shard {
         if !is_covered {
             return self.serve(partition, work, now);
         }
-        let Some(work) = self.check_keyspace_routing(partition, work) else { return };
-        self.with_ordered(partition, |replica, outbox| replica.read_under_lease(work, now, outbox));
+        if self.check_keyspace_routing(partition, &work).is_some() {
+            self.with_ordered(partition, |replica, outbox| replica.read_under_lease(work, now, outbox));
+        }
     }
 
     #[inline]
@@ -253,8 +254,9 @@ impl Shard {
         if matches!(work.call, Call::Admin(Admin::Reads(_))) && !self.placement.is_merged(partition) {
             return self.serve_reads(partition, work, now);
         }
-        let Some(work) = self.check_keyspace_routing(partition, work) else { return };
-        self.with(partition, |replica, outbox| replica.handle(work, now, outbox));
+        if self.check_keyspace_routing(partition, &work).is_some() {
+            self.with(partition, |replica, outbox| replica.handle(work, now, outbox));
+        }
     }
 
     fn send_to_leader(&mut self, partition: PartitionId, work: Work, leader: Option<NodeId>, now: Now) {

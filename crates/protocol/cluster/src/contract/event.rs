@@ -24,6 +24,7 @@ pub struct SharedNotificationFilter {
 
 impl SharedNotificationFilter {
     /// Returns the notifications to emit as [`Event::KeyspaceEvents`].
+    #[inline]
     pub fn filter(&self) -> NotificationFilter {
         NotificationFilter::from_bits(self.filter.load(Ordering::Relaxed))
     }
@@ -33,6 +34,7 @@ impl SharedNotificationFilter {
     }
 
     /// Returns true if every applied mutation is emitted as [`Event::Changed`].
+    #[inline]
     pub fn reports_changes(&self) -> bool {
         self.changes.load(Ordering::Relaxed)
     }

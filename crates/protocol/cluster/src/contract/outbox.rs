@@ -78,9 +78,13 @@ pub struct Work {
     pub arrival: u64,
 }
 
+// It is moved many times, and `memcpy` takes a slower path above this size.
+const _: () = assert!(size_of::<Work>() <= 256);
+
 impl Work {
     /// The consistency level, if this is a weak read. `WATCH` never is one, because its fingerprints are
     /// compared where the transaction runs.
+    #[inline]
     pub fn weak_level(&self) -> Option<Consistency> {
         let level = self.options.consistency.filter(|_| !self.options.strict)?;
         let is_eligible = is_read(&self.call) && !matches!(self.call, Call::Fingerprint { .. });
@@ -137,6 +141,7 @@ impl Work {
     }
 }
 
+#[inline]
 pub fn is_read(call: &Call) -> bool {
     match call {
         Call::Command { command, .. } => command.is_read(),
@@ -145,6 +150,7 @@ pub fn is_read(call: &Call) -> bool {
     }
 }
 
+#[inline]
 pub fn is_read_only(call: &Call) -> bool {
     let only_reads = |command: &Command| command.is_read() || command.name == "eval_ro";
     match call {
@@ -292,7 +298,13 @@ impl Outbox {
             self.urgency = Some(self.urgency.map_or(urgency, |current| current.min(urgency)));
         }
         self.notify_written |= notify_written;
-        self.writes.append(writes);
+        if self.writes.is_empty() && !writes.is_empty() {
+            // Most batches have one group, whose records then need no copy.
+            std::mem::swap(&mut self.writes, writes);
+            writes.reserve(self.writes.len().next_power_of_two());
+        } else {
+            self.writes.append(writes);
+        }
         self.tokens.extend(token.map(|token| (partition, token)));
     }
 

@@ -169,6 +169,7 @@ impl Payload {
     }
 
     /// The first key of an encoded payload's mutation, if it can be found without decoding.
+    #[inline]
     pub fn first_key(bytes: &[u8]) -> Option<&[u8]> {
         Mutation::first_key(PayloadRef::parse(bytes)?.mutation?)
     }
@@ -240,6 +241,7 @@ pub struct PayloadRef<'p> {
 
 impl PayloadRef<'_> {
     /// Returns `None` for a split record or invalid bytes.
+    #[inline(always)]
     pub fn parse(mut bytes: &[u8]) -> Option<PayloadRef<'_>> {
         let head = bytes.try_get_u8().ok().filter(|head| head & 0x0f == VERSION)?;
         let time_ms = bytes.try_get_u64_le().ok()?;

@@ -329,6 +329,7 @@ impl Placement {
         }
     }
 
+    #[inline]
     pub fn is_merged(&self, partition: PartitionId) -> bool {
         !partition.is_raft() && self.replica_sets.contains_key(&partition)
     }

@@ -65,7 +65,7 @@ pub struct RequestOptions {
     pub position: Option<SessionPosition>,
     /// The writes that the node has acknowledged to any connection. They are sent as part of `position`, but
     /// kept apart here, because they are waived if the node is cut off while the request waits.
-    pub node_position: Option<SessionPosition>,
+    pub node_position: Option<Box<SessionPosition>>,
     /// An opaque id that an ordered group logs with the write, so that every replica can attribute the
     /// change. Needs cluster version 2.
     pub author: Option<u64>,
@@ -86,7 +86,7 @@ impl RequestOptions {
     /// The position that a replica must have reached.
     #[inline]
     pub fn required_position(&self) -> Option<SessionPosition> {
-        self.position.iter().chain(&self.node_position).cloned().reduce(SessionPosition::merge)
+        self.position.iter().chain(self.node_position.as_deref()).cloned().reduce(SessionPosition::merge)
     }
 
     pub fn is_in_session(&self) -> bool {

@@ -82,7 +82,7 @@ impl Shard {
     fn awaits_waived_writes(&self, Sent { partition, work, at, .. }: &Sent, now: Time) -> bool {
         now.since(*at) >= STUCK_AFTER && self.placement.is_merged(*partition) && {
             let needed = self.node_position(*partition, work, now);
-            merge_positions(needed.clone(), work.options.node_position.clone()) != needed
+            merge_positions(needed.clone(), work.options.node_position.as_deref().cloned()) != needed
         }
     }
 }

@@ -145,10 +145,12 @@ impl Shard {
     }
 
     /// Refuses a request whose keys belong to a keyspace created since it was routed. Data written to this
-    /// partition would never be found.
-    pub(super) fn check_keyspace_routing(&mut self, partition: PartitionId, work: Work) -> Option<Work> {
-        if self.router.has_current_routes(&work) || partition == consort_types::CATALOGUE {
-            return Some(work);
+    /// partition would never be found. Returns `None` if the request is answered.
+    #[inline]
+    #[must_use]
+    pub(super) fn check_keyspace_routing(&mut self, partition: PartitionId, work: &Work) -> Option<()> {
+        if self.router.has_current_routes(work) || partition == consort_types::CATALOGUE {
+            return Some(());
         }
         let misrouted = match destination_of(&work.call, &*self.placement) {
             Destination::Group(number) => PartitionId(number).keyspace() != partition.keyspace(),
@@ -157,7 +159,7 @@ impl Shard {
             Destination::Any => false,
         };
         if !misrouted {
-            return Some(work);
+            return Some(());
         }
         let refusal = Refusal::try_again("keyspaces or partitions changed meanwhile, nothing was done");
         self.outbox.answers.push((work.requester, Reply::Refused(refusal)));
@@ -196,7 +198,7 @@ impl Shard {
         }
         // The request's consistency level and session position were chosen for its former keyspace.
         if !planted!(self.options.raft, Bug::ReroutedAcrossKeyspaces) {
-            work = self.check_keyspace_routing(partition, work)?;
+            self.check_keyspace_routing(partition, &work)?;
         }
         if self.has_left_shard(partition, &work) {
             refuse_after_split(work.requester, &mut self.outbox);
