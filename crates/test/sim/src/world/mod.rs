@@ -354,12 +354,14 @@ impl World {
             self.queue.push(MILLISECOND, Event::CongestionTurn);
         }
         self.start_workloads();
+        // Each worker has its own timers and heartbeats.
+        let workers = self.scenario.resources.map_or(1, |resources| u64::from(resources.workers));
         while self.stages.current != Stage::Over {
             let Some((at, event)) = self.queue.pop() else { break };
             assert!(at >= self.at);
             self.events += 1;
             let seconds = self.at / SECOND;
-            if self.events > EVENT_LIMIT + seconds * EVENTS_PER_SECOND {
+            if self.events > EVENT_LIMIT + seconds * EVENTS_PER_SECOND * workers {
                 let text = format!("{} events in {seconds} s: livelock", self.events);
                 return Err(Violation::new("progress", text));
             }
