@@ -123,9 +123,10 @@ fn unread_replies_through_a_follower_cost_no_keys() {
     cache.frees_all();
 
     // After short replies the follower forwards many reads at once, whose replies queue on the leader's link.
-    // Only replies on the general path count.
-    let burst = [request("SRANDMEMBER none").repeat(2000), request("GET large").repeat(1000)].concat();
-    cache.closes("bursts", || cache.hoarders(2, &burst));
+    // Only replies on the general path count. A burst ends with its window of commands, so the offsets differ.
+    let burst =
+        |short| [request("SRANDMEMBER none").repeat(short), request("GET large").repeat(1000)].concat();
+    cache.closes("bursts", || (0..6).flat_map(|step| cache.hoarders(1, &burst(2000 + 170 * step))).collect());
     let transaction =
         [request("MULTI"), request("INCR probe"), request("GET large").repeat(900), request("EXEC")];
     cache.closes("a reply that waits for its commit", || cache.hoarders(1, &transaction.concat()));
