@@ -151,6 +151,8 @@ pub struct TransactionQueues {
     last_number: Cell<u64>,
     /// The groups that have failed to answer their last request.
     pub(crate) silent_groups: RefCell<BTreeSet<PartitionId>>,
+    /// Until this time short pipelines with scripts form no batch, because batches have met at a key.
+    pub(crate) contended_until_ms: Cell<u64>,
 }
 
 impl TransactionQueues {

@@ -29,6 +29,8 @@ use crate::node::{Node, ReplyTarget, Routed};
 use crate::replies::{Repeatable, ReplySlot};
 use crate::transaction_queues::{Job, MAX_BATCH_COMMANDS, MAX_PART_COMMANDS, weight_of};
 
+const MIN_CONTENDED_BATCH: usize = 48;
+
 #[derive(Debug)]
 pub(super) struct Outgoing<N: Node> {
     /// `None` if it spans groups.
@@ -220,6 +222,10 @@ impl<H: Host> Dispatch<H> {
             // A long pipeline that makes progress does not time out.
             let has_stalled = self.pipeline.borrow().has_failed_last;
             let since_ms = if has_stalled { since_ms } else { self.node.now_ms() };
+            if let Some(group) = first.group.filter(|_| self.avoids_locks()) {
+                self.send_queued(group, first);
+                continue;
+            }
             let job = |it: Outgoing<_>| (it.target.slot, Job::new(it.call, it.options));
             if let count @ 1.. = self.script_batch_behind(&first) {
                 let mut jobs = vec![job(first)];
@@ -243,6 +249,13 @@ impl<H: Host> Dispatch<H> {
             self.coordinate(jobs, since_ms, false);
         }
         self.pipeline.borrow_mut().has_queued = !self.sequence.queue.is_empty();
+    }
+
+    /// A few scripts on shared keys are faster one after another than as batches that take turns.
+    fn avoids_locks(&self) -> bool {
+        self.node.now_ms() < self.node.transaction_queues().contended_until_ms.get()
+            && self.sequence.queue.len() < MIN_CONTENDED_BATCH
+            && self.batches_scripts()
     }
 
     fn send_queued(&mut self, group: PartitionId, mut request: Outgoing<H::Node>) {
