@@ -21,7 +21,16 @@ pub fn has_tag(key: &[u8]) -> bool {
     hash_tag(key).len() < key.len()
 }
 
+#[inline]
 fn hash_tag(key: &[u8]) -> &[u8] {
+    // Below one vector, `memchr` goes byte by byte.
+    let has_brace = |word: &[u8; 8]| word.iter().fold(false, |found, byte| found | (*byte == b'{'));
+    if let (Some(first), Some(last), ..=16) = (key.first_chunk(), key.last_chunk(), key.len())
+        && !has_brace(first)
+        && !has_brace(last)
+    {
+        return key;
+    }
     let Some(open) = memchr(b'{', key) else { return key };
     let tail = &key[open + 1..];
     match memchr(b'}', tail) {
@@ -55,6 +64,9 @@ mod tests {
 
     #[test]
     fn hash_tags() {
+        for (before, after) in (0..20).flat_map(|before| (0..20).map(move |after| (before, after))) {
+            assert_eq!(hash_tag(format!("{:before$}{{t}}{:after$}", "", "").as_bytes()), b"t");
+        }
         assert_eq!(hash_tag(b"{user1000}.following"), b"user1000");
         assert_eq!(hash_tag(b"foo{}{bar}"), b"foo{}{bar}", "an empty first tag: the whole key");
         assert_eq!(hash_tag(b"foo{{bar}}zap"), b"{bar", "up to the first closing brace");

@@ -20,6 +20,10 @@ pub const fn majority(count: usize) -> usize {
 
 /// The largest value that a majority of `voters` has reached; `u64::MAX` if there are none.
 pub fn majority_reached(voters: &[NodeId], value_of: impl Fn(NodeId) -> u64) -> u64 {
+    if let &[one, two, three] = voters {
+        let (one, two) = (value_of(one), value_of(two));
+        return value_of(three).clamp(one.min(two), one.max(two));
+    }
     // This runs several times per batch and groups are small, so avoid allocating.
     let (mut few, mut many) = ([0; 8], Vec::new());
     let values = match few.get_mut(..voters.len()) {

@@ -157,7 +157,7 @@ impl Shard {
     }
 
     /// The acknowledged writes that a request must see.
-    #[inline]
+    #[inline(always)]
     pub(super) fn node_position(
         &self,
         partition: PartitionId,

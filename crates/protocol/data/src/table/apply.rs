@@ -82,6 +82,7 @@ impl Table {
     }
 
     /// Fast path for an inline string of unchanged length. Returns whether the operation was applied.
+    #[inline(always)]
     pub(super) fn overwrite(&mut self, Hint { leaf, index }: Hint, operation: &Operation<'_>) -> bool {
         let (Operation::Set { key, value, expire_at_ms }
         | Operation::Increase { key, kind: None, value, expire_at_ms, .. }) = *operation

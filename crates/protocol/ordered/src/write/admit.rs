@@ -39,7 +39,7 @@ impl Replica {
         self.cross_slot.admit(work, self.partition, &outbox.locations, &self.options)
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn admit(&mut self, work: &Work, now: Now, outbox: &mut Outbox) -> Result<(), Detour> {
         self.check_leadership(work, now)?;
         if let Some(token) = work.call.token() {
@@ -57,7 +57,7 @@ impl Replica {
     }
 
     /// Also completes the draft with its growth and its feed entries.
-    #[inline]
+    #[inline(always)]
     pub(super) fn admit_draft(
         &mut self,
         work: &Work,

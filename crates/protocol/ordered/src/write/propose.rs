@@ -23,7 +23,7 @@ use crate::unapplied::{keys_used, needs_all_entries};
 const MAX_LOGGED_REPLY_BYTES: usize = 256 << 10;
 
 impl Replica {
-    #[inline]
+    #[inline(always)]
     pub(super) fn propose(&mut self, work: Work, draft: Draft, now: Now, outbox: &mut Outbox) {
         let token = work.call.token().cloned();
         if draft.prepared.mutation.is_none() && token.is_none() {

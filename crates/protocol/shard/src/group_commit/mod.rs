@@ -20,7 +20,7 @@
 //! No guarantee depends on this module. Batched writes are an ordinary uncommitted suffix of the leader's
 //! log. Delayed shipments add to the members' lag, which a failover may lose.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use consort_cluster::contract::options::Options;
@@ -97,8 +97,8 @@ impl GroupCommit {
 #[derive(Debug)]
 struct Stage {
     max_delay: Duration,
-    /// The non-empty backlogs by partition; `total` is their sum.
-    backlogs: BTreeMap<PartitionId, Backlog>,
+    /// The non-empty backlogs, sorted by partition; `total` is their sum.
+    backlogs: Vec<(PartitionId, Backlog)>,
     total: Backlog,
     /// If the last decision was to release, the number of writes in flight before it.
     in_flight_at_release: Option<u64>,
@@ -114,11 +114,17 @@ impl Stage {
     }
 
     fn update_backlog(&mut self, partition: PartitionId, backlog: Backlog) {
-        let before = match backlog == Backlog::default() {
-            true => self.backlogs.remove(&partition),
-            false => self.backlogs.insert(partition, backlog),
+        let found = self.backlogs.binary_search_by_key(&partition, |(own, _)| *own);
+        let before = match (found, backlog == Backlog::default()) {
+            (Ok(at), true) => self.backlogs.remove(at).1,
+            (Ok(at), false) => std::mem::replace(&mut self.backlogs[at].1, backlog),
+            (Err(_), true) => return,
+            (Err(at), false) => {
+                self.backlogs.insert(at, (partition, backlog));
+                Backlog::default()
+            }
         };
-        let (before, total) = (before.unwrap_or_default(), &mut self.total);
+        let total = &mut self.total;
         total.in_flight = total.in_flight - before.in_flight + backlog.in_flight;
         total.unsent = total.unsent - before.unsent + backlog.unsent;
         total.unnotified = total.unnotified - before.unnotified + backlog.unnotified;
