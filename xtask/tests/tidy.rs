@@ -264,7 +264,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
         &[
             "bug client errors router",
             "pubsub short_path transaction transaction_gate transaction_queues wait_list",
-            "publish read_run receivers tracking",
+            "publish read_run receivers tracking write_run",
             "replies state",
             "node",
             "coordinator",

@@ -210,6 +210,8 @@ consort_types::planted_bugs! {
         ShortPathWithoutLease,
         /// A run is prepared without the writes that are proposed before it.
         RunMissesPendingWrites,
+        /// A deposed primary refuses a run whose first entries have survived.
+        PartialRunRefused,
         /// A read does not wait for an unapplied entry that renames another key to its own.
         RenameTargetNotIndexed,
         /// A follower's read does not wait for an unapplied intent.

@@ -349,17 +349,17 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Runs a command whose reply is limited by itself. Also returns whether it has changed anything.
+    /// Runs a command whose reply is limited by itself. Also returns its changes.
     pub fn run_apart(
         &mut self,
         (handler, command, arguments): (Handler, &Command, &[Bytes]),
         is_read_later: bool,
-    ) -> Result<(Value, bool), Value> {
+    ) -> Result<(Value, &[Mutation]), Value> {
         (self.reply_bytes, self.is_read_later) = (0, is_read_later);
         let before = self.changes.len();
         match (self.run_with(handler, command, arguments), self.changes.len() > before) {
             (Err(error), true) => Err(error),
-            (Ok(reply) | Err(reply), has_changed) => Ok((reply, has_changed)),
+            (Ok(reply) | Err(reply), _) => Ok((reply, &self.changes[before..])),
         }
     }
 

@@ -34,6 +34,7 @@ mod relayed;
 mod serve;
 mod snapshot;
 mod tap;
+mod write;
 
 use std::time::Duration;
 

@@ -11,39 +11,29 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use consort_cluster::bug::Bug;
 use consort_cluster::contract::Output;
 use consort_cluster::contract::event::Event;
-use consort_cluster::contract::outbox::{Outbox, Requester, Work, is_read_only};
+use consort_cluster::contract::outbox::{Outbox, Requester, Work};
 use consort_cluster::model::consistency::{Consistency, SessionPosition};
-use consort_cluster::model::memory::{must_refuse, padding_bytes};
 use consort_cluster::model::refusal::Refusal;
 use consort_cluster::model::replica_set::{Level, ReplicaSet};
 use consort_cluster::model::request::{Admin, Call, Reply, RequestOptions};
-use consort_cluster::model::version::Version;
-use consort_data::crdt::bounded::EscrowError;
-use consort_data::crdt::{Dot, VersionVector, bounded};
+use consort_data::crdt::{Dot, VersionVector};
 use consort_data::events::{KeyspaceEvent, NotificationFilter};
-use consort_data::prepare::merged::{Options, Prepared};
 use consort_data::reply_memory::HeldReply;
-use consort_data::{Answer, Stamp, View, crdt, events};
+use consort_data::{Answer, View, events};
 use consort_raft::group::Acknowledgement;
 use consort_resp::{ErrorCode, Value};
 use consort_types::{Now, Time, planted};
 
 use super::Replica;
-use super::escrow::{EscrowShortfall, counter_loader, has_earlier_loads};
-use super::flush::{Flushes, large_flush, parts_of};
+use super::flush::Flushes;
 use super::relayed::Relayed;
 
 const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 /// A forwarding node gives up at the request's deadline without knowing the cause, so it is sent the error
 /// this much earlier.
 const FORWARD_MARGIN: Duration = Duration::from_millis(500);
-/// A write with more changes than this does not wait for other replicas' escrow.
-const MAX_CHANGES_FOR_ESCROW: usize = 64;
-/// More than a log entry needs besides its key and value.
-const ENTRY_OVERHEAD_BYTES: usize = 1024;
 pub(super) const DISK_FULL: Refusal =
     Refusal::constant(ErrorCode::DiskFull, "the disk of this replica is full, nothing was written");
 
@@ -214,9 +204,8 @@ fn has_timed_out(work: &Work, now: Now) -> bool {
     work.deadline <= now.time + if replies_early { FORWARD_MARGIN } else { Duration::ZERO }
 }
 
-pub(super) fn refuse(work: Work, refusal: Refusal, outbox: &mut Outbox) -> Option<EscrowShortfall> {
+pub(super) fn refuse(work: Work, refusal: Refusal, outbox: &mut Outbox) {
     outbox.answers.push((work.requester, Reply::Refused(refusal)));
-    None
 }
 
 impl Replica {
@@ -395,7 +384,7 @@ impl Replica {
     }
 
     /// Returns the log index that must be durable before the call is answered.
-    fn barrier_for(&self, call: &Call) -> u64 {
+    pub(super) fn barrier_for(&self, call: &Call) -> u64 {
         let Some(causal) = &self.causal else { return 0 };
         let barrier = |key: &Bytes| causal.barrier_index(key);
         let all = causal.last_index();
@@ -432,176 +421,6 @@ impl Replica {
         let Work { requester, deadline, options: RequestOptions { ack_level, quorum, .. }, .. } = work;
         let written = written.map(|dot| (dot, AckRequirement { ack_level, level: self.write_level(quorum) }));
         self.replies.wait(index, Waiting { requester, reply: reply.into(), deadline, written }, now);
-    }
-
-    fn write(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
-        if let Some(shortfall) = self.try_write(work, now, outbox) {
-            self.wait_for_escrow(shortfall, now, outbox);
-        }
-    }
-
-    /// Returns the write unexecuted if it exceeds this replica's escrow for a counter.
-    pub(super) fn try_write(&mut self, work: Work, now: Now, outbox: &mut Outbox) -> Option<EscrowShortfall> {
-        if let Some(refusal) = self.region_refusal(now).filter(|_| !is_read_only(&work.call)) {
-            return refuse(work, refusal, outbox);
-        }
-        let oom = self.oom_refusal(outbox);
-        if let Some(refusal) = &oom
-            && (work.call.may_grow() || planted!(self.options.raft, Bug::DeletesRefused))
-        {
-            return refuse(work, refusal.clone(), outbox);
-        }
-        let reported = oom.as_ref().and_then(|_| self.usage_for_scripts(outbox));
-        let (time_ms, seed) = (self.now_ms(now), self.next_seed());
-        let causal = self.causal.as_mut()?;
-        // A write that finds a key expired must not be stamped before that expiry, even if the local clock is
-        // behind the median.
-        causal.advance_clock_to(time_ms);
-        let dot = causal.next_dot();
-        let filter = self.options.notification_filter.filter();
-        let stamp =
-            Stamp { time_ms, logical: 0, origin: dot.origin, sequence: dot.counter, seed, notify: filter };
-        let mut view = View::from_merged(causal.table(), dot, time_ms);
-        (view.locator, view.is_version_2) = (&*outbox.locations, outbox.locations.version >= Version::V2);
-        view.set_limits(self.options.max_payload_bytes, outbox.locations.version >= Version::V3);
-        let is_version_4 = match outbox.locations.version >= Version::V4 {
-            true => !planted!(self.options, consort_causal::Bug::OldRulesAfterUpgrade),
-            false => planted!(self.options, consort_causal::Bug::NewRulesBeforeUpgrade),
-        };
-        view.is_version_4 = is_version_4;
-        view.is_out_of_memory = reported.is_some();
-        view.hidden = outbox.locations.hidden_in(self.partition);
-        let prepared = match &work.call {
-            Call::Command { command, arguments, .. } => {
-                consort_data::prepare(command, arguments, &view, &stamp)
-            }
-            Call::Transaction { commands, watches } => {
-                consort_data::prepare_transaction(commands, watches, &view, &stamp)
-            }
-            _ => unreachable!("not a write"),
-        };
-        if let Some(refusal) = oom.filter(|_| must_refuse(&prepared, reported)) {
-            return refuse(work, refusal, outbox);
-        }
-        // A fallback node must not hold edits (`docs/design/multi-primary.md`).
-        let is_sloppy = self.replica_set.leaderless.is_some_and(|options| options.sloppy);
-        let max_string_bytes = self.options.max_payload_bytes.saturating_sub(ENTRY_OVERHEAD_BYTES);
-        let edits = match &prepared.mutation {
-            Some(mutation) if outbox.locations.version >= Version::V2 && !is_sloppy => {
-                causal.plan_edits(mutation, time_ms, max_string_bytes)
-            }
-            _ => crdt::Edits::default(),
-        };
-        // A string that is not edited is rewritten whole, and at once.
-        if let Some(bytes) = padding_bytes(&work.call, &prepared, |key| edits.base_len(key))
-            && let Some(refusal) = outbox.memory.padding_refusal(self.options.node, bytes, now.time)
-        {
-            return refuse(work, refusal, outbox);
-        }
-        if let Some(refusal) = super::memory_limit::admit(&work.call, &prepared, outbox) {
-            return refuse(work, refusal, outbox);
-        }
-        self.keyspace_move.check_loaded_keys(self.partition, prepared.mutation.as_ref());
-        // Nothing may be deleted by a flush that is then refused.
-        if let Some(database) = large_flush(&work.call, &prepared, causal.table())
-            && !self.disk_full
-            && !self.replica_set.bounded
-        {
-            let others = causal.peer_count();
-            if work.options.ack_level.is_none_or(|ack_level| ack_level.copies(others) <= others) {
-                outbox.count(self.partition, prepared.counts);
-                self.replies.flushes.start(work, database, prepared.events, now);
-                return None;
-            }
-        }
-        let has_departed = &|origin| has_departed(origin, causal, &self.replica_set, now);
-        let is_version_5 = outbox.locations.version >= Version::V5;
-        let absent_since = super::pack::absent_since(causal).filter(|_| is_version_5);
-        let options =
-            Options { edits, is_version_4, is_version_5, absent_since, max_string_bytes, has_departed };
-        let prepared = Prepared::with_options(prepared, options, causal.table(), dot, time_ms);
-        if prepared.changes.is_empty() {
-            outbox.count(self.partition, prepared.counts.lookups());
-            let minimum = self.barrier_for(&work.call);
-            self.answer_at(minimum, prepared.reply, work, None, now, outbox);
-            return None;
-        }
-        // Checked only now, because a transaction may be read-only.
-        if self.disk_full {
-            return refuse(work, DISK_FULL, outbox);
-        }
-        let others = causal.peer_count();
-        if let Some(ack_level) = work.options.ack_level.filter(|ack_level| ack_level.copies(others) > others)
-        {
-            let needed = ack_level.copies(others);
-            let refusal = Refusal::new(
-                ErrorCode::NoReplicas,
-                format!("there are {others} other replicas, and {needed} are required; nothing was written"),
-            );
-            return refuse(work, refusal, outbox);
-        }
-        if self.replica_set.bounded {
-            if let Some(node) = counter_loader(&self.replica_set, &work.call, &prepared.changes) {
-                if node != self.options.node {
-                    outbox.redirected.push((self.partition, work, Some(node)));
-                    return None;
-                }
-                if !has_earlier_loads(&self.replica_set, causal, dot.origin, now) {
-                    let refusal = Refusal::try_again(
-                        "another replica may hold an earlier load of these counters; nothing was written",
-                    );
-                    return refuse(work, refusal, outbox);
-                }
-            }
-            let checked = bounded::check(&prepared.changes, causal.table(), dot.origin);
-            let checked =
-                if planted!(self.options, consort_causal::Bug::EscrowIgnored) { Ok(()) } else { checked };
-            match checked {
-                Ok(()) => {}
-                Err(EscrowError::Unsupported(text)) => return refuse(work, Refusal::decode(text), outbox),
-                Err(EscrowError::Insufficient { missing: bounded::ALL, .. })
-                    if prepared.changes.len() > MAX_CHANGES_FOR_ESCROW =>
-                {
-                    let refusal = Refusal::generic(format!(
-                        "more than {MAX_CHANGES_FOR_ESCROW} keys would be deleted, including counters with \
-                         escrow on other replicas: DEL a few at a time, or use KEYSPACE DROP; nothing was \
-                         written"
-                    ));
-                    return refuse(work, refusal, outbox);
-                }
-                Err(EscrowError::Insufficient { key, missing }) => {
-                    return Some(EscrowShortfall { work, key, missing });
-                }
-            }
-        }
-        if absent_since.is_some() {
-            self.packing.on_write(&prepared.changes, dot);
-        }
-        let mut parts = parts_of(&work.call, prepared.changes, self.options.max_payload_bytes / 2);
-        let last = parts.pop().unwrap_or_default();
-        for part in parts {
-            // Each part is already within the size limit.
-            let _ = causal.write(part, usize::MAX, now);
-        }
-        let max_bytes = self.options.max_payload_bytes;
-        // Transactions and scripts stay atomic.
-        let is_plain = matches!(&work.call, Call::Command { command, .. } if !consort_data::script::is_script_command(command));
-        let last = if is_plain { causal.write_excess_removals(last, max_bytes, now) } else { last };
-        let limit =
-            self.options.entry_limit(crdt::removals::removal_bytes(&last, max_bytes), causal.table().bytes());
-        let dot = causal.next_dot();
-        match causal.write(last, limit, now) {
-            Ok(index) => {
-                outbox.count(self.partition, prepared.counts);
-                self.replies.queue_notifications(index, prepared.events);
-                self.answer_at(index, prepared.reply, work, Some(dot), now, outbox);
-            }
-            Err(bytes) => {
-                let sizes = format!("{bytes} bytes in the log, but the limit is {limit}; nothing was done");
-                refuse(work, Refusal::WriteTooLarge(sizes), outbox);
-            }
-        }
-        None
     }
 
     /// Runs the parked requests whose session position has been reached. Returns true if there were any.

@@ -27,8 +27,8 @@ pub(super) struct Proposal {
     pub ack_level: Option<Acknowledgement>,
     /// Keyspace events to emit once the write is stable.
     pub events: Vec<KeyspaceEvent>,
-    /// The write begins before `index`, and may take effect in part.
-    pub has_several_entries: bool,
+    /// A write that begins before `index` may take effect in part.
+    pub earlier_entries: u32,
 }
 
 #[derive(Debug)]
@@ -43,12 +43,14 @@ pub(super) struct Proposals {
     /// Which of the keys under `WATCH` they have written (leader only).
     watched: Watched,
     buffer: BytesMut,
+    /// The last applied term, and the first index that was applied in it.
+    term_start: (u64, u64),
 }
 
 impl Proposals {
     pub fn new(seed: u64) -> Proposals {
-        let (queue, pending, tokens, buffer) = Default::default();
-        Proposals { queue, pending, tokens, watched: Watched::new(seed), buffer }
+        let (queue, pending, tokens, buffer, term_start) = Default::default();
+        Proposals { queue, pending, tokens, watched: Watched::new(seed), buffer, term_start }
     }
 
     pub fn watch(&mut self, keys: &[Bytes]) {
@@ -121,6 +123,9 @@ impl Proposals {
         mut done: impl FnMut(Proposal, &mut Outbox),
     ) {
         self.pending.applied(index);
+        if self.term_start.0 != term {
+            self.term_start = (term, index);
+        }
         // Once an entry of this leader's term is committed, earlier terms' proposals that do not precede it
         // were truncated and can never commit. Terms increase along the queue, so they are at the front.
         while let Some(proposal) =
@@ -129,7 +134,7 @@ impl Proposals {
             if (proposal.index, proposal.term) == (index, term) {
                 done(proposal, outbox);
             } else if let Some(requester) = proposal.requester {
-                outbox.answers.push((requester, leader_changed(&proposal)));
+                outbox.answers.push((requester, leader_changed(&proposal, self.term_start)));
             }
         }
     }
@@ -170,8 +175,10 @@ impl Proposals {
     }
 }
 
-fn leader_changed(proposal: &Proposal) -> Reply {
-    if proposal.has_several_entries {
+fn leader_changed(proposal: &Proposal, (term, first_index): (u64, u64)) -> Reply {
+    let is_all_replaced =
+        term > proposal.term && first_index + u64::from(proposal.earlier_entries) <= proposal.index;
+    if proposal.earlier_entries > 0 && !is_all_replaced {
         return Reply::Unknown("the primary changed before all writes of the pipeline were committed".into());
     }
     let refusal = Refusal::try_again(

@@ -64,8 +64,6 @@ consort_types::enum_with_all! {
         LocksNotRenewed,
         /// The commands of a limited user take the short path, which checks no permissions.
         ShortPathIgnoresPermissions,
-        /// A command that cannot join a run is submitted before it.
-        RunOvertaken,
         /// `EXEC` relies on the permissions with which its commands were queued.
         ExecIgnoresRevocation,
         /// The short path always uses database 0.

@@ -11,7 +11,7 @@ use consort_cluster::model::read_list::Fallback;
 use consort_cluster::model::request::{Call, Reply, Request, RequestId, RequestOptions};
 use consort_cluster::model::version::Version;
 use consort_data::read_run::{Output, Read};
-use consort_data::{Command, KeyLocator, Table};
+use consort_data::{KeyLocator, Table};
 use consort_resp::Value;
 use consort_types::{Now, PartitionId, Time};
 
@@ -39,6 +39,10 @@ impl Separated {
 }
 
 impl ReadsInPlace for Shard {
+    fn ordered_table(&self, partition: PartitionId) -> Option<&Table> {
+        self.table(partition)
+    }
+
     fn read_in_place(
         &mut self,
         (partition, routed): (PartitionId, &Placement),
@@ -109,20 +113,15 @@ impl Shard {
         let Requester::Local { id, .. } = work.requester else {
             unreachable!("only local commands wait for a route")
         };
-        let set = Command::lookup(b"set").expect("known command");
-        let commands = match work.call {
-            Call::Command { arguments, .. } => (arguments[1..].chunks_exact(2))
-                .map(|pair| (set, [&[Bytes::from_static(b"SET")], pair].concat()))
-                .collect(),
-            Call::Transaction { commands, .. } => commands,
-            Call::Fingerprint { .. } | Call::Admin(_) => unreachable!("not coalesced"),
-        };
-        self.router.await_parts(id, commands.len());
-        for (index, (command, arguments)) in commands.into_iter().enumerate() {
-            let group = self.placement.group_at(self.placement.location_of(&arguments[1]));
+        let calls = consort_cluster::model::run::separate(&work.call);
+        self.router.await_parts(id, calls.len());
+        for (index, call) in calls.into_iter().enumerate() {
+            let group = self
+                .placement
+                .group_at(self.placement.location_of(call.keys().next().expect("it has one key")));
             let part = Work {
                 requester: Requester::Part { id, index },
-                call: Call::Command { command, arguments, token: None },
+                call,
                 options: RequestOptions { is_coalesced: false, ..work.options.clone() },
                 arrival: work.arrival + index as u64,
                 ..work

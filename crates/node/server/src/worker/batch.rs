@@ -420,21 +420,17 @@ impl Worker {
     ) {
         match state.reply_targets.remove(id) {
             Some(ReplyTo::Connection(target)) => {
-                state.in_flight.requests -= target.commands();
+                state.in_flight.requests -= 1;
                 state.in_flight.bytes -= target.bytes;
                 let has_room = state.answered.len() < SENDS_PER_BATCH;
                 let mut pipeline = target.pipeline.borrow_mut();
                 pipeline.session_positions.extend(position);
-                let mut sends = false;
-                target.divide(reply, |slot, reply| {
-                    let (outcome, must_send) = pipeline.complete_in_batch(slot, target.part, reply, has_room);
-                    sends |= must_send;
-                    match outcome {
-                        Outcome::Done => {}
-                        Outcome::Refused => self.node.context.stats.replies_refused.add(1),
-                        Outcome::Unknown => self.node.context.stats.replies_unknown.add(1),
-                    }
-                });
+                let (outcome, sends) = pipeline.complete_in_batch(target.slot, target.part, reply, has_room);
+                match outcome {
+                    Outcome::Done => {}
+                    Outcome::Refused => self.node.context.stats.replies_refused.add(1),
+                    Outcome::Unknown => self.node.context.stats.replies_unknown.add(1),
+                }
                 account::update(&mut pipeline);
                 drop(pipeline);
                 if sends {

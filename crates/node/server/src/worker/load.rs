@@ -11,7 +11,7 @@ use consort_types::Time;
 
 use super::{State, Worker};
 
-/// A sampled command on the general path. It is recorded when it is dropped, with or without a reply.
+/// A sampled command that waits for its reply. It is recorded when it is dropped, with or without a reply.
 #[derive(Debug)]
 pub struct SampledCommand {
     pub load: Arc<Load>,

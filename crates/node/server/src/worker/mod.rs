@@ -140,7 +140,7 @@ impl State {
     /// Returns the request id.
     fn register(&mut self, reply_to: ReplyTo) -> u64 {
         if let ReplyTo::Connection(target) = &reply_to {
-            self.in_flight.requests += target.commands();
+            self.in_flight.requests += 1;
             self.in_flight.bytes += target.bytes;
         }
         self.reply_targets.insert(reply_to)

@@ -7,11 +7,13 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use consort_cluster::health::Outcomes;
+use consort_cluster::model::request::Reply;
+use consort_cluster::model::run::{outcome_of, reply_at};
 use consort_config::runtime::Settings;
 use consort_data::script::{CallCounts, Denial, ScriptReport};
 use consort_data::{Command, KeyLocator, NO_FREQUENCY};
 use consort_process::clock::wall_clock_ms;
-use consort_resp::{ErrorCode, Value};
+use consort_resp::{ErrorCode, Limits, RequestDecoder, Value};
 use consort_session::short_path::Taken;
 use consort_session::tracking;
 use consort_session::tracking::ChangeMark;
@@ -55,6 +57,15 @@ pub struct Invocation {
     pub scripts: Option<Box<ReportedScripts>>,
     pub audited: Option<Box<Audited>>,
     pub sampled: Option<Box<SampledCommand>>,
+    pub run: Option<Box<RestOfRun>>,
+}
+
+#[derive(Debug, Default)]
+pub struct RestOfRun {
+    /// One for each further stretch of the same command.
+    pub later: Vec<Invocation>,
+    /// Each with the index of its command in the run.
+    pub samples: Vec<(usize, SampledCommand)>,
 }
 
 /// The scripts of a command that were asked for a [report](ScriptReport).
@@ -74,8 +85,29 @@ impl Invocation {
         Invocation { request_bytes, ..Invocation::retaining(command, retained, arguments.len(), started) }
     }
 
-    pub fn of_many(command: CommandId, Taken { count, requests }: Taken, started: Instant) -> Invocation {
-        Invocation { calls: count as u32, ..Invocation::retaining(command, &[requests], 0, started) }
+    pub fn of_many(
+        command: &'static Command,
+        Taken { count, requests }: Taken,
+        row: Row,
+        started: Instant,
+    ) -> Invocation {
+        let class = if command.is_read() { Class::Read } else { Class::Write };
+        Invocation {
+            calls: count as u32,
+            class,
+            row,
+            ..Invocation::retaining(CommandId::of(command, &[]), &[requests], 0, started)
+        }
+    }
+
+    /// Undoes [`Invocation::of_many`].
+    fn separate(&self) -> impl Iterator<Item = Invocation> {
+        let (mut decoder, mut requests) =
+            (RequestDecoder::new(Limits::default()), self.arguments[0][..].into());
+        std::iter::from_fn(move || {
+            let single = Invocation::new(self.command, &decoder.decode(&mut requests).ok()??, self.started?);
+            Some(Invocation { class: self.class, row: self.row, ..single })
+        })
     }
 
     fn retaining(
@@ -99,6 +131,7 @@ impl Invocation {
             scripts: None,
             audited: None,
             sampled: None,
+            run: None,
         }
     }
 
@@ -141,6 +174,9 @@ impl Recorder {
 
     /// `is_write` is `None` if the node answered the command itself.
     pub fn add(&mut self, mut invocation: Invocation, reply: &Value, has_run: bool, is_write: Option<bool>) {
+        if invocation.argument_count == 0 && invocation.class == Class::Write {
+            return self.add_run(invocation, reply, has_run);
+        }
         if let Some(mut audited) = invocation.audited.take() {
             audited.on_reply(reply, !invocation.queued.is_empty());
         }
@@ -165,6 +201,31 @@ impl Recorder {
         }
         let completion = if has_run { completion_of(reply) } else { Completion::Rejected };
         self.answered.push((invocation, completion, is_write));
+    }
+
+    fn add_run(&mut self, mut first: Invocation, reply: &Value, has_run: bool) {
+        let RestOfRun { later, mut samples } = first.run.take().map(|rest| *rest).unwrap_or_default();
+        for (index, sampled) in &mut samples {
+            sampled.reply_bytes = wire_size::of_reply(reply_at(reply, *index));
+        }
+        let (large_bytes, mut end) = (self.bus.context().settings.large_reply_bytes.get(), 0);
+        let is_usual = |reply: &Value| !reply.is_error() && wire_size::of_reply(reply) < large_bytes;
+        for same in std::iter::once(first).chain(later) {
+            let replies = (end..end + same.calls as usize).map(|index| reply_at(reply, index));
+            let is_write = Some(same.class == Class::Write);
+            end += same.calls as usize;
+            if matches!(reply, Value::Simple(_)) || replies.clone().all(is_usual) {
+                self.answered.push((same, Completion::Succeeded, is_write));
+                continue;
+            }
+            for (single, reply) in same.separate().zip(replies) {
+                let (outcome, stats) = (outcome_of(reply.clone()), &self.bus.context().stats);
+                let has_run = has_run && !matches!(outcome, Reply::Refused(_));
+                stats.replies_refused.add((!has_run).into());
+                stats.replies_unknown.add(matches!(outcome, Reply::Unknown(_)).into());
+                self.add(single, reply, has_run, is_write);
+            }
+        }
     }
 
     fn log_if_large(&self, invocation: &Invocation, reply: &Value) {

@@ -9,11 +9,9 @@ fn pipeline(client: &mut Client, commands: &str) -> Vec<Value> {
     client.pipeline(&Vec::from_iter(commands.split("; ").map(String::from)))
 }
 
-/// Reads join a run only once the connection's replies have been short.
-fn client_with_short_replies(cluster: &Cluster, node: usize) -> Client {
+fn ready_client(cluster: &Cluster, node: usize) -> Client {
     let mut client = cluster.client(node);
-    client.call_until_ok("SET warm 0");
-    client.pipeline(&vec![String::from("INCR warm"); 80]);
+    client.call_until_ok("SET ready 0");
     client
 }
 
@@ -28,7 +26,7 @@ fn replies_match_those_of_single_commands() {
         let cluster = Cluster::start(3, &format!("partitions = {partitions}\nworkers = 3"));
         cluster.client(0).call_until_ok(&format!("SET long {}", "x".repeat(3_000_000)));
         for node in 0..3 {
-            let mut client = client_with_short_replies(&cluster, node);
+            let mut client = ready_client(&cluster, node);
             client.call(&format!("HELLO {}", 1 + partitions));
             let joined = pipeline(&mut client, &script.replace('#', &format!("joined{node}")));
             for (command, reply) in script.replace('#', &format!("single{node}")).split("; ").zip(joined) {
@@ -59,7 +57,7 @@ fn the_writes_share_an_entry() {
 #[test]
 fn full_memory_refuses_only_the_commands_that_grow_data() {
     let cluster = Cluster::start(3, "partitions = 1\nworkers = 3");
-    let mut clients = [0, 1, 2].map(|node| client_with_short_replies(&cluster, node));
+    let mut clients = [0, 1, 2].map(|node| ready_client(&cluster, node));
     clients[0].call_until_ok("MSET a 1 b0 x b1 x b2 x");
     for client in &mut clients {
         pipeline(client, "CONFIG RESETSTAT; CONFIG SET maxmemory 1");
@@ -86,4 +84,48 @@ fn a_full_keyspace_refuses_only_the_commands_that_change_it() {
     let replies = pipeline(&mut client, "INCR k:a; SETNX k:a 2; SET k:a 3 NX; DEL k:a; SETNX k:a 4");
     let served = Vec::from_iter(replies.into_iter().enumerate().filter(|(_, it)| !is_error(it, "OOM")));
     assert_eq!(served, [(1, Value::Integer(0)), (2, Value::Null), (3, Value::Integer(1))]);
+}
+
+#[test]
+fn every_strategy_answers_each_command() {
+    let script = "SET #a 1 EX 1000; INCR #b; HSET #h f 1; SADD #s x y; PING; INCR #a; LPUSH #b x; SETNX #c 1; PING; \
+        INCR #a; INCR #a; DEL #a; INCR #a; RPUSH #l x; RPUSH #l y; HEXPIRE #h 900 FIELDS 2 f g; SET #b 2 NX; \
+        EXPIRE #s 0; SADD #s x; XADD #x 1-1 f v; APPEND #t x; APPEND #t y; GET #t; LRANGE #l 0 -1; GET #b";
+    let cluster = Cluster::start(3, "partitions = 4\nworkers = 3");
+    for strategy in ["raft", "primary-replica", "multi-primary", "leaderless"] {
+        cluster.client(0).call_until_ok(&format!("KEYSPACE CREATE {strategy}: STRATEGY {strategy}"));
+        for (node, tag) in (0..3).flat_map(|node| [(node, ""), (node, "{t}")]) {
+            let mut client = cluster.client(node);
+            eventually("the keyspace", || {
+                format!("{:?}", client.call("KEYSPACE LIST")).contains(&format!("{strategy}:")).then_some(())
+            });
+            (0..20).for_each(|key| _ = client.call_until_ok(&format!("SET {strategy}:{key} 0")));
+            let named = |name| script.replace('#', &format!("{strategy}:{tag}{name}{node}"));
+            for (command, reply) in named("single").split("; ").zip(pipeline(&mut client, &named("joined"))) {
+                assert_eq!(client.call(command), reply, "{command}");
+            }
+        }
+    }
+}
+
+#[test]
+fn each_command_is_permitted_and_counted() {
+    let cluster = Cluster::start(1, "partitions = 1");
+    let (mut admin, mut client) = (ready_client(&cluster, 0), cluster.client(0));
+    admin.call_until_ok("ACL SETUSER app on nopass ~k* %R~r* +@all -decr");
+    client.call_until_ok("AUTH app x");
+    let replies = pipeline(
+        &mut client,
+        "INCR k; GET ready; INCR ready; INCR k; DECR k; INCR k; GET x; SADD k m; SADD ks m; GET k",
+    );
+    let denied = Vec::from_iter((0..replies.len()).filter(|at| is_error(&replies[*at], "NOPERM")));
+    assert_eq!((denied, &replies[9]), (vec![2, 4, 6], &bulk("3")));
+    let info = text_of(&admin.call("INFO commandstats"));
+    for (name, calls, rejected, failed) in [("incr", 3, 1, 0), ("get", 2, 1, 0), ("sadd", 2, 0, 1)] {
+        let (begin, end) = (
+            format!("cmdstat_{name}:calls={calls},"),
+            format!("rejected_calls={rejected},failed_calls={failed}"),
+        );
+        assert!(info.lines().any(|line| line.starts_with(&begin) && line.contains(&end)), "{info}");
+    }
 }

@@ -1,7 +1,8 @@
-//! A *run*: consecutive commands of a connection that travel as one request and share a log entry.
+//! A *run*: consecutive commands of a connection that travel as one request, with the option `is_coalesced`.
 //!
-//! It is a transaction with the option `is_coalesced`, for a `raft` group at cluster version 5. It promises
-//! order but not atomicity: its reply is an array, in which any command may have its own refusal.
+//! Plain `SET`s have the form of an `MSET`. Other runs have that of a transaction, and need cluster version 5.
+//! A run promises order but not atomicity: its reply is one for all commands, or an array in which any may have
+//! its own refusal. Only runs for `raft` groups contain reads.
 //!
 //! The reply to a forwarded write is logged, but values that were only read must not fill the log. The leader
 //! sends them [ahead](crate::contract::wire::READ_VALUES), and logs a placeholder for each.
@@ -10,7 +11,7 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use consort_data::registry::{Spread, returns_values};
+use consort_data::registry::{Kind, returns_values};
 use consort_data::reply_memory::{HeldReply, memory_of};
 use consort_data::route::longest_prefix;
 use consort_data::{Command, Table};
@@ -29,18 +30,35 @@ pub const READ_UNANSWERED: Refusal =
     Refusal::constant(ErrorCode::TryAgain, "the leader did not answer this read, nothing was done");
 const PLACEHOLDER: Value = Value::Error(Cow::Borrowed(""));
 
-/// Whether the command has one key, and a cost that its arguments bound. A run cannot be interrupted.
+/// Whether the command, with one key, has a cost that its arguments bound. A run cannot be interrupted.
 #[inline]
-pub fn may_join(command: &Command, arguments: &[Bytes]) -> bool {
-    let is_short = match command.name {
-        "set" | "setex" | "psetex" | "del" => true,
-        "move" => false,
-        _ => command.is_fast,
+pub fn may_join(command: &Command) -> bool {
+    match command.name {
+        "set" | "setex" | "psetex" | "del" | "unlink" => true,
+        _ if !command.is_fast || command.names_databases => false,
+        _ if command.is_read() => command.is_simple_read(),
+        // The replies to writes are logged together.
+        _ => command.kind == Kind::Write && command.has_one_key() && !returns_values(command, &[]),
+    }
+}
+
+/// A call for each command of a run.
+pub fn separate(run: &Call) -> Vec<Call> {
+    let call = |command, arguments| Call::Command { command, arguments, token: None };
+    let Call::Command { arguments, .. } = run else {
+        return run.commands().map(|(command, arguments)| call(command, arguments.to_vec())).collect();
     };
-    // The replies to writes are logged together.
-    is_short
-        && (command.is_read() || !returns_values(command, arguments))
-        && (command.has_one_key() || (arguments.len() == 2 && matches!(command.spread, Spread::Parts(_))))
+    let set = Command::lookup(b"set").expect("known command");
+    arguments[1..]
+        .chunks_exact(2)
+        .map(|pair| call(set, [&[Bytes::from_static(b"SET")], pair].concat()))
+        .collect()
+}
+
+/// The reply to one command of a run.
+#[inline]
+pub fn reply_at(reply: &Value, index: usize) -> &Value {
+    if let Value::Array(replies) = reply { replies.get(index).unwrap_or(reply) } else { reply }
 }
 
 /// The prefix of the key's memory limit, if it has one. Joined commands must agree in it, because a full

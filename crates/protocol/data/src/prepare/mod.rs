@@ -19,6 +19,7 @@ use crate::events::{self, NotificationFilter};
 use crate::eviction::is_access;
 use crate::feed::Entries;
 use crate::mutation::MAX_BYTES;
+use crate::mutation::Mutation;
 use crate::registry::Command;
 use crate::reply_memory::{self, memory_of};
 use crate::stamp::Stamp;
@@ -118,12 +119,14 @@ pub fn prepare_transaction(
 }
 
 /// Prepares independent commands, whose first argument is their only key, as one mutation. If the table
-/// counts reads, adds the keys that are accessed but not written to `accessed`.
+/// counts reads, adds the keys that are accessed but not written to `accessed`. `parts` receives each command's
+/// own mutation.
 pub fn prepare_run(
     commands: &[(&'static Command, Vec<Bytes>)],
     view: &View<'_>,
     stamp: &Stamp,
     accessed: &mut Vec<Position>,
+    mut parts: Option<&mut Vec<Mutation>>,
 ) -> Prepared {
     let keys = |first: usize| commands[first..].iter().filter_map(|(_, arguments)| arguments.get(1));
     view.table.prefetch(keys(0).map(|key| &key[..]));
@@ -134,8 +137,10 @@ pub fn prepare_run(
             command.check_arity(arguments)?;
             // A read rarely changes anything, so the search would cost more than it saves.
             let is_read_later = command.is_read() || keys(next).any(|key| Some(key) == arguments.get(1));
-            let (mut reply, has_changed) =
+            let (mut reply, changes) =
                 transaction.run_apart((handler_of(command), command, arguments), is_read_later)?;
+            let has_changed = !changes.is_empty();
+            parts.iter_mut().for_each(|parts| parts.extend(Mutation::concat(changes)));
             if !has_changed && counts_reads && is_access(command.name) {
                 accessed.extend(arguments.get(1).map(|key| position_of(key)));
             }

@@ -163,7 +163,9 @@ impl Command {
         }
     }
 
-    fn check_count(&self, count: usize) -> Result<(), Value> {
+    /// [`Command::check_arity`] for a command without subcommands.
+    #[inline]
+    pub fn check_count(&self, count: usize) -> Result<(), Value> {
         let expected = self.arity.unsigned_abs() as usize;
         if count == expected || (self.arity < 0 && count > expected) {
             return Ok(());

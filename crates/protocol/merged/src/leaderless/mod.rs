@@ -5,4 +5,5 @@ pub mod hints;
 pub mod quorum;
 pub mod sloppy;
 
+pub(crate) use quorum::conditional_refusal;
 pub use quorum::is_conditional_write;

@@ -132,7 +132,7 @@ fn is_write(call: &Call) -> bool {
     matches!(call, Call::Command { .. } | Call::Transaction { .. }) && !is_read_only(call)
 }
 
-fn refusal(call: &Call) -> Option<Refusal> {
+pub(crate) fn conditional_refusal(call: &Call) -> Option<Refusal> {
     let is_conditional = match call {
         Call::Command { command, arguments, .. } => is_conditional_write(command, arguments),
         Call::Transaction { commands, watches } => {
@@ -176,7 +176,10 @@ impl Replica {
     }
 
     pub fn handle_leaderless(&mut self, options: Leaderless, work: Work, now: Now, outbox: &mut Outbox) {
-        if let Some(refusal) = refusal(&work.call) {
+        // The commands of a run are refused one by one.
+        if !work.is_run()
+            && let Some(refusal) = conditional_refusal(&work.call)
+        {
             refuse(work, refusal, outbox);
             return;
         }

@@ -31,7 +31,7 @@ impl Replica {
         if let Err(detour) = self.admit_draft(&work, &mut draft, now, outbox) {
             return self.divert(work, detour, now, outbox);
         }
-        self.propose(work, draft, now, outbox);
+        self.propose(work, draft, &[], now, outbox);
     }
 
     #[inline]

@@ -1,6 +1,7 @@
 //! Appends a write to the log, and keeps its reply and its mutation until the entry is applied.
 
 use bytes::Bytes;
+use consort_cluster::bug::Bug;
 use consort_cluster::contract::event::Event;
 use consort_cluster::contract::outbox::{Outbox, Requester, Work};
 use consort_cluster::contract::wire::call::encode_value;
@@ -13,7 +14,7 @@ use consort_cluster::model::version::Version;
 use consort_data::events::KeyspaceEvent;
 use consort_data::{Counts, Mutation, Prepared, View};
 use consort_resp::Value;
-use consort_types::{Now, Time};
+use consort_types::{Now, Time, planted};
 
 use super::prepare::Draft;
 use crate::Replica;
@@ -24,7 +25,14 @@ const MAX_LOGGED_REPLY_BYTES: usize = 256 << 10;
 
 impl Replica {
     #[inline(always)]
-    pub(super) fn propose(&mut self, work: Work, draft: Draft, now: Now, outbox: &mut Outbox) {
+    pub(super) fn propose(
+        &mut self,
+        work: Work,
+        draft: Draft,
+        parts: &[Mutation],
+        now: Now,
+        outbox: &mut Outbox,
+    ) {
         let token = work.call.token().cloned();
         if draft.prepared.mutation.is_none() && token.is_none() {
             // Nothing changes, so nothing is logged, but the reply must be confirmed like a read.
@@ -38,7 +46,7 @@ impl Replica {
         if !draft.growth.is_empty() {
             self.record_restores(index, &work.call);
         }
-        self.propose_entry(work, draft.prepared, token, draft.stamp.time_ms, now, outbox);
+        self.propose_entries(work, draft.prepared, token, (draft.stamp.time_ms, parts), now, outbox);
         if !draft.growth.is_empty() && self.raft.last_index() >= index {
             self.record_growth(index, draft.growth, outbox);
         }
@@ -60,9 +68,22 @@ impl Replica {
     pub(crate) fn propose_entry(
         &mut self,
         work: Work,
-        Prepared { reply, mutation, events, feed_entries, counts, .. }: Prepared,
+        prepared: Prepared,
         token: Option<Bytes>,
         time_ms: u64,
+        now: Now,
+        outbox: &mut Outbox,
+    ) {
+        self.propose_entries(work, prepared, token, (time_ms, &[]), now, outbox);
+    }
+
+    /// `parts` divides the mutation of a primary's run by command.
+    fn propose_entries(
+        &mut self,
+        work: Work,
+        Prepared { reply, mutation, events, feed_entries, counts, .. }: Prepared,
+        token: Option<Bytes>,
+        (time_ms, parts): (u64, &[Mutation]),
         now: Now,
         outbox: &mut Outbox,
     ) {
@@ -88,11 +109,18 @@ impl Replica {
                 format!("{} bytes in the log, but the limit is {limit}, nothing was done", bytes.len());
             return outbox.answers.push((work.requester, Reply::Refused(Refusal::WriteTooLarge(sizes))));
         }
-        // A primary's lost writes are listed and replayed by entry, so its coalesced `SET`s get one each.
+        // A primary's lost writes are listed and replayed by entry, so the commands of a run get one each.
         // That would separate them from their feed entries.
         let has_several_entries =
             work.options.is_coalesced && self.raft.is_appointed() && feed_entries.is_empty();
+        let (first_index, has_parts) = (self.raft.last_index() + 1, has_several_entries && !parts.is_empty());
         let proposed = match has_several_entries {
+            true if has_parts => {
+                let payload =
+                    |part: &Mutation| Payload { time_ms, mutation: Some(part.clone()), ..Payload::default() };
+                self.raft
+                    .propose_all(parts.iter().map(|part| self.proposals.encode(&payload(part)).0), now.time)
+            }
             true => self.raft.propose_all(self.proposals.encode_each(&payload), now.time),
             false => self.raft.propose(bytes, now.time),
         };
@@ -111,7 +139,10 @@ impl Replica {
         outbox.writers.push(work.connection);
         let writes = counts.writes * if work.is_run() { 1 } else { work.commands() };
         outbox.count(self.partition, Counts { writes, ..counts });
-        if let Some(mutation) = &mutation {
+        if has_parts {
+            // Unlike a `SET`, most writes would show twice while they were both applied and pending.
+            (first_index..).zip(parts).for_each(|(index, part)| self.record_proposed(index, part, time_ms));
+        } else if let Some(mutation) = &mutation {
             self.record_proposed(index, mutation, time_ms);
         }
         self.wake_blocked(&work, mutation.as_ref().map(|mutation| (index, mutation)), now);
@@ -132,7 +163,11 @@ impl Replica {
             reply: reply.into(),
             ack_level,
             events,
-            has_several_entries,
+            earlier_entries: if planted!(self.options.raft, Bug::PartialRunRefused) {
+                0
+            } else {
+                (index - first_index) as u32
+            },
         });
     }
 
@@ -184,7 +219,7 @@ impl Replica {
                     reply: Value::Null.into(),
                     ack_level: None,
                     events,
-                    has_several_entries: false,
+                    earlier_entries: 0,
                 });
             }
         }

@@ -7,6 +7,7 @@ use consort_cluster::contract::wire::call::encode_value;
 use consort_cluster::contract::wire::{Message, READ_VALUES};
 use consort_cluster::model::request::{Call, Reply};
 use consort_cluster::model::run::{MAX_BYTES, send_read_values};
+use consort_data::Mutation;
 use consort_data::cross_group::Commands;
 use consort_data::reply_memory::memory_of;
 use consort_resp::Value;
@@ -16,6 +17,9 @@ use super::prepare::Draft;
 use crate::Replica;
 use crate::detour::Detour;
 
+/// On a primary it comes with the mutation of each command.
+type RunDraft = (Draft, Vec<Mutation>);
+
 impl Replica {
     pub(crate) fn write_run(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
         let drafted = match self.draft_run(&work, now, outbox) {
@@ -24,7 +28,7 @@ impl Replica {
             }
             other => other,
         };
-        let mut draft = match drafted {
+        let (mut draft, parts) = match drafted {
             Ok(draft) => draft,
             Err(detour) => return self.divert(work, detour, now, outbox),
         };
@@ -39,7 +43,7 @@ impl Replica {
                 );
             });
         }
-        self.propose(work, draft, now, outbox);
+        self.propose(work, draft, &parts, now, outbox);
     }
 
     /// Tries each write behind the permitted writes of its key, and leaves out those that are refused.
@@ -50,7 +54,7 @@ impl Replica {
         work: &Work,
         now: Now,
         outbox: &mut Outbox,
-    ) -> Option<Result<Draft, Detour>> {
+    ) -> Option<Result<RunDraft, Detour>> {
         let with = |commands| Work {
             call: Call::Transaction { commands, watches: Vec::new() },
             options: work.options.clone(),
@@ -70,13 +74,13 @@ impl Replica {
             }
         }
         let mut drafted = (!kept.is_empty()).then(|| self.draft_run(&with(kept), now, outbox))?;
-        if let Ok(Value::Array(replies)) = drafted.as_mut().map(|draft| &mut draft.prepared.reply) {
+        if let Ok(Value::Array(replies)) = drafted.as_mut().map(|(draft, _)| &mut draft.prepared.reply) {
             refused.into_iter().for_each(|(index, error)| replies.insert(index, error));
         }
         Some(drafted)
     }
 
-    fn draft_run(&mut self, work: &Work, now: Now, outbox: &mut Outbox) -> Result<Draft, Detour> {
+    fn draft_run(&mut self, work: &Work, now: Now, outbox: &mut Outbox) -> Result<RunDraft, Detour> {
         let Call::Transaction { commands, .. } = &work.call else { unreachable!("not a run") };
         self.admit(work, now, outbox)?;
         let (stamp, mut accessed) = (self.stamp(now), std::mem::take(&mut self.evictions.accessed));
@@ -84,11 +88,13 @@ impl Replica {
         if planted!(self.options.raft, Bug::RunMissesPendingWrites) {
             view = consort_data::View::new(self.state.table(), None, stamp.time_ms);
         }
-        let prepared = consort_data::prepare_run(commands, &view, &stamp, &mut accessed);
+        let mut parts = Vec::new();
+        let wanted = self.raft.is_appointed().then_some(&mut parts);
+        let prepared = consort_data::prepare_run(commands, &view, &stamp, &mut accessed, wanted);
         drop(view);
         self.evictions.accessed = accessed;
         self.record_accessed(now);
         let mut draft = Draft { prepared, stamp, reported: None, growth: Vec::new() };
-        self.admit_draft(work, &mut draft, now, outbox).map(|()| draft)
+        self.admit_draft(work, &mut draft, now, outbox).map(|()| (draft, parts))
     }
 }

@@ -7,10 +7,10 @@ use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
 
-use bytes::Bytes;
 use consort_cluster::model::request::{Call, Reply, RequestOptions};
+use consort_cluster::model::run::separate;
+use consort_data::KeyLocator;
 use consort_data::script::is_script_command;
-use consort_data::{Command, KeyLocator};
 use consort_resp::Value;
 use consort_types::planted;
 
@@ -82,14 +82,12 @@ impl<N: Node> Coordinator<N> {
             reply
         };
         for job in jobs {
-            let (Call::Command { arguments, .. }, true) = (&job.call, is_coalesced(&job)) else {
+            if !is_coalesced(&job) {
                 complete(run(job).await);
                 continue;
-            };
-            let (command, mut replies) = (Command::lookup(b"set").expect("known command"), Vec::new());
-            for pair in arguments[1..].chunks_exact(2) {
-                let arguments = [&[Bytes::from_static(b"SET")], pair].concat();
-                let call = Call::Command { command, arguments, token: None };
+            }
+            let mut replies = Vec::new();
+            for call in separate(&job.call) {
                 replies.push(run(Job { was_refused: job.was_refused, ..Job::new(call, None) }).await);
             }
             // After a refusal, the rest of the pipeline gets no more time.

@@ -10,6 +10,7 @@ use consort_cluster::Placement;
 use consort_cluster::model::consistency::Consistency;
 use consort_cluster::model::refusal::Refusal;
 use consort_cluster::model::replica_set::Quorum;
+use consort_cluster::model::request::Call;
 use consort_data::Command;
 use consort_data::database::Selection;
 use consort_raft::group::Acknowledgement;
@@ -23,6 +24,7 @@ use crate::replies::SharedPipeline;
 use crate::short_path::Taken;
 use crate::state::SessionState;
 use crate::transaction::Transaction;
+use crate::write_run::WriteRun;
 
 pub type HostPipeline<H> = SharedPipeline<<<H as Host>::Node as Node>::Sink>;
 
@@ -174,7 +176,7 @@ pub trait Admission {
         |_, _| None
     }
 
-    /// For a restricted user, a quick check of each key of a simple read or a `SET`. What it rejects is left
+    /// For a restricted user, a quick check of each key of a run. What it rejects is left
     /// to [`Admission::permit`].
     fn key_check(&self) -> Option<impl Fn(&'static Command, &[u8]) -> bool + use<Self>>;
 
@@ -260,8 +262,8 @@ pub trait Diagnostics {
     /// The short path has encoded these replies. The pipeline is borrowed meanwhile.
     fn on_reads_answered(&self, _reads: Answered<'_>, _replies: &[u8]) {}
 
-    /// Commands took the short path. `were_sent` is set for reads that waited for a worker or a leader.
-    fn on_short_path(
+    /// Reads have been answered in place. `were_sent` is set if they waited for a worker or a leader.
+    fn on_reads_taken(
         &mut self,
         _commands: (&'static Command, Taken, Self::Row),
         _were_sent: bool,
@@ -269,6 +271,12 @@ pub trait Diagnostics {
         _now_ms: u64,
     ) {
     }
+
+    /// A run is about to take a slot.
+    fn on_write_run(&mut self, _run: &WriteRun, _row: Self::Row, _limits: &Limits, _now_ms: u64) {}
+
+    /// One request of a run that has other commands than plain `SET`s.
+    fn on_run_routed(&self, _call: &Call, _now_ms: u64) {}
 
     fn on_error(&self, _text: &str) {}
 

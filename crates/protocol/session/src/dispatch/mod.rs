@@ -15,7 +15,6 @@ mod last_write;
 mod multi;
 mod reads;
 mod route;
-mod run;
 mod scan;
 mod scope;
 mod sequence;
@@ -43,7 +42,6 @@ pub use self::host::{Admission, Diagnostics, Host, HostPipeline, Scripts};
 pub use self::input::Progress;
 use self::last_write::WrittenGroups;
 use self::reads::Reads;
-use self::run::Run;
 use self::sequence::Sequence;
 use self::submit::Submission;
 use self::suspend::Streak;
@@ -99,6 +97,8 @@ enum Deferred<H: Host> {
 pub struct Options {
     /// The most commands that may await their replies.
     pub in_flight: usize,
+    /// The most commands in a run that has others than plain `SET`s, up to 32.
+    pub run_commands: usize,
     /// The limit on the commands that a transaction queues.
     pub request_bytes: usize,
     pub max_entry_bytes: usize,
@@ -122,10 +122,9 @@ pub struct Dispatch<H: Host> {
     /// deferred.
     deferred: VecDeque<Deferred<H>>,
     sequence: Sequence<H::Node>,
-    run: Option<Run<H::Node>>,
     has_more_input: bool,
-    /// Whether to try to coalesce `SET`s in this turn.
-    may_coalesce: bool,
+    /// No run with writes is attempted before this turn has had that many commands.
+    next_run_at: u64,
     reads: Reads<H::Row>,
     /// A read that any replica may serve, or a blocking command, is in flight. Later commands must not
     /// overtake it.
@@ -180,9 +179,8 @@ impl<H: Host> Dispatch<H> {
             subscriptions,
             deferred: VecDeque::new(),
             sequence: Sequence::new(),
-            run: None,
             has_more_input: false,
-            may_coalesce: true,
+            next_run_at: 0,
             reads: Reads::default(),
             exclusive: false,
             max_reply_bytes: REPLY_BYTES,
@@ -411,7 +409,7 @@ impl<H: Host> Dispatch<H> {
     pub fn end_turn(&mut self) {
         self.send_gathered();
         self.host.end_turn(std::mem::take(&mut self.commands));
-        (self.turn_ms, self.may_coalesce) = (None, true);
+        (self.turn_ms, self.next_run_at) = (None, 0);
     }
 
     fn run(&mut self, arguments: Vec<Bytes>, has_more_input: bool) {

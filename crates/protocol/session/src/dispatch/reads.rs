@@ -199,7 +199,7 @@ impl<H: Host> Dispatch<H> {
         for (command, taken) in open.run.take(&mut send) {
             input.advance(taken.requests.len());
             self.commands += taken.count as u64;
-            self.host.on_short_path((command, taken, open.row), open.has_waited, limits, now_ms);
+            self.host.on_reads_taken((command, taken, open.row), open.has_waited, limits, now_ms);
         }
         if !open.is_ending && self.waits_for_reads(&mut open, now_ms) {
             self.reads.open = Some(Box::new(open));
@@ -294,8 +294,8 @@ impl<H: Host> Dispatch<H> {
             let (client, pipeline) = (self.host.client().id(), self.pipeline.clone());
             let slot =
                 pipeline.borrow_mut().wait(ReplyStyle { protocol, silent: true }, finisher, 1, false, bytes);
-            let target = ReplyTarget::new(client, pipeline, slot, 0, bytes);
-            self.submit((group, routed), call, None, deadline, is_for_leader, target);
+            let target = ReplyTarget { client, pipeline, slot, part: 0, bytes };
+            self.node.submit((group, routed), call, None, deadline, is_for_leader, target);
         }
         let arrived =
             if planted!(self.options, Bug::OlderReadIndexAccepted) { Time(0) } else { open.arrived };

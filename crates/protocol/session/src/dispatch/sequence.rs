@@ -200,7 +200,7 @@ impl<H: Host> Dispatch<H> {
         let copy =
             || Box::new(Repeatable { slot, call: call.clone(), options: options.clone(), refusal: None });
         self.pipeline.borrow_mut().repeatable = may_span.then(copy);
-        self.submit((group, routed), call, options, deadline, ordered, target);
+        self.node.submit((group, routed), call, options, deadline, ordered, target);
     }
 
     /// Submits the waiting requests whose turn has come.
@@ -274,7 +274,6 @@ impl<H: Host> Dispatch<H> {
     /// Submits the commands that have waited for the end of the turn.
     pub(super) fn send_gathered(&mut self) {
         self.sequence.is_in_turn = false;
-        self.end_run();
         if !self.sequence.queue.is_empty() && self.node.busy_error().is_none() {
             self.send_due();
         }

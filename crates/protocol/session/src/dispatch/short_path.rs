@@ -1,24 +1,28 @@
-//! Decides whether a connection may use the [short path](crate::short_path).
+//! Decides whether a connection may take a [run](crate::short_path) from its input, and submits those that write.
 
 use bytes::BytesMut;
 use consort_cluster::Placement;
-use consort_data::Command;
+use consort_cluster::model::request::Call;
+use consort_cluster::model::run::{MAX_BYTES, may_join};
+use consort_cluster::model::version::Version;
 use consort_data::database::name_of;
-use consort_resp::{Limits, peek_request};
-use consort_types::planted;
+use consort_data::{Command, KeyLocation};
+use consort_resp::{Limits, PeekedRequest};
+use consort_types::{PartitionId, planted};
 
 use super::{Dispatch, Host};
 use crate::bug::Bug;
 use crate::node::{Node, ShardAccess};
-use crate::short_path::{ShortPath, peek_read};
+use crate::replies::Finisher;
+use crate::short_path::ShortPath;
 use crate::state::ReplyMode;
+use crate::write_run::WriteRun;
 
-/// Coalesced `SET`s are one request, so each is charged this much against the limits on bytes in flight.
-const SET_CHARGE_BYTES: usize = 4 << 10;
+/// A run is one request, so each command is charged this much against the limits on bytes in flight.
+const COMMAND_CHARGE_BYTES: usize = 4 << 10;
 
 impl<H: Host> Dispatch<H> {
-    /// Runs the simple reads or plain `SET`s at the start of `input`. Returns false if the next command must
-    /// take the general path.
+    /// Takes a run from the start of `input`. Returns false if the next command must take the general path.
     pub(super) fn try_short_path(
         &mut self,
         input: &mut BytesMut,
@@ -29,45 +33,107 @@ impl<H: Host> Dispatch<H> {
             return self.continue_reads(input, limits, shard);
         }
         let indexed = self.take_indexed_input();
-        let is_set = |input| peek_request::<2>(input, b"SET", limits).map(|(_, length)| length);
-        let is_write =
-            self.may_coalesce && is_set(input).is_some_and(|length| is_set(&input[length..]).is_some());
-        let command = match is_write {
-            true => Command::lookup(b"set"),
-            false if self.pipeline.borrow().is_empty() => peek_read(input, limits),
-            false => None,
-        };
-        let Some(command) = command else { return false };
+        let Some(command) = self.peek_run(input, limits) else { return false };
         let now_ms = self.begin_turn();
         if !self.is_plain(command, now_ms) {
             return false;
         }
         self.collect_positions();
-        if !is_write {
-            return self.begin_reads(indexed, (input, limits), shard);
+        match command.is_read() {
+            true => self.begin_reads(indexed, (input, limits), shard),
+            false => self.take_writes((input, limits), shard, now_ms),
         }
-        // A failed attempt is not repeated in this turn: with many partitions, nearly all would fail.
-        self.may_coalesce = false;
-        if self.host.has_notifications()
-            || self.host.redirects()
-            || self.host.acknowledgement().is_some()
-            || !self.node.has_room(1)
-        {
+    }
+
+    /// The first command, if it may begin a run.
+    fn peek_run(&self, input: &[u8], limits: &Limits) -> Option<&'static Command> {
+        let (is_idle, may_write) = (self.pipeline.borrow().is_empty(), self.commands >= self.next_run_at);
+        let mut request = PeekedRequest::new(input, limits).filter(|_| is_idle || may_write)?;
+        let command = Command::lookup(request.next()?)?;
+        if command.is_read() {
+            return (is_idle && command.is_simple_read()).then_some(command);
+        }
+        let mut is_followed = || {
+            request.by_ref().take(MAX_BYTES).for_each(drop);
+            request.end().is_some_and(|end| end < input.len().min(MAX_BYTES))
+        };
+        (may_write && may_join(command) && is_followed()).then_some(command)
+    }
+
+    fn take_writes(
+        &mut self,
+        (input, limits): (&mut BytesMut, &Limits),
+        shard: impl ShardAccess,
+        now_ms: u64,
+    ) -> bool {
+        if self.host.has_notifications() || self.host.acknowledgement().is_some() || !self.node.has_room(1) {
+            self.next_run_at = u64::MAX;
             return false;
         }
         let (placement, mut row) = (self.node.placement(), None);
-        let sets = self.short_path(&placement, limits, &mut row).coalesce_sets(
-            command,
+        // These would refuse a whole run because of one command.
+        let is_usual =
+            placement.feeds.is_empty() && placement.moving.is_none() && placement.regions.refusals.is_empty();
+        let max_mixed =
+            if is_usual && placement.version >= Version::V5 { self.options.run_commands } else { 0 };
+        let mut run = WriteRun::collect(
+            &mut self.short_path(&placement, limits, &mut row),
             input,
-            &self.host.state().router,
+            max_mixed,
+            || self.is_ordered_across_groups(),
+            |group, key| self.takes_runs(&placement, group) && !self.is_redirected(key),
         );
-        let Some((group, arguments, taken)) = sets else { return false };
-        let bytes = taken.requests.len() + taken.count * SET_CHARGE_BYTES;
-        self.may_coalesce = true;
-        self.commands += taken.count as u64;
-        self.host.on_short_path((command, taken, row.unwrap_or_default()), false, limits, now_ms);
-        self.submit_sets(group, arguments, bytes);
+        let examined = run.count() as u64;
+        let value_bytes = match run.reads() {
+            0 => 0,
+            _ => (shard.read(|(shard, _)| Some(run.limit_reads(input, Some(shard)))))
+                .unwrap_or_else(|| run.limit_reads(input, None)),
+        };
+        let Some(length) = run.close() else {
+            // With many partitions, most attempts fail.
+            self.next_run_at = self.commands + examined;
+            return false;
+        };
+        run.requests = input.split_to(length).freeze();
+        self.commands += run.count() as u64;
+        self.host.on_write_run(&run, row.unwrap_or_default(), limits, now_ms);
+        self.submit_run(&run, length + value_bytes + run.count() * COMMAND_CHARGE_BYTES, now_ms);
         true
+    }
+
+    fn submit_run(&mut self, run: &WriteRun, bytes: usize, now_ms: u64) {
+        let finish = |order| Finisher::Run { count: run.count() as u32, reads: run.reads(), order };
+        let note = |host: &H, call: &Call| {
+            if !run.has_only_sets() {
+                host.on_run_routed(call, now_ms);
+            }
+        };
+        if !run.is_scattered() {
+            let call = run.call();
+            note(&self.host, &call);
+            self.submit_one(run.first_group(), call, finish(Vec::new()), true, bytes);
+        } else if self.is_ordered_across_groups() && self.node.placement().elects(run.first_group()) {
+            self.submit_joined(KeyLocation::default(), run.call(), finish(Vec::new()), true, bytes);
+        } else {
+            let (calls, order) = run.calls_by_group();
+            calls.iter().for_each(|(_, call)| note(&self.host, call));
+            self.submit_parts(calls, finish(order), true, bytes);
+        }
+    }
+
+    /// Bounded counters judge each key.
+    fn takes_runs(&self, placement: &Placement, group: PartitionId) -> bool {
+        match placement.replica_sets.get(&group) {
+            Some(set) => !set.bounded && (set.leaderless.is_none() || placement.version >= Version::V4),
+            None => self.host.state().router.is_plain(placement, None, group),
+        }
+    }
+
+    /// Whether a write of the key would get `MOVED`.
+    fn is_redirected(&self, key: &[u8]) -> bool {
+        let write = || Command::lookup(b"incr").expect("known command");
+        self.host.redirects()
+            && self.host.redirection(write(), &["incr".into(), key.to_vec().into()]).is_some()
     }
 
     /// The commands are recorded together, so they must all have the row of the first.

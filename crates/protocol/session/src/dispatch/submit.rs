@@ -209,7 +209,7 @@ impl<H: Host> Dispatch<H> {
             Ok(options) => options,
             Err(error) => return self.fail(error),
         };
-        if matches!(finish, Finisher::Sets(_)) {
+        if matches!(finish, Finisher::Run { .. }) {
             options.get_or_insert_default().is_coalesced = true;
         }
         let ordered = self.is_ordered(is_write);
@@ -227,7 +227,7 @@ impl<H: Host> Dispatch<H> {
                 is_whole: true,
                 target,
             }),
-            false => self.submit((partition, routed), call, options, deadline, ordered, target),
+            false => self.node.submit((partition, routed), call, options, deadline, ordered, target),
         }
     }
 
@@ -254,7 +254,7 @@ impl<H: Host> Dispatch<H> {
             Ok(options) => options,
             Err(error) => return self.fail(error),
         };
-        if matches!(finish, Finisher::Sets(_)) {
+        if matches!(finish, Finisher::Run { .. }) {
             options.get_or_insert_default().is_coalesced = true;
         }
         let (routed, deadline, ordered) = (self.node.routed(), self.deadline(), self.is_ordered(true));
@@ -276,34 +276,6 @@ impl<H: Host> Dispatch<H> {
         groups.into_iter().try_fold(None, |_, group| self.route_to_leader(group, writes_keys))
     }
 
-    /// Submits coalesced `SET`s, which have the form of an `MSET`.
-    pub(super) fn submit_sets(&mut self, group: Option<PartitionId>, arguments: Vec<Bytes>, bytes: usize) {
-        let command = Command::lookup(b"MSET").expect("known command");
-        let is_raft = |placement: &Placement| {
-            placement.elects(placement.group_at(placement.location_of(&arguments[1])))
-        };
-        if group.is_some() || (self.is_ordered_across_groups() && is_raft(&self.node.borrow_placement())) {
-            let finish = Finisher::Sets(arguments.len() as u32 / 2);
-            let call = Call::Command { command, arguments, token: None };
-            return match group {
-                Some(group) => self.submit_one(group, call, finish, true, bytes),
-                None => self.submit_joined(KeyLocation::default(), call, finish, true, bytes),
-            };
-        }
-        let (placement, mut calls) = (self.node.placement(), Vec::<(PartitionId, Vec<Bytes>)>::new());
-        let add = |pair: &[Bytes]| {
-            let group = placement.group_at(placement.location_of(&pair[0]));
-            let part = calls.iter().position(|(other, _)| *other == group).unwrap_or_else(|| {
-                calls.push((group, arguments[..1].to_vec()));
-                calls.len() - 1
-            });
-            calls[part].1.extend_from_slice(pair);
-            (part as u32, calls[part].1.len() as u32 / 2 - 1)
-        };
-        let order = arguments[1..].chunks_exact(2).map(add).collect();
-        self.submit_many(command, calls, Finisher::ScatteredSets(order), true, bytes);
-    }
-
     pub(super) fn submit_many(
         &mut self,
         command: &'static Command,
@@ -320,7 +292,7 @@ impl<H: Host> Dispatch<H> {
         self.submit_parts(calls, finish, is_write, bytes);
     }
 
-    fn submit_parts(
+    pub(super) fn submit_parts(
         &mut self,
         calls: Vec<(PartitionId, Call)>,
         finish: Finisher,
@@ -357,7 +329,8 @@ impl<H: Host> Dispatch<H> {
             return self.fail(error);
         }
         for ((partition, call), options) in calls.iter().zip(&mut plan.options) {
-            options.is_coalesced = finish.commands() > 1;
+            options.is_coalesced = finish.commands() > 1
+                && !matches!(call, Call::Command { command, .. } if command.name != "mset");
             if is_write && !matches!(call, Call::Admin(_)) {
                 match self.record_write(*partition) {
                     Ok(ack_level) => (options.ack_level, options.author) = (ack_level, self.author()),
@@ -382,7 +355,7 @@ impl<H: Host> Dispatch<H> {
                     is_whole,
                     target,
                 }),
-                false => self.submit((partition, routed), call, options, deadline, ordered, target),
+                false => self.node.submit((partition, routed), call, options, deadline, ordered, target),
             }
         }
     }
@@ -408,7 +381,7 @@ impl<H: Host> Dispatch<H> {
         let (client, pipeline) = (self.host.client().id(), self.pipeline.clone());
         move |part| {
             let bytes = if part == 0 { bytes } else { 0 };
-            ReplyTarget::new(client, pipeline.clone(), slot, part, bytes)
+            ReplyTarget { client, pipeline: pipeline.clone(), slot, part, bytes }
         }
     }
 }

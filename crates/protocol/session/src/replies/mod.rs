@@ -16,6 +16,7 @@ mod output;
 pub mod partial;
 mod pushes;
 mod repeat;
+mod run;
 mod scan;
 mod target;
 
@@ -37,14 +38,15 @@ use consort_types::{PartitionId, planted};
 
 pub(crate) use self::history::ReplyHistory;
 use self::output::Output;
-use self::partial::{join, join_sets};
+use self::partial::join;
 pub(crate) use self::repeat::Repeatable;
+use self::run::{finish_errors, join_parts, replies_of};
 pub use self::scan::ScanProgress;
 pub use self::target::ReplyTarget;
 use crate::bug::Bug;
 use crate::publish::{DeferredPublish, Publisher, TransactionPublishes};
 use crate::read_run::RemoteReads;
-use crate::short_path::replies_of;
+use crate::write_run::Order;
 
 pub type SharedPipeline<S> = Rc<RefCell<Pipeline<S>>>;
 
@@ -105,10 +107,12 @@ pub enum Finisher {
     Script(Arc<dyn Publisher>),
     /// `WATCH`: the reply is kept for the connection ([`Pipeline::take_fingerprints`]).
     Watch,
-    /// This many coalesced `SET`s, each of which gets a reply.
-    Sets(u32),
-    /// The same for several groups: the part of each `SET`, and its place in that.
-    ScatteredSets(Vec<(u32, u32)>),
+    /// Each command gets a reply. `reads` has a bit for each read, and `order` is empty for a single request.
+    Run {
+        count: u32,
+        reads: u32,
+        order: Order,
+    },
     /// A request of the connection itself, whose errors are none of the client's.
     Discard,
     /// The same for reads at this group's leader. The reply is kept in [`Pipeline::leader_reads`].
@@ -119,8 +123,7 @@ impl Finisher {
     #[inline]
     pub fn commands(&self) -> u32 {
         match self {
-            Finisher::Sets(count) => *count,
-            Finisher::ScatteredSets(order) => order.len() as u32,
+            Finisher::Run { count, .. } => *count,
             _ => 1,
         }
     }
@@ -155,8 +158,9 @@ struct Entry<I> {
     style: ReplyStyle,
     is_write: bool,
     parts: u32,
-    /// More than 1 for coalesced `SET`s, and 0 for a bulk string of replies that are already encoded.
+    /// More than 1 for a run, and 0 for a bulk string of replies that are already encoded.
     commands: u32,
+    reads: u32,
     /// Memory held by the command while it is in flight.
     bytes: usize,
     /// Memory held by the reply parts received so far.
@@ -298,6 +302,7 @@ impl<S: Sink> Pipeline<S> {
                 is_write: false,
                 parts: 0,
                 commands: 1,
+                reads: 0,
                 bytes: 0,
                 reply_bytes,
                 invocation: None,
@@ -350,10 +355,11 @@ impl<S: Sink> Pipeline<S> {
         bytes: usize,
     ) -> ReplySlot {
         let commands = finisher.commands();
+        let reads = if let Finisher::Run { reads, .. } = finisher { reads } else { 0 };
         let waiting = |gather| State::Waiting { gather, replies: vec![None; parts], missing: parts as u32 };
         let state = match finisher {
             Finisher::Gather(gather) => waiting(gather),
-            Finisher::ScatteredSets(order) => waiting(Gather::Interleave { order }),
+            Finisher::Run { order, .. } if !order.is_empty() => waiting(Gather::Interleave { order }),
             finisher => State::WaitingForOne { finisher },
         };
         self.in_flight += 1;
@@ -365,6 +371,7 @@ impl<S: Sink> Pipeline<S> {
             is_write,
             parts: parts as u32,
             commands,
+            reads,
             bytes,
             reply_bytes: 0,
             invocation: self.invocation.take(),
@@ -419,7 +426,7 @@ impl<S: Sink> Pipeline<S> {
 
     /// Like `complete`, for the worker. `has_room` says whether it can send to one more
     /// connection at the end of its batch. Returns the outcome, and whether the worker must do so for this
-    /// one.
+    /// one. A run counts as done, because the sink counts the outcomes of its commands.
     pub fn complete_in_batch(
         &mut self,
         slot: ReplySlot,
@@ -427,7 +434,10 @@ impl<S: Sink> Pipeline<S> {
         reply: Reply,
         has_room: bool,
     ) -> (Outcome, bool) {
+        let entry = || self.entries.get(slot.checked_sub(self.first)? as usize);
+        let is_failed_run = !matches!(reply, Reply::Done(_)) && entry().is_some_and(|it| it.commands > 1);
         let (outcome, advanced) = self.take_reply(slot, part, reply);
+        let outcome = if is_failed_run { Outcome::Done } else { outcome };
         if self.scan.is_some() {
             // Only the connection can continue the `SCAN`.
             self.wake();
@@ -468,7 +478,7 @@ impl<S: Sink> Pipeline<S> {
         );
         let is_discarded =
             matches!(entry.state, State::WaitingForOne { finisher: Finisher::Discard | Finisher::Reads(_) });
-        let reply = match &mut entry.state {
+        let mut reply = match &mut entry.state {
             State::Ready(_) | State::Held(_) => return (outcome, false),
             State::WaitingForOne { finisher } => {
                 let (finisher, value) = match std::mem::replace(finisher, Finisher::Plain) {
@@ -516,11 +526,14 @@ impl<S: Sink> Pipeline<S> {
                 let replies = std::mem::take(replies).into_iter().flatten().collect();
                 self.ready_bytes -= entry.reply_bytes;
                 match gather {
-                    Gather::Interleave { order } if entry.commands > 1 => join_sets(order, replies),
+                    Gather::Interleave { order } if entry.commands > 1 => join_parts(order, replies),
                     _ => join(gather, replies, entry.is_write),
                 }
             }
         };
+        if entry.commands > 1 {
+            finish_errors(&mut reply, entry.commands, entry.reads);
+        }
         for reply in replies_of(&reply, entry.commands as usize) {
             let Value::Error(text) = reply else { continue };
             self.sink.on_error(text.clone());
@@ -537,7 +550,8 @@ impl<S: Sink> Pipeline<S> {
         }
         let before = self.recent_max_reply.unwrap_or(FIRST_REPLY_BYTES);
         if !is_discarded {
-            self.recent_max_reply = Some(entry.reply_bytes.max(before - before / 8));
+            self.recent_max_reply =
+                Some((entry.reply_bytes / entry.commands as usize).max(before - before / 8));
         }
         self.in_flight -= 1;
         self.in_flight_parts -= entry.parts as usize;

@@ -27,18 +27,6 @@ pub fn failed_after(effect: &str, error: &str) -> Uncertainty {
     format!("{effect}: {}", cause(error)).into()
 }
 
-/// Coalesced `SET`s are separate commands, so each gets the reply of its own part.
-pub(super) fn join_sets(order: &[(u32, u32)], replies: Vec<(Value, Outcome)>) -> Value {
-    let reply_to = |&(part, index): &(u32, u32)| match &replies[part as usize].0 {
-        Value::Array(separated) => separated[index as usize].clone(),
-        shared => shared.clone(),
-    };
-    match replies.iter().all(|(reply, _)| *reply == Value::OK) {
-        true => Value::OK,
-        false => Value::Array(order.iter().map(reply_to).collect()),
-    }
-}
-
 pub fn join(gather: &Gather, replies: Vec<(Value, Outcome)>, is_write: bool) -> Value {
     let error_of = |(value, _): &(Value, Outcome)| match value {
         Value::Error(text) => Some(text.clone()),

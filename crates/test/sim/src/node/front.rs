@@ -56,7 +56,6 @@ struct Connection {
     is_new: bool,
     /// For the same reason, only `GET`s find the shard free unless this is set.
     reads_in_place: bool,
-    joins_runs: bool,
 }
 
 /// A session's positions.
@@ -104,6 +103,7 @@ impl Frontend {
             in_flight: 1024,
             request_bytes: Limits::default().request_bytes,
             max_entry_bytes: usize::MAX,
+            run_commands: if self.joins_runs { consort_cluster::model::run::MAX_COMMANDS } else { 0 },
             // The server queries local replicas for a client's token. Simulated clients take their session
             // along without a query.
             wants_local_positions: checks_sessions && !is_plain,
@@ -115,15 +115,7 @@ impl Frontend {
         let decoder = RequestDecoder::new(Limits::default());
         self.connections.insert(
             connection,
-            Connection {
-                decoder,
-                input: BytesMut::new(),
-                pipeline,
-                dispatch,
-                is_new: true,
-                reads_in_place,
-                joins_runs: self.joins_runs,
-            },
+            Connection { decoder, input: BytesMut::new(), pipeline, dispatch, is_new: true, reads_in_place },
         );
     }
 
@@ -224,7 +216,7 @@ impl Frontend {
             ReplyTo::Connection(target) => {
                 let mut pipeline = target.pipeline.borrow_mut();
                 pipeline.session_positions.extend(position);
-                target.divide(reply, |slot, reply| pipeline.complete(slot, target.part, reply));
+                pipeline.complete(target.slot, target.part, reply);
                 woken.push(target.client);
             }
             ReplyTo::Task(slot) => *slot.borrow_mut() = Some(reply),
@@ -396,9 +388,7 @@ impl Connection {
             shard.take_if(|_| !self.reads_in_place);
             assert_ne!(progress, Progress::Malformed, "simulated clients send only valid RESP");
             // As in the server, the commands of one read can leave together.
-            let gathers = (self.reads_in_place && self.dispatch.gathers_scripts())
-                || (self.joins_runs && self.dispatch.run_length() > 0);
-            effects.counted.extend((self.dispatch.run_length() == 2).then_some("client.runs"));
+            let gathers = self.reads_in_place && self.dispatch.gathers_scripts();
             if !gathers || progress != Progress::Ran {
                 self.dispatch.end_turn();
             }

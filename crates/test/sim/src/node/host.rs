@@ -20,6 +20,7 @@ use consort_session::node::Node;
 use consort_session::short_path::Taken;
 use consort_session::state::SessionState;
 use consort_session::tracking::{TrackingMode, TrackingState};
+use consort_session::write_run::WriteRun;
 
 use super::worker::{SimClient, Worker};
 
@@ -212,14 +213,14 @@ impl Diagnostics for SimHost {
         self.ack_level = is_weak.then_some(Acknowledgement::SemiSync(1));
     }
 
-    fn on_short_path(
-        &mut self,
-        (command, ..): (&'static Command, Taken, ()),
-        has_waited: bool,
-        _: &Limits,
-        _: u64,
-    ) {
+    fn on_reads_taken(&mut self, _: (&'static Command, Taken, ()), has_waited: bool, _: &Limits, _: u64) {
         self.counted.extend(has_waited.then_some("client.shared_read_index"));
-        self.counted.push(if command.is_read() { "client.reads_in_place" } else { "client.coalesced_sets" });
+        self.counted.push("client.reads_in_place");
+    }
+
+    fn on_write_run(&mut self, run: &WriteRun, (): (), _: &Limits, _: u64) {
+        self.counted.push(if run.has_only_sets() { "client.coalesced_sets" } else { "client.runs" });
+        self.counted.extend((run.reads() != 0).then_some("client.runs_with_reads"));
+        self.counted.extend((run.is_scattered() && !run.has_only_sets()).then_some("client.scattered_runs"));
     }
 }

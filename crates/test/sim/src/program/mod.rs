@@ -58,6 +58,7 @@ pub enum Program {
     Renewals,
     LocalReads,
     Runs,
+    MergedRuns,
 }
 
 pub type Checked = Result<(), Violation>;
@@ -100,7 +101,7 @@ impl Program {
             Program::Commuting => commuting::run(&io).await,
             Program::Renewals => renewals::run(&io).await,
             Program::LocalReads => local_reads::run(&io).await,
-            Program::Runs => runs::run(&io).await,
+            Program::Runs | Program::MergedRuns => runs::run(&io, self == Program::MergedRuns).await,
             Program::Time => time::run(&io).await,
             Program::Contention => contention::run(&io).await,
             Program::Caches => caches::run(&io).await,

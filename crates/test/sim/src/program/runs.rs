@@ -1,5 +1,6 @@
 //! Pipelines mix short writes and reads, which nodes join into runs. A client's own counters show exactly its
 //! earlier increments, apart from those with an unknown outcome. A shared counter never goes back.
+//! In a merged keyspace each connection has new counters, and shares none.
 
 use std::cell::Cell;
 
@@ -13,19 +14,24 @@ use crate::task::Task;
 
 const SHARED: usize = 2;
 
-pub async fn run(io: &Io) -> Checked {
+pub async fn run(io: &Io, is_merged: bool) -> Checked {
     let highest = Cell::new(0);
-    run_all((0..3).map(|number| Task::new(client(io, number, &highest))).collect()).await
+    run_all((0..3).map(|number| Task::new(client(io, number, &highest, is_merged))).collect()).await
 }
 
-async fn client(io: &Io, number: usize, highest: &Cell<u64>) -> Checked {
+async fn client(io: &Io, number: usize, highest: &Cell<u64>, is_merged: bool) -> Checked {
     // A split may separate the second key from the others.
-    let keys = [format!("run{{r}}{number}"), format!("run{number}"), "run{r}".into()];
+    let mut keys = [format!("run{{r}}{number}"), format!("run{number}"), "run{r}".into()];
     let (mut socket, mut least, mut most) = (io.connect().await, [0; 3], [0, 0, u64::MAX / 2]);
+    let mut is_new = true;
     while io.is_running() {
+        if std::mem::take(&mut is_new) && is_merged {
+            (keys, least, most) = (keys.map(|_| format!("run{}", io.unique())), [0; 3], [0; 3]);
+        }
+        let last_kind = [3, 8, 9, 9][io.between(0, 3) as usize];
         let draw = |_| {
             let key = [0, 0, 0, 1, SHARED, SHARED][io.between(0, 5) as usize];
-            let command = match io.between(0, 9) {
+            let command = match io.between(0, last_kind) {
                 0..4 => format!("HINCRBY {} n 1", keys[key]),
                 4..9 => format!("HGET {} n", keys[key]),
                 // It joins no run.
@@ -34,7 +40,9 @@ async fn client(io: &Io, number: usize, highest: &Cell<u64>) -> Checked {
             (key, command)
         };
         let (used, commands): (Vec<_>, Vec<_>) = (0..io.between(2, 24)).map(draw).unzip();
-        least[SHARED] = highest.get();
+        if !is_merged {
+            least[SHARED] = highest.get();
+        }
         let replies = socket.pipeline(&commands).await;
         for (index, (key, command)) in used.into_iter().zip(&commands).enumerate() {
             let (added, reply) = (u64::from(command.starts_with("HINCRBY")), replies.get(index));
@@ -55,7 +63,7 @@ async fn client(io: &Io, number: usize, highest: &Cell<u64>) -> Checked {
         }
         highest.update(|known| known.max(least[SHARED]));
         if replies.len() < commands.len() || io.chance(20) {
-            socket = io.connect().await;
+            (socket, is_new) = (io.connect().await, true);
         }
         io.think(60).await;
     }

@@ -93,15 +93,30 @@ impl Scenario {
     }
 
     pub(super) fn draw_with_runs(random: &mut Random) -> Scenario {
-        use Focus::{Elections, Leases, Moves, Partial, Pauses, Splits, Upgrades};
-        let base =
-            *random.pick(&[Elections, Elections, Leases, Moves, Partial, Pauses, Splits, Splits, Upgrades]);
+        use Focus::{
+            Elections, Leaderless, Leases, Merged, Moves, Partial, Pauses, Primary, Splits, Upgrades,
+        };
+        let base = match random.chance(400) {
+            true => *random.pick(&[Primary, Primary, Merged, Leaderless]),
+            false => *random
+                .pick(&[Elections, Elections, Leases, Moves, Partial, Pauses, Splits, Splits, Upgrades]),
+        };
         let mut scenario = std::iter::repeat_with(|| Scenario::draw_focused(base, random))
-            .find(|drawn| drawn.acknowledgement.is_none() && !drawn.merged && !drawn.keyspace_moves)
+            .find(|drawn| {
+                drawn.acknowledgement.is_none_or(|level| level == Acknowledgement::Sync)
+                    && !drawn.bounded
+                    && !drawn.keyspace_moves
+            })
             .expect("it is endless");
-        // A forced recovery may lose increments.
-        scenario.faults.retain(|planned| planned.fault != Fault::LoseQuorum);
-        Scenario { program: Some(Program::Runs), ..scenario }
+        // A forced recovery may lose increments, and so may the disk of a merged replica.
+        let loses_disk = |fault| matches!(fault, Fault::Rebuild | Fault::LyingSync | Fault::BitRot);
+        scenario
+            .faults
+            .retain(|it| it.fault != Fault::LoseQuorum && !(scenario.merged && loses_disk(it.fault)));
+        Scenario {
+            program: Some(if scenario.merged { Program::MergedRuns } else { Program::Runs }),
+            ..scenario
+        }
     }
 
     fn remove_faults(&mut self) {

@@ -15,6 +15,7 @@ use crate::clock::MILLISECOND;
 use crate::node::StartOptions;
 use crate::node::store::StoreError;
 use crate::oracle::Violation;
+use crate::program::Program;
 
 impl World {
     pub(super) fn process(&mut self, node: usize, generation: u64) -> Option<&mut crate::node::Process> {
@@ -87,9 +88,9 @@ impl World {
             options,
             placement: self.placement.clone(),
             journal,
-            raises_ack_levels: self.scenario.program != Some(crate::program::Program::Renewals),
+            raises_ack_levels: self.scenario.program != Some(Program::Renewals),
             joins_runs: self.scenario.deployed
-                || self.scenario.program == Some(crate::program::Program::Runs),
+                || matches!(self.scenario.program, Some(Program::Runs | Program::MergedRuns)),
             planted_session: self.scenario.planted_session,
         };
         let started = self.nodes[node].start(self.at, start);

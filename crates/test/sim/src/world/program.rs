@@ -163,7 +163,8 @@ impl World {
             let open = shared.connections.get_mut(&connection).expect("it is closed last");
             let (node, target) = (open.node, &mut self.nodes[open.node]);
             if let (None, Some(process)) = (open.generation, &mut target.process) {
-                let reads_in_place = self.scenario.program == Some(Program::Pipelines);
+                let reads_in_place =
+                    matches!(self.scenario.program, Some(Program::Pipelines | Program::Runs));
                 process.frontend.connect(connection, false, false, reads_in_place);
                 let is_unordered =
                     matches!(self.scenario.program, Some(Program::Contention | Program::Sessions))

@@ -1,6 +1,7 @@
 //! Counts and times a connection's commands as they pass through dispatch.
 
 use bytes::Bytes;
+use consort_cluster::model::request::Call;
 use consort_data::Command;
 use consort_data::registry::Kind;
 use consort_process::clock::wall_clock_ms;
@@ -9,6 +10,7 @@ use consort_session::dispatch::Diagnostics;
 use consort_session::read_run::Answered;
 use consort_session::short_path::Taken;
 use consort_session::transaction::Transaction;
+use consort_session::write_run::WriteRun;
 use consort_state::clients::monitor;
 use consort_state::diagnostics::CommandId;
 use consort_state::diagnostics::traffic::{Class, Row};
@@ -112,7 +114,7 @@ impl Diagnostics for ServerHost {
         }
     }
 
-    fn on_short_path(
+    fn on_reads_taken(
         &mut self,
         (command, taken, row): (&'static Command, Taken, Row),
         were_sent: bool,
@@ -120,23 +122,34 @@ impl Diagnostics for ServerHost {
         now_ms: u64,
     ) {
         self.sample_taken(command, &taken, limits, now_ms);
-        if !command.is_read() && self.picks_any(taken.count) {
-            self.pick_sets(&taken, limits);
-        }
-        let id = CommandId::of(command, &[]);
-        self.session.touch(id, now_ms);
+        self.session.touch(CommandId::of(command, &[]), now_ms);
         self.session.record_served();
         let started = if were_sent { self.reads_started } else { self.command_started };
-        let mut invocation = Invocation::of_many(id, taken, started);
-        (invocation.class, invocation.row) =
-            (if command.is_read() { Class::Read } else { Class::Write }, row);
-        let mut pipeline = self.pipeline.borrow_mut();
-        if !command.is_read() {
-            pipeline.invocation = Some(invocation);
-        } else if let Some(recorder) = &mut pipeline.sink.recorder {
-            recorder.add(invocation, &Value::Null, true, Some(false));
+        if let Some(recorder) = &mut self.pipeline.borrow_mut().sink.recorder {
+            recorder.add(Invocation::of_many(command, taken, row, started), &Value::Null, true, Some(false));
             recorder.flush();
         }
+    }
+
+    fn on_write_run(&mut self, run: &WriteRun, row: Row, limits: &Limits, now_ms: u64) {
+        let mut invocations = run.by_command().map(|(command, taken)| {
+            if run.has_only_sets() {
+                self.sample_taken(command, &taken, limits, now_ms);
+            }
+            self.session.touch(CommandId::of(command, &[]), now_ms);
+            Invocation::of_many(command, taken, row, self.command_started)
+        });
+        let Some(mut first) = invocations.next() else { return };
+        invocations.for_each(|later| first.run.get_or_insert_default().later.push(later));
+        if self.picks_any(run.count()) {
+            first.run.get_or_insert_default().samples = self.pick_from_run(run);
+        }
+        self.session.record_served();
+        self.pipeline.borrow_mut().invocation = Some(first);
+    }
+
+    fn on_run_routed(&self, call: &Call, now_ms: u64) {
+        self.sample_run(call, now_ms);
     }
 
     fn on_error(&self, text: &str) {

@@ -6,10 +6,9 @@ use bytes::Bytes;
 use consort_cluster::model::sampling::sampled_key;
 use consort_data::route::keys_of;
 use consort_data::{Command, database};
-use consort_resp::{Limits, Value, peek_request};
 use consort_session::read_run::Answered;
-use consort_session::short_path::Taken;
 use consort_session::transaction::Transaction;
+use consort_session::write_run::WriteRun;
 use consort_state::diagnostics::load::Sample;
 use consort_state::diagnostics::wire_size;
 
@@ -31,7 +30,11 @@ impl ServerHost {
     #[inline(never)]
     pub(super) fn pick_command(&self, arguments: &[Bytes]) -> Option<Box<SampledCommand>> {
         let (_, weight) = self.worker.sampling.borrow_mut().pick(1).next()?;
-        Some(Box::new(SampledCommand {
+        Some(Box::new(self.sampled(arguments, weight)))
+    }
+
+    fn sampled(&self, arguments: &[Bytes], weight: u64) -> SampledCommand {
+        SampledCommand {
             load: self.context().diagnostics.load().clone(),
             client: self.session.client.clone(),
             keys: Vec::new(),
@@ -39,7 +42,7 @@ impl ServerHost {
             weight,
             request_bytes: wire_size::of_request(arguments),
             reply_bytes: 0,
-        }))
+        }
     }
 
     #[inline(never)]
@@ -66,27 +69,14 @@ impl ServerHost {
     }
 
     #[inline(never)]
-    pub(super) fn pick_sets(&self, taken: &Taken, limits: &Limits) {
-        let (mut rest, mut next) = (&taken.requests[..], 0);
-        let mut sets = std::iter::from_fn(|| {
-            let ([name, _], length) = peek_request(rest, b"SET", limits)?;
-            rest = &rest[length..];
-            Some((name, length as u64))
-        });
-        let (client, reply_bytes) = (&self.session.client, wire_size::of_reply(&Value::OK));
-        for (index, weight) in self.worker.sampling.borrow_mut().pick(taken.count) {
-            let Some((name, request_bytes)) = sets.nth(index - next) else { return };
-            next = index + 1;
-            let keys = &[sampled_key(&database::stored_slice(self.session.database(), name))];
-            self.context().diagnostics.load().add_command(&Sample {
-                client,
-                keys,
-                key_count: 1,
-                weight,
-                request_bytes,
-                reply_bytes,
-            });
-        }
+    pub(super) fn pick_from_run(&self, run: &WriteRun) -> Vec<(usize, SampledCommand)> {
+        let sample = |(index, weight)| {
+            let arguments = run.arguments(index);
+            let mut sampled = self.sampled(&arguments, weight);
+            (sampled.keys, sampled.key_count) = (vec![sampled_key(&arguments[1])], 1);
+            (index, sampled)
+        };
+        self.worker.sampling.borrow_mut().pick(run.count()).map(sample).collect()
     }
 
     #[inline(never)]
@@ -136,7 +126,7 @@ fn skip_reply(replies: &mut &[u8]) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use bytes::BytesMut;
-    use consort_resp::Protocol;
+    use consort_resp::{Protocol, Value};
 
     use super::*;
 

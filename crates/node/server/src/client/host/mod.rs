@@ -87,6 +87,7 @@ impl ServerHost {
             in_flight: config.limits.in_flight.max(1),
             request_bytes: config.limits.request_bytes,
             max_entry_bytes: config.max_entry_bytes(),
+            run_commands: consort_cluster::model::run::MAX_COMMANDS,
             wants_local_positions: false,
             seed: random::number(),
             planted: None,

@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 
 use bytes::Bytes;
+use consort_cluster::model::request::Call;
 use consort_data::registry::Spread;
 use consort_data::route::keys_of;
 use consort_data::slot::key_slot;
@@ -61,6 +62,25 @@ impl ServerHost {
                 );
             }
         }
+    }
+
+    /// Looks at every command, because a single conditional write rules out a strategy.
+    pub(super) fn sample_run(&self, call: &Call, now_ms: u64) {
+        SAMPLER.with_borrow_mut(|sampler| {
+            for (command, arguments) in call.commands() {
+                let used = Use {
+                    is_conditional: is_conditional_write(command, arguments),
+                    ..Use::plain(command.name)
+                };
+                sampler.record(
+                    self.context().diagnostics.prefixes(),
+                    database::name_of(&arguments[1]),
+                    &used,
+                    1,
+                    now_ms,
+                );
+            }
+        });
     }
 
     fn sample_keys<'k>(
