@@ -25,6 +25,8 @@ const COMMANDS_PER_SCRIPT: usize = 4;
 const BYTES_PER_COMMAND: usize = 8 << 10;
 /// A key that all clients use is among the first that a transaction names.
 const MAX_NOTED_KEYS: usize = 32;
+const MAX_CONTENDED_KEYS: usize = 1024;
+const CONTENTION_MS: u64 = 3000;
 /// Calls of one script may meet at keys that they compute, so only this many run side by side.
 const QUEUES_PER_SCRIPT: u64 = 4;
 
@@ -151,8 +153,8 @@ pub struct TransactionQueues {
     last_number: Cell<u64>,
     /// The groups that have failed to answer their last request.
     pub(crate) silent_groups: RefCell<BTreeSet<PartitionId>>,
-    /// Until this time short pipelines with scripts form no batch, because batches have met at a key.
-    pub(crate) contended_until_ms: Cell<u64>,
+    /// The locks of batches of scripts that have met others, and until when they count as contended.
+    contended: RefCell<BTreeMap<u64, u64>>,
 }
 
 impl TransactionQueues {
@@ -163,6 +165,21 @@ impl TransactionQueues {
 
     pub(crate) fn next_number(&self) -> u64 {
         self.last_number.replace(self.last_number.get() + 1)
+    }
+
+    pub(crate) fn note_contention(&self, batch: &Call, now_ms: u64) {
+        let mut contended = self.contended.borrow_mut();
+        contended.retain(|_, until_ms| *until_ms > now_ms);
+        if contended.len() < MAX_CONTENDED_KEYS {
+            contended
+                .extend(batch.keys().take(MAX_NOTED_KEYS).map(|key| (lock_of(key), now_ms + CONTENTION_MS)));
+        }
+    }
+
+    pub(crate) fn is_any_contended<'k>(&self, keys: impl Iterator<Item = &'k Bytes>, now_ms: u64) -> bool {
+        let contended = self.contended.borrow();
+        !contended.is_empty()
+            && keys.take(MAX_NOTED_KEYS).any(|key| contended.get(&lock_of(key)) > Some(&now_ms))
     }
 
     /// Returns the id of the member's queue if that is new, and must be run by the caller.

@@ -51,13 +51,13 @@ fn may_scatter(placement: &Placement, groups: [PartitionId; 2]) -> bool {
 }
 
 impl WriteRun {
-    /// Only plain `SET`s may exceed `max_mixed` commands, or go to several `raft` groups of an ordered pipeline.
-    /// `suits` judges a group by one of its keys.
+    /// Only plain `SET`s may exceed `max_mixed` commands, or go to several `raft` groups if the requests
+    /// `may_be_batched`. `suits` judges a group by one of its keys.
     pub(crate) fn collect(
         path: &mut ShortPath<'_, impl FnMut(&'static Command, &[u8]) -> bool>,
         input: &[u8],
         max_mixed: usize,
-        is_ordered: impl Fn() -> bool,
+        may_be_batched: impl Fn() -> bool,
         suits: impl Fn(PartitionId, &[u8]) -> bool,
     ) -> WriteRun {
         let (input, limits, placement) = (&input[..input.len().min(MAX_BYTES)], path.limits, path.placement);
@@ -92,7 +92,7 @@ impl WriteRun {
                 || (is_new
                     && (!suits(group, &key)
                         || (is_scattered && !may_scatter(placement, [first_group, group]))))
-                || (is_scattered && !is_plain && placement.elects(group) && is_ordered());
+                || (is_scattered && !is_plain && placement.elects(group) && may_be_batched());
             (!ends_run).then(|| {
                 (sets, in_first_group, end) =
                     (sets + usize::from(is_plain), in_first_group + usize::from(!is_scattered), end + length);

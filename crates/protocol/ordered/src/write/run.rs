@@ -94,6 +94,10 @@ impl Replica {
         drop(view);
         self.evictions.accessed = accessed;
         self.record_accessed(now);
+        if !parts.is_empty() {
+            // Commands that change nothing need no replicas.
+            self.raft.may_acknowledge()?;
+        }
         let mut draft = Draft { prepared, stamp, reported: None, growth: Vec::new() };
         self.admit_draft(work, &mut draft, now, outbox).map(|()| (draft, parts))
     }

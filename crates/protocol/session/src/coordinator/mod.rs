@@ -38,7 +38,6 @@ use crate::transaction_queues::Job;
 const MIN_HOLD_MS: u64 = 500;
 const MAX_HOLD_MS: u64 = 2000;
 const MAX_RETRY_DELAY_MS: u64 = 32;
-const CONTENTION_MS: u64 = 3000;
 const TIMED_OUT: Refusal =
     Refusal::constant(ErrorCode::Timeout, "the time ran out while earlier commands waited, nothing was done");
 const OTHER_STRATEGY: Refusal =
@@ -128,7 +127,7 @@ impl<N: Node> Coordinator<N> {
                 Ok(()) if !job.parts.is_empty() => {
                     let locking = (reason == Refusal::LocksLost, retries.hold_ms);
                     if locking.0 || turn.hot_key.is_some() {
-                        node.transaction_queues().contended_until_ms.set(started_ms + CONTENTION_MS);
+                        node.transaction_queues().note_contention(&job.call, started_ms);
                     }
                     let attempt = self.attempt_batch(self.attempt_id(began_ms), job, locking, turn.on_commit);
                     attempt.await.err().unwrap_or(Reply::Done(Value::OK))

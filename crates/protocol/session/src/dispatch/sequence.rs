@@ -29,7 +29,7 @@ use crate::node::{Node, ReplyTarget, Routed};
 use crate::replies::{Repeatable, ReplySlot};
 use crate::transaction_queues::{Job, MAX_BATCH_COMMANDS, MAX_PART_COMMANDS, weight_of};
 
-const MIN_CONTENDED_BATCH: usize = 48;
+const MAX_UNBATCHED_SCRIPTS: usize = 8;
 
 #[derive(Debug)]
 pub(super) struct Outgoing<N: Node> {
@@ -55,6 +55,8 @@ pub(super) struct Sequence<N: Node> {
     queue: VecDeque<(Outgoing<N>, u64)>,
     in_flight: InFlight,
     last_slot: Option<ReplySlot>,
+    /// A script that was sent alone has needed other groups.
+    has_left_slots: bool,
     coordinator: Option<Rc<Coordinator<N>>>,
 }
 
@@ -77,6 +79,7 @@ impl<N: Node> Sequence<N> {
             queue: VecDeque::new(),
             in_flight,
             last_slot: None,
+            has_left_slots: false,
             coordinator: None,
         }
     }
@@ -208,6 +211,7 @@ impl<H: Host> Dispatch<H> {
         let refused = self.pipeline.borrow_mut().take_refused();
         if let Some(Repeatable { slot, call, options, refusal }) = refused.map(|boxed| *boxed) {
             let was_refused = refusal.is_some_and(|it| it.needs_transaction());
+            self.sequence.has_left_slots |= was_refused;
             self.coordinate(
                 vec![(slot, Job { was_refused, ..Job::new(call, options) })],
                 self.node.now_ms(),
@@ -222,12 +226,12 @@ impl<H: Host> Dispatch<H> {
             // A long pipeline that makes progress does not time out.
             let has_stalled = self.pipeline.borrow().has_failed_last;
             let since_ms = if has_stalled { since_ms } else { self.node.now_ms() };
-            if let Some(group) = first.group.filter(|_| self.avoids_locks()) {
-                self.send_queued(group, first);
-                continue;
-            }
             let job = |it: Outgoing<_>| (it.target.slot, Job::new(it.call, it.options));
             if let count @ 1.. = self.script_batch_behind(&first) {
+                if let Some(group) = first.group.filter(|_| self.avoids_locks(&first, count)) {
+                    self.send_queued(group, first);
+                    continue;
+                }
                 let mut jobs = vec![job(first)];
                 for (next, _) in Vec::from_iter(self.sequence.queue.drain(..count)) {
                     match next.group.filter(|_| !next.has_order(&self.node)) {
@@ -252,10 +256,20 @@ impl<H: Host> Dispatch<H> {
     }
 
     /// A few scripts on shared keys are faster one after another than as batches that take turns.
-    fn avoids_locks(&self) -> bool {
-        self.node.now_ms() < self.node.transaction_queues().contended_until_ms.get()
-            && self.sequence.queue.len() < MIN_CONTENDED_BATCH
-            && self.batches_scripts()
+    fn avoids_locks(&self, first: &Outgoing<H::Node>, count: usize) -> bool {
+        let batch =
+            || [first].into_iter().chain(self.sequence.queue.iter().take(count).map(|(next, _)| next));
+        let keys = batch().flat_map(|it| it.call.keys());
+        !self.sequence.has_left_slots
+            && self.node.transaction_queues().is_any_contended(keys, self.node.now_ms())
+            && batch().any(|it| it.group != first.group)
+            && batch().filter(|it| self.may_compute_keys(it)).nth(MAX_UNBATCHED_SCRIPTS).is_none()
+    }
+
+    /// Whether the next request would wait here, and might then join a batch.
+    pub(super) fn gathers_requests(&self) -> bool {
+        !self.sequence.queue.is_empty()
+            || (self.sequence.in_flight == InFlight::Barrier && self.pipeline.borrow().in_flight() > 0)
     }
 
     fn send_queued(&mut self, group: PartitionId, mut request: Outgoing<H::Node>) {

@@ -80,12 +80,14 @@ impl<H: Host> Dispatch<H> {
             &mut self.short_path(&placement, limits, &mut row),
             input,
             max_mixed,
-            || self.is_ordered_across_groups(),
+            || self.is_ordered_across_groups() || self.gathers_requests(),
             |group, key| self.takes_runs(&placement, group) && !self.is_redirected(key),
         );
         let examined = run.count() as u64;
         let value_bytes = match run.reads() {
             0 => 0,
+            // It may be making a value long.
+            _ if self.pipeline.borrow().has_single_write() => run.limit_reads(input, None),
             _ => (shard.read(|(shard, _)| Some(run.limit_reads(input, Some(shard)))))
                 .unwrap_or_else(|| run.limit_reads(input, None)),
         };

@@ -4,8 +4,15 @@ use consort_cluster::model::request::Reply;
 use consort_cluster::model::run::{READ_UNANSWERED, reply_at};
 use consort_resp::{ErrorCode, Value};
 
-use super::Outcome;
+use super::{Outcome, Pipeline, Sink};
 use crate::write_run::ALONE;
+
+impl<S: Sink> Pipeline<S> {
+    /// Whether a write outside any run is queued.
+    pub(crate) fn has_single_write(&self) -> bool {
+        self.entries.iter().rev().any(|entry| entry.is_write && entry.commands == 1)
+    }
+}
 
 /// The replies to a slot's `count` commands.
 #[inline]
