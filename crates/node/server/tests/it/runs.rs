@@ -99,7 +99,7 @@ fn every_strategy_answers_each_command() {
             eventually("the keyspace", || {
                 format!("{:?}", client.call("KEYSPACE LIST")).contains(&format!("{strategy}:")).then_some(())
             });
-            (0..20).for_each(|key| _ = client.call_until_ok(&format!("SET {strategy}:{key} 0")));
+            (0..20).for_each(|key| client.call_until_ok(&format!("SET {strategy}:{key} 0")));
             let named = |name| script.replace('#', &format!("{strategy}:{tag}{name}{node}"));
             for (command, reply) in named("single").split("; ").zip(pipeline(&mut client, &named("joined"))) {
                 assert_eq!(client.call(command), reply, "{command}");
