@@ -40,7 +40,7 @@ pub struct Issued {
 
 impl Request<'_> {
     pub fn ca(&self) -> Result<Issued, SetupError> {
-        let key = KeyPair::generate().map_err(failed)?;
+        let key = new_key()?;
         // Verifiers look up an issuer by name, and two CAs are trusted during a rotation.
         let id: String = key.public_key_raw()[1..5].iter().map(|byte| format!("{byte:02x}")).collect();
         let mut params = self.params(&format!("Consort CA {id}"));
@@ -122,7 +122,7 @@ impl Request<'_> {
             ))
         })?;
         let issuer = Issuer::from_ca_cert_der(&ca.key.cert[0], ca_key).map_err(failed)?;
-        let key = KeyPair::generate().map_err(failed)?;
+        let key = new_key()?;
         self.save(name, &params, &params.signed_by(&key, &issuer).map_err(failed)?.pem(), &key)
     }
 
@@ -152,6 +152,11 @@ impl Request<'_> {
             })?;
         Ok(Issued { certificate, key, expiry: date(params.not_after.unix_timestamp() as u64) })
     }
+}
+
+/// `rcgen` defaults to P-384, with which each handshake between peers stalls a worker for milliseconds.
+fn new_key() -> Result<KeyPair, SetupError> {
+    KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(failed)
 }
 
 fn alternative_name(host: &str) -> Result<SanType, SetupError> {

@@ -66,6 +66,21 @@ async fn sockets() -> (TcpStream, TcpStream) {
 }
 
 #[test]
+fn issued_keys_are_p256_also_under_a_p384_ca() {
+    let ca = Ca::new("curve");
+    let algorithm = |name| rcgen::KeyPair::from_pem(&ca.text(name)).unwrap().algorithm();
+    assert_eq!(["ca.key", "n1.key", "alice.key"].map(algorithm), [&rcgen::PKCS_ECDSA_P256_SHA256; 3]);
+
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P384_SHA384).unwrap();
+    let mut params = rcgen::CertificateParams::default();
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Constrained(0));
+    fs::write(ca.folder.join("ca.pem"), params.self_signed(&key).unwrap().pem()).unwrap();
+    fs::write(ca.folder.join("ca.key"), key.serialize_pem()).unwrap();
+    Request { folder: &ca.folder, days: 30, replace: false }.client("bob").unwrap();
+    assert_eq!(algorithm("bob.key"), &rcgen::PKCS_ECDSA_P256_SHA256);
+}
+
+#[test]
 fn files_are_read_however_they_were_saved() {
     let ca = Ca::new("saved");
     let parts = ["ca.pem", "n1.key", "n1.pem"].map(|name| ca.text(name));
