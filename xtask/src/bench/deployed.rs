@@ -17,21 +17,37 @@ use super::systems::System;
 use super::wire::resp::Client;
 use super::wire::{OpResult, Wire};
 
-const CONNECTIONS: usize = 48;
+pub const CONNECTIONS: usize = 48;
 const VALUE_BYTES: usize = 300;
+/// A limit far above the data of these loads, so that nothing is evicted.
+pub const AMPLE_MEMORY: &str = "2gb";
 
 pub fn add_user(system: &System) -> Result<(), String> {
     let command = ["ACL", "SETUSER", "app", "on", ">secret", "~bench:*", "+@all", "-@dangerous"];
-    Client::connect(system.addresses()[0])?.call(&command).map(drop)
+    Client::connect(system.plain_addresses[0])?.call(&command).map(drop)
 }
 
-/// The limit is far above the data, so nothing is evicted.
-pub fn enable_eviction(system: &System) -> Result<(), String> {
-    system.addresses().into_iter().try_for_each(|address| {
-        let mut client = Client::connect(address)?;
-        client.call(&["CONFIG", "SET", "maxmemory", "2gb"])?;
-        client.call(&["CONFIG", "SET", "maxmemory-policy", "allkeys-lru"]).map(drop)
-    })
+pub fn log_in(out: &mut Vec<u8>) {
+    encode(&[b"AUTH", b"app", b"secret"], out);
+}
+
+pub fn enable_eviction(system: &System, maxmemory: &str) -> Result<(), String> {
+    configure(system, "maxmemory", maxmemory)?;
+    configure(system, "maxmemory-policy", "allkeys-lru")
+}
+
+pub fn configure(system: &System, name: &str, value: &str) -> Result<(), String> {
+    let set = |&address| Client::connect(address)?.call(&["CONFIG", "SET", name, value]).map(drop);
+    system.plain_addresses.iter().try_for_each(set)
+}
+
+pub fn encode(words: &[&[u8]], out: &mut Vec<u8>) {
+    let _ = write!(out, "*{}\r\n", words.len());
+    for word in words {
+        let _ = write!(out, "${}\r\n", word.len());
+        out.extend_from_slice(word);
+        out.extend_from_slice(b"\r\n");
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -91,7 +107,7 @@ struct Requests {
 impl Wire for Requests {
     fn open(&mut self, out: &mut Vec<u8>) {
         if self.load.logs_in {
-            out.extend(consort_testing::client::request("AUTH app secret"));
+            log_in(out);
         }
     }
 
@@ -111,12 +127,7 @@ impl Wire for Requests {
             words[2] = &value.as_flattened()[..VALUE_BYTES];
             count = if self.load.expires { 5 } else { 3 };
         }
-        let _ = write!(out, "*{count}\r\n");
-        for word in &words[..count] {
-            let _ = write!(out, "${}\r\n", word.len());
-            out.extend_from_slice(word);
-            out.extend_from_slice(b"\r\n");
-        }
+        encode(&words[..count], out);
         Ok(())
     }
 

@@ -50,7 +50,7 @@ pub fn count_instructions(program: &Path) -> Result<(), String> {
         [("bare", false, false), ("user", true, false), ("allkeys-lru", false, true)]
     {
         if evicts {
-            deployed::enable_eviction(&system)?;
+            deployed::enable_eviction(&system, deployed::AMPLE_MEMORY)?;
         }
         let [set, get] = [count(Load { logs_in, ..SET })?, count(Load { logs_in, ..GET })?];
         let [bare_set, bare_get] = *bare.get_or_insert([set, get]);

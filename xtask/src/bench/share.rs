@@ -1,4 +1,4 @@
-//! Limits each process to a CPU share with its own control group (needs root).
+//! Limits each process or thread to a CPU share with its own control group (needs root).
 //!
 //! Nodes on one machine compete for CPU, unlike those of a real cluster: six nodes on two CPUs each get half
 //! of what three would. With a limit that the machine can grant to all, each node gets the same regardless of
@@ -40,7 +40,33 @@ impl CpuLimits {
         }
         for process in processes {
             if self.groups.iter().all(|(limited, _)| *limited != process) {
-                self.groups.push((process, limit_process(process, self.percent)?));
+                let group = create_group(process)?;
+                set_quota(&group, self.percent)?;
+                self.groups.push((process, group));
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives the share to each thread instead, as if it had a slow CPU to itself.
+    pub fn apply_to_threads(&mut self, process: u32) -> Result<(), String> {
+        let parent = create_group(process)?;
+        self.groups.push((process, parent.clone()));
+        let threads = fs::read_dir(format!("/proc/{process}/task"));
+        for thread in threads.map_err(|error| format!("process {process}: {error}"))?.flatten() {
+            let group = parent.join(thread.file_name());
+            fs::create_dir_all(&group).map_err(|error| format!("{}: {error}", group.display()))?;
+            self.groups.push((process, group.clone()));
+            if is_unified() {
+                write(&group.join("cgroup.type"), "threaded")?;
+                write(&parent.join("cgroup.subtree_control"), "+cpu")?;
+            }
+            set_quota(&group, self.percent)?;
+            let members = group.join(if is_unified() { "cgroup.threads" } else { "tasks" });
+            let moved = write(&members, &thread.file_name().to_string_lossy());
+            // The thread may have ended meanwhile.
+            if thread.path().exists() {
+                moved?;
             }
         }
         Ok(())
@@ -49,33 +75,36 @@ impl CpuLimits {
 
 impl Drop for CpuLimits {
     fn drop(&mut self) {
-        for (_, group) in &self.groups {
+        for (_, group) in self.groups.iter().rev() {
             // This fails if the process is still running. The group then remains until reboot.
             let _ = fs::remove_dir(group);
         }
     }
 }
 
-fn limit_process(process: u32, percent: u64) -> Result<PathBuf, String> {
-    let quota = PERIOD_US * percent / 100;
-    let name = format!("consort-bench-{process}");
-    let (group, limits) = match Path::new("/sys/fs/cgroup/cgroup.controllers").exists() {
-        true => {
-            write(Path::new("/sys/fs/cgroup/cgroup.subtree_control"), "+cpu")?;
-            (Path::new("/sys/fs/cgroup").join(name), vec![("cpu.max", format!("{quota} {PERIOD_US}"))])
-        }
-        false => {
-            let limits =
-                vec![("cpu.cfs_period_us", PERIOD_US.to_string()), ("cpu.cfs_quota_us", quota.to_string())];
-            (Path::new("/sys/fs/cgroup/cpu").join(name), limits)
-        }
-    };
-    fs::create_dir_all(&group).map_err(|error| format!("{}: {error}", group.display()))?;
-    for (file, text) in limits {
-        write(&group.join(file), &text)?;
+/// Whether the control groups are of version 2.
+fn is_unified() -> bool {
+    Path::new("/sys/fs/cgroup/cgroup.controllers").exists()
+}
+
+fn create_group(process: u32) -> Result<PathBuf, String> {
+    let root = Path::new(if is_unified() { "/sys/fs/cgroup" } else { "/sys/fs/cgroup/cpu" });
+    if is_unified() {
+        write(&root.join("cgroup.subtree_control"), "+cpu")?;
     }
+    let group = root.join(format!("consort-bench-{process}"));
+    fs::create_dir_all(&group).map_err(|error| format!("{}: {error}", group.display()))?;
     write(&group.join("cgroup.procs"), &process.to_string())?;
     Ok(group)
+}
+
+fn set_quota(group: &Path, percent: u64) -> Result<(), String> {
+    let quota = PERIOD_US * percent / 100;
+    if is_unified() {
+        return write(&group.join("cpu.max"), &format!("{quota} {PERIOD_US}"));
+    }
+    write(&group.join("cpu.cfs_period_us"), &PERIOD_US.to_string())?;
+    write(&group.join("cpu.cfs_quota_us"), &quota.to_string())
 }
 
 fn write(path: &Path, text: &str) -> Result<(), String> {

@@ -44,7 +44,7 @@ fn ratios(folder: &Path, program: &Path, round: Duration, is_deployed: bool) -> 
     for system in &systems {
         if is_deployed {
             deployed::add_user(system)?;
-            deployed::enable_eviction(system)?;
+            deployed::enable_eviction(system, deployed::AMPLE_MEMORY)?;
         }
         SET.run(&system.addresses(), &keys, None)?;
     }

@@ -2,6 +2,7 @@
 //!
 //! Each part replaces the text between `<!-- NAME -->` and `<!-- /NAME -->` as soon as it is measured.
 
+mod cache;
 pub(super) mod chart;
 mod headline;
 mod rates;
@@ -26,6 +27,7 @@ const ROUNDS: u32 = 3;
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Part {
     Headline,
+    Cache,
     Faults,
     Overload,
     Throughput,
@@ -51,7 +53,7 @@ pub struct Arguments {
     #[arg(long, value_enum, value_delimiter = ',')]
     parts: Vec<Part>,
     /// Milliseconds of load in each of a measurement's three rounds, a quarter of that in `headline` and a
-    /// fifth in `workers`. Short ones inflate the ratios to etcd
+    /// fifth in `workers`; `cache` takes fifteen rounds. Short ones inflate the ratios to etcd
     #[arg(long, default_value_t = 5_000, value_parser = clap::value_parser!(u64).range(1..))]
     round_ms: u64,
     /// The folder of the manual
@@ -72,7 +74,10 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
     let (program, folder, options) = (program.as_path(), folder.as_path(), &arguments.common.options);
     require_release(program)?;
     // These parts need no etcd, and name their own Valkey.
-    if !outage::or_all(&arguments.parts).iter().all(|part| matches!(part, Part::Headline | Part::Workers)) {
+    if !outage::or_all(&arguments.parts)
+        .iter()
+        .all(|part| matches!(part, Part::Headline | Part::Cache | Part::Workers))
+    {
         rewrite("setup", &setup()?)?;
     }
     // Each part names its version, because the parts can be measured separately.
@@ -96,6 +101,7 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
                 overload::measure(options, program, folder)?,
             )?,
             Part::Headline => headline::measure(folder, program, rates.round / 4)?,
+            Part::Cache => cache::measure(folder, program, rates.round)?,
             Part::Throughput => {
                 illustrate("benchmarks", "Throughput relative to etcd and Valkey", rates.throughput()?)?
             }

@@ -16,20 +16,36 @@ use crate::bench::wire::resp::Resp;
 use crate::bench::{KEYS, fill, memory};
 
 const WORKERS: [usize; 2] = [1, 3];
-const CONNECTIONS: usize = 50;
 /// Leaves one of two cores to the load generator.
 const NODE_SHARE_PERCENT: u64 = 25;
+/// Nine busy workers then leave one core to the other threads and the load generator.
+const THREAD_SHARE_PERCENT: u64 = 10;
 const REQUESTS_PER_WRITE: usize = 20;
 
 #[derive(Clone, Copy)]
 struct Load {
     operation: Operation,
+    connections: usize,
     pipeline: usize,
     has_writes: bool,
+    order: KeyOrder,
+    /// Lengthens the rounds: CPU time has a resolution of 10 ms, and connections take time to spread.
+    stretch: u32,
 }
 
-const GET: Load = Load { operation: Operation::Get, pipeline: 1, has_writes: false };
+const GET: Load = Load {
+    operation: Operation::Get,
+    connections: 50,
+    pipeline: 1,
+    has_writes: false,
+    order: KeyOrder::Random,
+    stretch: 1,
+};
 const PIPELINED_GET: Load = Load { pipeline: 16, ..GET };
+const MIX: Load = Load { has_writes: true, stretch: 3, ..GET };
+/// A request can wait for the quota of each thread on its way, so few clients would measure only that delay.
+const HEAVY_MIX: Load = Load { connections: 450, ..MIX };
+const LIGHT_MIX: Load = Load { order: KeyOrder::Scheduled { per_second: 5_000 }, ..MIX };
 
 /// Where the clients connect. The roles are those in the first partition.
 #[derive(Clone, Copy)]
@@ -55,6 +71,7 @@ pub fn measure(folder: &Path, program: &Path, round: Duration) -> Result<String,
     let valkey_version = version(Path::new("valkey-server"))?;
     // Declared first, because a control group can be removed only after its process.
     let mut shares = CpuLimits::new(NODE_SHARE_PERCENT);
+    let mut thread_shares = CpuLimits::new(THREAD_SHARE_PERCENT);
     let bench = Bench { supervisor: Supervisor::new(folder)?, program, round };
     let mut rows = Vec::new();
     let mut add = |name: &str, [one, three]: [f64; 2]| {
@@ -62,6 +79,14 @@ pub fn measure(folder: &Path, program: &Path, round: Duration) -> Result<String,
         let cells = [one, three, three / one].map(|figure| format!("{figure:.2}"));
         rows.push([name.to_owned()].into_iter().chain(cells).collect());
     };
+
+    for (partitions, suffix) in [(1, ""), (12, ", twelve partitions")] {
+        let systems = bench.clusters(3, partitions, Keyspace::Raft)?;
+        let compare = |load| bench.compare(systems.each_ref().map(|it| (it, Clients::Everywhere)), load);
+        add(&format!("5,000/s{suffix}, CPU µs"), compare(LIGHT_MIX)?.map(|it| it.cpu_us));
+        systems.iter().flat_map(System::processes).try_for_each(|id| thread_shares.apply_to_threads(id))?;
+        add(&format!("Slow threads{suffix}, thousands/s"), compare(HEAVY_MIX)?.map(|it| it.per_second / 1e3));
+    }
 
     let (valkey, raft) = (bench.peer(Peer::RedisEverysec)?, bench.clusters(3, 1, Keyspace::Raft)?);
     add("`GET` at all nodes, to Valkey", bench.ratios(&raft, &valkey, GET)?);
@@ -159,19 +184,19 @@ impl Bench<'_> {
     fn run(&self, (system, clients): (&System, Clients), load: Load, seed: u64) -> Result<Figures, String> {
         let address = address_of(system, clients)?;
         let run = |duration| {
-            let mut plans = system.plans(load.operation, CONNECTIONS);
+            let mut plans = system.plans(load.operation, load.connections);
             for (index, plan) in plans.iter_mut().enumerate() {
                 plan.address = address.unwrap_or(plan.address);
                 if load.has_writes {
                     plan.wire = Box::new(Resp::mixed(REQUESTS_PER_WRITE, index));
                 }
             }
-            load::run(plans, load.pipeline, duration, KeyOrder::Random, seed)
+            load::run(plans, load.pipeline, duration, load.order, seed)
         };
         // Idle groups must wake up, and leases follow the load.
         run(self.round / 4)?;
         let before = system.cpu_time()?;
-        let outcome = run(self.round)?;
+        let outcome = run(self.round * load.stretch)?;
         if let Some(failure) = outcome.failure.or((outcome.operations == 0).then(|| "no replies".into())) {
             return Err(format!("{}: {failure}", system.name));
         }

@@ -52,6 +52,7 @@ pub fn start(
         commands,
         rebuild,
         targets: targets(&addresses, &owners, route, keys),
+        plain_addresses: addresses,
         peer: Some(loopback(peers[0])),
         etcd: false,
         wait_replicas: 0,

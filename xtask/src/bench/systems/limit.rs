@@ -33,6 +33,7 @@ pub fn start(supervisor: &Supervisor, keys: u32) -> Result<System, String> {
         commands,
         rebuild: None,
         targets: vec![Target { address, keys: keys_of(keys, 1, |_| true) }],
+        plain_addresses: Vec::new(),
         peer: None,
         etcd: false,
         wait_replicas: 0,

@@ -62,6 +62,8 @@ pub struct System {
     /// The command that rebuilds the last server from the others.
     rebuild: Option<Command>,
     targets: Vec<Target>,
+    /// Where each initial node of Consort or Redis takes commands without TLS.
+    pub plain_addresses: Vec<SocketAddr>,
     /// A peer address through which new nodes can join.
     peer: Option<SocketAddr>,
     etcd: bool,

@@ -62,6 +62,7 @@ pub fn start(
         commands,
         rebuild: None,
         targets: vec![Target { address: loopback(measured), keys: keys_of(keys, 1, |_| true) }],
+        plain_addresses: ports.into_iter().map(loopback).collect(),
         peer: None,
         etcd: false,
         wait_replicas: 0,
