@@ -18,7 +18,6 @@ use consort_types::{NodeId, Now, planted};
 use super::Replica;
 use super::escrow::{EscrowShortfall, counter_loader, has_earlier_loads};
 use super::flush::{large_flush, parts_of};
-use super::leaderless::conditional_refusal;
 use super::serve::{DISK_FULL, has_departed, refuse};
 
 /// A write with more changes than this does not wait for other replicas' escrow.
@@ -99,12 +98,6 @@ impl Replica {
     }
 
     fn execute(&mut self, work: &Work, now: Now, outbox: &mut Outbox) -> Result<Executed, Obstacle> {
-        if work.options.is_coalesced
-            && self.in_force().is_some()
-            && let Some(refusal) = conditional_refusal(&work.call)
-        {
-            return Err(Obstacle::Refused(refusal));
-        }
         if let Some(refusal) = self.region_refusal(now).filter(|_| !is_read_only(&work.call)) {
             return Err(Obstacle::Refused(refusal));
         }

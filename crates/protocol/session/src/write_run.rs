@@ -7,6 +7,7 @@ use std::ops::Range;
 use bytes::Bytes;
 use consort_cluster::Placement;
 use consort_cluster::contract::in_place::ReadsInPlace;
+use consort_cluster::model::replica_set::is_conditional_write;
 use consort_cluster::model::request::Call;
 use consort_cluster::model::run::{MAX_BYTES, may_join, shared_limit};
 use consort_data::{Command, database};
@@ -51,18 +52,20 @@ fn may_scatter(placement: &Placement, groups: [PartitionId; 2]) -> bool {
 }
 
 impl WriteRun {
-    /// Only plain `SET`s may exceed `max_mixed` commands, or go to several `raft` groups if the requests
-    /// `may_be_batched`. `suits` judges a group by one of its keys.
+    /// Only plain `SET`s may exceed `max_mixed` commands. `spans_raft_groups` is told whether the run has only
+    /// those, and `suits` judges a group by one of its keys.
     pub(crate) fn collect(
         path: &mut ShortPath<'_, impl FnMut(&'static Command, &[u8]) -> bool>,
         input: &[u8],
         max_mixed: usize,
-        may_be_batched: impl Fn() -> bool,
+        spans_raft_groups: impl Fn(bool) -> bool,
         suits: impl Fn(PartitionId, &[u8]) -> bool,
     ) -> WriteRun {
         let (input, limits, placement) = (&input[..input.len().min(MAX_BYTES)], path.limits, path.placement);
         let (mut members, mut spans) = (Vec::<Member>::with_capacity(16), Vec::with_capacity(64));
         let (mut sets, mut in_first_group, mut end, mut first_limit, mut known) = (0, 0, 0, None, None);
+        let is_leaderless =
+            |group| placement.replica_sets.get(&group).is_some_and(|set| set.leaderless.is_some());
         let mut add = || {
             let (count, first) =
                 (Some(members.len()).filter(|count| *count < path.max_commands)?, spans.len());
@@ -92,7 +95,14 @@ impl WriteRun {
                 || (is_new
                     && (!suits(group, &key)
                         || (is_scattered && !may_scatter(placement, [first_group, group]))))
-                || (is_scattered && !is_plain && placement.elects(group) && may_be_batched());
+                || (is_scattered
+                    && (is_new || sets == count && !is_plain)
+                    && placement.elects(group)
+                    && !spans_raft_groups(is_plain))
+                || (!is_plain
+                    && !group.is_raft()
+                    && is_leaderless(group)
+                    && !suits_leaderless(command, words, input));
             (!ends_run).then(|| {
                 (sets, in_first_group, end) =
                     (sets + usize::from(is_plain), in_first_group + usize::from(!is_scattered), end + length);
@@ -234,4 +244,11 @@ fn has_suitable_arguments(command: &Command, words: &[Range<usize>], input: &[u8
     command.check_count(1 + words.len()).is_ok()
         && (words.len() == 1 || (words.len() > 1 && command.has_one_key()))
         && !(command.name == "set" && words[2..].iter().any(is_get))
+}
+
+/// A condition would have the whole run refused, and with sloppy quorums `APPEND` logs the whole string.
+fn suits_leaderless(command: &Command, words: &[Range<usize>], input: &[u8]) -> bool {
+    let arguments =
+        [command.name.as_bytes()].into_iter().chain(words.iter().map(|word| &input[word.clone()]));
+    command.name != "append" && !is_conditional_write(command, arguments)
 }

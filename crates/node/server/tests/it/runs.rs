@@ -93,7 +93,8 @@ fn every_strategy_answers_each_command() {
         EXPIRE #s 0; SADD #s x; XADD #x 1-1 f v; APPEND #t x; APPEND #t y; GET #t; LRANGE #l 0 -1; GET #b";
     let cluster = Cluster::start(3, "partitions = 4\nworkers = 3");
     for strategy in ["raft", "primary-replica", "multi-primary", "leaderless"] {
-        cluster.client(0).call_until_ok(&format!("KEYSPACE CREATE {strategy}: STRATEGY {strategy}"));
+        let options = if strategy == "primary-replica" { " ACK sync" } else { "" };
+        cluster.client(0).call_until_ok(&format!("KEYSPACE CREATE {strategy}: STRATEGY {strategy}{options}"));
         for (node, tag) in (0..3).flat_map(|node| [(node, ""), (node, "{t}")]) {
             let mut client = cluster.client(node);
             eventually("the keyspace", || {

@@ -25,9 +25,8 @@ use consort_cluster::contract::outbox::{Outbox, Work, has_reads, is_read_only};
 use consort_cluster::model::consistency::Consistency;
 use consort_cluster::model::locality::{QuorumSize, Scope};
 use consort_cluster::model::refusal::Refusal;
-use consort_cluster::model::replica_set::{Leaderless, Level, Quorum};
+use consort_cluster::model::replica_set::{Leaderless, Level, Quorum, is_conditional_write};
 use consort_cluster::model::request::{Call, Reply};
-use consort_data::Command;
 use consort_data::crdt::VersionVector;
 use consort_resp::ErrorCode;
 use consort_types::timing::QUORUM_REACHABLE_FOR;
@@ -109,30 +108,11 @@ impl Rounds {
     }
 }
 
-/// A write's condition may hold on several replicas at once.
-pub fn is_conditional_write(command: &Command, arguments: &[bytes::Bytes]) -> bool {
-    const CONDITIONS: [&str; 8] = ["nx", "xx", "ifeq", "ifne", "ifdeq", "ifdne", "lbound", "ubound"];
-    let is_condition = |word: &bytes::Bytes| {
-        CONDITIONS.iter().any(|condition| word.eq_ignore_ascii_case(condition.as_bytes()))
-    };
-    let has_condition = |from: usize| arguments.iter().skip(from).any(is_condition);
-    match command.name {
-        "setnx" | "msetnx" | "hsetnx" | "renamenx" | "move" | "delifeq" => true,
-        "delex" | "increx" => has_condition(2),
-        "set" => has_condition(3),
-        // The options follow the key-value pairs.
-        "msetex" => has_condition(
-            2 + 2 * consort_data::route::keys_of(command, arguments).map_or(0, |keys| keys.len()),
-        ),
-        _ => false,
-    }
-}
-
 fn is_write(call: &Call) -> bool {
     matches!(call, Call::Command { .. } | Call::Transaction { .. }) && !is_read_only(call)
 }
 
-pub(crate) fn conditional_refusal(call: &Call) -> Option<Refusal> {
+fn refusal(call: &Call) -> Option<Refusal> {
     let is_conditional = match call {
         Call::Command { command, arguments, .. } => is_conditional_write(command, arguments),
         Call::Transaction { commands, watches } => {
@@ -176,10 +156,7 @@ impl Replica {
     }
 
     pub fn handle_leaderless(&mut self, options: Leaderless, work: Work, now: Now, outbox: &mut Outbox) {
-        // The commands of a run are refused one by one.
-        if !work.is_run()
-            && let Some(refusal) = conditional_refusal(&work.call)
-        {
+        if let Some(refusal) = refusal(&work.call) {
             refuse(work, refusal, outbox);
             return;
         }

@@ -80,7 +80,10 @@ impl<H: Host> Dispatch<H> {
             &mut self.short_path(&placement, limits, &mut row),
             input,
             max_mixed,
-            || self.is_ordered_across_groups() || self.gathers_requests(),
+            // A batch cannot take the parts of a run.
+            |has_only_sets| {
+                if self.is_ordered_across_groups() { has_only_sets } else { !self.gathers_requests() }
+            },
             |group, key| self.takes_runs(&placement, group) && !self.is_redirected(key),
         );
         let examined = run.count() as u64;

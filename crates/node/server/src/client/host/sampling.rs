@@ -3,12 +3,12 @@
 use std::cell::RefCell;
 
 use bytes::Bytes;
+use consort_cluster::model::replica_set::is_conditional_write;
 use consort_cluster::model::request::Call;
 use consort_data::registry::Spread;
 use consort_data::route::keys_of;
 use consort_data::slot::key_slot;
 use consort_data::{Command, database};
-use consort_merged::leaderless::is_conditional_write;
 use consort_resp::{Limits, PeekedRequest};
 use consort_session::short_path::Taken;
 use consort_session::transaction::Transaction;

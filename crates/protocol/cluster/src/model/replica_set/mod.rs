@@ -19,6 +19,7 @@
 
 use std::collections::BTreeMap;
 
+use consort_data::Command;
 use consort_types::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -570,6 +571,28 @@ impl ReplicaSet {
             stays || member.origin != 0
         });
     }
+}
+
+/// A write's condition may hold on several replicas at once.
+pub fn is_conditional_write(
+    command: &Command,
+    arguments: impl IntoIterator<Item = impl AsRef<[u8]>>,
+) -> bool {
+    const CONDITIONS: [&str; 8] = ["nx", "xx", "ifeq", "ifne", "ifdeq", "ifdne", "lbound", "ubound"];
+    let mut words = arguments.into_iter();
+    let before_options = match command.name {
+        "setnx" | "msetnx" | "hsetnx" | "renamenx" | "move" | "delifeq" => return true,
+        "delex" | "increx" => 2,
+        "set" => 3,
+        "msetex" => {
+            let pairs = words.nth(1).and_then(|count| str::from_utf8(count.as_ref()).ok()?.parse().ok());
+            pairs.unwrap_or(0_usize).saturating_mul(2)
+        }
+        _ => return false,
+    };
+    words
+        .skip(before_options)
+        .any(|word| CONDITIONS.iter().any(|it| word.as_ref().eq_ignore_ascii_case(it.as_bytes())))
 }
 
 #[cfg(test)]
