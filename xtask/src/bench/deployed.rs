@@ -55,13 +55,20 @@ pub struct Load {
     pub writes_in_ten: usize,
     pub expires: bool,
     pub pipeline: usize,
+    pub connections: usize,
     /// A limit on the requests of all connections together.
     pub per_second: Option<u32>,
     pub logs_in: bool,
 }
 
-pub const GET: Load =
-    Load { writes_in_ten: 0, expires: false, pipeline: 16, per_second: None, logs_in: false };
+pub const GET: Load = Load {
+    writes_in_ten: 0,
+    expires: false,
+    pipeline: 16,
+    connections: CONNECTIONS,
+    per_second: None,
+    logs_in: false,
+};
 pub const SET: Load = Load { writes_in_ten: 10, ..GET };
 
 impl Load {
@@ -73,7 +80,7 @@ impl Load {
         duration: Option<Duration>,
     ) -> Result<u64, String> {
         let due = Rc::new(Cell::new(Instant::now()));
-        let plans = keys.chunks(keys.len().div_ceil(CONNECTIONS)).enumerate().map(|(index, own)| Plan {
+        let plans = keys.chunks(keys.len().div_ceil(self.connections)).enumerate().map(|(index, own)| Plan {
             address: addresses[index % addresses.len()],
             tls: None,
             wire: Box::new(Requests {

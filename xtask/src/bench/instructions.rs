@@ -33,10 +33,13 @@ pub fn count_instructions(program: &Path) -> Result<(), String> {
         Route::Any,
         KEYS,
         Keyspace::Raft,
-        "workers = 1",
+        // Scrubbing costs by the second, and not by the request.
+        "workers = 1\nstorage.scrub_interval = '0s'",
     )?;
     let (addresses, process, keys) = (system.addresses(), system.processes()[0], keys_of(KEYS, 1, |_| true));
     let count = |load: Load| -> Result<f64, String> {
+        // More connections would overload a server that is slowed this much.
+        let load = Load { connections: 1, ..load };
         // The first pass creates the keys, and has valgrind translate the code.
         load.run(&addresses, &keys, None)?;
         let before = executed(process)?;
@@ -44,6 +47,7 @@ pub fn count_instructions(program: &Path) -> Result<(), String> {
         Ok((executed(process)? - before) / requests as f64)
     };
     deployed::add_user(&system)?;
+    deployed::configure(&system, "slowlog-log-slower-than", "-1")?;
     let mut bare: Option<[f64; 2]> = None;
     println!("instructions per request on one node, in pipelines of 16");
     for (name, logs_in, evicts) in

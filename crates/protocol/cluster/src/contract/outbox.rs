@@ -286,6 +286,14 @@ impl Outbox {
         self.persist_as((Urgency::Immediate, false), partition, writes, token);
     }
 
+    /// Whether no keyspace has a limit of its own, and no node is known to be three quarters full.
+    #[inline]
+    pub fn is_far_from_eviction(&self) -> bool {
+        let fullest = self.memory.highest(|_| true).map_or(self.memory.own, |(_, usage)| usage);
+        fullest.used_bytes < fullest.limit_bytes / 4 * 3
+            && self.locations.memory_limits.values().all(|limit| limit.max_bytes == 0)
+    }
+
     /// `notify_written` requests a notification once the records are written.
     pub fn persist_as(
         &mut self,

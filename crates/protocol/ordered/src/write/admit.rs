@@ -9,6 +9,8 @@ use consort_cluster::contract::outbox::{Outbox, Requester, Work, is_read_only};
 use consort_cluster::model::consistency::SessionPosition;
 use consort_cluster::model::memory::must_refuse;
 use consort_cluster::model::refusal::Refusal;
+use consort_cluster::model::request::Call;
+use consort_cluster::model::run::{MAX_BYTES, may_join};
 use consort_raft::ProposeRefused;
 use consort_raft::group::Acknowledgement;
 use consort_resp::ErrorCode;
@@ -82,7 +84,15 @@ impl Replica {
             if !work.is_run() {
                 self.record_reads_of_write(&work.call, &draft.prepared, now);
             }
-            draft.growth = self.check_limits(&work.call, &draft.prepared, outbox)?;
+            // The estimate costs a lookup for each key, and only lets eviction begin one commit earlier.
+            let is_small = || {
+                work.options.is_coalesced
+                    || matches!(&work.call, Call::Command { command, .. } if may_join(command))
+            };
+            let bytes = draft.prepared.mutation.as_ref().map_or(0, |mutation| mutation.0.len());
+            if !(bytes <= MAX_BYTES && is_small() && outbox.is_far_from_eviction()) {
+                draft.growth = self.check_limits(&work.call, &draft.prepared, outbox)?;
+            }
         }
         if !draft.prepared.feed_entries.is_empty() {
             let mode = (!work.options.is_coalesced, FeedRoom::Checked);

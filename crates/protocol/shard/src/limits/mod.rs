@@ -236,6 +236,15 @@ impl Shard {
         if self.limits.budgets.is_empty() {
             return;
         }
+        let is_settled = |budget: &Budget| {
+            !budget.has_evictable_excess() && budget.groups.values().all(|group| group.owed == 0)
+        };
+        if now.time < self.limits.next_ceiling_at
+            && self.outbox.is_far_from_eviction()
+            && self.limits.budgets.values().all(is_settled)
+        {
+            return;
+        }
         self.measure_usage(0, now);
         self.update_ceiling(now.time);
         for (prefix, budget) in &mut self.limits.budgets {
