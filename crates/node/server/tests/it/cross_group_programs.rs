@@ -198,3 +198,31 @@ fn pipelined_sets_keep_their_order_and_their_own_replies() {
         eventually("the limit", || client.pipeline(&sets[..20]).iter().all(|reply| is_error(reply, "OOM")));
     }
 }
+
+#[test]
+fn pipelined_scripts_keep_their_order_while_they_contend() {
+    let cluster = Cluster::start(3, &format!("workers = 2\n{TWELVE}"));
+    let mut clients = Vec::from_iter((0..6).map(|index| cluster.client(index % 3)));
+    clients[0].call_until_success("DBSIZE");
+    clients[0].call_until_ok("CONSORT FAULT DELAY 5 n1 n2");
+    let source = "redis.call('incr', KEYS[1]) return redis.call('incr', ARGV[1])";
+    std::thread::scope(|scope| {
+        for (index, client) in clients.iter_mut().enumerate() {
+            scope.spawn(move || {
+                for round in 0..20 {
+                    // The last rounds leave their slots.
+                    let own =
+                        |hot| if round < 17 { format!("{{{hot}}}{index}") } else { format!("own{index}") };
+                    let pair = |hot| {
+                        [script(source, &format!("1 {hot} {}", own(hot))), format!("DECR {}", own(hot))]
+                    };
+                    assert_eq!(
+                        client.pipeline(&["a", "b"].map(pair).concat()),
+                        [1, 0, 1, 0].map(Value::Integer)
+                    );
+                }
+            });
+        }
+    });
+    assert_eq!(clients[0].call("MGET a b"), Value::Array(vec![bulk("120"); 2]));
+}

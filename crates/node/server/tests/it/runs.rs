@@ -36,22 +36,27 @@ fn replies_match_those_of_single_commands() {
     }
 }
 
-#[test]
-fn the_writes_share_an_entry() {
-    let cluster = Cluster::start(1, "partitions = 1");
+/// The log's length after 160 `INCR`s, each followed by `command`.
+fn entries_with(command: &str) -> u64 {
+    let cluster = Cluster::start(1, "partitions = 1\nworkers = 1");
     let mut client = cluster.client(0);
-    client.call_until_ok("SET a 0");
+    client.call_until_ok(&format!("SET long {}", "x".repeat(20_000)));
     for round in 1..=10 {
-        let replies = pipeline(&mut client, &["INCR a; EXPIRE a 100"; 16].join("; "));
+        let replies = pipeline(&mut client, &["INCR a", command].repeat(16).join("; "));
         assert_eq!(replies[30], Value::Integer(16 * round));
     }
     client.call_until_ok("SET last 1");
-    let applied = eventually("the status after the last write", || {
+    eventually("the status after the last write", || {
         let info = text_of(&client.call("INFO consort"));
-        let line = info.lines().find(|line| line.starts_with("partition0:") && line.contains("keys=2"))?;
+        let line = info.lines().find(|line| line.starts_with("partition0:") && line.contains("keys=3"))?;
         line.split(',').find_map(|field| field.strip_prefix("applied=")?.parse::<u64>().ok())
-    });
-    assert!(applied < 30, "{applied} entries");
+    })
+}
+
+#[test]
+fn writes_share_an_entry_unless_long_values_are_read_between_them() {
+    let entries = ["EXPIRE a 100", "GET a", "GET long"].map(entries_with);
+    assert!(matches!(entries, [..30, ..30, 160..]), "{entries:?}");
 }
 
 #[test]
