@@ -56,7 +56,7 @@ fn entries_with(command: &str) -> u64 {
 #[test]
 fn writes_share_an_entry_unless_long_values_are_read_between_them() {
     let entries = ["EXPIRE a 100", "GET a", "GET long"].map(entries_with);
-    assert!(matches!(entries, [..30, ..30, 160..]), "{entries:?}");
+    assert!(entries[0].max(entries[1]) < 30 && entries[2] >= 160, "{entries:?}");
 }
 
 #[test]
