@@ -52,8 +52,8 @@ fn may_scatter(placement: &Placement, groups: [PartitionId; 2]) -> bool {
 }
 
 impl WriteRun {
-    /// Only plain `SET`s may exceed `max_mixed` commands. `spans_raft_groups` is told whether the run has only
-    /// those, and `suits` judges a group by one of its keys.
+    /// Only plain `SET`s may exceed `max_mixed` commands. `spans_raft_groups` is told whether the run has
+    /// only those, and `suits` judges a group by one of its keys.
     pub(crate) fn collect(
         path: &mut ShortPath<'_, impl FnMut(&'static Command, &[u8]) -> bool>,
         input: &[u8],

@@ -119,8 +119,8 @@ pub fn prepare_transaction(
 }
 
 /// Prepares independent commands, whose first argument is their only key, as one mutation. If the table
-/// counts reads, adds the keys that are accessed but not written to `accessed`. `parts` receives each command's
-/// own mutation.
+/// counts reads, adds the keys that are accessed but not written to `accessed`. `parts` receives each
+/// command's own mutation.
 pub fn prepare_run(
     commands: &[(&'static Command, Vec<Bytes>)],
     view: &View<'_>,

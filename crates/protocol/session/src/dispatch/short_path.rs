@@ -1,4 +1,4 @@
-//! Decides whether a connection may take a [run](crate::short_path) from its input, and submits those that write.
+//! Decides whether a connection may take a [run](crate::short_path), and submits those that write.
 
 use bytes::BytesMut;
 use consort_cluster::Placement;
