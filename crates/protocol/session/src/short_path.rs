@@ -32,7 +32,7 @@ pub struct Taken {
 
 impl<F: FnMut(&'static Command, &[u8]) -> bool> ShortPath<'_, F> {
     /// The group of a stored key, if its command may be taken.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn group_of(&mut self, command: &'static Command, key: &[u8]) -> Option<PartitionId> {
         let is_paused = self.placement.moving.as_ref().is_some_and(|moving| moving.is_switching());
         (self.placement.version >= Version::V2 && !is_paused && (self.accepts)(command, key))

@@ -18,6 +18,8 @@ use crate::short_path::{ShortPath, Taken};
 
 /// Fewer commands for several groups gain too little from being joined.
 const MIN_SCATTERED: usize = 12;
+/// A longer command gains little from a run, and would be parsed again after each failed attempt.
+pub(crate) const MAX_ARGUMENTS: usize = 32;
 /// The place of a command that has a request to itself.
 pub(crate) const ALONE: u32 = u32::MAX;
 
@@ -75,7 +77,7 @@ impl WriteRun {
                 Some((last, command)) if name.iter().eq(last) => command,
                 _ => known.insert((name, Command::lookup(name).filter(|it| may_join(it))?)).1,
             };
-            for word in request.by_ref() {
+            for word in request.by_ref().take(MAX_ARGUMENTS) {
                 let begin = word.as_ptr().addr() - input.as_ptr().addr();
                 spans.push(begin..begin + word.len());
             }
@@ -181,7 +183,7 @@ impl WriteRun {
         self.command_of(&self.members[index]).1
     }
 
-    #[inline]
+    #[inline(always)]
     fn push_arguments(&self, member: &Member, arguments: &mut Vec<Bytes>) {
         let spans = &self.spans[member.arguments.clone()];
         arguments.push(match database::stored_slice(self.database, &self.requests[spans[0].clone()]) {

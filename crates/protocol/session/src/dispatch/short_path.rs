@@ -16,7 +16,7 @@ use crate::node::{Node, ShardAccess};
 use crate::replies::Finisher;
 use crate::short_path::ShortPath;
 use crate::state::ReplyMode;
-use crate::write_run::WriteRun;
+use crate::write_run::{MAX_ARGUMENTS, WriteRun};
 
 /// A run is one request, so each command is charged this much against the limits on bytes in flight.
 const COMMAND_CHARGE_BYTES: usize = 4 << 10;
@@ -54,7 +54,7 @@ impl<H: Host> Dispatch<H> {
             return (is_idle && command.is_simple_read()).then_some(command);
         }
         let mut is_followed = || {
-            request.by_ref().take(MAX_BYTES).for_each(drop);
+            request.by_ref().take(MAX_ARGUMENTS).for_each(drop);
             request.end().is_some_and(|end| end < input.len().min(MAX_BYTES))
         };
         (may_write && may_join(command) && is_followed()).then_some(command)
