@@ -10,6 +10,7 @@
 //! with the table and its encoding never does. [`Pipeline::reply_bytes`] counts all unsent replies, including
 //! those stuck behind an unanswered command, so that the connection can apply backpressure.
 
+mod finisher;
 mod held;
 mod history;
 mod output;
@@ -26,16 +27,17 @@ use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io::ErrorKind;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::task::{Poll, Waker, ready};
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use consort_cluster::model::consistency::SessionPosition;
 use consort_cluster::model::request::Reply;
 use consort_data::route::Gather;
 use consort_resp::{ErrorCode, Protocol, Value};
 use consort_types::{PartitionId, planted};
 
+pub use self::finisher::Finisher;
+use self::finisher::finish_one;
 pub(crate) use self::history::ReplyHistory;
 use self::output::Output;
 use self::partial::join;
@@ -44,9 +46,8 @@ use self::run::{finish_errors, join_parts, replies_of};
 pub use self::scan::ScanProgress;
 pub use self::target::ReplyTarget;
 use crate::bug::Bug;
-use crate::publish::{DeferredPublish, Publisher, TransactionPublishes};
+use crate::publish::DeferredPublish;
 use crate::read_run::RemoteReads;
-use crate::write_run::Order;
 
 pub type SharedPipeline<S> = Rc<RefCell<Pipeline<S>>>;
 
@@ -84,50 +85,6 @@ const VALUE_BYTES: usize = size_of::<Value>();
 const TOO_LARGE: Value = Value::Error(Cow::Borrowed(
     "ERR the reply would hold more than 1GB, nothing was done: request less at once",
 ));
-
-/// How to turn the reply of a shard, or of several, into the client's reply.
-#[derive(Debug)]
-pub enum Finisher {
-    Plain,
-    Gather(Gather),
-    /// `SCAN` of one partition, and the first cursor of the next. If the call continues there, this slot
-    /// sends no reply ([`Pipeline::take_scan`]).
-    Scan(Box<(ScanProgress, Option<Bytes>)>),
-    /// `EXEC`. `local` holds the replies that the server produced itself, by ascending index; `publishes`
-    /// holds the messages to publish.
-    Transaction {
-        local: Vec<(usize, Value)>,
-        publishes: Option<Box<TransactionPublishes>>,
-        /// If the transaction runs, its reply waits for [`Pipeline::release_transaction`].
-        is_held: bool,
-    },
-    /// A server command of a held transaction ([`Pipeline::take_held_reply`]).
-    Held,
-    /// A script, which may publish messages.
-    Script(Arc<dyn Publisher>),
-    /// `WATCH`: the reply is kept for the connection ([`Pipeline::take_fingerprints`]).
-    Watch,
-    /// Each command gets a reply. `reads` has a bit for each read, and `order` is empty for a single request.
-    Run {
-        count: u32,
-        reads: u32,
-        order: Order,
-    },
-    /// A request of the connection itself, whose errors are none of the client's.
-    Discard,
-    /// The same for reads at this group's leader. The reply is kept in [`Pipeline::leader_reads`].
-    Reads(PartitionId),
-}
-
-impl Finisher {
-    #[inline]
-    pub fn commands(&self) -> u32 {
-        match self {
-            Finisher::Run { count, .. } => *count,
-            _ => 1,
-        }
-    }
-}
 
 #[derive(Clone, Copy, Debug)]
 pub struct ReplyStyle {
@@ -801,39 +758,6 @@ fn reply_value(reply: Reply) -> (Value, Outcome) {
         Reply::Unknown(_) => Outcome::Unknown,
     };
     (reply.into_value(), outcome)
-}
-
-/// Builds the client's reply to a single-part command, and the messages to publish with it.
-#[inline]
-fn finish_one(
-    finisher: Finisher,
-    reply: Value,
-    fingerprints: &mut Option<Value>,
-) -> (Value, Option<DeferredPublish>) {
-    let reply = match (finisher, reply) {
-        (Finisher::Transaction { local, publishes, .. }, Value::Array(mut replies)) => {
-            for (index, reply) in local {
-                replies.insert(index.min(replies.len()), reply);
-            }
-            let deferred = publishes.map(|publishes| publishes.resolve(&mut replies));
-            replies.iter_mut().for_each(Value::escape_error);
-            return (Value::Array(replies), deferred);
-        }
-        (Finisher::Transaction { .. }, Value::Error(reason))
-            if ErrorCode::of(&reason) == Some(ErrorCode::OutOfMemory) =>
-        {
-            Value::error(format!("EXECABORT Transaction discarded because of: {reason}"))
-        }
-        (Finisher::Script(publisher), reply) => return DeferredPublish::from_script(publisher, reply),
-        (Finisher::Watch, reply) if !reply.is_error() => {
-            *fingerprints = Some(reply);
-            Value::OK
-        }
-        (Finisher::Watch, error) => fingerprints.insert(error).clone(),
-        (Finisher::Discard, _) => Value::Null,
-        (_, reply) => reply,
-    };
-    (reply, None)
 }
 
 #[cfg(test)]
