@@ -25,11 +25,10 @@ pub fn has_tag(key: &[u8]) -> bool {
 fn hash_tag(key: &[u8]) -> &[u8] {
     // Below one vector, `memchr` goes byte by byte.
     let has_brace = |word: &[u8; 8]| word.iter().fold(false, |found, byte| found | (*byte == b'{'));
-    if let (Some(first), Some(last), ..=16) = (key.first_chunk(), key.last_chunk(), key.len())
-        && !has_brace(first)
-        && !has_brace(last)
-    {
-        return key;
+    match (key.first_chunk(), key.last_chunk(), key.len()) {
+        (Some(first), Some(last), ..=16) if !has_brace(first) && !has_brace(last) => return key,
+        (None, ..) if key.iter().all(|byte| *byte != b'{') => return key,
+        _ => {}
     }
     let Some(open) = memchr(b'{', key) else { return key };
     let tail = &key[open + 1..];

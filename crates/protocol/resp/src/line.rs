@@ -61,6 +61,14 @@ pub(crate) fn length(bytes: &[u8], start: usize, resume_at: &mut usize, max_len:
 }
 
 fn length_by_digits(bytes: &[u8], start: usize, resume_at: &mut usize, max_len: usize) -> Length {
+    if let (Some(&[a @ b'1'..=b'9', b @ b'0'..=b'9', c @ b'0'..=b'9', b'\r', b'\n', ..]), 4..) =
+        (bytes.get(start + 1..), max_len)
+    {
+        return Length::Parsed(
+            [a, b, c].iter().fold(0, |sum, it| sum * 10 + i64::from(it - b'0')),
+            start + 6,
+        );
+    }
     // Nine digits cannot overflow.
     let digits = bytes.get(start + 1..).unwrap_or_default();
     let mut value = 0_i64;

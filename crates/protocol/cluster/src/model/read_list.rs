@@ -29,7 +29,11 @@ impl ReadList {
         mut accepts: impl FnMut(&'static Command, &[u8]) -> bool,
     ) -> Option<usize> {
         let mut request = PeekedRequest::new(&requests[begin..], limits)?;
-        let command = Command::lookup(request.next()?).filter(|command| command.is_simple_read())?;
+        let name = request.next()?;
+        let command = match self.reads.last() {
+            Some(last) if last.command.is_named(name) => last.command,
+            _ => Command::lookup(name).filter(|command| command.is_simple_read())?,
+        };
         let (first, mut key_count) = (self.arguments.len(), 0);
         self.arguments.push(Bytes::from_static(command.name.as_bytes()));
         for name in request.by_ref().take(if command.has_one_key() { 1 } else { usize::MAX }) {

@@ -79,7 +79,7 @@ pub(super) fn find(name: &[u8]) -> Option<&'static Command> {
     let mut bucket = first_bucket(name);
     while INDEX[bucket] != EMPTY {
         let row = &ROWS[usize::from(INDEX[bucket])];
-        if row.name.as_bytes().eq_ignore_ascii_case(name) {
+        if row.is_named(name) {
             return Some(row);
         }
         bucket = (bucket + 1) % BUCKETS;
@@ -92,7 +92,7 @@ const fn first_bucket(name: &[u8]) -> usize {
     let mut hash = 0x811c_9dc5u32;
     let mut at = 0;
     while at < name.len() {
-        hash = (hash ^ name[at].to_ascii_lowercase() as u32).wrapping_mul(0x0100_0193);
+        hash = (hash ^ (name[at] | 0x20) as u32).wrapping_mul(0x0100_0193);
         at += 1;
     }
     (hash ^ (hash >> 15)) as usize % BUCKETS

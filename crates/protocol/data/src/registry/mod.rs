@@ -120,6 +120,13 @@ impl Command {
         lookup::find(name)
     }
 
+    /// Ignores case, since a row's name is in lower case.
+    #[inline]
+    pub fn is_named(&self, name: &[u8]) -> bool {
+        self.name.len() == name.len()
+            && self.name.bytes().zip(name).all(|(own, it)| own == it.to_ascii_lowercase())
+    }
+
     /// Subcommands are nested in their container's row.
     pub fn all() -> &'static [Command] {
         lookup::all()

@@ -7,6 +7,21 @@ use crate::table::leaf::Leaf;
 use crate::table::out_of_line::OutOfLine;
 use crate::table::{Hint, Malformed, Position, Table, Weight, position_of};
 
+/// Replaces `batch` by the next operations, up to a stream's entries.
+fn read_batch<'o>(operations: &mut Operations<'o>, batch: &mut Vec<Operation<'o>>) -> Result<(), Malformed> {
+    batch.clear();
+    while batch.len() < Table::PREFETCH_BATCH
+        && !operations.is_at_stream_entry()
+        && let Some(operation) = operations.next()
+    {
+        if batch.is_empty() {
+            batch.reserve(Table::PREFETCH_BATCH);
+        }
+        batch.push(operation?);
+    }
+    Ok(())
+}
+
 impl Table {
     /// Applies all operations of a mutation, or none if it is malformed.
     pub fn apply(&mut self, mutation: &Mutation) -> Result<(), Malformed> {
@@ -18,11 +33,15 @@ impl Table {
         let mut operations = mutation.operations();
         let Some(first) = operations.next().transpose()? else { return Ok(()) };
         let has_more = !operations.rest().is_empty();
+        let mut batch = Vec::new();
         if has_more {
+            if matches!(first, Operation::Set { .. }) {
+                read_batch(&mut operations, &mut batch)?;
+            }
             operations.clone().try_for_each(|operation| operation.map(drop))?;
         }
         if self.is_accounted() {
-            self.apply_accounted((&first, hint), operations);
+            self.apply_accounted((&first, hint), batch, operations);
             return Ok(());
         }
         if has_more && !matches!(first, Operation::Set { .. }) {
@@ -35,7 +54,7 @@ impl Table {
             self.apply_one(&first);
         }
         if has_more {
-            self.apply_prefetched(&mut operations, |table, operation, hint| {
+            self.apply_prefetched(batch, &mut operations, |table, operation, hint| {
                 if !table.overwrite(hint, operation) {
                     table.apply_one(operation);
                 }
@@ -66,18 +85,16 @@ impl Table {
     /// For operations that probably each have another key. It stops at a stream's entries.
     pub(super) fn apply_prefetched<'o>(
         &mut self,
+        mut batch: Vec<Operation<'o>>,
         operations: &mut Operations<'o>,
         mut apply: impl FnMut(&mut Table, &Operation<'o>, Hint),
     ) {
-        let mut batch = Vec::new();
-        while !operations.rest().is_empty() && !operations.is_at_stream_entry() {
-            let next = || if operations.is_at_stream_entry() { None } else { operations.next()?.ok() };
-            batch.reserve(Table::PREFETCH_BATCH);
-            batch.extend(std::iter::from_fn(next).take(Table::PREFETCH_BATCH));
+        while !batch.is_empty() {
             let hints = self.prefetch(batch.iter().map(|operation| operation.key().unwrap_or_default()));
-            for (operation, hint) in batch.drain(..).zip(hints) {
-                apply(self, &operation, hint);
+            for (operation, hint) in batch.iter().zip(hints) {
+                apply(self, operation, hint);
             }
+            read_batch(operations, &mut batch).expect("checked before");
         }
     }
 

@@ -249,6 +249,7 @@ impl Table {
     pub(super) fn apply_accounted<'o>(
         &mut self,
         (first, hint): (&Operation<'o>, Option<Hint>),
+        batch: Vec<Operation<'o>>,
         mut rest: Operations<'o>,
     ) {
         let mut previous = None;
@@ -267,9 +268,7 @@ impl Table {
                 }
             };
         apply(self, first, hint);
-        if matches!(first, Operation::Set { .. }) {
-            self.apply_prefetched(&mut rest, |table, operation, hint| apply(table, operation, Some(hint)));
-        }
+        self.apply_prefetched(batch, &mut rest, |table, operation, hint| apply(table, operation, Some(hint)));
         rest.map_while(Result::ok).for_each(|operation| apply(self, &operation, None));
     }
 
