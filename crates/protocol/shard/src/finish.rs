@@ -11,6 +11,9 @@ impl Shard {
         let now = self.cluster_time(now);
         self.refresh_clock_usable();
         self.evict_excess(now);
+        if self.snapshot_pacing.is_active() {
+            self.resume_snapshots(now);
+        }
         self.outbox.writers.drain(..).for_each(|connection| self.group_commit.on_write(connection));
         let touched = self.schedule.touched_mut();
         for partition in touched.iter() {

@@ -48,6 +48,7 @@ mod replica_sets;
 mod routing;
 mod schedule;
 mod short_path;
+mod snapshot_pacing;
 mod splits;
 #[cfg(test)]
 mod tests;
@@ -116,6 +117,7 @@ pub struct Shard {
     fitness: fitness::OwnFitness,
     disk_full: bool,
     reclaim: Option<reclaim::Round>,
+    snapshot_pacing: snapshot_pacing::SnapshotPacing,
     lost: BTreeMap<PartitionId, LostWrites>,
     fence: recovery::Fence,
 }
@@ -175,6 +177,7 @@ impl Shard {
             fitness: fitness::OwnFitness::default(),
             disk_full: false,
             reclaim: None,
+            snapshot_pacing: Default::default(),
             lost,
             fence: recovery::Fence::default(),
         };
@@ -213,9 +216,7 @@ impl Shard {
                 self.with_ordered(partition, |replica, outbox| replica.fetched(from, entries, now, outbox));
             }
             Input::SnapshotWritten { partition, snapshot, sequence } => {
-                self.with(partition, |replica, outbox| {
-                    replica.snapshot_written(snapshot, sequence, now, outbox)
-                });
+                self.on_snapshot_written(partition, snapshot, sequence, now);
             }
             Input::SnapshotFailed { partition, snapshot } => {
                 self.with(partition, |replica, _| replica.snapshot_failed(snapshot));
@@ -508,6 +509,7 @@ impl Shard {
             .min(self.group_commit.wake_at())
             .min(self.read_load.wake_at())
             .min(self.limits.wake_at())
+            .min(self.snapshot_pacing.wake_at())
             .min(self.reconciler.wake_at())
             .min(self.controller.wake_at())
             .min(self.forwards.next_sweep)

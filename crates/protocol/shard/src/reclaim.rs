@@ -11,7 +11,7 @@ use super::Shard;
 
 #[derive(Debug)]
 pub(super) struct Round {
-    on_demand: bool,
+    pub on_demand: bool,
     /// The replicas left to visit; the last is the current one.
     remaining: Vec<PartitionId>,
     /// Whether the current replica was asked for a snapshot.

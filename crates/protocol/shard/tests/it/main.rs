@@ -16,6 +16,7 @@ mod memory;
 mod notifications;
 mod planted;
 mod reads;
+mod snapshot_pacing;
 mod support;
 
 use std::time::Duration;
