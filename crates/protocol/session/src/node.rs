@@ -165,7 +165,7 @@ pub trait Node: Debug + 'static {
         None
     }
 
-    /// Passes reads to their worker. They return in the pipeline's `answered_reads`.
+    /// Passes reads to their worker. They return in the pipeline's `answered_reads`, perhaps at once.
     fn send_reads(&self, _client: u64, _reads: RemoteReads) {}
 }
 

@@ -170,8 +170,7 @@ fn run_worker(
     let opened = log_writer::open(node.clone(), bus.inboxes[index].clone(), index, &folder);
     let mut builder = tokio::runtime::Builder::new_current_thread();
     if node.workers() > 1 {
-        let report = |bus: Arc<Bus>, is_asleep| move || bus.balance.set_asleep(index, is_asleep);
-        builder.on_thread_park(report(bus.clone(), true)).on_thread_unpark(report(bus.clone(), false));
+        builder.on_thread_park(|| Worker::set_asleep(true)).on_thread_unpark(|| Worker::set_asleep(false));
     }
     let runtime = builder.enable_io().enable_time().build();
     let (log, mut recovered, runtime) = match (opened, runtime) {
@@ -192,6 +191,7 @@ fn run_worker(
     });
     let local = LocalSet::new();
     let worker = Worker::new(index, node.clone(), bus, shard, log.clone(), start_connection);
+    worker.bind_to_thread();
     worker.supervise_scripts(consort_admin::command::in_script::run);
     local.spawn_local(or_fail(node.clone(), worker.clone().watch_log(log)));
     local.spawn_local(or_fail(node.clone(), worker.clone().defragment()));

@@ -223,7 +223,7 @@ impl Worker {
                 }
             }
             Delivery::Reads { worker, client, mut reads } => {
-                reads.answer(&mut state.shard, self.node.clock.now());
+                reads.answer(&mut *state.shard, self.node.clock.now());
                 self.node.context.stats.add_counts(state.shard.take_counts());
                 let charge = TransitCharge::new(reads.reply_bytes() / NEGLIGIBLE_BYTES * NEGLIGIBLE_BYTES);
                 state.for_workers[worker].other.push(Delivery::ReadsAnswered { client, reads, charge });

@@ -12,9 +12,11 @@ use consort_data::database;
 use consort_data::events::{KeyspaceEvent, NotificationFilter};
 use consort_data::reply_memory::memory_of;
 use consort_process::charge::{self, TransitCharge};
+use consort_process::sync::Mutex;
 use consort_resp::Value;
 use consort_session::publish::Publisher;
 use consort_session::pubsub::{ChannelKind, Publication, Push};
+use consort_shard::Shard;
 use consort_state::Shared;
 use consort_state::clients::Client;
 use consort_types::NodeId;
@@ -41,6 +43,7 @@ pub struct Bus {
     pub inboxes: Vec<Arc<Inbox>>,
     pub peers: Peers,
     pub balance: Balance,
+    pub(super) lent_shards: Vec<Mutex<Option<Box<Shard>>>>,
     /// Per worker: whether its shard has transferred all its leaderships during shutdown.
     pub handed_over: Vec<AtomicBool>,
     pub(super) pulses: Vec<Pulse>,
@@ -51,6 +54,7 @@ impl Bus {
         Bus {
             inboxes: (0..node.workers()).map(|_| Arc::default()).collect(),
             peers: Peers::new(&node),
+            lent_shards: (0..node.workers()).map(|_| Mutex::default()).collect(),
             balance: Balance::new(node.workers()),
             handed_over: (0..node.workers()).map(|_| AtomicBool::new(false)).collect(),
             pulses: (0..node.workers()).map(|_| Pulse::default()).collect(),

@@ -13,6 +13,7 @@ mod checkpoint;
 mod defrag;
 mod events;
 pub mod inbox;
+mod lending;
 pub mod load;
 pub mod log_writer;
 mod memory;
@@ -111,7 +112,7 @@ impl InFlight {
 
 #[derive(Debug)]
 struct State {
-    shard: Shard,
+    shard: lending::OwnShard,
     log: LogHandle,
     inputs: VecDeque<Input>,
     outputs: Vec<Output>,
@@ -197,7 +198,7 @@ impl Worker {
     ) -> Rc<Worker> {
         let workers = node.workers();
         let state = State {
-            shard,
+            shard: lending::OwnShard(Some(Box::new(shard))),
             log,
             inputs: VecDeque::new(),
             outputs: Vec::new(),

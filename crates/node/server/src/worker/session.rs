@@ -175,7 +175,12 @@ impl Node for Worker {
         Some(self.node.owner_in(&self.placement.borrow(), group)).filter(|owner| *owner != self.index)
     }
 
-    fn send_reads(&self, client: u64, reads: RemoteReads) {
+    fn send_reads(&self, client: u64, mut reads: RemoteReads) {
+        if let Some(pipeline) = self.connections.borrow().get(&client)
+            && self.read_lent_shard(&mut reads)
+        {
+            return pipeline.borrow_mut().answered_reads.push(reads);
+        }
         let (owner, delivery) = (reads.worker, Delivery::Reads { worker: self.index, client, reads });
         self.state.borrow_mut().for_workers[owner].other.push(delivery);
         self.schedule();
@@ -185,7 +190,7 @@ impl Node for Worker {
 impl ShardAccess for &Worker {
     /// Runs a read between batches. Returns `None` while a long script holds the shard.
     fn read<T>(self, read: impl FnOnce((&mut dyn ReadsInPlace, Now)) -> Option<T>) -> Option<T> {
-        let shard = &mut self.state.try_borrow_mut().ok()?.shard;
+        let shard = &mut *self.state.try_borrow_mut().ok()?.shard;
         let result = read((shard, self.node.clock.now()));
         self.node.context.stats.add_counts(shard.take_counts());
         result
