@@ -71,7 +71,12 @@ fn slots(state: &ClusterState, ranges: &[SlotRange]) -> Value {
         let nodes = std::iter::once(&range.owner).chain(replicas).filter_map(|id| state.node(*id));
         row.extend(nodes.map(|node| {
             let (host, port) = (bulk(node.client.host.as_str()), integer(node.client.port));
-            Value::Array(vec![host, port, bulk(hex_id(node.id)), Value::Map(Vec::new())])
+            Value::Array(vec![
+                host,
+                port,
+                bulk(hex_id(node.id)),
+                Value::Map(Vec::from_iter(zone(node, state))),
+            ])
         }));
         Value::Array(row)
     };
@@ -102,7 +107,7 @@ fn shards(state: &ClusterState, ranges: &[SlotRange]) -> Value {
 
 fn shard_node(node: &NodeView, role: &'static str, state: &ClusterState) -> Value {
     let health = if state.is_alive(node.id) { "online" } else { "fail" };
-    map([
+    let fields = [
         ("id", bulk(hex_id(node.id))),
         ("port", integer(node.client.port)),
         ("ip", bulk(node.client.host.as_str())),
@@ -110,7 +115,14 @@ fn shard_node(node: &NodeView, role: &'static str, state: &ClusterState) -> Valu
         ("role", bulk(role)),
         ("replication-offset", integer(state.placement.epoch)),
         ("health", bulk(health)),
-    ])
+    ];
+    Value::Map(fields.into_iter().map(|(name, value)| (bulk(name), value)).chain(zone(node, state)).collect())
+}
+
+/// As in Valkey, a node without a zone lacks the field.
+fn zone(node: &NodeView, state: &ClusterState) -> Option<(Value, Value)> {
+    let zone = &state.catalogue.as_ref()?.members.get(&node.id)?.zone;
+    (!zone.is_empty()).then(|| (bulk("availability-zone"), bulk(zone.as_str())))
 }
 
 /// The primary of a node that leads nothing: the one of whose slots it holds the most. `CLUSTER NODES` has

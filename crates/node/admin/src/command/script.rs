@@ -23,6 +23,7 @@ pub(super) const SCRIPT: Container = Container {
             kill(call, ScriptKind::Eval)
         }),
         row("load", 3, "LOAD <script>", "Load a script on all nodes without running it.", load),
+        row("show", 3, "SHOW <sha1>", "Return the text of a script in the cache.", show),
     ],
     unsupported: &[("debug", "scripts run on the leader of their keys")],
 };
@@ -34,6 +35,11 @@ pub(super) fn script(call: &mut Call<'_>) -> Action {
 fn exists(call: &mut Call<'_>) -> Action {
     let is_known = |name| Value::Integer(call.context.scripts.cache().contains(name).into());
     Value::Array(call.arguments[2..].iter().map(|name| is_known(name)).collect()).into()
+}
+
+fn show(call: &mut Call<'_>) -> Action {
+    let found = call.context.scripts.cache().get(&call.arguments[2]);
+    found.map_or_else(|| error("NOSCRIPT No matching script."), |(text, _)| Value::Bulk(text)).into()
 }
 
 fn flush(call: &mut Call<'_>) -> Action {

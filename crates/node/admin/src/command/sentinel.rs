@@ -28,12 +28,23 @@ pub(super) const SENTINEL: Container = Container {
             "Return the host and port to which clients should connect.",
             master_address,
         ),
+        row(
+            "get-primary-addr-by-name",
+            3,
+            "GET-PRIMARY-ADDR-BY-NAME <name>",
+            "Valkey's name of GET-MASTER-ADDR-BY-NAME.",
+            master_address,
+        ),
         row("master", 3, "MASTER <name>", "Describe the master.", |call| {
             about_named(call, |service| service.describe_master())
         }),
         row("masters", 2, "MASTERS", "Describe the master of each service.", masters),
         row("myid", 2, "MYID", "Return the node id.", |call| {
             bulk(hex_id(call.context.cluster.state().myself)).into()
+        }),
+        row("primaries", 2, "PRIMARIES", "Valkey's name of MASTERS.", masters),
+        row("primary", 3, "PRIMARY <name>", "Valkey's name of MASTER.", |call| {
+            about_named(call, |service| service.describe_master())
         }),
         row("replicas", 3, "REPLICAS <name>", "Describe the nodes other than the master.", |call| {
             about_named(call, |service| service.describe_replicas())
@@ -50,6 +61,7 @@ pub(super) const SENTINEL: Container = Container {
         ("failover", "use CONSORT TRANSFER"),
         ("flushconfig", NO_MONITORING),
         ("is-master-down-by-addr", NO_MONITORING),
+        ("is-primary-down-by-addr", NO_MONITORING),
         ("monitor", NO_MONITORING),
         ("remove", NO_MONITORING),
         ("reset", NO_MONITORING),

@@ -91,6 +91,7 @@ fn policies(out: &mut Encoder<'_>, context: &Context, catalogue: &Catalogue, sta
 struct Replicas {
     keys: u64,
     bytes: u64,
+    follower_leases: u64,
     /// `None` unless the keyspace is merged.
     conflicts: Option<u64>,
     staleness: Histogram,
@@ -102,6 +103,7 @@ fn replicas(out: &mut Encoder<'_>, names: &BTreeMap<u16, Labels>, state: &Cluste
         let sum = sums.entry(status.partition.keyspace()).or_default();
         sum.keys += status.keys;
         sum.bytes += status.bytes;
+        sum.follower_leases += u64::from(status.ordered().is_some_and(|it| it.has_follower_lease));
         if let Some(merged) = status.merged() {
             *sum.conflicts.get_or_insert(0) += merged.conflicts;
         }
@@ -115,6 +117,8 @@ fn replicas(out: &mut Encoder<'_>, names: &BTreeMap<u16, Labels>, state: &Cluste
     );
     let rows = named().map(|(labels, sum)| (labels, sum.bytes));
     out.gauges("replica_bytes", "The size of the keys and values in the local replicas.", rows);
+    let rows = named().map(|(labels, sum)| (labels, sum.follower_leases));
+    out.gauges("follower_leases", "Local followers that hold a lease for strong reads.", rows);
     let rows = named().filter_map(|(labels, sum)| Some((labels, sum.conflicts?)));
     out.counters("conflicts", "Values in the local replicas that lost to a concurrent write.", rows);
     let rows = named().filter(|(_, sum)| sum.staleness.count() > 0).flat_map(|(labels, sum)| {

@@ -131,3 +131,13 @@ fn lag_sums_the_entries_and_takes_the_oldest_age_of_the_groups() {
     lag.sample([leader(0, 14, [0, 0]), leader(1, 60, [0, 0])].iter(), 7000);
     assert_eq!(shown(), [(0, 0), (0, 0)]);
 }
+
+#[test]
+fn leases_are_counted() {
+    use consort_cluster::contract::status::{FamilyStatus, OrderedStatus};
+    let (context, mut leased) = (context(false), status(0, Some(2)));
+    leased.family = FamilyStatus::Ordered(OrderedStatus { has_follower_lease: true, ..Default::default() });
+    context.cluster.set_status(vec![leased], consort_types::Time(0));
+    let text = scrape(&context);
+    assert!(text.lines().any(|line| line.starts_with("consort_follower_leases{") && line.ends_with(" 1")));
+}

@@ -552,6 +552,7 @@ impl ClusterView {
             }
             nodes.sort_by_key(|node| node.id);
             let same = state.nodes == nodes
+                && state.catalogue.as_ref().is_some_and(|before| before.members == catalogue.members)
                 && state.placement.partitions == placement.partitions
                 && state.placement.read_replicas == placement.read_replicas;
             state.nodes = std::mem::take(&mut nodes);

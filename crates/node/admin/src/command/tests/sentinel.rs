@@ -85,3 +85,21 @@ fn cut_off_node_names_a_node_on_the_other_side() {
         assert!(fixture.error("SENTINEL ckquorum mymaster").starts_with("NOQUORUM"));
     }
 }
+
+#[test]
+fn valkey_spellings_and_fields_are_served() {
+    let mut fixture = follower(&[("sentinel.name", "jobs")]);
+    for query in ["masters", "master jobs", "get-master-addr-by-name jobs"].map(|it| format!("SENTINEL {it}"))
+    {
+        let spelled = query.replace("masters", "primaries").replace("master", "primary");
+        assert_eq!(fixture.reply(&spelled), fixture.reply(&query));
+    }
+    let (slots, shards) = (fixture.reply("CLUSTER SLOTS"), fixture.reply("CLUSTER SHARDS"));
+    for leader in [&array(&array(&array(&slots)[0])[2])[3], &array(field(&array(&shards)[0], "nodes"))[0]] {
+        assert_eq!(field(leader, "availability-zone"), &Value::bulk("z2"));
+    }
+    let show = "SCRIPT SHOW 63143B6F8007B98C53CA2149822777B3566F9241";
+    assert_eq!(fixture.error(show), "NOSCRIPT No matching script.");
+    fixture.action("SCRIPT LOAD return");
+    assert_eq!(fixture.reply(show), Value::bulk("return"));
+}

@@ -85,6 +85,7 @@ const SCRIPT: &[Command] = &[
         .audited(true),
     row("script|load", 3, "noscript stale", "2.6.0", "Caches a script and returns its SHA1.")
         .arguments(&[SCRIPT_TEXT]),
+    row("script|show", 3, "noscript", "8.0.0", "Returns the text of a cached script.").arguments(&[SHA1]),
 ];
 
 const LIBRARY: A = A::new("library-name", ArgumentKind::String);

@@ -12,10 +12,13 @@ pub(crate) const ROWS: &[Command] = &[Command::server("sentinel", -2)
 const SENTINEL: &[Command] = &[
     row("sentinel|ckquorum", 3, "2.8.4", "Checks that this node reaches a majority.").arguments(NAME),
     row("sentinel|get-master-addr-by-name", 3, "2.8.4", "Returns the master's address.").arguments(NAME),
+    row("sentinel|get-primary-addr-by-name", 3, "8.0.0", "Returns the master's address.").arguments(NAME),
     row("sentinel|help", 2, "6.2.0", "Lists the subcommands."),
     row("sentinel|master", 3, "2.8.4", "Describes the master.").arguments(NAME),
     row("sentinel|masters", 2, "2.8.4", "Describes the master of each service."),
     row("sentinel|myid", 2, "6.2.0", "Returns the node id."),
+    row("sentinel|primaries", 2, "8.0.0", "Describes the master of each service."),
+    row("sentinel|primary", 3, "8.0.0", "Describes the master.").arguments(NAME),
     row("sentinel|replicas", 3, "5.0.0", "Describes the nodes other than the master.").arguments(NAME),
     row("sentinel|sentinels", 3, "2.8.4", "Describes the nodes other than this one.").arguments(NAME),
     row("sentinel|slaves", 3, "2.8.0", "The old name of SENTINEL REPLICAS.").arguments(NAME),
