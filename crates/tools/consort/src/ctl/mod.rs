@@ -90,7 +90,7 @@ enum CtlCommand {
     Recover(recover::Command),
     /// Collect status, settings, events and metrics for a bug report, without secrets, values or key names
     Report {
-        /// The archive to create
+        /// The archive to create, or - for standard output
         #[arg(value_name = "FILE.tar.gz")]
         file: std::path::PathBuf,
     },

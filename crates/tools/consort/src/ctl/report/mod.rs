@@ -5,7 +5,7 @@ mod filter;
 mod tests;
 
 use std::fs::File;
-use std::io;
+use std::io::{self, IsTerminal, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::process::ExitCode;
@@ -50,6 +50,10 @@ pub async fn run(
     login: &Login,
     output: Output,
 ) -> Result<ExitCode, Failure> {
+    let is_piped = path == Path::new("-");
+    if is_piped && (output.is_json || io::stdout().is_terminal()) {
+        return Err("report - writes an archive to standard output: redirect it, and omit --json".into());
+    }
     let seed = Status::fetch(&mut first, REQUEST_TIMEOUT).await?;
     let mut members = Members::connect(&seed, first, login).await;
     let (mut files, mut nodes, mut warnings) = (Vec::new(), Vec::new(), Vec::new());
@@ -75,6 +79,12 @@ pub async fn run(
     });
     files.push(("summary.json".into(), format!("{summary:#}\n")));
     files.sort();
+    if is_piped {
+        let written = pack(io::stdout(), &files).and_then(|mut out| out.flush());
+        written.map_err(|error| format!("cannot write to standard output: {error}"))?;
+        warnings.iter().for_each(crate::terminal::warning);
+        return Ok(ExitCode::SUCCESS);
+    }
     write(path, &files).map_err(|error| format!("cannot write {}: {error}", path.display()))?;
     warnings.iter().for_each(|line| output.text(format_args!("WARNING: {line}")));
     output.text(format_args!("wrote {} with {} of {} nodes", path.display(), nodes.len(), seed.nodes.len()));
@@ -97,18 +107,19 @@ fn folder_name(node: &str) -> String {
 /// Replaces no file, and leaves none after a failure.
 fn write(path: &Path, files: &[(String, String)]) -> io::Result<()> {
     let file = File::options().write(true).create_new(true).mode(0o600).open(path)?;
-    let pack = || {
-        let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::default()));
-        for (name, text) in files {
-            let mut header = tar::Header::new_gnu();
-            header.set_size(text.len() as u64);
-            header.set_mode(0o644);
-            header.set_uid(0);
-            header.set_gid(0);
-            header.set_mtime(now_ms() / 1000);
-            archive.append_data(&mut header, format!("consort-report/{name}"), text.as_bytes())?;
-        }
-        archive.into_inner()?.finish()?.sync_all()
-    };
-    pack().inspect_err(|_| _ = std::fs::remove_file(path))
+    pack(file, files).and_then(|file| file.sync_all()).inspect_err(|_| _ = std::fs::remove_file(path))
+}
+
+fn pack<W: Write>(file: W, files: &[(String, String)]) -> io::Result<W> {
+    let mut archive = tar::Builder::new(GzEncoder::new(file, Compression::default()));
+    for (name, text) in files {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(text.len() as u64);
+        header.set_mode(0o644);
+        header.set_uid(0);
+        header.set_gid(0);
+        header.set_mtime(now_ms() / 1000);
+        archive.append_data(&mut header, format!("consort-report/{name}"), text.as_bytes())?;
+    }
+    archive.into_inner()?.finish()
 }
