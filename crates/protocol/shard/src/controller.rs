@@ -29,6 +29,7 @@ use super::region_outages::RegionOutages;
 
 /// How often the controller runs when idle.
 const CONTROLLER_INTERVAL: Duration = Duration::from_millis(250);
+const LONE_FOUNDER_INTERVAL: Duration = Duration::from_millis(5);
 /// A change that is not applied within this time is computed again.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -339,6 +340,10 @@ impl Shard {
         }
         let known = self.catalogue().cloned();
         let epoch = known.as_ref().map_or(0, |catalogue| catalogue.epoch);
+        // A lone founder waits only for its own disk, and its first client waits for the catalogue.
+        if known.is_none() && self.options.founding.as_ref().is_some_and(|it| it.members.len() == 1) {
+            self.controller.next_at = now.time + LONE_FOUNDER_INTERVAL;
+        }
         let is_pending = |(base, deadline)| base == epoch && now.time < deadline;
         if !replica.is_serving()
             || self.awaits_checkpoint()
