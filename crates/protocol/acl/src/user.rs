@@ -86,11 +86,12 @@ impl User {
 
     /// Creates a user with all permissions. With `None`, it needs no password.
     pub fn unlimited(hashes: Option<BTreeSet<Hash>>) -> User {
-        User {
-            no_password: hashes.is_none(),
-            passwords: hashes.unwrap_or_default(),
-            ..User::unlimited_with_password(b"")
-        }
+        User::unlimited_with_password(b"").with_passwords(hashes)
+    }
+
+    /// Replaces the passwords. With `None`, it needs none.
+    pub fn with_passwords(self, hashes: Option<BTreeSet<Hash>>) -> User {
+        User { no_password: hashes.is_none(), passwords: hashes.unwrap_or_default(), ..self }
     }
 
     pub fn unlimited_with_password(password: &[u8]) -> User {
