@@ -13,6 +13,7 @@ use bytes::Bytes;
 use consort_cluster::Placement;
 use consort_cluster::model::refusal::{Refusal, Uncertainty};
 use consort_cluster::model::request::{Call, Reply, RequestOptions};
+use consort_cluster::model::token::IMPORT_PREFIX;
 use consort_data::{Command, KeyLocator, Route, database};
 use consort_process::random;
 use consort_raft::group::Acknowledgement;
@@ -165,7 +166,7 @@ impl Writer {
 }
 
 fn encode_token(token: u64) -> Bytes {
-    Bytes::from(format!("import-{token:016x}"))
+    Bytes::from(format!("{IMPORT_PREFIX}{token:016x}"))
 }
 
 fn unknown_outcome() -> Interruption {

@@ -5,21 +5,30 @@
 //! longer recognised, as `INFO` and the manual state. Ages follow the entries' wall-clock timestamps, but a
 //! clock jump expires nothing ([`AGE_STEP_DIVISOR`]). The total size of replies is also bounded, because they
 //! are sent to a new replica in one piece; for older tokens only the fact that the write was done is kept.
+//!
+//! Without such writes that clock stands still, so each replica also drops the tokens that it has held for
+//! the retention time by its monotonic clock. That needs no log entry, and wakes no idle group.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use consort_cluster::model::refusal::Refusal;
 use consort_cluster::model::token;
+use consort_types::Time;
 
 /// The maximum token length.
 pub const TOKEN_BYTES: usize = 64;
 
 /// Between two writes with tokens, tokens age by at most the retention time divided by this. They therefore
-/// last almost their full time however far a clock jumps, and longer where such writes are rare.
+/// last almost their full time however far a clock jumps.
 const AGE_STEP_DIVISOR: u64 = 64;
 
 const MAX_REPLY_BYTES: usize = 64 << 20;
+/// Bounds the pause of one [`Tokens::expire`].
+const MAX_EXPIRY_BATCH: usize = 1024;
+/// An idle import's next retry names its last token, which is therefore kept while it is among this many.
+const KEPT_FOR_IMPORTS: usize = 64;
 
 #[derive(Debug, Default)]
 pub struct Tokens {
@@ -27,6 +36,8 @@ pub struct Tokens {
     replies: BTreeMap<Bytes, Bytes>,
     /// Tokens in log order, each with the `now_ms` of its insertion.
     ages: VecDeque<(u64, Bytes)>,
+    /// For the oldest of `ages`, when [`Tokens::expire`] first saw each.
+    seen_at: VecDeque<Time>,
     /// A clock that advances by the capped time between entries.
     now_ms: u64,
     last_ms: Option<u64>,
@@ -46,11 +57,40 @@ impl Tokens {
 
     /// Removes the token of a write that was rolled back.
     pub fn remove(&mut self, token: &[u8]) {
-        self.bytes -= self.replies.remove(token).map_or(0, |reply| reply.len());
         if let Some(position) = self.ages.iter().rposition(|(_, known)| known == token) {
-            self.ages.remove(position);
-            self.without_reply = self.without_reply.min(self.ages.len());
+            self.remove_at(position);
         }
+    }
+
+    /// Returns the size of the token and its reply.
+    fn remove_at(&mut self, position: usize) -> usize {
+        let Some((_, token)) = self.ages.remove(position) else { return 0 };
+        self.seen_at.remove(position);
+        self.without_reply -= usize::from(position < self.without_reply);
+        let reply_bytes = self.replies.remove(&token).map_or(0, |reply| reply.len());
+        self.bytes -= reply_bytes;
+        token.len() + reply_bytes
+    }
+
+    /// Drops the tokens that a call at least `retention` ago has seen, and returns their size.
+    pub fn expire(&mut self, now: Time, retention: Duration) -> usize {
+        self.seen_at.resize(self.ages.len(), now);
+        let (mut kept, mut bytes) = (0, 0);
+        for _ in 0..MAX_EXPIRY_BATCH {
+            if self.seen_at.get(kept).is_none_or(|at| now.since(*at) < retention) {
+                break;
+            }
+            let is_import = self.ages[kept].1.starts_with(token::IMPORT_PREFIX.as_bytes());
+            match is_import && self.ages.len() - kept <= KEPT_FOR_IMPORTS {
+                true => kept += 1,
+                false => bytes += self.remove_at(kept),
+            }
+        }
+        if self.ages.len() < self.ages.capacity() / 4 {
+            self.ages.shrink_to_fit();
+            self.seen_at.shrink_to_fit();
+        }
+        bytes
     }
 
     /// The tokens with their replies, oldest first.
@@ -85,10 +125,7 @@ impl Tokens {
             if self.ages.len() <= limit && age.saturating_add(retention_ms) >= self.now_ms {
                 break;
             }
-            if let Some((_, oldest)) = self.ages.pop_front() {
-                self.bytes -= self.replies.remove(&oldest).map_or(0, |reply| reply.len());
-                self.without_reply = self.without_reply.saturating_sub(1);
-            }
+            self.remove_at(0);
         }
     }
 
@@ -191,6 +228,19 @@ mod tests {
         tokens.insert(&token(9), &reply, 1, 100, 9);
         assert_eq!(tokens.reply(&token(2)).map(Bytes::len), Some(0), "the oldest retained reply is evicted");
         assert_eq!((tokens.len(), tokens.bytes), (6, MAX_REPLY_BYTES));
+    }
+
+    #[test]
+    fn only_the_newest_tokens_of_imports_outlast_the_retention() {
+        let (mut tokens, retention) = (Tokens::default(), Duration::from_secs(1));
+        for number in 0..100 {
+            tokens.insert(format!("import-{number}").as_bytes(), b"", 1, 1000, 1000);
+            tokens.insert(&token(number), b"reply", 1, 1000, 1000);
+        }
+        assert_eq!(tokens.expire(Time(0), retention), 0);
+        tokens.expire(Time(0) + retention, retention);
+        assert_eq!((tokens.len(), tokens.bytes), (KEPT_FOR_IMPORTS / 2, 0));
+        assert!((68..100).all(|number| tokens.reply(format!("import-{number}").as_bytes()).is_some()));
     }
 
     #[test]

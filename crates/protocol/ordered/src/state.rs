@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use consort_cluster::contract::event::Event;
@@ -313,6 +314,10 @@ impl StateMachine {
 
     pub fn record_token(&mut self, token: &[u8], reply: &[u8], time_ms: u64, options: &Options) {
         self.tokens.insert(token, reply, time_ms, options.token_retention_ms, options.token_limit);
+    }
+
+    pub fn expire_tokens(&mut self, now: Time, options: &Options) -> usize {
+        self.tokens.expire(now, Duration::from_millis(options.token_retention_ms))
     }
 
     pub fn advance(&mut self, index: u64, term: u64) {

@@ -38,6 +38,11 @@ impl Footprint {
         self.logged += bytes;
     }
 
+    /// Counts dropped state that the last snapshot may hold beside the data.
+    pub fn add_garbage(&mut self, bytes: u64) {
+        self.snapshot_bytes += bytes;
+    }
+
     /// The size of the entries after the last durable snapshot.
     pub fn log_bytes(&self) -> u64 {
         self.logged - self.logged_at_snapshot

@@ -18,6 +18,9 @@ use consort_resp::{ErrorCode, Value};
 
 use crate::model::refusal::Refusal;
 
+/// Begins the token of an import's batch, which is no digest.
+pub const IMPORT_PREFIX: &str = "import-";
+
 const WRITE_BYTES: usize = 32;
 const PART_BYTES: usize = 16;
 const UNLIMITED: &[u8] = &[0; PART_BYTES];

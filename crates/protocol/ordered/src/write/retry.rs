@@ -14,6 +14,12 @@ use crate::read::PendingRead;
 use crate::{Replica, TOKEN_BYTES};
 
 impl Replica {
+    /// Runs with each round of heartbeats.
+    pub fn expire_tokens(&mut self, now: Now) {
+        let bytes = self.state.expire_tokens(now.time, &self.options);
+        self.footprint().add_garbage(bytes as u64);
+    }
+
     pub(super) fn check_token(&self, token: &Bytes, call: &Call) -> Result<(), Detour> {
         if token.is_empty() || token.len() > TOKEN_BYTES {
             let reason = format!("an idempotency token must be 1 to {TOKEN_BYTES} bytes long");

@@ -18,6 +18,7 @@ mod planted;
 mod reads;
 mod snapshot_pacing;
 mod support;
+mod tokens;
 
 use std::time::Duration;
 
