@@ -29,6 +29,8 @@ const MAX_REPLY_BYTES: usize = 64 << 20;
 const MAX_EXPIRY_BATCH: usize = 1024;
 /// An idle import's next retry names its last token, which is therefore kept while it is among this many.
 const KEPT_FOR_IMPORTS: usize = 64;
+/// How long an early eviction is reported: long enough for monitors to see it.
+const REPORT_FOR: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub struct Tokens {
@@ -38,6 +40,10 @@ pub struct Tokens {
     ages: VecDeque<(u64, Bytes)>,
     /// For the oldest of `ages`, when [`Tokens::expire`] first saw each.
     seen_at: VecDeque<Time>,
+    /// The time of its last call; `None` during a replay.
+    checked_at: Option<Time>,
+    /// When the count limit last evicted a token early, and that token's age.
+    evicted_early: Option<(Time, Duration)>,
     /// A clock that advances by the capped time between entries.
     now_ms: u64,
     last_ms: Option<u64>,
@@ -75,6 +81,8 @@ impl Tokens {
     /// Drops the tokens that a call at least `retention` ago has seen, and returns their size.
     pub fn expire(&mut self, now: Time, retention: Duration) -> usize {
         self.seen_at.resize(self.ages.len(), now);
+        self.checked_at = Some(now);
+        self.evicted_early.take_if(|(at, _)| now.since(*at) >= retention.min(REPORT_FOR));
         let (mut kept, mut bytes) = (0, 0);
         for _ in 0..MAX_EXPIRY_BATCH {
             if self.seen_at.get(kept).is_none_or(|at| now.since(*at) < retention) {
@@ -102,6 +110,10 @@ impl Tokens {
         self.ages.len()
     }
 
+    pub fn shortened_retention(&self) -> Option<Duration> {
+        self.evicted_early.map(|(_, age)| age)
+    }
+
     /// Records a write applied at `time_ms`, and evicts tokens beyond the age and count limits.
     pub fn insert(&mut self, token: &[u8], reply: &[u8], time_ms: u64, retention_ms: u64, limit: usize) {
         let token = Bytes::copy_from_slice(token);
@@ -124,6 +136,14 @@ impl Tokens {
         while let Some((age, _)) = self.ages.front() {
             if self.ages.len() <= limit && age.saturating_add(retention_ms) >= self.now_ms {
                 break;
+            }
+            if let Some(now) = self.checked_at {
+                // The entries' clock is slow while writes are rare, and the local one during a catch-up.
+                let held = self.seen_at.front().map_or(Duration::ZERO, |at| now.since(*at));
+                let age = held.max(Duration::from_millis(self.now_ms.saturating_sub(*age)));
+                if age < Duration::from_millis(retention_ms) {
+                    self.evicted_early = Some((now, age));
+                }
             }
             self.remove_at(0);
         }

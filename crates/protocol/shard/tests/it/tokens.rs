@@ -30,3 +30,16 @@ fn tokens_expire_on_all_replicas_without_further_writes() {
         assert_eq!(of_replicas(&cluster, |status| status.tokens), [remaining; 3]);
     }
 }
+
+#[test]
+fn early_eviction_reports_the_retention_in_effect() {
+    let mut cluster =
+        Cluster::with(3, |options| (options.token_retention_ms, options.token_limit) = (5000, 2));
+    for (token, pause_ms, seconds) in
+        [("a", 2500, None), ("b", 0, None), ("c", 500, Some(2)), ("c", 5000, None)]
+    {
+        increment(&mut cluster, token);
+        cluster.run_for(Duration::from_millis(pause_ms));
+        assert_eq!(of_replicas(&cluster, |status| Some(status.shortened_retention?.as_secs())), [seconds; 3]);
+    }
+}
