@@ -58,6 +58,8 @@ const LOG_GROUPING_MS: u64 = 60_000;
 pub struct Users {
     version: AtomicU64,
     all: RwLock<BTreeMap<Bytes, Arc<User>>>,
+    /// The records from which `all` was parsed.
+    records: Mutex<BTreeMap<Bytes, Bytes>>,
     /// The `default` user as defined by the configuration.
     fallback: RwLock<Arc<User>>,
     /// The source of `fallback`.
@@ -140,6 +142,7 @@ impl Users {
         Users {
             version: AtomicU64::new(1),
             all: RwLock::default(),
+            records: Mutex::default(),
             fallback: RwLock::new(Arc::new(passwords.default_user())),
             passwords: Mutex::new(passwords),
             stage: AtomicU8::new(Stage::Serving as u8),
@@ -251,19 +254,31 @@ impl Users {
     /// Replaces the users with the catalogue's records. A user whose text this version cannot parse has no
     /// permissions.
     pub fn load_records(&self, texts: &BTreeMap<Bytes, Bytes>) {
+        let mut records = self.records.lock();
+        let (mut known, mut changed) = (records.iter().peekable(), Vec::new());
+        for (name, text) in texts {
+            while let Some((deleted, _)) = known.next_if(|(other, _)| *other < name) {
+                changed.push(deleted.clone());
+            }
+            if known.next_if(|(other, _)| *other == name).is_none_or(|(_, former)| former != text) {
+                changed.push(name.clone());
+            }
+        }
+        changed.extend(known.map(|(deleted, _)| deleted.clone()));
+        if changed.is_empty() {
+            return;
+        }
         let mut all = self.all.write();
-        let same = all.len() == texts.len()
-            && all
-                .iter()
-                .zip(texts)
-                .all(|((name, user), (other, text))| name == other && user.record() == *text);
-        if !same {
-            *all =
-                texts.iter().map(|(name, text)| (name.clone(), Arc::new(User::from_record(text)))).collect();
+        for name in changed {
+            if let Some(text) = texts.get(&name) {
+                all.insert(name.clone(), Arc::new(User::from_record(text)));
+                records.insert(name, text.clone());
+            } else {
+                all.remove(&name);
+                records.remove(&name);
+            }
         }
-        if !same {
-            self.version.fetch_add(1, Ordering::AcqRel);
-        }
+        self.version.fetch_add(1, Ordering::AcqRel);
     }
 
     pub fn set_current(&self, is_current: bool) {

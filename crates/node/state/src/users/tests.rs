@@ -65,3 +65,16 @@ fn log_groups_similar_denials_and_evicts_old_entries() {
     users.reset_log();
     assert!(users.log().is_empty());
 }
+
+#[test]
+fn only_changed_records_are_parsed() {
+    let users = Users::new(None);
+    let load = |records: &[(&'static str, &'static str)]| {
+        users.load_records(&records.iter().map(|&(name, text)| (name.into(), text.into())).collect());
+        users.find(b"c").unwrap()
+    };
+    let unchanged = load(&[("a", "on"), ("c", "on"), ("d", "on"), ("e", "on")]);
+    assert!(Arc::ptr_eq(&unchanged, &load(&[("b", "on"), ("c", "on"), ("d", "off")])));
+    let enabled = [b"a", b"b", b"d", b"e"].map(|name| users.find(name).map(|user| user.is_enabled()));
+    assert_eq!(enabled, [None, Some(true), Some(false), None]);
+}
