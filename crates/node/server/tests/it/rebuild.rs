@@ -191,6 +191,8 @@ fn first_release_folder_is_not_rebuilt_until_its_writes_are_replicated() {
 fn dead_node_with_the_only_copy_is_removed_only_by_force() {
     let mut cluster = Cluster::start(4, "partitions = 1");
     create(&cluster, "m:", "multi-primary REPLICAS 1");
+    create(&cluster, "l:", "leaderless");
+    create(&cluster, "p:", "primary-replica ACK semi-sync 1");
     let refusal = |cluster: &Cluster, command: &str| match cluster.client(1).call(command) {
         Value::Error(text) => text.into_owned(),
         other => panic!("{command}: {other:?}"),
@@ -206,4 +208,5 @@ fn dead_node_with_the_only_copy_is_removed_only_by_force() {
     assert!(refusal(&cluster, "NODE REMOVE n0").contains("too few complete copies of the keyspace 'm:'"));
     ok(&cluster, 1, "NODE REMOVE n0 FORCE");
     ok(&cluster, 1, "SET m:new 1");
+    eventually("the removal", || (elements(&cluster.client(1).call("NODE LIST")).len() == 3).then_some(()));
 }

@@ -122,7 +122,7 @@ impl Record {
         use catalogue::Record::*;
         let describes_cluster = |record: &catalogue::Record| {
             matches!(record, Epoch | Settings | Version | Voters | Member(_) | Removed(_) | Passwords)
-                || matches!(record, Partition(_) | PartitionsWanted | Split | Parents | Gathered)
+                || matches!(record, Partition(_) | PartitionsWanted | Split | Parents | Gathered | Abandoned)
                 || matches!(record, Group(_) | ReplicaSet(_) | ReadReplicas(_) | LastBackup | ScanRestarts)
                 || matches!(
                     record,

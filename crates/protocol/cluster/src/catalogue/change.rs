@@ -206,6 +206,7 @@ impl Change {
         self.edit(&mut after, &mut touched)?;
         super::locality::follow_change(before, &mut after, &mut touched);
         super::local_reads::prune(&mut after, &mut touched);
+        super::copies::prune_abandoned(&mut after, &mut touched);
         feeds::check_change(self, before, &after)?;
         touched.retain(|record| record.value(&after) != record.value(before));
         upgrade::check_records(&after, &touched)?;

@@ -51,6 +51,7 @@ impl ControllerInput<'_> {
     /// Returns true if a node has been silent for long enough to be replaced, at least if it is leaving.
     fn is_presumed_dead(&self, node: NodeId) -> bool {
         let limit = match self.catalogue.settings.replace_after_ms {
+            _ if self.catalogue.abandoned.contains(&node) => LIVENESS_WINDOW,
             0 => PRESUMED_DEAD_AFTER,
             limit_ms => Duration::from_millis(limit_ms),
         };

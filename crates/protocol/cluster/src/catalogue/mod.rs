@@ -107,6 +107,8 @@ pub struct Catalogue {
     pub members: BTreeMap<NodeId, Member>,
     /// The ids and names of removed or replaced nodes. These ids are never readmitted.
     pub removed: BTreeMap<NodeId, String>,
+    /// The leaving members that an operator has declared lost, so that nothing waits for their return.
+    pub abandoned: BTreeSet<NodeId>,
     /// Keyspaces by prefix.
     pub keyspaces: BTreeMap<Bytes, Keyspace>,
     /// Default consistency levels for reads, by keyspace prefix.

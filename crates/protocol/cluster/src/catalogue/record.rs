@@ -34,6 +34,7 @@ pub enum Record {
     Voters,
     Member(NodeId),
     Removed(NodeId),
+    Abandoned,
     Keyspace(Bytes),
     Read(Bytes),
     MemoryLimit(Bytes),
@@ -90,6 +91,7 @@ impl Record {
             FormerCopies | Feeds | Gathered | ScanRestarts => crate::model::version::Version::V3,
             Version => crate::model::version::Version::V2,
             FirstFolder | LocalReads => crate::model::version::Version::V4,
+            Abandoned => crate::model::version::Version::V5,
         }
     }
 
@@ -100,6 +102,7 @@ impl Record {
             Record::Settings => key.put_slice(b"settings"),
             Record::Voters => key.put_slice(b"voters"),
             Record::PartitionsWanted => key.put_slice(b"partitions-wanted"),
+            Record::Abandoned => key.put_slice(b"abandoned"),
             Record::Split => key.put_slice(b"split"),
             Record::Parents => key.put_slice(b"parents"),
             Record::Growth => key.put_slice(b"growth"),
@@ -162,6 +165,7 @@ impl Record {
             b"settings" => Record::Settings,
             b"voters" => Record::Voters,
             b"partitions-wanted" => Record::PartitionsWanted,
+            b"abandoned" => Record::Abandoned,
             b"split" => Record::Split,
             b"parents" => Record::Parents,
             b"growth" => Record::Growth,
@@ -212,6 +216,7 @@ impl Record {
             Record::Voters => Some(encode(&catalogue.voters)),
             Record::Member(id) => catalogue.members.get(id).map(encode),
             Record::Removed(id) => catalogue.removed.get(id).map(encode),
+            Record::Abandoned => (!catalogue.abandoned.is_empty()).then(|| encode(&catalogue.abandoned)),
             Record::Keyspace(prefix) => catalogue.keyspaces.get(prefix).map(encode_keyspace),
             Record::Read(prefix) => catalogue.reads.get(prefix).map(encode),
             Record::MemoryLimit(prefix) => catalogue.memory_limits.get(prefix).map(encode),
@@ -277,6 +282,7 @@ impl Record {
         let groups = BTreeSet::from_iter(catalogue.groups.all().map(|(id, group)| group.record(id)));
         let read_replicas = catalogue.read_replicas.keys().map(|number| Record::ReadReplicas(*number));
         let optional = [
+            Record::Abandoned,
             Record::PartitionsWanted,
             Record::Split,
             Record::Parents,
@@ -447,6 +453,7 @@ pub fn load(table: &Table) -> Result<Catalogue, RecordError> {
             Record::Epoch => catalogue.epoch = decode(&record, bytes)?,
             Record::Settings => catalogue.settings = decode(&record, bytes)?,
             Record::LocalReads => catalogue.local_reads = decode(&record, bytes)?,
+            Record::Abandoned => catalogue.abandoned = decode(&record, bytes)?,
             Record::Voters => catalogue.voters = decode(&record, bytes)?,
             Record::Member(id) => {
                 catalogue.members.insert(*id, decode::<Member>(&record, bytes)?);

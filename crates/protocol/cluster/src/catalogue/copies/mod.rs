@@ -243,6 +243,10 @@ pub(super) fn abandon(
     node: NodeId,
 ) -> Result<(), Refusal> {
     Change::State { node, state: MemberState::Leaving }.edit(catalogue, touched)?;
+    if catalogue.version >= Version::V5 {
+        catalogue.abandoned.insert(node);
+        touched.insert(Record::Abandoned);
+    }
     for (partition, group) in catalogue.groups.all_merged_mut() {
         if group.members.remove(&node).is_some() {
             group.version += 1;
@@ -250,6 +254,13 @@ pub(super) fn abandon(
         }
     }
     Ok(())
+}
+
+/// Forgets the abandoned nodes whose removal is complete or cancelled.
+pub(super) fn prune_abandoned(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>) {
+    let Catalogue { abandoned, members, .. } = catalogue;
+    abandoned.retain(|node| members.get(node).is_some_and(|member| member.state == MemberState::Leaving));
+    touched.insert(Record::Abandoned);
 }
 
 #[cfg(test)]

@@ -334,6 +334,22 @@ fn dead_node_with_only_complete_copy_is_removed_only_by_force() {
 }
 
 #[test]
+fn only_a_forced_removal_does_not_wait_for_a_dead_nodes_hints() {
+    for (version, is_cancelled) in [(Version::V4, false), (Version::V5, true), (Version::V5, false)] {
+        let (mut cluster, node) = (Cluster::new(4, leaderless()), NodeId(1));
+        (cluster.catalogue.version, cluster.catalogue.settings.replace_after_ms) = (version, 3_600_000);
+        cluster.down.push(node);
+        cluster.apply(Change::Abandon { node });
+        if is_cancelled {
+            cluster.apply(Change::State { node, state: MemberState::Active });
+        }
+        cluster.set_state(1, MemberState::Leaving);
+        assert_eq!(cluster.catalogue.removed.contains_key(&node), version == Version::V5 && !is_cancelled);
+        assert!(cluster.catalogue.abandoned.is_empty());
+    }
+}
+
+#[test]
 fn dead_leaderless_replica_stays_while_it_may_hold_the_only_copy_of_a_write() {
     let mut cluster = Cluster::new(5, leaderless());
     let holders: Vec<NodeId> =
