@@ -44,6 +44,10 @@ impl Causal {
         self.options.is_sloppy = is_sloppy;
     }
 
+    pub fn set_max_sloppy_bytes(&mut self, bytes: usize) {
+        self.options.max_sloppy_bytes = bytes;
+    }
+
     pub fn set_fallbacks(&mut self, nodes: &[NodeId], now: Now) {
         if !nodes.is_empty() {
             self.writes.share_all();

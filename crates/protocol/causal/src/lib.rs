@@ -123,6 +123,8 @@ pub struct Options {
     pub compact_for_silent_after: Duration,
     /// Whether fallback nodes may be used. They cannot receive compacted mutations, so more are retained.
     pub is_sloppy: bool,
+    /// The size of the retained log beyond which it keeps nothing extra for fallback nodes.
+    pub max_sloppy_bytes: usize,
     /// The maximum number of unacknowledged mutations per peer.
     pub window: u64,
     /// The approximate size of a slice in a state transfer.
@@ -152,6 +154,7 @@ impl Options {
             recent_bytes_during_repair: 32 << 20,
             compact_for_silent_after: Duration::from_secs(10),
             is_sloppy: false,
+            max_sloppy_bytes: usize::MAX,
             window: 10_000,
             slice_bytes: 1 << 20,
             planted: None,

@@ -50,7 +50,17 @@ impl Causal {
     }
 
     fn recent_bytes_limit(&self, now: Now) -> usize {
-        let recent_bytes = self.options.recent_bytes * if self.options.is_sloppy { 8 } else { 1 };
+        let for_members = self.recent_bytes_wanted(false, now);
+        if !self.options.is_sloppy {
+            return for_members;
+        }
+        let compacted_bytes = self.retained.bytes() - self.retained.recent_bytes();
+        let room = self.options.max_sloppy_bytes.saturating_sub(compacted_bytes);
+        self.recent_bytes_wanted(true, now).min(room).max(for_members)
+    }
+
+    fn recent_bytes_wanted(&self, for_fallbacks: bool, now: Now) -> usize {
+        let recent_bytes = self.options.recent_bytes * if for_fallbacks { 8 } else { 1 };
         // A peer that is only waiting for its link would need a repair, and get much of it twice.
         let has_backlog =
             |peer: &Peer| peer.in_flight.has_backlog && peer.has_reported && !peer.is_silent(now);
@@ -63,7 +73,7 @@ impl Causal {
         let silent_for = self.options.compact_for_silent_after;
         let needs_no_single_copy = |peer: &Peer, dot| {
             peer.durable.covers(dot)
-                || (!self.options.is_sloppy && peer.has_reported && !peer.is_live(silent_for, now))
+                || (!for_fallbacks && peer.has_reported && !peer.is_live(silent_for, now))
         };
         let is_for_silent = self
             .retained

@@ -290,6 +290,9 @@ impl Replica {
         // Exclusion comes first where it is possible, because it needs no merge.
         let limit_bytes = self.max_retained_bytes(outbox) / 2 * 3;
         let (Some(causal), replica_set) = (&mut self.causal, &self.replica_set) else { return };
+        // Above the threshold for exclusion, which frees the hints, and below that for `OOM`.
+        let room = outbox.memory.max_retained_bytes.map_or(usize::MAX, |bytes| bytes as usize / 2 * 3);
+        causal.set_max_sloppy_bytes(if outbox.memory.own.excess_bytes() == 0 { room } else { 0 });
         causal.store_conflicts(outbox.locations.version >= Version::V3);
         if outbox.locations.version >= Version::V3 {
             causal.merge_states();

@@ -18,7 +18,7 @@ const MIN_INFLIGHT_BYTES: u64 = 256 << 10;
 impl Shard {
     pub(super) fn on_memory(&mut self, usage: MemoryUsage, now: Now) {
         let before = std::mem::replace(&mut self.outbox.memory.own, usage);
-        self.replicas.all_hints_mut().for_each(|(_, hints)| hints.set_memory_full(usage.is_full()));
+        self.limit_hints();
         self.record_pressure(self.options.node, usage, now.time, Time::NEVER);
         let level = |usage: MemoryUsage| (usage.is_full(), usage.excess_bytes() > 0);
         if level(before) != level(usage) {
@@ -45,6 +45,7 @@ impl Shard {
     pub(super) fn refresh_pressure(&mut self, now: Now) {
         self.outbox.memory.expire(now.time);
         self.limit_retention();
+        self.limit_hints();
         self.limit_inflight();
         self.review_memory_fault(now.time);
         if self.outbox.memory.own.excess_bytes() > 0 {

@@ -391,3 +391,17 @@ fn key_that_a_client_renewed_with_a_lower_quorum_keeps_its_content() {
     far.call_until_success("CONSORT FAULT HEAL");
     eventually("the content", || near.call("SCARD p:k") == Value::Integer(2));
 }
+
+#[test]
+fn outage_fills_no_node_with_hints_or_retained_writes() {
+    let mut cluster = Cluster::start(4, "partitions = 4");
+    create(&cluster, "REPLICAS 3 SLOPPY yes");
+    (0..4).for_each(|node| cluster.client(node).call_until_ok("CONFIG SET maxmemory 64mb"));
+    cluster.nodes[3].kill();
+    let (mut client, value) = (cluster.client(0), vec![b'x'; 32 << 10]);
+    (0..64).for_each(|key| client.call_until_ok(&format!("SET p:{key} 1")));
+    for number in 0..40 * 64 {
+        let reply = client.call_args(&[b"SET", format!("p:{}", number % 64).as_bytes(), &value]);
+        assert_eq!(reply, Value::OK, "write {number}");
+    }
+}

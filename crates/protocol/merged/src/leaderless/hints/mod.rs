@@ -207,6 +207,10 @@ impl Hints {
         self.is_refusing = refuses;
     }
 
+    pub fn memory_bytes(&self) -> u64 {
+        self.bytes + (self.buffered_bytes + self.hints.len() * size_of::<Hint>()) as u64
+    }
+
     pub fn is_empty(&self) -> bool {
         self.hints.is_empty() && self.unpersisted.is_empty()
     }
@@ -329,6 +333,8 @@ impl Hints {
 
     fn push(&mut self, dot: Dot, bytes: Bytes, now: Now) {
         self.last_index += 1;
+        // A slice would keep its whole message in memory, with the duplicates in it.
+        let bytes = Bytes::copy_from_slice(&bytes);
         let (partition, index) = (self.partition, self.last_index);
         let entry = Entry { index, term: TERM, kind: EntryKind::Normal, payload: bytes.clone() };
         self.writes.push(Write::Append { partition, entry });
