@@ -327,7 +327,9 @@ impl Config {
     /// depend on their processors.
     pub fn founding_partitions(&self) -> u32 {
         let is_small = self.nodes.len() <= self.replication_factor && self.workers.unwrap_or(1) == 1;
-        self.partitions.unwrap_or(if is_small { 1 } else { DEFAULT_PARTITIONS })
+        // A multiple of the founders gives each the same number of replicas and leaderships.
+        let spread = (2 * self.nodes.len() as u32).clamp(DEFAULT_PARTITIONS, 16384);
+        self.partitions.unwrap_or(if is_small { 1 } else { spread })
     }
 
     /// The limit on a log entry. The largest client request must fit, with room for the rest of the entry.

@@ -115,6 +115,15 @@ fn workers_follow_the_processors() {
 }
 
 #[test]
+fn default_partitions_follow_the_founders() {
+    let mut config = load_with("").expect("valid").config;
+    for (founders, partitions) in [(4, 12), (6, 12), (7, 14), (25, 50)] {
+        config.nodes.resize(founders, config.nodes[0].clone());
+        assert_eq!(config.founding_partitions(), partitions);
+    }
+}
+
+#[test]
 fn only_a_small_cluster_is_founded_with_one_partition() {
     let examples = [
         ("", 1),
