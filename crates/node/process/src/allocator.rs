@@ -140,7 +140,7 @@ impl Drop for DeferredCounts {
 }
 
 #[inline(always)]
-fn count(bytes: isize) {
+pub(super) fn count(bytes: isize) {
     let uncounted = UNCOUNTED.get() + bytes;
     UNCOUNTED.set(uncounted);
     if uncounted.unsigned_abs() > THRESHOLD.get() {

@@ -9,9 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use consort_cluster::model::memory::MemoryUsage;
 use consort_config::runtime::Settings;
-use consort_data::disposal::Garbage;
 use consort_process::allocator::{allocated_bytes, client_bytes, counted_bytes};
-use consort_process::disposer;
 use consort_process::stats::Counter;
 use consort_process::system_memory;
 
@@ -59,14 +57,6 @@ impl Memory {
     pub fn usage(&self) -> MemoryUsage {
         let used_bytes = counted_bytes() + self.surcharge_bytes.get();
         MemoryUsage { used_bytes, limit_bytes: self.settings.maxmemory_bytes.get() }
-    }
-
-    /// Near the limit, memory is freed at once. Otherwise a write after a delete could fail, or evict keys.
-    pub fn free(&self, garbage: Garbage) {
-        let MemoryUsage { used_bytes, limit_bytes } = self.usage();
-        if limit_bytes == 0 || used_bytes < limit_bytes / 4 * 3 {
-            disposer::free_later(garbage);
-        }
     }
 
     pub fn peak_bytes(&self) -> u64 {

@@ -8,7 +8,12 @@ use std::cell::OnceCell;
 pub(crate) const MIN_BYTES: usize = 1 << 20;
 
 /// Memory that is freed by dropping it.
-pub type Garbage = Box<dyn Send>;
+#[allow(missing_debug_implementations)]
+pub struct Garbage {
+    pub content: Box<dyn Send>,
+    /// A low estimate of what that frees.
+    pub bytes: u64,
+}
 
 type Disposer = Box<dyn Fn(Garbage)>;
 
@@ -22,6 +27,7 @@ pub fn set_disposer(disposer: impl Fn(Garbage) + 'static) {
 }
 
 /// Drops `garbage` at once if the thread has no disposer or is ending.
-pub(crate) fn dispose(garbage: impl Send + 'static) {
-    let _ = DISPOSER.try_with(|disposer| disposer.get().map(|disposer| disposer(Box::new(garbage))));
+pub(crate) fn dispose(garbage: impl Send + 'static, bytes: u64) {
+    let garbage = || Garbage { content: Box::new(garbage), bytes };
+    let _ = DISPOSER.try_with(|disposer| disposer.get().map(|disposer| disposer(garbage())));
 }

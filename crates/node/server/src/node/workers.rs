@@ -186,7 +186,7 @@ fn run_worker(
     let shared = Arc::downgrade(node);
     consort_data::disposal::set_disposer(move |garbage| {
         if let Some(node) = shared.upgrade() {
-            node.context.memory.free(garbage);
+            consort_process::disposer::free(garbage, node.context.memory.usage());
         }
     });
     let local = LocalSet::new();

@@ -189,9 +189,10 @@ impl Sums {
 
 impl Drop for Table {
     fn drop(&mut self) {
-        if self.bytes() >= disposal::MIN_BYTES as u64 {
+        let bytes = self.bytes();
+        if bytes >= disposal::MIN_BYTES as u64 {
             let leaves = std::mem::replace(&mut self.leaves, Directory::new());
-            disposal::dispose((leaves, std::mem::take(&mut self.totals), self.accounting.take()));
+            disposal::dispose((leaves, std::mem::take(&mut self.totals), self.accounting.take()), bytes);
         }
     }
 }

@@ -197,8 +197,8 @@ fn large_collections_and_tables_are_freed_by_the_disposer() {
         let mut table = table_of(&[format!("{create}{words}")]);
         run(&mut table, &call(delete.split(' ')));
         let before = ALLOCATED.get();
-        garbage.try_iter().for_each(drop);
-        assert!(before - ALLOCATED.get() > MB as isize, "{delete}");
+        let estimate: isize = garbage.try_iter().map(|garbage| garbage.bytes as isize).sum();
+        assert!((MB as isize..=before - ALLOCATED.get()).contains(&estimate), "{delete}");
     }
 }
 

@@ -71,7 +71,9 @@ pub(crate) struct Tree {
 impl Drop for Tree {
     fn drop(&mut self) {
         if self.bytes >= disposal::MIN_BYTES {
-            disposal::dispose(std::mem::take(&mut self.runs));
+            // A clone, such as a snapshot's, keeps the runs alive.
+            let is_shared = self.runs.get(self.runs.len() / 2).is_some_and(|run| Arc::strong_count(run) > 1);
+            disposal::dispose(std::mem::take(&mut self.runs), if is_shared { 0 } else { self.bytes as u64 });
         }
     }
 }

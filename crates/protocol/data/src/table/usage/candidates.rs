@@ -91,7 +91,7 @@ impl Candidates {
     /// Ends a complete division.
     pub fn take_upper(&mut self) -> Candidates {
         let [lower, upper] = self.halves.take().expect("the split is prepared").parts;
-        disposal::dispose(std::mem::replace(&mut self.undivided, lower));
+        disposal::dispose(std::mem::replace(&mut self.undivided, lower), 0);
         Candidates { undivided: upper, halves: None }
     }
 }
