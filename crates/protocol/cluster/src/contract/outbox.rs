@@ -286,11 +286,12 @@ impl Outbox {
         self.persist_as((Urgency::Immediate, false), partition, writes, token);
     }
 
-    /// Whether no keyspace has a limit of its own, and no node is known to be three quarters full.
+    /// Whether no keyspace has a limit of its own, and no node is known to be nine tenths full. A cache
+    /// normally stays below that.
     #[inline]
-    pub fn is_far_from_eviction(&self) -> bool {
-        let fullest = self.memory.highest(|_| true).map_or(self.memory.own, |(_, usage)| usage);
-        fullest.used_bytes < fullest.limit_bytes / 4 * 3
+    pub fn may_evict_late(&self) -> bool {
+        self.memory.own.limit_bytes > 0
+            && self.memory.is_empty()
             && self.locations.memory_limits.values().all(|limit| limit.max_bytes == 0)
     }
 
@@ -477,5 +478,21 @@ fn send_coalesced(to: NodeId, messages: Vec<(PartitionId, raft::Message)>, outpu
             outputs.push(Output::Send { to, message: Message::Raft { partition, message } });
         }
         _ => outputs.push(Output::Send { to, message: Message::Many(small) }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::memory::MemoryUsage;
+
+    #[test]
+    fn cache_at_its_usual_level_estimates_no_growth() {
+        let (mut outbox, usage) =
+            (Outbox::default(), |used_bytes| MemoryUsage { used_bytes, limit_bytes: 100 });
+        outbox.memory.own = usage(85);
+        assert!(outbox.may_evict_late());
+        outbox.memory.record(NodeId(2), usage(91), Time(0), Time::NEVER);
+        assert!(!outbox.may_evict_late());
     }
 }

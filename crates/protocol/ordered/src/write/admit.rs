@@ -90,7 +90,7 @@ impl Replica {
                     || matches!(&work.call, Call::Command { command, .. } if may_join(command))
             };
             let bytes = draft.prepared.mutation.as_ref().map_or(0, |mutation| mutation.0.len());
-            if !(bytes <= MAX_BYTES && is_small() && outbox.is_far_from_eviction()) {
+            if !(bytes <= MAX_BYTES && is_small() && outbox.may_evict_late()) {
                 draft.growth = self.check_limits(&work.call, &draft.prepared, outbox)?;
             }
         }

@@ -240,7 +240,7 @@ impl Shard {
             !budget.has_evictable_excess() && budget.groups.values().all(|group| group.owed == 0)
         };
         if now.time < self.limits.next_ceiling_at
-            && self.outbox.is_far_from_eviction()
+            && self.outbox.may_evict_late()
             && self.limits.budgets.values().all(is_settled)
         {
             return;
