@@ -17,7 +17,7 @@ use super::replica::Replica;
 
 /// How often a leaving node reports that it holds no hints.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(500);
-/// The part of `maxmemory` that a node's hints may take.
+/// The part of `maxmemory` that a node's hints may take once it is three quarters full.
 const MEMORY_DIVISOR: u64 = 8;
 
 impl Shard {
@@ -71,7 +71,7 @@ impl Shard {
         let groups = self.placement.replica_sets.values().filter(is_sloppy);
         let (shards, own) = (groups.take(self.options.shard_count.into()).count(), self.outbox.memory.own);
         let is_over = own.limit_bytes > 0 && bytes * shards as u64 > own.limit_bytes / MEMORY_DIVISOR;
-        let is_full = is_over || own.excess_bytes() > 0;
+        let is_full = (is_over && own.used_bytes > own.limit_bytes / 4 * 3) || own.excess_bytes() > 0;
         self.replicas.all_hints_mut().for_each(|(_, hints)| hints.set_memory_full(is_full));
     }
 
