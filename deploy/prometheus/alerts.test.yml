@@ -330,6 +330,21 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: 'consort_alarm{job="consort",instance="n1",name="ConsortLongScript"}'
+        values: 1x60
+      - series: 'consort_alarm{job="consort",instance="n2",name="ConsortLongScript"}'
+        values: 0x60
+    alert_rule_test:
+      - eval_time: 40m
+        alertname: ConsortLongScript
+        exp_alerts:
+          - exp_labels: {severity: warning, job: consort, instance: n1, name: ConsortLongScript}
+            exp_annotations:
+              summary: "n1 is busy running a script."
+              runbook: docs/runbook.md#consortlongscript
+
+  - interval: 1m
+    input_series:
       - series: 'consort_overloaded{job="consort",instance="n1",resource="disk"}'
         values: 1x60
       - series: 'consort_overloaded{job="consort",instance="n1",resource="link"}'

@@ -123,6 +123,14 @@ groups:
           summary: "{{ $labels.instance }} is up but cannot work properly."
           runbook: docs/runbook.md#consortnodeunfit
 
+      - alert: ConsortLongScript
+        expr: consort_alarm{name="ConsortLongScript"} == 1
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} is busy running a script."
+          runbook: docs/runbook.md#consortlongscript
+
       - alert: ConsortOverloaded
         expr: consort_overloaded > 0
         for: 5m

@@ -22,8 +22,9 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use consort_process::{allocator, charge};
-use consort_resp::{Limits, RequestDecoder};
+use consort_resp::{Limits, RequestDecoder, Value};
 use consort_session::dispatch::{Progress, REPLY_BYTES};
+use consort_session::replies::ReplyStyle;
 use consort_state::clients::Client;
 use consort_state::clients::memory::NEGLIGIBLE_BYTES;
 use consort_state::clients::session::Session;
@@ -32,7 +33,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
 use crate::client::departure::Departure;
-use crate::client::host::{Dispatch, ServerHost};
+use crate::client::host::{Dispatch, ServerHost, TOO_MANY_CLIENTS};
 use crate::client::input::Input;
 use crate::client::stall::StallTimer;
 use crate::ops::catalogue::wait_for_catalogue;
@@ -61,6 +62,8 @@ const READS_PER_TURN: usize = 8;
 /// How long a client may take to close after a protocol error, and how much it may still send.
 const LINGER: Duration = Duration::from_millis(500);
 const LINGER_BYTES: usize = 1 << 20;
+/// The time for the first command beyond `maxclients`. `consort ctl` may first wait 3 s for another node.
+const OPERATOR_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CloseReason {
@@ -140,6 +143,9 @@ pub fn start(
     {
         session.present_certificate(name.into(), &guard.worker.node.context.users);
     }
+    let unproven = session.must_be_operator.then(|| {
+        tokio::task::spawn_local(reject_later(guard.worker.clone(), client.clone(), guard.pipeline.clone()))
+    });
     let connection = Rc::new(RefCell::new(open(&guard.worker, stream, session, &guard.pipeline, moved)));
     guard.worker.polled_clients.insert(Rc::<RefCell<Connection>>::downgrade(&connection));
     tokio::task::spawn_local(async move {
@@ -152,7 +158,20 @@ pub fn start(
             sleep(Duration::from_millis(1)).await;
         }
         run(&mut guard, connection, client).await;
+        unproven.inspect(|timer| timer.abort());
     });
+}
+
+async fn reject_later(worker: Rc<Worker>, client: Arc<Client>, pipeline: SharedPipeline) {
+    sleep(OPERATOR_TIMEOUT).await;
+    let (context, mut pipeline) = (&worker.node.context, pipeline.borrow_mut());
+    if context.clients.registry().awaits_operator(client.id) {
+        context.stats.connections_rejected.add(1);
+        pipeline
+            .ready(ReplyStyle { protocol: client.protocol(), silent: false }, Value::error(TOO_MANY_CLIENTS));
+        pipeline.send_now(&context.stats);
+        client.kill();
+    }
 }
 
 fn open(

@@ -2,7 +2,7 @@
 
 pub mod connection;
 mod departure;
-mod host;
+pub mod host;
 mod input;
 pub mod sentinel_port;
 mod stall;

@@ -21,6 +21,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
+use crate::client::host::TOO_MANY_CLIENTS;
 use crate::client::sentinel_port;
 use crate::node::workers::Workers;
 use crate::worker::inbox::Accepted;
@@ -31,7 +32,7 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 const SAMPLES_PER_SWEEP: u32 = 10;
 static TLS_REQUIRED: LazyLock<String> = LazyLock::new(|| format!("-{}\r\n", known_error::TLS_REQUIRED));
-const TOO_MANY_CLIENTS: &[u8] = b"-ERR max number of clients reached\r\n";
+static REJECTION: LazyLock<String> = LazyLock::new(|| format!("-{TOO_MANY_CLIENTS}\r\n"));
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// `setting` names the address in error messages.
@@ -138,30 +139,33 @@ fn register(
     peer: SocketAddr,
 ) -> Option<(TcpStream, Session)> {
     context.stats.connections_received.add(1);
-    if context.clients.registry().len() as u64 >= context.settings.max_clients.get() {
-        context.stats.connections_rejected.add(1);
-        reject(context.config.clone(), port, stream);
-        return None;
-    }
+    let registry = context.clients.registry();
+    let is_full = registry.is_full(context.settings.max_clients.get());
     let local = stream
         .set_nodelay(true)
         .and_then(|()| stream.local_addr())
         .inspect_err(|error| tracing::debug!(%error, "client disconnected before it was served"));
-    Some((stream, context.clients.registry().register(peer, local.ok()?, &context.users)))
+    let mut session = registry.register(peer, local.ok()?, &context.users);
+    if is_full && !(registry.add_extra(&mut session) && matches!(port, Port::Client)) {
+        context.stats.connections_rejected.add(1);
+        reject(context.config.clone(), port, stream);
+        return None;
+    }
+    Some((stream, session))
 }
 
 /// Tells a client that there are too many. With TLS that holds a descriptor, so only a few are told at once.
 fn reject(config: Arc<Config>, port: Port, socket: TcpStream) {
     static REJECTIONS: Semaphore = Semaphore::const_new(8);
     if config.tls.mode(port) == Mode::Off {
-        let _ = consort_tls::Stream::from(socket).writer.write_now(TOO_MANY_CLIENTS);
+        let _ = consort_tls::Stream::from(socket).writer.write_now(REJECTION.as_bytes());
     } else if let Ok(permit) = REJECTIONS.try_acquire() {
         tokio::spawn(tokio::time::timeout(REJECTION_TIMEOUT, async move {
             let _permit = permit;
             if let Some(Ok(stream)) =
                 config.tls.accept(port, socket, TLS_REQUIRED.as_bytes()).await.map(Detached::attach)
             {
-                consort_tls::refuse(stream, TOO_MANY_CLIENTS).await;
+                consort_tls::refuse(stream, REJECTION.as_bytes()).await;
             }
         }));
     }

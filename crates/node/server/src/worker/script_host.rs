@@ -27,11 +27,13 @@ use consort_state::scripts::long_running::ScriptKind;
 
 use super::Worker;
 use super::inbox::{Accepted, Delivery};
+use crate::peer::link::send_summary;
 
 /// Peers are answered during a script after this long, or after the threshold if that is shorter.
 const LONG_SCRIPT: Duration = Duration::from_millis(100);
 /// The script runs this many times as long as it took to poll the sockets, before they are polled again.
 const RUN_PER_POLL: u32 = 10;
+const SUMMARY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs a server command, which belongs to a higher layer.
 type RunCommand = fn(&Context, &Command, &[Bytes]) -> Option<Value>;
@@ -42,6 +44,7 @@ struct ScriptHost {
     run_command: RunCommand,
     /// When the sockets are next polled; `None` unless a long script runs.
     next_poll: Cell<Option<Duration>>,
+    next_summary: Cell<Duration>,
     has_warned: Cell<bool>,
 }
 
@@ -52,6 +55,7 @@ impl Worker {
             worker: Rc::downgrade(self),
             run_command,
             next_poll: Cell::new(None),
+            next_summary: Cell::default(),
             has_warned: Cell::new(false),
         }));
     }
@@ -128,6 +132,10 @@ impl Host for ScriptHost {
         if check().is_ok() {
             worker.queues_in_inbox.set(true);
             worker.polled_peers.poll_all();
+        }
+        if worker.index == 0 && began >= self.next_summary.get() {
+            self.next_summary.set(began + SUMMARY_INTERVAL);
+            send_summary(&*worker);
         }
         if is_overdue && check().is_ok() {
             if !self.has_warned.replace(true) {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use consort_resp::Value;
 
 use crate::partial_failures::alarms;
+use crate::support::admin::{get, start_with_admin_ports};
 use crate::support::client::{bulk, elements, error_of, field, is_error};
 use crate::support::{Client, Cluster, eventually, request_of, reserve_processor};
 
@@ -79,6 +80,25 @@ fn leader_of_an_endless_script_stays_until_it_is_killed() {
     for key in ["k", "p:k"] {
         assert_eq!(cluster.client((busy + 1) % 3).call_until_success(&format!("GET {key}")), bulk("before"));
     }
+}
+
+#[test]
+fn only_the_node_of_an_endless_script_loses_its_clients() {
+    let _processor = reserve_processor();
+    let (cluster, admin) = start_with_admin_ports(3, &SETTINGS.replace("= 1\n", "= 12\nworkers = 1\n"));
+    let mut caller = cluster.client(0);
+    caller.call_until_ok("SET k v");
+    send(&mut caller, &["EVAL", ENDLESS, "1", "k"]);
+    let busy = busy_node(&cluster);
+    let other = (busy + 1) % 3;
+    assert!(alarms(&cluster, busy).contains("is busy running a script"));
+    eventually("failing probes", || alarms(&cluster, other).contains("default keyspace fail with BUSY"));
+    sleep(Duration::from_secs(3));
+    for (node, port) in admin.iter().enumerate() {
+        assert_eq!(get(*port, "/health/serving") == "ready\n", node != busy, "n{node}");
+    }
+    assert_eq!(cluster.client(other).call("SCRIPT KILL"), Value::OK);
+    eventually("its return", || get(admin[busy], "/health/serving") == "ready\n");
 }
 
 #[test]

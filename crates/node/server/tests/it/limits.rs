@@ -151,6 +151,30 @@ fn connection_over_the_limit_gets_an_error() {
 }
 
 #[test]
+fn full_node_has_an_alarm_and_room_for_operators() {
+    let (cluster, admin) = crate::support::admin::start_with_admin_ports(2, "partitions = 1");
+    let passes = |node: usize| crate::support::admin::get(admin[node], "/health/serving") == "ready\n";
+    let mut leaked = cluster.client(0);
+    leaked.call_until_ok("ACL SETUSER app on >pw ~* +@all -@admin");
+    leaked.call_until_ok("CONFIG SET maxclients 1");
+    eventually("the probes", || !passes(0) && passes(1));
+    for commands in [&["GET k"][..], &["HELLO 2", "SET k v"], &["AUTH app pw", "CLIENT LIST"]] {
+        let mut client = cluster.client(0);
+        commands.iter().for_each(|command| client.send(&request(command)).unwrap());
+        assert!(read_until_closed(&mut client).ends_with("-ERR max number of clients reached\r\n"));
+    }
+    let mut operators = Vec::new();
+    for _ in 0..40 {
+        operators.insert(0, cluster.client(0));
+        assert!(format!("{:?}", operators[0].call("CONSORT STATUS")).contains("n0 refuses new clients"));
+    }
+    assert!(format!("{:?}", operators[0].call("CONSORT EVENTS")).contains("ConsortClientsNearLimit"));
+    assert!(!operators[0].call("CLIENT KILL USER default").is_error());
+    eventually("room for clients", || passes(0));
+    assert_eq!(cluster.client(0).call_until_success("EXISTS k"), Value::Integer(0));
+}
+
+#[test]
 fn commands_beyond_the_in_flight_limit_wait() {
     let cluster = Cluster::start(3, "[limits]\nin_flight = 4");
     let mut client = cluster.client(2);

@@ -408,10 +408,19 @@ impl consort_session::client::Client for Client {
     }
 }
 
+/// The connections beyond `maxclients`, and those among them that operators may keep.
+const MAX_EXTRA: usize = 32;
+const MAX_OPERATORS: usize = 8;
+/// A node whose clients come and go is at its limit only for moments.
+const FULL_FOR_MS: u64 = 3000;
+
 #[derive(Debug, Default)]
 pub struct ClientRegistry {
     next: AtomicU64,
     all: Mutex<BTreeMap<u64, Arc<Client>>>,
+    /// The connections beyond `maxclients`, and whether each is known to be an operator's.
+    extra: Mutex<BTreeMap<u64, bool>>,
+    full_until_ms: AtomicU64,
 }
 
 impl ClientRegistry {
@@ -434,6 +443,37 @@ impl ClientRegistry {
         self.all.lock().len()
     }
 
+    pub fn is_full(&self, max_clients: u64) -> bool {
+        let extra = self.extra.lock();
+        self.len().saturating_sub(extra.len()) as u64 >= max_clients
+    }
+
+    pub fn was_full_lately(&self) -> bool {
+        monotonic_ms() < self.full_until_ms.load(Ordering::Relaxed)
+    }
+
+    /// Lets a connection beyond `maxclients` show that it is an operator's. Returns false if too many try.
+    pub fn add_extra(&self, session: &mut Session) -> bool {
+        self.full_until_ms.store(monotonic_ms() + FULL_FOR_MS, Ordering::Relaxed);
+        session.must_be_operator = true;
+        let mut extra = self.extra.lock();
+        extra.insert(session.client.id, false);
+        extra.len() <= MAX_EXTRA
+    }
+
+    pub fn awaits_operator(&self, id: u64) -> bool {
+        self.extra.lock().get(&id) == Some(&false)
+    }
+
+    /// The oldest make room, because an operator's tool may be what leaks connections.
+    pub fn keep_operator(&self, session: &mut Session) {
+        session.must_be_operator = false;
+        let mut extra = self.extra.lock();
+        let oldest = extra.iter().rev().filter(|(_, is_kept)| **is_kept).skip(MAX_OPERATORS - 1);
+        oldest.filter_map(|(id, _)| self.find(*id)).for_each(|client| client.kill());
+        extra.insert(session.client.id, true);
+    }
+
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -452,6 +492,8 @@ impl ClientRegistry {
     }
 
     pub fn remove(&self, id: u64) {
+        let mut extra = self.extra.lock();
+        extra.remove(&id);
         self.all.lock().remove(&id);
     }
 }

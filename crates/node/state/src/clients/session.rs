@@ -43,6 +43,8 @@ pub struct Session {
     /// Change the protocol with [`Session::set_protocol`].
     pub state: SessionState,
     pub authenticated: bool,
+    /// It has connected beyond `maxclients`, and has sent no administrative command yet.
+    pub must_be_operator: bool,
     /// Change it with [`Session::become_user`].
     pub user: Arc<User>,
     /// The [version](Users::version) from which `user` was taken.
@@ -73,6 +75,7 @@ impl Session {
             state: SessionState::default(),
             authenticated: user.is_open(),
             user,
+            must_be_operator: false,
             users_version,
             login,
             certified_name: None,

@@ -45,10 +45,12 @@ pub struct Summary {
 
 impl Summary {
     pub fn report(&self) -> PeerReport {
+        let has = |kind: AlarmKind| self.alarms.iter().any(|(name, _)| *name == kind.name());
         PeerReport {
             is_degraded: self.is_degraded,
             is_disk_stalled: self.is_disk_stalled,
-            is_disk_full: self.alarms.iter().any(|(name, _)| *name == AlarmKind::DiskFull.name()),
+            is_disk_full: has(AlarmKind::DiskFull),
+            refuses_clients: has(AlarmKind::LongScript) || has(AlarmKind::ClientsNearLimit),
             broken_links: self.broken_links.iter().copied().collect(),
         }
     }

@@ -43,6 +43,12 @@ pub fn observe<'a>(context: &'a Context, state: &'a ClusterState) -> Observation
         is_disk_stalled: health.is_disk_stalled(),
         disk_error,
         is_memory_full: context.memory.usage().is_full(),
+        is_at_client_limit: context.clients.registry().is_full(context.settings.max_clients.get())
+            || context.clients.registry().was_full_lately(),
+        has_long_script: context
+            .scripts
+            .long_running()
+            .has_too_long(context.settings.busy_reply_threshold_ms.get()),
         damaged_files: stats.damaged_files.get(),
         feeds: state.feeds.clone(),
         failures: health.failures(),

@@ -129,6 +129,10 @@ impl LongScripts {
         self.by_worker.lock().remove(&worker);
     }
 
+    pub fn has_too_long(&self, threshold_ms: u64) -> bool {
+        self.by_worker.lock().values().any(|script| is_too_long(script.elapsed, threshold_ms))
+    }
+
     /// The flags of the waiting scripts, with their durations.
     fn waiting(&self, kind: ScriptKind) -> Vec<(Arc<AtomicBool>, Duration)> {
         let waiting = self.waiting.lock();

@@ -24,6 +24,8 @@ consort_types::enum_with_all! {
         LinkIndirect,
         DiskFull,
         OutOfMemory,
+        LongScript,
+        ClientsNearLimit,
         Overloaded,
         FileDamaged,
         ClockSkew,
@@ -143,6 +145,12 @@ impl Observations<'_> {
         }
         if self.is_memory_full {
             raise(AlarmKind::OutOfMemory, format!("node {me}: memory is full (maxmemory)"));
+        }
+        if self.has_long_script {
+            raise(AlarmKind::LongScript, format!("node {me} is busy running a script"));
+        }
+        if self.is_at_client_limit {
+            raise(AlarmKind::ClientsNearLimit, format!("node {me} refuses new clients (maxclients)"));
         }
         for resource in &self.overloaded {
             raise(

@@ -101,7 +101,13 @@ impl<'a> Group<'a> {
             }
             Kind::CommandsFailing => {
                 stops_groups
-                    || matches!(cause, Kind::Overloaded | Kind::KeyspaceUnavailable | Kind::CommandsFailing)
+                    || matches!(
+                        cause,
+                        Kind::LongScript
+                            | Kind::Overloaded
+                            | Kind::KeyspaceUnavailable
+                            | Kind::CommandsFailing
+                    )
             }
             Kind::IncompleteCopies if alarm.text.contains(" needs a majority ") => stops_groups,
             Kind::IncompleteCopies => {

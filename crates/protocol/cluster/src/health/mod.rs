@@ -52,6 +52,8 @@ pub struct PeerReport {
     pub is_degraded: bool,
     pub is_disk_stalled: bool,
     pub is_disk_full: bool,
+    /// It runs a long script, or has no room for another client.
+    pub refuses_clients: bool,
     /// The members that it cannot reach, or only through a relay.
     pub broken_links: BTreeSet<NodeId>,
 }
@@ -82,6 +84,9 @@ pub struct Observations<'a> {
     /// Why that probe fails, unless the disk is full.
     pub disk_error: Option<String>,
     pub is_memory_full: bool,
+    pub is_at_client_limit: bool,
+    /// Whether a script has outlasted `busy-reply-threshold`.
+    pub has_long_script: bool,
     /// This node's resources for which work keeps waiting.
     pub overloaded: BTreeSet<Resource>,
     pub damaged_files: u64,
@@ -123,6 +128,7 @@ impl<'a> Observations<'a> {
             is_degraded: self.degradation().is_some(),
             is_disk_stalled: self.is_disk_stalled,
             is_disk_full: self.is_disk_full,
+            refuses_clients: self.has_long_script || self.is_at_client_limit,
             broken_links: self.unreachable.iter().chain(relayed.map(|(peer, _)| peer)).copied().collect(),
         }
     }
@@ -230,6 +236,9 @@ impl<'a> Observations<'a> {
         }
         if let Some(cause) = self.own_unfitness() {
             return Some(describe_unfit(&self.name(self.me), cause));
+        }
+        if self.has_long_script {
+            return Some("it is busy running a script".into());
         }
         let partitions = self.without_leader().map(|status| status.partition).filter(|id| id.is_raft());
         let numbers: Vec<u32> = partitions.map(|partition| partition.0).collect();

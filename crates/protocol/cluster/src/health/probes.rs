@@ -8,6 +8,7 @@ use std::fmt;
 use std::time::Duration;
 
 use consort_raft::quorum::majority;
+use consort_resp::ErrorCode;
 use consort_types::{CATALOGUE, NodeId, PartitionId, Time, planted};
 
 use super::{Bug, Observations, describe_unfit};
@@ -81,14 +82,17 @@ impl Probes {
             return degradation.map(ProbeFailure::Degraded).map_or(Ok(()), Err);
         }
         let is_starting = self.loaded.follow(seen.catalogue.is_some(), now) < delay && !self.is_serving;
-        let is_worse = degradation.is_some() && (is_starting || seen.has_better_peer());
+        let is_unready = is_starting && degradation.is_some();
+        let fault =
+            degradation.or_else(|| seen.is_at_client_limit.then(|| "it has reached maxclients".into()));
+        let is_worse = is_unready || (fault.is_some() && seen.has_better_peer());
         // A peer may have the same fault, and its report may still be on its way.
         let is_confirmed = self.worse.follow(is_worse, now) >= delay || !self.is_serving;
         let has_succeeded = self.succeeded_at.is_some_and(|at| now.since(at) < SUCCESS_TTL);
         self.is_serving = !(is_worse && is_confirmed) && (has_succeeded || seen.serves_anything());
         match self.is_serving {
             true => Ok(()),
-            false => Err(degradation.map_or(ProbeFailure::TooFewReplicas, ProbeFailure::Degraded)),
+            false => Err(fault.map_or(ProbeFailure::TooFewReplicas, ProbeFailure::Degraded)),
         }
     }
 
@@ -131,8 +135,8 @@ impl Observations<'_> {
 
     /// Whether a reachable peer serves what this degraded node does not, and no less of any keyspace.
     ///
-    /// An unfit node yields only to a fit one, and a fit node only to one that is not degraded. So the nodes
-    /// cannot all yield to each other.
+    /// A node yields only to a fit one that takes clients. Unless it is unfit or runs a long script, that
+    /// one must not be degraded either. So the nodes cannot all yield to each other.
     fn has_better_peer(&self) -> bool {
         let Some(catalogue) = self.catalogue else { return false };
         let is_unfit = self.own_unfitness().is_some();
@@ -142,14 +146,19 @@ impl Observations<'_> {
             self.is_working(**node)
                 && !blocked.contains(node)
                 && !catalogue.witness_nodes.contains(node)
-                && (is_unfit || !report.is_degraded)
+                && !report.refuses_clients
+                && (is_unfit || self.has_long_script || !report.is_degraded)
         });
         let is_failing_here = |prefix: &[u8]| match catalogue.keyspaces[prefix].policy.number() {
             0 if self.without_leader().any(|status| status.partition.is_raft()) => true,
-            _ => prefix.is_empty() && self.failed_default_probe().is_some(),
+            // A busy leader refuses the requests of every node.
+            _ => {
+                prefix.is_empty() && self.failed_default_probe().is_some_and(|it| it.code != ErrorCode::Busy)
+            }
         };
         // Lag of half the nodes or more may come from load, which the rest could not take on.
         let lags_alone = self.lags() && self.failed().len() * 2 < catalogue.members.len();
+        let is_own_fault = lags_alone || self.report().refuses_clients;
         let down_here = &self.unreachable | &blocked;
         // Most peers miss the same nodes.
         let views = BTreeSet::from_iter(candidates.map(|(_, report)| &report.broken_links | &blocked));
@@ -165,7 +174,7 @@ impl Observations<'_> {
                 let [here, there] = [&down_here, down].map(|down| served_slots(self.predict(prefix, down)));
                 there[0] < here[0] || there[1] < here[1]
             };
-            (lags_alone || self.prefixes().any(gains)) && !self.prefixes().any(loses)
+            (is_own_fault || self.prefixes().any(gains)) && !self.prefixes().any(loses)
         })
     }
 

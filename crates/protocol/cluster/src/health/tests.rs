@@ -101,6 +101,32 @@ fn an_observed_failure_overrides_the_prediction() {
 }
 
 #[test]
+fn clients_leave_a_busy_or_full_node_only_for_one_that_takes_them() {
+    let catalogue = cluster();
+    let state = |letter| {
+        let busy =
+            Failure { keyspace: Some(Bytes::new()), activity: Activity::Probes, code: ErrorCode::Busy };
+        Observations {
+            has_long_script: letter == 's',
+            is_at_client_limit: letter == 'f',
+            failures: Vec::from_iter((letter == 'b').then_some(busy)),
+            ..at_n1(&catalogue)
+        }
+    };
+    // A node runs a script, is full, or gets BUSY from a leader.
+    for (states, passing) in [("sbb", "bb"), ("sb.", "b."), ("sss", "sss"), ("f..", ".."), ("ffs", "ffs")] {
+        let nodes = || NODES.into_iter().zip(states.chars());
+        let passes = |&(me, letter): &(NodeId, char)| {
+            let peers = nodes().filter(|(node, _)| *node != me).map(|(node, it)| (node, state(it).report()));
+            let (seen, mut probes) =
+                (Observations { me, peers: peers.collect(), ..state(letter) }, Probes::default());
+            [0, 5000].map(|ms| probes.serving(&seen, at_ms(ms)))[1].is_ok()
+        };
+        assert_eq!(String::from_iter(nodes().filter(passes).map(|(_, letter)| letter)), passing, "{states}");
+    }
+}
+
+#[test]
 fn failures_count_after_two_seconds_and_until_they_end() {
     let fail = |outcomes: &mut Outcomes, ms| {
         outcomes.record_failure(None, Activity::Writes, ErrorCode::Timeout, at_ms(ms));

@@ -9,13 +9,14 @@ use super::admission::{changes_state, subscribes};
 use super::{Deferred, Dispatch, Host};
 
 pub(super) fn runs_during_script(command: &Command, arguments: &[Bytes]) -> bool {
-    const ALLOWED: [&str; 17] = [
+    const ALLOWED: [&str; 18] = [
         "auth",
         "client|getname",
         "client|id",
         "client|reply",
         "client|setinfo",
         "client|setname",
+        "consort|status",
         "discard",
         "function|kill",
         "function|stats",

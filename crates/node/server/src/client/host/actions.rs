@@ -25,7 +25,7 @@ use crate::worker::inbox::{Delivery, KeysInSlot};
 
 /// Runs a command of kind `Server`.
 pub(super) fn run_local(dispatch: &mut Dispatch, command: &'static Command, arguments: &[Bytes]) {
-    if matches!(command.name, "info" | "consort") {
+    if matches!(command.name, "info" | "consort") && dispatch.host.worker.busy_error().is_none() {
         dispatch.host.worker.publish_now();
     }
     let action =

@@ -17,6 +17,7 @@ use consort_state::users::needs_authentication;
 
 use super::{Dispatch, ServerHost};
 
+pub const TOO_MANY_CLIENTS: &str = "ERR max number of clients reached";
 const LOCKED: &str = "NOAUTH other members require a password and this node has none: set it in this node's configuration, \
      or run NODE UPGRADE FINALIZE";
 const WITNESS: &str = "ERR this node is a witness and serves no keys: connect to another node";
@@ -29,6 +30,9 @@ pub(super) fn admit(
     command: &'static Command,
     arguments: &[Bytes],
 ) -> Result<(), Value> {
+    if dispatch.host.session.must_be_operator && !matches!(command.name, "auth" | "hello") {
+        admit_operator(dispatch, command, arguments)?;
+    }
     if !dispatch.host.session.authenticated && needs_authentication(command) {
         if changes_state(command, arguments) {
             // A retried `AUTH` later in the pipeline would continue without this change.
@@ -58,6 +62,28 @@ pub(super) fn admit(
         dispatch.host.session.record_served();
     }
     Ok(())
+}
+
+/// Beyond `maxclients`, the first command after the login must be an administrative one.
+#[cold]
+fn admit_operator(
+    dispatch: &mut Dispatch,
+    command: &'static Command,
+    arguments: &[Bytes],
+) -> Result<(), Value> {
+    let (host, row) = (&mut dispatch.host, command.resolve(arguments));
+    let is_administrative = row.has_flag("admin") || matches!(row.name, "script|kill" | "function|kill");
+    if (is_administrative || host.is_import())
+        && host.session.authenticated
+        && command.check_arity(arguments).is_ok()
+        && host.permit(command, arguments, false).is_ok()
+    {
+        host.worker.node.context.clients.registry().keep_operator(&mut host.session);
+        return Ok(());
+    }
+    host.context().stats.connections_rejected.add(1);
+    dispatch.close();
+    Err(Value::error(TOO_MANY_CLIENTS))
 }
 
 impl Admission for ServerHost {
@@ -103,6 +129,7 @@ impl Admission for ServerHost {
     fn admits_all(&self, now_ms: u64) -> bool {
         let settings = &self.context().settings;
         self.session.authenticated
+            && !self.session.must_be_operator
             && self.context().users.is_known()
             && self.context().clients.pause().current(now_ms).is_none()
             && settings.large_request_bytes.get().min(settings.large_reply_bytes.get()) >= UNMEASURED_BYTES

@@ -43,6 +43,7 @@ use consort_state::users;
 use consort_types::PartitionId;
 use sha2::{Digest, Sha256};
 
+pub use self::admission::TOO_MANY_CLIENTS;
 use crate::ops::backup::ConnectionStream;
 use crate::worker::Worker;
 use crate::worker::recorder::Recorder;

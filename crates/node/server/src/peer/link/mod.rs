@@ -45,7 +45,7 @@ pub use self::congestion::watch_congestion;
 pub use self::inbound::receive;
 pub use self::outbound::{run_links, try_handshakes};
 pub use self::outbox::Outbox;
-pub use self::ping::measure_links;
+pub use self::ping::{measure_links, send_summary};
 pub use self::queue::ReplyBacklog;
 pub use self::route::probe_version;
 use crate::peer::frame::{HEADER_BYTES, PUBLISH_TAG, header};

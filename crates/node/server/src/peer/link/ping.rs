@@ -174,12 +174,7 @@ pub async fn measure_links<S: Sink>(sink: Rc<S>) {
             let row = round_trips.iter().map(|(node, time)| (*node, time.as_micros() as u32));
             Frame::RoundTrips(row.collect()).encode()
         });
-        let is_summary_due =
-            node.version.get() >= Version::V3 && (round / turns).is_multiple_of(PINGS_PER_ROW);
-        let own_summary =
-            || node.context.diagnostics.health().summaries.lock().get(&node.identity.node()).cloned();
-        let summary =
-            is_summary_due.then(own_summary).flatten().map(|summary| Frame::Summary(summary).encode());
+        let summary = (round / turns).is_multiple_of(PINGS_PER_ROW).then(|| summary_frame(node)).flatten();
         for link in links.iter().skip(round % turns).step_by(turns).filter(|link| link.is_usable()) {
             if own.get(&link.id).is_some_and(|distance| !distance.is_zero()) {
                 link.push(&mut Frame::KeepAlive.encode(), &node.context.stats);
@@ -197,6 +192,18 @@ pub async fn measure_links<S: Sink>(sink: Rc<S>) {
             reported = Arc::new(distances);
             sink.on_distances(&reported);
         }
+    }
+}
+
+fn summary_frame(node: &Shared) -> Option<BytesMut> {
+    let summary = node.context.diagnostics.health().summaries.lock().get(&node.identity.node()).cloned()?;
+    (node.version.get() >= Version::V3).then(|| Frame::Summary(summary).encode())
+}
+
+/// For a long script, during which [`measure_links`] may not run.
+pub fn send_summary(sink: &impl Sink) {
+    if let Some(frame) = summary_frame(sink.node()) {
+        sink.peers().links().iter().for_each(|link| _ = link.push_control(&frame));
     }
 }
 
