@@ -3,6 +3,8 @@
 //! Nothing in the shard depends on a trace, and none is made until [`Shard::trace_one_in`] is called.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -42,6 +44,7 @@ pub(super) struct Tracer {
     samplings: [Sampling; 2],
     open: BTreeMap<Id, Open>,
     step_began: Time,
+    running_connection: Arc<AtomicU64>,
     /// The traced requests that the current step has run or answered, and the number of all its answers.
     running: Vec<Id>,
     answered: Vec<Id>,
@@ -78,6 +81,7 @@ impl Tracer {
             samplings: [Sampling::new(seed), Sampling::new(!seed)],
             open: BTreeMap::new(),
             step_began: Time(0),
+            running_connection: Arc::default(),
             running: Vec::new(),
             answered: Vec::new(),
             answers: 0,
@@ -141,6 +145,7 @@ impl Tracer {
 
     #[inline]
     pub fn on_run(&mut self, requester: Requester, connection: u64) {
+        self.running_connection.store(connection, Ordering::Relaxed);
         if !self.open.is_empty() {
             self.trace_run(requester, connection);
         }
@@ -179,6 +184,7 @@ impl Tracer {
             self.trace_step(now);
         }
         self.step_began = now;
+        self.running_connection.store(0, Ordering::Relaxed);
     }
 
     /// The step that answers a request applies its write, or runs a read that has waited for other replicas.
@@ -205,6 +211,11 @@ impl Tracer {
 }
 
 impl Shard {
+    /// The connection whose request the current step runs, or 0. A script's host reads it during the step.
+    pub fn running_connection(&self) -> Arc<AtomicU64> {
+        self.tracer.running_connection.clone()
+    }
+
     /// Traces at least one request in `max_stride`.
     #[inline]
     pub fn trace_one_in(&mut self, max_stride: u64) {

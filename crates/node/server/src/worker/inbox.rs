@@ -120,8 +120,8 @@ impl Inbox {
         std::mem::swap(&mut *self.queue.lock(), into);
     }
 
-    pub fn take_matching(&self, matches: impl Fn(&Delivery) -> bool) -> Vec<Delivery> {
-        self.queue.lock().extract_if(.., |delivery| matches(delivery)).collect()
+    pub fn take_matching(&self, matches: impl FnMut(&mut Delivery) -> bool) -> Vec<Delivery> {
+        self.queue.lock().extract_if(.., matches).collect()
     }
 
     pub fn wake(&self) {

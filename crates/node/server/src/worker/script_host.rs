@@ -7,12 +7,13 @@
 use std::cell::Cell;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
 use consort_cluster::Version;
 use consort_cluster::contract::Input;
+use consort_cluster::contract::outbox::Requester;
 use consort_cluster::contract::wire::Message;
 use consort_cluster::model::refusal::Refusal;
 use consort_cluster::model::request::Reply;
@@ -42,6 +43,7 @@ type RunCommand = fn(&Context, &Command, &[Bytes]) -> Option<Value>;
 struct ScriptHost {
     worker: Weak<Worker>,
     run_command: RunCommand,
+    caller: Arc<AtomicU64>,
     /// When the sockets are next polled; `None` unless a long script runs.
     next_poll: Cell<Option<Duration>>,
     next_summary: Cell<Duration>,
@@ -54,6 +56,7 @@ impl Worker {
         set_host(Rc::new(ScriptHost {
             worker: Rc::downgrade(self),
             run_command,
+            caller: self.state.borrow().shard.running_connection(),
             next_poll: Cell::new(None),
             next_summary: Cell::default(),
             has_warned: Cell::new(false),
@@ -75,11 +78,18 @@ impl Worker {
     }
 
     /// Answers the clients of this worker, and the requests that reach it from other workers and nodes.
-    fn answer_busy(self: &Rc<Self>, error: &'static str) {
-        let must_answer = |delivery: &Delivery| match delivery {
-            Delivery::Input(Input::Message { message: Message::Forward { .. }, .. }) => true,
-            Delivery::Requests(_) | Delivery::Reads { .. } => true,
-            other => matches!(other, Delivery::Connection(Accepted::Client(..))),
+    /// As in Redis, those of the script's `caller` wait.
+    fn answer_busy(self: &Rc<Self>, error: &'static str, caller: u64) {
+        let mut requests = Vec::new();
+        let must_answer = |delivery: &mut Delivery| match delivery {
+            Delivery::Input(Input::Message {
+                from, message: Message::Forward { connection, .. }, ..
+            }) => *connection ^ Requester::mask_of(*from) != caller,
+            Delivery::Requests(all) => {
+                requests.extend(all.extract_if(.., |remote| remote.request.connection != caller));
+                all.is_empty()
+            }
+            other => matches!(other, Delivery::Reads { .. } | Delivery::Connection(Accepted::Client(..))),
         };
         let refusal = Refusal::decode(error);
         for delivery in self.inbox.take_matching(must_answer) {
@@ -90,12 +100,6 @@ impl Worker {
                 {
                     self.bus.peers.send_message_now(Some(from), &refuse_forward(incarnation, sequence, &refusal));
                 }
-                Delivery::Requests(requests) => {
-                    for remote in requests {
-                        let reply = (remote.request.id.0, Reply::Refused(refusal.clone()), None);
-                        self.bus.inboxes[remote.worker].push(Delivery::Replies(vec![reply], Default::default()));
-                    }
-                }
                 // They return as requests, which are refused.
                 Delivery::Reads { worker, client, reads } => {
                     self.bus.inboxes[worker].push(Delivery::ReadsAnswered { client, reads, charge: Default::default() });
@@ -103,6 +107,10 @@ impl Worker {
                 Delivery::Connection(accepted) => (self.start_connection)(self, accepted),
                 _ => {}
             }
+        }
+        for remote in requests {
+            let reply = (remote.request.id.0, Reply::Refused(refusal.clone()), None);
+            self.bus.inboxes[remote.worker].push(Delivery::Replies(vec![reply], Default::default()));
         }
         self.busy_error.set(Some(error));
         self.polled_clients.poll_all();
@@ -145,7 +153,7 @@ impl Host for ScriptHost {
                     "a script is still running; clients get BUSY until it ends or is killed"
                 );
             }
-            worker.answer_busy(ScriptKind::of(&script).busy_error());
+            worker.answer_busy(ScriptKind::of(&script).busy_error(), self.caller.load(Ordering::Relaxed));
         }
         let now = monotonic();
         self.next_poll.set(Some(now + (now - began) * RUN_PER_POLL));

@@ -236,6 +236,24 @@ fn kill_spares_the_scripts_behind_an_endless_one() {
 }
 
 #[test]
+fn commands_wait_behind_their_own_long_script() {
+    let _processor = reserve_processor();
+    let slow = "local ends = os.clock() + 0.3 while os.clock() < ends do end return 1";
+    let settings = SETTINGS.replace("= 1\n", "= 12\nworkers = 2\nordered_pipelines = 'no'\n");
+    let cluster = Cluster::start(2, &settings);
+    let later = Vec::from_iter(('a'..='z').flat_map(|key| [format!("GET {key}"), format!("INCR {key}")]));
+    for (node, key) in [(0, "a"), (1, "a"), (0, "b"), (1, "b"), (0, "c"), (1, "c")] {
+        let mut client = cluster.client(node);
+        client.call_until_success("DBSIZE");
+        send(&mut client, &["EVAL", slow, "1", key]);
+        sleep(Duration::from_millis(30));
+        let mut replies = client.pipeline(&later);
+        replies.push(reply(&mut client));
+        assert!(!replies.iter().any(|reply| is_error(reply, "BUSY")), "{replies:?}");
+    }
+}
+
+#[test]
 fn requests_from_other_workers_get_busy() {
     let cluster =
         Cluster::start(1, "replication_factor = 1\nworkers = 2\n[timing]\nbusy_reply_threshold = \"10ms\"");

@@ -47,7 +47,11 @@ pub enum Requester {
 impl Requester {
     /// Connection ids are unique only per node, so those of other nodes are XORed with this.
     pub fn connection_mask(&self) -> u64 {
-        if let Requester::Remote { node, .. } = self { node.0.rotate_left(32) } else { 0 }
+        if let Requester::Remote { node, .. } = self { Self::mask_of(*node) } else { 0 }
+    }
+
+    pub fn mask_of(node: NodeId) -> u64 {
+        node.0.rotate_left(32)
     }
 
     /// Changes the group whose session position the reply carries, if it carries one.
