@@ -1,10 +1,11 @@
 //! Links that `CONSORT FAULT NARROW` limits.
 
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use consort_resp::Value;
 
-use crate::support::client::bulk;
+use crate::support::client::{bulk, elements};
 use crate::support::{Cluster, eventually};
 
 /// Compression would make the values small.
@@ -52,6 +53,29 @@ fn small_write_overtakes_the_large_value_of_another_keyspace() {
     assert_eq!(sender.call("CONSORT FAULT NARROW 0"), Value::OK);
     eventually("the large value", || receiver.call("EXISTS a:large") == Value::Integer(1));
     assert!(receiver.call("GET a:large") == bulk(&large));
+}
+
+#[test]
+fn publisher_stays_close_to_its_subscribers() {
+    const MESSAGES: usize = 240;
+    let (cluster, text) = (Cluster::start(2, FAULTS), "v".repeat(50_000));
+    let (mut publisher, mut subscriber) = (cluster.client(0), cluster.client(1));
+    subscriber.call("SUBSCRIBE c");
+    publisher.call_until_ok("CONSORT FAULT NARROW 3000000");
+    let script = "EVAL redis.call('PUBLISH','c',string.rep('v',50000)) 0".to_owned();
+    for command in [format!("PUBLISH c {text}"), script] {
+        let received = AtomicUsize::new(0);
+        std::thread::scope(|scope| {
+            scope.spawn(|| {
+                for _ in 0..MESSAGES {
+                    assert!(elements(&subscriber.read().unwrap())[2] == bulk(&text));
+                    received.fetch_add(1, Ordering::Relaxed);
+                }
+            });
+            (0..MESSAGES).for_each(|_| _ = publisher.call_until_success(&command));
+            assert!(received.load(Ordering::Relaxed) > MESSAGES * 2 / 3, "{received:?}");
+        });
+    }
 }
 
 #[test]

@@ -159,6 +159,16 @@ impl Sender {
         messages.filter(|message| !message.has_begun).map(|message| message.rest.len()).sum()
     }
 
+    /// When the oldest waiting message of a stream was queued.
+    pub fn waits_since(&self, stream: Stream) -> Option<Time> {
+        Some(self.backlogs.get(&stream)?.messages[0].since)
+    }
+
+    /// Whether more of a stream waits than may be in flight.
+    pub fn is_behind(&self, stream: Stream) -> bool {
+        self.held_bytes(|other| other == stream) > 2 * self.window.bytes(self.path.round_trip)
+    }
+
     fn room_bytes(&self) -> [usize; 2] {
         let window = self.window.bytes(self.path.round_trip);
         match self.path.has_flow_control {

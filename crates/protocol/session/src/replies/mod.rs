@@ -163,6 +163,8 @@ pub struct Pipeline<S: Sink> {
     scan: Option<Box<(ScanProgress, Option<S::Invocation>)>>,
     /// An `EXEC` found a watched key changed since the field was last cleared.
     pub has_aborted_exec: bool,
+    /// The size of the messages published since the field was last cleared.
+    pub published_bytes: usize,
     /// Session positions reported by replies since the field was last drained.
     pub session_positions: Vec<(PartitionId, SessionPosition)>,
     /// Reads that have returned from other workers. They take no slot, since nothing else is queued.
@@ -214,6 +216,7 @@ impl<S: Sink> Default for Pipeline<S> {
             held_pinned: 0,
             scan: None,
             has_aborted_exec: false,
+            published_bytes: 0,
             session_positions: Vec::new(),
             answered_reads: Vec::new(),
             leader_reads: Vec::new(),
@@ -288,6 +291,7 @@ impl<S: Sink> Pipeline<S> {
     /// Queues a known reply with messages to publish once all earlier commands are answered.
     pub fn publish(&mut self, style: ReplyStyle, mut reply: Value, deferred: DeferredPublish) {
         if self.entries.is_empty() || planted!(self, Bug::PublishOvertakesWrite) {
+            self.published_bytes += deferred.bytes();
             deferred.publish(&mut reply);
             return self.ready(style, reply);
         }
@@ -530,6 +534,7 @@ impl<S: Sink> Pipeline<S> {
             self.ready_bytes -= entry.reply_bytes;
             let State::Ready(mut reply) = entry.state else { break };
             if let Some(deferred) = entry.deferred {
+                self.published_bytes += deferred.bytes();
                 deferred.publish(&mut reply);
             }
             if entry.style.silent {

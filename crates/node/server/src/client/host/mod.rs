@@ -74,6 +74,8 @@ pub struct ServerHost {
     reads_started: Instant,
     /// The reads that the short path has answered in this turn, which share its time.
     reads_in_turn: Cell<u32>,
+    /// The next command has had its turn, however much others have published meanwhile.
+    has_awaited_links: bool,
 }
 
 impl ServerHost {
@@ -105,6 +107,7 @@ impl ServerHost {
             command_started: now,
             reads_started: now,
             reads_in_turn: Cell::new(0),
+            has_awaited_links: false,
         };
         match suspended {
             Some(suspended) => Dispatch::resume(worker, host, pipeline, suspended),

@@ -1,4 +1,5 @@
-//! Holds back commands during `CLIENT PAUSE`, and during the switch of a keyspace move.
+//! Holds back commands during `CLIENT PAUSE` and the switch of a keyspace move, and those of a client that
+//! publishes more than the links carry.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -19,6 +20,9 @@ use super::diagnostics::first_key;
 
 /// How often a paused command checks whether its client has gone or the node is stopping.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// A client publishes this much between two waits for the links, so a light one rarely meets a heavy one.
+const UNCHECKED_PUBLISH_BYTES: usize = 16 << 10;
+const MAX_LINK_CHECK_INTERVAL: Duration = Duration::from_millis(16);
 
 /// Returns whether it has taken the command.
 #[inline]
@@ -36,8 +40,41 @@ pub(super) fn hold(
     {
         wait_for_switch(dispatch, command, std::mem::take(arguments));
     } else {
+        let may_publish = matches!(command.name, "publish" | "spublish" | "exec" | "idempotent")
+            || command.group == "scripting";
+        return may_publish && waits_for_links(dispatch, command, arguments);
+    }
+    true
+}
+
+/// Holds the command until the messages that have piled up so far are sent.
+fn waits_for_links(dispatch: &mut Dispatch, command: &Command, arguments: &mut Vec<Bytes>) -> bool {
+    let host = &mut dispatch.host;
+    // The message itself counts, because a program may connect anew for each.
+    let own_bytes = arguments.get(2).filter(|_| command.group == "pubsub").map_or(0, Bytes::len);
+    if std::mem::take(&mut host.has_awaited_links)
+        || host.pipeline.borrow().published_bytes + own_bytes < UNCHECKED_PUBLISH_BYTES
+        || host.worker.busy_error().is_some()
+    {
         return false;
     }
+    host.pipeline.borrow_mut().published_bytes = 0;
+    let state = host.context().cluster.state();
+    let is_fit = move |node| !state.unfit().contains_key(&node);
+    let Some(is_waiting) = host.worker.bus.peers.publication_backlog(is_fit) else { return false };
+    host.has_awaited_links = true;
+    let (worker, pipeline, client) =
+        (host.worker.clone(), host.pipeline.clone(), host.session.client.clone());
+    let (slot, deadline) = (dispatch.hold(std::mem::take(arguments)), worker.deadline());
+    tokio::task::spawn_local(async move {
+        let mut interval = Duration::from_millis(1);
+        while is_waiting() && !worker.is_draining() && worker.node.clock.time() < deadline {
+            client.mark_active();
+            tokio::time::sleep(interval).await;
+            interval = (interval * 2).min(MAX_LINK_CHECK_INTERVAL);
+        }
+        pipeline.borrow_mut().complete(slot, 0, Reply::Done(Value::Null));
+    });
     true
 }
 

@@ -349,6 +349,7 @@ impl<S: Sink> Inbound<S> {
         match (frame, &self.control) {
             (ping::Frame::AckRequest, Some(_)) => self.ack_at_ms = 0,
             (ping::Frame::Ack, None) => {
+                link.acknowledged_ms.set(monotonic_ms());
                 link.selector.lock().on_heard(self.sink.node().clock.time());
                 link.queue.lock().sender.on_delivery(congestion::now());
             }

@@ -93,6 +93,8 @@ pub struct Link {
     compresses: AtomicBool,
     /// When the last byte arrived on the peer's data lane.
     received_ms: AtomicU64,
+    /// When the peer last acknowledged data.
+    acknowledged_ms: Counter,
     /// The bytes queued and received on the data lanes since the last pong.
     traffic_bytes: AtomicU64,
     sent_bytes: Counter,
@@ -125,6 +127,7 @@ impl Link {
             reported: Mutex::default(),
             compresses: AtomicBool::new(false),
             received_ms: AtomicU64::new(0),
+            acknowledged_ms: Counter::default(),
             traffic_bytes: AtomicU64::new(0),
             sent_bytes: Counter::default(),
             received_bytes: Counter::default(),

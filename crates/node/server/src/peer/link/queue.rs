@@ -6,6 +6,7 @@ use bytes::{Buf, BytesMut};
 use consort_link::sender::{Batch, Chunk, Sender};
 use consort_link::stream::{Priority, Stream};
 use consort_process::charge::TransitCharge;
+use consort_process::clock::monotonic_ms;
 use consort_process::stats::Stats;
 use consort_tls::WriteHalf;
 use consort_types::{NodeId, Time};
@@ -17,6 +18,8 @@ use super::{Link, Peers, ping, recycle};
 pub const QUEUE_BYTES: usize = 256 << 20;
 /// The limit on large replies, and on published messages; any more would arrive too late to be useful.
 const UNORDERED_BYTES: usize = 512 << 20;
+/// Publishers do not wait for a peer that has received nothing for this long.
+const SILENT_AFTER_MS: u64 = 500;
 
 #[derive(Debug, Default)]
 pub struct Queue {
@@ -44,6 +47,21 @@ pub struct ReplyBacklog {
 }
 
 impl Peers {
+    /// If published messages pile up for peers that count, returns a test of whether those still wait.
+    pub fn publication_backlog<F: Fn(NodeId) -> bool>(
+        &self,
+        counts: F,
+    ) -> Option<impl Fn() -> bool + use<F>> {
+        let (mut links, began) = (self.links(), now());
+        let delivers = |link: &Link| monotonic_ms() < link.acknowledged_ms.get() + SILENT_AFTER_MS;
+        links.retain(|link| link.queue.lock().sender.is_behind(Stream::PUBLICATIONS));
+        links.retain(|link| delivers(link) && counts(link.id));
+        let oldest = |link: &Link| link.queue.lock().sender.waits_since(Stream::PUBLICATIONS);
+        (!links.is_empty()).then_some(move || {
+            links.iter().any(|link| delivers(link) && oldest(link).is_some_and(|since| since <= began))
+        })
+    }
+
     pub fn reply_backlog(&self, to: NodeId) -> Option<ReplyBacklog> {
         let link = self.get(to)?;
         let held_bytes = link.queue.lock().sender.held_bytes(Stream::is_client_memory);
