@@ -5,6 +5,7 @@ use consort_state::clients::query::ClientQuery;
 use consort_state::cluster_view::ClusterView;
 use consort_state::scripts::Name;
 use consort_state::scripts::long_running::ScriptKind;
+use consort_types::NodeId;
 use serde::{Deserialize, Serialize};
 
 /// Postcard numbers the variants, so new ones go last.
@@ -28,8 +29,10 @@ pub enum Request {
     /// From cluster version 4 on, like the next.
     Top,
     SlotTotals,
-    /// From cluster version 5 on.
+    /// From cluster version 5 on, like the rest.
     LongestScript(ScriptKind),
+    TopWithExecution,
+    Connections(Vec<(NodeId, u64)>),
 }
 
 /// Whether there are peers and all of them understand these messages.

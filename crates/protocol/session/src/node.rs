@@ -148,7 +148,7 @@ pub trait Node: Debug + 'static {
     fn count_lock_wait(&self, _call: &Call, _time: Duration) {}
 
     /// Its coordinator has run scripts and commands for this long.
-    fn count_execution(&self, _call: &Call, _time: Duration) {}
+    fn count_execution(&self, _author: u64, _call: &Call, _time: Duration) {}
 
     /// Whether the node is stopping.
     fn is_draining(&self) -> bool {

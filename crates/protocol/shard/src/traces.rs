@@ -136,7 +136,7 @@ impl Tracer {
             weight,
             commands: if options.is_some_and(|options| options.is_coalesced) { key_count } else { 1 },
             is_write,
-            is_from_peer: id.0.is_some(),
+            peer: id.0,
             level,
             ..Trace::default()
         };
@@ -157,6 +157,9 @@ impl Tracer {
             && let Some(open) = self.open.get_mut(&id)
         {
             (open.trace.waiting, open.connection) = (self.step_began.since(open.until), Some(connection));
+            // The top bit marks a request without a client, and the rest of its byte a forwarder's alias.
+            let sent = connection ^ requester.connection_mask();
+            open.trace.client = (sent >> 63 == 0).then_some(sent & (u64::MAX >> 8));
             self.running.push(id);
         }
     }

@@ -96,8 +96,10 @@ async fn start_tls(
 /// Why [`Connection::open`] failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OpenError {
-    /// No reply to `HELLO` arrived, or the arguments are invalid.
+    /// The connection failed, or the arguments are invalid.
     Failed(String),
+    /// The node accepted the connection, but did not answer `HELLO` in time.
+    Silent(String),
     RequiresTls {
         address: String,
     },
@@ -116,7 +118,7 @@ impl OpenError {
         match self {
             OpenError::RequiresPassword { .. } => true,
             OpenError::Refused { error, .. } => ErrorCode::of(error).is_some_and(ErrorCode::is_login_refused),
-            OpenError::Failed(_) | OpenError::RequiresTls { .. } => false,
+            OpenError::Failed(_) | OpenError::Silent(_) | OpenError::RequiresTls { .. } => false,
         }
     }
 }
@@ -124,7 +126,7 @@ impl OpenError {
 impl fmt::Display for OpenError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            OpenError::Failed(reason) => f.write_str(reason),
+            OpenError::Failed(reason) | OpenError::Silent(reason) => f.write_str(reason),
             OpenError::RequiresTls { address } => {
                 write!(f, "{address} requires TLS; add --tls --cacert FILE")
             }
@@ -139,6 +141,15 @@ impl fmt::Display for OpenError {
 impl From<String> for OpenError {
     fn from(reason: String) -> OpenError {
         OpenError::Failed(reason)
+    }
+}
+
+impl From<RequestError> for OpenError {
+    fn from(error: RequestError) -> OpenError {
+        match error {
+            RequestError::TimedOut { .. } => OpenError::Silent(error.into()),
+            _ => OpenError::Failed(error.into()),
+        }
     }
 }
 
@@ -218,7 +229,7 @@ impl Connection {
                 (None, "") => vec!["HELLO", "3"],
                 _ => vec!["HELLO", "3", "AUTH", user.unwrap_or("default"), password],
             };
-            let Value::Error(error) = connection.request(&hello, timeout).await.map_err(String::from)? else {
+            let Value::Error(error) = connection.request(&hello, timeout).await? else {
                 return Ok(connection);
             };
             let address = address.to_owned();

@@ -18,8 +18,8 @@ const milliseconds = us => `${(us / 1000).toFixed(us < 10_000 ? 2 : 0)} ms`;
 /** @param {Row} row */
 const keyspace = row => LABELS.get(row.keyspace) ?? row.keyspace;
 /** @param {Row} row */
-const rates = ({ commands_per_second: commands, bytes_per_second: bytes }) =>
-  [commands.toLocaleString(), bytes < 1e6 ? `${(bytes / 1e3).toFixed(1)} kB/s` : `${(bytes / 1e6).toFixed(1)} MB/s`];
+const rates = ({ commands_per_second: commands, bytes_per_second: bytes, executing_us_per_second: us }) =>
+  [commands.toLocaleString(), bytes < 1e6 ? `${(bytes / 1e3).toFixed(1)} kB/s` : `${(bytes / 1e6).toFixed(1)} MB/s`, `${milliseconds(us)}/s`];
 
 /** @type {Record<string, (row: Row) => (string | Node)[]>} */
 const CELLS = {

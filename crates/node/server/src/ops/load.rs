@@ -7,13 +7,15 @@ use std::time::Duration;
 
 use consort_admin::command::integer;
 use consort_admin::operation::{LoadQuery, SLOT_METRICS, SlotStats};
+use consort_cluster::Version;
 use consort_process::aliases::map;
 use consort_resp::Value;
-use consort_state::diagnostics::load::{Reader, SlotTotals, top};
+use consort_state::diagnostics::load::ranking::Usage;
+use consort_state::diagnostics::load::{Reader, Report, SlotTotals, top};
 use futures_util::future::join_all;
 use serde_json::Value as Json;
 
-use crate::peer::script_exchange::{Request, gather};
+use crate::peer::script_exchange::{Request, connections, gather};
 use crate::worker::Worker;
 
 const DASHBOARD_ROWS: usize = 5;
@@ -43,7 +45,26 @@ async fn document(worker: &Worker, count: usize, reader: Option<&Reader>) -> Jso
     let context = &worker.node.context;
     let (load, myself) = (context.diagnostics.load(), worker.node.identity.node());
     let mut reports = vec![load.report(context, myself, |group| worker.node.owner(group))];
-    gather(worker, Request::Top, |report| reports.push(report)).await;
+    let has_execution = worker.placement().version >= Version::V5;
+    if has_execution {
+        let add = |(mut report, execution): (Report, _)| {
+            report.hot.execution = execution;
+            reports.push(report);
+        };
+        gather(worker, Request::TopWithExecution, add).await;
+    } else {
+        gather(worker, Request::Top, |report| reports.push(report)).await;
+    }
+    let unnamed = top::unnamed_clients(&reports, count);
+    let mut named = connections(&worker.node, &unnamed);
+    if has_execution && unnamed.iter().any(|(node, _)| *node != myself) {
+        gather(worker, Request::Connections(unnamed), |mut more| named.append(&mut more)).await;
+    }
+    for (node, connection) in named {
+        if let Some(report) = reports.iter_mut().find(|report| report.node == node) {
+            report.hot.clients.add(connection, Usage::default());
+        }
+    }
     top::document(&context.cluster.state(), &reports, count, reader)
 }
 

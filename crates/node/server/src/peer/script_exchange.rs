@@ -12,6 +12,7 @@
 //! | `Prefixes` | for `KEYSPACE PREFIXES` | all peers | its encoded samples, in place of a script |
 //! | `Clients` | for `PUBSUB` and `CLIENT` in standalone mode, from version 3 | all peers | its encoded answer |
 //! | `Top`, `SlotTotals` | for reports of the load, from version 4 | all peers | its encoded samples |
+//! | `TopWithExecution`, `Connections` | in place of `Top`, from version 5 | all peers | also times; names |
 //!
 //! A script's name is the hash of its text, so copies cannot disagree and need neither order nor a majority.
 //! The worst outcome of a lost message is `NOSCRIPT`, or a script that outlives a flush.
@@ -31,6 +32,7 @@ use consort_process::sync::Mutex;
 use consort_resp::ErrorCode;
 use consort_state::clients::query::{Answer, ClientQuery};
 use consort_state::cluster_view::sentinel::is_one_server;
+use consort_state::diagnostics::load::Connection;
 use consort_state::diagnostics::prefixes::Sample;
 use consort_state::scripts::long_running::{PendingKill, ScriptKind};
 use consort_state::scripts::{Name, Origin, ScriptCache};
@@ -268,9 +270,10 @@ async fn copy_from(sink: &impl Sink, peer: NodeId) -> bool {
 pub fn on_frame(sink: &impl Sink, from: NodeId, frame: &[u8]) {
     match postcard::from_bytes(frame) {
         Ok(Message::Request { id, request }) => {
+            let is_urgent = is_for_top(&request);
             let body = encode(&Message::Response { id, scripts: respond(sink.node(), from, request) });
             // While this node runs a script, queued frames are not sent.
-            match body.len() <= SHORT_RESPONSE_BYTES {
+            match is_urgent || body.len() <= SHORT_RESPONSE_BYTES {
                 true => sink.peers().send_now(Some(from), &body),
                 false => sink.peers().send_low_priority([from], &body, QUEUED_BYTES),
             }
@@ -286,6 +289,18 @@ pub fn on_frame(sink: &impl Sink, from: NodeId, frame: &[u8]) {
             tracing::warn!(peer, %error, "dropped a malformed script message");
         }
     }
+}
+
+/// These are needed most while scripts keep a node from sending its queued frames.
+fn is_for_top(request: &Request) -> bool {
+    matches!(request, Request::Top | Request::TopWithExecution | Request::Connections(_))
+}
+
+/// Those of the clients that are connected to this node.
+pub fn connections(node: &Shared, clients: &[(NodeId, u64)]) -> Vec<(NodeId, Connection)> {
+    let own = clients.iter().filter(|(at, _)| *at == node.identity.node());
+    own.filter_map(|(at, id)| Some((*at, Connection::of(&*node.context.clients.registry().find(*id)?))))
+        .collect()
 }
 
 fn encoded_response(answer: &impl Serialize) -> Response {
@@ -309,6 +324,11 @@ fn respond(node: &Shared, from: NodeId, request: Request) -> Response {
         Request::Top => {
             encoded_response(&context.diagnostics.load().report(context, from, |group| node.owner(group)))
         }
+        Request::TopWithExecution => {
+            let report = context.diagnostics.load().report(context, from, |group| node.owner(group));
+            encoded_response(&(&report, &report.hot.execution))
+        }
+        Request::Connections(clients) => encoded_response(&connections(node, &clients)),
         Request::SlotTotals => encoded_response(&context.diagnostics.load().slot_totals()),
         Request::Unpause => {
             context.clients.pause().end();
@@ -356,11 +376,16 @@ async fn call(
     pending.waiters.lock().insert(id, sender);
     // A second `CLIENT KILL` would close the connections that have replaced the first one's.
     let has_effects = matches!(&request, Request::Clients(query) if query.has_effects());
+    let is_urgent = is_for_top(&request);
     // These large answers must not multiply on a congested link.
-    let may_resend = !has_effects && !matches!(request, Request::Top | Request::SlotTotals);
+    let may_resend = !has_effects && !is_urgent && request != Request::SlotTotals;
     let body = encode(&Message::Request { id, request });
-    let (mut send_at, mut sends) = (Instant::now(), true);
-    while Instant::now() < deadline {
+    let (mut send_at, mut sends) = (Instant::now(), !is_urgent);
+    if is_urgent {
+        sink.peers().send_now(None, &body);
+    }
+    // Responses also arrive during a script that outlasts the deadline.
+    while Instant::now() < deadline || (is_urgent && !responses.is_empty()) {
         if Instant::now() >= send_at {
             if std::mem::replace(&mut sends, may_resend) {
                 sink.peers().send_low_priority(waiting.iter().copied(), &body, QUEUED_BYTES);

@@ -159,7 +159,9 @@ impl Node for Worker {
         self.record_times(call, &Times { locks: time.as_secs_f64(), ..Times::default() });
     }
 
-    fn count_execution(&self, call: &Call, time: Duration) {
+    fn count_execution(&self, author: u64, call: &Call, time: Duration) {
+        let (context, key) = (&self.node.context, call.keys().next().map(|key| &key[..]));
+        context.diagnostics.load().add_execution(context.client_of(author), key, time);
         self.record_times(call, &Times { executing: time.as_secs_f64(), ..Times::default() });
     }
 

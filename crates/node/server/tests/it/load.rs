@@ -119,6 +119,29 @@ fn scripts_are_executing_without_keys_and_across_groups() {
 }
 
 #[test]
+fn a_slow_script_outranks_the_clients_that_wait_for_it() {
+    let cluster = Cluster::start(2, "partitions = 2\ntiming.election_timeout = '2s'");
+    let (mut others, mut operator) = ([0; 8].map(|node| cluster.client(node)), cluster.client(0));
+    // One of the first two is forwarded.
+    for (name, node, keys) in [("here", 0, "1 a"), ("there", 1, "1 a"), ("across", 1, "2 a b")] {
+        let mut slow = cluster.client(node);
+        slow.call_until_ok(&format!("CLIENT SETNAME {name}"));
+        eventually(name, || {
+            slow.call(&format!("EVAL local\tt=os.clock()+0.2\twhile\tos.clock()<t\tdo\tend {keys}"));
+            others.iter_mut().for_each(|other| _ = other.pipeline(&vec!["GET k".to_owned(); 4]));
+            let top = operator.call_until_success("CONSORT TOP COUNT 3");
+            let is_first = |list, column, text| {
+                let mut slow = elements(field(&top, list))
+                    .iter()
+                    .take_while(|row| number(row, "executing_us_per_second") > 10_000);
+                slow.any(|row| *field(row, column) == bulk(text))
+            };
+            is_first("clients", "name", name) && is_first("keys", "key", "a")
+        });
+    }
+}
+
+#[test]
 fn a_pause_is_waiting() {
     let cluster = Cluster::start(1, "partitions = 1");
     let mut client = cluster.client(0);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use consort_types::PartitionId;
+use consort_types::{NodeId, PartitionId};
 
 use crate::model::congestion::Congestion;
 use crate::model::replica_set::Level;
@@ -22,7 +22,9 @@ pub struct Trace {
     pub commands: u64,
     /// Scripts and transactions count as writes.
     pub is_write: bool,
-    pub is_from_peer: bool,
+    /// The node that has forwarded it, and the id of its client there or here.
+    pub peer: Option<NodeId>,
+    pub client: Option<u64>,
     /// The copies that its connection asks for, in place of the keyspace's.
     pub level: Option<Level>,
     /// For admission, and for its turn at the worker.

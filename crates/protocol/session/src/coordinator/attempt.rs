@@ -171,7 +171,7 @@ impl<'a, N: Node> Attempt<'a, N> {
             self.retries.aborted.clone_from(&execution.aborted);
             let ran_ms = self.node.now_ms() - before_ms;
             if ran_ms > 0 {
-                self.node.count_execution(call, Duration::from_millis(ran_ms));
+                self.node.count_execution(self.id.connection, call, Duration::from_millis(ran_ms));
             }
             let next_run_ms = (RUN_GROWTH * ran_ms).min(self.node.script_timeout_ms());
             self.retries.hold_ms = self.retries.hold_ms.max(next_run_ms);

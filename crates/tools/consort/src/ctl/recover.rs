@@ -71,7 +71,9 @@ impl Members {
             let refused =
                 |reason: &str| format!("node {} answers but cannot be queried: {reason}", node.name);
             match Connection::open(&node.client, login, REQUEST_TIMEOUT).await {
-                Err(OpenError::Failed(reason)) => drop(members.dead.insert(member, reason)),
+                Err(OpenError::Failed(reason) | OpenError::Silent(reason)) => {
+                    drop(members.dead.insert(member, reason))
+                }
                 Err(error) => return Err(refused(&error.to_string())),
                 Ok(mut connection) => {
                     let status = Status::fetch(&mut connection, REQUEST_TIMEOUT).await;

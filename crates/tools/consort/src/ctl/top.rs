@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use clap::Args;
 use consort_client::connection::{Connection, Login};
+use consort_client::status::Status;
 use consort_client::target::Target;
-use consort_resp::Printable;
+use consort_resp::{ErrorCode, Printable};
 use serde_json::Value;
 
 use super::output::{Failure, Output, to_json};
@@ -25,10 +26,10 @@ const TABLES: [(&str, &str); 5] = [
         "keyspace class commands_per_second mean_us largest waiting_us executing_us disk_us \
          replication_us locks_us",
     ),
-    ("keys", "key database keyspace slot commands_per_second bytes_per_second"),
-    ("slots", "slot commands_per_second bytes_per_second"),
-    ("clients", "address node id name user commands_per_second bytes_per_second"),
-    ("users", "user commands_per_second bytes_per_second"),
+    ("keys", "key database keyspace slot commands_per_second bytes_per_second executing_us_per_second"),
+    ("slots", "slot commands_per_second bytes_per_second executing_us_per_second"),
+    ("clients", "address node id name user commands_per_second bytes_per_second executing_us_per_second"),
+    ("users", "user commands_per_second bytes_per_second executing_us_per_second"),
 ];
 /// Longer names would push the figures off the screen.
 const MAX_CELL_CHARS: usize = 48;
@@ -49,7 +50,7 @@ pub async fn run(
     (target, login): (&Target, &mut Login),
     output: Output,
 ) -> Result<ExitCode, Failure> {
-    let document = fetch(&mut connection, options.count).await?;
+    let document = fetch_from_any(&mut connection, options.count, login).await?;
     let mut shown = lines(&document);
     if options.once || output.is_json {
         shown.iter().for_each(|line| output.text(line));
@@ -74,7 +75,7 @@ pub async fn run(
                 Ok(open) => open,
                 Err(Failure { .. }) => target.connect(login).await?.1,
             };
-            shown = lines(&fetch(&mut open, options.count).await?);
+            shown = lines(&fetch_from_any(&mut open, options.count, login).await?);
             Ok(open)
         };
         connection = refresh.await;
@@ -82,6 +83,21 @@ pub async fn run(
             shown = vec![format!("{}; retrying", failure.message)];
         }
     }
+}
+
+/// A node that runs a long script still names its peers, and answers them.
+async fn fetch_from_any(connection: &mut Connection, count: u8, login: &Login) -> Result<Value, Failure> {
+    let result = fetch(connection, count).await;
+    if result.as_ref().is_err_and(|failure| ErrorCode::of(&failure.message) == Some(ErrorCode::Busy)) {
+        for node in Status::fetch(connection, REQUEST_TIMEOUT).await?.nodes {
+            if let Ok(mut other) = Connection::open(&node.client, login, REQUEST_TIMEOUT).await
+                && let Ok(document) = fetch(&mut other, count).await
+            {
+                return Ok(document);
+            }
+        }
+    }
+    result
 }
 
 async fn fetch(connection: &mut Connection, count: u8) -> Result<Value, Failure> {
@@ -130,14 +146,15 @@ fn heading(field: &str) -> String {
         "database" => "DB".into(),
         "commands_per_second" => "OPS/S".into(),
         "bytes_per_second" => "BYTES/S".into(),
+        "executing_us_per_second" => "EXECUTING/S".into(),
         _ => field.trim_end_matches("_us").to_uppercase(),
     }
 }
 
 fn cell(row: &Value, field: &str) -> String {
     match (row[field].as_u64(), row[field].as_str()) {
-        (Some(us @ ..10_000), _) if field.ends_with("_us") => format!("{:.2} ms", us as f64 / 1e3),
-        (Some(us), _) if field.ends_with("_us") => format!("{:.0} ms", us as f64 / 1e3),
+        (Some(us @ ..10_000), _) if field.contains("_us") => format!("{:.2} ms", us as f64 / 1e3),
+        (Some(us), _) if field.contains("_us") => format!("{:.0} ms", us as f64 / 1e3),
         (Some(bytes), _) if field == "bytes_per_second" => table::bytes(bytes),
         (Some(number), _) => number.to_string(),
         (_, None) if field == "key" => "(hidden)".into(),

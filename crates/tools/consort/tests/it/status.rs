@@ -43,6 +43,22 @@ fn wait_for_page(cluster: &Cluster, node: usize, path: &str, status: u16, text: 
 }
 
 #[test]
+fn a_busy_node_is_not_called_down() {
+    let cluster = started_with(&["--bootstrap", "--set", "workers=1"]);
+    cluster.request(0, "CONFIG SET busy-reply-threshold 8000").unwrap();
+    // Its report of the load is then too long for a short response.
+    (0..5).for_each(|number| _ = until_ok(&cluster, 0, &format!("SET {number:0600} v")));
+    let mut caller = std::net::TcpStream::connect(cluster.client_address(0)).unwrap();
+    std::io::Write::write_all(&mut caller, b"EVAL while(1)do--[[]]end 0\r\n").unwrap();
+    wait_for_alarms(&cluster, 1, &["node n1 is up but busy"]);
+    for node in [1, 0] {
+        wait_for_alarms(&cluster, node, &["node n1 is busy running a script [ConsortLongScript]"]);
+        let (is_ok, top) = ctl(&cluster, node, "top --once");
+        assert!(is_ok && !top.contains("WARNING"), "{top}");
+    }
+}
+
+#[test]
 fn a_cut_off_node_raises_alarms_and_alone_may_stop() {
     let cluster = started();
     assert!(ctl(&cluster, 0, "status").1.contains("node failures tolerated: 1 of 1"));

@@ -136,7 +136,9 @@ impl Scripts for ServerHost {
         if let Some(began) = began {
             let row = self.worker.traffic_rows.borrow().of(|| first_key(command, arguments));
             let times = Times { executing: began.elapsed().as_secs_f64(), ..Times::default() };
-            self.context().diagnostics.load().add_times((row, true), &times);
+            let load = self.context().diagnostics.load();
+            load.add_times((row, true), &times);
+            load.add_execution(self.session.client.id, first_key(command, arguments), began.elapsed());
         }
         if needs_permissions {
             // They may change before the script is sent, and must not affect an idempotency token.

@@ -19,7 +19,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use consort_cluster::contract::timings::{Timings, Trace};
 use consort_cluster::model::replica_set::Level;
-use consort_cluster::model::sampling::MAX_STRIDE;
+use consort_cluster::model::sampling::{MAX_STRIDE, sampled_key};
 use consort_data::database;
 use consort_data::slot::SLOTS;
 use consort_process::buckets::Distribution;
@@ -32,7 +32,7 @@ use serde::{Deserialize, Serialize};
 use self::hot_keys::HotKeys;
 use self::key::Key;
 pub use self::key::Reader;
-use self::ranking::{MIN_SAMPLES, Ranking, Usage};
+use self::ranking::{MIN_SAMPLES, Ranking, Spent, Usage};
 use crate::Context;
 use crate::clients::Client;
 use crate::diagnostics::traffic::{Class, Row, Rows};
@@ -61,6 +61,37 @@ pub struct Connection {
     pub address: SocketAddr,
     pub name: Vec<u8>,
     pub user: Vec<u8>,
+}
+
+impl Connection {
+    pub fn of(client: &Client) -> Connection {
+        let [name, user] = client.short_names();
+        Connection { id: client.id, address: client.peer, name, user }
+    }
+}
+
+/// For whom a node has executed commands.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub struct Execution {
+    pub keys: Ranking<Key, Spent>,
+    /// By the client's node, unless that is the same, and its id.
+    pub clients: Ranking<(Option<NodeId>, u64), Spent>,
+}
+
+impl Execution {
+    fn add(
+        &mut self,
+        client: Option<(Option<NodeId>, u64)>,
+        keys: &[(u16, Bytes)],
+        time: Duration,
+        weight: u64,
+    ) {
+        let (micros, samples) = (time.as_micros() as u64 * weight, if weight == 1 { MIN_SAMPLES } else { 1 });
+        client.into_iter().for_each(|client| self.clients.add(client, Spent { micros, samples }));
+        for (slot, key) in keys.iter().filter(|(_, key)| !database::is_internal(key)) {
+            self.keys.add(Key::new(*slot, key), Spent { micros: micros / keys.len() as u64, samples });
+        }
+    }
 }
 
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -101,6 +132,9 @@ pub struct Rankings {
     pub slots: Ranking<u16>,
     pub clients: Ranking<Connection>,
     pub users: Ranking<Vec<u8>>,
+    /// Sent beside the report, from cluster version 5 on.
+    #[serde(skip)]
+    pub execution: Execution,
 }
 
 impl Rankings {
@@ -109,6 +143,8 @@ impl Rankings {
         self.slots.merge(&other.slots);
         self.clients.merge(&other.clients);
         self.users.merge(&other.users);
+        self.execution.keys.merge(&other.execution.keys);
+        self.execution.clients.merge(&other.execution.clients);
     }
 
     fn truncate(&mut self) {
@@ -116,6 +152,8 @@ impl Rankings {
         self.slots.truncate(MAX_RANKED);
         self.clients.truncate(MAX_RANKED);
         self.users.truncate(MAX_RANKED);
+        self.execution.keys.truncate(MAX_RANKED);
+        self.execution.clients.truncate(MAX_RANKED);
     }
 }
 
@@ -199,13 +237,15 @@ impl Samples {
 
     fn add_trace(&mut self, rows: &Rows, trace: &Trace) {
         self.add_processor_time(&trace.keys, trace.executing, trace.weight);
+        let client = trace.client.map(|id| (trace.peer, id));
+        self.current.hot.execution.add(client, &trace.keys, trace.executing, trace.weight);
         let row = if trace.takes_keys { rows.of(|| Some(&trace.keys.first()?.1)) } else { Row::default() };
         let times = self.current.times.entry((row, trace.is_write)).or_default();
         let commands = trace.weight * trace.commands;
         times.waiting += trace.waiting.as_secs_f64() * commands as f64;
         times.executing += trace.executing.as_secs_f64() * commands as f64;
         times.locks += trace.locks.as_secs_f64() * commands as f64;
-        if !trace.is_from_peer {
+        if trace.peer.is_none() {
             *times.groups.entry((trace.group, trace.level)).or_default() += commands;
         }
     }
@@ -222,10 +262,10 @@ impl Load {
         let &Sample { client, keys, key_count, weight, request_bytes, reply_bytes } = sample;
         let samples = if weight == 1 && key_count <= keys.len() as u64 { MIN_SAMPLES } else { 1 };
         let usage = Usage { commands: weight, bytes: (request_bytes + reply_bytes) * weight, samples };
-        let [name, user] = client.short_names();
+        let connection = Connection::of(client);
         let Samples { current: Period { hot, .. }, slots, hot_keys, .. } = &mut *self.samples.lock();
-        hot.users.add(user.clone(), usage);
-        hot.clients.add(Connection { id: client.id, address: client.peer, name, user }, usage);
+        hot.users.add(connection.user.clone(), usage);
+        hot.clients.add(connection, usage);
         let mut session = active(hot_keys);
         session.iter_mut().for_each(|session| session.network.total += usage.bytes);
         let share = |amount: u64| amount * weight / keys.len() as u64;
@@ -237,6 +277,15 @@ impl Load {
             slots[usize::from(slot)].bytes_in += share(request_bytes);
             slots[usize::from(slot)].bytes_out += share(reply_bytes);
             session.iter_mut().for_each(|it| it.network.add(&it.slots, (slot, key), usage.bytes));
+        }
+    }
+
+    /// For a script or transaction that runs outside the shards. These are not sampled, so short ones are
+    /// left out.
+    pub fn add_execution(&self, client: u64, key: Option<&[u8]>, time: Duration) {
+        if time >= Duration::from_millis(1) {
+            let key = key.map(sampled_key);
+            self.samples.lock().current.hot.execution.add(Some((None, client)), key.as_slice(), time, 1);
         }
     }
 
@@ -342,6 +391,8 @@ impl Load {
         report.hot.truncate();
         let shown = |key: &Key| key.hidden_unless(key.may_reach(recipient, &state), &state);
         report.hot.keys = report.hot.keys.sorted().map(|(key, usage)| (shown(key), usage)).collect();
+        let executed = &mut report.hot.execution.keys;
+        *executed = executed.sorted().map(|(key, spent)| (shown(key), spent)).collect();
         report
     }
 

@@ -10,6 +10,9 @@ use std::ops::AddAssign;
 use serde::{Deserialize, Serialize};
 
 const CAPACITY: usize = 512;
+/// A few large values or slow scripts can load a node as much as many commands.
+const BYTES_PER_COMMAND: u64 = 4 << 10;
+const MICROS_PER_COMMAND: u64 = 10;
 /// Among many keys, some are picked twice by chance, and would seem a hundred times as busy as they are.
 pub const MIN_SAMPLES: u64 = 3;
 
@@ -29,6 +32,19 @@ impl AddAssign for Usage {
     }
 }
 
+/// Time spent executing commands.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
+pub struct Spent {
+    pub micros: u64,
+    pub samples: u64,
+}
+
+impl AddAssign for Spent {
+    fn add_assign(&mut self, other: Spent) {
+        (self.micros, self.samples) = (self.micros + other.micros, self.samples + other.samples);
+    }
+}
+
 pub trait Amount: Copy + Default + AddAssign {
     fn weight(self) -> u64;
 }
@@ -39,10 +55,14 @@ impl Amount for u64 {
     }
 }
 
-impl Amount for Usage {
-    /// A few large values can load a node as much as many commands.
+impl Amount for Spent {
     fn weight(self) -> u64 {
-        const BYTES_PER_COMMAND: u64 = 4 << 10;
+        self.micros.saturating_mul(BYTES_PER_COMMAND / MICROS_PER_COMMAND)
+    }
+}
+
+impl Amount for Usage {
+    fn weight(self) -> u64 {
         self.commands.saturating_mul(BYTES_PER_COMMAND).saturating_add(self.bytes)
     }
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use consort_client::connection::{Connection, Login};
 use consort_client::status::{Alarm, Health, Keyspace, Partition, Replica, Status, field, list, query};
-use consort_cluster::health::{Headline, headlines};
+use consort_cluster::health::{AlarmKind, Headline, headlines};
 use consort_resp::Value;
 use serde::Serialize;
 
@@ -117,7 +117,7 @@ impl Report {
         let mut report = None;
         for _ in 0..5 {
             let replies = members.ask(&["CONSORT", "STATUS"], Status::parse).await;
-            let latest = Report::from_statuses(asked, &seed, replies);
+            let latest = Report::from_statuses(asked, &seed, replies, &members.silent());
             let settled = latest.partitions.iter().all(|partition| partition.digests != Digests::Moving);
             report = Some(latest);
             if settled {
@@ -142,11 +142,22 @@ impl Report {
         asked: &str,
         seed: &Status,
         replies: BTreeMap<String, Result<Status, String>>,
+        silent: &[&str],
     ) -> Report {
+        // By now the peers of a frozen node would miss it.
+        let healths = Vec::from_iter(replies.values().flatten().filter_map(|status| status.health.as_ref()));
+        let are_all_heard = !healths.is_empty()
+            && healths
+                .iter()
+                .flat_map(|it| &it.alarms)
+                .all(|it| it.name != AlarmKind::PeerUnreachable.name());
         let (mut statuses, mut alarms) = (BTreeMap::new(), Vec::new());
         for (name, reply) in replies {
             match reply {
                 Ok(status) => drop(statuses.insert(name, status)),
+                Err(reason) if are_all_heard && silent.contains(&&*name) => {
+                    alarms.push(alarm("Overloaded", format!("node {name} is up but busy: {reason}")))
+                }
                 Err(reason) => {
                     alarms.push(alarm("NodeDown", format!("node {name} cannot be queried: {reason}")))
                 }

@@ -65,7 +65,7 @@ fn report_with_failures(statuses: Vec<Status>, failures: &[(&str, &str)]) -> Rep
     let seed = statuses[0].clone();
     let answers = statuses.into_iter().map(|status| (status.node.clone(), Ok(status)));
     let failures = failures.iter().map(|(name, reason)| ((*name).to_owned(), Err((*reason).to_owned())));
-    Report::from_statuses("127.0.0.1:7001", &seed, answers.chain(failures).collect())
+    Report::from_statuses("127.0.0.1:7001", &seed, answers.chain(failures).collect(), &[])
 }
 
 #[test]
@@ -153,7 +153,7 @@ fn incomplete_copy_reported_by_any_node_raises_an_alarm() {
     });
     let alarms = |all: &[Status; 3]| {
         let answers = all.iter().map(|status| (status.node.clone(), Ok(status.clone()))).collect();
-        Report::from_statuses("n1", &all[0], answers).alarms
+        Report::from_statuses("n1", &all[0], answers, &[]).alarms
     };
     assert_eq!(alarms(&all), [""; 0]);
     let pending =
@@ -171,7 +171,7 @@ fn restarted_survivor_without_a_majority_is_not_called_incomplete() {
     let pending = consort_client::status::Move { of: "partition 0".into(), incomplete: vec!["n1".into()] };
     survivor.moves = Some(vec![pending]);
     let answers = [("n1".to_owned(), Ok(survivor.clone()))].into_iter().collect();
-    let alarms = Report::from_statuses("n1", &survivor, answers).alarms;
+    let alarms = Report::from_statuses("n1", &survivor, answers, &[]).alarms;
     let expected = "node n1 needs a majority to confirm that it is up to date in partition 0";
     assert_eq!(alarms.last().map(String::as_str), Some(expected));
 }
