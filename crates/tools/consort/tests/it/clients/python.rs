@@ -132,6 +132,24 @@ fn job_queues_survive_growth() {
     });
 }
 
+#[test]
+#[ignore = "long: ./test clients"]
+fn job_queues_survive_bursts() {
+    let test = "job_queues_survive_bursts";
+    let modules = match tools::node_modules() {
+        Ok(modules) => modules,
+        Err(missing) => return tools::skip(test, &missing),
+    };
+    let start = |test: &str| {
+        setup::start_with(test, &["--set", "partitions=auto", "--set", "timing.election_timeout=2s"])
+    };
+    for resource in ["processor", "link", "disk"] {
+        with_python(test, "bursts.py", start, |command, _| {
+            _ = command.env("NODE_PATH", &modules).arg(resource)
+        });
+    }
+}
+
 fn in_browser(test: &str, script: &str, start: fn(&str) -> Cluster, prepare: fn(&mut Command, &Cluster)) {
     let browser = match tools::browser() {
         Ok(browser) => browser,

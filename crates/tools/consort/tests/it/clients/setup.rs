@@ -60,6 +60,7 @@ pub fn restrict_for_script(cluster: &Cluster, script: &str) {
         "backlog.py" | "socket_io.js" => "+client|list",
         "queues.py" => "+client|list +keyspace|create",
         "single_redis.py" => "+client|list +flushdb",
+        "bursts.py" => "+client|list +consort|fault +script|kill",
         "growth.py" => "+client|list +keyspace|list +node|list +node|setting",
         _ => "",
     };
