@@ -18,7 +18,7 @@ from celery import Celery
 from common import NODES, fails, run, same
 
 SLOW = "local ends = os.clock() + 0.02 while os.clock() < ends do end"
-# Each is about eight seconds of work, twice the request timeout, and is offered within two.
+# Each is offered within two seconds, and takes longer than the request timeout.
 FAULT, COMMAND, COUNT = {
     "processor": ("HEAL", ["EVAL", SLOW, 1, "burst"], 400),
     "link": ("NARROW 2500000", ["SET", "burst", os.urandom(50_000)], 400),
