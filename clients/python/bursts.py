@@ -22,7 +22,7 @@ SLOW = "local ends = os.clock() + 0.02 while os.clock() < ends do end"
 FAULT, COMMAND, COUNT = {
     "processor": ("HEAL", ["EVAL", SLOW, 1, "burst"], 400),
     "link": ("NARROW 2500000", ["SET", "burst", os.urandom(50_000)], 400),
-    "disk": ("DISK SLOW 400", ["SET", "burst", os.urandom(200_000)], 400),
+    "disk": ("DISK SLOW 400", ["SET", "burst", os.urandom(200_000)], 120),
 }[sys.argv[1]]
 HOST, PORT = NODES[1]
 URL = f"redis://{HOST}:{PORT}/0"
