@@ -1,5 +1,6 @@
 //! Tests of reply order, accounting and sending.
 
+use bytes::Bytes;
 use consort_cluster::model::refusal::Refusal;
 
 use super::*;
