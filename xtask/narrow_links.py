@@ -52,7 +52,7 @@ def narrow(node: int, mbit: int, inbound: bool = False) -> None:
 
 
 class Cluster:
-    def __init__(self, binary: str, folder: Path, is_proxied: bool) -> None:
+    def __init__(self, binary: str, folder: Path, is_proxied: bool, settings: str) -> None:
         self.binary, self.folder = binary, folder
         self.idle: list[list[Connection]] = [[] for _ in NODES]
         self.errors: Counter[str] = Counter()
@@ -61,7 +61,7 @@ class Cluster:
         if is_proxied:
             entry = entry.replace("{1}:7100", "100:710{0}")
         head = f'cluster = "narrow"\npassword = "secret"\npeer_secret = "{os.urandom(16).hex()}"\n'
-        (folder / "consort.toml").write_text(head + "".join(entry.format(node, node + 1) for node in NODES))
+        (folder / "consort.toml").write_text(head + settings + "".join(entry.format(node, node + 1) for node in NODES))
         self.processes = [self.start(node, "--bootstrap") for node in NODES]
 
     def start(self, node: int, mode: str = "") -> subprocess.Popen[bytes]:
@@ -156,6 +156,70 @@ async def burst(cluster: Cluster) -> None:
     assert served[-4:] == [28] * 4, "the cluster has not recovered"
     assert alarm.done() and not alarm.exception(), "no alarm has named the link"
     assert cluster.elections() == before, "the leader has changed"
+
+
+async def sudden_burst(cluster: Cluster) -> None:
+    """Ten seconds' worth of the links arrive at once: as values, and then as short commands that copy them."""
+    await cluster.create("raft GROUPS 1")
+    for node in NODES:
+        narrow(node, RATE_MBIT)
+    assert all(await asyncio.gather(*[cluster.write(n % 3, 100_000, patience=30) for n in range(120)])), "writes failed"
+    await asyncio.sleep(3)
+    copies = await asyncio.gather(*[cluster.call(n % 3, f"COPY k:1 k:copy{n}", patience=30) for n in range(120)])
+    assert set(copies) == {":1"}, Counter(copies)
+
+
+async def pipelines(cluster: Cluster) -> None:
+    """Clients wait for more than the links carry in 30 s. Part of each pipeline stays in its socket."""
+    await cluster.create("raft GROUPS 1")
+    for node in NODES:
+        narrow(node, RATE_MBIT // 2)
+
+    async def is_refused(number: int) -> bool:
+        await asyncio.sleep(number / 100)
+        reader, writer = await asyncio.open_connection(f"10.0.1.{number % 3 + 1}", 7000)
+        began, count = time.monotonic(), f"INCR k:{number}\r\n"
+        writer.write(f"AUTH secret\r\nSET k: {os.urandom(VALUE_BYTES).hex()}\r\n".encode())
+        for _ in range(20):
+            await asyncio.sleep(0.1)
+            writer.write(count.encode())
+        kinds = "".join([chr((await reader.readline())[0]) for _ in range(22)])
+        assert "-:" not in kinds, f"a command has overtaken a refused one: {kinds}"
+        assert "-" not in kinds or time.monotonic() > began + 30, "an early error"
+        writer.write(count.encode())
+        assert await reader.readline() == b":%d\r\n" % (kinds.count(":") + 1), "a wrong count"
+        writer.close()
+        return "-" in kinds
+
+    refused = sum(await asyncio.gather(*map(is_refused, range(500))))
+    print(f"  {refused} of 500 were refused")
+    assert refused, "the links were not overloaded"
+
+
+async def transactions(cluster: Cluster) -> None:
+    """Each writes to three of twelve partitions."""
+    await cluster.create("raft GROUPS 1")
+    for node in NODES:
+        narrow(node, RATE_MBIT)
+
+    async def write(node: int, second: float) -> bool:
+        await asyncio.sleep(second)
+        pairs = [word for _ in range(3) for word in (os.urandom(8).hex().encode(), os.urandom(40_000))]
+        reply = await cluster.call(node, "MSET", *pairs, patience=3)
+        cluster.errors.update([reply[1:60]] * (reply != "+OK"))
+        return reply == "+OK"
+
+    async def write_in_turn(node: int) -> int:
+        return sum([await write(node, 0) for _ in range(8)])
+
+    began = time.monotonic()
+    best = sum(await asyncio.gather(*[write_in_turn(n % 3) for n in range(9)])) / (time.monotonic() - began)
+    rates = enumerate([7] + [70] * 10 + [7] * 8)
+    seconds = [asyncio.gather(*[write(n % 3, second + n / rate) for n in range(rate)]) for second, rate in rates]
+    served = [sum(await second) for second in seconds]
+    print(f"  served {served}, and {best:.0f} a second without overload")
+    assert sum(served[1:11]) / 10 >= 0.8 * best, "the links were not used"
+    assert served[-3:] == [7] * 3, "the cluster has not recovered"
 
 
 async def large_values(cluster: Cluster) -> None:
@@ -282,6 +346,9 @@ async def slow_proxy(cluster: Cluster) -> None:
 Case = Callable[[Cluster], Awaitable[None]]
 CASES: list[Case] = [
     burst,
+    sudden_burst,
+    pipelines,
+    transactions,
     large_values,
     multi_primary,
     catch_up,
@@ -296,7 +363,7 @@ async def run_case(binary: str, case: Case) -> None:
     build_network()
     # The data stays in memory, because a stall of the shared disk would be a second fault.
     with tempfile.TemporaryDirectory(dir="/run") as folder:
-        cluster = Cluster(binary, Path(folder), case is slow_proxy)
+        cluster = Cluster(binary, Path(folder), case is slow_proxy, "partitions = 12\n" if case is transactions else "")
         try:
             await case(cluster)
         except (AssertionError, TimeoutError) as error:

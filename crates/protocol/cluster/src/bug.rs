@@ -168,6 +168,8 @@ consort_types::planted_bugs! {
         AdmittedOutOfOrder,
         /// A write that has waited beyond its deadline is still proposed.
         ExpiredWriteProposed,
+        /// A waiting request's timeout runs although its queue makes progress.
+        PatientClientRefused,
         /// A worker runs requests in the order of their arrival, however long they take.
         UnfairTurns,
         /// A peer counts as faster because its link is idle.

@@ -8,6 +8,9 @@ use consort_types::{CATALOGUE, Now, Time};
 
 use super::{Replica, retry_unknown, transactions};
 
+/// With a postponement it stays below the default timeout, so a fault is reported no later.
+const MAX_APPLY_INTERVAL: Duration = Duration::from_secs(2);
+
 #[derive(Debug)]
 pub(super) struct Gate {
     /// Requests received by a leader that is not serving, because it is still applying earlier terms' entries
@@ -15,6 +18,8 @@ pub(super) struct Gate {
     parked: Vec<Work>,
     /// When all waiting requests are next checked against their deadlines.
     next_sweep: Time,
+    /// The applied index, and the first sweep that has seen it.
+    progress: (u64, Time),
     /// Whether cluster time is known. Until then a leader could expire keys by a wrong clock.
     clock_usable: bool,
     disk_full: bool,
@@ -22,7 +27,13 @@ pub(super) struct Gate {
 
 impl Gate {
     pub fn new() -> Gate {
-        Gate { parked: Vec::new(), next_sweep: Time::NEVER, clock_usable: true, disk_full: false }
+        Gate {
+            parked: Vec::new(),
+            next_sweep: Time::NEVER,
+            progress: (0, Time(0)),
+            clock_usable: true,
+            disk_full: false,
+        }
     }
 
     #[inline]
@@ -97,6 +108,14 @@ impl Replica {
     /// Answers requests past their deadline. A proposal's outcome is unknown; any other request had no
     /// effect.
     pub(super) fn sweep(&mut self, now: Now, outbox: &mut Outbox) {
+        if self.gate.progress.0 != self.applied() {
+            self.gate.progress = (self.applied(), now.time);
+        }
+        // No window foresees what a write copies, or that a link narrows.
+        if now.time < self.gate.progress.1 + MAX_APPLY_INTERVAL && !outbox.congestion.0.is_empty() {
+            self.proposals.keep_waiting(now.time, outbox);
+            self.reads.keep_waiting(now.time, outbox);
+        }
         let has_proposals = self.proposals.time_out(now.time, outbox);
         let is_done =
             |work: &Work| work.call.token().is_some_and(|token| self.state.tokens().reply(token).is_some());

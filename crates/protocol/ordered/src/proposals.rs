@@ -159,6 +159,12 @@ impl Proposals {
         self.queue.iter_mut().map(|proposal| &mut proposal.deadline)
     }
 
+    pub fn keep_waiting(&mut self, now: Time, outbox: &mut Outbox) {
+        for Proposal { requester, deadline, .. } in &mut self.queue {
+            requester.iter().for_each(|requester| outbox.keep_waiting(*requester, deadline, now));
+        }
+    }
+
     /// Returns true if other clients are still waiting.
     pub fn time_out(&mut self, now: Time, outbox: &mut Outbox) -> bool {
         for proposal in self.queue.iter_mut().filter(|proposal| proposal.deadline <= now) {

@@ -398,6 +398,13 @@ impl Reads {
         reads.chain(&mut self.open).map(|waiting| &mut waiting.work.deadline)
     }
 
+    pub fn keep_waiting(&mut self, now: Time, outbox: &mut Outbox) {
+        let reads = self.unapplied.values_mut().flatten().map(|waiting| &mut waiting.work);
+        for work in reads.filter(|work| work.weak_level().is_none()) {
+            outbox.keep_waiting(work.requester, &mut work.deadline, now);
+        }
+    }
+
     /// Returns the earliest deadline of the remaining requests.
     pub fn time_out(&mut self, partition: PartitionId, now: Time, outbox: &mut Outbox) -> Option<Time> {
         for reads in self.unapplied.values_mut().chain(self.requested.values_mut()) {

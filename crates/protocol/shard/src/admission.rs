@@ -5,15 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use consort_cluster::contract::Input;
+use consort_cluster::contract::event::Event;
 use consort_cluster::contract::options::Options;
 use consort_cluster::contract::outbox::{Requester, Work, is_read_only};
 use consort_cluster::model::admission::{
-    DiskLoad, Gate, Kind, LONG_WAIT, LONG_WAIT_TTL, Limits, OVERLOADED, Resource, Ticket, Turns, Verdict,
+    DiskLoad, Gate, Kind, LONG_WAIT, LONG_WAIT_TTL, Limits, OVERLOADED, Resource, STALLED, Ticket, Turns,
+    Verdict, fingerprint_of, operation_of,
 };
 use consort_cluster::model::congestion::{Congestion, TARGET_DELAY};
 use consort_cluster::model::cross_slot::has_script;
 use consort_cluster::model::refusal::Refusal;
 use consort_cluster::model::request::{Call, Reply, Request, RequestId};
+use consort_cluster::model::version::Version;
 use consort_data::reply_memory::memory_of;
 use consort_raft::distance::extra_window_bytes;
 use consort_resp::ErrorCode;
@@ -26,6 +29,8 @@ const LARGE_REQUEST_BYTES: usize = 1 << 10;
 /// After such a reply from another node, reads are counted for a while.
 const LARGE_REPLY_BYTES: usize = 4 << 10;
 const COUNT_READS_FOR: Duration = Duration::from_secs(10);
+/// The partitions divide this until their rates are known. A fast link doubles it with each round trip.
+const FIRST_WINDOW_BYTES: usize = 1 << 20;
 const CALM_WINDOW_BYTES: usize = 4 << 20;
 /// What a request adds to its arguments on a link.
 const OVERHEAD_BYTES: usize = 64;
@@ -64,6 +69,10 @@ fn size_of_call(partition: PartitionId, call: &Call) -> Option<usize> {
     call.argument_bytes().filter(|_| partition != CATALOGUE)
 }
 
+fn requester_of(request: &Request) -> Requester {
+    Requester::Local { id: request.id, position_group: None }
+}
+
 impl Admission {
     pub fn new(options: &Options) -> Admission {
         let limits = Limits {
@@ -72,7 +81,7 @@ impl Admission {
             is_disk_saturated: false,
             span: TARGET_DELAY,
             min_bytes: options.min_window_bytes,
-            calm_bytes: CALM_WINDOW_BYTES,
+            calm_bytes: (FIRST_WINDOW_BYTES, CALM_WINDOW_BYTES),
             distant_bytes: 0,
         };
         Admission {
@@ -165,6 +174,11 @@ impl Shard {
         self.admission.turns.has_waiting()
     }
 
+    /// While waiting requests threaten to exhaust the clients' memory, they wait only for their timeout.
+    pub fn set_client_memory_short(&mut self, is_short: bool) {
+        self.admission.gate.is_memory_short = is_short;
+    }
+
     /// The resources of this node for which work has been waiting.
     pub fn overloaded(&self) -> BTreeSet<Resource> {
         let lasting = self
@@ -178,7 +192,7 @@ impl Shard {
     #[inline]
     pub(super) fn admit(&mut self, request: Request, now: Now) {
         let traced = (request.partition, &request.call, request.options.as_deref());
-        self.tracer.on_arrival(Requester::Local { id: request.id, position_group: None }, traced, now.time);
+        self.tracer.on_arrival(requester_of(&request), traced, now.time);
         let (bytes, admission) = (size_of_call(request.partition, &request.call), &mut self.admission);
         if bytes >= Some(LARGE_REQUEST_BYTES)
             || !admission.gate.is_calm(now.time)
@@ -211,8 +225,12 @@ impl Shard {
         };
         // A group that is known to be down refuses its requests early.
         let is_up = self.effective_deadline(partition, deadline, now.time) == deadline;
-        let class = bytes.filter(|_| is_up).map(|bytes| ((partition, kind), bytes + overhead));
-        self.admission.gate.enter(Ticket { id: id.0, connection, class }, request, deadline, now.time);
+        // The size of a large write tells its cost, and more windows would put more on a link.
+        let is_sized = kind == Kind::LargeWrite && !has_script(&request.call);
+        let operation = if is_sized { u8::MAX } else { operation_of(&request.call) };
+        let class = bytes.filter(|_| is_up).map(|bytes| ((partition, kind, operation), bytes + overhead));
+        let ticket = Ticket { id: id.0, connection, fingerprint: fingerprint_of(&request.call), class };
+        self.admission.gate.enter(ticket, request, deadline, now.time);
         self.continue_admission(now);
     }
 
@@ -220,10 +238,23 @@ impl Shard {
         while let Some((request, verdict)) = self.admission.gate.next_decided(now.time) {
             let bytes = size_of_call(request.partition, &request.call);
             match verdict {
-                Verdict::Run { deadline } => self.run_in_turn(Request { deadline, ..request }, bytes, now),
-                Verdict::Refuse => self.refuse_late(Task::Local(request), now.time),
+                Verdict::Run { deadline } => {
+                    let request = self.with_deadline(request, deadline);
+                    self.run_in_turn(request, bytes, now)
+                }
+                Verdict::Refuse => {
+                    self.outbox.answers.push((requester_of(&request), Reply::Refused(OVERLOADED)))
+                }
+                Verdict::Stalled => self.refuse_late(Task::Local(request), now.time),
             }
         }
+    }
+
+    fn with_deadline(&mut self, request: Request, deadline: Time) -> Request {
+        if deadline > request.deadline + TARGET_DELAY {
+            self.outbox.event(Event::DeadlinePostponed(request.id, deadline));
+        }
+        Request { deadline, ..request }
     }
 
     #[inline]
@@ -232,7 +263,7 @@ impl Shard {
         if self.admission.may_run(connection, bytes) {
             return self.on_request(request, now);
         }
-        let task = (partition, bytes.unwrap_or(0), Task::Local(request));
+        let task = ((partition, operation_of(&request.call)), bytes.unwrap_or(0), Task::Local(request));
         self.admission.turns.push(connection, task, deadline, now.time);
     }
 
@@ -244,20 +275,22 @@ impl Shard {
         if self.admission.may_run(connection, bytes) {
             return self.serve_forward(partition, work, now);
         }
-        let task = (partition, bytes.unwrap_or(0), Task::Forwarded(partition, work));
+        let task =
+            ((partition, operation_of(&work.call)), bytes.unwrap_or(0), Task::Forwarded(partition, work));
         self.admission.turns.push(connection, task, deadline, now.time);
     }
 
     pub(super) fn on_turn(&mut self, now: Now) {
         match self.admission.turns.take() {
             Some((Task::Local(request), Verdict::Run { deadline })) => {
-                self.on_request(Request { deadline, ..request }, now)
+                let request = self.with_deadline(request, deadline);
+                self.on_request(request, now)
             }
             Some((Task::Forwarded(partition, work), Verdict::Run { deadline })) => {
                 let arrival = self.next_arrival();
                 self.serve_forward(partition, Work { deadline, arrival, ..work }, now)
             }
-            Some((task, Verdict::Refuse)) => self.refuse_late(task, now.time),
+            Some((task, _)) => self.refuse_late(task, now.time),
             None => {}
         }
     }
@@ -268,11 +301,10 @@ impl Shard {
                 let is_down = self.replicas.ordered(partition).is_some_and(|it| it.leader().is_none())
                     || self.effective_deadline(partition, Time::NEVER, now) < Time::NEVER;
                 let reason = || format!("{}, nothing was done", self.unavailability_reason(partition, now));
-                let refusal =
-                    if is_down { Refusal::new(ErrorCode::ClusterDown, reason()) } else { OVERLOADED };
+                let refusal = if is_down { Refusal::new(ErrorCode::ClusterDown, reason()) } else { STALLED };
                 (Requester::Local { id, position_group: None }, Reply::Refused(refusal))
             }
-            Task::Forwarded(_, work) => (work.requester, work.timeout_reply(OVERLOADED)),
+            Task::Forwarded(_, work) => (work.requester, work.timeout_reply(STALLED)),
         };
         self.outbox.answers.push(answer);
     }
@@ -294,6 +326,7 @@ impl Shard {
     pub(super) fn on_congestion(&mut self, congestion: &Congestion, now: Now) {
         self.outbox.congestion.clone_from(congestion);
         self.outbox.fitness.record_congestion(self.options.node, congestion);
+        self.forwards.await_links(self.options.node, now.time, &mut self.outbox);
         self.review_admission(now);
     }
 
@@ -302,11 +335,32 @@ impl Shard {
         self.set_limits(now.time);
         self.follow_servers(now.time);
         self.record_shortages(now.time);
-        for task in self.admission.turns.take_late(now.time) {
+        // Older nodes cannot be told that their forwards still wait.
+        for task in self.admission.turns.take_late(self.placement.version >= Version::V4, now.time) {
             self.refuse_late(task, now.time);
         }
+        self.keep_waiting(now.time);
         self.admission.gate.review(now.time);
         self.continue_admission(now);
+    }
+
+    /// A request that waits for its turn does not time out, and nor do those behind it at its gate.
+    fn keep_waiting(&mut self, now: Time) {
+        let (Admission { gate, turns, .. }, outbox) = (&mut self.admission, &mut self.outbox);
+        for task in turns.waiting() {
+            match task {
+                Task::Local(request) => {
+                    outbox.keep_waiting(requester_of(request), &mut request.deadline, now)
+                }
+                Task::Forwarded(_, work) if work.is_bounded_read() => {}
+                Task::Forwarded(_, work) => outbox.keep_waiting(work.requester, &mut work.deadline, now),
+            }
+        }
+        outbox.postponed.drain(..).for_each(|id| gate.on_postponed(id.0, now));
+        for (request, deadline) in gate.waiting().filter(|(it, later)| (it.deadline..*later).contains(&now)) {
+            request.deadline = deadline;
+            outbox.event(Event::DeadlinePostponed(request.id, deadline));
+        }
     }
 
     /// Distance, and disks and processors that are slow under any load, are not queues.
@@ -327,7 +381,10 @@ impl Shard {
             is_disk_saturated: disk.is_saturated(now),
             span: TARGET_DELAY + allowance + most.min(slowness),
             min_bytes: self.options.min_window_bytes.max(share),
-            calm_bytes: CALM_WINDOW_BYTES,
+            calm_bytes: (
+                FIRST_WINDOW_BYTES / self.placement.partition_count().clamp(1, 16) as usize,
+                CALM_WINDOW_BYTES,
+            ),
             distant_bytes: extra_window_bytes(self.peers.distances().farthest(self.options.node, |_| true)),
         };
     }
@@ -344,7 +401,7 @@ impl Shard {
         let before = std::mem::replace(&mut self.admission.servers, servers);
         let Admission { gate, servers, .. } = &mut self.admission;
         if *servers != before {
-            gate.write_off(|group| {
+            gate.write_off(|_, group| {
                 before.get(&group).is_some_and(|former| servers.get(&group) != Some(former))
             });
         }

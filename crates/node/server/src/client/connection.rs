@@ -422,7 +422,13 @@ impl Connection {
             // the worker send the reply.
             let awaits_input = !stopped && (accepts_more || self.dispatch.is_exclusive());
             if !awaits_input && !watches_for_close && !buffers_input {
-                return Poll::Pending; // woken by the pipeline, or by the stream if it is not flushed
+                if !self.dispatch.refuses_more() {
+                    return Poll::Pending; // woken by the pipeline, or by the stream if it is not flushed
+                }
+                if !stopped {
+                    ready!(self.read_refused(cx));
+                }
+                continue;
             }
             if self.departure.is_planned() {
                 let needs_client = !flushed || self.input.unparsed.len() >= LONG_REQUEST_BYTES;
@@ -450,6 +456,18 @@ impl Connection {
         }
         cx.waker().wake_by_ref();
         Poll::Pending
+    }
+
+    /// A refusal for overload covers the commands that are still in the socket.
+    #[cold]
+    fn read_refused(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        match self.poll_read(cx) {
+            Poll::Pending if !self.input.unparsed.is_empty() => return Poll::Pending,
+            Poll::Pending => self.pipeline.borrow_mut().stop_refusing(),
+            Poll::Ready(Ok(1..)) => {}
+            Poll::Ready(_) => self.reading_ended = Some(CloseReason::Done),
+        }
+        Poll::Ready(())
     }
 
     /// Applies backpressure to a client with many unsent replies. Many clients send a whole pipeline before

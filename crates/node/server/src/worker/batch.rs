@@ -477,6 +477,9 @@ impl Worker {
         self.node.context.cluster.set_silent(self.index, state.shard.silent(now));
         self.node.context.cluster.set_unfit(self.index, state.shard.unfit(now));
         self.node.context.cluster.set_overloaded(self.index, state.shard.overloaded());
+        let is_memory_short = self.node.context.clients.memory().is_short();
+        state.shard.set_client_memory_short(is_memory_short);
+        self.transaction_gate.set_client_memory_short(is_memory_short);
         if self.index == 0 {
             // Every shard knows the totals.
             self.node.context.cluster.set_keyspace_usage(state.shard.keyspace_usage());

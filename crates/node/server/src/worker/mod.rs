@@ -370,6 +370,7 @@ impl Worker {
 
     /// Tells the shards that a client may have given up its command.
     pub fn on_closed(&self, connection: u64) {
+        self.transaction_gate.on_closed(connection, consort_session::node::Node::now_ms(self));
         for batch in &mut self.state.borrow_mut().for_workers {
             batch.other.push(Delivery::Input(Input::Closed { connection }));
         }

@@ -299,3 +299,26 @@ fn pipelines_of_scripts_slow_down_and_let_others_pass() {
     }
     eventually("the end of the alarm", || !is_overloaded());
 }
+
+#[test]
+fn flood_of_scripts_waits_beyond_the_timeout_while_a_job_worker_passes() {
+    let _processor = reserve_processor();
+    const SLOW: &str = "if redis.call('EXISTS', KEYS[1]) == 1 then return 0 end \
+                        local ends = os.clock() + 0.04 while os.clock() < ends do end return 1";
+    let cluster = start_with_keyspaces(SETTINGS, &[]);
+    let mut workers = Vec::from_iter((0..3).map(|node| cluster.client(node)));
+    for worker in &mut workers {
+        assert_eq!(worker.call("CONFIG SET request-timeout 2500 lua-time-limit 0"), Value::OK);
+    }
+    let mut flood = Vec::from_iter((0..300).map(|number| cluster.client(number % 3)));
+    flood.iter_mut().for_each(|client| send(client, &["EVAL", SLOW, "1", "stop"]));
+    sleep(Duration::from_secs(3));
+    for worker in &mut workers {
+        assert_eq!(worker.call("LPUSH jobs one"), Value::Integer(1));
+        assert_eq!(elements(&worker.call("BRPOP jobs 1"))[1], bulk("one"));
+    }
+    assert_eq!(workers[0].call("SET stop 1"), Value::OK);
+    let replies = Vec::from_iter(flood.iter_mut().map(reply));
+    assert_eq!(replies.iter().find(|reply| reply.is_error()), None);
+    assert!(replies.contains(&Value::Integer(0)), "the workers have waited for the flood");
+}

@@ -123,6 +123,11 @@ impl ClientMemory {
         (self.budget_bytes() / 2).saturating_sub(allocator::client_bytes() as usize)
     }
 
+    /// Whether clients would soon be closed if more commands were left waiting.
+    pub fn is_short(&self) -> bool {
+        allocator::client_bytes() > self.hard_limit_bytes.get() / 4 * 3
+    }
+
     /// Whether idle connections may keep their empty buffers.
     #[inline]
     pub fn is_plentiful(&self) -> bool {

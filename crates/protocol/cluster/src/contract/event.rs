@@ -173,8 +173,8 @@ pub enum Event {
         term: u64,
         ack_level: Option<Acknowledgement>,
     },
-    /// A local request gets more time, because it waits for a running transaction (for oracles).
-    DeadlinePostponed(RequestId),
+    /// A local request has a later deadline, because what it waits for makes progress (for oracles).
+    DeadlinePostponed(RequestId, Time),
     /// A `leaderless` replica started a quorum round (for oracles).
     QuorumRoundStarted {
         partition: PartitionId,

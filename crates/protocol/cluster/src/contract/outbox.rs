@@ -14,7 +14,7 @@ use consort_types::{Batch, CATALOGUE, Lost, NodeId, PartitionId, Time, Urgency, 
 use crate::catalogue::Report;
 use crate::contract::Output;
 use crate::contract::event::Event;
-use crate::contract::wire::{LOCK_WAIT, Message};
+use crate::contract::wire::{Message, POSTPONED, POSTPONEMENT};
 use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::cross_slot::CrossSlotUses;
 use crate::model::fitness::FitnessView;
@@ -86,6 +86,11 @@ pub struct Work {
 const _: () = assert!(size_of::<Work>() <= 256);
 
 impl Work {
+    /// Such a read's deadline is never postponed.
+    pub fn is_bounded_read(&self) -> bool {
+        is_read(&self.call) && matches!(self.options.consistency, Some(Consistency::Bounded(_)))
+    }
+
     /// The consistency level, if this is a weak read. `WATCH` never is one, because its fingerprints are
     /// compared where the transaction runs.
     #[inline]
@@ -210,6 +215,8 @@ pub struct Outbox {
     pub positions: BTreeMap<RequestId, SessionPosition>,
     /// Requests that timed out without effect.
     pub timed_out: Vec<(PartitionId, Work)>,
+    /// The local requests that have got more time, so that those behind them get it too.
+    pub postponed: Vec<RequestId>,
     /// Requests that the local replica cannot serve and that had no effect. They are retried at the given
     /// node, or later.
     pub redirected: Vec<(PartitionId, Work, Option<NodeId>)>,
@@ -268,11 +275,29 @@ impl Outbox {
         self.outputs.push(Output::Send { to, message });
     }
 
-    /// Gives a request that waits for a running transaction at least [`LOCK_WAIT`] more.
-    pub fn postpone_for_locks(&mut self, work: &mut Work, now: Time) {
-        work.deadline = work.deadline.max(now + LOCK_WAIT);
-        if let Requester::Local { id, .. } | Requester::Part { id, .. } = work.requester {
-            self.event(Event::DeadlinePostponed(id));
+    /// Keeps a request from timing out while its queue makes progress. Call it several times a second.
+    pub fn keep_waiting(&mut self, requester: Requester, deadline: &mut Time, now: Time) {
+        if self.locations.version >= Version::V4 && *deadline <= now + POSTPONEMENT * 3 / 4 {
+            self.postpone(requester, deadline, now);
+        }
+    }
+
+    /// Gives a request at least [`POSTPONEMENT`] more, also on the node that has forwarded it.
+    pub fn postpone(&mut self, requester: Requester, deadline: &mut Time, now: Time) {
+        *deadline = (now + POSTPONEMENT).max(*deadline);
+        match requester {
+            Requester::Local { id, .. } | Requester::Part { id, .. } => {
+                self.postponed.push(id);
+                self.event(Event::DeadlinePostponed(id, *deadline));
+            }
+            Requester::Remote { node, incarnation: sender_incarnation, sequence, .. } => {
+                let (outcome, (value, position)) = (POSTPONED, Default::default());
+                self.send(
+                    node,
+                    Message::Forwarded { sequence, sender_incarnation, outcome, value, position },
+                );
+            }
+            Requester::Internal => {}
         }
     }
 

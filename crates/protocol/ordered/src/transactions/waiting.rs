@@ -7,14 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use consort_cluster::bug::Bug;
-use consort_cluster::contract::outbox::{Outbox, Requester, Work, is_read};
-use consort_cluster::contract::wire::{AWAITS_LOCKS, LOCK_WAIT, Message};
-use consort_cluster::model::consistency::Consistency;
+use consort_cluster::contract::outbox::{Outbox, Work, is_read};
 use consort_cluster::model::cross_group::AttemptId;
 use consort_cluster::model::keyspace_move::KEYS_MOVED;
 use consort_cluster::model::refusal::Refusal;
 use consort_cluster::model::request::{Call, Reply};
-use consort_cluster::model::version::Version;
 use consort_data::cross_group::LockSet;
 use consort_data::cross_group::records::Records;
 use consort_data::{KeyLocator, View};
@@ -187,25 +184,11 @@ impl Replica {
     /// deadline. Silent attempts lose their locks, so only an orphan can keep them without running.
     pub(super) fn postpone_waiting(&mut self, now: Time, outbox: &mut Outbox) {
         let state = &mut self.transactions;
-        if outbox.locations.version < Version::V4 || state.attempts.values().any(|attempt| attempt.is_orphan)
-        {
+        if state.attempts.values().any(|attempt| attempt.is_orphan) {
             return;
         }
-        for (work, _) in state.waiting.requests.values_mut() {
-            let is_bounded =
-                is_read(&work.call) && matches!(work.options.consistency, Some(Consistency::Bounded(_)));
-            if is_bounded || work.deadline > now + LOCK_WAIT * 3 / 4 {
-                continue;
-            }
-            outbox.postpone_for_locks(work, now);
-            if let Requester::Remote { node, incarnation: sender_incarnation, sequence, .. } = work.requester
-            {
-                let (outcome, (value, position)) = (AWAITS_LOCKS, Default::default());
-                outbox.send(
-                    node,
-                    Message::Forwarded { sequence, sender_incarnation, outcome, value, position },
-                );
-            }
+        for (work, _) in state.waiting.requests.values_mut().filter(|(work, _)| !work.is_bounded_read()) {
+            outbox.keep_waiting(work.requester, &mut work.deadline, now);
         }
     }
 

@@ -4,15 +4,16 @@
 use std::collections::BTreeSet;
 use std::future::poll_fn;
 use std::task::Poll;
-use std::time::Duration;
 
-use consort_cluster::model::admission::Verdict;
+use consort_cluster::model::admission::{OVERLOADED, STALLED, Verdict, fingerprint_of};
+use consort_cluster::model::refusal::Refusal;
 use consort_cluster::model::request::Call;
 use consort_data::KeyLocator;
 use consort_types::{PartitionId, Time};
 
+use super::Coordinator;
 use crate::node::{Node, unless};
-use crate::transaction_gate::REVIEW_INTERVAL;
+use crate::transaction_gate::{REVIEW_INTERVAL, time};
 
 /// Holds a transaction's room until it is dropped.
 pub(super) struct Permit<'a, N: Node> {
@@ -28,34 +29,36 @@ impl<N: Node> Drop for Permit<'_, N> {
     }
 }
 
-fn time(ms: u64) -> Time {
-    Time(0) + Duration::from_millis(ms)
-}
-
-/// Names the set of a call's groups, so that a group that is down holds up only its own transactions.
-fn groups_of(node: &impl Node, call: &Call) -> PartitionId {
+/// At least one.
+fn groups_of(node: &impl Node, call: &Call) -> Vec<PartitionId> {
     let placement = node.borrow_placement();
-    let groups = BTreeSet::from_iter(call.keys().map(|key| placement.group_at(placement.location_of(key)).0));
-    PartitionId(groups.into_iter().fold(1, |hash: u32, group| hash.wrapping_mul(0x0100_0193) ^ group))
+    let groups = BTreeSet::from_iter(call.keys().map(|key| placement.group_at(placement.location_of(key))));
+    if groups.is_empty() { vec![PartitionId(0)] } else { Vec::from_iter(groups) }
 }
 
-/// Returns `None` if the transaction has no chance to finish by `until_ms`.
+/// Also returns the deadline, which is later than `until_ms` if other transactions have finished meanwhile.
 pub(super) async fn admit<'a, N: Node>(
-    node: &'a N,
-    connection: u64,
+    coordinator: &'a Coordinator<N>,
     call: &Call,
     until_ms: u64,
-) -> Option<Permit<'a, N>> {
+) -> Result<(Permit<'a, N>, u64), Refusal> {
+    let (node, sender) = (&*coordinator.node, (coordinator.client, fingerprint_of(call)));
     let bytes: usize =
         call.commands().flat_map(|(_, arguments)| arguments).map(|argument| argument.len()).sum();
     let gate = node.transaction_gate();
     let (id, waiter) =
-        gate.enter(connection, (groups_of(node, call), bytes), time(until_ms), time(node.now_ms()));
+        gate.enter(sender, (groups_of(node, call), bytes), time(until_ms), time(node.now_ms()));
     let permit = Permit { node, id, reply_bytes: None };
     loop {
-        gate.wake_decided(time(node.now_ms()));
-        if let Some(verdict) = waiter.borrow().verdict {
-            return (verdict != Verdict::Refuse).then_some(permit);
+        gate.review(|group| coordinator.may_be_down(group), time(node.now_ms()));
+        let verdict = waiter.borrow().verdict;
+        match verdict {
+            Some(Verdict::Run { deadline }) => {
+                return Ok((permit, deadline.since(Time(0)).as_millis() as u64));
+            }
+            Some(Verdict::Refuse) => return Err(OVERLOADED),
+            Some(Verdict::Stalled) => return Err(STALLED),
+            None => {}
         }
         let decided = poll_fn(|cx| {
             let mut waiter = waiter.borrow_mut();

@@ -7,6 +7,7 @@ use std::rc::Rc;
 use std::task::Poll;
 use std::time::Duration;
 
+use consort_cluster::model::admission::OVERLOADED;
 use consort_cluster::model::request::{Call, Reply, RequestOptions};
 use consort_cluster::model::run::separate;
 use consort_data::KeyLocator;
@@ -69,6 +70,9 @@ impl<N: Node> Coordinator<N> {
     ) {
         if (jobs.len() > 1 || is_coalesced(&jobs[0])) && self.node.now_ms() < until_ms {
             let reply = self.run(join(jobs.iter()), self.batch_deadline_ms(), Box::new(|| true)).await;
+            if reply == Reply::Refused(OVERLOADED) {
+                return jobs.iter().for_each(|_| complete(reply.clone()));
+            }
             if let Some(replies) = divide(jobs.iter(), reply) {
                 return replies.into_iter().for_each(complete);
             }

@@ -18,7 +18,6 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use consort_cluster::model::admission::OVERLOADED;
 use consort_cluster::model::cross_group::{AttemptId, Joined, TransactionRequest, Verb};
 use consort_cluster::model::refusal::Refusal;
 use consort_cluster::model::request::{Call, Reply};
@@ -101,12 +100,13 @@ impl<N: Node> Coordinator<N> {
     }
 
     /// Makes attempts. Neither a conflict, a finished split nor a long run counts against `until_ms`.
-    async fn run_across(&self, job: &Job, mut until_ms: u64, turn: &Turn<'_>) -> Reply {
+    async fn run_across(&self, job: &Job, until_ms: u64, turn: &Turn<'_>) -> Reply {
         let (node, timeout_ms) = (&*self.node, until_ms.saturating_sub(self.node.now_ms()));
         // Dividing a batch would add to the load for which it waits.
         let admitted_by_ms = if job.is_batch { node.now_ms() + node.request_timeout_ms() } else { until_ms };
-        let Some(mut permit) = admission::admit(node, self.client, &job.call, admitted_by_ms).await else {
-            return Reply::Refused(OVERLOADED);
+        let (mut permit, mut until_ms) = match admission::admit(self, &job.call, admitted_by_ms).await {
+            Ok(admitted) => admitted,
+            Err(refusal) => return Reply::Refused(refusal),
         };
         if job.is_batch {
             until_ms = node.now_ms() + timeout_ms;

@@ -56,9 +56,6 @@ use crate::pubsub::{ChannelKind, Subscriptions};
 use crate::replies::{ENCODE_BYTES, Finisher, ReplySlot, ReplyStyle};
 use crate::transaction::{PendingWatch, Transaction};
 
-/// The limit on one connection's in-flight commands and their expected replies. The last command accepted may
-/// exceed it.
-const MAX_IN_FLIGHT_BYTES: usize = 4 << 20;
 /// The initial `Dispatch::max_reply_bytes`.
 pub const REPLY_BYTES: usize = ENCODE_BYTES;
 /// The overhead of an in-flight command, besides its arguments.
@@ -306,7 +303,7 @@ impl<H: Host> Dispatch<H> {
         !self.exclusive
             && !self.closing
             && pipeline.len() < self.options.in_flight
-            && pipeline.in_flight_bytes() < MAX_IN_FLIGHT_BYTES
+            && pipeline.in_flight_bytes() < pipeline.max_in_flight_bytes
             && pipeline.reply_bytes() < self.max_reply_bytes
             && self.node.has_room_for(pipeline.in_flight_parts(), pipeline.in_flight_bytes())
     }
@@ -368,6 +365,9 @@ impl<H: Host> Dispatch<H> {
                 self.update_client_transaction();
             }
             Some(Deferred::Wait(reply_mode, wait)) => self.begin_wait(reply_mode, wait),
+            Some(Deferred::Block(reply_mode, ..)) if self.is_refusing() => {
+                self.pipeline.borrow_mut().ready(reply_mode, input::overloaded())
+            }
             Some(Deferred::Block(reply_mode, blocked, bytes)) => {
                 self.begin_blocking(reply_mode, blocked, bytes)
             }
@@ -386,6 +386,7 @@ impl<H: Host> Dispatch<H> {
                 self.inspects_replicas = true;
                 H::run_step(self, step);
             }
+            Some(Deferred::Run(arguments)) if self.is_refusing() => self.refuse_for_overload(arguments),
             Some(Deferred::Run(arguments)) => self.run(arguments, true),
             Some(Deferred::FinishTransaction(commands)) => self.finish_transaction(commands),
             Some(Deferred::Reselect(..)) | None => {}

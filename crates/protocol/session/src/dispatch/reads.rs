@@ -104,6 +104,12 @@ impl<H: Host> Dispatch<H> {
         self.advance_reads(open, input, limits)
     }
 
+    /// The reads of the open run are still in the input.
+    pub(super) fn drop_reads(&mut self) {
+        (self.reads.open, self.reads.indexed_input) = (None, None);
+        self.pipeline.borrow_mut().leader_reads.clear();
+    }
+
     pub(super) fn has_open_reads(&self) -> bool {
         self.reads.open.is_some()
     }

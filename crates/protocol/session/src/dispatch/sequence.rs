@@ -11,9 +11,10 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::task::Poll;
 
+use consort_cluster::model::admission::OVERLOADED;
 use consort_cluster::model::consistency::Consistency;
 use consort_cluster::model::cross_slot::CrossSlotPolicy;
-use consort_cluster::model::request::{Call, RequestOptions};
+use consort_cluster::model::request::{Call, Reply, RequestOptions};
 use consort_cluster::model::version::Version;
 use consort_data::KeyLocator;
 use consort_data::registry::Spread;
@@ -219,6 +220,11 @@ impl<H: Host> Dispatch<H> {
             );
         }
         while let Some((first, since_ms)) = self.sequence.queue.pop_front() {
+            if self.is_refusing() {
+                let (slot, part) = (first.target.slot, first.target.part);
+                self.pipeline.borrow_mut().complete(slot, part, Reply::Refused(OVERLOADED));
+                continue;
+            }
             if !self.may_go(&first) || (self.sequence.is_in_turn && self.begins_script_batch(&first)) {
                 self.sequence.queue.push_front((first, since_ms));
                 break;

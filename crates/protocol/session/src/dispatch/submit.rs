@@ -170,6 +170,9 @@ impl<H: Host> Dispatch<H> {
     /// Submits deferred requests. Their keys are tracked again, because an invalidation may have been sent
     /// while they waited.
     pub(super) fn submit_deferred(&mut self, submission: Submission) {
+        if self.is_refusing() {
+            return (0..submission.finish.commands()).for_each(|_| self.fail(super::input::overloaded()));
+        }
         submission.calls.iter().for_each(|(_, call)| self.track_call(call));
         self.submit_requests(submission);
     }

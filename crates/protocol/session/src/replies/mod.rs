@@ -14,6 +14,7 @@ mod finisher;
 mod held;
 mod history;
 mod output;
+mod overload;
 pub mod partial;
 mod pushes;
 mod repeat;
@@ -196,6 +197,8 @@ pub struct Pipeline<S: Sink> {
     pub(crate) has_queued: bool,
     /// Whether the latest request was refused, or has an unknown outcome.
     pub(crate) has_failed_last: bool,
+    /// Zero while it [is refusing](Pipeline::is_refusing), which spares other commands a check.
+    pub(crate) max_in_flight_bytes: usize,
 }
 
 impl<S: Sink> Default for Pipeline<S> {
@@ -236,6 +239,7 @@ impl<S: Sink> Default for Pipeline<S> {
             has_missed_repeat: false,
             has_queued: false,
             has_failed_last: false,
+            max_in_flight_bytes: overload::MAX_IN_FLIGHT_BYTES,
         }
     }
 }

@@ -1,6 +1,7 @@
 //! Keeps a connection's latest request, so that it can run again as a transaction across groups. An earlier
 //! one cannot, since the commands behind it may have run.
 
+use consort_cluster::model::admission::OVERLOADED;
 use consort_cluster::model::refusal::Refusal;
 use consort_cluster::model::request::{Call, Reply, RequestOptions};
 
@@ -20,6 +21,10 @@ impl<S: Sink> Pipeline<S> {
         let refusal = match reply {
             Reply::Refused(refusal) if refusal.invites_retry() || refusal.needs_transaction() => {
                 Some(refusal.clone())
+            }
+            Reply::Refused(refusal) if *refusal == OVERLOADED => {
+                self.refuse_behind(slot);
+                None
             }
             _ => None,
         };

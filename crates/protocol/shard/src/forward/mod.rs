@@ -30,7 +30,8 @@ use consort_cluster::contract::outbox::{Outbox, Requester, Work, is_read};
 use consort_cluster::contract::wire;
 use consort_cluster::contract::wire::Message;
 use consort_cluster::contract::wire::call::{decode_call, decode_value, encode_call, encode_value};
-use consort_cluster::model::admission::LONG_WAIT;
+use consort_cluster::model::admission::{LONG_WAIT, MAX_WAIT};
+use consort_cluster::model::congestion::TARGET_DELAY;
 use consort_cluster::model::consistency::SessionPosition;
 use consort_cluster::model::export::LogPosition;
 use consort_cluster::model::refusal::{Refusal, Uncertainty};
@@ -165,6 +166,11 @@ struct Sent {
 }
 
 impl Sent {
+    fn postpone(&mut self, now: Time, outbox: &mut Outbox) {
+        self.timed_from = self.timed_from + (now + wire::POSTPONEMENT).since(self.work.deadline);
+        outbox.postpone(self.work.requester, &mut self.work.deadline, now);
+    }
+
     fn new(partition: PartitionId, to: NodeId, work: Work, at: Time) -> Sent {
         Sent {
             partition,
@@ -409,7 +415,7 @@ impl Forwards {
     ) {
         let Some(sent) = self.sent.get_mut(&sequence).filter(|sent| sent.to == from) else { return };
         match outcome {
-            wire::AWAITS_LOCKS => return outbox.postpone_for_locks(&mut sent.work, now),
+            wire::POSTPONED => return sent.postpone(now, outbox),
             wire::READ_VALUES => return self.on_read_values(sequence, decode_value(value), now, outbox),
             _ if sent.work.is_run() && sent.awaits_values(outcome, (value, position)) => return,
             _ => {}
@@ -541,6 +547,18 @@ impl Forwards {
             {
                 sent.work.deadline = sent.work.deadline + flow.done_at.since(sent.timed_from);
                 sent.timed_from = flow.done_at;
+            }
+        }
+    }
+
+    /// A request or its reply may be on a link that works, but whose queue is longer than windows allow.
+    pub fn await_links(&mut self, me: NodeId, now: Time, outbox: &mut Outbox) {
+        for sent in self.sent.values_mut().filter(|sent| !sent.is_lost && now < sent.at + MAX_WAIT) {
+            if sent.work.deadline <= now + wire::POSTPONEMENT * 3 / 4
+                && outbox.congestion.among(|node| node == me || node == sent.to) > TARGET_DELAY * 2
+                && !sent.work.is_bounded_read()
+            {
+                sent.postpone(now, outbox);
             }
         }
     }

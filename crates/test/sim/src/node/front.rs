@@ -331,10 +331,10 @@ impl Frontend {
         self.worker.pending.borrow_mut().values_mut().for_each(|(_, deadline)| *deadline = *deadline + delay);
     }
 
-    /// The request waits for a running transaction, which does not count against its timeout.
-    pub fn postpone_deadline(&mut self, id: RequestId, now: Now) {
+    /// The request waits for work that makes progress, which does not count against its timeout.
+    pub fn postpone_deadline(&mut self, id: RequestId, until: Time) {
         if let Some((_, deadline)) = self.worker.pending.borrow_mut().get_mut(&id) {
-            *deadline = (now.time + consort_cluster::contract::wire::LOCK_WAIT).max(*deadline);
+            *deadline = until.max(*deadline);
         }
     }
 
@@ -381,6 +381,9 @@ impl Connection {
                 return false;
             }
             if progress != Progress::Ran {
+                if self.input.is_empty() && self.dispatch.refuses_more() {
+                    self.pipeline.borrow_mut().stop_refusing();
+                }
                 return !(self.dispatch.is_closing() && self.pipeline.borrow().is_empty());
             }
             let lent = shard.as_mut().map(|(shard, now)| (&mut **shard, *now));

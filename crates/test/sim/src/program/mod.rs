@@ -9,6 +9,7 @@ mod databases;
 mod feed;
 pub mod io;
 mod local_reads;
+mod patience;
 pub mod permissions;
 mod pipelines;
 mod queues;
@@ -59,6 +60,8 @@ pub enum Program {
     LocalReads,
     Runs,
     MergedRuns,
+    LightClients,
+    HeavyClients,
 }
 
 pub type Checked = Result<(), Violation>;
@@ -102,6 +105,8 @@ impl Program {
             Program::Renewals => renewals::run(&io).await,
             Program::LocalReads => local_reads::run(&io).await,
             Program::Runs | Program::MergedRuns => runs::run(&io, self == Program::MergedRuns).await,
+            Program::LightClients => patience::light(&io).await,
+            Program::HeavyClients => patience::heavy(&io).await,
             Program::Time => time::run(&io).await,
             Program::Contention => contention::run(&io).await,
             Program::Caches => caches::run(&io).await,

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::{Focus, Resources, Scenario, milliseconds};
 use crate::clock::{MILLISECOND, SECOND, TrueTime};
 use crate::network::Profile;
+use crate::program::Program;
 use crate::random::Random;
 
 /// Bytes per millisecond.
@@ -74,6 +75,16 @@ impl Load {
     /// By this time leaderships have moved to where they stay.
     pub const BEGINS_AT: TrueTime = 6 * SECOND;
     pub const BURST: std::ops::Range<TrueTime> = 8 * SECOND..16 * SECOND;
+    /// No request is refused sooner: 30 s on a clock that runs fast.
+    pub const MIN_WAIT: TrueTime = 29 * SECOND;
+    pub const TRIES: u64 = 3;
+
+    /// No node can tell the retries of clients that leave their connections open from new requests, so their
+    /// excess lasts until the last retry.
+    pub(crate) fn recovered_at(&self) -> TrueTime {
+        let retries = if self.closes || self.narrow != Narrow::All { 0 } else { Load::TRIES - 1 };
+        Load::BURST.end + retries * self.patience + 5 * SECOND
+    }
 }
 
 impl Scenario {
@@ -137,6 +148,12 @@ impl Scenario {
             (load.burst_percent, load.patience) = (160, 3 * SECOND);
         }
         scenario.draw_limit(&mut load, random);
+        if load.narrow == Narrow::All && load.burst_percent > 100 {
+            scenario.program = Some(Program::LightClients);
+            if load.patience <= 2 * SECOND {
+                scenario.breaks_until = load.recovered_at() + 5 * SECOND;
+            }
+        }
         scenario.links.buffer_bytes = *random.pick(&[0, 10_000, 50_000]);
         Scenario { load: Some(load), ..scenario }
     }

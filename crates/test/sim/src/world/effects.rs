@@ -54,11 +54,10 @@ impl World {
                     .counters
                     .on_proposed((incarnation, connection), (partition, index, term));
             }
-            ShardEvent::DeadlinePostponed(request) => {
-                self.counters.add("transaction.deadline_postponed");
-                let now = self.nodes[node].now(self.at);
+            ShardEvent::DeadlinePostponed(request, deadline) => {
+                self.counters.add("request.deadline_postponed");
                 if let Some(process) = &mut self.nodes[node].process {
-                    process.frontend.postpone_deadline(request, now);
+                    process.frontend.postpone_deadline(request, deadline);
                 }
             }
             ShardEvent::QuorumRoundStarted { partition, round } => {

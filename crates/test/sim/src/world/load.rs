@@ -1,4 +1,4 @@
-//! The clients of a [`Load`], and its oracle: overload slows or refuses the excess, and nothing else.
+//! The clients of a [`Load`], and its oracle: overload makes the excess wait, and nothing else.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -16,8 +16,6 @@ use crate::clock::{MILLISECOND, SECOND, TrueTime};
 use crate::oracle::Violation;
 use crate::scenario::{Limit, Load, Narrow, Requests};
 
-const TRIES: u32 = 3;
-const RECOVERED_AT: TrueTime = Load::BURST.end + 5 * SECOND;
 /// A cluster that keeps up at first must not collapse later, so this part is also judged alone.
 const LATE_BURST: Range<TrueTime> = Load::BURST.start + 4 * SECOND..Load::BURST.end;
 /// The promised pause for one faulty node.
@@ -26,16 +24,23 @@ const FAILOVER: TrueTime = 3 * SECOND;
 const READ_KEYS: u64 = 4;
 /// The small entries that the ordinary clients may have in flight.
 const OTHER_ENTRIES: u64 = 32;
+/// The longest wait for admission, and a timeout.
+const MAX_REPLY_TIME: TrueTime = 36 * SECOND;
+const FIRST_CONNECTION: u64 = u64::MAX / 4;
 const MAX_QUEUE: TrueTime = 2 * SECOND;
 /// Makes up the server's default request timeout.
 const LONGER_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The number that chooses a request's key and node, and its tries so far.
+type Tries = (u64, u64);
+
 #[derive(Debug, Default)]
 pub(super) struct LoadClients {
     attempts: u64,
+    has_ended: bool,
     value: Bytes,
     /// By node, process and request: when it was sent, and its number of tries while its client waits.
-    pending: BTreeMap<(usize, u64, RequestId), (TrueTime, Option<u32>)>,
+    pending: BTreeMap<(usize, u64, RequestId), (TrueTime, Option<Tries>)>,
     /// When each request was done, and whether its client was still waiting.
     done: Vec<(TrueTime, bool)>,
     /// When the client of each request gives up, and its connection.
@@ -105,6 +110,14 @@ impl World {
     pub(super) fn on_load_turn(&mut self) -> Result<(), Violation> {
         let Some(load) = self.scenario.load.clone() else { return Ok(()) };
         if self.stages.current != Stage::Break {
+            if std::mem::replace(&mut self.workloads.load.has_ended, true) {
+                // The clients leave, or their backlog would keep the nodes overloaded.
+                for (node, generation, id) in std::mem::take(&mut self.workloads.load.pending).into_keys() {
+                    self.enqueue(node, generation, Input::Closed { connection: FIRST_CONNECTION + id.0 });
+                }
+                return Ok(());
+            }
+            self.queue.push(self.at + 700 * MILLISECOND, Event::LoadTurn);
             return if load.is_judged { self.check_throughput(&load) } else { Ok(()) };
         }
         if self.workloads.load.attempts == 0 {
@@ -123,7 +136,7 @@ impl World {
         let percent = if Load::BURST.contains(&self.at) { load.burst_percent } else { load.usual_percent };
         let interval = self.scenario.service_time(&load) * 100 / percent.max(1);
         self.queue.push(self.at + interval, Event::LoadTurn);
-        self.send_request(&load, 1);
+        self.send_request(&load, None, 1);
         self.give_up_late_requests(&load)?;
         if load.is_judged && self.at >= self.workloads.load.queues_checked_at + MAX_QUEUE / 20 {
             self.workloads.load.queues_checked_at = self.at;
@@ -148,9 +161,9 @@ impl World {
         Ok(())
     }
 
-    fn send_request(&mut self, load: &Load, tries: u32) {
+    fn send_request(&mut self, load: &Load, repeated: Option<u64>, tries: u64) {
         self.workloads.load.attempts += 1;
-        let number = self.workloads.load.attempts;
+        let number = repeated.unwrap_or(self.workloads.load.attempts);
         let node = ((number % load.entries.max(1) as u64 + self.scenario.chance) % 3) as usize;
         let node = (node + usize::from(self.narrow_links.faulty == Some(node))) % 3;
         let (key, call) = self.workloads.load.call(load, number);
@@ -160,28 +173,29 @@ impl World {
         let group = placement.group_at(placement.location_of(&key));
         let mut request =
             process.frontend.request(group, call, Now { time: now.time + LONGER_TIMEOUT, ..now });
-        request.connection = u64::MAX / 4 + number;
+        request.connection = FIRST_CONNECTION + request.id.0;
         (request.partition_count, request.keyspaces) =
             (placement.partition_count(), placement.keyspaces_numbered);
         let id = (node, generation, request.id);
         self.workloads.load.timeouts.push_back((self.at + load.patience, id, request.connection));
-        self.workloads.load.pending.insert(id, (self.at, Some(tries)));
+        self.workloads.load.pending.insert(id, (self.at, Some((number, tries))));
         self.enqueue(node, generation, Input::Request(request));
     }
 
-    fn retry_request(&mut self, load: &Load, attempt: (TrueTime, u32), why: &str) -> Result<(), Violation> {
-        let (sent_at, tries) = attempt;
+    fn retry_request(&mut self, load: &Load, attempt: (TrueTime, Tries), why: &str) -> Result<(), Violation> {
+        let (sent_at, (number, tries)) = attempt;
         let is_failing_over = load.narrow == Narrow::FromLeader && sent_at < Load::BEGINS_AT + FAILOVER;
         if load.is_judged
             && (load.narrow == Narrow::ToFollower
                 || (load.burst_percent < 100 && !is_failing_over)
-                || (sent_at >= RECOVERED_AT && tries == 1))
+                || (sent_at >= load.recovered_at() && tries == 1))
         {
             let text = format!("a request of {} ms failed without overload: {why}", sent_at / MILLISECOND);
             return Err(Violation::new("overload", text));
         }
-        if tries < TRIES && self.stages.current == Stage::Break {
-            self.send_request(load, tries + 1);
+        if tries < Load::TRIES && self.stages.current == Stage::Break {
+            // A client that closes its connection opens another to the same address.
+            self.send_request(load, load.closes.then_some(number), tries + 1);
         }
         Ok(())
     }
@@ -211,6 +225,16 @@ impl World {
             // A failover may leave outcomes unknown.
             Reply::Unknown(_) if load.is_judged && load.narrow != Narrow::FromLeader => {
                 Err(Violation::new("overload", format!("{reply:?}")))
+            }
+            _ if load.is_judged
+                && load.narrow == Narrow::All
+                && tries.is_some()
+                && self.at < sent_at + Load::MIN_WAIT =>
+            {
+                Err(Violation::new(
+                    "patience",
+                    format!("{reply:?} after {} ms", (self.at - sent_at) / MILLISECOND),
+                ))
             }
             _ => tries
                 .map_or(Ok(()), |tries| self.retry_request(&load, (sent_at, tries), &format!("{reply:?}"))),
@@ -242,6 +266,9 @@ impl World {
 
     /// Work that a node has accepted waits in memory: in an inbox, for the disk, or to be applied.
     fn check_queues(&self, load: &Load) -> Result<(), Violation> {
+        if self.workloads.load.pending.values().any(|(sent_at, _)| self.at > sent_at + MAX_REPLY_TIME) {
+            return Err(Violation::new("replies", "a request waits without a limit"));
+        }
         let healthy =
             self.nodes.iter().enumerate().filter(|(node, _)| self.narrow_links.faulty != Some(*node));
         for (node, process) in healthy.filter_map(|(_, node)| Some((node, node.process.as_ref()?))) {

@@ -88,9 +88,15 @@ impl World {
             options,
             placement: self.placement.clone(),
             journal,
-            raises_ack_levels: self.scenario.program != Some(Program::Renewals),
+            raises_ack_levels: !matches!(
+                self.scenario.program,
+                Some(Program::Renewals | Program::LightClients | Program::HeavyClients)
+            ),
             joins_runs: self.scenario.deployed
-                || matches!(self.scenario.program, Some(Program::Runs | Program::MergedRuns)),
+                || matches!(
+                    self.scenario.program,
+                    Some(Program::Runs | Program::MergedRuns | Program::HeavyClients)
+                ),
             planted_session: self.scenario.planted_session,
         };
         let started = self.nodes[node].start(self.at, start);

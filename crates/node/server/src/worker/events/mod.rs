@@ -29,7 +29,7 @@ pub fn record(event: &Event, context: &Context, catalogue: Option<&Catalogue>) -
         | Event::FollowerLease { .. }
         | Event::CheckpointNeeded(..)
         | Event::Acknowledged { .. }
-        | Event::DeadlinePostponed(_)
+        | Event::DeadlinePostponed(..)
         | Event::QuorumRoundStarted { .. }
         | Event::Covered { .. }
         | Event::EvictionProposed { .. }

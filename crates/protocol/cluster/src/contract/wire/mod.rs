@@ -120,13 +120,13 @@ pub enum Message {
 
 /// From cluster version 4 on: set in the `sequence` of a forward that those of clients may overtake.
 pub const BACKGROUND_FORWARD: u64 = 1 << 60;
-/// From cluster version 4 on: an `outcome` that does not end its forward. The request waits for a running
-/// transaction, and has at least [`LOCK_WAIT`] more.
-pub const AWAITS_LOCKS: u8 = 4;
+/// From cluster version 4 on: an `outcome` that does not end its forward. The request waits for work that
+/// makes progress, and has at least [`POSTPONEMENT`] more.
+pub const POSTPONED: u8 = 4;
 /// From cluster version 5 on: another such `outcome`, with the values that a [run](crate::model::run) has
 /// read. They hold only if it commits.
 pub const READ_VALUES: u8 = 5;
-pub const LOCK_WAIT: std::time::Duration = std::time::Duration::from_millis(1500);
+pub const POSTPONEMENT: std::time::Duration = std::time::Duration::from_millis(1500);
 
 /// The forwards of one series must arrive in order. It is below 512, and names the priority and the sending
 /// shard, which is the low byte of a sequence.

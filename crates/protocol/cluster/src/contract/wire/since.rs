@@ -15,7 +15,7 @@ impl Message {
     pub fn since(&self) -> Version {
         match self {
             Message::Forwarded { outcome: super::READ_VALUES, .. } => Version::V5,
-            Message::LinkTest(_) | Message::Forwarded { outcome: super::AWAITS_LOCKS, .. } => Version::V4,
+            Message::LinkTest(_) | Message::Forwarded { outcome: super::POSTPONED, .. } => Version::V4,
             Message::Fitness { condition, .. } if condition.cause == Some(Cause::LinkSlow) => Version::V4,
             Message::Raft { message, .. } => raft_since(message),
             Message::Many(messages) => {

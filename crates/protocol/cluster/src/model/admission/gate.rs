@@ -10,9 +10,9 @@ use std::time::Duration;
 use consort_raft::window::Window;
 use consort_types::{BugId, PartitionId, Time, planted};
 
-use super::LONG_WAIT_TTL;
 use super::peak::Peak;
 use super::queue::{QueueId, Queues, Verdict};
+use super::{LONG_WAIT_TTL, MAX_WAIT};
 use crate::bug::Bug;
 
 /// Assumed until a read has been answered.
@@ -36,12 +36,14 @@ pub enum Kind {
     Transaction,
 }
 
-pub type Class = (PartitionId, Kind);
+/// Ends with the [operation](super::operation_of).
+pub type Class = (PartitionId, Kind, u8);
 
 #[derive(Clone, Copy, Debug)]
 pub struct Ticket {
     pub id: u64,
     pub connection: u64,
+    pub fingerprint: u64,
     /// With the request's size. Without one it only waits for its connection's earlier requests.
     pub class: Option<(Class, usize)>,
 }
@@ -56,8 +58,9 @@ pub struct Limits {
     /// How long the bytes of a window may wait.
     pub span: Duration,
     pub min_bytes: usize,
-    /// The smallest window while nothing waits long. It bounds what a sudden overload can put into a queue.
-    pub calm_bytes: usize,
+    /// The smallest window while nothing waits long, before any rate is known and at most. It bounds what a
+    /// sudden overload can put into a queue.
+    pub calm_bytes: (usize, usize),
     /// What a distant link needs in flight.
     pub distant_bytes: usize,
 }
@@ -65,6 +68,8 @@ pub struct Limits {
 #[derive(Debug)]
 pub struct Gate<T> {
     pub limits: Limits,
+    /// While this is set, no request waits for longer than its timeout.
+    pub is_memory_short: bool,
     queues: Queues<Class, (Ticket, T)>,
     classes: BTreeMap<Class, Traffic>,
     /// A waiting connection is in a queue unless it has requests in flight.
@@ -75,7 +80,7 @@ pub struct Gate<T> {
     samples: [Option<(u64, Time)>; 2],
     limited_until: Time,
     /// See [`Gate::set_budgets`].
-    budgets: BTreeMap<Class, usize>,
+    budgets: BTreeMap<(PartitionId, Kind), usize>,
     /// The queues that may have room.
     due: BTreeSet<QueueId<Class>>,
     decided: VecDeque<(T, Verdict)>,
@@ -89,7 +94,6 @@ struct Traffic {
     following_bytes: usize,
     reply_bytes: Option<usize>,
     completed_at: Time,
-    recent_latency: Duration,
     lowest_latency: Option<Duration>,
     peak: Peak,
     /// Until then `peak` bounds the window.
@@ -122,6 +126,7 @@ impl<T> Gate<T> {
     pub fn new(limits: Limits, planted: Option<BugId>) -> Self {
         Gate {
             limits,
+            is_memory_short: false,
             queues: Queues::new(planted),
             classes: BTreeMap::new(),
             connections: BTreeMap::new(),
@@ -171,23 +176,32 @@ impl<T> Gate<T> {
     pub fn enter(&mut self, ticket: Ticket, item: T, deadline: Time, now: Time) {
         if self.queues.first_of(ticket.connection).is_none() && self.try_start(ticket, false, now) {
             self.decided.push_back((item, Verdict::Run { deadline }));
-        } else if self.queues.push(ticket.connection, (ticket, item), deadline, now) {
+        } else if self.queues.push(
+            ticket.connection,
+            (ticket.class.map(|(class, _)| class.0), (ticket, item)),
+            deadline,
+            now,
+        ) {
             self.advance(ticket.connection, false, now);
         }
     }
 
     /// The requests that must now run or be refused, in order.
     pub fn next_decided(&mut self, now: Time) -> Option<(T, Verdict)> {
-        while let Some(queue) = self.due.pop_first() {
-            while self.has_room(queue, now)
-                && let Some(connection) = self.queues.next_in(queue)
+        while self.decided.is_empty()
+            && let Some(&queue) = self.due.first()
+        {
+            if self.has_room(queue, now)
+                && let Some(connection) = self.queues.next_in(queue, now)
             {
                 let ((ticket, item), verdict) = self.queues.pop(connection, now);
-                if verdict != Verdict::Refuse {
+                if matches!(verdict, Verdict::Run { .. }) {
                     self.start(ticket, Charge::Queue { is_pipelined: queue.1 }, now);
                 }
                 self.decided.push_back((item, verdict));
                 self.advance(connection, true, now);
+            } else {
+                self.due.remove(&queue);
             }
         }
         match planted!(self.queues, Bug::AdmittedOutOfOrder) {
@@ -196,11 +210,35 @@ impl<T> Gate<T> {
         }
     }
 
-    fn min_bytes(&self, kind: Kind, now: Time) -> usize {
+    /// Counts a request that runs already.
+    pub fn charge(&mut self, ticket: Ticket, now: Time) {
+        self.start(ticket, Charge::Queue { is_pipelined: false }, now);
+    }
+
+    /// Grows with the time that a request of the class would wait.
+    pub fn pressure(&mut self, class: Class, now: Time) -> impl Ord + use<T> {
+        let is_full = !self.has_room((class, false), now);
+        (is_full, self.queues.contains((class, false)), self.classes[&class].windows[0].in_flight_bytes())
+    }
+
+    /// The waiting requests, with their deadlines if nothing more completes.
+    pub fn waiting(&mut self) -> impl Iterator<Item = (&mut T, Time)> {
+        self.queues.items().map(|((_, item), deadline)| (item, deadline))
+    }
+
+    /// A request in flight waits in another queue, which makes progress.
+    pub fn on_postponed(&mut self, id: u64, now: Time) {
+        if let Some(request) = self.in_flight.get(&id) {
+            self.queues.on_progress(request.class, request.connection, now);
+        }
+    }
+
+    fn min_bytes(&self, class: Class, now: Time) -> usize {
         let Limits { min_bytes, calm_bytes, distant_bytes, .. } = self.limits;
-        match kind {
+        let known_bytes = || self.classes.get(&class).map_or(0, |traffic| traffic.peak.bytes());
+        match class.1 {
             _ if planted!(self.queues, Bug::AllWritesAdmitted) => usize::MAX,
-            _ if !self.is_limited(now) => calm_bytes + distant_bytes,
+            _ if !self.is_limited(now) => known_bytes().clamp(calm_bytes.0, calm_bytes.1) + distant_bytes,
             Kind::LargeWrite => min_bytes,
             // These have no measurements to start from.
             _ => min_bytes + distant_bytes / 8,
@@ -208,7 +246,7 @@ impl<T> Gate<T> {
     }
 
     fn has_room(&mut self, (class, is_pipelined): QueueId<Class>, now: Time) -> bool {
-        let (min_bytes, traffic) = (self.min_bytes(class.1, now), self.classes.entry(class).or_default());
+        let (min_bytes, traffic) = (self.min_bytes(class, now), self.classes.entry(class).or_default());
         let span = self.limits.span + traffic.lowest_latency.unwrap_or_default();
         let window = &mut traffic.windows[usize::from(is_pipelined)];
         let is_draining =
@@ -224,16 +262,21 @@ impl<T> Gate<T> {
             "admission.reads_wait",
             class.1 == Kind::LoneRead && self.queues.contains((class, false))
         );
-        consort_types::reached!("admission.sync_budget_spent", self.budgets.get(&class) == Some(&0));
-        (is_pipelined || now >= traffic.flooded_until || traffic.peak.allows(window.in_flight_bytes()))
+        consort_types::reached!(
+            "admission.sync_budget_spent",
+            self.budgets.get(&(class.0, class.1)) == Some(&0)
+        );
+        // A backlog gets half the window, so that it yields to the fresh requests of other nodes too.
+        let bytes = window.in_flight_bytes() << u8::from(self.queues.is_backlog((class, false), now));
+        (is_pipelined || now >= traffic.flooded_until || traffic.peak.allows(bytes))
             && window.room(min_bytes, span, now) > 0
-            && (window.is_idle() || self.budgets.get(&class) != Some(&0))
+            && (window.is_idle() || self.budgets.get(&(class.0, class.1)) != Some(&0))
     }
 
     /// Starts a connection's first request, unless it must wait.
     fn try_start(&mut self, ticket: Ticket, is_pipelined: bool, now: Time) -> bool {
         let Some((class, _)) = ticket.class else { return true };
-        let (min_bytes, queue) = (self.min_bytes(class.1, now), (class, is_pipelined));
+        let (min_bytes, queue) = (self.min_bytes(class, now), (class, is_pipelined));
         let charge = match self.connections.get_mut(&ticket.connection).filter(|it| !it.window.is_idle()) {
             Some(connection) => {
                 let traffic = self.classes.entry(class).or_default();
@@ -248,12 +291,12 @@ impl<T> Gate<T> {
         charge.inspect(|charge| self.start(ticket, *charge, now)).is_some()
     }
 
-    fn start(&mut self, Ticket { id, connection, class }: Ticket, charge: Charge, now: Time) {
+    fn start(&mut self, Ticket { id, connection, class, .. }: Ticket, charge: Charge, now: Time) {
         let Some((class, bytes)) = class else { return };
         let traffic = self.classes.entry(class).or_default();
         let guess = if class.1 == Kind::OrderedRead { FIRST_REPLY_BYTES } else { 0 };
         let bytes = bytes + traffic.reply_bytes.unwrap_or(guess);
-        self.budgets.entry(class).and_modify(|budget| *budget = budget.saturating_sub(bytes));
+        self.budgets.entry((class.0, class.1)).and_modify(|budget| *budget = budget.saturating_sub(bytes));
         match charge {
             Charge::Queue { is_pipelined } => traffic.windows[usize::from(is_pipelined)].on_send(bytes),
             _ => traffic.following_bytes += bytes,
@@ -273,7 +316,8 @@ impl<T> Gate<T> {
             }
             let is_idle = self.connections.get(&connection).is_none_or(|it| it.window.is_idle());
             if let Some((class, _)) = ticket.class.filter(|_| is_idle) {
-                self.queues.join((class, is_pipelined), connection, now);
+                self.queues.join((class, is_pipelined), connection, Some(ticket.fingerprint), now);
+                self.due.insert((class, is_pipelined));
             }
             return;
         }
@@ -317,21 +361,21 @@ impl<T> Gate<T> {
             (traffic.completed_at, connection.completed_at) = (now, now);
             traffic.peak.add(request.bytes, self.limits.span, self.limits.is_disk_saturated, now);
             traffic.reply_bytes = Some(traffic.reply_bytes.map_or(bytes, |mean| (mean * 7 + bytes) / 8));
-            traffic.recent_latency = latency.max(traffic.recent_latency * 7 / 8).min(MAX_LATENCY);
             traffic.lowest_latency = Some(latency.min(traffic.lowest_latency.unwrap_or(MAX_LATENCY)));
             let is_flooded = self.queues.is_flooded((request.class, false));
             let within = if is_flooded { CONTINUES_IN_FLOOD_WITHIN } else { CONTINUES_WITHIN };
-            self.queues.on_served(request.connection, within, now);
+            self.queues.on_progress(request.class, request.connection, now);
+            // The room that it has taken, and for how long.
+            let cost = ((request.bytes + bytes) as u64).saturating_mul(latency.as_millis() as u64 + 1);
+            self.queues.on_served((request.class, request.connection), cost, within, now);
         }
         self.advance(request.connection, true, now);
     }
 
     /// Limits the bytes that the queues of these classes release until the next call.
-    pub fn set_budgets(&mut self, budgets: BTreeMap<Class, usize>) {
-        for class in std::mem::replace(&mut self.budgets, budgets).into_keys() {
-            self.due.extend(
-                [(class, false), (class, true)].into_iter().filter(|queue| self.queues.contains(*queue)),
-            );
+    pub fn set_budgets(&mut self, budgets: BTreeMap<(PartitionId, Kind), usize>) {
+        for (group, kind) in std::mem::replace(&mut self.budgets, budgets).into_keys() {
+            self.due.extend(self.queues.between((group, kind, 0), (group, kind, u8::MAX)));
         }
     }
 
@@ -342,12 +386,12 @@ impl<T> Gate<T> {
 
     /// The groups with recent requests.
     pub fn groups(&self) -> impl Iterator<Item = PartitionId> {
-        self.classes.keys().map(|(group, _)| *group)
+        self.classes.keys().map(|(group, ..)| *group)
     }
 
     /// Frees the room of requests that may have been lost with a node. [`Gate::review`] must follow.
-    pub fn write_off(&mut self, is_selected: impl Fn(PartitionId) -> bool) {
-        for request in self.in_flight.values_mut().filter(|request| is_selected(request.class.0)) {
+    pub fn write_off(&mut self, is_selected: impl Fn(u64, PartitionId) -> bool) {
+        for (_, request) in self.in_flight.iter_mut().filter(|(id, it)| is_selected(**id, it.class.0)) {
             if let Charge::Queue { is_pipelined } = request.charge {
                 let windows = &mut self.classes.entry(request.class).or_default().windows;
                 windows[usize::from(is_pipelined)].on_failed(request.bytes);
@@ -356,7 +400,7 @@ impl<T> Gate<T> {
         }
     }
 
-    /// Refuses what cannot finish in time, and forgets old measurements. Call it several times a second.
+    /// Refuses what may wait no longer, and forgets old measurements. Call it several times a second.
     pub fn review(&mut self, now: Time) {
         if self.has_waiting() && self.is_limited(now) {
             self.on_long_wait(now);
@@ -369,10 +413,8 @@ impl<T> Gate<T> {
                 self.classes.entry(request.class).or_default().flooded_until = now + LONG_WAIT_TTL;
             }
         }
-        let needs = |class| self.classes.get(&class).map_or(Duration::ZERO, |traffic| traffic.recent_latency);
-        for connection in self.queues.take_late(needs, now) {
-            let ((_, item), _) = self.queues.pop(connection, now);
-            self.decided.push_back((item, Verdict::Refuse));
+        let max_wait = if self.is_memory_short { Duration::ZERO } else { MAX_WAIT };
+        for connection in self.queues.take_late(max_wait, now) {
             self.advance(connection, true, now);
         }
         let longest_span = self.limits.span + MAX_LATENCY;
@@ -391,7 +433,8 @@ impl<T> Gate<T> {
     }
 
     pub fn on_closed(&mut self, connection: u64, now: Time) {
-        self.queues.on_closed(connection, now);
+        let fingerprint = self.queues.first_of(connection).map(|(ticket, _)| ticket.fingerprint);
+        self.queues.on_closed(connection, fingerprint, now);
     }
 
     pub fn postpone_deadlines(&mut self, pause: Duration, now: Time) {

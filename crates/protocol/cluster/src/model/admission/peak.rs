@@ -29,8 +29,12 @@ impl Peak {
         self.bytes[0] += (bytes as u64 * span.as_millis() as u64 / needed.as_millis() as u64) as usize;
     }
 
+    pub fn bytes(&self) -> usize {
+        self.bytes.into_iter().max().unwrap_or(0)
+    }
+
     /// The extra quarter lets the window grow.
     pub fn allows(&self, in_flight_bytes: usize) -> bool {
-        self.bytes.iter().any(|bytes| in_flight_bytes <= bytes + bytes / 4)
+        in_flight_bytes <= self.bytes() + self.bytes() / 4
     }
 }

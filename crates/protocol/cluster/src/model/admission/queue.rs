@@ -1,26 +1,37 @@
 //! Waiting requests: each connection's in order, and the connections in queues.
 //!
-//! Once a queue is too long to be served in time, the newest connections go first. Otherwise every request
-//! would wait until its client has given up, and the retries would keep the queue long for ever.
+//! A request's timeout restarts whenever its queue makes progress, so only a fault lets it run out. A refusal
+//! extends to the requests behind it, which must not overtake it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use consort_types::{BugId, Time, planted};
+use consort_types::{BugId, PartitionId, Time, planted};
 
+use super::order::{Arrival, Order};
 use crate::bug::Bug;
 
 /// A client that closes its connection sooner never meant to wait for the reply.
 const GIVES_UP_AFTER: Duration = Duration::from_millis(500);
+const MIN_TIME_TO_RUN: Duration = Duration::from_millis(500);
+const RETRIES_WITHIN: Duration = Duration::from_secs(1);
+const REMEMBER_COST_FOR: Duration = Duration::from_secs(5);
+/// A connection is light if the average request of its queue costs this many times as much as its own.
+const LIGHT_FACTOR: u64 = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    Run { deadline: Time },
+    Run {
+        deadline: Time,
+    },
+    /// It has waited as long as any may, or its client has left.
     Refuse,
+    /// Its queue has made no progress within its timeout.
+    Stalled,
 }
 
 /// What the requests of a queue have in common, and whether they continue pipelines. Those have their own
-/// queues, in which nobody overtakes: their clients are being served, and have not given up.
+/// queues, which are never flooded: their clients are being served, and have not given up.
 pub(super) type QueueId<K> = (K, bool);
 
 #[derive(Debug)]
@@ -29,73 +40,67 @@ pub(super) struct Queues<K, T> {
     queues: BTreeMap<QueueId<K>, Queue>,
     /// None is empty.
     waiting: BTreeMap<u64, Waiting<T>>,
-    /// A connection that sends again by this time slows down by itself, so it is not new.
-    expected_until: BTreeMap<u64, Time>,
+    served: BTreeMap<u64, Served>,
+    /// The fingerprints of the requests that clients have given up, and when.
+    abandoned: BTreeSet<(u64, Time)>,
+    /// Whether progress is certain, so that no timeout runs.
+    pub always_advances: bool,
     pub planted: Option<BugId>,
 }
 
 #[derive(Debug, Default)]
 struct Queue {
-    in_turn: VecDeque<Place>,
-    /// Served before the others, and from the end.
-    newest: Vec<u64>,
-    /// Whether a request has run out of time.
-    has_overflowed: bool,
+    order: Order,
+    advanced_at: Time,
+    mean_cost: u64,
 }
 
-#[derive(Debug)]
-struct Place {
-    connection: u64,
-    since: Time,
-    /// The length of the queue at that time.
-    number: u32,
+#[derive(Debug, Default)]
+struct Served {
+    /// A connection that sends again by this time slows down by itself, so it is not new.
+    expected_until: Time,
+    /// A decaying maximum.
+    cost: u64,
 }
 
 #[derive(Debug)]
 struct Waiting<T> {
     entries: VecDeque<Entry<T>>,
-    /// A pipelined request's timeout starts when the one before it has been served.
+    /// When the first request became the first.
+    since: Time,
+    /// The time since then that nodes have spent on long commands.
+    excused: Duration,
+    /// When its queue, or the request before it, last made progress.
     advanced_at: Time,
-    is_abandoned: bool,
 }
 
 #[derive(Debug)]
 struct Entry<T> {
     item: T,
+    group: Option<PartitionId>,
     arrived: Time,
     timeout: Duration,
+    refusal: Option<Verdict>,
 }
 
 impl<T> Waiting<T> {
-    fn began(&self) -> Time {
-        self.entries[0].arrived.max(self.advanced_at)
+    /// That of the first request. It needs some of its timeout to run, or its outcome would be unknown.
+    fn verdict(&self, has_advanced: bool, now: Time) -> Verdict {
+        let Entry { arrived, timeout, refusal, .. } = self.entries[0];
+        let deadline = if has_advanced { now } else { arrived.max(self.advanced_at) } + timeout;
+        let is_stalled = now + MIN_TIME_TO_RUN.min(timeout / 8) > deadline;
+        refusal.unwrap_or(if is_stalled { Verdict::Stalled } else { Verdict::Run { deadline } })
     }
 
-    /// Whether the first request would be done after so many eighths of its timeout, if it `needs` that long.
-    fn is_late(&self, eighths: u32, needs: Duration, now: Time) -> bool {
-        let timeout = self.entries[0].timeout;
-        self.is_abandoned || now.since(self.began()) + needs.min(timeout / 2) > timeout / 8 * eighths
-    }
-}
-
-impl Queue {
-    fn is_empty(&self) -> bool {
-        self.in_turn.is_empty() && self.newest.is_empty()
-    }
-
-    /// Estimates a newcomer's wait from how fast the first connection has advanced.
-    fn is_too_long(&self, timeout: Duration, now: Time) -> bool {
-        let is_slow = |first: &Place| {
-            let waited = now.since(first.since);
-            waited >= timeout / 8 && waited * self.in_turn.len() as u32 / first.number >= timeout / 8 * 5
-        };
-        !self.newest.is_empty() || self.in_turn.front().is_some_and(is_slow)
+    fn refuse_all(&mut self) {
+        self.entries.iter_mut().for_each(|entry| entry.refusal = Some(Verdict::Refuse));
     }
 }
 
 impl<K: Copy + Ord, T> Queues<K, T> {
     pub fn new(planted: Option<BugId>) -> Self {
-        Queues { queues: BTreeMap::new(), waiting: BTreeMap::new(), expected_until: BTreeMap::new(), planted }
+        let (queues, waiting, served, abandoned) = Default::default();
+        Queues { queues, waiting, served, abandoned, always_advances: false, planted }
     }
 
     #[inline]
@@ -107,9 +112,17 @@ impl<K: Copy + Ord, T> Queues<K, T> {
         self.queues.contains_key(&queue)
     }
 
-    /// Whether more requests wait in a queue than can be served in time.
+    pub fn between(&self, first: K, last: K) -> impl Iterator<Item = QueueId<K>> {
+        self.queues.range((first, false)..=(last, true)).map(|(id, _)| *id)
+    }
+
+    /// Whether more requests wait in a queue than can be served within a timeout.
     pub fn is_flooded(&self, queue: QueueId<K>) -> bool {
-        self.queues.get(&queue).is_some_and(|queue| !queue.newest.is_empty() || queue.has_overflowed)
+        self.queues.get(&queue).is_some_and(|queue| queue.order.is_flooded())
+    }
+
+    pub fn is_backlog(&self, queue: QueueId<K>, now: Time) -> bool {
+        self.queues.get(&queue).is_some_and(|queue| queue.order.is_backlog(now))
     }
 
     #[inline]
@@ -117,108 +130,148 @@ impl<K: Copy + Ord, T> Queues<K, T> {
         self.waiting.get(&connection).map(|waiting| &waiting.entries[0].item)
     }
 
+    /// Each request, with its deadline if its queue makes no more progress.
+    pub fn items(&mut self) -> impl Iterator<Item = (&mut T, Time)> {
+        self.waiting.values_mut().flat_map(|Waiting { entries, advanced_at, .. }| {
+            entries.iter_mut().map(|it| (&mut it.item, it.arrived.max(*advanced_at) + it.timeout))
+        })
+    }
+
     /// Returns whether it is the connection's first.
-    pub fn push(&mut self, connection: u64, item: T, deadline: Time, now: Time) -> bool {
-        let new = || Waiting { entries: VecDeque::with_capacity(1), advanced_at: now, is_abandoned: false };
+    pub fn push(
+        &mut self,
+        connection: u64,
+        (group, item): (Option<PartitionId>, T),
+        deadline: Time,
+        now: Time,
+    ) -> bool {
+        let new = || Waiting {
+            entries: VecDeque::with_capacity(1),
+            since: now,
+            excused: Duration::ZERO,
+            advanced_at: now,
+        };
         let entries = &mut self.waiting.entry(connection).or_insert_with(new).entries;
-        entries.push_back(Entry { item, arrived: now, timeout: deadline.since(now) });
+        entries.push_back(Entry { item, group, arrived: now, timeout: deadline.since(now), refusal: None });
         entries.len() == 1
     }
 
     /// The connection must have a request, and be in no queue.
-    pub fn join(&mut self, id: QueueId<K>, connection: u64, now: Time) {
-        let is_new = !id.1 && self.expected_until.get(&connection).is_none_or(|until| *until < now);
-        let (queue, timeout) =
-            (self.queues.entry(id).or_default(), self.waiting[&connection].entries[0].timeout);
-        if is_new && queue.is_too_long(timeout, now) && !planted!(self, Bug::OldestWritesServed) {
-            return queue.newest.push(connection);
-        }
-        queue.in_turn.push_back(Place { connection, since: now, number: queue.in_turn.len() as u32 + 1 });
+    pub fn join(&mut self, id: QueueId<K>, connection: u64, fingerprint: Option<u64>, now: Time) {
+        let earlier =
+            fingerprint.and_then(|it| self.abandoned.range((it, Time(0))..=(it, now)).next().copied());
+        let queue = self.queues.entry(id).or_default();
+        let arrival = match self.served.get(&connection) {
+            _ if planted!(self, Bug::OldestWritesServed) => Arrival::Continuing,
+            Some(served) if served.cost < queue.mean_cost / LIGHT_FACTOR => Arrival::Light,
+            _ if id.1 => Arrival::Continuing,
+            _ if earlier.is_some_and(|earlier| self.abandoned.remove(&earlier)) => Arrival::Retry,
+            Some(served) if now <= served.expected_until => Arrival::Continuing,
+            _ => Arrival::New,
+        };
+        queue.order.join(connection, arrival, self.waiting[&connection].entries[0].timeout, now);
     }
 
     /// Takes the next connection out of a queue.
-    pub fn next_in(&mut self, id: QueueId<K>) -> Option<u64> {
+    pub fn next_in(&mut self, id: QueueId<K>, now: Time) -> Option<u64> {
         let queue = self.queues.get_mut(&id)?;
-        let next = queue.newest.pop().or_else(|| queue.in_turn.pop_front().map(|place| place.connection));
-        if queue.is_empty() {
+        let next = queue.order.take_next(now)?;
+        self.waiting.entry(next).and_modify(|it| it.advanced_at = it.advanced_at.max(queue.advanced_at));
+        if queue.order.is_empty() {
             self.queues.remove(&id);
         }
-        next
+        Some(next)
     }
 
-    /// Whether the connection's first request has too little time left.
+    /// Whether the connection's first request will be refused.
     pub fn is_late(&self, connection: u64, now: Time) -> bool {
-        self.waiting.get(&connection).is_some_and(|waiting| waiting.is_late(7, Duration::ZERO, now))
-            && !planted!(self, Bug::ExpiredWriteProposed)
+        let verdict = self.waiting.get(&connection).map(|it| it.verdict(self.always_advances, now));
+        matches!(verdict, Some(Verdict::Refuse | Verdict::Stalled))
     }
 
     /// Takes the first request of a connection that is in no queue.
     pub fn pop(&mut self, connection: u64, now: Time) -> (T, Verdict) {
-        let is_late = self.is_late(connection, now);
         let waiting = self.waiting.get_mut(&connection).expect("it has a request");
-        let began = waiting.began();
-        let Entry { item, timeout, .. } = waiting.entries.pop_front().expect("none is empty");
+        let verdict = waiting.verdict(self.always_advances, now);
+        let Entry { item, group, refusal, .. } = waiting.entries.pop_front().expect("none is empty");
+        if verdict == Verdict::Stalled && refusal.is_none() {
+            // The fault of one group must not fail the requests for others.
+            let behind = waiting.entries.iter_mut().filter(|entry| entry.group == group);
+            behind.for_each(|entry| entry.refusal = Some(verdict));
+        }
+        (waiting.since, waiting.excused) = (now, Duration::ZERO);
         if waiting.entries.is_empty() {
             self.waiting.remove(&connection);
         }
-        (item, if is_late { Verdict::Refuse } else { Verdict::Run { deadline: began + timeout } })
+        (item, verdict)
+    }
+
+    /// Restarts the timeouts of the requests behind one of this connection.
+    pub fn on_progress(&mut self, key: K, connection: u64, now: Time) {
+        self.waiting.entry(connection).and_modify(|waiting| waiting.advanced_at = now);
+        if !planted!(self, Bug::PatientClientRefused) {
+            self.queues.range_mut((key, false)..=(key, true)).for_each(|(_, queue)| queue.advanced_at = now);
+        }
     }
 
     /// A client that only waited for this request sends its next one `within` that time.
-    pub fn on_served(&mut self, connection: u64, within: Duration, now: Time) {
-        match self.waiting.get_mut(&connection) {
-            Some(waiting) => waiting.advanced_at = now,
-            None if self.queues.is_empty() => {}
-            None => _ = self.expected_until.insert(connection, now + within),
+    pub fn on_served(&mut self, (key, connection): (K, u64), cost: u64, within: Duration, now: Time) {
+        if self.is_empty() {
+            return;
         }
+        self.waiting.entry(connection).and_modify(|waiting| waiting.advanced_at = now);
+        for (_, queue) in self.queues.range_mut((key, false)..=(key, true)) {
+            queue.mean_cost = queue.mean_cost - queue.mean_cost / 16 + cost / 16;
+        }
+        let served = self.served.entry(connection).or_default();
+        *served = Served { expected_until: now + within, cost: cost.max(served.cost / 2) };
     }
 
     /// Gives up a lone request whose client has, if others can use its place.
-    pub fn on_closed(&mut self, connection: u64, now: Time) {
+    pub fn on_closed(&mut self, connection: u64, fingerprint: Option<u64>, now: Time) {
         let has_others = self.waiting.len() > 1;
-        if let Some(waiting) = self.waiting.get_mut(&connection).filter(|it| it.entries.len() == 1) {
-            waiting.is_abandoned = has_others && now.since(waiting.began()) >= GIVES_UP_AFTER;
+        if let Some(waiting) = self.waiting.get_mut(&connection).filter(|it| it.entries.len() == 1)
+            && has_others
+            && now.since(waiting.since) >= GIVES_UP_AFTER
+        {
+            waiting.refuse_all();
+            self.abandoned.extend(fingerprint.map(|fingerprint| (fingerprint, now)));
         }
     }
 
-    /// Time that a node spends on a long command counts against no request, unless new ones flood its queue.
+    /// Time that a node spends on a long command counts against no request.
     pub fn postpone_deadlines(&mut self, pause: Duration, now: Time) {
-        let flooded = self.queues.values().filter(|queue| queue.newest.len() > queue.in_turn.len());
-        let excess: BTreeSet<u64> = flooded
-            .flat_map(|queue| {
-                queue.in_turn.iter().map(|place| place.connection).chain(queue.newest.iter().copied())
-            })
-            .collect();
-        for (_, waiting) in self.waiting.iter_mut().filter(|(connection, _)| !excess.contains(connection)) {
+        for waiting in self.waiting.values_mut() {
+            waiting.excused = now.since(waiting.since).min(waiting.excused + pause);
             let arrivals = waiting.entries.iter_mut().map(|entry| &mut entry.arrived);
             arrivals.chain([&mut waiting.advanced_at]).for_each(|at| *at = now.min(*at + pause));
         }
     }
 
-    /// Takes the connections out of the queues whose first requests cannot finish in time. A request that
-    /// runs `needs` some time too, or its outcome would be unknown.
-    pub fn take_late(&mut self, needs: impl Fn(K) -> Duration, now: Time) -> Vec<u64> {
-        self.expected_until.retain(|_, until| now <= *until);
+    /// Takes the connections out of the queues whose first requests must be refused. Each may wait for
+    /// `max_wait`, or for its timeout if that is longer.
+    pub fn take_late(&mut self, max_wait: Duration, now: Time) -> Vec<u64> {
+        self.served.retain(|_, served| now <= served.expected_until + REMEMBER_COST_FOR);
+        self.abandoned.retain(|(_, at)| now <= *at + RETRIES_WITHIN);
         let mut late = Vec::new();
         if planted!(self, Bug::ExpiredWriteProposed) {
             return late;
         }
-        self.queues.retain(|(key, _), queue| {
-            let (needs, before) = (needs(*key), late.len());
-            let mut stays = |connection: u64, (eighths, needs)| {
-                let is_late = self.waiting[&connection].is_late(eighths, needs, now);
+        let may_overflow = !planted!(self, Bug::OldestWritesServed);
+        self.queues.retain(|(_, is_pipelined), queue| {
+            let before = late.len();
+            queue.order.remove(|connection| {
+                let waiting = self.waiting.get_mut(&connection).expect("it has a request");
+                waiting.advanced_at = waiting.advanced_at.max(queue.advanced_at);
+                if now.since(waiting.since + waiting.excused) > max_wait.max(waiting.entries[0].timeout) {
+                    waiting.refuse_all();
+                }
+                let is_late = !matches!(waiting.verdict(self.always_advances, now), Verdict::Run { .. });
                 late.extend(is_late.then_some(connection));
-                !is_late
-            };
-            // If nobody overtakes, the queue may be a single burst that just fits.
-            let eighths = if queue.newest.is_empty() && !needs.is_zero() { 8 } else { 7 };
-            queue.in_turn.retain(|place| stays(place.connection, (eighths, needs)));
-            // Those that newer ones have overtaken have little chance, and late retries would prolong the
-            // overload.
-            let limit = if queue.has_overflowed { (1, Duration::ZERO) } else { (7, needs) };
-            queue.newest.retain(|connection| stays(*connection, limit));
-            queue.has_overflowed |= late.len() > before;
-            !queue.is_empty()
+                is_late
+            });
+            queue.order.has_overflowed |= late.len() > before && !is_pipelined && may_overflow;
+            !queue.order.is_empty()
         });
         late
     }

@@ -23,7 +23,7 @@ fn narrow_gate() -> Gate<u64> {
             is_disk_saturated: false,
             span,
             min_bytes: 1,
-            calm_bytes: 1,
+            calm_bytes: (1, 1),
             distant_bytes: 0,
         },
         None,
@@ -32,7 +32,12 @@ fn narrow_gate() -> Gate<u64> {
 
 fn enter(gate: &mut Gate<u64>, id: u64, connection: u64, now: Time) {
     gate.enter(
-        Ticket { id, connection, class: Some(((GROUP, Kind::LargeWrite), 1000)) },
+        Ticket {
+            id,
+            connection,
+            fingerprint: id % 10_000,
+            class: Some(((GROUP, Kind::LargeWrite, 0), 1000)),
+        },
         id,
         now + TIMEOUT,
         now,
@@ -42,7 +47,7 @@ fn enter(gate: &mut Gate<u64>, id: u64, connection: u64, now: Time) {
 fn refused(gate: &mut Gate<u64>, now: Time) -> Vec<u64> {
     gate.review(now);
     let decided = std::iter::from_fn(|| gate.next_decided(now));
-    decided.filter(|(_, verdict)| *verdict == Verdict::Refuse).map(|(id, _)| id).collect()
+    decided.filter(|(_, verdict)| !matches!(verdict, Verdict::Run { .. })).map(|(id, _)| id).collect()
 }
 
 #[test]
@@ -70,8 +75,8 @@ fn small_requests_that_fill_a_link_go_one_at_a_time() {
         gate.review(now);
         (0..ids.start).for_each(|id| gate.leave(id, || None, now));
         for id in ids {
-            let class = Some(((GROUP, Kind::SmallWrite), 100));
-            gate.enter(Ticket { id, connection: id, class }, id, now + TIMEOUT, now);
+            let class = Some(((GROUP, Kind::SmallWrite, 0), 100));
+            gate.enter(Ticket { id, connection: id, fingerprint: id, class }, id, now + TIMEOUT, now);
         }
         std::iter::from_fn(|| gate.next_decided(now)).count()
     };
@@ -89,7 +94,7 @@ fn clients_that_pause_after_each_reply_are_served_in_turn() {
         let now = at(turn * 20);
         gate.review(now);
         while let Some((id, verdict)) = gate.next_decided(now) {
-            assert_ne!(verdict, Verdict::Refuse, "in turn {turn}");
+            assert!(matches!(verdict, Verdict::Run { .. }), "in turn {turn}");
             resource.push_back(id);
         }
         assert_eq!(resource.pop_front(), Some(turn));
@@ -116,19 +121,85 @@ fn lost_requests_free_their_room() {
     let mut gate = narrow_gate();
     (0..2).for_each(|id| enter(&mut gate, id, id, at(0)));
     assert!(refused(&mut gate, at(300)).is_empty() && gate.has_waiting());
-    gate.write_off(|group| group == GROUP);
+    gate.write_off(|_, group| group == GROUP);
     assert!(refused(&mut gate, at(400)).is_empty() && !gate.has_waiting());
     gate.leave(0, || None, at(500));
+}
+
+/// A resource that needs 20 ms for each request. `on_turn` sees the one that is done. Returns those that were
+/// refused, with the time.
+fn serve(
+    gate: &mut Gate<u64>,
+    until_ms: u64,
+    mut on_turn: impl FnMut(&mut Gate<u64>, Option<u64>, u64),
+) -> Vec<(u64, u64)> {
+    let (mut resource, mut refused) = (VecDeque::new(), Vec::new());
+    for ms in (0..until_ms).step_by(20) {
+        let done = resource.pop_front().inspect(|id| gate.leave(*id, || Some(0), at(ms)));
+        on_turn(gate, done, ms);
+        if ms % 200 == 0 {
+            gate.review(at(ms));
+        }
+        while let Some((id, verdict)) = gate.next_decided(at(ms)) {
+            match verdict {
+                Verdict::Run { .. } => resource.push_back(id),
+                _ => refused.push((id, ms)),
+            }
+        }
+    }
+    refused
+}
+
+#[test]
+fn refusal_comes_late_and_covers_the_connection() {
+    for (is_memory_short, limit_ms) in [(false, 30_200), (true, 4200)] {
+        let mut gate = narrow_gate();
+        gate.is_memory_short = is_memory_short;
+        (0..2000).for_each(|id| enter(&mut gate, id, id, at(0)));
+        let refused = serve(&mut gate, 31_000, |gate, _, ms| {
+            if ms == limit_ms - 100 {
+                enter(gate, 2000, 1999, at(ms));
+            }
+        });
+        assert_eq!((refused[0].1, refused.last()), (limit_ms, Some(&(2000, limit_ms))));
+    }
+}
+
+#[test]
+fn clients_that_reconnect_for_each_request_do_not_starve() {
+    let mut gate = narrow_gate();
+    (0..700).for_each(|id| enter(&mut gate, id, id, at(0)));
+    let refused = serve(&mut gate, 90_000, |gate, done, ms| {
+        done.into_iter().for_each(|id| enter(gate, id + 700, id + 700, at(ms)));
+    });
+    assert_eq!(refused, []);
+}
+
+#[test]
+fn fresh_requests_pass_a_backlog_and_its_retries() {
+    let (mut gate, mut fresh) = (narrow_gate(), 0);
+    (0..1000).for_each(|id| enter(&mut gate, id, id, at(0)));
+    serve(&mut gate, 8000, |gate, done, ms| {
+        if ms >= 2000 {
+            if ms % 40 == 0 {
+                enter(gate, ms, ms, at(ms));
+            }
+            gate.on_closed(1000 - ms / 20, at(ms));
+            enter(gate, 11_000 - ms / 20, 11_000 - ms / 20, at(ms));
+            fresh += u64::from(done.is_some_and(|id| (ms - 500..ms).contains(&id)));
+        }
+    });
+    assert!(fresh >= 140, "{fresh} of 150");
 }
 
 /// Each item is its cost in milliseconds. Returns those that have run.
 fn run_batch(turns: &mut Turns<u64>, now: &mut Time) -> Vec<u64> {
     let mut ran = Vec::new();
     turns.begin_batch(*now);
-    assert_eq!(turns.take_late(*now), [0; 0]);
+    assert_eq!(turns.take_late(true, *now), [0; 0]);
     while turns.select().is_some() {
         let (cost, verdict) = turns.take().expect("it is selected");
-        assert_ne!(verdict, Verdict::Refuse);
+        assert!(matches!(verdict, Verdict::Run { .. }));
         *now = *now + Duration::from_millis(cost);
         turns.end_step(*now);
         ran.push(cost);
@@ -139,17 +210,37 @@ fn run_batch(turns: &mut Turns<u64>, now: &mut Time) -> Vec<u64> {
 #[test]
 fn light_requests_pass_a_heavy_pipeline() {
     let (mut turns, mut now) = (Turns::new(None), at(0));
-    (0..1000).for_each(|_| turns.push(0, (GROUP, 0, 15), now + TIMEOUT, now));
+    (0..1000).for_each(|_| turns.push(0, ((GROUP, 0), 0, 15), now + TIMEOUT, now));
     while now < at(6000) {
         assert!(run_batch(&mut turns, &mut now).len() <= 1);
     }
-    (1..=6).for_each(|client| turns.push(client, (PartitionId(client as u32 % 2), 0, 1), now + TIMEOUT, now));
+    (1..=6).for_each(|client| {
+        turns.push(client, ((PartitionId(client as u32 % 2), 0), 0, 1), now + TIMEOUT, now)
+    });
     let ran = (0..2).flat_map(|_| run_batch(&mut turns, &mut now));
     assert_eq!(Vec::from_iter(ran.take(6)), [1; 6]);
     while turns.has_waiting() {
         run_batch(&mut turns, &mut now);
     }
     assert_eq!(now, at(15_006));
+}
+
+#[test]
+fn light_requests_pass_a_flood_in_their_group() {
+    let (mut turns, mut now) = (Turns::new(None), at(0));
+    (0..500).for_each(|id| turns.push(id, ((GROUP, 0), 0, if id == 0 { 1 } else { 20 }), now + TIMEOUT, now));
+    while now < at(1000) {
+        run_batch(&mut turns, &mut now);
+    }
+    // A connection that has cost little, and a new one with another operation.
+    for (id, operation, cost) in [(0, 0, 1), (500, 1, 2), (501, 0, 20), (502, 0, 20)] {
+        turns.push(id, ((GROUP, operation), 0, cost), now + TIMEOUT, now);
+    }
+    let ran = std::iter::repeat_with(|| run_batch(&mut turns, &mut now)).flatten();
+    assert_eq!(ran.take(2).sum::<u64>(), 3);
+    while turns.has_waiting() {
+        run_batch(&mut turns, &mut now);
+    }
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! Shares a worker's time among its requests.
 //!
 //! Requests run as they arrive until they have used a batch's [`SLICE`]. The rest wait in the queues of their
-//! groups, and the queue that has used the least time is next (start-time fair queueing: Goyal et al., 1996).
-//! Heartbeats, replication and disk completions never wait here.
+//! groups and operations, and the queue that has used the least time is next (start-time fair queueing: Goyal
+//! et al., 1996). Heartbeats, replication and disk completions never wait here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,13 +24,16 @@ const MAX_DEFERRALS: u32 = 3;
 /// Covers the commit and the reply, which also wait for a few other turns.
 const CONTINUES_WITHIN: Duration = Duration::from_millis(100);
 
+/// A group and an [operation](super::operation_of).
+type Key = (PartitionId, u8);
+
 #[derive(Debug)]
 pub struct Turns<T> {
-    /// With the group and the size of each.
-    queues: Queues<PartitionId, (PartitionId, usize, T)>,
-    accounts: BTreeMap<QueueId<PartitionId>, Account>,
+    /// With the key and the size of each.
+    queues: Queues<Key, (Key, usize, T)>,
+    accounts: BTreeMap<QueueId<Key>, Account>,
     /// The queues by their used time. Some may have become empty.
-    order: BTreeSet<(Duration, QueueId<PartitionId>)>,
+    order: BTreeSet<(Duration, QueueId<Key>)>,
     /// The used time of the queue that was served last. An idle queue saves up nothing beyond it.
     level: Duration,
     /// Every other waiting connection is in a queue.
@@ -50,7 +53,7 @@ struct Account {
 
 #[derive(Clone, Copy, Debug)]
 struct Turn {
-    queue: QueueId<PartitionId>,
+    queue: QueueId<Key>,
     connection: u64,
     used: Duration,
 }
@@ -127,23 +130,26 @@ impl<T> Turns<T> {
         is_free
     }
 
-    pub fn push(&mut self, connection: u64, request: (PartitionId, usize, T), deadline: Time, now: Time) {
-        if self.queues.push(connection, request, deadline, now) {
+    pub fn push(&mut self, connection: u64, request: (Key, usize, T), deadline: Time, now: Time) {
+        if self.queues.push(connection, (Some(request.0.0), request), deadline, now) {
             self.join(connection, false, now);
         }
     }
 
     fn join(&mut self, connection: u64, is_pipelined: bool, now: Time) {
-        let Some(&(group, ..)) = self.queues.first_of(connection) else { return };
-        self.queues.join((group, is_pipelined), connection, now);
-        self.schedule((group, is_pipelined), None);
+        let Some(&(key, ..)) = self.queues.first_of(connection) else { return };
+        self.queues.join((key, is_pipelined), connection, None, now);
+        self.schedule((key, is_pipelined), None);
     }
 
     /// Gives a queue its place in the order, after it has had `turn`.
-    fn schedule(&mut self, queue: QueueId<PartitionId>, turn: Option<Duration>) {
+    fn schedule(&mut self, queue: QueueId<Key>, turn: Option<Duration>) {
+        // The queues of a group divide its share.
+        let ((group, _), _) = queue;
+        let share = |turn| turn * self.queues.between((group, 0), (group, u8::MAX)).count().max(1) as u32;
         let account = self.accounts.entry(queue).or_default();
         self.order.remove(&(account.used, queue));
-        account.used = account.used.max(self.level) + turn.unwrap_or_default();
+        account.used = account.used.max(self.level) + turn.map(share).unwrap_or_default();
         account.last_turn = turn.unwrap_or(account.last_turn);
         self.order.insert((account.used, queue));
     }
@@ -161,7 +167,7 @@ impl<T> Turns<T> {
                 self.deferrals = 0;
             }
             self.order.pop_first();
-            if let Some(connection) = self.queues.next_in(queue) {
+            if let Some(connection) = self.queues.next_in(queue, batch.time) {
                 (self.level, self.current) = (used, Some(Turn { queue, connection, used: Duration::ZERO }));
             }
         }
@@ -189,19 +195,25 @@ impl<T> Turns<T> {
     }
 
     fn continue_turn(&mut self, turn: Turn, now: Time) {
-        self.queues.on_served(turn.connection, CONTINUES_WITHIN + turn.used * 4, now);
         self.current = Some(turn).filter(|turn| turn.used < TURN && self.holds(turn.connection));
         if self.current.is_none() {
+            let (cost, within) = (turn.used.as_nanos() as u64, CONTINUES_WITHIN + turn.used * 4);
+            self.queues.on_served((turn.queue.0, turn.connection), cost, within, now);
             self.schedule(turn.queue, Some(turn.used));
             self.join(turn.connection, true, now);
         }
     }
 
-    /// Takes the requests that cannot finish in time. Call it several times a second.
-    pub fn take_late(&mut self, now: Time) -> Vec<T> {
+    pub fn waiting(&mut self) -> impl Iterator<Item = &mut T> {
+        self.queues.items().map(|((.., item), _)| item)
+    }
+
+    /// Takes the requests whose clients have left. Call it several times a second. If they `may_wait`, no
+    /// others are refused: the gates bound their number, and later ones may already be on their way.
+    pub fn take_late(&mut self, may_wait: bool, now: Time) -> Vec<T> {
         let mut late = Vec::new();
-        for connection in self.queues.take_late(|_| Duration::ZERO, now) {
-            late.push(self.queues.pop(connection, now).0.2);
+        self.queues.always_advances = may_wait;
+        for connection in self.queues.take_late(Duration::MAX, now) {
             while self.queues.is_late(connection, now) {
                 late.push(self.queues.pop(connection, now).0.2);
             }
@@ -215,7 +227,7 @@ impl<T> Turns<T> {
     }
 
     pub fn on_closed(&mut self, connection: u64, now: Time) {
-        self.queues.on_closed(connection, now);
+        self.queues.on_closed(connection, None, now);
     }
 
     pub fn postpone_deadlines(&mut self, pause: Duration, now: Time) {

@@ -1,0 +1,138 @@
+//! The order in which one queue serves its connections.
+//!
+//! It is that of arrival until the queue is flooded. Then the newest go first, or every request would wait
+//! until its client has given up, and the retries would keep the queue long for ever.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use consort_types::Time;
+
+use super::LONG_WAIT;
+
+/// A light connection counts as this much newer, and a retry as this much older.
+const PRECEDENCE: Duration = Duration::from_secs(1);
+/// Longer than the usual timeouts of clients, so one that is still there is likely to wait for its reply.
+const PATIENT_AFTER: Duration = Duration::from_secs(6);
+/// Such clients get at least one of this many turns.
+const TURNS_PER_ROUND: u32 = 24;
+/// Arrivals and turns are compared over a round, and at least this time.
+const MIN_PERIOD: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Arrival {
+    /// Its connection has cost much less than the others.
+    Light,
+    New,
+    /// A client has just given up the same request.
+    Retry,
+    /// Its client slows down by itself.
+    Continuing,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Order {
+    /// By arrival number.
+    places: BTreeMap<u64, Place>,
+    /// The ranks and numbers of those that go first, from the end.
+    newest: BTreeSet<(Time, u64)>,
+    arrivals: u64,
+    is_flooded: bool,
+    /// Whether a request of the flood has given up, or has waited for a whole timeout.
+    pub has_overflowed: bool,
+    turns_since_oldest: u32,
+    period: Period,
+    /// The consecutive periods with as many arrivals as turns. The clients then send only when they are
+    /// served, so the newest would keep the others waiting for ever.
+    steady_periods: u32,
+}
+
+#[derive(Debug)]
+struct Place {
+    connection: u64,
+    since: Time,
+    rank: Time,
+    /// The length of the queue at that time.
+    length: u32,
+}
+
+#[derive(Debug, Default)]
+struct Period {
+    began: Time,
+    arrivals: u32,
+    turns: u32,
+}
+
+impl Order {
+    pub fn is_empty(&self) -> bool {
+        self.places.is_empty()
+    }
+
+    pub fn is_flooded(&self) -> bool {
+        self.is_flooded || self.has_overflowed
+    }
+
+    /// Whether only the remains of a flood wait.
+    pub fn is_backlog(&self, now: Time) -> bool {
+        self.has_overflowed && self.newest.last().is_none_or(|(rank, _)| *rank < now)
+    }
+
+    fn is_steady(&self) -> bool {
+        self.steady_periods >= 3
+    }
+
+    pub fn join(&mut self, connection: u64, arrival: Arrival, timeout: Duration, now: Time) {
+        let (first, length) = (self.places.values().next(), self.places.len() as u32);
+        let waited = first.map_or(Duration::ZERO, |first| now.since(first.since));
+        // A newcomer's wait is estimated from how fast the first connection has advanced.
+        let is_too_long = waited >= timeout / 8
+            && first.is_some_and(|first| waited * length / first.length >= timeout / 8 * 5);
+        self.has_overflowed |= self.is_flooded && waited >= timeout && !self.is_steady();
+        self.is_flooded |= is_too_long && matches!(arrival, Arrival::New | Arrival::Retry);
+        let (rank, overtakes) = match arrival {
+            Arrival::Light => (now + PRECEDENCE * 2, waited >= LONG_WAIT),
+            Arrival::New => (now + PRECEDENCE, self.is_flooded()),
+            Arrival::Retry => (now, self.is_flooded()),
+            Arrival::Continuing => (now + PRECEDENCE, self.has_overflowed),
+        };
+        (self.arrivals, self.period.arrivals) = (self.arrivals + 1, self.period.arrivals + 1);
+        self.newest.extend(overtakes.then_some((rank, self.arrivals)));
+        self.places.insert(self.arrivals, Place { connection, since: now, rank, length: length + 1 });
+    }
+
+    pub fn take_next(&mut self, now: Time) -> Option<u64> {
+        self.count_turn(now);
+        let (&oldest, first) = self.places.first_key_value()?;
+        let is_due = now >= first.since + PATIENT_AFTER
+            && (self.is_steady() || self.turns_since_oldest >= TURNS_PER_ROUND);
+        let newest = self.newest.last().filter(|(rank, _)| {
+            let is_light = *rank > now + PRECEDENCE && self.turns_since_oldest < TURNS_PER_ROUND;
+            is_light || (!is_due && now < *rank + PATIENT_AFTER)
+        });
+        self.turns_since_oldest = if newest.is_some() { self.turns_since_oldest + 1 } else { 0 };
+        let (number, place) = self.places.remove_entry(&newest.map_or(oldest, |(_, number)| *number))?;
+        self.newest.remove(&(place.rank, number));
+        self.is_flooded &= !self.newest.is_empty();
+        Some(place.connection)
+    }
+
+    fn count_turn(&mut self, now: Time) {
+        self.period.turns += 1;
+        let Period { began, arrivals, turns } = self.period;
+        if turns >= TURNS_PER_ROUND && now >= began + MIN_PERIOD {
+            self.steady_periods =
+                if arrivals.abs_diff(turns) <= turns / 8 { self.steady_periods + 1 } else { 0 };
+            self.period = Period { began: now, ..Period::default() };
+            if self.is_steady() {
+                (self.is_flooded, self.has_overflowed) = (false, false);
+            }
+        }
+    }
+
+    pub fn remove(&mut self, mut is_selected: impl FnMut(u64) -> bool) {
+        for (number, place) in self.places.extract_if(.., |_, place| is_selected(place.connection)) {
+            self.newest.remove(&(place.rank, number));
+            self.steady_periods = 0;
+        }
+    }
+}
