@@ -415,7 +415,8 @@ impl Forwards {
     ) {
         let Some(sent) = self.sent.get_mut(&sequence).filter(|sent| sent.to == from) else { return };
         match outcome {
-            wire::POSTPONED => return sent.postpone(now, outbox),
+            // It may get its turn just before the next notice is due, and must still commit.
+            wire::POSTPONED => return sent.postpone(now + wire::POSTPONEMENT / 2, outbox),
             wire::READ_VALUES => return self.on_read_values(sequence, decode_value(value), now, outbox),
             _ if sent.work.is_run() && sent.awaits_values(outcome, (value, position)) => return,
             _ => {}

@@ -18,6 +18,8 @@ const PATIENT_AFTER: Duration = Duration::from_secs(6);
 const TURNS_PER_ROUND: u32 = 24;
 /// Arrivals and turns are compared over a round, and at least this time.
 const MIN_PERIOD: Duration = Duration::from_secs(1);
+/// A slow queue would need too long for a round.
+const MAX_PERIOD: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Arrival {
@@ -61,6 +63,8 @@ struct Period {
     began: Time,
     arrivals: u32,
     turns: u32,
+    /// The clients that have given up early.
+    removals: u32,
 }
 
 impl Order {
@@ -118,21 +122,25 @@ impl Order {
 
     fn count_turn(&mut self, now: Time) {
         self.period.turns += 1;
-        let Period { began, arrivals, turns } = self.period;
-        if turns >= TURNS_PER_ROUND && now >= began + MIN_PERIOD {
-            self.steady_periods =
-                if arrivals.abs_diff(turns) <= turns / 8 { self.steady_periods + 1 } else { 0 };
+        let Period { began, arrivals, turns, removals } = self.period;
+        if now >= began + if turns >= TURNS_PER_ROUND { MIN_PERIOD } else { MAX_PERIOD } {
+            let is_steady = removals <= turns / 2 && arrivals.abs_diff(turns + removals) <= turns.div_ceil(8);
+            self.steady_periods = if is_steady { self.steady_periods + 1 } else { 0 };
             self.period = Period { began: now, ..Period::default() };
-            if self.is_steady() {
+            if self.is_steady() && removals == 0 {
                 (self.is_flooded, self.has_overflowed) = (false, false);
             }
         }
     }
 
-    pub fn remove(&mut self, mut is_selected: impl FnMut(u64) -> bool) {
+    pub fn remove(&mut self, now: Time, mut is_selected: impl FnMut(u64) -> bool) {
         for (number, place) in self.places.extract_if(.., |_, place| is_selected(place.connection)) {
             self.newest.remove(&(place.rank, number));
-            self.steady_periods = 0;
+            match now < place.since + PATIENT_AFTER {
+                true => self.period.removals += 1,
+                // The oldest are not patient after all.
+                false => self.steady_periods = 0,
+            }
         }
     }
 }

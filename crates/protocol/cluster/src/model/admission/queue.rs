@@ -260,7 +260,7 @@ impl<K: Copy + Ord, T> Queues<K, T> {
         let may_overflow = !planted!(self, Bug::OldestWritesServed);
         self.queues.retain(|(_, is_pipelined), queue| {
             let before = late.len();
-            queue.order.remove(|connection| {
+            queue.order.remove(now, |connection| {
                 let waiting = self.waiting.get_mut(&connection).expect("it has a request");
                 waiting.advanced_at = waiting.advanced_at.max(queue.advanced_at);
                 if now.since(waiting.since + waiting.excused) > max_wait.max(waiting.entries[0].timeout) {

@@ -176,6 +176,21 @@ fn clients_that_reconnect_for_each_request_do_not_starve() {
 }
 
 #[test]
+fn a_few_clients_that_give_up_starve_no_others() {
+    let mut gate = narrow_gate();
+    (0..500).for_each(|id| enter(&mut gate, id, id, at(0)));
+    let quitter = |ms| 1_000_000 + ms;
+    let refused = serve(&mut gate, 90_000, |gate, done, ms| {
+        done.filter(|id| *id < quitter(0)).into_iter().for_each(|id| enter(gate, id + 500, id % 500, at(ms)));
+        if ms % 400 == 0 {
+            enter(gate, quitter(ms + 800), quitter(ms + 800), at(ms));
+            gate.on_closed(quitter(ms), at(ms));
+        }
+    });
+    assert!(!refused.is_empty() && refused.iter().all(|(id, _)| *id >= quitter(0)), "{refused:?}");
+}
+
+#[test]
 fn fresh_requests_pass_a_backlog_and_its_retries() {
     let (mut gate, mut fresh) = (narrow_gate(), 0);
     (0..1000).for_each(|id| enter(&mut gate, id, id, at(0)));
