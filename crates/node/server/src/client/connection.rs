@@ -462,7 +462,9 @@ impl Connection {
     #[cold]
     fn read_refused(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         match self.poll_read(cx) {
-            Poll::Pending if !self.input.unparsed.is_empty() => return Poll::Pending,
+            Poll::Pending if !self.input.unparsed.is_empty() || !self.decoder.is_between_requests() => {
+                return Poll::Pending;
+            }
             Poll::Pending => self.pipeline.borrow_mut().stop_refusing(),
             Poll::Ready(Ok(1..)) => {}
             Poll::Ready(_) => self.reading_ended = Some(CloseReason::Done),

@@ -163,6 +163,8 @@ fn full_node_has_an_alarm_and_room_for_operators() {
         commands.iter().for_each(|command| client.send(&request(command)).unwrap());
         assert!(read_until_closed(&mut client).ends_with("-ERR max number of clients reached\r\n"));
     }
+    let _silent = Vec::from_iter((0..32).map(|_| cluster.client(0)));
+    std::thread::sleep(std::time::Duration::from_secs(1));
     let mut operators = Vec::new();
     for _ in 0..40 {
         operators.insert(0, cluster.client(0));

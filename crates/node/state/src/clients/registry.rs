@@ -411,6 +411,8 @@ impl consort_session::client::Client for Client {
 /// The connections beyond `maxclients`, and those among them that operators may keep.
 const MAX_EXTRA: usize = 32;
 const MAX_OPERATORS: usize = 8;
+/// One that has shown nothing for this long makes room for a newer one.
+const LEAKED_AFTER_MS: u64 = 250;
 /// A node whose clients come and go is at its limit only for moments.
 const FULL_FOR_MS: u64 = 3000;
 
@@ -458,7 +460,13 @@ impl ClientRegistry {
         session.must_be_operator = true;
         let mut extra = self.extra.lock();
         extra.insert(session.client.id, false);
+        let is_leaked =
+            |client: &Arc<Client>| !client.is_killed() && client.age_ms(monotonic_ms()) >= LEAKED_AFTER_MS;
+        let mut unproven =
+            extra.iter().filter(|(_, is_kept)| !**is_kept).filter_map(|(id, _)| self.find(*id));
         extra.len() <= MAX_EXTRA
+            || (extra.len() <= 2 * MAX_EXTRA
+                && unproven.find(is_leaked).inspect(|client| client.kill()).is_some())
     }
 
     pub fn awaits_operator(&self, id: u64) -> bool {

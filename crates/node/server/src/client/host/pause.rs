@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use consort_cluster::model::admission::MAX_WAIT;
 use consort_cluster::model::keyspace_move::MovingKeys;
 use consort_cluster::model::request::Reply;
 use consort_data::registry::Kind;
@@ -65,7 +66,7 @@ fn waits_for_links(dispatch: &mut Dispatch, command: &Command, arguments: &mut V
     host.has_awaited_links = true;
     let (worker, pipeline, client) =
         (host.worker.clone(), host.pipeline.clone(), host.session.client.clone());
-    let (slot, deadline) = (dispatch.hold(std::mem::take(arguments)), worker.deadline());
+    let (slot, deadline) = (dispatch.hold(std::mem::take(arguments)), worker.node.clock.time() + MAX_WAIT);
     tokio::task::spawn_local(async move {
         let mut interval = Duration::from_millis(1);
         while is_waiting() && !worker.is_draining() && worker.node.clock.time() < deadline {
