@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use consort_cluster::Version;
 use consort_cluster::catalogue::{Catalogue, Change};
 use consort_cluster::model::refusal::Refusal;
 use consort_data::Command;
@@ -10,7 +11,8 @@ use consort_process::clock::wall_clock_ms;
 use consort_resp::Value;
 use consort_state::clients::session::Session;
 use consort_state::users;
-use consort_state::users::{DEFAULT, Denied, LogEntry, User, Users};
+use consort_state::users::passwords::Passwords;
+use consort_state::users::{DEFAULT, Denied, LogEntry, User, Users, passwords};
 
 use super::subcommand::{Container, row};
 use super::{Action, Call, Context, bulk, error, integer, lossy, map, parse_integer, simple, wrong_arity};
@@ -84,14 +86,17 @@ impl Edit {
     pub fn change(&self, catalogue: &Catalogue, users: &Users) -> Result<(Change, Value), Refusal> {
         match self {
             Edit::Set(name, rules) => {
+                let stored = passwords::default_rules(&catalogue.users);
+                let mut is_configured =
+                    name == DEFAULT && (stored.is_some() || !catalogue.users.contains_key(name));
                 let mut user = match catalogue.users.get(name) {
+                    _ if is_configured => Passwords { rules: stored, ..users.passwords() }.default_user(),
                     Some(text) => User::from_record(text),
-                    // Start from the default user in this node's configuration.
-                    None if name == DEFAULT => (*users.default_user()).clone(),
                     None => User::with_id(consort_process::random::number()),
                 };
                 for rule in users::parse_rules(rules).map_err(|invalid| Refusal::generic(invalid.0))? {
                     let rule = Bytes::from(rule);
+                    is_configured &= !passwords::names_password(&rule);
                     check_pattern(&rule).map_err(Refusal::generic)?;
                     user.set(&rule).map_err(|reason| {
                         Refusal::generic(format!(
@@ -100,7 +105,11 @@ impl Edit {
                         ))
                     })?;
                 }
-                Ok((Change::Users(BTreeMap::from([(name.clone(), Some(user.record()))])), Value::OK))
+                let record = match is_configured && catalogue.version >= Version::V5 {
+                    true => passwords::default_record(&user),
+                    false => user.record(),
+                };
+                Ok((Change::Users(BTreeMap::from([(name.clone(), Some(record))])), Value::OK))
             }
             Edit::Delete(names) => {
                 let deleted: BTreeMap<Bytes, Option<Bytes>> = names

@@ -107,6 +107,7 @@ fn default_user_can_be_disabled() {
         });
     };
     (0..3).for_each(wait_for_noauth);
+    root.call_until_ok("ACL SETUSER default resetpass");
     assert_eq!(
         error_of(&root.call("CONFIG SET requirepass x")),
         "ERR CONFIG SET failed (possibly related to argument 'requirepass') - the user 'default' is managed by ACL \

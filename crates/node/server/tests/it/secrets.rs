@@ -156,3 +156,23 @@ fn rotation_under_load_fails_no_write_and_causes_no_election() {
     assert!(is_error(&cluster.client(joiner).call("GET count"), "NOAUTH"));
     login(&cluster, joiner, NEW);
 }
+
+#[test]
+fn the_file_stays_in_charge_until_a_rule_names_a_password() {
+    let mut cluster = Cluster::prepare(2, SETTINGS);
+    let mut volumes = [0, 1].map(|node| Volume::mount(&cluster, node, &[OLD]));
+    cluster.nodes.iter_mut().for_each(|node| node.start(&["--bootstrap"]));
+    let mut admin = login(&cluster, 0, OLD);
+    admin.call_until_ok("ACL SETUSER default -flushall");
+    admin.call_until_ok("ACL SETUSER default -keys");
+    volumes.iter_mut().for_each(|volume| volume.swap(&[NEW]));
+    let accepts = |node, password: &str| cluster.client(node).call(&format!("AUTH {password}")) == Value::OK;
+    for node in 0..2 {
+        eventually("the rotation", || accepts(node, NEW) && !accepts(node, OLD));
+        eventually("the rule", || is_error(&login(&cluster, node, NEW).call("FLUSHALL"), "NOPERM"));
+    }
+    admin.call_until_ok("ACL SETUSER default >third");
+    admin.call_until_ok("ACL SETUSER default +keys");
+    assert_eq!([OLD, NEW, "third"].map(|password| accepts(0, password)), [false, true, true]);
+    assert!(warnings(&mut admin).concat().contains("password_file is ignored"));
+}

@@ -6,7 +6,7 @@
 //! when [`Users::version`] changes, so for an unrestricted user a command costs only one atomic load.
 //!
 //! The user `default` also exists without a record, defined by the configured [`passwords`]. `ACL SETUSER
-//! default` moves it into the catalogue.
+//! default` moves its rules into the catalogue, and its passwords too once a rule names one.
 //!
 //! See [`User`] for rules and checks, and `command::acl` for the `ACL` command.
 
@@ -209,6 +209,7 @@ impl Users {
         all.into_iter().collect()
     }
 
+    /// Whether the catalogue defines the default user with its passwords.
     pub fn has_default_record(&self) -> bool {
         self.all.read().contains_key(DEFAULT)
     }
@@ -268,6 +269,12 @@ impl Users {
         if changed.is_empty() {
             return;
         }
+        let rules = passwords::default_rules(texts);
+        // A user in `all` hides the fallback, whose rules must be in place before it shows.
+        let uses_fallback = rules.is_some() || !texts.contains_key(DEFAULT);
+        if uses_fallback {
+            self.change_passwords(|passwords| passwords.rules = rules);
+        }
         let mut all = self.all.write();
         for name in changed {
             if let Some(text) = texts.get(&name) {
@@ -277,6 +284,9 @@ impl Users {
                 all.remove(&name);
                 records.remove(&name);
             }
+        }
+        if uses_fallback {
+            all.remove(DEFAULT);
         }
         self.version.fetch_add(1, Ordering::AcqRel);
     }

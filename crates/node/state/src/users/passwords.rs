@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use consort_cluster::catalogue::Catalogue;
 use consort_types::NodeId;
 
@@ -15,9 +16,32 @@ use crate::clients::Clients;
 
 type Hash = [u8; 32];
 
-/// The inputs that define the default user while the catalogue has no rules for it.
+/// Begins the default user's record while no rule has named a password, from cluster version 5. It takes the
+/// place of the id, which that user lacks. The hashes in such a record serve only backups.
+const CONFIGURED: &[u8] = b"made=configured ";
+
+/// The default user's rules, if they leave its passwords to the configuration.
+pub fn default_rules(records: &BTreeMap<Bytes, Bytes>) -> Option<User> {
+    records.get(DEFAULT)?.strip_prefix(CONFIGURED).map(User::from_record)
+}
+
+/// The inverse of [`default_rules`].
+pub fn default_record(user: &User) -> Bytes {
+    [CONFIGURED, &user.text()].concat().into()
+}
+
+pub fn names_password(rule: &[u8]) -> bool {
+    matches!(
+        &rule.to_ascii_lowercase()[..],
+        [b'>' | b'<' | b'#' | b'!', ..] | b"nopass" | b"resetpass" | b"reset"
+    )
+}
+
+/// The inputs that define the default user until `ACL SETUSER` names its password.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Passwords {
+    /// See [`default_rules`].
+    pub rules: Option<User>,
     /// From the configuration or `CONFIG SET requirepass`.
     pub own: Option<Hash>,
     /// The second line of `password_file`, which only this node accepts.
@@ -40,7 +64,8 @@ impl Passwords {
     }
 
     pub fn default_user(&self) -> User {
-        User::unlimited(match self.own {
+        let user = self.rules.clone().unwrap_or_else(|| User::unlimited(None));
+        user.with_passwords(match self.own {
             Some(own) => Some([own].into_iter().chain(self.second).collect()),
             None => (self.is_locked || !self.published.is_empty()).then(|| self.published.clone()),
         })

@@ -60,7 +60,7 @@ pub fn warnings(context: &Context, is_open: bool) -> Vec<String> {
         if name == "password" && context.users.has_default_record() {
             if secret.file().is_some() {
                 warnings.push(
-                    "password_file is ignored, because ACL SETUSER has defined the user default".into(),
+                    "password_file is ignored, because ACL SETUSER has set the passwords of default".into(),
                 );
             }
             continue;

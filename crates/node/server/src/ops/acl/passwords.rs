@@ -6,6 +6,8 @@ use std::time::Duration;
 use consort_cluster::Version;
 use consort_cluster::catalogue::{Catalogue, Change};
 use consort_state::Shared;
+use consort_state::users::DEFAULT;
+use consort_state::users::passwords::{default_record, default_rules};
 
 use crate::ops::catalogue::{change_catalogue, wait_until_applied};
 use crate::ops::error::OpError;
@@ -22,7 +24,14 @@ pub fn is_unpublished(node: &Shared, catalogue: &Catalogue) -> bool {
 /// Returns a catalogue epoch that has this node's password.
 async fn publish(worker: &Worker) -> Result<u64, OpError> {
     let (users, id) = (&worker.node.context.users, worker.node.identity.node());
-    let change = |catalogue: &Catalogue| Ok(Change::Passwords(users.passwords().wanted(id, catalogue)));
+    let change = |catalogue: &Catalogue| {
+        let hashes = users.passwords().wanted(id, catalogue);
+        let Some(user) = default_rules(&catalogue.users) else { return Ok(Change::Passwords(hashes)) };
+        // A restored backup must not bring back a password that had been replaced before it was made.
+        let user = user.with_passwords((!hashes.is_empty()).then(|| hashes.values().copied().collect()));
+        let record = Change::Users([(DEFAULT.into(), Some(default_record(&user)))].into());
+        Ok(Change::Sequence(vec![Change::Passwords(hashes), record]))
+    };
     Ok(change_catalogue(worker, &change).await?.epoch)
 }
 
