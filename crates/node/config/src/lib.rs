@@ -25,6 +25,7 @@ mod parse;
 mod print;
 pub mod redact;
 mod redis_names;
+pub mod redis_server;
 mod reload;
 pub mod runtime;
 mod secret;
@@ -55,6 +56,15 @@ pub struct NodeConfig {
     /// The failure domain. May be empty.
     pub zone: String,
     pub weight: u32,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClientPort {
+    pub address: Address,
+    /// Otherwise `tls.client_mode` applies.
+    pub is_plain: bool,
+    /// The machine may lack the address.
+    pub is_optional: bool,
 }
 
 /// The store that `SAVE` and `BGSAVE` write to.
@@ -114,6 +124,10 @@ pub struct Config {
     pub data: PathBuf,
     pub listen_client: Address,
     pub listen_peer: Address,
+    pub listen_unix: Option<PathBuf>,
+    pub unix_mode: u32,
+    /// Set only by `consort redis-server`.
+    pub redis: Option<redis_server::Access>,
     /// The HTTP address for the status page, metrics and health checks; `None` disables them.
     pub listen_admin: Option<Address>,
     /// Whether `/metrics` includes the series of the first release.
@@ -183,6 +197,17 @@ impl Config {
             tls::Port::Sentinel => self.sentinel.port_offset > 0,
             tls::Port::Admin => self.listen_admin.is_some(),
         }
+    }
+
+    pub fn client_ports(&self) -> Vec<ClientPort> {
+        let is_plain = self.tls.mode(tls::Port::Client) == tls::Mode::Off;
+        let only = ClientPort { address: self.listen_client.clone(), is_plain, is_optional: false };
+        self.redis.as_ref().map_or(vec![only], |redis| redis.ports.clone())
+    }
+
+    /// Whether only this machine's clients are admitted while the default user needs no password.
+    pub fn is_protected(&self) -> bool {
+        self.redis.as_ref().is_some_and(|redis| redis.is_protected)
     }
 
     pub fn listen_sentinel(&self) -> Option<Address> {

@@ -54,11 +54,7 @@ pub(super) fn reference(defaults: &Config) -> String {
             value => format!("`{value}`"),
         };
         let (name, about, accepts) = (field.name(), field.about, field.accepts);
-        let _ = write!(
-            out,
-            "\n### `{name}`\n\n{about}\n\nAccepted: {accepts}. Default: {default}. Environment: `{}`.\n",
-            env_name(name)
-        );
+        let _ = write!(out, "\n### `{name}`\n\n{about}\n\nAccepted: {accepts}. Default: {default}.\n");
         if name != field.path {
             let _ = writeln!(out, "Alias: `{}`, `{}`.", field.path, env_name(field.path));
         }
@@ -79,13 +75,14 @@ const INTRODUCTION: &str = "\
 A node is configured by a TOML file (`--config FILE`), environment variables, which override the file, and
 flags (`--set FIELD=VALUE`, `--name`, `--data`), which override both. `consort config` with the same sources
 prints the resulting configuration; `consort config --explain` adds the meaning of each field.
+Variables are named like `CONSORT_TIMING_HEARTBEAT` for `timing.heartbeat`.
 
 An invalid value prevents the start, with a message that names the field, the value and what is accepted.
 All problems are reported at once. An unknown field is also an error, and a similar name is suggested. An
 unknown `CONSORT_` variable is only a warning, because container platforms set such variables themselves.
 
 For a Redis name such as `requirepass`, the message names Consort's equivalent or says why there is none.
-`consort config --config redis.conf` does this for a whole Redis configuration.
+`consort config --config redis.conf` does this for a whole file, which [`consort redis-server`](how-to/redis-server.md) can run.
 
 ## Values
 

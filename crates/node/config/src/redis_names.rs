@@ -82,7 +82,7 @@ const ADVICE: &[(&str, &str)] = &[
         "daemonize supervised pidfile oom-score-adj* *cpulist",
         "there is no equivalent: a node runs in the foreground, under a service manager such as systemd",
     ),
-    ("unixsocket*", "there is no equivalent: clients connect over TCP"),
+    ("unixsocket*", "use `listen.unix` and `listen.unix_mode`"),
     ("tcp-keepalive", "use `tcp_keepalive`"),
     ("tcp-backlog", "there is no equivalent: the backlog is fixed"),
     ("include", "there is no equivalent: override the one file with CONSORT_ variables or --set"),
@@ -93,22 +93,27 @@ const ADVICE: &[(&str, &str)] = &[
     ),
     (
         "repl-* replica-* slave-* acllog-max-len always-show-logo crash-* disable-thp \
-         latency-tracking* locale-collate proc-title-template set-proc-title shutdown-*",
+         latency-tracking* locale-collate proc-title-template set-proc-title shutdown-* array-* \
+         hide-user-data-from-log key-memory-histograms max-new-* propagation-error-behavior slowlog-entry-* \
+         dual-channel-* extended-redis-compatibility ignore-warnings log-timestamp-format prefetch-*",
         INTERNAL,
     ),
 ];
 
 const INTERNAL: &str = "there is no equivalent: it concerns Redis' internals";
 
+pub(super) fn is_among(name: &str, patterns: &str) -> bool {
+    patterns.split(' ').any(|pattern| match pattern.split_once('*') {
+        Some((start, end)) => name.starts_with(start) && name.ends_with(end),
+        None => pattern == name,
+    })
+}
+
 /// What to use instead of the Redis setting `name`; `None` if Redis has no such setting.
 pub fn advice(name: &str) -> Option<String> {
     let name = consort_parse::word(name);
-    let is_match = |pattern: &str| match pattern.split_once('*') {
-        Some((start, end)) => name.starts_with(start) && name.ends_with(end),
-        None => pattern == name,
-    };
     let is_name = name.len() <= 64 && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'-');
-    let found = ADVICE.iter().find(|(names, _)| is_name && names.split(' ').any(is_match));
+    let found = ADVICE.iter().find(|(names, _)| is_name && is_among(&name, names));
     let advice = found.map(|(_, advice)| *advice).or(Tuning::find(name.as_bytes()).map(|_| INTERNAL));
     Some(advice?.replace('`', ""))
 }
@@ -141,7 +146,7 @@ pub(super) fn explain_file(text: &str) -> Option<Vec<String>> {
     }
     let mut messages = vec![
         "this is a Redis configuration, but Consort reads TOML; consort config --explain prints a file to \
-         start from. Its settings correspond as follows"
+         start from, and consort redis-server runs this one. Its settings correspond as follows"
             .to_owned(),
     ];
     messages.extend(groups.into_iter().map(|(names, advice)| format!("{}: {advice}", names.join(", "))));

@@ -153,7 +153,7 @@ fn write_states(config: &Config, index: usize, writes: Vec<Write>) -> Result<(),
     Ok(())
 }
 
-fn remove_data(config: &Config) -> Result<(), Error> {
+pub(crate) fn remove_data(config: &Config) -> Result<(), Error> {
     let named = runs::FILES.into_iter().chain(verdict::FILES).map(|name| config.data.join(name));
     for file in named.chain([unclean_shutdown::path(&config.data), catalogue_checkpoint::path(&config.data)])
     {

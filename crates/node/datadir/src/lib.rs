@@ -12,6 +12,7 @@ pub mod line_file;
 pub mod permissions;
 pub mod rebuild;
 pub mod recovery;
+pub mod redis_server;
 pub mod removal;
 pub mod reshard;
 pub mod roster;

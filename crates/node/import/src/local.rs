@@ -114,6 +114,9 @@ impl Local {
 }
 
 async fn connect(config: &Config) -> io::Result<Stream> {
+    if let Some(path) = &config.listen_unix {
+        return Ok(consort_tls::from_unix(tokio::net::UnixStream::connect(path).await?)?.into());
+    }
     let (address, tls) = (&config.myself().client, &config.tls);
     let socket = TcpStream::connect((address.host.as_str(), address.port)).await?;
     if !tls.dials(Port::Client) {

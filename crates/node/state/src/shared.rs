@@ -285,7 +285,7 @@ impl Shared {
 
 /// Parses an address announced by a member. An invalid one gets port 0 and is never connected to.
 fn address(text: &str) -> Address {
-    Address::parse(text).unwrap_or_else(|| Address { host: text.to_string(), port: 0 })
+    Address::parse(text).unwrap_or_else(|| Address { host: text.trim_end_matches(":0").into(), port: 0 })
 }
 
 /// Runs an essential task. A panic fails the node, whereas the runtime would only end the task.

@@ -19,7 +19,7 @@ pub use connect::{Connector, system_roots};
 pub use error::{Defect, SetupError, is_tls_error};
 pub use flags::Flags;
 pub use pem::File;
-pub use stream::{Detached, ReadHalf, Stream, WriteHalf};
+pub use stream::{Detached, ReadHalf, Stream, WriteHalf, from_unix};
 pub use trust::{Authorities, Identity};
 
 #[cfg(test)]

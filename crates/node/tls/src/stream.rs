@@ -20,6 +20,12 @@ use crate::session::Session;
 
 const HAS_SOCKET: &str = "only a consumed stream lacks its socket";
 
+/// Both kinds of socket are read and written by the same system calls, so one type serves for both. The
+/// result has no addresses and no TCP options.
+pub fn from_unix(socket: tokio::net::UnixStream) -> io::Result<TcpStream> {
+    TcpStream::from_std(std::os::fd::OwnedFd::from(socket.into_std()?).into())
+}
+
 /// A connection that belongs to no runtime, so that it can move to another thread's.
 #[derive(Debug)]
 pub struct Detached {

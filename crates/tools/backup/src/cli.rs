@@ -2,7 +2,8 @@
 
 use std::process::ExitCode;
 
-use clap::{Args, Subcommand};
+use clap::{Args, FromArgMatches, Subcommand};
+use consort_client::connection::Login;
 
 use crate::arguments::Source;
 use crate::create::{self, Create};
@@ -52,6 +53,16 @@ pub async fn run(mut options: Options) -> Result<ExitCode, Failure> {
         Command::Verify(source) => verify::run(source).await,
     };
     result.map_err(Failure::Permanent)
+}
+
+/// Restores one of Redis' files into [`Login::own_node`].
+pub async fn load(path: &std::path::Path, login: Login) -> Result<ExitCode, Failure> {
+    let command = restore::Options::augment_args(clap::Command::new("restore"));
+    let matches = command.try_get_matches_from(["restore", "--addr=this node", &*path.to_string_lossy()]);
+    let options = matches.and_then(|matches| restore::Options::from_arg_matches(&matches));
+    let mut options = options.map_err(|error| Failure::Permanent(error.to_string()))?;
+    options.cluster.login = login;
+    restore::run(options).await.map_err(Failure::Permanent)
 }
 
 /// A backup's name has the time at which its copy began. That precedes its restore points, so as a plain time

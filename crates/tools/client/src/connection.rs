@@ -8,10 +8,11 @@ use bytes::BytesMut;
 use consort_resp::{ErrorCode, KnownError, Limits, Value, ValueDecoder, encode_request, redact};
 use consort_tls::Stream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UnixStream};
 
 /// Tried in order when `--addr` is not given.
-const DEFAULT_ADDRESSES: [&str; 2] = ["127.0.0.1:7001", "127.0.0.1:7000"];
+const DEFAULT_ADDRESSES: [&str; 3] = ["127.0.0.1:7001", "127.0.0.1:7000", REDIS_ADDRESS];
+const REDIS_ADDRESS: &str = "127.0.0.1:6379";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(clap::Args, Clone, Debug, Default)]
@@ -27,6 +28,9 @@ pub struct Login {
     pub password_file: Option<OsString>,
     #[command(flatten)]
     pub tls: consort_tls::Flags,
+    /// Takes connections to a node in this process, which then stands for every address.
+    #[arg(skip)]
+    pub own_node: Option<tokio::sync::mpsc::UnboundedSender<UnixStream>>,
 }
 
 /// Why a tool reaches no node.
@@ -69,6 +73,10 @@ pub async fn connect(requested: Option<&str>, login: &Login) -> Result<(String, 
     let addresses: Vec<&str> = requested.map_or(DEFAULT_ADDRESSES.to_vec(), |address| vec![address]);
     let mut failures = Vec::new();
     for address in addresses {
+        // A node that has refused the login is the one that was meant.
+        if address == REDIS_ADDRESS && failures.iter().any(|it| !matches!(it, OpenError::Failed(_))) {
+            break;
+        }
         match Connection::open(address, login, CONNECT_TIMEOUT).await {
             Ok(connection) => return Ok((address.to_string(), connection)),
             Err(failure) => failures.push(failure),
@@ -77,13 +85,32 @@ pub async fn connect(requested: Option<&str>, login: &Login) -> Result<(String, 
     Err(ConnectError::Unreachable { failures, tried_defaults: requested.is_none() })
 }
 
+/// Whether an address names a Unix socket.
+pub(crate) fn is_path(address: &str) -> bool {
+    ["/", "./", "../"].iter().any(|start| address.starts_with(start))
+}
+
+async fn dial(address: &str, login: &Login) -> std::io::Result<TcpStream> {
+    match &login.own_node {
+        Some(node) => {
+            let (ours, theirs) = UnixStream::pair()?;
+            node.send(theirs).map_err(std::io::Error::other)?;
+            consort_tls::from_unix(ours)
+        }
+        None if is_path(address) => consort_tls::from_unix(UnixStream::connect(address).await?),
+        None => TcpStream::connect(address).await,
+    }
+}
+
 async fn start_tls(
     socket: TcpStream,
     address: &str,
     login: &Login,
     timeout: Duration,
 ) -> Result<Stream, String> {
-    let Some(connector) = login.tls.connector()? else { return Ok(socket.into()) };
+    let Some(connector) = login.tls.connector()?.filter(|_| !is_path(address)) else {
+        return Ok(socket.into());
+    };
     let host = login.tls.sni.as_deref().unwrap_or(address.rsplit_once(':').map_or(address, |(host, _)| host));
     match tokio::time::timeout(timeout, connector.connect(socket, host, &[])).await {
         Ok(Ok(stream)) => Ok(stream),
@@ -201,7 +228,7 @@ fn broken(error: std::io::Error) -> RequestError {
 
 impl Connection {
     pub async fn open(address: &str, login: &Login, timeout: Duration) -> Result<Connection, OpenError> {
-        if address.contains('@') {
+        if address.contains('@') && !is_path(address) {
             return Err(format!(
                 "{} is not a valid host:port; pass credentials with --user and --password",
                 redact::value(address)
@@ -209,7 +236,7 @@ impl Connection {
             .into());
         }
         let passwords = crate::password::candidates(login)?;
-        let connecting = tokio::time::timeout(timeout, TcpStream::connect(address));
+        let connecting = tokio::time::timeout(timeout, dial(address, login));
         let stream = match connecting.await {
             Ok(Ok(stream)) => stream,
             Ok(Err(error)) => return Err(format!("cannot connect to {address}: {error}").into()),

@@ -386,7 +386,7 @@ pub fn name(value: &Value) -> Option<String> {
 
 pub fn text(value: &Value) -> Option<String> {
     match value {
-        Value::Bulk(bytes) => String::from_utf8(bytes.to_vec()).ok(),
+        Value::Bulk(bytes) | Value::Verbatim(_, bytes) => String::from_utf8(bytes.to_vec()).ok(),
         Value::Simple(text) => Some(text.to_string()),
         _ => None,
     }

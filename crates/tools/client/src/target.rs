@@ -11,8 +11,8 @@ use crate::connection::{self, ConnectError, Connection, Login};
 
 #[derive(clap::Args, Clone, Debug, Default)]
 pub struct Target {
-    /// Any node of the cluster, also as a redis:// or rediss:// URL (default: a consort dev that runs in this
-    /// directory or above it, then 127.0.0.1:7001, then 127.0.0.1:7000)
+    /// Any node of the cluster, also as a redis:// or rediss:// URL or the path of a Unix socket (default: a
+    /// consort dev that runs in this directory or above it, then ports 7001, 7000 and 6379 of 127.0.0.1)
     #[arg(long, global = true, env = "CONSORT_ADDR", hide_env_values = true, value_name = "HOST:PORT")]
     pub addr: Option<String>,
     /// Use the consort dev that runs with this --data folder. Takes precedence over --addr
@@ -53,6 +53,9 @@ impl Target {
                     folder.display()
                 ))
             })?,
+            (None, Some(text)) if connection::is_path(text) || login.own_node.is_some() => {
+                return connection::connect(Some(text), login).await;
+            }
             (None, Some(text)) => {
                 let shown = consort_resp::redact::value(text);
                 let address = crate::url::apply(text, login)

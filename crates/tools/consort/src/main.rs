@@ -12,6 +12,7 @@ mod check;
 mod ctl;
 mod dev;
 mod ignored_signals;
+mod redis_server;
 mod reference;
 mod serve;
 mod terminal;
@@ -47,6 +48,8 @@ enum Command {
     Dev(dev::Options),
     /// Run one node
     Server(serve::Options),
+    /// Run one node in the place of redis-server, with its file and flags
+    RedisServer(redis_server::Options),
     /// Print a node's effective configuration, merged from file, environment and flags
     Config(serve::ShowOptions),
     /// Create a CA and certificates for TLS
@@ -66,11 +69,17 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let arguments = Arguments::try_parse()
+    let mut words = Vec::from_iter(std::env::args_os());
+    let program = words.first().and_then(|path| std::path::Path::new(path).file_name());
+    if program.is_some_and(|name| name == "redis-server" || name == "valkey-server") {
+        words.splice(..1, ["consort".into(), "redis-server".into()]);
+    }
+    let arguments = Arguments::try_parse_from(words)
         .unwrap_or_else(|error| tips::add(terminal::redact_arguments(error), &Arguments::command()).exit());
     let result = match arguments.command {
         Command::Dev(options) => in_runtime(dev::run(options)),
         Command::Server(options) => in_runtime(serve::run(options)),
+        Command::RedisServer(options) => redis_server::run(&options),
         Command::Config(options) => serve::show(&options),
         Command::Cert(options) => cert::run(&options),
         Command::Ctl(options) => in_runtime(ctl::run(options)),

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use consort_server::config::{Address, Config, Loaded, Sources, decode, load};
-use consort_server::{Node, StartMode};
+use consort_server::{Node, Setup, StartMode};
 use sd_notify::NotifyState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -97,9 +97,6 @@ fn read_sources(sources: &ConfigArgs) -> Result<Loaded, String> {
     let named = [("name", &sources.name), ("data", &sources.data), ("auto", &auto)];
     let named = named.into_iter().filter_map(|(field, value)| Some((field.to_string(), value.clone()?)));
     let flags: Vec<(String, String)> = sources.set.iter().cloned().chain(named).collect();
-    let environment: Vec<(String, String)> = std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
-        .collect();
     let file = match &sources.config {
         Some(path) => {
             let name = path.display().to_string();
@@ -111,8 +108,14 @@ fn read_sources(sources: &ConfigArgs) -> Result<Loaded, String> {
         None => None,
     };
     let file = file.as_ref().map(|(name, text)| (name.as_str(), text.as_str()));
-    load(Sources { file, environment: &environment, flags: &flags })
+    load(Sources { file, environment: &environment(), flags: &flags })
         .map_err(|error| format!("invalid configuration\n{error}"))
+}
+
+pub fn environment() -> Vec<(String, String)> {
+    std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+        .collect()
 }
 
 pub fn show(options: &ShowOptions) -> Result<ExitCode, String> {
@@ -125,11 +128,10 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
     // A SIGHUP during startup takes effect once the node is ready.
     let hangups =
         signal(SignalKind::hangup()).map_err(|error| format!("cannot listen for SIGHUP: {error}"))?;
-    let Loaded { mut config, warnings } = read_sources(&options.from)?;
+    let Loaded { config, warnings } = read_sources(&options.from)?;
     consort_server::log::start(&config.node, &config.log, config.log_format);
     warnings.iter().for_each(terminal::warning);
     let started_with = config.clone();
-    consort_server::cap_max_clients(&mut config.limits.max_clients);
     let start = match (options.bootstrap, options.rebuild, options.join) {
         (true, ..) => StartMode::Bootstrap,
         (_, true, seed) => StartMode::Rebuild(seed),
@@ -138,14 +140,26 @@ pub async fn run(options: Options) -> Result<ExitCode, String> {
     };
     let start = if options.force_new_cluster { StartMode::ForceNewCluster(Box::new(start)) } else { start };
     let stop = stop_signal(options.stop_with_stdin)?;
+    let on_ready = |node| drop(tokio::spawn(reload_on_hangup(hangups, node, options.from, started_with)));
+    run_node(config, start, None, on_ready, stop).await
+}
+
+pub async fn run_node(
+    mut config: Config,
+    start: StartMode,
+    setup: Option<Setup>,
+    on_ready: impl FnOnce(Node),
+    stop: impl Future<Output = ()>,
+) -> Result<ExitCode, String> {
+    consort_server::cap_max_clients(&mut config.limits.max_clients);
     consort_server::set_page_release(release_pages);
     tokio::spawn(release_memory());
     notify_systemd(&[NotifyState::Status("opening the data folder, or waiting for the other nodes")]);
     let on_ready = |node| {
         notify_systemd(&[NotifyState::Ready, NotifyState::Status("running")]);
-        tokio::spawn(reload_on_hangup(hangups, node, options.from, started_with));
+        on_ready(node);
     };
-    let outcome = consort_server::run(config, start, WRITE_BACKUP, on_ready, stop).await;
+    let outcome = consort_server::run(config, start, WRITE_BACKUP, setup, on_ready, stop).await;
     outcome.map(|()| ExitCode::SUCCESS).map_err(|failure| failure.to_string())
 }
 
@@ -206,7 +220,7 @@ fn release_pages(at_once: bool) {
 
 /// Completes at the first SIGINT, SIGTERM or SIGQUIT or, with `with_stdin`, when standard input closes. A
 /// second signal exits the process immediately.
-fn stop_signal(with_stdin: bool) -> Result<impl Future<Output = ()>, String> {
+pub fn stop_signal(with_stdin: bool) -> Result<impl Future<Output = ()>, String> {
     let failed = |error: std::io::Error| format!("cannot listen for signals: {error}");
     let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;
     let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;

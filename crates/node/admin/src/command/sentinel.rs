@@ -115,7 +115,8 @@ impl<'a> Service<'a> {
         let name = config.sentinel.name.as_deref()?;
         let master = call.context.cluster.announcer().observe(name, state).filter(|_| is_known);
         let beyond_cut = || call.context.cluster.announcer().beyond_cut(state).filter(|_| is_known);
-        let is_sentinel_port = call.session.client.local.port() != config.listen_client.port;
+        let is_sentinel_port =
+            config.listen_sentinel().is_some_and(|address| address.port == call.session.client.local.port());
         Some(Service {
             name,
             state,

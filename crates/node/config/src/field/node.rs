@@ -4,9 +4,10 @@ use std::path::PathBuf;
 
 use consort_parse::{number, word};
 
+use super::security::quoted_path;
 use super::{Field, put, quoted};
 use crate::nodes::is_valid_zone;
-use crate::parse::{between, listener, name, yes_or_no};
+use crate::parse::{between, listener, name, secret, yes_or_no};
 use crate::units::Accepts;
 use crate::{Address, MAX_WORKERS, MaxMemory};
 
@@ -172,6 +173,25 @@ pub(super) const LISTEN: &[Field] = &[
         accepts: Accepts::Address(ADDRESS),
         set: |draft, text| put(&mut draft.listen_peer, Some(Address::to_listen(text).ok()?)),
         get: |config| quoted(&config.listen_peer.to_string()),
+        secret: false,
+    },
+    Field {
+        path: "listen.unix",
+        about: "A Unix socket for clients, beside the client port. It never uses TLS.",
+        accepts: Accepts::Other("a path, empty for none"),
+        set: |draft, text| put(&mut draft.config.listen_unix, secret(text)?.map(PathBuf::from)),
+        get: |config| quoted_path(&config.listen_unix),
+        secret: false,
+    },
+    Field {
+        path: "listen.unix_mode",
+        about: "The permissions of the socket at `listen.unix`.",
+        // The range excludes TOML's octal numbers, which arrive here in decimal.
+        accepts: Accepts::Other("octal digits from 600 to 777"),
+        set: |draft, text| {
+            put(&mut draft.config.unix_mode, between(u32::from_str_radix(text, 8).ok()?, 0o600, 0o777)?)
+        },
+        get: |config| quoted(&format!("{:o}", config.unix_mode)),
         secret: false,
     },
     Field {

@@ -139,6 +139,7 @@ pub fn start(
     client.is_plain.store(!stream.is_tls(), Ordering::Relaxed);
     let epoch = moved.as_ref().map(|moved| moved.dispatch.epoch);
     if moved.is_none()
+        && guard.worker.node.context.config.redis.as_ref().is_none_or(|redis| redis.certificates_log_in)
         && let Some(name) = stream.certificate().and_then(|certificate| certificate.common_name.clone())
     {
         session.present_certificate(name.into(), &guard.worker.node.context.users);

@@ -2,31 +2,32 @@
 //!
 //! Clients' TLS handshakes run here, so that a burst of them does not delay the workers.
 
-use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::pin::pin;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use consort_config::Config;
 use consort_config::tls::{Mode, Port};
-use consort_config::{Address, Config};
 use consort_process::clock::monotonic_ms;
 use consort_process::preauth::PreAuthLimiter;
 use consort_resp::known_error;
 use consort_state::clients::session::Session;
 use consort_state::diagnostics::status;
+use consort_state::users::INTERNAL_USER;
 use consort_state::{Context, Shared};
 use consort_tls::Detached;
-use tokio::net::{TcpListener, TcpSocket, TcpStream};
+use tokio::net::{TcpListener, TcpStream, UnixStream};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use crate::client::host::TOO_MANY_CLIENTS;
 use crate::client::sentinel_port;
+use crate::node::Setup;
+use crate::node::listeners::{ClientListeners, Incoming};
 use crate::node::workers::Workers;
 use crate::worker::inbox::Accepted;
 
-const BACKLOG: u32 = 1024;
 /// Accepting fails when file descriptors run out, for example.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
@@ -35,36 +36,39 @@ static TLS_REQUIRED: LazyLock<String> = LazyLock::new(|| format!("-{}\r\n", know
 static REJECTION: LazyLock<String> = LazyLock::new(|| format!("-{TOO_MANY_CLIENTS}\r\n"));
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// `setting` names the address in error messages.
-pub async fn listen(address: &Address, setting: &str) -> Result<TcpListener, String> {
-    let describe = |error: io::Error| format!("cannot listen at {address} ({setting}): {error}");
-    let resolved = tokio::net::lookup_host((address.host.as_str(), address.port)).await.map_err(describe)?;
-    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
-    for address in resolved {
-        match listen_at(address) {
-            Ok(listener) => return Ok(listener),
-            Err(error) => last_error = error,
-        }
-    }
-    Err(describe(last_error))
-}
+const PROTECTED: &[u8] = b"-DENIED Redis is running in protected mode: the default user has no password, so \
+    only clients on this machine are accepted. Set requirepass, or restart with --protected-mode no\r\n";
+/// Both addresses of a connection over a Unix socket.
+const UNIX: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 0));
 
-fn listen_at(address: SocketAddr) -> io::Result<TcpListener> {
-    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    socket.set_reuseaddr(true)?;
-    socket.bind(address)?;
-    socket.listen(BACKLOG)
-}
-
-pub async fn accept(node: &Shared, workers: &mut Workers, clients: &TcpListener, peers: &TcpListener) {
+pub async fn accept(
+    node: &Shared,
+    workers: &mut Workers,
+    clients: &ClientListeners,
+    peers: &TcpListener,
+    mut setup: Option<Setup>,
+    on_ready: impl FnOnce(),
+) {
+    let mut on_ready = Some(on_ready);
     let mut preauth = PreAuthLimiter::default();
     let mut handshakes = JoinSet::new();
     let mut was_failing = false;
     loop {
+        if let Some(on_ready) = on_ready.take_if(|_| setup.is_none()) {
+            on_ready();
+        }
         let accepted = tokio::select! {
-            accepted = clients.accept() => accepted.map(|(socket, peer)| {
-                let Some((socket, session)) = register(&node.context, Port::Client, socket, peer) else { return };
-                if node.context.config.tls.mode(Port::Client) != Mode::Off {
+            own = async { setup.as_mut()?.recv().await }, if on_ready.is_some() => {
+                match own {
+                    Some(own) => own_client(&node.context, own).into_iter().for_each(|it| workers.assign(it)),
+                    None => setup = None,
+                }
+                continue;
+            }
+            accepted = clients.accept(), if on_ready.is_none() => accepted.map(|incoming| {
+                let is_plain = incoming.is_plain;
+                let Some((socket, session)) = register(&node.context, Port::Client, incoming) else { return };
+                if !is_plain {
                     handshakes.spawn(handshake(node.context.config.clone(), Port::Client, socket, session));
                 } else if let Ok(stream) = Detached::plain(socket) {
                     workers.assign(Accepted::Client(stream, Box::new(session), None));
@@ -94,6 +98,13 @@ pub async fn accept(node: &Shared, workers: &mut Workers, clients: &TcpListener,
     }
 }
 
+fn own_client(Context { clients, users, .. }: &Context, socket: UnixStream) -> Option<Accepted> {
+    let stream = consort_tls::from_unix(socket).and_then(Detached::plain).ok()?;
+    let mut session = clients.registry().register(UNIX, UNIX, users);
+    session.become_user(&INTERNAL_USER.into(), users.find(INTERNAL_USER)?, users.internal_password());
+    Some(Accepted::Client(stream, Box::new(session), None))
+}
+
 /// The connection already counts as a client, so `limits.max_clients` bounds the pending handshakes.
 async fn handshake(
     config: Arc<Config>,
@@ -118,7 +129,9 @@ pub async fn accept_sentinel_clients(node: &Shared, listener: Option<TcpListener
             Ok((stream, peer)) => {
                 let context = node.context.clone();
                 connections.spawn(async move {
-                    let (socket, session) = register(&context, Port::Sentinel, stream, peer)?;
+                    let is_plain = context.config.tls.mode(Port::Sentinel) == Mode::Off;
+                    let incoming = Incoming { socket: stream, peer: Some(peer), is_plain };
+                    let (socket, session) = register(&context, Port::Sentinel, incoming)?;
                     let (stream, session) =
                         handshake(context.config.clone(), Port::Sentinel, socket, session).await?;
                     sentinel_port::serve(context, stream.attach().ok()?, session).await;
@@ -131,41 +144,45 @@ pub async fn accept_sentinel_clients(node: &Shared, listener: Option<TcpListener
     }
 }
 
-/// Returns the new client's session, unless there are too many clients or it has disconnected.
-fn register(
-    context: &Context,
-    port: Port,
-    stream: TcpStream,
-    peer: SocketAddr,
-) -> Option<(TcpStream, Session)> {
+/// Returns the new client's session, unless it is rejected or has disconnected.
+fn register(context: &Context, port: Port, incoming: Incoming) -> Option<(TcpStream, Session)> {
     context.stats.connections_received.add(1);
-    let registry = context.clients.registry();
-    let is_full = registry.is_full(context.settings.max_clients.get());
-    let local = stream
-        .set_nodelay(true)
-        .and_then(|()| stream.local_addr())
-        .inspect_err(|error| tracing::debug!(%error, "client disconnected before it was served"));
-    let mut session = registry.register(peer, local.ok()?, &context.users);
-    if is_full && !(registry.add_extra(&mut session) && matches!(port, Port::Client)) {
-        context.stats.connections_rejected.add(1);
-        reject(context.config.clone(), port, stream);
+    let (socket, peer) = (&incoming.socket, incoming.peer.unwrap_or(UNIX));
+    if context.config.is_protected() && !peer.ip().to_canonical().is_loopback() && context.users.is_open() {
+        reject(context, port, incoming, PROTECTED);
         return None;
     }
-    Some((stream, session))
+    let local = incoming
+        .peer
+        .map_or(Ok(UNIX), |_| socket.set_nodelay(true).and_then(|()| socket.local_addr()))
+        .inspect_err(|error| tracing::debug!(%error, "client disconnected before it was served"));
+    let registry = context.clients.registry();
+    let is_full = registry.is_full(context.settings.max_clients.get());
+    let mut session = registry.register(peer, local.ok()?, &context.users);
+    if is_full && !(registry.add_extra(&mut session) && matches!(port, Port::Client)) {
+        reject(context, port, incoming, REJECTION.as_bytes());
+        return None;
+    }
+    if let (None, Some(path)) = (incoming.peer, &context.config.listen_unix) {
+        session.client.unix_path.get_or_init(|| path.display().to_string());
+    }
+    Some((incoming.socket, session))
 }
 
-/// Tells a client that there are too many. With TLS that holds a descriptor, so only a few are told at once.
-fn reject(config: Arc<Config>, port: Port, socket: TcpStream) {
+/// Tells a client why it is closed. With TLS that holds a descriptor, so only a few are told at once.
+fn reject(context: &Context, port: Port, Incoming { socket, is_plain, .. }: Incoming, reason: &'static [u8]) {
     static REJECTIONS: Semaphore = Semaphore::const_new(8);
-    if config.tls.mode(port) == Mode::Off {
-        let _ = consort_tls::Stream::from(socket).writer.write_now(REJECTION.as_bytes());
+    context.stats.connections_rejected.add(1);
+    let config = context.config.clone();
+    if is_plain {
+        let _ = consort_tls::Stream::from(socket).writer.write_now(reason);
     } else if let Ok(permit) = REJECTIONS.try_acquire() {
         tokio::spawn(tokio::time::timeout(REJECTION_TIMEOUT, async move {
             let _permit = permit;
             if let Some(Ok(stream)) =
                 config.tls.accept(port, socket, TLS_REQUIRED.as_bytes()).await.map(Detached::attach)
             {
-                consort_tls::refuse(stream, REJECTION.as_bytes()).await;
+                consort_tls::refuse(stream, reason).await;
             }
         }));
     }

@@ -21,7 +21,7 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::node::acceptor;
+use crate::node::listeners;
 use crate::node::waiting::Waiting;
 use crate::peer::handshake::{Caller, Joined, Rebuilds, Rejection};
 use crate::peer::{handshake, join, probe};
@@ -66,7 +66,7 @@ pub async fn format_folder(
     let params = identity.founding_params();
     let node = EmptyNode::new(config.node.clone(), params, identity.format, may_found, identity.joined);
     let start = FirstStart { config, seed, waiting, node: RefCell::new(node), callers: RefCell::default() };
-    let listener = acceptor::listen(&config.listen_peer, "listen.peer").await?;
+    let listener = listeners::listen(&config.listen_peer, "listen.peer").await?;
     let outcome = tokio::select! {
         outcome = start.decide(identity) => outcome?,
         never = start.answer_probes(&listener) => never,

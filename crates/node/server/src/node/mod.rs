@@ -7,6 +7,7 @@ mod acceptor;
 mod auto;
 mod disk_probe;
 mod history;
+mod listeners;
 mod probes;
 mod rebuild;
 mod restart;
@@ -44,6 +45,9 @@ impl fmt::Display for Failure {
 
 impl std::error::Error for Failure {}
 
+/// Connections from this process, with all permissions. Other clients wait until the channel closes.
+pub type Setup = tokio::sync::mpsc::UnboundedReceiver<tokio::net::UnixStream>;
+
 /// A handle to a running node.
 #[derive(Clone, Debug)]
 pub struct Node(Arc<Shared>);
@@ -66,13 +70,14 @@ impl Node {
 
 /// Runs a node until `shutdown` completes or a client sends `SHUTDOWN`, then transfers leadership and answers
 /// the requests in flight. Needs a tokio runtime with I/O and time enabled, and also starts threads of its
-/// own. `on_ready` is called once all ports are open.
+/// own. `on_ready` is called once all ports are open and `setup` has ended.
 ///
 /// With `auto`, a node whose data folder is damaged or rejected executes the process's command line again.
 pub async fn run(
     config: Config,
     start: StartMode,
     backup_writer: BackupWriter,
+    setup: Option<Setup>,
     on_ready: impl FnOnce(Node),
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), Failure> {
@@ -89,10 +94,10 @@ pub async fn run(
         opened = open => opened.map_err(Failure)?,
         () = &mut shutdown => return Ok(()),
     };
-    let clients = acceptor::listen(&config.listen_client, "listen.client").await.map_err(Failure)?;
-    let peers = acceptor::listen(&config.listen_peer, "listen.peer").await.map_err(Failure)?;
+    let clients = listeners::ClientListeners::open(&config).await.map_err(Failure)?;
+    let peers = listeners::listen(&config.listen_peer, "listen.peer").await.map_err(Failure)?;
     let sentinel = match config.listen_sentinel() {
-        Some(address) => Some(acceptor::listen(&address, "sentinel.port_offset").await.map_err(Failure)?),
+        Some(address) => Some(listeners::listen(&address, "sentinel.port_offset").await.map_err(Failure)?),
         None => None,
     };
     let node = Arc::new(Shared::new(config, opened));
@@ -108,14 +113,16 @@ pub async fn run(
     let recorder = runs::Recorder::start(&node).map_err(Failure)?;
     early_admin.into_iter().for_each(http::AdminServer::stop);
     http::start(&node.context).map_err(|error| Failure(error.into()))?;
-    tracing::info!(node = node.identity.name, clients = %node.context.config.listen_client, "ready");
-    on_ready(Node(node.clone()));
+    let on_ready = || {
+        tracing::info!(node = node.identity.name, clients = %node.context.config.listen_client, "ready");
+        on_ready(Node(node.clone()));
+    };
     let watchdog = workers.watchdog();
     let serve = async {
         tokio::join!(
             watchdog,
             recorder.watch(),
-            acceptor::accept(&node, &mut workers, &clients, &peers),
+            acceptor::accept(&node, &mut workers, &clients, &peers, setup, on_ready),
             acceptor::accept_sentinel_clients(&node, sentinel),
             acceptor::run_housekeeping(&node),
             secrets::watch(&node),

@@ -29,6 +29,7 @@ pub async fn open(config: &Config, start: StartMode, waiting: &Waiting) -> Resul
     let is_auto = config.auto && matches!(start, StartMode::Normal | StartMode::Join(_));
     let folder = &config.data;
     let lock = FolderLock::acquire(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
+    consort_datadir::redis_server::check(config)?;
     rebuild::mark_untracked(folder)?;
     // A rebuild does not need these files, and their damage may be the reason for it.
     let ignore_if_rebuilding = |reason: Error| match start {

@@ -59,8 +59,8 @@ impl Filter {
             Filter::Normal => !client.is_subscribed() && client.export_progress().is_none(),
             Filter::Subscriber => client.is_subscribed(),
             Filter::Replica => client.export_progress().is_some(),
-            Filter::Address(address) => client.peer.to_string() == *address,
-            Filter::LocalAddress(address) => client.local.to_string() == *address,
+            Filter::Address(address) => client.shown(client.peer) == *address,
+            Filter::LocalAddress(address) => client.shown(client.local) == *address,
             Filter::User(name) => client.names().user == *name,
             Filter::MinAgeSeconds(seconds) => client.age_ms(monotonic_ms()) / 1000 >= *seconds,
         }

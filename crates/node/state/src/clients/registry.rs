@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU16, AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use consort_process::charge::MeasuredCharge;
@@ -50,6 +50,8 @@ pub struct Client {
     pub id: u64,
     pub peer: SocketAddr,
     pub local: SocketAddr,
+    /// The path of its Unix socket. Both addresses are then port 0 of loopback.
+    pub unix_path: OnceLock<String>,
     /// The number of commands queued after `MULTI`; -1 outside a transaction.
     pub queued: AtomicI64,
     pub watched: AtomicUsize,
@@ -108,6 +110,7 @@ impl Client {
             id,
             peer,
             local,
+            unix_path: OnceLock::new(),
             queued: AtomicI64::new(-1),
             watched: AtomicUsize::new(0),
             output_bytes: AtomicUsize::new(0),
@@ -322,8 +325,8 @@ impl Client {
              psub={patterns} ssub={shards} multi={queued} qbuf={input} qbuf-free=0 argv-mem=0 multi-mem=0 rbs=0 rbp=0 obl={output} oll=0 \
              omem={output} tot-mem={} events={events} cmd={} user={} redir={} resp={} lib-name={} lib-ver={}",
             self.id,
-            self.peer,
-            self.local,
+            self.shown(self.peer),
+            self.shown(self.local),
             names.name,
             self.flags(queued),
             self.held_bytes().max(input + output) + size_of::<Client>(),
@@ -336,6 +339,11 @@ impl Client {
         )
     }
 
+    /// One of its addresses, as `CLIENT LIST` has it.
+    pub fn shown(&self, address: SocketAddr) -> String {
+        self.unix_path.get().map_or_else(|| address.to_string(), |path| format!("{path}:0"))
+    }
+
     fn flags(&self, queued: i64) -> String {
         let flags: String = [
             (self.is_monitor(), 'O'),
@@ -345,6 +353,7 @@ impl Client {
             (queued >= 0, 'x'),
             (self.is_blocked_or_paused(), 'b'),
             (self.is_killed(), 'A'),
+            (self.unix_path.get().is_some(), 'U'),
             (self.readonly.load(Ordering::Relaxed), 'r'),
             (self.no_evict.load(Ordering::Relaxed), 'e'),
             (self.no_touch.load(Ordering::Relaxed), 'T'),

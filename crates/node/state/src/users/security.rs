@@ -106,9 +106,13 @@ fn tls_warnings(config: &Config, now_seconds: u64) -> Vec<String> {
 }
 
 fn exposed_ports(config: &Config, is_open: bool) -> Vec<String> {
-    let is_open = is_open && !config.tls.authenticates_clients();
+    let client = config
+        .client_ports()
+        .into_iter()
+        .find(|port| !port.address.is_loopback() && (port.is_plain || !config.tls.authenticates_clients()));
+    let (client, is_open) = (client.map(|port| port.address), is_open && !config.is_protected());
     let ports = [
-        (Some(&config.listen_client), is_open, "client", "run commands; set password_file"),
+        (client.as_ref(), is_open, "client", "run commands; set password_file"),
         (
             Some(&config.listen_peer),
             !config.authenticates_peers(),

@@ -41,7 +41,7 @@ pub struct Options {
     #[command(flatten)]
     pub(crate) source: Source,
     #[command(flatten)]
-    cluster: Cluster,
+    pub(crate) cluster: Cluster,
     /// Restore only this keyspace, without users and functions; '' is the default keyspace. Any other prefix
     /// selects the keys that begin with it. May be repeated
     #[arg(long = "keyspace", value_name = "PREFIX")]

@@ -10,6 +10,7 @@ mod local_cluster;
 mod lost_quorum;
 mod lost_regions;
 mod memory;
+mod redis_server;
 mod reference;
 mod releases;
 mod status;

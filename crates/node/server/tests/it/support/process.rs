@@ -39,6 +39,7 @@ pub fn run() {
             config,
             start,
             |_, _| Err(std::io::Error::other("these nodes have no store")),
+            None,
             drop,
             async move {
                 terminate.recv().await;

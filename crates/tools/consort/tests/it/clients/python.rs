@@ -206,3 +206,23 @@ fn leaders_killed_under_load_lose_nothing() {
         assert!(finding.is_valid(), "{check}: {finding}");
     }
 }
+
+#[test]
+#[ignore = "long: ./test clients"]
+fn pytest_redis() {
+    let Ok(python) = tools::python().map_err(|missing| tools::skip("pytest_redis", &missing)) else { return };
+    let folder = consort_testing::Folder::new("pytest");
+    std::os::unix::fs::symlink(crate::binary(), folder.join("redis-server")).unwrap();
+    let mut command = Command::new(python);
+    command.args([
+        "-B",
+        "-m",
+        "pytest",
+        "-pno:cacheprovider",
+        "--basetemp=run",
+        "--redis-exec=./redis-server",
+    ]);
+    command.arg(tools::scripts("python").join("fixtures.py")).current_dir(folder.path());
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{}", tools::text(&output));
+}

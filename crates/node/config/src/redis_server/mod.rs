@@ -1,0 +1,300 @@
+//! Translates the settings of `redis-server` into a node's configuration and the commands that complete it.
+//!
+//! A setting is applied, refused, or named as ignored. An unknown one is refused, since it may protect data.
+
+mod directives;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+
+use consort_parse::{boolean, size};
+
+use self::directives::Directive;
+pub use self::directives::Directives;
+use crate::redis_names::{advice, is_among};
+use crate::{Address, ClientPort, Config, ConfigError, Loaded, Sources};
+
+/// Settings that mean the same as a field.
+const FIELDS: [(&str, &str); 9] = [
+    ("availability-zone", "zone"),
+    ("databases", "databases"),
+    ("loglevel", "log"),
+    ("maxclients", "limits.max_clients"),
+    ("maxmemory", "maxmemory"),
+    ("requirepass", "password"),
+    ("tls-client-cert-file", "tls.remote_cert_file"),
+    ("tls-client-key-file", "tls.remote_key_file"),
+    ("unixsocket", "listen.unix"),
+];
+
+/// Settings that `CONFIG SET` takes as Redis does.
+const PARAMETERS: &str = "activedefrag active-defrag-* busy-reply-threshold commandlog-* lua-time-limit \
+    latency-monitor-threshold maxmemory-clients maxmemory-policy notify-keyspace-events slowlog-max-len \
+    slowlog-log-slower-than stream-node-max-entries tcp-keepalive timeout tracking-table-max-keys";
+
+/// Settings that cannot be ignored, the value that turns them off, and what to do instead.
+const REFUSED: [(&str, &str, &str); 14] = [
+    ("aof-load-truncated", "yes", "check the file with consort backup verify"),
+    ("bind-source-addr", "", "choose the source address with a route"),
+    ("cluster-enabled", "no", "run consort server or consort dev, which serve cluster clients"),
+    ("loadmodule", "", "keep the data of modules in Redis"),
+    ("min-replicas-to-write min-slaves-to-write", "0", "add nodes, and writes wait for a majority of copies"),
+    ("rename-command", "", "deny the command in a user's rules, such as -flushall"),
+    ("replicaof slaveof", "no one", "follow a Redis with KEYSPACE IMPORT, or use consort server --join"),
+    ("sentinel", "no", "point Sentinel clients at the nodes, which answer them"),
+    ("socket-mark-id", "0", "mark packets in the firewall"),
+    ("syslog-enabled", "no", "use logfile, or let the service manager collect standard output"),
+    ("tls-ca-cert-dir", "", "put the CAs into tls-ca-cert-file"),
+    ("tls-ciphers tls-ciphersuites", "", "rely on the fixed ones: AES-GCM and ChaCha20, with ECDHE"),
+    ("tls-key-file-pass tls-client-key-file-pass", "", "store the key without a passphrase"),
+    ("unixsocketgroup", "", "put the socket in a folder with that group and the setgid bit"),
+];
+
+/// Redis' rules of access that no field expresses.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Access {
+    pub ports: Vec<ClientPort>,
+    pub is_protected: bool,
+    pub certificates_log_in: bool,
+}
+
+#[derive(Debug)]
+pub struct RedisServer {
+    /// Its peer port is 0 if any will do.
+    pub config: Config,
+    pub warnings: Vec<String>,
+    pub ignored: BTreeSet<String>,
+    /// For `CONFIG SET`.
+    pub parameters: BTreeMap<String, String>,
+    /// For `ACL SETUSER`.
+    pub users: BTreeMap<String, Vec<String>>,
+    /// Redis' data files that exist, beginning with the one that it would load.
+    pub files: Vec<PathBuf>,
+    pub logfile: Option<String>,
+    pub pidfile: Option<String>,
+    pub daemonize: bool,
+}
+
+#[derive(Default)]
+struct Translation {
+    /// The directives that have not been used yet.
+    rest: Vec<Directive>,
+    flags: Vec<(String, String)>,
+    problems: Vec<String>,
+}
+
+impl RedisServer {
+    /// The working directory must be [`Directives::dir`]. `CONSORT_` variables set what Redis' settings omit.
+    pub fn new(directives: Directives, environment: &[(String, String)]) -> Result<RedisServer, ConfigError> {
+        let is_set = |name: &str| environment.iter().any(|(other, _)| other == name);
+        let mut from = Translation { rest: directives.list, ..Translation::default() };
+        FIELDS.iter().for_each(|(name, field)| from.copy(name, field));
+        if let Some(mode) = from.text("unixsocketperm").filter(|mode| mode != "0") {
+            from.set("listen.unix_mode", mode);
+        }
+        from.limits();
+        let (access, users, appends) = (from.access(), from.users()?, from.switch("appendonly", false));
+        let files = from.files(appends);
+        let saves =
+            from.rest.iter().rfind(|it| it.name == "save").is_none_or(|it| !it.values.concat().is_empty());
+        let (logfile, pidfile) = (from.text("logfile"), from.text("pidfile"));
+        let is_supervised = from.text("supervised").is_some_and(|by| by != "no") && is_set("NOTIFY_SOCKET");
+        let daemonize = from.switch("daemonize", false) && !is_supervised;
+        let (parameters, ignored) = from.remainder();
+        if !from.problems.is_empty() {
+            return Err(ConfigError(from.problems));
+        }
+
+        let defaults = [("CONSORT_REDIS_MODE", "standalone"), ("CONSORT_TLS_PEER_MODE", "off")];
+        let environment = [&defaults.map(|(name, value)| (name.into(), value.into())), environment].concat();
+        let Loaded { mut config, mut warnings } =
+            crate::load(Sources { file: None, environment: &environment, flags: &from.flags })?;
+        let address = |port: Option<&ClientPort>| port.map_or(Address::loopback(0), |it| it.address.clone());
+        config.listen_client = address(access.ports.first());
+        // Several servers may share a directory.
+        let instance =
+            match (config.listen_client.port, config.listen_unix.as_ref().and_then(|it| it.file_name())) {
+                (0, None) => {
+                    return Err("nothing to listen on: set port, tls-port or unixsocket".to_owned().into());
+                }
+                (0, Some(socket)) => socket.display().to_string(),
+                (port, _) => port.to_string(),
+            };
+        if !is_set("CONSORT_DATA") {
+            config.data = std::env::current_dir().unwrap_or_default().join(format!("consort-{instance}"));
+        }
+        if !is_set("CONSORT_NODES") {
+            // The node dials itself with TLS if it has any.
+            let client = address(access.ports.iter().min_by_key(|port| port.is_plain));
+            config.nodes[0].client =
+                if client.host == "0.0.0.0" { Address::loopback(client.port) } else { client };
+            if !is_set("CONSORT_LISTEN_PEER") {
+                config.listen_peer.port = 0;
+            }
+        }
+        if !saves && !appends {
+            warnings.push(format!("save is off, but data is still kept in {}", config.data.display()));
+        }
+        if config.password.is_set() && users.contains_key("default") {
+            warnings.push("the rules of the user default replace requirepass, as in Redis".into());
+        }
+        config.redis = Some(access);
+        Ok(RedisServer { config, warnings, ignored, parameters, users, files, logfile, pidfile, daemonize })
+    }
+}
+
+impl Translation {
+    fn take(&mut self, name: &str) -> Vec<Directive> {
+        self.rest.extract_if(.., |directive| directive.name == name).collect()
+    }
+
+    /// The last directive counts.
+    fn value<T>(&mut self, name: &str, accepted: &str, parse: impl Fn(&str) -> Option<T>) -> Option<T> {
+        let Directive { place, values, .. } = self.take(name).pop()?;
+        let value = values.first().filter(|_| values.len() == 1).and_then(|value| parse(value));
+        self.problems.extend(value.is_none().then(|| format!("{place}: {name} takes only {accepted}")));
+        value
+    }
+
+    fn text(&mut self, name: &str) -> Option<String> {
+        self.value(name, "one value", |text| Some(text.to_owned())).filter(|text| !text.is_empty())
+    }
+
+    fn switch(&mut self, name: &str, default: bool) -> bool {
+        self.value(name, "yes or no", boolean).unwrap_or(default)
+    }
+
+    /// Whether the value is `other` and not `default`.
+    fn choice(&mut self, name: &str, default: &str, other: &str) -> bool {
+        let position = |text: &str| [default, other].iter().position(|it| it.eq_ignore_ascii_case(text));
+        self.value(name, &format!("{default} or {other}"), position) == Some(1)
+    }
+
+    fn set(&mut self, field: &str, value: impl ToString) {
+        self.flags.push((field.into(), value.to_string()));
+    }
+
+    fn copy(&mut self, name: &str, field: &str) {
+        self.text(name).into_iter().for_each(|value| self.set(field, value));
+    }
+
+    /// Redis' limits are independent, but here requests and replies must have room for the largest value.
+    fn limits(&mut self) {
+        let [bulk, request] = ["proto-max-bulk-len", "client-query-buffer-limit"]
+            .map(|name| self.value(name, "a size", |text| size(text).ok()));
+        if bulk.or(request).is_some() {
+            let request = request.unwrap_or(u64::MAX).min(1 << 30);
+            let bulk = bulk.unwrap_or(512 << 20).min(request.saturating_sub(64 << 10));
+            self.set("limits.request_bytes", request);
+            self.set("limits.bulk_bytes", bulk);
+            self.set("limits.output_buffer_bytes", (2 * bulk).max(256 << 20));
+        }
+    }
+
+    fn access(&mut self) -> Access {
+        let [port, tls_port] = [("port", 6379u16), ("tls-port", 0)].map(|(name, default)| {
+            self.value(name, "a number up to 65535", |text| text.parse().ok()).unwrap_or(default)
+        });
+        let hosts = self.take("bind").pop().map_or("* -::*".into(), |bind| bind.values.join(" "));
+        let mut ports = Vec::new();
+        for (port, is_plain) in [(port, true), (tls_port, false)].into_iter().filter(|(port, _)| *port != 0) {
+            ports.extend(hosts.split_whitespace().map(|word| {
+                let host = match word.trim_start_matches('-') {
+                    "*" => "0.0.0.0",
+                    "::*" => "::",
+                    host => host,
+                };
+                ClientPort {
+                    address: Address { host: host.into(), port },
+                    is_plain,
+                    is_optional: word.starts_with('-'),
+                }
+            }));
+        }
+        if tls_port == 0 {
+            self.rest.retain(|directive| !directive.name.starts_with("tls-"));
+        } else {
+            self.set("tls.client_mode", "required");
+            self.set("tls.client_certificates", "required");
+            self.copy("tls-auth-clients", "tls.client_certificates");
+            self.copy("tls-cert-file", "tls.cert_file");
+            self.copy("tls-key-file", "tls.key_file");
+            self.copy("tls-ca-cert-file", "tls.ca_file");
+            let allows_ours = |text: &str| text.contains("1.2").then_some(());
+            self.value("tls-protocols", "a list with TLSv1.2, which cannot be turned off", allows_ours);
+        }
+        let certificates_log_in = self.choice("tls-auth-clients-user", "off", "CN");
+        Access { ports, is_protected: self.switch("protected-mode", true), certificates_log_in }
+    }
+
+    fn users(&mut self) -> Result<BTreeMap<String, Vec<String>>, String> {
+        let (mut lines, mut users) = (self.take("user"), BTreeMap::new());
+        if let Some(path) = self.text("aclfile") {
+            // This file has no quoting.
+            let split = |line: &str| Some(line.split_ascii_whitespace().map(String::from).collect());
+            lines.extend(directives::parse(&path, std::fs::File::open(&path), split)?);
+        }
+        let has_channels = self.choice("acl-pubsub-default", "resetchannels", "allchannels");
+        for Directive { place, name, values } in lines {
+            match values.split_first().filter(|(user, _)| name == "user" && !users.contains_key(*user)) {
+                Some((user, rules)) => {
+                    let first = ["reset", if has_channels { "allchannels" } else { "resetchannels" }];
+                    users.insert(user.clone(), [&first.map(String::from), rules].concat());
+                }
+                None => self.problems.push(format!("{place}: accepted: user NAME RULES, once for each user")),
+            }
+        }
+        Ok(users)
+    }
+
+    fn files(&mut self, appends: bool) -> Vec<PathBuf> {
+        let [dump, log, folder] = [
+            ("dbfilename", "dump.rdb"),
+            ("appendfilename", "appendonly.aof"),
+            ("appenddirname", "appendonlydir"),
+        ]
+        .map(|(name, default)| self.text(name).unwrap_or(default.into()));
+        let manifest = PathBuf::from(format!("{folder}/{log}.manifest"));
+        // Parts without their manifest, and files that cannot be read, must fail the load.
+        let exists = |path: &PathBuf| path.try_exists().unwrap_or(true);
+        let mut parts = std::fs::read_dir(&folder).into_iter().flatten().flatten();
+        let has_parts = parts.any(|part| part.file_name().to_string_lossy().starts_with(&log));
+        let has_commands = |path: &PathBuf| path.metadata().is_ok_and(|file| file.len() > 0);
+        let log =
+            Some(manifest).filter(|it| has_parts || exists(it)).or(Some(log.into()).filter(has_commands));
+        let dump = Some(dump.into()).filter(exists);
+        if appends { [log, dump] } else { [dump, log] }.into_iter().flatten().collect()
+    }
+
+    /// Returns the parameters, and the names of the ignored settings.
+    fn remainder(&mut self) -> (BTreeMap<String, String>, BTreeSet<String>) {
+        let (mut parameters, mut ignored, mut refused) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
+        for Directive { place, name, values } in std::mem::take(&mut self.rest) {
+            let value = values.join(" ");
+            // One limit covers all clients, so Redis' "none" for normal ones would lift it for subscribers.
+            let limits_output = name == "client-output-buffer-limit"
+                && value.to_ascii_lowercase().split_once("normal ").is_some_and(|it| !it.1.starts_with('0'));
+            if let Some((_, off, instead)) = REFUSED.iter().find(|(names, ..)| is_among(&name, names)) {
+                let problem = format!("{place}: {name} is not supported; remove it, and {instead}");
+                refused.insert(name, (!value.eq_ignore_ascii_case(off)).then_some(problem));
+            } else if limits_output || is_among(&name, PARAMETERS) {
+                parameters.insert(name, value);
+            } else if is_ignorable(&name) {
+                ignored.insert(name);
+            } else {
+                self.problems
+                    .push(format!("{place}: unknown setting; write Redis' name, a space and the value"));
+            }
+        }
+        self.problems.extend(refused.into_values().flatten());
+        (parameters, ignored)
+    }
+}
+
+/// [`advice`] also covers misspellings of settings that matter.
+fn is_ignorable(name: &str) -> bool {
+    const TLS: &str =
+        "tls-session-* tls-prefer-server-ciphers tls-dh-params-file tls-cluster tls-replication";
+    let is_exact = consort_parse::word(name) == name && !is_among(name, "tls-* unixsocket*");
+    is_among(name, TLS) || (is_exact && advice(name).is_some())
+}

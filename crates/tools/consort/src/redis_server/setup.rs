@@ -1,0 +1,96 @@
+//! Applies Redis' users and parameters and loads its data, before the node admits clients.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use consort_client::connection::{Connection, Login};
+use consort_client::status::text;
+use consort_resp::{ErrorCode, Value};
+use consort_server::RedisFolder;
+use consort_server::config::redis_server::RedisServer;
+
+/// The parameters that the catalogue stores, with their defaults.
+const STORED: [(&str, &str); 2] = [("maxmemory-policy", "noeviction"), ("notify-keyspace-events", "")];
+/// The node answers only after it has read its log, which may take any time.
+const NO_TIMEOUT: Duration = Duration::MAX;
+const REPORT_INTERVAL: Duration = Duration::from_secs(2);
+
+pub async fn run(server: &RedisServer, folder: &RedisFolder, login: &Login) -> Result<(), String> {
+    call(login, &["DBSIZE"]).await?;
+    // What has left the configuration must leave the catalogue too.
+    let (earlier, mut users) = (folder.settings()?, server.users.clone());
+    if earlier.contains("user default") {
+        let password = server.config.password.current().map_or("nopass".into(), |text| format!(">{text}"));
+        let rules = ["reset", "on", "~*", "&*", "+@all", &password].map(String::from);
+        users.entry("default".into()).or_insert(rules.into());
+    }
+    let stored =
+        STORED.iter().map(|(name, _)| name.to_string()).filter(|it| server.parameters.contains_key(it));
+    let current: BTreeSet<String> = users.keys().map(|name| format!("user {name}")).chain(stored).collect();
+    folder.record_settings(&(&earlier | &current))?;
+    for name in earlier.difference(&current) {
+        match STORED.iter().find(|(stored, _)| stored == name) {
+            Some((name, default)) => call(login, &["CONFIG", "SET", name, default]).await?,
+            None => call(login, &["ACL", "DELUSER", name.trim_start_matches("user ")]).await?,
+        };
+    }
+    folder.record_settings(&current)?;
+    for (name, rules) in &users {
+        let command = ["ACL", "SETUSER", name].into_iter().chain(rules.iter().map(String::as_str));
+        call(login, &Vec::from_iter(command)).await.map_err(|reason| format!("user {name}: {reason}"))?;
+    }
+
+    let mut files = server.files.iter();
+    if folder.is_new
+        && let Some(file) = files.next()
+    {
+        let advice = "To start without it, move it away; consort backup restore has more options";
+        load(file, login)
+            .await
+            .map_err(|reason| format!("cannot load {}: {reason}\n{advice}", file.display()))?;
+    }
+    let data = server.config.data.display();
+    files.for_each(|file| tracing::warn!("{} is not loaded, because {data} has data", file.display()));
+    // An eviction policy would have dropped keys during the load.
+    for (name, value) in &server.parameters {
+        call(login, &["CONFIG", "SET", name, value]).await?;
+    }
+    call(login, &["CONFIG", "RESETSTAT"]).await?;
+    call(login, &["SLOWLOG", "RESET"]).await?;
+    Ok(folder.finish()?)
+}
+
+async fn load(file: &Path, login: &Login) -> Result<(), String> {
+    let (path, own) = (Path::new(".").join(file), login.clone());
+    let (done, mut outcome) = tokio::sync::oneshot::channel();
+    // Reading the file blocks.
+    std::thread::spawn(move || done.send(crate::in_runtime(consort_backup::cli::load(&path, own))));
+    loop {
+        let info = text(&call(login, &["INFO", "keyspace"]).await?).unwrap_or_default();
+        let counts =
+            info.split([':', ',']).filter_map(|part| part.strip_prefix("keys=")?.parse::<u64>().ok());
+        tracing::info!(keys = counts.sum::<u64>(), "loading {}", file.display());
+        if let Ok(outcome) = tokio::time::timeout(REPORT_INTERVAL, &mut outcome).await {
+            return outcome.map_err(|error| error.to_string())?.map(drop);
+        }
+    }
+}
+
+/// Waits while the cluster is unavailable. Every command here may run twice.
+async fn call(login: &Login, command: &[&str]) -> Result<Value, String> {
+    let mut reported = Instant::now();
+    loop {
+        match Connection::open("this node", login, NO_TIMEOUT).await?.request(command, NO_TIMEOUT).await? {
+            Value::Error(reason) if !ErrorCode::of(&reason).is_some_and(ErrorCode::is_unavailable) => {
+                return Err(reason.into_owned());
+            }
+            Value::Error(reason) if reported.elapsed() >= REPORT_INTERVAL => {
+                tracing::warn!(%reason, "waiting for the cluster before clients are admitted");
+                reported = Instant::now();
+            }
+            Value::Error(_) => tokio::time::sleep(Duration::from_millis(20)).await,
+            reply => return Ok(reply),
+        }
+    }
+}
