@@ -9,6 +9,7 @@ use consort_cluster::Reply;
 use consort_cluster::contract::Input;
 use consort_cluster::model::request::{Call, RequestId};
 use consort_data::{Command, KeyLocator};
+use consort_raft::group::Acknowledgement;
 use consort_types::{CATALOGUE, Now, PartitionId};
 
 use super::{Event, Stage, World};
@@ -269,13 +270,23 @@ impl World {
         if self.workloads.load.pending.values().any(|(sent_at, _)| self.at > sent_at + MAX_REPLY_TIME) {
             return Err(Violation::new("replies", "a request waits without a limit"));
         }
+        // Replicas hold a primary's answered writes until the slowest has them, which its lag limits bound.
+        let is_ahead = load.narrow == Narrow::ToFollower
+            && matches!(self.scenario.acknowledgement, Some(Acknowledgement::SemiSync(_)));
+        let processes = self.nodes.iter().filter_map(|node| node.process.as_ref()).filter(|_| is_ahead);
+        let all = Vec::from_iter(processes.flat_map(|process| process.shard.status()));
+        let answered =
+            |group| all.iter().filter(|it| it.partition == group).map(|it| it.applied).max().unwrap_or(0);
         let healthy =
             self.nodes.iter().enumerate().filter(|(node, _)| self.narrow_links.faulty != Some(*node));
         for (node, process) in healthy.filter_map(|(_, node)| Some((node, node.process.as_ref()?))) {
             let oldest = process.threads.iter().filter_map(|thread| thread.waits_since()).min();
             let statuses = process.shard.status().into_iter().filter(|status| status.ordered().is_some());
-            let unapplied: u64 =
-                statuses.map(|status| status.last_index.saturating_sub(status.applied)).sum();
+            let unapplied: u64 = statuses
+                .map(|status| {
+                    status.last_index.saturating_sub(status.applied.max(answered(status.partition)))
+                })
+                .sum();
             let unapplied = unapplied.saturating_sub(OTHER_ENTRIES) * self.scenario.service_time(load);
             for (place, queue) in [
                 ("a worker", self.at - oldest.unwrap_or(self.at)),

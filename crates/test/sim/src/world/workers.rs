@@ -124,6 +124,13 @@ impl World {
         let Some(process) = self.process(node, generation) else { return Ok(()) };
         let thread = &mut process.threads[index];
         thread.step_scheduled = false;
+        // A backlog of reads is progress too, although it applies nothing.
+        if outputs
+            .iter()
+            .any(|output| matches!(output, Output::Reply { reply: consort_cluster::Reply::Done(_), .. }))
+        {
+            thread.immediate_wakes = 0;
+        }
         let more =
             thread.waits_since().is_some() || thread.busy.is_some() || process.shard.0[index].has_turns();
         let applied =
