@@ -14,6 +14,7 @@ use bytes::{Bytes, BytesMut};
 use consort_cluster::contract::Output;
 use consort_cluster::contract::event::Event;
 use consort_cluster::contract::outbox::{Outbox, Requester, Work};
+use consort_cluster::model::admission::MAX_PROGRESS_INTERVAL;
 use consort_cluster::model::consistency::{Consistency, SessionPosition};
 use consort_cluster::model::refusal::Refusal;
 use consort_cluster::model::replica_set::{Level, ReplicaSet};
@@ -43,6 +44,8 @@ pub(super) struct PendingReplies {
     durable: BTreeMap<u64, Vec<Waiting>>,
     /// Waiting for enough peers to hold the write.
     awaiting_peers: Vec<(Dot, AckRequirement, Waiting)>,
+    /// When the first of those was last answered.
+    replicated_at: Option<Time>,
     waits: Vec<PendingWait>,
     /// Requests whose session position is ahead of this replica.
     parked: Vec<(VersionVector, Work)>,
@@ -492,6 +495,10 @@ impl Replica {
         let is_replicated = |dot: &Dot, requirement: &AckRequirement| {
             last.iter().any(|last_of_origin| last_of_origin.includes(*dot, *requirement))
         };
+        if replies.awaiting_peers.first().is_some_and(|(dot, requirement, _)| is_replicated(dot, requirement))
+        {
+            replies.replicated_at = Some(now.time);
+        }
         let held =
             replies.awaiting_peers.extract_if(.., |(dot, requirement, _)| is_replicated(dot, requirement));
         done.extend(held.map(|(.., waiting)| waiting));
@@ -534,6 +541,13 @@ impl Replica {
 
     fn sweep(&mut self, now: Now, outbox: &mut Outbox) {
         let replies = &mut self.replies;
+        if replies.replicated_at.is_some_and(|at| now.time < at + MAX_PROGRESS_INTERVAL)
+            && outbox.has_long_queues()
+        {
+            for (.., waiting) in &mut replies.awaiting_peers {
+                outbox.keep_waiting(waiting.requester, &mut waiting.deadline, now.time);
+            }
+        }
         let late = |waiting: &Waiting| waiting.deadline <= now.time;
         for waiting in
             replies.durable.values_mut().flat_map(|waiting| waiting.extract_if(.., |one| late(one)))

@@ -4,12 +4,10 @@ use std::time::Duration;
 
 use consort_cluster::contract::options::sweep_at;
 use consort_cluster::contract::outbox::{Outbox, Work};
+use consort_cluster::model::admission::MAX_PROGRESS_INTERVAL;
 use consort_types::{CATALOGUE, Now, Time};
 
 use super::{Replica, retry_unknown, transactions};
-
-/// With a postponement it stays below the default timeout, so a fault is reported no later.
-const MAX_APPLY_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
 pub(super) struct Gate {
@@ -112,7 +110,7 @@ impl Replica {
             self.gate.progress = (self.applied(), now.time);
         }
         // No window foresees what a write copies, or that a link narrows.
-        if now.time < self.gate.progress.1 + MAX_APPLY_INTERVAL && !outbox.congestion.0.is_empty() {
+        if now.time < self.gate.progress.1 + MAX_PROGRESS_INTERVAL && outbox.has_long_queues() {
             self.proposals.keep_waiting(now.time, outbox);
             self.reads.keep_waiting(now.time, outbox);
         }

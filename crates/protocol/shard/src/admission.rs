@@ -118,6 +118,13 @@ impl Admission {
         }
     }
 
+    pub fn hold(&mut self, classes: BTreeSet<(PartitionId, Kind)>, now: Time) {
+        if !classes.is_empty() {
+            self.gate.on_long_wait(now);
+        }
+        self.gate.held = classes;
+    }
+
     pub fn on_closed(&mut self, connection: u64, now: Time) {
         self.gate.on_closed(connection, now);
         self.turns.on_closed(connection, now);
@@ -228,7 +235,12 @@ impl Shard {
         // The size of a large write tells its cost, and more windows would put more on a link.
         let is_sized = kind == Kind::LargeWrite && !has_script(&request.call);
         let operation = if is_sized { u8::MAX } else { operation_of(&request.call) };
-        let class = bytes.filter(|_| is_up).map(|bytes| ((partition, kind, operation), bytes + overhead));
+        let is_exempt = self.admission.gate.held.contains(&(partition, kind))
+            && !has_script(&request.call)
+            && !request.call.commands().any(|(command, arguments)| command.may_grow(arguments));
+        let class = bytes
+            .filter(|_| is_up && !is_exempt)
+            .map(|bytes| ((partition, kind, operation), bytes + overhead));
         let ticket = Ticket { id: id.0, connection, fingerprint: fingerprint_of(&request.call), class };
         self.admission.gate.enter(ticket, request, deadline, now.time);
         self.continue_admission(now);

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use consort_cluster::contract::wire::Message;
+use consort_cluster::model::admission::Kind;
 use consort_cluster::model::memory::MemoryUsage;
 use consort_cluster::model::version::Version;
 use consort_types::timing::MEMORY_REPORT_TTL;
@@ -44,7 +45,7 @@ impl Shard {
     /// Runs with each round of heartbeats.
     pub(super) fn refresh_pressure(&mut self, now: Now) {
         self.outbox.memory.expire(now.time);
-        self.limit_retention();
+        self.limit_retention(now.time);
         self.limit_hints();
         self.limit_inflight();
         self.review_memory_fault(now.time);
@@ -64,14 +65,29 @@ impl Shard {
         self.replicas.all_ordered_mut().for_each(|(_, replica)| replica.limit_inflight(bytes));
     }
 
-    fn limit_retention(&mut self) {
+    /// While peers lag only because of load, writes wait for them instead of getting `OOM`: large ones first.
+    fn limit_retention(&mut self, now: Time) {
         let limit = Some(self.outbox.memory.own.limit_bytes).filter(|bytes| *bytes > 0);
         let sets =
             self.placement.replica_sets.values().filter(|set| set.members.contains_key(&self.options.node));
         let retained =
             self.replicas.all_merged().filter_map(|(_, replica)| Some(replica.causal()?.retained_bytes()));
         self.outbox.memory.max_retained_bytes = limit.map(|bytes| bytes / 8 / sets.count().max(1) as u64);
-        self.outbox.memory.retains_too_much = limit.is_some_and(|bytes| retained.sum::<u64>() > bytes / 4);
+        let percent = limit.map_or(0, |bytes| retained.sum::<u64>() * 100 / bytes);
+        let groups = || self.replicas.all_merged().map(|(group, _)| group);
+        let works = |node: &NodeId| *node == self.options.node || self.peers.is_alive(*node, now);
+        let is_draining = percent >= 20
+            && self.outbox.has_long_queues()
+            && groups()
+                .filter_map(|group| self.placement.replica_sets.get(&group))
+                .all(|set| set.members.keys().all(works));
+        let kinds = [(Kind::LargeWrite, 20), (Kind::SmallWrite, 28)]
+            .into_iter()
+            .filter(|(_, from)| is_draining && percent >= *from);
+        self.admission
+            .hold(kinds.flat_map(|(kind, _)| groups().map(move |group| (group, kind))).collect(), now);
+        // The margin is for writes that have passed a gate.
+        self.outbox.memory.retains_too_much = percent >= if is_draining { 30 } else { 25 };
     }
 
     /// The size of the log entries that a restart would load on top of the snapshots.

@@ -15,6 +15,7 @@ use crate::catalogue::Report;
 use crate::contract::Output;
 use crate::contract::event::Event;
 use crate::contract::wire::{Message, POSTPONED, POSTPONEMENT};
+use crate::model::admission::LONG_WAIT;
 use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::cross_slot::CrossSlotUses;
 use crate::model::fitness::FitnessView;
@@ -273,6 +274,11 @@ impl Outbox {
 
     pub fn send(&mut self, to: NodeId, message: Message) {
         self.outputs.push(Output::Send { to, message });
+    }
+
+    /// Whether work waits for a link, a disk or a processor on some node.
+    pub fn has_long_queues(&self) -> bool {
+        !self.congestion.0.is_empty() || self.fitness.longest_delay() >= LONG_WAIT
     }
 
     /// Keeps a request from timing out while its queue makes progress. Call it several times a second.

@@ -70,6 +70,8 @@ pub struct Gate<T> {
     pub limits: Limits,
     /// While this is set, no request waits for longer than its timeout.
     pub is_memory_short: bool,
+    /// These admit nothing, and count as making progress.
+    pub held: BTreeSet<(PartitionId, Kind)>,
     queues: Queues<Class, (Ticket, T)>,
     classes: BTreeMap<Class, Traffic>,
     /// A waiting connection is in a queue unless it has requests in flight.
@@ -104,6 +106,8 @@ struct Traffic {
 struct Connection {
     window: Window,
     completed_at: Time,
+    /// Of its latest request.
+    class: Option<Class>,
 }
 
 #[derive(Debug)]
@@ -127,6 +131,7 @@ impl<T> Gate<T> {
         Gate {
             limits,
             is_memory_short: false,
+            held: BTreeSet::new(),
             queues: Queues::new(planted),
             classes: BTreeMap::new(),
             connections: BTreeMap::new(),
@@ -269,6 +274,7 @@ impl<T> Gate<T> {
         // A backlog gets half the window, so that it yields to the fresh requests of other nodes too.
         let bytes = window.in_flight_bytes() << u8::from(self.queues.is_backlog((class, false), now));
         (is_pipelined || now >= traffic.flooded_until || traffic.peak.allows(bytes))
+            && !self.held.contains(&(class.0, class.1))
             && window.room(min_bytes, span, now) > 0
             && (window.is_idle() || self.budgets.get(&(class.0, class.1)) != Some(&0))
     }
@@ -278,6 +284,7 @@ impl<T> Gate<T> {
         let Some((class, _)) = ticket.class else { return true };
         let (min_bytes, queue) = (self.min_bytes(class, now), (class, is_pipelined));
         let charge = match self.connections.get_mut(&ticket.connection).filter(|it| !it.window.is_idle()) {
+            Some(_) if self.held.contains(&(class.0, class.1)) => None,
             Some(connection) => {
                 let traffic = self.classes.entry(class).or_default();
                 let span = self.limits.span + traffic.lowest_latency.unwrap_or_default();
@@ -301,7 +308,9 @@ impl<T> Gate<T> {
             Charge::Queue { is_pipelined } => traffic.windows[usize::from(is_pipelined)].on_send(bytes),
             _ => traffic.following_bytes += bytes,
         }
-        self.connections.entry(connection).or_default().window.on_send(bytes);
+        let sender = self.connections.entry(connection).or_default();
+        sender.window.on_send(bytes);
+        sender.class = Some(class);
         self.in_flight.insert(id, InFlight { connection, class, bytes, charge, began: now });
         self.sample(id, class.1 == Kind::LargeWrite, now);
     }
@@ -413,6 +422,9 @@ impl<T> Gate<T> {
                 self.classes.entry(request.class).or_default().flooded_until = now + LONG_WAIT_TTL;
             }
         }
+        for &(group, kind) in &self.held {
+            self.queues.on_all_progress((group, kind, 0), (group, kind, u8::MAX), now);
+        }
         let max_wait = if self.is_memory_short { Duration::ZERO } else { MAX_WAIT };
         for connection in self.queues.take_late(max_wait, now) {
             self.advance(connection, true, now);
@@ -435,6 +447,11 @@ impl<T> Gate<T> {
     pub fn on_closed(&mut self, connection: u64, now: Time) {
         let fingerprint = self.queues.first_of(connection).map(|(ticket, _)| ticket.fingerprint);
         self.queues.on_closed(connection, fingerprint, now);
+        if let Some(class) =
+            self.connections.get(&connection).filter(|it| !it.window.is_idle()).and_then(|it| it.class)
+        {
+            self.queues.on_late_reply(class);
+        }
     }
 
     pub fn postpone_deadlines(&mut self, pause: Duration, now: Time) {

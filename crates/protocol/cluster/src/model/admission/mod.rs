@@ -38,6 +38,9 @@ pub const LONG_WAIT: Duration = Duration::from_millis(80);
 pub const LONG_WAIT_TTL: Duration = Duration::from_secs(1);
 /// A request waits this long at a gate that makes progress.
 pub const MAX_WAIT: Duration = Duration::from_secs(30);
+/// A log that has advanced this recently keeps its requests waiting. With a postponement, that is about the
+/// default timeout.
+pub const MAX_PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// Bounds the windows and queues of a group.
 const OPERATIONS: u64 = 61;
 

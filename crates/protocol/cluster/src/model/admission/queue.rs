@@ -14,7 +14,8 @@ use crate::bug::Bug;
 /// A client that closes its connection sooner never meant to wait for the reply.
 const GIVES_UP_AFTER: Duration = Duration::from_millis(500);
 const MIN_TIME_TO_RUN: Duration = Duration::from_millis(500);
-const RETRIES_WITHIN: Duration = Duration::from_secs(1);
+/// With more, the requests of other clients for the same keys would often count as retries.
+const RETRIES_WITHIN: Duration = Duration::from_millis(200);
 const REMEMBER_COST_FOR: Duration = Duration::from_secs(5);
 /// A connection is light if the average request of its queue costs this many times as much as its own.
 const LIGHT_FACTOR: u64 = 8;
@@ -158,8 +159,8 @@ impl<K: Copy + Ord, T> Queues<K, T> {
 
     /// The connection must have a request, and be in no queue.
     pub fn join(&mut self, id: QueueId<K>, connection: u64, fingerprint: Option<u64>, now: Time) {
-        let earlier =
-            fingerprint.and_then(|it| self.abandoned.range((it, Time(0))..=(it, now)).next().copied());
+        let earlier = fingerprint
+            .and_then(|it| self.abandoned.range((it, now - RETRIES_WITHIN)..=(it, now)).next().copied());
         let queue = self.queues.entry(id).or_default();
         let arrival = match self.served.get(&connection) {
             _ if planted!(self, Bug::OldestWritesServed) => Arrival::Continuing,
@@ -209,8 +210,14 @@ impl<K: Copy + Ord, T> Queues<K, T> {
     /// Restarts the timeouts of the requests behind one of this connection.
     pub fn on_progress(&mut self, key: K, connection: u64, now: Time) {
         self.waiting.entry(connection).and_modify(|waiting| waiting.advanced_at = now);
+        self.on_all_progress(key, key, now);
+    }
+
+    pub fn on_all_progress(&mut self, first: K, last: K, now: Time) {
         if !planted!(self, Bug::PatientClientRefused) {
-            self.queues.range_mut((key, false)..=(key, true)).for_each(|(_, queue)| queue.advanced_at = now);
+            self.queues
+                .range_mut((first, false)..=(last, true))
+                .for_each(|(_, queue)| queue.advanced_at = now);
         }
     }
 
@@ -237,6 +244,12 @@ impl<K: Copy + Ord, T> Queues<K, T> {
             waiting.refuse_all();
             self.abandoned.extend(fingerprint.map(|fingerprint| (fingerprint, now)));
         }
+    }
+
+    /// A client has given up a request that had left this queue, so the wait here is too long as well.
+    pub fn on_late_reply(&mut self, key: K) {
+        let may_overflow = !planted!(self, Bug::OldestWritesServed);
+        self.queues.entry((key, false)).and_modify(|queue| queue.order.has_overflowed |= may_overflow);
     }
 
     /// Time that a node spends on a long command counts against no request.
