@@ -371,10 +371,10 @@ impl Worker {
     /// Tells the shards that a client may have given up its command.
     pub fn on_closed(&self, connection: u64) {
         self.transaction_gate.on_closed(connection, consort_session::node::Node::now_ms(self));
-        for batch in &mut self.state.borrow_mut().for_workers {
-            batch.other.push(Delivery::Input(Input::Closed { connection }));
-        }
-        self.schedule();
+        // At once, since the client's retry is recognised only if it arrives later.
+        self.input(Input::Closed { connection });
+        let others = self.bus.inboxes.iter().filter(|inbox| !Arc::ptr_eq(inbox, &self.inbox));
+        others.for_each(|inbox| inbox.push(Delivery::Input(Input::Closed { connection })));
     }
 
     pub fn is_draining(&self) -> bool {
