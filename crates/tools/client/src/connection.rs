@@ -68,13 +68,16 @@ impl From<ConnectError> for String {
 /// Connects to the node that `--addr` names, or to a default one. Also returns its address.
 pub async fn connect(requested: Option<&str>, login: &Login) -> Result<(String, Connection), ConnectError> {
     // A problem with a file is not a problem of each address.
-    crate::password::candidates(login).map_err(ConnectError::Arguments)?;
+    let has_password = crate::password::candidates(login).map_err(ConnectError::Arguments)? != [""];
     login.tls.connector().map_err(|error| ConnectError::Arguments(error.into()))?;
     let addresses: Vec<&str> = requested.map_or(DEFAULT_ADDRESSES.to_vec(), |address| vec![address]);
     let mut failures = Vec::new();
     for address in addresses {
-        // A node that has refused the login is the one that was meant.
-        if address == REDIS_ADDRESS && failures.iter().any(|it| !matches!(it, OpenError::Failed(_))) {
+        // A node that has refused the login is the one that was meant, and a Redis must get no password.
+        if requested.is_none()
+            && address == REDIS_ADDRESS
+            && (has_password || failures.iter().any(|it| !matches!(it, OpenError::Failed(_))))
+        {
             break;
         }
         match Connection::open(address, login, CONNECT_TIMEOUT).await {

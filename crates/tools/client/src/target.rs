@@ -12,7 +12,8 @@ use crate::connection::{self, ConnectError, Connection, Login};
 #[derive(clap::Args, Clone, Debug, Default)]
 pub struct Target {
     /// Any node of the cluster, also as a redis:// or rediss:// URL or the path of a Unix socket (default: a
-    /// consort dev that runs in this directory or above it, then ports 7001, 7000 and 6379 of 127.0.0.1)
+    /// consort dev that runs in this directory or above it, then ports 7001, 7000 and,
+    /// without a password, 6379 of 127.0.0.1)
     #[arg(long, global = true, env = "CONSORT_ADDR", hide_env_values = true, value_name = "HOST:PORT")]
     pub addr: Option<String>,
     /// Use the consort dev that runs with this --data folder. Takes precedence over --addr

@@ -1,6 +1,7 @@
 //! Applies Redis' users and parameters and loads its data, before the node admits clients.
 
 use std::collections::BTreeSet;
+use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -14,6 +15,8 @@ use consort_server::config::redis_server::RedisServer;
 const STORED: [(&str, &str); 2] = [("maxmemory-policy", "noeviction"), ("notify-keyspace-events", "")];
 /// The node answers only after it has read its log, which may take any time.
 const NO_TIMEOUT: Duration = Duration::MAX;
+/// Names the file that a data folder has loaded.
+const SOURCE: &str = "loaded-from";
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
 pub async fn run(server: &RedisServer, folder: &RedisFolder, login: &Login) -> Result<(), String> {
@@ -27,24 +30,29 @@ pub async fn run(server: &RedisServer, folder: &RedisFolder, login: &Login) -> R
     }
     let stored =
         STORED.iter().map(|(name, _)| name.to_string()).filter(|it| server.parameters.contains_key(it));
-    let current: BTreeSet<String> = users.keys().map(|name| format!("user {name}")).chain(stored).collect();
+    let current: BTreeSet<String> =
+        server.users.keys().map(|name| format!("user {name}")).chain(stored).collect();
     folder.record_settings(&(&earlier | &current))?;
-    for name in earlier.difference(&current) {
+    for name in earlier.difference(&current).filter(|name| *name != "user default") {
         match STORED.iter().find(|(stored, _)| stored == name) {
             Some((name, default)) => call(login, &["CONFIG", "SET", name, default]).await?,
             None => call(login, &["ACL", "DELUSER", name.trim_start_matches("user ")]).await?,
         };
     }
-    folder.record_settings(&current)?;
     for (name, rules) in &users {
         let command = ["ACL", "SETUSER", name].into_iter().chain(rules.iter().map(String::as_str));
         call(login, &Vec::from_iter(command)).await.map_err(|reason| format!("user {name}: {reason}"))?;
+    }
+    folder.record_settings(&current)?;
+    if let Some(password) = server.config.password.current().filter(|_| !users.contains_key("default")) {
+        require_password(&password, login).await?;
     }
 
     let mut files = server.files.iter();
     if folder.is_new
         && let Some(file) = files.next()
     {
+        claim(file, &server.config.data)?;
         let advice = "To start without it, move it away; consort backup restore has more options";
         load(file, login)
             .await
@@ -59,6 +67,38 @@ pub async fn run(server: &RedisServer, folder: &RedisFolder, login: &Login) -> R
     call(login, &["CONFIG", "RESETSTAT"]).await?;
     call(login, &["SLOWLOG", "RESET"]).await?;
     Ok(folder.finish()?)
+}
+
+/// As in Redis, a start ends whatever `ACL SETUSER` has put in the place of `requirepass`.
+async fn require_password(password: &str, login: &Login) -> Result<(), String> {
+    let Value::Array(users) = call(login, &["ACL", "LIST"]).await? else {
+        return Err("cannot list the users".into());
+    };
+    let is_open =
+        |line: String| line.starts_with("user default ") && line.split(' ').any(|rule| rule == "nopass");
+    if users.iter().filter_map(text).any(is_open)
+        || call(login, &["AUTH", "default", password]).await.is_err()
+    {
+        call(login, &["ACL", "SETUSER", "default", "resetpass", &format!(">{password}")]).await?;
+    }
+    Ok(())
+}
+
+/// After a change of port, loading the file again would serve outdated data.
+fn claim(file: &Path, data: &Path) -> Result<(), String> {
+    let name = file.as_os_str().as_encoded_bytes();
+    let mut folders = fs::read_dir(".").into_iter().flatten().flatten().map(|entry| entry.path());
+    match folders
+        .find(|it| !it.join("loading").exists() && fs::read(it.join(SOURCE)).is_ok_and(|its| its == name))
+    {
+        Some(other) => Err(format!(
+            "{} has loaded {} and may be newer: replace {} by it, or remove its file {SOURCE}",
+            other.display(),
+            file.display(),
+            data.display()
+        )),
+        None => fs::write(data.join(SOURCE), name).map_err(|error| format!("{}: {error}", data.display())),
+    }
 }
 
 async fn load(file: &Path, login: &Login) -> Result<(), String> {

@@ -95,6 +95,23 @@ fn settings_apply_from_the_first_client_until_they_are_removed() {
 }
 
 #[test]
+fn no_restart_leaves_a_protected_server_open() {
+    let site = Site::new();
+    site.write("redis.conf", "user default on nopass ~* +@all");
+    drop(site.start("redis.conf"));
+    for (arguments, login, rules) in [
+        ("", "PING", ">a"),
+        ("", "AUTH a", "nopass"),
+        ("--requirepass b", "AUTH b", "resetpass >c"),
+        ("--requirepass d", "AUTH d", "on"),
+    ] {
+        let _server = site.start(arguments);
+        assert_eq!(is_error(&site.call("GET k"), "NOAUTH"), login != "PING", "{login}");
+        assert_eq!(site.call(&format!("{login}; ACL SETUSER default {rules}")), Value::OK);
+    }
+}
+
+#[test]
 fn settings_that_cannot_be_kept_are_refused() {
     let site = Site::new();
     for (line, expected) in [
@@ -152,6 +169,7 @@ fn redis_files_are_loaded_whole_and_once() {
         assert_eq!(site.call("AUTH pw; GET logged"), Value::Null);
         assert_eq!(site.call("AUTH pw; SELECT 1; GETDEL a"), expected);
     }
+    site.refuses("--port 0 --unixsocket socket", "may be newer");
     assert_eq!(fs::read(site.0.join("dump.rdb")).unwrap(), dump);
 }
 

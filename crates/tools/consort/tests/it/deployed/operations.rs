@@ -9,10 +9,11 @@ use super::workstation::Workstation;
 use crate::clients::tools;
 
 /// The pages and sections whose commands are not run. Those of any other section must be.
-const NOT_RUN: [&str; 24] = [
+const NOT_RUN: [&str; 25] = [
     // Other ways to install and secure a cluster.
     "install.md",
     "kubernetes.md",
+    "redis-server.md",
     "membership.md: Start a node",
     "security.md: Secure a cluster",
     "security.md: Passwords",
