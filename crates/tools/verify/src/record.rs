@@ -112,6 +112,10 @@ impl Recorder {
                     false => "(no connection)",
                 };
                 *samples.refusals.entry(reason.to_owned()).or_default() += 1;
+                // The workload provokes these, and they say nothing about the keyspace's availability.
+                if matches!(ErrorCode::of(text), Some(ErrorCode::OutOfBounds | ErrorCode::NoRights)) {
+                    return;
+                }
                 if is_write && matches!(reason, "NOREPLICAS" | "DISKFULL") {
                     samples.writes_refused_at.push(to);
                 }
