@@ -12,7 +12,6 @@ use consort_resp::{Limits, Value, ValueDecoder};
 
 use super::KEYS;
 use super::children::Supervisor;
-use super::deployed;
 use super::keys::{KEY_BYTES, Key, keys_of};
 use super::load::{self, KeyOrder, Plan};
 use super::report::markdown_table;
@@ -62,10 +61,10 @@ const COMMANDS: [(&str, &str); 30] = [
     ("EVALSHA", "EVALSHA $s 1 $c:rate 3600"),
 ];
 
-/// A system, with the addresses for the loads at its leader and at two followers.
+/// A system, with the addresses for the loads at its leader and at a follower.
 struct Subject {
     system: System,
-    addresses: [SocketAddr; 3],
+    addresses: [SocketAddr; 2],
 }
 
 /// A load's microseconds of CPU time at each system. Valkey comes first.
@@ -75,28 +74,16 @@ type Row = (&'static str, Vec<f64>);
 pub fn measure(folder: &Path, programs: &[&Path], rounds: u32) -> Result<String, String> {
     let supervisor = Supervisor::new(folder)?;
     let valkey = System::peer(&supervisor, Peer::RedisReplicas, Route::Leader, KEYS, None)?;
-    let mut subjects = vec![Subject { addresses: [valkey.addresses()[0]; 3], system: valkey }];
+    let mut subjects = vec![Subject { addresses: [valkey.addresses()[0]; 2], system: valkey }];
     for (number, program) in programs.iter().enumerate() {
         let name = if number == 0 { "Consort" } else { &*format!("baseline-{number}").leak() };
-        let mut system = System::consort_nodes(
-            3,
-            &supervisor,
-            name,
-            program,
-            Route::Any,
-            KEYS,
-            Keyspace::Raft,
-            "workers = 3",
-        )?;
+        let mut system =
+            System::consort_nodes(3, &supervisor, name, program, Route::Any, KEYS, Keyspace::Raft, "")?;
         let mut followers = system.addresses();
         system.follow_leaders(KEYS)?;
         let leader = system.addresses()[0];
         followers.retain(|address| *address != leader);
-        subjects.push(Subject { system, addresses: [leader, followers[0], followers[1]] });
-    }
-    for Subject { system, .. } in &subjects {
-        deployed::add_user(system)?;
-        deployed::enable_eviction(system, deployed::AMPLE_MEMORY)?;
+        subjects.push(Subject { system, addresses: [leader, followers[0]] });
     }
     let mut rows = commands(&subjects, rounds)?;
     let mean =
@@ -133,15 +120,11 @@ fn commands(subjects: &[Subject], rounds: u32) -> Result<Vec<Row>, String> {
         for (number, (row, (_, text))) in (0..).zip(rows.iter_mut().zip(COMMANDS)) {
             let keys = keys_of(KEYS, number, |_| true);
             take_turns(subjects, (round, rounds * KEYS), row, |subject| {
-                let plan = |(keys, &address)| {
+                let plan = |keys| {
                     let wire = Box::new(Template::new(&text.replace("$s", &hash)));
-                    Plan { address, tls: None, wire, keys }
+                    Plan { address: subject.addresses[0], tls: None, wire, keys }
                 };
-                let plans = keys
-                    .chunks(keys.len() / CONNECTIONS)
-                    .zip(subject.addresses.iter().cycle())
-                    .map(plan)
-                    .collect();
+                let plans = keys.chunks(keys.len() / CONNECTIONS).map(plan).collect();
                 let outcome = load::run(plans, PIPELINE, TIMEOUT, KeyOrder::Once, 0)?;
                 match outcome.operations == u64::from(KEYS) {
                     true => Ok(()),
@@ -173,7 +156,6 @@ pub(super) fn install_job_queue(folder: &Path) -> Result<(), String> {
 
 fn jobs(subjects: &[Subject], folder: &Path, rounds: u32) -> Result<Vec<Row>, String> {
     install_job_queue(folder)?;
-    subjects.iter().try_for_each(|it| deployed::configure(&it.system, "maxmemory-policy", "noeviction"))?;
     let mut rows = Vec::new();
     for (node, name) in ["BullMQ job, at the leader", "BullMQ job, at a follower"].into_iter().enumerate() {
         let mut row = (name, vec![0.0; subjects.len()]);
@@ -209,7 +191,6 @@ fn take_turns(
 struct Template {
     words: Vec<String>,
     decoder: ValueDecoder,
-    is_logged_in: bool,
 }
 
 impl Template {
@@ -217,15 +198,12 @@ impl Template {
         Template {
             words: text.split(' ').map(str::to_owned).collect(),
             decoder: ValueDecoder::new(Limits::default()),
-            is_logged_in: false,
         }
     }
 }
 
 impl Wire for Template {
-    fn open(&mut self, out: &mut Vec<u8>) {
-        deployed::log_in(out);
-    }
+    fn open(&mut self, _out: &mut Vec<u8>) {}
 
     fn request(&mut self, key: &Key, value: &[u8], out: &mut Vec<u8>) -> Result<(), String> {
         let (collection, number) = key.split_at(KEY_BYTES - 1);
@@ -251,9 +229,6 @@ impl Wire for Template {
         results: &mut Vec<OpResult>,
     ) -> Result<(), String> {
         while let Some(reply) = self.decoder.decode(input).map_err(|error| error.to_string())? {
-            if !std::mem::replace(&mut self.is_logged_in, true) && reply == Value::OK {
-                continue;
-            }
             results.push(if has_found_data(&reply) {
                 Ok(())
             } else {
