@@ -106,7 +106,7 @@ impl Edit {
                     })?;
                 }
                 let record = match is_configured && catalogue.version >= Version::V5 {
-                    true => passwords::default_record(&user),
+                    true => passwords::default_record(user, &catalogue.passwords),
                     false => user.record(),
                 };
                 Ok((Change::Users(BTreeMap::from([(name.clone(), Some(record))])), Value::OK))

@@ -25,8 +25,10 @@ pub fn default_rules(records: &BTreeMap<Bytes, Bytes>) -> Option<User> {
     records.get(DEFAULT)?.strip_prefix(CONFIGURED).map(User::from_record)
 }
 
-/// The inverse of [`default_rules`].
-pub fn default_record(user: &User) -> Bytes {
+/// The inverse of [`default_rules`]. It takes the published hashes, since only their changes renew the
+/// record, and a backup must not bring back a password that had been replaced before it was made.
+pub fn default_record(user: User, published: &BTreeMap<NodeId, Hash>) -> Bytes {
+    let user = user.with_passwords((!published.is_empty()).then(|| published.values().copied().collect()));
     [CONFIGURED, &user.text()].concat().into()
 }
 

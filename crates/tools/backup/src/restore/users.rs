@@ -14,6 +14,11 @@ use super::target::Link;
 const DEFAULT: &[u8] = b"default";
 /// The rules of the default user in a cluster that nobody has secured.
 const OPEN_DEFAULT: &str = "on nopass ~* &* +@all";
+/// Begins the default user's record if its passwords came from the nodes' configuration.
+const CONFIGURED: &[u8] = b"made=configured ";
+/// `reset` without its effect on passwords.
+const RESET_PERMISSIONS: &[u8] =
+    b"resetkeys resetchannels clearselectors -@all consistency=default ack=default r=default w=default";
 
 /// The rules of each user, by name.
 type Rules = BTreeMap<Bytes, Bytes>;
@@ -23,6 +28,8 @@ pub struct Users {
     pub definitions: Definitions,
     present: Rules,
     allow_nopass: bool,
+    /// Whether the default user is written without naming a password, which would override the configuration.
+    keeps_password: bool,
 }
 
 impl Users {
@@ -40,17 +47,22 @@ impl Users {
             Some((id, rules)) if id.starts_with(b"made=") => rules,
             _ => record.clone(),
         };
-        let wanted: Rules = records.iter().map(|(name, record)| (name.clone(), rules(record))).collect();
+        let mut wanted: Rules = records.iter().map(|(name, record)| (name.clone(), rules(record))).collect();
         let present = fetch(link).await?;
+        let configured = records.get(DEFAULT).and_then(|record| record.strip_prefix(CONFIGURED));
+        let kept = configured.and_then(|rules| with_present_passwords(rules, present.get(DEFAULT)?));
+        let keeps_password = kept.is_some();
+        wanted.extend(kept.map(|rules| (DEFAULT.into(), rules)));
         let mut chosen = present.clone();
         chosen.retain(|name, rules| name != DEFAULT || rules != OPEN_DEFAULT);
         let mut definitions = Definitions::compare(wanted.into_iter(), &chosen, replace);
         definitions.changed.retain(|name, rules| present.get(name) != Some(&*rules));
-        if definitions.changed.contains_key(DEFAULT) {
+        if definitions.changed.contains_key(DEFAULT) && !keeps_password {
             let text = "with the backup's user 'default', the nodes ignore their password setting";
-            findings.notes.push(text.into());
+            let advice = configured.map_or("", |_| ", unless they have a password before the restore");
+            findings.notes.push(format!("{text}{advice}"));
         }
-        let users = Users { definitions, present, allow_nopass };
+        let users = Users { definitions, present, allow_nopass, keeps_password };
         users.check_passwords(&users.present, findings);
         Ok(users)
     }
@@ -95,8 +107,12 @@ impl Users {
         let (last, first): (Vec<_>, Vec<_>) =
             self.definitions.changed.iter().partition(|(name, _)| **name == own);
         for (name, rules) in first.into_iter().chain(last) {
-            let mut command = vec![b"ACL".to_vec(), b"SETUSER".to_vec(), name.to_vec(), b"reset".to_vec()];
-            command.extend(rule_arguments(rules));
+            let mut command = vec![b"ACL".to_vec(), b"SETUSER".to_vec(), name.to_vec()];
+            let keeps_password = self.keeps_password && name == DEFAULT;
+            command.extend(rule_arguments(if keeps_password { RESET_PERMISSIONS } else { b"reset" }));
+            command.extend(
+                rule_arguments(rules).into_iter().filter(|rule| !(keeps_password && is_password(rule))),
+            );
             link.call(&command).await.map_err(|reason| match *name == own {
                 true => format!(
                     "everything else is restored, but the restoring user {} may have either its old or its \
@@ -114,6 +130,19 @@ impl Users {
 async fn fetch(link: &mut Link<'_>) -> Result<Rules, String> {
     let listed = list(&link.call(&["ACL", "LIST"]).await?, |line| split(&split(&bulk(line)?)?.1));
     Ok(listed.ok_or("cannot parse the reply to ACL LIST")?.into_iter().collect())
+}
+
+/// `None` if the backup has a password and the cluster has none: the restored data must not be left open.
+fn with_present_passwords(rules: &[u8], present: &[u8]) -> Option<Bytes> {
+    let divide = |rules| rule_arguments(rules).into_iter().partition::<Vec<_>, _>(|rule| is_password(rule));
+    let ((stored, rules), (passwords, _)) = (divide(rules), divide(present));
+    let (flag, permissions) = rules.split_at_checked(1)?;
+    let is_protected = passwords.iter().any(|rule| rule.starts_with(b"#"));
+    (is_protected || passwords == stored).then(|| [flag, &passwords, permissions].concat().join(&b' ').into())
+}
+
+fn is_password(rule: &[u8]) -> bool {
+    rule == b"nopass" || rule.starts_with(b"#")
 }
 
 /// Records and `ACL LIST` both begin with the flags.

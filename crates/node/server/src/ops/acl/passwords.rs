@@ -27,9 +27,7 @@ async fn publish(worker: &Worker) -> Result<u64, OpError> {
     let change = |catalogue: &Catalogue| {
         let hashes = users.passwords().wanted(id, catalogue);
         let Some(user) = default_rules(&catalogue.users) else { return Ok(Change::Passwords(hashes)) };
-        // A restored backup must not bring back a password that had been replaced before it was made.
-        let user = user.with_passwords((!hashes.is_empty()).then(|| hashes.values().copied().collect()));
-        let record = Change::Users([(DEFAULT.into(), Some(default_record(&user)))].into());
+        let record = Change::Users([(DEFAULT.into(), Some(default_record(user, &hashes)))].into());
         Ok(Change::Sequence(vec![Change::Passwords(hashes), record]))
     };
     Ok(change_catalogue(worker, &change).await?.epoch)

@@ -1,7 +1,9 @@
 //! A restore names the users that it writes, and opens no cluster unasked.
 
+use consort_testing::client::{Client, elements, text_of};
+
 use super::restore::{assert_mentions, create, restore, run_all};
-use super::support::{call, try_call};
+use super::support::{Tool, address, call, path, try_call};
 use crate::clients::cluster::Cluster;
 
 fn start(name: &str) -> Cluster {
@@ -11,7 +13,10 @@ fn start(name: &str) -> Cluster {
 #[test]
 fn restore_removes_authentication_only_when_told_to() {
     let [source, target] = ["users-open", "users-secured"].map(start);
-    run_all(&source, &["SET key 1", "ACL SETUSER default -flushall", "ACL SETUSER guest on nopass ~* +@all"]);
+    run_all(
+        &source,
+        &["SET key 1", "ACL SETUSER default nopass -flushall", "ACL SETUSER guest on nopass ~* +@all"],
+    );
     (0..5).for_each(|number| call(&source, 0, &format!("ACL SETUSER app{number} on >old")));
     let backup = create(&source);
     run_all(&target, &["CONFIG SET requirepass secret"]);
@@ -34,6 +39,41 @@ fn restore_removes_authentication_only_when_told_to() {
     );
     (0..5).for_each(|number| assert_mentions(&printed, &[&format!("created the user 'app{number}'")]));
     assert_eq!(call::<i64>(&target, 0, "GET key"), 1);
+}
+
+#[test]
+fn restore_leaves_the_password_to_the_configuration() {
+    let source = start("users-configured");
+    let connect = |cluster: &Cluster| Client::connect(cluster.nodes()[0].client.port()).unwrap();
+    let mut admin = connect(&source);
+    admin.call_until_ok("ACL SETUSER default -flushall");
+    for (stored, present) in [("", ""), ("", "own"), ("old", "own"), ("old", "")] {
+        admin.call_args(&[b"CONFIG", b"SET", b"requirepass", stored.as_bytes()]);
+        let login =
+            |password: &'static str| if password.is_empty() { vec![] } else { vec!["--password", password] };
+        let backup = path(&source, &format!("backup-{stored}-{present}"));
+        Tool::default()
+            .run(&[vec!["create", "--addr", &address(&source, 0), &backup], login(stored)].concat())
+            .unwrap();
+        let target = start(&format!("users-{stored}-{present}"));
+        let mut client = connect(&target);
+        if !present.is_empty() {
+            client.call_until_ok(&format!("CONFIG SET requirepass {present}"));
+            client.call_until_ok("ACL SETUSER default -get (~a +flushall) consistency=session");
+        }
+        let printed = restore(&target, &backup, &[login(present), vec!["--replace"]].concat()).unwrap();
+        assert!(text_of(&elements(&client.call("ACL LIST"))[0]).ends_with(" ~* &* +@all -flushall"));
+        let accepts = |line: &str| !connect(&target).call(line).is_error();
+        if (stored, present) == ("old", "") {
+            assert_mentions(&printed, &["password setting"]);
+            assert!(accepts("AUTH old") && !accepts("GET key"), "the data stays protected");
+            continue;
+        }
+        assert_eq!(accepts("GET key"), present.is_empty());
+        assert_mentions(&restore(&target, &backup, &login(present)).unwrap(), &["0 users"]);
+        assert!(!client.call("CONFIG SET requirepass new").is_error());
+        assert_eq!(["AUTH new", "AUTH own", "AUTH old"].map(accepts), [true, false, false]);
+    }
 }
 
 #[test]
