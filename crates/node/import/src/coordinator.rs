@@ -107,6 +107,8 @@ impl Coordinator<'_> {
         }
         self.follow_topology().await?;
         let Some(stopping_since) = self.stopping_since else { return Ok(false) };
+        let changed_at = import.progress.lock().changed_at.max(Some(stopping_since.max(self.topology.1)));
+        import.update(|progress| progress.changed_at = changed_at);
         let shards = import.plan.lock().shards.clone();
         let id_of = |shard: u64| import.progress.lock().shards.get(&shard)?.replication_id.clone();
         let mut known = self.final_offsets.iter().flatten();
@@ -117,6 +119,9 @@ impl Coordinator<'_> {
         let mut offsets = Vec::new();
         for shard in shards {
             let progress = import.progress.lock().shards.get(&shard.id).cloned().unwrap_or_default();
+            if progress.is_scanned && progress.compared_at > changed_at {
+                continue;
+            }
             let Some(id) = progress.replication_id else { return Ok(false) };
             let offset = match progress.export_port {
                 None => source_offset(&shard.primary, &Dialer::new(self.job), &id).await,

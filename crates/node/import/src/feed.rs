@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::batch::{Attempt, Batch, Writer};
 use super::job::{Interruption, Job, blocking};
 use super::link::{Dialer, SourceLink, with_heartbeats};
+use super::scan::Copies;
 use super::translate::Translator;
 use super::{lag, local};
 
@@ -77,14 +78,24 @@ pub struct Feed {
     pub writer: Writer,
     /// Set once the slots may hold keys that a new snapshot lacks: the reason to report for that snapshot.
     pub stale_reason: Option<String>,
+    /// Set once the source has refused `PSYNC`.
+    pub copies: Option<Copies>,
 }
 
 /// Returns [`Interruption::Stopped`] or [`Interruption::Failed`].
 pub async fn run(job: Job, shard: Shard, control: Rc<Control>) -> Interruption {
     let translator = Translator::new(job.import.clone(), shard.slots.clone(), local::databases(&job));
     let stale_reason = shard.has_stale_keys.then(|| "slots have migrated between the source's shards".into());
-    let mut feed =
-        Feed { job, shard, control, position: None, translator, writer: Writer::default(), stale_reason };
+    let mut feed = Feed {
+        job,
+        shard,
+        control,
+        position: None,
+        translator,
+        writer: Writer::default(),
+        stale_reason,
+        copies: None,
+    };
     let mut result = feed.resume().await;
     loop {
         match result {
@@ -181,6 +192,9 @@ impl Feed {
 
     async fn follow(&mut self, primary: &Endpoint) -> Result<(), Interruption> {
         self.job.check_keyspace()?;
+        if self.copies.is_some() {
+            return self.scan(primary).await;
+        }
         let (mut link, answer) = tokio::select! {
             biased;
             end = self.control.interrupted(&self.job, primary) => return Err(end),
@@ -211,6 +225,13 @@ impl Feed {
             (["-LOADING" | "-NOMASTERLINK" | "-MASTERDOWN" | "-BUSY", ..], _)
             | (["-CLUSTERDOWN" | "-TIMEOUT" | "-TRYAGAIN" | "-UNKNOWN", ..], _) => {
                 return Err(Interruption::Broken(answer));
+            }
+            // Managed services word their refusals differently. A Consort's says what to change.
+            (["-NOPERM" | "-ERR", ..], _) if link.export_port.is_none() => {
+                tracing::warn!(%primary, answer,
+                    "an import cannot use PSYNC and scans instead, which is exact only once writes stop");
+                drop(link);
+                return self.scan(primary).await;
             }
             _ => {
                 return Err(Interruption::Failed(format!(

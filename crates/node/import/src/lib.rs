@@ -1,7 +1,8 @@
 //! `KEYSPACE IMPORT`: migrates the keys of a prefix from a running Redis, Valkey or Consort, as its replica.
 //!
 //! The [`coordinator`] finds the source's primaries ([`topology`]) and runs one [`feed`] per shard. A feed
-//! sends `PSYNC`, loads a [`snapshot`], and then applies the command [`stream`] in [`batch`]es.
+//! sends `PSYNC`, loads a [`snapshot`], and then applies the command [`stream`] in [`batch`]es. If the
+//! source refuses that, the feed has no position and must [`scan`] it.
 //!
 //! Invariant: the keys in a feed's slots equal those of its shard at the feed's position. A feed that cannot
 //! keep this, for whatever reason, takes a new snapshot and deletes the keys that are not in it.
@@ -30,6 +31,7 @@ mod link;
 mod local;
 mod rdb;
 mod read_timeout;
+mod scan;
 mod snapshot;
 mod stream;
 mod topology;

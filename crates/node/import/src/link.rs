@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use consort_config::tls::Tls;
 use consort_resp::{ErrorCode, Limits, Value, ValueDecoder, encode_request};
 use consort_state::jobs::imports::Endpoint;
@@ -18,6 +18,7 @@ pub const ACK_INTERVAL: Duration = Duration::from_secs(1);
 /// A source that is silent for this long is considered lost. Redis pings its replicas every 10 s.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 pub const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+const READ_BYTES: usize = 16 << 10;
 const MAX_LINE_BYTES: u64 = 64 << 10;
 
 pub type SourceReader = BufReader<TimeoutReader<ReadHalf>>;
@@ -52,6 +53,7 @@ impl Dialer {
 pub struct SourceLink {
     pub reader: SourceReader,
     pub writer: WriteHalf,
+    pub replies: Replies,
     local_port: u16,
     /// If the source is a Consort, the port under which it lists this connection.
     pub export_port: Option<u16>,
@@ -64,7 +66,8 @@ impl SourceLink {
         let local_port = socket.local_addr()?.port();
         let (reader, writer) = dialer.secure(socket, endpoint).await?.into_split();
         let reader = BufReader::with_capacity(256 << 10, TimeoutReader::new(reader, READ_TIMEOUT));
-        let mut link = SourceLink { reader, writer, local_port, export_port: None };
+        let replies = Replies(ValueDecoder::new(Limits::default()), BytesMut::new());
+        let mut link = SourceLink { reader, writer, replies, local_port, export_port: None };
         if let Some(login) = dialer.credentials.login() {
             let answer = link.request(&login).await?;
             if !answer.starts_with('+') {
@@ -121,37 +124,23 @@ impl SourceLink {
     }
 
     pub async fn query(&mut self, words: &[&str]) -> Result<Value, Interruption> {
-        let (mut decoder, mut buffer) = (ValueDecoder::new(Limits::default()), BytesMut::new());
-        encode_request(words, &mut buffer);
-        self.writer.write_all(&buffer.split()).await?;
-        loop {
-            match decoder
-                .decode(&mut buffer)
-                .map_err(|error| Interruption::Failed(format!("the source: {error}")))?
-            {
-                Some(Value::Error(text)) => {
-                    let is_permanent = match ErrorCode::split(&text) {
-                        Some((ErrorCode::NoAuth | ErrorCode::NoPerm, _)) => true,
-                        // Redis has no code for an unknown command or master.
-                        Some((ErrorCode::Generic, message)) => {
-                            message.starts_with("unknown") || message.starts_with("No such")
-                        }
-                        _ => false,
-                    };
-                    let reason = format!("the source refuses {}, which an import needs: {text}", words[0]);
-                    return Err(if is_permanent {
-                        Interruption::Failed(reason)
-                    } else {
-                        Interruption::Broken(reason)
-                    });
-                }
-                Some(reply) => return Ok(reply),
-                None if self.reader.read_buf(&mut buffer).await? == 0 => {
-                    return Err(Interruption::Broken("the source closed the connection".into()));
-                }
-                None => {}
+        let command = words.iter().map(|word| Bytes::copy_from_slice(word.as_bytes())).collect();
+        accepted(words[0], self.pipeline(&[command]).await?.remove(0))
+    }
+
+    /// Returns one reply per command, errors included.
+    pub async fn pipeline(&mut self, commands: &[Vec<Bytes>]) -> Result<Vec<Value>, Interruption> {
+        let (mut out, mut replies) = (BytesMut::new(), Vec::new());
+        commands.iter().for_each(|command| encode_request(command, &mut out));
+        // A proxy may stop reading while its replies are unread.
+        let write = async { self.writer.write_all(&out).await.map_err(Interruption::from) };
+        let read = async {
+            while replies.len() < commands.len() {
+                replies.push(self.replies.next(&mut self.reader).await?);
             }
-        }
+            Ok(replies)
+        };
+        Ok(tokio::try_join!(write, read)?.1)
     }
 
     /// The source's current replication offset. Fails if it reports a different replication ID.
@@ -165,6 +154,39 @@ impl SourceLink {
         let offset = field(&info, "master_repl_offset").and_then(|offset| offset.parse().ok());
         offset.ok_or_else(|| Interruption::Broken("its INFO has no master_repl_offset".into()))
     }
+}
+
+/// A decoder with the input that it has not consumed.
+pub struct Replies(ValueDecoder, BytesMut);
+
+impl Replies {
+    pub async fn next(&mut self, reader: &mut SourceReader) -> Result<Value, Interruption> {
+        let failed = |error| Interruption::Failed(format!("the source: {error}"));
+        loop {
+            if let Some(reply) = self.0.decode(&mut self.1).map_err(failed)? {
+                return Ok(reply);
+            }
+            self.1.reserve(READ_BYTES);
+            if reader.read_buf(&mut self.1).await? == 0 {
+                return Err(Interruption::Broken("the source closed the connection".into()));
+            }
+        }
+    }
+}
+
+/// Fails if the reply to the command `name` is an error.
+pub fn accepted(name: &str, reply: Value) -> Result<Value, Interruption> {
+    let Value::Error(text) = reply else { return Ok(reply) };
+    let is_permanent = match ErrorCode::split(&text) {
+        Some((ErrorCode::NoAuth | ErrorCode::NoPerm, _)) => true,
+        // Redis has no code for an unknown command or master.
+        Some((ErrorCode::Generic, message)) => {
+            message.starts_with("unknown") || message.starts_with("No such")
+        }
+        _ => false,
+    };
+    let reason = format!("the source refuses {name}, which an import needs: {text}");
+    Err(if is_permanent { Interruption::Failed(reason) } else { Interruption::Broken(reason) })
 }
 
 pub fn field<'a>(info: &'a str, name: &str) -> Option<&'a str> {

@@ -52,7 +52,9 @@ impl Feed {
                 Ok::<_, Interruption>((items, mark))
             } => begun?,
         };
-        self.update(|progress| (progress.phase, progress.stall_reason) = (Phase::Loading, None));
+        self.update(|progress| {
+            (progress.phase, progress.is_scanned, progress.stall_reason) = (Phase::Loading, false, None);
+        });
         import.update(|progress| progress.full_syncs += 1);
         let is_wanted = |database, key: &[u8]| {
             definition.source.target_of(database).is_some()
@@ -101,7 +103,7 @@ impl Feed {
         Ok(received)
     }
 
-    async fn write_snapshot(&mut self, batch: Batch) -> Result<(), Interruption> {
+    pub async fn write_snapshot(&mut self, batch: Batch) -> Result<(), Interruption> {
         let is_first = self.stale_reason.is_none();
         self.stale_reason.get_or_insert_with(|| "the source's snapshot was interrupted".into());
         if is_first || self.translator.uses_field_expiry && !self.job.import.plan.lock().has_field_expiry {

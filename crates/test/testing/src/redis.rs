@@ -11,6 +11,7 @@ use crate::{Client, Daemon, Folder, Wait, free_ports};
 pub struct Redis {
     pub port: u16,
     daemon: Daemon,
+    command: Command,
     _folder: Folder,
 }
 
@@ -59,11 +60,18 @@ impl Redis {
             Wait { timeout_secs: 60, pause_ms: 5 }
                 .until("Redis to serve or exit", || daemon.exit_status().is_some() || is_ready(daemon.log()));
             if daemon.exit_status().is_none() {
-                return Ok(Redis { port, daemon, _folder: folder });
+                return Ok(Redis { port, daemon, command, _folder: folder });
             } else if !daemon.log().contains(&format!("{port}: bind")) {
                 return Err(StartError::Exited(daemon.log_tail()));
             }
         }
+    }
+
+    /// Kills the server, which returns with what it last saved.
+    pub fn restart(&mut self) {
+        self.daemon.start(&mut self.command);
+        let serves = || Client::connect(self.port)?.try_call("DBSIZE");
+        crate::eventually("Redis to serve", || serves().is_ok_and(|reply| !reply.is_error()));
     }
 
     /// `name` is such as `STOP`.

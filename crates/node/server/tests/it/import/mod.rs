@@ -3,6 +3,7 @@
 mod consort;
 mod databases;
 mod restarts;
+mod scan;
 mod sources;
 mod verbatim;
 mod whole;

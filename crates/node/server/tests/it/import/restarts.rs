@@ -12,7 +12,7 @@ use crate::support::{Cluster, eventually, start_unfinalized};
 
 const PASSWORD: &str = "s3cret-word";
 
-fn restart(cluster: &mut Cluster, node: usize) {
+pub fn restart(cluster: &mut Cluster, node: usize) {
     cluster.nodes[node].kill();
     cluster.nodes[node].start(&[]);
     cluster.wait_until_serving(node);

@@ -133,12 +133,16 @@ impl RedisCluster {
 /// The slots of the tags 1 (on the second primary) and 0 (on the third).
 const SLOTS: [u16; 2] = [9842, 13907];
 
-fn import_cluster_under_faults(program: &str, settings: &str) {
+fn import_cluster_under_faults(program: &str, settings: &str, login: &str) {
     let Some(source) = RedisCluster::start(program) else { return };
+    for node in &source.nodes {
+        node.client().call_until_ok(&format!("ACL SETUSER {} +cluster|nodes", super::scan::USER));
+        node.client().call_until_ok("CONFIG SET notify-keyspace-events EA");
+    }
     (0..48).for_each(source.writer());
     let mut cluster = Cluster::start(1, settings);
     // The only address that the import is given is the one that fails.
-    whole::start(&mut cluster.client(0), &format!("redis://127.0.0.1:{}", source.nodes[0].port), &[]);
+    whole::start(&mut cluster.client(0), &format!("redis://{login}127.0.0.1:{}", source.nodes[0].port), &[]);
     assert_eq!(count(&whole::status(&mut cluster.client(0)), "shards"), 3);
     while_writing(source.writer(), || {
         whole::wait_for_progress(&mut cluster.client(0));
@@ -164,7 +168,12 @@ fn import_cluster_under_faults(program: &str, settings: &str) {
 
 #[test]
 fn redis_cluster_is_imported_through_a_failover_and_migrations() {
-    import_cluster_under_faults("redis-server", "");
+    import_cluster_under_faults("redis-server", "", "");
+}
+
+#[test]
+fn redis_cluster_is_scanned_through_a_failover_and_migrations() {
+    import_cluster_under_faults("redis-server", "", "reader:pw@");
 }
 
 mod survival {
@@ -173,7 +182,9 @@ mod survival {
     #[test]
     #[ignore = "long: ./test survival"]
     fn newer_clusters_are_imported_through_a_failover_and_migrations() {
-        newer_programs().iter().for_each(|program| import_cluster_under_faults(program, DEFAULT));
+        for login in ["", "reader:pw@"] {
+            newer_programs().iter().for_each(|program| import_cluster_under_faults(program, DEFAULT, login));
+        }
     }
 
     /// Redis 8.4 and Valkey 9 move whole slots at once.

@@ -42,6 +42,9 @@ pub struct Progress {
     pub failure: Option<String>,
     #[serde(skip)]
     pub stall_reason: Option<String>,
+    /// From `STOP` on, the time after which the last comparison of a scanned shard must begin.
+    #[serde(skip)]
+    pub changed_at: Option<Instant>,
     /// By [`Shard::id`](super::Shard::id).
     #[serde(skip)]
     pub shards: BTreeMap<u64, ShardProgress>,
@@ -61,6 +64,9 @@ pub struct ShardProgress {
     /// all its writes have been imported.
     pub export_port: Option<u16>,
     pub complete_at: Option<Instant>,
+    /// Whether the shard refuses `PSYNC`, and when its last finished comparison began.
+    pub is_scanned: bool,
+    pub compared_at: Option<Instant>,
     pub received_ms: u64,
     pub stall_reason: Option<String>,
 }
@@ -84,6 +90,10 @@ impl Import {
         let of_shard =
             shards().find_map(|shard| shard.stall_reason.clone()).filter(|_| progress.end.is_none());
         let mut waiting = progress.stall_reason.clone().or(of_shard).unwrap_or_default();
+        let scanned = shards().filter(|shard| shard.is_scanned).count();
+        if scanned > 0 && progress.changed_at.is_some() && waiting.is_empty() && progress.end.is_none() {
+            waiting += "a comparison that finds no new writes at the source";
+        }
         if self.is_finish_requested() && !waiting.is_empty() && progress.end.is_none() {
             waiting += "; STOP NOW ends the import without the missing writes";
         }
@@ -115,6 +125,7 @@ impl Import {
             ("shards", integer(progress.shards.len() as u64)),
             ("full_syncs", integer(progress.full_syncs)),
             ("lag_ms", complete_at.map_or(Value::Null, |at| integer(at.elapsed().as_millis() as u64))),
+            ("shards_scanned", integer(scanned as u64)),
         ])
     }
 }
