@@ -16,6 +16,22 @@ use consort_types::{NodeId, Now, Time};
 
 use super::{Causal, Message};
 
+/// What sloppy quorums may cost in memory. The sizes are those of the retained log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct HintLimits {
+    /// Excluding the absent member frees the log and the hints, and leaves the fallback nodes usable.
+    pub exclude_above_bytes: u64,
+    /// The last resort, since compacted mutations cannot become hints.
+    pub compact_above_bytes: u64,
+    /// Fallback nodes get only heartbeats.
+    pub is_paused: bool,
+}
+
+impl HintLimits {
+    pub const NONE: HintLimits =
+        HintLimits { exclude_above_bytes: u64::MAX, compact_above_bytes: u64::MAX, is_paused: false };
+}
+
 #[derive(Debug)]
 pub(super) struct Fallback {
     /// The mutations that are durable there or on all members.
@@ -44,8 +60,8 @@ impl Causal {
         self.options.is_sloppy = is_sloppy;
     }
 
-    pub fn set_max_sloppy_bytes(&mut self, bytes: usize) {
-        self.options.max_sloppy_bytes = bytes;
+    pub fn limit_hints(&mut self, limits: HintLimits) {
+        self.options.hint_limits = limits;
     }
 
     pub fn set_fallbacks(&mut self, nodes: &[NodeId], now: Now) {
@@ -108,7 +124,10 @@ impl Causal {
                 && self.edits.are_all_in(&self.retained.base)
                 && fallback.durable.includes(&self.retained.compacted);
             let mut batches: Vec<Vec<Bytes>> = Vec::new();
-            if has_dependencies && fallback.sent_index < self.log.persisted() {
+            if has_dependencies
+                && !self.options.hint_limits.is_paused
+                && fallback.sent_index < self.log.persisted()
+            {
                 // Search from the end, where the unsent entries are.
                 let unsent =
                     self.retained.recent().rev().take_while(|entry| entry.index > fallback.sent_index);

@@ -72,6 +72,7 @@ pub use self::bug::Bug;
 use self::changed_keys::MissedChanges;
 use self::edits::EditState;
 use self::fallbacks::Fallback;
+pub use self::fallbacks::HintLimits;
 use self::log::{Coverage, Log};
 use self::membership::Membership;
 pub use self::message::{
@@ -123,8 +124,7 @@ pub struct Options {
     pub compact_for_silent_after: Duration,
     /// Whether fallback nodes may be used. They cannot receive compacted mutations, so more are retained.
     pub is_sloppy: bool,
-    /// The size of the retained log beyond which it keeps nothing extra for fallback nodes.
-    pub max_sloppy_bytes: usize,
+    pub hint_limits: HintLimits,
     /// The maximum number of unacknowledged mutations per peer.
     pub window: u64,
     /// The approximate size of a slice in a state transfer.
@@ -154,7 +154,7 @@ impl Options {
             recent_bytes_during_repair: 32 << 20,
             compact_for_silent_after: Duration::from_secs(10),
             is_sloppy: false,
-            max_sloppy_bytes: usize::MAX,
+            hint_limits: HintLimits::NONE,
             window: 10_000,
             slice_bytes: 1 << 20,
             planted: None,

@@ -164,10 +164,12 @@ impl Causal {
 
     /// Returns a silent or stalled peer for which more than `max_bytes` bytes are retained.
     pub fn exclusion_candidate(&self, silent: Duration, max_bytes: u64, now: Now) -> Option<NodeId> {
-        if (self.retained.bytes() as u64) <= max_bytes {
+        let frees_hints = self.retained.bytes() as u64 > self.options.hint_limits.exclude_above_bytes;
+        if (self.retained.bytes() as u64) <= max_bytes && !frees_hints {
             return None;
         }
-        let lacks = |peer: &Peer| !peer.durable.includes(&self.retained.compacted);
+        let awaited = if frees_hints { self.log.durable() } else { &self.retained.compacted };
+        let lacks = |peer: &Peer| !peer.durable.includes(awaited);
         let is_gone = |node, peer: &Peer| {
             !peer.is_live(silent, now) || self.is_stalled(node, peer, now) || now.time < peer.failed_until
         };

@@ -55,7 +55,7 @@ impl Causal {
             return for_members;
         }
         let compacted_bytes = self.retained.bytes() - self.retained.recent_bytes();
-        let room = self.options.max_sloppy_bytes.saturating_sub(compacted_bytes);
+        let room = (self.options.hint_limits.compact_above_bytes as usize).saturating_sub(compacted_bytes);
         self.recent_bytes_wanted(true, now).min(room).max(for_members)
     }
 

@@ -290,9 +290,6 @@ impl Replica {
         // Exclusion comes first where it is possible, because it needs no merge.
         let limit_bytes = self.max_retained_bytes(outbox) / 2 * 3;
         let (Some(causal), replica_set) = (&mut self.causal, &self.replica_set) else { return };
-        // Above the threshold for exclusion, which frees the hints, and below that for `OOM`.
-        let room = outbox.memory.max_retained_bytes.map_or(usize::MAX, |bytes| bytes as usize / 2 * 3);
-        causal.set_max_sloppy_bytes(if outbox.memory.own.excess_bytes() == 0 { room } else { 0 });
         causal.store_conflicts(outbox.locations.version >= Version::V3);
         if outbox.locations.version >= Version::V3 {
             causal.merge_states();
@@ -400,6 +397,7 @@ impl Replica {
         self.membership.expire_request(now);
         self.retry_escrow_waits(now, outbox);
         self.choose_fallbacks(now);
+        self.limit_hints(now, outbox);
         self.query_changed_keys(now, outbox);
         self.run_rounds(now, outbox);
         self.run_polls(now, outbox);

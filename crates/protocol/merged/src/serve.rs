@@ -119,6 +119,11 @@ fn last_replicated(
 }
 
 impl PendingReplies {
+    /// The quorums that writes are waiting for.
+    pub fn awaited_levels(&self) -> impl Iterator<Item = Level> {
+        self.awaiting_peers.chunk_by(|one, next| one.1 == next.1).filter_map(|alike| alike[0].1.level)
+    }
+
     pub fn is_empty(&self) -> bool {
         self.durable.is_empty()
             && self.awaiting_peers.is_empty()

@@ -17,8 +17,6 @@ use super::replica::Replica;
 
 /// How often a leaving node reports that it holds no hints.
 const RELEASE_INTERVAL: Duration = Duration::from_millis(500);
-/// The part of `maxmemory` that a node's hints may take once it is three quarters full.
-const MEMORY_DIVISOR: u64 = 8;
 
 impl Shard {
     pub(super) fn on_hint(&mut self, from: NodeId, group: PartitionId, message: &Message, now: Now) {
@@ -58,21 +56,9 @@ impl Shard {
         let mut hints = Hints::new(self.options.clone(), found, group, now);
         hints.set_members(replica_set);
         hints.set_disk_full(self.disk_full);
+        hints.set_memory_full(self.outbox.memory.own.is_full());
         hints.set_refusing(!self.placement.active.contains(&self.options.node));
         self.insert_replica(partition, Replica::Hints(Box::new(hints)));
-        self.limit_hints();
-    }
-
-    /// Hints must not fill the node, which would stop the writes of its own replicas.
-    pub(super) fn limit_hints(&mut self) {
-        let sizes = self.replicas.all_hints().map(|(_, hints)| hints.memory_bytes());
-        let Some(bytes) = sizes.reduce(u64::saturating_add) else { return };
-        let is_sloppy = |set: &&ReplicaSet| set.leaderless.is_some_and(|options| options.sloppy);
-        let groups = self.placement.replica_sets.values().filter(is_sloppy);
-        let (shards, own) = (groups.take(self.options.shard_count.into()).count(), self.outbox.memory.own);
-        let is_over = own.limit_bytes > 0 && bytes * shards as u64 > own.limit_bytes / MEMORY_DIVISOR;
-        let is_full = (is_over && own.used_bytes > own.limit_bytes / 4 * 3) || own.excess_bytes() > 0;
-        self.replicas.all_hints_mut().for_each(|(_, hints)| hints.set_memory_full(is_full));
     }
 
     /// Reopens recovered hints, and deletes those of dropped keyspaces.

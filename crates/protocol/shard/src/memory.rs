@@ -19,7 +19,7 @@ const MIN_INFLIGHT_BYTES: u64 = 256 << 10;
 impl Shard {
     pub(super) fn on_memory(&mut self, usage: MemoryUsage, now: Now) {
         let before = std::mem::replace(&mut self.outbox.memory.own, usage);
-        self.limit_hints();
+        self.replicas.all_hints_mut().for_each(|(_, hints)| hints.set_memory_full(usage.is_full()));
         self.record_pressure(self.options.node, usage, now.time, Time::NEVER);
         let level = |usage: MemoryUsage| (usage.is_full(), usage.excess_bytes() > 0);
         if level(before) != level(usage) {
@@ -46,7 +46,6 @@ impl Shard {
     pub(super) fn refresh_pressure(&mut self, now: Now) {
         self.outbox.memory.expire(now.time);
         self.limit_retention(now.time);
-        self.limit_hints();
         self.limit_inflight();
         self.review_memory_fault(now.time);
         if self.outbox.memory.own.excess_bytes() > 0 {
@@ -123,7 +122,8 @@ impl Shard {
             // A new replica knows its leader before it knows its membership.
             nodes.extend(replica.membership().members().into_iter().chain(replica.leader()));
         }
-        for (partition, _) in self.replicas.all_merged() {
+        let hinted = self.replicas.all_hints().filter_map(|(partition, _)| partition.hinted_group());
+        for partition in self.replicas.all_merged().map(|(partition, _)| partition).chain(hinted) {
             nodes.extend(
                 self.placement.replica_sets.get(&partition).iter().flat_map(|set| set.members.keys()),
             );

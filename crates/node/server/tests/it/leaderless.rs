@@ -2,6 +2,7 @@
 
 use consort_resp::Value;
 
+use crate::memory::used_memory;
 use crate::support::client::{bulk, elements, error_of, field, text_of};
 use crate::support::{Client, Cluster, eventually};
 
@@ -403,5 +404,33 @@ fn outage_fills_no_node_with_hints_or_retained_writes() {
     for number in 0..40 * 64 {
         let reply = client.call_args(&[b"SET", format!("p:{}", number % 64).as_bytes(), &value]);
         assert_eq!(reply, Value::OK, "write {number}");
+    }
+}
+
+#[test]
+fn nearly_full_node_stores_only_the_hints_that_a_quorum_needs() {
+    // One of three replicas can be excluded, but not one of two.
+    for replicas in [2, 3] {
+        let mut cluster = Cluster::start(replicas + 1, "partitions = 1");
+        create(&cluster, &format!("REPLICAS {replicas} R ONE W ONE SLOPPY yes"));
+        let is_member = |node: &usize| !digests(&cluster, *node).is_empty();
+        let (members, others): (Vec<usize>, Vec<usize>) = (0..=replicas).partition(is_member);
+        cluster.nodes[members[1]].kill();
+        let (mut client, mut fallback) = (cluster.client(members[0]), cluster.client(others[0]));
+        let set = format!("SET p:k {}", "x".repeat(32 << 10));
+        let mut write = |level: &str, count| {
+            assert_eq!(client.call(&format!("CLIENT QUORUM W {level}")), Value::OK);
+            client.call_until_ok("SET p:k 1");
+            (0..count).for_each(|_| assert_eq!(client.call(&set), Value::OK));
+        };
+        write("ALL", 600);
+        let limit = used_memory(&mut fallback) / 93 * 100;
+        fallback.call_until_ok(&format!("CONFIG SET maxmemory {limit}"));
+        write("ALL", 5);
+        write("ONE", 200);
+        assert!(used_memory(&mut fallback) < limit);
+        if replicas == 3 {
+            write("ALL", 200);
+        }
     }
 }

@@ -16,6 +16,11 @@ fn start() -> Cluster {
     cluster
 }
 
+pub fn used_memory(client: &mut Client) -> u64 {
+    let info = text_of(&client.call("INFO memory"));
+    info.lines().find_map(|line| line.strip_prefix("used_memory:")?.parse().ok()).expect("INFO has it")
+}
+
 /// Keys in every group, so that the full node leads some and follows others.
 fn keys() -> impl Iterator<Item = String> {
     PREFIXES.into_iter().flat_map(|prefix| (0..8).map(move |number| format!("{prefix}{{{number}}}")))

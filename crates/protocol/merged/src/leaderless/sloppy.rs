@@ -14,6 +14,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use consort_causal::HintLimits;
+use consort_cluster::contract::outbox::Outbox;
 use consort_types::timing::FALLBACK_AFTER;
 use consort_types::{NodeId, Now, Time, planted};
 
@@ -49,6 +51,35 @@ impl Replica {
             return self.replica_set.leaderless.is_some();
         }
         self.replica_set.leaderless.is_some_and(|options| options.sloppy)
+    }
+
+    /// Hints, and the writes retained for them, may fill a node only if a quorum needs them.
+    pub fn limit_hints(&mut self, now: Now, outbox: &Outbox) {
+        let (me, level, is_sloppy) = (self.options.node, self.write_level(None), self.is_sloppy());
+        let Some(causal) = &mut self.causal else { return };
+        if !is_sloppy {
+            return causal.limit_hints(HintLimits::NONE);
+        }
+        let works = |node: &NodeId| {
+            *node == me
+                || (causal.is_peer_live(*node, FALLBACK_AFTER, now)
+                    && outbox.fitness.condition(*node).cause.is_none())
+        };
+        let (set, localities) = (&self.replica_set, &self.localities);
+        let is_needed = causal.fallbacks().next().is_some()
+            && (level.into_iter().chain(self.replies.awaited_levels()))
+                .flat_map(|level| localities.quorums(set, me, level))
+                .any(|needed| localities.counted(set, needed.scope).filter(works).count() < needed.replicas);
+        let is_fallback = |node| causal.fallbacks().any(|other| other == node);
+        let mut bytes = outbox.memory.max_retained_bytes.unwrap_or(u64::MAX);
+        if let Some((_, usage)) = outbox.memory.highest(|node| node == me || is_fallback(node)) {
+            // The groups then share a quarter of the free memory instead of an eighth of the limit.
+            let groups = (outbox.memory.own.limit_bytes / 8 / bytes.max(1)).max(1);
+            bytes = bytes.min(usage.limit_bytes.saturating_sub(usage.used_bytes) / 4 / groups);
+        }
+        let is_paused = !is_needed && outbox.memory.highest(is_fallback).is_some();
+        let compact_above_bytes = if is_needed { u64::MAX } else { bytes.saturating_add(bytes / 2) };
+        causal.limit_hints(HintLimits { exclude_above_bytes: bytes, compact_above_bytes, is_paused });
     }
 
     pub fn choose_fallbacks(&mut self, now: Now) {

@@ -207,10 +207,6 @@ impl Hints {
         self.is_refusing = refuses;
     }
 
-    pub fn memory_bytes(&self) -> u64 {
-        self.bytes + (self.buffered_bytes + self.hints.len() * size_of::<Hint>()) as u64
-    }
-
     pub fn is_empty(&self) -> bool {
         self.hints.is_empty() && self.unpersisted.is_empty()
     }
