@@ -255,6 +255,21 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: 'consort_alarm{job="consort",instance="n1",name="ConsortNoRoom"}'
+        values: 1x60
+      - series: 'consort_alarm{job="consort-ok",instance="n1",name="ConsortNoRoom"}'
+        values: 0x60
+    alert_rule_test:
+      - eval_time: 40m
+        alertname: ConsortNoRoom
+        exp_alerts:
+          - exp_labels: {severity: warning, job: consort}
+            exp_annotations:
+              summary: "Copies wait for memory or disk space."
+              runbook: docs/runbook.md#consortnoroom
+
+  - interval: 1m
+    input_series:
       - series: 'consort_alarm{job="consort",instance="n1",name="ConsortTooFewCopies"}'
         values: 1x60
       - series: 'consort_alarm{job="consort-ok",instance="n1",name="ConsortTooFewCopies"}'

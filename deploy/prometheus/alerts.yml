@@ -57,6 +57,15 @@ groups:
           summary: "{{ $labels.instance }} has incomplete copies."
           runbook: docs/runbook.md#consortincompletecopies
 
+      - alert: ConsortNoRoom
+        expr: max by (job) (consort_alarm{name="ConsortNoRoom"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Copies wait for memory or disk space."
+          runbook: docs/runbook.md#consortnoroom
+
       - alert: ConsortTooFewCopies
         expr: max by (job) (consort_alarm{name="ConsortTooFewCopies"}) > 0
         for: 5m

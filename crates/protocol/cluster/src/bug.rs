@@ -35,6 +35,8 @@ consort_types::planted_bugs! {
         CrossSlotRecordLost,
         /// A small cluster splits as soon as a member joins.
         SplitDuringReplacement,
+        /// A node's room is judged without the copies that are on their way to it.
+        CopiesUnderWayIgnored,
         /// A new replica of a `raft` keyspace's group takes the group's target nodes for its founders.
         FoundersFromRecord,
         /// A split's child is not made durable promptly, and the parent's log does not wait for it.

@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use consort_cluster::bug::Bug;
 use consort_cluster::catalogue;
-use consort_cluster::catalogue::{Catalogue, Change, ControllerInput, MemberState, Report, StableMembers};
+use consort_cluster::catalogue::{
+    Catalogue, Change, ControllerInput, MemberState, Report, Room, Sizes, StableMembers,
+};
 use consort_cluster::contract::event::Event;
 use consort_cluster::contract::options::Options;
 use consort_cluster::contract::outbox::{Requester, Work};
@@ -32,6 +34,8 @@ const CONTROLLER_INTERVAL: Duration = Duration::from_millis(250);
 const LONE_FOUNDER_INTERVAL: Duration = Duration::from_millis(5);
 /// A change that is not applied within this time is computed again.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A starting node has the sizes of its running peers within this time.
+const SIZES_WARM_UP: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct Controller {
@@ -52,6 +56,9 @@ pub(super) struct Controller {
     stable_members: StableMembers,
     /// When the controller began to hold back the requests of new groups.
     gathers_since: Option<Time>,
+    sizes: Sizes,
+    /// When this process first had sizes.
+    sized_since: Option<Time>,
 }
 
 impl Controller {
@@ -69,6 +76,8 @@ impl Controller {
             outages: RegionOutages::default(),
             stable_members: StableMembers::default(),
             gathers_since: None,
+            sizes: Sizes::default(),
+            sized_since: None,
         }
     }
 
@@ -83,7 +92,12 @@ impl Controller {
     }
 
     fn stop(&mut self) {
-        *self = Controller { suspected_at: std::mem::take(&mut self.suspected_at), ..Controller::new() };
+        *self = Controller {
+            suspected_at: std::mem::take(&mut self.suspected_at),
+            sizes: self.sizes.clone(),
+            sized_since: self.sized_since,
+            ..Controller::new()
+        };
     }
 
     pub fn on_new_catalogue(&mut self, now: Time) {
@@ -213,6 +227,13 @@ impl Controller {
         let others: Option<Vec<_>> = self
             .gathers(catalogue, is_alive, allowance / 2, now)
             .then(|| self.requests.iter().filter(|request| !starts_replica(request)).cloned().collect());
+        let mut room = Room::new(&self.sizes);
+        let is_filling = self
+            .sizes
+            .get(&options.node)
+            .is_some_and(|own| (1..own.used_bytes * 4).contains(&own.limit_bytes));
+        room.awaits_reports = is_filling && self.sized_since.is_some_and(|since| now < since + SIZES_WARM_UP);
+        room.ignores_copies_under_way = planted!(options.raft, Bug::CopiesUnderWayIgnored);
         let input = ControllerInput {
             catalogue,
             silent_for: &silent_for,
@@ -227,6 +248,7 @@ impl Controller {
             requests: others.as_deref().unwrap_or(&self.requests),
             read_load: read_load.as_ref(),
             hot_read_rate: options.hot_reads,
+            room,
         };
         let change = catalogue::next_change_after(&input, &mut self.settled_epoch);
         self.discard_stale(catalogue);
@@ -261,6 +283,12 @@ fn starts_replica(request: &ReconfigurationRequest) -> bool {
 }
 
 impl Shard {
+    /// Every node follows the sizes, since it may become the controller.
+    pub fn set_sizes(&mut self, sizes: Sizes, now: Time) {
+        self.controller.sized_since = self.controller.sized_since.or((!sizes.is_empty()).then_some(now));
+        self.controller.sizes = sizes;
+    }
+
     fn leads_catalogue(&self) -> bool {
         self.replicas.ordered(CATALOGUE).is_some_and(ordered::Replica::is_leader)
     }

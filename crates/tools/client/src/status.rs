@@ -121,6 +121,7 @@ pub struct Move {
     pub of: String,
     /// The names of the nodes whose replica is incomplete. Empty while an old replica is being handed over.
     pub incomplete: Vec<String>,
+    pub shortages: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
@@ -247,7 +248,8 @@ impl Status {
         let Some(moves) = &self.moves else {
             return vec![format!("node {} has not read the catalogue yet", self.node)];
         };
-        let line = |Move { of, incomplete }: &Move| match incomplete.is_empty() {
+        let line = |Move { of, incomplete, shortages }: &Move| match incomplete.is_empty() {
+            _ if !shortages.is_empty() => format!("{of}: waits, because {}", shortages.join(", ")),
             true => format!("{of}: a copy is being handed over"),
             false => format!("{of}: incomplete on {}", incomplete.join(" ")),
         };
@@ -300,7 +302,8 @@ impl Move {
         let mut incomplete = list(field(value, "to")?, text)?;
         incomplete.retain(|node| !from.contains(node));
         let of = field(value, "of").and_then(text).unwrap_or_else(|| format!("partition {partition}"));
-        Some(Move { of, incomplete })
+        let shortages = field(value, "shortages").and_then(|all| list(all, text)).unwrap_or_default();
+        Some(Move { of, incomplete, shortages })
     }
 }
 

@@ -374,10 +374,17 @@ fn status(call: &mut Call<'_>) -> Action {
     let named = alarms
         .iter()
         .map(|alarm| map([("name", bulk(alarm.kind.name())), ("text", bulk(alarm.text.clone()))]));
+    let shortages = state.catalogue.iter().flat_map(|catalogue| {
+        catalogue
+            .shortages_without(&state.sizes, state.myself)
+            .into_iter()
+            .map(|it| bulk(it.describe(catalogue)))
+    });
     let health = map([
         ("alarms", Value::Array(named.collect())),
         ("tolerated_failures", integer(tolerance.now)),
         ("configured_failures", integer(tolerance.configured)),
+        ("shortages_if_lost", Value::Array(shortages.collect())),
     ]);
     let warnings = consort_state::users::security::warnings(context, context.users.is_open());
     map([

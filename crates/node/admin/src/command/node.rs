@@ -402,6 +402,10 @@ pub(super) fn moves_reply(state: &ClusterState) -> Option<Value> {
             ("to", names(&pending.to)),
             ("of", bulk(catalogue.describe(pending.partition))),
             ("incomplete", names(&pending.incomplete().collect::<Vec<_>>())),
+            (
+                "shortages",
+                Value::Array(pending.shortages.iter().map(|it| bulk(it.describe(catalogue))).collect()),
+            ),
         ])
     };
     Some(Value::Array(copies::moves(state, catalogue).iter().map(entry).collect()))

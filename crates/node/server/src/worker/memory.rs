@@ -196,6 +196,7 @@ impl Worker {
         allocator::reset_block_cache(self.node.context.jobs.defrag().busy_workers.get() == 0);
         let is_mostly_overhead = self.node.context.memory.record_data(self.index, state.shard.data_bytes());
         state.shard.set_mostly_overhead(is_mostly_overhead);
+        state.shard.set_sizes(self.node.context.cluster.state().sizes.clone(), now);
         let bytes = self.node.context.memory.record_logs(self.index, state.shard.log_bytes());
         if bytes > 0 {
             state.inputs.push_back(Input::ShortenLogs { bytes });

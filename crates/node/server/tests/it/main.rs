@@ -63,6 +63,7 @@ mod rebuild;
 mod refusals;
 mod regions;
 mod replica_choice;
+mod room;
 mod routes;
 mod runs;
 mod sampling;

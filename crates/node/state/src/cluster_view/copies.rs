@@ -17,7 +17,7 @@ pub fn catalogue(state: &ClusterState) -> Option<&Catalogue> {
 
 /// Every partition and group with an incomplete or moving copy.
 pub fn moves(state: &ClusterState, catalogue: &Catalogue) -> Vec<Move> {
-    let mut moves = catalogue.pending_moves(&|node| node == state.myself);
+    let mut moves = catalogue.moves_with(&state.sizes, &|node| node == state.myself);
     for status in state.statuses().filter(|status| is_catching_up(status)) {
         if let Some(listed) = moves.iter_mut().find(|listed| listed.partition == status.partition) {
             listed.from.retain(|node| *node != state.myself);
@@ -26,14 +26,14 @@ pub fn moves(state: &ClusterState, catalogue: &Catalogue) -> Vec<Move> {
         let to = state.members(status.partition).to_vec();
         if to.contains(&state.myself) {
             let from = to.iter().copied().filter(|node| *node != state.myself).collect();
-            moves.push(Move { partition: status.partition, from, to });
+            moves.push(Move::new(status.partition, from, to));
         }
     }
     if let Some(membership) = &state.catalogue_members {
         // The new voters of a joint membership cannot decide alone yet.
         let from = if membership.is_joint() { &membership.outgoing } else { &membership.voters };
         if catalogue.voters.iter().any(|voter| !from.contains(voter)) {
-            moves.push(Move { partition: CATALOGUE, from: from.clone(), to: catalogue.voters.clone() });
+            moves.push(Move::new(CATALOGUE, from.clone(), catalogue.voters.clone()));
         }
     }
     moves

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consort_cluster::Placement;
-use consort_cluster::catalogue::Catalogue;
+use consort_cluster::catalogue::{Catalogue, NodeSizes, Sizes};
 use consort_cluster::contract::status::HintsStatus;
 use consort_cluster::contract::status::PartitionStatus;
 use consort_cluster::model::admission::Resource;
@@ -77,6 +77,7 @@ pub struct ClusterState {
     /// The peers that this node hears, but that do not hear it.
     pub unheard_by: BTreeSet<NodeId>,
     pub overloaded_by_worker: BTreeMap<usize, BTreeSet<Resource>>,
+    pub sizes: Sizes,
     /// By worker: the unfit nodes.
     pub unfit_by_worker: BTreeMap<usize, BTreeMap<NodeId, Cause>>,
     /// The route of each link's latest connection.
@@ -477,6 +478,22 @@ impl ClusterView {
     pub fn set_overloaded(&self, worker: usize, resources: BTreeSet<Resource>) {
         self.change(|state| {
             state.overloaded_by_worker.insert(worker, resources);
+            false
+        });
+    }
+
+    pub fn set_sizes(&self, node: NodeId, report: NodeSizes) {
+        self.change(|state| {
+            let mut sizes = BTreeMap::clone(&state.sizes);
+            sizes.insert(node, Arc::new(report));
+            if node == state.myself {
+                let members = state.catalogue.as_ref().map(|catalogue| &catalogue.members);
+                sizes.retain(|node, _| members.is_none_or(|members| members.contains_key(node)));
+                for lost in state.out_of_contact() {
+                    sizes.entry(lost).and_modify(|report| Arc::make_mut(report).is_stale = true);
+                }
+            }
+            state.sizes = Arc::new(sizes);
             false
         });
     }

@@ -2,7 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use consort_cluster::catalogue::Move;
+use consort_cluster::Version;
+use consort_cluster::catalogue::{Move, NodeSizes};
 use consort_cluster::health::{Alarm, AlarmKind, Observations};
 use consort_process::allocator;
 
@@ -78,9 +79,12 @@ pub struct AlarmLog {
 }
 
 impl AlarmLog {
-    /// Also renews this node's [`Summary`]. An alarm must last for two calls to be recorded.
+    /// Also renews this node's [`Summary`] and sizes. An alarm must last for two calls to be recorded.
     pub fn sample(&mut self, context: &Context) {
         let state = context.cluster.state();
+        if state.placement.version >= Version::V5 {
+            context.cluster.set_sizes(state.myself, sizes(context, &state));
+        }
         let alarms = alarms(context, &state);
         let kinds = |alarms: &[Alarm]| alarms.iter().map(|alarm| alarm.kind).collect::<BTreeSet<AlarmKind>>();
         let (now, known) = (kinds(&alarms), kinds(&self.recorded));
@@ -93,7 +97,8 @@ impl AlarmLog {
         for alarm in &alarms {
             let is_new_kind = !known.contains(&alarm.kind) && before.contains(&alarm.kind);
             // Texts with a measurement change all the time.
-            let is_new_text = self.previous.contains(alarm) && alarm.kind != AlarmKind::ClockSkew;
+            let is_new_text = self.previous.contains(alarm)
+                && !matches!(alarm.kind, AlarmKind::ClockSkew | AlarmKind::NoRoom);
             if (is_new_kind || is_new_text) && !self.recorded.contains(alarm) {
                 record(format!("{}: {}", alarm.kind.name(), alarm.text));
                 self.recorded.retain(|old| old.kind != alarm.kind || alarms.contains(old));
@@ -107,6 +112,19 @@ impl AlarmLog {
         summaries.insert(state.myself, summary);
         self.previous = alarms;
     }
+}
+
+fn sizes(context: &Context, state: &ClusterState) -> NodeSizes {
+    let mut sizes = NodeSizes {
+        used_bytes: allocator::counted_bytes(),
+        limit_bytes: context.settings.maxmemory_bytes.get(),
+        free_disk_bytes: *context.diagnostics.health().free_disk_bytes.lock(),
+        evictable_bytes: state.keyspace_usage.get(&b""[..]).map_or(0, |usage| usage.evictable_bytes),
+        partition_count: state.placement.partitions.len() as u32,
+        ..NodeSizes::default()
+    };
+    state.statuses().for_each(|status| sizes.record(status.partition, status.bytes, status.keys));
+    sizes
 }
 
 /// This node's [`Summary`] without its alarms.

@@ -11,7 +11,7 @@ use consort_raft::group::{Configuration, PrimaryReplica, Reconfiguration, Reconf
 use consort_types::timing::{PRIMARY_SILENCE_LIMIT, REPLICA_SILENT_AFTER};
 use consort_types::{CATALOGUE, NodeId, PartitionId};
 
-use super::{Catalogue, Change, MemberState, Report, growth, plan, raft_groups, read_replicas};
+use super::{Catalogue, Change, MemberState, Report, Room, growth, plan, raft_groups, read_replicas};
 use crate::model::placement::PartitionPlacement;
 use crate::model::policy::Policy;
 use crate::model::replica_set::Replicas;
@@ -45,6 +45,7 @@ pub struct ControllerInput<'a> {
     pub read_load: Option<&'a BTreeMap<PartitionId, u32>>,
     /// The reads per second and copy above which a read replica is added; 0 disables read replicas.
     pub hot_read_rate: u32,
+    pub room: Room,
 }
 
 impl ControllerInput<'_> {
@@ -66,7 +67,15 @@ impl ControllerInput<'_> {
     /// The number of moves that count towards `moves_at_once`.
     pub(super) fn running_moves(&self) -> usize {
         let records = self.catalogue.raft_records();
-        records.filter(|(_, record)| !record.moving_to.is_empty() && !self.is_stuck(record)).count()
+        // A move to a dead node is not redirected while no other has room, and must not block the rest.
+        let is_silent = |node| {
+            self.catalogue.members.get(node).is_some_and(|it| it.state != MemberState::Active)
+                && !self.is_alive(*node)
+        };
+        let running = records.filter(|(_, record)| !record.moving_to.is_empty() && !self.is_stuck(record));
+        running
+            .filter(|(_, record)| !(self.room.has_refused() && record.moving_to.iter().any(is_silent)))
+            .count()
     }
 
     /// Returns true if a partition has no reachable majority. It cannot be moved then, and must not block
@@ -87,11 +96,12 @@ pub fn next_change(input: &ControllerInput<'_>) -> Option<Change> {
 /// `settled_epoch` remembers the epoch in which they needed no change.
 pub fn next_change_after(input: &ControllerInput<'_>, settled_epoch: &mut Option<u64>) -> Option<Change> {
     let ControllerInput { catalogue, reports, .. } = input;
-    // Without requests and leaving nodes, the decisions about groups depend on the catalogue alone.
+    // Without requests, leaving nodes and shortages, decisions about groups depend on the catalogue alone.
     let are_settled = input.requests.is_empty()
         && catalogue.members.values().all(|member| member.state != MemberState::Leaving)
         && (*settled_epoch == Some(catalogue.epoch)
             || (next_replica_sets(input).or_else(|| next_group_moves(input)).is_none()
+                && !input.room.has_refused()
                 && catalogue.misplaced_raft_groups().next().is_none()));
     *settled_epoch = are_settled.then_some(catalogue.epoch);
     let has_effect =
@@ -201,11 +211,13 @@ fn next_replica_sets(input: &ControllerInput<'_>) -> Option<Change> {
         }
         match (next.leaderless, multi_primary.get(&partition.keyspace())) {
             (Some(options), _) => {
-                next.set_wanted(
-                    &spread
-                        .remove(&partition)
-                        .unwrap_or_else(|| plan::leaderless_nodes(catalogue, next.slots.0, options.replicas)),
-                );
+                let wanted = spread
+                    .remove(&partition)
+                    .unwrap_or_else(|| plan::leaderless_nodes(catalogue, next.slots.0, options.replicas));
+                match input.room.reserve(catalogue, partition, &wanted) {
+                    true => next.set_wanted(&wanted),
+                    false => next.await_complete(&wanted),
+                }
                 next.resize(options.copies(catalogue.settings.replication_factor) as u32);
             }
             (None, Some(&replicas)) => {
@@ -213,13 +225,16 @@ fn next_replica_sets(input: &ControllerInput<'_>) -> Option<Change> {
                 let wanted = spread
                     .remove(&partition)
                     .unwrap_or_else(|| plan::multi_primary_nodes(catalogue, replicas, &present));
-                next.set_wanted(&wanted);
+                let fits = input.room.reserve(catalogue, partition, &wanted);
+                if fits {
+                    next.set_wanted(&wanted);
+                }
                 // Replicas of the first release never report that they are complete.
                 if catalogue.version >= Version::V2 {
                     next.await_complete(&wanted);
                 }
                 // A rebuilt node's replica may be added only some time after its old one is dropped.
-                let is_whole = is_intact && next.members.values().all(|member| member.joined);
+                let is_whole = fits && is_intact && next.members.values().all(|member| member.joined);
                 if catalogue.version >= Version::V5 && is_whole && next != *record {
                     next.replaced = next.retired();
                 }
@@ -354,7 +369,7 @@ fn next_group_moves(input: &ControllerInput<'_>) -> Option<Change> {
             let mut next = configuration.clone();
             next.settling.retain(may_return);
             next.dismissed.retain(|node| catalogue.members.contains_key(node));
-            if !replicas.is_empty() {
+            if !replicas.is_empty() && input.room.reserve(catalogue, partition, &replicas) {
                 next.replicas = replicas;
             }
             if next != *configuration {
@@ -440,6 +455,10 @@ fn next_removal(input: &ControllerInput<'_>) -> Option<Change> {
 fn next_placement(input: &ControllerInput<'_>) -> Option<Change> {
     let ControllerInput { catalogue, .. } = input;
     let planned = plan::plan(catalogue);
+    let redirected =
+        catalogue.raft_records().zip(&planned).filter(|((_, record), _)| !record.moving_to.is_empty());
+    // The count of running moves depends on whether these fit.
+    redirected.for_each(|((partition, _), to)| _ = input.room.fits(catalogue, partition, to));
     let moving = input.running_moves();
     let is_active =
         |node: &NodeId| catalogue.members.get(node).is_some_and(|member| member.state == MemberState::Active);
@@ -475,7 +494,9 @@ fn next_placement(input: &ControllerInput<'_>) -> Option<Change> {
             _ if input.is_stuck(record) => 2,
             all_active => u8::from(all_active),
         };
-        if best.as_ref().is_none_or(|(least, _)| urgency < *least) {
+        if best.as_ref().is_none_or(|(least, _)| urgency < *least)
+            && let Some(to) = input.room.destination(catalogue, partition, &to)
+        {
             best = Some((urgency, (partition, to)));
         }
     }
@@ -559,6 +580,7 @@ mod tests {
                 requests: &[],
                 read_load: None,
                 hot_read_rate: 0,
+                room: Default::default(),
             };
             let Some(change) = next_change(&input) else { return };
             let Ok((next, _)) = change.apply(catalogue) else { panic!("{change:?} was refused") };
@@ -646,6 +668,7 @@ mod tests {
                 requests: &requests,
                 read_load: None,
                 hot_read_rate: 0,
+                room: Default::default(),
             };
             let change = next_change(&input);
             matches!(change, Some(Change::ReplicaSets(decided)) if decided[0].1.former_quorums.is_empty())
@@ -692,6 +715,7 @@ mod tests {
                 requests: &requests,
                 read_load: None,
                 hot_read_rate: 0,
+                room: Default::default(),
             });
             matches!(change, Some(Change::ReplicaSets(decided)) if decided[0].1.members[&NodeId(3)].excluded)
         };
@@ -715,6 +739,7 @@ mod tests {
             requests: &[],
             read_load: None,
             hot_read_rate: 0,
+            room: Default::default(),
         })
     }
 

@@ -44,6 +44,7 @@ mod record;
 mod regions;
 mod regrouping;
 mod repair;
+mod room;
 mod spread;
 mod upgrade;
 
@@ -89,6 +90,7 @@ pub use libraries::check_libraries;
 pub use lineage::Lineage;
 pub use record::{Record, RecordError, epoch_of, load, read_epoch};
 pub use repair::{Finish, Repair, first_of_generation, generation};
+pub use room::{NodeSizes, Room, Shortage, Sizes};
 
 /// The maximum number of catalogue voters.
 pub const CATALOGUE_VOTERS: usize = 5;

@@ -28,6 +28,33 @@ pub fn plan(catalogue: &Catalogue) -> Vec<Vec<NodeId>> {
     balanced(&nodes, &present, copies)
 }
 
+/// The eligible nodes among a partition's `present` ones, completed with allowed nodes regardless of balance.
+/// `None` if its zones do not permit that.
+pub(super) fn completed(
+    catalogue: &Catalogue,
+    present: &[NodeId],
+    is_allowed: &dyn Fn(NodeId) -> bool,
+) -> Option<Vec<NodeId>> {
+    let factor = catalogue.settings.replication_factor as usize;
+    let nodes =
+        Some(Nodes::eligible(catalogue, factor, &|_| true)).filter(|nodes| nodes.ids.len() > factor)?;
+    let mut assignment = Assignment::new(&nodes, &[present.to_vec()], factor);
+    while assignment.lists[0].len() < factor {
+        let may_take = |index: &usize| {
+            let node = nodes.ids[*index];
+            catalogue.members[&node].state == MemberState::Active
+                && assignment.may_hold(*index, 0, None)
+                && is_allowed(node)
+        };
+        let held = |index: &usize| {
+            catalogue.partitions.iter().filter(|record| record.includes(nodes.ids[*index])).count()
+        };
+        let next = (0..nodes.ids.len()).filter(may_take).min_by_key(held)?;
+        assignment.lists[0].push(next);
+    }
+    balance_leaders(&nodes, assignment.lists).pop()
+}
+
 /// Places each of `groups` on its lowest-ranking nodes, as far as balance allows. Empty without nodes.
 pub(super) fn by_rank(
     catalogue: &Catalogue,

@@ -55,13 +55,16 @@ pub(super) fn next_moves(input: &ControllerInput<'_>) -> Option<Change> {
     let is_active =
         |node: &NodeId| catalogue.members.get(node).is_some_and(|member| member.state == MemberState::Active);
     let mut misplaced: Vec<_> = catalogue.misplaced_raft_groups().collect();
+    misplaced.retain(|(partition, _, to)| input.room.fits(catalogue, *partition, to));
     misplaced.sort_by_key(|(_, record, _)| record.wanted().iter().all(is_active));
     let mut moving = input.running_moves();
     let mut placed = Vec::new();
     for (partition, record, to) in misplaced {
         let copies_data = to.iter().any(|node| !record.replicas.contains(node));
         let is_additional = copies_data && record.moving_to.is_empty() && !input.is_stuck(record);
-        if !is_additional || moving < catalogue.settings.moves_at_once as usize {
+        if (!is_additional || moving < catalogue.settings.moves_at_once as usize)
+            && input.room.reserve(catalogue, partition, &to)
+        {
             moving += usize::from(is_additional);
             placed.push((partition, to));
         }

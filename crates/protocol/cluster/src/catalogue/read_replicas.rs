@@ -104,7 +104,10 @@ fn wanted(
     let (hot, copies) = (u64::from(*hot), (holders.len() + next.len()) as u64);
     if rate > hot * copies && next.iter().all(|replica| replica.ready) {
         let free = catalogue.members.keys().copied().filter(|&node| {
-            stays(node) && input.is_alive(node) && next.iter().all(|replica| replica.node != node)
+            stays(node)
+                && input.is_alive(node)
+                && next.iter().all(|replica| replica.node != node)
+                && input.room.has_spare(catalogue, partition, node)
         });
         let load = |node: &NodeId| {
             let reads = |(_, read_replicas): (&PartitionId, &Vec<ReadReplica>)| {
@@ -116,7 +119,8 @@ fn wanted(
                 + catalogue.groups.all_primary().filter(|(_, group)| group.involves(*node)).count();
             (read, held)
         };
-        next.extend(free.min_by_key(load).map(|node| ReadReplica { node, ready: false }));
+        let chosen = free.min_by_key(load).filter(|node| input.room.reserve(catalogue, partition, &[*node]));
+        next.extend(chosen.map(|node| ReadReplica { node, ready: false }));
     } else if !next.is_empty() && 2 * rate < hot * (copies - 1) {
         next.pop();
     }
@@ -181,6 +185,7 @@ mod tests {
                 requests: &requests,
                 read_load: read_load.as_ref(),
                 hot_read_rate: HOT,
+                room: Default::default(),
             };
             let Some(change) = next(&input) else { return };
             *catalogue = change.apply(catalogue).expect("the change is valid").0;
@@ -261,6 +266,7 @@ mod tests {
             requests: &[],
             read_load: Some(&read_load),
             hot_read_rate: 0,
+            room: Default::default(),
         };
         let change = next(&input).expect("the read replicas are removed");
         catalogue = change.apply(&catalogue).expect("the change is valid").0;

@@ -35,6 +35,7 @@ consort_types::enum_with_all! {
         ReplicationLag,
         FeedStalled,
         CommandsFailing,
+        NoRoom,
         IncompleteCopies,
         TooFewCopies,
         TokensEvicted,
@@ -236,6 +237,10 @@ impl Observations<'_> {
         for ((copies, configured), names) in short {
             let names = list(names).unwrap_or_default();
             raise(AlarmKind::TooFewCopies, format!("only {copies} of {configured} copies exist of {names}"));
+        }
+        let shortages = moves.iter().flat_map(|pending| &pending.shortages);
+        for shortage in BTreeMap::from_iter(shortages.map(|shortage| (shortage.node, shortage))).values() {
+            raise(AlarmKind::NoRoom, format!("{}, so copies wait", shortage.describe(catalogue)));
         }
         let mut by_node: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
         for pending in moves {

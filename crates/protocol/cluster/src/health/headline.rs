@@ -90,6 +90,7 @@ impl<'a> Group<'a> {
                 cause == effect
             }
             Kind::TokensEvicted => cause == effect,
+            Kind::NoRoom => is_same_node && cause == effect,
             Kind::KeyspaceUnavailable if alarm.text.ends_with("alter REGIONS") => false,
             Kind::NoLeader | Kind::KeyspaceUnavailable => stops_groups || cause == effect,
             Kind::FeedStalled => stops_groups && alarm.text.contains(" has been behind "),

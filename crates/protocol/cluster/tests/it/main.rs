@@ -17,6 +17,7 @@ use proptest::prelude::*;
 mod groups;
 mod options;
 mod regions;
+mod room;
 mod splits;
 mod spread;
 
@@ -69,6 +70,7 @@ fn controller_input<'a>(
         requests,
         read_load: None,
         hot_read_rate: 0,
+        room: Default::default(),
     }
 }
 

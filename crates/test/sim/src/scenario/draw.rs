@@ -123,6 +123,7 @@ impl Scenario {
             upgrades: false,
             upgrades_from: None,
             memory: false,
+            filled_percent: Vec::new(),
             deployed: false,
             grows: false,
             slow_splits: false,

@@ -137,6 +137,8 @@ consort_types::enum_with_all! {
         Sessions,
         /// Pipelines of short writes and reads in `raft` groups, through failovers, splits and refusals.
         Runs,
+        /// A node dies or leaves while data nearly fills the others, in any strategy.
+        Room,
     }
 }
 
@@ -202,6 +204,7 @@ impl Scenario {
             Focus::Fields => scenario.add_expiring_fields(random),
             Focus::Recovery => scenario = Scenario::draw_with_lost_quorum(random),
             Focus::Memory => scenario = Scenario::draw_with_memory_pressure(random),
+            Focus::Room => scenario = Scenario::draw_nearly_full(random),
             Focus::Members => scenario.focus_on_members(random),
             Focus::Rebuilds => scenario.add_rolling_rebuilds(random),
             Focus::Pauses => scenario.focus_on_pauses(random),

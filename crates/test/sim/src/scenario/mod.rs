@@ -38,6 +38,7 @@ use consort_cluster::model::replica_set::Leaderless;
 use consort_raft::group::Acknowledgement;
 pub use focus::Focus;
 pub use load::{Limit, Load, Narrow, Requests};
+pub(crate) use memory::FILLED_AT;
 pub use partial::{LastingFault, Outage, Partial};
 pub use promises::{Alteration, Promises};
 pub use regions::Regions;
@@ -281,6 +282,9 @@ pub struct Scenario {
     /// The nodes have a `maxmemory`, and are too close to it for a second copy of a table or a long log.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub memory: bool,
+    /// Data fills this percentage of each node's `maxmemory` when the faults begin.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub filled_percent: Vec<u64>,
     /// Clients are a user with a key pattern, and nodes usually use 70 % of a `maxmemory`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deployed: bool,

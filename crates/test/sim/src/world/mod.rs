@@ -43,6 +43,7 @@ mod recovery;
 mod regions;
 mod renames;
 mod rolling;
+mod room;
 mod routes;
 mod scrub;
 mod sites;
@@ -254,6 +255,7 @@ struct Oracles {
 struct Procedures {
     rolling: rolling::RollingRebuild,
     growth: growth::Growth,
+    room: room::Room,
     purge: interrupted_purge::Script,
     folders: folders::Folders,
     scrub: scrub::Scrub,
@@ -269,6 +271,7 @@ impl Procedures {
         Procedures {
             rolling: Default::default(),
             growth: Default::default(),
+            room: Default::default(),
             purge: Default::default(),
             folders: Default::default(),
             scrub: Default::default(),

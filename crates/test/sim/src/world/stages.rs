@@ -51,6 +51,7 @@ impl World {
         self.queue.push(self.at + TICK, Event::Tick);
         self.periodic_checks()?;
         self.measure_memory();
+        self.step_room()?;
         self.step_rolling_rebuild()?;
         self.step_recovery()?;
         self.step_reclaims();

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use consort_cluster::Version;
+use consort_cluster::catalogue::NodeSizes;
 use consort_cluster::model::congestion::Queue;
 use consort_link::round_trip::{Recent, RoundTrip};
 use consort_link::sender::Path;
@@ -30,6 +31,8 @@ const INTERVAL: Duration = Duration::from_millis(250);
 const PINGS_PER_INTERVAL: usize = 16;
 /// Every so many pings are followed by [`Frame::Summary`], and by [`Frame::RoundTrips`] if there are regions.
 const PINGS_PER_ROW: usize = 4;
+/// A node with many groups sends [`Frame::Sizes`] less often.
+const SIZES_PER_PING: usize = 64;
 /// Heartbeats return to a data lane that has delivered nothing for this long. Otherwise they would keep a
 /// leader in office that cannot replicate.
 const STALLED_AFTER: Duration = Duration::from_secs(3);
@@ -66,6 +69,8 @@ pub enum Frame {
     Marker(u64),
     /// From cluster version 4 on: the receivers and queues of the sender's congested links.
     Congested(Vec<(NodeId, Queue)>),
+    /// From cluster version 5 on.
+    Sizes(NodeSizes),
 }
 
 impl Frame {
@@ -131,6 +136,7 @@ pub fn on_frame(sink: &impl Sink, link: &Link, frame: Frame) {
         }
         Frame::KeepAlive | Frame::AckRequest | Frame::Ack | Frame::CallBack | Frame::Marker(_) => {}
         Frame::Congested(links) => link.on_congested(links),
+        Frame::Sizes(sizes) => sink.node().context.cluster.set_sizes(link.id, sizes),
         Frame::Summary(summary) => {
             _ = sink.node().context.diagnostics.health().summaries.lock().insert(link.id, summary)
         }
@@ -175,12 +181,13 @@ pub async fn measure_links<S: Sink>(sink: Rc<S>) {
             Frame::RoundTrips(row.collect()).encode()
         });
         let summary = (round / turns).is_multiple_of(PINGS_PER_ROW).then(|| summary_frame(node)).flatten();
+        let sizes = sizes_frame(node, round / turns);
         for link in links.iter().skip(round % turns).step_by(turns).filter(|link| link.is_usable()) {
             if own.get(&link.id).is_some_and(|distance| !distance.is_zero()) {
                 link.push(&mut Frame::KeepAlive.encode(), &node.context.stats);
             }
             link.push_control(&Frame::Ping { sent_us: monotonic().as_micros() as u64 }.encode());
-            for frame in row.iter().chain(&summary) {
+            for frame in row.iter().chain(&summary).chain(&sizes) {
                 link.push_control(frame);
             }
         }
@@ -198,6 +205,12 @@ pub async fn measure_links<S: Sink>(sink: Rc<S>) {
 fn summary_frame(node: &Shared) -> Option<BytesMut> {
     let summary = node.context.diagnostics.health().summaries.lock().get(&node.identity.node()).cloned()?;
     (node.version.get() >= Version::V3).then(|| Frame::Summary(summary).encode())
+}
+
+fn sizes_frame(node: &Shared, ping: usize) -> Option<BytesMut> {
+    let sizes = node.context.cluster.state().sizes.get(&node.identity.node()).cloned()?;
+    let is_due = ping.is_multiple_of(PINGS_PER_ROW.max(sizes.groups.len() / SIZES_PER_PING));
+    (is_due && node.version.get() >= Version::V5).then(|| Frame::Sizes(NodeSizes::clone(&sizes)).encode())
 }
 
 /// For a long script, during which [`measure_links`] may not run.

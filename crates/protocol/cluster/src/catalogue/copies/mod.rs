@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use consort_raft::Membership;
 use consort_types::{CATALOGUE, NodeId, PartitionId};
 
-use super::{Catalogue, Change, MemberState, Record, Refusal, plan};
+use super::{Catalogue, Change, MemberState, Record, Refusal, Shortage, plan};
 use crate::model::placement::PartitionPlacement;
 use crate::model::policy::Policy;
 use crate::model::replica_set::{ReplicaSet, ReplicaSetMember};
@@ -31,9 +31,15 @@ pub struct Move {
     pub from: Vec<NodeId>,
     /// The desired nodes.
     pub to: Vec<NodeId>,
+    /// Why the move cannot begin.
+    pub shortages: Vec<Shortage>,
 }
 
 impl Move {
+    pub fn new(partition: PartitionId, from: Vec<NodeId>, to: Vec<NodeId>) -> Move {
+        Self { partition, from, to, shortages: Vec::new() }
+    }
+
     pub fn incomplete(&self) -> impl Iterator<Item = NodeId> {
         self.to.iter().copied().filter(|node| !self.from.contains(node))
     }
@@ -60,7 +66,7 @@ impl Catalogue {
                 || to.len() != from.len()
                 || to.iter().any(|node| !from.contains(node))
             {
-                moves.push(Move { partition, from: from.clone(), to: to.to_vec() });
+                moves.push(Move::new(partition, from.clone(), to.to_vec()));
             }
         }
         // A node marked silent hands nothing over, so it is not waited for.
@@ -74,7 +80,7 @@ impl Catalogue {
                         .unwrap_or_else(|| self.desired_group_nodes(partition, slots, options.replicas));
                     if to.len() != group.in_sync.len() || to.iter().any(|node| !group.in_sync.contains(node))
                     {
-                        moves.push(Move { partition, from: group.in_sync.clone(), to });
+                        moves.push(Move::new(partition, group.in_sync.clone(), to));
                     }
                 }
             }
@@ -96,7 +102,7 @@ impl Catalogue {
                     true => member.is_complete(),
                     false => member.origin != 0 && !member.excluded,
                 });
-                let pending = Move { partition, from: complete.map(|(node, _)| *node).collect(), to };
+                let pending = Move::new(partition, complete.map(|(node, _)| *node).collect(), to);
                 let hands_over =
                     group.members.keys().any(|node| !pending.to.contains(node) && !is_silent(node));
                 if hands_over || pending.incomplete().next().is_some() {

@@ -96,6 +96,7 @@ impl Cluster {
                 requests,
                 read_load: None,
                 hot_read_rate: 0,
+                room: Default::default(),
             });
             let Some(change) = change else { return };
             self.apply(change);

@@ -20,10 +20,10 @@ const STATUS: &Shape = &[
     ("/counters", ""),
     ("/groups", "group leader voters"),
     ("/groups/replica", "role outgoing learners"),
-    ("/health", ""),
+    ("/health", "shortages_if_lost"),
     ("/health/alarms", "name text"),
     ("/keyspaces", "prefix ack zones"),
-    ("/moves", "of from to incomplete"),
+    ("/moves", "of from to incomplete shortages"),
     ("/nodes", "name id client peer region"),
     ("/partitions", "leader voters"),
     ("/partitions/replica", "role outgoing learners"),
@@ -47,7 +47,7 @@ const CATALOGUE: &Shape = &[
 /// The alarms whose text is kept.
 const ALARMS: &str = "PeerUnreachable NodeUnfit PeerRejected LinkIndirect DiskFull OutOfMemory Overloaded \
     FileDamaged ClockSkew ReplicasDiverged NoLeader KeyspaceUnavailable CommandsFailing IncompleteCopies \
-    TooFewCopies";
+    NoRoom TooFewCopies";
 
 /// The kinds of events whose text is kept.
 const EVENTS: &str = "availability backup leader login member process split client|pause consort|fault \

@@ -156,8 +156,11 @@ fn incomplete_copy_reported_by_any_node_raises_an_alarm() {
         Report::from_statuses("n1", &all[0], answers, &[]).alarms
     };
     assert_eq!(alarms(&all), [""; 0]);
-    let pending =
-        consort_client::status::Move { of: "the keyspace 'm:'".into(), incomplete: vec!["n3".into()] };
+    let pending = consort_client::status::Move {
+        of: "the keyspace 'm:'".into(),
+        incomplete: vec!["n3".into()],
+        shortages: vec![],
+    };
     all[2].moves = Some(vec![pending]);
     assert_eq!(alarms(&all), ["node n3 has an incomplete copy of the keyspace 'm:'"]);
     all[2].moves = None;
@@ -168,7 +171,11 @@ fn incomplete_copy_reported_by_any_node_raises_an_alarm() {
 fn restarted_survivor_without_a_majority_is_not_called_incomplete() {
     let mut survivor = status(1, None, replica("follower", 1, 5, "same"));
     survivor.counters.insert("without_quorum".into(), 1);
-    let pending = consort_client::status::Move { of: "partition 0".into(), incomplete: vec!["n1".into()] };
+    let pending = consort_client::status::Move {
+        of: "partition 0".into(),
+        incomplete: vec!["n1".into()],
+        shortages: vec![],
+    };
     survivor.moves = Some(vec![pending]);
     let answers = [("n1".to_owned(), Ok(survivor.clone()))].into_iter().collect();
     let alarms = Report::from_statuses("n1", &survivor, answers, &[]).alarms;

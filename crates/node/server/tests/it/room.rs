@@ -1,0 +1,67 @@
+//! Copies wait for room instead of filling a node.
+
+use consort_resp::Value;
+
+use crate::memory::used_memory;
+use crate::support::client::{elements, field};
+use crate::support::{Cluster, eventually};
+
+/// Writes 48 MiB, and sets limits of which the nodes then use `percent`. Returns once the loss of the last
+/// node is predicted to overfill another.
+fn fill(cluster: &Cluster, percent: u64) {
+    let mut client = cluster.client(0);
+    client.call_until_ok("NODE SETTING move-bytes-per-second 1gb");
+    (0..768).for_each(|key| _ = client.call_until_success(&format!("SETRANGE {key} 65000 v")));
+    for node in 0..cluster.nodes.len() {
+        cluster.wait_until_caught_up(node);
+        let mut client = cluster.client(node);
+        let limit = used_memory(&mut client) * 100 / percent;
+        client.call_until_ok(&format!("CONFIG SET maxmemory {limit}"));
+    }
+    let (mut last, expected) =
+        (cluster.client(cluster.nodes.len() - 1), if cluster.nodes.len() == 4 { 3 } else { 1 });
+    eventually("the prediction", || {
+        elements(field(field(&last.call("CONSORT STATUS"), "health"), "shortages_if_lost")).len() == expected
+    });
+}
+
+/// The moves wait while writes succeed, and end once each survivor has run `remedy`.
+fn assert_waits_for(remedy: &str, cluster: &Cluster) {
+    let mut client = cluster.client(0);
+    eventually("all moves to wait", || {
+        let moves = client.call("NODE MOVES");
+        let waits = |pending: &Value| !elements(field(pending, "shortages")).is_empty();
+        !elements(&moves).is_empty()
+            && elements(&moves).iter().all(waits)
+            && format!("{:?}", client.call("CONSORT STATUS")).contains("ConsortNoRoom")
+    });
+    (0..100).for_each(|key| client.call_until_ok(&format!("SET small{key} v")));
+    (0..cluster.nodes.len() - 1).for_each(|node| cluster.client(node).call_until_ok(remedy));
+    let name = format!("n{}", cluster.nodes.len() - 1);
+    client.call(&format!("NODE REMOVE {name}"));
+    eventually("the removal", || {
+        elements(field(&client.call("CONSORT STATUS"), "nodes")).len() < cluster.nodes.len()
+    });
+}
+
+#[test]
+fn removal_waits_until_the_others_may_evict() {
+    let cluster = Cluster::start(4, "partitions = 12");
+    fill(&cluster, 80);
+    cluster.client(0).call_until_ok("NODE REMOVE n3");
+    assert_waits_for("CONFIG SET maxmemory-policy allkeys-lru", &cluster);
+}
+
+#[test]
+fn repair_waits_until_the_zone_has_room() {
+    let mut cluster = Cluster::prepare(6, "partitions = 12");
+    for (node, number) in cluster.nodes.iter().flat_map(|node| (0..6).map(move |number| (node, number))) {
+        let listed = format!("[[nodes]]\nname = \"n{number}\"");
+        node.reconfigure(&listed, &format!("{listed}\nzone = \"z{}\"", number % 3));
+    }
+    cluster.start_all(&["--bootstrap"]);
+    fill(&cluster, 60);
+    cluster.nodes[5].kill();
+    cluster.client(0).call_until_ok("NODE SETTING replace-after 5000");
+    assert_waits_for("CONFIG SET maxmemory 1gb", &cluster);
+}

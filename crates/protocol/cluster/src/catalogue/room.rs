@@ -1,0 +1,314 @@
+//! Decides whether a node has room, in memory and on disk, for another copy of a group.
+//!
+//! Sizes are observations and stay out of the catalogue. They hold back only additions, so their noise never
+//! moves a copy away. A node that has reported nothing has room.
+
+use std::cell::{Cell, OnceCell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use consort_data::table::KEY_OVERHEAD_BYTES;
+use consort_types::{CATALOGUE, NodeId, PartitionId};
+use serde::{Deserialize, Serialize};
+
+use super::{Catalogue, MemberState, Move, plan};
+use crate::model::placement::PartitionPlacement;
+
+/// A smaller group is not reported, and fits anywhere.
+const NEGLIGIBLE_BYTES: u64 = 16 << 10;
+/// Memory beyond this multiple of a node's data is not attributed to its groups.
+const MAX_OVERHEAD: f64 = 2.0;
+/// A node that cannot take all its planned copies stops at this part of its limit, to leave room for writes.
+const PARTIAL_FILL: f64 = 0.9;
+
+/// The latest report of each member.
+pub type Sizes = Arc<BTreeMap<NodeId, Arc<NodeSizes>>>;
+
+/// What a node tells its peers from cluster version 5 on. The order is part of the peer format.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodeSizes {
+    pub used_bytes: u64,
+    /// `maxmemory`; 0 means no limit.
+    pub limit_bytes: u64,
+    pub free_disk_bytes: Option<u64>,
+    /// What the default keyspace could evict from one copy of all its groups.
+    pub evictable_bytes: u64,
+    /// Reveals a report that predates a split.
+    pub partition_count: u32,
+    /// The bytes and keys of each replica.
+    pub groups: BTreeMap<PartitionId, (u64, u64)>,
+    /// The node is unreachable. It will return as full as it was, but its groups may have shrunk.
+    #[serde(skip)]
+    pub is_stale: bool,
+}
+
+impl NodeSizes {
+    pub fn record(&mut self, group: PartitionId, bytes: u64, keys: u64) {
+        if group != CATALOGUE && bytes >= NEGLIGIBLE_BYTES {
+            self.groups.insert(group, (bytes, keys));
+        }
+    }
+
+    fn data(&self, group: PartitionId) -> f64 {
+        let (bytes, keys) = self.groups.get(&group).copied().unwrap_or_default();
+        bytes as f64 + keys as f64 * KEY_OVERHEAD_BYTES as f64
+    }
+}
+
+/// What a node lacks for the copies that are planned for it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Shortage {
+    pub node: NodeId,
+    pub memory_bytes: u64,
+    pub disk_bytes: u64,
+}
+
+impl Shortage {
+    pub fn describe(&self, catalogue: &Catalogue) -> String {
+        let lacking = [(self.memory_bytes, "memory"), (self.disk_bytes, "disk space")].into_iter();
+        let lacking = lacking.filter(|(bytes, _)| *bytes > 0);
+        let amounts = lacking.map(|(bytes, of)| format!("{} MiB of {of}", bytes.div_ceil(1 << 20)));
+        let name = catalogue.members.get(&self.node).map_or("", |member| &member.name);
+        format!("node {name} lacks {}", Vec::from_iter(amounts).join(" and "))
+    }
+}
+
+/// The cost of one copy of a group, in bytes.
+#[derive(Clone, Copy, Debug)]
+struct Cost {
+    data: f64,
+    /// The memory per byte of data, on the holder that needs least.
+    overhead: f64,
+    disk: f64,
+    /// The part of the data that gives way to other data.
+    evictable: f64,
+}
+
+/// The room on all nodes under one catalogue, which every call must pass.
+#[derive(Debug, Default)]
+pub struct Room {
+    sizes: Sizes,
+    /// The reports of running nodes may still be missing, so no copy begins.
+    pub awaits_reports: bool,
+    /// For [`Bug::CopiesUnderWayIgnored`](crate::bug::Bug).
+    pub ignores_copies_under_way: bool,
+    costs: OnceCell<BTreeMap<PartitionId, Cost>>,
+    planned: OnceCell<BTreeMap<PartitionId, Vec<NodeId>>>,
+    /// The groups that the catalogue, or the change in the making, assigns to each node.
+    assigned: RefCell<BTreeMap<NodeId, BTreeSet<PartitionId>>>,
+    has_refused: Cell<bool>,
+}
+
+impl Room {
+    pub fn new(sizes: &Sizes) -> Room {
+        Room { sizes: sizes.clone(), ..Room::default() }
+    }
+
+    pub(super) fn has_refused(&self) -> bool {
+        self.has_refused.get()
+    }
+
+    fn current(&self) -> impl Iterator<Item = &NodeSizes> {
+        self.sizes.values().map(|sizes| &**sizes).filter(|sizes| !sizes.is_stale)
+    }
+
+    fn costs(&self, catalogue: &Catalogue) -> &BTreeMap<PartitionId, Cost> {
+        self.costs.get_or_init(|| {
+            let mut costs = BTreeMap::new();
+            for sizes in self.current() {
+                let data: f64 = sizes.groups.keys().map(|group| sizes.data(*group)).sum();
+                let overhead = (sizes.used_bytes as f64 / data.max(1.0)).clamp(1.0, MAX_OVERHEAD);
+                for (&group, &(bytes, _)) in &sizes.groups {
+                    let cost =
+                        costs.entry(group).or_insert(Cost { data: 1.0, overhead, disk: 0.0, evictable: 0.0 });
+                    (cost.data, cost.disk) = (cost.data.max(sizes.data(group)), cost.disk.max(bytes as f64));
+                    cost.overhead = cost.overhead.min(overhead);
+                }
+            }
+            let cache = catalogue.keyspaces.get(&b""[..]).map_or(0, |keyspace| keyspace.policy.number());
+            let cached = Vec::from_iter(costs.iter_mut().filter(|(group, _)| group.keyspace() == cache));
+            let evictable = self.current().map(|sizes| sizes.evictable_bytes).max().unwrap_or(0) as f64
+                / cached.iter().map(|(_, cost)| cost.data).sum::<f64>();
+            cached.into_iter().for_each(|(_, cost)| cost.evictable = evictable.min(1.0));
+            // Until the child of a split is reported, it may be as large as any partition.
+            let reported = self.current().map(|sizes| sizes.partition_count).min().unwrap_or(0);
+            let partitions = costs.iter().filter(|(group, _)| group.is_raft()).map(|(_, cost)| *cost);
+            if let Some(largest) = partitions.max_by(|one, other| one.data.total_cmp(&other.data)) {
+                for child in reported..catalogue.partitions.len() as u32 {
+                    costs.entry(PartitionId(child)).or_insert(largest);
+                }
+            }
+            costs
+        })
+    }
+
+    /// What `node` would lack with complete copies of `groups`, if it may use the part `fill` of its limit.
+    fn shortage(
+        &self,
+        catalogue: &Catalogue,
+        node: NodeId,
+        groups: &BTreeSet<PartitionId>,
+        fill: f64,
+    ) -> Option<Shortage> {
+        let (sizes, costs) = (self.sizes.get(&node)?, self.costs(catalogue));
+        let (mut memory, mut disk) = (sizes.used_bytes as f64, 0.0);
+        for (held, cost) in groups.iter().filter_map(|group| Some((sizes.data(*group), costs.get(group)?))) {
+            memory += (cost.data * (1.0 - cost.evictable) - held) * cost.overhead;
+            disk += cost.disk * (1.0 - held / cost.data);
+        }
+        // No estimate is needed to replace a node with its like, however full it is.
+        let holds_as_much = |other: &NodeSizes| {
+            (1..=sizes.limit_bytes).contains(&other.used_bytes.min(other.limit_bytes))
+                && groups.iter().all(|group| other.groups.contains_key(group))
+        };
+        let memory_bytes = match (memory - sizes.limit_bytes as f64 * fill) as u64 {
+            1.. if sizes.limit_bytes == 0 || self.current().any(holds_as_much) => 0,
+            bytes => bytes,
+        };
+        let disk_bytes = sizes.free_disk_bytes.map_or(0, |free| (disk as u64).saturating_sub(free));
+        (memory_bytes > 0 || disk_bytes > 0).then_some(Shortage { node, memory_bytes, disk_bytes })
+    }
+
+    fn assigned_to(&self, catalogue: &Catalogue, node: NodeId) -> BTreeSet<PartitionId> {
+        let recorded = || {
+            self.costs(catalogue).keys().copied().filter(|group| catalogue.involves(*group, node)).collect()
+        };
+        self.assigned.borrow_mut().entry(node).or_insert_with(recorded).clone()
+    }
+
+    /// What `node` would lack once all planned moves are done.
+    fn planned_shortage(&self, catalogue: &Catalogue, node: NodeId) -> Option<Shortage> {
+        let planned = self.planned.get_or_init(|| {
+            // Some groups follow the partitions.
+            let mut after = catalogue.clone();
+            after
+                .partitions
+                .iter_mut()
+                .zip(plan::plan(catalogue))
+                .for_each(|(record, to)| record.moving_to = to);
+            after
+                .pending_moves(&|_| true)
+                .into_iter()
+                .map(|pending| (pending.partition, pending.to))
+                .collect()
+        });
+        let (sizes, mut groups, mut freed) = (self.sizes.get(&node)?, self.assigned_to(catalogue, node), 0.0);
+        let mut gains = false;
+        for (group, cost) in self.costs(catalogue) {
+            match planned.get(group).map(|to| to.contains(&node)) {
+                Some(true) => gains |= groups.insert(*group),
+                Some(false) if groups.remove(group) => freed += sizes.data(*group) * cost.overhead,
+                _ => {}
+            }
+        }
+        self.shortage(catalogue, node, &groups, 1.0 + freed / sizes.limit_bytes.max(1) as f64)
+            .filter(|_| gains)
+    }
+
+    /// Why a copy of `group` cannot begin on `node` now. An optional copy always leaves room for writes.
+    fn refusal(
+        &self,
+        catalogue: &Catalogue,
+        group: PartitionId,
+        node: NodeId,
+        is_optional: bool,
+    ) -> Option<Shortage> {
+        if catalogue.involves(group, node) || !self.costs(catalogue).contains_key(&group) {
+            return None;
+        }
+        let (sizes, mut groups) = (self.sizes.get(&node)?, self.assigned_to(catalogue, node));
+        if self.ignores_copies_under_way {
+            groups.retain(|group| sizes.groups.contains_key(group));
+        }
+        groups.insert(group).then_some(())?;
+        let tight = self.shortage(catalogue, node, &groups, PARTIAL_FILL)?;
+        match is_optional {
+            true => Some(tight),
+            false => self
+                .planned_shortage(catalogue, node)
+                .or_else(|| self.shortage(catalogue, node, &groups, 1.0)),
+        }
+    }
+
+    /// Whether `group` may begin to move to `nodes`.
+    pub(super) fn fits(&self, catalogue: &Catalogue, group: PartitionId, nodes: &[NodeId]) -> bool {
+        let fits = nodes.iter().all(|node| match self.awaits_reports {
+            true => catalogue.involves(group, *node),
+            false => self.refusal(catalogue, group, *node, false).is_none(),
+        });
+        self.has_refused.set(self.has_refused() || !fits);
+        fits
+    }
+
+    /// Whether `node` can take a copy that the plan does not give it.
+    pub(super) fn has_spare(&self, catalogue: &Catalogue, group: PartitionId, node: NodeId) -> bool {
+        !self.awaits_reports && self.refusal(catalogue, group, node, true).is_none()
+    }
+
+    /// Like [`Room::fits`], and counts the new copies against later ones of the same change.
+    pub(super) fn reserve(&self, catalogue: &Catalogue, group: PartitionId, nodes: &[NodeId]) -> bool {
+        let fits = self.fits(catalogue, group, nodes);
+        for node in nodes.iter().filter(|node| fits && !catalogue.involves(group, **node)) {
+            if self.costs(catalogue).contains_key(&group) {
+                self.assigned.borrow_mut().entry(*node).and_modify(|groups| _ = groups.insert(group));
+            }
+        }
+        fits
+    }
+
+    /// Where a partition may move now: as planned, or for a repair to other nodes that its zones allow.
+    pub(super) fn destination(
+        &self,
+        catalogue: &Catalogue,
+        partition: PartitionId,
+        planned: &[NodeId],
+    ) -> Option<Vec<NodeId>> {
+        if self.fits(catalogue, partition, planned) {
+            return Some(planned.to_vec());
+        }
+        let record = catalogue.raft_record(partition).filter(|record| catalogue.needs_repair(record))?;
+        let to =
+            plan::completed(catalogue, record.wanted(), &|node| self.has_spare(catalogue, partition, node))?;
+        to.iter().any(|node| !record.wanted().contains(node)).then_some(to)
+    }
+}
+
+impl Catalogue {
+    /// Whether a partition must move for more than balance.
+    fn needs_repair(&self, record: &PartitionPlacement) -> bool {
+        let members = record.wanted().iter().filter_map(|node| self.members.get(node));
+        members.filter(|member| member.weight > 0 && member.state == MemberState::Active).count()
+            < self.settings.replication_factor as usize
+    }
+
+    /// [`Catalogue::pending_moves`], with the moves that wait for room. Their targets hold nothing yet, and
+    /// so are not among the desired nodes, where they would count as incomplete.
+    pub fn moves_with(&self, sizes: &Sizes, is_upgraded: &dyn Fn(NodeId) -> bool) -> Vec<Move> {
+        let (room, mut moves) = (Room::new(sizes), self.pending_moves(is_upgraded));
+        if self.partitions.iter().any(|record| self.needs_repair(record)) && !room.costs(self).is_empty() {
+            for ((partition, record), to) in self.raft_records().zip(plan::plan(self)) {
+                if self.needs_repair(record) && room.destination(self, partition, &to).is_none() {
+                    moves.retain(|pending| pending.partition != partition);
+                    moves.push(Move::new(partition, record.replicas.clone(), to));
+                }
+            }
+        }
+        for Move { partition, to, shortages, .. } in &mut moves {
+            shortages.extend(to.iter().filter_map(|node| room.refusal(self, *partition, *node, false)));
+            to.retain(|node| shortages.is_empty() || self.involves(*partition, *node));
+        }
+        moves
+    }
+
+    /// What the other members would lack for their shares of the copies on `lost`.
+    pub fn shortages_without(&self, sizes: &Sizes, lost: NodeId) -> Vec<Shortage> {
+        let room = Room::new(sizes);
+        let all = room.costs(self).keys().copied().collect();
+        // Planning is slow with many groups, and most nodes could hold all of them.
+        let others = self.members.keys().copied().filter(|node| *node != lost);
+        let mut tight = others.filter(|node| room.shortage(self, *node, &all, 1.0).is_some()).peekable();
+        let Some(mut after) = tight.peek().map(|_| self.clone()) else { return Vec::new() };
+        after.members.entry(lost).and_modify(|member| member.state = MemberState::Silent);
+        tight.filter_map(|node| room.planned_shortage(&after, node)).collect()
+    }
+}

@@ -1,0 +1,91 @@
+//! Repairs among nodes with little room. Each of twelve partitions takes 10 MiB.
+
+use std::sync::Arc;
+
+use super::*;
+
+const MIB: u64 = 1 << 20;
+const LOST: NodeId = NodeId(1);
+
+fn cluster(nodes: u64, zones: u64) -> Catalogue {
+    genesis((1..=nodes).map(|number| member(number, number % zones, 1)), 12, 3)
+}
+
+fn measure(catalogue: &Catalogue, adjust: &dyn Fn(u64, &mut NodeSizes)) -> Sizes {
+    let of_node = |node: &NodeId| {
+        let mut sizes = NodeSizes { limit_bytes: 100 * MIB, partition_count: 12, ..NodeSizes::default() };
+        for (partition, _) in catalogue.raft_records().filter(|(_, record)| record.replicas.contains(node)) {
+            sizes.record(partition, 10 * MIB, 0);
+            sizes.used_bytes += 10 * MIB;
+        }
+        adjust(node.0, &mut sizes);
+        (*node, Arc::new(sizes))
+    };
+    Arc::new(catalogue.members.keys().map(of_node).collect())
+}
+
+/// Removes a node as far as possible, and returns why the rest waits. Moves end only when no more can begin.
+fn remove(catalogue: &mut Catalogue, adjust: impl Fn(u64, &mut NodeSizes)) -> Vec<String> {
+    *catalogue = changed(catalogue, &Change::State { node: LOST, state: MemberState::Leaving });
+    for index in 1..500 {
+        let sizes = measure(catalogue, &adjust);
+        let input = ControllerInput {
+            room: Room::new(&sizes),
+            ..controller_input(catalogue, &|_| Duration::ZERO, &[], &[])
+        };
+        let moving = catalogue.raft_records().find(|(_, record)| !record.moving_to.is_empty());
+        let end = moving.map(|(partition, record)| {
+            let voters = Vec::from_iter(BTreeSet::from_iter(record.moving_to.clone()));
+            Change::Settle(Report { partition, index, voters })
+        });
+        let Some(change) = next_change(&input).or(end) else {
+            let moves = catalogue.moves_with(&sizes, &|_| true);
+            assert!(moves.iter().all(|pending| pending.incomplete().next().is_none()));
+            assert_eq!(moves.is_empty(), !catalogue.members.contains_key(&LOST));
+            let texts = moves.iter().flat_map(|pending| &pending.shortages).map(|it| it.describe(catalogue));
+            return Vec::from_iter(BTreeSet::from_iter(texts));
+        };
+        *catalogue = changed(catalogue, &change);
+    }
+    panic!("the controller did not converge");
+}
+
+#[test]
+fn repair_waits_for_the_predicted_amount() {
+    let mut catalogue = cluster(6, 3);
+    let predicted = catalogue.shortages_without(&measure(&catalogue, &|_, _| {}), LOST);
+    assert_eq!(predicted, [Shortage { node: NodeId(4), memory_bytes: 20 * MIB, disk_bytes: 0 }]);
+    assert_eq!(remove(&mut catalogue, |_, _| {}), ["node n004 lacks 20 MiB of memory"]);
+    assert_eq!(measure(&catalogue, &|_, _| {})[&NodeId(4)].used_bytes, 90 * MIB);
+    let small_disk =
+        |_, sizes: &mut NodeSizes| (sizes.limit_bytes, sizes.free_disk_bytes) = (0, Some(5 * MIB));
+    assert_eq!(remove(&mut cluster(6, 3), small_disk), ["node n004 lacks 55 MiB of disk space"]);
+}
+
+#[test]
+fn repair_completes_if_it_just_fits_or_may_evict_or_can_go_elsewhere() {
+    assert!(remove(&mut cluster(6, 3), |_, sizes| sizes.limit_bytes = 120 * MIB).is_empty());
+    assert!(remove(&mut cluster(6, 3), |_, sizes| sizes.evictable_bytes = 120 * MIB).is_empty());
+    let one_small = |node, sizes: &mut NodeSizes| sizes.limit_bytes = if node == 2 { 65 * MIB } else { 0 };
+    assert!(remove(&mut cluster(6, 1), one_small).is_empty());
+}
+
+#[test]
+fn overfull_node_is_replaced_with_its_like() {
+    let (node, member) = member(4, 0, 1);
+    let mut catalogue = changed(&cluster(3, 1), &Change::Join { node, member, replaces: None });
+    assert!(remove(&mut catalogue, |_, _| {}).is_empty());
+}
+
+#[test]
+fn unequal_nodes_settle_within_their_limits() {
+    for seed in 0..300u64 {
+        let mut catalogue = cluster(4 + seed % 5, 1 + seed / 5 % 4);
+        let before = measure(&catalogue, &|_, _| {});
+        let limit = |node, sizes: &mut NodeSizes| {
+            sizes.limit_bytes = before[&NodeId(node)].used_bytes + (seed * 31 + node).pow(3) % 47 * MIB;
+        };
+        remove(&mut catalogue, limit);
+        assert!(measure(&catalogue, &limit).values().all(|it| it.used_bytes <= it.limit_bytes), "{seed}");
+    }
+}
