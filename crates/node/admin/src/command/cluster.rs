@@ -151,7 +151,10 @@ fn slots(call: &mut Call<'_>) -> Action {
 
 fn shards(call: &mut Call<'_>) -> Action {
     call.session.cluster_aware = true;
-    cached(&call.context.cluster).shards.clone().into()
+    let (replies, names) = (cached(&call.context.cluster), call.session.client.names());
+    // go-redis fails on a field that it does not know, and does not always give its name.
+    let may_be_strict = names.library.is_empty() || names.library.starts_with("go-redis");
+    if may_be_strict { &replies.shards } else { &replies.shards_with_zones }.clone().into()
 }
 
 fn nodes(call: &mut Call<'_>) -> Action {

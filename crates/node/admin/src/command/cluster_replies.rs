@@ -23,7 +23,8 @@ pub fn cached(cluster: &ClusterView) -> Arc<ClusterReplies> {
             version: state.version,
             slots: slots(state, &ranges).encoded(),
             slots_with_all_replicas: slots_with_all_replicas(state, &with_all_replicas).encoded(),
-            shards: shards(state, &ranges).encoded(),
+            shards: shards(state, &ranges, false).encoded(),
+            shards_with_zones: shards(state, &ranges, true).encoded(),
             nodes: Bytes::from(nodes(state, &ranges)),
         }
     })
@@ -84,7 +85,7 @@ fn slots(state: &ClusterState, ranges: &[SlotRange]) -> Value {
 }
 
 /// `CLUSTER SHARDS`: slots with the same owner and the same replicas are one shard.
-fn shards(state: &ClusterState, ranges: &[SlotRange]) -> Value {
+fn shards(state: &ClusterState, ranges: &[SlotRange], with_zones: bool) -> Value {
     let mut shards: Vec<(&SlotRange, Vec<Value>)> = Vec::new();
     for range in ranges {
         let bounds = [integer(range.first), integer(range.last)];
@@ -97,15 +98,16 @@ fn shards(state: &ClusterState, ranges: &[SlotRange]) -> Value {
         }
     }
     let shard = |(range, slots): (&SlotRange, Vec<Value>)| {
-        let owner = state.node(range.owner).map(|node| shard_node(node, "master", state));
+        let owner = state.node(range.owner).map(|node| shard_node(node, "master", state, with_zones));
         let replicas = range.replicas.iter().filter_map(|id| state.node(*id));
-        let nodes = owner.into_iter().chain(replicas.map(|node| shard_node(node, "replica", state)));
+        let nodes =
+            owner.into_iter().chain(replicas.map(|node| shard_node(node, "replica", state, with_zones)));
         map([("slots", Value::Array(slots)), ("nodes", Value::Array(nodes.collect()))])
     };
     Value::Array(shards.into_iter().map(shard).collect())
 }
 
-fn shard_node(node: &NodeView, role: &'static str, state: &ClusterState) -> Value {
+fn shard_node(node: &NodeView, role: &'static str, state: &ClusterState, with_zone: bool) -> Value {
     let health = if state.is_alive(node.id) { "online" } else { "fail" };
     let fields = [
         ("id", bulk(hex_id(node.id))),
@@ -116,7 +118,8 @@ fn shard_node(node: &NodeView, role: &'static str, state: &ClusterState) -> Valu
         ("replication-offset", integer(state.placement.epoch)),
         ("health", bulk(health)),
     ];
-    Value::Map(fields.into_iter().map(|(name, value)| (bulk(name), value)).chain(zone(node, state)).collect())
+    let zone = zone(node, state).filter(|_| with_zone);
+    Value::Map(fields.into_iter().map(|(name, value)| (bulk(name), value)).chain(zone).collect())
 }
 
 /// As in Valkey, a node without a zone lacks the field.

@@ -358,6 +358,7 @@ pub struct ClusterReplies {
     /// `CLUSTER SLOTS` for clients that read from replicas.
     pub slots_with_all_replicas: Value,
     pub shards: Value,
+    pub shards_with_zones: Value,
     pub nodes: Bytes,
 }
 

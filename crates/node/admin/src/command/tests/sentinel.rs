@@ -94,6 +94,12 @@ fn valkey_spellings_and_fields_are_served() {
         let spelled = query.replace("masters", "primaries").replace("master", "primary");
         assert_eq!(fixture.reply(&spelled), fixture.reply(&query));
     }
+    for next_library in ["go-redis(,go1.22)", "valkey-py"] {
+        let shards = fixture.reply("CLUSTER SHARDS");
+        let leader = &array(field(&array(&shards)[0], "nodes"))[0];
+        assert!(matches!(leader, Value::Map(fields) if fields.len() == 7), "{leader:?}");
+        fixture.reply(&format!("CLIENT SETINFO LIB-NAME {next_library}"));
+    }
     let (slots, shards) = (fixture.reply("CLUSTER SLOTS"), fixture.reply("CLUSTER SHARDS"));
     for leader in [&array(&array(&array(&slots)[0])[2])[3], &array(field(&array(&shards)[0], "nodes"))[0]] {
         assert_eq!(field(leader, "availability-zone"), &Value::bulk("z2"));
