@@ -41,9 +41,9 @@ pub struct Options {
     /// used unchanged
     #[arg(long, conflicts_with_all = ["rebuild", "auto"])]
     bootstrap: bool,
-    /// Join the cluster through the node with this peer address. A formatted data folder is used unchanged,
-    /// unless --rebuild is also given
-    #[arg(long, value_name = "PEER-ADDRESS", conflicts_with = "bootstrap", value_parser = address)]
+    /// Join the cluster through the node with this peer or client address. A formatted data folder is used
+    /// unchanged, unless --rebuild is also given
+    #[arg(long, value_name = "ADDRESS", conflicts_with = "bootstrap", value_parser = address)]
     join: Option<Address>,
     /// Discard the contents of the data folder, rejoin under a new identity, and fetch all data from the
     /// peers
@@ -82,7 +82,7 @@ fn pair(text: &str) -> Result<(String, String), String> {
 
 fn address(text: &str) -> Result<Address, String> {
     Address::to_dial(text).map_err(|reason| {
-        format!("accepted: the peer address of a member, such as 10.0.0.1:17000 ({reason})")
+        format!("accepted: the peer or client address of a member, such as 10.0.0.1:17000 ({reason})")
     })
 }
 

@@ -38,6 +38,7 @@ use crate::client::input::Input;
 use crate::client::stall::StallTimer;
 use crate::ops::catalogue::wait_for_catalogue;
 use crate::ops::export;
+use crate::peer::handshake::client_port_error;
 use crate::polled::Polled;
 use crate::worker::Worker;
 use crate::worker::account::{self, Account};
@@ -509,6 +510,14 @@ impl Connection {
         }
         if self.reading_ended.is_some_and(|end| end == CloseReason::Protocol) {
             return false;
+        }
+        if self.received_bytes == self.input.unparsed.len() as u64
+            && let Some(error) = client_port_error(&self.input.unparsed, &self.worker.node.context.config)
+        {
+            let style = ReplyStyle { protocol: self.client.protocol(), silent: false };
+            self.pipeline.borrow_mut().ready(style, Value::error(error));
+            self.input.unparsed.clear();
+            self.reading_ended = Some(CloseReason::Protocol);
         }
         self.dispatch.host.note_input(self.input.unparsed.len());
         let mut stopped = false;

@@ -197,7 +197,7 @@ fn unformatted_error(folder: &Path) -> String {
     format!(
         "{} holds no node. Start it with --auto, which founds the cluster, joins it or replaces the node's \
          former self, whichever is safe. To choose yourself: --bootstrap on each node of a new cluster, \
-         --join with the peer address of any member, or --rebuild for a member that lost its disk",
+         --join with the address of any member, or --rebuild for a member that lost its disk",
         folder.display()
     )
 }

@@ -12,6 +12,7 @@ use consort_process::clock::wall_clock_ms;
 use consort_process::denial::{Denial, DenialKind};
 use consort_process::random;
 use consort_raft::HardState;
+use consort_tls::Stream;
 use consort_types::{CATALOGUE, NodeId};
 
 use crate::peer::handshake::{JoinRequest, Joined, Rebuilds, Rejection};
@@ -147,12 +148,23 @@ pub async fn request_join(
     address: &Address,
     request: JoinRequest,
 ) -> Result<Joined, Rejection> {
-    let attempt = async {
-        let mut stream = link::open(address, &config.tls).await?;
-        handshake::join(&mut stream, request, &config.peer_secret).await
-    };
+    let attempt = at_peer_port(config, address, async |stream| {
+        handshake::join(stream, request.clone(), &config.peer_secret).await
+    });
     match tokio::time::timeout(JOIN_TIMEOUT, attempt).await {
         Ok(result) => result,
         Err(_) => Err(Rejection::Network("the join request timed out".into())),
     }
+}
+
+/// Runs a handshake with the node that has `address` as its peer address or as its client address.
+pub(super) async fn at_peer_port<T>(
+    config: &Config,
+    address: &Address,
+    handshake: impl AsyncFn(&mut Stream) -> Result<T, Rejection>,
+) -> Result<T, Rejection> {
+    let outcome = handshake(&mut link::open(address, &config.tls).await?).await;
+    let Err(Rejection::ClientPort(peer)) = outcome else { return outcome };
+    let failed = |error| Rejection::Network(format!("cannot reach its peer address {peer}: {error}"));
+    handshake(&mut link::open(&peer, &config.tls).await.map_err(failed)?).await
 }

@@ -13,7 +13,7 @@ use consort_state::Shared;
 use futures_util::future::join_all;
 
 use crate::peer::handshake::{JoinRequest, Rebuilds, Rejection};
-use crate::peer::{handshake, link};
+use crate::peer::{handshake, join};
 
 pub const TIMEOUT: Duration = Duration::from_secs(3);
 /// How often a member probes a founder that is not connected.
@@ -35,10 +35,9 @@ pub async fn probe(config: &Config, address: &Address, node: u64) -> Answer {
         newest: Version::NEWEST,
     };
     let older_member = DenialKind::OtherCluster(config.cluster.clone());
-    let attempt = async {
-        let mut stream = link::open(address, &config.tls).await?;
-        handshake::probe(&mut stream, request, &config.peer_secret).await
-    };
+    let attempt = join::at_peer_port(config, address, async |stream| {
+        handshake::probe(stream, request.clone(), &config.peer_secret).await
+    });
     match tokio::time::timeout(TIMEOUT, attempt).await {
         Ok(Ok(status)) => Answer::Status(status),
         Ok(Err(Rejection::TheyRefused(denial))) if denial.kind == older_member => Answer::OlderMember,

@@ -94,7 +94,7 @@ fn joins_splits_and_backups_are_listed_once() {
     let arguments = ["backup", "create", "--addr", &cluster.client_address(0)];
     assert!(crate::command().args(arguments).arg(backups).output().unwrap().status.success());
     let nodes = format!("nodes=n2={}/{}", cluster.client_address(1), cluster.peer_address(1));
-    cluster.start(1, &["--join", &cluster.peer_address(0), "--set", &nodes]);
+    cluster.start(1, &["--join", &cluster.client_address(0), "--set", &nodes]);
     until_ok(&cluster, 1, "SET k v");
     until_ok(&cluster, 0, "NODE SETTING partitions 3");
     let expected = ["a backup stored the restore point", "node n2 joined", "partition 2 was split from"];

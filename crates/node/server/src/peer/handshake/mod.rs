@@ -16,6 +16,8 @@
 //! both can log it. A joining node sends `Join` instead of `Hello`. After its `Proofs` it requires the
 //! member's `Proof`, and receives the members once it is admitted.
 //!
+//! A client port answers the first frame with a RESP error that names the peer address.
+//!
 //! The challenge keeps a stranger from collecting a [proof] to guess the secret against. It is left out
 //! without a secret.
 //!
@@ -47,7 +49,7 @@ use consort_state::Shared;
 use consort_tls::Stream;
 use consort_types::NodeId;
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
 use self::proof::{ProofPurpose, check_proof, make_proof, make_proofs, shared_secret};
@@ -60,6 +62,8 @@ const PROTOCOL_OFFSET: u16 = 17;
 /// Later binaries may still run at cluster version 1, but that release's handshake had no challenge.
 const FIRST_RELEASE: &str =
     "release 0.1.0 cannot run beside this one: stop all nodes, and start them with the new binary";
+const CLIENT_PORT: &str = "ERR this is a client port; the peer address is ";
+const MAX_ERROR_BYTES: u64 = 512;
 const MAX_FRAME_BYTES: usize = 64 << 10;
 /// The limit for frames with the member list, which are accepted only from a node that this one dialed.
 const MAX_MEMBERS_FRAME_BYTES: usize = 16 << 20;
@@ -190,6 +194,8 @@ pub enum Rejection {
     /// A network error, worth retrying.
     Network(String),
     WeRefused(String),
+    /// The address is the client port of the node with this peer address.
+    ClientPort(Address),
     /// The peer is unknown, but may be a member that this node has not learned of yet.
     UnknownPeer(String),
     TheyRefused(Denial),
@@ -201,6 +207,7 @@ impl fmt::Display for Rejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Rejection::Network(text) => f.write_str(text),
+            Rejection::ClientPort(peer) => write!(f, "it is a client port; the peer address is {peer}"),
             Rejection::WeRefused(text) | Rejection::UnknownPeer(text) => write!(f, "refused: {text}"),
             Rejection::TheyRefused(denial) | Rejection::WeAreWiped(denial) => {
                 write!(f, "refused by the peer: {denial}")
@@ -278,6 +285,23 @@ pub async fn dial(
             check_proof(secret, ProofPurpose::AcceptorRefuses, &transcript, proof).is_ok()
         })),
     }
+}
+
+/// The error for a client connection whose first bytes are a handshake frame.
+pub fn client_port_error(input: &[u8], config: &Config) -> Option<String> {
+    let [_, _, 0, 0, after_length @ ..] = input else { return None };
+    after_length.starts_with(MAGIC).then(|| format!("{CLIENT_PORT}{}", config.myself().peer))
+}
+
+/// Reads the rest of a RESP error, which may also be about TLS or protected mode.
+async fn read_error(start: &[u8], stream: &mut Stream) -> io::Result<Rejection> {
+    let mut line = start.to_vec();
+    BufReader::new(stream.take(MAX_ERROR_BYTES)).read_until(b'\r', &mut line).await?;
+    let line = line.trim_ascii().escape_ascii().to_string();
+    Ok(match line.strip_prefix(CLIENT_PORT).and_then(Address::parse) {
+        Some(peer) => Rejection::ClientPort(peer),
+        None => Rejection::WeRefused(format!("this is not a peer port: {line}")),
+    })
 }
 
 /// Starts TLS if the dialer does, and tells a dialer whose mode does not fit this node's.
@@ -640,7 +664,12 @@ pub(super) async fn read(stream: &mut Stream) -> Result<Frame, Rejection> {
 async fn read_up_to(max_bytes: usize, stream: &mut Stream) -> Result<Frame, Rejection> {
     let length = stream.read_u32_le().await? as usize;
     if !(12..=max_bytes).contains(&length) {
-        return Err(Rejection::WeRefused("this is not a Consort node".into()));
+        return Err(match (length as u32).to_le_bytes() {
+            [b'-', start @ ..] if start.iter().all(u8::is_ascii_uppercase) => {
+                read_error(&start, stream).await?
+            }
+            _ => Rejection::WeRefused("this is not a Consort node".into()),
+        });
     }
     let mut bytes = vec![0; length];
     stream.read_exact(&mut bytes).await?;
