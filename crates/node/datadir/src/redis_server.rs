@@ -5,7 +5,6 @@
 
 use std::collections::BTreeSet;
 use std::net::TcpListener;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fs, io};
@@ -89,10 +88,7 @@ impl RedisFolder {
             let mut secret = folder.read("peer-secret")?;
             if secret.is_empty() {
                 secret = [(); 4].map(|()| format!("{:016x}", consort_process::random::number())).concat();
-                let file = path.join("peer-secret");
-                replace_file(&file, secret.as_bytes())?;
-                fs::set_permissions(&file, PermissionsExt::from_mode(0o600))
-                    .map_err(Error::io("protect", &file))?;
+                identity::replace_with_mode(&path.join("peer-secret"), secret.as_bytes(), 0o600)?;
             }
             config.peer_secret = Secret::new(Some(&secret));
         }

@@ -93,8 +93,9 @@ impl RedisServer {
             from.set("listen.unix_mode", mode);
         }
         from.limits();
-        let (access, users, appends) = (from.access(), from.users()?, from.switch("appendonly", false));
-        let files = from.files(appends);
+        let (access, users, appends) =
+            (from.access(), from.users()?, from.value("appendonly", "yes or no", boolean));
+        let (files, unused_log) = from.files(appends);
         let saves =
             from.rest.iter().rfind(|it| it.name == "save").is_none_or(|it| !it.values.concat().is_empty());
         let (logfile, pidfile) = (from.text("logfile"), from.text("pidfile"));
@@ -132,9 +133,10 @@ impl RedisServer {
                 config.listen_peer.port = 0;
             }
         }
-        if !saves && !appends {
+        if !saves && appends != Some(true) {
             warnings.push(format!("save is off, but data is still kept in {}", config.data.display()));
         }
+        warnings.extend(unused_log.map(|log| format!("{} is not loaded: appendonly is no", log.display())));
         if config.password.is_set() && users.contains_key("default") {
             warnings.push("the rules of the user default replace requirepass, as in Redis".into());
         }
@@ -247,7 +249,8 @@ impl Translation {
         Ok(users)
     }
 
-    fn files(&mut self, appends: bool) -> Vec<PathBuf> {
+    /// Also returns a log that `appendonly no` has left behind, which may hold deleted data.
+    fn files(&mut self, appends: Option<bool>) -> (Vec<PathBuf>, Option<PathBuf>) {
         let [dump, log, folder] = [
             ("dbfilename", "dump.rdb"),
             ("appendfilename", "appendonly.aof"),
@@ -260,10 +263,12 @@ impl Translation {
         let mut parts = std::fs::read_dir(&folder).into_iter().flatten().flatten();
         let has_parts = parts.any(|part| part.file_name().to_string_lossy().starts_with(&log));
         let has_commands = |path: &PathBuf| path.metadata().is_ok_and(|file| file.len() > 0);
-        let log =
+        let mut log =
             Some(manifest).filter(|it| has_parts || exists(it)).or(Some(log.into()).filter(has_commands));
         let dump = Some(dump.into()).filter(exists);
-        if appends { [log, dump] } else { [dump, log] }.into_iter().flatten().collect()
+        let unused = log.take_if(|_| appends == Some(false));
+        let files = if appends == Some(true) { [log, dump] } else { [dump, log] };
+        (files.into_iter().flatten().collect(), unused)
     }
 
     /// Returns the parameters, and the names of the ignored settings.

@@ -44,8 +44,8 @@ pub async fn run(server: &RedisServer, folder: &RedisFolder, login: &Login) -> R
         call(login, &Vec::from_iter(command)).await.map_err(|reason| format!("user {name}: {reason}"))?;
     }
     folder.record_settings(&current)?;
-    if let Some(password) = server.config.password.current().filter(|_| !users.contains_key("default")) {
-        require_password(&password, login).await?;
+    if !users.contains_key("default") {
+        apply_password(server.config.password.current(), login).await?;
     }
 
     let mut files = server.files.iter();
@@ -70,15 +70,20 @@ pub async fn run(server: &RedisServer, folder: &RedisFolder, login: &Login) -> R
 }
 
 /// As in Redis, a start ends whatever `ACL SETUSER` has put in the place of `requirepass`.
-async fn require_password(password: &str, login: &Login) -> Result<(), String> {
+async fn apply_password(password: Option<String>, login: &Login) -> Result<(), String> {
     let Value::Array(users) = call(login, &["ACL", "LIST"]).await? else {
         return Err("cannot list the users".into());
     };
     let is_open =
         |line: String| line.starts_with("user default ") && line.split(' ').any(|rule| rule == "nopass");
-    if users.iter().filter_map(text).any(is_open)
-        || call(login, &["AUTH", "default", password]).await.is_err()
-    {
+    let is_open = users.iter().filter_map(text).any(is_open);
+    let Some(password) = password else {
+        if !is_open {
+            tracing::warn!("an earlier password still applies; CONFIG SET requirepass \"\" removes it");
+        }
+        return Ok(());
+    };
+    if is_open || call(login, &["AUTH", "default", &password]).await.is_err() {
         call(login, &["ACL", "SETUSER", "default", "resetpass", &format!(">{password}")]).await?;
     }
     Ok(())
