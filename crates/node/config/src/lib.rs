@@ -136,6 +136,8 @@ pub struct Config {
     pub partitions: Option<u32>,
     /// The initial number of replicas of each partition.
     pub replication_factor: usize,
+    /// Whether that number was configured, and not derived from the founders.
+    pub is_factor_set: bool,
     /// `None` until the data folder is open, unless it is set. See [`Config::workers`].
     pub workers: Option<usize>,
     pub maxmemory: MaxMemory,

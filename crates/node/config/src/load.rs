@@ -110,6 +110,7 @@ fn defaults() -> Config {
         legacy_metrics: true,
         partitions: None,
         replication_factor: 3,
+        is_factor_set: false,
         workers: None,
         maxmemory: super::MaxMemory::Percent(super::MaxMemory::DEFAULT_PERCENT),
         maxmemory_clients: None,
@@ -182,6 +183,7 @@ fn apply_derived_defaults(draft: Draft) -> Config {
         None if config.nodes.len() == 1 => config.nodes[0].name.clone(),
         None => String::new(),
     };
+    config.is_factor_set = draft.replication_factor.is_some();
     config.replication_factor = draft.replication_factor.unwrap_or(config.nodes.len().min(3));
     if config.auto && config.nodes.iter().all(|node| node.name != config.node) {
         let listen = [draft.listen_client.as_ref(), draft.listen_peer.as_ref()];

@@ -63,7 +63,7 @@ pub(super) fn reference(defaults: &Config) -> String {
 }
 
 #[cfg(test)]
-const DERIVED_DEFAULTS: [&str; 4] = ["name", "replication_factor", "listen.client", "listen.peer"];
+const DERIVED_DEFAULTS: [&str; 3] = ["name", "listen.client", "listen.peer"];
 
 #[cfg(test)]
 const INTRODUCTION: &str = "\

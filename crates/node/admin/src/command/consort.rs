@@ -386,7 +386,7 @@ fn status(call: &mut Call<'_>) -> Action {
         ("configured_failures", integer(tolerance.configured)),
         ("shortages_if_lost", Value::Array(shortages.collect())),
     ]);
-    let warnings = consort_state::users::security::warnings(context, context.users.is_open());
+    let warnings = status::warnings(context, context.users.is_open());
     map([
         ("version", bulk(env!("CARGO_PKG_VERSION"))),
         ("cluster", bulk(context.config.cluster.as_str())),

@@ -92,10 +92,7 @@ pub(super) const NODE: Container = Container {
             run: weight,
         },
     ],
-    unsupported: &[(
-        "join",
-        "start the new node with consort server --join and the peer address of any member",
-    )],
+    unsupported: &[("join", "start the new node with consort server --join and the address of any member")],
 };
 
 pub(super) fn node(call: &mut Call<'_>) -> Action {
@@ -186,7 +183,7 @@ const SETTINGS: &[Setting] = &[
         },
     },
     Setting {
-        name: "replication-factor",
+        name: FACTOR,
         get: |settings| u64::from(settings.replication_factor),
         accepts: Accepts::Other("a number from 1 to 9"),
         parse: consort_parse::number,
@@ -200,6 +197,7 @@ const SETTINGS: &[Setting] = &[
 
 /// The target partition count, which is stored outside `Settings`. Partitions are split until it is reached.
 const PARTITIONS: &str = "partitions";
+const FACTOR: &str = "replication-factor";
 
 fn setting(call: &mut Call<'_>) -> Action {
     if call.arguments.len() > 2 {
@@ -233,6 +231,7 @@ fn set(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Value> {
     };
     let mut settings = catalogue.settings.clone();
     match (setting.parse)(&value).and_then(|value| (setting.set)(&mut settings, value)) {
+        Some(()) if setting.name == FACTOR => Ok(Change::ReplicationFactor(settings.replication_factor)),
         Some(()) => Ok(Change::Settings(settings)),
         None => Err(error(format!("ERR {name} takes one value: {}", setting.accepts.with_reason(&value)))),
     }

@@ -112,11 +112,18 @@ pub(super) const NODE: &[Field] = &[
         path: "replication_factor",
         about: "The number of replicas of each partition. A write is acknowledged once a majority has it on \
              disk, so 3 replicas tolerate 1 failed node and 5 tolerate 2. An even number costs a replica \
-             without tolerating more failures. Default: 3, or the number of nodes if that is less. Used \
-             only when the cluster is founded; `NODE SETTING replication-factor` changes it later.",
-        accepts: Accepts::Other("a number from 1 to 9"),
-        set: |draft, text| put(&mut draft.replication_factor, Some(between(number(text)?, 1, 9)?)),
-        get: |config| config.replication_factor.to_string(),
+             without tolerating more failures. `auto` is 3, or the number of founders until three members \
+             are up. Used only when the cluster is founded; \
+             `NODE SETTING replication-factor` changes it later.",
+        accepts: Accepts::Other("auto, or a number from 1 to 9"),
+        set: |draft, text| match word(text).as_str() {
+            "auto" => put(&mut draft.replication_factor, None),
+            _ => put(&mut draft.replication_factor, Some(between(number(text)?, 1, 9)?)),
+        },
+        get: |config| match config.is_factor_set {
+            true => config.replication_factor.to_string(),
+            false => quoted("auto"),
+        },
         secret: false,
     },
     Field {

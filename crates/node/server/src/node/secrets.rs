@@ -1,9 +1,10 @@
-//! Follows the secret and TLS files, and logs each new [security warning](consort_state::users::security).
+//! Follows the secret and TLS files, and logs each new [warning](status::warnings).
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use consort_config::Config;
+use consort_state::diagnostics::status;
 use consort_state::users::security;
 use consort_state::{Context, Shared};
 
@@ -30,7 +31,7 @@ pub async fn watch(node: &Arc<Shared>) {
         let _ = tokio::task::spawn_blocking(move || security::reload(&shared.context)).await;
         // A restarted node may yet learn that another member's password protects it.
         let is_open = context.users.is_open() && (context.users.is_known() || node.is_founding());
-        let warnings = security::warnings(context, is_open);
+        let warnings = status::warnings(context, is_open);
         for warning in warnings.iter().filter(|warning| !logged.contains(*warning)) {
             tracing::warn!("{warning}");
         }

@@ -286,6 +286,9 @@ fn founding_catalogue(node: &Shared) -> Option<Arc<Catalogue>> {
     if is_small && catalogue.version >= consort_cluster::Version::V2 {
         catalogue = catalogue.with_growth();
     }
+    if !node.context.config.is_factor_set {
+        catalogue = catalogue.with_automatic_factor();
+    }
     catalogue.voters.clone_from(&placement.catalogue);
     for (record, placed) in catalogue.partitions.iter_mut().zip(&placement.partitions) {
         record.replicas.clone_from(&placed.replicas);

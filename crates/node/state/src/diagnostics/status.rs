@@ -15,6 +15,16 @@ use crate::diagnostics::health::{DiskError, Summary, planted_bug};
 /// The limit on the alarms, and on the broken links, that a node tells its peers.
 const MAX_SHARED: usize = 16;
 
+/// Risks that lie in the configuration. `is_open` says whether clients are admitted without a password.
+pub fn warnings(context: &Context, is_open: bool) -> Vec<String> {
+    let (config, catalogue) = (&context.config, context.cluster.state().catalogue.clone());
+    let intended = config.is_factor_set.then_some(config.replication_factor as u32);
+    let catalogue = catalogue.filter(|catalogue| Some(catalogue.settings.replication_factor) != intended);
+    let mut warnings = crate::users::security::warnings(context, is_open);
+    warnings.extend(catalogue.and_then(|catalogue| catalogue.factor_warning()));
+    warnings
+}
+
 pub fn observe<'a>(context: &'a Context, state: &'a ClusterState) -> Observations<'a> {
     let (health, stats) = (context.diagnostics.health(), &context.stats);
     let mut peers =

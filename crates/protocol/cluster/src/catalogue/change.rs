@@ -86,6 +86,8 @@ pub enum Change {
         first_slot: u16,
     },
     Settings(Settings),
+    /// Sets the factor, which then no longer rises by itself.
+    ReplicationFactor(u32),
     CreateKeyspace {
         prefix: Bytes,
         policy: Policy,
@@ -347,6 +349,12 @@ impl Change {
                 }
                 check_enough_nodes(catalogue)
             }
+            Change::ReplicationFactor(factor) => {
+                catalogue.is_factor_automatic = false;
+                touched.insert(Record::AutomaticFactor);
+                let settings = Settings { replication_factor: *factor, ..catalogue.settings.clone() };
+                Change::Settings(settings).edit(catalogue, touched)
+            }
             Change::Failover { prefix, target } => failover(catalogue, touched, prefix, target),
             Change::Configure(configurations) => {
                 for (partition, configuration) in configurations {
@@ -513,7 +521,7 @@ fn check_enough_nodes(catalogue: &Catalogue) -> Result<(), Refusal> {
     if eligible < copies {
         return refuse(format!(
             "{eligible} nodes would be left to hold partitions, but each partition needs {copies}: add a \
-             node first"
+             node first, or keep fewer copies with NODE SETTING replication-factor"
         ));
     }
     for (prefix, policy) in catalogue.policies() {

@@ -113,6 +113,9 @@ pub fn next_change_after(input: &ControllerInput<'_>, settled_epoch: &mut Option
         .or_else(|| next_state(input))
         .or_else(|| next_voters(input))
         .or_else(|| next_removal(input))
+        .or_else(|| {
+            super::replication_factor::next(catalogue, &|node| input.is_alive(node)).filter(has_effect)
+        })
         .or_else(|| read_replicas::next(input))
         .or_else(|| super::lost_regions::next_change(catalogue))
         .or_else(|| input.have_members_stayed.then(|| growth::next(catalogue, input.silent_for))?)

@@ -11,6 +11,7 @@ use std::time::Duration;
 use consort_types::{NodeId, PartitionId, Time};
 use serde::{Deserialize, Serialize};
 
+use super::replication_factor::DEFAULT_FACTOR;
 use super::{Catalogue, Change, DEFAULT_PARTITIONS, LIVENESS_WINDOW, MemberState, Record};
 use crate::model::cross_slot::{CrossSlotPolicy, CrossSlotUses, IMPORT};
 use crate::model::placement::Placement;
@@ -65,10 +66,12 @@ impl Catalogue {
 
     fn exceed_one_partition(&self, members: usize) -> bool {
         let Some(growth) = self.growth.as_ref().filter(|_| self.is_unsplit()) else { return false };
-        members > growth.founders.max(self.settings.replication_factor) as usize
+        // Spreading single copies over two nodes would only double the risk of losing some.
+        let copies = if self.is_factor_automatic { DEFAULT_FACTOR } else { self.settings.replication_factor };
+        members > growth.founders.max(copies) as usize
     }
 
-    fn eligible_members(&self) -> impl Iterator<Item = NodeId> {
+    pub(super) fn eligible_members(&self) -> impl Iterator<Item = NodeId> {
         let members = self.members.iter();
         members
             .filter(|(_, member)| member.state == MemberState::Active && member.weight > 0)
@@ -142,12 +145,12 @@ pub(super) fn even_split(catalogue: &Catalogue) -> Option<Change> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use crate::catalogue::change::end_split;
     use crate::catalogue::{Finish, Member, Repair, Settings};
 
-    fn member(id: u64) -> Member {
+    pub fn member(id: u64) -> Member {
         let (client, peer, zone) = Default::default();
         let (name, state) = (format!("n{id}"), MemberState::Active);
         Member { name, client, peer, zone, weight: 1, state, format: id }
@@ -158,7 +161,7 @@ mod tests {
         Catalogue::genesis((1..=3).map(|id| (NodeId(id), member(id))).collect(), 1, settings).with_growth()
     }
 
-    fn after(catalogue: &Catalogue, changes: &[Change]) -> Catalogue {
+    pub fn after(catalogue: &Catalogue, changes: &[Change]) -> Catalogue {
         Change::Sequence(changes.to_vec()).apply(catalogue).expect("the changes are valid").0
     }
 

@@ -44,6 +44,7 @@ mod record;
 mod regions;
 mod regrouping;
 mod repair;
+mod replication_factor;
 mod room;
 mod spread;
 mod upgrade;
@@ -104,6 +105,8 @@ pub struct Catalogue {
     /// The active cluster version.
     pub version: Version,
     pub settings: Settings,
+    /// Whether the replication factor becomes 3 once three members are up.
+    pub is_factor_automatic: bool,
     /// The desired catalogue voters.
     pub voters: Vec<NodeId>,
     pub members: BTreeMap<NodeId, Member>,

@@ -35,6 +35,7 @@ pub enum Record {
     Member(NodeId),
     Removed(NodeId),
     Abandoned,
+    AutomaticFactor,
     Keyspace(Bytes),
     Read(Bytes),
     MemoryLimit(Bytes),
@@ -91,7 +92,7 @@ impl Record {
             FormerCopies | Feeds | Gathered | ScanRestarts => crate::model::version::Version::V3,
             Version => crate::model::version::Version::V2,
             FirstFolder | LocalReads => crate::model::version::Version::V4,
-            Abandoned => crate::model::version::Version::V5,
+            Abandoned | AutomaticFactor => crate::model::version::Version::V5,
         }
     }
 
@@ -103,6 +104,7 @@ impl Record {
             Record::Voters => key.put_slice(b"voters"),
             Record::PartitionsWanted => key.put_slice(b"partitions-wanted"),
             Record::Abandoned => key.put_slice(b"abandoned"),
+            Record::AutomaticFactor => key.put_slice(b"automatic-factor"),
             Record::Split => key.put_slice(b"split"),
             Record::Parents => key.put_slice(b"parents"),
             Record::Growth => key.put_slice(b"growth"),
@@ -166,6 +168,7 @@ impl Record {
             b"voters" => Record::Voters,
             b"partitions-wanted" => Record::PartitionsWanted,
             b"abandoned" => Record::Abandoned,
+            b"automatic-factor" => Record::AutomaticFactor,
             b"split" => Record::Split,
             b"parents" => Record::Parents,
             b"growth" => Record::Growth,
@@ -217,6 +220,7 @@ impl Record {
             Record::Member(id) => catalogue.members.get(id).map(encode),
             Record::Removed(id) => catalogue.removed.get(id).map(encode),
             Record::Abandoned => (!catalogue.abandoned.is_empty()).then(|| encode(&catalogue.abandoned)),
+            Record::AutomaticFactor => catalogue.is_factor_automatic.then(|| encode(&true)),
             Record::Keyspace(prefix) => catalogue.keyspaces.get(prefix).map(encode_keyspace),
             Record::Read(prefix) => catalogue.reads.get(prefix).map(encode),
             Record::MemoryLimit(prefix) => catalogue.memory_limits.get(prefix).map(encode),
@@ -283,6 +287,7 @@ impl Record {
         let read_replicas = catalogue.read_replicas.keys().map(|number| Record::ReadReplicas(*number));
         let optional = [
             Record::Abandoned,
+            Record::AutomaticFactor,
             Record::PartitionsWanted,
             Record::Split,
             Record::Parents,
@@ -454,6 +459,7 @@ pub fn load(table: &Table) -> Result<Catalogue, RecordError> {
             Record::Settings => catalogue.settings = decode(&record, bytes)?,
             Record::LocalReads => catalogue.local_reads = decode(&record, bytes)?,
             Record::Abandoned => catalogue.abandoned = decode(&record, bytes)?,
+            Record::AutomaticFactor => catalogue.is_factor_automatic = decode(&record, bytes)?,
             Record::Voters => catalogue.voters = decode(&record, bytes)?,
             Record::Member(id) => {
                 catalogue.members.insert(*id, decode::<Member>(&record, bytes)?);

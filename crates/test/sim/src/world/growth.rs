@@ -132,11 +132,17 @@ impl World {
         Err(Violation::new("growth", format!("a cross-slot request {text}")))
     }
 
-    /// Describes an automatic split that is overdue.
+    /// Describes an automatic split or a rise of the replication factor that is overdue.
     pub(super) fn missing_growth(&self) -> Option<String> {
         let catalogue = self.operator.newest();
         let growth = catalogue.growth.as_ref()?;
-        let is_due = growth.uses.is_empty() && catalogue.members.len() > self.scenario.founders();
+        let (members, factor) = (catalogue.members.len(), catalogue.settings.replication_factor);
+        let is_automatic = self.operator.founding.is_factor_automatic;
+        if is_automatic && members >= 3 && factor < 3 {
+            return Some(format!("{members} members keep {factor} copies"));
+        }
+        let is_due =
+            growth.uses.is_empty() && members > if is_automatic { 3 } else { self.scenario.founders() };
         (is_due && catalogue.partitions.len() != 12)
             .then(|| format!("a node has joined, but there are {} partitions", catalogue.partitions.len()))
     }

@@ -118,6 +118,9 @@ impl Operator {
         if scenario.upgrades {
             founding.version = scenario.upgrades_from.unwrap_or_default();
         }
+        if founders < scenario.replication_factor && scenario.grows {
+            founding = founding.with_automatic_factor();
+        }
         if let Some(regions) = scenario.regions {
             let all =
                 ids.iter().enumerate().map(|(node, id)| super::regions::registration(regions, node, *id));

@@ -7,6 +7,7 @@
 //! default only a sample of the events is tested; `EVERY=1 cargo test --release -p consort-sim --test it --
 //! moves:: --ignored --nocapture` tests them all.
 
+use consort_raft::group::Acknowledgement;
 use consort_sim::{Fault, Focus, PlannedFault, Scenario};
 
 const SECOND: u64 = 1_000_000_000;
@@ -120,5 +121,27 @@ fn node_with_a_long_crash_at_any_event_of_a_split_is_replaced() {
     for chance in 0..4 {
         let (events, runs) = kill_at_each_event(SPLIT, chance, 9 * SECOND, true, every(199));
         println!("split {chance}: {events} events, {runs} crashes of 9 s each");
+    }
+}
+
+/// The oracles require three complete copies at the end.
+#[test]
+fn small_clusters_grow_to_three_copies_under_faults() {
+    let faults =
+        [Fault::CrashLeader, Fault::CutIsolated, Fault::CrashAll, Fault::Pause, Fault::CrashCatalogueLeader];
+    for seed in 0..12 {
+        let base = base_scenario(Fault::Join, seed, 3 * SECOND, seed % 2 == 0);
+        let founders = if seed % 4 == 3 { 2 } else { 1 };
+        let mut scenario = Scenario { nodes: 3, founders, grows: true, ..base };
+        scenario.sync_time.truncate(3);
+        scenario.merged = seed % 3 == 1;
+        scenario.acknowledgement = (seed % 3 == 2).then_some(Acknowledgement::Sync);
+        let mut at = 2 * SECOND + seed % 2 * SECOND;
+        scenario.faults.push(planned(Fault::Join, at, 0, seed, None));
+        for chance in seed..seed + 4 {
+            at += (40 + chance * 137 % 500) * MILLISECOND;
+            scenario.faults.push(planned(faults[chance as usize % 5], at, 300 * MILLISECOND, chance, None));
+        }
+        assert_eq!(consort_sim::run(&scenario, false).violation, None, "seed {seed}");
     }
 }

@@ -112,6 +112,58 @@ fn no_restart_leaves_a_protected_server_open() {
 }
 
 #[test]
+fn leftovers_of_earlier_settings_are_named() {
+    let site = Site::new();
+    site.write("appendonly.aof", request("SET deleted 1"));
+    assert!(site.start("--appendonly no --requirepass pw").log().contains("appendonly.aof is not loaded"));
+    let server = site.start("");
+    assert!(server.log().contains("CONFIG SET requirepass"), "{}", server.log());
+    assert_eq!(site.call("AUTH pw; GET deleted"), Value::Null);
+    let secret = site.0.join(format!("consort-{}/peer-secret", site.1));
+    assert_eq!(secret.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+}
+
+/// Other systems have no loopback addresses but 127.0.0.1.
+#[cfg(target_os = "linux")]
+#[test]
+fn the_page_leads_to_three_nodes_that_outlive_the_first() {
+    let (site, peer_port) = (Site::new(), free_ports(1)[0].to_string());
+    site.write("redis.conf", format!("port {}\nrequirepass pw", site.1));
+    let alone = site.start("redis.conf");
+    assert_eq!(site.call("AUTH pw; SET k v"), Value::OK);
+    drop(alone);
+    fs::copy(site.0.join(format!("consort-{}/peer-secret", site.1)), site.0.join("peer-secret")).unwrap();
+    symlink(crate::binary(), site.0.join("consort")).unwrap();
+    let page = crate::deployed::pages::sections()["replicate.md: Replicate a single server"]
+        .replace("\\\n", "")
+        .replace("192.0.2.", "127.0.1.")
+        .replace(":6379 ", &format!(":{} ", site.1))
+        .replace(":7379 ", &format!(":{peer_port} "));
+    let start = |node: usize| {
+        let (mut env, line) = (Command::new("env"), page.lines().nth(node - 1).unwrap());
+        env.arg("PATH=.").args(line.split_whitespace()).current_dir(&*site.0);
+        Daemon::spawn(&mut env, site.0.join(format!("{node}.log")))
+    };
+    let await_status = |expected: &[&str]| {
+        eventually("the status", || {
+            let (_, text) = site.run(&format!("ctl --addr 127.0.1.2:{} --password pw status", site.1));
+            if expected.iter().all(|part| text.contains(part)) { Ok(()) } else { Err(text) }
+        })
+    };
+    let (first, _second) = (start(1), start(2));
+    await_status(&["loses data: add a third node\n"]);
+    let _third = start(3);
+    await_status(&["tolerated: 1 of 1", "no alarms"]);
+    drop(first);
+    let mut client = Client::connect_to("127.0.1.3", site.1).unwrap();
+    assert!(is_error(&client.call("GET k"), "NOAUTH"));
+    ["AUTH pw", "SET later 1"].iter().for_each(|command| client.call_until_ok(command));
+    assert_eq!(client.call_until_success("GET k"), bulk("v"));
+    let _first = start(1);
+    await_status(&["tolerated: 1 of 1", "no alarms"]);
+}
+
+#[test]
 fn settings_that_cannot_be_kept_are_refused() {
     let site = Site::new();
     for (line, expected) in [

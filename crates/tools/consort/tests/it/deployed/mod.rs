@@ -5,5 +5,5 @@
 #![allow(clippy::disallowed_methods)]
 
 mod operations;
-mod pages;
+pub mod pages;
 mod workstation;

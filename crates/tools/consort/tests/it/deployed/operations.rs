@@ -9,11 +9,12 @@ use super::workstation::Workstation;
 use crate::clients::tools;
 
 /// The pages and sections whose commands are not run. Those of any other section must be.
-const NOT_RUN: [&str; 25] = [
+const NOT_RUN: [&str; 26] = [
     // Other ways to install and secure a cluster.
     "install.md",
     "kubernetes.md",
     "redis-server.md",
+    "replicate.md",
     "membership.md: Start a node",
     "security.md: Secure a cluster",
     "security.md: Passwords",

@@ -1,0 +1,101 @@
+//! The replication factor of a cluster that was founded with fewer than three nodes.
+//!
+//! Unless somebody has set it, it becomes 3 once three members are up, and never falls by itself. It skips 2:
+//! two copies tolerate no failure either, and a lone node could no longer be replaced by another.
+
+use consort_types::NodeId;
+
+use super::{Catalogue, Change};
+use crate::model::policy::Policy;
+use crate::model::version::Version;
+
+pub(super) const DEFAULT_FACTOR: u32 = 3;
+
+impl Catalogue {
+    /// For a new cluster whose configuration has no factor.
+    #[must_use]
+    pub fn with_automatic_factor(self) -> Catalogue {
+        let is_low = self.settings.replication_factor < DEFAULT_FACTOR;
+        Catalogue { is_factor_automatic: is_low && self.version >= Version::V5, ..self }
+    }
+
+    /// Says what to do if the members could hold more copies, and will not get them by themselves.
+    pub fn factor_warning(&self) -> Option<String> {
+        let (factor, members) = (self.settings.replication_factor, self.eligible_members().count() as u32);
+        if factor >= members.min(DEFAULT_FACTOR) {
+            return None;
+        }
+        let is_weakened = self.would_lose_quorum_overlap();
+        let steps = [
+            (members < DEFAULT_FACTOR, "add a third node"),
+            (is_weakened, "give the leaderless keyspaces quorums that overlap among 3 copies"),
+            (is_weakened || !self.is_factor_automatic, "run NODE SETTING replication-factor 3"),
+        ];
+        let steps = Vec::from_iter(steps.iter().filter(|step| step.0).map(|step| step.1)).join(", then ");
+        let risk = if factor == 1 { "a lost disk loses data" } else { "no node may fail" };
+        (!steps.is_empty())
+            .then(|| format!("the replication factor is {factor} with {members} nodes, so {risk}: {steps}"))
+    }
+
+    /// `R 1 W 1` reads every acknowledged write from one copy, but not from three.
+    fn would_lose_quorum_overlap(&self) -> bool {
+        self.policies().any(|(_, policy)| {
+            let Policy::Leaderless { options, .. } = policy else { return false };
+            let is_strict = |factor| options.is_strict(options.copies(factor));
+            is_strict(self.settings.replication_factor) != is_strict(DEFAULT_FACTOR)
+        })
+    }
+}
+
+/// The controller's decision to raise the factor.
+pub(super) fn next(catalogue: &Catalogue, is_alive: &dyn Fn(NodeId) -> bool) -> Option<Change> {
+    let is_due = catalogue.is_factor_automatic
+        && catalogue.eligible_members().filter(|node| is_alive(*node)).count() >= DEFAULT_FACTOR as usize
+        && !catalogue.would_lose_quorum_overlap();
+    is_due.then_some(Change::ReplicationFactor(DEFAULT_FACTOR))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::catalogue::growth::tests::{after, member};
+    use crate::catalogue::{MemberState, Settings};
+    use crate::model::replica_set::{Conflict, Leaderless, Level};
+
+    fn founded(version: Version) -> Catalogue {
+        let settings = Settings { replication_factor: 1, moves_at_once: 1, ..Settings::default() };
+        let genesis = Catalogue::genesis([(NodeId(1), member(1))].into(), 1, settings).with_growth();
+        Catalogue { version, ..genesis }.with_automatic_factor()
+    }
+
+    fn join(id: u64) -> Change {
+        Change::Join { node: NodeId(id), member: member(id), replaces: None }
+    }
+
+    #[test]
+    fn factor_rises_with_the_third_live_member_and_stays() {
+        let two = after(&founded(Version::V5), &[join(2)]);
+        let leave = Change::State { node: NodeId(1), state: MemberState::Leaving };
+        assert!(next(&two, &|_| true).is_none() && leave.apply(&two).is_ok());
+        assert!(two.factor_warning().unwrap().ends_with("third node") && !two.has_outgrown_one_partition());
+        let three = after(&two, &[join(3), Change::Settings(two.settings.clone())]);
+        assert_eq!((next(&three, &|node| node.0 < 3), three.factor_warning()), (None, None));
+        let raised = after(&three, &[next(&three, &|_| true).unwrap()]);
+        assert!(leave.apply(&raised).unwrap_err().0.contains("NODE SETTING replication-factor"));
+    }
+
+    #[test]
+    fn factor_that_must_stay_gets_a_warning() {
+        let (read, write, conflict) = (Level::Count(1), Level::Count(1), Conflict::default());
+        let options = Leaderless { replicas: 0, read, write, conflict, sloppy: false, groups: 0 };
+        let policy = Policy::Leaderless { number: 0, options };
+        let create = Change::CreateKeyspace { prefix: "k".into(), policy, read: None, regions: None };
+        let [set, leaderless] =
+            [Change::ReplicationFactor(1), create].map(|change| after(&founded(Version::V5), &[change]));
+        for catalogue in [founded(Version::V4), set, leaderless] {
+            let grown = after(&catalogue, &[join(2), join(3)]);
+            assert_eq!((catalogue.factor_warning(), next(&grown, &|_| true)), (None, None));
+            assert!(grown.factor_warning().unwrap().ends_with("NODE SETTING replication-factor 3"));
+        }
+    }
+}
