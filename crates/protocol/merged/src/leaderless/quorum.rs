@@ -22,6 +22,8 @@ use std::time::Duration;
 
 use consort_cluster::contract::event::Event;
 use consort_cluster::contract::outbox::{Outbox, Work, has_reads, is_read_only};
+use consort_cluster::model::admission::{MAX_PROGRESS_INTERVAL, MAX_WAIT};
+use consort_cluster::model::congestion::TARGET_DELAY;
 use consort_cluster::model::consistency::Consistency;
 use consort_cluster::model::locality::{QuorumSize, Scope};
 use consort_cluster::model::refusal::Refusal;
@@ -64,6 +66,8 @@ struct Round {
     replies: BTreeMap<NodeId, VersionVector>,
     started_at: Time,
     retry_at: Time,
+    /// How many of the replies' mutations are missing here, and when that last changed.
+    progress: (u64, Time),
 }
 
 impl Rounds {
@@ -285,7 +289,8 @@ impl Replica {
                 outbox.event(Event::QuorumRoundStarted { partition, round: number });
             }
             let (started_at, retry_at) = (now.time, now.time + QUERY_RETRY + causal.round_trip());
-            let round = Round { requests, replies: BTreeMap::new(), started_at, retry_at };
+            let round =
+                Round { requests, replies: BTreeMap::new(), started_at, retry_at, progress: (0, started_at) };
             self.rounds.in_flight.insert(number, round);
             self.rounds.started += 1;
         }
@@ -399,6 +404,23 @@ impl Replica {
         outbox.redirected.extend(requests.map(|pending| (self.partition, pending.work, Some(node))));
     }
 
+    /// A round does not time out while what it needs is on its way through long queues.
+    fn keep_round_waiting(&self, round: &mut Round, now: Time, outbox: &mut Outbox) {
+        let Some(causal) = self.causal.as_ref().filter(|_| outbox.has_long_queues()) else { return };
+        let held = round.replies.values().flat_map(VersionVector::iter);
+        let missing = held.map(|dot| dot.counter.saturating_sub(causal.vector().get(dot.origin))).sum();
+        if missing != round.progress.0 {
+            round.progress = (missing, now);
+        }
+        let advances = now < round.progress.1 + MAX_PROGRESS_INTERVAL
+            || outbox.congestion.among(|node| self.replica_set.counts(node)) > TARGET_DELAY * 2;
+        if advances && now < round.started_at + MAX_WAIT {
+            for work in round.requests.iter_mut().map(|it| &mut it.work).filter(|it| !it.is_bounded_read()) {
+                outbox.keep_waiting(work.requester, &mut work.deadline, now);
+            }
+        }
+    }
+
     /// Repeats the query to lagging peers, and fails the requests that can no longer succeed.
     fn retry_rounds(&mut self, now: Now, outbox: &mut Outbox) {
         let mut in_flight = std::mem::take(&mut self.rounds.in_flight);
@@ -407,6 +429,7 @@ impl Replica {
                 continue;
             }
             round.retry_at = now.time + QUERY_RETRY;
+            self.keep_round_waiting(round, now.time, outbox);
             let lacking = |pending: &PendingRequest| self.no_quorum(pending.level?, false, now);
             let hopeless = |pending: &mut PendingRequest| {
                 pending.work.deadline <= now.time || lacking(pending).is_some()
