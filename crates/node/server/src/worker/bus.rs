@@ -85,7 +85,7 @@ impl Bus {
                     channel: [format!("__{kind}@{database}__:").as_bytes(), suffix].concat().into(),
                     payload: text,
                 };
-                self.peers.publish(&message, MAX_QUEUED_EVENT_BYTES);
+                self.peers.publish(&message, MAX_QUEUED_EVENT_BYTES, true);
                 self.deliver(&message);
             };
             if filter.has(NotificationFilter::BY_KEY) {
@@ -140,7 +140,7 @@ impl Publisher for Bus {
     fn publish(&self, message: &Publication) -> usize {
         // A slow peer must leave room for replies.
         let share = self.node.context.clients.memory().transit_limit_bytes() / 2;
-        self.peers.publish(message, share.max(MAX_QUEUED_EVENT_BYTES));
+        self.peers.publish(message, share.max(MAX_QUEUED_EVENT_BYTES), false);
         let (context, kind) = (self.context(), ChannelKind::of_message(message.sharded));
         let remote = context
             .config

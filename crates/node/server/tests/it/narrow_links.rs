@@ -78,6 +78,49 @@ fn publisher_stays_close_to_its_subscribers() {
     }
 }
 
+/// The writer is once on the leader and once on its follower. Each key causes six notifications.
+#[test]
+fn writer_stays_close_to_its_notifications() {
+    const KEYS: usize = 800;
+    let (cluster, name) = (Cluster::start(2, FAULTS), "k".repeat(2000));
+    cluster.client(0).call_until_ok("CONFIG SET notify-keyspace-events KEAn");
+    (0..2).for_each(|node| cluster.client(node).call_until_ok("CONSORT FAULT NARROW 2000000"));
+    for node in 0..2 {
+        let received = [0, 0].map(AtomicUsize::new);
+        std::thread::scope(|scope| {
+            for (node, count) in received.iter().enumerate() {
+                let mut subscriber = cluster.client(node);
+                subscriber.call("SUBSCRIBE __keyevent@0__:set");
+                scope.spawn(move || {
+                    for _ in 0..KEYS {
+                        subscriber.read().unwrap();
+                        count.fetch_add(1, Ordering::Relaxed);
+                    }
+                });
+            }
+            let mut writer = cluster.client(node);
+            for first in (0..KEYS).step_by(50) {
+                writer.load_ok((first..first + 50).map(|key| format!("SET {name}{node}{key} 1 EX 600")));
+            }
+            assert!(received.iter().all(|it| it.load(Ordering::Relaxed) > KEYS * 3 / 4), "{received:?}");
+        });
+    }
+}
+
+/// The link needs longer than a timeout for the values.
+#[test]
+fn quorum_read_waits_for_the_writes_on_their_way() {
+    let cluster = Cluster::start(2, FAULTS);
+    let (mut writer, mut reader) = (cluster.client(0), cluster.client(1));
+    writer.call_until_ok("KEYSPACE CREATE a: STRATEGY leaderless REPLICAS 2 R 2 W 1");
+    reader.call_until_ok("SET a:first 1");
+    writer.call_until_ok("SET a:first 2");
+    writer.call_until_ok("CLIENT QUORUM R ONE");
+    writer.call_until_ok("CONSORT FAULT NARROW 100000");
+    writer.load_ok((0..70).map(|key| format!("SET a:{key} {}", "v".repeat(10_000))));
+    assert_eq!(reader.call("STRLEN a:69"), Value::Integer(10_000));
+}
+
 #[test]
 fn faults_know_a_joined_node_by_name() {
     let mut cluster = Cluster::start(1, FAULTS);

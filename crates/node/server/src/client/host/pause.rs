@@ -1,5 +1,5 @@
 //! Holds back commands during `CLIENT PAUSE` and the switch of a keyspace move, and those of a client that
-//! publishes more than the links carry.
+//! publishes, or causes notifications, faster than the links carry them.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -8,10 +8,11 @@ use bytes::Bytes;
 use consort_cluster::model::admission::MAX_WAIT;
 use consort_cluster::model::keyspace_move::MovingKeys;
 use consort_cluster::model::request::Reply;
+use consort_data::events::NotificationFilter;
 use consort_data::registry::Kind;
-use consort_data::{Command, script};
+use consort_data::{Command, KeyLocator, script};
 use consort_resp::Value;
-use consort_session::dispatch::Scripts;
+use consort_session::dispatch::{Host, Scripts};
 use consort_state::clients::pause::Paused;
 use consort_state::diagnostics::load::Times;
 use consort_state::users;
@@ -23,6 +24,8 @@ use super::diagnostics::first_key;
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// A client publishes this much between two waits for the links, so a light one rarely meets a heavy one.
 const UNCHECKED_PUBLISH_BYTES: usize = 16 << 10;
+/// Roughly what the notifications about a key add to its name.
+const NOTIFICATION_BYTES: usize = 64;
 const MAX_LINK_CHECK_INTERVAL: Duration = Duration::from_millis(16);
 
 /// Returns whether it has taken the command.
@@ -43,7 +46,8 @@ pub(super) fn hold(
     } else {
         let may_publish = matches!(command.name, "publish" | "spublish" | "exec" | "idempotent")
             || command.group == "scripting";
-        return may_publish && waits_for_links(dispatch, command, arguments);
+        return (host.has_notifications() && waits_for_notifications(dispatch, command, arguments))
+            || (may_publish && waits_for_links(dispatch, command, arguments));
     }
     true
 }
@@ -64,6 +68,50 @@ fn waits_for_links(dispatch: &mut Dispatch, command: &Command, arguments: &mut V
     let is_fit = move |node| !state.unfit().contains_key(&node);
     let Some(is_waiting) = host.worker.bus.peers.publication_backlog(is_fit) else { return false };
     host.has_awaited_links = true;
+    hold_while(dispatch, arguments, is_waiting);
+    true
+}
+
+/// While notifications pile up, holds one write in so many bytes, and thus soon every heavy writer. The bytes
+/// are counted for the node, because a program may connect anew for each command.
+#[inline(never)]
+fn waits_for_notifications(dispatch: &mut Dispatch, command: &Command, arguments: &mut Vec<Bytes>) -> bool {
+    let (worker, context) = (&dispatch.host.worker, dispatch.host.context());
+    let backlogs = &worker.bus.peers.notification_backlogs;
+    if !backlogs.has_any(|_| true) || command.check_arity(arguments).is_err() || worker.busy_error().is_some()
+    {
+        return false;
+    }
+    let (key, is_script) =
+        (first_key(command, arguments), matches!(command.name, "eval" | "evalsha" | "fcall"));
+    let may_miss = context.clients.notification_filter().filter().has(NotificationFilter::MISSED);
+    let may_notify = is_script
+        || command.name == "idempotent"
+        || (key.is_some() && command.group != "pubsub" && (may_miss || may_write(command, arguments)));
+    let (placement, me) = (worker.placement(), worker.node.identity.node());
+    let sender = key.map(|key| placement.group_at(placement.location_of(key))).and_then(|group| {
+        match placement.replica_sets.get(&group) {
+            Some(set) => set.members.contains_key(&me).then_some(me),
+            None => context.cluster.state().leader(group),
+        }
+    });
+    let may_send = move |node| node == me || sender.is_none_or(|sender| sender == node);
+    if !may_notify || !backlogs.has_any(may_send) {
+        return false;
+    }
+    let bytes: usize = arguments[1..].iter().map(|word| word.len() + NOTIFICATION_BYTES).sum();
+    // The limit lets a command pass that has waited as long as it may.
+    let bytes = bytes.min(UNCHECKED_PUBLISH_BYTES / 2);
+    let before = backlogs.written_bytes.fetch_add(bytes, Ordering::Relaxed) % UNCHECKED_PUBLISH_BYTES;
+    let (waits, bus) = (before + bytes >= UNCHECKED_PUBLISH_BYTES, worker.bus.clone());
+    if waits {
+        hold_while(dispatch, arguments, move || bus.peers.notification_backlogs.has_any(may_send));
+    }
+    waits
+}
+
+fn hold_while(dispatch: &mut Dispatch, arguments: &mut Vec<Bytes>, is_waiting: impl Fn() -> bool + 'static) {
+    let host = &dispatch.host;
     let (worker, pipeline, client) =
         (host.worker.clone(), host.pipeline.clone(), host.session.client.clone());
     let (slot, deadline) = (dispatch.hold(std::mem::take(arguments)), worker.node.clock.time() + MAX_WAIT);
@@ -76,7 +124,6 @@ fn waits_for_links(dispatch: &mut Dispatch, command: &Command, arguments: &mut V
         }
         pipeline.borrow_mut().complete(slot, 0, Reply::Done(Value::Null));
     });
-    true
 }
 
 /// Malformed commands get their error at once. Queued commands wait at `EXEC`.

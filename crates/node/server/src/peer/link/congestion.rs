@@ -53,6 +53,9 @@ pub async fn watch_congestion<S: Sink>(sink: Rc<S>) {
         }
         congestion.0.extend(own.iter().map(|(to, queue)| ((me, *to), *queue)));
         if !own.is_empty() {
+            peers
+                .notification_backlogs
+                .report(sink.node(), &links, |to| congestion.0.contains_key(&(me, to)));
             let (frame, turns) = (Frame::Congested(own).encode(), links.len().div_ceil(REPORTS_PER_INTERVAL));
             links.iter().skip(round % turns).step_by(turns).for_each(|link| _ = link.push_control(&frame));
         }

@@ -13,6 +13,7 @@ mod congestion;
 mod control;
 mod folder_check;
 mod inbound;
+mod notifications;
 mod outbound;
 mod outbox;
 mod ping;
@@ -191,6 +192,7 @@ pub struct Peers {
     faults: Arc<LinkFaults>,
     refreshing_members: AtomicBool,
     report: Mutex<ping::Report>,
+    pub notification_backlogs: notifications::NotificationBacklogs,
     pub(super) script_requests: script_exchange::Pending,
 }
 
@@ -272,7 +274,7 @@ impl Peers {
     }
 
     /// Sends a published message to every connected peer with at most `max_queued_bytes` bytes queued.
-    pub fn publish(&self, message: &Publication, max_queued_bytes: usize) {
+    pub fn publish(&self, message: &Publication, max_queued_bytes: usize, is_notification: bool) {
         let links = self.links.read();
         if links.is_empty() {
             return;
@@ -284,7 +286,7 @@ impl Peers {
         frame[..HEADER_BYTES].copy_from_slice(&header);
         for (_, link) in links.iter() {
             if link.is_usable() {
-                link.push_published(&frame, max_queued_bytes);
+                link.push_published(&frame, max_queued_bytes, is_notification);
             }
         }
     }
@@ -321,7 +323,7 @@ impl Peers {
         let (frame, links) = ([&header(body)[..], body].concat(), self.links.read());
         for (_, link) in to.into_iter().filter_map(|id| links.iter().find(|(known, _)| *known == id)) {
             if link.is_usable() {
-                link.push_published(&frame, max_queued_bytes);
+                link.push_published(&frame, max_queued_bytes, false);
             }
         }
     }

@@ -71,6 +71,8 @@ pub enum Frame {
     Congested(Vec<(NodeId, Queue)>),
     /// From cluster version 5 on.
     Sizes(NodeSizes),
+    /// From cluster version 5 on: the sender's keyspace notifications pile up.
+    NotificationBacklog,
 }
 
 impl Frame {
@@ -137,6 +139,7 @@ pub fn on_frame(sink: &impl Sink, link: &Link, frame: Frame) {
         Frame::KeepAlive | Frame::AckRequest | Frame::Ack | Frame::CallBack | Frame::Marker(_) => {}
         Frame::Congested(links) => link.on_congested(links),
         Frame::Sizes(sizes) => sink.node().context.cluster.set_sizes(link.id, sizes),
+        Frame::NotificationBacklog => sink.peers().notification_backlogs.record(link.id),
         Frame::Summary(summary) => {
             _ = sink.node().context.diagnostics.health().summaries.lock().insert(link.id, summary)
         }

@@ -31,9 +31,20 @@ pub struct Queue {
     frames_charge: TransitCharge,
     backlog_charge: TransitCharge,
     pub taken_charge: TransitCharge,
+    /// An estimate of the keyspace notifications among the waiting published messages.
+    notification_bytes: u64,
 }
 
 impl Queue {
+    fn published_bytes(&self) -> u64 {
+        self.sender.held_bytes(|stream| stream == Stream::PUBLICATIONS) as u64
+    }
+
+    /// Writers do not wait for a backlog that publishers have caused.
+    pub fn has_late_notifications(&self) -> bool {
+        self.sender.is_behind(Stream::PUBLICATIONS) && self.notification_bytes > self.published_bytes() / 4
+    }
+
     fn charge_backlog(&mut self) {
         self.backlog_charge.set(self.sender.held_bytes(Stream::is_client_memory));
     }
@@ -152,8 +163,9 @@ impl Link {
     }
 
     /// Queues a frame in order with the published messages.
-    pub(super) fn push_published(&self, frame: &[u8], max_queued_bytes: usize) {
+    pub(super) fn push_published(&self, frame: &[u8], max_queued_bytes: usize, is_notification: bool) {
         let mut queue = self.queue.lock();
+        queue.notification_bytes += if is_notification { frame.len() as u64 } else { 0 };
         if queue.sender.try_append(Stream::PUBLICATIONS, frame) {
             return queue.charge_backlog();
         }
@@ -165,7 +177,9 @@ impl Link {
     pub(super) fn take(&self, into: &mut BytesMut) -> Option<Chunk> {
         let queue = &mut *self.queue.lock();
         std::mem::swap(&mut queue.frames, into);
-        let chunk = queue.sender.poll(now());
+        let (before, chunk) = (queue.published_bytes(), queue.sender.poll(now()));
+        queue.notification_bytes =
+            queue.notification_bytes.min(before) * queue.published_bytes() / before.max(1);
         let left_bytes = queue.backlog_charge.bytes() - queue.sender.held_bytes(Stream::is_client_memory);
         queue.taken_charge.set(queue.frames_charge.bytes() + left_bytes);
         queue.frames_charge.set(0);
