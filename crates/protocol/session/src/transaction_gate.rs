@@ -93,8 +93,8 @@ impl TransactionGate {
         self.wake_decided(now);
     }
 
-    pub fn on_closed(&self, connection: u64, now_ms: u64) {
-        self.gate.borrow_mut().on_closed(connection, time(now_ms));
+    pub fn on_closed(&self, connection: u64, is_lone: bool, now_ms: u64) {
+        self.gate.borrow_mut().on_closed(connection, is_lone, time(now_ms));
     }
 
     pub fn set_client_memory_short(&self, is_short: bool) {

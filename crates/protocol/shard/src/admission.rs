@@ -29,7 +29,8 @@ const LARGE_REQUEST_BYTES: usize = 1 << 10;
 /// After such a reply from another node, reads are counted for a while.
 const LARGE_REPLY_BYTES: usize = 4 << 10;
 const COUNT_READS_FOR: Duration = Duration::from_secs(10);
-/// The partitions divide this until their rates are known. A fast link doubles it with each round trip.
+/// The partitions divide this until their rates are known. None gets more than a quarter, because a write may
+/// cross several slow disks or links in a row. Fast ones double a window with each round trip.
 const FIRST_WINDOW_BYTES: usize = 1 << 20;
 const CALM_WINDOW_BYTES: usize = 4 << 20;
 /// What a request adds to its arguments on a link.
@@ -125,9 +126,12 @@ impl Admission {
         self.gate.held = classes;
     }
 
-    pub fn on_closed(&mut self, connection: u64, now: Time) {
-        self.gate.on_closed(connection, now);
-        self.turns.on_closed(connection, now);
+    pub fn on_closed(&mut self, connection: u64, is_lone: bool, now: Time) {
+        self.gate.on_closed(connection, is_lone, now);
+        // The rest of a pipeline may be at the gate, and would overtake.
+        if is_lone {
+            self.turns.on_closed(connection, now);
+        }
     }
 
     pub fn postpone_deadlines(&mut self, pause: Duration, now: Time) {
@@ -313,7 +317,14 @@ impl Shard {
                 let is_down = self.replicas.ordered(partition).is_some_and(|it| it.leader().is_none())
                     || self.effective_deadline(partition, Time::NEVER, now) < Time::NEVER;
                 let reason = || format!("{}, nothing was done", self.unavailability_reason(partition, now));
-                let refusal = if is_down { Refusal::new(ErrorCode::ClusterDown, reason()) } else { STALLED };
+                let is_load = self.outbox.has_long_queues()
+                    && self.placement.members.iter().all(|node| self.works(*node, now));
+                let refusal = match () {
+                    () if is_down => Refusal::new(ErrorCode::ClusterDown, reason()),
+                    () if is_load => OVERLOADED,
+                    // The fault of one group must not fail the connection's commands for others.
+                    () => STALLED,
+                };
                 (Requester::Local { id, position_group: None }, Reply::Refused(refusal))
             }
             Task::Forwarded(_, work) => (work.requester, work.timeout_reply(STALLED)),
@@ -394,20 +405,22 @@ impl Shard {
             span: TARGET_DELAY + allowance + most.min(slowness),
             min_bytes: self.options.min_window_bytes.max(share),
             calm_bytes: (
-                FIRST_WINDOW_BYTES / self.placement.partition_count().clamp(1, 16) as usize,
+                FIRST_WINDOW_BYTES / self.placement.partition_count().clamp(4, 16) as usize,
                 CALM_WINDOW_BYTES,
             ),
             distant_bytes: extra_window_bytes(self.peers.distances().farthest(self.options.node, |_| true)),
         };
     }
 
+    fn works(&self, node: NodeId, now: Time) -> bool {
+        (node == self.options.node || self.peers.is_alive(node, now))
+            && !self.outbox.fitness.condition(node).cause.is_some_and(|cause| cause.blocks_requests())
+    }
+
     /// Requests that a failed node will never answer must not hold up those for its successor.
     fn follow_servers(&mut self, now: Time) {
-        let works = |node: &&NodeId| {
-            self.peers.is_alive(**node, now)
-                && !self.outbox.fitness.condition(**node).cause.is_some_and(|cause| cause.blocks_requests())
-        };
-        let working = self.placement.members.iter().filter(works).count();
+        let peers = self.placement.members.iter().filter(|node| **node != self.options.node);
+        let working = peers.filter(|node| self.works(**node, now)).count();
         let servers =
             self.admission.gate.groups().map(|group| (group, (self.leader(group), working))).collect();
         let before = std::mem::replace(&mut self.admission.servers, servers);

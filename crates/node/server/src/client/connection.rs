@@ -439,8 +439,10 @@ impl Connection {
                 }
             }
             let read = self.poll_read(cx);
-            if matches!(read, Poll::Ready(Ok(0) | Err(_))) && self.pipeline.borrow().in_flight() == 1 {
-                self.worker.on_closed(self.client.id);
+            if matches!(read, Poll::Ready(Ok(0) | Err(_)))
+                && let count @ 1.. = { self.pipeline.borrow().in_flight() }
+            {
+                self.worker.on_closed(self.client.id, count == 1);
             }
             match read {
                 Poll::Pending => {

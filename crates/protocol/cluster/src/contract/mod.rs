@@ -147,9 +147,11 @@ pub enum Input {
         from: Option<NodeId>,
         connection: u64,
     },
-    /// A client of this node has closed its connection while one command was unanswered.
+    /// A client of this node has closed its connection while requests were unanswered.
     Closed {
         connection: u64,
+        /// Whether there was only one, on all workers together.
+        is_lone: bool,
     },
     Wake,
 }

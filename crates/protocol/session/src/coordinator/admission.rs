@@ -56,8 +56,12 @@ pub(super) async fn admit<'a, N: Node>(
             Some(Verdict::Run { deadline }) => {
                 return Ok((permit, deadline.since(Time(0)).as_millis() as u64));
             }
-            Some(Verdict::Refuse) => return Err(OVERLOADED),
-            Some(Verdict::Stalled) => return Err(STALLED),
+            Some(Verdict::Stalled)
+                if groups_of(node, call).into_iter().any(|it| coordinator.may_be_down(it)) =>
+            {
+                return Err(STALLED);
+            }
+            Some(Verdict::Refuse | Verdict::Stalled) => return Err(OVERLOADED),
             None => {}
         }
         let decided = poll_fn(|cx| {

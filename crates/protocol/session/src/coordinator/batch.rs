@@ -78,8 +78,13 @@ impl<N: Node> Coordinator<N> {
             }
             until_ms = self.node.now_ms() + self.node.request_timeout_ms();
         }
+        let mut is_overloaded = false;
         let mut run = async |job| {
+            if is_overloaded {
+                return Reply::Refused(OVERLOADED);
+            }
             let reply = self.run(job, until_ms, Box::new(|| true)).await;
+            is_overloaded = reply == Reply::Refused(OVERLOADED);
             if matches!(reply, Reply::Done(_)) {
                 until_ms = self.node.now_ms() + self.node.request_timeout_ms();
             }

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use consort_cluster::contract::wire::encode_value;
+use consort_cluster::model::admission::OVERLOADED;
 use consort_cluster::model::cross_group::{
     AttemptId, BatchMode, CommitBatch, RunBatch, TransactionRequest, Verb,
 };
@@ -103,7 +104,9 @@ impl<N: Node> Coordinator<N> {
         let is_done = matches!(reply, Reply::Done(_));
         // A group that is down costs the requests for the others one timeout, and fails none of them.
         let is_down = !is_done && group.is_some_and(|group| self.may_be_down(group));
-        for (_, part) in parts.iter().filter(|(_, part)| is_down && self.group_of(part) == group) {
+        let is_covered =
+            |part: &Part| reply == Reply::Refused(OVERLOADED) || (is_down && self.group_of(part) == group);
+        for (_, part) in parts.iter().filter(|(_, part)| is_covered(part)) {
             part.answer(if let Reply::Refused(_) = reply {
                 reply.clone()
             } else {

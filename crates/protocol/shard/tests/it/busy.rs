@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use consort_cluster::Reply;
+use consort_cluster::model::admission::{OVERLOADED, STALLED};
 use consort_resp::Value;
 
 use crate::support::{Cluster, command};
@@ -17,4 +18,19 @@ fn long_command_that_writes_nothing_is_answered() {
     let sort = cluster.send(leader, command(&["SORT", "list"], None), true);
     cluster.run_long_batch(leader, Duration::from_secs(2));
     assert_eq!(cluster.wait(sort), Reply::Done(Value::Array(Vec::new())));
+}
+
+#[test]
+fn stall_covers_the_connection_only_if_load_has_caused_it() {
+    for (is_congested, refusal) in [(true, OVERLOADED), (false, STALLED)] {
+        let (mut cluster, value) = (Cluster::new(2), "v".repeat(300_000));
+        cluster.run_for(Duration::from_secs(10));
+        let leader = cluster.leader();
+        cluster.without_entries = cluster.ids().into_iter().find(|node| *node != leader);
+        if let Some(follower) = cluster.without_entries.filter(|_| is_congested) {
+            cluster.congest(leader, follower);
+        }
+        let [_, queued] = ["a", "b"].map(|key| cluster.send_command(leader, &["SET", key, &value]));
+        assert_eq!(cluster.wait(queued), Reply::Refused(refusal));
+    }
 }

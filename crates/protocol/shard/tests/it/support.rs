@@ -15,6 +15,7 @@ use consort_cluster::contract::recovered::Recovered;
 use consort_cluster::contract::watchdog::BusyPeriod;
 use consort_cluster::contract::wire;
 use consort_cluster::contract::wire::Message;
+use consort_cluster::model::congestion::{Congestion, Queue};
 use consort_cluster::model::consistency::Consistency;
 use consort_cluster::model::cross_slot::CrossSlotPolicy;
 use consort_cluster::model::memory_limit::MemoryLimit;
@@ -243,6 +244,13 @@ impl Cluster {
         change(group);
         self.placement = Arc::new(placement);
         self.send_placement();
+    }
+
+    pub fn congest(&mut self, from: NodeId, to: NodeId) {
+        let queue = Queue { delay: Duration::from_secs(1), bytes_per_second: None };
+        self.node(from)
+            .inputs
+            .push_back(Input::Congestion(Arc::new(Congestion([((from, to), queue)].into()))));
     }
 
     pub fn report_memory(&mut self, id: NodeId, usage: consort_cluster::model::memory::MemoryUsage) {

@@ -61,7 +61,7 @@ impl Process {
             Input::PeerLost { node } => to_all(&|| Input::PeerLost { node }),
             Input::Distances(distances) => to_all(&|| Input::Distances(distances.clone())),
             Input::Congestion(congestion) => to_all(&|| Input::Congestion(congestion.clone())),
-            Input::Closed { connection } => to_all(&|| Input::Closed { connection }),
+            Input::Closed { connection, is_lone } => to_all(&|| Input::Closed { connection, is_lone }),
             Input::Memory(usage) => to_all(&|| Input::Memory(usage)),
             Input::ShortenLogs { bytes } => to_all(&|| Input::ShortenLogs { bytes }),
             Input::Reclaim { on_demand } => to_all(&|| Input::Reclaim { on_demand }),

@@ -114,7 +114,8 @@ impl World {
             if std::mem::replace(&mut self.workloads.load.has_ended, true) {
                 // The clients leave, or their backlog would keep the nodes overloaded.
                 for (node, generation, id) in std::mem::take(&mut self.workloads.load.pending).into_keys() {
-                    self.enqueue(node, generation, Input::Closed { connection: FIRST_CONNECTION + id.0 });
+                    let connection = FIRST_CONNECTION + id.0;
+                    self.enqueue(node, generation, Input::Closed { connection, is_lone: true });
                 }
                 return Ok(());
             }
@@ -155,7 +156,7 @@ impl World {
                 continue;
             };
             if load.closes {
-                self.enqueue(request.0, request.1, Input::Closed { connection });
+                self.enqueue(request.0, request.1, Input::Closed { connection, is_lone: true });
             }
             self.retry_request(load, attempt, "its client gave up")?;
         }

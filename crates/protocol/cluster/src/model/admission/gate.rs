@@ -444,11 +444,14 @@ impl<T> Gate<T> {
         });
     }
 
-    pub fn on_closed(&mut self, connection: u64, now: Time) {
+    pub fn on_closed(&mut self, connection: u64, is_lone: bool, now: Time) {
         let fingerprint = self.queues.first_of(connection).map(|(ticket, _)| ticket.fingerprint);
-        self.queues.on_closed(connection, fingerprint, now);
-        if let Some(class) =
-            self.connections.get(&connection).filter(|it| !it.window.is_idle()).and_then(|it| it.class)
+        self.queues.on_closed(connection, is_lone, fingerprint, now);
+        if let Some(class) = self
+            .connections
+            .get(&connection)
+            .filter(|it| is_lone && !it.window.is_idle())
+            .and_then(|it| it.class)
         {
             self.queues.on_late_reply(class);
         }

@@ -62,6 +62,8 @@ struct Place {
 struct Period {
     began: Time,
     arrivals: u32,
+    /// The arrivals that have overtaken others right after their previous reply.
+    continuing: u32,
     turns: u32,
     /// The clients that have given up early.
     removals: u32,
@@ -78,7 +80,7 @@ impl Order {
 
     /// Whether only the remains of a flood wait.
     pub fn is_backlog(&self, now: Time) -> bool {
-        self.has_overflowed && self.newest.last().is_none_or(|(rank, _)| *rank < now)
+        self.has_overflowed && self.newest.last().is_none_or(|(rank, _)| *rank <= now)
     }
 
     fn is_steady(&self) -> bool {
@@ -89,8 +91,10 @@ impl Order {
         let (first, length) = (self.places.values().next(), self.places.len() as u32);
         let waited = first.map_or(Duration::ZERO, |first| now.since(first.since));
         // A newcomer's wait is estimated from how fast the first connection has advanced.
-        let is_too_long = waited >= timeout / 8
-            && first.is_some_and(|first| waited * length / first.length >= timeout / 8 * 5);
+        let expected = first.map_or(Duration::ZERO, |first| waited * length / first.length);
+        // Fast growth may come from the retries of clients with a shorter timeout.
+        let limit = if expected >= waited * 3 / 2 { timeout / 4 } else { timeout / 8 * 5 };
+        let is_too_long = waited >= timeout / 8 && expected >= limit;
         self.has_overflowed |= self.is_flooded && waited >= timeout && !self.is_steady();
         self.is_flooded |= is_too_long && matches!(arrival, Arrival::New | Arrival::Retry);
         let (rank, overtakes) = match arrival {
@@ -100,6 +104,7 @@ impl Order {
             Arrival::Continuing => (now + PRECEDENCE, self.has_overflowed),
         };
         (self.arrivals, self.period.arrivals) = (self.arrivals + 1, self.period.arrivals + 1);
+        self.period.continuing += u32::from(overtakes && arrival == Arrival::Continuing);
         self.newest.extend(overtakes.then_some((rank, self.arrivals)));
         self.places.insert(self.arrivals, Place { connection, since: now, rank, length: length + 1 });
     }
@@ -122,9 +127,12 @@ impl Order {
 
     fn count_turn(&mut self, now: Time) {
         self.period.turns += 1;
-        let Period { began, arrivals, turns, removals } = self.period;
+        let Period { began, arrivals, continuing, turns, removals } = self.period;
         if now >= began + if turns >= TURNS_PER_ROUND { MIN_PERIOD } else { MAX_PERIOD } {
-            let is_steady = removals <= turns / 2 && arrivals.abs_diff(turns + removals) <= turns.div_ceil(8);
+            // In a slow queue, each change of the window would hide that the clients wait for their replies.
+            let tolerance =
+                turns.div_ceil(8).max(if continuing > arrivals / 2 { TURNS_PER_ROUND / 2 } else { 0 });
+            let is_steady = removals <= turns / 2 && arrivals.abs_diff(turns + removals) <= tolerance;
             self.steady_periods = if is_steady { self.steady_periods + 1 } else { 0 };
             self.period = Period { began: now, ..Period::default() };
             if self.is_steady() && removals == 0 {

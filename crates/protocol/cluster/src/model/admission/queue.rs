@@ -73,6 +73,8 @@ struct Waiting<T> {
     excused: Duration,
     /// When its queue, or the request before it, last made progress.
     advanced_at: Time,
+    /// Its client has given up, so it waits only for its timeout.
+    is_abandoned: bool,
 }
 
 #[derive(Debug)]
@@ -151,6 +153,7 @@ impl<K: Copy + Ord, T> Queues<K, T> {
             since: now,
             excused: Duration::ZERO,
             advanced_at: now,
+            is_abandoned: false,
         };
         let entries = &mut self.waiting.entry(connection).or_insert_with(new).entries;
         entries.push_back(Entry { item, group, arrived: now, timeout: deadline.since(now), refusal: None });
@@ -234,14 +237,18 @@ impl<K: Copy + Ord, T> Queues<K, T> {
         *served = Served { expected_until: now + within, cost: cost.max(served.cost / 2) };
     }
 
-    /// Gives up a lone request whose client has, if others can use its place.
-    pub fn on_closed(&mut self, connection: u64, fingerprint: Option<u64>, now: Time) {
+    /// Gives up a lone request whose client has, if others can use its place. A pipeline may have begun
+    /// to take effect, so it gets its timeout to continue.
+    pub fn on_closed(&mut self, connection: u64, is_lone: bool, fingerprint: Option<u64>, now: Time) {
         let has_others = self.waiting.len() > 1;
-        if let Some(waiting) = self.waiting.get_mut(&connection).filter(|it| it.entries.len() == 1)
+        if let Some(waiting) = self.waiting.get_mut(&connection)
             && has_others
             && now.since(waiting.since) >= GIVES_UP_AFTER
         {
-            waiting.refuse_all();
+            waiting.is_abandoned = true;
+            if is_lone && waiting.entries.len() == 1 {
+                waiting.refuse_all();
+            }
             self.abandoned.extend(fingerprint.map(|fingerprint| (fingerprint, now)));
         }
     }
@@ -276,6 +283,7 @@ impl<K: Copy + Ord, T> Queues<K, T> {
             queue.order.remove(now, |connection| {
                 let waiting = self.waiting.get_mut(&connection).expect("it has a request");
                 waiting.advanced_at = waiting.advanced_at.max(queue.advanced_at);
+                let max_wait = if waiting.is_abandoned { Duration::ZERO } else { max_wait };
                 if now.since(waiting.since + waiting.excused) > max_wait.max(waiting.entries[0].timeout) {
                     waiting.refuse_all();
                 }

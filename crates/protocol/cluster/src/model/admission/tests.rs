@@ -110,8 +110,8 @@ fn clients_that_pause_after_each_reply_are_served_in_turn() {
 fn only_a_client_that_has_waited_gives_up_by_closing() {
     let mut gate = narrow_gate();
     (0..4).for_each(|id| enter(&mut gate, id, id, at(0)));
-    gate.on_closed(1, at(5));
-    gate.on_closed(2, at(1000));
+    gate.on_closed(1, true, at(5));
+    gate.on_closed(2, true, at(1000));
     assert_eq!(refused(&mut gate, at(1000)), [2]);
     assert_eq!(refused(&mut gate, at(3600)), [1, 3], "before their deadlines");
 }
@@ -166,6 +166,18 @@ fn refusal_comes_late_and_covers_the_connection() {
 }
 
 #[test]
+fn abandoned_pipeline_waits_only_for_its_timeout() {
+    let mut gate = narrow_gate();
+    (0..1004).for_each(|id| enter(&mut gate, id, id.min(500 + id / 2), at(0)));
+    let refused = serve(&mut gate, 25_000, |gate, _, ms| match ms {
+        20 => gate.on_closed(1000, false, at(ms)),
+        1000 => gate.on_closed(1001, false, at(ms)),
+        _ => {}
+    });
+    assert_eq!(refused, [(1002, 4200), (1003, 4200)]);
+}
+
+#[test]
 fn clients_that_reconnect_for_each_request_do_not_starve() {
     let mut gate = narrow_gate();
     (0..700).for_each(|id| enter(&mut gate, id, id, at(0)));
@@ -184,10 +196,28 @@ fn a_few_clients_that_give_up_starve_no_others() {
         done.filter(|id| *id < quitter(0)).into_iter().for_each(|id| enter(gate, id + 500, id % 500, at(ms)));
         if ms % 400 == 0 {
             enter(gate, quitter(ms + 800), quitter(ms + 800), at(ms));
-            gate.on_closed(quitter(ms), at(ms));
+            gate.on_closed(quitter(ms), true, at(ms));
         }
     });
     assert!(!refused.is_empty() && refused.iter().all(|(id, _)| *id >= quitter(0)), "{refused:?}");
+}
+
+#[test]
+fn slow_queue_with_a_changing_window_starves_no_client() {
+    use super::order::{Arrival, Order};
+    let (mut order, mut window, mut joined_ms) = (Order::default(), VecDeque::new(), [0; 36]);
+    (0..36).for_each(|client| order.join(client, Arrival::New, TIMEOUT, at(0)));
+    order.has_overflowed = true;
+    for ms in (0..60_000).step_by(300) {
+        if let Some(client) = window.pop_front() {
+            order.join(client, Arrival::Continuing, TIMEOUT, at(ms));
+            joined_ms[client as usize] = ms;
+        }
+        while window.len() < [1, 6][ms as usize / 4000 % 2] {
+            window.extend(order.take_next(at(ms)));
+        }
+        assert!(joined_ms.iter().all(|since| at(ms) < at(*since) + MAX_WAIT), "at {ms} ms");
+    }
 }
 
 #[test]
@@ -199,7 +229,7 @@ fn fresh_requests_pass_a_backlog_and_its_retries() {
             if ms % 40 == 0 {
                 enter(gate, ms, ms, at(ms));
             }
-            gate.on_closed(1000 - ms / 20, at(ms));
+            gate.on_closed(1000 - ms / 20, true, at(ms));
             enter(gate, 11_000 - ms / 20, 11_000 - ms / 20, at(ms));
             fresh += u64::from(done.is_some_and(|id| (ms - 500..ms).contains(&id)));
         }

@@ -227,7 +227,7 @@ impl<T> Turns<T> {
     }
 
     pub fn on_closed(&mut self, connection: u64, now: Time) {
-        self.queues.on_closed(connection, None, now);
+        self.queues.on_closed(connection, true, None, now);
     }
 
     pub fn postpone_deadlines(&mut self, pause: Duration, now: Time) {
