@@ -6,10 +6,9 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use consort_cluster::Placement;
-use consort_cluster::contract::in_place::ReadsInPlace;
 use consort_cluster::model::replica_set::is_conditional_write;
 use consort_cluster::model::request::Call;
-use consort_cluster::model::run::{MAX_BYTES, may_join, shared_limit};
+use consort_cluster::model::run::{MAX_BYTES, is_cheap_write, may_join, shared_limit};
 use consort_data::{Command, database};
 use consort_resp::PeekedRequest;
 use consort_types::PartitionId;
@@ -20,6 +19,8 @@ use crate::short_path::{ShortPath, Taken};
 const MIN_SCATTERED: usize = 12;
 /// A longer command gains little from a run, and would be parsed again after each failed attempt.
 pub(crate) const MAX_ARGUMENTS: usize = 32;
+/// The replies to a run's writes are logged together, so the values that they may return are limited.
+const MAX_RETURNED_BYTES: usize = 4 * MAX_BYTES;
 /// The place of a command that has a request to itself.
 pub(crate) const ALONE: u32 = u32::MAX;
 
@@ -44,6 +45,8 @@ pub struct WriteRun {
     sets: usize,
     in_first_group: usize,
     database: u16,
+    /// The size of the values that the replies may hold until the commit.
+    pub(crate) value_bytes: usize,
     /// The bytes to which the spans refer, once they are taken from the input.
     pub(crate) requests: Bytes,
 }
@@ -54,18 +57,21 @@ fn may_scatter(placement: &Placement, groups: [PartitionId; 2]) -> bool {
 }
 
 impl WriteRun {
-    /// Only plain `SET`s may exceed `max_mixed` commands. `spans_raft_groups` is told whether the run has
-    /// only those, and `suits` judges a group by one of its keys.
+    /// Only plain `SET`s may exceed `max_mixed` commands, if it `merges_sets`. `spans_groups` is told whether
+    /// the run has only those, and `suits` judges a group by one of its keys. Commands whose cost depends on
+    /// their value join only if `size_of` finds it short.
     pub(crate) fn collect(
         path: &mut ShortPath<'_, impl FnMut(&'static Command, &[u8]) -> bool>,
         input: &[u8],
-        max_mixed: usize,
-        spans_raft_groups: impl Fn(bool) -> bool,
+        (max_mixed, merges_sets): (usize, bool),
+        spans_groups: impl Fn(PartitionId, bool) -> bool,
         suits: impl Fn(PartitionId, &[u8]) -> bool,
+        size_of: impl Fn(&Command, PartitionId, &[u8]) -> Option<usize>,
     ) -> WriteRun {
         let (input, limits, placement) = (&input[..input.len().min(MAX_BYTES)], path.limits, path.placement);
         let (mut members, mut spans) = (Vec::<Member>::with_capacity(16), Vec::with_capacity(64));
         let (mut sets, mut in_first_group, mut end, mut first_limit, mut known) = (0, 0, 0, None, None);
+        let mut value_bytes = 0;
         let is_leaderless =
             |group| placement.replica_sets.get(&group).is_some_and(|set| set.leaderless.is_some());
         let mut add = || {
@@ -82,8 +88,8 @@ impl WriteRun {
                 spans.push(begin..begin + word.len());
             }
             let (length, words) = (request.end()?, &spans[first..]);
-            let is_plain = sets == count && words.len() == 2 && command.name == "set";
-            if !is_plain && (count >= max_mixed || !has_suitable_arguments(command, words, input)) {
+            let is_plain = merges_sets && sets == count && words.len() == 2 && command.name == "set";
+            if !is_plain && (count >= max_mixed || !has_one_key(command, words.len())) {
                 return None;
             }
             let key = database::stored_slice(path.database, &input[words[0].clone()]);
@@ -97,14 +103,16 @@ impl WriteRun {
                 || (is_new
                     && (!suits(group, &key)
                         || (is_scattered && !may_scatter(placement, [first_group, group]))))
-                || (is_scattered
-                    && (is_new || sets == count && !is_plain)
-                    && placement.elects(group)
-                    && !spans_raft_groups(is_plain))
+                || (is_scattered && (is_new || sets == count && !is_plain) && !spans_groups(group, is_plain))
                 || (!is_plain
                     && !group.is_raft()
                     && is_leaderless(group)
                     && !suits_leaderless(command, words, input));
+            if !ends_run && !is_plain && depends_on_value(command, words, input) {
+                let has_room = command.is_read() || value_bytes < MAX_RETURNED_BYTES;
+                value_bytes +=
+                    size_of(command, group, &key).filter(|bytes| has_room && *bytes <= MAX_BYTES)?;
+            }
             (!ends_run).then(|| {
                 (sets, in_first_group, end) =
                     (sets + usize::from(is_plain), in_first_group + usize::from(!is_scattered), end + length);
@@ -112,31 +120,15 @@ impl WriteRun {
             })
         };
         while add().is_some() {}
-        WriteRun { members, spans, sets, in_first_group, database: path.database, requests: Bytes::new() }
-    }
-
-    /// Ends the run before the first read whose value this worker does not know to be short, since the values
-    /// are held until the writes commit. Returns the size of the others.
-    pub(crate) fn limit_reads(&mut self, input: &[u8], shard: Option<&dyn ReadsInPlace>) -> usize {
-        let name_of = |member: &Member| &input[self.spans[member.arguments.start].clone()];
-        let table_of = |member: &Member| shard?.ordered_table(member.group);
-        if let Some(table) = table_of(&self.members[0]).filter(|_| self.database == 0) {
-            table.prefetch(self.members[..self.in_first_group].iter().map(name_of));
+        WriteRun {
+            members,
+            spans,
+            sets,
+            in_first_group,
+            database: path.database,
+            value_bytes,
+            requests: Bytes::new(),
         }
-        let mut total = 0;
-        let is_short = |member: &&Member| {
-            !member.command.is_read()
-                || table_of(member).is_some_and(|table| {
-                    let bytes = table
-                        .memory_bytes(&database::stored_slice(self.database, name_of(member)))
-                        .unwrap_or(0);
-                    total += bytes.min(MAX_BYTES);
-                    bytes <= MAX_BYTES
-                })
-        };
-        let count = self.members.iter().take_while(is_short).count();
-        self.members.truncate(count);
-        total
     }
 
     /// Returns the length of the commands that are worth joining.
@@ -240,12 +232,13 @@ impl WriteRun {
     }
 }
 
-/// Whether a command that [may join](may_join) has one key, and returns no value if it writes.
-fn has_suitable_arguments(command: &Command, words: &[Range<usize>], input: &[u8]) -> bool {
+fn has_one_key(command: &Command, words: usize) -> bool {
+    command.check_count(1 + words).is_ok() && (words == 1 || (words > 1 && command.has_one_key()))
+}
+
+fn depends_on_value(command: &Command, words: &[Range<usize>], input: &[u8]) -> bool {
     let is_get = |word: &Range<usize>| input[word.clone()].eq_ignore_ascii_case(b"get");
-    command.check_count(1 + words.len()).is_ok()
-        && (words.len() == 1 || (words.len() > 1 && command.has_one_key()))
-        && !(command.name == "set" && words[2..].iter().any(is_get))
+    !is_cheap_write(command) || (command.name == "set" && words[2..].iter().any(is_get))
 }
 
 /// A condition would have the whole run refused, and with sloppy quorums `APPEND` logs the whole string.

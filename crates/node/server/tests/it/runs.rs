@@ -2,7 +2,7 @@
 
 use consort_resp::Value;
 
-use crate::support::client::{bulk, is_error, text_of};
+use crate::support::client::{bulk, elements, is_error, text_of};
 use crate::support::{Client, Cluster, eventually};
 
 fn pipeline(client: &mut Client, commands: &str) -> Vec<Value> {
@@ -37,10 +37,11 @@ fn replies_match_those_of_single_commands() {
 }
 
 /// The log's length after 160 `INCR`s, each followed by `command`.
-fn entries_with(command: &str) -> u64 {
+fn entries_with(setting: &str, command: &str) -> u64 {
     let cluster = Cluster::start(1, "partitions = 1\nworkers = 1");
     let mut client = cluster.client(0);
     client.call_until_ok(&format!("SET long {}", "x".repeat(20_000)));
+    client.call_until_ok(setting);
     for round in 1..=10 {
         let replies = pipeline(&mut client, &["INCR a", command].repeat(16).join("; "));
         assert_eq!(replies[30], Value::Integer(16 * round));
@@ -55,8 +56,53 @@ fn entries_with(command: &str) -> u64 {
 
 #[test]
 fn writes_share_an_entry_unless_long_values_are_read_between_them() {
-    let entries = ["EXPIRE a 100", "GET a", "GET long"].map(entries_with);
-    assert!(entries[0].max(entries[1]) < 30 && entries[2] >= 160, "{entries:?}");
+    for command in ["EXPIRE a 100", "GET a", "GETEX a", "HGETALL h", "LTRIM l 0 9", "GET long", "GETEX long"]
+    {
+        let entries = entries_with("SELECT 0", command);
+        assert!(
+            if command.ends_with("long") { entries >= 160 } else { entries < 30 },
+            "{command}: {entries}"
+        );
+    }
+    for setting in ["CONFIG SET notify-keyspace-events KEA", "CLIENT ACK async"] {
+        assert!(entries_with(setting, "EXPIRE a 100") < 30, "{setting}");
+    }
+}
+
+#[test]
+fn options_and_notifications_apply_to_each_command() {
+    let script = "SET #a 1; SET #a 2; INCR #a; GET #none; EXPIRE #a 900; SET #a 5 GET; RPUSH #l a b c d; \
+        LTRIM #l 1 -1; LPOP #l; LRANGE #l 0 -1; LSET #l 0 x; RPOP #l 2; RPOP #l; GETDEL #a; SET #b 1; GET #b";
+    let cluster = Cluster::start(3, "partitions = 1\nworkers = 3");
+    let mut clients = [0, 1, 2].map(|node| ready_client(&cluster, node));
+    clients[0].call_until_ok("KEYSPACE CREATE p: STRATEGY primary-replica ACK sync GROUPS 1");
+    clients[0].call_until_ok("KEYSPACE CREATE m: STRATEGY multi-primary GROUPS 1");
+    for client in &mut clients {
+        client.call_until_ok("CONFIG SET notify-keyspace-events KA");
+        eventually("the keyspaces", || {
+            format!("{:?}", client.call("KEYSPACE LIST")).contains("m:").then_some(())
+        });
+        ["p", "m"].iter().for_each(|prefix| client.call_until_ok(&format!("SET {prefix}:ready 1")));
+    }
+    let options = ["SELECT 0", "CLIENT CONSISTENCY session", "CLIENT ACK async", "CLIENT ACK sync"];
+    for (prefix, option) in ["r", "p", "m"].into_iter().flat_map(|it| (0..4).map(move |option| (it, option)))
+    {
+        let [single, joined] = ["single", "joined"].map(|name| {
+            let (mut client, mut subscriber) = (cluster.client(option % 3), cluster.client(option % 3));
+            let keys = format!("{prefix}:{name}{option}");
+            subscriber.call(&format!("PSUBSCRIBE __keyspace@0__:{keys}[al]"));
+            client.call_until_ok(options[option]);
+            let script = script.replace('#', &keys);
+            let replies = match name {
+                "joined" => pipeline(&mut client, &script),
+                _ => script.split("; ").map(|command| client.call(command)).collect(),
+            };
+            clients[option % 3].call_until_success(&format!("SADD {keys}l end"));
+            let events = std::iter::repeat_with(|| text_of(&elements(&subscriber.read().unwrap())[3]));
+            (replies, Vec::from_iter(events.take_while(|it| it != "sadd")))
+        });
+        assert_eq!(joined, single, "{prefix} with {}", options[option]);
+    }
 }
 
 #[test]

@@ -30,16 +30,27 @@ pub const READ_UNANSWERED: Refusal =
     Refusal::constant(ErrorCode::TryAgain, "the leader did not answer this read, nothing was done");
 const PLACEHOLDER: Value = Value::Error(Cow::Borrowed(""));
 
-/// Whether the command, with one key, has a cost that its arguments bound. A run cannot be interrupted.
+/// Whether the arguments and the value of one key bound the command's cost. A run cannot be interrupted.
 #[inline]
 pub fn may_join(command: &Command) -> bool {
     match command.name {
-        "set" | "setex" | "psetex" | "del" | "unlink" => true,
-        _ if !command.is_fast || command.names_databases => false,
+        "set" | "setex" | "psetex" | "del" | "unlink" | "linsert" | "lrem" | "lset" | "ltrim" | "geoadd"
+        | "xtrim" | "zremrangebylex" | "zremrangebyrank" | "zremrangebyscore" => true,
         _ if command.is_read() => command.is_simple_read(),
-        // The replies to writes are logged together.
-        _ => command.kind == Kind::Write && command.has_one_key() && !returns_values(command, &[]),
+        _ => {
+            command.kind == Kind::Write
+                && command.is_fast
+                && command.has_one_key()
+                && !command.names_databases
+        }
     }
+}
+
+/// Whether a write that [may join](may_join) is cheap even on a long value.
+#[inline]
+pub fn is_cheap_write(command: &Command) -> bool {
+    matches!(command.name, "set" | "setex" | "psetex" | "del")
+        || (command.is_fast && !returns_values(command, &[]))
 }
 
 /// A call for each command of a run.

@@ -20,7 +20,7 @@ use crate::eviction::is_access;
 use crate::feed::Entries;
 use crate::mutation::MAX_BYTES;
 use crate::mutation::Mutation;
-use crate::registry::Command;
+use crate::registry::{Command, returns_values};
 use crate::reply_memory::{self, memory_of};
 use crate::stamp::Stamp;
 use crate::table::{Position, Table, position_of};
@@ -135,6 +135,11 @@ pub fn prepare_run(
     let mut prepared = Transaction::new(view, stamp).finish(|transaction| {
         for (next, (command, arguments)) in (1..).zip(commands) {
             command.check_arity(arguments)?;
+            // All replies must fit in one message to a peer.
+            if total > MAX_BYTES && returns_values(command, arguments) {
+                replies.push(errors::NO_ROOM_FOR_REPLY);
+                continue;
+            }
             // A read rarely changes anything, so the search would cost more than it saves.
             let is_read_later = command.is_read() || keys(next).any(|key| Some(key) == arguments.get(1));
             let (mut reply, changes) =
@@ -143,10 +148,6 @@ pub fn prepare_run(
             parts.iter_mut().for_each(|parts| parts.extend(Mutation::concat(changes)));
             if !has_changed && counts_reads && is_access(command.name) {
                 accessed.extend(arguments.get(1).map(|key| position_of(key)));
-            }
-            // All replies must fit in one message to a peer.
-            if total > MAX_BYTES && !has_changed {
-                reply = errors::NO_ROOM_FOR_REPLY;
             }
             reply_memory::admit(&mut reply, has_changed);
             total += memory_of(&reply);

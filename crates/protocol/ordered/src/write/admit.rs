@@ -10,7 +10,7 @@ use consort_cluster::model::consistency::SessionPosition;
 use consort_cluster::model::memory::must_refuse;
 use consort_cluster::model::refusal::Refusal;
 use consort_cluster::model::request::Call;
-use consort_cluster::model::run::{MAX_BYTES, may_join};
+use consort_cluster::model::run::{MAX_BYTES, is_cheap_write, may_join};
 use consort_raft::ProposeRefused;
 use consort_raft::group::Acknowledgement;
 use consort_resp::ErrorCode;
@@ -85,9 +85,9 @@ impl Replica {
                 self.record_reads_of_write(&work.call, &draft.prepared, now);
             }
             // The estimate costs a lookup for each key, and only lets eviction begin one commit earlier.
-            let is_small = || {
-                work.options.is_coalesced
-                    || matches!(&work.call, Call::Command { command, .. } if may_join(command))
+            let is_small = || match &work.call {
+                Call::Command { command, .. } if may_join(command) => is_cheap_write(command),
+                _ => work.options.is_coalesced,
             };
             let bytes = draft.prepared.mutation.as_ref().map_or(0, |mutation| mutation.0.len());
             if !(bytes <= MAX_BYTES && is_small() && outbox.may_evict_late()) {

@@ -1,7 +1,10 @@
 //! Decides whether a connection may take a [run](crate::short_path), and submits those that write.
 
+use std::cell::LazyCell;
+
 use bytes::BytesMut;
 use consort_cluster::Placement;
+use consort_cluster::contract::in_place::ReadsInPlace;
 use consort_cluster::model::request::Call;
 use consort_cluster::model::run::{MAX_BYTES, may_join};
 use consort_cluster::model::version::Version;
@@ -66,34 +69,14 @@ impl<H: Host> Dispatch<H> {
         shard: impl ShardAccess,
         now_ms: u64,
     ) -> bool {
-        if self.host.has_notifications() || self.host.acknowledgement().is_some() || !self.node.has_room(1) {
+        let mut row = None;
+        let mut collect =
+            |shard: Option<&dyn ReadsInPlace>| self.collect_writes((input, limits), shard, &mut row);
+        let Some(mut run) = shard.read(|(shard, _)| collect(Some(shard))).or_else(|| collect(None)) else {
             self.next_run_at = u64::MAX;
             return false;
-        }
-        let (placement, mut row) = (self.node.placement(), None);
-        // These would refuse a whole run because of one command.
-        let is_usual =
-            placement.feeds.is_empty() && placement.moving.is_none() && placement.regions.refusals.is_empty();
-        let max_mixed =
-            if is_usual && placement.version >= Version::V5 { self.options.run_commands } else { 0 };
-        let mut run = WriteRun::collect(
-            &mut self.short_path(&placement, limits, &mut row),
-            input,
-            max_mixed,
-            // A batch cannot take the parts of a run.
-            |has_only_sets| {
-                if self.is_ordered_across_groups() { has_only_sets } else { !self.gathers_requests() }
-            },
-            |group, key| self.takes_runs(&placement, group) && !self.is_redirected(key),
-        );
-        let examined = run.count() as u64;
-        let value_bytes = match run.reads() {
-            0 => 0,
-            // It may be making a value long.
-            _ if self.pipeline.borrow().has_single_write() => run.limit_reads(input, None),
-            _ => (shard.read(|(shard, _)| Some(run.limit_reads(input, Some(shard)))))
-                .unwrap_or_else(|| run.limit_reads(input, None)),
         };
+        let examined = run.count() as u64;
         let Some(length) = run.close() else {
             // With many partitions, most attempts fail.
             self.next_run_at = self.commands + examined;
@@ -102,8 +85,57 @@ impl<H: Host> Dispatch<H> {
         run.requests = input.split_to(length).freeze();
         self.commands += run.count() as u64;
         self.host.on_write_run(&run, row.unwrap_or_default(), limits, now_ms);
-        self.submit_run(&run, length + value_bytes + run.count() * COMMAND_CHARGE_BYTES, now_ms);
+        self.submit_run(&run, length + run.value_bytes + run.count() * COMMAND_CHARGE_BYTES, now_ms);
         true
+    }
+
+    fn collect_writes(
+        &self,
+        (input, limits): (&[u8], &Limits),
+        shard: Option<&dyn ReadsInPlace>,
+        row: &mut Option<H::Row>,
+    ) -> Option<WriteRun> {
+        let placement = self.node.placement();
+        // These would refuse a whole run because of one command.
+        let is_usual =
+            placement.feeds.is_empty() && placement.moving.is_none() && placement.regions.refusals.is_empty();
+        let max_mixed =
+            if is_usual && placement.version >= Version::V5 { self.options.run_commands } else { 0 };
+        let (level, notifies) = (self.host.consistency(), self.host.has_notifications());
+        let has_options = level.is_some() || self.host.acknowledgement().is_some();
+        if !self.node.has_room(1) || (max_mixed == 0 && (has_options || notifies)) {
+            return None;
+        }
+        let is_plain = |group| self.host.state().router.is_plain(&placement, level, group);
+        let takes_runs = |group| match placement.replica_sets.get(&group) {
+            // Bounded counters judge each key.
+            Some(set) => !set.bounded && (set.leaderless.is_none() || placement.version >= Version::V4),
+            // A run that a split separates returns no session position.
+            None => is_plain(group) || (max_mixed > 0 && !group.is_raft()),
+        };
+        // A batch cannot take the parts of a run.
+        let suits_batches = |has_only_sets| {
+            if self.is_ordered_across_groups() { has_only_sets } else { !self.gathers_requests() }
+        };
+        // It may be making a value long.
+        let has_single_write = LazyCell::new(|| self.pipeline.borrow().has_single_write());
+        Some(WriteRun::collect(
+            &mut self.short_path(&placement, limits, row),
+            input,
+            // An `MSET` notifies of a repeated key only once.
+            (max_mixed, !notifies),
+            |group, has_only_sets| {
+                !has_options
+                    && (!placement.elects(group) || (is_plain(group) && suits_batches(has_only_sets)))
+            },
+            |group, key| takes_runs(group) && !self.is_redirected(key),
+            |command, group, key| {
+                // A read needs its own level and key-miss notification, and no acknowledgement.
+                let suits = !command.is_read() || (!has_options && !notifies && is_plain(group));
+                let table = shard?.ordered_table(group).filter(|_| suits && !*has_single_write)?;
+                Some(table.memory_bytes(key).unwrap_or(0))
+            },
+        ))
     }
 
     fn submit_run(&mut self, run: &WriteRun, bytes: usize, now_ms: u64) {
@@ -123,14 +155,6 @@ impl<H: Host> Dispatch<H> {
             let (calls, order) = run.calls_by_group();
             calls.iter().for_each(|(_, call)| note(&self.host, call));
             self.submit_parts(calls, finish(order), true, bytes);
-        }
-    }
-
-    /// Bounded counters judge each key.
-    fn takes_runs(&self, placement: &Placement, group: PartitionId) -> bool {
-        match placement.replica_sets.get(&group) {
-            Some(set) => !set.bounded && (set.leaderless.is_none() || placement.version >= Version::V4),
-            None => self.host.state().router.is_plain(placement, None, group),
         }
     }
 
@@ -167,7 +191,7 @@ impl<H: Host> Dispatch<H> {
         self.host.admits_all(now_ms)
             && session.reply_mode == ReplyMode::On
             && session.tracking.is_none()
-            && self.host.consistency().is_none()
+            && (!command.is_read() || self.host.consistency().is_none())
             && !self.transaction.is_open()
             && !self.subscriptions.has_any()
             && self.node.busy_error().is_none()

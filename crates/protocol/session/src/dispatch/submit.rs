@@ -171,7 +171,7 @@ impl<H: Host> Dispatch<H> {
     /// while they waited.
     pub(super) fn submit_deferred(&mut self, submission: Submission) {
         if self.is_refusing() {
-            return (0..submission.finish.commands()).for_each(|_| self.fail(super::input::overloaded()));
+            return self.fail_all(&submission.finish, &super::input::overloaded());
         }
         submission.calls.iter().for_each(|(_, call)| self.track_call(call));
         self.submit_requests(submission);
@@ -206,11 +206,11 @@ impl<H: Host> Dispatch<H> {
             return self.submit_parts(vec![(partition, call)], finish, is_write, bytes);
         }
         if !self.node.has_room(1) {
-            return self.fail(BUSY);
+            return self.fail_all(&finish, &BUSY);
         }
         let mut options = match self.route_to_leader(partition, is_write && !matches!(call, Call::Admin(_))) {
             Ok(options) => options,
-            Err(error) => return self.fail(error),
+            Err(error) => return self.fail_all(&finish, &error),
         };
         if matches!(finish, Finisher::Run { .. }) {
             options.get_or_insert_default().is_coalesced = true;
@@ -253,9 +253,9 @@ impl<H: Host> Dispatch<H> {
             return self.submit_one(group, call, finish, is_write, bytes);
         }
         let mut options = match self.route_to_leaders(call.keys(), is_write) {
-            Ok(_) if !self.node.has_room(1) => return self.fail(BUSY),
+            Ok(_) if !self.node.has_room(1) => return self.fail_all(&finish, &BUSY),
             Ok(options) => options,
-            Err(error) => return self.fail(error),
+            Err(error) => return self.fail_all(&finish, &error),
         };
         if matches!(finish, Finisher::Run { .. }) {
             options.get_or_insert_default().is_coalesced = true;
@@ -308,7 +308,7 @@ impl<H: Host> Dispatch<H> {
 
     fn submit_requests(&mut self, submission: Submission) {
         if !self.node.has_room(submission.calls.len()) {
-            return (0..submission.finish.commands()).for_each(|_| self.fail(BUSY));
+            return self.fail_all(&submission.finish, &BUSY);
         }
         self.collect_positions();
         let in_flight = self.pipeline.borrow().in_flight() > 0;
@@ -329,7 +329,7 @@ impl<H: Host> Dispatch<H> {
             && !planted!(self.options, Bug::WeakAckRefusedInPart)
             && let Err(error) = check_groups(level, &calls, &placement)
         {
-            return self.fail(error);
+            return self.fail_all(&finish, &error);
         }
         for ((partition, call), options) in calls.iter().zip(&mut plan.options) {
             options.is_coalesced = finish.commands() > 1
@@ -337,7 +337,7 @@ impl<H: Host> Dispatch<H> {
             if is_write && !matches!(call, Call::Admin(_)) {
                 match self.record_write(*partition) {
                     Ok(ack_level) => (options.ack_level, options.author) = (ack_level, self.author()),
-                    Err(error) => return self.fail(error),
+                    Err(error) => return self.fail_all(&finish, &error),
                 }
             }
         }
@@ -361,6 +361,11 @@ impl<H: Host> Dispatch<H> {
                 false => self.node.submit((partition, routed), call, options, deadline, ordered, target),
             }
         }
+    }
+
+    #[cold]
+    fn fail_all(&mut self, finish: &Finisher, error: &Value) {
+        (0..finish.commands()).for_each(|_| self.fail(error.clone()));
     }
 
     pub fn expected_reply_bytes(&self, returns_values: bool) -> usize {

@@ -219,6 +219,7 @@ impl Diagnostics for SimHost {
     }
 
     fn on_write_run(&mut self, run: &WriteRun, (): (), _: &Limits, _: u64) {
+        self.ack_level = None;
         self.counted.push(if run.has_only_sets() { "client.coalesced_sets" } else { "client.runs" });
         self.counted.extend((run.reads() != 0).then_some("client.runs_with_reads"));
         self.counted.extend((run.is_scattered() && !run.has_only_sets()).then_some("client.scattered_runs"));

@@ -1,6 +1,6 @@
 //! Pipelines mix short writes and reads, which nodes join into runs. A client's own counters show exactly its
 //! earlier increments, apart from those with an unknown outcome. A shared counter never goes back.
-//! In a merged keyspace each connection has new counters, and shares none.
+//! In a merged keyspace, and at the level `session`, each connection has new counters, and shares none.
 
 use std::cell::Cell;
 
@@ -13,19 +13,24 @@ use crate::oracle::Violation;
 use crate::task::Task;
 
 const SHARED: usize = 2;
+const SESSION_CLIENT: usize = 3;
 
 pub async fn run(io: &Io, is_merged: bool) -> Checked {
     let highest = Cell::new(0);
-    run_all((0..3).map(|number| Task::new(client(io, number, &highest, is_merged))).collect()).await
+    run_all((0..=SESSION_CLIENT).map(|number| Task::new(client(io, number, &highest, is_merged))).collect())
+        .await
 }
 
 async fn client(io: &Io, number: usize, highest: &Cell<u64>, is_merged: bool) -> Checked {
     // A split may separate the second key from the others.
     let mut keys = [format!("run{{r}}{number}"), format!("run{number}"), "run{r}".into()];
     let (mut socket, mut least, mut most) = (io.connect().await, [0; 3], [0, 0, u64::MAX / 2]);
-    let mut is_new = true;
+    let (mut is_new, is_private) = (true, is_merged || number == SESSION_CLIENT);
     while io.is_running() {
-        if std::mem::take(&mut is_new) && is_merged {
+        if std::mem::take(&mut is_new) && is_private {
+            if number == SESSION_CLIENT {
+                socket.pipeline(&["CLIENT CONSISTENCY session"]).await;
+            }
             (keys, least, most) = (keys.map(|_| format!("run{}", io.unique())), [0; 3], [0; 3]);
         }
         let last_kind = [3, 8, 9, 9][io.between(0, 3) as usize];
@@ -33,14 +38,16 @@ async fn client(io: &Io, number: usize, highest: &Cell<u64>, is_merged: bool) ->
             let key = [0, 0, 0, 1, SHARED, SHARED][io.between(0, 5) as usize];
             let command = match io.between(0, last_kind) {
                 0..4 => format!("HINCRBY {} n 1", keys[key]),
-                4..9 => format!("HGET {} n", keys[key]),
+                4..7 => format!("HGET {} n", keys[key]),
+                7 => format!("HVALS {}", keys[key]),
+                8 => format!("HGETEX {} FIELDS 1 n", keys[key]),
                 // It joins no run.
-                _ => format!("HVALS {}", keys[key]),
+                _ => format!("HMGET {}{}", keys[key], " n".repeat(32)),
             };
             (key, command)
         };
         let (used, commands): (Vec<_>, Vec<_>) = (0..io.between(2, 24)).map(draw).unzip();
-        if !is_merged {
+        if !is_private {
             least[SHARED] = highest.get();
         }
         let replies = socket.pipeline(&commands).await;
@@ -61,7 +68,9 @@ async fn client(io: &Io, number: usize, highest: &Cell<u64>, is_merged: bool) ->
             (least[key], most[key]) = (value, *allowed.end());
             io.count("check.runs");
         }
-        highest.update(|known| known.max(least[SHARED]));
+        if !is_private {
+            highest.update(|known| known.max(least[SHARED]));
+        }
         if replies.len() < commands.len() || io.chance(20) {
             (socket, is_new) = (io.connect().await, true);
         }
