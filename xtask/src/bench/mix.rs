@@ -12,6 +12,7 @@ use consort_resp::{Limits, Value, ValueDecoder};
 
 use super::KEYS;
 use super::children::Supervisor;
+use super::deployed;
 use super::keys::{KEY_BYTES, Key, keys_of};
 use super::load::{self, KeyOrder, Plan};
 use super::report::markdown_table;
@@ -61,10 +62,10 @@ const COMMANDS: [(&str, &str); 30] = [
     ("EVALSHA", "EVALSHA $s 1 $c:rate 3600"),
 ];
 
-/// A system, with the addresses for the loads at its leader and at a follower.
+/// A system, with the addresses for the loads at its leader and at two followers.
 struct Subject {
     system: System,
-    addresses: [SocketAddr; 2],
+    addresses: [SocketAddr; 3],
 }
 
 /// A load's microseconds of CPU time at each system. Valkey comes first.
@@ -74,16 +75,28 @@ type Row = (&'static str, Vec<f64>);
 pub fn measure(folder: &Path, programs: &[&Path], rounds: u32) -> Result<String, String> {
     let supervisor = Supervisor::new(folder)?;
     let valkey = System::peer(&supervisor, Peer::RedisReplicas, Route::Leader, KEYS, None)?;
-    let mut subjects = vec![Subject { addresses: [valkey.addresses()[0]; 2], system: valkey }];
+    let mut subjects = vec![Subject { addresses: [valkey.addresses()[0]; 3], system: valkey }];
     for (number, program) in programs.iter().enumerate() {
         let name = if number == 0 { "Consort" } else { &*format!("baseline-{number}").leak() };
-        let mut system =
-            System::consort_nodes(3, &supervisor, name, program, Route::Any, KEYS, Keyspace::Raft, "")?;
+        let mut system = System::consort_nodes(
+            3,
+            &supervisor,
+            name,
+            program,
+            Route::Any,
+            KEYS,
+            Keyspace::Raft,
+            "workers = 3",
+        )?;
         let mut followers = system.addresses();
         system.follow_leaders(KEYS)?;
         let leader = system.addresses()[0];
         followers.retain(|address| *address != leader);
-        subjects.push(Subject { system, addresses: [leader, followers[0]] });
+        subjects.push(Subject { system, addresses: [leader, followers[0], followers[1]] });
+    }
+    for Subject { system, .. } in &subjects {
+        deployed::add_user(system)?;
+        deployed::enable_eviction(system, deployed::AMPLE_MEMORY)?;
     }
     let mut rows = commands(&subjects, rounds)?;
     let mean =
@@ -120,11 +133,15 @@ fn commands(subjects: &[Subject], rounds: u32) -> Result<Vec<Row>, String> {
         for (number, (row, (_, text))) in (0..).zip(rows.iter_mut().zip(COMMANDS)) {
             let keys = keys_of(KEYS, number, |_| true);
             take_turns(subjects, (round, rounds * KEYS), row, |subject| {
-                let plan = |keys| {
+                let plan = |(keys, &address)| {
                     let wire = Box::new(Template::new(&text.replace("$s", &hash)));
-                    Plan { address: subject.addresses[0], tls: None, wire, keys }
+                    Plan { address, tls: None, wire, keys }
                 };
-                let plans = keys.chunks(keys.len() / CONNECTIONS).map(plan).collect();
+                let plans = keys
+                    .chunks(keys.len() / CONNECTIONS)
+                    .zip(subject.addresses.iter().cycle())
+                    .map(plan)
+                    .collect();
                 let outcome = load::run(plans, PIPELINE, TIMEOUT, KeyOrder::Once, 0)?;
                 match outcome.operations == u64::from(KEYS) {
                     true => Ok(()),
@@ -156,6 +173,7 @@ pub(super) fn install_job_queue(folder: &Path) -> Result<(), String> {
 
 fn jobs(subjects: &[Subject], folder: &Path, rounds: u32) -> Result<Vec<Row>, String> {
     install_job_queue(folder)?;
+    subjects.iter().try_for_each(|it| deployed::configure(&it.system, "maxmemory-policy", "noeviction"))?;
     let mut rows = Vec::new();
     for (node, name) in ["BullMQ job, at the leader", "BullMQ job, at a follower"].into_iter().enumerate() {
         let mut row = (name, vec![0.0; subjects.len()]);
@@ -191,6 +209,7 @@ fn take_turns(
 struct Template {
     words: Vec<String>,
     decoder: ValueDecoder,
+    is_logged_in: bool,
 }
 
 impl Template {
@@ -198,12 +217,15 @@ impl Template {
         Template {
             words: text.split(' ').map(str::to_owned).collect(),
             decoder: ValueDecoder::new(Limits::default()),
+            is_logged_in: false,
         }
     }
 }
 
 impl Wire for Template {
-    fn open(&mut self, _out: &mut Vec<u8>) {}
+    fn open(&mut self, out: &mut Vec<u8>) {
+        deployed::log_in(out);
+    }
 
     fn request(&mut self, key: &Key, value: &[u8], out: &mut Vec<u8>) -> Result<(), String> {
         let (collection, number) = key.split_at(KEY_BYTES - 1);
@@ -229,6 +251,9 @@ impl Wire for Template {
         results: &mut Vec<OpResult>,
     ) -> Result<(), String> {
         while let Some(reply) = self.decoder.decode(input).map_err(|error| error.to_string())? {
+            if !std::mem::replace(&mut self.is_logged_in, true) && reply == Value::OK {
+                continue;
+            }
             results.push(if has_found_data(&reply) {
                 Ok(())
             } else {
