@@ -19,8 +19,6 @@ use crate::short_path::{ShortPath, Taken};
 const MIN_SCATTERED: usize = 12;
 /// A longer command gains little from a run, and would be parsed again after each failed attempt.
 pub(crate) const MAX_ARGUMENTS: usize = 32;
-/// The replies to a run's writes are logged together, so the values that they may return are limited.
-const MAX_RETURNED_BYTES: usize = 4 * MAX_BYTES;
 /// The place of a command that has a request to itself.
 pub(crate) const ALONE: u32 = u32::MAX;
 
@@ -59,7 +57,7 @@ fn may_scatter(placement: &Placement, groups: [PartitionId; 2]) -> bool {
 impl WriteRun {
     /// Only plain `SET`s may exceed `max_mixed` commands, if it `merges_sets`. `spans_groups` is told whether
     /// the run has only those, and `suits` judges a group by one of its keys. Commands whose cost depends on
-    /// their value join only if `size_of` finds it short.
+    /// their value join only if `size_of` estimates their reply.
     pub(crate) fn collect(
         path: &mut ShortPath<'_, impl FnMut(&'static Command, &[u8]) -> bool>,
         input: &[u8],
@@ -109,9 +107,7 @@ impl WriteRun {
                     && is_leaderless(group)
                     && !suits_leaderless(command, words, input));
             if !ends_run && !is_plain && depends_on_value(command, words, input) {
-                let has_room = command.is_read() || value_bytes < MAX_RETURNED_BYTES;
-                value_bytes +=
-                    size_of(command, group, &key).filter(|bytes| has_room && *bytes <= MAX_BYTES)?;
+                value_bytes += size_of(command, group, &key)?;
             }
             (!ends_run).then(|| {
                 (sets, in_first_group, end) =

@@ -21,6 +21,7 @@ use crate::Replica;
 use crate::proposals::Proposal;
 use crate::unapplied::{keys_used, needs_all_entries};
 
+/// For each command.
 const MAX_LOGGED_REPLY_BYTES: usize = 256 << 10;
 
 impl Replica {
@@ -92,7 +93,7 @@ impl Replica {
         let payload = Payload {
             time_ms,
             author,
-            reply: logged_reply(&work, &reply),
+            reply: logged_reply(&work, &reply, self.options.max_payload_bytes),
             token: token_and_reply,
             mutation,
             split_record: None,
@@ -247,9 +248,10 @@ impl Replica {
 }
 
 #[inline]
-fn logged_reply(work: &Work, reply: &Value) -> Option<LoggedReply<Bytes>> {
+fn logged_reply(work: &Work, reply: &Value, max_payload_bytes: usize) -> Option<LoggedReply<Bytes>> {
     work.options.term?;
     let Requester::Remote { node, incarnation, sequence, .. } = work.requester else { return None };
-    let value = Some(encode_value(reply)).filter(|value| value.len() <= MAX_LOGGED_REPLY_BYTES);
+    let for_run = (MAX_LOGGED_REPLY_BYTES * work.commands() as usize).min(max_payload_bytes / 2);
+    let value = Some(encode_value(reply)).filter(|value| value.len() <= MAX_LOGGED_REPLY_BYTES.max(for_run));
     Some(LoggedReply { process: process_id(node, incarnation), sequence, value: value.unwrap_or_default() })
 }

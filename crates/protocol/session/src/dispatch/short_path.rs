@@ -133,7 +133,9 @@ impl<H: Host> Dispatch<H> {
                 // A read needs its own level and key-miss notification, and no acknowledgement.
                 let suits = !command.is_read() || (!has_options && !notifies && is_plain(group));
                 let table = shard?.ordered_table(group).filter(|_| suits && !*has_single_write)?;
-                Some(table.memory_bytes(key).unwrap_or(0))
+                let bytes = table.memory_bytes(key).unwrap_or(0);
+                // The value may be growing, and the leader cannot withhold the reply to a write.
+                (bytes <= MAX_BYTES).then(|| bytes.max(self.expected_reply_bytes(!command.is_read())))
             },
         ))
     }
