@@ -11,7 +11,7 @@ use consort_cluster::model::version::Version;
 use consort_data::database::name_of;
 use consort_data::{Command, KeyLocation};
 use consort_resp::{Limits, PeekedRequest};
-use consort_types::{PartitionId, planted};
+use consort_types::planted;
 
 use super::{Dispatch, Host};
 use crate::bug::Bug;
@@ -89,6 +89,7 @@ impl<H: Host> Dispatch<H> {
         true
     }
 
+    /// The node lends its shard meanwhile, so nothing here may use it.
     fn collect_writes(
         &self,
         (input, limits): (&[u8], &Limits),
@@ -103,7 +104,7 @@ impl<H: Host> Dispatch<H> {
             if is_usual && placement.version >= Version::V5 { self.options.run_commands } else { 0 };
         let (level, notifies) = (self.host.consistency(), self.host.has_notifications());
         let has_options = level.is_some() || self.host.acknowledgement().is_some();
-        if !self.node.has_room(1) || (max_mixed == 0 && (has_options || notifies)) {
+        if max_mixed == 0 && (has_options || notifies) {
             return None;
         }
         let is_plain = |group| self.host.state().router.is_plain(&placement, level, group);
