@@ -226,6 +226,10 @@ impl Feed {
             | (["-CLUSTERDOWN" | "-TIMEOUT" | "-TRYAGAIN" | "-UNKNOWN", ..], _) => {
                 return Err(Interruption::Broken(answer));
             }
+            // The source could not fork, or has too many clients.
+            (["-ERR", "BGSAVE", "failed,", ..] | ["-ERR", "max", "number", ..], _) => {
+                return Err(Interruption::Broken(answer));
+            }
             // Managed services word their refusals differently. A Consort's says what to change.
             (["-NOPERM" | "-ERR", ..], _) if link.export_port.is_none() => {
                 tracing::warn!(%primary, answer,
