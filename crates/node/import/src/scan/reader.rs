@@ -89,7 +89,8 @@ impl<'a> Reader<'a> {
         };
         let dumps: Vec<_> = times.into_iter().zip(payloads).map(dump).collect::<Result<_, _>>()?;
         let bytes: usize = dumps.iter().flatten().map(|dump| dump.payload.len()).sum();
-        let most = self.pipeline_keys.max(dumps.len() * 2).min(2 * PAGE_KEYS);
+        // The next values may be much larger.
+        let most = self.pipeline_keys.max(dumps.len() * 2).min(PAGE_KEYS / 4);
         self.pipeline_keys = (PIPELINE_BYTES / (bytes / dumps.len() + 1)).clamp(1, most);
         Ok(dumps)
     }

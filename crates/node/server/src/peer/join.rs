@@ -165,6 +165,6 @@ pub(super) async fn at_peer_port<T>(
 ) -> Result<T, Rejection> {
     let outcome = handshake(&mut link::open(address, &config.tls).await?).await;
     let Err(Rejection::ClientPort(peer)) = outcome else { return outcome };
-    let failed = |error| Rejection::Network(format!("cannot reach its peer address {peer}: {error}"));
+    let failed = |error| Rejection::Network(format!("cannot reach its listen.peer, {peer}: {error}"));
     handshake(&mut link::open(&peer, &config.tls).await.map_err(failed)?).await
 }
