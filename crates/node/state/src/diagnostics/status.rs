@@ -72,9 +72,13 @@ pub fn is_disk_full(context: &Context) -> bool {
     context.stats.full_logs.get() != 0 || context.diagnostics.health().disk_error() == Some(DiskError::Full)
 }
 
-/// The groups with an incomplete or moving copy.
+/// The groups with an incomplete, moving or held-back copy.
 pub fn moves(state: &ClusterState) -> Vec<Move> {
-    copies::catalogue(state).map_or(Vec::new(), |catalogue| copies::moves(state, catalogue))
+    let Some(catalogue) = copies::catalogue(state) else { return Vec::new() };
+    let (mut moves, mut held) = (copies::moves(state, catalogue), catalogue.held_back_moves(&state.sizes));
+    held.retain(|it| moves.iter().all(|listed| listed.partition != it.partition));
+    moves.append(&mut held);
+    moves
 }
 
 pub fn alarms(context: &Context, state: &ClusterState) -> Vec<Alarm> {

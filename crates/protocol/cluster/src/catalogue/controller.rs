@@ -506,6 +506,14 @@ fn next_placement(input: &ControllerInput<'_>) -> Option<Change> {
     if !leader_changes.is_empty() && !has_pending_change {
         return Some(Change::Place(leader_changes));
     }
+    // Moves may wait for room indefinitely.
+    let is_idle = best.is_none() && moving == 0 && catalogue.split.is_none();
+    if is_idle && has_pending_change && input.room.has_refused() && !input.room.awaits_reports {
+        let lists = catalogue.raft_records().zip(plan::leaders_in_place(catalogue)?);
+        let changed = lists.filter(|((_, record), to)| record.wanted() != to.as_slice());
+        let placed = Vec::from_iter(changed.map(|((partition, _), to)| (partition, to)));
+        return (!placed.is_empty()).then_some(Change::Place(placed));
+    }
     best.map(|(_, place)| Change::Place(vec![place]))
 }
 

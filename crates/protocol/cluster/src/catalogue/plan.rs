@@ -28,6 +28,21 @@ pub fn plan(catalogue: &Catalogue) -> Vec<Vec<NodeId>> {
     balanced(&nodes, &present, copies)
 }
 
+/// Balances the leaders among the present replicas. `None` if one of those is not eligible.
+pub(super) fn leaders_in_place(catalogue: &Catalogue) -> Option<Vec<Vec<NodeId>>> {
+    let nodes = Nodes::eligible(catalogue, catalogue.settings.replication_factor as usize, &|_| true);
+    let index_of = nodes.index_of();
+    let indexes = |list: &Vec<NodeId>| -> Option<Vec<usize>> {
+        list.iter().map(|node| index_of.get(node).copied()).collect()
+    };
+    let balance = |lists: &[Vec<NodeId>]| -> Option<Vec<Vec<NodeId>>> {
+        Some(balance_leaders(&nodes, lists.iter().map(indexes).collect::<Option<Vec<_>>>()?))
+    };
+    let next = balance(&Vec::from_iter(catalogue.partitions.iter().map(|record| record.wanted().to_vec())))?;
+    // The next run must not undo it.
+    (balance(&next)? == next).then_some(next)
+}
+
 /// The eligible nodes among a partition's `present` ones, completed with allowed nodes regardless of balance.
 /// `None` if its zones do not permit that.
 pub(super) fn completed(

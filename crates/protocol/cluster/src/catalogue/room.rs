@@ -300,6 +300,30 @@ impl Catalogue {
         moves
     }
 
+    /// The complete partitions that lack room for a better placement. Nothing should wait for them.
+    pub fn held_back_moves(&self, sizes: &Sizes) -> Vec<Move> {
+        let room = Room::new(sizes);
+        // Planning is slow, and needless if every node could take the largest group.
+        let largest = room.costs(self).values().map(|cost| cost.data * cost.overhead).fold(0.0, f64::max);
+        let is_tight = |it: &NodeSizes| {
+            (it.limit_bytes > 0 && it.used_bytes as f64 + largest > it.limit_bytes as f64 * PARTIAL_FILL)
+                || it.free_disk_bytes.is_some_and(|free| largest > free as f64)
+        };
+        if !room.current().any(is_tight) {
+            return Vec::new();
+        }
+        let mut moves = Vec::new();
+        for ((partition, record), to) in self.raft_records().zip(plan::plan(self)) {
+            if record.moving_to.is_empty() && !self.needs_repair(record) {
+                let mut held = Move::new(partition, record.replicas.clone(), record.replicas.clone());
+                held.shortages
+                    .extend(to.iter().filter_map(|node| room.refusal(self, partition, *node, false)));
+                moves.extend((!held.shortages.is_empty()).then_some(held));
+            }
+        }
+        moves
+    }
+
     /// What the other members would lack for their shares of the copies on `lost`.
     pub fn shortages_without(&self, sizes: &Sizes, lost: NodeId) -> Vec<Shortage> {
         let room = Room::new(sizes);

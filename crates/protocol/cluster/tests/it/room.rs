@@ -89,3 +89,22 @@ fn unequal_nodes_settle_within_their_limits() {
         assert!(measure(&catalogue, &limit).values().all(|it| it.used_bytes <= it.limit_bytes), "{seed}");
     }
 }
+
+#[test]
+fn move_for_balance_reports_its_shortage_and_lets_leaders_spread() {
+    let (node, member) = member(4, 0, 1);
+    let mut catalogue = changed(&cluster(3, 1), &Change::Join { node, member, replaces: None });
+    catalogue.partitions.iter_mut().for_each(|record| record.replicas.sort_unstable());
+    let sizes = measure(&catalogue, &|node, sizes| sizes.limit_bytes = if node == 4 { MIB } else { 0 });
+    for round in 0..10 {
+        let input = ControllerInput {
+            room: Room::new(&sizes),
+            ..controller_input(&catalogue, &|_| Duration::ZERO, &[], &[])
+        };
+        let Some(change) = next_change(&input) else { break };
+        assert!(round < 9, "the controller did not converge");
+        catalogue = changed(&catalogue, &change);
+    }
+    assert_eq!(catalogue.partitions.iter().filter(|record| record.replicas[0] == NodeId(1)).count(), 4);
+    assert_eq!(catalogue.held_back_moves(&sizes)[0].shortages[0].node, node);
+}

@@ -71,15 +71,20 @@ impl Replica {
                 .flat_map(|level| localities.quorums(set, me, level))
                 .any(|needed| localities.counted(set, needed.scope).filter(works).count() < needed.replicas);
         let is_fallback = |node| causal.fallbacks().any(|other| other == node);
-        let mut bytes = outbox.memory.max_retained_bytes.unwrap_or(u64::MAX);
-        if let Some((_, usage)) = outbox.memory.highest(|node| node == me || is_fallback(node)) {
-            // The groups then share a quarter of the free memory instead of an eighth of the limit.
-            let groups = (outbox.memory.own.limit_bytes / 8 / bytes.max(1)).max(1);
-            bytes = bytes.min(usage.limit_bytes.saturating_sub(usage.used_bytes) / 4 / groups);
-        }
+        let usual = outbox.memory.max_retained_bytes.unwrap_or(u64::MAX);
+        let groups = (outbox.memory.own.limit_bytes / 8 / usual.max(1)).max(1);
+        // Under pressure the groups share a quarter of the free memory instead of an eighth of the limit.
+        let share_on = |node: NodeId| {
+            outbox.memory.highest(|other| other == node).map_or(usual, |(_, usage)| {
+                usual.min(usage.limit_bytes.saturating_sub(usage.used_bytes) / 4 / groups)
+            })
+        };
+        // Only this node's memory justifies compaction: a later quorum may need the hints that are held back.
+        let bytes = share_on(me);
+        let exclude_above_bytes = causal.fallbacks().map(share_on).fold(bytes, u64::min);
         let is_paused = !is_needed && outbox.memory.highest(is_fallback).is_some();
         let compact_above_bytes = if is_needed { u64::MAX } else { bytes.saturating_add(bytes / 2) };
-        causal.limit_hints(HintLimits { exclude_above_bytes: bytes, compact_above_bytes, is_paused });
+        causal.limit_hints(HintLimits { exclude_above_bytes, compact_above_bytes, is_paused });
     }
 
     pub fn choose_fallbacks(&mut self, now: Now) {
