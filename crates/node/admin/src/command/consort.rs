@@ -375,9 +375,7 @@ fn status(call: &mut Call<'_>) -> Action {
         .iter()
         .map(|alarm| map([("name", bulk(alarm.kind.name())), ("text", bulk(alarm.text.clone()))]));
     let shortages = state.catalogue.iter().flat_map(|catalogue| {
-        catalogue
-            .shortages_without(&state.sizes, state.myself)
-            .into_iter()
+        state.shortages_if_lost.iter()
             .map(|it| bulk(it.describe(catalogue)))
     });
     let health = map([

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consort_cluster::Placement;
-use consort_cluster::catalogue::{Catalogue, NodeSizes, Sizes};
+use consort_cluster::catalogue::{Catalogue, Move, NodeSizes, Shortage, Sizes};
 use consort_cluster::contract::status::HintsStatus;
 use consort_cluster::contract::status::PartitionStatus;
 use consort_cluster::model::admission::Resource;
@@ -78,6 +78,9 @@ pub struct ClusterState {
     pub unheard_by: BTreeSet<NodeId>,
     pub overloaded_by_worker: BTreeMap<usize, BTreeSet<Resource>>,
     pub sizes: Sizes,
+    /// These need a plan of all groups, which is too slow for each request of a monitor.
+    pub held_back_moves: Vec<Move>,
+    pub shortages_if_lost: Vec<Shortage>,
     /// By worker: the unfit nodes.
     pub unfit_by_worker: BTreeMap<usize, BTreeMap<NodeId, Cause>>,
     /// The route of each link's latest connection.
@@ -479,6 +482,16 @@ impl ClusterView {
     pub fn set_overloaded(&self, worker: usize, resources: BTreeSet<Resource>) {
         self.change(|state| {
             state.overloaded_by_worker.insert(worker, resources);
+            false
+        });
+    }
+
+    pub fn review_room(&self) {
+        let state = self.state();
+        let Some(catalogue) = &state.catalogue else { return };
+        let found = (catalogue.held_back_moves(&state.sizes), catalogue.shortages_without(&state.sizes, state.myself));
+        self.change(|state| {
+            (state.held_back_moves, state.shortages_if_lost) = found;
             false
         });
     }

@@ -75,7 +75,7 @@ pub fn is_disk_full(context: &Context) -> bool {
 /// The groups with an incomplete, moving or held-back copy.
 pub fn moves(state: &ClusterState) -> Vec<Move> {
     let Some(catalogue) = copies::catalogue(state) else { return Vec::new() };
-    let (mut moves, mut held) = (copies::moves(state, catalogue), catalogue.held_back_moves(&state.sizes));
+    let (mut moves, mut held) = (copies::moves(state, catalogue), state.held_back_moves.clone());
     held.retain(|it| moves.iter().all(|listed| listed.partition != it.partition));
     moves.append(&mut held);
     moves
@@ -98,6 +98,7 @@ impl AlarmLog {
         let state = context.cluster.state();
         if state.placement.version >= Version::V5 {
             context.cluster.set_sizes(state.myself, sizes(context, &state));
+context.cluster.review_room();
         }
         let alarms = alarms(context, &state);
         let kinds = |alarms: &[Alarm]| alarms.iter().map(|alarm| alarm.kind).collect::<BTreeSet<AlarmKind>>();
