@@ -371,7 +371,7 @@ impl Worker {
     /// Tells the shards that a client may have given up its command.
     pub fn on_closed(&self, connection: u64, is_lone: bool) {
         self.transaction_gate.on_closed(connection, is_lone, consort_session::node::Node::now_ms(self));
-        // At once, since the client's retry is recognised only if it arrives later.
+        // At once, since the client's retry is recognised only for a moment.
         self.input(Input::Closed { connection, is_lone });
         let others = self.bus.inboxes.iter().filter(|inbox| !Arc::ptr_eq(inbox, &self.inbox));
         others.for_each(|inbox| inbox.push(Delivery::Input(Input::Closed { connection, is_lone })));

@@ -97,6 +97,7 @@ struct Traffic {
     reply_bytes: Option<usize>,
     completed_at: Time,
     lowest_latency: Option<Duration>,
+    last_latency: Duration,
     peak: Peak,
     /// Until then `peak` bounds the window.
     flooded_until: Time,
@@ -272,8 +273,14 @@ impl<T> Gate<T> {
             self.budgets.get(&(class.0, class.1)) == Some(&0)
         );
         // A backlog gets half the window, so that it yields to the fresh requests of other nodes too.
-        let bytes = window.in_flight_bytes() << u8::from(self.queues.is_backlog((class, false), now));
-        (is_pipelined || now >= traffic.flooded_until || traffic.peak.allows(bytes))
+        let is_backlog = self.queues.is_backlog((class, false), now);
+        let bytes = window.in_flight_bytes() << u8::from(is_backlog);
+        // Retries must not lengthen a queue further on, or the fresh requests in it would be retried too.
+        let yields = is_backlog
+            && bytes > 0
+            && traffic.last_latency > span * 3 / 2
+            && self.queues.has_retries((class, false), now);
+        (is_pipelined || now >= traffic.flooded_until || (traffic.peak.allows(bytes) && !yields))
             && !self.held.contains(&(class.0, class.1))
             && window.room(min_bytes, span, now) > 0
             && (window.is_idle() || self.budgets.get(&(class.0, class.1)) != Some(&0))
@@ -367,7 +374,7 @@ impl<T> Gate<T> {
             if latency >= self.limits.long_wait {
                 self.limited_until = now + LONG_WAIT_TTL;
             }
-            (traffic.completed_at, connection.completed_at) = (now, now);
+            (traffic.completed_at, connection.completed_at, traffic.last_latency) = (now, now, latency);
             traffic.peak.add(request.bytes, self.limits.span, self.limits.is_disk_saturated, now);
             traffic.reply_bytes = Some(traffic.reply_bytes.map_or(bytes, |mean| (mean * 7 + bytes) / 8));
             traffic.lowest_latency = Some(latency.min(traffic.lowest_latency.unwrap_or(MAX_LATENCY)));

@@ -16,6 +16,8 @@ const PRECEDENCE: Duration = Duration::from_secs(1);
 const PATIENT_AFTER: Duration = Duration::from_secs(6);
 /// Such clients get at least one of this many turns.
 const TURNS_PER_ROUND: u32 = 24;
+/// A retry that has overtaken the close of its first connection is among this many arrivals.
+const RECENT_ARRIVALS: usize = 32;
 /// Arrivals and turns are compared over a round, and at least this time.
 const MIN_PERIOD: Duration = Duration::from_secs(1);
 /// A slow queue would need too long for a round.
@@ -42,6 +44,8 @@ pub(super) struct Order {
     is_flooded: bool,
     /// Whether a request of the flood has given up, or has waited for a whole timeout.
     pub has_overflowed: bool,
+    /// Until then the backlog is likely to consist of retries.
+    pub has_retries_until: Time,
     turns_since_oldest: u32,
     period: Period,
     /// The consecutive periods with as many arrivals as turns. The clients then send only when they are
@@ -52,6 +56,7 @@ pub(super) struct Order {
 #[derive(Debug)]
 struct Place {
     connection: u64,
+    fingerprint: Option<u64>,
     since: Time,
     rank: Time,
     /// The length of the queue at that time.
@@ -87,7 +92,13 @@ impl Order {
         self.steady_periods >= 3
     }
 
-    pub fn join(&mut self, connection: u64, arrival: Arrival, timeout: Duration, now: Time) {
+    pub fn join(
+        &mut self,
+        (connection, fingerprint): (u64, Option<u64>),
+        arrival: Arrival,
+        timeout: Duration,
+        now: Time,
+    ) {
         let (first, length) = (self.places.values().next(), self.places.len() as u32);
         let waited = first.map_or(Duration::ZERO, |first| now.since(first.since));
         // A newcomer's wait is estimated from how fast the first connection has advanced.
@@ -103,10 +114,28 @@ impl Order {
             Arrival::Retry => (now, self.is_flooded()),
             Arrival::Continuing => (now + PRECEDENCE, self.has_overflowed),
         };
+        if arrival == Arrival::Retry {
+            self.has_retries_until = now + MAX_PERIOD;
+        }
         (self.arrivals, self.period.arrivals) = (self.arrivals + 1, self.period.arrivals + 1);
         self.period.continuing += u32::from(overtakes && arrival == Arrival::Continuing);
         self.newest.extend(overtakes.then_some((rank, self.arrivals)));
-        self.places.insert(self.arrivals, Place { connection, since: now, rank, length: length + 1 });
+        self.places
+            .insert(self.arrivals, Place { connection, fingerprint, since: now, rank, length: length + 1 });
+    }
+
+    /// Ranks a request that has arrived since `from` as a retry. Returns false if none has the fingerprint.
+    pub fn mark_retry(&mut self, fingerprint: u64, from: Time) -> bool {
+        let mut recent =
+            self.places.iter_mut().rev().take(RECENT_ARRIVALS).filter(|(_, it)| it.since >= from);
+        let found =
+            recent.find(|(_, it)| it.fingerprint == Some(fingerprint) && it.rank == it.since + PRECEDENCE);
+        let Some((&number, place)) = found else { return false };
+        if self.newest.remove(&(place.rank, number)) {
+            self.newest.insert((place.since, number));
+        }
+        (place.rank, self.has_retries_until) = (place.since, place.since + MAX_PERIOD);
+        true
     }
 
     pub fn take_next(&mut self, now: Time) -> Option<u64> {

@@ -16,6 +16,8 @@ const GIVES_UP_AFTER: Duration = Duration::from_millis(500);
 const MIN_TIME_TO_RUN: Duration = Duration::from_millis(500);
 /// With more, the requests of other clients for the same keys would often count as retries.
 const RETRIES_WITHIN: Duration = Duration::from_millis(200);
+/// A retry on a pooled connection may arrive this much before the close.
+const RETRY_LEAD: Duration = Duration::from_millis(20);
 const REMEMBER_COST_FOR: Duration = Duration::from_secs(5);
 /// A connection is light if the average request of its queue costs this many times as much as its own.
 const LIGHT_FACTOR: u64 = 8;
@@ -128,6 +130,10 @@ impl<K: Copy + Ord, T> Queues<K, T> {
         self.queues.get(&queue).is_some_and(|queue| queue.order.is_backlog(now))
     }
 
+    pub fn has_retries(&self, queue: QueueId<K>, now: Time) -> bool {
+        self.queues.get(&queue).is_some_and(|queue| now < queue.order.has_retries_until)
+    }
+
     #[inline]
     pub fn first_of(&self, connection: u64) -> Option<&T> {
         self.waiting.get(&connection).map(|waiting| &waiting.entries[0].item)
@@ -173,7 +179,12 @@ impl<K: Copy + Ord, T> Queues<K, T> {
             Some(served) if now <= served.expected_until => Arrival::Continuing,
             _ => Arrival::New,
         };
-        queue.order.join(connection, arrival, self.waiting[&connection].entries[0].timeout, now);
+        queue.order.join(
+            (connection, fingerprint),
+            arrival,
+            self.waiting[&connection].entries[0].timeout,
+            now,
+        );
     }
 
     /// Takes the next connection out of a queue.
@@ -249,7 +260,11 @@ impl<K: Copy + Ord, T> Queues<K, T> {
             if is_lone && waiting.entries.len() == 1 {
                 waiting.refuse_all();
             }
-            self.abandoned.extend(fingerprint.map(|fingerprint| (fingerprint, now)));
+            if let Some(fingerprint) = fingerprint
+                && !self.queues.values_mut().any(|it| it.order.mark_retry(fingerprint, now - RETRY_LEAD))
+            {
+                self.abandoned.insert((fingerprint, now));
+            }
         }
     }
 

@@ -206,11 +206,11 @@ fn a_few_clients_that_give_up_starve_no_others() {
 fn slow_queue_with_a_changing_window_starves_no_client() {
     use super::order::{Arrival, Order};
     let (mut order, mut window, mut joined_ms) = (Order::default(), VecDeque::new(), [0; 36]);
-    (0..36).for_each(|client| order.join(client, Arrival::New, TIMEOUT, at(0)));
+    (0..36).for_each(|client| order.join((client, None), Arrival::New, TIMEOUT, at(0)));
     order.has_overflowed = true;
     for ms in (0..60_000).step_by(300) {
         if let Some(client) = window.pop_front() {
-            order.join(client, Arrival::Continuing, TIMEOUT, at(ms));
+            order.join((client, None), Arrival::Continuing, TIMEOUT, at(ms));
             joined_ms[client as usize] = ms;
         }
         while window.len() < [1, 6][ms as usize / 4000 % 2] {
@@ -222,19 +222,25 @@ fn slow_queue_with_a_changing_window_starves_no_client() {
 
 #[test]
 fn fresh_requests_pass_a_backlog_and_its_retries() {
-    let (mut gate, mut fresh) = (narrow_gate(), 0);
-    (0..1000).for_each(|id| enter(&mut gate, id, id, at(0)));
-    serve(&mut gate, 8000, |gate, done, ms| {
-        if ms >= 2000 {
-            if ms % 40 == 0 {
-                enter(gate, ms, ms, at(ms));
+    for closes_first in [true, false] {
+        let (mut gate, mut fresh) = (narrow_gate(), 0);
+        (0..1000).for_each(|id| enter(&mut gate, id, id, at(0)));
+        serve(&mut gate, 8000, |gate, done, ms| {
+            if ms >= 2000 {
+                if ms % 40 == 0 {
+                    enter(gate, ms, ms, at(ms));
+                }
+                for closes in [closes_first, !closes_first] {
+                    match closes {
+                        true => gate.on_closed(1000 - ms / 20, true, at(ms)),
+                        false => enter(gate, 11_000 - ms / 20, 11_000 - ms / 20, at(ms)),
+                    }
+                }
+                fresh += u64::from(done.is_some_and(|id| (ms - 500..ms).contains(&id)));
             }
-            gate.on_closed(1000 - ms / 20, true, at(ms));
-            enter(gate, 11_000 - ms / 20, 11_000 - ms / 20, at(ms));
-            fresh += u64::from(done.is_some_and(|id| (ms - 500..ms).contains(&id)));
-        }
-    });
-    assert!(fresh >= 140, "{fresh} of 150");
+        });
+        assert!(fresh >= 140, "{fresh} of 150");
+    }
 }
 
 /// Each item is its cost in milliseconds. Returns those that have run.
