@@ -374,10 +374,10 @@ fn status(call: &mut Call<'_>) -> Action {
     let named = alarms
         .iter()
         .map(|alarm| map([("name", bulk(alarm.kind.name())), ("text", bulk(alarm.text.clone()))]));
-    let shortages = state.catalogue.iter().flat_map(|catalogue| {
-        state.shortages_if_lost.iter()
-            .map(|it| bulk(it.describe(catalogue)))
-    });
+    let shortages = state
+        .catalogue
+        .iter()
+        .flat_map(|catalogue| state.shortages_if_lost.iter().map(|it| bulk(it.describe(catalogue))));
     let health = map([
         ("alarms", Value::Array(named.collect())),
         ("tolerated_failures", integer(tolerance.now)),

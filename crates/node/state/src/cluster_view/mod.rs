@@ -489,7 +489,10 @@ impl ClusterView {
     pub fn review_room(&self) {
         let state = self.state();
         let Some(catalogue) = &state.catalogue else { return };
-        let found = (catalogue.held_back_moves(&state.sizes), catalogue.shortages_without(&state.sizes, state.myself));
+        let found = (
+            catalogue.held_back_moves(&state.sizes),
+            catalogue.shortages_without(&state.sizes, state.myself),
+        );
         self.change(|state| {
             (state.held_back_moves, state.shortages_if_lost) = found;
             false

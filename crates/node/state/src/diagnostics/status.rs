@@ -98,7 +98,7 @@ impl AlarmLog {
         let state = context.cluster.state();
         if state.placement.version >= Version::V5 {
             context.cluster.set_sizes(state.myself, sizes(context, &state));
-context.cluster.review_room();
+            context.cluster.review_room();
         }
         let alarms = alarms(context, &state);
         let kinds = |alarms: &[Alarm]| alarms.iter().map(|alarm| alarm.kind).collect::<BTreeSet<AlarmKind>>();

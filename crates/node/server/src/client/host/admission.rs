@@ -130,6 +130,7 @@ impl Admission for ServerHost {
         let settings = &self.context().settings;
         self.session.authenticated
             && !self.session.must_be_operator
+            && !(self.has_notifications() && self.worker.bus.peers.notification_backlogs.has_any(|_| true))
             && self.context().users.is_known()
             && self.context().clients.pause().current(now_ms).is_none()
             && settings.large_request_bytes.get().min(settings.large_reply_bytes.get()) >= UNMEASURED_BYTES
