@@ -48,6 +48,8 @@ pub(super) struct Order {
     pub has_retries_until: Time,
     turns_since_oldest: u32,
     period: Period,
+    /// The turns in half a second of the last period.
+    short_length: usize,
     /// The consecutive periods with as many arrivals as turns. The clients then send only when they are
     /// served, so the newest would keep the others waiting for ever.
     steady_periods: u32,
@@ -138,14 +140,17 @@ impl Order {
         true
     }
 
-    pub fn take_next(&mut self, now: Time) -> Option<u64> {
+    /// Behind gates, a short queue keeps its order. Requests that are passed over would fill their node's
+    /// window, and stop all its clients.
+    pub fn take_next(&mut self, is_behind_gates: bool, now: Time) -> Option<u64> {
         self.count_turn(now);
         let (&oldest, first) = self.places.first_key_value()?;
         let is_due = now >= first.since + PATIENT_AFTER
             && (self.is_steady() || self.turns_since_oldest >= TURNS_PER_ROUND);
+        let is_short = is_behind_gates && self.places.len() <= self.short_length;
         let newest = self.newest.last().filter(|(rank, _)| {
             let is_light = *rank > now + PRECEDENCE && self.turns_since_oldest < TURNS_PER_ROUND;
-            is_light || (!is_due && now < *rank + PATIENT_AFTER)
+            is_light || (!is_due && !is_short && now < *rank + PATIENT_AFTER)
         });
         self.turns_since_oldest = if newest.is_some() { self.turns_since_oldest + 1 } else { 0 };
         let (number, place) = self.places.remove_entry(&newest.map_or(oldest, |(_, number)| *number))?;
@@ -163,6 +168,7 @@ impl Order {
                 turns.div_ceil(8).max(if continuing > arrivals / 2 { TURNS_PER_ROUND / 2 } else { 0 });
             let is_steady = removals <= turns / 2 && arrivals.abs_diff(turns + removals) <= tolerance;
             self.steady_periods = if is_steady { self.steady_periods + 1 } else { 0 };
+            self.short_length = (f64::from(turns) / now.since(began).as_secs_f64() / 2.0) as usize;
             self.period = Period { began: now, ..Period::default() };
             if self.is_steady() && removals == 0 {
                 (self.is_flooded, self.has_overflowed) = (false, false);

@@ -190,7 +190,7 @@ impl<K: Copy + Ord, T> Queues<K, T> {
     /// Takes the next connection out of a queue.
     pub fn next_in(&mut self, id: QueueId<K>, now: Time) -> Option<u64> {
         let queue = self.queues.get_mut(&id)?;
-        let next = queue.order.take_next(now)?;
+        let next = queue.order.take_next(self.always_advances, now)?;
         self.waiting.entry(next).and_modify(|it| it.advanced_at = it.advanced_at.max(queue.advanced_at));
         if queue.order.is_empty() {
             self.queues.remove(&id);

@@ -214,7 +214,7 @@ fn slow_queue_with_a_changing_window_starves_no_client() {
             joined_ms[client as usize] = ms;
         }
         while window.len() < [1, 6][ms as usize / 4000 % 2] {
-            window.extend(order.take_next(at(ms)));
+            window.extend(order.take_next(false, at(ms)));
         }
         assert!(joined_ms.iter().all(|since| at(ms) < at(*since) + MAX_WAIT), "at {ms} ms");
     }
