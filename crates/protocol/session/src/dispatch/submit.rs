@@ -174,7 +174,10 @@ impl<H: Host> Dispatch<H> {
             return self.fail_all(&submission.finish, &super::input::overloaded());
         }
         submission.calls.iter().for_each(|(_, call)| self.track_call(call));
+        // After a split it reaches the child through the parent, whereas later commands would go straight.
+        let is_stale = submission.routed != self.node.routed();
         self.submit_requests(submission);
+        self.exclusive |= is_stale;
     }
 
     pub(super) fn track_call(&self, call: &Call) {

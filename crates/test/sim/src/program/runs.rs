@@ -31,7 +31,7 @@ async fn client(io: &Io, number: usize, highest: &Cell<u64>, is_merged: bool) ->
             if number == SESSION_CLIENT {
                 socket.pipeline(&["CLIENT CONSISTENCY session"]).await;
             }
-            (keys, least, most) = (keys.map(|_| format!("run{}", io.unique())), [0; 3], [0; 3]);
+            (keys, least, most) = (keys.map(|_| format!("run:{}", io.unique())), [0; 3], [0; 3]);
         }
         let last_kind = [3, 8, 9, 9][io.between(0, 3) as usize];
         let draw = |_| {
