@@ -115,7 +115,11 @@ fn no_restart_leaves_a_protected_server_open() {
 fn leftovers_of_earlier_settings_are_named() {
     let site = Site::new();
     site.write("appendonly.aof", request("SET deleted 1"));
-    assert!(site.start("--appendonly no --requirepass pw").log().contains("appendonly.aof is not loaded"));
+    let first = site.start("--appendonly no --requirepass pw");
+    assert!(first.log().contains("appendonly.aof is not loaded"));
+    // This waits until the password is stored.
+    assert_eq!(site.call("AUTH pw; CONFIG SET requirepass pw"), Value::OK);
+    drop(first);
     let server = site.start("");
     assert!(server.log().contains("CONFIG SET requirepass"), "{}", server.log());
     assert_eq!(site.call("AUTH pw; GET deleted"), Value::Null);
