@@ -509,11 +509,13 @@ impl<S: Sink> Pipeline<S> {
             let has_run = outcome != Outcome::Refused || !reply.is_error();
             self.sink.on_answer(invocation, &reply, has_run, entry.is_write);
         }
+        // The estimate falls as fast as after single replies, of which five halve it.
+        let halvings = if matches!(reply, Value::Array(_)) { entry.commands / 5 } else { 0 };
         match is_held {
             true => entry.state = State::Held(reply),
             false => self.ready_bytes += entry.become_ready(reply),
         }
-        let before = self.recent_max_reply.unwrap_or(FIRST_REPLY_BYTES);
+        let before = self.recent_max_reply.unwrap_or(FIRST_REPLY_BYTES).unbounded_shr(halvings);
         if !is_discarded {
             self.recent_max_reply =
                 Some((entry.reply_bytes / entry.commands as usize).max(before - before / 8));
