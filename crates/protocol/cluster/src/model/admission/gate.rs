@@ -276,9 +276,11 @@ impl<T> Gate<T> {
         let is_backlog = self.queues.is_backlog((class, false), now);
         let bytes = window.in_flight_bytes() << u8::from(is_backlog);
         // Retries must not lengthen a queue further on, or the fresh requests in it would be retried too.
+        let tolerance =
+            if self.limits.is_congested { self.limits.long_wait * 3 } else { self.limits.span } / 2;
         let yields = is_backlog
             && bytes > 0
-            && traffic.last_latency > span * 3 / 2
+            && traffic.last_latency > traffic.lowest_latency.unwrap_or_default() + tolerance
             && self.queues.has_retries((class, false), now);
         (is_pipelined || now >= traffic.flooded_until || (traffic.peak.allows(bytes) && !yields))
             && !self.held.contains(&(class.0, class.1))

@@ -16,7 +16,7 @@ const PRECEDENCE: Duration = Duration::from_secs(1);
 const PATIENT_AFTER: Duration = Duration::from_secs(6);
 /// Such clients get at least one of this many turns.
 const TURNS_PER_ROUND: u32 = 24;
-/// A retry that has overtaken the close of its first connection is among this many arrivals.
+/// A retry that has overtaken the close of its first connection is among this many equal arrivals.
 const RECENT_ARRIVALS: usize = 32;
 /// Arrivals and turns are compared over a round, and at least this time.
 const MIN_PERIOD: Duration = Duration::from_secs(1);
@@ -40,7 +40,11 @@ pub(super) struct Order {
     places: BTreeMap<u64, Place>,
     /// The ranks and numbers of those that go first, from the end.
     newest: BTreeSet<(Time, u64)>,
+    /// Fingerprints, with their arrival numbers.
+    requests: BTreeSet<(u64, u64)>,
     arrivals: u64,
+    /// The arrivals that were no retries, but equal to a waiting request.
+    repeats: u64,
     is_flooded: bool,
     /// Whether a request of the flood has given up, or has waited for a whole timeout.
     pub has_overflowed: bool,
@@ -58,7 +62,7 @@ pub(super) struct Order {
 #[derive(Debug)]
 struct Place {
     connection: u64,
-    fingerprint: Option<u64>,
+    fingerprint: u64,
     since: Time,
     rank: Time,
     /// The length of the queue at that time.
@@ -122,20 +126,41 @@ impl Order {
         (self.arrivals, self.period.arrivals) = (self.arrivals + 1, self.period.arrivals + 1);
         self.period.continuing += u32::from(overtakes && arrival == Arrival::Continuing);
         self.newest.extend(overtakes.then_some((rank, self.arrivals)));
+        let is_repeat = fingerprint.is_some_and(|it| self.equal_to(it).next().is_some());
+        self.repeats += u64::from(is_repeat && arrival != Arrival::Retry);
+        self.requests.extend(fingerprint.map(|fingerprint| (fingerprint, self.arrivals)));
+        let fingerprint = fingerprint.unwrap_or_default();
         self.places
             .insert(self.arrivals, Place { connection, fingerprint, since: now, rank, length: length + 1 });
     }
 
+    /// The places of the requests with this fingerprint, the newest first.
+    fn equal_to(&self, fingerprint: u64) -> impl Iterator<Item = (u64, &Place)> {
+        let all = self.requests.range((fingerprint, 0)..=(fingerprint, u64::MAX));
+        all.rev().map(|(_, number)| (*number, &self.places[number]))
+    }
+
+    /// Whether different clients rarely send the same request.
+    pub fn are_requests_distinct(&self) -> bool {
+        (self.repeats + 1) * 16 <= self.arrivals
+    }
+
+    /// Whether the latest request with this fingerprint has waited for about a client's `timeout`.
+    pub fn is_timing_out(&self, fingerprint: u64, timeout: Duration, now: Time) -> bool {
+        let latest = self.equal_to(fingerprint).next();
+        latest.is_some_and(|(_, place)| now.since(place.since).abs_diff(timeout) < timeout / 16)
+    }
+
     /// Ranks a request that has arrived since `from` as a retry. Returns false if none has the fingerprint.
     pub fn mark_retry(&mut self, fingerprint: u64, from: Time) -> bool {
-        let mut recent =
-            self.places.iter_mut().rev().take(RECENT_ARRIVALS).filter(|(_, it)| it.since >= from);
-        let found =
-            recent.find(|(_, it)| it.fingerprint == Some(fingerprint) && it.rank == it.since + PRECEDENCE);
-        let Some((&number, place)) = found else { return false };
+        let is_new = |place: &Place| place.since >= from && place.rank == place.since + PRECEDENCE;
+        let found = self.equal_to(fingerprint).take(RECENT_ARRIVALS).find(|(_, place)| is_new(place));
+        let Some((number, _)) = found else { return false };
+        let place = self.places.get_mut(&number).expect("it was found");
         if self.newest.remove(&(place.rank, number)) {
             self.newest.insert((place.since, number));
         }
+        self.repeats = self.repeats.saturating_sub(1);
         (place.rank, self.has_retries_until) = (place.since, place.since + MAX_PERIOD);
         true
     }
@@ -155,6 +180,7 @@ impl Order {
         self.turns_since_oldest = if newest.is_some() { self.turns_since_oldest + 1 } else { 0 };
         let (number, place) = self.places.remove_entry(&newest.map_or(oldest, |(_, number)| *number))?;
         self.newest.remove(&(place.rank, number));
+        self.requests.remove(&(place.fingerprint, number));
         self.is_flooded &= !self.newest.is_empty();
         Some(place.connection)
     }
@@ -179,6 +205,7 @@ impl Order {
     pub fn remove(&mut self, now: Time, mut is_selected: impl FnMut(u64) -> bool) {
         for (number, place) in self.places.extract_if(.., |_, place| is_selected(place.connection)) {
             self.newest.remove(&(place.rank, number));
+            self.requests.remove(&(place.fingerprint, number));
             match now < place.since + PATIENT_AFTER {
                 true => self.period.removals += 1,
                 // The oldest are not patient after all.

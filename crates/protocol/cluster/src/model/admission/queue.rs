@@ -16,6 +16,8 @@ const GIVES_UP_AFTER: Duration = Duration::from_millis(500);
 const MIN_TIME_TO_RUN: Duration = Duration::from_millis(500);
 /// With more, the requests of other clients for the same keys would often count as retries.
 const RETRIES_WITHIN: Duration = Duration::from_millis(200);
+/// Where requests differ, there is time for a back-off and a new connection to a busy node.
+const DISTINCT_RETRIES_WITHIN: Duration = Duration::from_secs(2);
 /// A retry on a pooled connection may arrive this much before the close.
 const RETRY_LEAD: Duration = Duration::from_millis(20);
 const REMEMBER_COST_FOR: Duration = Duration::from_secs(5);
@@ -46,6 +48,9 @@ pub(super) struct Queues<K, T> {
     served: BTreeMap<u64, Served>,
     /// The fingerprints of the requests that clients have given up, and when.
     abandoned: BTreeSet<(u64, Time)>,
+    /// How long the last of those clients had waited. A retry on a pooled connection can overtake the close,
+    /// and must be recognised before it is admitted.
+    client_timeout: Duration,
     /// Whether progress is certain, so that no timeout runs.
     pub always_advances: bool,
     pub planted: Option<BugId>,
@@ -104,8 +109,8 @@ impl<T> Waiting<T> {
 
 impl<K: Copy + Ord, T> Queues<K, T> {
     pub fn new(planted: Option<BugId>) -> Self {
-        let (queues, waiting, served, abandoned) = Default::default();
-        Queues { queues, waiting, served, abandoned, always_advances: false, planted }
+        let (queues, waiting, served, abandoned, client_timeout) = Default::default();
+        Queues { queues, waiting, served, abandoned, client_timeout, always_advances: false, planted }
     }
 
     #[inline]
@@ -168,14 +173,19 @@ impl<K: Copy + Ord, T> Queues<K, T> {
 
     /// The connection must have a request, and be in no queue.
     pub fn join(&mut self, id: QueueId<K>, connection: u64, fingerprint: Option<u64>, now: Time) {
-        let earlier = fingerprint
-            .and_then(|it| self.abandoned.range((it, now - RETRIES_WITHIN)..=(it, now)).next().copied());
         let queue = self.queues.entry(id).or_default();
+        let within =
+            if queue.order.are_requests_distinct() { DISTINCT_RETRIES_WITHIN } else { RETRIES_WITHIN };
+        let earlier =
+            fingerprint.and_then(|it| self.abandoned.range((it, now - within)..=(it, now)).next().copied());
         let arrival = match self.served.get(&connection) {
             _ if planted!(self, Bug::OldestWritesServed) => Arrival::Continuing,
             Some(served) if served.cost < queue.mean_cost / LIGHT_FACTOR => Arrival::Light,
             _ if id.1 => Arrival::Continuing,
             _ if earlier.is_some_and(|earlier| self.abandoned.remove(&earlier)) => Arrival::Retry,
+            _ if fingerprint.is_some_and(|it| queue.order.is_timing_out(it, self.client_timeout, now)) => {
+                Arrival::Retry
+            }
             Some(served) if now <= served.expected_until => Arrival::Continuing,
             _ => Arrival::New,
         };
@@ -256,7 +266,7 @@ impl<K: Copy + Ord, T> Queues<K, T> {
             && has_others
             && now.since(waiting.since) >= GIVES_UP_AFTER
         {
-            waiting.is_abandoned = true;
+            (waiting.is_abandoned, self.client_timeout) = (true, now.since(waiting.since));
             if is_lone && waiting.entries.len() == 1 {
                 waiting.refuse_all();
             }
@@ -287,7 +297,10 @@ impl<K: Copy + Ord, T> Queues<K, T> {
     /// `max_wait`, or for its timeout if that is longer.
     pub fn take_late(&mut self, max_wait: Duration, now: Time) -> Vec<u64> {
         self.served.retain(|_, served| now <= served.expected_until + REMEMBER_COST_FOR);
-        self.abandoned.retain(|(_, at)| now <= *at + RETRIES_WITHIN);
+        self.abandoned.retain(|(_, at)| now <= *at + DISTINCT_RETRIES_WITHIN);
+        if self.waiting.is_empty() {
+            self.client_timeout = Duration::ZERO;
+        }
         let mut late = Vec::new();
         if planted!(self, Bug::ExpiredWriteProposed) {
             return late;

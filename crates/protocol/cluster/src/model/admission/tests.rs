@@ -243,6 +243,39 @@ fn fresh_requests_pass_a_backlog_and_its_retries() {
     }
 }
 
+#[test]
+fn retries_leave_a_slow_resource_to_fresh_requests() {
+    // From the close to the retry: a pooled connection, a new one, and a back-off.
+    for delay_ms in [-20, 20, 1000] {
+        let (mut gate, mut admitted, mut retries, mut fresh) = (narrow_gate(), Vec::new(), 0, 0);
+        gate.limits.min_bytes = 8000;
+        for ms in (0..7000).step_by(10) {
+            let now = at(ms);
+            if ms < 4000 || ms % 500 == 0 {
+                enter(&mut gate, ms, ms, now);
+            }
+            let waits = |gate: &mut Gate<u64>, id: u64| gate.waiting().any(|(it, _)| *it == id);
+            if let Some(id) = ms.checked_sub(3000).filter(|id| waits(&mut gate, *id)) {
+                gate.on_closed(id, true, now);
+            }
+            let first = ms.checked_add_signed(-3000 - delay_ms);
+            if let Some(id) = first.filter(|id| !admitted.iter().any(|(it, _)| it == id)) {
+                enter(&mut gate, 10_000 + id, 10_000 + id, now);
+            }
+            admitted.iter().filter(|it| it.1 == ms).for_each(|(id, _)| gate.leave(*id, || Some(0), now));
+            gate.review(now);
+            while let Some((id, verdict)) = gate.next_decided(now) {
+                if matches!(verdict, Verdict::Run { .. }) {
+                    admitted.push((id, ms + 600));
+                    retries += u32::from(ms >= 5500 && id >= 10_000);
+                    fresh += u32::from(ms >= 5500 && id == ms);
+                }
+            }
+        }
+        assert_eq!((fresh, retries), (3, 0), "{delay_ms}");
+    }
+}
+
 /// Each item is its cost in milliseconds. Returns those that have run.
 fn run_batch(turns: &mut Turns<u64>, now: &mut Time) -> Vec<u64> {
     let mut ran = Vec::new();
