@@ -45,7 +45,9 @@ impl<'a> Reader<'a> {
         let mut link = SourceLink::open(primary, &Dialer::new(job)).await?;
         // Otherwise the source's eviction takes every key for recently used. It may refuse.
         link.request(&["CLIENT", "NO-TOUCH", "ON"]).await?;
-        let probe = link.pipeline(&[vec![word("PEXPIRETIME"), job.import.definition.prefix.clone()]]).await?;
+        // In Redis, `%R~*` does not match the empty key.
+        let key = [&job.import.definition.prefix[..], b"key"].concat();
+        let probe = link.pipeline(&[vec![word("PEXPIRETIME"), key.into()]]).await?;
         let uses_pttl = matches!(probe[0].error_code(), Some(ErrorCode::Generic | ErrorCode::NoPerm));
         Ok(Reader { job, control, primary, link, database: 0, pipeline_keys: 1, uses_pttl })
     }

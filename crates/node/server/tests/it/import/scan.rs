@@ -85,7 +85,7 @@ fn notifications_are_followed_through_their_loss_and_restarts_of_both_sides() {
 
 #[test]
 fn stop_waits_for_writes_to_end_but_not_for_expiry() {
-    let Some((redis, url)) = start("redis-server", "") else { return };
+    let Some((redis, url)) = start("redis-server", "resetkeys %R~*") else { return };
     let (mut source, cluster) = (redis.client(), Cluster::start(1, DEFAULT));
     let mut client = cluster.client(0);
     source.load((1..3000).map(|number| format!("SET brief{number} x PX {}", number * 50)));
