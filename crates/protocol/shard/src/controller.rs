@@ -232,7 +232,9 @@ impl Controller {
             .sizes
             .get(&options.node)
             .is_some_and(|own| (1..own.used_bytes * 4).contains(&own.limit_bytes));
-        room.awaits_reports = is_filling && self.sized_since.is_some_and(|since| now < since + SIZES_WARM_UP);
+        room.awaits_reports = is_filling
+            && self.sized_since.is_some_and(|since| now < since + SIZES_WARM_UP)
+            && catalogue.members.keys().any(|node| !self.sizes.contains_key(node));
         room.ignores_copies_under_way = planted!(options.raft, Bug::CopiesUnderWayIgnored);
         let input = ControllerInput {
             catalogue,
