@@ -280,7 +280,7 @@ impl Change {
                     Ok(())
                 } else {
                     check_enough_in_region(catalogue, *node)?;
-                    check_enough_nodes(catalogue)
+                    shrink(catalogue, touched)
                 }
             }
             Change::Weight { node, weight } => {
@@ -288,7 +288,7 @@ impl Change {
                 if *weight == 0 {
                     check_enough_in_region(catalogue, *node)?;
                 }
-                check_enough_nodes(catalogue)
+                shrink(catalogue, touched)
             }
             Change::Remove { node } => remove(catalogue, touched, *node),
             Change::Abandon { node } => super::copies::abandon(catalogue, touched, *node),
@@ -350,10 +350,9 @@ impl Change {
                 check_enough_nodes(catalogue)
             }
             Change::ReplicationFactor(factor) => {
-                catalogue.is_factor_automatic = false;
+                catalogue.min_automatic_factor = None;
                 touched.insert(Record::AutomaticFactor);
-                let settings = Settings { replication_factor: *factor, ..catalogue.settings.clone() };
-                Change::Settings(settings).edit(catalogue, touched)
+                catalogue.change_to_factor(*factor).edit(catalogue, touched)
             }
             Change::Failover { prefix, target } => failover(catalogue, touched, prefix, target),
             Change::Configure(configurations) => {
@@ -511,6 +510,14 @@ fn check_enough_in_region(catalogue: &Catalogue, node: NodeId) -> Result<(), Ref
         }
     }
     Ok(())
+}
+
+/// Follows a node that may have given up its replicas.
+fn shrink(catalogue: &mut Catalogue, touched: &mut BTreeSet<Record>) -> Result<(), Refusal> {
+    match catalogue.lowered_factor() {
+        Some(factor) => catalogue.change_to_factor(factor).edit(catalogue, touched),
+        None => check_enough_nodes(catalogue),
+    }
 }
 
 /// Checks that enough active nodes remain for the required replicas. Silent nodes do not count.

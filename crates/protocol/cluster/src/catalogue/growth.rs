@@ -67,7 +67,7 @@ impl Catalogue {
     fn exceed_one_partition(&self, members: usize) -> bool {
         let Some(growth) = self.growth.as_ref().filter(|_| self.is_unsplit()) else { return false };
         // Spreading single copies over two nodes would only double the risk of losing some.
-        let copies = if self.is_factor_automatic { DEFAULT_FACTOR } else { self.settings.replication_factor };
+        let copies = self.min_automatic_factor.map_or(self.settings.replication_factor, |_| DEFAULT_FACTOR);
         members > growth.founders.max(copies) as usize
     }
 

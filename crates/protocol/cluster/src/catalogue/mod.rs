@@ -105,8 +105,8 @@ pub struct Catalogue {
     /// The active cluster version.
     pub version: Version,
     pub settings: Settings,
-    /// Whether the replication factor becomes 3 once three members are up.
-    pub is_factor_automatic: bool,
+    /// The founders' replication factor, for as long as the factor follows the members.
+    pub min_automatic_factor: Option<u32>,
     /// The desired catalogue voters.
     pub voters: Vec<NodeId>,
     pub members: BTreeMap<NodeId, Member>,

@@ -116,7 +116,8 @@ pub(super) fn catalogue_voters_among(
     }
     let most = CATALOGUE_VOTERS.min(candidates.len());
     // An even number of voters tolerates no more failures than one voter fewer.
-    let count = if most.is_multiple_of(2) && most > 2 { most - 1 } else { most };
+    let count =
+        if most.is_multiple_of(2) && (most > 2 || catalogue.awaits_third_node()) { most - 1 } else { most };
     let zone = |id: &NodeId| catalogue.members[id].zone.as_str();
     let preference = |id: &NodeId| {
         let member = &catalogue.members[id];

@@ -220,7 +220,7 @@ impl Record {
             Record::Member(id) => catalogue.members.get(id).map(encode),
             Record::Removed(id) => catalogue.removed.get(id).map(encode),
             Record::Abandoned => (!catalogue.abandoned.is_empty()).then(|| encode(&catalogue.abandoned)),
-            Record::AutomaticFactor => catalogue.is_factor_automatic.then(|| encode(&true)),
+            Record::AutomaticFactor => catalogue.min_automatic_factor.as_ref().map(encode),
             Record::Keyspace(prefix) => catalogue.keyspaces.get(prefix).map(encode_keyspace),
             Record::Read(prefix) => catalogue.reads.get(prefix).map(encode),
             Record::MemoryLimit(prefix) => catalogue.memory_limits.get(prefix).map(encode),
@@ -459,7 +459,7 @@ pub fn load(table: &Table) -> Result<Catalogue, RecordError> {
             Record::Settings => catalogue.settings = decode(&record, bytes)?,
             Record::LocalReads => catalogue.local_reads = decode(&record, bytes)?,
             Record::Abandoned => catalogue.abandoned = decode(&record, bytes)?,
-            Record::AutomaticFactor => catalogue.is_factor_automatic = decode(&record, bytes)?,
+            Record::AutomaticFactor => catalogue.min_automatic_factor = Some(decode(&record, bytes)?),
             Record::Voters => catalogue.voters = decode(&record, bytes)?,
             Record::Member(id) => {
                 catalogue.members.insert(*id, decode::<Member>(&record, bytes)?);

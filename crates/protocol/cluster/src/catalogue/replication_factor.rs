@@ -1,11 +1,11 @@
 //! The replication factor of a cluster that was founded with fewer than three nodes.
 //!
-//! Unless somebody has set it, it becomes 3 once three members are up, and never falls by itself. It skips 2:
-//! two copies tolerate no failure either, and a lone node could no longer be replaced by another.
+//! Unless somebody has set it, it becomes 3 once three members are up. It skips 2, which tolerates no failure
+//! either. It falls when an operator takes nodes away, but never because they fail.
 
 use consort_types::NodeId;
 
-use super::{Catalogue, Change};
+use super::{Catalogue, Change, MemberState, Settings};
 use crate::model::policy::Policy;
 use crate::model::version::Version;
 
@@ -15,21 +15,40 @@ impl Catalogue {
     /// For a new cluster whose configuration has no factor.
     #[must_use]
     pub fn with_automatic_factor(self) -> Catalogue {
-        let is_low = self.settings.replication_factor < DEFAULT_FACTOR;
-        Catalogue { is_factor_automatic: is_low && self.version >= Version::V5, ..self }
+        let factor = self.settings.replication_factor;
+        let is_automatic = factor < DEFAULT_FACTOR && self.version >= Version::V5;
+        Catalogue { min_automatic_factor: is_automatic.then_some(factor), ..self }
+    }
+
+    /// Leaves an automatic factor automatic.
+    pub(super) fn change_to_factor(&self, replication_factor: u32) -> Change {
+        Change::Settings(Settings { replication_factor, ..self.settings.clone() })
+    }
+
+    /// The automatic factor of the members that stay, if it is below the present one.
+    pub(super) fn lowered_factor(&self) -> Option<u32> {
+        let stays = |state| matches!(state, MemberState::Active | MemberState::Silent);
+        let members = self.members.values().filter(|it| it.weight > 0 && stays(it.state)).count() as u32;
+        (self.min_automatic_factor?..self.settings.replication_factor).contains(&members).then_some(members)
+    }
+
+    /// Whether a second node holds no second copy, so that its vote could only stop the first.
+    pub(super) fn awaits_third_node(&self) -> bool {
+        self.min_automatic_factor.is_some() && self.settings.replication_factor == 1
     }
 
     /// Says what to do if the members could hold more copies, and will not get them by themselves.
     pub fn factor_warning(&self) -> Option<String> {
         let (factor, members) = (self.settings.replication_factor, self.eligible_members().count() as u32);
-        if factor >= members.min(DEFAULT_FACTOR) {
+        let has_fallen = factor < DEFAULT_FACTOR && self.min_automatic_factor.is_some_and(|min| min < factor);
+        if factor >= members.min(DEFAULT_FACTOR) && !has_fallen {
             return None;
         }
         let is_weakened = self.would_lose_quorum_overlap();
         let steps = [
             (members < DEFAULT_FACTOR, "add a third node"),
             (is_weakened, "give the leaderless keyspaces quorums that overlap among 3 copies"),
-            (is_weakened || !self.is_factor_automatic, "run NODE SETTING replication-factor 3"),
+            (is_weakened || self.min_automatic_factor.is_none(), "run NODE SETTING replication-factor 3"),
         ];
         let steps = Vec::from_iter(steps.iter().filter(|step| step.0).map(|step| step.1)).join(", then ");
         let risk = if factor == 1 { "a lost disk loses data" } else { "no node may fail" };
@@ -49,17 +68,18 @@ impl Catalogue {
 
 /// The controller's decision to raise the factor.
 pub(super) fn next(catalogue: &Catalogue, is_alive: &dyn Fn(NodeId) -> bool) -> Option<Change> {
-    let is_due = catalogue.is_factor_automatic
+    let is_due = catalogue.min_automatic_factor.is_some()
+        && catalogue.settings.replication_factor < DEFAULT_FACTOR
         && catalogue.eligible_members().filter(|node| is_alive(*node)).count() >= DEFAULT_FACTOR as usize
         && !catalogue.would_lose_quorum_overlap();
-    is_due.then_some(Change::ReplicationFactor(DEFAULT_FACTOR))
+    is_due.then(|| catalogue.change_to_factor(DEFAULT_FACTOR))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::catalogue::growth::tests::{after, member};
-    use crate::catalogue::{MemberState, Settings};
+    use crate::catalogue::plan::catalogue_voters;
     use crate::model::replica_set::{Conflict, Leaderless, Level};
 
     fn founded(version: Version) -> Catalogue {
@@ -73,15 +93,29 @@ mod tests {
     }
 
     #[test]
-    fn factor_rises_with_the_third_live_member_and_stays() {
+    fn factor_rises_with_the_third_live_member_and_falls_only_on_request() {
         let two = after(&founded(Version::V5), &[join(2)]);
         let leave = Change::State { node: NodeId(1), state: MemberState::Leaving };
         assert!(next(&two, &|_| true).is_none() && leave.apply(&two).is_ok());
         assert!(two.factor_warning().unwrap().ends_with("third node") && !two.has_outgrown_one_partition());
+        assert_eq!(catalogue_voters(&two), [NodeId(1)]);
         let three = after(&two, &[join(3), Change::Settings(two.settings.clone())]);
         assert_eq!((next(&three, &|node| node.0 < 3), three.factor_warning()), (None, None));
         let raised = after(&three, &[next(&three, &|_| true).unwrap()]);
-        assert!(leave.apply(&raised).unwrap_err().0.contains("NODE SETTING replication-factor"));
+        assert_eq!((next(&raised, &|_| true), catalogue_voters(&raised).len()), (None, 3));
+        for change in
+            [Change::ReplicationFactor(3), Change::State { node: NodeId(2), state: MemberState::Silent }]
+        {
+            let kept = after(&raised, &[change]);
+            assert!(kept.settings.replication_factor == 3 && leave.apply(&kept).is_err());
+        }
+        let shrunk = after(&raised, &[leave]);
+        assert!(shrunk.factor_warning().unwrap().ends_with("no node may fail: add a third node"));
+        assert!(next(&after(&shrunk, &[join(4)]), &|_| true).is_some());
+        let unload = |id| Change::Weight { node: NodeId(id), weight: 0 };
+        let alone = after(&shrunk, &[unload(2)]);
+        assert_eq!([&shrunk, &alone].map(|it| it.settings.replication_factor), [2, 1]);
+        assert!(unload(3).apply(&alone).is_err());
     }
 
     #[test]

@@ -137,7 +137,7 @@ impl World {
         let catalogue = self.operator.newest();
         let growth = catalogue.growth.as_ref()?;
         let (members, factor) = (catalogue.members.len(), catalogue.settings.replication_factor);
-        let is_automatic = self.operator.founding.is_factor_automatic;
+        let is_automatic = self.operator.founding.min_automatic_factor.is_some();
         if is_automatic && members >= 3 && factor < 3 {
             return Some(format!("{members} members keep {factor} copies"));
         }

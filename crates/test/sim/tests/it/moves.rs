@@ -124,13 +124,14 @@ fn node_with_a_long_crash_at_any_event_of_a_split_is_replaced() {
     }
 }
 
-/// The oracles require three complete copies at the end.
+/// The oracles require a complete copy on each member at the end.
 #[test]
-fn small_clusters_grow_to_three_copies_under_faults() {
+fn small_clusters_grow_to_three_copies_and_shrink_under_faults() {
     let faults =
         [Fault::CrashLeader, Fault::CutIsolated, Fault::CrashAll, Fault::Pause, Fault::CrashCatalogueLeader];
-    for seed in 0..12 {
-        let base = base_scenario(Fault::Join, seed, 3 * SECOND, seed % 2 == 0);
+    let mut shrunk = 0;
+    for seed in 0..18 {
+        let base = base_scenario(Fault::Join, seed, if seed < 12 { 3 } else { 12 } * SECOND, seed % 2 == 0);
         let founders = if seed % 4 == 3 { 2 } else { 1 };
         let mut scenario = Scenario { nodes: 3, founders, grows: true, ..base };
         scenario.sync_time.truncate(3);
@@ -138,10 +139,17 @@ fn small_clusters_grow_to_three_copies_under_faults() {
         scenario.acknowledgement = (seed % 3 == 2).then_some(Acknowledgement::Sync);
         let mut at = 2 * SECOND + seed % 2 * SECOND;
         scenario.faults.push(planned(Fault::Join, at, 0, seed, None));
+        if seed >= 12 {
+            at = 11 * SECOND;
+            scenario.faults.push(planned(Fault::Leave, at, 0, seed, None));
+        }
         for chance in seed..seed + 4 {
             at += (40 + chance * 137 % 500) * MILLISECOND;
             scenario.faults.push(planned(faults[chance as usize % 5], at, 300 * MILLISECOND, chance, None));
         }
-        assert_eq!(consort_sim::run(&scenario, false).violation, None, "seed {seed}");
+        let outcome = consort_sim::run(&scenario, false);
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        shrunk += outcome.counters.get("growth.replaced");
     }
+    assert_eq!(shrunk, 6);
 }
