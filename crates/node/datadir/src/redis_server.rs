@@ -3,7 +3,7 @@
 //! A marker is in the folder from its creation until just before its first client. A folder with the marker
 //! may hold a part of Redis' files and nothing else, so the next start empties it.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -11,6 +11,7 @@ use std::{fs, io};
 
 use consort_config::{Config, Secret};
 use consort_storage::FolderLock;
+use sha2::{Digest, Sha256};
 
 use crate::identity::{self, replace_file};
 use crate::{Error, format, permissions};
@@ -112,16 +113,27 @@ impl RedisFolder {
         }
     }
 
-    /// The settings that earlier starts have put into the catalogue.
-    pub fn settings(&self) -> Result<BTreeSet<String>, Error> {
-        Ok(self.read(SETTINGS)?.lines().map(String::from).collect())
+    /// The settings that earlier starts have put into the catalogue, with the [digests](Self::digest) of
+    /// their values. An empty digest means that the value is unknown.
+    pub fn settings(&self) -> Result<BTreeMap<String, String>, Error> {
+        let entry = |line: &str| {
+            let (name, digest) = line.rsplit_once('=').unwrap_or((line, ""));
+            (name.into(), digest.into())
+        };
+        Ok(self.read(SETTINGS)?.lines().map(entry).collect())
     }
 
-    pub fn record_settings(&self, names: &BTreeSet<String>) -> Result<(), Error> {
-        if *names == self.settings()? {
+    /// Values hold passwords.
+    pub fn digest(value: &str) -> String {
+        Sha256::digest(value).iter().map(|byte| format!("{byte:02x}")).collect()
+    }
+
+    pub fn record_settings(&self, settings: &BTreeMap<String, String>) -> Result<(), Error> {
+        if *settings == self.settings()? {
             return Ok(());
         }
-        replace_file(&self.path.join(SETTINGS), Vec::from_iter(names.clone()).join("\n").as_bytes())
+        let lines: String = settings.iter().map(|(name, digest)| format!("{name}={digest}\n")).collect();
+        identity::replace_with_mode(&self.path.join(SETTINGS), lines.as_bytes(), 0o600)
     }
 
     /// Must succeed before the first client is served.

@@ -23,6 +23,8 @@ pub struct Directives {
     pub(super) list: Vec<Directive>,
     /// Redis changes its working directory at each `dir`, which affects later includes.
     pub dir: PathBuf,
+    /// The one flag of `consort server` that has no variable, and that alarms advise.
+    pub forces_new_cluster: bool,
 }
 
 impl Directives {
@@ -45,6 +47,10 @@ impl Directives {
             let flag = word.strip_prefix("--").and_then(split).filter(|words| !words.is_empty());
             let mut values = flag.ok_or_else(|| "accepted: one file, and then --NAME VALUE".to_owned())?;
             let name = values.remove(0).to_ascii_lowercase();
+            if name == "force-new-cluster" && values.is_empty() {
+                all.forces_new_cluster = true;
+                continue;
+            }
             // The first value may begin with dashes, unless the flag needs none.
             values.extend(words.next_if(|_| values.is_empty() && name != "save").cloned());
             values.extend(std::iter::from_fn(|| words.next_if(|word| !word.starts_with("--"))).cloned());

@@ -165,6 +165,10 @@ pub(super) async fn at_peer_port<T>(
 ) -> Result<T, Rejection> {
     let outcome = handshake(&mut link::open(address, &config.tls).await?).await;
     let Err(Rejection::ClientPort(peer)) = outcome else { return outcome };
-    let failed = |error| Rejection::Network(format!("cannot reach its listen.peer, {peer}: {error}"));
+    let advice = match peer.is_loopback() {
+        true => "; other machines need it restarted with CONSORT_LISTEN_PEER=ADDRESS:7379",
+        false => "",
+    };
+    let failed = |error| Rejection::Network(format!("cannot reach its listen.peer, {peer}: {error}{advice}"));
     handshake(&mut link::open(&peer, &config.tls).await.map_err(failed)?).await
 }

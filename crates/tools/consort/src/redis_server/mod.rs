@@ -37,16 +37,24 @@ pub fn run(Options { arguments }: &Options) -> Result<ExitCode, String> {
     let directives = Directives::read(arguments).map_err(invalid)?;
     std::env::set_current_dir(&directives.dir)
         .map_err(|error| format!("cannot use dir {}: {error}", directives.dir.display()))?;
+    let start = match directives.forces_new_cluster {
+        true => StartMode::ForceNewCluster(Box::new(StartMode::Bootstrap)),
+        false => StartMode::Bootstrap,
+    };
     let server = RedisServer::new(directives, &serve::environment()).map_err(invalid)?;
     let mut parent = server.daemonize.then(daemonize).transpose().map_err(|error| error.to_string())?;
-    let outcome = crate::in_runtime(run_node(server, &mut parent));
+    let outcome = crate::in_runtime(run_node(server, start, &mut parent));
     if let (Some(mut parent), Err(reason)) = (parent, &outcome) {
         let _ = parent.write_all(reason.as_bytes());
     }
     outcome
 }
 
-async fn run_node(mut server: RedisServer, parent: &mut Option<PipeWriter>) -> Result<ExitCode, String> {
+async fn run_node(
+    mut server: RedisServer,
+    start: StartMode,
+    parent: &mut Option<PipeWriter>,
+) -> Result<ExitCode, String> {
     match server.logfile.clone() {
         Some(path) => log_to(path).map_err(|error| format!("cannot open logfile: {error}"))?,
         None => redirect(&io::stdout(), &[2]),
@@ -87,7 +95,7 @@ async fn run_node(mut server: RedisServer, parent: &mut Option<PipeWriter>) -> R
         let _ = parent.take().map(|mut parent| parent.write_all(READY.as_bytes()));
     };
     let config = server.config.clone();
-    let outcome = serve::run_node(config, StartMode::Bootstrap, Some(connections), on_ready, stop).await;
+    let outcome = serve::run_node(config, start, Some(connections), on_ready, stop).await;
     let _ = pidfile.map(fs::remove_file);
     failure.map_or(outcome, Err)
 }

@@ -1,18 +1,22 @@
 //! Applies Redis' users and parameters and loads its data, before the node admits clients.
+//!
+//! A lone node applies all of them, as Redis does. One with other members applies only what has changed in its
+//! configuration, so that its restart undoes nothing for the cluster, and needs no majority.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use consort_client::connection::{Connection, Login};
-use consort_client::status::text;
+use consort_client::status::{Status, text};
 use consort_resp::{ErrorCode, Value};
 use consort_server::RedisFolder;
 use consort_server::config::redis_server::RedisServer;
 
 /// The parameters that the catalogue stores, with their defaults.
 const STORED: [(&str, &str); 2] = [("maxmemory-policy", "noeviction"), ("notify-keyspace-events", "")];
+const PASSWORD: &str = "requirepass";
 /// The node answers only after it has read its log, which may take any time.
 const NO_TIMEOUT: Duration = Duration::MAX;
 /// Names the file that a data folder has loaded.
@@ -20,31 +24,37 @@ const SOURCE: &str = "loaded-from";
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
 pub async fn run(server: &RedisServer, folder: &RedisFolder, login: &Login) -> Result<(), String> {
-    call(login, &["DBSIZE"]).await?;
+    let has_peers = tokio::select! {
+        ready = call(login, &["DBSIZE"]) => ready.and(has_peers(login).await)?,
+        found = await_peers(login) => found.map(|()| true)?,
+    };
+    let (earlier, current) = (folder.settings()?, stored_settings(server));
+    let is_changed = |name: &str| earlier.get(name) != current.get(name);
+    let is_due = |name: &str| !has_peers || is_changed(name);
+    let mut pending = earlier.clone();
+    pending.extend(current.clone());
+    pending.iter_mut().filter(|(name, _)| is_changed(name)).for_each(|(_, digest)| digest.clear());
+    folder.record_settings(&pending)?;
+
     // What has left the configuration must leave the catalogue too.
-    let (earlier, mut users) = (folder.settings()?, server.users.clone());
-    if earlier.contains("user default") {
-        let password = server.config.password.current().map_or("nopass".into(), |text| format!(">{text}"));
-        let rules = ["reset", "on", "~*", "&*", "+@all", &password].map(String::from);
-        users.entry("default".into()).or_insert(rules.into());
-    }
-    let stored =
-        STORED.iter().map(|(name, _)| name.to_string()).filter(|it| server.parameters.contains_key(it));
-    let current: BTreeSet<String> =
-        server.users.keys().map(|name| format!("user {name}")).chain(stored).collect();
-    folder.record_settings(&(&earlier | &current))?;
-    for name in earlier.difference(&current).filter(|name| *name != "user default") {
+    let mut users = server.users.clone();
+    for name in earlier.keys().filter(|name| !current.contains_key(*name) && *name != PASSWORD) {
         match STORED.iter().find(|(stored, _)| stored == name) {
-            Some((name, default)) => call(login, &["CONFIG", "SET", name, default]).await?,
-            None => call(login, &["ACL", "DELUSER", name.trim_start_matches("user ")]).await?,
-        };
+            Some((name, default)) => drop(call(login, &["CONFIG", "SET", name, default]).await?),
+            None if name == "user default" => {
+                let password =
+                    server.config.password.current().map_or("nopass".into(), |it| format!(">{it}"));
+                let rules = ["reset", "on", "~*", "&*", "+@all", &password].map(String::from);
+                users.insert("default".into(), rules.into());
+            }
+            None => drop(call(login, &["ACL", "DELUSER", name.trim_start_matches("user ")]).await?),
+        }
     }
-    for (name, rules) in &users {
+    for (name, rules) in users.iter().filter(|(name, _)| is_due(&format!("user {name}"))) {
         let command = ["ACL", "SETUSER", name].into_iter().chain(rules.iter().map(String::as_str));
         call(login, &Vec::from_iter(command)).await.map_err(|reason| format!("user {name}: {reason}"))?;
     }
-    folder.record_settings(&current)?;
-    if !users.contains_key("default") {
+    if !users.contains_key("default") && is_due(PASSWORD) {
         apply_password(server.config.password.current(), login).await?;
     }
 
@@ -61,12 +71,39 @@ pub async fn run(server: &RedisServer, folder: &RedisFolder, login: &Login) -> R
     let data = server.config.data.display();
     files.for_each(|file| tracing::warn!("{} is not loaded, because {data} has data", file.display()));
     // An eviction policy would have dropped keys during the load.
-    for (name, value) in &server.parameters {
+    for (name, value) in
+        server.parameters.iter().filter(|(name, _)| !current.contains_key(*name) || is_due(name))
+    {
         call(login, &["CONFIG", "SET", name, value]).await?;
     }
+    folder.record_settings(&current)?;
     call(login, &["CONFIG", "RESETSTAT"]).await?;
     call(login, &["SLOWLOG", "RESET"]).await?;
     Ok(folder.finish()?)
+}
+
+/// The configuration's part of the catalogue, as [`RedisFolder::settings`] lists it.
+fn stored_settings(server: &RedisServer) -> BTreeMap<String, String> {
+    let users = server.users.iter().map(|(name, rules)| (format!("user {name}"), rules.join("\n")));
+    let parameters =
+        STORED.iter().filter_map(|(name, _)| Some((name.to_string(), server.parameters.get(*name)?.clone())));
+    let password = server.config.password.current().map(|text| (PASSWORD.into(), text));
+    users.chain(parameters).chain(password).map(|(name, value)| (name, RedisFolder::digest(&value))).collect()
+}
+
+async fn has_peers(login: &Login) -> Result<bool, String> {
+    let status = Status::parse(&call(login, &["CONSORT", "STATUS"]).await?);
+    Ok(status.ok_or("cannot read the node's status")?.nodes.len() > 1)
+}
+
+/// Gives a lone node time to answer first: while it reads its log, it may list members that have left.
+async fn await_peers(login: &Login) -> Result<(), String> {
+    loop {
+        tokio::time::sleep(REPORT_INTERVAL).await;
+        if has_peers(login).await? {
+            return Ok(());
+        }
+    }
 }
 
 /// As in Redis, a start ends whatever `ACL SETUSER` has put in the place of `requirepass`.

@@ -143,28 +143,51 @@ fn the_page_leads_to_three_nodes_that_outlive_the_first() {
         .replace("192.0.2.", "127.0.1.")
         .replace(":6379 ", &format!(":{} ", site.1))
         .replace(":7379 ", &format!(":{peer_port} "));
-    let start = |node: usize| {
+    let start_with = |node: usize, flags: &[&str]| {
         let (mut env, line) = (Command::new("env"), page.lines().nth(node - 1).unwrap());
-        env.arg("PATH=.").args(line.split_whitespace()).current_dir(&*site.0);
+        env.arg("PATH=.").args(line.split_whitespace()).args(flags).current_dir(&*site.0);
         Daemon::spawn(&mut env, site.0.join(format!("{node}.log")))
     };
+    let start = |node| start_with(node, &[]);
     let await_status = |expected: &[&str]| {
         eventually("the status", || {
             let (_, text) = site.run(&format!("ctl --addr 127.0.1.2:{} --password pw status", site.1));
             if expected.iter().all(|part| text.contains(part)) { Ok(()) } else { Err(text) }
         })
     };
-    let (first, _second) = (start(1), start(2));
+    let at_first = |commands: &str| {
+        let mut client = eventually("the first node", || Client::connect(site.1).ok());
+        commands.split("; ").for_each(|command| drop(client.call_until_success(command)));
+    };
+    let (first, second) = (start(1), start(2));
     await_status(&["loses data: add a third node\n"]);
-    let _third = start(3);
+    drop(second);
+    at_first("AUTH pw; ACL SETUSER without-the-second");
+    let others = [start(2), start(3)];
     await_status(&["tolerated: 1 of 1", "no alarms"]);
     drop(first);
     let mut client = Client::connect_to("127.0.1.3", site.1).unwrap();
     assert!(is_error(&client.call("GET k"), "NOAUTH"));
     ["AUTH pw", "SET later 1"].iter().for_each(|command| client.call_until_ok(command));
     assert_eq!(client.call_until_success("GET k"), bulk("v"));
-    let _first = start(1);
+    let first = start(1);
     await_status(&["tolerated: 1 of 1", "no alarms"]);
+
+    // Only a changed file overrides the cluster.
+    client.call_until_ok("ACL SETUSER default resetpass >new");
+    drop(first);
+    site.write("redis.conf", format!("port {}\nrequirepass pw\nuser ann on >a +ping", site.1));
+    let first = start(1);
+    at_first("AUTH ann a; AUTH new; SET k w");
+    assert!(is_error(&site.call("AUTH pw"), "WRONGPASS"));
+
+    drop((first, others));
+    let survivor = start(1);
+    at_first("AUTH new; CONSORT STATUS");
+    drop(survivor);
+    let _survivor = start_with(1, &["--force-new-cluster"]);
+    at_first("AUTH new; SET alone 1");
+    assert_eq!(site.call("AUTH new; GET later"), bulk("1"));
 }
 
 #[test]
