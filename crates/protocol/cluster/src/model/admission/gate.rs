@@ -276,12 +276,17 @@ impl<T> Gate<T> {
         let is_backlog = self.queues.is_backlog((class, false), now);
         let bytes = window.in_flight_bytes() << u8::from(is_backlog);
         // Retries must not lengthen a queue further on, or the fresh requests in it would be retried too.
-        let tolerance =
-            if self.limits.is_congested { self.limits.long_wait * 3 } else { self.limits.span } / 2;
+        let lowest = traffic.lowest_latency.unwrap_or_default();
+        let max_latency = || match self.limits.is_congested {
+            // Patient clients share the backlog's turns, so other traffic must not leave it too few.
+            _ if self.queues.has_patient((class, false), now) => span * 3 / 2,
+            true => lowest + self.limits.long_wait * 3 / 2,
+            false => lowest + self.limits.span / 2,
+        };
         let yields = is_backlog
             && bytes > 0
-            && traffic.last_latency > traffic.lowest_latency.unwrap_or_default() + tolerance
-            && self.queues.has_retries((class, false), now);
+            && self.queues.has_retries((class, false), now)
+            && traffic.last_latency > max_latency();
         (is_pipelined || now >= traffic.flooded_until || (traffic.peak.allows(bytes) && !yields))
             && !self.held.contains(&(class.0, class.1))
             && window.room(min_bytes, span, now) > 0

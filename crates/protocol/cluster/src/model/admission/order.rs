@@ -94,6 +94,10 @@ impl Order {
         self.has_overflowed && self.newest.last().is_none_or(|(rank, _)| *rank <= now)
     }
 
+    pub fn longest_wait(&self, now: Time) -> Duration {
+        self.places.values().next().map_or(Duration::ZERO, |first| now.since(first.since))
+    }
+
     fn is_steady(&self) -> bool {
         self.steady_periods >= 3
     }
@@ -106,7 +110,7 @@ impl Order {
         now: Time,
     ) {
         let (first, length) = (self.places.values().next(), self.places.len() as u32);
-        let waited = first.map_or(Duration::ZERO, |first| now.since(first.since));
+        let waited = self.longest_wait(now);
         // A newcomer's wait is estimated from how fast the first connection has advanced.
         let expected = first.map_or(Duration::ZERO, |first| waited * length / first.length);
         // Fast growth may come from the retries of clients with a shorter timeout.

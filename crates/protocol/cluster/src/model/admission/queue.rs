@@ -135,6 +135,11 @@ impl<K: Copy + Ord, T> Queues<K, T> {
         self.queues.get(&queue).is_some_and(|queue| queue.order.is_backlog(now))
     }
 
+    /// Whether a client has waited for much longer than those that give up.
+    pub fn has_patient(&self, queue: QueueId<K>, now: Time) -> bool {
+        self.queues.get(&queue).is_some_and(|queue| queue.order.longest_wait(now) > self.client_timeout * 2)
+    }
+
     pub fn has_retries(&self, queue: QueueId<K>, now: Time) -> bool {
         self.queues.get(&queue).is_some_and(|queue| now < queue.order.has_retries_until)
     }
