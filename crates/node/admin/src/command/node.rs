@@ -105,8 +105,21 @@ pub(super) fn no_catalogue() -> Value {
 
 fn set_state(call: &mut Call<'_>, state: MemberState) -> Action {
     match member(call) {
-        Ok(node) => Action::Change(Change::State { node, state }),
+        Ok(node) => change_member(call, Change::State { node, state }),
         Err(error) => error.into(),
+    }
+}
+
+fn change_member(call: &Call<'_>, change: Change) -> Action {
+    let state = call.context.cluster.state();
+    let Some(catalogue) = &state.catalogue else { return no_catalogue().into() };
+    match catalogue.blocks_shrinking(&change, &|node| state.is_reachable(node)) {
+        Some(node) => error(format!(
+            "ERR writes would then need node {}, which is unreachable: restart or remove that one first",
+            catalogue.members[&node].name
+        ))
+        .into(),
+        None => Action::Change(change),
     }
 }
 
@@ -134,7 +147,7 @@ fn remove(call: &mut Call<'_>) -> Action {
         ))
         .into(),
         (true, false, _) | (false, false, None) => {
-            Action::Change(Change::State { node, state: MemberState::Leaving })
+            change_member(call, Change::State { node, state: MemberState::Leaving })
         }
     }
 }
@@ -285,7 +298,7 @@ fn weight(call: &mut Call<'_>) -> Action {
             lossy(&call.arguments[3])
         ))
         .into(),
-        (Ok(node), Some(weight)) => Action::Change(Change::Weight { node, weight: weight as u32 }),
+        (Ok(node), Some(weight)) => change_member(call, Change::Weight { node, weight: weight as u32 }),
     }
 }
 

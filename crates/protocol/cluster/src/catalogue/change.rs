@@ -285,9 +285,10 @@ impl Change {
             }
             Change::Weight { node, weight } => {
                 edit_member(catalogue, touched, *node)?.weight = *weight;
-                if *weight == 0 {
-                    check_enough_in_region(catalogue, *node)?;
+                if *weight > 0 {
+                    return check_enough_nodes(catalogue);
                 }
+                check_enough_in_region(catalogue, *node)?;
                 shrink(catalogue, touched)
             }
             Change::Remove { node } => remove(catalogue, touched, *node),

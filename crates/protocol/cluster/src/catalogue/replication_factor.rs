@@ -32,16 +32,29 @@ impl Catalogue {
         (self.min_automatic_factor?..self.settings.replication_factor).contains(&members).then_some(members)
     }
 
-    /// Whether a second node holds no second copy, so that its vote could only stop the first.
+    /// An unreachable member that every write would need after `change` has lowered the factor.
+    pub fn blocks_shrinking(&self, change: &Change, is_reachable: &dyn Fn(NodeId) -> bool) -> Option<NodeId> {
+        let (after, _) = self.min_automatic_factor.and_then(|_| change.apply(self).ok())?;
+        let is_lowered = after.settings.replication_factor < self.settings.replication_factor;
+        after.eligible_members().find(|node| is_lowered && !is_reachable(*node))
+    }
+
+    /// Whether a second node holds no partition, so that its vote could only stop the first.
     pub(super) fn awaits_third_node(&self) -> bool {
-        self.min_automatic_factor.is_some() && self.settings.replication_factor == 1
+        self.min_automatic_factor.is_some()
+            && self.settings.replication_factor == 1
+            && self
+                .partitions
+                .iter()
+                .all(|record| record.replicas == self.voters && record.moving_to.is_empty())
     }
 
     /// Says what to do if the members could hold more copies, and will not get them by themselves.
     pub fn factor_warning(&self) -> Option<String> {
         let (factor, members) = (self.settings.replication_factor, self.eligible_members().count() as u32);
-        let has_fallen = factor < DEFAULT_FACTOR && self.min_automatic_factor.is_some_and(|min| min < factor);
-        if factor >= members.min(DEFAULT_FACTOR) && !has_fallen {
+        let has_grown = factor < DEFAULT_FACTOR
+            && self.min_automatic_factor.is_some_and(|min| min < self.members.len() as u32);
+        if factor >= members.min(DEFAULT_FACTOR) && !has_grown {
             return None;
         }
         let is_weakened = self.would_lose_quorum_overlap();
@@ -109,6 +122,8 @@ mod tests {
             let kept = after(&raised, &[change]);
             assert!(kept.settings.replication_factor == 3 && leave.apply(&kept).is_err());
         }
+        let blocks = |dead| raised.blocks_shrinking(&leave, &|node| node.0 != dead);
+        assert_eq!([1, 2].map(blocks), [None, Some(NodeId(2))]);
         let shrunk = after(&raised, &[leave]);
         assert!(shrunk.factor_warning().unwrap().ends_with("no node may fail: add a third node"));
         assert!(next(&after(&shrunk, &[join(4)]), &|_| true).is_some());

@@ -31,6 +31,11 @@ pub async fn run(server: &RedisServer, folder: &RedisFolder, login: &Login) -> R
     let (earlier, current) = (folder.settings()?, stored_settings(server));
     let is_changed = |name: &str| earlier.get(name) != current.get(name);
     let is_due = |name: &str| !has_peers || is_changed(name);
+    if has_peers && earlier != current {
+        // Until there is a majority, restoring the former file must still help.
+        tracing::info!("changed users and shared settings need a majority; undo them to start without one");
+        call(login, &["DBSIZE"]).await?;
+    }
     let mut pending = earlier.clone();
     pending.extend(current.clone());
     pending.iter_mut().filter(|(name, _)| is_changed(name)).for_each(|(_, digest)| digest.clear());
@@ -54,8 +59,8 @@ pub async fn run(server: &RedisServer, folder: &RedisFolder, login: &Login) -> R
         let command = ["ACL", "SETUSER", name].into_iter().chain(rules.iter().map(String::as_str));
         call(login, &Vec::from_iter(command)).await.map_err(|reason| format!("user {name}: {reason}"))?;
     }
-    if !users.contains_key("default") && is_due(PASSWORD) {
-        apply_password(server.config.password.current(), login).await?;
+    if !users.contains_key("default") {
+        apply_password(server.config.password.current(), is_due(PASSWORD), login).await?;
     }
 
     let mut files = server.files.iter();
@@ -106,8 +111,9 @@ async fn await_peers(login: &Login) -> Result<(), String> {
     }
 }
 
-/// As in Redis, a start ends whatever `ACL SETUSER` has put in the place of `requirepass`.
-async fn apply_password(password: Option<String>, login: &Login) -> Result<(), String> {
+/// As in Redis, a start ends whatever `ACL SETUSER` has put in the place of `requirepass`. Unless that
+/// is due, it only ends `nopass`.
+async fn apply_password(password: Option<String>, is_due: bool, login: &Login) -> Result<(), String> {
     let Value::Array(users) = call(login, &["ACL", "LIST"]).await? else {
         return Err("cannot list the users".into());
     };
@@ -120,7 +126,7 @@ async fn apply_password(password: Option<String>, login: &Login) -> Result<(), S
         }
         return Ok(());
     };
-    if is_open || call(login, &["AUTH", "default", &password]).await.is_err() {
+    if is_open || (is_due && call(login, &["AUTH", "default", &password]).await.is_err()) {
         call(login, &["ACL", "SETUSER", "default", "resetpass", &format!(">{password}")]).await?;
     }
     Ok(())
