@@ -98,6 +98,8 @@ struct Traffic {
     completed_at: Time,
     lowest_latency: Option<Duration>,
     last_latency: Duration,
+    /// That latency says nothing about much more in flight than this.
+    last_depth_bytes: usize,
     peak: Peak,
     /// Until then `peak` bounds the window.
     flooded_until: Time,
@@ -116,6 +118,8 @@ struct InFlight {
     connection: u64,
     class: Class,
     bytes: usize,
+    /// What was in flight when it began, with itself.
+    depth_bytes: usize,
     charge: Charge,
     began: Time,
 }
@@ -276,17 +280,20 @@ impl<T> Gate<T> {
         let is_backlog = self.queues.is_backlog((class, false), now);
         let bytes = window.in_flight_bytes() << u8::from(is_backlog);
         // Retries must not lengthen a queue further on, or the fresh requests in it would be retried too.
-        let lowest = traffic.lowest_latency.unwrap_or_default();
-        let max_latency = || match self.limits.is_congested {
-            // Patient clients share the backlog's turns, so other traffic must not leave it too few.
-            _ if self.queues.has_patient((class, false), now) => span * 3 / 2,
-            true => lowest + self.limits.long_wait * 3 / 2,
-            false => lowest + self.limits.span / 2,
-        };
+        let (in_flight, latency) = (window.in_flight_bytes(), traffic.last_latency);
+        let tolerance =
+            if self.limits.is_congested { self.limits.long_wait * 3 } else { self.limits.span } / 2;
         let yields = is_backlog
-            && bytes > 0
+            && in_flight > 0
             && self.queues.has_retries((class, false), now)
-            && traffic.last_latency > max_latency();
+            && match self.queues.has_patient((class, false), now) {
+                // They share the backlog's turns, so other traffic must not leave it too few.
+                true => latency > span * 3 / 2,
+                false => {
+                    latency > traffic.lowest_latency.unwrap_or_default() + tolerance
+                        || in_flight > traffic.last_depth_bytes / 4 * 5
+                }
+            };
         (is_pipelined || now >= traffic.flooded_until || (traffic.peak.allows(bytes) && !yields))
             && !self.held.contains(&(class.0, class.1))
             && window.room(min_bytes, span, now) > 0
@@ -322,10 +329,11 @@ impl<T> Gate<T> {
             Charge::Queue { is_pipelined } => traffic.windows[usize::from(is_pipelined)].on_send(bytes),
             _ => traffic.following_bytes += bytes,
         }
+        let depth_bytes = traffic.windows[0].in_flight_bytes();
         let sender = self.connections.entry(connection).or_default();
         sender.window.on_send(bytes);
         sender.class = Some(class);
-        self.in_flight.insert(id, InFlight { connection, class, bytes, charge, began: now });
+        self.in_flight.insert(id, InFlight { connection, class, bytes, depth_bytes, charge, began: now });
         self.sample(id, class.1 == Kind::LargeWrite, now);
     }
 
@@ -382,6 +390,7 @@ impl<T> Gate<T> {
                 self.limited_until = now + LONG_WAIT_TTL;
             }
             (traffic.completed_at, connection.completed_at, traffic.last_latency) = (now, now, latency);
+            traffic.last_depth_bytes = request.depth_bytes;
             traffic.peak.add(request.bytes, self.limits.span, self.limits.is_disk_saturated, now);
             traffic.reply_bytes = Some(traffic.reply_bytes.map_or(bytes, |mean| (mean * 7 + bytes) / 8));
             traffic.lowest_latency = Some(latency.min(traffic.lowest_latency.unwrap_or(MAX_LATENCY)));
