@@ -115,7 +115,7 @@ fn change_member(call: &Call<'_>, change: Change) -> Action {
     let Some(catalogue) = &state.catalogue else { return no_catalogue().into() };
     match catalogue.blocks_shrinking(&change, &|node| state.is_reachable(node)) {
         Some(node) => error(format!(
-            "ERR writes would then need node {}, which is unreachable: restart or remove that one first",
+            "ERR writes would then need node {}, which is unreachable: restart it, or remove it with FORCE",
             catalogue.members[&node].name
         ))
         .into(),

@@ -32,11 +32,14 @@ impl Catalogue {
         (self.min_automatic_factor?..self.settings.replication_factor).contains(&members).then_some(members)
     }
 
-    /// An unreachable member that every write would need after `change` has lowered the factor.
+    /// An unreachable member that quorums would need after `change` has lowered the factor. A leaving one
+    /// counts, since it stays in its merged groups.
     pub fn blocks_shrinking(&self, change: &Change, is_reachable: &dyn Fn(NodeId) -> bool) -> Option<NodeId> {
         let (after, _) = self.min_automatic_factor.and_then(|_| change.apply(self).ok())?;
         let is_lowered = after.settings.replication_factor < self.settings.replication_factor;
-        after.eligible_members().find(|node| is_lowered && !is_reachable(*node))
+        let mut others =
+            self.members.keys().copied().filter(|it| self.members.get(it) == after.members.get(it));
+        others.find(|node| is_lowered && !is_reachable(*node))
     }
 
     /// Whether a second node holds no partition, so that its vote could only stop the first.
@@ -59,14 +62,18 @@ impl Catalogue {
         }
         let is_weakened = self.would_lose_quorum_overlap();
         let steps = [
-            (members < DEFAULT_FACTOR, "add a third node"),
+            (
+                members < DEFAULT_FACTOR,
+                if members == 1 { "activate or add two more" } else { "add a third node" },
+            ),
             (is_weakened, "give the leaderless keyspaces quorums that overlap among 3 copies"),
             (is_weakened || self.min_automatic_factor.is_none(), "run NODE SETTING replication-factor 3"),
         ];
         let steps = Vec::from_iter(steps.iter().filter(|step| step.0).map(|step| step.1)).join(", then ");
         let risk = if factor == 1 { "a lost disk loses data" } else { "no node may fail" };
+        let nodes = if members == 1 { "active node" } else { "nodes" };
         (!steps.is_empty())
-            .then(|| format!("the replication factor is {factor} with {members} nodes, so {risk}: {steps}"))
+            .then(|| format!("the replication factor is {factor} with {members} {nodes}, so {risk}: {steps}"))
     }
 
     /// `R 1 W 1` reads every acknowledged write from one copy, but not from three.
@@ -128,6 +135,7 @@ mod tests {
         assert!(shrunk.factor_warning().unwrap().ends_with("no node may fail: add a third node"));
         assert!(next(&after(&shrunk, &[join(4)]), &|_| true).is_some());
         let unload = |id| Change::Weight { node: NodeId(id), weight: 0 };
+        assert_eq!(shrunk.blocks_shrinking(&unload(2), &|node| node.0 != 1), Some(NodeId(1)));
         let alone = after(&shrunk, &[unload(2)]);
         assert_eq!([&shrunk, &alone].map(|it| it.settings.replication_factor), [2, 1]);
         assert!(unload(3).apply(&alone).is_err());
