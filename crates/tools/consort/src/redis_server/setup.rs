@@ -1,7 +1,7 @@
 //! Applies Redis' users and parameters and loads its data, before the node admits clients.
 //!
-//! A lone node applies all of them, as Redis does. One with other members applies only what has changed in its
-//! configuration, so that its restart undoes nothing for the cluster, and needs no majority.
+//! A lone node applies all of them, as Redis does. One with other members applies only what has changed in
+//! its configuration, so that its restart undoes nothing for the cluster, and needs no majority.
 
 use std::collections::BTreeMap;
 use std::fs;
