@@ -10,7 +10,7 @@ use consort_cluster::contract::outbox::Work;
 use consort_cluster::contract::recovered::{Recovered, SnapshotContent};
 use consort_cluster::model::placement::{PartitionPlacement, Placement};
 use consort_cluster::model::refusal::Refusal;
-use consort_cluster::model::request::Reply;
+use consort_cluster::model::request::{Admin, Call, Reply};
 use consort_cluster::model::split::ChildState;
 use consort_data::slot::key_slot;
 use consort_ordered::split::{Destination, destination_of, refuse_after_split};
@@ -194,6 +194,11 @@ impl Shard {
             // Its leader must see with which count the coordinator has divided the keys.
             || work.call.transaction_verb().is_some()
         {
+            return Some((partition, work));
+        }
+        // Its keys are not parsed here. With the old count the leader declines, and each read is routed anew.
+        if matches!(work.call, Call::Admin(Admin::Reads(_))) {
+            consort_types::reached!("split.forwarded_reads_keep_count");
             return Some((partition, work));
         }
         // The request's consistency level and session position were chosen for its former keyspace.
