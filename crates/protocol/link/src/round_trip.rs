@@ -14,6 +14,8 @@ const MAX_SAMPLES: usize = 12;
 /// A link is loaded while it would need this long for its recent bytes, at one byte per microsecond.
 const LOADED_FROM: Duration = Duration::from_millis(100);
 const MAX_BACKLOG: Duration = Duration::from_secs(30);
+/// The usual buffer of a traffic shaper. Timeouts must follow a longer delay, whatever its cause.
+const MAX_BUFFER: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Default)]
 pub struct Recent(VecDeque<Duration>);
@@ -36,6 +38,7 @@ pub struct RoundTrip {
     backlog: Duration,
     backlog_at: Duration,
     lateness: Duration,
+    congestion: Recent,
 }
 
 impl RoundTrip {
@@ -45,13 +48,18 @@ impl RoundTrip {
         self.backlog = (self.backlog + Duration::from_micros(bytes)).saturating_sub(elapsed).min(MAX_BACKLOG);
     }
 
-    /// `lateness` is the sum of the longest recent delays of both nodes' timers.
-    pub fn add(&mut self, sample: Duration, lateness: Duration) {
+    /// `lateness` is the sum of the longest recent delays of both nodes' timers. `congestion` is the longest
+    /// wait of data on any link, since links may share a bottleneck.
+    pub fn add(&mut self, sample: Duration, lateness: Duration, congestion: Duration) {
         self.samples.add(sample);
+        self.congestion.add(congestion);
         self.lateness = lateness;
         let (measured, before) = (self.measured().unwrap_or(sample), self.distance.unwrap_or_default());
         // Routers typically buffer one round trip of data in each direction.
         let queueing = if self.backlog >= LOADED_FROM { before * 2 } else { Duration::ZERO };
+        // New distance delays data as much as pings. A full link delays it more, as it also waits to be sent.
+        let excess = self.congestion.max().saturating_sub(measured.saturating_sub(before));
+        let queueing = queueing.max(self.distance.map_or(Duration::ZERO, |_| excess.min(MAX_BUFFER)));
         let has_risen = self.samples.0.len() >= MIN_SAMPLES
             && measured.saturating_sub(lateness * 2 + queueing) >= DISTANT_FROM.max(before + before / 8);
         if measured < DISTANT_FROM * 3 / 4 || (measured < DISTANT_FROM && before.is_zero()) {
@@ -89,9 +97,26 @@ mod tests {
             for _ in 0..200 {
                 now += Duration::from_millis(250);
                 link.add_traffic(bytes, now);
-                link.add(Duration::from_millis(sample), Duration::ZERO);
+                link.add(Duration::from_millis(sample), Duration::ZERO, Duration::ZERO);
             }
             assert_eq!(link.distance(), Some(Duration::from_millis(expected)), "{sample} ms, {bytes} bytes");
+        }
+    }
+
+    #[test]
+    fn buffer_of_a_full_link_is_not_distance() {
+        let ms = Duration::from_millis;
+        for (idle, sample, congestion, expected) in [
+            (Some(1), 60, 300, 0),
+            (Some(30), 110, 300, 30),
+            (Some(1), 100, 110, 100),
+            (Some(1), 200, 5000, 200),
+            (None, 60, 300, 60),
+        ] {
+            let mut link = RoundTrip::default();
+            idle.iter().cycle().take(MIN_SAMPLES).for_each(|idle| link.add(ms(*idle), ms(0), ms(0)));
+            (0..100).for_each(|_| link.add(ms(sample), ms(0), ms(congestion)));
+            assert_eq!(link.distance(), Some(ms(expected)), "{idle:?}, then {sample} and {congestion} ms");
         }
     }
 
@@ -109,7 +134,9 @@ mod tests {
             (1, 80, 2, Some(80)),
             (1, 1, 2, Some(0)),
         ] {
-            (0..count).for_each(|_| link.add(Duration::from_millis(sample), Duration::from_millis(lateness)));
+            (0..count).for_each(|_| {
+                link.add(Duration::from_millis(sample), Duration::from_millis(lateness), Duration::ZERO)
+            });
             assert_eq!(link.distance(), expected.map(Duration::from_millis), "{count} x {sample} ms");
         }
     }

@@ -104,11 +104,13 @@ impl Link {
     }
 }
 
-/// The contents of this node's pongs.
+/// The contents of this node's pongs, and what delays them.
 #[derive(Debug, Default)]
 pub struct Report {
     due_at: Option<Duration>,
     lateness: Recent,
+    /// The longest delay of any congested link.
+    pub congestion: Duration,
     distances: Vec<(NodeId, u32)>,
 }
 
@@ -132,7 +134,7 @@ pub fn on_frame(sink: &impl Sink, link: &Link, frame: Frame) {
             let Some(sample) = now.checked_sub(Duration::from_micros(sent_us)) else { return };
             let mut measurements = link.measurements.lock();
             measurements.round_trip.add_traffic(link.traffic_bytes.swap(0, Ordering::Relaxed), now);
-            measurements.round_trip.add(sample, lateness + millis(lateness_ms));
+            measurements.round_trip.add(sample, lateness + millis(lateness_ms), report.congestion);
             measurements.delivered_at = now.checked_sub(Duration::from_millis(idle_ms));
             measurements.distances = distances.into_iter().map(|(node, ms)| (node, millis(ms))).collect();
         }
