@@ -39,6 +39,8 @@ pub struct RoundTrip {
     backlog_at: Duration,
     lateness: Duration,
     congestion: Recent,
+    /// Whether the round trip has risen by what may be the buffer of a full link.
+    is_in_doubt: bool,
 }
 
 impl RoundTrip {
@@ -49,7 +51,7 @@ impl RoundTrip {
     }
 
     /// `lateness` is the sum of the longest recent delays of both nodes' timers. `congestion` is the longest
-    /// wait of data on any link, since links may share a bottleneck.
+    /// wait of data on the links of either node, since those may share a bottleneck.
     pub fn add(&mut self, sample: Duration, lateness: Duration, congestion: Duration) {
         self.samples.add(sample);
         self.congestion.add(congestion);
@@ -57,21 +59,26 @@ impl RoundTrip {
         let (measured, before) = (self.measured().unwrap_or(sample), self.distance.unwrap_or_default());
         // Routers typically buffer one round trip of data in each direction.
         let queueing = if self.backlog >= LOADED_FROM { before * 2 } else { Duration::ZERO };
+        let has_risen = |queueing: Duration| {
+            self.samples.0.len() >= MIN_SAMPLES
+                && measured.saturating_sub(lateness * 2 + queueing) >= DISTANT_FROM.max(before + before / 8)
+        };
         // New distance delays data as much as pings. A full link delays it more, as it also waits to be sent.
         let excess = self.congestion.max().saturating_sub(measured.saturating_sub(before));
-        let queueing = queueing.max(self.distance.map_or(Duration::ZERO, |_| excess.min(MAX_BUFFER)));
-        let has_risen = self.samples.0.len() >= MIN_SAMPLES
-            && measured.saturating_sub(lateness * 2 + queueing) >= DISTANT_FROM.max(before + before / 8);
+        self.is_in_doubt =
+            self.distance.is_some() && has_risen(queueing) && !has_risen(excess.min(MAX_BUFFER));
         if measured < DISTANT_FROM * 3 / 4 || (measured < DISTANT_FROM && before.is_zero()) {
             self.distance = Some(Duration::ZERO);
-        } else if has_risen || measured < before - before / 8 {
+        } else if (has_risen(queueing) && !self.is_in_doubt) || measured < before - before / 8 {
             self.distance = Some(measured);
         }
     }
 
-    /// See [`Path::lateness`](crate::sender::Path::lateness). It includes a round trip that may be distance.
+    /// See [`Path::lateness`](crate::sender::Path::lateness). It includes a delay that may be distance, or
+    /// the sender's window would shrink, and its backlog would make any link look full.
     pub fn lateness(&self) -> Duration {
-        self.lateness + self.measured().filter(|_| self.distance.is_none()).unwrap_or_default()
+        let undecided = self.measured().filter(|_| self.distance.is_none() || self.is_in_doubt);
+        self.lateness + undecided.unwrap_or_default().saturating_sub(self.distance.unwrap_or_default())
     }
 
     pub fn measured(&self) -> Option<Duration> {
@@ -117,6 +124,9 @@ mod tests {
             idle.iter().cycle().take(MIN_SAMPLES).for_each(|idle| link.add(ms(*idle), ms(0), ms(0)));
             (0..100).for_each(|_| link.add(ms(sample), ms(0), ms(congestion)));
             assert_eq!(link.distance(), Some(ms(expected)), "{idle:?}, then {sample} and {congestion} ms");
+            assert_eq!(link.lateness(), ms(sample - expected), "the sender's window covers the rest");
+            (0..MAX_SAMPLES).for_each(|_| link.add(ms(sample), ms(0), ms(0)));
+            assert_eq!(link.distance(), Some(ms(sample)), "a delay that outlasts the congestion is distance");
         }
     }
 

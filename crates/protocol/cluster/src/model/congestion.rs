@@ -58,6 +58,12 @@ impl Congestion {
         self.0.values().filter_map(bytes).min().unwrap_or(0) as usize
     }
 
+    /// The longest delay from or to either node.
+    pub fn at(&self, nodes: [NodeId; 2]) -> Duration {
+        let links = self.0.iter().filter(|((from, to), _)| nodes.contains(from) || nodes.contains(to));
+        links.map(|(_, queue)| queue.delay).max().unwrap_or_default()
+    }
+
     /// The longest delay between the selected nodes.
     pub fn among(&self, is_selected: impl Fn(NodeId) -> bool) -> Duration {
         let links = self.0.iter().filter(|((from, to), _)| is_selected(*from) && is_selected(*to));

@@ -60,8 +60,8 @@ pub async fn watch_congestion<S: Sink>(sink: Rc<S>) {
             links.iter().skip(round % turns).step_by(turns).for_each(|link| _ = link.push_control(&frame));
         }
         if congestion != *reported {
-            peers.report.lock().congestion = congestion.among(|_| true);
             reported = Arc::new(congestion);
+            peers.report.lock().congestion = reported.clone();
             sink.on_congestion(&reported);
         }
         if !is_measuring && reported.0.is_empty() {

@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use consort_cluster::Version;
 use consort_cluster::catalogue::NodeSizes;
-use consort_cluster::model::congestion::Queue;
+use consort_cluster::model::congestion::{Congestion, Queue};
 use consort_link::round_trip::{Recent, RoundTrip};
 use consort_link::sender::Path;
 use consort_process::clock::{monotonic, monotonic_ms};
@@ -109,8 +109,7 @@ impl Link {
 pub struct Report {
     due_at: Option<Duration>,
     lateness: Recent,
-    /// The longest delay of any congested link.
-    pub congestion: Duration,
+    pub congestion: Arc<Congestion>,
     distances: Vec<(NodeId, u32)>,
 }
 
@@ -134,7 +133,8 @@ pub fn on_frame(sink: &impl Sink, link: &Link, frame: Frame) {
             let Some(sample) = now.checked_sub(Duration::from_micros(sent_us)) else { return };
             let mut measurements = link.measurements.lock();
             measurements.round_trip.add_traffic(link.traffic_bytes.swap(0, Ordering::Relaxed), now);
-            measurements.round_trip.add(sample, lateness + millis(lateness_ms), report.congestion);
+            let congestion = report.congestion.at([sink.node().identity.node(), link.id]);
+            measurements.round_trip.add(sample, lateness + millis(lateness_ms), congestion);
             measurements.delivered_at = now.checked_sub(Duration::from_millis(idle_ms));
             measurements.distances = distances.into_iter().map(|(node, ms)| (node, millis(ms))).collect();
         }
