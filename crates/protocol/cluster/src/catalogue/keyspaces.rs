@@ -412,9 +412,8 @@ pub(super) fn check_options(
         && (needed == 0 || needed >= copies)
     {
         return refuse(format!(
-            "ACK semi-sync {needed} is out of range for {copies} copies: it must be from 1 to {}, not \
-             counting the primary",
-            copies.saturating_sub(1)
+            "ACK semi-sync {needed} is out of range for {copies} copies: it must be at least 1, and the \
+             primary's copy does not count"
         ));
     }
     if options.min_in_sync == 0 || options.min_in_sync > copies {
