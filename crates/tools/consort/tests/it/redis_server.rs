@@ -170,6 +170,8 @@ fn the_page_leads_to_three_nodes_that_outlive_the_first() {
     assert!(is_error(&client.call("GET k"), "NOAUTH"));
     ["AUTH pw", "SET later 1"].iter().for_each(|command| client.call_until_ok(command));
     assert_eq!(client.call_until_success("GET k"), bulk("v"));
+    await_status(&["n3 cannot reach n1"]);
+    assert!(is_error(&client.call("NODE REMOVE n2"), "ERR"), "two copies would need the dead node");
     let first = start(1);
     await_status(&["tolerated: 1 of 1", "no alarms"]);
 
