@@ -150,7 +150,7 @@ impl Replica {
     pub(super) fn write_slices(&mut self, now: Now, outbox: &mut Outbox) {
         let Some(causal) = &mut self.causal else { return };
         let is_limited = outbox.memory.own.limit_bytes > 0;
-        causal.save_memory(is_limited);
+        causal.save_memory(outbox.memory.max_slice_bytes(causal.table().bytes()));
         let Some(repair) = causal.state_repair().filter(|_| is_limited && causal.has_slice()) else { return };
         let file = &mut self.snapshots.incoming(self.partition, repair, outbox).file;
         while file.has_room()

@@ -65,3 +65,25 @@ fn repair_waits_until_the_zone_has_room() {
     cluster.client(0).call_until_ok("NODE SETTING replace-after 5000");
     assert_waits_for("CONFIG SET maxmemory 1gb", &cluster);
 }
+
+#[test]
+fn donor_of_many_groups_stays_below_its_limit() {
+    let mut cluster = Cluster::start(1, "partitions = 12");
+    let mut client = cluster.client(0);
+    client.call_until_ok("KEYSPACE CREATE l: STRATEGY leaderless");
+    let value = "v".repeat(16_000);
+    (0..2000).for_each(|key| client.call_until_ok(&format!("SET l:{key} {value}")));
+    let limit = used_memory(&mut client) * 100 / 75;
+    client.call_until_ok(&format!("CONFIG SET maxmemory {limit}"));
+    for _ in 0..2 {
+        let node = cluster.add("");
+        cluster.join(node, 0);
+    }
+    let mut joined = [1, 2].map(|node| cluster.client(node));
+    eventually("three copies", || {
+        (0..20).for_each(|_| assert!(used_memory(&mut client) < limit));
+        joined.iter_mut().all(|it| used_memory(it) > 32_000_000)
+            && elements(&client.call("NODE MOVES")).is_empty()
+    });
+    assert!(!cluster.nodes[0].log().contains("memory is full"));
+}

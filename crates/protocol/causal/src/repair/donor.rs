@@ -111,7 +111,7 @@ impl Causal {
     /// Sends the pieces that were waiting for durability, and builds the deltas that are due.
     pub(super) fn advance_outgoing(&mut self, now: Now) {
         self.repairs.outgoing.retain(|_, outgoing| outgoing.requested_at + REPAIR_TIMEOUT > now.time);
-        if self.repairs.saves_memory && !self.repairs.outgoing.is_empty() {
+        if self.repairs.max_slice_bytes.is_some() && !self.repairs.outgoing.is_empty() {
             self.free_delivered();
         }
         let (persisted, piece_bytes) = (self.log.persisted(), self.options.slice_bytes.min(PIECE_BYTES));
@@ -222,8 +222,9 @@ impl Causal {
                 if outgoing.since.is_none() {
                     outgoing.since = Some(self.vector.clone());
                 }
+                let bytes = self.options.slice_bytes.min(self.repairs.max_slice_bytes.unwrap_or(usize::MAX));
                 let mut read = |from: Cursor| {
-                    let (content, next) = self.table.slice(slice_tag(from.0), from, self.options.slice_bytes);
+                    let (content, next) = self.table.slice(slice_tag(from.0), from, bytes);
                     let (vector, latest) = (self.vector.clone(), self.clock.latest());
                     self.next_request_id += 1;
                     let number = unique_id(self.options.incarnation, self.next_request_id);

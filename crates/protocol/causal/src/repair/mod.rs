@@ -42,7 +42,7 @@ pub(super) struct Repairs {
     has_table: bool,
     disk_full: bool,
     /// See [`Causal::save_memory`].
-    saves_memory: bool,
+    max_slice_bytes: Option<usize>,
     /// The number of repairs applied here.
     completed: u64,
 }
@@ -56,7 +56,7 @@ impl Repairs {
             needs_full_state: false,
             has_table: true,
             disk_full: false,
-            saves_memory: false,
+            max_slice_bytes: None,
             completed: 0,
         }
     }
@@ -146,9 +146,9 @@ struct IncomingState {
 impl Causal {
     /// For a node with a memory limit. A receiver then requests a slice only once the previous one has been
     /// [taken](Causal::take_slice), so that a state arrives no faster than the caller persists it. A donor
-    /// frees a repair as soon as it is delivered.
-    pub fn save_memory(&mut self, is_on: bool) {
-        self.repairs.saves_memory = is_on;
+    /// reads slices of at most this size, and frees a repair as soon as it is delivered.
+    pub fn save_memory(&mut self, max_slice_bytes: Option<usize>) {
+        self.repairs.max_slice_bytes = max_slice_bytes;
     }
 
     pub(super) fn repair_at(&self) -> Time {

@@ -204,7 +204,7 @@ impl Causal {
     }
 
     fn send_repair_request(&mut self, now: Now) {
-        let is_paused = self.repairs.saves_memory && self.has_slice();
+        let is_paused = self.repairs.max_slice_bytes.is_some() && self.has_slice();
         let Some(incoming) = &mut self.repairs.incoming else { return };
         let kind = match incoming.stage {
             Stage::Slices(_) if is_paused => {

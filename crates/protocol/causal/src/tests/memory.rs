@@ -29,7 +29,7 @@ fn returning(now: &mut impl FnMut() -> Now) -> [Causal; 2] {
         donor.persisted(donor.last_index());
     }
     let mut replicas = [donor, start(2, Recovered { state: None, log }, now())];
-    replicas[1].save_memory(true);
+    replicas[1].save_memory(Some(500));
     // A node that has just restarted discards nothing until it has read the current catalogue.
     replicas[1].set_knows_all_members(false);
     for _ in 0..100 {
@@ -84,10 +84,24 @@ fn dropped_table_takes_the_recovered_log_with_it_except_for_writes_that_the_dono
 }
 
 #[test]
+fn donor_with_little_room_reads_smaller_slices() {
+    let [usual, small] = [None, Some(100)].map(|max_bytes| {
+        let mut now = clock();
+        let mut replicas = returning(&mut now);
+        replicas[0].save_memory(max_bytes);
+        let file = complete(&mut replicas, &mut now);
+        replicas[1].state_is_durable();
+        assert_eq!(replicas[1].table().len(), 150);
+        file.chunks.len()
+    });
+    assert!(small > usual * 3 / 2, "{small} and {usual} slices");
+}
+
+#[test]
 fn donor_retains_nothing_once_the_receiver_has_caught_up() {
     let mut now = clock();
     let mut replicas = returning(&mut now);
-    replicas[0].save_memory(true);
+    replicas[0].save_memory(Some(500));
     write(&mut replicas[0], "SET during 1", now());
     complete(&mut replicas, &mut now);
     write(&mut replicas[0], "SET after 1", now());

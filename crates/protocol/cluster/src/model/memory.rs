@@ -24,6 +24,8 @@ const RESERVATION: Duration = Duration::from_secs(1);
 /// Scripts that have begun to write may take a node this far above its limit, or by an eighth if that is
 /// more.
 const MIN_SCRIPT_MARGIN_BYTES: u64 = 32 << 20;
+/// Each slice of a merged state costs a round trip.
+const MIN_SLICE_BYTES: u64 = 64 << 10;
 
 /// The memory of a whole node: tables, buffers, retained logs, hints and snapshots in transit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -102,6 +104,15 @@ impl MemoryPressure {
     /// Whether snapshots may be received beside the tables that they replace.
     pub fn has_room_for_snapshots(&self) -> bool {
         self.own.limit_bytes == 0 || self.own.used_bytes <= self.own.limit_bytes / 4
+    }
+
+    /// With a limit: the size of the slices of a merged state. Every group may hold two for each of two
+    /// receivers at once, so the groups divide an eighth of the room below the start of eviction.
+    pub fn max_slice_bytes(&self, table_bytes: u64) -> Option<usize> {
+        let MemoryUsage { used_bytes, limit_bytes } = self.own;
+        let percent = 90u64.saturating_sub((used_bytes * 100).checked_div(limit_bytes)?).max(10);
+        let share = self.max_retained_bytes.unwrap_or(0).max(table_bytes / 8);
+        Some((share / 100 * percent).max(MIN_SLICE_BYTES) as usize)
     }
 
     /// The refusal of a write whose [padding](padding_bytes) does not fit on this node.
