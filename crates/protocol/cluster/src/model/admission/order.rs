@@ -52,7 +52,7 @@ pub(super) struct Order {
     pub has_retries_until: Time,
     turns_since_oldest: u32,
     period: Period,
-    /// The turns in half a second of the last period.
+    /// The turns in 1.5 s of the last period. Few clients give up that soon.
     short_length: usize,
     /// The consecutive periods with as many arrivals as turns. The clients then send only when they are
     /// served, so the newest would keep the others waiting for ever.
@@ -198,7 +198,7 @@ impl Order {
                 turns.div_ceil(8).max(if continuing > arrivals / 2 { TURNS_PER_ROUND / 2 } else { 0 });
             let is_steady = removals <= turns / 2 && arrivals.abs_diff(turns + removals) <= tolerance;
             self.steady_periods = if is_steady { self.steady_periods + 1 } else { 0 };
-            self.short_length = (f64::from(turns) / now.since(began).as_secs_f64() / 2.0) as usize;
+            self.short_length = (f64::from(turns) / now.since(began).as_secs_f64() * 1.5) as usize;
             self.period = Period { began: now, ..Period::default() };
             if self.is_steady() && removals == 0 {
                 (self.is_flooded, self.has_overflowed) = (false, false);
