@@ -28,6 +28,7 @@ pub(super) struct Leadership {
     unsuitable: BTreeMap<NodeId, Unsuitable>,
     /// While this replica leads: when it took over or last tried a transfer.
     checked_at: Option<Time>,
+    took_over_at: Time,
     /// Until this time the replica keeps campaigning while there is no leader.
     eager_until: Time,
     /// Set when the node is shutting down, so that it accepts no leadership transfer.
@@ -52,6 +53,7 @@ impl Leadership {
             preferred,
             unsuitable: BTreeMap::new(),
             checked_at: None,
+            took_over_at: Time::default(),
             eager_until: Time::default(),
             retiring: false,
             was_slow: false,
@@ -113,7 +115,12 @@ impl Leadership {
     }
 
     pub fn take_over(&mut self, now: Time) {
-        self.checked_at = Some(now);
+        (self.checked_at, self.took_over_at) = (Some(now), now);
+    }
+
+    /// An unfit node takes over only to pass its log on. A backlog of requests could occupy it for seconds.
+    pub fn expects_transfer(&self, raft: &mut Raft, within: Duration, now: Time) -> bool {
+        raft.fitness_mut().is_unfit && now < self.took_over_at + within
     }
 
     pub fn step_down(&mut self) {

@@ -169,8 +169,12 @@ impl Raft {
         let primary = configuration.primary;
         let is_member = appointed.group.involves(self.id);
         let may_succeed_primary = configuration.in_sync.contains(&self.id);
+        // One suspicion deposes an unfit primary. If it has the longest log, it would be appointed again for
+        // ever, so only `request_failover` does that, after a growing delay.
+        let is_spared = !configuration.witnesses.is_empty() && self.fitness.unfit_members.contains(&primary);
+        consort_types::reached!("fitness.unfit_candidate_spared", is_spared);
         self.set_leader(None);
-        if may_succeed_primary && !self.fitness.is_out_of_contact {
+        if may_succeed_primary && !self.fitness.is_out_of_contact && !is_spared {
             self.request_reconfiguration(Reconfiguration::Suspect, now);
         }
         if is_member {
