@@ -52,7 +52,7 @@ impl UnfitTerms {
         options: &Options,
         is_loading: bool,
         view: &FitnessView,
-        is_up: &dyn Fn(NodeId) -> bool,
+        [is_alive, is_up]: [&dyn Fn(NodeId) -> bool; 2],
         now: Time,
     ) -> bool {
         let me = options.node;
@@ -83,6 +83,10 @@ impl UnfitTerms {
         if !is_unfit && unfit_members.is_empty() {
             *self = UnfitTerms::default();
         }
+        // A primary in this list gets time to start leading, which only a slow one can use.
+        let primary = raft.group().map(|group| group.configuration.primary);
+        let is_slow = |node| view.condition(node).cause.is_some_and(|cause| !cause.blocks_requests());
+        unfit_members.retain(|node| Some(*node) != primary || (is_alive(*node) && is_slow(*node)));
         let fitness = raft.fitness_mut();
         (fitness.is_unfit, fitness.unfit_members) = (is_unfit, unfit_members);
         fitness.flapping_members =
@@ -94,7 +98,7 @@ impl UnfitTerms {
             raft.resume_heartbeats(now);
             return true;
         }
-        let leader = raft.group().map(|group| group.configuration.primary).or(raft.leader());
+        let leader = primary.or(raft.leader());
         let Some(leader) =
             leader.filter(|leader| raft.could_continue_with(|node| can_relieve(*leader, node)))
         else {

@@ -309,9 +309,15 @@ impl Replica {
     }
 
     /// Returns true if the replica may have something to do.
-    pub fn follow_fitness(&mut self, view: &FitnessView, is_up: &dyn Fn(NodeId) -> bool, now: Time) -> bool {
+    pub fn follow_fitness(
+        &mut self,
+        view: &FitnessView,
+        is_alive: &dyn Fn(NodeId) -> bool,
+        is_up: &dyn Fn(NodeId) -> bool,
+        now: Time,
+    ) -> bool {
         let (is_loading, replica) = (self.is_loading(), (&mut self.raft, &mut self.leadership));
-        self.unfit_terms.follow(replica, &self.options, is_loading, view, is_up, now)
+        self.unfit_terms.follow(replica, &self.options, is_loading, view, [is_alive, is_up], now)
     }
 
     pub fn outcomes(&self, query: OutcomeQuery, node: NodeId, incarnation: u64) -> Option<Outcomes> {

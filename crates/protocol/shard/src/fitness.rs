@@ -69,9 +69,10 @@ impl Shard {
             || view.has_congested_link()
             || (self.placement.version >= Version::V3 && view.flapping(now.time).next().is_some());
         if std::mem::replace(&mut self.fitness.knew_unfit, knows_unfit) || knows_unfit {
+            let is_alive = |node| self.peers.is_alive(node, now.time);
             let is_up = |node| self.peers.is_responsive(node, now.time);
             for (partition, replica) in self.replicas.all_ordered_mut() {
-                if replica.follow_fitness(view, &is_up, now.time) {
+                if replica.follow_fitness(view, &is_alive, &is_up, now.time) {
                     self.schedule.touch(partition);
                 }
             }
