@@ -95,8 +95,10 @@ fn main() -> ExitCode {
         Command::Man(options) => reference::man_pages(&options, Arguments::command()),
     };
     result.unwrap_or_else(|failure| {
+        // Workers may still be logging, and the reason must be the last line.
+        let _lock = std::io::stderr().lock();
         terminal::error(failure);
-        ExitCode::FAILURE
+        std::process::exit(1)
     })
 }
 
