@@ -39,6 +39,8 @@ pub(super) struct LinkTests {
     failed_bytes: Option<u64>,
     /// The running transfer: when it began, its size, and who wants the result.
     timed: Option<(Time, u64, NodeId)>,
+    /// What follows if its first part is in time. All at once would block an equal peer's link for too long.
+    unsent_bytes: u64,
 }
 
 impl LinkTests {
@@ -52,6 +54,13 @@ impl LinkTests {
     pub fn condition(&self) -> Option<Condition> {
         self.failed_bytes.map(|_| Condition { cause: Some(Cause::LinkSlow), delay_ms: OWN_TIME_MS })
     }
+}
+
+fn transfer(id: u64, bytes: u64) -> Message {
+    // A link may compress.
+    let words = (0..bytes.min(MAX_BYTES) / 8)
+        .map(|word| xxhash_rust::xxh3::xxh3_64_with_seed(&word.to_le_bytes(), id));
+    Message::LinkTest(LinkTest::Transfer { id, padding: words.flat_map(u64::to_le_bytes).collect() })
 }
 
 impl Shard {
@@ -95,11 +104,8 @@ impl Shard {
             LinkTest::Request { .. } if is_loaded || (from != me && now < tests.declines_until) => {}
             LinkTest::Request { to, bytes } => {
                 tests.timed = Some((now, bytes, from));
-                // A link may compress.
-                let words =
-                    (0..bytes.min(MAX_BYTES) / 8).map(|word| xxhash_rust::xxh3::xxh3_64(&word.to_le_bytes()));
-                let padding = words.flat_map(u64::to_le_bytes).collect();
-                self.outbox.send(to, Message::LinkTest(LinkTest::Transfer { id: now.0, padding }));
+                tests.unsent_bytes = if from == me { 0 } else { bytes / 4 * 3 };
+                self.outbox.send(to, transfer(now.0, bytes - tests.unsent_bytes));
             }
             LinkTest::Transfer { id, .. } => {
                 self.outbox.send(from, Message::LinkTest(LinkTest::Received { id }))
@@ -108,12 +114,17 @@ impl Shard {
                 let Some((began, bytes, asker)) = tests.timed.take_if(|timed| timed.0.0 == id) else {
                     return;
                 };
+                let unsent_bytes = std::mem::take(&mut tests.unsent_bytes);
                 if asker == me {
                     let distance = allowance(self.peers.distances().farthest(me, |other| other == from));
                     tests.failed_bytes.take_if(|_| now.since(began) <= PEER_TIME * 2 + distance);
+                } else if now.since(began) <= PEER_TIME && unsent_bytes > 0 {
+                    // With the same id, a duplicate of this receipt would pass the test.
+                    tests.timed = Some((Time(id + 1), bytes, asker));
+                    self.outbox.send(from, transfer(id + 1, unsent_bytes));
                 } else if now.since(began) <= PEER_TIME || planted!(self.options.raft, Bug::IdleLinkTrusted) {
                     self.outbox.send(asker, Message::LinkTest(LinkTest::Passed { bytes }));
-                } else if now.since(began) >= PEER_TIME * 3 {
+                } else if now.since(began) >= PEER_TIME * 3 / if unsent_bytes > 0 { 2 } else { 1 } {
                     tests.declines_until = now + INTERVAL * 3;
                 }
             }
