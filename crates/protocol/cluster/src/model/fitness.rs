@@ -136,6 +136,8 @@ pub struct FitnessView {
     throttled: BTreeMap<NodeId, Throttled>,
     /// When each slow node last did much worse than this one.
     outdone: BTreeMap<NodeId, Time>,
+    /// When each disk last did worse than most. It may look fit in a mere lull.
+    slow_disks: BTreeMap<NodeId, Time>,
     /// The nodes that have just lost a leadership, and when.
     deposed: BTreeMap<NodeId, Time>,
     /// The congested links from this node, and whether each has a standing queue.
@@ -155,6 +157,9 @@ impl FitnessView {
     pub fn remember_slow(&mut self, me: NodeId, worse_than_most: &BTreeMap<NodeId, Cause>, now: Time) {
         let unfit = self.unfit();
         self.outdone.retain(|node, at| unfit.contains_key(node) && now < *at + FAILURE_TTL);
+        self.slow_disks.retain(|_, at| now < *at + FIRST_HOLD_DOWN);
+        let slow_disks = worse_than_most.iter().filter(|(_, cause)| **cause == Cause::DiskSlow);
+        self.slow_disks.extend(slow_disks.map(|(node, _)| (*node, now)));
         for (node, _) in unfit.into_iter().filter(|(_, cause)| !cause.blocks_requests()) {
             if self.is_worse(node, me) {
                 self.outdone.insert(node, now);
@@ -236,6 +241,7 @@ impl FitnessView {
         self.reports.retain(|(other, _), _| *other != node);
         self.failures.remove(&node);
         self.throttled.remove(&node);
+        self.slow_disks.remove(&node);
     }
 
     pub fn expire(&mut self, now: Time) {
@@ -302,6 +308,7 @@ impl FitnessView {
         self.is_stable(node, Duration::MAX, now)
             && self.failures.get(&node).is_none_or(is_steady)
             && !self.was_throttled(node, now)
+            && !self.slow_disks.contains_key(&node)
     }
 
     /// Whether a node has failed repeatedly, and last came back within its hold-down time.
