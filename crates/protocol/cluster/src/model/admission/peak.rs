@@ -23,9 +23,14 @@ impl Peak {
             self.bytes.rotate_right(1);
             (self.bytes[0], self.period, self.began) = (0, now.since(self.began), now);
         }
-        // The writes of one sync also complete together, but a saturated disk has needed the whole period.
-        let needed = if is_disk_saturated { self.period.clamp(span, span * 2) } else { span };
-        consort_types::reached!("admission.peak_of_long_sync", needed > span);
+        let needed = match () {
+            // The writes of one sync also complete together, but a saturated disk needed the whole period.
+            () if is_disk_saturated => self.period.clamp(span, span * 2),
+            // Nodes whose requests are served in alternation would each measure the whole rate.
+            () if now >= self.began + span / 4 => self.period.clamp(span, span * 4),
+            () => span,
+        };
+        consort_types::reached!("admission.peak_of_long_sync", is_disk_saturated && needed > span);
         self.bytes[0] += (bytes as u64 * span.as_millis() as u64 / needed.as_millis() as u64) as usize;
     }
 
