@@ -4,6 +4,7 @@
 //! next, and `queue` who is refused. [`Gate`] releases work on its client's node, as fast as earlier work
 //! completes. `Turns` releases it on the node that runs it, whenever the worker has time.
 
+mod abandoned;
 mod disk;
 mod gate;
 mod order;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use consort_types::Time;
 
-use super::LONG_WAIT;
+use super::{LONG_WAIT, MAX_WAIT};
 
 /// A light connection counts as this much newer, and a retry as this much older.
 const PRECEDENCE: Duration = Duration::from_secs(1);
@@ -18,6 +18,7 @@ const PATIENT_AFTER: Duration = Duration::from_secs(6);
 const TURNS_PER_ROUND: u32 = 24;
 /// A retry that has overtaken the close of its first connection is among this many equal arrivals.
 const RECENT_ARRIVALS: usize = 32;
+const COMMON_FROM: usize = 16;
 /// Arrivals and turns are compared over a round, and at least this time.
 const MIN_PERIOD: Duration = Duration::from_secs(1);
 /// A slow queue would need too long for a round.
@@ -124,7 +125,7 @@ impl Order {
             Arrival::Retry => (now, self.is_flooded()),
             Arrival::Continuing => (now + PRECEDENCE, self.has_overflowed),
         };
-        if arrival == Arrival::Retry {
+        if arrival == Arrival::Retry && !fingerprint.is_some_and(|it| self.is_common(it)) {
             self.has_retries_until = now + MAX_PERIOD;
         }
         (self.arrivals, self.period.arrivals) = (self.arrivals + 1, self.period.arrivals + 1);
@@ -142,6 +143,11 @@ impl Order {
     fn equal_to(&self, fingerprint: u64) -> impl Iterator<Item = (u64, &Place)> {
         let all = self.requests.range((fingerprint, 0)..=(fingerprint, u64::MAX));
         all.rev().map(|(_, number)| (*number, &self.places[number]))
+    }
+
+    /// Whether so many send this request that the fresh ones are taken for retries too.
+    fn is_common(&self, fingerprint: u64) -> bool {
+        self.requests.range((fingerprint, 0)..=(fingerprint, u64::MAX)).nth(COMMON_FROM).is_some()
     }
 
     /// Whether different clients rarely send the same request.
@@ -165,7 +171,10 @@ impl Order {
             self.newest.insert((place.since, number));
         }
         self.repeats = self.repeats.saturating_sub(1);
-        (place.rank, self.has_retries_until) = (place.since, place.since + MAX_PERIOD);
+        place.rank = place.since;
+        if !self.is_common(fingerprint) {
+            self.has_retries_until = from + MAX_PERIOD;
+        }
         true
     }
 
@@ -196,9 +205,13 @@ impl Order {
             // In a slow queue, each change of the window would hide that the clients wait for their replies.
             let tolerance =
                 turns.div_ceil(8).max(if continuing > arrivals / 2 { TURNS_PER_ROUND / 2 } else { 0 });
-            let is_steady = removals <= turns / 2 && arrivals.abs_diff(turns + removals) <= tolerance;
+            let rate = f64::from(turns) / now.since(began).as_secs_f64();
+            // The rates may be equal by chance, and in order of arrival nobody would be served in time.
+            let is_hopeless = self.places.len() as f64 > rate * MAX_WAIT.as_secs_f64() * 1.5;
+            let is_steady =
+                !is_hopeless && removals <= turns / 2 && arrivals.abs_diff(turns + removals) <= tolerance;
             self.steady_periods = if is_steady { self.steady_periods + 1 } else { 0 };
-            self.short_length = (f64::from(turns) / now.since(began).as_secs_f64() * 1.5) as usize;
+            self.short_length = (rate * 1.5) as usize;
             self.period = Period { began: now, ..Period::default() };
             if self.is_steady() && removals == 0 {
                 (self.is_flooded, self.has_overflowed) = (false, false);

@@ -3,23 +3,18 @@
 //! A request's timeout restarts whenever its queue makes progress, so only a fault lets it run out. A refusal
 //! extends to the requests behind it, which must not overtake it.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use consort_types::{BugId, PartitionId, Time, planted};
 
+use super::abandoned::{Abandoned, RETRY_LEAD};
 use super::order::{Arrival, Order};
 use crate::bug::Bug;
 
 /// A client that closes its connection sooner never meant to wait for the reply.
 const GIVES_UP_AFTER: Duration = Duration::from_millis(500);
 const MIN_TIME_TO_RUN: Duration = Duration::from_millis(500);
-/// With more, the requests of other clients for the same keys would often count as retries.
-const RETRIES_WITHIN: Duration = Duration::from_millis(200);
-/// Where requests differ, there is time for a back-off and a new connection to a busy node.
-const DISTINCT_RETRIES_WITHIN: Duration = Duration::from_secs(2);
-/// A retry on a pooled connection may arrive this much before the close.
-const RETRY_LEAD: Duration = Duration::from_millis(20);
 const REMEMBER_COST_FOR: Duration = Duration::from_secs(5);
 /// A connection is light if the average request of its queue costs this many times as much as its own.
 const LIGHT_FACTOR: u64 = 8;
@@ -46,9 +41,8 @@ pub(super) struct Queues<K, T> {
     /// None is empty.
     waiting: BTreeMap<u64, Waiting<T>>,
     served: BTreeMap<u64, Served>,
-    /// The fingerprints of the requests that clients have given up, and when.
-    abandoned: BTreeSet<(u64, Time)>,
-    /// How long the last of those clients had waited. A retry on a pooled connection can overtake the close,
+    abandoned: Abandoned,
+    /// How long the last client to give up had waited. A retry on a pooled connection can overtake the close,
     /// and must be recognised before it is admitted.
     client_timeout: Duration,
     /// Whether progress is certain, so that no timeout runs.
@@ -179,15 +173,13 @@ impl<K: Copy + Ord, T> Queues<K, T> {
     /// The connection must have a request, and be in no queue.
     pub fn join(&mut self, id: QueueId<K>, connection: u64, fingerprint: Option<u64>, now: Time) {
         let queue = self.queues.entry(id).or_default();
-        let within =
-            if queue.order.are_requests_distinct() { DISTINCT_RETRIES_WITHIN } else { RETRIES_WITHIN };
-        let earlier =
-            fingerprint.and_then(|it| self.abandoned.range((it, now - within)..=(it, now)).next().copied());
+        let are_distinct = queue.order.are_requests_distinct();
+        let earlier = fingerprint.and_then(|it| self.abandoned.find(it, are_distinct, now));
         let arrival = match self.served.get(&connection) {
             _ if planted!(self, Bug::OldestWritesServed) => Arrival::Continuing,
             Some(served) if served.cost < queue.mean_cost / LIGHT_FACTOR => Arrival::Light,
             _ if id.1 => Arrival::Continuing,
-            _ if earlier.is_some_and(|earlier| self.abandoned.remove(&earlier)) => Arrival::Retry,
+            _ if earlier.is_some_and(|earlier| self.abandoned.requests.remove(&earlier)) => Arrival::Retry,
             _ if fingerprint.is_some_and(|it| queue.order.is_timing_out(it, self.client_timeout, now)) => {
                 Arrival::Retry
             }
@@ -278,7 +270,7 @@ impl<K: Copy + Ord, T> Queues<K, T> {
             if let Some(fingerprint) = fingerprint
                 && !self.queues.values_mut().any(|it| it.order.mark_retry(fingerprint, now - RETRY_LEAD))
             {
-                self.abandoned.insert((fingerprint, now));
+                self.abandoned.requests.insert((fingerprint, now));
             }
         }
     }
@@ -302,7 +294,7 @@ impl<K: Copy + Ord, T> Queues<K, T> {
     /// `max_wait`, or for its timeout if that is longer.
     pub fn take_late(&mut self, max_wait: Duration, now: Time) -> Vec<u64> {
         self.served.retain(|_, served| now <= served.expected_until + REMEMBER_COST_FOR);
-        self.abandoned.retain(|(_, at)| now <= *at + DISTINCT_RETRIES_WITHIN);
+        self.abandoned.expire(now);
         if self.waiting.is_empty() {
             self.client_timeout = Duration::ZERO;
         }

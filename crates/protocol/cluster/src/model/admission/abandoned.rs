@@ -1,0 +1,42 @@
+//! The requests that clients have just given up, by which their retries are recognised.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use consort_types::Time;
+
+/// With more, the requests of other clients for the same keys would often count as retries.
+const RETRIES_WITHIN: Duration = Duration::from_millis(200);
+/// Where requests differ, there is time for a back-off and a new connection to a busy node.
+const DISTINCT_RETRIES_WITHIN: Duration = Duration::from_secs(2);
+/// A retry on a pooled connection may arrive this much before the close.
+pub(super) const RETRY_LEAD: Duration = Duration::from_millis(20);
+const MEDIAN_STEP: Duration = Duration::from_millis(2);
+
+#[derive(Debug, Default)]
+pub(super) struct Abandoned {
+    /// Fingerprints, and when they were given up.
+    pub requests: BTreeSet<(u64, Time)>,
+    /// An estimate of the median time until an equal request arrives.
+    median_delay: Duration,
+}
+
+impl Abandoned {
+    /// The request that an arrival probably repeats.
+    pub fn find(&mut self, fingerprint: u64, are_distinct: bool, now: Time) -> Option<(u64, Time)> {
+        let within = |delay| self.requests.range((fingerprint, now - delay)..=(fingerprint, now)).copied();
+        if let Some((_, latest)) = within(RETRIES_WITHIN).next_back() {
+            self.median_delay = match now.since(latest) > self.median_delay {
+                true => self.median_delay + MEDIAN_STEP,
+                false => self.median_delay.saturating_sub(MEDIAN_STEP),
+            };
+        }
+        // A last try has no retry, so any more time than the clients need would catch fresh requests.
+        let usual = (self.median_delay * 8).clamp(RETRY_LEAD, RETRIES_WITHIN);
+        within(if are_distinct { DISTINCT_RETRIES_WITHIN } else { usual }).next()
+    }
+
+    pub fn expire(&mut self, now: Time) {
+        self.requests.retain(|(_, at)| now <= *at + DISTINCT_RETRIES_WITHIN);
+    }
+}
