@@ -39,8 +39,8 @@ pub(super) struct LinkTests {
     failed_bytes: Option<u64>,
     /// The running transfer: when it began, its size, and who wants the result.
     timed: Option<(Time, u64, NodeId)>,
-    /// What follows if its first part is in time. All at once would block an equal peer's link for too long.
-    unsent_bytes: u64,
+    /// Whether that is a trial with a quarter of the size, since the whole would block an equal peer's link.
+    is_trial: bool,
 }
 
 impl LinkTests {
@@ -104,8 +104,8 @@ impl Shard {
             LinkTest::Request { .. } if is_loaded || (from != me && now < tests.declines_until) => {}
             LinkTest::Request { to, bytes } => {
                 tests.timed = Some((now, bytes, from));
-                tests.unsent_bytes = if from == me { 0 } else { bytes / 4 * 3 };
-                self.outbox.send(to, transfer(now.0, bytes - tests.unsent_bytes));
+                tests.is_trial = from != me;
+                self.outbox.send(to, transfer(now.0, if tests.is_trial { bytes / 4 } else { bytes }));
             }
             LinkTest::Transfer { id, .. } => {
                 self.outbox.send(from, Message::LinkTest(LinkTest::Received { id }))
@@ -114,17 +114,20 @@ impl Shard {
                 let Some((began, bytes, asker)) = tests.timed.take_if(|timed| timed.0.0 == id) else {
                     return;
                 };
-                let unsent_bytes = std::mem::take(&mut tests.unsent_bytes);
+                let is_trial = std::mem::take(&mut tests.is_trial);
                 if asker == me {
                     let distance = allowance(self.peers.distances().farthest(me, |other| other == from));
                     tests.failed_bytes.take_if(|_| now.since(began) <= PEER_TIME * 2 + distance);
-                } else if now.since(began) <= PEER_TIME && unsent_bytes > 0 {
+                } else if is_trial && now.since(began) <= PEER_TIME * 3 / 4 {
                     // With the same id, a duplicate of this receipt would pass the test.
-                    tests.timed = Some((Time(id + 1), bytes, asker));
-                    self.outbox.send(from, transfer(id + 1, unsent_bytes));
-                } else if now.since(began) <= PEER_TIME || planted!(self.options.raft, Bug::IdleLinkTrusted) {
+                    let id = now.0.max(id + 1);
+                    tests.timed = Some((Time(id), bytes, asker));
+                    self.outbox.send(from, transfer(id, bytes));
+                } else if (!is_trial && now.since(began) <= PEER_TIME)
+                    || planted!(self.options.raft, Bug::IdleLinkTrusted)
+                {
                     self.outbox.send(asker, Message::LinkTest(LinkTest::Passed { bytes }));
-                } else if now.since(began) >= PEER_TIME * 3 / if unsent_bytes > 0 { 2 } else { 1 } {
+                } else if now.since(began) >= PEER_TIME * 3 / if is_trial { 2 } else { 1 } {
                     tests.declines_until = now + INTERVAL * 3;
                 }
             }

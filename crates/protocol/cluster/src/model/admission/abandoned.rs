@@ -40,3 +40,21 @@ impl Abandoned {
         self.requests.retain(|(_, at)| now <= *at + DISTINCT_RETRIES_WITHIN);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn time_for_a_retry_follows_the_clients() {
+        let (mut abandoned, mut now) = (Abandoned::default(), Time(0));
+        let mut is_retry = |delay_ms| {
+            now = now + Duration::from_secs(1);
+            abandoned.requests.insert((1, now));
+            abandoned.find(1, false, now + Duration::from_millis(delay_ms)).is_some()
+        };
+        assert!((0..100).filter(|_| is_retry(150)).count() >= 90);
+        assert!((0..100).all(|_| is_retry(0)));
+        assert!(!is_retry(150));
+    }
+}

@@ -391,10 +391,10 @@ impl<T> Gate<T> {
             }
             (traffic.completed_at, connection.completed_at, traffic.last_latency) = (now, now, latency);
             traffic.last_depth_bytes = request.depth_bytes;
-            traffic.peak.add(request.bytes, self.limits.span, self.limits.is_disk_saturated, now);
+            let is_flooded = self.queues.is_flooded((request.class, false));
+            traffic.peak.add(request.bytes, self.limits.span, self.limits.is_disk_saturated, is_flooded, now);
             traffic.reply_bytes = Some(traffic.reply_bytes.map_or(bytes, |mean| (mean * 7 + bytes) / 8));
             traffic.lowest_latency = Some(latency.min(traffic.lowest_latency.unwrap_or(MAX_LATENCY)));
-            let is_flooded = self.queues.is_flooded((request.class, false));
             let within = if is_flooded { CONTINUES_IN_FLOOD_WITHIN } else { CONTINUES_WITHIN };
             self.queues.on_progress(request.class, request.connection, now);
             // The room that it has taken, and for how long.

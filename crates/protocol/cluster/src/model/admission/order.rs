@@ -207,7 +207,8 @@ impl Order {
                 turns.div_ceil(8).max(if continuing > arrivals / 2 { TURNS_PER_ROUND / 2 } else { 0 });
             let rate = f64::from(turns) / now.since(began).as_secs_f64();
             // The rates may be equal by chance, and in order of arrival nobody would be served in time.
-            let is_hopeless = self.places.len() as f64 > rate * MAX_WAIT.as_secs_f64() * 1.5;
+            let is_hopeless =
+                !self.is_steady() && self.places.len() as f64 > rate * MAX_WAIT.as_secs_f64() * 1.5;
             let is_steady =
                 !is_hopeless && removals <= turns / 2 && arrivals.abs_diff(turns + removals) <= tolerance;
             self.steady_periods = if is_steady { self.steady_periods + 1 } else { 0 };

@@ -18,7 +18,14 @@ pub(super) struct Peak {
 }
 
 impl Peak {
-    pub fn add(&mut self, bytes: usize, span: Duration, is_disk_saturated: bool, now: Time) {
+    pub fn add(
+        &mut self,
+        bytes: usize,
+        span: Duration,
+        is_disk_saturated: bool,
+        is_flooded: bool,
+        now: Time,
+    ) {
         if now >= self.began + span {
             self.bytes.rotate_right(1);
             (self.bytes[0], self.period, self.began) = (0, now.since(self.began), now);
@@ -27,7 +34,7 @@ impl Peak {
             // The writes of one sync also complete together, but a saturated disk needed the whole period.
             () if is_disk_saturated => self.period.clamp(span, span * 2),
             // Nodes whose requests are served in alternation would each measure the whole rate.
-            () if now >= self.began + span / 4 => self.period.clamp(span, span * 4),
+            () if is_flooded && now >= self.began + span / 4 => self.period.clamp(span, span * 4),
             () => span,
         };
         consort_types::reached!("admission.peak_of_long_sync", is_disk_saturated && needed > span);
