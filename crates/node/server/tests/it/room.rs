@@ -25,7 +25,8 @@ fn fill(cluster: &Cluster, percent: u64) {
     });
     let name = format!("n{}", cluster.nodes.len() - 1);
     eventually("the same prediction on another node", || {
-        let explained = client.call(&format!("KEYSPACE EXPLAIN \"\" IF NODE {name} FAILS"));
+        let explained =
+            client.call_args(&[b"KEYSPACE", b"EXPLAIN", b"", b"IF", b"NODE", name.as_bytes(), b"FAILS"]);
         elements(field(&explained, "shortages_if_lost")).len() == expected
     });
 }
