@@ -86,7 +86,7 @@ pub fn measure(folder: &Path, programs: &[&Path], rounds: u32) -> Result<String,
             Route::Any,
             KEYS,
             Keyspace::Raft,
-            "workers = 3",
+            "partitions = 1\nworkers = 3",
         )?;
         let mut followers = system.addresses();
         system.follow_leaders(KEYS)?;
