@@ -27,14 +27,7 @@ pub(super) fn keyspace(call: &mut Call<'_>) -> Action {
     match parse_fault(&words, catalogue, &state) {
         Ok((fault, text)) => match explain(catalogue, &state, prefix, &fault) {
             Some(explained) => {
-                let mut fields = fields(catalogue, &state, &call.context.config, prefix, &explained, text);
-                // Monitors poll the form without `IF`, and planning is slow.
-                if let (Fault::Down(nodes), false) = (&fault, words.is_empty()) {
-                    let shortages = catalogue.shortages_without(&state.sizes, nodes);
-                    let texts = shortages.iter().map(|shortage| bulk(shortage.describe(catalogue)));
-                    fields.push(("shortages_if_lost", Value::Array(texts.collect())));
-                }
-                map(fields).into()
+                reply(catalogue, &state, &call.context.config, prefix, &explained, text).into()
             }
             None => error(known_error::no_keyspace(lossy(prefix))).into(),
         },
@@ -136,14 +129,14 @@ fn resolve_nodes(
     Ok(found)
 }
 
-fn fields(
+fn reply(
     catalogue: &Catalogue,
     state: &ClusterState,
     config: &Config,
     prefix: &[u8],
     explained: &Explanation,
     description: String,
-) -> Vec<(&'static str, Value)> {
+) -> Value {
     let keyspace = &catalogue.keyspaces[prefix];
     let side = |side: &Side| side_reply(catalogue, side, latency(catalogue, state, config, prefix, side));
     let sides = explained.sides.iter().map(side).collect();
@@ -161,7 +154,7 @@ fn fields(
     fields.push(("growth", super::growth::of_keyspace(catalogue, prefix)));
     fields.push(("min_copies", integer(explained.min_copies as u64)));
     fields.extend(super::keyspace::local_reads::explain(prefix, catalogue, config));
-    fields
+    map(fields)
 }
 
 fn side_reply(catalogue: &Catalogue, side: &Side, latency: Vec<RegionLatency>) -> Value {

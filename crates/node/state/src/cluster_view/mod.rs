@@ -491,7 +491,7 @@ impl ClusterView {
         let Some(catalogue) = &state.catalogue else { return };
         let found = (
             catalogue.held_back_moves(&state.sizes),
-            catalogue.shortages_without(&state.sizes, &[state.myself].into()),
+            catalogue.shortages_without(&state.sizes, state.myself),
         );
         self.change(|state| {
             (state.held_back_moves, state.shortages_if_lost) = found;

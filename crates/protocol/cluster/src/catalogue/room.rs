@@ -325,16 +325,14 @@ impl Catalogue {
     }
 
     /// What the other members would lack for their shares of the copies on `lost`.
-    pub fn shortages_without(&self, sizes: &Sizes, lost: &BTreeSet<NodeId>) -> Vec<Shortage> {
+    pub fn shortages_without(&self, sizes: &Sizes, lost: NodeId) -> Vec<Shortage> {
         let room = Room::new(sizes);
         let all = room.costs(self).keys().copied().collect();
         // Planning is slow with many groups, and most nodes could hold all of them.
-        let others = self.members.keys().copied().filter(|node| !lost.contains(node));
+        let others = self.members.keys().copied().filter(|node| *node != lost);
         let mut tight = others.filter(|node| room.shortage(self, *node, &all, 1.0).is_some()).peekable();
         let Some(mut after) = tight.peek().map(|_| self.clone()) else { return Vec::new() };
-        for node in lost {
-            after.members.entry(*node).and_modify(|member| member.state = MemberState::Silent);
-        }
+        after.members.entry(lost).and_modify(|member| member.state = MemberState::Silent);
         tight.filter_map(|node| room.planned_shortage(&after, node)).collect()
     }
 }

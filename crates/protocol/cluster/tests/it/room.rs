@@ -53,7 +53,7 @@ fn remove(catalogue: &mut Catalogue, adjust: impl Fn(u64, &mut NodeSizes)) -> Ve
 #[test]
 fn repair_waits_for_the_predicted_amount() {
     let mut catalogue = cluster(6, 3);
-    let predicted = catalogue.shortages_without(&measure(&catalogue, &|_, _| {}), &[LOST].into());
+    let predicted = catalogue.shortages_without(&measure(&catalogue, &|_, _| {}), LOST);
     assert_eq!(predicted, [Shortage { node: NodeId(4), memory_bytes: 20 * MIB, disk_bytes: 0 }]);
     assert_eq!(remove(&mut catalogue, |_, _| {}), ["node n004 lacks 20 MiB of memory"]);
     assert_eq!(measure(&catalogue, &|_, _| {})[&NodeId(4)].used_bytes, 90 * MIB);
@@ -68,16 +68,6 @@ fn repair_completes_if_it_just_fits_or_may_evict_or_can_go_elsewhere() {
     assert!(remove(&mut cluster(6, 3), |_, sizes| sizes.evictable_bytes = 120 * MIB).is_empty());
     let one_small = |node, sizes: &mut NodeSizes| sizes.limit_bytes = if node == 2 { 65 * MIB } else { 0 };
     assert!(remove(&mut cluster(6, 1), one_small).is_empty());
-}
-
-#[test]
-fn shortages_of_several_lost_nodes_add_up() {
-    let catalogue = cluster(5, 1);
-    let sizes = measure(&catalogue, &|_, _| {});
-    assert_eq!(catalogue.shortages_without(&sizes, &[LOST].into()), []);
-    let expected =
-        [3, 4, 5].map(|node| Shortage { node: NodeId(node), memory_bytes: 20 * MIB, disk_bytes: 0 });
-    assert_eq!(catalogue.shortages_without(&sizes, &[LOST, NodeId(2)].into()), expected);
 }
 
 #[test]
