@@ -34,6 +34,8 @@ consort_types::enum_with_all! {
         DeltasMixed,
         /// Writes and reads are answered before the data is durable.
         AnsweredBeforeDurable,
+        /// A read in place shows a value that is not yet durable.
+        UndurableValueReadInPlace,
         /// Decrements of a bounded counter ignore the escrow.
         EscrowIgnored,
         /// A `leaderless` request proceeds before the quorum's mutations are applied locally.

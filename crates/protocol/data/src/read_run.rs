@@ -8,6 +8,7 @@ use consort_resp::{Protocol, Value};
 
 use crate::context::{Context, Outcome};
 use crate::counts::Counts;
+use crate::crdt::CrdtKind;
 use crate::entry::{Entry, ValueRef};
 use crate::eviction::is_access;
 use crate::registry::Command;
@@ -29,6 +30,13 @@ pub struct Read {
     pub key_count: usize,
 }
 
+impl Read {
+    #[inline]
+    pub fn keys<'a>(&self, arguments: &'a [Bytes]) -> &'a [Bytes] {
+        &arguments[self.arguments.start + 1..][..self.key_count]
+    }
+}
+
 /// Where the replies go.
 pub type Output<'a> = (&'a mut BytesMut, Protocol);
 
@@ -41,7 +49,7 @@ pub fn answer(
     mut accessed: Option<&mut Vec<Position>>,
 ) -> (usize, Counts) {
     let _limit = reply_memory::lower_max_reply_bytes(MAX_BYTES);
-    let keys_of = |read: &Read| &arguments[read.arguments.start + 1..][..read.key_count];
+    let keys_of = |read: &Read| read.keys(arguments);
     let (mut answered, mut counts) = (0, Counts::default());
     while !reads.is_empty() {
         let hints = view.table.prefetch(reads.iter().flat_map(keys_of).map(|key| &key[..]));
@@ -71,6 +79,34 @@ pub fn answer(
     (answered, counts)
 }
 
+/// Like [`answer`], for the view of a merged table, which hides expired data by itself.
+pub fn answer_merged(
+    (reads, arguments): (&[Read], &[Bytes]),
+    view: &View<'_>,
+    (output, protocol): Output<'_>,
+) -> (usize, Counts) {
+    let _limit = reply_memory::lower_max_reply_bytes(MAX_BYTES);
+    let (table, mut counts) = (view.merged().expect("a merged view"), Counts::default());
+    table.prefetch(reads.iter().flat_map(|read| read.keys(arguments)).map(|key| &key[..]));
+    let answer = |read: &&Read| {
+        let is_small = |key: &Bytes| {
+            let is_string = || {
+                [CrdtKind::String, CrdtKind::Patch].iter().any(|it| table.table_of(*it).get(key).is_some())
+            };
+            table.memory_bytes(key).is_none_or(|bytes| bytes <= MAX_BYTES)
+                || (read.command.is_fast && !is_string())
+        };
+        let (own, begin) = (&arguments[read.arguments.clone()], output.len());
+        let is_small = read.keys(arguments).iter().all(is_small);
+        match is_small.then(|| run(read.command, own, view, (output, protocol))).flatten() {
+            Some(lookups) if output.len() - begin <= MAX_BYTES => counts += lookups,
+            _ => output.truncate(begin),
+        }
+        output.len() > begin
+    };
+    (reads.iter().take_while(answer).count(), counts)
+}
+
 #[inline]
 fn answer_one(
     command: &Command,
@@ -94,6 +130,16 @@ fn answer_one(
         }
         _ => {}
     }
+    run(command, arguments, view, (output, protocol))
+}
+
+#[inline]
+fn run(
+    command: &Command,
+    arguments: &[Bytes],
+    view: &View<'_>,
+    (output, protocol): Output<'_>,
+) -> Option<Counts> {
     let context = Context::new(view, None, view.now_ms, 0, command.name);
     let Outcome { reply, expired, counts, .. } = context.run(command.handler?, arguments);
     if matches!(reply, Value::Error(_)) || !expired.is_empty() {

@@ -29,6 +29,7 @@ mod membership;
 mod memory;
 mod memory_limit;
 mod pack;
+mod read_in_place;
 mod regions;
 mod relayed;
 mod serve;

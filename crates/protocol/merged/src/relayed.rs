@@ -16,6 +16,12 @@ use super::Replica;
 #[derive(Debug, Default)]
 pub(super) struct Relayed(Option<Box<VersionVector>>);
 
+impl Relayed {
+    pub fn is_awaited(&self) -> bool {
+        self.0.is_some()
+    }
+}
+
 impl Replica {
     /// Records the position in the reply to a forwarded request.
     pub fn on_relayed(&mut self, position: &SessionPosition) {

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use consort_cluster::bug::Bug;
-use consort_cluster::contract::outbox::{Outbox, Work, is_read_only};
+use consort_cluster::contract::outbox::{Outbox, Work, has_reads, is_read_only};
 use consort_cluster::model::memory::{must_refuse, padding_bytes};
 use consort_cluster::model::refusal::Refusal;
 use consort_cluster::model::request::{Call, Reply};
@@ -71,10 +71,12 @@ impl Replica {
         None
     }
 
-    /// The commands share a mutation unless that is refused, or they repeat a key: only a key's net change
-    /// would merge with concurrent writes.
+    /// The commands share a mutation unless that is refused, or they write a key twice: only a key's net
+    /// change would merge with concurrent writes.
     fn execute_run(&mut self, work: &Work, now: Now, outbox: &mut Outbox) -> Executed {
-        let keys = Vec::from_iter(work.call.commands().map(|(_, arguments)| arguments.get(1)));
+        consort_types::reached!("merged.run_with_reads", has_reads(&work.call));
+        let writes = work.call.commands().filter(|(command, _)| !command.is_read());
+        let keys = Vec::from_iter(writes.map(|(_, arguments)| arguments.get(1)));
         if (1..keys.len()).all(|next| !keys[next..].contains(&keys[next - 1]))
             && let Ok(executed) = self.execute(work, now, outbox)
             && !executed.reply.is_error()

@@ -270,6 +270,14 @@ impl Reads {
         self.freshness.wanted = true;
     }
 
+    pub fn needs_refresh(&self) -> bool {
+        self.freshness.wanted && self.requested.is_empty()
+    }
+
+    pub fn count_weak(&mut self, reads: u32) {
+        self.weak_count = self.weak_count.saturating_add(reads);
+    }
+
     pub fn staleness(&self) -> Option<Histogram> {
         self.freshness.staleness.snapshot()
     }
@@ -427,7 +435,7 @@ impl Replica {
         let watches = matches!(work.call, Call::Fingerprint { .. });
         let is_sequenced = work.ordered || watches || matches!(work.requester, Requester::Remote { .. });
         if let Some(level) = work.weak_level() {
-            self.reads.weak_count = self.reads.weak_count.saturating_add(1);
+            self.reads.count_weak(1);
             // A newer catalogue may have moved keys here.
             let knows_keys = work.keyspace_count <= outbox.locations.keyspaces_numbered;
             consort_types::reached!(
@@ -522,16 +530,6 @@ impl Replica {
         std::mem::take(&mut self.reads.weak_count)
     }
 
-    /// Whether this read replica has caught up, as far as it can tell.
-    pub fn is_caught_up(&self) -> bool {
-        let (node, membership) = (self.options.node, self.raft.membership());
-        membership.contains(node)
-            && !self.is_loading()
-            && self.raft.leader().is_some()
-            && self.raft.membership_index() <= self.state.applied()
-            && self.state.applied() >= self.state.exact_at().max(self.raft.commit())
-    }
-
     /// Repeats the request by which a follower learns that it has caught up, which may have timed out on a
     /// slow link. Without reads, the replica would stay incomplete. Returns true if the request is due.
     pub fn retry_catch_up(&mut self, now: Time) -> bool {
@@ -549,7 +547,12 @@ impl Replica {
         self.is_serving() || self.reads.has_been_fresh()
     }
 
-    fn is_fresh_enough(&mut self, level: Consistency, position: Option<&SessionPosition>, now: Now) -> bool {
+    pub(super) fn is_fresh_enough(
+        &mut self,
+        level: Consistency,
+        position: Option<&SessionPosition>,
+        now: Now,
+    ) -> bool {
         let node = self.options.node;
         let is_member =
             self.raft.membership().voters.contains(&node) || self.reconfiguration.is_read_replica(node);

@@ -4,6 +4,8 @@
 use bytes::Bytes;
 use consort_cluster::bug::Bug;
 use consort_cluster::contract::outbox::Outbox;
+use consort_cluster::model::consistency::Consistency;
+use consort_cluster::model::request::RequestOptions;
 use consort_data::View;
 use consort_data::events::NotificationFilter;
 use consort_data::read_run::{self, Output, Read};
@@ -16,7 +18,7 @@ impl Replica {
     pub fn read_in_place(
         &mut self,
         reads: (&[Read], &[Bytes]),
-        partition_count: u32,
+        (partition_count, options): (u32, Option<&RequestOptions>),
         (arrived, now): (Time, Now),
         outbox: &mut Outbox,
         output: Output<'_>,
@@ -24,8 +26,13 @@ impl Replica {
         let Some(first) = reads.0.first() else { return 0 };
         // A run stays within one keyspace.
         let mode = outbox.locations.local_reads_of(&reads.1[first.arguments.start + 1]);
+        let weak = options.and_then(|it| Some((it.consistency.filter(|it| *it != Consistency::Strong)?, it)));
         // The last entry that the reads must not miss.
-        let last = if self.is_serving() {
+        let last = if let Some((level, options)) = weak {
+            // Only a request makes the replica ask for a read index.
+            (self.is_fresh_enough(level, options.position.as_ref(), now) && !self.reads.needs_refresh())
+                .then_some(0)
+        } else if self.is_serving() {
             let is_current = (self.raft.has_lease(now.time)
                 || planted!(self.options.raft, Bug::ShortPathWithoutLease))
                 && self.raft.commit() <= self.state.applied()
@@ -58,7 +65,11 @@ impl Replica {
             self.record_accessed(now);
         }
         outbox.count(self.partition, counts);
-        self.lease_demand.on_reads(mode, answered, now.time);
+        consort_types::reached!("read.weak_in_place", weak.is_some() && answered > 0);
+        match weak {
+            Some(_) => self.reads.count_weak(answered as u32),
+            None => self.lease_demand.on_reads(mode, answered, now.time),
+        }
         answered
     }
 
@@ -71,10 +82,11 @@ impl Replica {
         }
         let unapplied = &mut self.unapplied;
         unapplied.index(&self.raft, &self.options, applied, last);
-        let keys_of = |read: &Read| &arguments[read.arguments.start + 1..][..read.key_count];
         reads
             .iter()
-            .take_while(|read| unapplied.last_write(keys_of(read)).max(unapplied.last_intent()) <= applied)
+            .take_while(|read| {
+                unapplied.last_write(read.keys(arguments)).max(unapplied.last_intent()) <= applied
+            })
             .count()
     }
 

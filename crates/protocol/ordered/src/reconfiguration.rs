@@ -176,6 +176,16 @@ impl Replica {
         self.reconfiguration.advance(&mut self.raft, is_serving, now.time);
     }
 
+    /// Whether this read replica has caught up, as far as it can tell.
+    pub fn is_caught_up(&self) -> bool {
+        let (node, membership) = (self.options.node, self.raft.membership());
+        membership.contains(node)
+            && !self.is_loading()
+            && self.raft.leader().is_some()
+            && self.raft.membership_index() <= self.state.applied()
+            && self.state.applied() >= self.state.exact_at().max(self.raft.commit())
+    }
+
     pub fn set_read_replicas(&mut self, read_replicas: &[ReadReplica]) {
         self.reconfiguration.set_read_replicas(read_replicas.iter().map(|replica| replica.node));
     }

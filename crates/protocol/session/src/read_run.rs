@@ -12,9 +12,11 @@ use std::sync::Arc;
 use bytes::{Bytes, BytesMut};
 use consort_cluster::Placement;
 use consort_cluster::contract::in_place::ReadsInPlace;
+use consort_cluster::model::consistency::{Consistency, SessionPosition};
 use consort_cluster::model::read_list::{
     Fallback, ForwardedReads, MAX_RUN_REPLY_BYTES, MAX_SEGMENT_READS, ReadList,
 };
+use consort_cluster::model::request::RequestOptions;
 use consort_data::Command;
 use consort_data::read_run::Read;
 use consort_resp::{Protocol, Value};
@@ -42,6 +44,15 @@ struct Parsed {
     list: ReadList,
     /// The end of each read's request.
     ends: Vec<usize>,
+    /// For the groups whose reads are not [plain](SessionRouter::is_plain).
+    options: Vec<(PartitionId, RequestOptions)>,
+}
+
+impl Parsed {
+    #[inline]
+    fn options_of(&self, group: PartitionId) -> Option<&RequestOptions> {
+        self.options.iter().find(|(other, _)| *other == group).map(|(_, options)| options)
+    }
 }
 
 #[derive(Debug)]
@@ -53,6 +64,8 @@ struct Segment {
     replies: BytesMut,
     /// Set once the replica has declined.
     fallback: Option<Fallback>,
+    /// What the replies have shown, until the session has learned it.
+    position: Option<SessionPosition>,
 }
 
 impl Segment {
@@ -69,7 +82,7 @@ pub(crate) struct Conditions {
     pub protocol: Protocol,
     /// A read index that was requested after this time suffices.
     pub arrived: Option<Time>,
-    /// The client expects `MOVED` from followers.
+    /// The client expects `MOVED` from the followers of a partition.
     pub needs_leader: bool,
     /// No read may overtake one for another group.
     pub is_sequential: bool,
@@ -87,27 +100,35 @@ pub(crate) struct ReadRun {
 }
 
 impl ReadRun {
-    /// The connection must have nothing in flight and no consistency level.
+    /// The connection must have nothing in flight. All reads of a run have one level, which is `level` if that is set.
     pub fn collect(
         path: &mut ShortPath<'_, impl FnMut(&'static Command, &[u8]) -> bool>,
         input: &[u8],
-        router: &SessionRouter,
+        (router, level): (&SessionRouter, Option<Consistency>),
+        plan: impl Fn(PartitionId, Option<Consistency>) -> Option<RequestOptions>,
         worker_of: impl Fn(PartitionId) -> Option<usize>,
     ) -> Option<ReadRun> {
         let mut run = SPARE.take().unwrap_or_default();
-        let Parsed { requests, list, ends } = Arc::get_mut(&mut run.parsed).expect("spares are not shared");
+        let Parsed { requests, list, ends, options } =
+            Arc::get_mut(&mut run.parsed).expect("spares are not shared");
         run.buffer.extend_from_slice(&input[..input.len().min(MAX_REQUEST_BYTES)]);
         *requests = run.buffer.split().freeze();
         let expected = (requests.len() / EXPECTED_REQUEST_BYTES + 1).min(path.max_commands);
         list.reserve(expected);
         ends.reserve(expected);
         let (database, limits, placement) = (path.database, path.limits, path.placement);
+        let (has_levels, mut first_level) = (level.is_none() && !placement.reads.is_empty(), None);
         for index in 0..path.max_commands {
             let (mut group, last) = (None, run.segments.last().map(|last| last.group));
             let accepts = |command, key: &[u8]| {
+                let level = if has_levels { placement.read_level(key) } else { level };
                 path.group_of(command, key).is_some_and(|own| {
                     *group.get_or_insert(own) == own
-                        && (last == Some(own) || router.is_plain(placement, None, own))
+                        && (!has_levels || *first_level.get_or_insert(level) == level)
+                        && (last == Some(own)
+                            || router.is_plain(placement, level, own)
+                            || options.iter().any(|(planned, _)| *planned == own)
+                            || plan(own, level).map(|planned| options.push((own, planned))).is_some())
                 })
             };
             let end = list.push((requests, ends.last().copied().unwrap_or(0)), database, &limits, accepts);
@@ -123,6 +144,7 @@ impl ReadRun {
                     unanswered: index..index + 1,
                     replies: BytesMut::new(),
                     fallback: None,
+                    position: None,
                 }),
             }
         }
@@ -134,10 +156,11 @@ impl ReadRun {
     }
 
     pub fn recycle(mut self) {
-        let Some(Parsed { requests, list, ends }) = Arc::get_mut(&mut self.parsed) else { return };
+        let Some(Parsed { requests, list, ends, options }) = Arc::get_mut(&mut self.parsed) else { return };
         *requests = Bytes::new();
         list.clear();
         ends.clear();
+        options.clear();
         self.segments.clear();
         SPARE.set(Some(ReadRun { next: 0, next_segment: 0, ..self }));
     }
@@ -168,6 +191,20 @@ impl ReadRun {
         self.groups().next().filter(|first| self.groups().all(|group| group == *first))
     }
 
+    pub fn options_of(&self, group: PartitionId) -> Option<&RequestOptions> {
+        self.parsed.options_of(group)
+    }
+
+    /// Passes on the session positions of the new replies.
+    #[inline]
+    pub fn report_positions(&mut self, router: &mut SessionRouter) {
+        for segment in &mut self.segments {
+            if let Some(position) = segment.position.take() {
+                router.on_position_in_place(segment.group, position);
+            }
+        }
+    }
+
     fn start_of(&self, read: usize) -> usize {
         read.checked_sub(1).map_or(0, |before| self.parsed.ends[before])
     }
@@ -185,7 +222,7 @@ impl ReadRun {
         output: Option<&mut BytesMut>,
     ) -> Answered<'_> {
         let list = &self.parsed.list;
-        let count = answer(list, &mut self.segments, conditions, shard, output);
+        let count = answer(&self.parsed, &mut self.segments, conditions, shard, output);
         (&list.reads[self.next..][..count], &list.arguments)
     }
 
@@ -208,7 +245,13 @@ impl ReadRun {
                 (std::mem::take(&mut segment.replies), segment.unanswered.clone());
             // Allocating here takes that work, and the freeing, off the group's worker.
             replies.reserve(unanswered.len() * EXPECTED_REPLY_BYTES);
-            parts[part].segments.push(Segment { worker: None, unanswered, replies, ..*segment });
+            parts[part].segments.push(Segment {
+                worker: None,
+                unanswered,
+                replies,
+                position: None,
+                ..*segment
+            });
         }
         parts
     }
@@ -311,7 +354,7 @@ pub struct RemoteReads {
 impl RemoteReads {
     /// Runs on that worker. Read `now` after receiving the reads.
     pub fn answer(&mut self, shard: &mut dyn ReadsInPlace, now: Now) {
-        answer(&self.parsed.list, &mut self.segments, &self.conditions, (shard, now), None);
+        answer(&self.parsed, &mut self.segments, &self.conditions, (shard, now), None);
     }
 
     pub fn reply_bytes(&self) -> usize {
@@ -321,7 +364,7 @@ impl RemoteReads {
 
 /// Returns the number of replies in `direct`.
 fn answer(
-    list: &ReadList,
+    parsed @ Parsed { list, .. }: &Parsed,
     mut segments: &mut [Segment],
     conditions: &Conditions,
     (shard, now): (&mut dyn ReadsInPlace, Now),
@@ -332,13 +375,15 @@ fn answer(
         let group = segment.group;
         direct.take_if(|_| !segment.replies.is_empty());
         if segment.worker.is_none() && segment.awaits_replica() {
-            let may_answer = bytes < MAX_RUN_REPLY_BYTES && (!conditions.needs_leader || shard.leads(group));
+            let options = parsed.options_of(group);
+            let is_redirected = conditions.needs_leader && group.is_raft() && !shard.leads(group);
+            let may_answer = bytes < MAX_RUN_REPLY_BYTES && !is_redirected;
             if may_answer {
                 let output = direct.as_deref_mut().unwrap_or(&mut segment.replies);
                 let (reads, before) =
                     ((&list.reads[segment.unanswered.clone()], &list.arguments[..]), output.len());
                 let answered = shard.read_in_place(
-                    (group, &conditions.routed),
+                    (group, &conditions.routed, options),
                     reads,
                     times,
                     (output, conditions.protocol),
@@ -346,10 +391,20 @@ fn answer(
                 bytes += output.len() - before;
                 segment.unanswered.start += answered;
                 count += if direct.is_some() { answered } else { 0 };
+                if answered > 0 && options.is_some_and(|options| options.wants_position) {
+                    segment.position = shard.served_position(group);
+                }
             }
             if !segment.unanswered.is_empty() {
-                let fallback =
-                    if may_answer { shard.read_fallback(group, now.time) } else { Fallback::Requests };
+                let suits = |fallback: &Fallback| {
+                    // The leader's reply would have no session position.
+                    options.is_none_or(|options| {
+                        *fallback == Fallback::ReadIndex
+                            && options.consistency.is_none_or(|level| level == Consistency::Strong)
+                    })
+                };
+                let fallback = may_answer.then(|| shard.read_fallback(group, now.time));
+                let fallback = fallback.filter(suits).unwrap_or(Fallback::Requests);
                 let rest = segments.iter_mut().filter(|later| later.group == group);
                 rest.chain([&mut *segment]).for_each(|declined| declined.fallback = Some(fallback));
             }

@@ -72,6 +72,9 @@ impl WriteRun {
         let mut value_bytes = 0;
         let is_leaderless =
             |group| placement.replica_sets.get(&group).is_some_and(|set| set.leaderless.is_some());
+        // Elsewhere a write's acknowledgement does not prove what a read must.
+        let serves_reads =
+            |group| placement.elects(group) || (placement.is_merged(group) && !is_leaderless(group));
         let mut add = || {
             let (count, first) =
                 (Some(members.len()).filter(|count| *count < path.max_commands)?, spans.len());
@@ -97,7 +100,7 @@ impl WriteRun {
             let is_scattered = in_first_group < count || group != first_group;
             let is_new = !members.iter().any(|earlier| earlier.group == group);
             // A read before its group's first write needs neither the leader nor a commit.
-            let ends_run = (command.is_read() && (is_new || !placement.elects(group)))
+            let ends_run = (command.is_read() && (is_new || !serves_reads(group)))
                 || (is_new
                     && (!suits(group, &key)
                         || (is_scattered && !may_scatter(placement, [first_group, group]))))

@@ -14,7 +14,7 @@ use consort_cluster::contract::outbox::{Work, is_read, is_read_only};
 use consort_cluster::model::consistency::{Consistency, SessionPosition};
 use consort_cluster::model::cross_group::Verb;
 use consort_cluster::model::placement::Placement;
-use consort_cluster::model::request::Call;
+use consort_cluster::model::request::{Call, RequestOptions};
 use consort_data::crdt::VersionVector;
 use consort_data::route::keys_read;
 use consort_types::{CATALOGUE, NodeId, PartitionId, Time};
@@ -174,6 +174,17 @@ impl Shard {
                 (!is_applied && !self.is_cut_off(partition, now)).then_some(written)
             }
             None => None,
+        }
+    }
+
+    /// Whether the local replica has all the acknowledged writes that a read of any key may have to see.
+    pub(super) fn has_acknowledged_writes(&self, partition: PartitionId, options: &RequestOptions) -> bool {
+        let Acknowledged { ordered, merged, .. } = &self.forwards.acknowledged;
+        match ordered.get(&partition).zip(self.replicas.ordered(partition)) {
+            Some((writes, replica)) if options.is_in_session() => {
+                matches!(replica.session_position(), SessionPosition::Log { term, index } if (term, index) >= writes.latest)
+            }
+            _ => options.consistency == Some(Consistency::Eventual) || !merged.contains_key(&partition),
         }
     }
 

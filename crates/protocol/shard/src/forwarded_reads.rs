@@ -36,7 +36,7 @@ impl Shard {
             let mut output = BytesMut::with_capacity(list.reads.len() * 128);
             let answered = replica.read_in_place(
                 (&list.reads, &list.arguments),
-                work.partition_count,
+                (work.partition_count, None),
                 (now.time, now),
                 &mut self.outbox,
                 (&mut output, reads.protocol),

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use consort_cluster::catalogue::LIVENESS_WINDOW;
 use consort_cluster::contract::outbox::{Work, has_reads};
-use consort_cluster::model::consistency::SessionPosition;
 use consort_cluster::model::nearest;
 use consort_cluster::model::placement::Placement;
 use consort_cluster::model::refusal::Refusal;
@@ -66,11 +65,6 @@ impl Shard {
             (None, Some(placed)) => lacks_majority(&placed.replicas) || lacks_majority(placed.wanted()),
             (None, None) => false,
         }
-    }
-
-    /// An upper bound on the position that local replies have exposed for a group.
-    pub(super) fn served_position(&self, partition: PartitionId) -> Option<SessionPosition> {
-        self.replicas.get(partition)?.position()
     }
 
     pub(super) fn consistency_refusal(

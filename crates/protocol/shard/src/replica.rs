@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use consort_cluster::contract::footprint::Footprint;
+use consort_cluster::contract::in_place::ReadsInPlace;
 use consort_cluster::contract::outbox::{Outbox, Work};
 use consort_cluster::contract::status::PartitionStatus;
 use consort_cluster::model::consistency::SessionPosition;

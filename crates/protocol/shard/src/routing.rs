@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use consort_cluster::bug::Bug;
 use consort_cluster::contract::Output;
+use consort_cluster::contract::in_place::ReadsInPlace;
 use consort_cluster::contract::options::SWEEP_INTERVAL;
 use consort_cluster::contract::outbox::{Requester, Work, is_read};
 use consort_cluster::contract::wire::call::take_scripts;

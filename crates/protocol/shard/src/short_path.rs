@@ -6,6 +6,7 @@ use bytes::Bytes;
 use consort_cluster::contract::Input;
 use consort_cluster::contract::in_place::ReadsInPlace;
 use consort_cluster::contract::outbox::{Requester, Work};
+use consort_cluster::model::consistency::SessionPosition;
 use consort_cluster::model::placement::Placement;
 use consort_cluster::model::read_list::Fallback;
 use consort_cluster::model::request::{Call, Reply, Request, RequestId, RequestOptions};
@@ -17,6 +18,7 @@ use consort_types::{Now, PartitionId, Time};
 
 use super::Shard;
 use super::reconcile::nodes_of;
+use super::replica::Replica;
 
 /// The replies so far of each request whose commands were separated.
 #[derive(Debug, Default)]
@@ -39,27 +41,50 @@ impl Separated {
 }
 
 impl ReadsInPlace for Shard {
-    fn ordered_table(&self, partition: PartitionId) -> Option<&Table> {
-        self.table(partition)
+    fn key_bytes(&self, partition: PartitionId, key: &[u8]) -> Option<usize> {
+        let bytes = match self.replicas.get(partition)? {
+            Replica::Ordered(replica) => replica.table().memory_bytes(key),
+            Replica::Merged(replica) if replica.is_serving() => replica.causal()?.table().memory_bytes(key),
+            _ => return None,
+        };
+        Some(bytes.unwrap_or(0))
     }
 
     fn read_in_place(
         &mut self,
-        (partition, routed): (PartitionId, &Placement),
+        (partition, routed, options): (PartitionId, &Placement, Option<&RequestOptions>),
         reads: (&[Read], &[Bytes]),
         (arrived, now): (Time, Now),
         output: Output<'_>,
     ) -> usize {
         let now = self.cluster_time(now);
-        let is_routed = routed.keyspaces_numbered >= self.placement.keyspaces_numbered
-            && !self.placement.awaits_salvage(partition);
-        let Some(replica) = self.replicas.ordered_mut(partition).filter(|_| is_routed) else { return 0 };
-        let answered =
-            replica.read_in_place(reads, routed.partition_count(), (arrived, now), &mut self.outbox, output);
-        if let Some(at) = replica.share_reads_at() {
-            self.schedule.set_timer(partition, at);
+        if routed.keyspaces_numbered < self.placement.keyspaces_numbered
+            || self.placement.awaits_salvage(partition)
+            || options.is_some_and(|options| !self.may_read_here(partition, routed, options))
+        {
+            return 0;
         }
-        answered
+        match (self.replicas.get_mut(partition), options) {
+            (Some(Replica::Ordered(replica)), _) => {
+                let route = (routed.partition_count(), options);
+                let answered = replica.read_in_place(reads, route, (arrived, now), &mut self.outbox, output);
+                if let Some(at) = replica.share_reads_at() {
+                    self.schedule.set_timer(partition, at);
+                }
+                if replica.has_weak_reads() && self.options.hot_reads > 0 {
+                    self.read_load.arm(now.time);
+                }
+                answered
+            }
+            (Some(Replica::Merged(replica)), Some(options)) => {
+                replica.read_in_place(reads, options, now, &mut self.outbox, output)
+            }
+            _ => 0,
+        }
+    }
+
+    fn served_position(&self, partition: PartitionId) -> Option<SessionPosition> {
+        self.replicas.get(partition)?.position()
     }
 
     fn leads(&self, partition: PartitionId) -> bool {
@@ -87,6 +112,16 @@ impl ReadsInPlace for Shard {
 }
 
 impl Shard {
+    /// Whether a request with these options would go straight to the local replica, and need nothing that
+    /// this node has written through others.
+    fn may_read_here(&self, partition: PartitionId, routed: &Placement, options: &RequestOptions) -> bool {
+        routed.keyspaces_numbered == self.placement.keyspaces_numbered
+            && !self.diversions.concerns(partition)
+            && options.consistency.is_none_or(|level| self.placement.refusal(partition, level).is_none())
+            && self.replicas.get(partition).is_some_and(|it| it.accepts_requests(self.options.node))
+            && self.has_acknowledged_writes(partition, options)
+    }
+
     /// Whether one strong read here would let the reads that have already arrived be answered in place.
     pub fn reads_in_place_as_follower(&self, partition: PartitionId) -> bool {
         self.replicas.ordered(partition).is_some_and(|replica| replica.reads_in_place_as_follower())

@@ -117,7 +117,45 @@ fn an_asynchronous_replica_sends_a_run_to_its_primary_as_one_request() {
     }
 }
 
+#[test]
+fn replies_match_at_the_level_of_a_connection_or_keyspace() {
+    let cluster = Cluster::start(3, "partitions = 1\nworkers = 3");
+    let mut admin = cluster.client(0);
+    admin.call_until_ok("KEYSPACE CREATE l: STRATEGY leaderless");
+    admin.call_until_ok("KEYSPACE CREATE s: STRATEGY raft READ session");
+    compare_paths_at(
+        &cluster,
+        &[("", "default"), ("s:", "default"), ("p:", "session"), ("m:", "session"), ("l:", "session")],
+    );
+}
+
+#[test]
+fn a_level_that_the_keyspace_lacks_is_refused_for_each_read() {
+    let cluster = Cluster::start(1, "partitions = 1");
+    let mut client = cluster.client(0);
+    client.call_until_ok("KEYSPACE CREATE m: STRATEGY multi-primary");
+    client.call_until_ok("MSET m:a 1 m:b 2");
+    client.call("CONFIG RESETSTAT");
+    for level in ["default", "eventual", "session", "bounded 1000"] {
+        client.call_until_ok(&format!("CLIENT CONSISTENCY {level}"));
+        assert_eq!(
+            pipeline(&mut client, "GET m:a; GET m:none; GET m:b"),
+            [bulk("1"), Value::Null, bulk("2")]
+        );
+    }
+    client.call_until_ok("CLIENT CONSISTENCY strong");
+    let replies = pipeline(&mut client, "GET m:a; GET none; GET m:b");
+    assert_eq!(Vec::from_iter(replies.iter().map(Value::is_error)), [true, false, true], "{replies:?}");
+    let info = text_of(&client.call("INFO stats"));
+    assert!(info.contains("keyspace_hits:8\r") && info.contains("keyspace_misses:5\r"), "{info}");
+}
+
 fn compare_paths(cluster: &Cluster) {
+    compare_paths_at(cluster, &["", "p:", "m:"].map(|prefix| (prefix, "default")));
+}
+
+/// Each case is a prefix and a consistency level.
+fn compare_paths_at(cluster: &Cluster, cases: &[(&str, &str)]) {
     let mut admin = cluster.client(0);
     admin.call_until_ok("KEYSPACE CREATE p: STRATEGY primary-replica ACK async GROUPS 1");
     admin.call_until_ok("KEYSPACE CREATE m: STRATEGY multi-primary");
@@ -137,13 +175,14 @@ fn compare_paths(cluster: &Cluster) {
         reads = "HGET #h f; hgetall #e; ZRANGE #z 0 -1 WITHSCORES; ZSCORE #z m; SMEMBERS #s; LRANGE #list 0 -1; \
                  MGET #a #none #list #b; EXISTS #a #a #none; TTL #a; STRLEN #c; GET #d; HMGET #none f"
     );
-    for (node, prefix) in
-        (0..cluster.nodes.len()).flat_map(|node| ["", "p:", "m:"].map(|prefix| (node, prefix)))
+    for (node, (prefix, level)) in
+        (0..cluster.nodes.len()).flat_map(|node| cases.iter().map(move |case| (node, case)))
     {
         let [default, fast, slow] = ["default", "fast", "slow"].map(|user| {
             let mut client = cluster.client(node);
             client.call_until_ok(&format!("AUTH {user} x"));
             client.call_until_ok(&format!("SET {prefix}ready 1"));
+            client.call_until_ok(&format!("CLIENT CONSISTENCY {level}"));
             // A tracking client never takes the short path.
             if user == "slow" {
                 client.call_until_ok("CLIENT TRACKING ON OPTIN");

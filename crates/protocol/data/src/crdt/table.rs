@@ -73,6 +73,10 @@ impl MergedTable {
         &self.tables[crdt_kind as usize]
     }
 
+    pub(crate) fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]> + Clone) {
+        self.kinds_in_use().for_each(|crdt_kind| _ = self.table_of(crdt_kind).prefetch(keys.clone()));
+    }
+
     pub(super) fn table_and_recorders(&mut self, crdt_kind: CrdtKind) -> (&Table, &mut Recorders) {
         (&self.tables[crdt_kind as usize], &mut self.recorders)
     }
@@ -670,8 +674,10 @@ impl MergedTable {
         self.digest_by(|table| table.digest_of(key))
     }
 
-    pub(crate) fn memory_bytes(&self, key: &[u8]) -> Option<usize> {
-        self.tables.iter().filter_map(|table| table.memory_bytes(key)).reduce(|one, other| one + other)
+    pub fn memory_bytes(&self, key: &[u8]) -> Option<usize> {
+        self.kinds_in_use()
+            .filter_map(|it| self.table_of(it).memory_bytes(key))
+            .reduce(|one, other| one + other)
     }
 
     /// The key at `rank` modulo the number of keys.

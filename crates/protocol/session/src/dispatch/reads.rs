@@ -97,7 +97,7 @@ impl<H: Host> Dispatch<H> {
         };
         open.arrived = open.conditions.arrived.unwrap_or(now);
         for group in open.run.groups() {
-            self.host.state_mut().router.record_untracked(group);
+            self.host.state_mut().router.record_in_place(group, open.run.options_of(group));
             self.streak.record(group);
         }
         self.reads.expects_to_wait = open.run.unanswered() > 0;
@@ -155,7 +155,16 @@ impl<H: Host> Dispatch<H> {
             let max_reads = if self.reads.expects_to_wait { MAX_WAITING_READS } else { MAX_SEGMENT_READS };
             path.max_commands = path.max_commands.min(max_reads);
             let worker_of = |group| self.node.other_worker_of(group);
-            ReadRun::collect(&mut path, &input[..bytes.min(input.len())], &session.router, worker_of)
+            let plan = |group, level| {
+                session.router.plan_in_place(
+                    &routed,
+                    (&self.session_settings(), self.node.id()),
+                    group,
+                    level,
+                )
+            };
+            let (input, level) = (&input[..bytes.min(input.len())], self.host.consistency());
+            ReadRun::collect(&mut path, input, (&session.router, level), plan, worker_of)
         };
         let indexed_run = indexed.and_then(|indexed| Some((collect(indexed.bytes)?, Some(indexed))));
         let (run, indexed) = indexed_run.or_else(|| Some((collect(usize::MAX)?, None)))?;
@@ -198,6 +207,7 @@ impl<H: Host> Dispatch<H> {
 
     fn advance_reads(&mut self, mut open: OpenRun<H::Row>, input: &mut BytesMut, limits: &Limits) -> bool {
         let (now_ms, before) = (self.begin_turn(), input.len());
+        open.run.report_positions(&mut self.host.state_mut().router);
         let mut send = |reads: Answered<'_>, replies: BytesMut| {
             self.host.on_reads_answered(reads, &replies);
             self.pipeline.borrow_mut().ready_encoded(replies);

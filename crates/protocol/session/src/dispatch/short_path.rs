@@ -132,9 +132,10 @@ impl<H: Host> Dispatch<H> {
             |group, key| takes_runs(group) && !self.is_redirected(key),
             |command, group, key| {
                 // A read needs its own level and key-miss notification, and no acknowledgement.
-                let suits = !command.is_read() || (!has_options && !notifies && is_plain(group));
-                let table = shard?.ordered_table(group).filter(|_| suits && !*has_single_write)?;
-                let bytes = table.memory_bytes(key).unwrap_or(0);
+                let has_no_level =
+                    || is_plain(group) || (placement.is_merged(group) && placement.reads.is_empty());
+                let suits = !command.is_read() || (!has_options && !notifies && has_no_level());
+                let bytes = shard.filter(|_| suits && !*has_single_write)?.key_bytes(group, key)?;
                 // The value may be growing, and the leader cannot withhold the reply to a write.
                 (bytes <= MAX_BYTES).then(|| bytes.max(self.expected_reply_bytes(!command.is_read())))
             },
@@ -194,7 +195,6 @@ impl<H: Host> Dispatch<H> {
         self.host.admits_all(now_ms)
             && session.reply_mode == ReplyMode::On
             && session.tracking.is_none()
-            && (!command.is_read() || self.host.consistency().is_none())
             && !self.transaction.is_open()
             && !self.subscriptions.has_any()
             && self.node.busy_error().is_none()

@@ -309,18 +309,22 @@ impl<H: Host> Dispatch<H> {
         self.submit_requests(Submission { calls, routed, finish, is_write, bytes });
     }
 
+    pub(super) fn session_settings(&self) -> SessionSettings {
+        SessionSettings {
+            local_node: (!self.options.wants_local_positions).then(|| self.node.id()),
+            consistency: self.host.consistency(),
+            quorum: self.host.quorum(),
+            is_caching: self.host.state().tracking.is_some(),
+        }
+    }
+
     fn submit_requests(&mut self, submission: Submission) {
         if !self.node.has_room(submission.calls.len()) {
             return self.fail_all(&submission.finish, &BUSY);
         }
         self.collect_positions();
         let in_flight = self.pipeline.borrow().in_flight() > 0;
-        let settings = SessionSettings {
-            local_node: (!self.options.wants_local_positions).then(|| self.node.id()),
-            consistency: self.host.consistency(),
-            quorum: self.host.quorum(),
-            is_caching: self.host.state().tracking.is_some(),
-        };
+        let settings = self.session_settings();
         let (placement, is_write) = (self.node.placement(), submission.is_write);
         let Some(mut plan) =
             self.host.state().router.plan(&placement, &settings, &submission.calls, is_write, in_flight)

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use consort_cluster::model::consistency::{Consistency, SessionPosition};
 use consort_cluster::model::placement::Placement;
-use consort_cluster::model::replica_set::Quorum;
+use consort_cluster::model::replica_set::{Quorum, ReplicaSet};
 use consort_cluster::model::request::{Call, RequestOptions};
 use consort_data::Command;
 use consort_data::route::keys_of;
@@ -167,6 +167,44 @@ impl SessionRouter {
         Some(Plan { options, is_weak, covered, follows_others: in_flight })
     }
 
+    /// The options of reads that the replica on `node` answers in place, while nothing is in flight. `None`
+    /// if they need a request.
+    pub fn plan_in_place(
+        &self,
+        placement: &Placement,
+        (settings, node): (&SessionSettings, NodeId),
+        partition: PartitionId,
+        level: Option<Consistency>,
+    ) -> Option<RequestOptions> {
+        let wants_position = settings.wants_position(placement, partition, level);
+        let mut options = RequestOptions { consistency: level, wants_position, ..RequestOptions::default() };
+        let is_local = match placement.replica_sets.get(&partition) {
+            Some(set) => set.members.contains_key(&node) && (set.leaderless.is_none() || level.is_some()),
+            // A request would cover the uses whose positions are unknown.
+            None if self.history.untracked.contains(&partition) => {
+                !wants_position
+                    || (placement.elects(partition) && !options.is_in_session())
+                    || level == Some(Consistency::Eventual)
+            }
+            None => true,
+        };
+        options.position = self.history.positions.get(&partition).filter(|_| is_local).cloned();
+        is_local.then_some(options)
+    }
+
+    /// Records reads that are about to be answered in place. `options` is `None` for plain ones.
+    #[inline]
+    pub fn record_in_place(&mut self, partition: PartitionId, options: Option<&RequestOptions>) {
+        match options.filter(|options| options.wants_position) {
+            Some(options) => self.has_session_reads |= options.is_in_session(),
+            None => self.record_untracked(partition),
+        }
+    }
+
+    pub fn on_position_in_place(&mut self, partition: PartitionId, position: SessionPosition) {
+        self.history.advance(partition, position);
+    }
+
     /// Whether a read at `level` is weak and may stay so. Only an up-to-date read covers a use whose position
     /// is unknown, but no replica of a merged group is guaranteed to be up to date.
     fn allows_weak_read(
@@ -267,9 +305,6 @@ impl SessionSettings {
         let level = self.consistency.or_else(|| keyspace_level(placement, call));
         let level = level.map(|level| if is_cached { Consistency::Strong } else { level });
         let replica_set = placement.replica_sets.get(&partition);
-        // Without a local replica, successive requests may be served by different replicas.
-        let is_remote = replica_set
-            .is_some_and(|set| self.local_node.is_none_or(|node| !set.members.contains_key(&node)));
         // Commands over all keys (`SCAN`, `DBSIZE`) target no particular keyspace, so one that lacks the
         // level uses its default.
         let names_keys = || match call {
@@ -281,12 +316,26 @@ impl SessionSettings {
         RequestOptions {
             quorum: self.quorum.filter(|_| replica_set.is_some_and(|set| set.leaderless.is_some())),
             consistency: level.filter(|level| placement.refusal(partition, *level).is_none() || names_keys()),
-            // If any keyspace has a read level, the session's later reads must see what this command showed.
-            // Without a position they would have to see everything, even if the command was refused. (A
-            // session has no guarantee about a write whose outcome is unknown.)
-            wants_position: level.is_some() || !placement.reads.is_empty() || is_remote,
+            wants_position: self.wants_position(placement, partition, level),
             ..RequestOptions::default()
         }
+    }
+
+    /// If any keyspace has a read level, the session's later reads must see what this command showed. Without
+    /// a position they would have to see everything, even if the command was refused. (A session has no
+    /// guarantee about a write whose outcome is unknown.)
+    fn wants_position(
+        &self,
+        placement: &Placement,
+        partition: PartitionId,
+        level: Option<Consistency>,
+    ) -> bool {
+        // Without a local replica, successive requests may be served by different replicas.
+        let is_remote =
+            |set: &ReplicaSet| self.local_node.is_none_or(|node| !set.members.contains_key(&node));
+        level.is_some()
+            || !placement.reads.is_empty()
+            || placement.replica_sets.get(&partition).is_some_and(is_remote)
     }
 }
 

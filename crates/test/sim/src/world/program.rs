@@ -163,8 +163,11 @@ impl World {
             let open = shared.connections.get_mut(&connection).expect("it is closed last");
             let (node, target) = (open.node, &mut self.nodes[open.node]);
             if let (None, Some(process)) = (open.generation, &mut target.process) {
-                let reads_in_place =
-                    matches!(self.scenario.program, Some(Program::Pipelines | Program::Runs));
+                let reads_in_place = match self.scenario.program {
+                    Some(Program::Pipelines | Program::Runs) => true,
+                    Some(Program::MergedRuns | Program::Sessions) => connection % 3 > 0,
+                    _ => false,
+                };
                 process.frontend.connect(connection, false, false, reads_in_place);
                 let is_unordered =
                     matches!(self.scenario.program, Some(Program::Contention | Program::Sessions))
