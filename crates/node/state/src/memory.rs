@@ -5,7 +5,7 @@
 //! or the resident set is close to the system's limit.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
 use consort_cluster::model::memory::MemoryUsage;
 use consort_config::runtime::Settings;
@@ -22,6 +22,8 @@ pub struct Memory {
     log_bytes: Vec<Counter>,
     /// For each worker, the size of its tables.
     data_bytes: Vec<Counter>,
+    /// For each worker, whether it holds new copies, and how often it has abandoned some.
+    copies: Vec<(AtomicBool, AtomicU8)>,
     /// The memory that really is in use, if that is near a limit, and otherwise 0.
     scarce_bytes: Counter,
     surcharge_bytes: Counter,
@@ -44,6 +46,7 @@ impl Memory {
             available_bytes,
             log_bytes: (0..workers).map(|_| Counter::default()).collect(),
             data_bytes: (0..workers).map(|_| Counter::default()).collect(),
+            copies: (0..workers).map(|_| Default::default()).collect(),
             scarce_bytes: Counter::default(),
             surcharge_bytes: Counter::default(),
             peak_bytes: Counter::default(),
@@ -57,6 +60,14 @@ impl Memory {
     pub fn usage(&self) -> MemoryUsage {
         let used_bytes = counted_bytes() + self.surcharge_bytes.get();
         MemoryUsage { used_bytes, limit_bytes: self.settings.maxmemory_bytes.get() }
+    }
+
+    /// Whether writes that grow data are refused. A node first gives up its new copies.
+    #[inline]
+    pub fn is_full(&self) -> bool {
+        let usage = self.usage();
+        usage.is_full()
+            && !(self.holds_new_copies() && usage.is_within_margin() && !self.is_near_system_limit())
     }
 
     pub fn peak_bytes(&self) -> u64 {
@@ -79,6 +90,24 @@ impl Memory {
     pub fn record_data(&self, worker: usize, bytes: u64) -> bool {
         self.data_bytes[worker].set(bytes);
         self.data_bytes.iter().map(Counter::get).sum::<u64>() < self.scarce_bytes.get() / 2
+    }
+
+    pub fn record_copies(&self, worker: usize, are_held: bool, abandonments: u8) {
+        self.copies[worker].0.store(are_held, Ordering::Relaxed);
+        self.copies[worker].1.store(abandonments, Ordering::Relaxed);
+    }
+
+    pub fn holds_new_copies(&self) -> bool {
+        self.copies.iter().any(|(are_held, _)| are_held.load(Ordering::Relaxed))
+    }
+
+    pub fn abandonments(&self) -> u8 {
+        self.copies.iter().map(|(_, count)| count.load(Ordering::Relaxed)).max().unwrap_or(0)
+    }
+
+    /// Whether the resident set, or the memory that a restart would need, is near what the system grants.
+    pub fn is_near_system_limit(&self) -> bool {
+        self.surcharge_bytes.get() > 0
     }
 
     /// Asks the system again before it says yes, since a container may have been given more memory.
@@ -109,7 +138,7 @@ impl Memory {
         });
         let logs = unloadable_log_bytes(self.log_bytes(), limit_bytes, self.available_bytes.get());
         self.surcharge_bytes.set(surcharge(logs, limit_bytes, used_bytes, is_near_cap));
-        let (is_full, logged_at_ms) = (self.usage().is_full(), self.logged_at_ms.get());
+        let (is_full, logged_at_ms) = (self.is_full(), self.logged_at_ms.get());
         if (logged_at_ms > 0 && now_ms < logged_at_ms + LOG_INTERVAL_MS)
             || self.was_full.swap(is_full, Ordering::Relaxed) == is_full
         {

@@ -37,6 +37,12 @@ consort_types::planted_bugs! {
         SplitDuringReplacement,
         /// A node's room is judged without the copies that are on their way to it.
         CopiesUnderWayIgnored,
+        /// A node that becomes full goes on receiving its incomplete copies.
+        CopyNotAbandoned,
+        /// A node refuses writes while it waits for its abandoned copies to be dropped.
+        RefusesBeforeCopyIsGone,
+        /// A node does not report that it has abandoned a copy, and so is sent it again and again.
+        AbandonedCopyRetried,
         /// A new replica of a `raft` keyspace's group takes the group's target nodes for its founders.
         FoundersFromRecord,
         /// A split's child is not made durable promptly, and the parent's log does not wait for it.

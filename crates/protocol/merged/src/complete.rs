@@ -29,6 +29,10 @@ impl Completion {
         nodes.clone_into(&mut self.active);
     }
 
+    pub fn is_active(&self, node: NodeId) -> bool {
+        self.active.contains(&node)
+    }
+
     pub fn is_stopping(&self) -> bool {
         self.stopping
     }

@@ -114,6 +114,8 @@ pub struct Replica {
     disk_full: bool,
     /// See [`Replica::set_paused`].
     is_paused: bool,
+    /// See [`Replica::set_abandoned`].
+    is_abandoned: bool,
 }
 
 impl Replica {
@@ -165,6 +167,7 @@ impl Replica {
             seed,
             disk_full: false,
             is_paused: false,
+            is_abandoned: false,
         }
     }
 

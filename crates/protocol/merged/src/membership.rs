@@ -263,6 +263,12 @@ impl Replica {
                 "quorum.two_leave",
                 self.replica_set.members.values().filter(|it| it.leaving).count() > 1
             );
+            // It has been in no quorum, and must not wait for the dead member that it was to replace.
+            if self.is_abandoned && !member.joined {
+                return self.replica_set.leaderless.is_some()
+                    || causal.is_blank()
+                    || causal.is_held_by_others(|node| stays(node) && self.completion.is_active(node));
+            }
             let counts = |node| self.replica_set.staying(me).any(|other| other == node);
             let needed = match self.replica_set.leaderless {
                 Some(_) => self.replica_set.needed_to_leave(me),

@@ -38,8 +38,15 @@ impl Replica {
     /// A paused replica accepts no mutations. It first completes a repair, which frees memory.
     pub fn set_paused(&mut self, is_paused: bool) {
         let Some(causal) = &mut self.causal else { return };
-        self.is_paused = is_paused && !causal.is_catching_up();
+        self.is_paused =
+            (is_paused && !causal.is_catching_up()) || (self.is_abandoned && !self.membership.is_filled());
         causal.set_disk_full(self.disk_full || self.is_paused);
+    }
+
+    /// An abandoned copy discards the state that it is receiving, and is paused unless it may be serving.
+    pub fn set_abandoned(&mut self, is_abandoned: bool) {
+        self.is_abandoned = is_abandoned;
+        self.set_paused(false);
     }
 
     /// The error for writes that grow data, if a replica of this set is full.

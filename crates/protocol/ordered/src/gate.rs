@@ -21,6 +21,7 @@ pub(super) struct Gate {
     /// Whether cluster time is known. Until then a leader could expire keys by a wrong clock.
     clock_usable: bool,
     disk_full: bool,
+    is_abandoned: bool,
 }
 
 impl Gate {
@@ -31,6 +32,7 @@ impl Gate {
             progress: (0, Time(0)),
             clock_usable: true,
             disk_full: false,
+            is_abandoned: false,
         }
     }
 
@@ -74,7 +76,7 @@ impl Replica {
     pub fn set_disk_full(&mut self, full: bool) {
         let keeps_entries = self.needed_by_checkpoints() < u64::MAX;
         self.gate.disk_full = full;
-        self.raft.set_disk_full(full);
+        self.raft.set_disk_full(full || self.gate.is_abandoned);
         if keeps_entries {
             self.compact();
         }
@@ -82,7 +84,26 @@ impl Replica {
 
     /// A paused follower accepts no entries. A leader goes on until it has handed over.
     pub fn set_paused(&mut self, is_paused: bool) {
-        self.raft.set_disk_full(self.gate.is_disk_full() || (is_paused && !self.raft.is_leader()));
+        let is_paused = (is_paused || self.gate.is_abandoned) && !self.raft.is_leader();
+        self.raft.set_disk_full(self.gate.is_disk_full() || is_paused);
+    }
+
+    /// An abandoned copy accepts neither entries nor snapshots. An admitted learner goes on, because it may
+    /// already be a voter that the group needs in order to remove it.
+    pub fn set_abandoned(&mut self, is_abandoned: bool) {
+        let may_stop = self.raft.is_appointed() || self.raft.term_and_vote().unadmitted;
+        self.gate.is_abandoned = is_abandoned && may_stop;
+        self.set_paused(false);
+    }
+
+    pub(super) fn is_abandoned(&self) -> bool {
+        self.gate.is_abandoned
+    }
+
+    pub fn discard_if_abandoned(&mut self, outbox: &mut Outbox) {
+        if self.gate.is_abandoned && !self.transfers.is_installing() {
+            self.transfers.abort_incoming(self.partition, outbox);
+        }
     }
 
     /// The catalogue does not wait for cluster time: its keys never expire, and it defines which clocks

@@ -355,6 +355,10 @@ impl Replica {
         self.state.is_exact()
     }
 
+    pub fn is_blank(&self) -> bool {
+        self.raft.last_index() == 0
+    }
+
     /// Whether this replica could continue alone. It cannot while it awaits its first snapshot, lacks entries
     /// whose effects its snapshot includes, or is about to install another snapshot.
     pub fn is_complete(&self) -> bool {

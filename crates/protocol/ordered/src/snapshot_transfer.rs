@@ -406,7 +406,7 @@ impl Replica {
         if self.is_loading() || !self.raft.accept_leader(from, chunk.term, now.time) {
             return;
         }
-        if self.raft.has_diverged() {
+        if self.raft.has_diverged() || self.is_abandoned() {
             return;
         }
         if self.raft.contradicts(&chunk.meta) {

@@ -36,6 +36,8 @@ const LONE_FOUNDER_INTERVAL: Duration = Duration::from_millis(5);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A starting node has the sizes of its running peers within this time.
 const SIZES_WARM_UP: Duration = Duration::from_secs(5);
+/// The sizes of a node show within this time that it has abandoned a copy.
+const ABANDONED_FOR: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
 pub(super) struct Controller {
@@ -59,6 +61,8 @@ pub(super) struct Controller {
     sizes: Sizes,
     /// When this process first had sizes.
     sized_since: Option<Time>,
+    /// When each abandoned copy was last reported.
+    abandoned_at: BTreeMap<(PartitionId, NodeId), Time>,
 }
 
 impl Controller {
@@ -78,7 +82,12 @@ impl Controller {
             gathers_since: None,
             sizes: Sizes::default(),
             sized_since: None,
+            abandoned_at: BTreeMap::new(),
         }
+    }
+
+    pub fn sizes(&self) -> &Sizes {
+        &self.sizes
     }
 
     pub fn wake_at(&self) -> Time {
@@ -117,6 +126,12 @@ impl Controller {
         let replica = (request.partition, request.from);
         if let Reconfiguration::ReadLoad(rate) = request.reconfiguration {
             self.read_rates.insert(replica, (rate, now));
+            return;
+        }
+        if request.reconfiguration == Reconfiguration::NoRoom {
+            if self.abandoned_at.insert(replica, now).is_none() {
+                self.next_at = now;
+            }
             return;
         }
         if request.reconfiguration == Reconfiguration::Suspect {
@@ -235,6 +250,8 @@ impl Controller {
         room.awaits_reports = is_filling
             && self.sized_since.is_some_and(|since| now < since + SIZES_WARM_UP)
             && catalogue.members.keys().any(|node| !self.sizes.contains_key(node));
+        self.abandoned_at.retain(|_, at| now < *at + ABANDONED_FOR);
+        room.abandoned = self.abandoned_at.keys().copied().collect();
         room.ignores_copies_under_way = planted!(options.raft, Bug::CopiesUnderWayIgnored);
         let input = ControllerInput {
             catalogue,

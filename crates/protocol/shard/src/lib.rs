@@ -34,6 +34,7 @@ mod liveness;
 pub mod lost_writes;
 mod memory;
 mod memory_fault;
+mod new_copies;
 mod own_writes;
 mod parted;
 pub(crate) mod read_balancer;
@@ -79,6 +80,7 @@ use self::group_commit::GroupCommit;
 use self::limits::Limits;
 use self::liveness::{Peers, SenderState};
 use self::lost_writes::LostWrites;
+pub use self::new_copies::NodeCopies;
 use self::read_load::ReadLoad;
 use self::reconcile::{Reconciler, placement_of};
 use self::replica::{Replica, Replicas};
@@ -113,6 +115,7 @@ pub struct Shard {
     lags: lag::Lags,
     diversions: diversion::Diversions,
     limits: Limits,
+    new_copies: new_copies::NewCopies,
     pending_children: PendingChildren,
     fitness: fitness::OwnFitness,
     disk_full: bool,
@@ -173,6 +176,7 @@ impl Shard {
             lags: lag::Lags::default(),
             diversions: diversion::Diversions::default(),
             limits: Limits::default(),
+            new_copies: Default::default(),
             pending_children,
             fitness: fitness::OwnFitness::default(),
             disk_full: false,

@@ -18,6 +18,11 @@ const MIN_INFLIGHT_BYTES: u64 = 256 << 10;
 
 impl Shard {
     pub(super) fn on_memory(&mut self, usage: MemoryUsage, now: Now) {
+        let usage = self.make_room(usage, now.time);
+        self.adopt_usage(usage, now);
+    }
+
+    pub(super) fn adopt_usage(&mut self, usage: MemoryUsage, now: Now) {
         let before = std::mem::replace(&mut self.outbox.memory.own, usage);
         self.replicas.all_hints_mut().for_each(|(_, hints)| hints.set_memory_full(usage.is_full()));
         self.record_pressure(self.options.node, usage, now.time, Time::NEVER);
@@ -48,6 +53,7 @@ impl Shard {
         self.limit_retention(now.time);
         self.limit_inflight();
         self.review_memory_fault(now.time);
+        self.review_new_copies(now);
         if self.outbox.memory.own.excess_bytes() > 0 {
             self.report_memory();
         }

@@ -152,6 +152,14 @@ impl Replica {
         }
     }
 
+    pub fn set_abandoned(&mut self, is_abandoned: bool) {
+        match self {
+            Replica::Ordered(replica) => replica.set_abandoned(is_abandoned),
+            Replica::Merged(replica) => replica.set_abandoned(is_abandoned),
+            Replica::Hints(_) => {}
+        }
+    }
+
     /// Reports that `node` may be down. Returns false if that does not concern this replica.
     pub fn suspect(&mut self, partition: PartitionId, node: NodeId, silent_for: Duration, now: Now) -> bool {
         match self {

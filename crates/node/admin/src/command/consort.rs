@@ -504,7 +504,7 @@ fn counters(context: &Context, state: &ClusterState, observed: &Observations<'_>
         ("memory_bytes", integer(process.resident_bytes)),
         ("used_memory_bytes", integer(consort_process::allocator::allocated_bytes())),
         ("maxmemory_bytes", integer(context.settings.maxmemory_bytes.get())),
-        ("memory_full", Value::Boolean(context.memory.usage().is_full())),
+        ("memory_full", Value::Boolean(context.memory.is_full())),
         ("clients", integer(context.clients.registry().len())),
         ("commands", integer(stats.commands.get())),
         ("commands_per_second", integer(stats.rates().commands)),

@@ -220,7 +220,7 @@ fn memory(lines: &mut Lines, context: &Context, state: &ClusterState) {
     lines.add_bytes("total_system_memory", system_memory::total_bytes());
     lines.add_bytes("available_memory", context.memory.available_bytes.get());
     lines.add_bytes("replay_log_bytes", context.memory.log_bytes());
-    lines.add("memory_full", u64::from(usage.is_full()));
+    lines.add("memory_full", u64::from(context.memory.is_full()));
     lines.add_bytes("maxmemory", usage.limit_bytes);
     lines.add("maxmemory_policy", state.maxmemory_policy().name());
     lines

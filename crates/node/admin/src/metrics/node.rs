@@ -151,7 +151,7 @@ fn memory(out: &mut Encoder<'_>, context: &Context, _: &ClusterState) {
     ] {
         out.gauge(name, help, bytes);
     }
-    out.gauge("memory_full", "1 while the node is at its memory limit.", usage.is_full());
+    out.gauge("memory_full", "1 while the node is at its memory limit.", memory.is_full());
 }
 
 fn disk(out: &mut Encoder<'_>, context: &Context, _: &ClusterState) {

@@ -10,6 +10,7 @@ use consort_cluster::model::request::Call;
 use consort_data::reply_memory;
 use consort_process::allocator;
 use consort_process::charge::{self, TransitCharge};
+use consort_shard::NodeCopies;
 use consort_state::Context;
 use consort_types::{NodeId, Now, Time};
 
@@ -197,6 +198,10 @@ impl Worker {
         let is_mostly_overhead = self.node.context.memory.record_data(self.index, state.shard.data_bytes());
         state.shard.set_mostly_overhead(is_mostly_overhead);
         state.shard.set_sizes(self.node.context.cluster.state().sizes.clone(), now);
+        let (memory, shard) = (&self.node.context.memory, &mut state.shard);
+        memory.record_copies(self.index, shard.holds_new_copies(now), shard.abandonments());
+        let (are_held, is_limit_strict) = (memory.holds_new_copies(), memory.is_near_system_limit());
+        shard.set_node_copies(NodeCopies { are_held, is_limit_strict });
         let bytes = self.node.context.memory.record_logs(self.index, state.shard.log_bytes());
         if bytes > 0 {
             state.inputs.push_back(Input::ShortenLogs { bytes });

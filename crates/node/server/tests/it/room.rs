@@ -66,6 +66,35 @@ fn repair_waits_until_the_zone_has_room() {
     assert_waits_for("CONFIG SET maxmemory 1gb", &cluster);
 }
 
+/// The copy is admitted, and then the limit falls below what it needs.
+#[test]
+fn receiver_abandons_a_copy_instead_of_refusing_writes() {
+    let mut cluster = Cluster::start(1, "partitions = 1");
+    let mut client = cluster.client(0);
+    client.call_until_ok("NODE SETTING replication-factor 1");
+    client.call_until_ok("NODE SETTING move-bytes-per-second 4mb");
+    (0..768).for_each(|key| _ = client.call_until_success(&format!("SETRANGE {key} 65000 v")));
+    client.call_until_success("BGREWRITEAOF");
+    let node = cluster.add("");
+    cluster.join(node, 0);
+    let mut receiver = cluster.client(node);
+    receiver.call_until_success("DBSIZE");
+    let empty = used_memory(&mut receiver);
+    client.call_until_ok("NODE SETTING replication-factor 2");
+    eventually("the copy to begin", || used_memory(&mut receiver) > empty + (6 << 20));
+    receiver.call_until_ok(&format!("CONFIG SET maxmemory {}", empty + (7 << 20)));
+    eventually("the copy to be dropped", || {
+        assert_eq!(client.call("SET small v"), Value::ok());
+        used_memory(&mut receiver) < empty + (4 << 20)
+            && format!("{:?}", client.call("CONSORT STATUS")).contains("ConsortNoRoom")
+    });
+    receiver.call_until_ok("CONFIG SET maxmemory 1gb");
+    client.call_until_ok("NODE SETTING move-bytes-per-second 1gb");
+    eventually("the copy to be complete", || {
+        used_memory(&mut receiver) > 48_000_000 && elements(&client.call("NODE MOVES")).is_empty()
+    });
+}
+
 #[test]
 fn donor_of_many_groups_stays_below_its_limit() {
     let mut cluster = Cluster::start(1, "partitions = 12");

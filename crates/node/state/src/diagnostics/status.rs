@@ -53,7 +53,7 @@ pub fn observe<'a>(context: &'a Context, state: &'a ClusterState) -> Observation
         is_disk_full: is_disk_full(context),
         is_disk_stalled: health.is_disk_stalled(),
         disk_error,
-        is_memory_full: context.memory.usage().is_full(),
+        is_memory_full: context.memory.is_full(),
         is_at_client_limit: context.clients.registry().is_full(context.settings.max_clients.get())
             || context.clients.registry().was_full_lately(),
         has_long_script: context
@@ -136,6 +136,7 @@ fn sizes(context: &Context, state: &ClusterState) -> NodeSizes {
         free_disk_bytes: *context.diagnostics.health().free_disk_bytes.lock(),
         evictable_bytes: state.keyspace_usage.get(&b""[..]).map_or(0, |usage| usage.evictable_bytes),
         partition_count: state.placement.partitions.len() as u32,
+        abandonments: context.memory.abandonments(),
         ..NodeSizes::default()
     };
     state.statuses().for_each(|status| sizes.record(status.partition, status.bytes, status.keys));

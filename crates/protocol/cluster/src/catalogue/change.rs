@@ -74,6 +74,8 @@ pub enum Change {
     Voters(Vec<NodeId>),
     /// Sets the desired nodes of each partition, preferred leader first.
     Place(Vec<(PartitionId, Vec<NodeId>)>),
+    /// Leaves a partition on its present nodes.
+    CancelMove(PartitionId),
     /// Records a partition's actual membership. A report from the child of the current split completes the
     /// split.
     Settle(Report),
@@ -308,6 +310,11 @@ impl Change {
                 }
                 place(catalogue, touched, *partition, to)
             }),
+            Change::CancelMove(partition) => {
+                catalogue.raft_record_mut(*partition).into_iter().for_each(|record| record.moving_to.clear());
+                touched.insert(Record::of_raft(*partition));
+                Ok(())
+            }
             Change::Settle(report) => settle(catalogue, touched, report),
             Change::Partitions(wanted) => {
                 let present = catalogue.partitions.len() as u32 + u32::from(catalogue.split.is_some());

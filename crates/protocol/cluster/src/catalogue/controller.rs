@@ -98,6 +98,7 @@ pub fn next_change_after(input: &ControllerInput<'_>, settled_epoch: &mut Option
     let ControllerInput { catalogue, reports, .. } = input;
     // Without requests, leaving nodes and shortages, decisions about groups depend on the catalogue alone.
     let are_settled = input.requests.is_empty()
+        && input.room.abandoned.is_empty()
         && catalogue.members.values().all(|member| member.state != MemberState::Leaving)
         && (*settled_epoch == Some(catalogue.epoch)
             || (next_replica_sets(input).or_else(|| next_group_moves(input)).is_none()
@@ -109,6 +110,7 @@ pub fn next_change_after(input: &ControllerInput<'_>, settled_epoch: &mut Option
     let settled = reports.iter().map(|report| Change::Settle(report.clone())).find(has_effect);
     settled
         .or_else(|| next_configurations(input))
+        .or_else(|| next_cancellation(input))
         .or_else(|| if are_settled { None } else { next_replica_sets(input) })
         .or_else(|| next_state(input))
         .or_else(|| next_voters(input))
@@ -143,6 +145,24 @@ fn next_configurations(input: &ControllerInput<'_>) -> Option<Change> {
         }
     }
     (!decided.is_empty()).then(|| Change::Configure(decided.into_iter().collect()))
+}
+
+/// Takes an abandoned copy of an ordered group off its node.
+fn next_cancellation(input: &ControllerInput<'_>) -> Option<Change> {
+    let ControllerInput { catalogue, room, .. } = input;
+    room.abandoned.iter().find_map(|&(partition, node)| {
+        room.abandoners(catalogue, partition).contains(&node).then_some(())?;
+        if let Some(record) = catalogue.raft_record(partition) {
+            return record.moving_to.contains(&node).then_some(Change::CancelMove(partition));
+        }
+        let record = catalogue.groups.primary(partition).filter(|record| record.replicas.contains(&node))?;
+        // The members that were to leave stay.
+        let outgoing = record.in_sync.iter().filter(|other| !record.replicas.contains(other));
+        let mut replicas = Vec::from_iter(record.replicas.iter().chain(outgoing).copied());
+        replicas.retain(|other| *other != node && catalogue.members.contains_key(other));
+        let next = Configuration { version: record.version + 1, replicas, ..record.clone() };
+        (!next.replicas.is_empty()).then(|| Change::Configure(vec![(partition, next)]))
+    })
 }
 
 /// Handles the requests of merged replicas and moves replica sets towards their desired nodes.
@@ -244,6 +264,7 @@ fn next_replica_sets(input: &ControllerInput<'_>) -> Option<Change> {
             }
             (None, None) => {}
         }
+        input.room.abandoners(catalogue, partition).into_iter().for_each(|node| next.cancel_join(node));
         if next != *record {
             next.version += 1;
             decided.push((partition, next));

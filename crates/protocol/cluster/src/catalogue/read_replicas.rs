@@ -93,7 +93,9 @@ fn wanted(
         };
         replica.ready || reports_ready(replica.node)
     };
-    let stays = |node: NodeId| may_host(input, partition, node) && !holders.contains(&node);
+    let abandoners = input.room.abandoners(catalogue, partition);
+    let stays =
+        |node| may_host(input, partition, node) && !holders.contains(&node) && !abandoners.contains(&node);
     let mut next: Vec<ReadReplica> = current
         .iter()
         .filter(|replica| stays(replica.node))
@@ -107,7 +109,7 @@ fn wanted(
             stays(node)
                 && input.is_alive(node)
                 && next.iter().all(|replica| replica.node != node)
-                && input.room.has_spare(catalogue, partition, node)
+                && input.room.fits_read_replica(catalogue, partition, node)
         });
         let load = |node: &NodeId| {
             let reads = |(_, read_replicas): (&PartitionId, &Vec<ReadReplica>)| {

@@ -7,6 +7,7 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use consort_data::Eviction;
 use consort_data::table::KEY_OVERHEAD_BYTES;
 use consort_types::{CATALOGUE, NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
@@ -20,6 +21,9 @@ const NEGLIGIBLE_BYTES: u64 = 16 << 10;
 const MAX_OVERHEAD: f64 = 2.0;
 /// A node that cannot take all its planned copies stops at this part of its limit, to leave room for writes.
 const PARTIAL_FILL: f64 = 0.9;
+/// If the default keyspace evicts, a node gives up its read replicas at this percentage of its limit, before
+/// the eviction begins.
+pub const READ_REPLICA_CACHE_PERCENT: u64 = 80;
 
 /// The latest report of each member.
 pub type Sizes = Arc<BTreeMap<NodeId, Arc<NodeSizes>>>;
@@ -37,6 +41,8 @@ pub struct NodeSizes {
     pub partition_count: u32,
     /// The bytes and keys of each replica.
     pub groups: BTreeMap<PartitionId, (u64, u64)>,
+    /// How often it has abandoned copies since it last completed one or its limit changed.
+    pub abandonments: u8,
     /// The node is unreachable. It will return as full as it was, but its groups may have shrunk.
     #[serde(skip)]
     pub is_stale: bool,
@@ -49,10 +55,31 @@ impl NodeSizes {
         }
     }
 
+    /// The memory by which estimates for this node have proved too low. It doubles with each abandonment, so
+    /// the fifth ends the attempts.
+    fn margin_bytes(&self) -> u64 {
+        self.abandonments.checked_sub(1).map_or(0, |repeats| self.limit_bytes >> 4u8.saturating_sub(repeats))
+    }
+
+    fn holds_all<'a>(&self, groups: impl IntoIterator<Item = &'a PartitionId>) -> bool {
+        groups.into_iter().all(|group| self.groups.contains_key(group))
+    }
+
     fn data(&self, group: PartitionId) -> f64 {
         let (bytes, keys) = self.groups.get(&group).copied().unwrap_or_default();
         bytes as f64 + keys as f64 * KEY_OVERHEAD_BYTES as f64
     }
+}
+
+/// Whether another node that is no larger is about full with all the groups of `node`, including `arriving`.
+/// Their writes are then refused anyway, and abandoning a copy would only cost redundancy.
+pub fn is_full_elsewhere(sizes: &Sizes, node: NodeId, arriving: &[PartitionId]) -> bool {
+    let Some(own) = sizes.get(&node) else { return false };
+    sizes.iter().filter(|(other, report)| **other != node && !report.is_stale).any(|(_, other)| {
+        (1..=own.limit_bytes).contains(&other.limit_bytes)
+            && other.used_bytes >= other.limit_bytes / 16 * 15
+            && other.holds_all(own.groups.keys().chain(arriving))
+    })
 }
 
 /// What a node lacks for the copies that are planned for it.
@@ -90,6 +117,8 @@ pub struct Room {
     sizes: Sizes,
     /// The reports of running nodes may still be missing, so no copy begins.
     pub awaits_reports: bool,
+    /// The copies that their nodes have just abandoned. The sizes of those nodes may not show that yet.
+    pub abandoned: BTreeSet<(PartitionId, NodeId)>,
     /// For [`Bug::CopiesUnderWayIgnored`](crate::bug::Bug).
     pub ignores_copies_under_way: bool,
     costs: OnceCell<BTreeMap<PartitionId, Cost>>,
@@ -106,6 +135,20 @@ impl Room {
 
     pub(super) fn has_refused(&self) -> bool {
         self.has_refused.get()
+    }
+
+    /// The nodes that have abandoned their copies of `group`, unless those were completed first.
+    pub(super) fn abandoners(&self, catalogue: &Catalogue, group: PartitionId) -> Vec<NodeId> {
+        let nodes = self.abandoned.range((group, NodeId(0))..=(group, NodeId(u64::MAX))).map(|it| it.1);
+        let has_joined = |node| catalogue.groups.merged(group).is_some_and(|set| set.counts(node));
+        nodes.filter(|node| !catalogue.counts_on(group, *node) && !has_joined(*node)).collect()
+    }
+
+    /// Whether the sizes cannot be trusted to decide on a new copy of `group`.
+    fn must_wait(&self, catalogue: &Catalogue, group: PartitionId, node: NodeId) -> bool {
+        let has_abandoned = self.abandoned.iter().any(|(_, other)| *other == node);
+        (self.awaits_reports || (has_abandoned && self.costs(catalogue).contains_key(&group)))
+            && !catalogue.involves(group, node)
     }
 
     fn current(&self) -> impl Iterator<Item = &NodeSizes> {
@@ -151,15 +194,15 @@ impl Room {
         fill: f64,
     ) -> Option<Shortage> {
         let (sizes, costs) = (self.sizes.get(&node)?, self.costs(catalogue));
-        let (mut memory, mut disk) = (sizes.used_bytes as f64, 0.0);
+        let (mut memory, mut disk) = ((sizes.used_bytes + sizes.margin_bytes()) as f64, 0.0);
         for (held, cost) in groups.iter().filter_map(|group| Some((sizes.data(*group), costs.get(group)?))) {
             memory += (cost.data * (1.0 - cost.evictable) - held) * cost.overhead;
             disk += cost.disk * (1.0 - held / cost.data);
         }
         // No estimate is needed to replace a node with its like, however full it is.
         let holds_as_much = |other: &NodeSizes| {
-            (1..=sizes.limit_bytes).contains(&other.used_bytes.min(other.limit_bytes))
-                && groups.iter().all(|group| other.groups.contains_key(group))
+            (1..=sizes.limit_bytes - sizes.margin_bytes()).contains(&other.used_bytes.min(other.limit_bytes))
+                && other.holds_all(groups)
         };
         let memory_bytes = match (memory - sizes.limit_bytes as f64 * fill) as u64 {
             1.. if sizes.limit_bytes == 0 || self.current().any(holds_as_much) => 0,
@@ -232,17 +275,34 @@ impl Room {
 
     /// Whether `group` may begin to move to `nodes`.
     pub(super) fn fits(&self, catalogue: &Catalogue, group: PartitionId, nodes: &[NodeId]) -> bool {
-        let fits = nodes.iter().all(|node| match self.awaits_reports {
-            true => catalogue.involves(group, *node),
-            false => self.refusal(catalogue, group, *node, false).is_none(),
+        let abandoners = self.abandoners(catalogue, group);
+        let fits = nodes.iter().all(|node| {
+            !abandoners.contains(node)
+                && !self.must_wait(catalogue, group, *node)
+                && self.refusal(catalogue, group, *node, false).is_none()
         });
         self.has_refused.set(self.has_refused() || !fits);
         fits
     }
 
     /// Whether `node` can take a copy that the plan does not give it.
-    pub(super) fn has_spare(&self, catalogue: &Catalogue, group: PartitionId, node: NodeId) -> bool {
-        !self.awaits_reports && self.refusal(catalogue, group, node, true).is_none()
+    fn has_spare(&self, catalogue: &Catalogue, group: PartitionId, node: NodeId) -> bool {
+        !self.must_wait(catalogue, group, node) && self.refusal(catalogue, group, node, true).is_none()
+    }
+
+    /// No key is evicted for a read replica, which the cluster can do without.
+    pub(super) fn fits_read_replica(&self, catalogue: &Catalogue, group: PartitionId, node: NodeId) -> bool {
+        let would_evict = |sizes: &NodeSizes| {
+            let mut groups = self.assigned_to(catalogue, node);
+            groups.insert(group);
+            let costs = groups.iter().filter_map(|group| Some((group, self.costs(catalogue).get(group)?)));
+            let added: f64 = costs.map(|(group, it)| (it.data - sizes.data(*group)) * it.overhead).sum();
+            let allowed = (sizes.limit_bytes / 100 * READ_REPLICA_CACHE_PERCENT) as f64 * PARTIAL_FILL;
+            sizes.limit_bytes > 0 && (sizes.used_bytes + sizes.margin_bytes()) as f64 + added > allowed
+        };
+        let evicts = catalogue.memory_limit(b"").eviction != Eviction::Never;
+        self.has_spare(catalogue, group, node)
+            && !(evicts && self.sizes.get(&node).is_some_and(|sizes| would_evict(sizes)))
     }
 
     /// Like [`Room::fits`], and counts the new copies against later ones of the same change.
@@ -306,7 +366,8 @@ impl Catalogue {
         // Planning is slow, and needless if every node could take the largest group.
         let largest = room.costs(self).values().map(|cost| cost.data * cost.overhead).fold(0.0, f64::max);
         let is_tight = |it: &NodeSizes| {
-            (it.limit_bytes > 0 && it.used_bytes as f64 + largest > it.limit_bytes as f64 * PARTIAL_FILL)
+            let used_bytes = it.used_bytes + it.margin_bytes();
+            (it.limit_bytes > 0 && used_bytes as f64 + largest > it.limit_bytes as f64 * PARTIAL_FILL)
                 || it.free_disk_bytes.is_some_and(|free| largest > free as f64)
         };
         if !room.current().any(is_tight) {

@@ -21,9 +21,8 @@ const MIN_PADDING_BYTES: u64 = 64 << 10;
 /// How long proposed padding counts as used. By then it is usually applied, and part of the measurement.
 const RESERVATION: Duration = Duration::from_secs(1);
 
-/// Scripts that have begun to write may take a node this far above its limit, or by an eighth if that is
-/// more.
-const MIN_SCRIPT_MARGIN_BYTES: u64 = 32 << 20;
+/// See [`MemoryUsage::is_within_margin`].
+const MIN_MARGIN_BYTES: u64 = 32 << 20;
 /// Each slice of a merged state costs a round trip.
 const MIN_SLICE_BYTES: u64 = 64 << 10;
 
@@ -39,6 +38,12 @@ impl MemoryUsage {
     /// Whether writes that grow data are refused.
     pub fn is_full(self) -> bool {
         self.limit_bytes > 0 && self.used_bytes > self.limit_bytes
+    }
+
+    /// Scripts that have begun to write, and copies that are about to be dropped, may take a node above its
+    /// limit by an eighth, or by 32 MiB if that is more.
+    pub fn is_within_margin(self) -> bool {
+        self.used_bytes.saturating_sub(self.limit_bytes) <= (self.limit_bytes / 8).max(MIN_MARGIN_BYTES)
     }
 
     /// The bytes above nine tenths of the limit. Eviction starts there, so that writes need not be refused.
@@ -156,8 +161,7 @@ pub fn oom_refusal(highest: Option<(NodeId, MemoryUsage)>) -> Option<Refusal> {
 /// fullest node's usage if its scripts were [given `OOM` errors](consort_data::View::is_out_of_memory). They
 /// then grew data only after another write, which Redis allows without any bound.
 pub fn must_refuse(prepared: &Prepared, reported: Option<MemoryUsage>) -> bool {
-    let Some(MemoryUsage { used_bytes, limit_bytes }) = reported else { return prepared.grows };
-    let has_margin = used_bytes.saturating_sub(limit_bytes) <= (limit_bytes / 8).max(MIN_SCRIPT_MARGIN_BYTES);
+    let Some(has_margin) = reported.map(MemoryUsage::is_within_margin) else { return prepared.grows };
     // The refusal names the node. A reply that carries a script's report is no error here, and is kept.
     let has_failed =
         prepared.mutation.is_none() && prepared.reply.error_code() == Some(ErrorCode::OutOfMemory);

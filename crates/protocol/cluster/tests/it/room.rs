@@ -78,6 +78,59 @@ fn overfull_node_is_replaced_with_its_like() {
 }
 
 #[test]
+fn each_abandonment_doubles_the_margin() {
+    let lacking = |abandonments| {
+        let adjust = |_, it: &mut NodeSizes| (it.limit_bytes, it.abandonments) = (128 * MIB, abandonments);
+        remove(&mut cluster(6, 3), adjust)
+    };
+    assert!(lacking(1).is_empty());
+    assert_eq!(lacking(2), ["node n004 lacks 8 MiB of memory"]);
+    assert_eq!(lacking(3), ["node n004 lacks 24 MiB of memory"]);
+    assert_eq!(lacking(200), ["node n004 lacks 120 MiB of memory"]);
+}
+
+#[test]
+fn abandoned_copy_is_cancelled_and_not_sent_again_at_once() {
+    let before = changed(&cluster(6, 3), &Change::State { node: LOST, state: MemberState::Leaving });
+    let sizes = measure(&before, &|_, sizes| sizes.limit_bytes = 200 * MIB);
+    let next = |catalogue: &Catalogue, abandoned: &[(PartitionId, NodeId)]| {
+        let mut room = Room::new(&sizes);
+        room.abandoned.extend(abandoned);
+        next_change(&ControllerInput { room, ..controller_input(catalogue, &|_| Duration::ZERO, &[], &[]) })
+    };
+    let moving = |catalogue: &Catalogue| {
+        catalogue.raft_records().find(|(_, record)| !record.moving_to.is_empty()).map(|(id, _)| id)
+    };
+    let mut catalogue = before.clone();
+    while moving(&catalogue).is_none() {
+        catalogue = changed(&catalogue, &next(&catalogue, &[]).expect("a repair begins"));
+    }
+    let abandoned = [(moving(&catalogue).expect("a move"), NodeId(4))];
+    for _ in 0..10 {
+        catalogue = next(&catalogue, &abandoned).map_or(catalogue.clone(), |it| changed(&catalogue, &it));
+        assert_eq!(moving(&catalogue), None);
+    }
+}
+
+#[test]
+fn read_replica_does_not_make_a_cache_evict() {
+    let catalogue = changed(&cluster(6, 1), &Change::SetEviction(consort_data::Eviction::AllKeysLru));
+    let read_load = BTreeMap::from([(PartitionId(0), 1000)]);
+    let adds_one = |limit_bytes| {
+        let sizes =
+            measure(&catalogue, &|_, it| (it.limit_bytes, it.evictable_bytes) = (limit_bytes, 120 * MIB));
+        let input = ControllerInput {
+            room: Room::new(&sizes),
+            read_load: Some(&read_load),
+            hot_read_rate: 1,
+            ..controller_input(&catalogue, &|_| Duration::ZERO, &[], &[])
+        };
+        matches!(next_change(&input), Some(Change::ReadReplicas(_)))
+    };
+    assert_eq!([80 * MIB, 100 * MIB].map(adds_one), [false, true]);
+}
+
+#[test]
 fn unequal_nodes_settle_within_their_limits() {
     for seed in 0..300u64 {
         let mut catalogue = cluster(4 + seed % 5, 1 + seed / 5 % 4);

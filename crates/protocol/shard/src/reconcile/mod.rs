@@ -337,6 +337,7 @@ impl Shard {
                 self.open(partition, placed, now);
             }
         }
+        self.track_new_copies(now);
     }
 
     /// Opens and drops `primary-replica` groups. The catalogue alone decides where they are.

@@ -37,6 +37,7 @@ impl Scenario {
         };
         // The clients add little data.
         scenario.workload.think = 300 * MILLISECOND;
+        scenario.copy_percent = *random.pick(&[None, Some(10), Some(25), Some(50)]);
         scenario
     }
 

@@ -1,11 +1,19 @@
-//! Fills the nodes, and checks that no copy takes one above its limit and that a repair waits only with an
-//! alarm. A node's memory is the size of its tables here. The limits end with the faults.
+//! Fills the nodes, and checks that no copy takes one above its limit or makes it refuse writes, and that a
+//! repair waits only with an alarm. The limits end with the faults.
+//!
+//! The controller sees the size of a node's tables. The node itself also sees what its incomplete copies
+//! take, so it has to abandon those that the plan should not have sent.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use consort_cluster::catalogue::{MemberState, NodeSizes, Sizes};
+use consort_cluster::catalogue::{Catalogue, MemberState, NodeSizes, Sizes};
+use consort_cluster::contract::Input;
 use consort_cluster::health::AlarmKind;
+use consort_cluster::model::memory::MemoryUsage;
 use consort_data::table::KEY_OVERHEAD_BYTES;
+use consort_shard::NodeCopies;
+use consort_types::{NodeId, PartitionId};
 
 use super::{Stage, World};
 use crate::clock::{MILLISECOND, SECOND, TrueTime};
@@ -16,11 +24,32 @@ use crate::scenario::FILLED_AT;
 const GROWTH_BYTES: u64 = 16 << 10;
 /// Covers an election and the wait of a restarted controller.
 const ALARM_DUE: TrueTime = 8 * SECOND;
+/// Nodes are told this multiple of their sizes, so that the writes they retain for a dead peer fit.
+const SCALE: u64 = 4096;
+/// How often copies may fill one node. Its workers give up after five attempts each, not always together.
+const MAX_OVERFLOWS: u32 = 8;
+
+/// A node's process as the receiver of copies.
+#[derive(Debug, Default)]
+struct Receiver {
+    generation: u64,
+    /// The groups that it has been without, and has not completed since.
+    lacking: BTreeSet<PartitionId>,
+    /// The copies that were still empty while it was full, with the number of such ticks.
+    doomed: BTreeMap<PartitionId, u32>,
+    is_full: bool,
+    overflows: u32,
+}
+
+fn is_complete(catalogue: &Catalogue, group: PartitionId, node: NodeId) -> bool {
+    catalogue.counts_on(group, node) || catalogue.groups.merged(group).is_some_and(|set| set.counts(node))
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Room {
     pub sizes: Sizes,
     limits: Vec<u64>,
+    receivers: BTreeMap<usize, Receiver>,
     /// When a repair was last unnecessary, running or explained.
     explained_at: TrueTime,
 }
@@ -32,6 +61,7 @@ impl World {
         let mut sizes = NodeSizes {
             limit_bytes: limit.copied().unwrap_or(0),
             partition_count: self.scenario.partitions,
+            abandonments: process.shard.0.iter().map(|shard| shard.abandonments()).max().unwrap_or(0),
             ..NodeSizes::default()
         };
         for status in process.shard.status() {
@@ -39,6 +69,65 @@ impl World {
         }
         sizes.used_bytes = sizes.groups.values().map(|(bytes, keys)| bytes + keys * KEY_OVERHEAD_BYTES).sum();
         Some(sizes)
+    }
+
+    /// Tells a node its usage. Only its incomplete copies ever take that above the limit.
+    fn measure_copies(&mut self, node: usize, percent: u64, catalogue: &Catalogue) -> Result<(), Violation> {
+        let Some(NodeSizes { used_bytes, limit_bytes, .. }) = self.sizes_of(node) else { return Ok(()) };
+        let (id, generation, now) =
+            (self.nodes[node].id, self.nodes[node].generation, self.nodes[node].now(self.at));
+        let Some(process) = &mut self.nodes[node].process else { return Ok(()) };
+        let are_held = process.shard.0.iter().any(|shard| shard.holds_new_copies(now.time));
+        for shard in &mut process.shard.0 {
+            shard.set_node_copies(NodeCopies { are_held, is_limit_strict: false });
+        }
+        let Room { sizes, receivers, .. } = &mut self.procedures.room;
+        let receiver = receivers.entry(node).or_default();
+        if receiver.generation != generation {
+            *receiver = Receiver { generation, ..Receiver::default() };
+        }
+        let statuses = process.shard.status();
+        let open = BTreeSet::from_iter(statuses.iter().map(|status| status.partition));
+        let sized = BTreeSet::from_iter(sizes.values().flat_map(|sizes| sizes.groups.keys().copied()));
+        receiver.lacking.extend(sized.difference(&open).filter(|group| !catalogue.involves(**group, id)));
+        receiver.lacking.retain(|group| sized.contains(group) && !is_complete(catalogue, *group, id));
+        let copies = Vec::from_iter(receiver.lacking.intersection(&open).copied());
+        let extra_bytes = copies.len() as u64 * limit_bytes * percent / 100;
+        let used_bytes = (used_bytes.min(limit_bytes) + extra_bytes).min(limit_bytes + limit_bytes / 10);
+        let usage = MemoryUsage { used_bytes: used_bytes * SCALE, limit_bytes: limit_bytes * SCALE };
+        let was_full = std::mem::replace(&mut receiver.is_full, usage.is_full());
+        receiver.overflows += u32::from(usage.is_full() && !was_full);
+        if receiver.overflows > MAX_OVERFLOWS {
+            return Err(Violation::new("room", format!("copies fill node {} again and again", id.0)));
+        }
+        receiver.doomed.retain(|group, _| open.contains(group) && limit_bytes > 0);
+        // A node may complete the groups of another that is about full.
+        let has_like = sizes.iter().any(|(other, report)| {
+            *other != id
+                && report.used_bytes >= report.limit_bytes / 16 * 15
+                && report.limit_bytes <= limit_bytes
+        });
+        let is_empty =
+            |group: &PartitionId| statuses.iter().any(|it| it.partition == *group && it.last_index == 0);
+        for group in copies.into_iter().filter(|group| usage.is_full() && !has_like && is_empty(group)) {
+            *receiver.doomed.entry(group).or_default() += 1;
+        }
+        // After a single tick, the copy may have been ahead of the usage in the node's queue.
+        if receiver.doomed.iter().any(|(group, ticks)| *ticks > 1 && is_complete(catalogue, *group, id)) {
+            return Err(Violation::new(
+                "room",
+                format!("node {} completes a copy although it is full", id.0),
+            ));
+        }
+        self.enqueue(node, generation, Input::Memory(usage));
+        Ok(())
+    }
+
+    pub(super) fn check_room_report(&self, from: NodeId, usage: MemoryUsage) -> Result<(), Violation> {
+        match self.scenario.copy_percent.is_some() && usage.is_full() {
+            true => Err(Violation::new("room", format!("a copy makes node {} refuse writes", from.0))),
+            false => Ok(()),
+        }
     }
 
     /// Runs at every tick. As in the server, reports are up to a second old.
@@ -76,6 +165,9 @@ impl World {
             }
         }
         let catalogue = self.operator.newest().clone();
+        if let Some(percent) = self.scenario.copy_percent {
+            nodes.clone().try_for_each(|node| self.measure_copies(node, percent, &catalogue))?;
+        }
         let is_gone = |node| catalogue.members.get(node).is_some_and(|it| it.state != MemberState::Active);
         let moves = catalogue.pending_moves(&|_| true);
         let is_due = !moves.is_empty()

@@ -149,7 +149,7 @@ impl Admission for ServerHost {
 
     fn is_out_of_memory(&self) -> bool {
         let context = self.context();
-        context.memory.usage().is_full() && context.cluster.state().maxmemory_policy() == Eviction::Never
+        context.memory.is_full() && context.cluster.state().maxmemory_policy() == Eviction::Never
     }
 }
 

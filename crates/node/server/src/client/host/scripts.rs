@@ -34,7 +34,7 @@ use crate::worker::recorder::ReportedScripts;
 pub(super) async fn change_libraries(worker: &Worker, edit: Edit) -> Result<Value, OpError> {
     let (reply, functions) = (Cell::new(Value::OK), worker.node.context.scripts.functions().clone());
     let usage = worker.node.context.memory.usage();
-    if usage.is_full() && matches!(edit, Edit::Load { .. } | Edit::Restore { .. }) {
+    if worker.node.context.memory.is_full() && matches!(edit, Edit::Load { .. } | Edit::Restore { .. }) {
         return Err(Refusal::new(
             ErrorCode::OutOfMemory,
             "command not allowed when used memory > 'maxmemory'.",

@@ -68,6 +68,9 @@ impl Describer<'_> {
             Change::Place(places) => self.each(places, |nodes| {
                 format!("replicas {}, preferred leader {}", self.nodes(nodes), self.nodes(nodes.first()))
             }),
+            Change::CancelMove(partition) => {
+                format!("cancel the move of {}, whose target is full", self.partition(*partition))
+            }
             Change::Settle(report) => {
                 format!(
                     "record that {} is on {}",

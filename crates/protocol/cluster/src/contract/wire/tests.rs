@@ -143,6 +143,7 @@ fn reconfiguration() -> impl Strategy<Value = Reconfiguration> {
         Just(Reconfiguration::ConfirmQuorums),
         any::<u32>().prop_map(Reconfiguration::ReadLoad),
         Just(Reconfiguration::Ready),
+        Just(Reconfiguration::NoRoom),
         any::<(u8, u8)>().prop_map(|(shard, shard_count)| Reconfiguration::Release { shard, shard_count }),
     ]
     .boxed()

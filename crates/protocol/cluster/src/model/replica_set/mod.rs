@@ -474,6 +474,12 @@ impl ReplicaSet {
         }
     }
 
+    /// Makes a member leave that has yet to join.
+    pub fn cancel_join(&mut self, node: NodeId) {
+        self.members.entry(node).and_modify(|member| member.leaving |= !member.joined);
+        self.members.retain(|other, member| *other != node || member.origin != 0);
+    }
+
     /// How many joined replicas of a `leaderless` group must remain when one is discarded: enough to include
     /// a holder of every acknowledged write, or all the others if one replica alone may acknowledge.
     pub fn needed_without_one(&self) -> usize {
