@@ -27,12 +27,26 @@ pub(super) fn keyspace(call: &mut Call<'_>) -> Action {
     match parse_fault(&words, catalogue, &state) {
         Ok((fault, text)) => match explain(catalogue, &state, prefix, &fault) {
             Some(explained) => {
-                reply(catalogue, &state, &call.context.config, prefix, &explained, text).into()
+                let mut fields = fields(catalogue, &state, &call.context.config, prefix, &explained, text);
+                if let (Fault::Down(nodes), false) = (&fault, words.is_empty()) {
+                    fields.push(shortages_if_lost(call.context, &state, nodes));
+                }
+                map(fields).into()
             }
             None => error(known_error::no_keyspace(lossy(prefix))).into(),
         },
         Err(text) => error(text).into(),
     }
+}
+
+pub(super) fn shortages_if_lost(
+    context: &Context,
+    state: &ClusterState,
+    lost: &BTreeSet<NodeId>,
+) -> (&'static str, Value) {
+    let shortages = context.cluster.shortages_if_lost(state, lost);
+    let texts = shortages.iter().filter_map(|it| Some(bulk(it.describe(state.catalogue.as_ref()?))));
+    ("shortages_if_lost", Value::Array(texts.collect()))
 }
 
 /// Parses the `IF` clause into a fault and its description. Without a clause, returns the current fault.
@@ -129,14 +143,14 @@ fn resolve_nodes(
     Ok(found)
 }
 
-fn reply(
+fn fields(
     catalogue: &Catalogue,
     state: &ClusterState,
     config: &Config,
     prefix: &[u8],
     explained: &Explanation,
     description: String,
-) -> Value {
+) -> Vec<(&'static str, Value)> {
     let keyspace = &catalogue.keyspaces[prefix];
     let side = |side: &Side| side_reply(catalogue, side, latency(catalogue, state, config, prefix, side));
     let sides = explained.sides.iter().map(side).collect();
@@ -154,7 +168,7 @@ fn reply(
     fields.push(("growth", super::growth::of_keyspace(catalogue, prefix)));
     fields.push(("min_copies", integer(explained.min_copies as u64)));
     fields.extend(super::keyspace::local_reads::explain(prefix, catalogue, config));
-    map(fields)
+    fields
 }
 
 fn side_reply(catalogue: &Catalogue, side: &Side, latency: Vec<RegionLatency>) -> Value {

@@ -391,6 +391,7 @@ fn can_stop(call: &mut Call<'_>) -> Action {
         map([
             ("objections", Value::Array(objections.into_iter().map(bulk).collect())),
             ("is_working", Value::Boolean(observed.is_working(node))),
+            super::explain::shortages_if_lost(call.context, &state, &[node].into()),
         ])
     });
     reply.unwrap_or_else(|error| error).into()

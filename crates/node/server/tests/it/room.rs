@@ -23,6 +23,13 @@ fn fill(cluster: &Cluster, percent: u64) {
     eventually("the prediction", || {
         elements(field(field(&last.call("CONSORT STATUS"), "health"), "shortages_if_lost")).len() == expected
     });
+    let name = format!("n{}", cluster.nodes.len() - 1);
+    eventually("the same prediction on another node", || {
+        let explained =
+            client.call_args(&[b"KEYSPACE", b"EXPLAIN", b"", b"IF", b"NODE", name.as_bytes(), b"FAILS"]);
+        let replies = [explained, client.call(&format!("NODE CAN-STOP {name}"))];
+        replies.iter().all(|reply| elements(field(reply, "shortages_if_lost")).len() == expected)
+    });
 }
 
 /// The moves wait while writes succeed, and end once each survivor has run `remedy`.

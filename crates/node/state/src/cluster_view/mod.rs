@@ -11,6 +11,7 @@ pub mod events;
 pub mod link_faults;
 pub mod links;
 pub mod names;
+mod repairs;
 pub mod replication_lag;
 pub mod runs;
 pub mod sentinel;
@@ -348,6 +349,7 @@ pub struct ClusterView {
     state: Mutex<Arc<ClusterState>>,
     /// For the most recently requested version of the state.
     replies: Mutex<Option<Arc<ClusterReplies>>>,
+    repairs: Mutex<repairs::Repairs>,
     keyspace_names: KeyspaceNames,
     announcer: Announcer,
     link_faults: Arc<LinkFaults>,
@@ -382,7 +384,8 @@ impl ClusterView {
             ..ClusterState::default()
         };
         let (replies, keyspace_names, announcer, link_faults) = Default::default();
-        ClusterView { state: Mutex::new(Arc::new(state)), replies, keyspace_names, announcer, link_faults }
+        let (state, repairs) = (Mutex::new(Arc::new(state)), Mutex::default());
+        ClusterView { state, replies, repairs, keyspace_names, announcer, link_faults }
     }
 
     /// The `CLUSTER` replies, which are rendered once for each version of the state.
@@ -486,13 +489,16 @@ impl ClusterView {
         });
     }
 
+    /// What the other nodes would lack for the copies on `lost`.
+    pub fn shortages_if_lost(&self, state: &ClusterState, lost: &BTreeSet<NodeId>) -> Vec<Shortage> {
+        self.repairs.lock().shortages(state, lost)
+    }
+
     pub fn review_room(&self) {
         let state = self.state();
         let Some(catalogue) = &state.catalogue else { return };
-        let found = (
-            catalogue.held_back_moves(&state.sizes),
-            catalogue.shortages_without(&state.sizes, state.myself),
-        );
+        let found =
+            (catalogue.held_back_moves(&state.sizes), self.shortages_if_lost(&state, &[state.myself].into()));
         self.change(|state| {
             (state.held_back_moves, state.shortages_if_lost) = found;
             false

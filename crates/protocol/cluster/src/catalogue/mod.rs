@@ -91,7 +91,7 @@ pub use libraries::check_libraries;
 pub use lineage::Lineage;
 pub use record::{Record, RecordError, epoch_of, load, read_epoch};
 pub use repair::{Finish, Repair, first_of_generation, generation};
-pub use room::{NodeSizes, READ_REPLICA_CACHE_PERCENT, Room, Shortage, Sizes, is_full_elsewhere};
+pub use room::{NodeSizes, Plan, READ_REPLICA_CACHE_PERCENT, Room, Shortage, Sizes, is_full_elsewhere};
 
 /// The maximum number of catalogue voters.
 pub const CATALOGUE_VOTERS: usize = 5;

@@ -5,7 +5,7 @@
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use consort_data::Eviction;
 use consort_data::table::KEY_OVERHEAD_BYTES;
@@ -111,6 +111,25 @@ struct Cost {
     evictable: f64,
 }
 
+/// The destinations of all groups that are to move. It is computed on first use, and clones share it.
+#[derive(Clone, Debug, Default)]
+pub struct Plan(Arc<OnceLock<BTreeMap<PartitionId, Vec<NodeId>>>>);
+
+impl Plan {
+    fn without(&self, catalogue: &Catalogue, lost: &BTreeSet<NodeId>) -> &BTreeMap<PartitionId, Vec<NodeId>> {
+        self.0.get_or_init(|| {
+            let mut after = catalogue.clone();
+            for node in lost {
+                after.members.entry(*node).and_modify(|member| member.state = MemberState::Silent);
+            }
+            // Some groups follow the partitions.
+            let planned = plan::plan(&after);
+            after.partitions.iter_mut().zip(planned).for_each(|(record, to)| record.moving_to = to);
+            after.pending_moves(&|_| true).into_iter().map(|it| (it.partition, it.to)).collect()
+        })
+    }
+}
+
 /// The room on all nodes under one catalogue, which every call must pass.
 #[derive(Debug, Default)]
 pub struct Room {
@@ -122,7 +141,7 @@ pub struct Room {
     /// For [`Bug::CopiesUnderWayIgnored`](crate::bug::Bug).
     pub ignores_copies_under_way: bool,
     costs: OnceCell<BTreeMap<PartitionId, Cost>>,
-    planned: OnceCell<BTreeMap<PartitionId, Vec<NodeId>>>,
+    planned: Plan,
     /// The groups that the catalogue, or the change in the making, assigns to each node.
     assigned: RefCell<BTreeMap<NodeId, BTreeSet<PartitionId>>>,
     has_refused: Cell<bool>,
@@ -185,6 +204,16 @@ impl Room {
         })
     }
 
+    /// The memory and the disk space that a node needs to complete its copies of `groups`.
+    fn growth(&self, catalogue: &Catalogue, sizes: &NodeSizes, groups: &BTreeSet<PartitionId>) -> (f64, f64) {
+        let (costs, mut memory, mut disk) = (self.costs(catalogue), 0.0, 0.0);
+        for (held, cost) in groups.iter().filter_map(|group| Some((sizes.data(*group), costs.get(group)?))) {
+            memory += (cost.data * (1.0 - cost.evictable) - held) * cost.overhead;
+            disk += cost.disk * (1.0 - held / cost.data);
+        }
+        (memory, disk)
+    }
+
     /// What `node` would lack with complete copies of `groups`, if it may use the part `fill` of its limit.
     fn shortage(
         &self,
@@ -193,12 +222,9 @@ impl Room {
         groups: &BTreeSet<PartitionId>,
         fill: f64,
     ) -> Option<Shortage> {
-        let (sizes, costs) = (self.sizes.get(&node)?, self.costs(catalogue));
-        let (mut memory, mut disk) = ((sizes.used_bytes + sizes.margin_bytes()) as f64, 0.0);
-        for (held, cost) in groups.iter().filter_map(|group| Some((sizes.data(*group), costs.get(group)?))) {
-            memory += (cost.data * (1.0 - cost.evictable) - held) * cost.overhead;
-            disk += cost.disk * (1.0 - held / cost.data);
-        }
+        let sizes = self.sizes.get(&node)?;
+        let (memory, disk) = self.growth(catalogue, sizes, groups);
+        let memory = memory + (sizes.used_bytes + sizes.margin_bytes()) as f64;
         // No estimate is needed to replace a node with its like, however full it is.
         let holds_as_much = |other: &NodeSizes| {
             (1..=sizes.limit_bytes - sizes.margin_bytes()).contains(&other.used_bytes.min(other.limit_bytes))
@@ -221,20 +247,7 @@ impl Room {
 
     /// What `node` would lack once all planned moves are done.
     fn planned_shortage(&self, catalogue: &Catalogue, node: NodeId) -> Option<Shortage> {
-        let planned = self.planned.get_or_init(|| {
-            // Some groups follow the partitions.
-            let mut after = catalogue.clone();
-            after
-                .partitions
-                .iter_mut()
-                .zip(plan::plan(catalogue))
-                .for_each(|(record, to)| record.moving_to = to);
-            after
-                .pending_moves(&|_| true)
-                .into_iter()
-                .map(|pending| (pending.partition, pending.to))
-                .collect()
-        });
+        let planned = self.planned.without(catalogue, &BTreeSet::new());
         let (sizes, mut groups, mut freed) = (self.sizes.get(&node)?, self.assigned_to(catalogue, node), 0.0);
         let mut gains = false;
         for (group, cost) in self.costs(catalogue) {
@@ -385,15 +398,32 @@ impl Catalogue {
         moves
     }
 
-    /// What the other members would lack for their shares of the copies on `lost`.
-    pub fn shortages_without(&self, sizes: &Sizes, lost: NodeId) -> Vec<Shortage> {
-        let room = Room::new(sizes);
+    /// What the other members would lack for their shares of the copies on `lost`. A `plan` may be used again
+    /// with the same catalogue and lost nodes.
+    pub fn shortages_without(&self, sizes: &Sizes, lost: &BTreeSet<NodeId>, plan: &Plan) -> Vec<Shortage> {
+        let room = Room { planned: plan.clone(), ..Room::new(sizes) };
         let all = room.costs(self).keys().copied().collect();
         // Planning is slow with many groups, and most nodes could hold all of them.
-        let others = self.members.keys().copied().filter(|node| *node != lost);
+        let others = self.members.keys().copied().filter(|node| !lost.contains(node));
         let mut tight = others.filter(|node| room.shortage(self, *node, &all, 1.0).is_some()).peekable();
-        let Some(mut after) = tight.peek().map(|_| self.clone()) else { return Vec::new() };
-        after.members.entry(lost).and_modify(|member| member.state = MemberState::Silent);
-        tight.filter_map(|node| room.planned_shortage(&after, node)).collect()
+        if tight.peek().is_some() {
+            plan.without(self, lost);
+        }
+        tight.filter_map(|node| room.planned_shortage(self, node)).collect()
+    }
+
+    /// The memory and the disk space that `node` has left beside the copies on their way to it; `None` where
+    /// it has no limit. `free_memory_bytes` is newer than its report, and known in every cluster version.
+    pub fn spare_room(
+        &self,
+        sizes: &Sizes,
+        node: NodeId,
+        free_memory_bytes: Option<u64>,
+    ) -> (Option<u64>, Option<u64>) {
+        let Some(report) = sizes.get(&node) else { return (free_memory_bytes, None) };
+        let room = Room::new(sizes);
+        let (memory, disk) = room.growth(self, report, &room.assigned_to(self, node));
+        let left = |free: Option<u64>, taken: f64| free.map(|free| free.saturating_sub(taken as u64));
+        (left(free_memory_bytes, memory), left(report.free_disk_bytes, disk))
     }
 }

@@ -53,7 +53,8 @@ fn remove(catalogue: &mut Catalogue, adjust: impl Fn(u64, &mut NodeSizes)) -> Ve
 #[test]
 fn repair_waits_for_the_predicted_amount() {
     let mut catalogue = cluster(6, 3);
-    let predicted = catalogue.shortages_without(&measure(&catalogue, &|_, _| {}), LOST);
+    let predicted =
+        catalogue.shortages_without(&measure(&catalogue, &|_, _| {}), &[LOST].into(), &Plan::default());
     assert_eq!(predicted, [Shortage { node: NodeId(4), memory_bytes: 20 * MIB, disk_bytes: 0 }]);
     assert_eq!(remove(&mut catalogue, |_, _| {}), ["node n004 lacks 20 MiB of memory"]);
     assert_eq!(measure(&catalogue, &|_, _| {})[&NodeId(4)].used_bytes, 90 * MIB);
@@ -68,6 +69,31 @@ fn repair_completes_if_it_just_fits_or_may_evict_or_can_go_elsewhere() {
     assert!(remove(&mut cluster(6, 3), |_, sizes| sizes.evictable_bytes = 120 * MIB).is_empty());
     let one_small = |node, sizes: &mut NodeSizes| sizes.limit_bytes = if node == 2 { 65 * MIB } else { 0 };
     assert!(remove(&mut cluster(6, 1), one_small).is_empty());
+}
+
+#[test]
+fn shortages_of_several_lost_nodes_add_up() {
+    let catalogue = cluster(5, 1);
+    let sizes = measure(&catalogue, &|_, _| {});
+    assert_eq!(catalogue.shortages_without(&sizes, &[LOST].into(), &Plan::default()), []);
+    let expected =
+        [3, 4, 5].map(|node| Shortage { node: NodeId(node), memory_bytes: 20 * MIB, disk_bytes: 0 });
+    let (lost, plan) = ([LOST, NodeId(2)].into(), Plan::default());
+    assert_eq!(catalogue.shortages_without(&sizes, &lost, &plan), expected);
+    let larger =
+        measure(&catalogue, &|node, sizes| sizes.limit_bytes += if node == 3 { 20 * MIB } else { 0 });
+    assert_eq!(catalogue.shortages_without(&larger, &lost, &plan), expected[1..], "a plan holds no sizes");
+}
+
+#[test]
+fn spare_room_excludes_the_copies_under_way() {
+    let (node, member) = member(4, 0, 1);
+    let catalogue = changed(&cluster(3, 1), &Change::Join { node, member, replaces: None });
+    let catalogue =
+        changed(&catalogue, &Change::Place(vec![(PartitionId(0), vec![NodeId(1), NodeId(2), node])]));
+    let sizes = measure(&catalogue, &|_, sizes| sizes.free_disk_bytes = Some(30 * MIB));
+    assert_eq!(catalogue.spare_room(&sizes, node, Some(50 * MIB)), (Some(40 * MIB), Some(20 * MIB)));
+    assert_eq!(catalogue.spare_room(&sizes, LOST, None), (None, Some(30 * MIB)));
 }
 
 #[test]
@@ -113,12 +139,14 @@ fn abandoned_copy_is_cancelled_and_not_sent_again_at_once() {
 }
 
 #[test]
-fn read_replica_does_not_make_a_cache_evict() {
+fn read_replica_needs_disk_space_and_makes_no_cache_evict() {
     let catalogue = changed(&cluster(6, 1), &Change::SetEviction(consort_data::Eviction::AllKeysLru));
     let read_load = BTreeMap::from([(PartitionId(0), 1000)]);
-    let adds_one = |limit_bytes| {
-        let sizes =
-            measure(&catalogue, &|_, it| (it.limit_bytes, it.evictable_bytes) = (limit_bytes, 120 * MIB));
+    let adds_one = |(limit_bytes, disk_bytes)| {
+        let sizes = measure(&catalogue, &|_, it| {
+            (it.limit_bytes, it.evictable_bytes, it.free_disk_bytes) =
+                (limit_bytes, 120 * MIB, Some(disk_bytes));
+        });
         let input = ControllerInput {
             room: Room::new(&sizes),
             read_load: Some(&read_load),
@@ -127,7 +155,10 @@ fn read_replica_does_not_make_a_cache_evict() {
         };
         matches!(next_change(&input), Some(Change::ReadReplicas(_)))
     };
-    assert_eq!([80 * MIB, 100 * MIB].map(adds_one), [false, true]);
+    assert_eq!(
+        [(80 * MIB, 20 * MIB), (100 * MIB, MIB), (100 * MIB, 20 * MIB)].map(adds_one),
+        [false, false, true]
+    );
 }
 
 #[test]

@@ -23,12 +23,16 @@ struct Opinion {
     objections: Vec<String>,
     /// Whether the node in question is reachable and fit.
     is_working: bool,
+    /// No objection, since a stop copies nothing and a full cluster must be able to restart its nodes.
+    shortages_if_lost: Vec<String>,
 }
 
 impl Opinion {
     fn parse(reply: &Value) -> Option<Opinion> {
         let objections = list(field(reply, "objections")?, text)?;
-        Some(Opinion { objections, is_working: number(field(reply, "is_working")?)? != 0 })
+        let shortages = field(reply, "shortages_if_lost").and_then(|shortages| list(shortages, text));
+        let is_working = number(field(reply, "is_working")?)? != 0;
+        Some(Opinion { objections, is_working, shortages_if_lost: shortages.unwrap_or_default() })
     }
 }
 
@@ -46,7 +50,7 @@ pub async fn run(
         let member = seed.nodes.iter().find(|member| member.name == node || member.id == node);
         let name = member.ok_or_else(|| format!("no member '{node}'; see consort ctl node"))?.name.clone();
         let mut members = Members::connect(&seed, connection, login).await;
-        let objections = collect(&name, &mut members).await;
+        let (objections, shortages) = collect(&name, &mut members).await;
         connection = members.into_any().ok_or_else(|| "no node answers".to_owned())?;
         let was_confirming = std::mem::replace(&mut is_confirming, objections.is_empty());
         if objections != printed {
@@ -59,8 +63,15 @@ pub async fn run(
             if objections.is_empty() {
                 output.text(format_args!("{name} can stop"));
             }
-            output
-                .json(&json!({ "node": name, "can_stop": objections.is_empty(), "objections": objections }));
+            for shortage in &shortages {
+                output.text(format_args!("if {name} does not return, its repair will wait: {shortage}"));
+            }
+            output.json(&json!({
+                "node": name,
+                "can_stop": objections.is_empty(),
+                "objections": objections,
+                "shortages_if_lost": shortages,
+            }));
             return Ok(if objections.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE });
         }
         if let (Some(objection), Some(Some(timeout))) = (objections.first(), wait)
@@ -86,13 +97,14 @@ async fn ask(node: &str, members: &mut Members) -> BTreeMap<String, Result<Opini
         if let Some(status) = status.ok().filter(|status| status.health.is_none()) {
             let is_working = status.nodes.iter().any(|member| member.name == node && member.alive);
             let objections = earlier_releases::objections_to_stopping(node, &status);
-            opinions.insert(name, Ok(Opinion { objections, is_working }));
+            opinions.insert(name, Ok(Opinion { objections, is_working, shortages_if_lost: Vec::new() }));
         }
     }
     opinions
 }
 
-async fn collect(node: &str, members: &mut Members) -> BTreeSet<String> {
+/// Returns the objections of all members, and the shortages according to one, since their amounts differ.
+async fn collect(node: &str, members: &mut Members) -> (BTreeSet<String>, Vec<String>) {
     let opinions = ask(node, members).await;
     let (mut objections, mut of_failed) = (BTreeSet::new(), Vec::new());
     for (name, opinion) in &opinions {
@@ -109,7 +121,8 @@ async fn collect(node: &str, members: &mut Members) -> BTreeSet<String> {
     if 2 * of_failed.len() > opinions.len() {
         objections.extend(of_failed.into_iter().flatten().flat_map(|opinion| opinion.objections.clone()));
     }
-    objections
+    let shortages = opinions.into_values().flatten().map(|opinion| opinion.shortages_if_lost);
+    (objections, shortages.max_by_key(Vec::len).unwrap_or_default())
 }
 
 /// Whether a majority of the members says that `node` does not work.

@@ -49,19 +49,20 @@ pub async fn check(
         None => order.limit.filter(|limit| !limit.eviction.may_evict(true)),
     };
     let limit = limit.filter(|limit| limit.max_bytes > 0);
-    let mut free_memory = Vec::new();
+    let (state, mut targets) = (worker.node.context.cluster.state(), Vec::new());
     for (&node, member) in catalogue.members.iter().filter(|_| source != target) {
         let slots = slots_on(node, &placed, target);
         if slots > 0
-            && worker.node.context.cluster.state().is_reachable(node)
-            && let Ok(MoveReply::FreeMemory(Some(free))) =
+            && state.is_reachable(node)
+            && let Ok(MoveReply::FreeMemory(free)) =
                 ask(worker, CATALOGUE, Some(node), MoveVerb::FreeMemory).await
         {
-            free_memory.push((&member.name, slots, free));
+            targets.push((&member.name, slots, catalogue.spare_room(&state.sizes, node, free)));
         }
     }
+    targets.retain(|(.., (memory, disk))| memory.is_some() || disk.is_some());
     let (scope, rules) = catalogue.keys_of(order);
-    let needs_size = wants_size || rules != Rules::default() || !free_memory.is_empty();
+    let needs_size = wants_size || rules != Rules::default() || !targets.is_empty();
     if limit.is_none() && (source == target || !needs_size) {
         return Ok(Size::default());
     }
@@ -79,16 +80,19 @@ pub async fn check(
             )));
         }
     }
-    for (name, slots, free) in free_memory {
-        let needed = (u128::from(size.memory()) * slots / u128::from(SLOTS)) as u64;
-        if free < needed {
-            return Err(Refusal::new(
-                ErrorCode::OutOfMemory,
-                format!(
+    for (name, slots, (memory, disk)) in targets {
+        for (code, bytes, free, place) in [
+            (ErrorCode::OutOfMemory, size.memory(), memory, "below its maxmemory"),
+            (ErrorCode::DiskFull, size.bytes, disk, "on its disk"),
+        ] {
+            let needed = (u128::from(bytes) * slots / u128::from(SLOTS)) as u64;
+            if let Some(free) = free.filter(|free| *free < needed) {
+                let text = format!(
                     "node {name} needs about {needed} bytes for a second copy of the keys, and has {free} \
-                     left below its maxmemory; nothing was moved"
-                ),
-            ));
+                     left {place}; nothing was moved"
+                );
+                return Err(Refusal::new(code, text));
+            }
         }
     }
     Ok(if source == target { Size::default() } else { size })
