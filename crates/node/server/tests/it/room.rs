@@ -91,7 +91,7 @@ fn receiver_abandons_a_copy_instead_of_refusing_writes() {
     eventually("the copy to begin", || used_memory(&mut receiver) > empty + (6 << 20));
     receiver.call_until_ok(&format!("CONFIG SET maxmemory {}", empty + (7 << 20)));
     eventually("the copy to be dropped", || {
-        assert_eq!(client.call("SET small v"), Value::ok());
+        assert_eq!(client.call("SET small v"), Value::OK);
         used_memory(&mut receiver) < empty + (4 << 20)
             && format!("{:?}", client.call("CONSORT STATUS")).contains("ConsortNoRoom")
     });

@@ -1,5 +1,6 @@
 //! Repairs among nodes with little room. Each of twelve partitions takes 10 MiB.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::*;

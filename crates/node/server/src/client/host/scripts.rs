@@ -33,7 +33,6 @@ use crate::worker::recorder::ReportedScripts;
 /// function through any node.
 pub(super) async fn change_libraries(worker: &Worker, edit: Edit) -> Result<Value, OpError> {
     let (reply, functions) = (Cell::new(Value::OK), worker.node.context.scripts.functions().clone());
-    let usage = worker.node.context.memory.usage();
     if worker.node.context.memory.is_full() && matches!(edit, Edit::Load { .. } | Edit::Restore { .. }) {
         return Err(Refusal::new(
             ErrorCode::OutOfMemory,
