@@ -218,7 +218,10 @@ impl Replica {
         let copies = self.replica_set.copies as usize;
         let is_strict =
             self.replica_set.leaderless.is_some_and(|entry| entry.is_strict(copies) == Some(true));
-        let may_join = !member.joined && !member.leaving && (is_strict || self.is_complete_copy(now));
+        let may_join = !member.joined
+            && !member.leaving
+            && !self.is_abandoned
+            && (is_strict || self.is_complete_copy(now));
         if may_join && self.replica_set.leaderless.is_none() {
             self.request_reconfiguration(Reconfiguration::Join, now, outbox);
         }

@@ -285,7 +285,7 @@ pub struct Scenario {
     /// Data fills this percentage of each node's `maxmemory` when the faults begin.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub filled_percent: Vec<u64>,
-    /// While a copy is incomplete, it takes this percentage of its node's `maxmemory`, which no plan foresees.
+    /// An incomplete copy takes this percentage of its node's `maxmemory`, which no plan foresees.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy_percent: Option<u64>,
     /// Clients are a user with a key pattern, and nodes usually use 70 % of a `maxmemory`.
