@@ -80,7 +80,9 @@ fn receiver_abandons_a_copy_instead_of_refusing_writes() {
     let mut client = cluster.client(0);
     client.call_until_ok("NODE SETTING replication-factor 1");
     client.call_until_ok("NODE SETTING move-bytes-per-second 4mb");
-    (0..768).for_each(|key| _ = client.call_until_success(&format!("SETRANGE {key} 65000 v")));
+    // Padding would take no room in the log, and so escape the rate limit.
+    let value = "v".repeat(30_000);
+    (0..1600).for_each(|key| client.call_until_ok(&format!("SET {key} {value}")));
     client.call_until_success("BGREWRITEAOF");
     let node = cluster.add("");
     cluster.join(node, 0);
