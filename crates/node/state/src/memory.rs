@@ -5,7 +5,7 @@
 //! or the resident set is close to the system's limit.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
 
 use consort_cluster::model::memory::MemoryUsage;
 use consort_config::runtime::Settings;
@@ -22,6 +22,8 @@ pub struct Memory {
     log_bytes: Vec<Counter>,
     /// For each worker, the size of its tables.
     data_bytes: Vec<Counter>,
+    /// For each worker, whether it holds new copies, and how often it has abandoned some.
+    copies: Vec<(AtomicBool, AtomicU8)>,
     /// The memory that really is in use, if that is near a limit, and otherwise 0.
     scarce_bytes: Counter,
     surcharge_bytes: Counter,
@@ -44,6 +46,7 @@ impl Memory {
             available_bytes,
             log_bytes: (0..workers).map(|_| Counter::default()).collect(),
             data_bytes: (0..workers).map(|_| Counter::default()).collect(),
+            copies: (0..workers).map(|_| Default::default()).collect(),
             scarce_bytes: Counter::default(),
             surcharge_bytes: Counter::default(),
             peak_bytes: Counter::default(),
@@ -59,6 +62,14 @@ impl Memory {
         MemoryUsage { used_bytes, limit_bytes: self.settings.maxmemory_bytes.get() }
     }
 
+    /// Whether writes that grow data are refused. A node first gives up its new copies.
+    #[inline]
+    pub fn is_full(&self) -> bool {
+        let usage = self.usage();
+        usage.is_full()
+            && !(self.holds_new_copies() && usage.is_within_margin() && !self.is_near_system_limit())
+    }
+
     pub fn peak_bytes(&self) -> u64 {
         self.peak_bytes.get().max(allocated_bytes())
     }
@@ -71,14 +82,38 @@ impl Memory {
     pub fn record_logs(&self, worker: usize, bytes: u64) -> u64 {
         self.log_bytes[worker].set(bytes);
         let total = self.log_bytes();
-        let excess = log_excess(counted_bytes(), total, self.settings.maxmemory_bytes.get());
+        let limit = self.settings.maxmemory_bytes.get();
+        let excess = log_excess(counted_bytes(), total, limit, self.available_bytes.get());
         (u128::from(bytes) * u128::from(excess)).checked_div(u128::from(total)).unwrap_or(0) as u64
+    }
+
+    /// Whether the limit is over half of the memory, so that a restart has little room for logs.
+    pub fn is_restart_tight(&self) -> bool {
+        (1..self.settings.maxmemory_bytes.get() * 2).contains(&self.available_bytes.get())
     }
 
     /// Records the size of a worker's tables. Returns whether memory is short, but not because of data.
     pub fn record_data(&self, worker: usize, bytes: u64) -> bool {
         self.data_bytes[worker].set(bytes);
         self.data_bytes.iter().map(Counter::get).sum::<u64>() < self.scarce_bytes.get() / 2
+    }
+
+    pub fn record_copies(&self, worker: usize, are_held: bool, abandonments: u8) {
+        self.copies[worker].0.store(are_held, Ordering::Relaxed);
+        self.copies[worker].1.store(abandonments, Ordering::Relaxed);
+    }
+
+    pub fn holds_new_copies(&self) -> bool {
+        self.copies.iter().any(|(are_held, _)| are_held.load(Ordering::Relaxed))
+    }
+
+    pub fn abandonments(&self) -> u8 {
+        self.copies.iter().map(|(_, count)| count.load(Ordering::Relaxed)).max().unwrap_or(0)
+    }
+
+    /// Whether the resident set, or the memory that a restart would need, is near what the system grants.
+    pub fn is_near_system_limit(&self) -> bool {
+        self.surcharge_bytes.get() > 0
     }
 
     /// Asks the system again before it says yes, since a container may have been given more memory.
@@ -109,7 +144,7 @@ impl Memory {
         });
         let logs = unloadable_log_bytes(self.log_bytes(), limit_bytes, self.available_bytes.get());
         self.surcharge_bytes.set(surcharge(logs, limit_bytes, used_bytes, is_near_cap));
-        let (is_full, logged_at_ms) = (self.usage().is_full(), self.logged_at_ms.get());
+        let (is_full, logged_at_ms) = (self.is_full(), self.logged_at_ms.get());
         if (logged_at_ms > 0 && now_ms < logged_at_ms + LOG_INTERVAL_MS)
             || self.was_full.swap(is_full, Ordering::Relaxed) == is_full
         {
@@ -128,16 +163,20 @@ impl Memory {
     }
 }
 
-/// A restart loads the logs on top of the data. Snapshots keep the two within 1.25 times the limit.
-fn log_excess(used: u64, logs: u64, limit: u64) -> u64 {
-    let allowed = (limit + limit / 4).saturating_sub(used).max(limit / 4);
+/// A restart loads the logs on top of the data. Snapshots keep the two within 1.25 times the limit. Shorter
+/// logs cost more snapshots, so that falls to 1.1 times only as the limit rises above half of the memory.
+fn log_excess(used: u64, logs: u64, limit: u64, available: u64) -> u64 {
+    let spare = if available == 0 { u64::MAX } else { (available / 8 * 5).saturating_sub(limit) };
+    let allowed = limit.saturating_sub(used) + spare.clamp(limit / 10, limit / 4);
     if limit == 0 { 0 } else { logs.saturating_sub(allowed) }
 }
 
 /// The part of the logs that a restart has no room for. There is room for 0.6 times the limit, or times the
-/// default limit if that is higher. Logs reach this only if snapshots cannot keep up with the writes.
+/// default limit if that is higher, as far as the memory above the limit allows. Logs reach this only if
+/// snapshots cannot keep up with the writes.
 fn unloadable_log_bytes(logs: u64, limit: u64, available: u64) -> u64 {
-    logs.saturating_sub(limit.max(available / 2) / 10 * 6)
+    let spare = if available == 0 { u64::MAX } else { (available / 20 * 19).saturating_sub(limit) };
+    logs.saturating_sub(spare.max(limit / 5).min(limit.max(available / 2) / 10 * 6))
 }
 
 fn surcharge(logs: u64, limit: u64, used: u64, is_near_cap: bool) -> u64 {
@@ -154,8 +193,21 @@ mod tests {
 
     #[test]
     fn logs_may_use_the_memory_that_data_leaves_free() {
-        assert_eq!([0, 500, 1000, 2000].map(|used| log_excess(used, 1000, 1000)), [0, 250, 750, 750]);
-        assert_eq!(log_excess(1000, 1000, 0), 0);
+        assert_eq!([0, 500, 1000, 2000].map(|used| log_excess(used, 1000, 1000, 2000)), [0, 250, 750, 750]);
+        assert_eq!(log_excess(1000, 1000, 0, 2000), 0);
+    }
+
+    #[test]
+    fn logs_are_shorter_where_the_limit_leaves_little_memory() {
+        let available = [0, 8000, 2000, 1920, 1340, 500];
+        assert_eq!(
+            available.map(|it| 1000 - log_excess(1000, 1000, 1000, it)),
+            [250, 250, 250, 200, 100, 100]
+        );
+        assert_eq!(
+            available.map(|it| 3000 - unloadable_log_bytes(3000, 1000, it)),
+            [600, 2400, 600, 600, 273, 200]
+        );
     }
 
     #[test]

@@ -115,6 +115,8 @@ pub struct Replica {
     disk_full: bool,
     /// See [`Replica::set_paused`].
     is_paused: bool,
+    /// See [`Replica::set_abandoned`].
+    is_abandoned: bool,
 }
 
 impl Replica {
@@ -166,6 +168,7 @@ impl Replica {
             seed,
             disk_full: false,
             is_paused: false,
+            is_abandoned: false,
         }
     }
 

@@ -23,6 +23,13 @@ fn fill(cluster: &Cluster, percent: u64) {
     eventually("the prediction", || {
         elements(field(field(&last.call("CONSORT STATUS"), "health"), "shortages_if_lost")).len() == expected
     });
+    let name = format!("n{}", cluster.nodes.len() - 1);
+    eventually("the same prediction on another node", || {
+        let explained =
+            client.call_args(&[b"KEYSPACE", b"EXPLAIN", b"", b"IF", b"NODE", name.as_bytes(), b"FAILS"]);
+        let replies = [explained, client.call(&format!("NODE CAN-STOP {name}"))];
+        replies.iter().all(|reply| elements(field(reply, "shortages_if_lost")).len() == expected)
+    });
 }
 
 /// The moves wait while writes succeed, and end once each survivor has run `remedy`.
@@ -64,6 +71,37 @@ fn repair_waits_until_the_zone_has_room() {
     cluster.nodes[5].kill();
     cluster.client(0).call_until_ok("NODE SETTING replace-after 5000");
     assert_waits_for("CONFIG SET maxmemory 1gb", &cluster);
+}
+
+/// The copy is admitted, and then the limit falls below what it needs.
+#[test]
+fn receiver_abandons_a_copy_instead_of_refusing_writes() {
+    let mut cluster = Cluster::start(1, "partitions = 1");
+    let mut client = cluster.client(0);
+    client.call_until_ok("NODE SETTING replication-factor 1");
+    client.call_until_ok("NODE SETTING move-bytes-per-second 4mb");
+    // Padding would take no room in the log, and so escape the rate limit.
+    let value = "v".repeat(30_000);
+    (0..1600).for_each(|key| client.call_until_ok(&format!("SET {key} {value}")));
+    client.call_until_success("BGREWRITEAOF");
+    let node = cluster.add("");
+    cluster.join(node, 0);
+    let mut receiver = cluster.client(node);
+    receiver.call_until_success("DBSIZE");
+    let empty = used_memory(&mut receiver);
+    client.call_until_ok("NODE SETTING replication-factor 2");
+    eventually("the copy to begin", || used_memory(&mut receiver) > empty + (6 << 20));
+    receiver.call_until_ok(&format!("CONFIG SET maxmemory {}", empty + (7 << 20)));
+    eventually("the copy to be dropped", || {
+        assert_eq!(client.call("SET small v"), Value::OK);
+        used_memory(&mut receiver) < empty + (4 << 20)
+            && format!("{:?}", client.call("CONSORT STATUS")).contains("ConsortNoRoom")
+    });
+    receiver.call_until_ok("CONFIG SET maxmemory 1gb");
+    client.call_until_ok("NODE SETTING move-bytes-per-second 1gb");
+    eventually("the copy to be complete", || {
+        used_memory(&mut receiver) > 48_000_000 && elements(&client.call("NODE MOVES")).is_empty()
+    });
 }
 
 #[test]

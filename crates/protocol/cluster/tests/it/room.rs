@@ -1,5 +1,6 @@
 //! Repairs among nodes with little room. Each of twelve partitions takes 10 MiB.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::*;
@@ -53,7 +54,8 @@ fn remove(catalogue: &mut Catalogue, adjust: impl Fn(u64, &mut NodeSizes)) -> Ve
 #[test]
 fn repair_waits_for_the_predicted_amount() {
     let mut catalogue = cluster(6, 3);
-    let predicted = catalogue.shortages_without(&measure(&catalogue, &|_, _| {}), LOST);
+    let predicted =
+        catalogue.shortages_without(&measure(&catalogue, &|_, _| {}), &[LOST].into(), &Plan::default());
     assert_eq!(predicted, [Shortage { node: NodeId(4), memory_bytes: 20 * MIB, disk_bytes: 0 }]);
     assert_eq!(remove(&mut catalogue, |_, _| {}), ["node n004 lacks 20 MiB of memory"]);
     assert_eq!(measure(&catalogue, &|_, _| {})[&NodeId(4)].used_bytes, 90 * MIB);
@@ -71,10 +73,93 @@ fn repair_completes_if_it_just_fits_or_may_evict_or_can_go_elsewhere() {
 }
 
 #[test]
+fn shortages_of_several_lost_nodes_add_up() {
+    let catalogue = cluster(5, 1);
+    let sizes = measure(&catalogue, &|_, _| {});
+    assert_eq!(catalogue.shortages_without(&sizes, &[LOST].into(), &Plan::default()), []);
+    let expected =
+        [3, 4, 5].map(|node| Shortage { node: NodeId(node), memory_bytes: 20 * MIB, disk_bytes: 0 });
+    let (lost, plan) = ([LOST, NodeId(2)].into(), Plan::default());
+    assert_eq!(catalogue.shortages_without(&sizes, &lost, &plan), expected);
+    let larger =
+        measure(&catalogue, &|node, sizes| sizes.limit_bytes += if node == 3 { 20 * MIB } else { 0 });
+    assert_eq!(catalogue.shortages_without(&larger, &lost, &plan), expected[1..], "a plan holds no sizes");
+}
+
+#[test]
+fn spare_room_excludes_the_copies_under_way() {
+    let (node, member) = member(4, 0, 1);
+    let catalogue = changed(&cluster(3, 1), &Change::Join { node, member, replaces: None });
+    let catalogue =
+        changed(&catalogue, &Change::Place(vec![(PartitionId(0), vec![NodeId(1), NodeId(2), node])]));
+    let sizes = measure(&catalogue, &|_, sizes| sizes.free_disk_bytes = Some(30 * MIB));
+    assert_eq!(catalogue.spare_room(&sizes, node, Some(50 * MIB)), (Some(40 * MIB), Some(20 * MIB)));
+    assert_eq!(catalogue.spare_room(&sizes, LOST, None), (None, Some(30 * MIB)));
+}
+
+#[test]
 fn overfull_node_is_replaced_with_its_like() {
     let (node, member) = member(4, 0, 1);
     let mut catalogue = changed(&cluster(3, 1), &Change::Join { node, member, replaces: None });
     assert!(remove(&mut catalogue, |_, _| {}).is_empty());
+}
+
+#[test]
+fn each_abandonment_doubles_the_margin() {
+    let lacking = |abandonments| {
+        let adjust = |_, it: &mut NodeSizes| (it.limit_bytes, it.abandonments) = (128 * MIB, abandonments);
+        remove(&mut cluster(6, 3), adjust)
+    };
+    assert!(lacking(1).is_empty());
+    assert_eq!(lacking(2), ["node n004 lacks 8 MiB of memory"]);
+    assert_eq!(lacking(3), ["node n004 lacks 24 MiB of memory"]);
+    assert_eq!(lacking(200), ["node n004 lacks 120 MiB of memory"]);
+}
+
+#[test]
+fn abandoned_copy_is_cancelled_and_not_sent_again_at_once() {
+    let before = changed(&cluster(6, 3), &Change::State { node: LOST, state: MemberState::Leaving });
+    let sizes = measure(&before, &|_, sizes| sizes.limit_bytes = 200 * MIB);
+    let next = |catalogue: &Catalogue, abandoned: &[(PartitionId, NodeId)]| {
+        let mut room = Room::new(&sizes);
+        room.abandoned.extend(abandoned);
+        next_change(&ControllerInput { room, ..controller_input(catalogue, &|_| Duration::ZERO, &[], &[]) })
+    };
+    let moving = |catalogue: &Catalogue| {
+        catalogue.raft_records().find(|(_, record)| !record.moving_to.is_empty()).map(|(id, _)| id)
+    };
+    let mut catalogue = before.clone();
+    while moving(&catalogue).is_none() {
+        catalogue = changed(&catalogue, &next(&catalogue, &[]).expect("a repair begins"));
+    }
+    let abandoned = [(moving(&catalogue).expect("a move"), NodeId(4))];
+    for _ in 0..10 {
+        catalogue = next(&catalogue, &abandoned).map_or(catalogue.clone(), |it| changed(&catalogue, &it));
+        assert_eq!(moving(&catalogue), None);
+    }
+}
+
+#[test]
+fn read_replica_needs_disk_space_and_makes_no_cache_evict() {
+    let catalogue = changed(&cluster(6, 1), &Change::SetEviction(consort_data::Eviction::AllKeysLru));
+    let read_load = BTreeMap::from([(PartitionId(0), 1000)]);
+    let adds_one = |(limit_bytes, disk_bytes)| {
+        let sizes = measure(&catalogue, &|_, it| {
+            (it.limit_bytes, it.evictable_bytes, it.free_disk_bytes) =
+                (limit_bytes, 120 * MIB, Some(disk_bytes));
+        });
+        let input = ControllerInput {
+            room: Room::new(&sizes),
+            read_load: Some(&read_load),
+            hot_read_rate: 1,
+            ..controller_input(&catalogue, &|_| Duration::ZERO, &[], &[])
+        };
+        matches!(next_change(&input), Some(Change::ReadReplicas(_)))
+    };
+    assert_eq!(
+        [(80 * MIB, 20 * MIB), (100 * MIB, MIB), (100 * MIB, 20 * MIB)].map(adds_one),
+        [false, false, true]
+    );
 }
 
 #[test]
