@@ -226,6 +226,8 @@ consort_types::planted_bugs! {
         RepairLeavesRegions,
         /// The nodes of a region that is out are replaced like any others.
         RegionOutageReplaced,
+        /// The controller places replicas without regard to the home region.
+        HomeIgnored,
         /// A forwarded write is answered before the caches of the node's clients are invalidated.
         ReplyBeforeInvalidation,
         /// A forwarded script is looked up by its number alone, whichever node has assigned that.

@@ -216,6 +216,9 @@ impl Controller {
         if planted!(options.raft, Bug::RepairLeavesRegions) && has_silent() {
             unplaced = Catalogue { region_policies: BTreeMap::new(), ..catalogue.clone() };
             catalogue = &unplaced;
+        } else if planted!(options.raft, Bug::HomeIgnored) && catalogue.home_region().is_some() {
+            unplaced = Catalogue { home: catalogue::Home::Declined, ..catalogue.clone() };
+            catalogue = &unplaced;
         }
         let is_alive = |node| node == options.node || peers.is_alive(node, now);
         // Each silence of a flapping node may be too short for a failover.

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consort_acl::profile::keyword;
-use consort_cluster::catalogue::{Catalogue, Change, LIVENESS_WINDOW, Member, MemberState, Move, Settings};
+use consort_cluster::catalogue::{
+    Catalogue, Change, Home, LIVENESS_WINDOW, Member, MemberState, Move, Settings,
+};
 use consort_config::MAX_WEIGHT;
 use consort_config::units::Accepts;
 use consort_process::aliases::NODE_SETTINGS;
@@ -211,6 +213,7 @@ const SETTINGS: &[Setting] = &[
 /// The target partition count, which is stored outside `Settings`. Partitions are split until it is reached.
 const PARTITIONS: &str = "partitions";
 const FACTOR: &str = "replication-factor";
+const HOME: &str = "home-region";
 
 fn setting(call: &mut Call<'_>) -> Action {
     if call.arguments.len() > 2 {
@@ -220,7 +223,11 @@ fn setting(call: &mut Call<'_>) -> Action {
     let Some(catalogue) = &state.catalogue else { return no_catalogue().into() };
     let settings = &catalogue.settings;
     let entries = SETTINGS.iter().map(|setting| (setting.name, integer((setting.get)(settings))));
-    NODE_SETTINGS.map(entries.chain([(PARTITIONS, integer(target_partitions(catalogue)))])).into()
+    let others = [
+        (PARTITIONS, integer(target_partitions(catalogue))),
+        (HOME, bulk(catalogue.home_region().unwrap_or("any"))),
+    ];
+    NODE_SETTINGS.map(entries.chain(others)).into()
 }
 
 fn set(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Value> {
@@ -235,10 +242,17 @@ fn set(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Value> {
             }
         };
     }
+    if name == HOME {
+        return match &*value {
+            "" => Err(error("ERR home-region takes one value: a region, or ANY for none")),
+            any if any.eq_ignore_ascii_case("any") => Ok(Change::Home(Home::Declined)),
+            region => Ok(Change::Home(Home::Region(region.into()))),
+        };
+    }
     let Some(setting) = SETTINGS.iter().find(|setting| setting.name == NODE_SETTINGS.released(&name)) else {
         let names =
             SETTINGS.iter().map(|setting| NODE_SETTINGS.standard(setting.name).unwrap_or(setting.name));
-        let names: Vec<&str> = names.chain([PARTITIONS]).collect();
+        let names: Vec<&str> = names.chain([PARTITIONS, HOME]).collect();
         let text = format!("ERR no setting '{}'; accepted: {}", lossy(&arguments[2]), names.join(", "));
         return Err(error(text));
     };

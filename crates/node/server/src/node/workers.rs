@@ -289,6 +289,9 @@ fn founding_catalogue(node: &Shared) -> Option<Arc<Catalogue>> {
     if !node.context.config.is_factor_set {
         catalogue = catalogue.with_automatic_factor();
     }
+    if !node.context.config.region.is_empty() {
+        catalogue = catalogue.with_automatic_home();
+    }
     catalogue.voters.clone_from(&placement.catalogue);
     for (record, placed) in catalogue.partitions.iter_mut().zip(&placement.partitions) {
         record.replicas.clone_from(&placed.replicas);

@@ -32,6 +32,8 @@ fn leaderships(cluster: &Cluster, node: usize) -> usize {
 #[test]
 fn distant_member_gives_up_its_leaderships_and_answers_bounded_reads() {
     let mut cluster = start(["eu", "eu", "us"], "development.region_round_trip = \"150ms\"");
+    // Only the distance may move the leaderships here.
+    cluster.client(0).call_until_ok("NODE SETTING home-region any");
     cluster.client(0).call_until_ok("KEYSPACE CREATE p: STRATEGY primary-replica ACK async GROUPS 3");
     eventually("a measured round trip", || {
         matches!(listed(&cluster, 2, "round_trip_us")[0], Value::Integer(150_000..)).then_some(())

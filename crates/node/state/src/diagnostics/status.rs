@@ -19,9 +19,12 @@ const MAX_SHARED: usize = 16;
 pub fn warnings(context: &Context, is_open: bool) -> Vec<String> {
     let (config, catalogue) = (&context.config, context.cluster.state().catalogue.clone());
     let intended = config.is_factor_set.then_some(config.replication_factor as u32);
-    let catalogue = catalogue.filter(|catalogue| Some(catalogue.settings.replication_factor) != intended);
     let mut warnings = crate::users::security::warnings(context, is_open);
-    warnings.extend(catalogue.and_then(|catalogue| catalogue.factor_warning()));
+    if let Some(catalogue) = catalogue {
+        let is_intended = Some(catalogue.settings.replication_factor) == intended;
+        warnings.extend(catalogue.factor_warning().filter(|_| !is_intended));
+        warnings.extend(catalogue.home_warning());
+    }
     warnings
 }
 

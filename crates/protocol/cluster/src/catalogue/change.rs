@@ -142,6 +142,7 @@ pub enum Change {
         region: String,
         is_witness: bool,
     },
+    Home(super::Home),
     /// Activates cluster version `to`; `supported` is the newest version that each member has reported.
     Finalize {
         to: Version,
@@ -381,6 +382,7 @@ impl Change {
                 regions::set_member(catalogue, touched, *node, (region, *is_witness));
                 Ok(())
             }
+            Change::Home(home) => super::home::set(catalogue, touched, home),
             Change::BackupCheckpoint(id, positions) => {
                 catalogue.checkpoints.set_backup(*id, positions.clone());
                 touched.insert(Record::BackupCheckpoints);

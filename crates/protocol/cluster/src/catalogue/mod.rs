@@ -28,6 +28,7 @@ mod feeds;
 mod former_copies;
 mod groups;
 mod growth;
+mod home;
 mod keyspace_moves;
 mod keyspaces;
 mod last_backup;
@@ -84,6 +85,7 @@ pub use former_copies::Successor;
 pub use groups::{GroupRecord, Groups};
 pub use growth::Growth;
 pub use growth::StableMembers;
+pub use home::Home;
 pub use keyspace_moves::{KeyspaceMove, KeyspaceMoves, MAX_RETRIES, MoveChange, MoveOrder, MoveProgress};
 pub use keyspaces::MAX_GROUPS;
 pub use last_backup::LastBackup;
@@ -138,6 +140,7 @@ pub struct Catalogue {
     pub regions: BTreeMap<NodeId, String>,
     /// The members that vote, but serve no clients and never stay leader.
     pub witness_nodes: BTreeSet<NodeId>,
+    pub home: Home,
     /// By keyspace number, for the keyspaces with `REGIONS`.
     pub region_policies: BTreeMap<u16, RegionPolicy>,
     /// Indexed by partition id.

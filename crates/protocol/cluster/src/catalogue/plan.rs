@@ -7,10 +7,12 @@
 //!
 //! A partition's replicas are in different zones if there are enough zones, and otherwise spread evenly over
 //! them. This takes priority over balance. With three or more regions they are spread over the regions
-//! instead, so that no region holds a majority.
+//! instead, so that no region holds a majority. With a home region, its copies and the others are planned
+//! separately ([`by_site`]).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use consort_raft::quorum::majority;
 use consort_types::NodeId;
 
 use super::{CATALOGUE_VOTERS, Catalogue, Member, MemberState};
@@ -18,19 +20,50 @@ use crate::model::replica_set::Replicas;
 
 /// Returns the desired nodes of each partition, preferred leader first.
 pub fn plan(catalogue: &Catalogue) -> Vec<Vec<NodeId>> {
-    let nodes = Nodes::eligible(catalogue, catalogue.settings.replication_factor as usize, &|_| true);
     let present: Vec<Vec<NodeId>> =
         catalogue.partitions.iter().map(|record| record.wanted().to_vec()).collect();
-    if nodes.ids.is_empty() {
-        return present;
+    by_site(catalogue, catalogue.settings.replication_factor as usize, &|copies, is_here| {
+        let nodes = Nodes::eligible(catalogue, copies, is_here);
+        match nodes.ids.len() {
+            0 => present.clone(),
+            count => balanced(&nodes, &present, copies.clamp(1, count)),
+        }
+    })
+}
+
+/// Returns the nodes of each group, given the number of copies and the nodes that may hold them.
+type Planner<'a> = &'a dyn Fn(usize, &dyn Fn(NodeId) -> bool) -> Vec<Vec<NodeId>>;
+
+/// Plans a majority of the copies at home and the rest in other regions. If one side has too few nodes, the
+/// other makes up for them, since a missing copy is the greater risk.
+pub(super) fn by_site(catalogue: &Catalogue, copies: usize, planner: Planner<'_>) -> Vec<Vec<NodeId>> {
+    if catalogue.home_region().is_none() {
+        return planner(copies, &|_| true);
     }
-    let copies = (catalogue.settings.replication_factor as usize).clamp(1, nodes.ids.len());
-    balanced(&nodes, &present, copies)
+    let eligible = Nodes::eligible(catalogue, copies, &|_| true).ids.into_iter();
+    let with_region = eligible.filter(|node| catalogue.region_of(*node).is_some());
+    let (home, away): (BTreeSet<NodeId>, BTreeSet<NodeId>) =
+        with_region.partition(|node| catalogue.is_at_home(*node));
+    if home.is_empty() || home.len() + away.len() < copies {
+        return planner(copies, &|_| true);
+    }
+    let at_home = majority(copies).max(copies.saturating_sub(away.len())).min(home.len());
+    let mut lists = planner(at_home, &|node| home.contains(&node));
+    if at_home < copies {
+        for (list, others) in lists.iter_mut().zip(planner(copies - at_home, &|node| away.contains(&node))) {
+            list.extend(others);
+            list.sort_by_key(|node| catalogue.witness_nodes.contains(node));
+        }
+    }
+    lists
 }
 
 /// Balances the leaders among the present replicas. `None` if one of those is not eligible.
 pub(super) fn leaders_in_place(catalogue: &Catalogue) -> Option<Vec<Vec<NodeId>>> {
-    let nodes = Nodes::eligible(catalogue, catalogue.settings.replication_factor as usize, &|_| true);
+    let mut nodes = Nodes::eligible(catalogue, catalogue.settings.replication_factor as usize, &|_| true);
+    if nodes.ids.iter().any(|node| catalogue.is_at_home(*node)) {
+        nodes.ids.iter().zip(&mut nodes.may_lead).for_each(|(node, may)| *may &= catalogue.is_at_home(*node));
+    }
     let index_of = nodes.index_of();
     let indexes = |list: &Vec<NodeId>| -> Option<Vec<usize>> {
         list.iter().map(|node| index_of.get(node).copied()).collect()
@@ -51,10 +84,24 @@ pub(super) fn completed(
     is_allowed: &dyn Fn(NodeId) -> bool,
 ) -> Option<Vec<NodeId>> {
     let factor = catalogue.settings.replication_factor as usize;
-    let nodes =
-        Some(Nodes::eligible(catalogue, factor, &|_| true)).filter(|nodes| nodes.ids.len() > factor)?;
-    let mut assignment = Assignment::new(&nodes, &[present.to_vec()], factor);
-    while assignment.lists[0].len() < factor {
+    if Nodes::eligible(catalogue, factor, &|_| true).ids.len() <= factor {
+        return None;
+    }
+    let mut lists = by_site(catalogue, factor, &|copies, is_here| {
+        let nodes = Nodes::eligible(catalogue, copies, is_here);
+        vec![completed_among(catalogue, (&nodes, copies), present, is_allowed).unwrap_or_default()]
+    });
+    lists.pop().filter(|list| list.len() == factor)
+}
+
+fn completed_among(
+    catalogue: &Catalogue,
+    (nodes, copies): (&Nodes, usize),
+    present: &[NodeId],
+    is_allowed: &dyn Fn(NodeId) -> bool,
+) -> Option<Vec<NodeId>> {
+    let mut assignment = Assignment::new(nodes, &[present.to_vec()], copies);
+    while assignment.lists[0].len() < copies {
         let may_take = |index: &usize| {
             let node = nodes.ids[*index];
             catalogue.members[&node].state == MemberState::Active
@@ -67,7 +114,7 @@ pub(super) fn completed(
         let next = (0..nodes.ids.len()).filter(may_take).min_by_key(held)?;
         assignment.lists[0].push(next);
     }
-    balance_leaders(&nodes, assignment.lists).pop()
+    balance_leaders(nodes, assignment.lists).pop()
 }
 
 /// Places each of `groups` on its lowest-ranking nodes, as far as balance allows. Empty without nodes.
@@ -99,6 +146,7 @@ fn balanced(nodes: &Nodes, present: &[Vec<NodeId>], copies: usize) -> Vec<Vec<No
 }
 
 /// Chooses the catalogue voters, covering the most regions and zones, and keeping the most current voters.
+/// A home region gets a bare majority of them.
 pub fn catalogue_voters(catalogue: &Catalogue) -> Vec<NodeId> {
     catalogue_voters_among(catalogue, &|_| true, &|_| false)
 }
@@ -114,7 +162,15 @@ pub(super) fn catalogue_voters_among(
     if candidates.is_empty() {
         return catalogue.voters.clone();
     }
-    let most = CATALOGUE_VOTERS.min(candidates.len());
+    let stays = |id: &&NodeId| catalogue.members[*id].state == MemberState::Active;
+    let most = match candidates.iter().filter(stays).filter(|id| catalogue.is_at_home(**id)).count() {
+        // Fewer voters keep the majority where the partitions have theirs.
+        at_home if at_home >= majority(catalogue.settings.replication_factor as usize).max(2) => {
+            2 * at_home - 1
+        }
+        _ => CATALOGUE_VOTERS,
+    };
+    let most = most.min(CATALOGUE_VOTERS).min(candidates.len());
     // An even number of voters tolerates no more failures than one voter fewer.
     let count =
         if most.is_multiple_of(2) && (most > 2 || catalogue.awaits_third_node()) { most - 1 } else { most };
@@ -132,7 +188,10 @@ pub(super) fn catalogue_voters_among(
             let (leaves, ..) = preference(id);
             let region = catalogue.region_of(**id);
             let in_region = chosen.iter().filter(|other| catalogue.region_of(**other) == region).count();
-            (leaves, in_region, in_zone(id))
+            let is_at_home = catalogue.is_at_home(**id);
+            let on_side = chosen.iter().filter(|other| catalogue.is_at_home(**other) == is_at_home).count();
+            let share = if is_at_home { majority(count) } else { count - majority(count) };
+            (leaves, catalogue.home_region().is_some() && on_side >= share, in_region, in_zone(id))
         });
         match next.copied() {
             Some(next) => chosen.push(next),

@@ -48,6 +48,7 @@ pub enum Record {
     MoveCheckpoint,
     Regions,
     WitnessNodes,
+    Home,
     RegionPolicy(u16),
     Library(Bytes),
     Partition(u32),
@@ -92,7 +93,7 @@ impl Record {
             FormerCopies | Feeds | Gathered | ScanRestarts => crate::model::version::Version::V3,
             Version => crate::model::version::Version::V2,
             FirstFolder | LocalReads => crate::model::version::Version::V4,
-            Abandoned | AutomaticFactor => crate::model::version::Version::V5,
+            Abandoned | AutomaticFactor | Home => crate::model::version::Version::V5,
         }
     }
 
@@ -117,6 +118,7 @@ impl Record {
             Record::Feeds => key.put_slice(b"feeds"),
             Record::Passwords => key.put_slice(b"passwords"),
             Record::Regions => key.put_slice(b"regions"),
+            Record::Home => key.put_slice(b"home"),
             Record::WitnessNodes => key.put_slice(b"witnesses"),
             Record::RegionPolicy(number) => key.put_slice(format!("regions/{number:04x}").as_bytes()),
             Record::BackupCheckpoints => key.put_slice(b"backup-checkpoints"),
@@ -181,6 +183,7 @@ impl Record {
             b"feeds" => Record::Feeds,
             b"passwords" => Record::Passwords,
             b"regions" => Record::Regions,
+            b"home" => Record::Home,
             b"witnesses" => Record::WitnessNodes,
             b"backup-checkpoints" => Record::BackupCheckpoints,
             b"move-checkpoint" => Record::MoveCheckpoint,
@@ -255,6 +258,7 @@ impl Record {
                 (!catalogue.notification_filter.is_empty()).then(|| encode(&catalogue.notification_filter))
             }
             Record::Regions => (!catalogue.regions.is_empty()).then(|| encode(&catalogue.regions)),
+            Record::Home => (catalogue.home != Default::default()).then(|| encode(&catalogue.home)),
             Record::WitnessNodes => {
                 (!catalogue.witness_nodes.is_empty()).then(|| encode(&catalogue.witness_nodes))
             }
@@ -307,6 +311,7 @@ impl Record {
             Record::MoveCheckpoint,
             Record::Regions,
             Record::WitnessNodes,
+            Record::Home,
             Record::Version,
         ];
         let optional = optional.into_iter().filter(|record| record.value(catalogue).is_some());
@@ -501,6 +506,7 @@ pub fn load(table: &Table) -> Result<Catalogue, RecordError> {
             Record::Passwords => catalogue.passwords = decode(&record, bytes)?,
             Record::NotificationFilter => catalogue.notification_filter = decode(&record, bytes)?,
             Record::Regions => catalogue.regions = decode(&record, bytes)?,
+            Record::Home => catalogue.home = decode(&record, bytes)?,
             Record::WitnessNodes => catalogue.witness_nodes = decode(&record, bytes)?,
             Record::RegionPolicy(number) => {
                 catalogue.region_policies.insert(*number, decode(&record, bytes)?);

@@ -71,6 +71,16 @@ impl Catalogue {
         regions.copies.iter().find_map(|(region, copies)| self.shortage_in(region, *copies))
     }
 
+    /// The reason to refuse a region that no node is in.
+    pub(super) fn unknown_region(&self, region: &str) -> Option<String> {
+        let regions = Some(self.nodes_by_region()).filter(|regions| !regions.contains_key(region))?;
+        let known = match Vec::from_iter(regions.into_keys()).join(", ") {
+            known if known.is_empty() => "no node has the setting region".into(),
+            known => format!("the regions are {known}"),
+        };
+        Some(format!("no node is in region '{}'; {known}", Escaped(region.as_bytes())))
+    }
+
     pub(super) fn shortage_in(&self, region: &str, copies: u32) -> Option<String> {
         let in_region = self.members.iter().filter(|(node, _)| self.region_of(**node) == Some(region));
         let active = in_region.filter(|(_, member)| member.weight > 0 && member.state == MemberState::Active);
@@ -95,6 +105,7 @@ impl Catalogue {
         Regions {
             region_of: Arc::new(region_of.collect()),
             witness_nodes: self.witness_nodes.clone(),
+            home: self.home_region().and_then(|home| numbers.get(home).copied()),
             keyspaces: keyspaces.collect(),
             refusals: self.region_refusals(),
         }
@@ -189,17 +200,8 @@ impl Catalogue {
         // A region that has lost nodes must not keep the other options from changing.
         for (region, copies) in regions.copies.iter().filter(|(name, n)| former.copies.get(*name) != Some(n))
         {
-            if !by_region.contains_key(region.as_str()) {
-                let known = Vec::from_iter(by_region.keys().copied()).join(", ");
-                let known = if known.is_empty() {
-                    "no node has the setting region".into()
-                } else {
-                    format!("the regions are {known}")
-                };
-                return refuse(format!("no node is in region '{}'; {known}", Escaped(region.as_bytes())));
-            }
-            if let Some(shortage) = self.shortage_in(region, *copies) {
-                return refuse(shortage);
+            if let Some(reason) = self.unknown_region(region).or_else(|| self.shortage_in(region, *copies)) {
+                return refuse(reason);
             }
         }
         let Some(leader) = &regions.leader else { return Ok(()) };

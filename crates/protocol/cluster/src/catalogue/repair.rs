@@ -120,6 +120,7 @@ impl Finish {
             // The lost majority may have recorded a cross-slot use.
             catalogue.partitions_wanted = 1;
         }
+        catalogue.replace_lost_home();
         catalogue.voters.retain(survives);
         catalogue.voters = plan::catalogue_voters(catalogue);
         if catalogue.voters.is_empty() {

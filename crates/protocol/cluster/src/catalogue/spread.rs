@@ -47,6 +47,11 @@ impl Catalogue {
         };
         match self.region_policies.get(&policy.number()) {
             Some(regions) => self.spread_in_regions((policy.number(), regions), groups, &rank),
+            None if matches!(policy, Policy::RaftGroups { .. } | Policy::PrimaryReplica { .. }) => {
+                plan::by_site(self, copies, &|copies, is_here| {
+                    plan::by_rank(self, (groups, copies), is_here, &rank)
+                })
+            }
             None => plan::by_rank(self, (groups, copies), &|_| true, &rank),
         }
     }

@@ -43,6 +43,8 @@ impl RegionPolicy {
 pub struct Regions {
     pub region_of: Arc<BTreeMap<NodeId, u16>>,
     pub witness_nodes: BTreeSet<NodeId>,
+    /// The region that leads the groups without `REGIONS`.
+    pub home: Option<u16>,
     /// By keyspace number, for the keyspaces with `REGIONS`.
     pub keyspaces: BTreeMap<u16, KeyspaceRegions>,
     /// By keyspace number, why a keyspace without a node in its regions refuses requests.
@@ -98,9 +100,9 @@ impl Placement {
 
     /// The members that should hand the leadership of a group on, if a more suitable voter is up.
     pub fn unsuitable_leaders(&self, group: PartitionId) -> BTreeMap<NodeId, Unsuitable> {
-        let Regions { region_of, witness_nodes, keyspaces, .. } = &self.regions;
+        let Regions { region_of, witness_nodes, keyspaces, home, .. } = &self.regions;
         let mut unsuitable = BTreeMap::new();
-        if let Some(leader) = keyspaces.get(&group.keyspace()).and_then(|regions| regions.leader) {
+        if let Some(leader) = keyspaces.get(&group.keyspace()).map_or(*home, |regions| regions.leader) {
             // An operator's choice of primary overrides the region.
             let pinned = self.groups.get(&group).and_then(|group| group.configuration.pinned);
             let is_outside = |node: &&NodeId| region_of.get(node) != Some(&leader) && Some(**node) != pinned;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use consort_cluster::catalogue::{Catalogue, Change, Member, MemberState, MoveOrder, Settings, plan};
+use consort_cluster::catalogue::{Catalogue, Change, Home, Member, MemberState, MoveOrder, Settings, plan};
 use consort_cluster::model::policy::{Policy, RaftGroups};
 use consort_cluster::model::regions::RegionPolicy;
 use consort_types::NodeId;
@@ -118,4 +118,51 @@ fn keys_do_not_leave_their_regions_by_omission() {
     let moved = placed.after_move(&order("k:", Some(regrouped))).expect("the order is valid");
     assert!(moved.groups.all_raft().all(|(_, group)| regions_of(&moved, &group.founders) == ["eu", "eu"]));
     assert_eq!(moved.region_policies.len(), 1, "the former number's record is gone");
+}
+
+fn with_home(catalogue: &Catalogue, region: &str) -> Catalogue {
+    after(catalogue, Change::Home(Home::Region(region.into())))
+}
+
+#[test]
+fn home_has_every_majority_and_leader_and_the_other_region_a_copy() {
+    for (east, west, factor) in [(2, 1, 3), (2, 2, 3), (2, 4, 3), (3, 3, 3), (3, 3, 5), (4, 1, 5), (5, 4, 4)]
+    {
+        let mut catalogue = founded(&[vec!["east"; east], vec!["west"; west]].concat(), 12);
+        catalogue = after(&catalogue, Change::ReplicationFactor(factor));
+        assert!(catalogue.home_warning().is_some_and(|text| text.contains("NODE SETTING home-region")));
+        let create =
+            Change::CreateKeyspace { prefix: "k:".into(), policy: raft(0), read: None, regions: None };
+        catalogue = after(&with_home(&catalogue, "east"), create);
+        assert_eq!(catalogue.home_warning(), None);
+        let (planned, voters) = (plan::plan(&catalogue), plan::catalogue_voters(&catalogue));
+        for nodes in planned.iter().chain(catalogue.spread_groups().values()).chain([&voters]) {
+            let at_home = nodes.iter().filter(|node| catalogue.is_at_home(**node)).count();
+            assert!(
+                2 * at_home > nodes.len() && at_home < nodes.len() && catalogue.is_at_home(nodes[0]),
+                "{nodes:?}"
+            );
+        }
+        assert!(planned.iter().all(|nodes| nodes.len() == factor as usize));
+        catalogue.partitions.iter_mut().zip(&planned).for_each(|(record, to)| record.replicas = to.clone());
+        assert_eq!(plan::plan(&catalogue), planned, "the plan holds still");
+    }
+}
+
+#[test]
+fn home_without_enough_nodes_is_refused_or_gets_a_warning() {
+    let cluster = founded(&["east", "east", "west", "west", "ap", "w", "w"], 4);
+    for (region, reason) in
+        [("eu", "no node is in region"), ("ap", "1 active nodes"), ("w", "only witnesses")]
+    {
+        assert!(refusal(&cluster, Change::Home(Home::Region(region.into()))).contains(reason), "{reason}");
+    }
+    let silent = Change::State { node: NodeId(1), state: MemberState::Silent };
+    let short = after(&with_home(&cluster, "east"), silent);
+    assert!(short.home_warning().is_some_and(|text| text.contains("1 active nodes for 2 copies")));
+    assert!(
+        plan::plan(&short).iter().all(|to| to.len() == 3 && to[0] == NodeId(2) && !to.contains(&NodeId(1)))
+    );
+    let declined = after(&founded(&["east", "east", "west"], 1), Change::Home(Home::Declined));
+    assert_eq!(declined.home_warning(), None);
 }

@@ -139,6 +139,7 @@ impl Scenario {
             resources: None,
             sites: None,
             regions: None,
+            two_sites: None,
             promises: None,
             program: None,
             hot_reads: 0,

@@ -85,6 +85,8 @@ consort_types::enum_with_all! {
         Load,
         /// A keyspace of any strategy is placed by region, while regions fail and its placement changes.
         Regions,
+        /// Two sites are cut off from each other, and exchange their roles.
+        Home,
         /// What `KEYSPACE INFO` and `EXPLAIN` print must hold, for random options and topologies.
         Promises,
         /// A node misses keyspace moves or splits, and the others are lost while it catches up.
@@ -191,6 +193,7 @@ impl Scenario {
             Focus::Groups => scenario = Scenario::draw_with_groups(random),
             Focus::Sites => scenario = Scenario::draw_with_sites(random),
             Focus::Regions => scenario = Scenario::draw_with_regions(random),
+            Focus::Home => scenario = Scenario::draw_with_home(random),
             Focus::Promises => scenario = Scenario::draw_with_promises(random),
             Focus::Returns => scenario = Scenario::draw_with_returning_survivor(random),
             Focus::Residency => scenario = Scenario::draw_with_lost_regions(random),

@@ -32,6 +32,7 @@ mod scrub;
 mod settings;
 mod sites;
 mod text;
+mod two_sites;
 
 pub(crate) use busy::{BUSY_LIMIT, FAILOVER_TIME};
 use consort_cluster::model::replica_set::Leaderless;
@@ -47,6 +48,7 @@ pub use resumption::Resumption;
 use serde::{Deserialize, Serialize};
 pub use text::ParseError;
 pub(crate) use text::milliseconds;
+pub use two_sites::TwoSites;
 
 use crate::client::workload::Workload;
 use crate::clock::TrueTime;
@@ -142,6 +144,8 @@ pub enum Fault {
     CutRegion,
     /// An operator changes the keyspace's `REGIONS` and `LEADER-REGION`.
     AlterRegions,
+    /// An operator makes the other of two sites the home region.
+    SwitchHome,
     /// Every node's data folder is copied, whether it runs or not.
     CopyFolders,
     /// A node is stopped and started on that copy.
@@ -360,6 +364,8 @@ pub struct Scenario {
     pub sites: Option<Sites>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub regions: Option<Regions>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub two_sites: Option<TwoSites>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub load: Option<Load>,
     #[serde(default, skip_serializing_if = "Option::is_none")]

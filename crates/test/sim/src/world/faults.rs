@@ -90,6 +90,7 @@ impl World {
                 let change = self.region_change();
                 self.operator.request(change);
             }
+            Fault::SwitchHome => self.switch_home(),
             Fault::LinkBad => self.degrade_links(number, lasts),
             Fault::CrashNewLeader => self.faults.crash_next_leader = Some(lasts),
             Fault::CrashSender => self.faults.crash_next_sender = Some(lasts),

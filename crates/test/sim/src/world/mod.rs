@@ -50,6 +50,7 @@ mod sites;
 mod stages;
 mod status;
 mod topology;
+mod two_sites;
 mod upgrade;
 mod watchdogs;
 mod workers;

@@ -121,9 +121,12 @@ impl Operator {
         if founders < scenario.replication_factor && scenario.grows {
             founding = founding.with_automatic_factor();
         }
-        if let Some(regions) = scenario.regions {
+        if scenario.two_sites.is_some() {
+            founding = founding.with_automatic_home();
+        }
+        if scenario.regions.is_some() || scenario.two_sites.is_some() {
             let all =
-                ids.iter().enumerate().map(|(node, id)| super::regions::registration(regions, node, *id));
+                ids.iter().enumerate().map(|(node, id)| super::regions::registration(scenario, node, *id));
             let (after, _) = Change::Sequence(all.collect()).apply(&founding).expect("the nodes are members");
             founding = Catalogue { epoch: founding.epoch, ..after };
         }
@@ -687,7 +690,7 @@ impl World {
                 }
             }
         }
-        self.unsuitable_leader()
+        self.unsuitable_leader().or_else(|| self.group_away_from_home())
     }
 }
 

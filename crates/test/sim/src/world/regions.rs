@@ -15,14 +15,16 @@ use crate::scenario::{Fault, Regions, Scenario};
 /// The region that never holds a copy of the keyspace.
 const OUTSIDE: usize = 2;
 
-fn region_of(node: usize) -> usize {
-    node % Regions::COUNT
+impl Scenario {
+    pub(super) fn region_of(&self, node: usize) -> usize {
+        node % self.two_sites.map_or(Regions::COUNT, |_| 2)
+    }
 }
 
 /// The change with which a node registers its region.
-pub(super) fn registration(regions: Regions, node: usize, id: NodeId) -> Change {
-    let (region, is_witness) = (format!("r{}", region_of(node)), regions.witness == node + 1);
-    Change::Region { node: id, region, is_witness }
+pub(super) fn registration(scenario: &Scenario, node: usize, id: NodeId) -> Change {
+    let is_witness = scenario.regions.is_some_and(|regions| regions.witness == node + 1);
+    Change::Region { node: id, region: format!("r{}", scenario.region_of(node)), is_witness }
 }
 
 /// One of the placements of three copies that the operator chooses from.
@@ -43,8 +45,9 @@ pub(super) fn region_policy(scenario: &Scenario, choice: u64) -> Option<RegionPo
 
 impl World {
     pub(super) fn pick_region(&mut self) -> Vec<usize> {
-        let region = region_of(self.pick_node());
-        (0..self.nodes.len()).filter(|node| region_of(*node) == region).collect()
+        let picked = self.pick_node();
+        let region = self.scenario.region_of(picked);
+        (0..self.nodes.len()).filter(|node| self.scenario.region_of(*node) == region).collect()
     }
 
     pub(super) fn region_change(&mut self) -> Option<Change> {
@@ -56,17 +59,18 @@ impl World {
 
     /// The registrations of rebuilt nodes that are still due.
     pub(super) fn registrations(&self) -> Vec<Change> {
-        let (Some(regions), newest) = (self.scenario.regions, self.operator.newest()) else {
+        if self.scenario.regions.is_none() && self.scenario.two_sites.is_none() {
             return Vec::new();
-        };
+        }
+        let newest = self.operator.newest();
         let is_due = |id| newest.members.contains_key(&id) && newest.region_of(id).is_none();
         let due = self.nodes.iter().enumerate().filter(|(_, node)| is_due(node.id));
-        due.map(|(index, node)| registration(regions, index, node.id)).collect()
+        due.map(|(index, node)| registration(&self.scenario, index, node.id)).collect()
     }
 
     /// Entries and hints of the keyspace must never reach a disk outside its regions.
     pub(super) fn check_residency(&mut self, node: usize, batch: &Batch) {
-        if self.scenario.regions.is_none() || region_of(node) != OUTSIDE {
+        if self.scenario.regions.is_none() || self.scenario.region_of(node) != OUTSIDE {
             return;
         }
         self.counters.add("check.residency");
@@ -104,7 +108,8 @@ impl World {
             ),
             None => true,
         };
-        let holding = self.nodes.iter().enumerate().filter(holds).map(|(node, _)| region_of(node));
+        let holding =
+            self.nodes.iter().enumerate().filter(holds).map(|(node, _)| self.scenario.region_of(node));
         let regions: BTreeSet<usize> = holding.filter(|region| *region != OUTSIDE).collect();
         if regions.len() >= needed {
             return Ok(());

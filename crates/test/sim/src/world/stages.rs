@@ -68,6 +68,7 @@ impl World {
             self.submit_changes();
             self.report_distances();
             self.check_distant_leaders()?;
+            self.check_home_during_cut()?;
         }
         let idle = self.clients.busy().next().is_none();
         let reached = match self.stages.current {

@@ -64,7 +64,8 @@ pub enum Command {
     /// Show the cluster-wide settings or one of them, or change one
     #[command(alias = "settings")]
     Setting {
-        /// move-bytes-per-second, concurrent-moves, replace-after, replication-factor or partitions
+        /// move-bytes-per-second, concurrent-moves, replace-after, replication-factor, partitions
+        /// or home-region
         name: Option<String>,
         /// The new value
         value: Option<String>,
