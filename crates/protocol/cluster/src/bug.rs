@@ -228,6 +228,8 @@ consort_types::planted_bugs! {
         RegionOutageReplaced,
         /// The controller places replicas without regard to the home region.
         HomeIgnored,
+        /// A snapshot trims the entries that an absent member lacks, however few they are.
+        LogTrimmedPastMember,
         /// A forwarded write is answered before the caches of the node's clients are invalidated.
         ReplyBeforeInvalidation,
         /// A forwarded script is looked up by its number alone, whichever node has assigned that.

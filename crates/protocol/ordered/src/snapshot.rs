@@ -428,10 +428,11 @@ impl Replica {
     }
 
     /// Trims the log up to the newest durable snapshot, keeping entries that are unstable or that a transfer,
-    /// split or reader still needs.
+    /// split, reader or lagging member still needs.
     pub(super) fn compact(&mut self) {
         let needed = self.needed_for_split().min(self.transfers.needed_after()).min(self.needed_by_readers());
-        let index = self.snapshots.durable_index.min(needed).min(self.raft.stable());
+        let (by_members, _) = self.review_members(self.snapshots.durable_index);
+        let index = self.snapshots.durable_index.min(needed).min(by_members).min(self.raft.stable());
         if index > self.raft.log_start() {
             self.readers.on_trimmed(index);
             self.raft.compact(index);
@@ -440,7 +441,10 @@ impl Replica {
 
     #[inline]
     pub(super) fn release_caught_up(&mut self, now: Now) {
-        if self.transfers.catch_up.release(&self.raft, self.snapshots.durable_index, now.time) {
+        let index = self.snapshots.durable_index;
+        if self.transfers.catch_up.release(&self.raft, index, now.time)
+            || (index > self.raft.log_start() && self.review_members(index).1)
+        {
             self.compact();
         }
     }

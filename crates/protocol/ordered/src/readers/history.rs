@@ -1,6 +1,7 @@
-//! Keeps the log for the [checkpoints](consort_cluster::model::checkpoint) in the catalogue.
+//! Keeps the log for the [checkpoints](consort_cluster::model::checkpoint) in the catalogue, and for
+//! members that lag.
 //!
-//! Every replica keeps them, because any may lead when a reader returns. After a restart Raft's log begins at
+//! Every replica keeps it, because any may lead when a reader returns. After a restart Raft's log begins at
 //! the snapshot, but the disk still has the earlier entries.
 
 use std::collections::VecDeque;
@@ -11,8 +12,8 @@ use consort_cluster::contract::options::Options;
 use consort_cluster::contract::recovered::Recovered;
 use consort_cluster::model::keyspace_move::Stage;
 use consort_cluster::model::placement::Placement;
-use consort_raft::Raft;
-use consort_types::{CATALOGUE, PartitionId, planted};
+use consort_raft::{Membership, Raft};
+use consort_types::{CATALOGUE, NodeId, PartitionId, planted};
 
 use super::log_budget;
 use crate::Context;
@@ -20,7 +21,9 @@ use crate::Context;
 /// A checkpoint holds back this multiple of the log size at which a snapshot is due. Beyond it, copying the
 /// group again is cheaper than reading its log, which a starting node also loads into memory.
 const BUDGET_FACTOR: u64 = 2;
-const SAMPLES_PER_THRESHOLD: u64 = 16;
+/// A replica that does not know how far a member has come keeps a log of this part of its data.
+const MARGIN_DIVISOR: u64 = 8;
+const SAMPLES_PER_THRESHOLD: u64 = 256;
 /// Stands for the first checkpoint of a move, whose position is already past when the catalogue stores it.
 const UPCOMING: u64 = u64::MAX;
 
@@ -30,6 +33,8 @@ pub(super) struct History {
     checkpoints: Vec<u64>,
     /// Earlier checkpoints are given up, because entries up to this index are damaged.
     damaged: u64,
+    /// The last result of [`History::needed_by_members`].
+    pub kept_for_members: u64,
     /// The start of the log on disk and of Raft's log at startup, until the log is trimmed.
     pub recovered_starts: Option<(u64, u64)>,
     /// The last index counted with the size of the entries up to it, and some earlier values of that pair.
@@ -112,6 +117,28 @@ impl History {
         consort_types::reached!("log.kept_for_first_checkpoint", is_upcoming);
         let possible = self.samples.iter().take_while(|_| is_upcoming).map(|(index, _)| first.max(*index));
         self.checkpoints.iter().copied().chain(possible).filter(is_kept).min().unwrap_or(u64::MAX)
+    }
+
+    /// The highest index up to which the log may be trimmed without forcing a copy on a member that lacks
+    /// fewer bytes than the data has. All groups together therefore keep at most the node's data.
+    pub fn needed_by_members(&self, cx: &Context<'_>, snapshot_index: u64) -> u64 {
+        let (raft, data_bytes) = (cx.raft, cx.state.table().bytes());
+        // A group quiesces only when all members have the whole log.
+        if raft.is_appointed() || raft.is_quiesced() || planted!(cx.options.raft, Bug::LogTrimmedPastMember) {
+            return u64::MAX;
+        }
+        let exceeds_margin = |(_, bytes): &(u64, u64)| self.counted.1 - bytes > data_bytes / MARGIN_DIVISOR;
+        let margin = self.samples.get(self.samples.partition_point(exceeds_margin));
+        let is_cheaper = |held: u64| held >= raft.log_start().max(1) && self.bytes_after(held) <= data_bytes;
+        let needed_by = |node: &NodeId| match raft.match_index(*node) {
+            Some(held) if held >= snapshot_index => None,
+            // Rounding down to a sample saves a trim for each acknowledgement.
+            Some(held) if is_cheaper(held) => Some(self.samples[self.sample_before(held)].0),
+            _ => margin.map(|(index, _)| *index),
+        };
+        let Membership { voters, outgoing, learners, .. } = raft.membership();
+        let others = voters.iter().chain(outgoing).chain(learners).filter(|node| **node != cx.options.node);
+        others.filter_map(needed_by).min().unwrap_or(u64::MAX).max(self.damaged)
     }
 
     /// The entries after this index can be fetched.

@@ -128,6 +128,15 @@ impl Replica {
         if self.gate.is_disk_full() { u64::MAX } else { self.readers.history.needed(context!(self)) }
     }
 
+    /// The highest index up to which lagging members allow the log to be trimmed, and whether it has changed.
+    pub(super) fn review_members(&mut self, snapshot_index: u64) -> (u64, bool) {
+        let needed = match self.gate.is_disk_full() {
+            true => u64::MAX,
+            false => self.readers.history.needed_by_members(context!(self), snapshot_index),
+        };
+        (needed, std::mem::replace(&mut self.readers.history.kept_for_members, needed) != needed)
+    }
+
     /// Keeps the recovered log until the catalogue has been read, which may have a checkpoint in it.
     pub fn await_checkpoints(&mut self) {
         self.readers.history.await_checkpoints(&self.raft);

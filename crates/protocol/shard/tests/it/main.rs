@@ -3,6 +3,7 @@
 //! parts that apply to them.
 
 mod busy;
+mod catch_up;
 mod cleaning;
 mod clocks;
 mod cross_group;

@@ -303,6 +303,10 @@ impl Cluster {
         self.node(id).inputs.extend(written);
     }
 
+    pub fn reclaim(&mut self, id: NodeId) {
+        self.node(id).inputs.push_back(Input::Reclaim { on_demand: true });
+    }
+
     pub fn set_disk_full(&mut self, id: NodeId, full: bool) {
         self.node(id).inputs.push_back(Input::Disk { full });
     }

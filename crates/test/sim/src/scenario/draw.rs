@@ -132,6 +132,7 @@ impl Scenario {
             split_after_ms: None,
             groups: None,
             reclaims: false,
+            catches_up: false,
             renames: false,
             edits: false,
             collections: false,

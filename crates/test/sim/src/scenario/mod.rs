@@ -8,6 +8,7 @@
 mod apart;
 mod busy;
 mod cache;
+mod catch_up;
 mod clocks;
 mod draw;
 mod features;
@@ -313,6 +314,9 @@ pub struct Scenario {
     /// Nodes reclaim disk space at intervals and on demand, and their segments vary in size.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reclaims: bool,
+    /// The data is much larger than what an absent node misses, so that none may need a snapshot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub catches_up: bool,
     /// Large values are written and renamed beside the other keys.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub renames: bool,

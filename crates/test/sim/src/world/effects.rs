@@ -172,6 +172,7 @@ impl World {
             }
             ShardEvent::SnapshotInstalled { partition, index } => {
                 self.counters.add("raft.snapshot_installed");
+                self.check_needless_copy(id, partition)?;
                 touched.retain(|(touched, _)| *touched != partition);
                 self.oracles.logs.on_installed(id, partition, index)?;
                 self.oracles.digests.on_loaded(id, partition, self.oracles.logs.highest(partition));

@@ -11,6 +11,7 @@ mod backup;
 mod balancer;
 mod busy;
 mod cache;
+mod catch_up;
 mod clients;
 mod clocks;
 mod collections;

@@ -55,6 +55,7 @@ impl World {
         self.step_rolling_rebuild()?;
         self.step_recovery()?;
         self.step_reclaims();
+        self.write_ballast();
         self.step_printed()?;
         self.step_scrubbing()?;
         self.store_seen();
