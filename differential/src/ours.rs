@@ -40,6 +40,7 @@ fn membership(members: &Members) -> Membership {
         voters: ids(&members.voters),
         outgoing: ids(&members.outgoing),
         learners: ids(&members.learners),
+        regions: None,
     }
 }
 

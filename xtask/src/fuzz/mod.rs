@@ -229,6 +229,7 @@ fn messages() -> Vec<Message> {
         voters: vec![NodeId(1), NodeId(2)],
         outgoing: vec![NodeId(3)],
         learners: vec![NodeId(4)],
+        regions: None,
     };
     let meta = SnapshotMeta { index: 7, term: 2, membership, exact_at: 9, terms: Vec::new() };
     let slice = Bytes::from(vec![5; 300]);

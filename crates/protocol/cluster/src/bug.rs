@@ -230,6 +230,10 @@ consort_types::planted_bugs! {
         HomeIgnored,
         /// A snapshot trims the entries that an absent member lacks, however few they are.
         LogTrimmedPastMember,
+        /// A leader reports the region rule as soon as the catalogue asks for it.
+        RegionRuleReportedEarly,
+        /// The child of a split has no region rule.
+        SplitForgetsRegionRule,
         /// A forwarded write is answered before the caches of the node's clients are invalidated.
         ReplyBeforeInvalidation,
         /// A forwarded script is looked up by its number alone, whichever node has assigned that.

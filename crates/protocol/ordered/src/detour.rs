@@ -112,6 +112,17 @@ impl From<ProposeRefused> for Detour {
                 );
                 refusal.into()
             }
+            ProposeRefused::RegionsUnreachable { have, need } => {
+                let refusal = Refusal::new(
+                    ErrorCode::NoReplicas,
+                    format!(
+                        "a write needs {need} regions, but replicas answer in {have}; nothing was written. To \
+                         go on without the others, run NODE SETTING ack-regions 1, or give a keyspace with \
+                         REGIONS a lower ACK-REGIONS"
+                    ),
+                );
+                refusal.into()
+            }
             ProposeRefused::Lagging { bytes } => {
                 let refusal = Refusal::new(
                     ErrorCode::NoReplicas,

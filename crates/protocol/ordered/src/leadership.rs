@@ -207,7 +207,11 @@ impl Leadership {
     ) {
         if now >= self.transfer_at(raft) {
             self.checked_at = Some(now);
-            if let Some(successor) = self.successor(raft, alive, fitness, now) {
+            // Without the regions for a commit, a successor could not even serve reads.
+            if let Some(successor) = self
+                .successor(raft, alive, fitness, now)
+                .filter(|_| raft.has_regions().is_ok() || raft.membership().regions.is_none())
+            {
                 let _ = raft.transfer(successor, now);
             }
         }

@@ -41,6 +41,7 @@ mod read_in_place;
 mod readers;
 mod reconfiguration;
 mod recovery;
+mod regions;
 mod snapshot;
 mod snapshot_load;
 mod snapshot_transfer;
@@ -126,6 +127,7 @@ pub struct Replica {
     snapshots: Snapshots,
     transfers: Transfers,
     reconfiguration: Reconfiguration,
+    regions: regions::Regions,
     leadership: Leadership,
     unfit_terms: UnfitTerms,
     leader_commit: lag::LeaderCommit,
@@ -200,6 +202,7 @@ impl Replica {
             snapshots: Snapshots::new(snapshot_bytes, log_bytes, last_file, is_untrimmed),
             transfers: Transfers::default(),
             reconfiguration: Reconfiguration::default(),
+            regions: regions::Regions::default(),
             leadership,
             unfit_terms: UnfitTerms::default(),
             leader_commit: lag::LeaderCommit::default(),
@@ -440,6 +443,7 @@ impl Replica {
 
     /// Ends a batch: collects Raft's effects, applies committed entries and answers requests.
     pub fn finish(&mut self, now: Now, outbox: &mut Outbox) {
+        self.follow_regions(now.time, outbox);
         self.expire_due(now, outbox);
         self.resume_cross_slot(now, outbox);
         self.finish_transactions(now, outbox);
@@ -476,7 +480,9 @@ impl Replica {
         self.prepare_split(now.time);
         self.advance_split(now);
         self.cross_slot.report(now.time, outbox);
-        self.raft.keep_awake(self.reconfiguration.is_changing() || self.splits.is_wanted());
+        self.raft.keep_awake(
+            self.reconfiguration.is_changing() || self.splits.is_wanted() || self.regions.is_pending(),
+        );
         self.digests.compare_on_quiesce(context!(self), outbox);
         self.take_snapshot(outbox);
         if self.options.announce_applied {

@@ -11,12 +11,15 @@
 //!   anything depends on it, even if it does not know that the entry is committed. The record alone is not
 //!   enough: it lists only voters, and a read replica may be about to become one.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use consort_cluster::bug::Bug;
 use consort_cluster::catalogue::Report;
 use consort_cluster::contract::outbox::Outbox;
 use consort_cluster::model::placement::{PartitionPlacement, ReadReplica};
+use consort_raft::regions::{RegionQuorum, RegionRule};
 use consort_raft::{HardState, Membership, Raft};
 use consort_types::{NodeId, Now, PartitionId, Time, Write, planted};
 
@@ -45,6 +48,8 @@ pub(super) struct Reconfiguration {
     /// The nodes that should hold read replicas, sorted.
     read_replicas: Vec<NodeId>,
     target: Option<TargetMembership>,
+    /// The region of each node, while the group has a region rule.
+    pub region_of: Arc<BTreeMap<NodeId, u16>>,
     report_at: Time,
 }
 
@@ -145,9 +150,13 @@ impl Reconfiguration {
             if new_voters.iter().any(unready) {
                 return;
             }
-            Membership { voters: voters.clone(), outgoing: Vec::new(), learners: learners.clone() }
+            let regions = present.regions.as_ref().map(|rule| {
+                let quorum = RegionQuorum { needed: rule.quorum.needed, region_of: self.region_of.clone() };
+                RegionRule { quorum: quorum.among(voters.iter().chain(&present.voters)), epoch: rule.epoch }
+            });
+            Membership { voters: voters.clone(), outgoing: Vec::new(), learners: learners.clone(), regions }
         } else {
-            Membership { voters: present.voters.clone(), outgoing: Vec::new(), learners: arriving }
+            Membership { learners: arriving, ..present.clone() }
         };
         // A refused step is retried with the next entry or placement check.
         let _ = raft.propose_membership(next, now);

@@ -453,7 +453,9 @@ impl Replica {
             return;
         }
         self.splits.pending_children.push(child);
-        let voters = Membership { voters: membership.voters.clone(), ..Membership::default() };
+        let regions =
+            membership.regions.clone().filter(|_| !planted!(self.options.raft, Bug::SplitForgetsRegionRule));
+        let voters = Membership { voters: membership.voters.clone(), regions, ..Membership::default() };
         let meta = SnapshotMeta {
             index: CHILD_FIRST_INDEX,
             term: CHILD_FIRST_INDEX,

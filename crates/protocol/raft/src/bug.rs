@@ -68,6 +68,10 @@ consort_types::planted_bugs! {
         PauseExtendsLease,
         /// Two copies in one region count as two regions.
         RegionCountedTwice,
+        /// An elected leader commits without its region rule.
+        CommitInOneRegion,
+        /// An announcement lets a follower commit without the region rule.
+        FollowerCommitsInOneRegion,
         /// A follower's lease runs from the arrival of the grant.
         LeaseTimedFromReceipt,
         /// The commit index does not wait for the holders of leases.

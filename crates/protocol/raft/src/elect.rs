@@ -131,6 +131,10 @@ impl Raft {
     /// quiesced ones, start an election as soon as their promise expires.
     pub fn suspect(&mut self, node: NodeId, now: Time) {
         if self.is_leader() {
+            if self.is_quiesced() && self.membership().regions.is_some() {
+                // Its first write is then refused rather than left unknown.
+                self.wake_up(now);
+            }
             return self.suspect_member(node, now);
         }
         if !self.leader.is(node) {

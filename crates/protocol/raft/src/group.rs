@@ -291,4 +291,6 @@ pub enum Reconfiguration {
     /// This shard of the sender holds no more hints for the group. If the group is the catalogue: the shard
     /// holds no hints for any group and will accept none, because its node is leaving.
     Release { shard: u8, shard_count: u8 },
+    /// An elected group has committed the region rule of the setting whose epoch is the request's version.
+    SpansRegions,
 }

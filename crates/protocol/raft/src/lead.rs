@@ -47,6 +47,8 @@ pub(super) struct LeaderState {
     pub straggler: Straggler,
     pub grants: Grants,
     pub announcements: Announcements,
+    /// The regions that answer and those that a write needs, if the former are too few.
+    pub region_shortfall: Option<(u32, u32)>,
 }
 
 impl LeaderState {
@@ -171,6 +173,7 @@ impl Raft {
             straggler: Straggler::None,
             grants: Grants::default(),
             announcements: Announcements::default(),
+            region_shortfall: None,
         }));
         self.update_progress_map(now);
         self.append_noop(now);

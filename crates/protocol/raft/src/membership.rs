@@ -127,6 +127,10 @@ impl Raft {
         let next = if target.voters == current.voters {
             target
         } else {
+            let voters = target.voters.iter().copied();
+            if target.regions.as_ref().is_some_and(|rule| rule.quorum.shortfall(voters).is_some()) {
+                return Err(ProposeRefused::Invalid("the voters would span too few regions"));
+            }
             // Without a live majority of the new voters the change could never finish, and the group would be
             // stuck. They may still die right after this check.
             if !self.has_active_majority(&target.voters, now) {
@@ -138,7 +142,7 @@ impl Raft {
         Ok(self.append_membership(next, now))
     }
 
-    fn append_membership(&mut self, membership: Membership, now: Time) -> u64 {
+    pub(super) fn append_membership(&mut self, membership: Membership, now: Time) -> u64 {
         let index = self.append_own(EntryKind::Membership, membership.encode(), now);
         self.adopt_membership(index, membership);
         self.update_progress_map(now);
@@ -172,11 +176,7 @@ impl Raft {
             && self.has_committed_in_term()
             && self.new_promises_outlast_grants(now)
         {
-            let after = Membership {
-                voters: current.voters.clone(),
-                outgoing: Vec::new(),
-                learners: current.learners.clone(),
-            };
+            let after = Membership { outgoing: Vec::new(), ..current.clone() };
             self.append_membership(after, now);
         }
     }

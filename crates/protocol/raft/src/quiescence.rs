@@ -71,6 +71,7 @@ impl Raft {
             && self.commit == last
             && self.log.durable() == last
             && leading.transfer.is_none()
+            && leading.region_shortfall.is_none()
             && leading.grants.last_end().is_none()
             && !self.memberships.current().is_joint()
             && !self.reads.has_pending()

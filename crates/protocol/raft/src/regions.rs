@@ -1,9 +1,26 @@
-//! Counts the regions that hold a write, for keyspaces whose acknowledgements need several (`ACK-REGIONS`).
+//! Counts the regions that hold a write, for groups whose acknowledgements need several.
+//!
+//! An elected group has its [`RegionRule`] in its membership, so every later leader and every child of a
+//! split obeys it. The rule only delays commits and changes no majority, so a leader may change it at any
+//! time. `docs/design/two-sites.md` has the argument.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use consort_types::NodeId;
+use consort_types::{NodeId, Time, planted};
+
+use crate::{Bug, Membership, ProposeRefused, Raft};
+
+/// Writes are refused once a needed region has been silent for this many times as long as a leader may be.
+const SILENCES_BEFORE_REFUSAL: u32 = 3;
+
+/// An entry commits only once voters in enough regions hold it durably.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RegionRule {
+    pub quorum: RegionQuorum,
+    /// The catalogue epoch that asked for it. A leader with an older catalogue leaves it alone.
+    pub epoch: u64,
+}
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RegionQuorum {
@@ -39,10 +56,67 @@ impl RegionQuorum {
         held.get(rank as usize).copied().unwrap_or(0)
     }
 
+    /// The same requirement, with the regions of only these nodes.
+    pub fn among<'a>(&self, nodes: impl Iterator<Item = &'a NodeId>) -> RegionQuorum {
+        let region_of = nodes.filter_map(|node| Some((*node, *self.region_of.get(node)?))).collect();
+        RegionQuorum { needed: self.needed, region_of: Arc::new(region_of) }
+    }
+
     /// The requirement of a planted bug, for which every node is a region of its own.
     pub fn counting_nodes(&self) -> RegionQuorum {
         let region_of = Arc::new(self.region_of.keys().copied().zip(0..).collect());
         RegionQuorum { needed: self.needed, region_of }
+    }
+}
+
+impl Raft {
+    /// On the leader: logs another rule, which takes effect at once. Unlike other changes of membership it
+    /// waits for no commit, since the present rule may be what prevents those.
+    pub fn set_region_rule(&mut self, regions: Option<RegionRule>, now: Time) {
+        if self.is_leader() && !self.is_appointed() && self.membership().regions != regions {
+            self.append_membership(Membership { regions, ..self.membership().clone() }, now);
+            self.review_regions(None, now);
+        }
+    }
+
+    /// On the leader: refuses writes while the voters that answer cannot satisfy the rule, or while the
+    /// caller names the regions that the voters have and those that they need.
+    pub fn review_regions(&mut self, lacking: Option<(u32, u32)>, now: Time) {
+        let Some(leading) = &self.leading else { return };
+        let limit = self.silence_timeout() * SILENCES_BEFORE_REFUSAL;
+        let answers = |node: &NodeId| {
+            let progress = leading.progress.get(node);
+            progress.is_none_or(|it| !it.paused && (self.is_quiesced() || now < it.last_reply_at + limit))
+        };
+        let unreachable = self.membership().regions.as_ref().and_then(|RegionRule { quorum, .. }| {
+            Some((quorum.shortfall(self.all_voters().filter(answers))?, quorum.needed))
+        });
+        if let Some(leading) = &mut self.leading {
+            leading.region_shortfall = lacking.or(unreachable);
+        }
+    }
+
+    /// The result of the last [`Raft::review_regions`].
+    #[inline]
+    pub fn has_regions(&self) -> Result<(), ProposeRefused> {
+        match self.leading.as_ref().and_then(|leading| leading.region_shortfall) {
+            Some((have, need)) => Err(ProposeRefused::RegionsUnreachable { have, need }),
+            None => Ok(()),
+        }
+    }
+
+    /// The highest index that the rule allows to commit, given the durable index of each voter.
+    #[inline]
+    pub(super) fn held_by_rule(&self, durable: impl Fn(NodeId) -> u64) -> u64 {
+        match &self.membership().regions {
+            Some(_) if planted!(self.options, Bug::CommitInOneRegion) => u64::MAX,
+            Some(rule) => rule.quorum.held(self.all_voters().map(|node| (node, durable(node)))),
+            None => u64::MAX,
+        }
+    }
+
+    fn all_voters(&self) -> impl Iterator<Item = NodeId> {
+        self.membership().voters.iter().chain(&self.membership().outgoing).copied()
     }
 }
 
@@ -60,5 +134,20 @@ mod tests {
         let shortfall = |needed, nodes: [u64; 3]| quorum(needed).shortfall(nodes.map(NodeId).into_iter());
         assert_eq!(shortfall(2, [1, 2, 5]), Some(1));
         assert_eq!([shortfall(2, [1, 2, 3]), shortfall(0, [5, 5, 5])], [None, None]);
+    }
+
+    #[test]
+    fn rule_extends_the_stored_membership() {
+        let plain = Membership {
+            voters: vec![NodeId(1), NodeId(2)],
+            learners: vec![NodeId(3)],
+            ..Membership::default()
+        };
+        assert_eq!(plain.encode()[..], [1, 2, 1, 2, 0, 1, 3]);
+        let quorum = RegionQuorum { needed: 2, region_of: Arc::new([(NodeId(1), 0), (NodeId(2), 1)].into()) };
+        let ruled = Membership { regions: Some(RegionRule { quorum, epoch: 9 }), ..plain };
+        assert_eq!(ruled.encode()[..], [1, 2, 1, 2, 0, 8, 3, 0, 9, 2, 1, 0, 2, 1]);
+        assert_eq!(Membership::decode(&ruled.encode()), Some(ruled));
+        assert_eq!(Membership::decode(&[1, 2, 1, 2, 0, 4, 0, 9, 2, 1]), None, "a node without its region");
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! The stored encodings ([`Membership::encode`], [`HardState::encode`]) begin with a version byte.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,6 +11,7 @@ use consort_types::{BugId, Entry, NodeId, Packed, PersistToken, Urgency, Write, 
 use serde::{Deserialize, Serialize};
 
 use crate::group::Reconfiguration;
+use crate::regions::{RegionQuorum, RegionRule};
 use crate::{Bug, Message};
 
 const VERSION: u8 = 1;
@@ -21,6 +23,7 @@ const VERSION_PROMISE: u8 = 5;
 
 /// The members of a group. While `outgoing` is not empty the membership is joint and needs both majorities.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(into = "[Vec<NodeId>; 3]", try_from = "[Vec<NodeId>; 3]")]
 pub struct Membership {
     /// The sorted voters; the incoming ones while joint.
     pub voters: Vec<NodeId>,
@@ -28,6 +31,40 @@ pub struct Membership {
     pub outgoing: Vec<NodeId>,
     /// The sorted members that receive the log but do not vote.
     pub learners: Vec<NodeId>,
+    /// The regions that must hold an entry before it commits.
+    pub regions: Option<RegionRule>,
+}
+
+/// No node has this id. In the stored list of learners, the region rule follows it.
+const RULE_FOLLOWS: NodeId = NodeId(0);
+
+/// The voters, outgoing voters and learners, as logs, snapshots and messages hold them.
+impl From<Membership> for [Vec<NodeId>; 3] {
+    fn from(Membership { voters, outgoing, mut learners, regions }: Membership) -> Self {
+        if let Some(RegionRule { quorum, epoch }) = regions {
+            learners.extend([RULE_FOLLOWS, NodeId(epoch), NodeId(quorum.needed.into())]);
+            learners
+                .extend(quorum.region_of.iter().flat_map(|(node, region)| [*node, NodeId((*region).into())]));
+        }
+        [voters, outgoing, learners]
+    }
+}
+
+impl TryFrom<[Vec<NodeId>; 3]> for Membership {
+    type Error = &'static str;
+
+    fn try_from([voters, outgoing, mut learners]: [Vec<NodeId>; 3]) -> Result<Self, Self::Error> {
+        let decode = |numbers: &[NodeId]| {
+            let [_, epoch, needed, pairs @ ..] = numbers else { return None };
+            let pair = |pair: &[NodeId]| Some((pair[0], pair.get(1)?.0.try_into().ok()?));
+            let region_of = Arc::new(pairs.chunks(2).map(pair).collect::<Option<_>>()?);
+            let quorum = RegionQuorum { needed: needed.0.try_into().ok()?, region_of };
+            Some(RegionRule { quorum, epoch: epoch.0 })
+        };
+        let rule = learners.iter().position(|node| *node == RULE_FOLLOWS).map(|at| learners.split_off(at));
+        let regions = rule.map(|numbers| decode(&numbers).ok_or("malformed region rule")).transpose()?;
+        Ok(Membership { voters, outgoing, learners, regions })
+    }
 }
 
 impl Membership {
@@ -364,6 +401,11 @@ pub enum ProposeRefused {
     },
     /// The in-sync members span fewer regions than the keyspace requires.
     TooFewRegions {
+        have: u32,
+        need: u32,
+    },
+    /// The voters of an elected group that answer span fewer regions than its writes need.
+    RegionsUnreachable {
         have: u32,
         need: u32,
     },

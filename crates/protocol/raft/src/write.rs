@@ -2,7 +2,7 @@
 //!
 //! A leader sends new entries at once, without waiting for its own disk. An entry of the leader's own term
 //! commits, with all before it, once it is *durable* on a majority (on both majorities while joint) and
-//! every holder of a [lease](crate::lease) has received it.
+//! every holder of a [lease](crate::lease) has received it. A [region rule](crate::regions) adds to that.
 
 use bytes::Bytes;
 use consort_types::{Entry, EntryKind, NodeId, Time, planted};
@@ -224,15 +224,20 @@ impl Raft {
         }
     }
 
-    /// The highest index that is durable on a majority, or would be if `assumed` had synced everything.
+    /// The highest index that is durable on a majority and in enough regions, or would be if `assumed` had
+    /// synced everything.
     pub(super) fn majority_index(&self, assumed: Option<NodeId>) -> u64 {
         let Some(leading) = &self.leading else { return 0 };
         let (incoming, outgoing) = self.voter_sets();
-        joint_reached(incoming, outgoing, |node| match node {
+        let durable = |node| match node {
             _ if node == self.id => self.own_match(),
             _ if Some(node) == assumed => u64::MAX,
             _ => leading.progress.get(&node).map_or(0, |progress| progress.match_index),
-        })
+        };
+        match assumed.is_some() && planted!(self.options, Bug::FollowerCommitsInOneRegion) {
+            true => joint_reached(incoming, outgoing, durable),
+            false => joint_reached(incoming, outgoing, durable).min(self.held_by_rule(durable)),
+        }
     }
 
     /// Only entries of the current term are committed by counting copies (3.6.2).

@@ -214,6 +214,7 @@ const SETTINGS: &[Setting] = &[
 const PARTITIONS: &str = "partitions";
 const FACTOR: &str = "replication-factor";
 const HOME: &str = "home-region";
+const ACK_REGIONS: &str = "ack-regions";
 
 fn setting(call: &mut Call<'_>) -> Action {
     if call.arguments.len() > 2 {
@@ -226,6 +227,8 @@ fn setting(call: &mut Call<'_>) -> Action {
     let others = [
         (PARTITIONS, integer(target_partitions(catalogue))),
         (HOME, bulk(catalogue.home_region().unwrap_or("any"))),
+        (ACK_REGIONS, integer(1 + u32::from(catalogue.ack_regions.is_some()))),
+        ("ack-regions-in-force", integer(catalogue.acknowledging_regions(0).max(1))),
     ];
     NODE_SETTINGS.map(entries.chain(others)).into()
 }
@@ -249,10 +252,16 @@ fn set(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Value> {
             region => Ok(Change::Home(Home::Region(region.into()))),
         };
     }
+    if name == ACK_REGIONS {
+        return match &*value {
+            "1" | "2" => Ok(Change::AckRegions(value == "2")),
+            _ => Err(error("ERR ack-regions takes one value: 1 or 2")),
+        };
+    }
     let Some(setting) = SETTINGS.iter().find(|setting| setting.name == NODE_SETTINGS.released(&name)) else {
         let names =
             SETTINGS.iter().map(|setting| NODE_SETTINGS.standard(setting.name).unwrap_or(setting.name));
-        let names: Vec<&str> = names.chain([PARTITIONS, HOME]).collect();
+        let names: Vec<&str> = names.chain([PARTITIONS, HOME, ACK_REGIONS]).collect();
         let text = format!("ERR no setting '{}'; accepted: {}", lossy(&arguments[2]), names.join(", "));
         return Err(error(text));
     };

@@ -24,6 +24,7 @@ pub fn warnings(context: &Context, is_open: bool) -> Vec<String> {
         let is_intended = Some(catalogue.settings.replication_factor) == intended;
         warnings.extend(catalogue.factor_warning().filter(|_| !is_intended));
         warnings.extend(catalogue.home_warning());
+        warnings.extend(catalogue.ack_regions_warnings());
     }
     warnings
 }

@@ -143,6 +143,9 @@ pub enum Change {
         is_witness: bool,
     },
     Home(super::Home),
+    /// Whether a write waits for a second region.
+    AckRegions(bool),
+    AckRegionsInForce,
     /// Activates cluster version `to`; `supported` is the newest version that each member has reported.
     Finalize {
         to: Version,
@@ -211,6 +214,7 @@ impl Change {
         super::local_reads::prune(&mut after, &mut touched);
         super::copies::prune_abandoned(&mut after, &mut touched);
         feeds::check_change(self, before, &after)?;
+        super::ack_regions::check_change(self, before, &after)?;
         touched.retain(|record| record.value(&after) != record.value(before));
         upgrade::check_records(&after, &touched)?;
         if !touched.is_empty() {
@@ -383,6 +387,12 @@ impl Change {
                 Ok(())
             }
             Change::Home(home) => super::home::set(catalogue, touched, home),
+            Change::AckRegions(is_on) => super::ack_regions::set(catalogue, touched, *is_on),
+            Change::AckRegionsInForce => {
+                catalogue.ack_regions.iter_mut().for_each(|setting| setting.is_in_force = true);
+                touched.insert(Record::AckRegions);
+                Ok(())
+            }
             Change::BackupCheckpoint(id, positions) => {
                 catalogue.checkpoints.set_backup(*id, positions.clone());
                 touched.insert(Record::BackupCheckpoints);

@@ -11,6 +11,8 @@ impl Catalogue {
             || self.keyspaces_numbered != checkpointed.keyspaces_numbered
             // A founder must not reopen a group whose votes it has deleted.
             || !self.groups.ids(Family::Raft).eq(checkpointed.groups.ids(Family::Raft))
+            // Only a node that knows of the setting can end it.
+            || self.ack_regions != checkpointed.ack_regions
             || self.former_copies.salvage != checkpointed.former_copies.salvage
             || !self.groups.all_merged().eq(checkpointed.groups.all_merged())
             || (&self.users, &self.passwords) != (&checkpointed.users, &checkpointed.passwords)

@@ -112,6 +112,7 @@ pub fn next_change_after(input: &ControllerInput<'_>, settled_epoch: &mut Option
         .or_else(|| if are_settled { None } else { next_replica_sets(input) })
         .or_else(|| next_state(input))
         .or_else(|| super::home::next(catalogue).filter(has_effect))
+        .or_else(|| super::ack_regions::next(input))
         .or_else(|| next_voters(input))
         .or_else(|| next_removal(input))
         .or_else(|| {

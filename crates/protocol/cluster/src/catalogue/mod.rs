@@ -18,6 +18,7 @@
 //!
 //! [`plan`] computes the desired placement, and [`next_change`] decides the next step towards it.
 
+mod ack_regions;
 mod change;
 mod checkpoint;
 mod controller;
@@ -67,9 +68,10 @@ use crate::model::local_reads::LocalReads;
 use crate::model::memory_limit::MemoryLimit;
 use crate::model::placement::{PartitionPlacement, Placement, ReadReplica, Split};
 use crate::model::policy::{Keyspace, Policy};
-use crate::model::regions::{RegionPolicy, Regions};
+use crate::model::regions::{AckRegions, RegionPolicy, Regions};
 use crate::model::replica_set::ReplicaSet;
 use crate::model::version::Version;
+pub use ack_regions::ends_ack_regions;
 pub use change::{Change, RETIRED_ID, Refusal, unchanged};
 pub use controller::next_change_after;
 pub use controller::{ControllerInput, LIVENESS_WINDOW, next_change};
@@ -141,6 +143,7 @@ pub struct Catalogue {
     /// The members that vote, but serve no clients and never stay leader.
     pub witness_nodes: BTreeSet<NodeId>,
     pub home: Home,
+    pub ack_regions: Option<AckRegions>,
     /// By keyspace number, for the keyspaces with `REGIONS`.
     pub region_policies: BTreeMap<u16, RegionPolicy>,
     /// Indexed by partition id.

@@ -48,6 +48,7 @@ pub enum Record {
     MoveCheckpoint,
     Regions,
     WitnessNodes,
+    AckRegions,
     Home,
     RegionPolicy(u16),
     Library(Bytes),
@@ -93,7 +94,7 @@ impl Record {
             FormerCopies | Feeds | Gathered | ScanRestarts => crate::model::version::Version::V3,
             Version => crate::model::version::Version::V2,
             FirstFolder | LocalReads => crate::model::version::Version::V4,
-            Abandoned | AutomaticFactor | Home => crate::model::version::Version::V5,
+            Abandoned | AutomaticFactor | AckRegions | Home => crate::model::version::Version::V5,
         }
     }
 
@@ -119,6 +120,7 @@ impl Record {
             Record::Passwords => key.put_slice(b"passwords"),
             Record::Regions => key.put_slice(b"regions"),
             Record::Home => key.put_slice(b"home"),
+            Record::AckRegions => key.put_slice(b"ack-regions"),
             Record::WitnessNodes => key.put_slice(b"witnesses"),
             Record::RegionPolicy(number) => key.put_slice(format!("regions/{number:04x}").as_bytes()),
             Record::BackupCheckpoints => key.put_slice(b"backup-checkpoints"),
@@ -184,6 +186,7 @@ impl Record {
             b"passwords" => Record::Passwords,
             b"regions" => Record::Regions,
             b"home" => Record::Home,
+            b"ack-regions" => Record::AckRegions,
             b"witnesses" => Record::WitnessNodes,
             b"backup-checkpoints" => Record::BackupCheckpoints,
             b"move-checkpoint" => Record::MoveCheckpoint,
@@ -259,6 +262,7 @@ impl Record {
             }
             Record::Regions => (!catalogue.regions.is_empty()).then(|| encode(&catalogue.regions)),
             Record::Home => (catalogue.home != Default::default()).then(|| encode(&catalogue.home)),
+            Record::AckRegions => catalogue.ack_regions.as_ref().map(encode),
             Record::WitnessNodes => {
                 (!catalogue.witness_nodes.is_empty()).then(|| encode(&catalogue.witness_nodes))
             }
@@ -311,6 +315,7 @@ impl Record {
             Record::MoveCheckpoint,
             Record::Regions,
             Record::WitnessNodes,
+            Record::AckRegions,
             Record::Home,
             Record::Version,
         ];
@@ -507,6 +512,7 @@ pub fn load(table: &Table) -> Result<Catalogue, RecordError> {
             Record::NotificationFilter => catalogue.notification_filter = decode(&record, bytes)?,
             Record::Regions => catalogue.regions = decode(&record, bytes)?,
             Record::Home => catalogue.home = decode(&record, bytes)?,
+            Record::AckRegions => catalogue.ack_regions = Some(decode(&record, bytes)?),
             Record::WitnessNodes => catalogue.witness_nodes = decode(&record, bytes)?,
             Record::RegionPolicy(number) => {
                 catalogue.region_policies.insert(*number, decode(&record, bytes)?);

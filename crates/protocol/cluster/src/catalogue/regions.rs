@@ -106,6 +106,7 @@ impl Catalogue {
             region_of: Arc::new(region_of.collect()),
             witness_nodes: self.witness_nodes.clone(),
             home: self.home_region().and_then(|home| numbers.get(home).copied()),
+            ack_regions: self.ack_regions,
             keyspaces: keyspaces.collect(),
             refusals: self.region_refusals(),
         }
@@ -196,6 +197,9 @@ impl Catalogue {
         }
         self.version.require(Version::V2, "REGIONS")?;
         check_strategy(policy, regions)?;
+        if regions.acknowledging > 0 && matches!(policy, Policy::RaftGroups { .. }) {
+            self.version.require(Version::V5, "ACK-REGIONS in raft")?;
+        }
         let (by_region, former) = (self.nodes_by_region(), self.region_policy(policy));
         // A region that has lost nodes must not keep the other options from changing.
         for (region, copies) in regions.copies.iter().filter(|(name, n)| former.copies.get(*name) != Some(n))
@@ -235,10 +239,6 @@ fn check_strategy(policy: &Policy, regions: &RegionPolicy) -> Result<(), Refusal
     }
     match (regions.acknowledging, policy) {
         (0, _) => Ok(()),
-        (_, Policy::RaftGroups { .. }) => refuse(
-            "ACK-REGIONS does not apply to raft: its majority spans two regions if no region holds a majority \
-             of the copies",
-        ),
         (_, Policy::PrimaryReplica { options, .. }) if options.acknowledgement == Acknowledgement::Async => {
             refuse("ACK-REGIONS needs ACK semi-sync or sync, since ACK async waits for no replica")
         }

@@ -121,6 +121,7 @@ impl Finish {
             catalogue.partitions_wanted = 1;
         }
         catalogue.replace_lost_home();
+        catalogue.ack_regions = None;
         catalogue.voters.retain(survives);
         catalogue.voters = plan::catalogue_voters(catalogue);
         if catalogue.voters.is_empty() {

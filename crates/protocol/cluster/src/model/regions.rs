@@ -38,6 +38,19 @@ impl RegionPolicy {
     }
 }
 
+/// The setting `ack-regions 2`. It covers the catalogue, and the `raft` keyspaces without `REGIONS`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AckRegions {
+    /// The epoch at which it was set.
+    pub since: u64,
+    /// Whether all those groups have committed its rule.
+    pub is_in_force: bool,
+}
+
+impl AckRegions {
+    pub const NEEDED: u32 = 2;
+}
+
 /// The catalogue's regions, with numbers in place of their names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Regions {
@@ -45,6 +58,7 @@ pub struct Regions {
     pub witness_nodes: BTreeSet<NodeId>,
     /// The region that leads the groups without `REGIONS`.
     pub home: Option<u16>,
+    pub ack_regions: Option<AckRegions>,
     /// By keyspace number, for the keyspaces with `REGIONS`.
     pub keyspaces: BTreeMap<u16, KeyspaceRegions>,
     /// By keyspace number, why a keyspace without a node in its regions refuses requests.
@@ -86,6 +100,17 @@ impl Regions {
         match self.keyspaces.get(&keyspace).map_or(0, |regions| regions.acknowledging) {
             0 => RegionQuorum::default(),
             needed => RegionQuorum { needed, region_of: self.region_of.clone() },
+        }
+    }
+
+    /// The number of regions that an elected group's writes should reach. A keyspace's own option is in
+    /// force at once.
+    #[inline]
+    pub fn wanted_rule(&self, group: PartitionId) -> Option<(u32, AckRegions)> {
+        match self.keyspaces.get(&group.keyspace()).map(|regions| regions.acknowledging) {
+            Some(0) => None,
+            Some(needed) => Some((needed, AckRegions { since: 0, is_in_force: true })),
+            None => self.ack_regions.map(|setting| (AckRegions::NEEDED, setting)),
         }
     }
 }

@@ -215,7 +215,7 @@ impl Survivors<'_> {
         };
         let (voters, learners): (Vec<_>, Vec<_>) = self.holders(partition).partition(votes);
         let [voters, learners] = [voters, learners].map(|all| all.iter().map(|(node, _)| *node).collect());
-        let membership = Membership { voters, outgoing: Vec::new(), learners };
+        let membership = Membership { voters, learners, ..Membership::default() };
         let term =
             first_of_generation(generation(self.highest_term(partition).max(self.catalogue.epoch)) + 1);
         let splits = self.missed_splits(partition, log);

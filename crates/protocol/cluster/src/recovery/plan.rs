@@ -35,6 +35,8 @@ pub struct LostGroup {
     pub kept: Vec<NodeId>,
     /// A description of the writes that may be lost.
     pub loss: String,
+    /// Whether the group's region rule has put every acknowledged write on a survivor.
+    pub is_protected: bool,
     /// Whether no survivor has any of the group's data.
     is_total: bool,
 }
@@ -81,7 +83,17 @@ impl Plan {
                     .into(),
             );
         }
-        if survivors.placement.joins_groups() && !forced.is_empty() {
+        if groups.iter().any(|group| group.is_protected) {
+            notes.push(
+                "the survivors cannot tell whether ack-regions or ACK-REGIONS was lowered after they lost \
+                 contact. If so, the writes since are lost, and transactions may be kept in part"
+                    .into(),
+            );
+        }
+        if catalogue.ack_regions.is_some() {
+            notes.push("ack-regions returns to 1: set it again once a second region has nodes".into());
+        }
+        if survivors.placement.joins_groups() && forced.iter().any(|group| !survivors.is_protected(*group)) {
             notes.push(
                 "a transaction across groups that loses its writes or its decision in one group may keep \
                  its writes in the others"
@@ -117,7 +129,9 @@ impl Survivors<'_> {
         let best = self.best(partition).filter(|(_, log)| log.last_index > 0);
         let what = if partition == CATALOGUE { "changes" } else { "writes" };
         let ancestor = self.unsplit_ancestor(partition);
+        let is_protected = self.is_protected(partition);
         let loss = match (best, ancestor) {
+            _ if is_protected => "nothing acknowledged".into(),
             (Some((_, log)), _) if log.is_exact => format!("{what} after log entry {}", log.last_index),
             (Some((_, log)), _) => format!(
                 "{what} after log entry {}, some of them in part: the replica was being copied",
@@ -130,7 +144,7 @@ impl Survivors<'_> {
         };
         let kept = best.iter().map(|(node, _)| *node).collect();
         let is_total = best.is_none() && ancestor.is_none();
-        LostGroup { partition, name: self.name(partition), kept, loss, is_total }
+        LostGroup { partition, name: self.name(partition), kept, loss, is_protected, is_total }
     }
 
     /// `None` if a surviving replica has every acknowledged write.
@@ -163,7 +177,14 @@ impl Survivors<'_> {
         } else if set.bounded && !kept.is_empty() {
             loss += "; the dead nodes' escrow";
         }
-        Some(LostGroup { partition, name: self.name(partition), is_total: kept.is_empty(), kept, loss })
+        Some(LostGroup {
+            partition,
+            name: self.name(partition),
+            is_total: kept.is_empty(),
+            kept,
+            loss,
+            is_protected: false,
+        })
     }
 
     /// Names the keys that moves and splits had yet to bring to the survivors, and where they come from.
@@ -197,13 +218,14 @@ impl Survivors<'_> {
                 Some(group) => {
                     losses.insert(0, group.loss.replace(EVERYTHING, "all but the keys in former copies"));
                     group.kept = Vec::from_iter(&nodes | &group.kept.iter().copied().collect());
-                    (group.loss, group.is_total) = (losses.join("; "), false);
+                    (group.loss, group.is_total, group.is_protected) = (losses.join("; "), false, false);
                 }
                 None => groups.push(LostGroup {
                     partition,
                     name: self.name(partition),
                     kept: Vec::from_iter(nodes),
                     loss: losses.join("; "),
+                    is_protected: false,
                     is_total: false,
                 }),
             }
@@ -225,7 +247,7 @@ impl Survivors<'_> {
                 ));
             }
         }
-        if self.is_stale() {
+        if self.is_stale() && !self.is_protected(CATALOGUE) {
             notes.push(
                 "keyspaces that only the dead nodes knew of are lost with their keys, and so are the writes \
                  after a move that only they knew of"

@@ -1,7 +1,10 @@
-//! Keeps a recovery within the `REGIONS` of each keyspace.
+//! Keeps a recovery within the `REGIONS` of each keyspace, and tells where a region rule prevents losses.
 
+use std::collections::BTreeSet;
+
+use consort_raft::regions::RegionRule;
 use consort_resp::Escaped;
-use consort_types::planted;
+use consort_types::{PartitionId, planted};
 
 use super::survivors::Survivors;
 use crate::bug::Bug;
@@ -9,6 +12,24 @@ use crate::bug::Bug;
 impl Survivors<'_> {
     pub fn is_any_in_regions(&self, keyspace: u16) -> bool {
         self.surveys.iter().any(|survey| self.catalogue.is_in_regions(keyspace, survey.node))
+    }
+
+    /// Whether the best log of an elected group has every committed entry, unless its rule was lifted later.
+    pub fn is_protected(&self, group: PartitionId) -> bool {
+        let Some((_, log)) = self.best(group).filter(|(_, log)| log.is_exact) else { return false };
+        let Some(RegionRule { quorum, epoch }) = &log.membership.regions else { return false };
+        // Another leader may have replaced a rule that was never committed.
+        let is_committed = log.membership_index <= log.commit
+            || self
+                .placement
+                .regions
+                .wanted_rule(group)
+                .is_some_and(|(_, setting)| setting.is_in_force && (1..=*epoch).contains(&setting.since));
+        // The voters may have changed since, to any of the dead members.
+        let dead = self.catalogue.members.keys().filter(|node| !self.includes(**node));
+        let dead_regions = BTreeSet::from_iter(dead.filter_map(|node| self.catalogue.region_of(*node)));
+        let dead_voters = log.membership.members().into_iter().filter(|node| !self.includes(*node));
+        is_committed && dead_regions.len() < quorum.needed as usize && quorum.shortfall(dead_voters).is_some()
     }
 
     /// The keyspaces whose groups are removed, because no survivor holds their keys or may do so. A keyspace

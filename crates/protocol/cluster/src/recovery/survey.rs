@@ -121,7 +121,10 @@ impl Order {
         match self {
             Order::Fence(nodes) => !nodes.contains(&node),
             Order::Replica { action: Action::Force { splits, membership, .. }, .. } => {
-                membership.voters.contains(&node) && !membership.is_joint() && splits.iter().all(divides)
+                membership.voters.contains(&node)
+                    && !membership.is_joint()
+                    && membership.regions.is_none()
+                    && splits.iter().all(divides)
             }
             Order::Replica { .. } | Order::Repair { .. } | Order::DropHints(_) => true,
         }

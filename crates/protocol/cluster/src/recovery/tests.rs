@@ -92,7 +92,7 @@ fn the_latest_log_is_chosen_unless_it_lacks_a_committed_entry() {
 fn a_joint_membership_needs_both_majorities() {
     let with = |voters: &[u64], outgoing: &[u64]| {
         let membership =
-            Membership { voters: nodes(voters), outgoing: nodes(outgoing), learners: Vec::new() };
+            Membership { voters: nodes(voters), outgoing: nodes(outgoing), ..Membership::default() };
         let replica = LogSurvey { membership, ..log(&[1, 1], 1) };
         surveys(&catalogue(), [replica.clone(), replica])
     };

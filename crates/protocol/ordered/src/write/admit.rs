@@ -14,7 +14,7 @@ use consort_cluster::model::run::{MAX_BYTES, is_cheap_write, may_join};
 use consort_raft::ProposeRefused;
 use consort_raft::group::Acknowledgement;
 use consort_resp::ErrorCode;
-use consort_types::{Now, planted};
+use consort_types::{CATALOGUE, Now, planted};
 
 use super::prepare::Draft;
 use crate::Replica;
@@ -43,7 +43,10 @@ impl Replica {
 
     #[inline(always)]
     pub(super) fn admit(&mut self, work: &Work, now: Now, outbox: &mut Outbox) -> Result<(), Detour> {
-        self.check_leadership(work, now)?;
+        if self.partition == CATALOGUE {
+            self.lift_rule_for(work, now.time);
+        }
+        self.check_leadership(work, now).map_err(|detour| self.refuse_instead_of_parking(work, detour))?;
         if let Some(token) = work.call.token() {
             self.check_token(token, &work.call)?;
         }

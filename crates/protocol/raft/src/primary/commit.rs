@@ -245,7 +245,7 @@ impl Raft {
     }
 
     pub fn may_acknowledge(&self) -> Result<(), ProposeRefused> {
-        let Some(appointed) = &self.appointed else { return Ok(()) };
+        let Some(appointed) = &self.appointed else { return self.has_regions() };
         let policy = &appointed.group.policy;
         let have = appointed.group.configuration.in_sync.len() as u32;
         let need = policy.needed_in_sync();

@@ -307,5 +307,5 @@ fn membership_of(group: &Group) -> Membership {
         .collect();
     learners.sort_unstable();
     learners.dedup();
-    Membership { voters: configuration.in_sync.clone(), outgoing: Vec::new(), learners }
+    Membership { voters: configuration.in_sync.clone(), learners, ..Membership::default() }
 }

@@ -87,6 +87,8 @@ consort_types::enum_with_all! {
         Regions,
         /// Two sites are cut off from each other, and exchange their roles.
         Home,
+        /// Writes wait for a second site, and the home region is destroyed or goes on alone.
+        Disaster,
         /// A node is briefly away, while the others take snapshots and change their leader.
         CatchUp,
         /// What `KEYSPACE INFO` and `EXPLAIN` print must hold, for random options and topologies.
@@ -196,6 +198,7 @@ impl Scenario {
             Focus::Sites => scenario = Scenario::draw_with_sites(random),
             Focus::Regions => scenario = Scenario::draw_with_regions(random),
             Focus::Home => scenario = Scenario::draw_with_home(random),
+            Focus::Disaster => scenario = Scenario::draw_with_ack_regions(random),
             Focus::CatchUp => scenario = Scenario::draw_with_short_absences(random),
             Focus::Promises => scenario = Scenario::draw_with_promises(random),
             Focus::Returns => scenario = Scenario::draw_with_returning_survivor(random),

@@ -147,6 +147,8 @@ pub enum Fault {
     AlterRegions,
     /// An operator makes the other of two sites the home region.
     SwitchHome,
+    /// An operator sets `ack-regions` to 2, or back to 1.
+    AckRegions,
     /// Every node's data folder is copied, whether it runs or not.
     CopyFolders,
     /// A node is stopped and started on that copy.

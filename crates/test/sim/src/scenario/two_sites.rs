@@ -1,4 +1,5 @@
-//! Scenarios of [`Focus::Home`]: the nodes are dealt to the regions `r0` and `r1` in turn.
+//! Scenarios of [`Focus::Home`](super::Focus::Home) and [`Focus::Disaster`](super::Focus::Disaster).
+//! The nodes are dealt to the regions `r0` and `r1` in turn.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,11 +7,16 @@ use super::draw::{disk_speed, planned};
 use super::{Fault, Scenario};
 use crate::clock::{MILLISECOND, SECOND, TrueTime};
 use crate::network::{Profile, Sites};
+use crate::program::Program;
 use crate::random::Random;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct TwoSites {}
+pub struct TwoSites {
+    /// The keyspace has `REGIONS` and `ACK-REGIONS 2`.
+    #[serde(default)]
+    pub has_own_rule: bool,
+}
 
 impl Scenario {
     fn draw_on_two_sites(random: &mut Random) -> Scenario {
@@ -60,6 +66,48 @@ impl Scenario {
                 [SwitchHome, SwitchHome, CutRegion, CrashRegion, Crash, CrashLeader, Members, Rebuild, Split];
             scenario.add_faults(&kinds, scenario.breaks_until, random);
         }
+        scenario
+    }
+
+    pub(super) fn draw_with_ack_regions(random: &mut Random) -> Scenario {
+        use Fault::*;
+        let mut scenario = Scenario::draw_on_two_sites(random);
+        scenario.two_sites = Some(TwoSites { has_own_rule: scenario.groups.is_some() && random.chance(500) });
+        scenario.all_read_locally = random.chance(300);
+        scenario.faults.push(planned(AckRegions, 3 * SECOND, 0, random));
+        if random.chance(200) {
+            scenario.two_sites = Some(TwoSites::default());
+            (scenario.network, scenario.breaks_until) = (Profile::reliable(), 24 * SECOND);
+            scenario.sync_time.fill((50_000, 2 * MILLISECOND));
+            let crash = *random.pick(&[CrashCatalogueLeader, CrashAll, CrashLeader]);
+            for (fault, at, lasts) in [(CutRegion, 10, 14), (crash, 12, 1), (AckRegions, 15, 0)] {
+                scenario.faults.push(planned(fault, at * SECOND, lasts * SECOND, random));
+            }
+            return scenario;
+        }
+        let mut kinds =
+            vec![SwitchHome, CutRegion, CrashRegion, Crash, CrashLeader, CutOneWay, Members, Split, Split];
+        kinds.retain(|_| random.chance(600));
+        kinds.extend([Transfer].into_iter().chain(random.chance(300).then_some(AckRegions)));
+        let lost_at = random.between(7000, 14_000) * MILLISECOND;
+        scenario.add_faults(&kinds, lost_at, random);
+        scenario.breaks_until = lost_at + 4 * SECOND;
+        if random.chance(500) {
+            (scenario.program, scenario.clients) = (Some(Program::Transactions), 1);
+            scenario.partitions = scenario.partitions.max(3);
+        }
+        if random.chance(850) {
+            // A pipeline's write may be lost before it is read back.
+            scenario.workload.weights[7] = 0;
+            let cut = random.between(1, 2000) * MILLISECOND;
+            scenario.faults.push(planned(CutRegion, lost_at - cut, cut + SECOND, random));
+            scenario.faults.push(planned(LoseQuorum, lost_at, 0, random));
+            for _ in 0..random.below(3) {
+                let at = lost_at + random.between(1, 3500) * MILLISECOND;
+                scenario.faults.push(planned(Crash, at, 100 * MILLISECOND, random));
+            }
+        }
+        scenario.faults.sort_by_key(|planned| planned.at);
         scenario
     }
 }

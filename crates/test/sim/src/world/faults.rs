@@ -91,6 +91,7 @@ impl World {
                 self.operator.request(change);
             }
             Fault::SwitchHome => self.switch_home(),
+            Fault::AckRegions => self.toggle_ack_regions(),
             Fault::LinkBad => self.degrade_links(number, lasts),
             Fault::CrashNewLeader => self.faults.crash_next_leader = Some(lasts),
             Fault::CrashSender => self.faults.crash_next_sender = Some(lasts),

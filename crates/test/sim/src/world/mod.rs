@@ -265,6 +265,7 @@ struct Procedures {
     long_moves: long_moves::LongMoves,
     upgrade: upgrade::Upgrade,
     disaster: recovery::Disaster,
+    two_sites: two_sites::TwoSites,
     memory: memory::Memory,
 }
 
@@ -281,6 +282,7 @@ impl Procedures {
             long_moves: Default::default(),
             upgrade: Default::default(),
             disaster: Default::default(),
+            two_sites: Default::default(),
             memory: Default::default(),
         }
     }

@@ -60,7 +60,7 @@ fn member(id: NodeId, nodes: usize) -> Member {
 /// The policy of the default keyspace, unless its keys are in the partitions.
 pub(super) fn policy_of(scenario: &Scenario) -> Option<Policy> {
     let (number, groups) = (0, scenario.groups.map_or(0, u32::from));
-    let replicas = if scenario.regions.is_some() { 3 } else { 0 };
+    let replicas = if scenario.regions.is_some() || scenario.has_own_rule() { 3 } else { 0 };
     let (replicas, min_in_sync) = scenario
         .promises
         .as_ref()
@@ -161,6 +161,10 @@ impl Operator {
                 self.pending.push(change);
             }
         }
+    }
+
+    pub fn withdraw(&mut self, change: &Change) {
+        self.pending.retain(|pending| pending != change);
     }
 
     /// Whether a node has ever had a replica of a merged group.

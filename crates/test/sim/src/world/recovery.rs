@@ -166,7 +166,10 @@ impl World {
         // With more than half of the nodes left, only some groups lose their majority.
         let half = members.len() / 2;
         let count = (*self.random.pick(&[1, half, half, members.len().saturating_sub(2)])).max(1);
-        let survivors: Vec<usize> = members.iter().copied().filter(is_member).take(count).collect();
+        let mut survivors: Vec<usize> = members.iter().copied().filter(is_member).take(count).collect();
+        if self.scenario.two_sites.is_some() {
+            survivors = self.prepare_loss_of_home();
+        }
         let others = (0..self.nodes.len()).filter(|node| !survivors.contains(node));
         let mut recovery = Recovery::new(others.map(|node| self.nodes[node].id).collect());
         recovery.planted = self.scenario.raft().planted;
@@ -406,6 +409,9 @@ impl World {
         let Order::Replica { partition, end: (last_term, last_index), action, .. } = order else {
             return Ok(());
         };
+        if matches!(action, Action::Force { .. }) {
+            self.check_forced_log(self.index_of[to], *partition, *last_index)?;
+        }
         let process = self.nodes[self.index_of[to]].process.as_ref();
         if matches!(action, Action::Force { .. })
             && *last_term < self.procedures.disaster.leaders_before.latest_term(*partition)

@@ -16,6 +16,10 @@ use crate::scenario::{Fault, Regions, Scenario};
 const OUTSIDE: usize = 2;
 
 impl Scenario {
+    pub(super) fn has_own_rule(&self) -> bool {
+        self.two_sites.is_some_and(|sites| sites.has_own_rule)
+    }
+
     pub(super) fn region_of(&self, node: usize) -> usize {
         node % self.two_sites.map_or(Regions::COUNT, |_| 2)
     }
@@ -29,7 +33,7 @@ pub(super) fn registration(scenario: &Scenario, node: usize, id: NodeId) -> Chan
 
 /// One of the placements of three copies that the operator chooses from.
 pub(super) fn region_policy(scenario: &Scenario, choice: u64) -> Option<RegionPolicy> {
-    let acknowledging = scenario.regions?.acknowledging;
+    let acknowledging = if scenario.has_own_rule() { 2 } else { scenario.regions?.acknowledging };
     let copies: &[u32] = match choice % 3 {
         0 => &[2, 1],
         1 if acknowledging == 0 => &[3],

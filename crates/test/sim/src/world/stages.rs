@@ -91,6 +91,9 @@ impl World {
             Stage::Over => return Ok(()),
         };
         if reached {
+            if self.stages.current == Stage::Break {
+                self.check_home_went_on()?;
+            }
             self.next_stage();
         } else if self.at > self.stages.ends {
             return Err(Violation::new("progress", self.describe_stall()));
@@ -106,7 +109,7 @@ impl World {
             }
             Stage::Calm => Stage::Drain,
             Stage::Drain => {
-                if self.procedures.disaster.has_struck() {
+                if self.procedures.disaster.has_struck() && !self.procedures.two_sites.is_promised {
                     // Clients have seen writes that are lost.
                     self.oracles.history = Default::default();
                 }

@@ -64,8 +64,8 @@ pub enum Command {
     /// Show the cluster-wide settings or one of them, or change one
     #[command(alias = "settings")]
     Setting {
-        /// move-bytes-per-second, concurrent-moves, replace-after, replication-factor, partitions
-        /// or home-region
+        /// move-bytes-per-second, concurrent-moves, replace-after, replication-factor, partitions,
+        /// home-region or ack-regions
         name: Option<String>,
         /// The new value
         value: Option<String>,

@@ -187,9 +187,10 @@ impl<'a> Model<'a> {
     fn raft_leaders(&self, replicas: &[NodeId], current: Option<NodeId>) -> Option<Vec<Leader>> {
         let voters = self.here(replicas.iter().copied());
         let leader = |node: &NodeId| {
-            let write = self.reach(*node, &voters, majority(replicas.len()))?;
+            let round = self.reach(*node, &voters, majority(replicas.len()))?;
+            let write = round.max(self.reach_regions(*node, &voters).unwrap_or_default());
             let (holders, announced_after) = Default::default();
-            Some(Leader { node: *node, read: self.confirmation(write), write, holders, announced_after })
+            Some(Leader { node: *node, read: self.confirmation(round), write, holders, announced_after })
         };
         let mut leaders: Vec<Leader> =
             self.suitable_leaders(&voters).iter().map(leader).collect::<Option<_>>()?;
@@ -259,8 +260,10 @@ impl<'a> Model<'a> {
     fn suitable_leaders(&self, nodes: &[NodeId]) -> Vec<NodeId> {
         let (catalogue, mut nodes) = (self.catalogue, nodes.to_vec());
         prefer(&mut nodes, |node| !catalogue.witness_nodes.contains(node));
-        if let Some(region) =
-            catalogue.region_policies.get(&self.number).and_then(|regions| regions.leader.as_deref())
+        if let Some(region) = catalogue
+            .region_policies
+            .get(&self.number)
+            .map_or(catalogue.home_region(), |it| it.leader.as_deref())
         {
             prefer(&mut nodes, |node| catalogue.region_of(*node) == Some(region));
         }

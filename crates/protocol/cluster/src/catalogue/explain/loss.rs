@@ -59,7 +59,7 @@ fn lost_with(catalogue: &Catalogue, policy: &Policy, down: &BTreeSet<NodeId>) ->
         Policy::Raft | Policy::RaftGroups { .. } => {
             let is_majority = |voters: &[NodeId]| count_on_side(voters, down) >= majority(voters.len());
             // A group changes its voters before the catalogue records the end of the move.
-            let mut records = catalogue.raft_records_of(keyspace);
+            let mut records = catalogue.raft_records_of(keyspace).filter(|(id, _)| spans_regions(*id));
             with_disks(
                 records.any(|(_, record)| is_majority(&record.replicas) || is_majority(record.wanted())),
                 "nothing acknowledged if the disks come back; if a majority's disks are lost, writes that \

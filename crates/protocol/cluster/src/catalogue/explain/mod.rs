@@ -268,7 +268,8 @@ fn on_side(
 ) -> Side {
     let via = nodes[0];
     let voters = catalogue.voters.iter().filter(|node| side.contains(node)).count();
-    let catalogue_changes = voters >= majority(catalogue.voters.len());
+    let catalogue_changes = voters >= majority(catalogue.voters.len())
+        && region_shortfall(catalogue, 0, catalogue.voters.iter().copied(), side).is_none();
     let mut found = Side { nodes, connected: side.clone(), catalogue: catalogue_changes, ..Side::default() };
     let mut levels: [Answers; 4] = Default::default();
     let mut reasons: Vec<((u16, u16), String)> = Vec::new();
@@ -293,10 +294,15 @@ fn on_side(
             placed.sort_by_key(|(_, record)| record.first_slot);
             for (partition, record) in placed {
                 let has_read_replica = has_read_replica_on(catalogue, partition, side);
-                add(
-                    (record.first_slot, record.last_slot),
-                    raft(&record.replicas, leaders(partition), has_read_replica, side),
-                );
+                let mut availability = raft(&record.replicas, leaders(partition), has_read_replica, side);
+                let shortfall =
+                    region_shortfall(catalogue, partition.keyspace(), record.replicas.iter().copied(), side);
+                if shortfall.is_some() && availability.reads == Answer::AcceptedAfterFailover {
+                    // A new leader serves only once it has committed an entry.
+                    availability = raft(&[], None, true, side);
+                    availability.reason.clone_from(&shortfall);
+                }
+                add((record.first_slot, record.last_slot), availability.refuse_writes(shortfall));
             }
         }
         Policy::PrimaryReplica { number, options } => {
@@ -335,9 +341,9 @@ fn on_side(
     found
 }
 
-/// The value of `ACK-REGIONS`, or 0.
+/// The value of `ACK-REGIONS` or `ack-regions`, or 0.
 fn regions_needed(catalogue: &Catalogue, keyspace: u16) -> usize {
-    catalogue.region_policies.get(&keyspace).map_or(0, |regions| regions.acknowledging as usize)
+    catalogue.acknowledging_regions(keyspace) as usize
 }
 
 fn count_regions(catalogue: &Catalogue, nodes: impl Iterator<Item = NodeId>) -> usize {
@@ -353,7 +359,10 @@ fn region_shortfall(
 ) -> Option<String> {
     let needed = regions_needed(catalogue, keyspace);
     let here = count_regions(catalogue, replicas.filter(|node| side.contains(node)));
-    (here < needed).then(|| format!("ACK-REGIONS is {needed}, and the replicas here span only {here}"))
+    (here < needed).then(|| match catalogue.region_policies.contains_key(&keyspace) {
+        true => format!("ACK-REGIONS is {needed}, and the replicas here span only {here}"),
+        false => "no second region has a replica here; NODE SETTING ack-regions 1 goes on without one".into(),
+    })
 }
 
 fn count_on_side(replicas: &[NodeId], side: &BTreeSet<NodeId>) -> usize {

@@ -57,7 +57,7 @@ pub fn spare_nodes(
     };
     let spare = |group: PartitionId, members: &[NodeId], needed: usize| {
         let working = Vec::from_iter(members.iter().copied().filter(|node| works(group, *node)));
-        let regions = if group == CATALOGUE { 0 } else { regions_needed(catalogue, group.keyspace()) };
+        let regions = regions_needed(catalogue, group.keyspace());
         let missing = size(group, members) - members.len();
         let by_region = match catalogue.region_policies.get(&group.keyspace()).filter(|_| missing > 0) {
             Some(policy) => policy.copies.values().map(|copies| *copies as usize).collect(),

@@ -363,6 +363,7 @@ pub fn encode(message: &Message, out: &mut BytesMut) {
                 Reconfiguration::ConfirmQuorums => (14, &[]),
                 Reconfiguration::ReadLoad(reads) => (15, &[NodeId(u64::from(*reads))]),
                 Reconfiguration::Ready => (16, &[]),
+                Reconfiguration::SpansRegions => (17, &[]),
                 Reconfiguration::Release { shard, shard_count } => {
                     (13, &[NodeId(u64::from(*shard) << 8 | u64::from(*shard_count))])
                 }
@@ -494,6 +495,7 @@ pub fn decode(bytes: Bytes) -> Result<Message, Malformed> {
                     u32::try_from(*reads).map_err(|_| Malformed("read rate out of range"))?,
                 ),
                 (16, []) => Reconfiguration::Ready,
+                (17, []) => Reconfiguration::SpansRegions,
                 (13, [NodeId(number)]) if *number < 1 << 16 => {
                     Reconfiguration::Release { shard: (number >> 8) as u8, shard_count: *number as u8 }
                 }

@@ -235,8 +235,8 @@ fn append(reader: &mut Reader, term: u64, admitted: u64) -> Result<Message, Malf
 pub(super) fn put_snapshot_meta(out: &mut BytesMut, meta: &SnapshotMeta) {
     put_number(out, meta.index);
     put_number(out, meta.term);
-    for nodes in [&meta.membership.voters, &meta.membership.outgoing, &meta.membership.learners] {
-        put_nodes(out, nodes);
+    for nodes in <[Vec<NodeId>; 3]>::from(meta.membership.clone()) {
+        put_nodes(out, &nodes);
     }
     put_number(out, meta.exact_at);
 }
@@ -252,7 +252,7 @@ pub(super) fn snapshot_meta(reader: &mut Reader) -> Result<SnapshotMeta, Malform
     let index = reader.number()?;
     let term = reader.number()?;
     let membership =
-        Membership { voters: nodes(reader)?, outgoing: nodes(reader)?, learners: nodes(reader)? };
+        Membership::try_from([nodes(reader)?, nodes(reader)?, nodes(reader)?]).map_err(Malformed)?;
     Ok(SnapshotMeta { index, term, membership, exact_at: reader.number()?, terms: Vec::new() })
 }
 

@@ -112,5 +112,6 @@ fn reconfiguration_since(change: &Reconfiguration) -> Version {
         | Join
         | ConfirmQuorums
         | Release { .. } => Version::V1,
+        SpansRegions => Version::V5,
     }
 }

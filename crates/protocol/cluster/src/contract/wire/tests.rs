@@ -115,7 +115,7 @@ fn meta() -> impl Strategy<Value = SnapshotMeta> {
         |(index, term, voters, outgoing, learners, exact_at)| SnapshotMeta {
             index,
             term,
-            membership: Membership { voters, outgoing, learners },
+            membership: Membership { voters, outgoing, learners, regions: None },
             exact_at,
             terms: Vec::new(),
         },
@@ -142,7 +142,7 @@ fn reconfiguration() -> impl Strategy<Value = Reconfiguration> {
         Just(Reconfiguration::Join),
         Just(Reconfiguration::ConfirmQuorums),
         any::<u32>().prop_map(Reconfiguration::ReadLoad),
-        Just(Reconfiguration::Ready),
+        prop_oneof![Just(Reconfiguration::Ready), Just(Reconfiguration::SpansRegions)],
         any::<(u8, u8)>().prop_map(|(shard, shard_count)| Reconfiguration::Release { shard, shard_count }),
     ]
     .boxed()
@@ -351,6 +351,7 @@ fn fixtures() -> Vec<(Message, &'static str)> {
             voters: vec![NodeId(1), NodeId(2)],
             outgoing: vec![],
             learners: vec![NodeId(u64::MAX)],
+            regions: None,
         },
         exact_at: 200,
         terms: Vec::new(),
