@@ -72,6 +72,8 @@ pub struct Health {
     pub tolerated_failures: u64,
     /// The same with all members working.
     pub configured_failures: u64,
+    /// What the loss of each region would do.
+    pub region_losses: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -90,6 +92,7 @@ impl Health {
             alarms: list(field(value, "alarms")?, alarm)?,
             tolerated_failures: number(field(value, "tolerated_failures")?)?,
             configured_failures: number(field(value, "configured_failures")?)?,
+            region_losses: field(value, "region_losses").map_or(Some(Vec::new()), |all| list(all, text))?,
         })
     }
 }

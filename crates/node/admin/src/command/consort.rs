@@ -378,11 +378,14 @@ fn status(call: &mut Call<'_>) -> Action {
         .catalogue
         .iter()
         .flat_map(|catalogue| state.shortages_if_lost.iter().map(|it| bulk(it.describe(catalogue))));
+    let losses =
+        state.catalogue.iter().flat_map(|catalogue| consort_cluster::health::region_losses(catalogue));
     let health = map([
         ("alarms", Value::Array(named.collect())),
         ("tolerated_failures", integer(tolerance.now)),
         ("configured_failures", integer(tolerance.configured)),
         ("shortages_if_lost", Value::Array(shortages.collect())),
+        ("region_losses", Value::Array(losses.map(bulk).collect())),
     ]);
     let warnings = status::warnings(context, context.users.is_open());
     map([

@@ -80,7 +80,7 @@ pub fn describe_route(ends: [NodeId; 2], route: Route, name: impl Fn(NodeId) -> 
 }
 
 /// `None` if there are no names.
-fn list(names: impl IntoIterator<Item = String>) -> Option<String> {
+pub(super) fn list(names: impl IntoIterator<Item = String>) -> Option<String> {
     let names = Vec::from_iter(BTreeSet::from_iter(names));
     match names.len() {
         0 => None,

@@ -10,6 +10,7 @@ mod alarm;
 mod headline;
 mod outcomes;
 mod probes;
+mod region_losses;
 mod stopping;
 #[cfg(test)]
 mod tests;
@@ -25,6 +26,7 @@ pub use self::alarm::{Alarm, AlarmKind, describe_route, describe_unfit};
 pub use self::headline::{Headline, headlines};
 pub use self::outcomes::{Activity, Failure, Outcomes};
 pub use self::probes::{ProbeFailure, Probes};
+pub use self::region_losses::region_losses;
 use crate::catalogue::{Answer, Answers, Catalogue, Fault, Move, Side, explain_with_leaders, spare_nodes};
 use crate::contract::status::PartitionStatus;
 use crate::model::admission::Resource;

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use consort_cluster::catalogue::{Catalogue, Change, Home, Member, MemberState, MoveOrder, Settings, plan};
+use consort_cluster::catalogue::{
+    Catalogue, Change, Home, Member, MemberState, MoveOrder, Settings, ends_ack_regions, plan,
+};
+use consort_cluster::health::region_losses;
 use consort_cluster::model::policy::{Policy, RaftGroups};
 use consort_cluster::model::regions::RegionPolicy;
 use consort_types::NodeId;
@@ -165,4 +168,34 @@ fn home_without_enough_nodes_is_refused_or_gets_a_warning() {
     );
     let declined = after(&founded(&["east", "east", "west"], 1), Change::Home(Home::Declined));
     assert_eq!(declined.home_warning(), None);
+}
+
+#[test]
+fn ack_regions_needs_two_sites_and_changes_what_their_loss_would_do() {
+    let cluster = founded(&["east", "east", "east", "west"], 4);
+    assert!(refusal(&cluster, Change::AckRegions(true)).contains("needs a home region"));
+    let mut catalogue = with_home(&cluster, "east");
+    let planned = plan::plan(&catalogue);
+    catalogue.partitions.iter_mut().zip(planned).for_each(|(record, to)| record.replicas = to);
+    let unprotected = [
+        "without region east: writes stop everywhere; acknowledged writes can be lost everywhere",
+        "without region west: writes go on; no acknowledged write is lost",
+    ];
+    catalogue = after(&catalogue, Change::AckRegions(true));
+    assert_eq!(region_losses(&catalogue), unprotected, "it is not in force yet");
+    catalogue = after(&catalogue, Change::AckRegionsInForce);
+    let protected =
+        |region| format!("without region {region}: writes stop everywhere; no acknowledged write is lost");
+    assert_eq!(region_losses(&catalogue), ["east", "west"].map(protected));
+    let small = Change::CreateKeyspace { prefix: "k:".into(), policy: raft(2), read: None, regions: None };
+    let drain = Change::State { node: NodeId(4), state: MemberState::Draining };
+    for change in [small, drain, Change::ReplicationFactor(2), Change::Home(Home::Declined)] {
+        assert!(refusal(&catalogue, change).starts_with("ack-regions 2 needs"));
+    }
+    let call = |change: Change| change.call(&catalogue).unwrap().unwrap();
+    let ends = |change, epoch| ends_ack_regions(&call(change), epoch);
+    assert!(
+        ends(Change::AckRegions(false), catalogue.epoch) && !ends(Change::Partitions(9), catalogue.epoch)
+    );
+    assert!(!ends(Change::AckRegions(false), catalogue.epoch + 1), "a late duplicate");
 }

@@ -6,6 +6,7 @@ mod deployed;
 mod former_copies;
 mod growth;
 mod history;
+mod home_region;
 mod local_cluster;
 mod lost_quorum;
 mod lost_regions;

@@ -196,8 +196,13 @@ impl Report {
         let is_unnoticed =
             |node: &&consort_client::status::Node| node.alive && !statuses.contains_key(&node.name);
         let unnoticed = seed.nodes.iter().filter(is_unnoticed).count() as u64;
-        let health =
-            Health { alarms, tolerated_failures: tolerated.saturating_sub(unnoticed), configured_failures };
+        let region_losses = seed.health.iter().flat_map(|health| health.region_losses.clone()).collect();
+        let health = Health {
+            alarms,
+            tolerated_failures: tolerated.saturating_sub(unnoticed),
+            configured_failures,
+            region_losses,
+        };
         let node = |node: &consort_client::status::Node| {
             let (id, client) = (node.id.clone(), node.client.clone());
             let report = NodeReport { id, client, alive: node.alive, status: statuses.remove(&node.name) };
@@ -237,6 +242,7 @@ impl Report {
             (name.as_str(), node.status.as_ref().map_or(&[][..], |status| &status.nodes))
         });
         lines.extend(links::lines(&views.collect()));
+        lines.extend(self.health.region_losses.iter().cloned());
         lines.push(String::new());
         let headings = ["PARTITION", "SLOTS", "LEADER", "TERM", "MEMBERS", "APPLIED", "DIGESTS"];
         let rows: Vec<_> = self.partitions.iter().map(PartitionReport::row).collect();
@@ -269,7 +275,7 @@ impl Report {
             lines.push("an upgrade is not finalized; see NODE UPGRADE STATUS".into());
         }
         lines.extend(self.warnings.iter().map(|warning| format!("WARNING: {warning}")));
-        let Health { alarms, tolerated_failures, configured_failures } = &self.health;
+        let Health { alarms, tolerated_failures, configured_failures, .. } = &self.health;
         if self.nodes.values().filter_map(|node| node.status.as_ref()).any(|status| status.health.is_some()) {
             lines.push(format!("node failures tolerated: {tolerated_failures} of {configured_failures}"));
         }

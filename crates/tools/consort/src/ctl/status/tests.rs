@@ -205,7 +205,12 @@ fn clock_skew_alarm_names_the_node_if_known() {
 fn alarms_of_all_nodes_are_merged_and_name_their_runbook_entry() {
     let unfit = alarm("NodeUnfit", "node n3 is unfit".into());
     let node = |number, tolerated_failures, alarms| Status {
-        health: Some(Health { alarms, tolerated_failures, configured_failures: 1 }),
+        health: Some(Health {
+            alarms,
+            tolerated_failures,
+            configured_failures: 1,
+            region_losses: Vec::new(),
+        }),
         ..status(number, Some(1), replica("follower", 4, 9, "aa"))
     };
     let report = report(vec![node(1, 1, vec![]), node(2, 0, vec![unfit.clone()]), node(3, 0, vec![unfit])]);

@@ -1,0 +1,80 @@
+//! Strong data on two sites, with real processes and the commands of the manual.
+
+mod survival {
+    use crate::lost_quorum::{assert_ctl, ctl, plan, until_ok, wait_until_healthy};
+    use crate::releases::cluster::{Cluster, eventually, field, name, text};
+
+    const EAST: [usize; 2] = [0, 1];
+    const WEST: [usize; 2] = [2, 3];
+
+    fn start(cluster: &mut Cluster, nodes: [usize; 2], flag: &str) {
+        let region = if nodes == EAST { "region=east" } else { "region=west" };
+        nodes.into_iter().for_each(|node| cluster.start(node, &[flag, "--set", region]));
+    }
+
+    fn await_setting(cluster: &Cluster, name: &str, expected: &str) {
+        eventually(name, || {
+            let found = text(field(&cluster.request(0, "NODE SETTING")?, name));
+            if found == expected { Ok(()) } else { Err(found) }
+        });
+    }
+
+    fn protect(cluster: &Cluster) {
+        until_ok(cluster, 0, "NODE SETTING ack-regions 2");
+        await_setting(cluster, "ack-regions-in-force", "2");
+    }
+
+    #[test]
+    #[ignore = "long: ./test survival"]
+    fn home_goes_on_alone_when_told_and_its_loss_costs_no_write() {
+        let mut cluster = Cluster::with_nodes(crate::binary(), 4);
+        [EAST, WEST].into_iter().for_each(|nodes| start(&mut cluster, nodes, "--bootstrap"));
+        await_setting(&cluster, "home-region", "east");
+        assert_ctl(&cluster, 0, "moves --wait");
+        until_ok(&cluster, 0, "KEYSPACE CREATE k: STRATEGY raft REGIONS east=1,west=2 ACK-REGIONS 2");
+        protect(&cluster);
+        let drain = format!("NODE DRAIN {}", name(0));
+        until_ok(&cluster, 0, &drain);
+        until_ok(&cluster, 0, &drain.replace("DRAIN", "ACTIVATE"));
+        assert!(
+            cluster.request(0, "NODE SETTING home-region any").unwrap_err().contains("ack-regions 2 needs")
+        );
+        assert_ctl(&cluster, 0, "moves --wait");
+
+        WEST.into_iter().for_each(|node| cluster.nodes[node].kill());
+        eventually("a refusal", || match cluster.request(0, "SET alone 0").unwrap_err() {
+            error if error.starts_with("NOREPLICAS") && error.contains("NODE SETTING ack-regions 1") => {
+                Ok(())
+            }
+            error => Err(error),
+        });
+        until_ok(&cluster, 0, "NODE SETTING ack-regions 1");
+        until_ok(&cluster, 0, "SET alone 1");
+        start(&mut cluster, WEST, "--auto");
+        protect(&cluster);
+
+        assert_ctl(&cluster, 0, "node setting home-region west --wait");
+        wait_until_healthy(&cluster, 0);
+        let status = ctl(&cluster, 0, "status").1;
+        assert!(
+            status.contains("without region west: writes stop everywhere; no acknowledged write"),
+            "{status}"
+        );
+        (0..30).for_each(|key| drop(until_ok(&cluster, 2, &format!("MSET a{key} {key} k:{key} {key}"))));
+        WEST.into_iter().for_each(|node| cluster.nodes[node].kill());
+        let (plan, apply) = plan(&cluster, 0, "");
+        assert!(plan.contains("nothing acknowledged") && !plan.contains("after log entry"), "{plan}");
+        assert_ctl(&cluster, 0, &apply);
+        assert_eq!(text(&until_ok(&cluster, 0, "GET alone")), "1");
+        for (prefix, key) in (0..30).flat_map(|key| [("a", key), ("k:", key)]) {
+            assert_eq!(text(&until_ok(&cluster, 0, &format!("GET {prefix}{key}"))), key.to_string());
+        }
+        assert!(cluster.request(0, "SET k:new 1").unwrap_err().starts_with("NOREPLICAS"));
+
+        WEST.into_iter().for_each(|node| std::fs::remove_dir_all(cluster.folder.join(name(node))).unwrap());
+        start(&mut cluster, WEST, "--rebuild");
+        until_ok(&cluster, 2, "SET k:new 1");
+        await_setting(&cluster, "home-region", "east");
+        protect(&cluster);
+    }
+}
