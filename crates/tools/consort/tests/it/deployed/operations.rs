@@ -9,7 +9,7 @@ use super::workstation::Workstation;
 use crate::clients::tools;
 
 /// The pages and sections whose commands are not run. Those of any other section must be.
-const NOT_RUN: [&str; 26] = [
+const NOT_RUN: [&str; 27] = [
     // Other ways to install and secure a cluster.
     "install.md",
     "kubernetes.md",
@@ -22,6 +22,7 @@ const NOT_RUN: [&str; 26] = [
     "tls.md: Set up a cluster",
     // These need regions, Redis, S3, age or a Sentinel client.
     "data-residency.md",
+    "home-region.md",
     "survive-a-region.md",
     "two-sites.md",
     "redis-migration.md",
