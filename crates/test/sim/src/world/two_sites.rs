@@ -128,7 +128,7 @@ impl World {
         self.member_nodes().into_iter().filter(|node| self.scenario.region_of(*node) != lost).collect()
     }
 
-    /// The log from which a group continues must have every applied entry, if the setting or the plan says so.
+    /// A forced log must have every applied entry, if the setting or the plan says so.
     pub(super) fn check_forced_log(
         &mut self,
         node: usize,
