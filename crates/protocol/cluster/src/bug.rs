@@ -232,6 +232,14 @@ consort_types::planted_bugs! {
         RepairLeavesRegions,
         /// The nodes of a region that is out are replaced like any others.
         RegionOutageReplaced,
+        /// The controller places replicas without regard to the home region.
+        HomeIgnored,
+        /// A snapshot trims the entries that an absent member lacks, however few they are.
+        LogTrimmedPastMember,
+        /// A leader reports the region rule as soon as the catalogue asks for it.
+        RegionRuleReportedEarly,
+        /// The child of a split has no region rule.
+        SplitForgetsRegionRule,
         /// A forwarded write is answered before the caches of the node's clients are invalidated.
         ReplyBeforeInvalidation,
         /// A forwarded script is looked up by its number alone, whichever node has assigned that.

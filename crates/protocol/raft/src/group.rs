@@ -294,4 +294,6 @@ pub enum Reconfiguration {
     /// The sender has abandoned its incomplete copy or read replica for lack of memory. Needs cluster
     /// version 5.
     NoRoom,
+    /// An elected group has committed the region rule of the setting whose epoch is the request's version.
+    SpansRegions,
 }

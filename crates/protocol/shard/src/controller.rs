@@ -231,6 +231,9 @@ impl Controller {
         if planted!(options.raft, Bug::RepairLeavesRegions) && has_silent() {
             unplaced = Catalogue { region_policies: BTreeMap::new(), ..catalogue.clone() };
             catalogue = &unplaced;
+        } else if planted!(options.raft, Bug::HomeIgnored) && catalogue.home_region().is_some() {
+            unplaced = Catalogue { home: catalogue::Home::Declined, ..catalogue.clone() };
+            catalogue = &unplaced;
         }
         let is_alive = |node| node == options.node || peers.is_alive(node, now);
         // Each silence of a flapping node may be too short for a failover.
@@ -280,6 +283,9 @@ impl Controller {
                 .members
                 .get(&request.from)
                 .is_some_and(|member| member.state == MemberState::Leaving),
+            Reconfiguration::SpansRegions => {
+                catalogue.ack_regions.is_some_and(|it| !it.is_in_force && it.since == request.version)
+            }
             Reconfiguration::Ready => {
                 let mut readers = catalogue.read_replicas.get(&request.partition).into_iter().flatten();
                 readers.any(|reader| reader.node == request.from && !reader.ready)

@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consort_acl::profile::keyword;
-use consort_cluster::catalogue::{Catalogue, Change, LIVENESS_WINDOW, Member, MemberState, Move, Settings};
+use consort_cluster::catalogue::{
+    Catalogue, Change, Home, LIVENESS_WINDOW, Member, MemberState, Move, Settings,
+};
 use consort_config::MAX_WEIGHT;
 use consort_config::units::Accepts;
 use consort_process::aliases::NODE_SETTINGS;
@@ -211,6 +213,8 @@ const SETTINGS: &[Setting] = &[
 /// The target partition count, which is stored outside `Settings`. Partitions are split until it is reached.
 const PARTITIONS: &str = "partitions";
 const FACTOR: &str = "replication-factor";
+const HOME: &str = "home-region";
+const ACK_REGIONS: &str = "ack-regions";
 
 fn setting(call: &mut Call<'_>) -> Action {
     if call.arguments.len() > 2 {
@@ -220,7 +224,13 @@ fn setting(call: &mut Call<'_>) -> Action {
     let Some(catalogue) = &state.catalogue else { return no_catalogue().into() };
     let settings = &catalogue.settings;
     let entries = SETTINGS.iter().map(|setting| (setting.name, integer((setting.get)(settings))));
-    NODE_SETTINGS.map(entries.chain([(PARTITIONS, integer(target_partitions(catalogue)))])).into()
+    let others = [
+        (PARTITIONS, integer(target_partitions(catalogue))),
+        (HOME, bulk(catalogue.home_region().unwrap_or("any"))),
+        (ACK_REGIONS, integer(1 + u32::from(catalogue.ack_regions.is_some()))),
+        ("ack-regions-in-force", integer(catalogue.acknowledging_regions(0).max(1))),
+    ];
+    NODE_SETTINGS.map(entries.chain(others)).into()
 }
 
 fn set(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Value> {
@@ -235,10 +245,23 @@ fn set(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Value> {
             }
         };
     }
+    if name == HOME {
+        return match &*value {
+            "" => Err(error("ERR home-region takes one value: a region, or ANY for none")),
+            any if any.eq_ignore_ascii_case("any") => Ok(Change::Home(Home::Declined)),
+            region => Ok(Change::Home(Home::Region(region.into()))),
+        };
+    }
+    if name == ACK_REGIONS {
+        return match &*value {
+            "1" | "2" => Ok(Change::AckRegions(value == "2")),
+            _ => Err(error("ERR ack-regions takes one value: 1 or 2")),
+        };
+    }
     let Some(setting) = SETTINGS.iter().find(|setting| setting.name == NODE_SETTINGS.released(&name)) else {
         let names =
             SETTINGS.iter().map(|setting| NODE_SETTINGS.standard(setting.name).unwrap_or(setting.name));
-        let names: Vec<&str> = names.chain([PARTITIONS]).collect();
+        let names: Vec<&str> = names.chain([PARTITIONS, HOME, ACK_REGIONS]).collect();
         let text = format!("ERR no setting '{}'; accepted: {}", lossy(&arguments[2]), names.join(", "));
         return Err(error(text));
     };

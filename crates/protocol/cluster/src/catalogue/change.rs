@@ -144,6 +144,10 @@ pub enum Change {
         region: String,
         is_witness: bool,
     },
+    Home(super::Home),
+    /// Whether a write waits for a second region.
+    AckRegions(bool),
+    AckRegionsInForce,
     /// Activates cluster version `to`; `supported` is the newest version that each member has reported.
     Finalize {
         to: Version,
@@ -212,6 +216,7 @@ impl Change {
         super::local_reads::prune(&mut after, &mut touched);
         super::copies::prune_abandoned(&mut after, &mut touched);
         feeds::check_change(self, before, &after)?;
+        super::ack_regions::check_change(self, before, &after)?;
         touched.retain(|record| record.value(&after) != record.value(before));
         upgrade::check_records(&after, &touched)?;
         if !touched.is_empty() {
@@ -386,6 +391,13 @@ impl Change {
             }
             Change::Region { node, region, is_witness } => {
                 regions::set_member(catalogue, touched, *node, (region, *is_witness));
+                Ok(())
+            }
+            Change::Home(home) => super::home::set(catalogue, touched, home),
+            Change::AckRegions(is_on) => super::ack_regions::set(catalogue, touched, *is_on),
+            Change::AckRegionsInForce => {
+                catalogue.ack_regions.iter_mut().for_each(|setting| setting.is_in_force = true);
+                touched.insert(Record::AckRegions);
                 Ok(())
             }
             Change::BackupCheckpoint(id, positions) => {

@@ -18,6 +18,7 @@
 //!
 //! [`plan`] computes the desired placement, and [`next_change`] decides the next step towards it.
 
+mod ack_regions;
 mod change;
 mod checkpoint;
 mod controller;
@@ -28,6 +29,7 @@ mod feeds;
 mod former_copies;
 mod groups;
 mod growth;
+mod home;
 mod keyspace_moves;
 mod keyspaces;
 mod last_backup;
@@ -66,9 +68,10 @@ use crate::model::local_reads::LocalReads;
 use crate::model::memory_limit::MemoryLimit;
 use crate::model::placement::{PartitionPlacement, Placement, ReadReplica, Split};
 use crate::model::policy::{Keyspace, Policy};
-use crate::model::regions::{RegionPolicy, Regions};
+use crate::model::regions::{AckRegions, RegionPolicy, Regions};
 use crate::model::replica_set::ReplicaSet;
 use crate::model::version::Version;
+pub use ack_regions::ends_ack_regions;
 pub use change::{Change, RETIRED_ID, Refusal, unchanged};
 pub use controller::next_change_after;
 pub use controller::{ControllerInput, LIVENESS_WINDOW, next_change};
@@ -84,6 +87,7 @@ pub use former_copies::Successor;
 pub use groups::{GroupRecord, Groups};
 pub use growth::Growth;
 pub use growth::StableMembers;
+pub use home::Home;
 pub use keyspace_moves::{KeyspaceMove, KeyspaceMoves, MAX_RETRIES, MoveChange, MoveOrder, MoveProgress};
 pub use keyspaces::MAX_GROUPS;
 pub use last_backup::LastBackup;
@@ -138,6 +142,8 @@ pub struct Catalogue {
     pub regions: BTreeMap<NodeId, String>,
     /// The members that vote, but serve no clients and never stay leader.
     pub witness_nodes: BTreeSet<NodeId>,
+    pub home: Home,
+    pub ack_regions: Option<AckRegions>,
     /// By keyspace number, for the keyspaces with `REGIONS`.
     pub region_policies: BTreeMap<u16, RegionPolicy>,
     /// Indexed by partition id.

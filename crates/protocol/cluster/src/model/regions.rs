@@ -38,11 +38,27 @@ impl RegionPolicy {
     }
 }
 
+/// The setting `ack-regions 2`. It covers the catalogue, and the `raft` keyspaces without `REGIONS`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AckRegions {
+    /// The epoch at which it was set.
+    pub since: u64,
+    /// Whether all those groups have committed its rule.
+    pub is_in_force: bool,
+}
+
+impl AckRegions {
+    pub const NEEDED: u32 = 2;
+}
+
 /// The catalogue's regions, with numbers in place of their names.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Regions {
     pub region_of: Arc<BTreeMap<NodeId, u16>>,
     pub witness_nodes: BTreeSet<NodeId>,
+    /// The region that leads the groups without `REGIONS`.
+    pub home: Option<u16>,
+    pub ack_regions: Option<AckRegions>,
     /// By keyspace number, for the keyspaces with `REGIONS`.
     pub keyspaces: BTreeMap<u16, KeyspaceRegions>,
     /// By keyspace number, why a keyspace without a node in its regions refuses requests.
@@ -86,6 +102,17 @@ impl Regions {
             needed => RegionQuorum { needed, region_of: self.region_of.clone() },
         }
     }
+
+    /// The number of regions that an elected group's writes should reach. A keyspace's own option is in
+    /// force at once.
+    #[inline]
+    pub fn wanted_rule(&self, group: PartitionId) -> Option<(u32, AckRegions)> {
+        match self.keyspaces.get(&group.keyspace()).map(|regions| regions.acknowledging) {
+            Some(0) => None,
+            Some(needed) => Some((needed, AckRegions { since: 0, is_in_force: true })),
+            None => self.ack_regions.map(|setting| (AckRegions::NEEDED, setting)),
+        }
+    }
 }
 
 impl Placement {
@@ -98,9 +125,9 @@ impl Placement {
 
     /// The members that should hand the leadership of a group on, if a more suitable voter is up.
     pub fn unsuitable_leaders(&self, group: PartitionId) -> BTreeMap<NodeId, Unsuitable> {
-        let Regions { region_of, witness_nodes, keyspaces, .. } = &self.regions;
+        let Regions { region_of, witness_nodes, keyspaces, home, .. } = &self.regions;
         let mut unsuitable = BTreeMap::new();
-        if let Some(leader) = keyspaces.get(&group.keyspace()).and_then(|regions| regions.leader) {
+        if let Some(leader) = keyspaces.get(&group.keyspace()).map_or(*home, |regions| regions.leader) {
             // An operator's choice of primary overrides the region.
             let pinned = self.groups.get(&group).and_then(|group| group.configuration.pinned);
             let is_outside = |node: &&NodeId| region_of.get(node) != Some(&leader) && Some(**node) != pinned;

@@ -8,6 +8,7 @@
 mod apart;
 mod busy;
 mod cache;
+mod catch_up;
 mod clocks;
 mod draw;
 mod features;
@@ -32,6 +33,7 @@ mod scrub;
 mod settings;
 mod sites;
 mod text;
+mod two_sites;
 
 pub(crate) use busy::{BUSY_LIMIT, FAILOVER_TIME};
 use consort_cluster::model::replica_set::Leaderless;
@@ -47,6 +49,7 @@ pub use resumption::Resumption;
 use serde::{Deserialize, Serialize};
 pub use text::ParseError;
 pub(crate) use text::milliseconds;
+pub use two_sites::TwoSites;
 
 use crate::client::workload::Workload;
 use crate::clock::TrueTime;
@@ -142,6 +145,10 @@ pub enum Fault {
     CutRegion,
     /// An operator changes the keyspace's `REGIONS` and `LEADER-REGION`.
     AlterRegions,
+    /// An operator makes the other of two sites the home region.
+    SwitchHome,
+    /// An operator sets `ack-regions` to 2, or back to 1.
+    AckRegions,
     /// Every node's data folder is copied, whether it runs or not.
     CopyFolders,
     /// A node is stopped and started on that copy.
@@ -312,6 +319,9 @@ pub struct Scenario {
     /// Nodes reclaim disk space at intervals and on demand, and their segments vary in size.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reclaims: bool,
+    /// The data is much larger than what an absent node misses, so that none may need a snapshot.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub catches_up: bool,
     /// Large values are written and renamed beside the other keys.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub renames: bool,
@@ -363,6 +373,8 @@ pub struct Scenario {
     pub sites: Option<Sites>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub regions: Option<Regions>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub two_sites: Option<TwoSites>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub load: Option<Load>,
     #[serde(default, skip_serializing_if = "Option::is_none")]

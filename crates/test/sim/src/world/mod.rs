@@ -11,6 +11,7 @@ mod backup;
 mod balancer;
 mod busy;
 mod cache;
+mod catch_up;
 mod clients;
 mod clocks;
 mod collections;
@@ -50,6 +51,7 @@ mod sites;
 mod stages;
 mod status;
 mod topology;
+mod two_sites;
 mod upgrade;
 mod watchdogs;
 mod workers;
@@ -263,6 +265,7 @@ struct Procedures {
     long_moves: long_moves::LongMoves,
     upgrade: upgrade::Upgrade,
     disaster: recovery::Disaster,
+    two_sites: two_sites::TwoSites,
     memory: memory::Memory,
 }
 
@@ -279,6 +282,7 @@ impl Procedures {
             long_moves: Default::default(),
             upgrade: Default::default(),
             disaster: Default::default(),
+            two_sites: Default::default(),
             memory: Default::default(),
         }
     }

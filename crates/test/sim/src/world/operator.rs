@@ -60,7 +60,7 @@ fn member(id: NodeId, nodes: usize) -> Member {
 /// The policy of the default keyspace, unless its keys are in the partitions.
 pub(super) fn policy_of(scenario: &Scenario) -> Option<Policy> {
     let (number, groups) = (0, scenario.groups.map_or(0, u32::from));
-    let replicas = if scenario.regions.is_some() { 3 } else { 0 };
+    let replicas = if scenario.regions.is_some() || scenario.has_own_rule() { 3 } else { 0 };
     let (replicas, min_in_sync) = scenario
         .promises
         .as_ref()
@@ -121,9 +121,12 @@ impl Operator {
         if founders < scenario.replication_factor && scenario.grows {
             founding = founding.with_automatic_factor();
         }
-        if let Some(regions) = scenario.regions {
+        if scenario.two_sites.is_some() {
+            founding = founding.with_automatic_home();
+        }
+        if scenario.regions.is_some() || scenario.two_sites.is_some() {
             let all =
-                ids.iter().enumerate().map(|(node, id)| super::regions::registration(regions, node, *id));
+                ids.iter().enumerate().map(|(node, id)| super::regions::registration(scenario, node, *id));
             let (after, _) = Change::Sequence(all.collect()).apply(&founding).expect("the nodes are members");
             founding = Catalogue { epoch: founding.epoch, ..after };
         }
@@ -158,6 +161,10 @@ impl Operator {
                 self.pending.push(change);
             }
         }
+    }
+
+    pub fn withdraw(&mut self, change: &Change) {
+        self.pending.retain(|pending| pending != change);
     }
 
     /// Whether a node has ever had a replica of a merged group.
@@ -687,7 +694,7 @@ impl World {
                 }
             }
         }
-        self.unsuitable_leader()
+        self.unsuitable_leader().or_else(|| self.group_away_from_home())
     }
 }
 

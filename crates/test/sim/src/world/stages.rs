@@ -55,6 +55,7 @@ impl World {
         self.step_rolling_rebuild()?;
         self.step_recovery()?;
         self.step_reclaims();
+        self.write_ballast();
         self.step_printed()?;
         self.step_scrubbing()?;
         self.store_seen();
@@ -68,6 +69,7 @@ impl World {
             self.submit_changes();
             self.report_distances();
             self.check_distant_leaders()?;
+            self.check_home_during_cut()?;
         }
         let idle = self.clients.busy().next().is_none();
         let reached = match self.stages.current {
@@ -89,6 +91,9 @@ impl World {
             Stage::Over => return Ok(()),
         };
         if reached {
+            if self.stages.current == Stage::Break {
+                self.check_home_went_on()?;
+            }
             self.next_stage();
         } else if self.at > self.stages.ends {
             return Err(Violation::new("progress", self.describe_stall()));
@@ -104,7 +109,7 @@ impl World {
             }
             Stage::Calm => Stage::Drain,
             Stage::Drain => {
-                if self.procedures.disaster.has_struck() {
+                if self.procedures.disaster.has_struck() && !self.procedures.two_sites.is_promised {
                     // Clients have seen writes that are lost.
                     self.oracles.history = Default::default();
                 }

@@ -364,6 +364,7 @@ pub fn encode(message: &Message, out: &mut BytesMut) {
                 Reconfiguration::ReadLoad(reads) => (15, &[NodeId(u64::from(*reads))]),
                 Reconfiguration::Ready => (16, &[]),
                 Reconfiguration::NoRoom => (17, &[]),
+                Reconfiguration::SpansRegions => (18, &[]),
                 Reconfiguration::Release { shard, shard_count } => {
                     (13, &[NodeId(u64::from(*shard) << 8 | u64::from(*shard_count))])
                 }
@@ -496,6 +497,7 @@ pub fn decode(bytes: Bytes) -> Result<Message, Malformed> {
                 ),
                 (16, []) => Reconfiguration::Ready,
                 (17, []) => Reconfiguration::NoRoom,
+                (18, []) => Reconfiguration::SpansRegions,
                 (13, [NodeId(number)]) if *number < 1 << 16 => {
                     Reconfiguration::Release { shard: (number >> 8) as u8, shard_count: *number as u8 }
                 }

@@ -112,6 +112,6 @@ fn reconfiguration_since(change: &Reconfiguration) -> Version {
         | Join
         | ConfirmQuorums
         | Release { .. } => Version::V1,
-        NoRoom => Version::V5,
+        NoRoom | SpansRegions => Version::V5,
     }
 }
