@@ -17,6 +17,7 @@ mod acks;
 mod admin;
 mod blocking;
 mod catch_up;
+mod changed_keys;
 mod chunk_window;
 mod context;
 mod cross_slot;
@@ -122,6 +123,7 @@ pub struct Replica {
     readers: Readers,
     undo: UndoLog,
     digests: Digests,
+    changed_keys: Option<Box<changed_keys::ChangedKeys>>,
     evictions: Evictions,
     snapshots: Snapshots,
     transfers: Transfers,
@@ -196,6 +198,7 @@ impl Replica {
             readers,
             undo: UndoLog::default(),
             digests: Digests::default(),
+            changed_keys: None,
             evictions: Evictions::new(seed),
             snapshots: Snapshots::new(snapshot_bytes, log_bytes, last_file, is_untrimmed),
             transfers: Transfers::default(),

@@ -106,7 +106,7 @@ impl Dataset {
         Dataset {
             keyspaces: keyspaces.collect(),
             feeds: metadata.feeds.clone(),
-            users: metadata.users.clone(),
+            users: metadata.users.iter().map(|(name, rules)| (name.clone(), rules.clone())).collect(),
             libraries: metadata.libraries.clone(),
             combines_slots: metadata.growth.as_ref().is_some_and(|growth| !growth.uses.is_empty()),
             ..Dataset::default()

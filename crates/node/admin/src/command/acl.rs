@@ -114,7 +114,7 @@ impl Edit {
             Edit::Delete(names) => {
                 let deleted: BTreeMap<Bytes, Option<Bytes>> = names
                     .iter()
-                    .filter(|name| catalogue.users.contains_key(*name))
+                    .filter(|name| catalogue.users.contains_key(name))
                     .map(|name| (name.clone(), None))
                     .collect();
                 let count = deleted.len();

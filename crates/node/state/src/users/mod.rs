@@ -22,6 +22,7 @@ use bytes::Bytes;
 pub use consort_acl::{
     Denied, User, categories, commands_of, hash_password, needs_authentication, parse_rules,
 };
+use consort_cluster::catalogue::UserRecords;
 use consort_process::clock::{monotonic_ms, wall_clock_ms};
 use consort_process::sync::{Mutex, RwLock};
 
@@ -59,7 +60,7 @@ pub struct Users {
     version: AtomicU64,
     all: RwLock<BTreeMap<Bytes, Arc<User>>>,
     /// The records from which `all` was parsed.
-    records: Mutex<BTreeMap<Bytes, Bytes>>,
+    records: Mutex<UserRecords>,
     /// The `default` user as defined by the configuration.
     fallback: RwLock<Arc<User>>,
     /// The source of `fallback`.
@@ -254,18 +255,10 @@ impl Users {
 
     /// Replaces the users with the catalogue's records. A user whose text this version cannot parse has no
     /// permissions.
-    pub fn load_records(&self, texts: &BTreeMap<Bytes, Bytes>) {
+    pub fn load_records(&self, texts: &UserRecords) {
         let mut records = self.records.lock();
-        let (mut known, mut changed) = (records.iter().peekable(), Vec::new());
-        for (name, text) in texts {
-            while let Some((deleted, _)) = known.next_if(|(other, _)| *other < name) {
-                changed.push(deleted.clone());
-            }
-            if known.next_if(|(other, _)| *other == name).is_none_or(|(_, former)| former != text) {
-                changed.push(name.clone());
-            }
-        }
-        changed.extend(known.map(|(deleted, _)| deleted.clone()));
+        let former = std::mem::replace(&mut *records, texts.clone());
+        let changed = Vec::from_iter(texts.changed_since(&former));
         if changed.is_empty() {
             return;
         }
@@ -277,13 +270,10 @@ impl Users {
         }
         let mut all = self.all.write();
         for name in changed {
-            if let Some(text) = texts.get(&name) {
-                all.insert(name.clone(), Arc::new(User::from_record(text)));
-                records.insert(name, text.clone());
-            } else {
-                all.remove(&name);
-                records.remove(&name);
-            }
+            match texts.get(name) {
+                Some(text) => all.insert(name.clone(), Arc::new(User::from_record(text))),
+                None => all.remove(name),
+            };
         }
         if uses_fallback {
             all.remove(DEFAULT);

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use consort_cluster::catalogue::Catalogue;
+use consort_cluster::catalogue::{Catalogue, UserRecords};
 use consort_types::NodeId;
 
 use super::{DEFAULT, User, Users};
@@ -21,7 +21,7 @@ type Hash = [u8; 32];
 const CONFIGURED: &[u8] = b"made=configured ";
 
 /// The default user's rules, if they leave its passwords to the configuration.
-pub fn default_rules(records: &BTreeMap<Bytes, Bytes>) -> Option<User> {
+pub fn default_rules(records: &UserRecords) -> Option<User> {
     records.get(DEFAULT)?.strip_prefix(CONFIGURED).map(User::from_record)
 }
 

@@ -17,7 +17,7 @@ fn the_registry_follows_the_catalogue() {
     assert!(users.authenticate(DEFAULT, b"secret").is_some() && users.authenticate(DEFAULT, b"x").is_none());
     assert!(users.authenticate(b"alice", b"pw").is_none());
     let version = users.version();
-    let texts = BTreeMap::from([(Bytes::from_static(b"alice"), user("on >pw ~a* +get").text())]);
+    let texts = UserRecords::from_iter([(Bytes::from_static(b"alice"), user("on >pw ~a* +get").text())]);
     users.load_records(&texts);
     assert!(users.version() > version && !users.is_current(), "the users may be stale");
     let version = users.version();
@@ -27,9 +27,9 @@ fn the_registry_follows_the_catalogue() {
     users.load_records(&texts);
     assert_eq!(users.version(), version, "nothing changed");
     let alice = users.authenticate(b"alice", b"pw").expect("alice authenticates");
-    assert_eq!(alice.text(), texts[&b"alice"[..]]);
+    assert_eq!(alice.text(), texts.get(b"alice").unwrap());
     assert_eq!(users.all().len(), 2);
-    users.load_records(&BTreeMap::from([(Bytes::from_static(DEFAULT), user("off").text())]));
+    users.load_records(&UserRecords::from_iter([(Bytes::from_static(DEFAULT), user("off").text())]));
     assert!(users.has_default_record() && users.authenticate(DEFAULT, b"secret").is_none());
     assert!(users.find(b"alice").is_none());
     assert!(

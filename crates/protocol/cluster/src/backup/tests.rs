@@ -212,7 +212,7 @@ fn version_1_is_read() {
     let metadata = replay.metadata();
     assert_eq!(metadata.keyspaces[&b"m:"[..]].policy.number(), 1);
     assert_eq!(
-        (&metadata.users[&b"ann"[..]][..], &metadata.libraries[&b"lib"[..]][..]),
+        (&metadata.users.get(b"ann").unwrap()[..], &metadata.libraries[&b"lib"[..]][..]),
         (&b"on ~*"[..], &b"code"[..])
     );
     assert!(metadata.passwords.is_empty(), "the nodes' passwords are not backed up");

@@ -489,7 +489,7 @@ fn set_users(
         }
         catalogue.users.insert(name.clone(), rules.clone());
     }
-    if catalogue.users.len() > MAX_USERS {
+    if catalogue.users.count() > MAX_USERS {
         return refuse(format!("the limit of {MAX_USERS} users has been reached"));
     }
     Ok(())

@@ -48,6 +48,7 @@ mod replication_factor;
 mod room;
 mod spread;
 mod upgrade;
+mod users;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -89,9 +90,10 @@ pub use keyspaces::MAX_GROUPS;
 pub use last_backup::LastBackup;
 pub use libraries::check_libraries;
 pub use lineage::Lineage;
-pub use record::{Record, RecordError, epoch_of, load, read_epoch};
+pub use record::{Reader, Record, RecordError, epoch_of, load, read_epoch};
 pub use repair::{Finish, Repair, first_of_generation, generation};
 pub use room::{NodeSizes, Room, Shortage, Sizes};
+pub use users::UserRecords;
 
 /// The maximum number of catalogue voters.
 pub const CATALOGUE_VOTERS: usize = 5;
@@ -122,8 +124,8 @@ pub struct Catalogue {
     /// that a node's `maxmemory_policy` setting does not bring eviction back.
     pub memory_limits: BTreeMap<Bytes, MemoryLimit>,
     pub local_reads: BTreeMap<Bytes, LocalReads>,
-    /// One line of ACL rules per user name. Only the server interprets them.
-    pub users: BTreeMap<Bytes, Bytes>,
+    /// Only the server interprets them.
+    pub users: UserRecords,
     /// The SHA-256 of each member's configured password. While this is not empty, every node requires a
     /// password.
     pub passwords: BTreeMap<NodeId, [u8; 32]>,

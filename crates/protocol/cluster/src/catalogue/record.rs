@@ -4,13 +4,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::{BufMut, Bytes, BytesMut};
+use consort_data::table::Entry;
 use consort_data::{Table, ValueRef};
 use consort_raft::group::Configuration;
 use consort_types::{NodeId, PartitionId};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{Catalogue, GroupRecord, Member};
+use super::{Catalogue, GroupRecord, Member, UserRecords};
 use crate::model::consistency::Consistency;
 use crate::model::placement::PartitionPlacement;
 use crate::model::policy::{Keyspace, Policy};
@@ -279,7 +280,7 @@ impl Record {
         let keyspaces = catalogue.keyspaces.keys().map(|prefix| Record::Keyspace(prefix.clone()));
         let reads = catalogue.reads.keys().map(|prefix| Record::Read(prefix.clone()));
         let memory_limits = catalogue.memory_limits.keys().map(|prefix| Record::MemoryLimit(prefix.clone()));
-        let users = catalogue.users.keys().map(|name| Record::User(name.clone()));
+        let users = catalogue.users.iter().map(|(name, _)| Record::User(name.clone()));
         let libraries = catalogue.libraries.keys().map(|name| Record::Library(name.clone()));
         let partitions = (0..catalogue.partitions.len() as u32).map(Record::Partition);
         let single = [Record::Epoch, Record::Settings, Record::Voters];
@@ -446,9 +447,47 @@ pub fn read_epoch(bytes: &[u8]) -> Result<u64, RecordError> {
 }
 
 pub fn load(table: &Table) -> Result<Catalogue, RecordError> {
-    let mut catalogue = Catalogue { version: Version::V1, ..Catalogue::default() };
+    decode_all(table.entries_from(0).map(|(_, entry)| entry), UserRecords::default())
+}
+
+/// Loads one table again and again, without reading the users that have not changed.
+#[derive(Debug, Default)]
+pub struct Reader {
+    users: UserRecords,
+    /// The keys of all other records.
+    keys: BTreeSet<Bytes>,
+}
+
+impl Reader {
+    /// `changed` are the keys written or deleted since the last call, if they are known.
+    pub fn load(&mut self, table: &Table, changed: Option<BTreeSet<Bytes>>) -> Result<Catalogue, RecordError> {
+        let changed = changed.unwrap_or_else(|| {
+            *self = Reader::default();
+            table.entries_from(0).map(|(_, entry)| entry.key_bytes()).collect()
+        });
+        let mut users = Vec::new();
+        for key in changed {
+            match (table.get(&key), Record::from_key(&key)) {
+                (Some(entry), Some(Record::User(_))) => users.push(entry),
+                (None, Some(Record::User(name))) => self.users.remove(&name),
+                (Some(_), _) => _ = self.keys.insert(key),
+                (None, _) => _ = self.keys.remove(&key),
+            }
+        }
+        let others = self.keys.iter().filter_map(|key| table.get(key));
+        let catalogue = decode_all(others.chain(users), self.users.clone())?;
+        self.users = catalogue.users.clone();
+        Ok(catalogue)
+    }
+}
+
+fn decode_all<'t>(
+    entries: impl Iterator<Item = Entry<'t>>,
+    users: UserRecords,
+) -> Result<Catalogue, RecordError> {
+    let mut catalogue = Catalogue { version: Version::V1, users, ..Catalogue::default() };
     let mut partitions: BTreeMap<u32, PartitionPlacement> = BTreeMap::new();
-    for (_, entry) in table.entries_from(0) {
+    for entry in entries {
         let key = entry.key_bytes();
         let unknown =
             || RecordError(format!("the catalogue holds an unknown record '{}'", key.escape_ascii()));

@@ -367,6 +367,34 @@ fn change_commits_only_against_its_epoch() {
 }
 
 #[test]
+fn reader_follows_the_changed_keys() {
+    let users = |records: &[(&'static str, Option<&'static str>)]| {
+        Change::Users(records.iter().map(|&(name, rules)| (name.into(), rules.map(Into::into))).collect())
+    };
+    let changes = [
+        Change::Found(Box::new(genesis((1..=4).map(|number| member(number, number, 1)), 8, 3))),
+        users(&[("ann", Some("on")), ("bob", Some("on")), ("eve", Some("on"))]),
+        Change::CreateKeyspace { prefix: "x:".into(), policy: Policy::Raft, read: None, regions: None },
+        users(&[("ann", Some("off")), ("bob", None)]),
+        Change::DropKeyspace { prefix: "x:".into() },
+        users(&[("ann", None)]),
+    ];
+    let (mut table, mut known) = (Table::new(), Catalogue::default());
+    let mut reader = consort_cluster::catalogue::Reader::default();
+    for (step, change) in changes.iter().enumerate() {
+        let (after, touched) = change.apply(&known).unwrap();
+        assert!(commit(&mut table, change.call(&known).unwrap().unwrap()));
+        let changed = (step % 5 > 0).then(|| touched.iter().map(|record| record.key()).collect());
+        let read = reader.load(&table, changed).unwrap();
+        assert_eq!(read, after, "step {step}");
+        if let (2..5, Some(rules)) = (step, known.users.get(b"eve")) {
+            assert_eq!(read.users.get(b"eve").unwrap().as_ptr(), rules.as_ptr(), "eve is not read again");
+        }
+        known = read;
+    }
+}
+
+#[test]
 fn removed_or_wiped_node_is_not_readmitted() {
     let mut catalogue = genesis((1..=3).map(|number| member(number, 0, 1)), 6, 3);
     let (old, mut again) = member(2, 0, 1);

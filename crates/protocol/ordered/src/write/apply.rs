@@ -98,6 +98,7 @@ impl Replica {
         if let Some(mutation) = &payload.mutation {
             self.save_renamed(mutation, outbox);
         }
+        let digest = self.state.table().digest();
         if let Some(mutation) = &payload.mutation
             && let Err(malformed) = self.undo.apply(mutation, hint, &mut self.state)
         {
@@ -105,6 +106,11 @@ impl Replica {
                 "entry {} of partition {} is not a mutation: {}",
                 entry.index, self.partition.0, malformed.0
             );
+        }
+        if let Some(mutation) = &payload.mutation
+            && let Some(changed) = self.changed_keys.take()
+        {
+            self.changed_keys = changed.with(mutation, [digest, self.state.table().digest()]);
         }
         if let Some(split_record) = payload.split_record {
             self.apply_split_record(split_record, (entry.index, payload.time_ms), now, outbox);

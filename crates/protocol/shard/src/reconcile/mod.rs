@@ -37,6 +37,7 @@ const DROP_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 pub(super) struct Reconciler {
     /// Set only on the shard that holds the catalogue.
     catalogue: Option<Arc<Catalogue>>,
+    reader: catalogue::Reader,
     pending: Option<checkpoint::Pending>,
     /// How long this node waits for the current catalogue after starting.
     catalogue_deadline: Option<Time>,
@@ -56,6 +57,7 @@ impl Reconciler {
     pub fn new(dropped: BTreeMap<PartitionId, Recovered>) -> Reconciler {
         Reconciler {
             catalogue: None,
+            reader: catalogue::Reader::default(),
             pending: None,
             catalogue_deadline: None,
             reload_at: Time::NEVER,
@@ -511,7 +513,7 @@ impl Shard {
     }
 
     fn read_newest_catalogue(&mut self, now: Now) -> bool {
-        let Some(replica) = self.replicas.ordered(CATALOGUE).filter(|replica| replica.is_exact()) else {
+        let Some(replica) = self.replicas.ordered_mut(CATALOGUE).filter(|replica| replica.is_exact()) else {
             return false;
         };
         if replica.is_leader() {
@@ -520,7 +522,10 @@ impl Shard {
         let known = self.reconciler.catalogue.as_ref().map_or(0, |catalogue| catalogue.epoch);
         let read = catalogue::epoch_of(replica.table()).and_then(|epoch| match epoch == known {
             true => Ok(None),
-            false => catalogue::load(replica.table()).map(Some),
+            false => {
+                let changed = replica.take_changed_keys();
+                self.reconciler.reader.load(replica.table(), changed).map(Some)
+            }
         });
         let applied = replica.applied();
         let read_at = (applied, replica.term_at(applied).unwrap_or_default());
