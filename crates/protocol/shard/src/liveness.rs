@@ -18,6 +18,7 @@ use std::time::Duration;
 use consort_cluster::contract::outbox::Outbox;
 use consort_cluster::contract::watchdog::BusyPeriod;
 use consort_cluster::contract::wire::{Message, forward_series};
+use consort_cluster::model::placement::Placement;
 use consort_cluster::model::version::Version;
 use consort_raft::distance::{Distances, allowance};
 use consort_types::timing::{FAR_INTERVAL_FACTOR, MAX_GRACE_PERIOD, MAX_MINORITY_GRACE_PERIOD};
@@ -29,6 +30,8 @@ use super::arrivals::{Arrival, Arrivals};
 const MAX_SEQUENCE_RECORDS: usize = 1024;
 /// A late message from a former member makes it a peer for this long.
 const NON_MEMBER_TTL: Duration = Duration::from_secs(30);
+/// A removed peer is forgotten after this silence, when none of its messages can be in flight.
+const REMOVED_TTL: Duration = Duration::from_secs(60);
 
 /// Stalls shorter than the failure timeout divided by this are not reported.
 const STALL_THRESHOLD_DIVISOR: u32 = 4;
@@ -130,6 +133,12 @@ impl Peers {
         self.add(nodes.iter().copied(), now);
         for (node, peer) in &mut self.peers {
             peer.near = near.contains(node);
+        }
+    }
+
+    pub fn forget_dropped_groups(&mut self, placement: &Placement) {
+        for peer in self.peers.values_mut() {
+            peer.bounced.retain(|(.., group), _| !placement.has_dropped(*group));
         }
     }
 
@@ -325,6 +334,7 @@ impl Peers {
             self.peers.values_mut().for_each(|peer| peer.heard_at = now.min(peer.heard_at + late));
         }
         let stalled_ms = self.stall.at(now).as_millis().min(MAX_GRACE_PERIOD.as_millis()) as u32;
+        self.peers.retain(|_, peer| !peer.removed || now.since(peer.heard_at) < REMOVED_TTL);
         self.next_heartbeat = now + self.heartbeat_interval;
         self.rounds = self.rounds.wrapping_add(1);
         let members = || self.peers.iter().filter(|(_, peer)| !peer.removed);

@@ -34,6 +34,12 @@ pub(super) struct OwnWrites {
     lagging: BTreeMap<PartitionId, u64>,
 }
 
+impl OwnWrites {
+    pub fn forget_dropped_groups(&mut self, placement: &consort_cluster::Placement) {
+        self.lagging.retain(|group, _| !placement.has_dropped(*group));
+    }
+}
+
 #[derive(Debug)]
 struct Write {
     partition: PartitionId,

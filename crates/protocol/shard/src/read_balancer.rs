@@ -54,6 +54,10 @@ impl Loads {
         self.by_node.remove(&node);
     }
 
+    pub fn retain(&mut self, keeps: impl Fn(&NodeId) -> bool) {
+        self.by_node.retain(|node, _| keeps(node));
+    }
+
     pub fn pick(&mut self, candidates: &[NodeId], now: Time) -> Option<NodeId> {
         let count = candidates.len();
         if count < 2 {

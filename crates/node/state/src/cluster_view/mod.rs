@@ -592,6 +592,8 @@ impl ClusterView {
             state.nodes = std::mem::take(&mut nodes);
             state.lag_version += 1;
             state.groups.retain(|partition, _| placement.has(*partition));
+            state.routes.retain(|node, _| !catalogue.removed.contains_key(node));
+            state.rerouting.retain(|node| !catalogue.removed.contains_key(node));
             state.partitions.resize(placement.partitions.len(), None);
             state.placement = placement;
             state.catalogue = Some(catalogue);

@@ -34,6 +34,8 @@ pub fn observe<'a>(context: &'a Context, state: &'a ClusterState) -> Observation
         Some(DiskError::Other(error)) => Some(error),
         Some(DiskError::Full) | None => None,
     };
+    let is_removed = |node: &_| state.catalogue.as_ref().is_some_and(|it| it.removed.contains_key(node));
+    health.rejections.lock().retain(|node, _| !is_removed(node));
     let mut rejections = health.rejections.lock().clone();
     rejections.retain(|node, _| state.node(*node).is_some());
     Observations {

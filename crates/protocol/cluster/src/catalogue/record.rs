@@ -460,7 +460,11 @@ pub struct Reader {
 
 impl Reader {
     /// `changed` are the keys written or deleted since the last call, if they are known.
-    pub fn load(&mut self, table: &Table, changed: Option<BTreeSet<Bytes>>) -> Result<Catalogue, RecordError> {
+    pub fn load(
+        &mut self,
+        table: &Table,
+        changed: Option<BTreeSet<Bytes>>,
+    ) -> Result<Catalogue, RecordError> {
         let changed = changed.unwrap_or_else(|| {
             *self = Reader::default();
             table.entries_from(0).map(|(_, entry)| entry.key_bytes()).collect()

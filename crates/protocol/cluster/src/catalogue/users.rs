@@ -84,7 +84,8 @@ mod tests {
 
     #[test]
     fn a_change_shares_nearly_all_users() {
-        let before: UserRecords = (0..10_000).map(|number| (format!("u{number}").into(), "on".into())).collect();
+        let before: UserRecords =
+            (0..10_000).map(|number| (format!("u{number}").into(), "on".into())).collect();
         let mut after = before.clone();
         after.insert("u1".into(), "off".into());
         after.insert("u2".into(), "on".into());

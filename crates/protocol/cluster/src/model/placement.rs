@@ -320,6 +320,11 @@ impl Placement {
         self.family(partition).is_some()
     }
 
+    /// Whether the group's keyspace has been dropped or moved, as opposed to being newer than this placement.
+    pub fn has_dropped(&self, group: PartitionId) -> bool {
+        (1..=self.keyspaces_numbered).contains(&group.keyspace()) && !self.has(group)
+    }
+
     /// The number of a group's replicas, without read replicas.
     pub fn copies_of(&self, partition: PartitionId) -> usize {
         match (self.groups.get(&partition), self.replica_sets.get(&partition)) {

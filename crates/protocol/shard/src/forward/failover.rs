@@ -32,6 +32,21 @@ const LEADER_WAS_BUSY: Refusal = Refusal::constant(
 );
 
 impl Forwards {
+    /// Forgets the groups and the nodes that are gone.
+    pub fn follow(&mut self, placement: &consort_cluster::Placement) {
+        self.acknowledged.follow(placement);
+        self.streams.retain(|group, stream| {
+            !placement.has_dropped(*group) || !stream.flows.is_empty() || !stream.queue.is_empty()
+        });
+        if !placement.members.is_empty() {
+            let is_member = |node: &NodeId| placement.members.contains(node);
+            self.broken_links.retain(|node, _| is_member(node));
+            self.silent.retain(is_member);
+            self.loads.retain(is_member);
+            self.sent_scripts.retain(|(node, group)| is_member(node) && !placement.has_dropped(*group));
+        }
+    }
+
     /// Handles the loss of a target process, or of the link to it.
     pub fn lost(&mut self, node: NodeId, now: Time, outbox: &mut Outbox) {
         self.loads.lost(node);

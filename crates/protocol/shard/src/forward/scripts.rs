@@ -33,6 +33,10 @@ pub(super) struct SentScripts {
 }
 
 impl SentScripts {
+    pub fn retain(&mut self, keeps: impl Fn(&(NodeId, PartitionId)) -> bool) {
+        self.known.retain(|to, _| keeps(to));
+    }
+
     /// Replaces each script by its number.
     pub fn encode(
         &mut self,

@@ -219,7 +219,9 @@ impl Shard {
     pub(super) fn set_placement(&mut self, placement: Arc<Placement>, now: Now) {
         self.update_peers(&placement, now);
         let has_catalogue = !placement.catalogue.is_empty();
-        self.forwards.acknowledged.follow(&placement);
+        self.forwards.follow(&placement);
+        self.peers.forget_dropped_groups(&placement);
+        self.own_writes.forget_dropped_groups(&placement);
         self.router.follow(&self.placement, &placement);
         if placement.partition_count() > self.placement.partition_count()
             || placement.moving != self.placement.moving

@@ -34,8 +34,11 @@ impl NotificationBacklogs {
     }
 
     pub(super) fn record(&self, sender: NodeId) {
-        let until_ms = monotonic_ms() + REPORT_TTL_MS;
-        self.until_ms.lock().insert(sender, until_ms);
+        let (now_ms, mut all) = (monotonic_ms(), self.until_ms.lock());
+        let until_ms = now_ms + REPORT_TTL_MS;
+        if all.insert(sender, until_ms).is_none() {
+            all.retain(|_, until_ms| now_ms < *until_ms);
+        }
         self.any_until_ms.store(until_ms, Ordering::Relaxed);
     }
 
