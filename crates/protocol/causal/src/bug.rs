@@ -100,5 +100,11 @@ consort_types::enum_with_all! {
         NewRulesBeforeUpgrade,
         /// Writes keep the merge rules of cluster version 3.
         OldRulesAfterUpgrade,
+        /// Counters, positions and messages keep an entry for every replica that has left.
+        DeparturesIgnored,
+        /// A carry is written although a concurrent removal may not have seen its anchor.
+        CarriedBeforeStable,
+        /// A session position omits departed replicas' writes that no other entry implies.
+        PositionOmitsUnimplied,
     }
 }

@@ -32,6 +32,7 @@ mod anti_entropy;
 mod bug;
 mod changed_keys;
 mod copies;
+mod departed;
 mod edits;
 mod escrow;
 mod fallbacks;
@@ -70,6 +71,8 @@ use self::anti_entropy::AntiEntropy;
 pub use self::anti_entropy::DigestRange;
 pub use self::bug::Bug;
 use self::changed_keys::MissedChanges;
+use self::departed::Departures;
+pub use self::departed::{Abridged, Departed, MIN_OMITTED};
 use self::edits::EditState;
 use self::fallbacks::Fallback;
 pub use self::fallbacks::HintLimits;
@@ -248,6 +251,8 @@ struct Peer {
     origin: u64,
     /// Its reported durable vector; unknown until its first report.
     durable: VersionVector,
+    /// The vector in its latest report, which is lower if it has lost data.
+    reported: VersionVector,
     has_reported: bool,
     /// The counter of the last local mutation sent to it.
     sent: u64,
@@ -324,6 +329,7 @@ pub struct Causal {
     fallbacks: BTreeMap<NodeId, Fallback>,
     membership: Membership,
     absence: Absence,
+    departures: Departures,
     repairs: Repairs,
     anti_entropy: AntiEntropy,
     quorum_rounds: QuorumRounds,
@@ -357,6 +363,7 @@ impl Causal {
             fallbacks: BTreeMap::new(),
             membership: Membership::new(),
             absence: Absence::new(now),
+            departures: Departures::default(),
             repairs: Repairs::new(),
             anti_entropy: AntiEntropy::default(),
             quorum_rounds: QuorumRounds::default(),
@@ -562,6 +569,7 @@ impl Causal {
         self.ship(now);
         self.send_hints(now);
         self.trim_retained(now);
+        self.abridge_messages();
         std::mem::take(&mut self.effects)
     }
 
@@ -583,6 +591,7 @@ impl Causal {
         let index = self.append(Coverage::Mutation(mutation.dot), bytes.clone());
         self.log.record_changes(index, &mutation.changes);
         self.edits.on_logged(&mutation);
+        self.note_dependencies(&mutation);
         self.retained.push(LoggedMutation { index, dot: mutation.dot, bytes, at: now.time });
     }
 

@@ -64,6 +64,18 @@ pub enum Message {
         after: VersionVector,
     },
     ChangedKeys(ChangedKeys),
+    /// See [`Causal::restore`](super::Causal::restore).
+    Abridged(Box<super::Abridged>),
+}
+
+impl Message {
+    /// Whether it should overtake the data that is queued for a distant peer.
+    pub fn is_control(&self) -> bool {
+        match self {
+            Message::Abridged(abridged) => abridged.message.is_control(),
+            _ => matches!(self, Message::QuorumQuery { .. } | Message::QuorumReply { .. }),
+        }
+    }
 }
 
 /// The keys of the mutations that `up_to` covers and `after` does not.

@@ -72,7 +72,13 @@ impl Causal {
             self.peers.values().all(|peer| peer.has_reported && !peer.is_silent(now) && lacks(peer, origin))
         };
         let is_lost = |dot: Dot| is_gone(dot.origin) && all_lack(dot.origin);
-        self.vector.includes(mutations) || mutations.iter().all(|dot| self.vector.covers(dot) || is_lost(dot))
+        // A position may omit departed replicas' writes because a mutation that is now lost implied them.
+        let has_implied = || {
+            let mut held = self.peers.values().flat_map(|peer| peer.durable.iter());
+            held.all(|dot| self.vector.covers(dot) || !is_gone(dot.origin))
+        };
+        self.vector.includes(mutations)
+            || (mutations.iter().all(|dot| self.vector.covers(dot) || is_lost(dot)) && has_implied())
     }
 
     /// How many peers that `counts` accepts are known to hold a mutation durably.

@@ -79,8 +79,8 @@ impl Causal {
             Message::PollReply { round, reply } => self.on_poll_reply(from, round, reply),
             Message::ChangedKeysQuery { after } => self.on_changed_keys_query(from, after),
             Message::ChangedKeys(changed) => self.on_changed_keys(from, changed),
-            // Only fallback nodes store hints.
-            Message::Hint { .. } => {}
+            // Only fallback nodes store hints, and the caller restores what is abridged.
+            Message::Hint { .. } | Message::Abridged(_) => {}
             Message::HintAck { vector, accepts_more } => self.on_hint_ack(from, vector, accepts_more, now),
             Message::EscrowRequest { key, amount } => self.on_escrow_request(from, &key, amount, now),
         }
@@ -217,7 +217,7 @@ impl Causal {
             peer.resend_timeout = Duration::ZERO;
         }
         peer.durable.merge(&vector);
-        peer.has_reported = true;
+        (peer.reported, peer.has_reported) = (vector, true);
         if peer.durable.get(own_origin) >= peer.sent {
             peer.sent = peer.durable.get(own_origin);
             peer.waiting_since = None;

@@ -12,6 +12,7 @@
 //!
 //! Invariant: as in an ordered replica, every request is completed in exactly one way.
 
+mod carry;
 mod clock;
 mod complete;
 mod escrow;
@@ -97,6 +98,7 @@ pub struct Replica {
     freshness: Freshness,
     expiry: ExpiryState,
     held: HeldKeys,
+    carrying: carry::Carrying,
     folding: fold::Folding,
     packing: pack::Packing,
     sloppy: FallbackSelection,
@@ -151,6 +153,7 @@ impl Replica {
             freshness: Freshness::default(),
             expiry: ExpiryState::default(),
             held: HeldKeys::default(),
+            carrying: Default::default(),
             folding: Default::default(),
             packing: Default::default(),
             sloppy: FallbackSelection::default(),
@@ -379,6 +382,7 @@ impl Replica {
             .min(self.keyspace_move.wake_at())
             .min(self.feeds.wake_at())
             .min(self.held.wake_at())
+            .min(self.carrying.wake_at())
             .min(self.folding.wake_at())
             .min(self.packing.wake_at())
             .min(self.tap.as_deref().map_or(Time::NEVER, Tap::wake_at))
@@ -394,6 +398,7 @@ impl Replica {
         self.write_slices(now, outbox);
         self.drive_membership(now, outbox);
         self.configure_causal(outbox);
+        self.follow_departures(outbox);
         self.membership.expire_request(now);
         self.retry_escrow_waits(now, outbox);
         self.choose_fallbacks(now);
@@ -410,6 +415,7 @@ impl Replica {
         self.purge_held(now, outbox);
         self.fold_patches(now, outbox);
         self.pack_patches(now, outbox);
+        self.write_carries(now, outbox);
         self.resume_parked(now, outbox);
         self.finish_keyspace_move(now, outbox);
         self.emit_effects(now, outbox);
@@ -471,7 +477,8 @@ impl Replica {
 
     /// An upper bound on the session position of a client answered here.
     pub fn session_position(&self) -> Option<SessionPosition> {
-        Some(SessionPosition::Vector(Box::new(self.causal.as_ref()?.durable().clone())))
+        let causal = self.causal.as_ref()?;
+        Some(SessionPosition::Vector(Box::new(causal.position_of(causal.durable()))))
     }
 
     fn merged_status(&self, causal: &Causal, applied: u64) -> MergedStatus {

@@ -321,7 +321,7 @@ impl Replica {
             Admin::SessionPosition => {
                 let Some(causal) = &self.causal else { return };
                 let mut vector = BytesMut::new();
-                causal.vector().encode(&mut vector);
+                causal.position_of(causal.vector()).encode(&mut vector);
                 let reply = Value::Bulk(vector.freeze());
                 return self.replies.answer_when_durable(
                     causal.last_index(),

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use consort_resp::Value;
 use consort_testing::{free_ports, http};
 
-use crate::support::client::{bulk, elements, field};
+use crate::support::client::{bulk, elements, field, text_of};
 use crate::support::{Cluster, eventually};
 
 const KEYS: usize = 40;
@@ -65,6 +65,40 @@ fn rebuilding_all_nodes_in_turn_keeps_the_keys_of_every_strategy() {
     }
     STRATEGIES.iter().for_each(|(prefix, _)| expect_keys(&cluster, 2, prefix));
     assert_eq!(cluster.client(2).call("EXISTS m:last0 m:last1 m:last2"), Value::Integer(3));
+}
+
+#[test]
+fn counters_and_session_tokens_do_not_grow_with_rebuilds() {
+    let mut cluster = Cluster::start(3, FAULTS);
+    create(&cluster, "m:", "multi-primary");
+    let (mut token, mut count) = (String::new(), 0);
+    // One session continues through all nodes. Returns the sizes of the counter and the token.
+    let mut count_everywhere = |cluster: &Cluster| {
+        for node in 0..3 {
+            let mut client = cluster.client(node);
+            if count > 0 {
+                client.call_until_ok(&format!("CLIENT SESSION RESUME {token}"));
+            }
+            client.call_until_success("GET m:count");
+            count += 1;
+            assert_eq!(client.call("INCR m:count"), Value::Integer(count));
+            token = text_of(&client.call("CLIENT SESSION TOKEN"));
+        }
+        let Value::Integer(bytes) = cluster.client(2).call("MEMORY USAGE m:count") else { panic!("no size") };
+        [bytes as usize, token.len()]
+    };
+    let new = count_everywhere(&cluster);
+    for node in (0..3).cycle().take(6) {
+        stop(&mut cluster, node);
+        cluster.nodes[node].start(&["--rebuild"]);
+        wait_for_moves(&cluster, node);
+        count_everywhere(&cluster);
+    }
+    eventually("the sizes of a new cluster", || {
+        let old = count_everywhere(&cluster);
+        println!("{new:?} -> {old:?}");
+        (0..2).all(|index| old[index] * 10 <= new[index] * 12).then_some(())
+    });
 }
 
 /// The new replica cannot reach one member, so its copy stays incomplete while everything else settles.

@@ -1,5 +1,6 @@
 //! Scripted cases of causal broadcast. Its seeded simulation is among the integration tests.
 
+mod departed;
 mod edits;
 mod line;
 mod memory;
@@ -85,8 +86,14 @@ fn exchange(
         replicas[from].persisted(last);
         for (to, message) in effects.send {
             let to = to.0 as usize - 1;
-            if delivers(from, to, &message) {
-                replicas[to].receive(consort_types::NodeId(from as u64 + 1), message, now);
+            let whole = match &message {
+                super::Message::Abridged(abridged) => replicas[to].restore(abridged),
+                _ => Some(message.clone()),
+            };
+            if delivers(from, to, &message)
+                && let Some(whole) = whole
+            {
+                replicas[to].receive(consort_types::NodeId(from as u64 + 1), whole, now);
             }
         }
     }

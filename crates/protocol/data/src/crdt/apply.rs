@@ -55,6 +55,7 @@ impl MergedTable {
                 | Change::Add { key, crdt_kind, .. }
                 | Change::Edit { key, crdt_kind, .. }
                 | Change::Fold { key, crdt_kind, .. }
+                | Change::Carry { key, crdt_kind, .. }
                     if !is_new(*crdt_kind, key.as_ref()) =>
                 {
                     continue;
@@ -63,11 +64,12 @@ impl MergedTable {
                 Change::Prune { key, stable, kept } => {
                     self.apply_prune(key.as_ref(), Prune { context, stable, kept: kept.as_ref() })
                 }
-                Change::Fold { key, crdt_kind: CrdtKind::Patch, name, .. } => {
+                Change::Fold { key, crdt_kind: crdt_kind @ CrdtKind::Patch, name, .. }
+                | Change::Carry { key, crdt_kind, name, .. } => {
                     let (key, name) = (key.as_ref(), name.as_ref());
-                    let mut element = self.element(key, CrdtKind::Patch, name);
+                    let mut element = self.element(key, *crdt_kind, name);
                     element.apply_change(context, time, change);
-                    self.unnoticed(key, |table| table.store(key, CrdtKind::Patch, name, &element));
+                    self.unnoticed(key, |table| table.store(key, *crdt_kind, name, &element));
                 }
                 Change::Fold { key, base, ranges, registers, .. } => self.unnoticed(key.as_ref(), |table| {
                     table.apply_fold(key.as_ref(), *base, (ranges.as_ref(), registers.as_ref()), context)

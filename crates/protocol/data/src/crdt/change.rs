@@ -11,11 +11,12 @@
 //! 7 Remove  as 2, then a count, and for each spared write: origin, counter
 //! 8 Fold    key block, kind (1 byte), name block, base origin, base counter, ranges block, registers block
 //! 9 Prune   key block, vector, kept block
+//! 10 Carry  key block, kind (1 byte), name block, anchor origin, anchor counter, amount, observed
 //! observed  count, for each: origin, last, total
 //! vector    count, for each: origin, counter
 //! ```
 //! Numbers are varints, a *block* is a varint length followed by that many bytes, and an amount is two
-//! varints (see `element`). The tags from 6 on need cluster version 4, and 9 needs version 5.
+//! varints (see `element`). The tags from 6 on need cluster version 4, and from 9 on version 5.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -40,6 +41,7 @@ const PUT_WITH_RULE: u8 = 6;
 const REMOVE_SPARING: u8 = 7;
 const FOLD: u8 = 8;
 const PRUNE: u8 = 9;
+const CARRY: u8 = 10;
 
 /// `observed` records how much of each origin's increments the writer had observed. Borrowed bytes
 /// (`Change<&[u8]>`) halve the time to scan hundreds of thousands of changes.
@@ -98,6 +100,15 @@ pub enum Change<B = Bytes> {
         stable: Box<VersionVector>,
         kept: B,
     },
+    /// Replaces the `observed` contributions and the earlier carries with their sum (see `carry`).
+    Carry {
+        key: B,
+        crdt_kind: CrdtKind,
+        name: B,
+        anchor: Dot,
+        amount: i128,
+        observed: Vec<ObservedContribution>,
+    },
 }
 
 pub trait Block<'a>: AsRef<[u8]> + Clone + Default {
@@ -136,7 +147,7 @@ impl Change {
             Change::Put { name, value, .. } | Change::Edit { name, ranges: value, .. } => {
                 name.len() + value.len()
             }
-            Change::Remove { name, .. } | Change::Add { name, .. } => name.len(),
+            Change::Remove { name, .. } | Change::Add { name, .. } | Change::Carry { name, .. } => name.len(),
             Change::Clear { .. } => 0,
             Change::Prune { kept, .. } => kept.len(),
             Change::Fold { ranges, registers, .. } => ranges.len() + registers.len(),
@@ -151,7 +162,9 @@ impl Change {
             | Change::Edit { key, name, ranges: value, observed, .. } => {
                 key.len() + name.len() + value.len() + 32 * observed.len()
             }
-            Change::Remove { key, name, observed, .. } => key.len() + name.len() + 32 * observed.len(),
+            Change::Remove { key, name, observed, .. } | Change::Carry { key, name, observed, .. } => {
+                key.len() + name.len() + 32 * observed.len()
+            }
             Change::Prune { key, kept, .. } => key.len() + kept.len() + 32,
             Change::Add { key, name, .. } => key.len() + name.len(),
             Change::Fold { key, ranges, registers, .. } => key.len() + ranges.len() + registers.len(),
@@ -212,6 +225,14 @@ impl<B> Change<B> {
             Change::Prune { key, stable, kept } => {
                 Change::Prune { key: convert(key), stable: stable.clone(), kept: convert(kept) }
             }
+            Change::Carry { key, crdt_kind, name, anchor, amount, observed } => Change::Carry {
+                key: convert(key),
+                crdt_kind: *crdt_kind,
+                name: convert(name),
+                anchor: *anchor,
+                amount: *amount,
+                observed: observed.clone(),
+            },
         }
     }
 
@@ -222,6 +243,7 @@ impl<B> Change<B> {
             | Change::Remove { crdt_kind, name, .. }
             | Change::Edit { crdt_kind, name, .. }
             | Change::Fold { crdt_kind, name, .. }
+            | Change::Carry { crdt_kind, name, .. }
             | Change::Add { crdt_kind, name, .. } => Some((*crdt_kind, name)),
             Change::Clear { .. } | Change::Prune { .. } => None,
         }
@@ -245,6 +267,7 @@ impl<B> Change<B> {
             | Change::Edit { key, .. }
             | Change::Fold { key, .. }
             | Change::Prune { key, .. }
+            | Change::Carry { key, .. }
             | Change::Add { key, .. } => key,
         }
     }
@@ -283,7 +306,7 @@ impl CrdtMutation {
 
     pub fn needs_version_5(&self) -> bool {
         self.changes.iter().any(|change| match change {
-            Change::Prune { .. } => true,
+            Change::Prune { .. } | Change::Carry { .. } => true,
             Change::Put { crdt_kind, value, .. } if lifetime::is_held(*crdt_kind, value) => true,
             _ => matches!(change.element(), Some((CrdtKind::Patch, name)) if patch::is_layer(name)),
         })
@@ -310,6 +333,23 @@ impl CrdtMutation {
     }
 }
 
+/// An encoded mutation with another vector. `None` if it is malformed or `convert` refuses.
+pub fn with_vector(
+    mutation: &[u8],
+    convert: impl FnOnce(&VersionVector) -> Option<VersionVector>,
+) -> Option<Bytes> {
+    let reader = &mut Reader::new(mutation.strip_prefix(&[VERSION])?);
+    // The dot and the time.
+    (0..4).try_for_each(|_| reader.varint().map(drop)).ok()?;
+    let header = &mutation[..mutation.len() - reader.remaining()];
+    let vector = convert(&VersionVector::read(reader).ok()?)?;
+    let mut out = Vec::with_capacity(HEADER_BYTES + reader.remaining());
+    out.put_slice(header);
+    vector.write(&mut out);
+    out.put_slice(reader.rest());
+    Some(out.into())
+}
+
 /// Makes room for the changes that `bytes` of short strings would yield, since growing by steps copies them.
 pub(crate) fn reserve_changes(changes: &mut Vec<Change>, bytes: usize) {
     changes.reserve((bytes / 32).min(16 << 10));
@@ -326,6 +366,7 @@ fn tag_of<B>(change: &Change<B>) -> u8 {
         Change::Edit { .. } => EDIT,
         Change::Fold { .. } => FOLD,
         Change::Prune { .. } => PRUNE,
+        Change::Carry { .. } => CARRY,
     }
 }
 
@@ -357,6 +398,12 @@ pub(super) fn write_change<B: AsRef<[u8]>>(change: &Change<B>, with_key: bool, o
             write_dot(*base, out);
             block(ranges.as_ref(), out);
             block(registers.as_ref(), out);
+        }
+        Change::Carry { crdt_kind, name, anchor, amount, observed, .. } => {
+            write_element(*crdt_kind, name.as_ref(), out);
+            write_dot(*anchor, out);
+            put_amount(out, *amount);
+            write_observed(observed, out);
         }
         Change::Prune { stable, kept, .. } => {
             stable.write(out);
@@ -470,6 +517,10 @@ pub(super) fn read_change<'a, B: Block<'a>>(
                 name,
                 addition: CounterIncrement { first, before, amount, total },
             })
+        }
+        CARRY => {
+            let (anchor, amount) = (read_dot(reader)?, read_amount(reader)?);
+            Ok(Change::Carry { key, crdt_kind, name, anchor, amount, observed: read_observed(reader)? })
         }
         EDIT | FOLD if crdt_kind == CrdtKind::String || (tag == FOLD && is_layer) => {
             let (base, ranges) = (read_dot(reader)?, reader.block()?);

@@ -146,6 +146,7 @@ impl<B> DeltaEntry<B> {
         match &self.change {
             Change::Put { observed, .. }
             | Change::Edit { observed, .. }
+            | Change::Carry { observed, .. }
             | Change::Remove { observed, .. } => !observed.is_empty(),
             Change::Clear { observed, .. } => !observed.is_empty(),
             Change::Add { .. } | Change::Fold { .. } | Change::Prune { .. } => false,
@@ -172,6 +173,13 @@ impl<B> DeltaEntry<B> {
                 let observed = select(observed);
                 let (key, crdt_kind, name) = (key.clone(), *crdt_kind, name.clone());
                 (!observed.is_empty()).then_some(Change::Remove { key, crdt_kind, name, observed, spared })?
+            }
+            Change::Carry { observed, .. } => {
+                let (mut carry, selected) = (self.change.clone(), select(observed));
+                if let Change::Carry { observed, .. } = &mut carry {
+                    *observed = Some(selected).filter(|selected| !selected.is_empty())?;
+                }
+                carry
             }
             Change::Clear { key, observed } => {
                 let observed = observed
@@ -260,6 +268,7 @@ impl DeltaEntry {
                 | Change::Remove { crdt_kind, name, observed, .. },
                 Change::Put { crdt_kind: earlier_kind, name: earlier_name, observed: previous, .. }
                 | Change::Edit { crdt_kind: earlier_kind, name: earlier_name, observed: previous, .. }
+                | Change::Carry { crdt_kind: earlier_kind, name: earlier_name, observed: previous, .. }
                 | Change::Remove { crdt_kind: earlier_kind, name: earlier_name, observed: previous, .. },
             ) if (&*crdt_kind, &*name) == (earlier_kind, earlier_name) => absorb(observed, previous),
             (
@@ -273,6 +282,7 @@ impl DeltaEntry {
                 Change::Clear { observed, .. },
                 Change::Put { crdt_kind, name, observed: previous, .. }
                 | Change::Edit { crdt_kind, name, observed: previous, .. }
+                | Change::Carry { crdt_kind, name, observed: previous, .. }
                 | Change::Remove { crdt_kind, name, observed: previous, .. },
             ) if !previous.is_empty() => observed.push((*crdt_kind, name.clone(), previous.clone())),
             (Change::Clear { observed, .. }, Change::Clear { observed: previous, .. }) => {
@@ -288,6 +298,7 @@ impl DeltaEntry {
         match &self.change {
             Change::Put { crdt_kind, name, observed, .. }
             | Change::Edit { crdt_kind, name, observed, .. }
+            | Change::Carry { crdt_kind, name, observed, .. }
             | Change::Remove { crdt_kind, name, observed, .. } => {
                 vec![(*crdt_kind, name, observed)]
             }
@@ -517,6 +528,7 @@ fn add(entries: &mut Vec<DeltaEntry>, mut entry: DeltaEntry) {
         Change::Clear { .. } => last_unobserved > Some(&index),
         Change::Put { crdt_kind, name, .. }
         | Change::Edit { crdt_kind, name, .. }
+        | Change::Carry { crdt_kind, name, .. }
         | Change::Remove { crdt_kind, name, .. } => unobserved.get(&(*crdt_kind, name)) > Some(&index),
     };
     let was_observed = |earlier: &DeltaEntry| {

@@ -278,6 +278,7 @@ fn unapplied_part<'a, 'b>(
             Change::Put { crdt_kind, .. }
             | Change::Edit { crdt_kind, .. }
             | Change::Fold { crdt_kind, .. }
+            | Change::Carry { crdt_kind, .. }
             | Change::Remove { crdt_kind, .. } => std::slice::from_ref(crdt_kind),
             _ => &CrdtKind::ALL,
         };

@@ -16,6 +16,7 @@
 use bytes::{BufMut, Bytes};
 use smallvec::SmallVec;
 
+use super::carry::{self, Carry};
 use super::change::Block;
 use super::{Change, CrdtKind, Dot, Rule, VersionVector, edited_value, lifetime};
 use crate::errors::Malformed;
@@ -190,6 +191,8 @@ pub struct Element {
     versions: Vec<Version>,
     /// Sorted by origin.
     contributions: Vec<Contribution>,
+    /// Sorted by dot. The anchor of each [counts](Element::counts).
+    carries: Vec<Carry>,
 }
 
 impl Element {
@@ -203,7 +206,8 @@ impl Element {
 
     /// Keeps all contributions.
     pub fn with_only(&self, version: &Version) -> Element {
-        Element { versions: vec![version.clone()], contributions: self.contributions.clone() }
+        let (contributions, carries) = (self.contributions.clone(), self.carries.clone());
+        Element { versions: vec![version.clone()], contributions, carries }
     }
 
     pub fn winner(&self) -> Option<&Version> {
@@ -226,7 +230,7 @@ impl Element {
         keeps_version: impl Fn(&Version) -> bool,
         keeps_contribution: impl Fn(Dot) -> bool,
     ) -> Element {
-        Element {
+        let mut rest = Element {
             versions: self.versions.iter().filter(|version| keeps_version(version)).cloned().collect(),
             contributions: self
                 .contributions
@@ -234,7 +238,45 @@ impl Element {
                 .filter(|one| keeps_contribution(one.last_dot()))
                 .copied()
                 .collect(),
+            carries: self.carries.clone(),
+        };
+        rest.drop_unanchored();
+        rest
+    }
+
+    /// Whether no removal has observed this increment.
+    pub(super) fn counts(&self, increment: Dot) -> bool {
+        self.contributions.iter().any(|one| {
+            one.origin == increment.origin
+                && (one.first.max(one.floor_at + 1)..=one.last).contains(&increment.counter)
+        })
+    }
+
+    fn drop_unanchored(&mut self) {
+        #[cfg(test)]
+        if fault::is(Fault::CarryOutlivesAnchor) && self.has_contributions() {
+            return;
         }
+        let mut carries = std::mem::take(&mut self.carries);
+        carries.retain(|carry| self.counts(carry.anchor));
+        self.carries = carries;
+    }
+
+    pub(super) fn has_carries(&self) -> bool {
+        !self.carries.is_empty()
+    }
+
+    /// The latest of the increments that a new carry would stand for.
+    pub(super) fn carried_increments(&self, has_departed: &dyn Fn(u64) -> bool) -> Vec<Dot> {
+        let departed = self.contributions.iter().filter(|one| has_departed(one.origin));
+        departed.map(Contribution::last_dot).chain(self.carries.iter().map(|carry| carry.anchor)).collect()
+    }
+
+    /// The sum of those increments, unless it overflows.
+    pub(super) fn carried_amount(&self, has_departed: &dyn Fn(u64) -> bool) -> Option<i128> {
+        let mut departed = self.contributions.iter().filter(|one| has_departed(one.origin));
+        let carried = self.carries.last().map_or(0, |carry| carry.amount);
+        departed.try_fold(carried, |sum, one| sum.checked_add(one.total.wrapping_sub(one.floor)))
     }
 
     /// Applies a fold, which also removes the other bases that it has seen.
@@ -258,11 +300,16 @@ impl Element {
         self.contributions.iter().any(|contribution| contribution.origin == origin)
     }
 
-    /// Totals are never reset and may wrap; their differences are still correct.
+    /// Totals are never reset and may wrap; their differences are still correct. A carry comes last, under
+    /// the origin of its anchor.
     pub fn contributions(&self) -> impl Iterator<Item = (u64, i128)> {
+        let counted = 1;
+        #[cfg(test)]
+        let counted = if fault::is(Fault::ConcurrentCarriesSummed) { usize::MAX } else { counted };
         self.contributions
             .iter()
             .map(|contribution| (contribution.origin, contribution.total.wrapping_sub(contribution.floor)))
+            .chain(self.carries.iter().rev().take(counted).map(|carry| (carry.anchor.origin, carry.amount)))
     }
 
     /// Saturates at the bounds of `i128`.
@@ -325,6 +372,10 @@ impl Element {
             return;
         }
         self.versions.retain(|version| !context.covers(version.dot) || spared.contains(&version.dot));
+        self.remove_observed(observed);
+    }
+
+    fn remove_observed(&mut self, observed: &[ObservedContribution]) {
         for observed in observed {
             let Some(index) =
                 self.contributions.iter().position(|contribution| contribution.origin == observed.origin)
@@ -350,6 +401,9 @@ impl Element {
             } else if observed.last >= contribution.first && observed.last > contribution.floor_at {
                 (contribution.floor_at, contribution.floor) = (observed.last, observed.total);
             }
+        }
+        if self.has_carries() {
+            self.drop_unanchored();
         }
     }
 
@@ -405,6 +459,10 @@ impl Element {
                     None => !other_vector.covers(version.dot),
                 };
             merged.versions.extend(one.versions.iter().filter(survives).cloned());
+            merged.carries.extend(one.carries.iter().filter(|carry| match other.carries.contains(carry) {
+                true => side == 0,
+                false => !other_vector.covers(carry.dot),
+            }));
             for mut contribution in one.contributions.iter().copied() {
                 let Contribution { origin, first, last, .. } = contribution;
                 // The side that has more of the origin's mutations has the total.
@@ -422,6 +480,7 @@ impl Element {
             }
         }
         merged.versions.sort_by_key(|version| version.dot);
+        merged.carries.sort_by_key(|carry| carry.dot);
         merged.contributions.sort_by_key(|contribution| contribution.origin);
         merged.remove(CausalContext { dot: Dot::default(), vector: &VersionVector::new() }, observed);
         merged
@@ -451,6 +510,12 @@ impl Element {
             }
             Change::Remove { observed, spared, .. } => self.remove_sparing(context, observed, spared),
             Change::Add { addition: increment, .. } => self.add(context.dot, increment),
+            Change::Carry { anchor, amount, observed, .. } => {
+                self.carries.retain(|carry| !context.covers(carry.dot));
+                let index = self.carries.partition_point(|other| other.dot < context.dot);
+                self.carries.insert(index, Carry { dot: context.dot, anchor: *anchor, amount: *amount });
+                self.remove_observed(observed);
+            }
             Change::Fold { crdt_kind: CrdtKind::Patch, base, ranges, .. } => {
                 if let Some(layer) = self.versions.iter_mut().find(|version| version.dot == *base) {
                     (layer.value, layer.revision) = (edited_value(&[], ranges.as_ref()), context.dot.counter);
@@ -487,6 +552,7 @@ impl Element {
                 put_amount(out, contribution.floor);
             }
         }
+        self.carries.iter().for_each(|carry| carry.write(out));
     }
 
     pub(crate) fn read(bytes: &[u8]) -> Result<Element, Malformed> {
@@ -497,10 +563,14 @@ impl Element {
             element.versions.push(version.with_value(Bytes::copy_from_slice(version.value)));
         }
         while !reader.is_empty() {
-            element.contributions.push(Contribution::read(&mut reader)?);
+            match reader.rest().starts_with(carry::TAG) {
+                true => element.carries.push(Carry::read(&mut reader)?),
+                false => element.contributions.push(Contribution::read(&mut reader)?),
+            }
         }
         let is_sorted = element.versions.is_sorted_by(|one, next| one.dot < next.dot)
-            && element.contributions.is_sorted_by(|one, next| one.origin < next.origin);
+            && element.contributions.is_sorted_by(|one, next| one.origin < next.origin)
+            && element.carries.is_sorted_by(|one, next| one.dot < next.dot);
         if is_sorted { Ok(element) } else { Err(Malformed("an element out of order")) }
     }
 }
@@ -535,7 +605,10 @@ pub(crate) fn last_increments_in(bytes: &[u8]) -> impl Iterator<Item = Dot> {
 pub(super) fn contributions_in(bytes: &[u8]) -> impl Iterator<Item = Contribution> {
     let mut reader = Reader::new(bytes);
     (0..reader.varint().unwrap_or_default()).for_each(|_| _ = read_version(&mut reader));
-    std::iter::from_fn(move || Contribution::read(&mut reader).ok())
+    std::iter::from_fn(move || match reader.rest().starts_with(carry::TAG) {
+        true => None,
+        false => Contribution::read(&mut reader).ok(),
+    })
 }
 
 /// The version of an encoded element that has neither siblings nor increments.
@@ -631,6 +704,11 @@ pub(super) enum Fault {
     PackedBeyondLayer,
     /// A layer keeps only one of the sums that are packed for a counter.
     PackedSumReplaced,
+    /// A carry stays although a removal has observed its anchor.
+    CarryOutlivesAnchor,
+    ConcurrentCarriesSummed,
+    /// A carry's anchor need not have seen the increments that it stands for.
+    AnchorConcurrent,
 }
 
 #[cfg(test)]

@@ -93,7 +93,7 @@ impl MergedTable {
 impl Element {
     pub(super) fn is_newer_than(&self, vector: &VersionVector) -> bool {
         let mut dots = self.versions().iter().map(|version| version.dot).chain(self.first_increments());
-        dots.all(|dot| !vector.covers(dot))
+        !self.has_carries() && dots.all(|dot| !vector.covers(dot))
     }
 
     /// One of its writes that `vector` does not cover.

@@ -17,7 +17,7 @@
 //!   the latest hybrid time, unless its [`Rule`] says otherwise.
 //! - *contributions*: the increments of each origin (`INCR`). The value is the latest version plus all
 //!   contributions. A write or removal records how much of each contribution it observed, and only that much
-//!   is subtracted (see [`element`]).
+//!   is subtracted (see [`element`]). Those of departed replicas are replaced by their sum (`carry`).
 //!
 //! Every type maps directly onto this: a set has elements without values, a hash has elements with values,
 //! and a list names its elements by position. Writes to parts of a string are elements too (`patch`), and
@@ -29,6 +29,7 @@
 mod apply;
 mod backlog;
 pub mod bounded;
+mod carry;
 pub mod change;
 mod changed_names;
 mod conflicts;
@@ -56,7 +57,8 @@ mod vector;
 pub(crate) mod view;
 
 pub use backlog::Backlog;
-pub use change::{Change, CrdtMutation};
+pub use carry::Anchors;
+pub use change::{Change, CrdtMutation, with_vector};
 pub use changed_names::{ChangedNames, ElementName, Names};
 pub use conflicts::{Conflict, Conflicts};
 pub use delta::{Delta, DeltaCursor, DeltaEntry, DeltaGarbage};

@@ -49,6 +49,7 @@ pub fn late_writes(
             entry.change(),
             Change::Fold { crdt_kind: CrdtKind::String, .. }
                 | Change::Prune { .. }
+                | Change::Carry { .. }
                 | Change::Remove { crdt_kind: CrdtKind::Patch, .. }
         )
     };
@@ -153,6 +154,7 @@ fn commutes(entry: &DeltaEntry, moved: &VersionVector) -> bool {
         | Change::Fold { .. }
         | Change::Remove { .. }
         | Change::Clear { .. }
+        | Change::Carry { .. }
         | Change::Prune { .. } => false,
     }
 }
@@ -173,6 +175,7 @@ fn is_whole(key: &[u8], entries: &[&DeltaEntry], moved: &VersionVector, view: &V
         | Change::Fold { .. }
         | Change::Remove { .. }
         | Change::Clear { .. }
+        | Change::Carry { .. }
         | Change::Prune { .. } => false,
     };
     let names: BTreeSet<&[u8]> =

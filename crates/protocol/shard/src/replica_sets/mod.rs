@@ -41,6 +41,11 @@ impl Shard {
         message: causal::Message,
         now: Now,
     ) {
+        let message = match &message {
+            causal::Message::Abridged(abridged) => self.causal(partition).and_then(|it| it.restore(abridged)),
+            _ => Some(message),
+        };
+        let Some(message) = message else { return };
         self.on_hint(from, partition, &message, now);
         self.with_merged(partition, |replica| replica.receive(from, message, now));
     }

@@ -2,8 +2,8 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use consort_causal::{
-    ChangedKeys, DigestRange, Message, PieceBody, PollReply, RepairKind, RepairRequest, ReplicaProgress,
-    Round, state,
+    Abridged, ChangedKeys, Departed, DigestRange, Message, PieceBody, PollReply, RepairKind, RepairRequest,
+    ReplicaProgress, Round, state,
 };
 use consort_data::crdt::{CrdtKind, HybridTime, VersionVector};
 use consort_types::NodeId;
@@ -31,6 +31,8 @@ mod kind {
     pub const POLL_REPLY: u8 = 16;
     pub const CHANGED_KEYS_QUERY: u8 = 17;
     pub const CHANGED_KEYS: u8 = 18;
+    /// A flag on the other kinds. What is omitted is described after the message.
+    pub const ABRIDGED: u8 = 0x80;
 }
 
 fn put_vector(out: &mut BytesMut, vector: &VersionVector) {
@@ -61,6 +63,21 @@ pub(super) fn put_message(out: &mut BytesMut, message: &Message) {
         Message::Mutations(mutations) => {
             out.put_u8(kind::MUTATIONS);
             put_mutations(out, mutations);
+        }
+        Message::Abridged(abridged) => {
+            let Abridged { departed: Departed { last_origin, members }, sum, message } = &**abridged;
+            let start = out.len();
+            put_message(out, message);
+            out[start] |= kind::ABRIDGED;
+            put_number(out, *last_origin);
+            put_number(out, *sum);
+            // Bit `n` stands for the id that is `n` below the last.
+            let mut bits = Vec::new();
+            for age in members.iter().map(|origin| (last_origin - origin) as usize) {
+                bits.resize(bits.len().max(age / 8 + 1), 0);
+                bits[age / 8] |= 1 << (age % 8);
+            }
+            put_bytes(out, &bits.into());
         }
         Message::Hint { base, mutations } => {
             out.put_u8(kind::HINT);
@@ -217,7 +234,20 @@ fn cursor(reader: &mut Reader) -> Result<state::Cursor, Malformed> {
 }
 
 pub(super) fn message(reader: &mut Reader) -> Result<Message, Malformed> {
-    Ok(match reader.byte()? {
+    let kind = reader.byte()?;
+    let message = message_of(kind & !kind::ABRIDGED, reader)?;
+    if kind & kind::ABRIDGED == 0 {
+        return Ok(message);
+    }
+    let (last_origin, sum, bits) = (reader.number()?, reader.number()?, reader.bytes()?);
+    let ages = (0..8 * bits.len()).filter(|age| bits[age / 8] & (1 << (age % 8)) != 0);
+    let members = ages.map(|age| last_origin.checked_sub(age as u64)).collect::<Option<_>>();
+    let members = members.ok_or(Malformed("a replica id below zero"))?;
+    Ok(Message::Abridged(Box::new(Abridged { departed: Departed { last_origin, members }, sum, message })))
+}
+
+fn message_of(kind: u8, reader: &mut Reader) -> Result<Message, Malformed> {
+    Ok(match kind {
         kind::MUTATIONS => Message::Mutations(mutations(reader)?),
         kind::HINT => Message::Hint { base: vector(reader)?, mutations: mutations(reader)? },
         kind::HINT_ACK => Message::HintAck { vector: vector(reader)?, accepts_more: reader.flag()? },

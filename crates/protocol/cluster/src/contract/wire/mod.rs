@@ -150,10 +150,7 @@ impl Message {
             Message::LinkTest(test) => !matches!(test, LinkTest::Transfer { .. }),
             // Clients wait for these before they write more, so queueing them leaves the link idle later.
             Message::Forwarded { value, .. } => value.len() <= MAX_CONTROL_REPLY_BYTES,
-            Message::Causal { message, .. } => matches!(
-                **message,
-                consort_causal::Message::QuorumQuery { .. } | consort_causal::Message::QuorumReply { .. }
-            ),
+            Message::Causal { message, .. } => message.is_control(),
             _ => false,
         }
     }

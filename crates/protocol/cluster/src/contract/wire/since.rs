@@ -89,7 +89,7 @@ fn causal_since(message: &causal::Message) -> Version {
         | HintAck { .. }
         | EscrowRequest { .. } => Version::V1,
         Poll { .. } | PollReply { .. } => Version::V2,
-        ChangedKeysQuery { .. } | ChangedKeys(_) => Version::V5,
+        ChangedKeysQuery { .. } | ChangedKeys(_) | Abridged(_) => Version::V5,
     }
 }
 

@@ -221,6 +221,13 @@ fn causal() -> impl Strategy<Value = causal::Message> {
         (round(), vector()).prop_map(|(round, vector)| M::QuorumQuery { round, vector }),
         (round(), vector()).prop_map(|(round, vector)| M::QuorumReply { round, vector }),
         vector().prop_map(|after| M::ChangedKeysQuery { after }),
+        (100..u64::MAX, prop::collection::btree_set(0..100u64, 0..5), any::<u64>(), round(), vector())
+            .prop_map(|(last_origin, ages, sum, round, vector)| {
+                let members = ages.into_iter().map(|age| last_origin - age).collect();
+                let departed = consort_causal::Departed { last_origin, members };
+                let message = M::QuorumQuery { round, vector };
+                M::Abridged(Box::new(consort_causal::Abridged { departed, sum, message }))
+            }),
         (vector(), vector(), any::<Option<Vec<u64>>>()).prop_map(|(after, up_to, keys)| M::ChangedKeys(
             consort_causal::ChangedKeys { after, up_to, keys }
         )),

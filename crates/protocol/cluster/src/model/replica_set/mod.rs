@@ -19,6 +19,7 @@
 
 use std::collections::BTreeMap;
 
+use consort_causal::Departed;
 use consort_data::Command;
 use consort_types::NodeId;
 use serde::{Deserialize, Serialize};
@@ -395,6 +396,17 @@ impl ReplicaSet {
     /// The number of replica ids that no member has any longer.
     pub fn retired(&self) -> u64 {
         self.last_origin.saturating_sub(self.origins().count() as u64)
+    }
+
+    pub fn departed(&self) -> Departed {
+        Departed {
+            last_origin: self.last_origin,
+            members: self
+                .origins()
+                .map(|(_, origin)| origin)
+                .filter(|origin| *origin <= self.last_origin)
+                .collect(),
+        }
     }
 
     /// The first replicas of a group that have yet to join, while no replica has been retired. Every write is

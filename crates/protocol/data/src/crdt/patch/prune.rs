@@ -55,7 +55,7 @@ impl Prune<'_> {
             Change::Add { name, addition, .. } => {
                 self.removes_contribution(name, Dot { counter: addition.first, ..dot })
             }
-            Change::Clear { .. } | Change::Edit { .. } => false,
+            Change::Clear { .. } | Change::Edit { .. } | Change::Carry { .. } => false,
         }
     }
 }

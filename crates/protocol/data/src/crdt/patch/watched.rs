@@ -1,5 +1,6 @@
-//! Keeps folds from aborting transactions. `WATCH` of a large string compares the digest of the key's state,
-//! which a fold changes although it is no write. So the table sums up those changes for the watched keys.
+//! Keeps folds from aborting transactions. `WATCH` of a large value compares the digest of the key's state,
+//! which a fold or a carry changes although it is no write. So the table sums up those changes for the
+//! watched keys.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -7,7 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::collection::Digest;
-use crate::crdt::{Change, CrdtMutation, MergedTable};
+use crate::crdt::{Change, CrdtKind, CrdtMutation, MergedTable};
 
 /// Forgetting a key can only abort a transaction.
 const MAX_KEYS: usize = 1024;
@@ -19,7 +20,10 @@ impl MergedTable {
     /// Changes with each write to the key, but not with a fold.
     pub(crate) fn watched_digest(&self, key: &[u8]) -> Digest {
         let mut offsets = self.watched.0.borrow_mut();
-        if self.patches(key).is_some() && !offsets.contains_key(key) {
+        let has_counters = |kind| self.summaries.get(kind, key).is_some_and(|all| all.may_have_increments);
+        let may_fold =
+            self.patches(key).is_some() || has_counters(CrdtKind::Hash) || has_counters(CrdtKind::SortedSet);
+        if may_fold && !offsets.contains_key(key) {
             if offsets.len() >= MAX_KEYS {
                 offsets.clear();
             }
@@ -40,7 +44,7 @@ impl MergedTable {
         }
         let mut previous = None;
         for change in &mutation.changes {
-            if let Change::Fold { key, .. } = change
+            if let Change::Fold { key, .. } | Change::Carry { key, .. } = change
                 && previous.replace(key) != Some(key)
                 && let Some(offset) = offsets.get_mut(key)
             {

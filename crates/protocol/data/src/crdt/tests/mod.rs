@@ -5,6 +5,7 @@
 //! run and the mutations that each had observed: a version exists, and an increment counts, unless a write or
 //! removal of the element observed it.
 
+mod carries;
 pub(crate) mod examples;
 mod expiry;
 mod law;
@@ -78,6 +79,8 @@ impl Applied {
 struct World {
     replicas: [Replica; REPLICAS],
     originated: [Vec<CrdtMutation>; REPLICAS],
+    /// The mutations of replicas that have left.
+    departed: Vec<CrdtMutation>,
     /// The value that each mutation has written to a string.
     strings: BTreeMap<Dot, Bytes>,
 }
@@ -203,6 +206,12 @@ impl World {
             }
         };
         self.strings.entry(dot).or_insert_with(|| value(CrdtKind::String, dot));
+        self.write(at, time, changes);
+    }
+
+    fn write(&mut self, at: usize, time: HybridTime, changes: Vec<Change>) {
+        let replica = &mut self.replicas[at];
+        let dot = Dot { origin: origin(at), counter: self.originated[at].len() as u64 + 1 };
         let mutation = CrdtMutation { dot, time, vector: replica.vector.clone(), changes };
         assert_eq!(CrdtMutation::decode(&mutation.encode()), Ok(mutation.clone()));
         replica.apply(&mutation);
@@ -309,8 +318,13 @@ impl World {
 
     /// The specified versions and sum of each element on a replica that has applied `vector`.
     fn specified(&self, vector: &VersionVector) -> BTreeMap<(Bytes, CrdtKind, Bytes), (Vec<Dot>, i128)> {
-        let all: Vec<&CrdtMutation> =
-            self.originated.iter().flatten().filter(|mutation| vector.covers(mutation.dot)).collect();
+        let all: Vec<&CrdtMutation> = self
+            .originated
+            .iter()
+            .flatten()
+            .chain(&self.departed)
+            .filter(|mutation| vector.covers(mutation.dot))
+            .collect();
         let mut specified: BTreeMap<_, (Vec<Dot>, i128)> = BTreeMap::new();
         for mutation in &all {
             for (index, change) in mutation.changes.iter().enumerate() {
@@ -327,7 +341,10 @@ impl World {
                         (other_key, other_kind, other_name) == (key, crdt_kind, name)
                     }
                     Change::Clear { key: other_key, .. } => other_key == key,
-                    Change::Add { .. } | Change::Fold { .. } | Change::Prune { .. } => false,
+                    Change::Add { .. }
+                    | Change::Fold { .. }
+                    | Change::Prune { .. }
+                    | Change::Carry { .. } => false,
                 };
                 let was_removed =
                     all.iter().any(|by| by.vector.covers(mutation.dot) && by.changes.iter().any(removes));
