@@ -8,6 +8,8 @@ consort_types::planted_bugs! {
         DuplicateApply,
         /// Only the leader remembers idempotency tokens.
         TokenLost,
+        /// Idempotency tokens expire only when further ones arrive.
+        IdleTokensKept,
         /// Followers delete expired keys by their own clocks.
         ExpiryByFollower,
         /// Followers evict keys themselves when a keyspace exceeds its limit.

@@ -442,7 +442,9 @@ impl Shard {
             self.compare_clocks();
             self.refresh_pressure(now);
             for (partition, replica) in self.replicas.all_ordered_mut() {
-                replica.expire_tokens(now);
+                if !planted!(self.options.raft, Bug::IdleTokensKept) {
+                    replica.expire_tokens(now);
+                }
                 if replica.retry_catch_up(now.time) {
                     self.schedule.touch(partition);
                 }

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use consort_causal::Causal;
+use consort_cluster::model::replica_set::ReplicaSet;
 use consort_data::crdt::{
     Change, CrdtKind, CrdtMutation, Dot, MergedTable, Rule, VersionVector, edited_value, folded_value,
 };
@@ -299,11 +300,28 @@ impl MergedOracle {
         Ok((table, all))
     }
 
+    /// A session position, with the dependencies of its mutations, must cover all that the replica holds.
+    pub fn check_position(&self, partition: PartitionId, replica: &Causal) -> Result<(), Violation> {
+        let position = replica.position_of(replica.durable());
+        let mut implied = position.clone();
+        for dot in position.iter() {
+            let bytes = self.sent.get(&(partition, dot)).or_else(|| self.logged.get(&(partition, dot)));
+            bytes.into_iter().flat_map(CrdtMutation::decode).for_each(|last| implied.merge(&last.vector));
+        }
+        consort_types::reached!("departed.position_shortened", position != *replica.durable());
+        match implied.includes(replica.durable()) {
+            true => Ok(()),
+            false => {
+                Err(Violation::new("position", format!("{position:?} stands for {:?}", replica.durable())))
+            }
+        }
+    }
+
     pub fn check_replica(
         &mut self,
         node: NodeId,
         partition: PartitionId,
-        bounded: bool,
+        set: &ReplicaSet,
         replica: &Causal,
     ) -> Result<(), Violation> {
         let violation = |text: String| {
@@ -336,8 +354,11 @@ impl MergedOracle {
             let difference = different.map(|key| (key, sorted(replica.table(), key), sorted(&table, key)));
             return violation(format!("the state differs from the result of its mutations: {difference:?}"));
         }
+        if let Err(text) = super::carries::check(&all, &table, &set.departed()) {
+            return Err(Violation::new("carries", format!("node {}: {text}", node.0)));
+        }
         // In a causally closed state no escrow is negative, so no bounded counter is below zero.
-        for (_, key) in replica.table().keys_from(0).filter(|_| bounded) {
+        for (_, key) in replica.table().keys_from(0).filter(|_| set.bounded) {
             let escrow = consort_data::crdt::bounded::escrow(key, replica.table());
             if escrow.iter().any(|(_, escrow)| *escrow < 0) {
                 let key = String::from_utf8_lossy(key);

@@ -6,6 +6,7 @@
 //! equal indexes mean equal state; and `merged` checks merged replicas. `copies` tracks the entries lost with
 //! crashed machines. Client observations are checked at the end ([`crate::checks`]).
 
+mod carries;
 pub mod copies;
 pub mod digests;
 pub mod leaders;

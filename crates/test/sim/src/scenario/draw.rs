@@ -124,6 +124,7 @@ impl Scenario {
             upgrades_from: None,
             memory: false,
             filled_percent: Vec::new(),
+            age: None,
             deployed: false,
             grows: false,
             slow_splits: false,

@@ -139,6 +139,10 @@ consort_types::enum_with_all! {
         Runs,
         /// A node dies or leaves while data nearly fills the others, in any strategy.
         Room,
+        /// Nodes, keyspaces, users, tokens and expiring keys come and go, and the costs must stay the same.
+        Age,
+        /// Replicas of a merged keyspace leave again and again, while counters are incremented and deleted.
+        Departures,
     }
 }
 
@@ -205,6 +209,8 @@ impl Scenario {
             Focus::Recovery => scenario = Scenario::draw_with_lost_quorum(random),
             Focus::Memory => scenario = Scenario::draw_with_memory_pressure(random),
             Focus::Room => scenario = Scenario::draw_nearly_full(random),
+            Focus::Age => scenario = Scenario::draw_with_age(random),
+            Focus::Departures => scenario = Scenario::draw_with_departures(random),
             Focus::Members => scenario.focus_on_members(random),
             Focus::Rebuilds => scenario.add_rolling_rebuilds(random),
             Focus::Pauses => scenario.focus_on_pauses(random),

@@ -5,6 +5,7 @@
 //! operations, derive from its `chance` seed. Each node, link, client and fault has its own random stream, so
 //! removing one fault does not disturb the others' draws.
 
+mod age;
 mod apart;
 mod busy;
 mod cache;
@@ -33,6 +34,7 @@ mod settings;
 mod sites;
 mod text;
 
+pub use age::Age;
 pub(crate) use busy::{BUSY_LIMIT, FAILOVER_TIME};
 use consort_cluster::model::replica_set::Leaderless;
 use consort_raft::group::Acknowledgement;
@@ -285,6 +287,8 @@ pub struct Scenario {
     /// Data fills this percentage of each node's `maxmemory` when the faults begin.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub filled_percent: Vec<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub age: Option<Age>,
     /// Clients are a user with a key pattern, and nodes usually use 70 % of a `maxmemory`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deployed: bool,

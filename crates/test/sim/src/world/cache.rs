@@ -102,18 +102,19 @@ impl World {
 
     /// The first argument of each command is its key.
     pub(super) fn send_unchecked(&mut self, node: usize, commands: Vec<String>) {
+        commands.iter().for_each(|words| self.send_with_token(node, words, None));
+    }
+
+    pub(super) fn send_with_token(&mut self, node: usize, words: &str, token: Option<Bytes>) {
         let (generation, now) = (self.nodes[node].generation, self.nodes[node].now(self.at));
-        for words in commands {
-            let Some(process) = self.process(node, generation) else { return };
-            let arguments: Vec<Bytes> = words.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
-            let command = Command::lookup(&arguments[0]).expect("a command");
-            let placement = &process.placement;
-            let partition = placement.group_at(placement.location_of(&arguments[1]));
-            let (partition_count, keyspaces) = (placement.partition_count(), placement.keyspaces_numbered);
-            let request =
-                process.frontend.request(partition, Call::Command { command, arguments, token: None }, now);
-            self.enqueue(node, generation, Input::Request(Request { partition_count, keyspaces, ..request }));
-        }
+        let Some(process) = self.process(node, generation) else { return };
+        let arguments: Vec<Bytes> = words.split(' ').map(|word| Bytes::from(word.to_owned())).collect();
+        let command = Command::lookup(&arguments[0]).expect("a command");
+        let placement = &process.placement;
+        let partition = placement.group_at(placement.location_of(&arguments[1]));
+        let (partition_count, keyspaces) = (placement.partition_count(), placement.keyspaces_numbered);
+        let request = process.frontend.request(partition, Call::Command { command, arguments, token }, now);
+        self.enqueue(node, generation, Input::Request(Request { partition_count, keyspaces, ..request }));
     }
 
     pub(super) fn on_eviction(

@@ -6,6 +6,7 @@
 //! (a final read of every key), `Converge` (all replicas become equal) and `Rest` (they quiesce). The first
 //! violation ends the run.
 
+mod age;
 mod availability;
 mod backup;
 mod balancer;
@@ -256,6 +257,7 @@ struct Procedures {
     rolling: rolling::RollingRebuild,
     growth: growth::Growth,
     room: room::Room,
+    aging: age::Aging,
     purge: interrupted_purge::Script,
     folders: folders::Folders,
     scrub: scrub::Scrub,
@@ -272,6 +274,7 @@ impl Procedures {
             rolling: Default::default(),
             growth: Default::default(),
             room: Default::default(),
+            aging: Default::default(),
             purge: Default::default(),
             folders: Default::default(),
             scrub: Default::default(),

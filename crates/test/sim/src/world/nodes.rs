@@ -61,6 +61,9 @@ impl World {
         if self.scenario.program == Some(crate::program::Program::Contention) {
             options.max_payload_bytes = crate::program::contention::MAX_PAYLOAD_BYTES;
         }
+        if self.scenario.age == Some(crate::scenario::Age::Measured) {
+            options.token_retention_ms = super::age::TOKEN_RETENTION.as_millis() as u64;
+        }
         if self.scenario.renames {
             options.max_payload_bytes = super::renames::MAX_PAYLOAD_BYTES;
         }
@@ -230,12 +233,9 @@ impl World {
                     let is_checked =
                         !self.procedures.disaster.is_of_lost_group(self.nodes[node].id, &message);
                     if let wire::Message::Causal { partition, message } = &message
-                        && let causal::Message::Mutations(all) = &**message
                         && is_checked
                     {
-                        for payload in all {
-                            self.oracles.merged.on_sent(*partition, payload)?;
-                        }
+                        self.check_sent_mutations(node, *partition, message)?;
                     }
                     self.procedures.disaster.check_sent(self.nodes[node].id, to)?;
                     if is_checked {
@@ -315,6 +315,27 @@ impl World {
         self.compare_digests(node, &touched)
     }
 
+    fn check_sent_mutations(
+        &mut self,
+        node: usize,
+        group: consort_types::PartitionId,
+        message: &causal::Message,
+    ) -> Result<(), Violation> {
+        match message {
+            causal::Message::Mutations(all) => {
+                all.iter().try_for_each(|one| self.oracles.merged.on_sent(group, one))
+            }
+            causal::Message::Abridged(abridged) => {
+                self.counters.add("departed.abridged");
+                let sender =
+                    self.nodes[node].process.as_ref().and_then(|process| process.shard.causal(group));
+                let whole = sender.and_then(|sender| sender.restore(abridged));
+                whole.map_or(Ok(()), |whole| self.check_sent_mutations(node, group, &whole))
+            }
+            _ => Ok(()),
+        }
+    }
+
     pub(super) fn send(&mut self, node: usize, to: NodeId, message: &wire::Message) {
         let from = self.nodes[node].id;
         let Some(&target) = self.index_of.get(&to) else { return };
@@ -327,6 +348,7 @@ impl World {
         let mut bytes = BytesMut::new();
         wire::encode(message, &mut bytes);
         let frame = bytes.freeze();
+        self.procedures.aging.on_sent(message, frame.len());
         if let wire::Message::Forward { partition, .. } = message {
             self.counters.add("message.forwarded");
             let mut read_replicas = self.operator.newest().read_replicas.get(partition).into_iter().flatten();

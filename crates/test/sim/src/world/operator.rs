@@ -160,6 +160,10 @@ impl Operator {
         }
     }
 
+    pub fn has_pending(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
     /// Whether a node has ever had a replica of a merged group.
     pub fn was_member(&self, group: PartitionId, node: NodeId) -> bool {
         let mut sets = self.catalogues.values().filter_map(|catalogue| catalogue.groups.merged(group));

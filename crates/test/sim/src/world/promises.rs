@@ -171,7 +171,8 @@ impl World {
             for node in &self.nodes {
                 let replica = node.process.as_ref().and_then(|process| process.shard.causal(partition));
                 if let Some(replica) = replica {
-                    self.oracles.merged.check_replica(node.id, partition, self.scenario.bounded, replica)?;
+                    self.oracles.merged.check_position(partition, replica)?;
+                    self.oracles.merged.check_replica(node.id, partition, set, replica)?;
                     self.counters.add("check.merged_states");
                     if self.scenario.outlasts_partitions {
                         let log_bytes = self.scenario.snapshot_log_bytes;

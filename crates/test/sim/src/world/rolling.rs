@@ -49,6 +49,12 @@ pub(super) struct RollingRebuild {
     pub rebuilt: usize,
 }
 
+impl RollingRebuild {
+    pub fn is_idle(&self) -> bool {
+        self.queue.is_empty()
+    }
+}
+
 impl World {
     pub(super) fn begin_rolling_rebuild(&mut self, waits_for_moves: bool) {
         if self.procedures.rolling.queue.is_empty() {

@@ -53,6 +53,7 @@ impl World {
         self.measure_memory();
         self.step_room()?;
         self.step_rolling_rebuild()?;
+        self.step_age()?;
         self.step_recovery()?;
         self.step_reclaims();
         self.step_printed()?;

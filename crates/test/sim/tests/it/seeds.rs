@@ -90,6 +90,24 @@ fn half_of_the_seeds_of_every_focus_are_deployed() {
 }
 
 #[test]
+#[ignore = "long: ./test simulator"]
+fn clusters_age_and_replicas_depart() {
+    let mut counters = Counters::default();
+    for (focus, seed) in
+        [Focus::Age, Focus::Departures].into_iter().flat_map(|it| [1, 2, 3].map(|seed| (it, seed)))
+    {
+        let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, focus), false);
+        assert_eq!(outcome.violation, None, "seed {seed} of {focus:?}");
+        counters.merge(&outcome.counters);
+    }
+    for name in
+        ["check.aged_clusters", "departed.carried", "departed.abridged", "departed.position_shortened"]
+    {
+        assert!(counters.get(name) > 0, "{name} never happened");
+    }
+}
+
+#[test]
 fn backups_are_cut_under_faults() {
     let mut counters = Counters::default();
     for seed in 1..=8 {
