@@ -5,6 +5,7 @@
 //! operations, derive from its `chance` seed. Each node, link, client and fault has its own random stream, so
 //! removing one fault does not disturb the others' draws.
 
+mod age;
 mod apart;
 mod busy;
 mod cache;
@@ -35,6 +36,7 @@ mod sites;
 mod text;
 mod two_sites;
 
+pub use age::Age;
 pub(crate) use busy::{BUSY_LIMIT, FAILOVER_TIME};
 use consort_cluster::model::replica_set::Leaderless;
 use consort_raft::group::Acknowledgement;
@@ -295,6 +297,8 @@ pub struct Scenario {
     /// An incomplete copy takes this percentage of its node's `maxmemory`, which no plan foresees.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy_percent: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub age: Option<Age>,
     /// Clients are a user with a key pattern, and nodes usually use 70 % of a `maxmemory`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub deployed: bool,
