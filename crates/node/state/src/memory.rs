@@ -82,14 +82,8 @@ impl Memory {
     pub fn record_logs(&self, worker: usize, bytes: u64) -> u64 {
         self.log_bytes[worker].set(bytes);
         let total = self.log_bytes();
-        let limit = self.settings.maxmemory_bytes.get();
-        let excess = log_excess(counted_bytes(), total, limit, self.available_bytes.get());
+        let excess = log_excess(counted_bytes(), total, self.settings.maxmemory_bytes.get());
         (u128::from(bytes) * u128::from(excess)).checked_div(u128::from(total)).unwrap_or(0) as u64
-    }
-
-    /// Whether the limit is over half of the memory, so that a restart has little room for logs.
-    pub fn is_restart_tight(&self) -> bool {
-        (1..self.settings.maxmemory_bytes.get() * 2).contains(&self.available_bytes.get())
     }
 
     /// Records the size of a worker's tables. Returns whether memory is short, but not because of data.
@@ -163,20 +157,16 @@ impl Memory {
     }
 }
 
-/// A restart loads the logs on top of the data. Snapshots keep the two within 1.25 times the limit. Shorter
-/// logs cost more snapshots, so that falls to 1.1 times only as the limit rises above half of the memory.
-fn log_excess(used: u64, logs: u64, limit: u64, available: u64) -> u64 {
-    let spare = if available == 0 { u64::MAX } else { (available / 8 * 5).saturating_sub(limit) };
-    let allowed = limit.saturating_sub(used) + spare.clamp(limit / 10, limit / 4);
+/// A restart loads the logs on top of the data. Snapshots keep the two within 1.25 times the limit.
+fn log_excess(used: u64, logs: u64, limit: u64) -> u64 {
+    let allowed = (limit + limit / 4).saturating_sub(used).max(limit / 4);
     if limit == 0 { 0 } else { logs.saturating_sub(allowed) }
 }
 
 /// The part of the logs that a restart has no room for. There is room for 0.6 times the limit, or times the
-/// default limit if that is higher, as far as the memory above the limit allows. Logs reach this only if
-/// snapshots cannot keep up with the writes.
+/// default limit if that is higher. Logs reach this only if snapshots cannot keep up with the writes.
 fn unloadable_log_bytes(logs: u64, limit: u64, available: u64) -> u64 {
-    let spare = if available == 0 { u64::MAX } else { (available / 20 * 19).saturating_sub(limit) };
-    logs.saturating_sub(spare.max(limit / 5).min(limit.max(available / 2) / 10 * 6))
+    logs.saturating_sub(limit.max(available / 2) / 10 * 6)
 }
 
 fn surcharge(logs: u64, limit: u64, used: u64, is_near_cap: bool) -> u64 {
@@ -193,21 +183,8 @@ mod tests {
 
     #[test]
     fn logs_may_use_the_memory_that_data_leaves_free() {
-        assert_eq!([0, 500, 1000, 2000].map(|used| log_excess(used, 1000, 1000, 2000)), [0, 250, 750, 750]);
-        assert_eq!(log_excess(1000, 1000, 0, 2000), 0);
-    }
-
-    #[test]
-    fn logs_are_shorter_where_the_limit_leaves_little_memory() {
-        let available = [0, 8000, 2000, 1920, 1340, 500];
-        assert_eq!(
-            available.map(|it| 1000 - log_excess(1000, 1000, 1000, it)),
-            [250, 250, 250, 200, 100, 100]
-        );
-        assert_eq!(
-            available.map(|it| 3000 - unloadable_log_bytes(3000, 1000, it)),
-            [600, 2400, 600, 600, 273, 200]
-        );
+        assert_eq!([0, 500, 1000, 2000].map(|used| log_excess(used, 1000, 1000)), [0, 250, 750, 750]);
+        assert_eq!(log_excess(1000, 1000, 0), 0);
     }
 
     #[test]
