@@ -132,10 +132,19 @@ impl Causal {
         for (node, message) in &mut self.effects.send {
             let is_long = matches!(message, Message::Mutations(all)
                 if all.iter().any(|mutation| mutation.len() > MAX_ABRIDGED_BYTES));
-            if !is_long
-                && self.peers.get(node).is_some_and(|peer: &Peer| agrees(&peer.reported))
-                && let Some(abridged) = with_vectors(message, omit)
+            if is_long || !self.peers.get(node).is_some_and(|peer: &Peer| agrees(&peer.reported)) {
+                continue;
+            }
+            // The peer has all writes of departed replicas, so it does not matter which are still retained.
+            if let Message::Progress(progress) = message
+                && agrees(&progress.vector)
             {
+                for dot in departed.entries_of(own) {
+                    progress.base.raise(dot.origin, dot.counter);
+                    progress.compacted.raise(dot.origin, dot.counter);
+                }
+            }
+            if let Some(abridged) = with_vectors(message, omit) {
                 let (departed, sum) = (departed.clone(), departed.sum_of(own));
                 *message = Message::Abridged(Box::new(Abridged { departed, sum, message: abridged }));
             }
