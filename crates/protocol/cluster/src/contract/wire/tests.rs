@@ -223,7 +223,7 @@ fn causal() -> impl Strategy<Value = causal::Message> {
         (round(), vector()).prop_map(|(round, vector)| M::QuorumQuery { round, vector }),
         (round(), vector()).prop_map(|(round, vector)| M::QuorumReply { round, vector }),
         vector().prop_map(|after| M::ChangedKeysQuery { after }),
-        (100..u64::MAX, prop::collection::btree_set(0..100u64, 0..5), any::<u64>(), round(), vector())
+        (100..1u64 << 60, prop::collection::btree_set(0..100u64, 0..5), number(), round(), vector())
             .prop_map(|(last_origin, ages, sum, round, vector)| {
                 let members = ages.into_iter().map(|age| last_origin - age).collect();
                 let departed = consort_causal::Departed { last_origin, members };
