@@ -173,7 +173,9 @@ impl World {
         let Some(process) = &mut self.nodes[node].process else { return false };
         self.clients.next_connection += 1;
         let checks_sessions = !self.scenario.workload.levels.is_empty();
-        let reads_in_place = self.scenario.program == Some(Program::Pipelines);
+        // These clients set a level before each read, and would otherwise never read in place.
+        let reads_in_place =
+            self.scenario.program == Some(Program::Pipelines) || (checks_sessions && id.is_multiple_of(2));
         process.frontend.connect(id, checks_sessions, is_plain, reads_in_place);
         if checks_sessions {
             let state = &mut self.clients.all[client];
