@@ -100,7 +100,7 @@ pub(crate) struct ReadRun {
 }
 
 impl ReadRun {
-    /// The connection must have nothing in flight. All reads of a run have one level, which is `level` if that is set.
+    /// The connection must have nothing in flight. A `level` overrides that of the keys, which must agree.
     pub fn collect(
         path: &mut ShortPath<'_, impl FnMut(&'static Command, &[u8]) -> bool>,
         input: &[u8],
