@@ -264,8 +264,8 @@ const LAYERS: [(&str, &[&str]); 5] = [
         &[
             "bug client errors router",
             "pubsub short_path transaction transaction_gate transaction_queues wait_list",
-            "publish read_run receivers tracking write_run",
-            "replies state",
+            "publish read_run tracking withholding write_run",
+            "receivers replies state",
             "node",
             "coordinator",
             "blocking",

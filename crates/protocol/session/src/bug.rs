@@ -74,5 +74,9 @@ consort_types::enum_with_all! {
         WeakAckRefusedInPart,
         /// A connection forgets its watched keys when it moves to another worker.
         WatchLostBetweenWorkers,
+        /// A message is lost if it was published while a subscription's report was on its way.
+        WithheldMessageNeverSent,
+        /// Later messages do not wait for such a message.
+        WithheldMessageOvertaken,
     }
 }

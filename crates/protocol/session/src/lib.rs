@@ -8,8 +8,8 @@
 //! |---|---|
 //! | `client`, `errors`, `router` | A connection as others see it; shared errors; read levels and session positions |
 //! | `pubsub`, `short_path`, `transaction`, `transaction_gate`, `transaction_queues`, `wait_list` | Subscriptions; the rules for runs; `MULTI` and `WATCH`; a worker's waiting transactions and blocked clients |
-//! | `publish`, `read_run`, `receivers`, `tracking`, `write_run` | Messages that wait for earlier replies; runs of reads; other nodes' subscriber counts; client-side caching; runs with writes |
-//! | `replies`, `state` | The reply queue; protocol and reply mode |
+//! | `publish`, `read_run`, `tracking`, `withholding`, `write_run` | Messages that wait for earlier replies; runs of reads; client-side caching; messages that a node may not need; runs with writes |
+//! | `receivers`, `replies`, `state` | Other nodes' subscribers; the reply queue; protocol and reply mode |
 //! | `node` | The trait through which connections reach partitions, time and each other |
 //! | `coordinator` | Transactions across `raft` groups: batches, attempts, retries and lost outcomes |
 //! | `blocking` | `BLPOP`, `XREAD BLOCK` and the like |
@@ -37,4 +37,5 @@ pub mod transaction;
 pub mod transaction_gate;
 pub mod transaction_queues;
 pub mod wait_list;
+pub mod withholding;
 pub mod write_run;

@@ -1,10 +1,10 @@
-//! Publish/subscribe. A message is sent once to every node, which delivers it to its local subscribers.
+//! Publish/subscribe. A message is sent once to each node with subscribers, which delivers it to them.
 //!
 //! Messages are not stored: as in Redis Cluster, a subscriber that is disconnected or cut off misses them.
 //! Messages from one connection arrive in order.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -75,7 +75,8 @@ pub struct Channels<C> {
     topics: RwLock<TopicMap<C>>,
     /// The subscriber counts that other nodes have yet to be told.
     changes: Mutex<BTreeMap<Topic, usize>>,
-    has_monitors: AtomicBool,
+    /// The number of topics, indexed by `ChannelKind`.
+    topic_counts: [AtomicUsize; 4],
     pub planted: Option<Bug>,
 }
 
@@ -84,7 +85,7 @@ impl<C> Default for Channels<C> {
         Channels {
             topics: RwLock::default(),
             changes: Mutex::default(),
-            has_monitors: AtomicBool::new(false),
+            topic_counts: Default::default(),
             planted: None,
         }
     }
@@ -147,7 +148,11 @@ impl<C: Client> Channels<C> {
 
     /// Checked for every command.
     pub fn has_monitors(&self) -> bool {
-        self.has_monitors.load(Ordering::Relaxed)
+        self.topic_count(ChannelKind::Monitor) > 0
+    }
+
+    pub fn topic_count(&self, kind: ChannelKind) -> usize {
+        self.topic_counts[kind as usize].load(Ordering::Relaxed)
     }
 
     pub fn monitor_deliveries(&self, line: String) -> Vec<Push<C>> {
@@ -169,19 +174,18 @@ impl<C: Client> Channels<C> {
         }
     }
 
-    pub fn topics_of(&self, client: u64) -> Vec<Topic> {
-        let topics = self.topics();
-        topics
-            .iter()
-            .filter(|(_, subscribers)| subscribers.contains_key(&client))
-            .map(|(topic, _)| topic.clone())
-            .collect()
+    pub fn topics_by_client(&self) -> BTreeMap<u64, Vec<Topic>> {
+        let mut by_client = BTreeMap::<u64, Vec<Topic>>::new();
+        for (topic, subscribers) in self.topics().iter() {
+            subscribers.keys().for_each(|client| by_client.entry(*client).or_default().push(topic.clone()));
+        }
+        by_client
     }
 
     /// The subscribed names of one kind, with their subscriber counts.
     pub fn names(&self, kind: ChannelKind) -> Vec<(Bytes, usize)> {
         let topics = self.topics();
-        let of_kind = topics.iter().filter(|((other, _), _)| *other == kind);
+        let of_kind = topics.range((kind, Bytes::new())..).take_while(|((other, _), _)| *other == kind);
         of_kind.map(|((_, name), subscribers)| (name.clone(), subscribers.len())).collect()
     }
 
@@ -222,14 +226,15 @@ impl<C: Client> Channels<C> {
 
     fn change(&self, topic: Topic, change: impl FnOnce(&mut BTreeMap<u64, Arc<C>>)) {
         let mut topics = self.topics.write().unwrap_or_else(PoisonError::into_inner);
+        let others = topics.len();
         let subscribers = topics.entry(topic.clone()).or_default();
         change(subscribers);
         let count = subscribers.len();
         if count == 0 {
             topics.remove(&topic);
         }
+        self.topic_counts[topic.0 as usize].fetch_add(topics.len().wrapping_sub(others), Ordering::Relaxed);
         self.changes.lock().unwrap_or_else(PoisonError::into_inner).insert(topic, count);
-        self.has_monitors.store(topics.contains_key(&MONITOR_TOPIC), Ordering::Relaxed);
     }
 }
 
@@ -265,6 +270,10 @@ impl<C: Client> Subscriptions<C> {
     /// Whether there is any subscription other than `MONITOR`.
     pub fn has_any(&self) -> bool {
         self.counts[..3] != [0; 3]
+    }
+
+    pub fn total(&self) -> usize {
+        self.names.len()
     }
 
     /// Approximate; includes the node's index.
@@ -383,13 +392,14 @@ mod tests {
         assert_eq!(one.subscribe(ChannelKind::Patterns, &Bytes::from("n*")), 2);
         assert_eq!(one.subscribe(ChannelKind::Shards, &Bytes::from("news")), 1);
         other.subscribe(ChannelKind::Patterns, &Bytes::from("*s"));
+        assert_eq!(channels.topic_count(ChannelKind::Patterns), 2);
         assert_eq!(channels.deliveries_for(&publication("news", false)).len(), 3);
         assert_eq!(channels.deliveries_for(&publication("news", true)).len(), 1);
         assert_eq!(channels.deliveries_for(&publication("old", false)).len(), 0);
         assert_eq!(one.unsubscribe(ChannelKind::Channels, &Bytes::from("news")), 1);
         assert_eq!(channels.deliveries_for(&publication("news", false)).len(), 2);
         drop((one, other));
-        assert!(channels.topics().is_empty());
+        assert!(channels.topics().is_empty() && channels.topic_count(ChannelKind::Channels) == 0);
     }
 
     proptest! {

@@ -286,8 +286,8 @@ fn stats(lines: &mut Lines, context: &Context, _: &ClusterState) {
     lines.add("active_defrag_misses", stats.defrag_misses.get());
     lines.add("keyspace_hits", stats.keyspace_hits.get());
     lines.add("keyspace_misses", stats.keyspace_misses.get());
-    lines.add("pubsub_channels", context.clients.channels().names(ChannelKind::Channels).len());
-    lines.add("pubsub_patterns", context.clients.channels().names(ChannelKind::Patterns).len());
+    lines.add("pubsub_channels", context.clients.channels().topic_count(ChannelKind::Channels));
+    lines.add("pubsub_patterns", context.clients.channels().topic_count(ChannelKind::Patterns));
     lines.add("oom_refusals", stats.errors().get("OOM").copied().unwrap_or(0));
     lines.add("latest_fork_usec", 0);
     lines.add("migrate_cached_sockets", 0);

@@ -82,7 +82,7 @@ fn clients(out: &mut Encoder<'_>, context: &Context, _: &ClusterState) {
     out.gauge("blocked_clients", "Clients in a blocking command.", context.clients.registry().blocked());
     let tracking = all.iter().filter(|client| client.is_tracking()).count();
     out.gauge("tracking_clients", "Clients that use client-side caching.", tracking);
-    let names = |kind| context.clients.channels().names(kind).len();
+    let names = |kind| context.clients.channels().topic_count(kind);
     out.gauge("pubsub_channels", "Channels with a local subscriber.", names(ChannelKind::Channels));
     out.gauge("pubsub_patterns", "Patterns with a local subscriber.", names(ChannelKind::Patterns));
     for (name, help, counter) in [

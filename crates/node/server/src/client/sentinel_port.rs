@@ -229,7 +229,7 @@ impl Connection {
     }
 
     fn subscribe(&mut self, kind: ChannelKind, names: &[Bytes]) -> Result<(), Value> {
-        if self.channels.topics_of(self.session.client.id).len() + names.len() > MAX_SUBSCRIPTIONS {
+        if self.subscriptions.total() + names.len() > MAX_SUBSCRIPTIONS {
             let text =
                 format!("ERR a Sentinel connection may have at most {MAX_SUBSCRIPTIONS} subscriptions");
             return Err(Value::error(text));

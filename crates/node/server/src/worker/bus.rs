@@ -26,11 +26,10 @@ use super::balance::Balance;
 use super::watchdog::Pulse;
 use crate::peer::Sink;
 use crate::peer::link::Peers;
+use crate::peer::receivers::{Links, QUEUED_BYTES};
 use crate::polled::PolledSet;
 use crate::worker::inbox::{Delivery, Inbox};
 
-/// Keyspace notifications are dropped once this much is queued for a peer, since every write may cause some.
-const MAX_QUEUED_EVENT_BYTES: usize = 32 << 20;
 /// A connection with more undelivered messages than this is closed.
 const MAX_PENDING_MESSAGES: usize = 250_000;
 /// The same, while the messages of all connections are far above `maxmemory-clients`.
@@ -85,7 +84,7 @@ impl Bus {
                     channel: [format!("__{kind}@{database}__:").as_bytes(), suffix].concat().into(),
                     payload: text,
                 };
-                self.peers.publish(&message, MAX_QUEUED_EVENT_BYTES, true);
+                self.send_to_peers(&message, QUEUED_BYTES, true);
                 self.deliver(&message);
             };
             if filter.has(NotificationFilter::BY_KEY) {
@@ -95,6 +94,12 @@ impl Bus {
                 publish("keyevent", name.as_bytes(), key.clone());
             }
         }
+    }
+
+    fn send_to_peers(&self, message: &Publication, max_queued_bytes: usize, is_notification: bool) {
+        let mut links = Links::new(&self.peers);
+        (links.max_queued_bytes, links.is_notification) = (max_queued_bytes, is_notification);
+        self.context().clients.receivers().lock().publish(message, &mut links);
     }
 
     pub fn context(&self) -> &consort_state::Context {
@@ -114,7 +119,7 @@ impl Bus {
         for outgoing in outgoing.into_iter().filter(|push| !push.subscriber.is_killed()) {
             // Bound the queue: one write may delete a million keys.
             let client = &outgoing.subscriber;
-            let is_full = charge::transit_bytes() > budget.transit_limit_bytes() + MAX_QUEUED_EVENT_BYTES;
+            let is_full = charge::transit_bytes() > budget.transit_limit_bytes() + QUEUED_BYTES;
             let max_pending = if is_full { MAX_PENDING_WHEN_FULL } else { MAX_PENDING_MESSAGES };
             let mut deliveries = client.deliveries.lock();
             let (worker, has_room) = (deliveries.worker, deliveries.pending < max_pending);
@@ -140,7 +145,7 @@ impl Publisher for Bus {
     fn publish(&self, message: &Publication) -> usize {
         // A slow peer must leave room for replies.
         let share = self.node.context.clients.memory().transit_limit_bytes() / 2;
-        self.peers.publish(message, share.max(MAX_QUEUED_EVENT_BYTES), false);
+        self.send_to_peers(message, share.max(QUEUED_BYTES), false);
         let (context, kind) = (self.context(), ChannelKind::of_message(message.sharded));
         let remote = context
             .config
@@ -150,7 +155,8 @@ impl Publisher for Bus {
     }
 
     fn announce(&self) {
-        crate::peer::receivers::announce(&self.context().clients, &self.peers);
+        let clients = &self.context().clients;
+        clients.receivers().lock().announce(clients.channels(), &mut Links::new(&self.peers));
     }
 }
 

@@ -64,6 +64,7 @@ impl Clients {
 
     /// Closes the connections that the current ACL no longer allows.
     pub fn recheck(&self, users: &Users) {
+        let mut topics = self.channels.topics_by_client();
         for client in self.registry.all() {
             let user = users.find(&client.names().user);
             let is_allowed = |(kind, name): Topic| {
@@ -76,10 +77,8 @@ impl Clients {
                     _ => true,
                 }
             };
-            let has_denied_subscription = || {
-                (client.is_subscribed() || client.is_monitor())
-                    && !self.channels.topics_of(client.id).into_iter().all(is_allowed)
-            };
+            let mut has_denied_subscription =
+                || !topics.remove(&client.id).into_iter().flatten().all(is_allowed);
             if user.is_none() || !client.recheck_login(users) || has_denied_subscription() {
                 client.kill();
             }

@@ -211,6 +211,7 @@ impl Frontend {
         {
             return Err(Violation::new("replies", format!("refused with {:?}", refusal.to_string())));
         }
+        self.worker.bus.set_time(now.time);
         let mut woken = self.deliver(|push| push.topic.is_none());
         match reply_to {
             ReplyTo::Connection(target) => {
@@ -253,14 +254,17 @@ impl Frontend {
         self.worker.statuses.replace((0..self.worker.placement().partition_count()).map(find).collect());
     }
 
-    pub fn on_bus_message(&self, from: NodeId, message: BusMessage) {
+    pub fn on_bus_message(&self, from: NodeId, message: BusMessage, now: Time) {
+        let (mut receivers, mut bus) = (self.worker.bus.receivers(), &*self.worker.bus);
+        bus.set_time(now);
         match message {
-            BusMessage::Published(message) => _ = self.worker.bus.deliver(&message),
-            BusMessage::Receivers(_, message) => self.worker.bus.receivers().on_message(from, message),
+            BusMessage::Published(_, message) => receivers.on_published(from, message, &mut bus),
+            BusMessage::Receivers(_, message) => receivers.on_message(from, message, &mut bus),
         }
     }
 
-    pub fn report_subscribers(&self, nodes: &[NodeId]) -> Vec<BusMessage> {
+    pub fn report_subscribers(&self, nodes: &[NodeId], now: Time) -> Vec<BusMessage> {
+        self.worker.bus.set_time(now);
         self.worker.report_subscribers(nodes);
         std::mem::take(&mut *self.worker.bus.published())
     }
@@ -302,6 +306,7 @@ impl Frontend {
     fn run(&mut self, mut woken: Vec<u64>, shard: Option<&mut Shard>, now: Now) -> Effects {
         let (mut effects, mut shard) = (Effects::default(), shard.map(|shard| (shard, now)));
         self.worker.now.set(now.time);
+        self.worker.bus.set_time(now.time);
         loop {
             self.worker.wake_at.set(Time::NEVER);
             let running = self.tasks.len();

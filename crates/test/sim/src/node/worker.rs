@@ -5,7 +5,7 @@ use std::cell::{Cell, Ref, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::rc::Rc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Poll;
 use std::time::Duration;
@@ -23,12 +23,13 @@ use consort_session::client::Client;
 use consort_session::node::{Node, ReplyTarget, Routed};
 use consort_session::publish::Publisher;
 use consort_session::pubsub::{ChannelKind, Channels, Publication, Push};
-use consort_session::receivers::{self, Receivers};
+use consort_session::receivers::{self, Receivers, Transport};
 use consort_session::replies::Sink;
 use consort_session::tracking::{LocalReplicas, Registry, Tracking};
 use consort_session::transaction_gate::TransactionGate;
 use consort_session::transaction_queues::TransactionQueues;
 use consort_session::wait_list::WaitLists;
+use consort_session::withholding::Numbered;
 use consort_types::{NodeId, Now, PartitionId, Time};
 
 use crate::task::Task;
@@ -76,6 +77,8 @@ impl Worker {
         let (mut channels, mut tracking) =
             (Channels::default(), Tracking::new(options.notification_filter.clone(), NoRedirects));
         (channels.planted, tracking.planted) = (planted, planted);
+        let bus = Arc::new(Bus { channels: Arc::new(channels), ..Bus::default() });
+        bus.receivers().planted = planted;
         Worker {
             id: options.node,
             incarnation: options.incarnation,
@@ -91,7 +94,7 @@ impl Worker {
             pending: RefCell::default(),
             requests: RefCell::default(),
             spawned: RefCell::default(),
-            bus: Arc::new(Bus { channels: Arc::new(channels), ..Bus::default() }),
+            bus,
             wait_lists: WaitLists::default(),
             transaction_gate: TransactionGate::default(),
             transaction_queues: TransactionQueues::default(),
@@ -125,9 +128,9 @@ impl Worker {
 
     pub fn report_subscribers(&self, nodes: &[NodeId]) {
         let peers: Vec<NodeId> = nodes.iter().copied().filter(|node| *node != self.id).collect();
-        self.bus
-            .receivers()
-            .tick(self.incarnation, &peers, self.channels(), |to, message| self.bus.send(to, message));
+        let mut receivers = self.bus.receivers();
+        receivers.withholds = self.borrow_placement().version >= consort_cluster::Version::V5;
+        receivers.tick(self.incarnation, &peers, self.channels(), &mut &*self.bus);
     }
 
     pub fn client_of(&self, author: u64) -> u64 {
@@ -278,11 +281,13 @@ pub struct Bus {
     pushes: Mutex<Vec<Push<SimClient>>>,
     published: Mutex<Vec<BusMessage>>,
     receivers: Mutex<Receivers>,
+    now: AtomicU64,
 }
 
 #[derive(Clone, Debug)]
 pub enum BusMessage {
-    Published(Publication),
+    /// With the nodes that do not get it.
+    Published(Vec<NodeId>, Numbered),
     /// With its addressee.
     Receivers(NodeId, receivers::Message),
 }
@@ -300,8 +305,8 @@ impl Bus {
         self.receivers.lock().expect("a panic ends the run")
     }
 
-    fn send(&self, to: NodeId, message: receivers::Message) {
-        self.published().push(BusMessage::Receivers(to, message));
+    pub fn set_time(&self, now: Time) {
+        self.now.store(now.0, Ordering::Relaxed);
     }
 
     pub fn deliver(&self, message: &Publication) -> usize {
@@ -312,16 +317,34 @@ impl Bus {
     }
 }
 
+impl Transport for &Bus {
+    fn now(&self) -> Time {
+        Time(self.now.load(Ordering::Relaxed))
+    }
+
+    fn send(&mut self, to: NodeId, message: receivers::Message) {
+        self.published().push(BusMessage::Receivers(to, message));
+    }
+
+    fn broadcast(&mut self, message: Numbered, withheld_from: &[NodeId]) {
+        self.published().push(BusMessage::Published(withheld_from.into(), message));
+    }
+
+    fn deliver(&mut self, message: &Publication) {
+        Bus::deliver(self, message);
+    }
+}
+
 impl Publisher for Bus {
     /// Counts as a standalone node does.
     fn publish(&self, message: &Publication) -> usize {
-        self.published().push(BusMessage::Published(message.clone()));
+        self.receivers().publish(message, &mut &*self);
         self.deliver(message)
             + self.receivers().count(ChannelKind::of_message(message.sharded), &message.channel)
     }
 
     fn announce(&self) {
-        self.receivers().announce(&self.channels, |to, message| self.send(to, message));
+        self.receivers().announce(&self.channels, &mut &*self);
     }
 }
 

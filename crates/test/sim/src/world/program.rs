@@ -28,6 +28,7 @@ use crate::task::Task;
 const STREAM: u64 = 1 << 29;
 /// Between a program and a node, and for a published message. It is constant, so that order is kept.
 const DELAY: TrueTime = 150_000;
+const DISTANT_DELAY: TrueTime = 40_000_000;
 /// From one batch of a worker to the next.
 const BATCH_GAP: TrueTime = 20_000;
 
@@ -110,7 +111,7 @@ impl World {
                 // A paused node queues its messages, so that they keep their order if the pause ends early.
                 message
                     .into_iter()
-                    .for_each(|(from, message)| process.frontend.on_bus_message(from, message));
+                    .for_each(|(from, message)| process.frontend.on_bus_message(from, message, now.time));
                 if paused_until > at {
                     self.set_program_timer(paused_until, Some(node));
                 } else {
@@ -203,13 +204,19 @@ impl World {
     pub(super) fn follow_frontend(&mut self, from: usize, published: Vec<BusMessage>) {
         for message in published {
             for node in (0..self.nodes.len()).filter(|to| *to != from && !self.network.is_cut((from, *to))) {
-                if matches!(message, BusMessage::Receivers(to, _) if to != self.nodes[node].id) {
+                let is_skipped = match &message {
+                    BusMessage::Published(withheld_from, _) => withheld_from.contains(&self.nodes[node].id),
+                    BusMessage::Receivers(to, _) => *to != self.nodes[node].id,
+                };
+                if is_skipped {
                     continue;
                 }
                 let (generation, message) =
                     (self.nodes[node].generation, Some((self.nodes[from].id, message.clone())));
+                // A subscriber's client can then be faster than the report of its subscription.
+                let is_distant = self.scenario.program == Some(Program::Channels) && (from + node) % 2 == 1;
                 self.queue.push(
-                    self.at + DELAY,
+                    self.at + if is_distant { DISTANT_DELAY } else { DELAY },
                     Event::Program(ProgramEvent::Frontend { node, generation, message }),
                 );
             }
@@ -229,13 +236,13 @@ impl World {
                 && self.nodes[node].paused_until <= self.at
             {
                 process.frontend.on_statuses(&process.shard.status());
+                let now = self.nodes[node].now(self.at).time;
                 if is_full_second {
-                    let now = self.nodes[node].now(self.at).time;
                     process.frontend.sweep_tracking(process.shard.0[0].unheard_by(now));
                 }
                 let reports = process
                     .frontend
-                    .report_subscribers(&Vec::from_iter(self.nodes.iter().map(|node| node.id)));
+                    .report_subscribers(&Vec::from_iter(self.nodes.iter().map(|node| node.id)), now);
                 self.follow_frontend(node, reports);
             }
         }

@@ -18,7 +18,7 @@ use consort_process::charge::Charge;
 use consort_process::clock::monotonic_ms;
 use consort_process::preauth::PreAuthPermit;
 use consort_process::{allocator, planted};
-use consort_session::pubsub::Publication;
+use consort_session::withholding::Numbered;
 use consort_state::cluster_view::link_faults::LinkFault;
 use consort_tls::{ReadHalf, Stream};
 use consort_types::{NodeId, Time};
@@ -370,9 +370,9 @@ impl<S: Sink> Inbound<S> {
         let received = match frame.first() {
             Some(&PUBLISH_TAG) => {
                 if let Some(published) =
-                    Publication::decode(frame.slice(1..)).filter(|_| !hop_fault.drops_incoming())
+                    Numbered::decode(frame.slice(1..)).filter(|_| !hop_fault.drops_incoming())
                 {
-                    sink.on_publication(&published);
+                    receivers::on_published(&**sink, hello.identity.node(), published);
                 }
                 return Ok(());
             }
@@ -384,7 +384,7 @@ impl<S: Sink> Inbound<S> {
             }
             Some(&receivers::FRAME_TAG) if hop_fault.drops_incoming() => return Ok(()),
             Some(&receivers::FRAME_TAG) => {
-                return receivers::on_frame(&sink.node().context.clients, hello.identity.node(), &frame[1..]);
+                return receivers::on_frame(&**sink, hello.identity.node(), &frame[1..]);
             }
             Some(&folder_check::MARK_TAG) => return folder_check::on_mark(sink.node(), hello, &frame[1..]),
             Some(&ping::TAG) => match ping::Frame::decode(&frame[1..])? {

@@ -34,7 +34,7 @@ use consort_link::route::{HANDSHAKE_TIMEOUT, RouteSelector};
 use consort_process::random;
 use consort_process::stats::{Counter, Stats};
 use consort_process::sync::{Mutex, RwLock};
-use consort_session::pubsub::Publication;
+use consort_session::withholding::Numbered;
 use consort_state::Shared;
 use consort_state::cluster_view::link_faults::{LinkFault, LinkFaults};
 use consort_tls::Stream;
@@ -273,10 +273,17 @@ impl Peers {
         self.changed.notify_one();
     }
 
-    /// Sends a published message to every connected peer with at most `max_queued_bytes` bytes queued.
-    pub fn publish(&self, message: &Publication, max_queued_bytes: usize, is_notification: bool) {
+    /// Sends a published message to the connected receivers with at most `max_queued_bytes` bytes queued.
+    pub fn publish(
+        &self,
+        message: &Numbered,
+        is_receiver: impl Fn(NodeId) -> bool,
+        max_queued_bytes: usize,
+        is_notification: bool,
+    ) {
         let links = self.links.read();
-        if links.is_empty() {
+        let mut links = links.iter().filter(|(id, link)| is_receiver(*id) && link.is_usable()).peekable();
+        if links.peek().is_none() {
             return;
         }
         let mut frame = BytesMut::from(&[0; HEADER_BYTES][..]);
@@ -284,11 +291,7 @@ impl Peers {
         message.encode(&mut frame);
         let header = header(&frame[HEADER_BYTES..]);
         frame[..HEADER_BYTES].copy_from_slice(&header);
-        for (_, link) in links.iter() {
-            if link.is_usable() {
-                link.push_published(&frame, max_queued_bytes, is_notification);
-            }
-        }
+        links.for_each(|(_, link)| link.push_published(&frame, max_queued_bytes, is_notification));
     }
 
     /// Sends a frame to one peer or to all, also while worker 0 is busy.
