@@ -5,6 +5,7 @@
 //! value with a mark that changes on every write. Only the leader has the marks; after a leader change they
 //! differ and the client must retry.
 
+use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
@@ -20,15 +21,17 @@ pub struct Watched {
     written: BTreeMap<u64, u64>,
     /// Differs between replicas and changes whenever the keys are forgotten.
     generation: u64,
+    /// The most keys that one transaction has watched since then. Its retry gets room for them.
+    largest: Cell<usize>,
 }
 
 impl Watched {
     pub fn new(seed: u64) -> Watched {
-        Watched { written: BTreeMap::new(), generation: seed }
+        Watched { written: BTreeMap::new(), generation: seed, largest: Cell::new(0) }
     }
 
     pub fn watch(&mut self, keys: &[Bytes]) {
-        if self.written.len() + keys.len() > MAX_KEYS {
+        if self.written.len() + keys.len() > MAX_KEYS + 2 * self.largest.get() {
             self.forget();
         }
         for key in keys {
@@ -36,7 +39,12 @@ impl Watched {
         }
     }
 
+    pub fn note_transaction(&self, watched_keys: usize) {
+        self.largest.set(self.largest.get().max(watched_keys));
+    }
+
     pub fn forget(&mut self) {
+        self.largest.set(0);
         self.written.clear();
         self.generation = self.generation.wrapping_add(1);
     }
@@ -68,6 +76,20 @@ mod tests {
         let mut mutation = MutationBuilder::new();
         mutation.push(&Operation::Delete { key: key.as_bytes() });
         mutation.finish().expect("the mutation is not empty")
+    }
+
+    #[test]
+    fn the_retry_of_a_transaction_with_many_keys_succeeds() {
+        let mut watched = Watched::new(7);
+        let keys: Vec<Bytes> = (0..3 * MAX_KEYS).map(|number| Bytes::from(number.to_string())).collect();
+        let attempts = [(); 2].map(|()| {
+            watched.watch(&keys[..1]);
+            let mark = watched.mark(&keys[0], 10);
+            keys.chunks(1000).for_each(|keys| watched.watch(keys));
+            watched.note_transaction(keys.len());
+            watched.mark(&keys[0], u64::MAX) == mark
+        });
+        assert_eq!(attempts, [false, true]);
     }
 
     #[test]

@@ -229,6 +229,9 @@ impl Replica {
         let (time_ms, valid_until_ms) = (time.local_ms, Cell::new(u64::MAX));
         let mut view = self.share_view(time_ms, now, &outbox.locations);
         (view.ahead_ms, view.valid_until_ms) = (time.ahead_ms, Some(&valid_until_ms));
+        self.proposals
+            .watched()
+            .note_transaction(run.steps.iter().filter(|it| matches!(it, Step::Watch(..))).count());
         let is_unchanged = |watch: &Watch| {
             consort_data::watch::is_unchanged(
                 watch,

@@ -75,6 +75,7 @@ impl Replica {
                 Prepared { reply: batch_reply(prepared.reply), ..prepared }
             }
             Call::Transaction { commands, watches } => {
+                self.proposals.watched().note_transaction(watches.len());
                 let is_unchanged = |watch: &Watch| {
                     let mark = self.proposals.watched().mark(&watch.key, u64::MAX);
                     consort_data::watch::is_unchanged(watch, mark, &view, stamp.time_ms)
