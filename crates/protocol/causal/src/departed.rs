@@ -60,10 +60,11 @@ fn with_vectors(
     message: &Message,
     convert: impl Fn(&VersionVector) -> Option<VersionVector>,
 ) -> Option<Message> {
+    let converted = |all: &[Bytes]| all.iter().map(|it| with_vector(it, &convert)).collect::<Option<_>>();
     Some(match message {
-        Message::Mutations(all) => {
-            let converted = all.iter().map(|mutation| with_vector(mutation, &convert));
-            Message::Mutations(converted.collect::<Option<Vec<Bytes>>>()?)
+        Message::Mutations(all) => Message::Mutations(converted(all)?),
+        Message::Relay { mutations, to } => {
+            Message::Relay { mutations: converted(mutations)?, to: to.clone() }
         }
         Message::Progress(progress) => Message::Progress(super::ReplicaProgress {
             vector: convert(&progress.vector)?,
@@ -130,7 +131,7 @@ impl Causal {
             agrees(vector).then(|| only(vector.iter().filter(|dot| !departed.contains(dot.origin))))
         };
         for (node, message) in &mut self.effects.send {
-            let is_long = matches!(message, Message::Mutations(all)
+            let is_long = matches!(message, Message::Mutations(all) | Message::Relay { mutations: all, .. }
                 if all.iter().any(|mutation| mutation.len() > MAX_ABRIDGED_BYTES));
             if is_long || !self.peers.get(node).is_some_and(|peer: &Peer| agrees(&peer.reported)) {
                 continue;

@@ -46,6 +46,7 @@ mod message;
 mod poll;
 mod quorum_round;
 mod receive;
+mod regions;
 mod repair;
 mod retention;
 mod ship;
@@ -128,6 +129,8 @@ pub struct Options {
     /// Whether fallback nodes may be used. They cannot receive compacted mutations, so more are retained.
     pub is_sloppy: bool,
     pub hint_limits: HintLimits,
+    /// Whether a mutation crosses to another region once, and is passed on there.
+    pub uses_relays: bool,
     /// The maximum number of unacknowledged mutations per peer.
     pub window: u64,
     /// The approximate size of a slice in a state transfer.
@@ -157,6 +160,7 @@ impl Options {
             recent_bytes_during_repair: 32 << 20,
             compact_for_silent_after: Duration::from_secs(10),
             is_sloppy: false,
+            uses_relays: false,
             hint_limits: HintLimits::NONE,
             window: 10_000,
             slice_bytes: 1 << 20,
@@ -272,6 +276,7 @@ struct Peer {
     exposed: Option<VersionVector>,
     /// Whether its membership is not yet durably recorded here.
     unrecorded: bool,
+    site: regions::Site,
 }
 
 /// A message that has not arrived after this time is presumed lost, however slow the link.

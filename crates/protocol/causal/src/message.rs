@@ -12,6 +12,11 @@ use super::state::Cursor;
 pub enum Message {
     /// In causal order.
     Mutations(Vec<Bytes>),
+    /// The same, and the receiver passes them on to these members of its region.
+    Relay {
+        mutations: Vec<Bytes>,
+        to: Vec<NodeId>,
+    },
     Progress(ReplicaProgress),
     RepairRequest(RepairRequest),
     /// Part of the response to the repair request `id`.

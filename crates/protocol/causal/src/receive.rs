@@ -67,6 +67,10 @@ impl Causal {
                     self.on_mutation(from, bytes, now);
                 }
             }
+            Message::Relay { mutations, to } => {
+                self.pass_on(&mutations, to);
+                self.receive(from, Message::Mutations(mutations), now);
+            }
             Message::Progress(progress) => self.on_progress(from, progress, now),
             Message::RepairRequest(request) => self.on_repair_request(from, request, now),
             Message::Piece { id, body } => self.on_piece(from, id, body, now),

@@ -8,8 +8,9 @@ use consort_raft::distance::extra_window_bytes;
 use consort_raft::window::Window;
 use consort_types::{NodeId, Now, Time, planted};
 
+use super::regions::REPORT_DELAY;
 use super::retention::LoggedMutation;
-use super::{Bug, Causal, MAX_RESEND_TIMEOUT, Message, Options, ReplicaProgress};
+use super::{Bug, Causal, MAX_RESEND_TIMEOUT, Message, Options, Peer, ReplicaProgress};
 
 /// The least window of a peer, to which its distance adds.
 const WINDOW_BYTES: usize = 1 << 20;
@@ -29,6 +30,10 @@ pub(super) struct InFlight {
 }
 
 impl InFlight {
+    pub fn bytes(&self) -> usize {
+        self.window.in_flight_bytes()
+    }
+
     /// The peer holds the mutations up to `durable`, and those after `sent` will be sent again.
     fn update(&mut self, durable: u64, sent: u64, now: Time) {
         while let Some((_, bytes)) = self.messages.pop_front_if(|(last, _)| *last <= durable) {
@@ -38,6 +43,31 @@ impl InFlight {
             self.window.on_failed(bytes);
         }
         self.has_backlog = false;
+    }
+}
+
+impl Peer {
+    /// The counter after which it is sent the local mutations next.
+    pub(super) fn position(&self, origin: u64) -> u64 {
+        self.sent.max(self.durable.get(origin))
+    }
+
+    fn report_at(&self, options: &Options) -> Time {
+        let interval = if self.site.owes_report { REPORT_DELAY } else { options.report_interval };
+        self.last_report_at.map_or(Time::default(), |reported_at| reported_at + interval)
+    }
+
+    /// Notes the acknowledged mutations, and goes back to those if the resend timer has expired.
+    fn review_sent(&mut self, options: &Options, now: Now) {
+        let durable = self.durable.get(options.origin);
+        if self.resend_at(options) <= now.time {
+            (self.sent, self.waiting_since) = (durable, None);
+            let timeout = options.resend_timeout().max(self.resend_timeout) * 2;
+            self.resend_timeout =
+                if self.is_silent(now) { Duration::ZERO } else { timeout.min(MAX_RESEND_TIMEOUT) };
+            self.site.on_resend(now.time);
+        }
+        self.in_flight.update(durable, self.position(options.origin), now.time);
     }
 }
 
@@ -99,10 +129,7 @@ impl Causal {
         let has_more = self.buffered() > 0 || self.retained.is_shrinking();
         let mut at = if has_more { self.inbox.retry_at() } else { Time::NEVER };
         for peer in self.peers.values().filter(|peer| !peer.quiesced && !peer.unrecorded) {
-            let report_at = peer
-                .last_report_at
-                .map_or(Time::default(), |reported_at| reported_at + self.options.report_interval);
-            at = at.min(report_at).min(peer.resend_at(&self.options));
+            at = at.min(peer.report_at(&self.options)).min(peer.resend_at(&self.options));
         }
         let hint_at = self.fallbacks.values().map(|fallback| fallback.wake_at(&self.options)).min();
         at = at.min(hint_at.unwrap_or(Time::NEVER));
@@ -113,9 +140,17 @@ impl Causal {
     pub(super) fn ship(&mut self, now: Now) {
         let nodes: Vec<NodeId> =
             self.peers.iter().filter(|(_, peer)| !peer.unrecorded).map(|(node, _)| *node).collect();
+        for peer in self.peers.values_mut().filter(|peer| !peer.unrecorded) {
+            peer.review_sent(&self.options, now);
+        }
+        let mut served = Vec::new();
         for node in nodes {
             self.report_progress(node, now);
-            self.send_own(node, now);
+            if !served.contains(&node) {
+                let others = self.served_by(node, now);
+                self.send_own(node, &others, now);
+                served.extend(others);
+            }
             self.relay(node, now);
         }
     }
@@ -135,10 +170,14 @@ impl Causal {
         if is_new || wants_report {
             peer.unquiesce(now);
         }
-        let is_due = peer
-            .last_report_at
-            .is_none_or(|reported_at| reported_at + self.options.report_interval <= now.time);
-        if is_new || (is_due && !peer.quiesced) {
+        peer.site.owes_report = is_new
+            && self.options.uses_relays
+            && peer.site.is_abroad()
+            && peer.last_report.get(peer.origin) == holds.get(peer.origin)
+            && peer.last_report_version == self.membership.applied_version();
+        let is_due = peer.report_at(&self.options) <= now.time;
+        if (is_new && !peer.site.owes_report) || (is_due && !peer.quiesced) {
+            peer.site.owes_report = false;
             peer.quiesced = !is_new && !wants_report && peer.last_report_at.is_some() && is_exact;
             peer.last_report.clone_from(holds);
             peer.last_report_version = self.membership.applied_version();
@@ -155,7 +194,8 @@ impl Causal {
         }
     }
 
-    fn send_own(&mut self, node: NodeId, now: Now) {
+    /// `node` passes the mutations on to the `others`.
+    fn send_own(&mut self, node: NodeId, others: &[NodeId], now: Now) {
         let (own_origin, durable) = (self.options.origin, self.log.durable().get(self.options.origin));
         let durable = if planted!(self.options, Bug::SentBeforeDurable) {
             self.vector.get(own_origin)
@@ -165,16 +205,9 @@ impl Causal {
         let Some(peer) = self.peers.get_mut(&node) else { return };
         // A silent peer still gets an occasional small batch, in case the link fails in only one direction.
         let is_silent = peer.is_silent(now);
-        if peer.resend_at(&self.options) <= now.time {
-            peer.sent = peer.durable.get(own_origin);
-            peer.waiting_since = None;
-            let timeout = self.options.resend_timeout().max(peer.resend_timeout) * 2;
-            peer.resend_timeout = if is_silent { Duration::ZERO } else { timeout.min(MAX_RESEND_TIMEOUT) };
-        }
         let window = if is_silent { self.options.window / 16 } else { self.options.window };
         let timeout = if is_silent { self.options.resend_after * 9 } else { Duration::ZERO };
-        let from = peer.sent.max(peer.durable.get(own_origin));
-        peer.in_flight.update(peer.durable.get(own_origin), from, now.time);
+        let from = peer.position(own_origin);
         // Compacted mutations must be requested by the peer.
         if from >= durable
             || (peer.has_reported && peer.durable.get(own_origin) < self.retained.repair_only.get(own_origin))
@@ -196,25 +229,33 @@ impl Causal {
         let unsent = own.take_while(|entry| entry.dot.counter > from);
         let mut entries: Vec<_> = unsent.filter(|entry| entry.dot.counter <= up_to).collect();
         entries.reverse();
-        let (mut rest, mut all_bytes) = (&entries[..], 0);
+        let (mut rest, mut all_bytes, mut messages) = (&entries[..], 0, Vec::new());
         while !rest.is_empty() && all_bytes < room {
             let batch =
                 first_batch(rest.iter().copied(), self.options.message_bytes(1).clamp(1, room - all_bytes));
             let bytes = batch.iter().map(Bytes::len).sum();
-            peer.in_flight.window.on_send(bytes);
-            peer.in_flight.messages.push_back((rest[batch.len() - 1].dot.counter, bytes));
+            messages.push((rest[batch.len() - 1].dot.counter, bytes));
             (rest, all_bytes) = (&rest[batch.len()..], all_bytes + bytes);
-            self.effects.send.push((node, Message::Mutations(batch)));
+            let message = match others {
+                [] => Message::Mutations(batch),
+                _ => Message::Relay { mutations: batch, to: others.to_vec() },
+            };
+            self.effects.send.push((node, message));
         }
         if let Some(next) = rest.first() {
             (up_to, peer.in_flight.has_backlog) = (next.dot.counter - 1, true);
         }
-        // Assume that any usable link carries at least one byte per microsecond.
-        peer.resend_timeout =
-            peer.resend_timeout.max(Duration::from_micros(all_bytes as u64)).min(MAX_RESEND_TIMEOUT);
-        peer.sent = up_to;
-        peer.exposed.iter_mut().for_each(|exposed| exposed.raise(own_origin, up_to));
-        peer.waiting_since.get_or_insert(now.time + timeout);
+        for node in others.iter().chain([&node]) {
+            let Some(peer) = self.peers.get_mut(node) else { continue };
+            peer.in_flight.window.on_send(all_bytes);
+            peer.in_flight.messages.extend(&messages);
+            // Assume that any usable link carries at least one byte per microsecond.
+            peer.resend_timeout =
+                peer.resend_timeout.max(Duration::from_micros(all_bytes as u64)).min(MAX_RESEND_TIMEOUT);
+            peer.sent = up_to;
+            peer.exposed.iter_mut().for_each(|exposed| exposed.raise(own_origin, up_to));
+            peer.waiting_since.get_or_insert(now.time + timeout);
+        }
     }
 
     fn relay(&mut self, node: NodeId, now: Now) {

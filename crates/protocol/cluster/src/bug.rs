@@ -274,5 +274,7 @@ consort_types::planted_bugs! {
         LaterWriteIgnored,
         /// A group's clock stays behind the time of a transaction that it has taken part in.
         ClockBehindTransaction,
+        /// A follower sends slices of a snapshot whose index it has not applied yet.
+        DonorBehindSnapshot,
     }
 }

@@ -42,7 +42,9 @@ impl Stream {
             {
                 (log(partition), Priority::Background)
             }
-            Message::SnapshotChunk(chunk) => (copy(&chunk.partition), Priority::Background),
+            Message::SnapshotChunk(chunk) | Message::DonatedChunk(chunk) => {
+                (copy(&chunk.partition), Priority::Background)
+            }
             Message::Causal { partition, message } if matches!(**message, causal::Message::Piece { .. }) => {
                 (copy(partition), Priority::Background)
             }

@@ -297,6 +297,10 @@ impl Replica {
         // Exclusion comes first where it is possible, because it needs no merge.
         let limit_bytes = self.max_retained_bytes(outbox) / 2 * 3;
         let (Some(causal), replica_set) = (&mut self.causal, &self.replica_set) else { return };
+        let region_of = |node| outbox.locations.regions.region_of.get(&node).copied();
+        // The quorums of `leaderless` must not wait for a failed relay.
+        let uses_relays = outbox.locations.version >= Version::V5 && replica_set.leaderless.is_none();
+        causal.set_regions(self.options.node, region_of, uses_relays);
         causal.store_conflicts(outbox.locations.version >= Version::V3);
         if outbox.locations.version >= Version::V3 {
             causal.merge_states();
@@ -319,7 +323,7 @@ impl Replica {
         }
         // Dropped mutations are resent, since they are never reported as durable.
         if (self.disk_full || self.is_paused || self.keyspace_move.refuses_mutations())
-            && matches!(message, Message::Mutations(_) | Message::Piece { .. })
+            && matches!(message, Message::Mutations(_) | Message::Relay { .. } | Message::Piece { .. })
         {
             return;
         }

@@ -153,6 +153,14 @@ impl Raft {
         members.map(lag).collect()
     }
 
+    /// On the leader: whether a member answers, and receives entries.
+    pub fn is_following(&self, node: NodeId, now: Time) -> bool {
+        let progress = self.leading.as_ref().and_then(|leading| leading.progress.get(&node));
+        progress.is_some_and(|it| {
+            it.is_replicating() && !it.paused && now < it.last_reply_at + self.reply_timeout()
+        })
+    }
+
     pub(super) fn become_leader(&mut self, now: Time) {
         self.set_role(Role::Leader);
         self.set_leader(Some(self.id));

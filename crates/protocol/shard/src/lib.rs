@@ -351,6 +351,16 @@ impl Shard {
                     replica.on_snapshot_chunk(from, *chunk, now, outbox)
                 });
             }
+            Message::DonatedChunk(chunk) => {
+                self.with_ordered(chunk.partition, |replica, outbox| {
+                    replica.on_donated_chunk(from, *chunk, now, outbox)
+                });
+            }
+            Message::SnapshotOrder { to, offer } => {
+                self.with_ordered(offer.partition, |replica, outbox| {
+                    replica.on_snapshot_order(to, *offer, now, outbox)
+                });
+            }
             Message::SnapshotAck(ack) => {
                 let partition = ack.partition;
                 self.with_ordered(partition, |replica, outbox| {

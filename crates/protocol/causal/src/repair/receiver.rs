@@ -143,11 +143,19 @@ impl Causal {
     fn begin_repair(&mut self, now: Now) {
         let is_late = |since: Time| since + IN_FLIGHT_GRACE <= now.time || self.is_blank();
         let lacking = self.peers.iter().filter(|(_, peer)| peer.lacking_since.is_some_and(is_late));
-        // Prefer a peer that can send a delta, then one that works, an active one, and the last one heard.
+        // Prefer a peer that can send a delta, then one that works, an active one, one in this region, and the
+        // last one heard.
         let can_use_delta =
             |base: &VersionVector| !self.repairs.needs_full_state && self.vector.includes(base);
         let best = lacking.max_by_key(|(_, peer)| {
-            (can_use_delta(&peer.base), peer.failed_until <= now.time, !peer.excluded, peer.last_message_at)
+            let is_near = peer.site.is_neighbour() && !peer.suspected;
+            (
+                can_use_delta(&peer.base),
+                peer.failed_until <= now.time,
+                !peer.excluded,
+                is_near,
+                peer.last_message_at,
+            )
         });
         let is_member = |node: &NodeId| self.peers.contains_key(node);
         let rebuild_from = self.anti_entropy.rebuild_from().filter(is_member);
@@ -167,6 +175,10 @@ impl Causal {
             }
             (None, None) => return,
         };
+        if !can_use_delta && rebuild_from.is_none() && self.has_table() && self.awaits_neighbour(from, now) {
+            self.repairs.retry_at = now.time + IN_FLIGHT_GRACE;
+            return;
+        }
         self.next_request_id += 1;
         self.repairs.incoming = Some(IncomingRepair {
             from,

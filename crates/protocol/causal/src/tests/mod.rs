@@ -4,6 +4,7 @@ mod departed;
 mod edits;
 mod line;
 mod memory;
+mod regions;
 
 use super::Bug;
 

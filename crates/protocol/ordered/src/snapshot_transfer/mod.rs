@@ -7,6 +7,8 @@
 //! log from the snapshot's index on is kept during the transfer, so among concurrent writes only a rename
 //! forces a restart (`docs/design/storage.md`).
 
+mod donor;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -23,6 +25,7 @@ use consort_raft::throttle::Throttle;
 use consort_raft::{Raft, SnapshotMeta};
 use consort_types::{CATALOGUE, NodeId, Now, PartitionId, SnapshotWrite, Time, planted};
 
+use self::donor::Source;
 use super::Replica;
 use super::catch_up::CatchUp;
 use super::chunk_window::ChunkWindow;
@@ -44,6 +47,7 @@ const TRAILER: Cursor = Cursor { position: Position::MAX, within: None };
 #[derive(Debug)]
 struct Transfer {
     meta: SnapshotMeta,
+    source: Source,
     /// Whether the follower has answered the offer.
     accepted: bool,
     /// Whether it has answered any offer.
@@ -95,6 +99,22 @@ impl Incoming {
 }
 
 impl Transfer {
+    fn new(meta: SnapshotMeta, now: Time) -> Transfer {
+        Transfer {
+            meta,
+            source: Source::Undecided,
+            accepted: false,
+            has_begun: false,
+            cursor: Some(Cursor::default()),
+            unacknowledged: ChunkWindow::default(),
+            trailer_sent: false,
+            exact_at: None,
+            furthest: Cursor::default(),
+            progress_at: now,
+            sent_at: now,
+        }
+    }
+
     fn record_progress(&mut self, next: &Cursor, now: Time) {
         if *next > self.furthest {
             (self.furthest, self.progress_at) = (next.clone(), now);
@@ -106,7 +126,8 @@ impl Transfer {
     }
 
     fn can_send(&self) -> bool {
-        self.accepted && self.cursor.is_some() && self.unacknowledged.has_room()
+        let is_delegated = matches!(self.source, Source::Donor(_));
+        self.accepted && self.cursor.is_some() && self.unacknowledged.has_room() && !is_delegated
     }
 }
 
@@ -124,6 +145,7 @@ impl Transfers {
     pub fn needed_after(&self) -> u64 {
         self.outgoing
             .values()
+            .filter(|transfer| !transfer.source.is_ordered())
             .map(|transfer| transfer.meta.index)
             .fold(self.catch_up.needed_after(), u64::min)
     }
@@ -201,19 +223,7 @@ impl Replica {
             return;
         }
         let Some(meta) = self.raft.meta_at(self.state.applied().min(self.raft.stable())) else { return };
-        let transfer = Transfer {
-            meta,
-            accepted: false,
-            has_begun: false,
-            cursor: Some(Cursor::default()),
-            unacknowledged: ChunkWindow::default(),
-            trailer_sent: false,
-            exact_at: None,
-            furthest: Cursor::default(),
-            progress_at: now.time,
-            sent_at: now.time,
-        };
-        self.transfers.outgoing.insert(to, transfer);
+        self.transfers.outgoing.insert(to, Transfer::new(meta, now.time));
         self.send_offer(to, outbox);
     }
 
@@ -229,8 +239,11 @@ impl Replica {
         if !transfer.trailer_sent {
             meta.exact_at = self.state.last_effect();
         }
-        let chunk = SnapshotChunk { partition, term, meta, from, next, bytes };
-        outbox.send(to, Message::SnapshotChunk(Box::new(chunk)));
+        let chunk = Box::new(SnapshotChunk { partition, term, meta, from, next, bytes });
+        match transfer.source {
+            Source::Ordered { .. } => outbox.send(to, Message::DonatedChunk(chunk)),
+            _ => outbox.send(to, Message::SnapshotChunk(chunk)),
+        }
     }
 
     fn send_chunks(&mut self, to: NodeId, now: Now, outbox: &mut Outbox) {
@@ -250,10 +263,13 @@ impl Replica {
             {
                 return self.restart_after_rename(to, now, outbox);
             }
+            if let (Source::Donor(donor), Some(from)) = (transfer.source, transfer.cursor.clone()) {
+                return self.send_order(donor, to, from, outbox);
+            }
             let Some(from) = transfer.cursor.take() else {
                 // All slices are sent. The trailer is built now, so that it covers the state of the last
                 // slice.
-                if transfer.unacknowledged.first().is_some() {
+                if transfer.unacknowledged.first().is_some() || transfer.source.is_ordered() {
                     return;
                 }
                 let exact_at = *transfer.exact_at.get_or_insert(self.state.last_effect());
@@ -274,7 +290,8 @@ impl Replica {
                 table.slice(&from, max_bytes, &mut out)
             } else {
                 // A new leader may be behind the slices of its predecessor.
-                let is_latest = self.state.applied_term() == self.raft.term();
+                let is_latest = self.state.applied_term() == self.raft.term()
+                    && !matches!(transfer.source, Source::Ordered { is_resumed: true, .. });
                 table.slice_unmixed(&from, max_bytes, is_latest, &mut out)
             };
             transfer.cursor = next.clone();
@@ -299,11 +316,20 @@ impl Replica {
 
     pub fn on_snapshot_ack(&mut self, from: NodeId, ack: SnapshotAck, now: Now, outbox: &mut Outbox) {
         let partition = self.partition;
+        self.end_invalid_donations();
         // A reply from another term may come from a replica that has since been dropped.
-        if !self.raft.is_leader() || ack.term != self.raft.term() {
+        let Some(transfer) = self.transfers.outgoing.get_mut(&from).filter(|_| ack.term == self.raft.term())
+        else {
+            return;
+        };
+        if transfer.source.is_ordered() {
+            if ack.next.as_ref().is_none_or(|next| *next == TRAILER) {
+                self.transfers.outgoing.remove(&from);
+                return;
+            }
+        } else if !self.raft.is_leader() {
             return;
         }
-        let Some(transfer) = self.transfers.outgoing.get_mut(&from) else { return };
         let Some(next) = ack.next else {
             if ack.index < transfer.meta.index {
                 return;
@@ -353,6 +379,7 @@ impl Replica {
         let Some(transfer) = self.transfers.outgoing.get_mut(&to) else { return };
         (transfer.accepted, transfer.has_begun) = (true, true);
         transfer.record_progress(&next, now.time);
+        let is_poll = matches!(transfer.source, Source::Donor(_));
         let (mut resumed, start) = (false, Cursor::default());
         match meta {
             Some(meta) if index != transfer.meta.index || next != start => {
@@ -363,15 +390,22 @@ impl Replica {
             _ => transfer.cursor = Some(start),
         }
         let (partition, index) = (self.partition, transfer.meta.index);
-        outbox.event(Event::SnapshotSent { partition, to, index, resumed, finished: false });
+        if !is_poll {
+            outbox.event(Event::SnapshotSent { partition, to, index, resumed, finished: false });
+        }
+        self.choose_source(to, now.time, outbox);
         self.send_chunks(to, now, outbox);
     }
 
     pub(super) fn transfer_wake(&mut self, now: Now, outbox: &mut Outbox) {
+        if self.transfers.outgoing.is_empty() {
+            return;
+        }
+        self.end_invalid_donations();
         // Raft may have stepped down without this replica having noticed. No chunk may be sent in a term that
         // this node does not lead.
         if !self.raft.is_leader() {
-            return;
+            return self.continue_donations(now, outbox);
         }
         let waiting: Vec<NodeId> = self.transfers.outgoing.keys().copied().collect();
         for to in waiting {
@@ -403,10 +437,13 @@ impl Replica {
     }
 
     pub fn on_snapshot_chunk(&mut self, from: NodeId, chunk: SnapshotChunk, now: Now, outbox: &mut Outbox) {
-        if self.is_loading() || !self.raft.accept_leader(from, chunk.term, now.time) {
-            return;
+        if !self.is_loading() && self.raft.accept_leader(from, chunk.term, now.time) {
+            self.receive_chunk(from, chunk, now, outbox);
         }
-        if self.raft.has_diverged() || self.is_abandoned() {
+    }
+
+    fn receive_chunk(&mut self, from: NodeId, chunk: SnapshotChunk, now: Now, outbox: &mut Outbox) {
+        if chunk.term != self.raft.term() || self.raft.has_diverged() || self.is_abandoned() {
             return;
         }
         if self.raft.contradicts(&chunk.meta) {
@@ -463,7 +500,7 @@ impl Replica {
         let Some(Incoming { early, next, .. }) = &mut self.transfers.incoming else { return };
         early.retain(|start, _| start >= next);
         if let Some((from, chunk)) = early.remove(next) {
-            self.on_snapshot_chunk(from, chunk, now, outbox);
+            self.receive_chunk(from, chunk, now, outbox);
         }
     }
 
@@ -562,7 +599,11 @@ impl Replica {
 
     pub(super) fn acknowledge(&self, to: NodeId, index: u64, next: Option<Cursor>, outbox: &mut Outbox) {
         let (partition, term) = (self.partition, self.raft.term());
-        outbox.send(to, Message::SnapshotAck(SnapshotAck { partition, term, index, next }));
+        // After a donor's last slice, the leader sends the trailer.
+        let leader = self.raft.leader().filter(|leader| *leader != to && next == Some(TRAILER));
+        for to in leader.into_iter().chain([to]) {
+            outbox.send(to, Message::SnapshotAck(SnapshotAck { partition, term, index, next: next.clone() }));
+        }
     }
 
     /// Returns true if the written chunk belongs to the incoming snapshot. Installs the snapshot after its

@@ -390,7 +390,7 @@ impl World {
 
 pub(super) fn summarize(message: &wire::Message) -> String {
     let mut text = match message {
-        wire::Message::SnapshotChunk(chunk) => format!(
+        wire::Message::SnapshotChunk(chunk) | wire::Message::DonatedChunk(chunk) => format!(
             "SnapshotChunk p{} term {} {:?} from {:x?} next {:x?} ({} bytes)",
             chunk.partition.0,
             chunk.term,

@@ -323,7 +323,7 @@ impl World {
         message: &causal::Message,
     ) -> Result<(), Violation> {
         match message {
-            causal::Message::Mutations(all) => {
+            causal::Message::Mutations(all) | causal::Message::Relay { mutations: all, .. } => {
                 all.iter().try_for_each(|one| self.oracles.merged.on_sent(group, one))
             }
             causal::Message::Abridged(abridged) => {

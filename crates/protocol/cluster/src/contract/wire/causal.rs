@@ -31,6 +31,7 @@ mod kind {
     pub const POLL_REPLY: u8 = 16;
     pub const CHANGED_KEYS_QUERY: u8 = 17;
     pub const CHANGED_KEYS: u8 = 18;
+    pub const RELAY: u8 = 19;
     /// A flag on the other kinds. What is omitted is described after the message.
     pub const ABRIDGED: u8 = 0x80;
 }
@@ -63,6 +64,11 @@ pub(super) fn put_message(out: &mut BytesMut, message: &Message) {
         Message::Mutations(mutations) => {
             out.put_u8(kind::MUTATIONS);
             put_mutations(out, mutations);
+        }
+        Message::Relay { mutations, to } => {
+            out.put_u8(kind::RELAY);
+            put_mutations(out, mutations);
+            super::raft::put_nodes(out, to);
         }
         Message::Abridged(abridged) => {
             let Abridged { departed: Departed { last_origin, members }, sum, message } = &**abridged;
@@ -249,6 +255,7 @@ pub(super) fn message(reader: &mut Reader) -> Result<Message, Malformed> {
 fn message_of(kind: u8, reader: &mut Reader) -> Result<Message, Malformed> {
     Ok(match kind {
         kind::MUTATIONS => Message::Mutations(mutations(reader)?),
+        kind::RELAY => Message::Relay { mutations: mutations(reader)?, to: super::raft::nodes(reader)? },
         kind::HINT => Message::Hint { base: vector(reader)?, mutations: mutations(reader)? },
         kind::HINT_ACK => Message::HintAck { vector: vector(reader)?, accepts_more: reader.flag()? },
         kind::PROGRESS => Message::Progress(ReplicaProgress {

@@ -78,6 +78,13 @@ pub enum Message {
     },
     SnapshotChunk(Box<SnapshotChunk>),
     SnapshotAck(SnapshotAck),
+    /// The leader asks a follower to send the slices of its snapshot, from the position in the empty `offer`.
+    SnapshotOrder {
+        to: NodeId,
+        offer: Box<SnapshotChunk>,
+    },
+    /// One of those slices. Unlike a [`Message::SnapshotChunk`], it does not say that its sender leads.
+    DonatedChunk(Box<SnapshotChunk>),
     /// The sender's digest of a partition at this index, for the receiver to compare with its own.
     Digest {
         /// The cluster version that defines the digest.
@@ -146,6 +153,7 @@ impl Message {
             Message::NodeHeartbeat { .. }
             | Message::Busy { .. }
             | Message::Fitness { .. }
+            | Message::SnapshotOrder { .. }
             | Message::SnapshotAck(_) => true,
             Message::LinkTest(test) => !matches!(test, LinkTest::Transfer { .. }),
             // Clients wait for these before they write more, so queueing them leaves the link idle later.
@@ -215,6 +223,28 @@ mod tag {
     pub const OUTCOME_QUERY: u8 = 29;
     pub const OUTCOMES: u8 = 30;
     pub const LINK_TEST: u8 = 32;
+    pub const SNAPSHOT_ORDER: u8 = 33;
+    pub const DONATED_CHUNK: u8 = 34;
+}
+
+fn put_chunk(out: &mut BytesMut, chunk: &SnapshotChunk) {
+    put_number(out, u64::from(chunk.partition.0));
+    put_number(out, chunk.term);
+    raft::put_snapshot_meta(out, &chunk.meta);
+    put_cursor(out, &chunk.from);
+    put_option(out, chunk.next.as_ref(), put_cursor);
+    put_bytes(out, &chunk.bytes);
+}
+
+fn chunk(reader: &mut Reader) -> Result<Box<SnapshotChunk>, Malformed> {
+    Ok(Box::new(SnapshotChunk {
+        partition: reader.partition()?,
+        term: reader.number()?,
+        meta: raft::snapshot_meta(reader)?,
+        from: reader.cursor()?,
+        next: reader.option(Reader::cursor)?,
+        bytes: reader.bytes()?,
+    }))
 }
 
 /// The transport adds the length prefix.
@@ -270,12 +300,16 @@ pub fn encode(message: &Message, out: &mut BytesMut) {
         }
         Message::SnapshotChunk(chunk) => {
             out.put_u8(tag::SNAPSHOT_CHUNK);
-            put_number(out, u64::from(chunk.partition.0));
-            put_number(out, chunk.term);
-            raft::put_snapshot_meta(out, &chunk.meta);
-            put_cursor(out, &chunk.from);
-            put_option(out, chunk.next.as_ref(), put_cursor);
-            put_bytes(out, &chunk.bytes);
+            put_chunk(out, chunk);
+        }
+        Message::DonatedChunk(chunk) => {
+            out.put_u8(tag::DONATED_CHUNK);
+            put_chunk(out, chunk);
+        }
+        Message::SnapshotOrder { to, offer } => {
+            out.put_u8(tag::SNAPSHOT_ORDER);
+            out.put_u64_le(to.0);
+            put_chunk(out, offer);
         }
         Message::SnapshotAck(ack) => {
             out.put_u8(tag::SNAPSHOT_ACK);
@@ -409,14 +443,9 @@ pub fn decode(bytes: Bytes) -> Result<Message, Malformed> {
             value: reader.bytes()?,
             position: if kind == tag::FORWARDED { Bytes::new() } else { reader.bytes()? },
         },
-        tag::SNAPSHOT_CHUNK => Message::SnapshotChunk(Box::new(SnapshotChunk {
-            partition: reader.partition()?,
-            term: reader.number()?,
-            meta: raft::snapshot_meta(&mut reader)?,
-            from: reader.cursor()?,
-            next: reader.option(Reader::cursor)?,
-            bytes: reader.bytes()?,
-        })),
+        tag::SNAPSHOT_CHUNK => Message::SnapshotChunk(chunk(&mut reader)?),
+        tag::DONATED_CHUNK => Message::DonatedChunk(chunk(&mut reader)?),
+        tag::SNAPSHOT_ORDER => Message::SnapshotOrder { to: reader.node()?, offer: chunk(&mut reader)? },
         tag::SNAPSHOT_ACK => Message::SnapshotAck(SnapshotAck {
             partition: reader.partition()?,
             term: reader.number()?,

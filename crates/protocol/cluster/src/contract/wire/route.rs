@@ -48,7 +48,9 @@ impl Message {
             Message::LinkTest(_) => send_to(0, self),
             Message::OutcomeQuery(query) => send_to(owner_of(query.partition), self),
             Message::Outcomes(ref outcomes) => send_to(usize::from(outcomes.query.shard) % shard_count, self),
-            Message::SnapshotChunk(ref chunk) => send_to(owner_of(chunk.partition), self),
+            Message::SnapshotChunk(ref chunk)
+            | Message::DonatedChunk(ref chunk)
+            | Message::SnapshotOrder { offer: ref chunk, .. } => send_to(owner_of(chunk.partition), self),
             Message::SnapshotAck(ref ack) => send_to(owner_of(ack.partition), self),
             Message::Members(_) | Message::Reconfigure(_) | Message::CrossSlotUses(_) => {
                 send_to(owner_of(CATALOGUE), self)

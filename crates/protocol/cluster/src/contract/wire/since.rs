@@ -15,6 +15,7 @@ impl Message {
     pub fn since(&self) -> Version {
         match self {
             Message::Forwarded { outcome: super::READ_VALUES, .. } => Version::V5,
+            Message::SnapshotOrder { .. } | Message::DonatedChunk(_) => Version::V5,
             Message::LinkTest(_) | Message::Forwarded { outcome: super::POSTPONED, .. } => Version::V4,
             Message::Fitness { condition, .. } if condition.cause == Some(Cause::LinkSlow) => Version::V4,
             Message::Raft { message, .. } => raft_since(message),
@@ -89,7 +90,7 @@ fn causal_since(message: &causal::Message) -> Version {
         | HintAck { .. }
         | EscrowRequest { .. } => Version::V1,
         Poll { .. } | PollReply { .. } => Version::V2,
-        ChangedKeysQuery { .. } | ChangedKeys(_) | Abridged(_) => Version::V5,
+        ChangedKeysQuery { .. } | ChangedKeys(_) | Abridged(_) | Relay { .. } => Version::V5,
     }
 }
 

@@ -289,10 +289,15 @@ fn message() -> impl Strategy<Value = Message> {
                 position
             }
         ),
-        (partition(), number(), meta(), table_cursor(), prop::option::of(table_cursor()), payload())
-            .prop_map(|(partition, term, meta, from, next, bytes)| Message::SnapshotChunk(Box::new(
-                SnapshotChunk { partition, term, meta, from, next, bytes }
-            ))),
+        (partition(), number(), meta(), table_cursor(), prop::option::of(table_cursor()), payload(), 0..3)
+            .prop_map(|(partition, term, meta, from, next, bytes, kind)| {
+                let chunk = Box::new(SnapshotChunk { partition, term, meta, from, next, bytes });
+                match kind {
+                    0 => Message::SnapshotChunk(chunk),
+                    1 => Message::DonatedChunk(chunk),
+                    _ => Message::SnapshotOrder { to: NodeId(term), offer: chunk },
+                }
+            }),
         (partition(), number(), number(), prop::option::of(table_cursor())).prop_map(
             |(partition, term, index, next)| {
                 Message::SnapshotAck(SnapshotAck { partition, term, index, next })
