@@ -82,8 +82,15 @@ impl Memory {
     pub fn record_logs(&self, worker: usize, bytes: u64) -> u64 {
         self.log_bytes[worker].set(bytes);
         let total = self.log_bytes();
-        let excess = log_excess(counted_bytes(), total, self.settings.maxmemory_bytes.get());
+        let limit = self.settings.maxmemory_bytes.get();
+        let excess = log_excess(counted_bytes(), total, limit, self.available_bytes.get());
         (u128::from(bytes) * u128::from(excess)).checked_div(u128::from(total)).unwrap_or(0) as u64
+    }
+
+    /// Whether the system's memory leaves a restart less room for logs than usual.
+    pub fn is_restart_tight(&self) -> bool {
+        let limit = self.settings.maxmemory_bytes.get();
+        spare_for_logs(limit, self.available_bytes.get()) < limit / 4
     }
 
     /// Records the size of a worker's tables. Returns whether memory is short, but not because of data.
@@ -157,9 +164,15 @@ impl Memory {
     }
 }
 
-/// A restart loads the logs on top of the data. Snapshots keep the two within 1.25 times the limit.
-fn log_excess(used: u64, logs: u64, limit: u64) -> u64 {
-    let allowed = (limit + limit / 4).saturating_sub(used).max(limit / 4);
+/// A restart loads the logs on top of the data, and so exceeds the limit by this much. Shorter logs cost more
+/// snapshots, so it falls from a quarter to a tenth only as the limit rises above two thirds of the memory.
+fn spare_for_logs(limit: u64, available: u64) -> u64 {
+    let spare = if available == 0 { u64::MAX } else { (available / 6 * 5).saturating_sub(limit) };
+    spare.clamp(limit / 10, limit / 4)
+}
+
+fn log_excess(used: u64, logs: u64, limit: u64, available: u64) -> u64 {
+    let allowed = limit.saturating_sub(used) + spare_for_logs(limit, available);
     if limit == 0 { 0 } else { logs.saturating_sub(allowed) }
 }
 
@@ -183,8 +196,14 @@ mod tests {
 
     #[test]
     fn logs_may_use_the_memory_that_data_leaves_free() {
-        assert_eq!([0, 500, 1000, 2000].map(|used| log_excess(used, 1000, 1000)), [0, 250, 750, 750]);
-        assert_eq!(log_excess(1000, 1000, 0), 0);
+        assert_eq!([0, 500, 1000, 2000].map(|used| log_excess(used, 1000, 1000, 2000)), [0, 250, 750, 750]);
+        assert_eq!(log_excess(1000, 1000, 0, 2000), 0);
+    }
+
+    #[test]
+    fn logs_are_shorter_where_the_limit_leaves_little_memory() {
+        let allowed = [0, 2000, 1500, 1440, 1338, 500].map(|it| 1000 - log_excess(1000, 1000, 1000, it));
+        assert_eq!(allowed, [250, 250, 250, 200, 115, 100]);
     }
 
     #[test]

@@ -26,28 +26,37 @@ struct Pace {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct SnapshotPacing(BTreeMap<PartitionId, Pace>);
+pub(super) struct SnapshotPacing {
+    paces: BTreeMap<PartitionId, Pace>,
+    is_hurried: bool,
+}
 
 impl SnapshotPacing {
     #[inline]
     pub fn wake_at(&self) -> Time {
-        self.0.values().filter_map(|pace| pace.until).min().unwrap_or(Time::NEVER)
+        self.paces.values().filter_map(|pace| pace.until).min().unwrap_or(Time::NEVER)
     }
 
     #[inline]
     pub fn is_active(&self) -> bool {
-        !self.0.is_empty()
+        !self.paces.is_empty()
     }
 }
 
 impl Shard {
+    /// For logs that a restart would have no room for if they grew by another eighth of the data.
+    pub fn hurry_snapshots(&mut self, is_hurried: bool) {
+        self.snapshot_pacing.is_hurried = is_hurried;
+    }
+
     pub(super) fn on_snapshot_written(&mut self, partition: PartitionId, file: u64, sequence: u64, now: Now) {
         let is_awaited = self.disk_full
+            || self.snapshot_pacing.is_hurried
             || self.placement.split.is_some()
             || self.reclaim.as_ref().is_some_and(|round| round.on_demand);
         let paced = (self.local_snapshot(partition))
             .filter(|(local, _)| *local == file && sequence >= UNPACED_CHUNKS && !is_awaited);
-        let pace = self.snapshot_pacing.0.entry(partition).or_default();
+        let pace = self.snapshot_pacing.paces.entry(partition).or_default();
         pace.written.push((file, sequence));
         match paced {
             Some(_) if pace.until.is_some() => {}
@@ -59,8 +68,8 @@ impl Shard {
     }
 
     pub(super) fn resume_snapshots(&mut self, now: Now) {
-        for partition in Vec::from_iter(self.snapshot_pacing.0.keys().copied()) {
-            let (local, pace) = (self.local_snapshot(partition), &self.snapshot_pacing.0[&partition]);
+        for partition in Vec::from_iter(self.snapshot_pacing.paces.keys().copied()) {
+            let (local, pace) = (self.local_snapshot(partition), &self.snapshot_pacing.paces[&partition]);
             let is_over =
                 |until, bytes| until <= now.time || bytes >= pace.resumed_at_bytes + LOG_BYTES_PER_PAUSE;
             if local.is_none_or(|(_, bytes)| pace.until.is_some_and(|until| is_over(until, bytes))) {
@@ -70,12 +79,12 @@ impl Shard {
     }
 
     fn resume_snapshot(&mut self, partition: PartitionId, paced: Option<(u64, u64)>, now: Now) {
-        let mut pace = self.snapshot_pacing.0.remove(&partition).unwrap_or_default();
+        let mut pace = self.snapshot_pacing.paces.remove(&partition).unwrap_or_default();
         for (file, sequence) in pace.written.drain(..) {
             self.with(partition, |replica, outbox| replica.snapshot_written(file, sequence, now, outbox));
         }
         if let Some((_, resumed_at_bytes)) = paced {
-            self.snapshot_pacing.0.insert(partition, Pace { resumed_at_bytes, until: None, ..pace });
+            self.snapshot_pacing.paces.insert(partition, Pace { resumed_at_bytes, until: None, ..pace });
         }
     }
 

@@ -203,6 +203,7 @@ impl Worker {
         let (are_held, is_limit_strict) = (memory.holds_new_copies(), memory.is_near_system_limit());
         shard.set_node_copies(NodeCopies { are_held, is_limit_strict });
         let bytes = self.node.context.memory.record_logs(self.index, state.shard.log_bytes());
+        state.shard.hurry_snapshots(bytes > 0 && memory.is_restart_tight());
         if bytes > 0 {
             state.inputs.push_back(Input::ShortenLogs { bytes });
         }

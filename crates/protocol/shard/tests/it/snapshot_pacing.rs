@@ -7,9 +7,10 @@ use consort_cluster::contract::event::Event;
 use crate::support::{Cluster, ok};
 
 /// The milliseconds until the snapshot of 600 chunks ends, with a write of this size in each.
-fn duration_ms(write_bytes: Option<usize>) -> usize {
+fn duration_ms(write_bytes: Option<usize>, is_hurried: bool) -> usize {
     let mut cluster = Cluster::with(1, |options| options.snapshot_log_bytes = 256);
     let node = cluster.leader();
+    cluster.shard_mut(node).hurry_snapshots(is_hurried);
     cluster.slow_disk = Some(node);
     let pairs = Vec::from_iter((0..600).flat_map(|key| [key.to_string(), "x".repeat(255)]));
     let fill = Vec::from_iter(["MSET"].into_iter().chain(pairs.iter().map(String::as_str)));
@@ -32,7 +33,12 @@ fn snapshot_keeps_ahead_of_the_log_and_never_waits_without_writes() {
     for (write_bytes, expected) in
         [(None, 290..340), (Some(1), 3000..4000), (Some(16 << 10), 700..1100), (Some(64 << 10), 290..500)]
     {
-        let took = duration_ms(write_bytes);
+        let took = duration_ms(write_bytes, false);
         assert!(expected.contains(&took), "{took} ms with writes of {write_bytes:?} bytes");
     }
+}
+
+#[test]
+fn hurried_snapshot_does_not_yield() {
+    assert!((290..340).contains(&duration_ms(Some(1), true)));
 }

@@ -553,6 +553,10 @@ impl Cluster {
         self.nodes[&id].shard.as_ref().expect("node is running")
     }
 
+    pub fn shard_mut(&mut self, id: NodeId) -> &mut Shard {
+        self.nodes.get_mut(&id).and_then(|node| node.shard.as_mut()).expect("node is running")
+    }
+
     /// Advances time until a majority of the nodes agrees on a running leader, and returns it.
     pub fn leader(&mut self) -> NodeId {
         for _ in 0..10_000 {
