@@ -112,6 +112,8 @@ pub struct Config {
     pub region: String,
     pub witness: bool,
     pub peer_compression: bool,
+    /// Whether peers in other zones count too.
+    pub compresses_between_zones: bool,
     /// Empty unless it overrides the zone in `nodes`; see [`Config::own_zone`].
     pub zone: String,
     /// The founders, including this node, or only this node if it joined later. Sorted by name, because the

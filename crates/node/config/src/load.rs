@@ -97,6 +97,7 @@ fn defaults() -> Config {
         region: String::new(),
         witness: false,
         peer_compression: true,
+        compresses_between_zones: false,
         nodes: Vec::new(),
         unlisted: None,
         auto: false,

@@ -63,11 +63,18 @@ pub(super) const NODE: &[Field] = &[
     },
     Field {
         path: "peer_compression",
-        about: "Compresses data for peers that are in another region or at least 20 ms away. Even with TLS, \
-             an observer of the link can then see how well it compresses.",
-        accepts: Accepts::Other("no or yes"),
-        set: |draft, text| put(&mut draft.config.peer_compression, yes_or_no(text)?),
-        get: |config| quoted(if config.peer_compression { "yes" } else { "no" }),
+        about: "Compresses data for peers that are in another region or at least 20 ms away; with zones, also for \
+             those in another zone. Even with TLS, an observer of the link can then see how well it compresses.",
+        accepts: Accepts::Other("no, yes or zones"),
+        set: |draft, text| {
+            let config = &mut draft.config;
+            config.compresses_between_zones = consort_parse::word(text) == "zones";
+            put(&mut config.peer_compression, config.compresses_between_zones || yes_or_no(text)?)
+        },
+        get: |config| match (config.peer_compression, config.compresses_between_zones) {
+            (true, true) => quoted("zones"),
+            (is_on, _) => quoted(if is_on { "yes" } else { "no" }),
+        },
         secret: false,
     },
     Field {

@@ -253,7 +253,13 @@ fn classify(node: &Shared, link: &Link, stalled_after: Duration) -> Option<Durat
     let distance = known.map(|distance| distance.max(least));
     let is_distant = distance.is_some_and(|distance| !distance.is_zero());
     let delivers = measurements.delivered_at.is_some_and(|at| monotonic() < at + stalled_after);
-    link.compresses.store(is_distant && config.peer_compression, Ordering::Relaxed);
+    let is_other_zone = || {
+        let zones = &node.context.cluster.state().placement.zones;
+        zones.get(&link.id) != zones.get(&node.identity.node())
+    };
+    // Release 0.1 cannot read compressed frames.
+    let for_zone = config.compresses_between_zones && node.version.get() >= Version::V2 && is_other_zone();
+    link.compresses.store((is_distant && config.peer_compression) || for_zone, Ordering::Relaxed);
     link.queue.lock().sender.path = Path {
         has_flow_control: node.version.get() >= Version::V4,
         is_distant: is_distant && delivers,
