@@ -1,5 +1,5 @@
 //! A model of follower leases and commit announcements (`docs/design/local-reads.md`), for one write in a
-//! group of three.
+//! group of three. With the region rule (`docs/design/two-sites.md`), either follower is on the other site.
 //!
 //! The first follower asks for leases, and both take announcements. A message may arrive at any later time,
 //! repeatedly or never. All clocks show the same time; the simulator covers drift.
@@ -33,6 +33,8 @@ enum Message {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct State {
     time: u8,
+    /// The follower in the second region, if there is a rule.
+    abroad: Option<usize>,
     leader: Entry,
     followers: [Entry; 2],
     /// The leader's view of the holder.
@@ -83,11 +85,19 @@ enum Protocol {
     AnnouncesBeforeSync,
     AnnouncementIgnoresHolder,
     ReadIgnoresAnnouncement,
+    CommitInOneRegion,
+    AnnouncementInOneRegion,
 }
 
 impl State {
     fn copies(&self, least: Entry) -> usize {
         self.followers.iter().chain([&self.leader]).filter(|entry| **entry >= least).count()
+    }
+
+    /// Whether the region rule holds, or would once `syncing` has synced.
+    fn spans_regions(&self, syncing: Option<usize>) -> bool {
+        let holds = |node| self.followers[node] >= Entry::Synced || syncing == Some(node);
+        self.abroad.is_none_or(|abroad| holds(abroad) && (self.leader >= Entry::Synced || holds(1 - abroad)))
     }
 
     fn is_visible(&self) -> bool {
@@ -147,6 +157,7 @@ impl Protocol {
             Action::Commit => {
                 leads
                     && state.copies(Entry::Synced) >= 2
+                    && (state.spans_regions(None) || self == Protocol::CommitInOneRegion)
                     && (!state.awaits_holder() || self == Protocol::CommitIgnoresHolder)
             }
             Action::Announce(to) => {
@@ -154,6 +165,7 @@ impl Protocol {
                     if self == Protocol::AnnouncesBeforeSync { Entry::Received } else { Entry::Synced };
                 leads
                     && state.leader >= least
+                    && (state.spans_regions(Some(to)) || self == Protocol::AnnouncementInOneRegion)
                     && (to == HOLDER || !state.awaits_holder() || self == Protocol::AnnouncementIgnoresHolder)
             }
             Action::Request => state.requests < MAX_REQUESTS && !state.has_holder_voted,
@@ -172,7 +184,7 @@ impl Model for Protocol {
     type Action = Action;
 
     fn init_states(&self) -> Vec<State> {
-        vec![State::default()]
+        [None, Some(0), Some(1)].map(|abroad| State { abroad, ..State::default() }).into()
     }
 
     fn actions(&self, state: &State, actions: &mut Vec<Action>) {
@@ -253,6 +265,12 @@ impl Model for Protocol {
             Property::<Self>::always("durable", |_, state| {
                 !state.is_visible() || state.copies(Entry::Synced) >= 2
             }),
+            Property::<Self>::always("either site has it", |_, state| {
+                !state.is_visible() || state.spans_regions(None)
+            }),
+            Property::<Self>::sometimes("the other site commits first", |_, state| {
+                state.abroad.is_some_and(|it| state.followers[it] == Entry::Applied) && state.leader < Entry::Applied
+            }),
             Property::<Self>::sometimes("a follower commits first, beside a lease", |_, state| {
                 state.followers[1] == Entry::Applied
                     && state.leader < Entry::Applied
@@ -278,6 +296,8 @@ fn each_rule_is_needed() {
         (Protocol::VoterKeepsLease, "the holder misses nothing"),
         (Protocol::AnnouncementIgnoresHolder, "the holder misses nothing"),
         (Protocol::AnnouncesBeforeSync, "durable"),
+        (Protocol::CommitInOneRegion, "either site has it"),
+        (Protocol::AnnouncementInOneRegion, "either site has it"),
         (Protocol::ReadIgnoresAnnouncement, "the leader misses nothing"),
     ] {
         let checker = protocol.checker().finish_when(stateright::HasDiscoveries::AnyFailures);
