@@ -28,6 +28,7 @@ mod plan;
 mod prediction;
 mod proxy;
 mod record;
+mod rehearsal;
 mod report;
 mod residency;
 mod rot;
@@ -77,6 +78,10 @@ pub struct Options {
     /// again and finalize, all under load
     #[arg(long, value_name = "BINARY", conflicts_with_all = ["cluster", "regions"])]
     upgrade_from: Option<PathBuf>,
+    /// Instead of random faults, rehearse two sites under load: a cut, a switchover, the loss of the home
+    /// region and the way back. Tests the default keyspace, on two --regions of at least two nodes each
+    #[arg(long, requires = "regions", conflicts_with_all = ["plan", "faults", "user_faults", "keyspaces"])]
+    disaster: bool,
     /// Override a setting on every local node
     #[arg(long = "set", value_name = "FIELD=VALUE")]
     set: Vec<String>,
@@ -170,6 +175,11 @@ pub async fn run(mut options: Options, framing: PeerFraming) -> Result<ExitCode,
         return Err(Error::Setup(
             "TLS needs --cluster: the local cluster's network faults must read the traffic".into(),
         ));
+    }
+    if options.disaster {
+        rehearsal::check_regions(&options.topology.regions().map_err(|it| Error::Setup(it.into()))?)
+            .map_err(Error::Setup)?;
+        (options.keyspaces, options.faults) = (vec!["default".into()], vec!["none".into()]);
     }
     raise_file_limit();
     let seed = options.seed.unwrap_or_else(new_seed);

@@ -15,7 +15,9 @@ pub fn repro_command(options: &Options, seed: u64) -> String {
         false => words.push(format!("--cluster {}", options.cluster.join(","))),
     }
     words.push(format!("--minutes {} --seed {seed} --rate {}", options.minutes, options.rate));
-    if !options.keyspaces.is_empty() {
+    if options.disaster {
+        words.push("--disaster".to_owned());
+    } else if !options.keyspaces.is_empty() {
         words.push(format!("--keyspaces {}", options.keyspaces.join(",")));
     }
     words.extend(options.upgrade_from.iter().map(|binary| format!("--upgrade-from '{}'", binary.display())));
@@ -26,7 +28,7 @@ pub fn repro_command(options: &Options, seed: u64) -> String {
         let names: Vec<&str> = options.workloads.iter().map(|kind| kind.name()).collect();
         words.push(format!("--workloads {}", names.join(",")));
     }
-    if !options.faults.is_empty() {
+    if !options.faults.is_empty() && !options.disaster {
         words.push(format!("--faults '{}'", options.faults.join(",")));
     }
     let pairs = [

@@ -78,7 +78,7 @@ pub fn verdict(records: &[FaultRecord], unreadable: Vec<String>, keyspaces: &[Ch
 
 /// The longest latency of an operation sent between `from` and `to`, or the longest gap between acknowledged
 /// writes, whichever is greater.
-fn longest_pause(samples: &[Sample], from: u64, to: u64) -> u64 {
+pub fn longest_pause(samples: &[Sample], from: u64, to: u64) -> u64 {
     let sent = samples.iter().filter(|sample| (from..to).contains(&sample.from));
     let slowest = sent.map(|sample| sample.to - sample.from).max().unwrap_or(0);
     let acknowledged =

@@ -125,6 +125,18 @@ fn loss_of_a_region_matches_the_prediction() {
 
 #[test]
 #[ignore = "long: ./test verify"]
+fn two_sites_lose_no_write_in_a_disaster() {
+    let folder = Folder::new("disaster");
+    let options = "verify --regions east=2,west=2 --rtt 20ms --disaster --minutes 10s --seed 5 --rate 200 \
+                   --base-port 27900 --out";
+    let output = consort(&Vec::from_iter(options.split_whitespace().chain(folder.to_str())));
+    let text = output_text(&output);
+    assert!(output.status.success(), "{text}");
+    assert!(text.contains("the switchover paused for") && text.contains("strictly serializable"), "{text}");
+}
+
+#[test]
+#[ignore = "long: ./test verify"]
 fn slow_failover_fails_the_check_of_availability() {
     let folder = Folder::new("lasting");
     let (out, plan) = (folder.to_str().expect("a path"), folder.join("given.json"));

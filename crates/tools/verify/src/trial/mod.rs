@@ -26,7 +26,9 @@ use crate::report::Run;
 use crate::screen::Screen;
 use crate::summary::repro_command;
 use crate::transactions::Transactions;
-use crate::{Options, alarms, availability, convergence, is_wanted, local, members, residency, upgrade};
+use crate::{
+    Options, alarms, availability, convergence, is_wanted, local, members, rehearsal, residency, upgrade,
+};
 
 const TICK: Duration = Duration::from_millis(50);
 /// The minimum time that the workload continues after an upgrade step has begun.
@@ -131,8 +133,8 @@ impl Trial<'_> {
             .iter_mut()
             .for_each(|keyspace| keyspace.on_every_node = keyspace.replicas >= addresses.len());
         keyspaces.retain(|keyspace| is_wanted(&options.keyspaces, &keyspace.prefix));
-        // A backup of an external cluster would copy its users' data.
-        let has_backup = cluster.is_some();
+        // A backup of an external cluster would copy its users' data, and a forced recovery ends one.
+        let has_backup = cluster.is_some() && !options.disaster;
         // The check of moves needs a second copy of each write.
         let has_moves = has_backup
             && options.topology.nodes() >= 3
@@ -177,9 +179,14 @@ impl Trial<'_> {
     ) -> Injected {
         let (target, screen) = (&subject.target, self.screen);
         let round_trip = self.options.topology.rtt.unwrap_or_default();
+        let rehearsed = match self.cluster.as_deref_mut().filter(|_| self.options.disaster) {
+            Some(cluster) => Some(rehearsal::run(cluster, target, &loads[0].recorder, screen).await),
+            None => None,
+        };
+        let (steps, rehearsed) = rehearsed.unzip();
         let mut injector =
             FaultInjector::new(self.cluster.as_deref_mut(), target, &subject.keyspaces, round_trip);
-        let (mut pending, mut until) = (plan.clone(), length.as_micros() as u64);
+        let (mut pending, mut until) = (plan.clone(), target.now().max(length.as_micros() as u64));
         let mut last_progress = Instant::now();
         while !*self.interrupted.borrow() {
             // Every planned fault runs for its full length and under load, however late it is.
@@ -211,12 +218,14 @@ impl Trial<'_> {
         let FaultInjector { mut records, saved_lost_writes, transient_violations, skipped, rot, .. } =
             injector;
         self.skipped.extend(skipped);
+        records.extend(steps.into_iter().flatten());
         records.sort_by_key(|fault| fault.from);
         let transient = records.iter().filter(|fault| fault.kind == Fault::Keyspaces.kind()).count();
         let is_chosen = self.cluster.is_some() && !self.options.faults.is_empty();
         let verdicts = [
             (transient > 0).then(|| checker::transient_verdict(&transient_violations, transient)),
             rot.verdict(),
+            rehearsed,
             availability::vacuous_verdict(&records).filter(|_| is_chosen),
         ];
         let verdicts = verdicts.into_iter().flatten().collect();
