@@ -72,8 +72,10 @@ pub struct Health {
     pub tolerated_failures: u64,
     /// The same with all members working.
     pub configured_failures: u64,
-    /// What the loss of each region would do.
-    pub region_losses: Vec<String>,
+    /// What the loss of each region or zone would do.
+    pub domain_losses: Vec<String>,
+    /// The age of the oldest acknowledged write that only the node's region holds.
+    pub region_loss_ms: Option<u64>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -92,7 +94,8 @@ impl Health {
             alarms: list(field(value, "alarms")?, alarm)?,
             tolerated_failures: number(field(value, "tolerated_failures")?)?,
             configured_failures: number(field(value, "configured_failures")?)?,
-            region_losses: field(value, "region_losses").map_or(Some(Vec::new()), |all| list(all, text))?,
+            domain_losses: field(value, "domain_losses").map_or(Some(Vec::new()), |all| list(all, text))?,
+            region_loss_ms: field(value, "region_loss_ms").and_then(number),
         })
     }
 }

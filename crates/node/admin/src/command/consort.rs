@@ -378,14 +378,15 @@ fn status(call: &mut Call<'_>) -> Action {
         .catalogue
         .iter()
         .flat_map(|catalogue| state.shortages_if_lost.iter().map(|it| bulk(it.describe(catalogue))));
-    let losses =
-        state.catalogue.iter().flat_map(|catalogue| consort_cluster::health::region_losses(catalogue));
+    let (losses, region_loss) =
+        (status::domain_losses(context, &state), status::region_loss(context, &state));
     let health = map([
         ("alarms", Value::Array(named.collect())),
         ("tolerated_failures", integer(tolerance.now)),
         ("configured_failures", integer(tolerance.configured)),
         ("shortages_if_lost", Value::Array(shortages.collect())),
-        ("region_losses", Value::Array(losses.map(bulk).collect())),
+        ("domain_losses", Value::Array(losses.into_iter().map(bulk).collect())),
+        ("region_loss_ms", region_loss.map_or(Value::Null, |age| integer(age.as_millis() as u64))),
     ]);
     let warnings = status::warnings(context, context.users.is_open());
     map([

@@ -115,6 +115,8 @@ pub fn state(context: &Context) -> Value {
             "alarms": alarms.iter().map(|(name, text)| json!({ "name": name, "text": text })).collect::<Vec<_>>(),
             "headlines": headlines(alarms.iter().map(|(name, text)| (&**name, &**text))),
             "tolerated_failures": tolerance.now, "configured_failures": tolerance.configured,
+            "domain_losses": status::domain_losses(context, &state),
+            "region_loss_ms": status::region_loss(context, &state).map(|age| age.as_millis() as u64),
         },
         "cluster_version": catalogue.version.0, "feeds": feeds(&state, catalogue),
         "backup": { "age_ms": (backup.time_ms > 0).then(|| wall_clock_ms().saturating_sub(backup.time_ms)), "has_failed": backup.has_failed },

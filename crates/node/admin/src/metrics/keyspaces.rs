@@ -27,6 +27,13 @@ pub fn encode(out: &mut Encoder<'_>, context: &Context, state: &ClusterState) {
     let names: BTreeMap<u16, Labels> = numbered.collect();
     replicas(out, &names, state);
     lag(out, &names, &context.diagnostics, state);
+    let loss = consort_state::diagnostics::status::region_loss(context, state);
+    let rows = loss.map(|age| (Labels::new(), age.as_secs_f64()));
+    out.gauges(
+        "region_loss_seconds",
+        "The age of the oldest write that only this node's region holds.",
+        rows,
+    );
 }
 
 fn keyspace_label(prefix: &[u8]) -> Labels {

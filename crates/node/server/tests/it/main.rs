@@ -81,6 +81,7 @@ mod status;
 mod streams;
 mod support;
 mod tracking;
+mod traffic;
 mod transactions;
 mod two_sites;
 mod upgrade;

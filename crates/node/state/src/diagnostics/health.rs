@@ -72,6 +72,8 @@ pub struct Monitor {
     pub rejections: Mutex<BTreeMap<NodeId, String>>,
     /// The latest of each member, including this one.
     pub summaries: Mutex<BTreeMap<NodeId, Summary>>,
+    /// With the catalogue epoch for which they were predicted.
+    pub domain_losses: Mutex<(Option<u64>, Vec<String>)>,
     pub free_disk_bytes: Mutex<Option<u64>>,
     pub disk_probe_thread: OnceLock<Thread>,
     /// When the first disk probe began that has not succeeded yet; otherwise 0.

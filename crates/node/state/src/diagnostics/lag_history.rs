@@ -30,6 +30,8 @@ pub struct LagHistory {
     /// By group and term. Only the sampling task uses them.
     timelines: Mutex<BTreeMap<(PartitionId, u64), Timeline>>,
     current: Mutex<BTreeMap<(u16, NodeId), ReplicaLag>>,
+    /// The lag in time of each replica of the groups that have any.
+    ages: Mutex<BTreeMap<PartitionId, Vec<(NodeId, Duration)>>>,
 }
 
 impl LagHistory {
@@ -38,6 +40,7 @@ impl LagHistory {
         let mut timelines = self.timelines.lock();
         let mut before = std::mem::take(&mut *timelines);
         let mut current = BTreeMap::<(u16, NodeId), ReplicaLag>::new();
+        let mut ages = BTreeMap::<PartitionId, Vec<_>>::new();
         for status in statuses {
             let key = (status.partition, status.term);
             let position = if status.ordered().is_some() { status.last_index } else { status.applied };
@@ -48,16 +51,28 @@ impl LagHistory {
             }
             for (node, entries) in &status.replica_lag {
                 let lag = current.entry((status.partition.keyspace(), *node)).or_default();
-                lag.entries += entries;
-                if *entries > 0 {
-                    lag.age = lag.age.max(timeline.age_after(position.saturating_sub(*entries), now_ms));
+                let age = match entries {
+                    0 => Duration::ZERO,
+                    _ => timeline.age_after(position.saturating_sub(*entries), now_ms),
+                };
+                (lag.entries, lag.age) = (lag.entries + entries, lag.age.max(age));
+                if largest > 0 {
+                    ages.entry(status.partition).or_default().push((*node, age));
                 }
             }
             if largest > 0 {
                 timelines.insert(key, timeline);
             }
         }
-        *self.current.lock() = current;
+        (*self.current.lock(), *self.ages.lock()) = (current, ages);
+    }
+
+    /// The age of the oldest write that all the selected replicas of its group lack.
+    pub fn oldest_lacked_by(&self, is_selected: impl Fn(PartitionId, NodeId) -> bool) -> Duration {
+        let least = |(group, ages): (&PartitionId, &Vec<(NodeId, Duration)>)| {
+            ages.iter().filter(|(node, _)| is_selected(*group, *node)).map(|(_, age)| *age).min()
+        };
+        self.ages.lock().iter().filter_map(least).max().unwrap_or_default()
     }
 
     /// Whether a replica lagged at the last sample, so that its age is growing.

@@ -1,6 +1,7 @@
 //! Gives the [health model](consort_cluster::health) this node's observations, and follows its alarms.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use consort_cluster::Version;
 use consort_cluster::catalogue::{Move, NodeSizes};
@@ -27,6 +28,26 @@ pub fn warnings(context: &Context, is_open: bool) -> Vec<String> {
         warnings.extend(catalogue.ack_regions_warnings());
     }
     warnings
+}
+
+/// What the loss of each region or zone would do.
+pub fn domain_losses(context: &Context, state: &ClusterState) -> Vec<String> {
+    let Some(catalogue) = &state.catalogue else { return Vec::new() };
+    let mut known = context.diagnostics.health().domain_losses.lock();
+    if known.0 != Some(catalogue.epoch) {
+        *known = (Some(catalogue.epoch), consort_cluster::health::domain_losses(catalogue));
+    }
+    known.1.clone()
+}
+
+/// How far back the loss of this node's region would lose acknowledged writes now, in the groups for which the
+/// node knows the lag. `None` unless there are several regions.
+pub fn region_loss(context: &Context, state: &ClusterState) -> Option<Duration> {
+    let (catalogue, region_of) = (state.catalogue.as_ref()?, &state.placement.regions.region_of);
+    let own = region_of.get(&state.myself).filter(|own| region_of.values().any(|other| other != *own))?;
+    Some(context.diagnostics.lag().oldest_lacked_by(|group, node| {
+        region_of.get(&node) != Some(own) && catalogue.acknowledging_regions(group.keyspace()) < 2
+    }))
 }
 
 pub fn observe<'a>(context: &'a Context, state: &'a ClusterState) -> Observations<'a> {
@@ -167,8 +188,6 @@ pub fn resources(context: &Context, state: &ClusterState) -> Summary {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use consort_cluster::contract::status::{Lagging, PartitionStatus};
     use consort_cluster::health::{PeerReport, Probes};
     use consort_types::{NodeId, Time};

@@ -7,10 +7,10 @@
 //! If no member has an alarm, every member serves every keyspace, and every group has all its copies.
 
 mod alarm;
+mod domain_losses;
 mod headline;
 mod outcomes;
 mod probes;
-mod region_losses;
 mod stopping;
 #[cfg(test)]
 mod tests;
@@ -23,10 +23,10 @@ use consort_resp::Escaped;
 use consort_types::{NodeId, PartitionId};
 
 pub use self::alarm::{Alarm, AlarmKind, describe_route, describe_unfit};
+pub use self::domain_losses::domain_losses;
 pub use self::headline::{Headline, headlines};
 pub use self::outcomes::{Activity, Failure, Outcomes};
 pub use self::probes::{ProbeFailure, Probes};
-pub use self::region_losses::region_losses;
 use crate::catalogue::{Answer, Answers, Catalogue, Fault, Move, Side, explain_with_leaders, spare_nodes};
 use crate::contract::status::PartitionStatus;
 use crate::model::admission::Resource;

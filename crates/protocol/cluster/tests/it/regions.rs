@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use consort_cluster::catalogue::{
     Catalogue, Change, Home, Member, MemberState, MoveOrder, Settings, ends_ack_regions, plan,
 };
-use consort_cluster::health::region_losses;
+use consort_cluster::health::domain_losses;
 use consort_cluster::model::policy::{Policy, RaftGroups};
 use consort_cluster::model::regions::RegionPolicy;
 use consort_types::NodeId;
@@ -182,11 +182,11 @@ fn ack_regions_needs_two_sites_and_changes_what_their_loss_would_do() {
         "without region west: writes go on; no acknowledged write is lost",
     ];
     catalogue = after(&catalogue, Change::AckRegions(true));
-    assert_eq!(region_losses(&catalogue), unprotected, "it is not in force yet");
+    assert_eq!(domain_losses(&catalogue), unprotected, "it is not in force yet");
     catalogue = after(&catalogue, Change::AckRegionsInForce);
     let protected =
         |region| format!("without region {region}: writes stop everywhere; no acknowledged write is lost");
-    assert_eq!(region_losses(&catalogue), ["east", "west"].map(protected));
+    assert_eq!(domain_losses(&catalogue), ["east", "west"].map(protected));
     let small = Change::CreateKeyspace { prefix: "k:".into(), policy: raft(2), read: None, regions: None };
     let drain = Change::State { node: NodeId(4), state: MemberState::Draining };
     for change in [small, drain, Change::ReplicationFactor(2), Change::Home(Home::Declined)] {

@@ -4,6 +4,7 @@ mod can_stop;
 pub(crate) mod catalogue;
 mod events;
 mod growth;
+mod home;
 mod keyspace;
 mod keyspace_move;
 mod members;
@@ -88,6 +89,10 @@ enum CtlCommand {
     /// Continue without nodes that are lost for good, after they have taken a majority with them
     #[command(subcommand)]
     Recover(recover::Command),
+    /// Make another region the home, and wait until it has all majorities and leaders
+    Switchover(home::Options),
+    /// After a recovery: wait until the nodes of the lost region are rebuilt, then make it the home again
+    Failback(home::Options),
     /// Collect status, settings, events and metrics for a bug report, without secrets, values or key names
     Report {
         /// The archive to create, or - for standard output
@@ -130,6 +135,8 @@ async fn execute(mut options: Options, output: Output) -> Result<ExitCode, Failu
         CtlCommand::Top(view) => top::run(view, connection, (&options.target, login), output).await,
         CtlCommand::Prefixes { count } => prefixes::run(&mut connection, count, output).await,
         CtlCommand::Moves(wait) => moves::run(&mut connection, wait, output).await,
+        CtlCommand::Switchover(options) => home::run(options, false, &mut connection, output).await,
+        CtlCommand::Failback(options) => home::run(options, true, &mut connection, output).await,
         CtlCommand::Report { file } => report::run(&file, connection, login, output).await,
         CtlCommand::Recover(command) => Ok(recover::run(command, &address, connection, login, output).await?),
     }

@@ -20,7 +20,7 @@ const STATUS: &Shape = &[
     ("/counters", ""),
     ("/groups", "group leader voters"),
     ("/groups/replica", "role outgoing learners"),
-    ("/health", "shortages_if_lost region_losses"),
+    ("/health", "shortages_if_lost domain_losses"),
     ("/health/alarms", "name text"),
     ("/keyspaces", "prefix ack zones"),
     ("/moves", "of from to incomplete shortages"),

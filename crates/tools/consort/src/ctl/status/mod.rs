@@ -196,12 +196,13 @@ impl Report {
         let is_unnoticed =
             |node: &&consort_client::status::Node| node.alive && !statuses.contains_key(&node.name);
         let unnoticed = seed.nodes.iter().filter(is_unnoticed).count() as u64;
-        let region_losses = seed.health.iter().flat_map(|health| health.region_losses.clone()).collect();
+        let domain_losses = seed.health.iter().flat_map(|health| health.domain_losses.clone()).collect();
         let health = Health {
             alarms,
             tolerated_failures: tolerated.saturating_sub(unnoticed),
             configured_failures,
-            region_losses,
+            domain_losses,
+            region_loss_ms: healths().filter_map(|health| health.region_loss_ms).max(),
         };
         let node = |node: &consort_client::status::Node| {
             let (id, client) = (node.id.clone(), node.client.clone());
@@ -242,7 +243,10 @@ impl Report {
             (name.as_str(), node.status.as_ref().map_or(&[][..], |status| &status.nodes))
         });
         lines.extend(links::lines(&views.collect()));
-        lines.extend(self.health.region_losses.iter().cloned());
+        lines.extend(self.health.domain_losses.iter().cloned());
+        lines.extend(self.health.region_loss_ms.map(|ms| {
+            format!("the loss of a region would now lose up to {:.1} s of replicated writes", ms as f64 / 1e3)
+        }));
         lines.push(String::new());
         let headings = ["PARTITION", "SLOTS", "LEADER", "TERM", "MEMBERS", "APPLIED", "DIGESTS"];
         let rows: Vec<_> = self.partitions.iter().map(PartitionReport::row).collect();

@@ -209,7 +209,8 @@ fn alarms_of_all_nodes_are_merged_and_name_their_runbook_entry() {
             alarms,
             tolerated_failures,
             configured_failures: 1,
-            region_losses: Vec::new(),
+            domain_losses: Vec::new(),
+            region_loss_ms: None,
         }),
         ..status(number, Some(1), replica("follower", 4, 9, "aa"))
     };
