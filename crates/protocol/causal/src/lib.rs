@@ -131,6 +131,8 @@ pub struct Options {
     pub hint_limits: HintLimits,
     /// Whether a mutation crosses to another region once, and is passed on there.
     pub uses_relays: bool,
+    /// See [`Causal::set_unnamed`].
+    pub is_unnamed: bool,
     /// The maximum number of unacknowledged mutations per peer.
     pub window: u64,
     /// The approximate size of a slice in a state transfer.
@@ -161,6 +163,7 @@ impl Options {
             compact_for_silent_after: Duration::from_secs(10),
             is_sloppy: false,
             uses_relays: false,
+            is_unnamed: false,
             hint_limits: HintLimits::NONE,
             window: 10_000,
             slice_bytes: 1 << 20,

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use consort_raft::distance::REGISTRATION_WAIT;
 use consort_types::{NodeId, Now, Time};
 
 use super::{Causal, Message, Peer};
@@ -50,6 +51,11 @@ impl Peer {
 }
 
 impl Causal {
+    /// While this node has yet to name its region, it waits a little before it chooses a donor.
+    pub fn set_unnamed(&mut self, is_unnamed: bool) {
+        self.options.is_unnamed = is_unnamed;
+    }
+
     /// Relays need cluster version 5.
     pub fn set_regions(&mut self, own: NodeId, region_of: impl Fn(NodeId) -> Option<u16>, uses_relays: bool) {
         self.options.uses_relays = uses_relays;
@@ -94,12 +100,16 @@ impl Causal {
 
     /// Whether a member of this region may yet offer the state that `donor` has.
     pub(super) fn awaits_neighbour(&self, donor: NodeId, now: Now) -> bool {
-        let is_recent = |since: Time| now.time < since + NEIGHBOUR_WAIT;
-        let may_offer = |peer: &Peer| !peer.has_reported || peer.lacking_since.is_some();
-        let works = |peer: &Peer| !peer.excluded && peer.failed_until <= now.time;
-        self.peers
-            .get(&donor)
-            .is_some_and(|it| it.site.is_abroad() && it.lacking_since.is_some_and(is_recent))
-            && self.peers.values().any(|peer| peer.site.is_neighbour && works(peer) && may_offer(peer))
+        let Some(donor) = self.peers.get(&donor) else { return false };
+        let is_within = |wait| donor.lacking_since.is_some_and(|since| now.time < since + wait);
+        let may_offer = |peer: &Peer| {
+            !peer.excluded
+                && peer.failed_until <= now.time
+                && (!peer.has_reported || peer.lacking_since.is_some())
+        };
+        (self.options.is_unnamed && is_within(REGISTRATION_WAIT))
+            || (donor.site.is_abroad()
+                && is_within(NEIGHBOUR_WAIT)
+                && self.peers.values().any(|peer| peer.site.is_neighbour && may_offer(peer)))
     }
 }

@@ -300,6 +300,7 @@ impl Replica {
         let region_of = |node| outbox.locations.regions.region_of.get(&node).copied();
         // The quorums of `leaderless` must not wait for a failed relay.
         let uses_relays = outbox.locations.version >= Version::V5 && replica_set.leaderless.is_none();
+        causal.set_unnamed(outbox.locations.regions.unnamed.contains(&self.options.node));
         causal.set_regions(self.options.node, region_of, uses_relays);
         causal.store_conflicts(outbox.locations.version >= Version::V3);
         if outbox.locations.version >= Version::V3 {

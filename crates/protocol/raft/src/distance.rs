@@ -17,6 +17,8 @@ const MAX_ALLOWANCE: Duration = Duration::from_secs(3);
 /// The rate that a window sustains over one round trip.
 const WINDOW_BYTES_PER_MS: usize = 100 << 10;
 const MAX_WINDOW_BYTES: usize = 32 << 20;
+/// How long a copy waits for a new node to name its region, in which it may have a donor.
+pub const REGISTRATION_WAIT: Duration = Duration::from_secs(5);
 /// A leader is slow if its commits take this much more than twice as long as another voter's would.
 pub const SLOW_MARGIN: Duration = Duration::from_millis(50);
 

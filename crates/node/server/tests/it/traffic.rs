@@ -44,6 +44,17 @@ fn create(cluster: &Cluster, strategy: &str) {
     eventually("no moves", || elements(&cluster.client(0).call("NODE MOVES")).is_empty());
 }
 
+/// Returns the bytes that the first node sends meanwhile.
+fn rebuild_last(cluster: &mut Cluster, await_copies: impl Fn(&Cluster)) -> usize {
+    cluster.nodes[2].kill();
+    std::fs::remove_dir_all(cluster.nodes[2].data()).unwrap();
+    let before = sent_abroad(cluster);
+    cluster.nodes[2].start(&["--rebuild"]);
+    cluster.wait_until_serving(2);
+    await_copies(cluster);
+    sent_abroad(cluster) - before
+}
+
 #[test]
 fn multi_primary_writes_cross_once_and_outlive_their_relay() {
     let cluster = start();
@@ -74,15 +85,25 @@ fn a_rebuilt_node_copies_from_its_neighbour() {
         create(&cluster, &format!("{strategy} {placed}"));
         send(&cluster, "SET k:");
         (1..3).for_each(|node| await_keys(&cluster, node, COUNT));
-        cluster.nodes[2].kill();
-        std::fs::remove_dir_all(cluster.nodes[2].data()).unwrap();
-        let before = sent_abroad(&cluster);
-        cluster.nodes[2].start(&["--rebuild"]);
-        cluster.wait_until_serving(2);
-        await_keys(&cluster, 2, COUNT);
-        let sent = sent_abroad(&cluster) - before;
+        let sent = rebuild_last(&mut cluster, |cluster| await_keys(cluster, 2, COUNT));
         assert!(sent < TOTAL_BYTES / 4, "{strategy}: {sent} bytes");
     }
+}
+
+/// Unlike groups with `REGIONS`, partitions begin their copies before the node has named its region.
+#[test]
+fn partitions_are_copied_from_the_neighbour_too() {
+    let mut cluster = start();
+    cluster.client(0).call_until_ok("NODE SETTING home-region any");
+    eventually("a leader abroad", || {
+        cluster.roles_and_terms(0).iter().any(|[role, _]| *role == bulk("leader"))
+    });
+    send(&cluster, "SET k");
+    cluster.wait_until_caught_up(1);
+    let sent = rebuild_last(&mut cluster, |cluster| {
+        eventually("no moves", || elements(&cluster.client(2).call_until_success("NODE MOVES")).is_empty());
+    });
+    assert!(sent < TOTAL_BYTES / 8, "{sent} bytes");
 }
 
 #[test]

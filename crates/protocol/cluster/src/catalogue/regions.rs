@@ -102,7 +102,11 @@ impl Catalogue {
             let leader = regions.leader.as_ref().and_then(number);
             (*keyspace, KeyspaceRegions { allowed, leader, acknowledging: regions.acknowledging })
         });
+        let new = self.members.iter().filter(|(node, member)| {
+            by_region.len() > 1 && member.format == 0 && !self.regions.contains_key(node)
+        });
         Regions {
+            unnamed: new.map(|(node, _)| *node).collect(),
             region_of: Arc::new(region_of.collect()),
             witness_nodes: self.witness_nodes.clone(),
             home: self.home_region().and_then(|home| numbers.get(home).copied()),

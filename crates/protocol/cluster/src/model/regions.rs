@@ -55,6 +55,8 @@ impl AckRegions {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Regions {
     pub region_of: Arc<BTreeMap<NodeId, u16>>,
+    /// If there are several regions: the new members that have yet to name theirs.
+    pub unnamed: BTreeSet<NodeId>,
     pub witness_nodes: BTreeSet<NodeId>,
     /// The region that leads the groups without `REGIONS`.
     pub home: Option<u16>,

@@ -12,8 +12,8 @@ use consort_cluster::contract::wire::{Message, SnapshotChunk};
 use consort_cluster::model::version::Version;
 use consort_data::Cursor;
 use consort_raft::SnapshotMeta;
-use consort_raft::distance::allowance;
-use consort_types::{NodeId, Now, Time, planted};
+use consort_raft::distance::{REGISTRATION_WAIT, allowance};
+use consort_types::{CATALOGUE, NodeId, Now, Time, planted};
 
 use super::{RESEND_AFTER, Transfer};
 use crate::Replica;
@@ -25,6 +25,7 @@ const MAX_STALLED_POLLS: u32 = 4;
 /// Who sends the slices of a transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Source {
+    /// Nobody does yet.
     Undecided,
     Leader,
     Donor(NodeId),
@@ -49,8 +50,17 @@ impl Replica {
         let region_of = |node| outbox.locations.regions.region_of.get(&node);
         match transfer.source {
             Source::Undecided => {
-                let is_worthwhile = outbox.locations.version >= Version::V5
-                    && self.state.table().bytes() > slice_bytes
+                let is_worthwhile =
+                    outbox.locations.version >= Version::V5 && self.state.table().bytes() > slice_bytes;
+                // A node needs the catalogue to name its region.
+                if is_worthwhile
+                    && self.partition != CATALOGUE
+                    && outbox.locations.regions.unnamed.contains(&to)
+                    && now < transfer.progress_at + REGISTRATION_WAIT
+                {
+                    return;
+                }
+                let is_worthwhile = is_worthwhile
                     && region_of(to).is_some_and(|region| region_of(self.options.node) != Some(region));
                 let donors = raft.membership().members().into_iter().filter(|node| {
                     is_worthwhile

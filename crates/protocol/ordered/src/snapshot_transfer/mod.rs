@@ -126,8 +126,8 @@ impl Transfer {
     }
 
     fn can_send(&self) -> bool {
-        let is_delegated = matches!(self.source, Source::Donor(_));
-        self.accepted && self.cursor.is_some() && self.unacknowledged.has_room() && !is_delegated
+        let is_sender = matches!(self.source, Source::Leader | Source::Ordered { .. });
+        self.accepted && self.cursor.is_some() && self.unacknowledged.has_room() && is_sender
     }
 }
 
@@ -251,6 +251,9 @@ impl Replica {
         loop {
             let Some(transfer) = self.transfers.outgoing.get_mut(&to) else { return };
             if !transfer.accepted || transfer.trailer_sent || !transfer.unacknowledged.has_room() {
+                return;
+            }
+            if transfer.source == Source::Undecided && transfer.cursor.is_some() {
                 return;
             }
             if is_throttled && transfer.cursor.is_some() && !self.transfers.throttle.allows(now.time) {
@@ -377,9 +380,10 @@ impl Replica {
         let reachable = index >= first && index <= self.state.applied();
         let meta = if reachable { self.raft.meta_at(index) } else { None };
         let Some(transfer) = self.transfers.outgoing.get_mut(&to) else { return };
+        let is_poll = matches!(transfer.source, Source::Donor(_))
+            || (transfer.has_begun && outbox.locations.regions.unnamed.contains(&to));
         (transfer.accepted, transfer.has_begun) = (true, true);
         transfer.record_progress(&next, now.time);
-        let is_poll = matches!(transfer.source, Source::Donor(_));
         let (mut resumed, start) = (false, Cursor::default());
         match meta {
             Some(meta) if index != transfer.meta.index || next != start => {
