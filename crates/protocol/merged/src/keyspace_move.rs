@@ -12,6 +12,7 @@ use consort_cluster::model::keyspace_move::{
     Admission, KEYS_MOVED, MoveBatch, MoveReply, MoveRequest, MoveVerb, MovingKeys, Session, Stage, Vector,
     batch_bytes, measure,
 };
+use consort_cluster::model::memory::move_refusal;
 use consort_cluster::model::payload::{Payload, keys_written};
 use consort_cluster::model::placement::Placement;
 use consort_cluster::model::request::Reply;
@@ -330,8 +331,9 @@ impl Replica {
 
     /// Ignores escrow, because no client writes these keys here.
     fn write_moving_keys(&mut self, verb: &MoveVerb, now: Now, outbox: &Outbox) -> Option<MoveReply> {
-        if let Some(refusal) =
-            self.oom_refusal(outbox).filter(|_| matches!(verb, MoveVerb::Load { operations: Some(_), .. }))
+        if matches!(verb, MoveVerb::Load { operations: Some(_), .. })
+            && let Some(refusal) =
+                self.oom_refusal(outbox).or_else(|| move_refusal(self.memory_pressure(outbox)))
         {
             return Some(MoveReply::Failed(refusal.to_string()));
         }

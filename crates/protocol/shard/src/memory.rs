@@ -26,7 +26,7 @@ impl Shard {
         let before = std::mem::replace(&mut self.outbox.memory.own, usage);
         self.replicas.all_hints_mut().for_each(|(_, hints)| hints.set_memory_full(usage.is_full()));
         self.record_pressure(self.options.node, usage, now.time, Time::NEVER);
-        let level = |usage: MemoryUsage| (usage.is_full(), usage.excess_bytes() > 0);
+        let level = |usage: MemoryUsage| (usage.is_full(), usage.is_at_limit(), usage.excess_bytes() > 0);
         if level(before) != level(usage) {
             self.report_memory();
         }

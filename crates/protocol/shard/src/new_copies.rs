@@ -2,7 +2,8 @@
 //! replicas, instead of refusing writes (`docs/design/memory.md`).
 //!
 //! It stops receiving them, and asks the controller to take them away, so they are dropped by the usual
-//! rules. Until their memory is free, the node reports that it is at its limit and not above it.
+//! rules. Until their memory is free, the node reports that it is at its limit and not above it. It does the
+//! same during a keyspace move, which is then rolled back.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -63,6 +64,8 @@ pub(super) struct NewCopies {
     full_since: Option<Time>,
     /// Until when this shard's copies may take memory.
     held_until: Time,
+    /// The same for the second copy of a keyspace move.
+    moving_until: Time,
     node: NodeCopies,
     abandonments: u8,
 }
@@ -142,8 +145,15 @@ impl Shard {
             self.extend_hold(now);
             self.abandon_excess(now);
         }
-        let NodeCopies { are_held, is_limit_strict } = self.new_copies.node;
-        let has_margin = (are_held || self.holds_new_copies(now))
+        let state = &mut self.new_copies;
+        if self.placement.moving.is_some() && self.placement.version >= Version::V5 {
+            state.moving_until = now + FREED_WITHIN;
+        }
+        // While writes wait for eviction, so does the move.
+        let may_evict = |since| self.outbox.memory.evicts && now < since + EVICTION_WAIT / 2;
+        let stops_move = now < state.moving_until && !state.full_since.is_some_and(may_evict);
+        let NodeCopies { are_held, is_limit_strict } = state.node;
+        let has_margin = (are_held || stops_move || self.holds_new_copies(now))
             && !is_limit_strict
             && usage.is_within_margin()
             && !planted!(self.options.raft, Bug::RefusesBeforeCopyIsGone);

@@ -1,5 +1,7 @@
 //! Copies wait for room instead of filling a node.
 
+use std::time::Duration;
+
 use consort_resp::Value;
 
 use crate::memory::used_memory;
@@ -124,4 +126,51 @@ fn donor_of_many_groups_stays_below_its_limit() {
             && elements(&client.call("NODE MOVES")).is_empty()
     });
     assert!(!cluster.nodes[0].log().contains("memory is full"));
+}
+
+fn move_error(cluster: &Cluster) -> String {
+    format!("{:?}", field(&cluster.client(0).call("KEYSPACE INFO k:"), "move_error"))
+}
+
+/// One node with 32 MB in the keyspace `k:`. Returns its used memory.
+fn with_keyspace(strategy: &str) -> (Cluster, u64) {
+    let cluster = Cluster::start(1, "partitions = 1");
+    let mut client = cluster.client(0);
+    client.call_until_ok(&format!("KEYSPACE CREATE k: STRATEGY {strategy}"));
+    let value = "v".repeat(16_000);
+    (0..2000).for_each(|key| client.call_until_ok(&format!("SET k:{key} {value}")));
+    let used = used_memory(&mut client);
+    (cluster, used)
+}
+
+/// The move is admitted, and then the limit falls below what it needs.
+#[test]
+fn keyspace_move_is_rolled_back_instead_of_refusing_writes() {
+    for (from, to) in [("raft", "multi-primary"), ("multi-primary", "raft")] {
+        let (cluster, used) = with_keyspace(from);
+        let mut client = cluster.client(0);
+        client.call_until_ok("NODE SETTING move-bytes-per-second 8mb");
+        client.call_until_ok(&format!("KEYSPACE ALTER k: STRATEGY {to}"));
+        client.call_until_ok(&format!("CONFIG SET maxmemory {}", used + (12 << 20)));
+        eventually("the rollback", || {
+            (0..20).for_each(|_| assert_eq!(client.call("SET small v"), Value::OK));
+            move_error(&cluster).contains("OOM") && used_memory(&mut client) < used + (6 << 20)
+        });
+    }
+}
+
+#[test]
+fn regrouping_waits_for_room() {
+    let (cluster, used) = with_keyspace("leaderless");
+    let mut client = cluster.client(0);
+    client.call_until_ok(&format!("CONFIG SET maxmemory {}", used * 100 / 70));
+    let groups = || field(&cluster.client(0).call("KEYSPACE INFO k:"), "groups").clone();
+    let before = groups();
+    std::thread::sleep(Duration::from_secs(3));
+    client.call_until_ok("NODE SETTING partitions 2");
+    eventually("the split", || elements(field(&client.call("CONSORT STATUS"), "partitions")).len() == 2);
+    std::thread::sleep(Duration::from_secs(5));
+    assert!(groups() == before && !move_error(&cluster).contains("OOM"));
+    client.call_until_ok("CONFIG SET maxmemory 1gb");
+    eventually("the new groups", || groups() != before);
 }

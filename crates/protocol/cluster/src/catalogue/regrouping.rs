@@ -2,20 +2,22 @@
 
 use std::collections::BTreeSet;
 
-use super::{Catalogue, MoveOrder};
+use super::{Catalogue, MoveOrder, Sizes};
 use crate::model::policy::Policy;
 use crate::model::version::Version;
 
 impl Catalogue {
     /// The move for a keyspace that has fewer groups than there are partitions. It waits for a series of
-    /// splits to end, and is not repeated after a rollback.
-    pub fn next_regrouping(&self) -> Option<MoveOrder> {
+    /// splits to end and for room, and is not repeated after a rollback.
+    pub fn next_regrouping(&self, sizes: &Sizes) -> Option<MoveOrder> {
         let is_splitting = self.split.is_some() || self.partitions.len() < self.partitions_wanted as usize;
         if self.parents.is_empty() || is_splitting || self.moves() > 0 || self.version < Version::V2 {
             return None;
         }
         let due = self.keyspaces.iter().filter(|(prefix, keyspace)| {
-            self.lags_partitions(&keyspace.policy) && !self.keyspace_moves.failures.contains_key(*prefix)
+            self.lags_partitions(&keyspace.policy)
+                && !self.keyspace_moves.failures.contains_key(*prefix)
+                && self.has_room_for_second_copy(sizes, keyspace.policy.number())
         });
         let mut orders = due.map(|(prefix, keyspace)| MoveOrder {
             prefix: prefix.clone(),

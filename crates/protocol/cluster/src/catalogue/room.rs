@@ -412,6 +412,20 @@ impl Catalogue {
         tight.filter_map(|node| room.planned_shortage(self, node)).collect()
     }
 
+    /// Whether each node has room for its groups of a keyspace once more.
+    pub(super) fn has_room_for_second_copy(&self, sizes: &Sizes, keyspace: u16) -> bool {
+        sizes.iter().all(|(node, report)| {
+            let held = report.groups.range(PartitionId::all_of_keyspace(keyspace));
+            let needed = held.map(|(group, _)| report.data(*group)).sum::<f64>() as u64;
+            let limit = Some(report.limit_bytes).filter(|bytes| *bytes > 0);
+            let free = limit.map(|limit| limit.saturating_sub(report.used_bytes));
+            needed == 0 || {
+                let (memory, disk) = self.spare_room(sizes, *node, free);
+                [memory, disk].into_iter().flatten().all(|left| needed <= left)
+            }
+        })
+    }
+
     /// The memory and the disk space that `node` has left beside the copies on their way to it; `None` where
     /// it has no limit. `free_memory_bytes` is newer than its report, and known in every cluster version.
     pub fn spare_room(

@@ -40,6 +40,11 @@ impl MemoryUsage {
         self.limit_bytes > 0 && self.used_bytes > self.limit_bytes
     }
 
+    /// Whether a keyspace move must give up. While its copy takes memory, a node reports no more than this.
+    pub fn is_at_limit(self) -> bool {
+        self.limit_bytes > 0 && self.used_bytes >= self.limit_bytes
+    }
+
     /// Scripts that have begun to write, and copies that are about to be dropped, may take a node above its
     /// limit by an eighth, or by 32 MiB if that is more.
     pub fn is_within_margin(self) -> bool {
@@ -139,7 +144,7 @@ impl MemoryPressure {
         let nodes = self.nodes.iter().map(|(node, (usage, _))| (*node, *usage));
         nodes
             .filter(|(node, _)| holds(*node))
-            .max_by_key(|(_, usage)| (usage.is_full(), usage.excess_bytes()))
+            .max_by_key(|(_, usage)| (usage.is_full(), usage.is_at_limit(), usage.excess_bytes()))
     }
 }
 
@@ -155,6 +160,12 @@ pub fn oom_refusal(highest: Option<(NodeId, MemoryUsage)>) -> Option<Refusal> {
             node.0, usage.limit_bytes
         ),
     ))
+}
+
+/// Why a keyspace move can copy no more keys, if the node with the highest pressure is at its limit.
+pub fn move_refusal(highest: Option<(NodeId, MemoryUsage)>) -> Option<Refusal> {
+    let (node, usage) = highest.filter(|(_, usage)| usage.is_at_limit())?;
+    oom_refusal(Some((node, MemoryUsage { used_bytes: u64::MAX, ..usage })))
 }
 
 /// Whether a write that was prepared while a replica is full must be refused as a whole. `reported` is the

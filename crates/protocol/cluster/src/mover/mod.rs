@@ -26,7 +26,9 @@ use self::round::Round;
 use self::salvage::Salvaging;
 use self::stall::Stalls;
 use crate::bug::Bug;
-use crate::catalogue::{Catalogue, Change, KeyspaceMove, MAX_RETRIES, MoveChange, MoveProgress, Refusal};
+use crate::catalogue::{
+    Catalogue, Change, KeyspaceMove, MAX_RETRIES, MoveChange, MoveProgress, Refusal, Sizes,
+};
 use crate::model::keyspace_move::{MoveReply, Stage};
 use crate::model::placement::Placement;
 use crate::model::request::{Call, Reply};
@@ -88,7 +90,7 @@ impl Mover {
     /// forced recovery has fenced members, because a move deletes copies that the recovery may need.
     pub fn poll(
         &mut self,
-        (catalogue, placement): (&Catalogue, &Placement),
+        (catalogue, placement, sizes): (&Catalogue, &Placement, &Sizes),
         is_alive: &dyn Fn(NodeId) -> bool,
         now: Time,
     ) -> Vec<(Ticket, PartitionId, Call)> {
@@ -98,7 +100,7 @@ impl Mover {
             self.end_attempt(now);
         }
         let cluster = Cluster { node: self.node, catalogue, placement, is_alive };
-        let (change, former) = (self.next_change(&cluster, now), &catalogue.former_copies);
+        let (change, former) = (self.next_change(&cluster, sizes, now), &catalogue.former_copies);
         let has_copies = former.salvage.is_some() || former.moves.iter().any(|past| !past.keepers.is_empty());
         if active.is_none() && change.is_none() && !has_copies {
             (self.wake_at, self.report_at) = (Time::NEVER, now);
@@ -135,7 +137,7 @@ impl Mover {
         attempt.chain(salvage).chain([&mut self.releases.round])
     }
 
-    fn next_change(&mut self, cluster: &Cluster<'_>, now: Time) -> Option<MoveChange> {
+    fn next_change(&mut self, cluster: &Cluster<'_>, sizes: &Sizes, now: Time) -> Option<MoveChange> {
         let (catalogue, salvage) = (cluster.catalogue, cluster.catalogue.former_copies.salvage.as_ref());
         self.salvaging.take_if(|salvaging| salvage.is_none_or(|salvage| salvage.epoch != salvaging.epoch));
         if let Some(salvage) = salvage {
@@ -152,7 +154,7 @@ impl Mover {
             Some(active) => self.decide(cluster, active, now),
             None => {
                 self.stalls.end_wait();
-                next_cleaning(cluster).or_else(|| catalogue.next_regrouping().map(MoveChange::Order))
+                next_cleaning(cluster).or_else(|| catalogue.next_regrouping(sizes).map(MoveChange::Order))
             }
         }
     }

@@ -17,6 +17,7 @@ use consort_cluster::model::keyspace_move::{
     Admission, KEYS_MOVED, MoveReply, MoveRequest, MoveVerb, MovingKeys, Session, Token, Vector, batch_bytes,
     measure,
 };
+use consort_cluster::model::memory::move_refusal;
 use consort_cluster::model::payload::{Payload, keys_written};
 use consort_cluster::model::placement::Placement;
 use consort_cluster::model::request::Reply;
@@ -312,7 +313,9 @@ impl Replica {
     /// Always proposes an entry, whose commit proves that no other leader has written meanwhile.
     fn write_moving_keys(&mut self, verb: &MoveVerb, now: Now, outbox: &Outbox) -> Option<MoveReply> {
         if let MoveVerb::Load { operations, tokens, .. } = verb {
-            if let Some(refusal) = self.memory().oom_refusal(outbox).filter(|_| operations.is_some()) {
+            if let Some(refusal) =
+                move_refusal(self.memory().pressure(outbox)).filter(|_| operations.is_some())
+            {
                 return (!self.memory().awaits_eviction(now.time, outbox))
                     .then(|| MoveReply::Failed(refusal.to_string()));
             }

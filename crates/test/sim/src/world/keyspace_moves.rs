@@ -231,6 +231,7 @@ impl World {
     }
 
     fn poll_mover(&mut self, node: usize) {
+        let sizes = self.procedures.room.sizes.clone();
         let (machine, state) = (&mut self.nodes[node], &mut self.procedures.keyspace_moves);
         let (id, generation, now) = (machine.id, machine.generation, machine.now(self.at));
         let process = machine.process.as_mut().filter(|process| process.shard.leader(CATALOGUE) == Some(id));
@@ -252,9 +253,11 @@ impl World {
         mover.planted = self.scenario.raft().planted;
         let silent = process.shard.silent(now.time);
         let mut requests = Vec::new();
-        for (ticket, group, call) in
-            mover.poll((catalogue, &process.placement), &|node| !silent.contains_key(&node), Time(self.at))
-        {
+        for (ticket, group, call) in mover.poll(
+            (catalogue, &process.placement, &sizes),
+            &|node| !silent.contains_key(&node),
+            Time(self.at),
+        ) {
             let request = process.frontend.request(group, call, now);
             tickets.insert(request.id, ticket);
             requests.push(request);

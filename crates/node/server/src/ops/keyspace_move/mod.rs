@@ -29,9 +29,11 @@ pub async fn run(worker: Rc<Worker>) {
             log_progress(&mut logged, &catalogue.keyspace_moves);
             log_delay(&mut logged_delay, &catalogue.keyspace_moves);
             if state.catalogue_leader == Some(node) && !worker.node.recovery.has_fenced_member(catalogue) {
-                for (ticket, group, call) in
-                    mover.poll((catalogue, &state.placement), &|node| state.is_reachable(node), clock.time())
-                {
+                for (ticket, group, call) in mover.poll(
+                    (catalogue, &state.placement, &state.sizes),
+                    &|node| state.is_reachable(node),
+                    clock.time(),
+                ) {
                     let worker = worker.clone();
                     requests.spawn_local(async move {
                         (ticket, worker.request(group, call, worker.deadline()).await)
