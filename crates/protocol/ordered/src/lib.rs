@@ -260,6 +260,10 @@ impl Replica {
         self.raft.suspect(node, now.time);
     }
 
+    pub fn awaits_regions(&self) -> bool {
+        self.raft.membership().regions.is_some()
+    }
+
     /// Returns whether this replica waits for that node.
     pub fn on_peer_busy(&mut self, node: NodeId, now: Now) -> bool {
         self.raft.on_peer_busy(node, now.time);

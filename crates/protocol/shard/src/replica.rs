@@ -165,8 +165,9 @@ impl Replica {
     pub fn suspect(&mut self, partition: PartitionId, node: NodeId, silent_for: Duration, now: Now) -> bool {
         match self {
             Replica::Ordered(replica) => {
-                // A primary also waits for its in-sync members.
-                let depends = replica.leader() == Some(node) || (!partition.is_raft() && replica.is_leader());
+                // A primary also waits for its in-sync members, and any leader may wait for a region.
+                let awaits_members = !partition.is_raft() || replica.awaits_regions();
+                let depends = replica.leader() == Some(node) || (awaits_members && replica.is_leader());
                 if depends {
                     replica.suspect(node, now);
                 }
