@@ -1,11 +1,13 @@
 //! `consort ctl switchover` and `failback`, which move the home region. Either may be repeated at any point.
 
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use consort_client::connection::Connection;
-use consort_client::status::{Status, field, number};
+use consort_client::connection::{Connection, Login};
+use consort_client::status::{Status, field, number, text};
+use futures_util::future::join_all;
 
 use super::REQUEST_TIMEOUT;
 use super::moves::Wait;
@@ -68,6 +70,7 @@ pub async fn run(
     Options { region, ack_regions, timeout }: Options,
     awaits_nodes: bool,
     connection: &mut Connection,
+    login: &Login,
     output: Output,
 ) -> Result<ExitCode, Failure> {
     let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
@@ -97,9 +100,18 @@ pub async fn run(
     change(steps.connection, &["NODE", "SETTING", "home-region", &region]).await?;
     steps.await_moves().await?;
     let lacking_leaders = async |connection: &mut Connection| {
+        let all = ask(connection, &["NODE", "SETTING"]).await?;
+        if let Some(home) = field(&all, "home-region").and_then(text).filter(|home| *home != region) {
+            return Err(format!("home-region was changed to {home} meanwhile").into());
+        }
+        // A node knows only the leaders of its own partitions.
         let Status { nodes, partitions, .. } = Status::fetch(connection, REQUEST_TIMEOUT).await?;
-        let is_home = |id: &String| nodes.iter().any(|node| node.id == *id && node.region == region);
-        let away = partitions.iter().filter(|it| !it.leader.as_ref().is_some_and(is_home)).count();
+        let at_home = nodes.iter().filter(|node| node.alive && node.region == region).map(|node| async {
+            let mut connection = Connection::open(&node.client, login, REQUEST_TIMEOUT).await.ok()?;
+            Some(Status::fetch(&mut connection, REQUEST_TIMEOUT).await.ok()?.led_partitions())
+        });
+        let led: BTreeSet<u64> = join_all(at_home).await.into_iter().flatten().flatten().collect();
+        let away = partitions.len().saturating_sub(led.len());
         Ok((away > 0)
             .then(|| format!("{away} of {} partitions are not led in {region} yet", partitions.len())))
     };

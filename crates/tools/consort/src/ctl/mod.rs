@@ -135,8 +135,8 @@ async fn execute(mut options: Options, output: Output) -> Result<ExitCode, Failu
         CtlCommand::Top(view) => top::run(view, connection, (&options.target, login), output).await,
         CtlCommand::Prefixes { count } => prefixes::run(&mut connection, count, output).await,
         CtlCommand::Moves(wait) => moves::run(&mut connection, wait, output).await,
-        CtlCommand::Switchover(options) => home::run(options, false, &mut connection, output).await,
-        CtlCommand::Failback(options) => home::run(options, true, &mut connection, output).await,
+        CtlCommand::Switchover(options) => home::run(options, false, &mut connection, login, output).await,
+        CtlCommand::Failback(options) => home::run(options, true, &mut connection, login, output).await,
         CtlCommand::Report { file } => report::run(&file, connection, login, output).await,
         CtlCommand::Recover(command) => Ok(recover::run(command, &address, connection, login, output).await?),
     }
