@@ -50,6 +50,7 @@ pub async fn run(io: &Io) -> Checked {
     let mut clients: Vec<_> = (0..2).map(|_| Task::new(read(io, &history))).collect();
     clients.extend((0..2).map(|_| Task::new(publish(io, &history))));
     clients.extend((0..3).map(|_| Task::new(subscribe(io, &history))));
+    clients.extend((0..3).map(|_| Task::new(listen_to_other(io))));
     run_all(clients).await?;
     history.take().check(io)
 }
@@ -75,6 +76,7 @@ async fn publish(io: &Io, history: &RefCell<History>) -> Checked {
             let is_atomic = form <= 2;
             messages.push((number, is_atomic, commands.len() - if is_atomic { 1 } else { 2 }));
         }
+        commands.push("PUBLISH other 0".into());
         let replies = socket.pipeline(&commands).await;
         for (number, is_atomic, index) in messages {
             let write = match replies.get(index) {
@@ -89,6 +91,17 @@ async fn publish(io: &Io, history: &RefCell<History>) -> Checked {
         if replies.len() < commands.len() || io.chance(50) {
             socket = io.connect().await;
         }
+    }
+    Ok(())
+}
+
+/// Its messages reach the node while earlier ones are withheld.
+async fn listen_to_other(io: &Io) -> Checked {
+    while io.is_running() {
+        let (mut socket, until) = (io.connect().await, io.now() + 3000 * MILLISECOND);
+        socket.send(&["SUBSCRIBE other"]);
+        while socket.receive_until(until).await.is_some() {}
+        io.think(10).await;
     }
     Ok(())
 }

@@ -21,6 +21,8 @@ const REPLY_TIMEOUT: TrueTime = 6 * SECOND;
 pub struct Io {
     /// The scenario has no faults, so delays are bounded.
     pub is_calm: bool,
+    /// Between sites; 0 without any.
+    pub round_trip: TrueTime,
     /// Joins are drawn as faults, so only the founders of a calm cluster ever run.
     pub max_nodes: usize,
     pub random: RefCell<Random>,

@@ -1,5 +1,5 @@
-//! Subscribers with a channel each, which every node must count: at once without faults, and otherwise soon
-//! after the last one. None counts once it has left.
+//! Subscribers with a channel each, which every node must count: after one network delay without faults, and
+//! otherwise soon after the last one. None counts once it has left.
 
 use consort_resp::Value;
 
@@ -20,7 +20,7 @@ pub async fn run(io: &Io) -> Checked {
             continue;
         }
         if io.is_calm {
-            expect(io, id, || 1, 0).await?;
+            expect(io, id, || 1, io.now() + io.round_trip / 2).await?;
         }
         io.think(2000).await;
         let socket = io.chance(500).then_some(socket);

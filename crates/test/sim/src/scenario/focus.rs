@@ -149,6 +149,8 @@ consort_types::enum_with_all! {
         Age,
         /// Replicas of a merged keyspace leave again and again, while counters are incremented and deleted.
         Departures,
+        /// Nodes on two sites are rebuilt from their neighbours, in any strategy.
+        Neighbours,
     }
 }
 
@@ -203,6 +205,7 @@ impl Scenario {
             Focus::Regions => scenario = Scenario::draw_with_regions(random),
             Focus::Home => scenario = Scenario::draw_with_home(random),
             Focus::Disaster => scenario = Scenario::draw_with_ack_regions(random),
+            Focus::Neighbours => scenario = Scenario::draw_with_neighbours(random),
             Focus::CatchUp => scenario = Scenario::draw_with_short_absences(random),
             Focus::Promises => scenario = Scenario::draw_with_promises(random),
             Focus::Returns => scenario = Scenario::draw_with_returning_survivor(random),

@@ -5,7 +5,7 @@ use consort_raft::group::Acknowledgement;
 use super::draw::planned;
 use super::{Fault, Focus, Scenario};
 use crate::clock::{MILLISECOND, SECOND};
-use crate::network::Profile;
+use crate::network::{Profile, Sites};
 use crate::program::Program;
 use crate::random::Random;
 
@@ -156,6 +156,10 @@ impl Scenario {
                 scenario.faults.push(planned(fault, at, lasts, random));
                 at += lasts + random.between(500, 3000) * MILLISECOND;
             }
+        }
+        if program == Program::Channels && random.chance(500) {
+            let (count, round_trip) = (2.try_into().expect("it is not zero"), 80 * MILLISECOND);
+            scenario.sites = Some(Sites { count, round_trip, bytes_per_ms: 50_000, stall_per_mille: 0 });
         }
         Scenario { program: Some(program), clients: 2, ..scenario }
     }

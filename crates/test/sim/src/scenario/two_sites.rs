@@ -1,10 +1,10 @@
-//! Scenarios of [`Focus::Home`](super::Focus::Home) and [`Focus::Disaster`](super::Focus::Disaster).
+//! Scenarios of [`Focus::Home`], [`Focus::Disaster`] and [`Focus::Neighbours`].
 //! The nodes are dealt to the regions `r0` and `r1` in turn.
 
 use serde::{Deserialize, Serialize};
 
 use super::draw::{disk_speed, planned};
-use super::{Fault, Scenario};
+use super::{Fault, Focus, Scenario};
 use crate::clock::{MILLISECOND, SECOND, TrueTime};
 use crate::network::{Profile, Sites};
 use crate::program::Program;
@@ -66,6 +66,31 @@ impl Scenario {
                 [SwitchHome, SwitchHome, CutRegion, CrashRegion, Crash, CrashLeader, Members, Rebuild, Split];
             scenario.add_faults(&kinds, scenario.breaks_until, random);
         }
+        scenario
+    }
+
+    pub(super) fn draw_with_neighbours(random: &mut Random) -> Scenario {
+        use Fault::{Crash, CrashLeader, CutOneWay, Rebuild, Split};
+        use Focus::{Collections, Elections, Merged, Primary, Renames};
+        let Scenario { sites, two_sites, .. } = Scenario::draw_on_two_sites(random);
+        let mut scenario = Scenario {
+            nodes: 5,
+            founders: 5,
+            replication_factor: 5,
+            sync_time: (0..5).map(|_| disk_speed(random)).collect(),
+            // Slices are as small.
+            snapshot_log_bytes: *random.pick(&[256, 4096]),
+            sites,
+            two_sites,
+            breaks_until: 16 * SECOND,
+            faults: Vec::new(),
+            ..Scenario::draw_focused(
+                *random.pick(&[Collections, Elections, Merged, Primary, Renames, Renames]),
+                random,
+            )
+        };
+        let kinds = [Rebuild, Rebuild, Rebuild, Crash, Crash, CrashLeader, CutOneWay, Split];
+        scenario.add_faults(&kinds, scenario.breaks_until, random);
         scenario
     }
 

@@ -28,7 +28,6 @@ use crate::task::Task;
 const STREAM: u64 = 1 << 29;
 /// Between a program and a node, and for a published message. It is constant, so that order is kept.
 const DELAY: TrueTime = 150_000;
-const DISTANT_DELAY: TrueTime = 40_000_000;
 /// From one batch of a worker to the next.
 const BATCH_GAP: TrueTime = 20_000;
 
@@ -62,7 +61,8 @@ impl RunningProgram {
             && [Profile::reliable(), Profile::reliable_and_slow()].contains(&scenario.network);
         let random = RefCell::new(Random::for_stream(scenario.chance, STREAM));
         let max_nodes = if is_calm && scenario.founders > 0 { scenario.founders } else { usize::MAX };
-        let io = Rc::new(Io { is_calm, max_nodes, random, shared: RefCell::default() });
+        let round_trip = scenario.sites.as_ref().map_or(0, |sites| sites.round_trip);
+        let io = Rc::new(Io { is_calm, round_trip, max_nodes, random, shared: RefCell::default() });
         Some(RunningProgram { task: Some(Task::new(scenario.program?.run(io.clone()))), io })
     }
 }
@@ -213,10 +213,10 @@ impl World {
                 }
                 let (generation, message) =
                     (self.nodes[node].generation, Some((self.nodes[from].id, message.clone())));
-                // A subscriber's client can then be faster than the report of its subscription.
-                let is_distant = self.scenario.program == Some(Program::Channels) && (from + node) % 2 == 1;
+                // Between sites, a subscriber's client is faster than the report of its subscription.
+                let sites = self.scenario.sites.as_ref().filter(|sites| sites.are_apart((from, node)));
                 self.queue.push(
-                    self.at + if is_distant { DISTANT_DELAY } else { DELAY },
+                    self.at + sites.map_or(DELAY, |sites| sites.round_trip / 2),
                     Event::Program(ProgramEvent::Frontend { node, generation, message }),
                 );
             }
