@@ -180,13 +180,14 @@ fn ack_regions_needs_two_sites_and_changes_what_their_loss_would_do() {
     let unprotected = [
         "without region east: writes stop everywhere; acknowledged writes can be lost everywhere",
         "without region west: writes go on; no acknowledged write is lost",
+        "without one of the zones z1, z2, z3: writes go on; no acknowledged write is lost",
     ];
     catalogue = after(&catalogue, Change::AckRegions(true));
     assert_eq!(domain_losses(&catalogue), unprotected, "it is not in force yet");
     catalogue = after(&catalogue, Change::AckRegionsInForce);
     let protected =
         |region| format!("without region {region}: writes stop everywhere; no acknowledged write is lost");
-    assert_eq!(domain_losses(&catalogue), ["east", "west"].map(protected));
+    assert_eq!(domain_losses(&catalogue), [protected("east"), protected("west"), unprotected[2].into()]);
     let small = Change::CreateKeyspace { prefix: "k:".into(), policy: raft(2), read: None, regions: None };
     let drain = Change::State { node: NodeId(4), state: MemberState::Draining };
     for change in [small, drain, Change::ReplicationFactor(2), Change::Home(Home::Declined)] {
