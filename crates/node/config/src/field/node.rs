@@ -162,7 +162,7 @@ pub(super) const NODE: &[Field] = &[
              keyspace that has a replica on this node, unless the node is unfit (memory-full). \
              It covers data and logs, but not clients. A percentage \
              is a share of the machine's memory, or of the cgroup limit, RLIMIT_AS or RLIMIT_DATA if lower. A \
-             restart or a catch-up can need 1.6 times the limit. 0 means no limit.",
+             restart or a catch-up needs more than the limit. 0 means no limit.",
         accepts: Accepts::Size("a size such as 4GiB, a percentage from 1% to 100%, or 0"),
         set: |draft, text| put(&mut draft.config.maxmemory, MaxMemory::parse(text)?),
         get: |config| quoted(&config.maxmemory.to_string()),
