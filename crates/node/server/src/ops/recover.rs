@@ -52,9 +52,10 @@ async fn carry_out(worker: &Worker, orders: Vec<Order>, plan: Option<u64>) -> Re
         surveys.push(receiver.await.map_err(|_| OpError::unknown("the node is stopping"))?);
     }
     let mut survey = surveys.into_iter().reduce(Survey::merge).unwrap_or_default();
-    // A shard knows its peers only once it has loaded the catalogue.
+    // A shard knows its peers only once it has loaded the catalogue. A connection alone is no contact,
+    // since a proxy can keep that of a lost node open.
     let state = node.context.cluster.state();
-    survey.hears.extend(state.nodes.iter().map(|peer| peer.id).filter(|peer| state.is_alive(*peer)));
+    survey.hears.extend(state.nodes.iter().map(|peer| peer.id).filter(|peer| state.is_reachable(*peer)));
     survey.plan = node.recovery.plan();
     Ok(survey)
 }
