@@ -128,8 +128,8 @@ fn donor_of_many_groups_stays_below_its_limit() {
     assert!(!cluster.nodes[0].log().contains("memory is full"));
 }
 
-fn move_error(cluster: &Cluster) -> String {
-    format!("{:?}", field(&cluster.client(0).call("KEYSPACE INFO k:"), "move_error"))
+fn was_rolled_back(cluster: &Cluster) -> bool {
+    format!("{:?}", cluster.client(0).call("KEYSPACE INFO k:")).contains("OOM")
 }
 
 /// One node with 32 MB in the keyspace `k:`. Returns its used memory.
@@ -154,7 +154,7 @@ fn keyspace_move_is_rolled_back_instead_of_refusing_writes() {
         client.call_until_ok(&format!("CONFIG SET maxmemory {}", used + (12 << 20)));
         eventually("the rollback", || {
             (0..20).for_each(|_| assert_eq!(client.call("SET small v"), Value::OK));
-            move_error(&cluster).contains("OOM") && used_memory(&mut client) < used + (6 << 20)
+            was_rolled_back(&cluster) && used_memory(&mut client) < used + (6 << 20)
         });
     }
 }
@@ -170,7 +170,7 @@ fn regrouping_waits_for_room() {
     client.call_until_ok("NODE SETTING partitions 2");
     eventually("the split", || elements(field(&client.call("CONSORT STATUS"), "partitions")).len() == 2);
     std::thread::sleep(Duration::from_secs(5));
-    assert!(groups() == before && !move_error(&cluster).contains("OOM"));
+    assert!(groups() == before && !was_rolled_back(&cluster));
     client.call_until_ok("CONFIG SET maxmemory 1gb");
     eventually("the new groups", || groups() != before);
 }

@@ -102,11 +102,12 @@ impl Catalogue {
             let leader = regions.leader.as_ref().and_then(number);
             (*keyspace, KeyspaceRegions { allowed, leader, acknowledging: regions.acknowledging })
         });
-        let new = self.members.iter().filter(|(node, member)| {
-            by_region.len() > 1 && member.format == 0 && !self.regions.contains_key(node)
-        });
+        // A member that holds a partition by now has no region.
+        let is_new = |node: &NodeId| self.partitions.iter().all(|record| !record.replicas.contains(node));
+        let unnamed =
+            self.members.keys().filter(|node| by_region.len() > 1 && !self.regions.contains_key(node));
         Regions {
-            unnamed: new.map(|(node, _)| *node).collect(),
+            unnamed: unnamed.copied().filter(is_new).collect(),
             region_of: Arc::new(region_of.collect()),
             witness_nodes: self.witness_nodes.clone(),
             home: self.home_region().and_then(|home| numbers.get(home).copied()),
