@@ -1,6 +1,7 @@
 //! Scenarios of [`Focus::Home`], [`Focus::Disaster`] and [`Focus::Neighbours`].
 //! The nodes are dealt to the regions `r0` and `r1` in turn.
 
+use consort_raft::group::Acknowledgement;
 use serde::{Deserialize, Serialize};
 
 use super::draw::{disk_speed, planned};
@@ -82,6 +83,8 @@ impl Scenario {
             snapshot_log_bytes: *random.pick(&[256, 4096]),
             sites,
             two_sites,
+            // Donors and homes need the newest cluster version.
+            upgrades_from: None,
             breaks_until: 16 * SECOND,
             faults: Vec::new(),
             ..Scenario::draw_focused(
@@ -91,6 +94,10 @@ impl Scenario {
         };
         let kinds = [Rebuild, Rebuild, Rebuild, Crash, Crash, CrashLeader, CutOneWay, Split];
         scenario.add_faults(&kinds, scenario.breaks_until, random);
+        if scenario.acknowledgement == Some(Acknowledgement::Async) {
+            // As for `Focus::Primary`.
+            scenario.faults.retain(|planned| planned.fault != Rebuild);
+        }
         scenario
     }
 
