@@ -15,6 +15,8 @@ use super::Shard;
 /// The part of `maxmemory` that a node's unwritten log entries may take, over all its ordered groups.
 const INFLIGHT_DIVISOR: u64 = 16;
 const MIN_INFLIGHT_BYTES: u64 = 256 << 10;
+/// Twice the slices that a snapshot has on their way to the disk.
+const ROOM_PER_SNAPSHOT: u64 = 4 << 20;
 
 impl Shard {
     pub(super) fn on_memory(&mut self, usage: MemoryUsage, now: Now) {
@@ -102,9 +104,10 @@ impl Shard {
 
     /// Requests snapshots of the replicas with the longest logs. Snapshots in progress count towards `bytes`.
     pub(super) fn shorten_logs(&mut self, mut bytes: u64) {
-        let mut candidates = Vec::new();
+        let (mut candidates, mut is_any_in_progress) = (Vec::new(), false);
         for (partition, replica) in self.replicas.all_mut() {
             let is_in_progress = replica.snapshot_progress().is_some();
+            is_any_in_progress |= is_in_progress;
             match replica.footprint().filter(|footprint| !footprint.is_paused()) {
                 Some(footprint) if is_in_progress => bytes = bytes.saturating_sub(footprint.log_bytes()),
                 Some(footprint) if footprint.log_bytes() > 0 => candidates.push((partition, footprint)),
@@ -112,6 +115,11 @@ impl Shard {
             }
         }
         candidates.sort_by_key(|(_, footprint)| footprint.log_bytes());
+        // Their buffers must not fill the node.
+        let MemoryUsage { used_bytes, limit_bytes } = self.outbox.memory.own;
+        let room = limit_bytes.saturating_sub(used_bytes) / u64::from(self.options.shard_count);
+        let count = (room / ROOM_PER_SNAPSHOT).max(u64::from(!is_any_in_progress));
+        candidates.drain(..candidates.len().saturating_sub(count as usize));
         while let Some((partition, footprint)) = candidates.pop().filter(|_| bytes > 0 && !self.disk_full) {
             bytes = bytes.saturating_sub(footprint.log_bytes());
             footprint.request();
