@@ -1,5 +1,6 @@
 //! Polls the status of the local cluster's nodes.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use consort_client::connection::{Connection, Login};
@@ -46,14 +47,21 @@ pub struct Watch {
     nodes: Vec<NodeView>,
     /// The time since which every partition has had a leader.
     led_since: Option<Instant>,
+    /// On two sites: when replicas were last seen on their way to the home region.
+    moved_at: Option<Instant>,
+    started: Instant,
     ready: bool,
 }
 
 /// Leadership moves to the preferred nodes soon after a start. Readiness waits at most this long for that.
 const BALANCE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A cluster on two sites then moves its majorities home, with pauses that are shorter than this.
+const MOVE_PAUSE: Duration = Duration::from_secs(1);
+const HOME_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Watch {
     pub fn new(layout: &Layout) -> Watch {
+        let regions: BTreeSet<_> = layout.nodes.iter().map(|node| &node.region).collect();
         Watch {
             addresses: layout.nodes.iter().map(super::layout::NodeLayout::client).collect(),
             login: layout.login(),
@@ -63,6 +71,8 @@ impl Watch {
                 .map(|node| NodeView { is_witness: node.is_witness, ..NodeView::default() })
                 .collect(),
             led_since: None,
+            moved_at: (regions.len() == 2).then(Instant::now),
+            started: Instant::now(),
             ready: false,
         }
     }
@@ -85,7 +95,14 @@ impl Watch {
             self.led_since = self.led_since.filter(|_| led).or(led.then(Instant::now));
             let timed_out = self.led_since.is_some_and(|since| since.elapsed() > BALANCE_TIMEOUT);
             let is_settled = self.every_node_leads() && !self.statuses().any(Status::awaits_registration);
-            self.ready = led && (timed_out || is_settled) && self.every_node_reads().await;
+            let has_moves = |status: &Status| status.moves.as_ref().is_none_or(|moves| !moves.is_empty());
+            let may_move = !led || self.statuses().any(|it| it.awaits_registration() || has_moves(it));
+            self.moved_at = self.moved_at.map(|at| if may_move { Instant::now() } else { at });
+            let is_placed = match self.moved_at {
+                Some(at) => at.elapsed() > MOVE_PAUSE || self.started.elapsed() > HOME_TIMEOUT,
+                None => timed_out || is_settled,
+            };
+            self.ready = led && is_placed && self.every_node_reads().await;
         }
     }
 
