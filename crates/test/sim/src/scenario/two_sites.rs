@@ -84,6 +84,7 @@ impl Scenario {
             sites,
             two_sites,
             // Donors and homes need the newest cluster version.
+            upgrades: false,
             upgrades_from: None,
             breaks_until: 16 * SECOND,
             faults: Vec::new(),
