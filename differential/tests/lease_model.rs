@@ -269,7 +269,8 @@ impl Model for Protocol {
                 !state.is_visible() || state.spans_regions(None)
             }),
             Property::<Self>::sometimes("the other site commits first", |_, state| {
-                state.abroad.is_some_and(|it| state.followers[it] == Entry::Applied) && state.leader < Entry::Applied
+                state.abroad.is_some_and(|it| state.followers[it] == Entry::Applied)
+                    && state.leader < Entry::Applied
             }),
             Property::<Self>::sometimes("a follower commits first, beside a lease", |_, state| {
                 state.followers[1] == Entry::Applied
