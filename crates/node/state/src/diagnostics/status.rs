@@ -40,8 +40,8 @@ pub fn domain_losses(context: &Context, state: &ClusterState) -> Vec<String> {
     known.1.clone()
 }
 
-/// How far back the loss of this node's region would lose acknowledged writes now, in the groups for which the
-/// node knows the lag. `None` unless there are several regions.
+/// How far back the loss of this node's region would lose acknowledged writes now, in the groups for which
+/// the node knows the lag. `None` unless there are several regions.
 pub fn region_loss(context: &Context, state: &ClusterState) -> Option<Duration> {
     let (catalogue, region_of) = (state.catalogue.as_ref()?, &state.placement.regions.region_of);
     let own = region_of.get(&state.myself).filter(|own| region_of.values().any(|other| other != *own))?;

@@ -143,8 +143,8 @@ impl Causal {
     fn begin_repair(&mut self, now: Now) {
         let is_late = |since: Time| since + IN_FLIGHT_GRACE <= now.time || self.is_blank();
         let lacking = self.peers.iter().filter(|(_, peer)| peer.lacking_since.is_some_and(is_late));
-        // Prefer a peer that can send a delta, then one that works, an active one, one in this region, and the
-        // last one heard.
+        // Prefer a peer that can send a delta, then one that works, an active one, one in this region, and
+        // the last one heard.
         let can_use_delta =
             |base: &VersionVector| !self.repairs.needs_full_state && self.vector.includes(base);
         let best = lacking.max_by_key(|(_, peer)| {

@@ -1,3 +1,5 @@
+//! Relays and donors between regions.
+
 use std::cell::Cell;
 
 use consort_types::NodeId;

@@ -1,7 +1,8 @@
 //! Lets a follower in the receiver's region send the slices of a distant leader's snapshot.
 //!
-//! To the leader this *donor* is like a predecessor whose transfer it resumes. The leader keeps its log, polls
-//! the receiver's position with offers, and sends the trailer. If the position stalls, it sends the rest too.
+//! To the leader this *donor* is like a predecessor whose transfer it resumes. The leader keeps its log,
+//! polls the receiver's position with offers, and sends the trailer. If the position stalls, it sends the
+//! remaining slices too.
 
 use std::time::Duration;
 

@@ -1,3 +1,5 @@
+//! Which nodes a published message reaches.
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 
