@@ -82,6 +82,7 @@ fn publisher_stays_close_to_its_subscribers() {
 #[test]
 fn writer_stays_close_to_its_notifications() {
     const KEYS: usize = 800;
+    const NOTIFICATIONS: usize = 6 * KEYS;
     let (cluster, name) = (Cluster::start(2, FAULTS), "k".repeat(2000));
     cluster.client(0).call_until_ok("CONFIG SET notify-keyspace-events KEAn");
     (0..2).for_each(|node| cluster.client(node).call_until_ok("CONSORT FAULT NARROW 2000000"));
@@ -90,9 +91,9 @@ fn writer_stays_close_to_its_notifications() {
         std::thread::scope(|scope| {
             for (node, count) in received.iter().enumerate() {
                 let mut subscriber = cluster.client(node);
-                subscriber.call("SUBSCRIBE __keyevent@0__:set");
+                subscriber.call("PSUBSCRIBE __key*");
                 scope.spawn(move || {
-                    for _ in 0..KEYS {
+                    for _ in 0..NOTIFICATIONS {
                         subscriber.read().unwrap();
                         count.fetch_add(1, Ordering::Relaxed);
                     }
@@ -102,7 +103,8 @@ fn writer_stays_close_to_its_notifications() {
             for first in (0..KEYS).step_by(50) {
                 writer.load_ok((first..first + 50).map(|key| format!("SET {name}{node}{key} 1 EX 600")));
             }
-            assert!(received.iter().all(|it| it.load(Ordering::Relaxed) > KEYS * 3 / 4), "{received:?}");
+            let is_close = |count: &AtomicUsize| count.load(Ordering::Relaxed) > NOTIFICATIONS * 3 / 4;
+            assert!(received.iter().all(is_close), "{received:?}");
         });
     }
 }
