@@ -18,6 +18,8 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(10);
 const INITIAL_WINDOW: usize = 2;
 /// Fills a fast network. More would only allocate memory, which is slow on first touch.
 pub(super) const MAX_WINDOW: usize = 32;
+/// A link of 200 Mbit/s needs three times as long for a slice of the usual size.
+const ROUND_TRIP_PER_SLICE: Duration = Duration::from_millis(14);
 
 #[derive(Debug)]
 pub(super) struct FlowControl {
@@ -64,6 +66,13 @@ impl FlowControl {
 
     pub fn has_room(&self) -> bool {
         self.in_flight.len() < self.window
+    }
+
+    /// How many times the usual size a slice should have. The link idles for a round trip after each, which
+    /// matters if it is both distant and fast. `farthest` is zero if all members are local.
+    pub fn slice_factor(&self, farthest: Duration) -> usize {
+        let by_distance = self.min_round_trip.min(farthest).as_millis() / ROUND_TRIP_PER_SLICE.as_millis();
+        (by_distance as usize).min(self.window / 4).max(1)
     }
 
     pub fn on_send(&mut self, end: u64, now: Time) {
@@ -152,6 +161,18 @@ mod tests {
             sent[0].1 > 20 && sent[4].1 <= 20,
             "a large window on a fast link and a small one on a slow link: {sent:?}"
         );
+    }
+
+    #[test]
+    fn slices_grow_only_on_a_distant_and_fast_link() {
+        let factor = |window, round_trip_ms, farthest_ms| {
+            let min_round_trip = Duration::from_millis(round_trip_ms);
+            let flow = FlowControl { window, min_round_trip, ..FlowControl::default() };
+            flow.slice_factor(Duration::from_millis(farthest_ms))
+        };
+        assert_eq!([factor(MAX_WINDOW, 60, 60), factor(MAX_WINDOW, 120, 120)], [4, 8]);
+        assert_eq!(factor(MAX_WINDOW, 600, 600), 8);
+        assert_eq!([factor(2, 600, 600), factor(MAX_WINDOW, 1, 120), factor(MAX_WINDOW, 120, 0)], [1; 3]);
     }
 
     #[test]

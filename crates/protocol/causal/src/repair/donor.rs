@@ -222,7 +222,8 @@ impl Causal {
                 if outgoing.since.is_none() {
                     outgoing.since = Some(self.vector.clone());
                 }
-                let bytes = self.options.slice_bytes.min(self.repairs.max_slice_bytes.unwrap_or(usize::MAX));
+                let bytes = (self.options.slice_bytes * outgoing.flow.slice_factor(self.options.round_trip))
+                    .min(self.repairs.max_slice_bytes.unwrap_or(usize::MAX));
                 let mut read = |from: Cursor| {
                     let (content, next) = self.table.slice(slice_tag(from.0), from, bytes);
                     let (vector, latest) = (self.vector.clone(), self.clock.latest());
