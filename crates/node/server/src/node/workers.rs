@@ -93,15 +93,12 @@ impl Workers {
         }
     }
 
-    /// Passes clients to the partitions' workers in turn, unless those are saturated, and peers to worker 0.
+    /// Passes peers to worker 0, and clients too unless it is saturated.
     pub fn assign(&mut self, accepted: Accepted) {
         let index = match accepted {
             Accepted::Client(..) => {
                 self.assigned = self.assigned.wrapping_add(1);
-                let placement = self.node.latest_placement();
-                let partition = PartitionId(self.assigned % placement.partition_count().max(1));
-                let owner = self.node.owner_in(&placement, partition);
-                self.bus.balance.better_worker(owner, None, self.assigned as usize).unwrap_or(owner)
+                self.bus.balance.better_worker(0, 0, self.assigned as usize).unwrap_or(0)
             }
             Accepted::Peer(..) => 0,
         };
