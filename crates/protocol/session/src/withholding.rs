@@ -15,7 +15,7 @@ use consort_types::{NodeId, Time};
 use crate::pubsub::Publication;
 
 /// Beyond these limits, a sender stops withholding from the peer that is behind, and a receiver stops
-/// waiting for late messages.
+/// waiting for late messages. The receiver waits twice as long, so that it does not give up first.
 const MAX_BYTES: usize = 16 << 20;
 const MAX_WAIT: Duration = Duration::from_secs(5);
 /// The peers are asked to confirm after this much, and with each tick.
@@ -189,7 +189,7 @@ impl Arrivals {
         let next = self.waiting.pop_front_if(|next| {
             next.sequence <= self.last_delivered + 1
                 || next.subscribed_at <= self.answered
-                || next.arrived + MAX_WAIT < now
+                || next.arrived + 2 * MAX_WAIT < now
                 || self.bytes > MAX_BYTES
         })?;
         self.last_delivered = next.sequence;

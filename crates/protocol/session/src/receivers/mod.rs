@@ -389,9 +389,13 @@ impl Receivers {
                 incoming.counts.insert(name, count);
             }
         }
-        match incoming.has_gap || self.withheld.known.get(&from) != Some(&incarnation) {
-            true => self.stop_withholding(from, subscribed_at, transport),
-            false => self.send_late(from, wanted, subscribed_at, transport),
+        if incoming.has_gap {
+            // The missing report may have had an earlier subscription.
+            self.stop_withholding(from, Time(0), transport);
+        } else if self.withheld.known.get(&from) != Some(&incarnation) {
+            self.stop_withholding(from, subscribed_at, transport);
+        } else {
+            self.send_late(from, wanted, subscribed_at, transport);
         }
     }
 }

@@ -17,6 +17,7 @@ const MILLISECOND: u64 = 1_000_000;
 struct End {
     now: Time,
     delay: u64,
+    is_cut: bool,
     sent: VecDeque<(u64, Message)>,
     published: usize,
     delivered: Vec<Publication>,
@@ -29,7 +30,7 @@ impl Transport for End {
 
     fn send(&mut self, _: NodeId, message: Message) {
         self.published += usize::from(matches!(message, Message::Late(_)));
-        self.sent.push_back((self.now.0 + self.delay, message));
+        self.sent.extend((!self.is_cut).then_some((self.now.0 + self.delay, message)));
     }
 
     fn broadcast(&mut self, message: Numbered, withheld_from: &[NodeId]) {
@@ -155,6 +156,35 @@ fn a_lost_report_only_delays_messages() {
 }
 
 #[test]
+fn a_one_way_cut_of_any_length_only_delays_messages() {
+    for (cut_ms, subscribes_later) in
+        [250, 4990, 5050, 12_000].into_iter().flat_map(|ms| [(ms, true), (ms, false)])
+    {
+        let (mut pair, mut expected) = (Pair::new(20), Vec::new());
+        pair.subscribe(KIND, "old");
+        pair.run(TICK_MS);
+        pair.nodes[1].1.is_cut = true;
+        pair.subscribe(KIND, "new");
+        for channel in ["new", "old"].into_iter().cycle().take(cut_ms / 5) {
+            expected.push(expected.len().to_string());
+            pair.publish(channel, expected[expected.len() - 1].clone());
+            pair.run(5);
+        }
+        pair.nodes[1].1.is_cut = false;
+        if subscribes_later {
+            pair.subscribe(KIND, "later");
+        }
+        pair.run(3 * HEARTBEAT_TICKS * TICK_MS);
+        assert!(
+            pair.delivered() == expected,
+            "{cut_ms} ms: {} of {}",
+            pair.delivered().len(),
+            expected.len()
+        );
+    }
+}
+
+#[test]
 fn little_is_kept_for_a_silent_peer() {
     let (mut pair, payload) = (Pair::new(1), Bytes::from(vec![0; 1 << 20]));
     (0..100).for_each(|_| pair.publish("news", payload.clone()));
@@ -165,10 +195,12 @@ proptest! {
     #[test]
     fn subscriptions_miss_nothing_and_keep_the_order(
         delay_ms in 1..80u64,
-        steps in prop::collection::vec((0..12, 0..6usize, 0..8u64), 0..100),
+        steps in prop::collection::vec((0..12, 0..6usize, 0..8u64, 0..4), 0..100),
+        loses_reports: bool,
     ) {
         let (mut pair, mut is_subscribed, mut expected) = (Pair::new(delay_ms), [false; 6], Vec::new());
-        for (number, (action, channel, pause_ms)) in steps.into_iter().enumerate() {
+        for (number, (action, channel, pause_ms, link)) in steps.into_iter().enumerate() {
+            pair.nodes[1].1.is_cut = loses_reports && link == 0;
             match action {
                 0 => pair.subscribe(KIND, &format!("c{channel}")),
                 1 => pair.subscribe(ChannelKind::Patterns, &format!("*{channel}")),
@@ -178,7 +210,8 @@ proptest! {
             is_subscribed[channel] |= action <= 1;
             pair.run(pause_ms);
         }
-        pair.run(2 * delay_ms + 2);
+        pair.nodes[1].1.is_cut = false;
+        pair.run(if loses_reports { 3 * HEARTBEAT_TICKS * TICK_MS } else { 2 * delay_ms + 2 });
         let delivered = pair.delivered();
         prop_assert!(delivered.is_sorted_by(|one, other| one < other), "{delivered:?}");
         prop_assert!(expected.iter().all(|it| delivered.contains(&&it[..])), "{expected:?} {delivered:?}");
