@@ -72,6 +72,8 @@ pub struct Health {
     pub tolerated_failures: u64,
     /// The same with all members working.
     pub configured_failures: u64,
+    /// What the other nodes would lack to repair this node's loss.
+    pub shortages_if_lost: Vec<String>,
     /// What the loss of each region or zone would do.
     pub domain_losses: Vec<String>,
     /// The age of the oldest acknowledged write that only the node's region holds.
@@ -90,11 +92,13 @@ impl Health {
         let alarm = |alarm: &Value| {
             Some(Alarm { name: text(field(alarm, "name")?)?, text: text(field(alarm, "text")?)? })
         };
+        let texts = |name| field(value, name).map_or(Some(Vec::new()), |all| list(all, text));
         Some(Health {
             alarms: list(field(value, "alarms")?, alarm)?,
             tolerated_failures: number(field(value, "tolerated_failures")?)?,
             configured_failures: number(field(value, "configured_failures")?)?,
-            domain_losses: field(value, "domain_losses").map_or(Some(Vec::new()), |all| list(all, text))?,
+            shortages_if_lost: texts("shortages_if_lost")?,
+            domain_losses: texts("domain_losses")?,
             region_loss_ms: field(value, "region_loss_ms").and_then(number),
         })
     }

@@ -197,10 +197,17 @@ impl Report {
             |node: &&consort_client::status::Node| node.alive && !statuses.contains_key(&node.name);
         let unnoticed = seed.nodes.iter().filter(is_unnoticed).count() as u64;
         let domain_losses = seed.health.iter().flat_map(|health| health.domain_losses.clone()).collect();
+        let shortages = |(name, status): (&String, &Status)| {
+            let lacking = status.health.as_ref().map(|health| health.shortages_if_lost.join(", "));
+            lacking
+                .filter(|it| !it.is_empty())
+                .map(|it| format!("without node {name}, its repair would wait: {it}"))
+        };
         let health = Health {
             alarms,
             tolerated_failures: tolerated.saturating_sub(unnoticed),
             configured_failures,
+            shortages_if_lost: statuses.iter().filter_map(shortages).collect(),
             domain_losses,
             region_loss_ms: healths().filter_map(|health| health.region_loss_ms).max(),
         };
@@ -283,6 +290,7 @@ impl Report {
         if self.nodes.values().filter_map(|node| node.status.as_ref()).any(|status| status.health.is_some()) {
             lines.push(format!("node failures tolerated: {tolerated_failures} of {configured_failures}"));
         }
+        lines.extend(self.health.shortages_if_lost.iter().cloned());
         for Headline { name, text, related } in self.headlines() {
             lines.push(format!("ALARM: {text} [{name}]"));
             lines.extend(

@@ -205,17 +205,24 @@ fn clock_skew_alarm_names_the_node_if_known() {
 fn alarms_of_all_nodes_are_merged_and_name_their_runbook_entry() {
     let unfit = alarm("NodeUnfit", "node n3 is unfit".into());
     let node = |number, tolerated_failures, alarms| Status {
-        health: Some(Health {
-            alarms,
-            tolerated_failures,
-            configured_failures: 1,
-            domain_losses: Vec::new(),
-            region_loss_ms: None,
-        }),
+        health: Some(Health { alarms, tolerated_failures, configured_failures: 1, ..Health::default() }),
         ..status(number, Some(1), replica("follower", 4, 9, "aa"))
     };
     let report = report(vec![node(1, 1, vec![]), node(2, 0, vec![unfit.clone()]), node(3, 0, vec![unfit])]);
     assert_eq!(report.alarms, ["node n3 is unfit"]);
     let expected = ["node failures tolerated: 0 of 1", "ALARM: node n3 is unfit [ConsortNodeUnfit]"];
     assert!(report.lines().windows(2).any(|lines| lines == expected), "{:#?}", report.lines());
+}
+
+#[test]
+fn a_repair_that_would_not_fit_is_announced_without_an_alarm() {
+    let node = |number, shortages_if_lost| Status {
+        health: Some(Health { shortages_if_lost, ..Health::default() }),
+        ..status(number, Some(1), replica("follower", 4, 9, "aa"))
+    };
+    let lacking = vec!["node n1 lacks 3 MiB of memory".into()];
+    let report = report(vec![node(1, vec![]), node(2, lacking), node(3, vec![])]);
+    let expected = "without node n2, its repair would wait: node n1 lacks 3 MiB of memory";
+    assert_eq!(report.health.shortages_if_lost, [expected]);
+    assert!(report.alarms.is_empty() && report.lines().contains(&expected.into()));
 }
