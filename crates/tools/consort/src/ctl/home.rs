@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use consort_client::connection::{Connection, Login};
 use consort_client::status::{Status, field, number, text};
+use consort_cluster::health::AlarmKind;
 use futures_util::future::join_all;
 
 use super::REQUEST_TIMEOUT;
@@ -66,6 +67,31 @@ async fn setting(connection: &mut Connection, name: &str) -> Result<u64, Failure
     Ok(field(&all, name).and_then(number).ok_or(format!("this node has no setting {name}"))?)
 }
 
+/// The majorities or leaders that `region` does not have yet.
+fn lacking_at(region: &str, seed: &Status, statuses: &[Status]) -> Option<String> {
+    let home = BTreeSet::from_iter(seed.nodes.iter().filter(|it| it.region == region).map(|it| &it.id));
+    let is_away =
+        |voters: &[String]| 2 * voters.iter().filter(|id| home.contains(id)).count() <= voters.len();
+    // Copies that wait for room to improve a complete group are not listed as moves.
+    let alarms = statuses.iter().flat_map(|status| &status.health).flat_map(|health| &health.alarms);
+    let shortages = BTreeSet::from_iter(
+        alarms.filter(|alarm| alarm.name == AlarmKind::NoRoom.name()).map(|alarm| &alarm.text[..]),
+    );
+    // With `REGIONS`, a keyspace's groups stay away for good, so they count only beside a shortage.
+    let groups = statuses.iter().flat_map(|status| &status.groups).filter(|_| !shortages.is_empty());
+    // Merged groups have no followers.
+    let groups = groups.filter(|it| it.replica.role == "follower" && is_away(&it.voters)).map(|it| &it.group);
+    let away =
+        seed.partitions.iter().filter(|it| is_away(&it.voters)).count() + BTreeSet::from_iter(groups).len();
+    if away > 0 {
+        let causes = String::from_iter(shortages.iter().map(|text| format!("; {text}")));
+        return Some(format!("{away} groups have no majority in {region} yet{causes}"));
+    }
+    let at_home = statuses.iter().filter(|status| home.contains(&status.id));
+    let (all, led) = (seed.partitions.len(), BTreeSet::from_iter(at_home.flat_map(Status::led_partitions)));
+    (led.len() < all).then(|| format!("{} of {all} partitions are not led in {region} yet", all - led.len()))
+}
+
 pub async fn run(
     Options { region, ack_regions, timeout }: Options,
     awaits_nodes: bool,
@@ -99,23 +125,21 @@ pub async fn run(
     }
     change(steps.connection, &["NODE", "SETTING", "home-region", &region]).await?;
     steps.await_moves().await?;
-    let lacking_leaders = async |connection: &mut Connection| {
+    let lacking_roles = async |connection: &mut Connection| {
         let all = ask(connection, &["NODE", "SETTING"]).await?;
         if let Some(home) = field(&all, "home-region").and_then(text).filter(|home| *home != region) {
             return Err(format!("home-region was changed to {home} meanwhile").into());
         }
-        // A node knows only the leaders of its own partitions.
-        let Status { nodes, partitions, .. } = Status::fetch(connection, REQUEST_TIMEOUT).await?;
-        let at_home = nodes.iter().filter(|node| node.alive && node.region == region).map(|node| async {
+        let seed = Status::fetch(connection, REQUEST_TIMEOUT).await?;
+        // A node knows only the leaders of its own partitions, and only its own groups.
+        let statuses = seed.nodes.iter().filter(|node| node.alive).map(|node| async {
             let mut connection = Connection::open(&node.client, login, REQUEST_TIMEOUT).await.ok()?;
-            Some(Status::fetch(&mut connection, REQUEST_TIMEOUT).await.ok()?.led_partitions())
+            Status::fetch(&mut connection, REQUEST_TIMEOUT).await.ok()
         });
-        let led: BTreeSet<u64> = join_all(at_home).await.into_iter().flatten().flatten().collect();
-        let away = partitions.len().saturating_sub(led.len());
-        Ok((away > 0)
-            .then(|| format!("{away} of {} partitions are not led in {region} yet", partitions.len())))
+        let statuses = Vec::from_iter(join_all(statuses).await.into_iter().flatten());
+        Ok(lacking_at(&region, &seed, &statuses))
     };
-    steps.until(lacking_leaders).await?;
+    steps.until(lacking_roles).await?;
     let in_force = setting(steps.connection, "ack-regions-in-force").await?;
     Ok(output.done(format_args!("the home is {region}, with ack-regions {in_force}")))
 }

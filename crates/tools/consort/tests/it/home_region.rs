@@ -26,6 +26,31 @@ mod survival {
 
     #[test]
     #[ignore = "long: ./test survival"]
+    fn switchover_waits_for_majorities_that_lack_room() {
+        let mut cluster = Cluster::with_nodes(crate::binary(), 4);
+        [EAST, WEST].into_iter().for_each(|nodes| start(&mut cluster, nodes, "--bootstrap"));
+        await_setting(&cluster, "home-region", "east");
+        assert_ctl(&cluster, 0, "moves --wait");
+        (0..64).for_each(|key| drop(until_ok(&cluster, 0, &format!("SETRANGE {key} 650000 v"))));
+        let set_limit = |limit: &str| {
+            WEST.into_iter()
+                .for_each(|node| drop(until_ok(&cluster, node, &format!("CONFIG SET maxmemory {limit}"))))
+        };
+        set_limit("40mb");
+        eventually("the prediction", || {
+            let status = ctl(&cluster, 0, "status").1;
+            if status.contains("its repair would wait: node n") { Ok(()) } else { Err(status) }
+        });
+        let (has_ended, printed) = ctl(&cluster, 0, "switchover west --timeout 15s");
+        assert!(!has_ended && printed.contains("no majority in west yet; node n"), "{printed}");
+        set_limit("1gb");
+        assert_ctl(&cluster, 0, "switchover west --timeout 90s");
+        EAST.into_iter().for_each(|node| cluster.nodes[node].kill());
+        (0..64).for_each(|key| drop(until_ok(&cluster, 2, &format!("SET {key} v"))));
+    }
+
+    #[test]
+    #[ignore = "long: ./test survival"]
     fn home_goes_on_alone_when_told_and_its_loss_costs_no_write() {
         let mut cluster = Cluster::with_nodes(crate::binary(), 4);
         [EAST, WEST].into_iter().for_each(|nodes| start(&mut cluster, nodes, "--bootstrap"));
