@@ -55,7 +55,7 @@ impl Departure {
         {
             return None;
         }
-        let owner = dispatch.usual_group().map_or(0, |group| worker.owner(group));
+        let owner = dispatch.usual_group().map(|group| worker.owner(group));
         let to = balance.better_worker(worker.index, owner, (number / STAGGER_PERIODS) as usize)?;
         self.next_period = period + REST_PERIODS;
         Some(to)

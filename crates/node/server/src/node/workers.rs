@@ -93,12 +93,15 @@ impl Workers {
         }
     }
 
-    /// Passes peers to worker 0, and clients too unless it is saturated.
+    /// Passes clients to the partitions' workers in turn, unless those are saturated, and peers to worker 0.
     pub fn assign(&mut self, accepted: Accepted) {
         let index = match accepted {
             Accepted::Client(..) => {
                 self.assigned = self.assigned.wrapping_add(1);
-                self.bus.balance.better_worker(0, 0, self.assigned as usize).unwrap_or(0)
+                let placement = self.node.latest_placement();
+                let partition = PartitionId(self.assigned % placement.partition_count().max(1));
+                let owner = self.node.owner_in(&placement, partition);
+                self.bus.balance.better_worker(owner, None, self.assigned as usize).unwrap_or(owner)
             }
             Accepted::Peer(..) => 0,
         };

@@ -1,9 +1,8 @@
 //! Chooses the worker of each client connection, which does its socket I/O, parsing and encoding.
 //!
 //! Crossing threads costs more than most commands, so a connection stays on the worker of its group, its
-//! *owner*, until that is saturated. Worker 0 owns the connections that use several groups: it is awake for
-//! the peers anyway, and one wake-up then serves more commands. Load is the time that a thread does not
-//! sleep, so it includes waiting for a processor quota.
+//! *owner*, until that is saturated. Load is the time that a thread does not sleep, so it includes waiting
+//! for a processor quota.
 
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -74,15 +73,15 @@ impl Balance {
     }
 
     /// A better worker than `current`. `spread` chooses among several, so that not all go to the same.
-    pub fn better_worker(&self, current: usize, owner: usize, spread: usize) -> Option<usize> {
+    pub fn better_worker(&self, current: usize, owner: Option<usize>, spread: usize) -> Option<usize> {
         let load = self.load(current);
         if load <= SATURATED_PERCENT {
-            return (owner != current && self.load(owner) + load < RETURN_PERCENT).then_some(owner);
+            return owner.filter(|owner| *owner != current && self.load(*owner) + load < RETURN_PERCENT);
         }
         let has_room = |worker: &usize| self.load(*worker) + MARGIN_PERCENT < load;
         // No other worker can take over the owner's work, so it gets connections last.
-        let others = Vec::from_iter((0..self.meters.len()).filter(|it| has_room(it) && *it != owner));
-        spread.checked_rem(others.len()).map(|index| others[index]).or(Some(owner).filter(has_room))
+        let others = Vec::from_iter((0..self.meters.len()).filter(|it| has_room(it) && Some(*it) != owner));
+        spread.checked_rem(others.len()).map(|index| others[index]).or(owner.filter(has_room))
     }
 }
 
@@ -104,7 +103,11 @@ mod tests {
         ] {
             let balance = Balance::new(3);
             balance.meters.iter().zip(loads).for_each(|(it, load)| it.percent.store(load, Ordering::Relaxed));
-            assert_eq!([0, 1].map(|spread| balance.better_worker(current, 0, spread)), expected, "{loads:?}");
+            assert_eq!(
+                [0, 1].map(|spread| balance.better_worker(current, Some(0), spread)),
+                expected,
+                "{loads:?}"
+            );
         }
     }
 }

@@ -90,7 +90,6 @@ fn a_connection_leaves_its_saturated_worker_and_returns() {
 fn reads_are_current_and_leave_the_other_workers_asleep() {
     let cluster = Cluster::start(1, "partitions = 12\nworkers = 3");
     let (mut writer, mut reader) = (cluster.client(0), cluster.client(0));
-    let mut readers = [0; 3].map(|node| cluster.client(node));
     for round in 0..200 {
         writer.call_until_ok(&format!("SET k{} {round}", round % 50));
         assert_eq!(reader.call(&format!("GET k{}", round % 50)), bulk(&round.to_string()));
@@ -110,7 +109,7 @@ fn reads_are_current_and_leave_the_other_workers_asleep() {
     };
     eventually("two sleeping workers", || {
         let before = sleeps();
-        (0..150).for_each(|key| drop(readers[key % 3].call(&format!("GET k{key}"))));
+        (0..150).for_each(|key| drop(reader.call(&format!("GET k{key}"))));
         let undisturbed = sleeps().into_iter().zip(before).filter(|(now, before)| now - before < 15);
         (undisturbed.count() >= 2).then_some(())
     });
