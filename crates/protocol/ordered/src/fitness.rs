@@ -89,6 +89,8 @@ impl UnfitTerms {
         unfit_members.retain(|node| Some(*node) != primary || (is_alive(*node) && is_slow(*node)));
         let fitness = raft.fitness_mut();
         (fitness.is_unfit, fitness.unfit_members) = (is_unfit, unfit_members);
+        fitness.is_primary_narrow =
+            primary.is_some_and(|node| view.condition(node).cause == Some(Cause::LinkSlow));
         fitness.flapping_members =
             view.flapping(now).chain(live().filter(|node| view.was_outdone(*node))).collect();
         if is_loading || planted!(options.raft, Bug::UnfitLeaderStays) {
@@ -106,8 +108,7 @@ impl UnfitTerms {
         };
         let unfit_for = self.observe(raft.term(), now);
         // An unfit node that leads again had the longest log, and needs time to pass it on.
-        let transfer_time = (options.raft.election_timeout + allowance(raft.round_trip()))
-            * (1 << self.earlier.min(MAX_DOUBLINGS));
+        let transfer_time = raft.transfer_time() * (1 << self.earlier.min(MAX_DOUBLINGS));
         let has_disk_fault =
             matches!(view.condition(leader).cause, Some(Cause::DiskFull | Cause::DiskStalled));
         let is_probing = leader == me && has_disk_fault && self.probe_followers(raft, options, now);

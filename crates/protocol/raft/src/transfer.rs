@@ -11,9 +11,12 @@ use consort_types::{NodeId, Role, Time, planted};
 
 use crate::{Bug, Message, ProposeRefused, Raft};
 
-/// A successor that has been told to campaign gets this much more than an election timeout. Under load the
-/// message may wait in a queue, and the election would discard the writes that the leader accepted meanwhile.
+/// A successor that has been told to campaign, or proposed to the catalogue, gets this much more than an
+/// election timeout. Under load the message may wait in a queue. An election would discard the writes that
+/// the leader accepted meanwhile, and an appointed successor would have to hand the group back.
 const CAMPAIGN_MARGIN: Duration = Duration::from_millis(600);
+/// The links of a narrow primary hold about half a second of entries.
+const NARROW_TRANSFER_TIMEOUTS: u32 = 4;
 
 #[derive(Debug)]
 pub(super) struct Transfer {
@@ -25,9 +28,17 @@ pub(super) struct Transfer {
 }
 
 impl Raft {
-    /// The transfer is aborted unless the successor catches up within an election timeout.
+    /// The time for a successor to catch up. No failover can skip the entries that a narrow primary is still
+    /// sending: the successor would hand the group back, and they would be sent again.
+    pub fn transfer_time(&self) -> Duration {
+        let is_narrow = self.fitness.is_primary_narrow && !planted!(self.options, Bug::SwitchoverNotAwaited);
+        self.reply_timeout() * if is_narrow { NARROW_TRANSFER_TIMEOUTS } else { 1 }
+    }
+
+    /// The transfer is aborted unless the successor catches up within [`Raft::transfer_time`].
     pub fn transfer(&mut self, to: NodeId, now: Time) -> Result<(), ProposeRefused> {
         let (known_leader, timeout) = (self.leader.id(), self.reply_timeout());
+        let deadline = now + self.transfer_time();
         let is_voter = self.membership().voters.contains(&to) && to != self.id;
         let Some(leading) = &mut self.leading else { return Err(ProposeRefused::NotLeader(known_leader)) };
         if leading.transfer.is_some() {
@@ -41,7 +52,7 @@ impl Raft {
         leading.transfer = Some(Transfer {
             to,
             read_grace_until: now + timeout / 4,
-            deadline: leases_end.max(now + timeout),
+            deadline: leases_end.max(deadline),
             is_notified: false,
         });
         self.wake_up(now);
@@ -78,8 +89,10 @@ impl Raft {
         let is_revoked =
             leading.grants.last_end().is_none() || planted!(self.options, Bug::TransferWithoutRevocation);
         if caught_up && drained && is_revoked && (heartbeat || !leading.lease_released) {
-            leading.lease_released = true;
-            if !std::mem::replace(&mut transfer.is_notified, true) && is_elected {
+            // A primary that asks twice in a term probably has no catalogue, and should not pause for it.
+            let is_first = !std::mem::replace(&mut leading.lease_released, true)
+                && !planted!(self.options, Bug::SwitchoverNotAwaited);
+            if !std::mem::replace(&mut transfer.is_notified, true) && (is_elected || is_first) {
                 transfer.deadline = now + campaign_time;
             }
             let to = transfer.to;

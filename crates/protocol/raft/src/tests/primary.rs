@@ -167,6 +167,35 @@ fn candidate_yields_to_a_member_that_is_ahead() {
 }
 
 #[test]
+fn primary_awaits_the_appointment_of_its_successor_once_in_a_term() {
+    let mut harness = leading(&[1, 2, 3], Acknowledgement::Sync);
+    harness.raft.applied(1);
+    let pause_ms = |harness: &mut Harness| {
+        harness.raft.transfer(NodeId(2), harness.now).expect("2 is in sync");
+        let (mut pause_ms, mut requests) = (0, harness.finish().reconfigurations.clone());
+        while harness.raft.is_transferring() {
+            requests.extend(harness.advance_ms(50).reconfigurations.clone());
+            pause_ms += 50;
+        }
+        assert!(requests.contains(&Reconfiguration::Appoint(NodeId(2))), "{requests:?}");
+        pause_ms
+    };
+    assert_eq!([pause_ms(&mut harness), pause_ms(&mut harness)], [900, 300]);
+}
+
+#[test]
+fn narrow_primary_gives_its_successor_longer_to_catch_up() {
+    let mut harness = leading(&[1, 2, 3], Acknowledgement::Sync);
+    harness.propose("on the link");
+    harness.raft.fitness_mut().is_primary_narrow = true;
+    harness.raft.transfer(NodeId(2), harness.now).expect("2 is in sync");
+    harness.advance_ms(1150);
+    assert!(harness.raft.is_transferring());
+    harness.advance_ms(100);
+    assert!(!harness.raft.is_transferring());
+}
+
+#[test]
 fn joining_member_counts_once_admission_is_requested() {
     let mut harness = leading(&[1, 3], Acknowledgement::Sync);
     // Node 2 has caught up, so the primary requests its admission.

@@ -50,6 +50,12 @@ impl Leaders {
         leaders.clone().zip(leaders.skip(1)).filter(|(former, next)| former != next).count()
     }
 
+    /// How many terms since `term` have ended without a leader.
+    pub fn unled_terms_since(&self, partition: PartitionId, term: u64) -> u64 {
+        let led = self.by_term.range((partition, term + 1)..=(partition, u64::MAX)).count();
+        self.latest_term(partition) - term - led as u64
+    }
+
     fn last(&self, partition: PartitionId) -> Option<(u64, NodeId)> {
         let terms = self.by_term.range((partition, 0)..=(partition, u64::MAX));
         terms.last().map(|((_, term), (node, _))| (*term, *node))

@@ -260,6 +260,16 @@ impl World {
         if let Some((group, _)) = self.workloads.load.terms.iter().find(has_changed) {
             return Err(Violation::new("churn", format!("load has cost group {:x} its leader", group.0)));
         }
+        // A failover may find the former primary ahead, but the switchover that follows must hold.
+        let was_handed_back = |(group, term): &&(PartitionId, u64)| {
+            load.limit == Limit::Link
+                && *group != CATALOGUE
+                && !group.is_raft()
+                && self.oracles.leaders.unled_terms_since(*group, *term) > 1
+        };
+        if let Some((group, _)) = self.workloads.load.terms.iter().find(was_handed_back) {
+            return Err(Violation::new("churn", format!("group {:x} goes back and forth", group.0)));
+        }
         match self.narrow_links.longest_queue(self.at) {
             ..MAX_QUEUE => Ok(()),
             queue => Err(Violation::new("overload", format!("a link has queued {} ms", queue / MILLISECOND))),
