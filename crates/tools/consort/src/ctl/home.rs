@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 use consort_client::connection::{Connection, Login};
-use consort_client::status::{Status, field, number, text};
+use consort_client::status::{Status, field, list, number, text};
 use consort_cluster::health::AlarmKind;
 use futures_util::future::join_all;
 
@@ -68,7 +68,12 @@ async fn setting(connection: &mut Connection, name: &str) -> Result<u64, Failure
 }
 
 /// The majorities or leaders that `region` does not have yet.
-fn lacking_at(region: &str, seed: &Status, statuses: &[Status]) -> Option<String> {
+fn lacking_at(
+    region: &str,
+    catalogue_voters: &[String],
+    seed: &Status,
+    statuses: &[Status],
+) -> Option<String> {
     let home = BTreeSet::from_iter(seed.nodes.iter().filter(|it| it.region == region).map(|it| &it.id));
     let is_away =
         |voters: &[String]| 2 * voters.iter().filter(|id| home.contains(id)).count() <= voters.len();
@@ -86,6 +91,11 @@ fn lacking_at(region: &str, seed: &Status, statuses: &[Status]) -> Option<String
     if away > 0 {
         let causes = String::from_iter(shortages.iter().map(|text| format!("; {text}")));
         return Some(format!("{away} groups have no majority in {region} yet{causes}"));
+    }
+    let mut moves = statuses.iter().flat_map(|status| status.moves.iter().flatten());
+    // A home of one node does not get the catalogue.
+    if (home.len() > 1 && is_away(catalogue_voters)) || moves.any(|pending| pending.of == "the catalogue") {
+        return Some(format!("the catalogue has no majority in {region} yet"));
     }
     let at_home = statuses.iter().filter(|status| home.contains(&status.id));
     let (all, led) = (seed.partitions.len(), BTreeSet::from_iter(at_home.flat_map(Status::led_partitions)));
@@ -130,6 +140,8 @@ pub async fn run(
         if let Some(home) = field(&all, "home-region").and_then(text).filter(|home| *home != region) {
             return Err(format!("home-region was changed to {home} meanwhile").into());
         }
+        let catalogue = ask(connection, &["CONSORT", "CATALOGUE"]).await?;
+        let voters = field(&catalogue, "voters").and_then(|voters| list(voters, text)).unwrap_or_default();
         let seed = Status::fetch(connection, REQUEST_TIMEOUT).await?;
         // A node knows only the leaders of its own partitions, and only its own groups.
         let statuses = seed.nodes.iter().filter(|node| node.alive).map(|node| async {
@@ -137,7 +149,7 @@ pub async fn run(
             Status::fetch(&mut connection, REQUEST_TIMEOUT).await.ok()
         });
         let statuses = Vec::from_iter(join_all(statuses).await.into_iter().flatten());
-        Ok(lacking_at(&region, &seed, &statuses))
+        Ok(lacking_at(&region, &voters, &seed, &statuses))
     };
     steps.until(lacking_roles).await?;
     let in_force = setting(steps.connection, "ack-regions-in-force").await?;
