@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use consort_acl::profile::keyword;
 use consort_cluster::catalogue::{
-    Catalogue, Change, Home, LIVENESS_WINDOW, Member, MemberState, Move, Settings,
+    Catalogue, Change, EvictForCopies, Home, LIVENESS_WINDOW, Member, MemberState, Move, Settings,
 };
 use consort_config::MAX_WEIGHT;
 use consort_config::units::Accepts;
@@ -215,6 +215,7 @@ const PARTITIONS: &str = "partitions";
 const FACTOR: &str = "replication-factor";
 const HOME: &str = "home-region";
 const ACK_REGIONS: &str = "ack-regions";
+const EVICT_FOR_COPIES: &str = "evict-for-copies";
 
 fn setting(call: &mut Call<'_>) -> Action {
     if call.arguments.len() > 2 {
@@ -229,6 +230,7 @@ fn setting(call: &mut Call<'_>) -> Action {
         (HOME, bulk(catalogue.home_region().unwrap_or("any"))),
         (ACK_REGIONS, integer(1 + u32::from(catalogue.ack_regions.is_some()))),
         ("ack-regions-in-force", integer(catalogue.acknowledging_regions(0).max(1))),
+        (EVICT_FOR_COPIES, bulk(catalogue.evict_for_copies.name())),
     ];
     NODE_SETTINGS.map(entries.chain(others)).into()
 }
@@ -258,10 +260,15 @@ fn set(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Value> {
             _ => Err(error("ERR ack-regions takes one value: 1 or 2")),
         };
     }
+    if name == EVICT_FOR_COPIES {
+        let when = EvictForCopies::ALL.into_iter().find(|when| value.eq_ignore_ascii_case(when.name()));
+        let refusal = || error("ERR evict-for-copies takes one value: when-full, always or never");
+        return when.map(Change::EvictForCopies).ok_or_else(refusal);
+    }
     let Some(setting) = SETTINGS.iter().find(|setting| setting.name == NODE_SETTINGS.released(&name)) else {
         let names =
             SETTINGS.iter().map(|setting| NODE_SETTINGS.standard(setting.name).unwrap_or(setting.name));
-        let names: Vec<&str> = names.chain([PARTITIONS, HOME, ACK_REGIONS]).collect();
+        let names: Vec<&str> = names.chain([PARTITIONS, HOME, ACK_REGIONS, EVICT_FOR_COPIES]).collect();
         let text = format!("ERR no setting '{}'; accepted: {}", lossy(&arguments[2]), names.join(", "));
         return Err(error(text));
     };

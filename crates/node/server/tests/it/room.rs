@@ -45,6 +45,7 @@ fn assert_waits_for(remedy: &str, cluster: &Cluster) {
             && format!("{:?}", client.call("CONSORT STATUS")).contains("ConsortNoRoom")
     });
     (0..100).for_each(|key| client.call_until_ok(&format!("SET small{key} v")));
+    assert_eq!(client.call_until_success("DBSIZE"), Value::Integer(868));
     (0..cluster.nodes.len() - 1).for_each(|node| cluster.client(node).call_until_ok(remedy));
     let name = format!("n{}", cluster.nodes.len() - 1);
     client.call(&format!("NODE REMOVE {name}"));
@@ -57,8 +58,27 @@ fn assert_waits_for(remedy: &str, cluster: &Cluster) {
 fn removal_waits_until_the_others_may_evict() {
     let cluster = Cluster::start(4, "partitions = 12");
     fill(&cluster, 80);
-    cluster.client(0).call_until_ok("NODE REMOVE n3");
+    let mut client = cluster.client(0);
+    client.call_until_ok("NODE SETTING evict-for-copies always");
+    client.call_until_ok("NODE REMOVE n3");
     assert_waits_for("CONFIG SET maxmemory-policy allkeys-lru", &cluster);
+}
+
+#[test]
+fn cache_that_is_not_full_loses_no_key_to_a_copy() {
+    let cluster = Cluster::start(4, "partitions = 12");
+    let mut client = cluster.client(0);
+    client.call_until_ok("CONFIG SET maxmemory-policy allkeys-lru");
+    fill(&cluster, 72);
+    // A second copy of these keys would fit below `maxmemory`, but not below the start of eviction.
+    for key in 0..230 {
+        client.call_until_success(&format!("DEL {key}"));
+        client.call_until_success(&format!("SETRANGE k:{key} 65000 v"));
+    }
+    let refusal = client.call("KEYSPACE CREATE k: STRATEGY primary-replica ACK sync ADOPT");
+    assert!(format!("{refusal:?}").contains("before it evicts keys"), "{refusal:?}");
+    client.call_until_ok("NODE REMOVE n3");
+    assert_waits_for("NODE SETTING evict-for-copies always", &cluster);
 }
 
 #[test]

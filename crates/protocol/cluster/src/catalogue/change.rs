@@ -148,6 +148,7 @@ pub enum Change {
     /// Whether a write waits for a second region.
     AckRegions(bool),
     AckRegionsInForce,
+    EvictForCopies(super::EvictForCopies),
     /// Activates cluster version `to`; `supported` is the newest version that each member has reported.
     Finalize {
         to: Version,
@@ -395,6 +396,12 @@ impl Change {
             }
             Change::Home(home) => super::home::set(catalogue, touched, home),
             Change::AckRegions(is_on) => super::ack_regions::set(catalogue, touched, *is_on),
+            Change::EvictForCopies(when) => {
+                catalogue.version.require(Version::V5, "evict-for-copies")?;
+                catalogue.evict_for_copies = *when;
+                touched.insert(Record::EvictForCopies);
+                Ok(())
+            }
             Change::AckRegionsInForce => {
                 catalogue.ack_regions.iter_mut().for_each(|setting| setting.is_in_force = true);
                 touched.insert(Record::AckRegions);

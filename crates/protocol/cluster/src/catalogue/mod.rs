@@ -96,7 +96,9 @@ pub use libraries::check_libraries;
 pub use lineage::Lineage;
 pub use record::{Reader, Record, RecordError, epoch_of, load, read_epoch};
 pub use repair::{Finish, Repair, first_of_generation, generation};
-pub use room::{NodeSizes, Plan, READ_REPLICA_CACHE_PERCENT, Room, Shortage, Sizes, is_full_elsewhere};
+pub use room::{
+    EvictForCopies, NodeSizes, Plan, READ_REPLICA_CACHE_PERCENT, Room, Shortage, Sizes, is_full_elsewhere,
+};
 pub use users::UserRecords;
 
 /// The maximum number of catalogue voters.
@@ -146,6 +148,7 @@ pub struct Catalogue {
     pub witness_nodes: BTreeSet<NodeId>,
     pub home: Home,
     pub ack_regions: Option<AckRegions>,
+    pub evict_for_copies: EvictForCopies,
     /// By keyspace number, for the keyspaces with `REGIONS`.
     pub region_policies: BTreeMap<u16, RegionPolicy>,
     /// Indexed by partition id.

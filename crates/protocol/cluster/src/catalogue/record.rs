@@ -51,6 +51,7 @@ pub enum Record {
     WitnessNodes,
     AckRegions,
     Home,
+    EvictForCopies,
     RegionPolicy(u16),
     Library(Bytes),
     Partition(u32),
@@ -95,7 +96,9 @@ impl Record {
             FormerCopies | Feeds | Gathered | ScanRestarts => crate::model::version::Version::V3,
             Version => crate::model::version::Version::V2,
             FirstFolder | LocalReads => crate::model::version::Version::V4,
-            Abandoned | AutomaticFactor | AckRegions | Home => crate::model::version::Version::V5,
+            Abandoned | AutomaticFactor | AckRegions | Home | EvictForCopies => {
+                crate::model::version::Version::V5
+            }
         }
     }
 
@@ -120,6 +123,7 @@ impl Record {
             Record::Feeds => key.put_slice(b"feeds"),
             Record::Passwords => key.put_slice(b"passwords"),
             Record::Regions => key.put_slice(b"regions"),
+            Record::EvictForCopies => key.put_slice(b"evict-for-copies"),
             Record::Home => key.put_slice(b"home"),
             Record::AckRegions => key.put_slice(b"ack-regions"),
             Record::WitnessNodes => key.put_slice(b"witnesses"),
@@ -186,6 +190,7 @@ impl Record {
             b"feeds" => Record::Feeds,
             b"passwords" => Record::Passwords,
             b"regions" => Record::Regions,
+            b"evict-for-copies" => Record::EvictForCopies,
             b"home" => Record::Home,
             b"ack-regions" => Record::AckRegions,
             b"witnesses" => Record::WitnessNodes,
@@ -262,6 +267,9 @@ impl Record {
                 (!catalogue.notification_filter.is_empty()).then(|| encode(&catalogue.notification_filter))
             }
             Record::Regions => (!catalogue.regions.is_empty()).then(|| encode(&catalogue.regions)),
+            Record::EvictForCopies => {
+                Some(&catalogue.evict_for_copies).filter(|it| **it != Default::default()).map(encode)
+            }
             Record::Home => (catalogue.home != Default::default()).then(|| encode(&catalogue.home)),
             Record::AckRegions => catalogue.ack_regions.as_ref().map(encode),
             Record::WitnessNodes => {
@@ -318,6 +326,7 @@ impl Record {
             Record::WitnessNodes,
             Record::AckRegions,
             Record::Home,
+            Record::EvictForCopies,
             Record::Version,
         ];
         let optional = optional.into_iter().filter(|record| record.value(catalogue).is_some());
@@ -554,6 +563,7 @@ fn decode_all<'t>(
             Record::Passwords => catalogue.passwords = decode(&record, bytes)?,
             Record::NotificationFilter => catalogue.notification_filter = decode(&record, bytes)?,
             Record::Regions => catalogue.regions = decode(&record, bytes)?,
+            Record::EvictForCopies => catalogue.evict_for_copies = decode(&record, bytes)?,
             Record::Home => catalogue.home = decode(&record, bytes)?,
             Record::AckRegions => catalogue.ack_regions = Some(decode(&record, bytes)?),
             Record::WitnessNodes => catalogue.witness_nodes = decode(&record, bytes)?,

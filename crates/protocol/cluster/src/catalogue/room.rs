@@ -13,6 +13,7 @@ use consort_types::{CATALOGUE, NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 
 use super::{Catalogue, MemberState, Move, plan};
+use crate::model::memory::NODE_TARGET_PERCENT;
 use crate::model::placement::PartitionPlacement;
 
 /// A smaller group is not reported, and fits anywhere.
@@ -24,6 +25,31 @@ const PARTIAL_FILL: f64 = 0.9;
 /// If the default keyspace evicts, a node gives up its read replicas at this percentage of its limit, before
 /// the eviction begins.
 pub const READ_REPLICA_CACHE_PERCENT: u64 = 80;
+/// Eviction keeps the fullest node of a full cache above this percentage of its limit.
+const FULL_CACHE_PERCENT: u64 = NODE_TARGET_PERCENT - 2;
+
+/// The setting `evict-for-copies`: whether the default keyspace gives way to repairs and moves. The order is
+/// part of the stored format.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum EvictForCopies {
+    /// A full cache evicts anyway, and would otherwise never be repaired.
+    #[default]
+    WhenFull,
+    Always,
+    Never,
+}
+
+impl EvictForCopies {
+    pub const ALL: [EvictForCopies; 3] = [Self::WhenFull, Self::Always, Self::Never];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::WhenFull => "when-full",
+            Self::Always => "always",
+            Self::Never => "never",
+        }
+    }
+}
 
 /// The latest report of each member.
 pub type Sizes = Arc<BTreeMap<NodeId, Arc<NodeSizes>>>;
@@ -141,6 +167,7 @@ pub struct Room {
     /// For [`Bug::CopiesUnderWayIgnored`](crate::bug::Bug).
     pub ignores_copies_under_way: bool,
     costs: OnceCell<BTreeMap<PartitionId, Cost>>,
+    spares_cache: OnceCell<bool>,
     planned: Plan,
     /// The groups that the catalogue, or the change in the making, assigns to each node.
     assigned: RefCell<BTreeMap<NodeId, BTreeSet<PartitionId>>>,
@@ -174,6 +201,16 @@ impl Room {
         self.sizes.values().map(|sizes| &**sizes).filter(|sizes| !sizes.is_stale)
     }
 
+    /// Whether copies must stay below the point where eviction begins.
+    fn spares_cache(&self, catalogue: &Catalogue) -> bool {
+        *self.spares_cache.get_or_init(|| catalogue.spares_cache(&self.sizes))
+    }
+
+    /// The part of `maxmemory` that copies may fill.
+    fn usable_part(&self, catalogue: &Catalogue) -> f64 {
+        if self.spares_cache(catalogue) { NODE_TARGET_PERCENT as f64 / 100.0 } else { 1.0 }
+    }
+
     fn costs(&self, catalogue: &Catalogue) -> &BTreeMap<PartitionId, Cost> {
         self.costs.get_or_init(|| {
             let mut costs = BTreeMap::new();
@@ -191,7 +228,9 @@ impl Room {
             let cached = Vec::from_iter(costs.iter_mut().filter(|(group, _)| group.keyspace() == cache));
             let evictable = self.current().map(|sizes| sizes.evictable_bytes).max().unwrap_or(0) as f64
                 / cached.iter().map(|(_, cost)| cost.data).sum::<f64>();
-            cached.into_iter().for_each(|(_, cost)| cost.evictable = evictable.min(1.0));
+            if !self.spares_cache(catalogue) {
+                cached.into_iter().for_each(|(_, cost)| cost.evictable = evictable.min(1.0));
+            }
             // Until the child of a split is reported, it may be as large as any partition.
             let reported = self.current().map(|sizes| sizes.partition_count).min().unwrap_or(0);
             let partitions = costs.iter().filter(|(group, _)| group.is_raft()).map(|(_, cost)| *cost);
@@ -224,11 +263,12 @@ impl Room {
     ) -> Option<Shortage> {
         let sizes = self.sizes.get(&node)?;
         let (memory, disk) = self.growth(catalogue, sizes, groups);
-        let memory = memory + (sizes.used_bytes + sizes.margin_bytes()) as f64;
+        let usable = self.usable_part(catalogue);
+        let memory = (memory + (sizes.used_bytes + sizes.margin_bytes()) as f64) / usable;
         // No estimate is needed to replace a node with its like, however full it is.
         let holds_as_much = |other: &NodeSizes| {
-            (1..=sizes.limit_bytes - sizes.margin_bytes()).contains(&other.used_bytes.min(other.limit_bytes))
-                && other.holds_all(groups)
+            let needed = ((other.used_bytes as f64 / usable) as u64).min(other.limit_bytes);
+            (1..=sizes.limit_bytes - sizes.margin_bytes()).contains(&needed) && other.holds_all(groups)
         };
         let memory_bytes = match (memory - sizes.limit_bytes as f64 * fill) as u64 {
             1.. if sizes.limit_bytes == 0 || self.current().any(holds_as_much) => 0,
@@ -257,8 +297,8 @@ impl Room {
                 _ => {}
             }
         }
-        self.shortage(catalogue, node, &groups, 1.0 + freed / sizes.limit_bytes.max(1) as f64)
-            .filter(|_| gains)
+        let usable_bytes = sizes.limit_bytes.max(1) as f64 * self.usable_part(catalogue);
+        self.shortage(catalogue, node, &groups, 1.0 + freed / usable_bytes).filter(|_| gains)
     }
 
     /// Why a copy of `group` cannot begin on `node` now. An optional copy always leaves room for writes.
@@ -347,6 +387,18 @@ impl Room {
 }
 
 impl Catalogue {
+    /// Whether the default keyspace has keys that it could evict, and must not evict them for copies.
+    pub fn spares_cache(&self, sizes: &Sizes) -> bool {
+        let is_full =
+            |it: &Arc<NodeSizes>| (1..=it.used_bytes).contains(&(it.limit_bytes / 100 * FULL_CACHE_PERCENT));
+        sizes.values().any(|it| it.evictable_bytes > 0)
+            && match self.evict_for_copies {
+                EvictForCopies::WhenFull => !sizes.values().any(is_full),
+                EvictForCopies::Always => false,
+                EvictForCopies::Never => true,
+            }
+    }
+
     /// Whether a partition must move for more than balance.
     fn needs_repair(&self, record: &PartitionPlacement) -> bool {
         let members = record.wanted().iter().filter_map(|node| self.members.get(node));
@@ -378,9 +430,10 @@ impl Catalogue {
         let room = Room::new(sizes);
         // Planning is slow, and needless if every node could take the largest group.
         let largest = room.costs(self).values().map(|cost| cost.data * cost.overhead).fold(0.0, f64::max);
+        let fill = PARTIAL_FILL * room.usable_part(self);
         let is_tight = |it: &NodeSizes| {
             let used_bytes = it.used_bytes + it.margin_bytes();
-            (it.limit_bytes > 0 && used_bytes as f64 + largest > it.limit_bytes as f64 * PARTIAL_FILL)
+            (it.limit_bytes > 0 && used_bytes as f64 + largest > it.limit_bytes as f64 * fill)
                 || it.free_disk_bytes.is_some_and(|free| largest > free as f64)
         };
         if !room.current().any(is_tight) {
@@ -438,6 +491,7 @@ impl Catalogue {
         let room = Room::new(sizes);
         let (memory, disk) = room.growth(self, report, &room.assigned_to(self, node));
         let left = |free: Option<u64>, taken: f64| free.map(|free| free.saturating_sub(taken as u64));
-        (left(free_memory_bytes, memory), left(report.free_disk_bytes, disk))
+        let unusable = report.limit_bytes as f64 * (1.0 - room.usable_part(self));
+        (left(free_memory_bytes, memory + unusable), left(report.free_disk_bytes, disk))
     }
 }

@@ -240,7 +240,11 @@ impl Observations<'_> {
         }
         let shortages = moves.iter().flat_map(|pending| &pending.shortages);
         for shortage in BTreeMap::from_iter(shortages.map(|shortage| (shortage.node, shortage))).values() {
-            raise(AlarmKind::NoRoom, format!("{}, so copies wait", shortage.describe(catalogue)));
+            let could_evict = shortage.memory_bytes > 0
+                && catalogue.memory_limit(b"").eviction != consort_data::Eviction::Never
+                && catalogue.evict_for_copies != crate::catalogue::EvictForCopies::Always;
+            let advice = if could_evict { "; with evict-for-copies always, keys would give way" } else { "" };
+            raise(AlarmKind::NoRoom, format!("{}, so copies wait{advice}", shortage.describe(catalogue)));
         }
         let mut by_node: BTreeMap<NodeId, Vec<String>> = BTreeMap::new();
         for pending in moves {

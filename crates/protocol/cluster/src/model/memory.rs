@@ -21,6 +21,8 @@ const MIN_PADDING_BYTES: u64 = 64 << 10;
 /// How long proposed padding counts as used. By then it is usually applied, and part of the measurement.
 const RESERVATION: Duration = Duration::from_secs(1);
 
+/// The default keyspace evicts to keep each node at this percentage of its `maxmemory`.
+pub const NODE_TARGET_PERCENT: u64 = 85;
 /// See [`MemoryUsage::is_within_margin`].
 const MIN_MARGIN_BYTES: u64 = 32 << 20;
 /// Each slice of a merged state costs a round trip.

@@ -65,11 +65,40 @@ fn repair_waits_for_the_predicted_amount() {
 }
 
 #[test]
-fn repair_completes_if_it_just_fits_or_may_evict_or_can_go_elsewhere() {
+fn repair_completes_if_it_just_fits_or_can_go_elsewhere() {
     assert!(remove(&mut cluster(6, 3), |_, sizes| sizes.limit_bytes = 120 * MIB).is_empty());
-    assert!(remove(&mut cluster(6, 3), |_, sizes| sizes.evictable_bytes = 120 * MIB).is_empty());
     let one_small = |node, sizes: &mut NodeSizes| sizes.limit_bytes = if node == 2 { 65 * MIB } else { 0 };
     assert!(remove(&mut cluster(6, 1), one_small).is_empty());
+}
+
+#[test]
+fn cache_gives_way_to_a_repair_only_when_full_or_told_to() {
+    use consort_cluster::catalogue::EvictForCopies::{Always, Never, WhenFull};
+    // Each node holds 60 MiB, and the repair doubles that on one. Eviction begins at 85 %.
+    for (when, limit_mib, lacking_mib) in [
+        (WhenFull, 142, None),
+        (WhenFull, 130, Some(12)),
+        (WhenFull, 100, Some(42)),
+        (WhenFull, 71, None),
+        (Always, 100, None),
+        (Never, 142, None),
+        (Never, 71, Some(71)),
+    ] {
+        let (mut catalogue, _) = Change::EvictForCopies(when).apply(&cluster(6, 3)).expect("version 5");
+        let cache =
+            |_, it: &mut NodeSizes| (it.limit_bytes, it.evictable_bytes) = (limit_mib * MIB, 120 * MIB);
+        let predicted =
+            catalogue.shortages_without(&measure(&catalogue, &cache), &[LOST].into(), &Plan::default());
+        let predicted = Vec::from_iter(predicted.iter().map(|it| it.describe(&catalogue)));
+        let expected = Vec::from_iter(lacking_mib.map(|mib| format!("node n004 lacks {mib} MiB of memory")));
+        assert_eq!(
+            (&predicted, &remove(&mut catalogue, cache)),
+            (&expected, &expected),
+            "{when:?} {limit_mib}"
+        );
+        let used = measure(&catalogue, &cache)[&NodeId(4)].used_bytes;
+        assert!(lacking_mib.is_none() || used <= (limit_mib * MIB * 85 / 100).max(60 * MIB), "{used}");
+    }
 }
 
 #[test]

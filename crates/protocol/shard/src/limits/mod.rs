@@ -21,7 +21,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use consort_cluster::bug::Bug;
 use consort_cluster::contract::wire::Message;
-use consort_cluster::model::memory::MemoryUsage;
+use consort_cluster::model::memory::{MemoryUsage, NODE_TARGET_PERCENT};
 use consort_cluster::model::memory_limit::{Headroom, UsageReport};
 use consort_cluster::model::placement::Placement;
 use consort_data::table::{AccountingRules, Usage};
@@ -40,8 +40,6 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const STEP_INTERVAL: Duration = Duration::from_millis(1);
 const SCAN_STEP_KEYS: usize = 8192;
 const SAMPLES: usize = 16;
-/// The default keyspace evicts to keep each node at this percentage of its `maxmemory`.
-const NODE_TARGET_PERCENT: u64 = 85;
 /// The part of its size that the default keyspace gives up per [`CHANGED_INTERVAL`] at most, so that a brief
 /// peak in a node's buffers does not empty it.
 const MAX_SHRINK_DIVISOR: u64 = 32;

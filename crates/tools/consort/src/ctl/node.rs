@@ -65,7 +65,7 @@ pub enum Command {
     #[command(alias = "settings")]
     Setting {
         /// move-bytes-per-second, concurrent-moves, replace-after, replication-factor, partitions,
-        /// home-region or ack-regions
+        /// home-region, ack-regions or evict-for-copies
         name: Option<String>,
         /// The new value
         value: Option<String>,

@@ -80,9 +80,13 @@ pub async fn check(
             )));
         }
     }
+    let boundary = match catalogue.spares_cache(&state.sizes) {
+        true => "before it evicts keys, which NODE SETTING evict-for-copies always would allow",
+        false => "below its maxmemory",
+    };
     for (name, slots, (memory, disk)) in targets {
         for (code, bytes, free, place) in [
-            (ErrorCode::OutOfMemory, size.memory(), memory, "below its maxmemory"),
+            (ErrorCode::OutOfMemory, size.memory(), memory, boundary),
             (ErrorCode::DiskFull, size.bytes, disk, "on its disk"),
         ] {
             let needed = (u128::from(bytes) * slots / u128::from(SLOTS)) as u64;
