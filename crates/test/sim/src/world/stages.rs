@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use consort_cluster::contract::status::PartitionStatus;
 use consort_cluster::model::placement::Family;
 use consort_types::{NodeId, PartitionId};
 
@@ -129,12 +130,17 @@ impl World {
             Stage::Calm if self.procedures.disaster.has_struck() => super::recovery::RECOVERY_BOUND,
             Stage::Calm if self.scenario.scrubs() => 2 * PROGRESS_BOUND,
             Stage::Calm => CALM,
+            // A copy cannot be faster than `move-bytes-per-second`.
+            Stage::Converge => {
+                let rate = self.operator.newest().settings.move_bytes_per_second;
+                PROGRESS_BOUND + (self.largest(|status| status.bytes) * SECOND).checked_div(rate).unwrap_or(0)
+            }
             // Leaders keep their logs until the cursors of the backup's streams time out.
             Stage::Rest if self.scenario.backups && self.scenario.reclaims => {
                 PROGRESS_BOUND + consort_cluster::model::tap::READER_TIMEOUT.as_secs() * SECOND
             }
             // Merged replicas scan 500 keys a second before they quiesce, and may have to start over.
-            Stage::Rest => PROGRESS_BOUND + 4 * MILLISECOND * self.max_keys(),
+            Stage::Rest => PROGRESS_BOUND + 4 * MILLISECOND * self.largest(|status| status.keys),
             _ => PROGRESS_BOUND,
         };
         (self.stages.began, self.stages.ends) = (self.at, self.at + duration);
@@ -142,13 +148,13 @@ impl World {
         self.log(|| format!("==== {stage:?}"));
     }
 
-    fn max_keys(&self) -> TrueTime {
+    fn largest(&self, size: impl Fn(&PartitionStatus) -> u64) -> u64 {
         let statuses = self
             .nodes
             .iter()
             .filter_map(|node| node.process.as_ref())
             .flat_map(|process| process.shard.status());
-        statuses.map(|status| status.keys as TrueTime).max().unwrap_or(0)
+        statuses.map(|status| size(&status)).max().unwrap_or(0)
     }
 
     fn plan_probes(&mut self) {
