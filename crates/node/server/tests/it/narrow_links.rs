@@ -83,6 +83,8 @@ fn publisher_stays_close_to_its_subscribers() {
 fn writer_stays_close_to_its_notifications() {
     const KEYS: usize = 800;
     const NOTIFICATIONS: usize = 6 * KEYS;
+    // Writers are held above two windows of a new link, which two batches may overshoot.
+    const MAX_LAG: usize = (2 << 20) / 2000 + 2 * 6 * 50;
     let (cluster, name) = (Cluster::start(2, FAULTS), "k".repeat(2000));
     cluster.client(0).call_until_ok("CONFIG SET notify-keyspace-events KEAn");
     (0..2).for_each(|node| cluster.client(node).call_until_ok("CONSORT FAULT NARROW 2000000"));
@@ -103,7 +105,7 @@ fn writer_stays_close_to_its_notifications() {
             for first in (0..KEYS).step_by(50) {
                 writer.load_ok((first..first + 50).map(|key| format!("SET {name}{node}{key} 1 EX 600")));
             }
-            let is_close = |count: &AtomicUsize| count.load(Ordering::Relaxed) > NOTIFICATIONS * 3 / 4;
+            let is_close = |count: &AtomicUsize| count.load(Ordering::Relaxed) > NOTIFICATIONS - MAX_LAG;
             assert!(received.iter().all(is_close), "{received:?}");
         });
     }
