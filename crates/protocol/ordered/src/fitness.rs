@@ -46,6 +46,10 @@ impl UnfitTerms {
         now.since(self.latest.get_or_insert((term, now)).1)
     }
 
+    fn is_first(&self, term: u64) -> bool {
+        self.earlier == 0 && self.latest.is_none_or(|(latest, _)| latest == term)
+    }
+
     pub fn follow(
         &mut self,
         (raft, leadership): (&mut Raft, &mut Leadership),
@@ -87,10 +91,14 @@ impl UnfitTerms {
         let primary = raft.group().map(|group| group.configuration.primary);
         let is_slow = |node| view.condition(node).cause.is_some_and(|cause| !cause.blocks_requests());
         unfit_members.retain(|node| Some(*node) != primary || (is_alive(*node) && is_slow(*node)));
+        // An `async` primary may be many seconds ahead, and would accept no write during all further attempts.
+        let is_async =
+            raft.group().is_some_and(|group| group.policy.acknowledgement == Acknowledgement::Async);
+        let is_drain_likely = !is_async || self.is_first(raft.term());
         let fitness = raft.fitness_mut();
         (fitness.is_unfit, fitness.unfit_members) = (is_unfit, unfit_members);
-        fitness.is_primary_narrow =
-            primary.is_some_and(|node| view.condition(node).cause == Some(Cause::LinkSlow));
+        fitness.awaits_narrow_primary = is_drain_likely
+            && primary.is_some_and(|node| view.condition(node).cause == Some(Cause::LinkSlow));
         fitness.flapping_members =
             view.flapping(now).chain(live().filter(|node| view.was_outdone(*node))).collect();
         if is_loading || planted!(options.raft, Bug::UnfitLeaderStays) {

@@ -31,7 +31,8 @@ impl Raft {
     /// The time for a successor to catch up. No failover can skip the entries that a narrow primary is still
     /// sending: the successor would hand the group back, and they would be sent again.
     pub fn transfer_time(&self) -> Duration {
-        let is_narrow = self.fitness.is_primary_narrow && !planted!(self.options, Bug::SwitchoverNotAwaited);
+        let is_narrow =
+            self.fitness.awaits_narrow_primary && !planted!(self.options, Bug::SwitchoverNotAwaited);
         self.reply_timeout() * if is_narrow { NARROW_TRANSFER_TIMEOUTS } else { 1 }
     }
 
