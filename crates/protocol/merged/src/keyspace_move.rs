@@ -335,7 +335,9 @@ impl Replica {
             && let Some(refusal) =
                 self.oom_refusal(outbox).or_else(|| move_refusal(self.memory_pressure(outbox)))
         {
-            return Some(MoveReply::Failed(refusal.to_string()));
+            let holds = |node| self.replica_set.members.contains_key(&node);
+            let must_wait = outbox.memory.awaits_eviction(holds, now.time);
+            return Some(if must_wait { MoveReply::NotYet } else { MoveReply::Failed(refusal.to_string()) });
         }
         let (session, causal) = (self.keyspace_move.session.as_ref()?, self.causal.as_mut()?);
         let (dot, max_bytes) = (causal.next_dot(), batch_bytes(self.options.snapshot_log_bytes));

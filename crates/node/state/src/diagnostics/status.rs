@@ -15,6 +15,8 @@ use crate::diagnostics::health::{DiskError, Summary, planted_bug};
 
 /// The limit on the alarms, and on the broken links, that a node tells its peers.
 const MAX_SHARED: usize = 16;
+/// See [`NodeSizes::has_evicted`].
+const RECENT_EVICTION_SAMPLES: u32 = 120;
 
 /// Risks that lie in the configuration. `is_open` says whether clients are admitted without a password.
 pub fn warnings(context: &Context, is_open: bool) -> Vec<String> {
@@ -117,6 +119,8 @@ pub fn alarms(context: &Context, state: &ClusterState) -> Vec<Alarm> {
 pub struct AlarmLog {
     previous: Vec<Alarm>,
     recorded: Vec<Alarm>,
+    /// The count of evicted keys, and for how many more samples its last change is recent.
+    evictions: (u64, u32),
 }
 
 impl AlarmLog {
@@ -124,7 +128,11 @@ impl AlarmLog {
     pub fn sample(&mut self, context: &Context) {
         let state = context.cluster.state();
         if state.placement.version >= Version::V5 {
-            context.cluster.set_sizes(state.myself, sizes(context, &state));
+            let (count, (former, left)) = (context.stats.evicted_keys.get(), self.evictions);
+            self.evictions =
+                (count, if count > former { RECENT_EVICTION_SAMPLES } else { left.saturating_sub(1) });
+            let has_evicted = self.evictions.1 > 0;
+            context.cluster.set_sizes(state.myself, NodeSizes { has_evicted, ..sizes(context, &state) });
             context.cluster.review_room();
         }
         let alarms = alarms(context, &state);

@@ -25,8 +25,10 @@ const PARTIAL_FILL: f64 = 0.9;
 /// If the default keyspace evicts, a node gives up its read replicas at this percentage of its limit, before
 /// the eviction begins.
 pub const READ_REPLICA_CACHE_PERCENT: u64 = 80;
-/// Eviction keeps the fullest node of a full cache above this percentage of its limit.
+/// Eviction leaves the fullest node of an idle cache above this percentage of its limit.
 const FULL_CACHE_PERCENT: u64 = NODE_TARGET_PERCENT - 2;
+/// The same while it evicts, since snapshots free the logs in steps.
+const EVICTING_CACHE_PERCENT: u64 = NODE_TARGET_PERCENT - 10;
 
 /// The setting `evict-for-copies`: whether the default keyspace gives way to repairs and moves. The order is
 /// part of the stored format.
@@ -63,6 +65,8 @@ pub struct NodeSizes {
     pub free_disk_bytes: Option<u64>,
     /// What the default keyspace could evict from one copy of all its groups.
     pub evictable_bytes: u64,
+    /// Whether it has evicted keys within the last minute.
+    pub has_evicted: bool,
     /// Reveals a report that predates a split.
     pub partition_count: u32,
     /// The bytes and keys of each replica.
@@ -389,8 +393,9 @@ impl Room {
 impl Catalogue {
     /// Whether the default keyspace has keys that it could evict, and must not evict them for copies.
     pub fn spares_cache(&self, sizes: &Sizes) -> bool {
-        let is_full =
-            |it: &Arc<NodeSizes>| (1..=it.used_bytes).contains(&(it.limit_bytes / 100 * FULL_CACHE_PERCENT));
+        let has_evicted = sizes.values().any(|it| it.has_evicted && !it.is_stale);
+        let percent = if has_evicted { EVICTING_CACHE_PERCENT } else { FULL_CACHE_PERCENT };
+        let is_full = |it: &Arc<NodeSizes>| (1..=it.used_bytes).contains(&(it.limit_bytes / 100 * percent));
         sizes.values().any(|it| it.evictable_bytes > 0)
             && match self.evict_for_copies {
                 EvictForCopies::WhenFull => !sizes.values().any(is_full),

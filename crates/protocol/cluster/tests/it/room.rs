@@ -102,6 +102,18 @@ fn cache_gives_way_to_a_repair_only_when_full_or_told_to() {
 }
 
 #[test]
+fn cache_that_has_just_evicted_is_full_between_its_peaks() {
+    let catalogue = cluster(6, 3);
+    let is_spared = |(limit_mib, has_evicted): (u64, bool)| {
+        catalogue.spares_cache(&measure(&catalogue, &|node, it| {
+            (it.limit_bytes, it.evictable_bytes, it.has_evicted) =
+                (limit_mib * MIB, MIB, has_evicted && node == 2);
+        }))
+    };
+    assert_eq!([(76, false), (76, true), (100, true)].map(is_spared), [true, false, true]);
+}
+
+#[test]
 fn shortages_of_several_lost_nodes_add_up() {
     let catalogue = cluster(5, 1);
     let sizes = measure(&catalogue, &|_, _| {});
