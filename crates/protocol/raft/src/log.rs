@@ -99,6 +99,12 @@ impl Log {
         in_memory.iter().flat_map(|run| run.entries()).for_each(|entry| self.push(entry));
         (self.released, self.written, self.durable, self.held) = (self.last, self.last, self.last, self.last);
         self.set_applied(applied);
+        // The tail outlasts the replay, and would keep its large buffers alive.
+        let mut room = self.tail_limit;
+        for entry in self.memory.iter_mut().rev() {
+            let Some(left) = room.checked_sub(entry.size()) else { break };
+            (room, entry.payload) = (left, entry.payload.to_vec().into());
+        }
     }
 
     pub fn start(&self) -> u64 {
