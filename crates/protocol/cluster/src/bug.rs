@@ -43,6 +43,8 @@ consort_types::planted_bugs! {
         CopyNotAbandoned,
         /// A node refuses writes while it waits for its abandoned copies to be dropped.
         RefusesBeforeCopyIsGone,
+        /// A cache that is not full evicts keys for the memory of an incomplete copy.
+        EvictsForCopy,
         /// A node does not report that it has abandoned a copy, and so is sent it again and again.
         AbandonedCopyRetried,
         /// A new replica of a `raft` keyspace's group takes the group's target nodes for its founders.

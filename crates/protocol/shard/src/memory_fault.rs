@@ -76,8 +76,9 @@ impl Shard {
     }
 
     /// The usage for which keys should be evicted. That begins below the limit, and so before a pause.
-    pub(super) fn memory_for_eviction(&self) -> MemoryUsage {
-        if self.fitness.memory.spares_cache { MemoryUsage::default() } else { self.reported_memory() }
+    pub(super) fn memory_for_eviction(&self, now: Time) -> MemoryUsage {
+        let is_spared = self.fitness.memory.spares_cache || self.defers_eviction(now);
+        if is_spared { MemoryUsage::default() } else { self.reported_memory() }
     }
 
     /// Only nodes near their limits report by themselves.

@@ -4,13 +4,16 @@
 //! It stops receiving them, and asks the controller to take them away, so they are dropped by the usual
 //! rules. Until their memory is free, the node reports that it is at its limit and not above it. It does the
 //! same during a keyspace move, which is then rolled back.
+//!
+//! Beside a cache that is not full, the limit for copies is where eviction begins, and the node asks for no
+//! eviction while it holds them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use consort_cluster::bug::Bug;
 use consort_cluster::catalogue::{READ_REPLICA_CACHE_PERCENT, is_full_elsewhere};
-use consort_cluster::model::memory::MemoryUsage;
+use consort_cluster::model::memory::{MemoryUsage, NODE_TARGET_PERCENT};
 use consort_cluster::model::placement::Placement;
 use consort_cluster::model::version::Version;
 use consort_raft::group::{Reconfiguration, ReconfigurationRequest};
@@ -77,6 +80,8 @@ pub struct NodeCopies {
     pub are_held: bool,
     /// The system's memory is running out, so `maxmemory` has no margin.
     pub is_limit_strict: bool,
+    /// See [`Catalogue::spares_cache`](consort_cluster::catalogue::Catalogue::spares_cache).
+    pub spares_cache: bool,
 }
 
 impl Shard {
@@ -86,6 +91,17 @@ impl Shard {
 
     pub fn set_node_copies(&mut self, node: NodeCopies) {
         self.new_copies.node = node;
+    }
+
+    /// Whether copies account for the memory for which keys would be evicted. That ends if they fill the
+    /// node and are not freed.
+    pub(super) fn defers_eviction(&self, now: Time) -> bool {
+        let state = &self.new_copies;
+        state.node.spares_cache
+            && (state.node.are_held || self.holds_new_copies(now) || now < state.moving_until)
+            && !self.outbox.memory.own.is_full()
+            && state.full_since.is_none_or(|since| now < since + 2 * FREED_WITHIN)
+            && !planted!(self.options.raft, Bug::EvictsForCopy)
     }
 
     /// See [`NodeSizes::abandonments`](consort_cluster::catalogue::NodeSizes).
@@ -149,10 +165,10 @@ impl Shard {
         if self.placement.moving.is_some() && self.placement.version >= Version::V5 {
             state.moving_until = now + FREED_WITHIN;
         }
+        let NodeCopies { are_held, is_limit_strict, spares_cache } = state.node;
         // While writes wait for eviction, so does the move.
-        let may_evict = |since| self.outbox.memory.evicts && now < since + EVICTION_WAIT / 2;
+        let may_evict = |since| self.outbox.memory.evicts && !spares_cache && now < since + EVICTION_WAIT / 2;
         let stops_move = now < state.moving_until && !state.full_since.is_some_and(may_evict);
-        let NodeCopies { are_held, is_limit_strict } = state.node;
         let has_margin = (are_held || stops_move || self.holds_new_copies(now))
             && !is_limit_strict
             && usage.is_within_margin()
@@ -166,16 +182,20 @@ impl Shard {
     fn abandon_excess(&mut self, now: Time) {
         let (state, evicts) = (&self.new_copies, self.outbox.memory.evicts);
         let usage = state.measured;
-        let is_cache_tight =
-            evicts && (1..usage.used_bytes).contains(&(usage.limit_bytes / 100 * READ_REPLICA_CACHE_PERCENT));
+        let is_above = |percent| (1..usage.used_bytes).contains(&(usage.limit_bytes / 100 * percent));
+        let is_cache_tight = evicts && is_above(READ_REPLICA_CACHE_PERCENT);
         if (!usage.is_full() && !is_cache_tight) || planted!(self.options.raft, Bug::CopyNotAbandoned) {
             return;
         }
         let sized = Vec::from_iter(state.copies.keys().copied().filter(|group| self.has_size(*group)));
-        // A cache gives way to the copies that the plan needs, if it can.
+        // A full cache gives way to the copies that the plan needs, if it can.
         let may_evict = |since| evicts && now < since + EVICTION_WAIT && usage.is_within_margin();
-        let lacks_room = state.full_since.is_some_and(|since| !may_evict(since))
-            && !is_full_elsewhere(self.controller.sizes(), self.options.node, &sized);
+        let (is_full, percent) = match state.node.spares_cache {
+            true => (is_above(NODE_TARGET_PERCENT), NODE_TARGET_PERCENT),
+            false => (state.full_since.is_some_and(|since| !may_evict(since)), 100),
+        };
+        let lacks_room =
+            is_full && !is_full_elsewhere(self.controller.sizes(), self.options.node, &sized, percent);
         let mut is_first = state.copies.values().all(|copy| !copy.is_abandoned);
         for group in sized {
             let Some(copy) = self.new_copies.copies.get_mut(&group) else { continue };

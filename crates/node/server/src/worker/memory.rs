@@ -197,11 +197,13 @@ impl Worker {
         allocator::reset_block_cache(self.node.context.jobs.defrag().busy_workers.get() == 0);
         let is_mostly_overhead = self.node.context.memory.record_data(self.index, state.shard.data_bytes());
         state.shard.set_mostly_overhead(is_mostly_overhead);
-        state.shard.set_sizes(self.node.context.cluster.state().sizes.clone(), now);
+        let cluster = self.node.context.cluster.state();
+        state.shard.set_sizes(cluster.sizes.clone(), now);
+        let spares_cache = cluster.catalogue.as_ref().is_some_and(|it| it.spares_cache(&cluster.sizes));
         let (memory, shard) = (&self.node.context.memory, &mut state.shard);
         memory.record_copies(self.index, shard.holds_new_copies(now), shard.abandonments());
         let (are_held, is_limit_strict) = (memory.holds_new_copies(), memory.is_near_system_limit());
-        shard.set_node_copies(NodeCopies { are_held, is_limit_strict });
+        shard.set_node_copies(NodeCopies { are_held, is_limit_strict, spares_cache });
         let bytes = self.node.context.memory.record_logs(self.index, state.shard.log_bytes());
         state.shard.hurry_snapshots(bytes > 0 && memory.is_restart_tight());
         if bytes > 0 {

@@ -95,11 +95,21 @@ fn repair_waits_until_the_zone_has_room() {
     assert_waits_for("CONFIG SET maxmemory 1gb", &cluster);
 }
 
-/// The copy is admitted, and then the limit falls below what it needs.
 #[test]
 fn receiver_abandons_a_copy_instead_of_refusing_writes() {
+    assert_abandons("noeviction", 7 << 20);
+}
+
+#[test]
+fn receiver_abandons_a_copy_instead_of_evicting() {
+    assert_abandons("allkeys-lru", 24 << 20);
+}
+
+/// The copy is admitted, and then the limit falls to `room_bytes` above the receiver's idle usage.
+fn assert_abandons(policy: &str, room_bytes: u64) {
     let mut cluster = Cluster::start(1, "partitions = 1");
     let mut client = cluster.client(0);
+    client.call_until_ok(&format!("CONFIG SET maxmemory-policy {policy}"));
     client.call_until_ok("NODE SETTING replication-factor 1");
     client.call_until_ok("NODE SETTING move-bytes-per-second 4mb");
     // Padding would take no room in the log, and so escape the rate limit.
@@ -113,7 +123,7 @@ fn receiver_abandons_a_copy_instead_of_refusing_writes() {
     let empty = used_memory(&mut receiver);
     client.call_until_ok("NODE SETTING replication-factor 2");
     eventually("the copy to begin", || used_memory(&mut receiver) > empty + (6 << 20));
-    receiver.call_until_ok(&format!("CONFIG SET maxmemory {}", empty + (7 << 20)));
+    receiver.call_until_ok(&format!("CONFIG SET maxmemory {}", empty + room_bytes));
     eventually("the copy to be dropped", || {
         assert_eq!(client.call("SET small v"), Value::OK);
         used_memory(&mut receiver) < empty + (4 << 20)
@@ -122,6 +132,7 @@ fn receiver_abandons_a_copy_instead_of_refusing_writes() {
     receiver.call_until_ok("CONFIG SET maxmemory 1gb");
     client.call_until_ok("NODE SETTING move-bytes-per-second 1gb");
     eventually("the copy to be complete", || {
+        assert_eq!(client.call_until_success("DBSIZE"), Value::Integer(1601));
         used_memory(&mut receiver) > 48_000_000 && elements(&client.call("NODE MOVES")).is_empty()
     });
 }
@@ -165,10 +176,16 @@ fn with_keyspace(strategy: &str) -> (Cluster, u64) {
 
 /// The move is admitted, and then the limit falls below what it needs.
 #[test]
-fn keyspace_move_is_rolled_back_instead_of_refusing_writes() {
-    for (from, to) in [("raft", "multi-primary"), ("multi-primary", "raft")] {
+fn keyspace_move_is_rolled_back_instead_of_refusing_writes_or_evicting() {
+    for (from, to, policy) in [
+        ("raft", "multi-primary", "noeviction"),
+        ("multi-primary", "raft", "noeviction"),
+        ("raft", "multi-primary", "allkeys-lru"),
+    ] {
         let (cluster, used) = with_keyspace(from);
         let mut client = cluster.client(0);
+        client.call_until_ok(&format!("CONFIG SET maxmemory-policy {policy}"));
+        (0..100).for_each(|key| client.call_until_ok(&format!("SET cached{key} v")));
         client.call_until_ok("NODE SETTING move-bytes-per-second 8mb");
         client.call_until_ok(&format!("KEYSPACE ALTER k: STRATEGY {to}"));
         client.call_until_ok(&format!("CONFIG SET maxmemory {}", used + (12 << 20)));
@@ -176,6 +193,7 @@ fn keyspace_move_is_rolled_back_instead_of_refusing_writes() {
             (0..20).for_each(|_| assert_eq!(client.call("SET small v"), Value::OK));
             was_rolled_back(&cluster) && used_memory(&mut client) < used + (6 << 20)
         });
+        assert_eq!(client.call_until_success("DBSIZE"), Value::Integer(2101));
     }
 }
 
@@ -193,4 +211,17 @@ fn regrouping_waits_for_room() {
     assert!(groups() == before && !was_rolled_back(&cluster));
     client.call_until_ok("CONFIG SET maxmemory 1gb");
     eventually("the new groups", || groups() != before);
+}
+
+#[test]
+fn restarted_node_needs_as_much_memory_as_before() {
+    let mut cluster = Cluster::start(1, "partitions = 12");
+    let (mut client, value) = (cluster.client(0), "v".repeat(3000));
+    (0..6000).for_each(|key| client.call_until_ok(&format!("SET {key} {value}")));
+    let before = used_memory(&mut client);
+    cluster.nodes[0].kill();
+    cluster.nodes[0].start(&[]);
+    let mut client = cluster.client(0);
+    assert_eq!(client.call_until_success("DBSIZE"), Value::Integer(6000));
+    eventually("the log's buffers to be freed", || used_memory(&mut client) < before + (2 << 20));
 }

@@ -165,8 +165,10 @@ impl AlarmLog {
 }
 
 fn sizes(context: &Context, state: &ClusterState) -> NodeSizes {
+    let receives = context.memory.holds_new_copies() || state.placement.moving.is_some();
     let mut sizes = NodeSizes {
         used_bytes: allocator::counted_bytes(),
+        used_before_copies: state.sizes.get(&state.myself).filter(|_| receives).map(|it| it.settled_bytes()),
         limit_bytes: context.settings.maxmemory_bytes.get(),
         free_disk_bytes: *context.diagnostics.health().free_disk_bytes.lock(),
         evictable_bytes: state.keyspace_usage.get(&b""[..]).map_or(0, |usage| usage.evictable_bytes),

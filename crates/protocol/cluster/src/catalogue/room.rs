@@ -67,6 +67,8 @@ pub struct NodeSizes {
     pub evictable_bytes: u64,
     /// Whether it has evicted keys within the last minute.
     pub has_evicted: bool,
+    /// While it receives copies: its lowest usage since just before they began.
+    pub used_before_copies: Option<u64>,
     /// Reveals a report that predates a split.
     pub partition_count: u32,
     /// The bytes and keys of each replica.
@@ -83,6 +85,11 @@ impl NodeSizes {
         if group != CATALOGUE && bytes >= NEGLIGIBLE_BYTES {
             self.groups.insert(group, (bytes, keys));
         }
+    }
+
+    /// The usage that new copies have not caused.
+    pub fn settled_bytes(&self) -> u64 {
+        self.used_before_copies.unwrap_or(u64::MAX).min(self.used_bytes)
     }
 
     /// The memory by which estimates for this node have proved too low. It doubles with each abandonment, so
@@ -102,12 +109,13 @@ impl NodeSizes {
 }
 
 /// Whether another node that is no larger is about full with all the groups of `node`, including `arriving`.
-/// Their writes are then refused anyway, and abandoning a copy would only cost redundancy.
-pub fn is_full_elsewhere(sizes: &Sizes, node: NodeId, arriving: &[PartitionId]) -> bool {
+/// Their writes are then refused anyway, and abandoning a copy would only cost redundancy. A node is full at
+/// `percent` of its limit.
+pub fn is_full_elsewhere(sizes: &Sizes, node: NodeId, arriving: &[PartitionId], percent: u64) -> bool {
     let Some(own) = sizes.get(&node) else { return false };
     sizes.iter().filter(|(other, report)| **other != node && !report.is_stale).any(|(_, other)| {
         (1..=own.limit_bytes).contains(&other.limit_bytes)
-            && other.used_bytes >= other.limit_bytes / 16 * 15
+            && other.used_bytes >= other.limit_bytes * percent / 100 / 16 * 15
             && other.holds_all(own.groups.keys().chain(arriving))
     })
 }
@@ -394,8 +402,10 @@ impl Catalogue {
     /// Whether the default keyspace has keys that it could evict, and must not evict them for copies.
     pub fn spares_cache(&self, sizes: &Sizes) -> bool {
         let has_evicted = sizes.values().any(|it| it.has_evicted && !it.is_stale);
-        let percent = if has_evicted { EVICTING_CACHE_PERCENT } else { FULL_CACHE_PERCENT };
-        let is_full = |it: &Arc<NodeSizes>| (1..=it.used_bytes).contains(&(it.limit_bytes / 100 * percent));
+        let is_full = |it: &Arc<NodeSizes>| match has_evicted {
+            true => (1..=it.used_bytes).contains(&(it.limit_bytes / 100 * EVICTING_CACHE_PERCENT)),
+            false => (1..=it.settled_bytes()).contains(&(it.limit_bytes / 100 * FULL_CACHE_PERCENT)),
+        };
         sizes.values().any(|it| it.evictable_bytes > 0)
             && match self.evict_for_copies {
                 EvictForCopies::WhenFull => !sizes.values().any(is_full),

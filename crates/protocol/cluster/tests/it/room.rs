@@ -114,6 +114,18 @@ fn cache_that_has_just_evicted_is_full_between_its_peaks() {
 }
 
 #[test]
+fn copies_do_not_make_a_cache_count_as_full() {
+    let catalogue = cluster(6, 3);
+    let is_spared = |before_mib: Option<u64>| {
+        catalogue.spares_cache(&measure(&catalogue, &|_, it| {
+            (it.limit_bytes, it.evictable_bytes) = (71 * MIB, MIB);
+            it.used_before_copies = before_mib.map(|mib| mib * MIB);
+        }))
+    };
+    assert_eq!([None, Some(60), Some(50)].map(is_spared), [false, false, true]);
+}
+
+#[test]
 fn shortages_of_several_lost_nodes_add_up() {
     let catalogue = cluster(5, 1);
     let sizes = measure(&catalogue, &|_, _| {});

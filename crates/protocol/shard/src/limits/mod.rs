@@ -215,7 +215,7 @@ impl Shard {
         let others = self.limits.recent(now).filter(|(node, _)| *node != self.options.node);
         let nodes = others
             .map(|(node, heard)| (node, heard.memory))
-            .chain([(self.options.node, self.memory_for_eviction())]);
+            .chain([(self.options.node, self.memory_for_eviction(now))]);
         let holds_keys = |node: NodeId| self.placement.partitions.iter().any(|placed| placed.includes(node));
         let limited = nodes.filter(|(node, memory)| memory.limit_bytes > 0 && holds_keys(*node));
         let left = |memory: MemoryUsage| {
@@ -270,7 +270,7 @@ impl Shard {
             return;
         }
         let mut has_work = !self.measure_usage(SCAN_STEP_KEYS, now);
-        let (memory, limits) = (self.memory_for_eviction(), &mut self.limits);
+        let (memory, limits) = (self.memory_for_eviction(now.time), &mut self.limits);
         let (mut is_urgent, mut has_changed) = (limits.is_report_due, limits.wants_reports);
         has_changed |= limits.reported_memory != memory && limits.budgets.contains_key(&b""[..]);
         for (prefix, budget) in &limits.budgets {
@@ -295,7 +295,7 @@ impl Shard {
     }
 
     fn send_report(&mut self, now: Time) {
-        let (memory, limits) = (self.memory_for_eviction(), &mut self.limits);
+        let (memory, limits) = (self.memory_for_eviction(now), &mut self.limits);
         let mut shares = Vec::new();
         for (prefix, budget) in &mut limits.budgets {
             for (partition, group) in budget.groups.iter_mut().filter(|(_, group)| group.led_since.is_some())

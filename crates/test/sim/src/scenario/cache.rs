@@ -25,11 +25,15 @@ impl Scenario {
         let cache = Some(MemoryLimit { max_bytes: random.between(2_000, 8_000), eviction });
         let mut scenario = Scenario { cache, ..base };
         if random.chance(400) {
-            // The default keyspace then evicts keys with an expiry, so the checked clients must set none.
-            scenario.workload.weights[1] = 0;
-            scenario.workload.weights[0] += 1;
+            scenario.avoid_expiry();
             scenario.add_memory_faults(random);
         }
         scenario
+    }
+
+    /// Where the default keyspace evicts keys with an expiry, the checked clients must set none.
+    pub(super) fn avoid_expiry(&mut self) {
+        self.workload.weights[1] = 0;
+        self.workload.weights[0] += 1;
     }
 }

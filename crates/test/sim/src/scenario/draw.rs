@@ -125,6 +125,7 @@ impl Scenario {
             memory: false,
             filled_percent: Vec::new(),
             copy_percent: None,
+            spares_cache: false,
             age: None,
             deployed: false,
             grows: false,

@@ -38,6 +38,10 @@ impl Scenario {
         // The clients add little data.
         scenario.workload.think = 300 * MILLISECOND;
         scenario.copy_percent = *random.pick(&[None, Some(10), Some(25), Some(50)]);
+        if !scenario.merged && scenario.leaderless.is_none() && random.chance(500) {
+            scenario.spares_cache = true;
+            scenario.avoid_expiry();
+        }
         scenario
     }
 

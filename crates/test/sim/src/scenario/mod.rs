@@ -297,6 +297,9 @@ pub struct Scenario {
     /// An incomplete copy takes this percentage of its node's `maxmemory`, which no plan foresees.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copy_percent: Option<u64>,
+    /// The default keyspace evicts, but not for copies. The two percentages refer to the start of eviction.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub spares_cache: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub age: Option<Age>,
     /// Clients are a user with a key pattern, and nodes usually use 70 % of a `maxmemory`.

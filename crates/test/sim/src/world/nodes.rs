@@ -203,8 +203,8 @@ impl World {
         self.log(|| format!("{} -> {}  {}", from.0, identity.0, super::effects::summarize(&message)));
         if let wire::Message::Memory(usage) = message {
             self.on_memory_report(to, from, usage);
-            self.check_room_report(from, usage)?;
         }
+        self.check_room_report(from, &message)?;
         self.enqueue(to, generation, Input::Message { from, incarnation, message });
         Ok(())
     }

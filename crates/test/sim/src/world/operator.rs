@@ -147,6 +147,9 @@ impl Operator {
         if let Some(limit) = scenario.cache {
             founding = super::cache::with_cache(founding, limit, scenario.memory);
         }
+        if scenario.spares_cache {
+            super::room::add_spared_cache(&mut founding);
+        }
         if scenario.all_read_locally {
             founding.local_reads =
                 founding.keyspaces.keys().map(|prefix| (prefix.clone(), LocalReads::All)).collect();

@@ -1,5 +1,5 @@
-//! Fills the nodes, and checks that no copy takes one above its limit or makes it refuse writes, and that a
-//! repair waits only with an alarm. The limits end with the faults.
+//! Fills the nodes, and checks that no copy takes one above its limit or makes it refuse writes or evict,
+//! and that a repair waits only with an alarm. The limits end with the faults.
 //!
 //! The controller sees the size of a node's tables. The node itself also sees what its incomplete copies
 //! take, so it has to abandon those that the plan should not have sent.
@@ -7,10 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use consort_cluster::catalogue::{Catalogue, MemberState, NodeSizes, Sizes};
+use consort_cluster::catalogue::{Catalogue, Change, EvictForCopies, MemberState, NodeSizes, Sizes};
 use consort_cluster::contract::Input;
+use consort_cluster::contract::wire::Message;
 use consort_cluster::health::AlarmKind;
-use consort_cluster::model::memory::MemoryUsage;
+use consort_cluster::model::memory::{MemoryUsage, NODE_TARGET_PERCENT};
+use consort_cluster::model::memory_limit::MemoryLimit;
+use consort_data::Eviction;
 use consort_data::table::KEY_OVERHEAD_BYTES;
 use consort_shard::NodeCopies;
 use consort_types::{NodeId, PartitionId};
@@ -45,6 +48,14 @@ fn is_complete(catalogue: &Catalogue, group: PartitionId, node: NodeId) -> bool 
     catalogue.counts_on(group, node) || catalogue.groups.merged(group).is_some_and(|set| set.counts(node))
 }
 
+pub(super) fn add_spared_cache(founding: &mut Catalogue) {
+    let limit = MemoryLimit { max_bytes: 0, eviction: Eviction::VolatileLru };
+    let changes =
+        vec![Change::LimitMemory { prefix: "".into(), limit }, Change::EvictForCopies(EvictForCopies::Never)];
+    let (after, _) = Change::Sequence(changes).apply(founding).expect("the default keyspace can evict");
+    *founding = Catalogue { epoch: founding.epoch, ..after };
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Room {
     pub sizes: Sizes,
@@ -55,11 +66,17 @@ pub(super) struct Room {
 }
 
 impl World {
+    /// The part of `maxmemory` that copies may fill.
+    fn usable_percent(&self) -> u64 {
+        if self.scenario.spares_cache { NODE_TARGET_PERCENT } else { 100 }
+    }
+
     fn sizes_of(&self, node: usize) -> Option<NodeSizes> {
         let process = self.nodes[node].process.as_ref()?;
         let limit = self.procedures.room.limits.get(node).filter(|_| self.stages.current == Stage::Break);
         let mut sizes = NodeSizes {
             limit_bytes: limit.copied().unwrap_or(0),
+            evictable_bytes: self.scenario.spares_cache.into(),
             partition_count: self.scenario.partitions,
             abandonments: process.shard.0.iter().map(|shard| shard.abandonments()).max().unwrap_or(0),
             ..NodeSizes::default()
@@ -73,13 +90,17 @@ impl World {
 
     /// Tells a node its usage. Only its incomplete copies ever take that above the limit.
     fn measure_copies(&mut self, node: usize, percent: u64, catalogue: &Catalogue) -> Result<(), Violation> {
-        let Some(NodeSizes { used_bytes, limit_bytes, .. }) = self.sizes_of(node) else { return Ok(()) };
+        let Some(NodeSizes { used_bytes, limit_bytes: max_bytes, .. }) = self.sizes_of(node) else {
+            return Ok(());
+        };
+        let (usable_percent, spares_cache) = (self.usable_percent(), self.scenario.spares_cache);
+        let limit_bytes = max_bytes * usable_percent / 100;
         let (id, generation, now) =
             (self.nodes[node].id, self.nodes[node].generation, self.nodes[node].now(self.at));
         let Some(process) = &mut self.nodes[node].process else { return Ok(()) };
         let are_held = process.shard.0.iter().any(|shard| shard.holds_new_copies(now.time));
         for shard in &mut process.shard.0 {
-            shard.set_node_copies(NodeCopies { are_held, is_limit_strict: false });
+            shard.set_node_copies(NodeCopies { are_held, is_limit_strict: false, spares_cache });
         }
         let Room { sizes, receivers, .. } = &mut self.procedures.room;
         let receiver = receivers.entry(node).or_default();
@@ -104,8 +125,8 @@ impl World {
         // A node may complete the groups of another that is about full.
         let has_like = sizes.iter().any(|(other, report)| {
             *other != id
-                && report.used_bytes >= report.limit_bytes / 16 * 15
-                && report.limit_bytes <= limit_bytes
+                && report.used_bytes >= report.limit_bytes * usable_percent / 100 / 16 * 15
+                && report.limit_bytes <= max_bytes
         });
         let is_empty =
             |group: &PartitionId| statuses.iter().any(|it| it.partition == *group && it.last_index == 0);
@@ -119,15 +140,25 @@ impl World {
                 format!("node {} completes a copy although it is full", id.0),
             ));
         }
-        self.enqueue(node, generation, Input::Memory(usage));
+        self.enqueue(
+            node,
+            generation,
+            Input::Memory(MemoryUsage { limit_bytes: max_bytes * SCALE, ..usage }),
+        );
         Ok(())
     }
 
-    pub(super) fn check_room_report(&self, from: NodeId, usage: MemoryUsage) -> Result<(), Violation> {
-        match self.scenario.copy_percent.is_some() && usage.is_full() {
-            true => Err(Violation::new("room", format!("a copy makes node {} refuse writes", from.0))),
-            false => Ok(()),
-        }
+    pub(super) fn check_room_report(&self, from: NodeId, message: &Message) -> Result<(), Violation> {
+        let would_evict = |it: MemoryUsage| it.used_bytes * 100 > it.limit_bytes * NODE_TARGET_PERCENT;
+        let harm = match message {
+            _ if self.scenario.copy_percent.is_none() => return Ok(()),
+            Message::Memory(usage) if usage.is_full() => "refuse writes",
+            Message::Usage(report) if self.scenario.spares_cache && would_evict(report.memory) => {
+                "ask for eviction"
+            }
+            _ => return Ok(()),
+        };
+        Err(Violation::new("room", format!("a copy makes node {} {harm}", from.0)))
     }
 
     /// Runs at every tick. As in the server, reports are up to a second old.
@@ -140,9 +171,10 @@ impl World {
             let set = |number| format!("set ballast:{tick}:{number} {}", "v".repeat(3000));
             self.send_unchecked(tick % nodes.end, (0..4).map(set).collect());
         }
+        let usable_percent = self.usable_percent();
         if self.at >= FILLED_AT && self.procedures.room.limits.is_empty() {
             let used = |node| self.sizes_of(node).map_or(0, |sizes| sizes.used_bytes).max(128 << 10);
-            let limit = |(node, percent): (usize, &u64)| used(node) * 100 / percent;
+            let limit = |(node, percent): (usize, &u64)| used(node) * 100 / percent * 100 / usable_percent;
             self.procedures.room.limits =
                 nodes.clone().zip(&self.scenario.filled_percent).map(limit).collect();
         }
@@ -152,7 +184,8 @@ impl World {
             let reports = Arc::make_mut(&mut self.procedures.room.sizes);
             match measured {
                 Some(sizes)
-                    if sizes.limit_bytes > 0 && sizes.used_bytes > sizes.limit_bytes + GROWTH_BYTES =>
+                    if sizes.limit_bytes > 0
+                        && sizes.used_bytes > sizes.limit_bytes * usable_percent / 100 + GROWTH_BYTES =>
                 {
                     return Err(Violation::new("room", format!("copies overfill node {}: {sizes:?}", id.0)));
                 }
