@@ -152,6 +152,11 @@ impl Eviction {
             _ => random.below(1 << 32),
         }
     }
+
+    /// The coldness of the same key `elapsed_ms` later, if nothing has accessed it.
+    pub fn age(self, coldness: Coldness, elapsed_ms: u64) -> Coldness {
+        if self.counts_writes() { coldness.saturating_add(elapsed_ms) } else { coldness }
+    }
 }
 
 /// As in Redis, a command that only inspects a key does not count as an access.

@@ -4,11 +4,15 @@
 //! coldest parts, whichever groups they are in, so a group's share follows its hot keys and not its slots.
 //! Every shard computes nearly the same division, evicts what its own groups owe, and assumes that the other
 //! groups do the same until their next reports say otherwise.
+//!
+//! Samples age. Otherwise the report that has just arrived would seem the coldest, and each shard would wait
+//! for another to evict.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use consort_cluster::model::memory_limit::{MemoryLimit, Share};
+use consort_data::Eviction;
 use consort_data::eviction::Coldness;
 use consort_data::table::Usage;
 use consort_types::timing::MEMORY_REPORT_TTL;
@@ -22,6 +26,7 @@ const RAMP_INTERVAL: Duration = Duration::from_millis(20);
 pub(super) struct Group {
     pub share: Share,
     updated_at: Time,
+    sampled_at: Time,
     /// Since when this shard has led the group in this term, if it does.
     pub led_since: Option<Time>,
     /// The bytes that the group has to evict.
@@ -39,7 +44,7 @@ impl Group {
     }
 
     /// The coldest part that is not charged yet, and its size.
-    fn coldest_part(&self, now: Time) -> Option<(Coldness, u64)> {
+    fn coldest_part(&self, eviction: Eviction, now: Time) -> Option<(Coldness, u64)> {
         let Share { usage, samples, .. } = &self.share;
         let available = usage.evictable_bytes.saturating_sub(self.owed);
         if !self.can_evict(now) || available == 0 || samples.is_empty() {
@@ -47,12 +52,13 @@ impl Group {
         }
         let part = usage.evictable_bytes.div_ceil(samples.len() as u64);
         let coldness = samples.get((self.charged / part) as usize)?;
-        Some((*coldness, available.min(part - self.charged % part)))
+        let elapsed_ms = (now.0 / 1_000_000).saturating_sub(self.sampled_at.0 / 1_000_000);
+        Some((eviction.age(*coldness, elapsed_ms), available.min(part - self.charged % part)))
     }
 
     /// Returns the share to report, which counts the bytes owed as evicted.
-    pub fn report(&mut self, samples: Vec<Coldness>) -> Share {
-        (self.share.samples, self.charged) = (samples, self.owed);
+    pub fn report(&mut self, samples: Vec<Coldness>, now: Time) -> Share {
+        (self.share.samples, self.sampled_at, self.charged) = (samples, now, self.owed);
         self.reported_bytes = Some(self.share.usage.bytes);
         let mut share = self.share.clone();
         share.usage.bytes = share.usage.bytes.saturating_sub(self.owed);
@@ -81,7 +87,10 @@ impl Budget {
         let is_news = recent.is_none();
         if recent.is_none_or(|known| known.led_since.is_none() && known.share.term <= share.term) {
             self.correct_parent(&share);
-            self.groups.insert(share.partition, Group { share, updated_at: now, ..Group::default() });
+            self.groups.insert(
+                share.partition,
+                Group { share, updated_at: now, sampled_at: now, ..Group::default() },
+            );
         }
         is_news
     }
@@ -158,7 +167,10 @@ impl Budget {
         }
         let mut excess = self.expected_bytes().saturating_sub(self.target().max(self.ramp.0));
         while excess > 0 {
-            let parts = self.groups.values_mut().filter_map(|group| Some((group.coldest_part(now)?, group)));
+            let parts = self
+                .groups
+                .values_mut()
+                .filter_map(|group| Some((group.coldest_part(self.limit.eviction, now)?, group)));
             let Some(((_, bytes), group)) = parts.max_by_key(|((coldness, _), _)| *coldness) else { return };
             let bytes = bytes.min(excess);
             group.owed += bytes;
@@ -197,8 +209,6 @@ impl Budget {
 
 #[cfg(test)]
 mod tests {
-    use consort_data::Eviction;
-
     use super::*;
 
     const NOW: Time = Time(10_000_000_000);
@@ -230,6 +240,16 @@ mod tests {
         let mut budget = budget(750, [share(0, 800, &[5, 1]), share(1, 200, &[9, 3]), share(2, 0, &[])]);
         assert_eq!(owed(&mut budget, NOW), [150, 100, 0]);
         assert_eq!(owed(&mut budget, NOW), [150, 100, 0]);
+    }
+
+    #[test]
+    fn a_later_report_does_not_make_keys_colder() {
+        let later = NOW + Duration::from_millis(50);
+        for (idle_ms, expected) in [(55, [100, 0]), (65, [0, 100])] {
+            let mut budget = budget(900, [share(0, 500, &[10])]);
+            budget.on_remote(share(1, 500, &[idle_ms]), later);
+            assert_eq!(owed(&mut budget, later), expected);
+        }
     }
 
     #[test]

@@ -301,11 +301,8 @@ impl Shard {
             for (partition, group) in budget.groups.iter_mut().filter(|(_, group)| group.led_since.is_some())
             {
                 let replica = self.replicas.ordered_mut(*partition);
-                shares.push(
-                    group.report(
-                        replica.map_or(Vec::new(), |replica| replica.sample_coldness(prefix, SAMPLES)),
-                    ),
-                );
+                let samples = replica.map_or(Vec::new(), |replica| replica.sample_coldness(prefix, SAMPLES));
+                shares.push(group.report(samples, now));
             }
         }
         let wants_reports = std::mem::take(&mut limits.wants_reports);
