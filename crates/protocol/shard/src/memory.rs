@@ -7,7 +7,7 @@ use consort_cluster::contract::wire::Message;
 use consort_cluster::model::admission::Kind;
 use consort_cluster::model::memory::MemoryUsage;
 use consort_cluster::model::version::Version;
-use consort_types::timing::MEMORY_REPORT_TTL;
+use consort_types::timing::{MAX_OUTAGE, MEMORY_REPORT_TTL};
 use consort_types::{NodeId, Now, Time};
 
 use super::Shard;
@@ -72,7 +72,8 @@ impl Shard {
         self.replicas.all_ordered_mut().for_each(|(_, replica)| replica.limit_inflight(bytes));
     }
 
-    /// While peers lag only because of load, writes wait for them instead of getting `OOM`: large ones first.
+    /// Writes wait instead of getting `OOM`, large ones first, while peers lag only because of load, and for
+    /// as long as the exclusion of a dead peer may take.
     fn limit_retention(&mut self, now: Time) {
         let limit = Some(self.outbox.memory.own.limit_bytes).filter(|bytes| *bytes > 0);
         let sets =
@@ -83,11 +84,13 @@ impl Shard {
         let percent = limit.map_or(0, |bytes| retained.sum::<u64>() * 100 / bytes);
         let groups = || self.replicas.all_merged().map(|(group, _)| group);
         let works = |node: &NodeId| *node == self.options.node || self.peers.is_alive(*node, now);
-        let is_draining = percent >= 20
-            && self.outbox.has_long_queues()
-            && groups()
-                .filter_map(|group| self.placement.replica_sets.get(&group))
-                .all(|set| set.members.keys().all(works));
+        let is_loaded = || {
+            let mut sets = groups().filter_map(|group| self.placement.replica_sets.get(&group));
+            self.outbox.has_long_queues() && sets.all(|set| set.members.keys().all(works))
+        };
+        let since = (percent >= 20).then(|| self.outbox.memory.retains_much_since.unwrap_or(now));
+        let is_draining = since.is_some_and(|since| now < since + MAX_OUTAGE || is_loaded());
+        self.outbox.memory.retains_much_since = since;
         let kinds = [(Kind::LargeWrite, 20), (Kind::SmallWrite, 28)]
             .into_iter()
             .filter(|(_, from)| is_draining && percent >= *from);

@@ -77,6 +77,8 @@ pub struct MemoryPressure {
     pub max_retained_bytes: Option<u64>,
     /// Whether this shard's merged replicas retain more than a returning peer could receive.
     pub retains_too_much: bool,
+    /// Since when they have been close to that.
+    pub retains_much_since: Option<Time>,
     /// The padding proposed recently, and when it stops counting.
     reserved: (u64, Time),
 }
