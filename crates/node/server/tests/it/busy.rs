@@ -134,9 +134,9 @@ fn leader_of_an_endless_command_is_replaced_at_the_limit() {
     let before = terms(&cluster, follower);
     let mut caller = cluster.client(follower);
     send(&mut caller, &["MULTI"]);
-    (0..3000).for_each(|_| send(&mut caller, &["LCS", "k", "k", "LEN"]));
+    (0..15_000).for_each(|_| send(&mut caller, &["LCS", "k", "k", "LEN"]));
     send(&mut caller, &["SET", "k", "late"]);
-    (0..3002).for_each(|_| assert!(!reply(&mut caller).is_error()));
+    (0..15_002).for_each(|_| assert!(!reply(&mut caller).is_error()));
     send(&mut caller, &["EXEC"]);
     sleep(FAILOVER_TIME);
     assert_eq!(terms(&cluster, follower), before);
