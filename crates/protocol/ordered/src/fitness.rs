@@ -91,7 +91,7 @@ impl UnfitTerms {
         let primary = raft.group().map(|group| group.configuration.primary);
         let is_slow = |node| view.condition(node).cause.is_some_and(|cause| !cause.blocks_requests());
         unfit_members.retain(|node| Some(*node) != primary || (is_alive(*node) && is_slow(*node)));
-        // An `async` primary may be many seconds ahead, and would accept no write during all further attempts.
+        // An `async` primary may be many seconds ahead, and would accept no write during further attempts.
         let is_async =
             raft.group().is_some_and(|group| group.policy.acknowledgement == Acknowledgement::Async);
         let is_drain_likely = !is_async || self.is_first(raft.term());
