@@ -32,7 +32,7 @@ impl Quantity {
     }
 
     fn exceeds(self, cost: u64, other: u64) -> bool {
-        // The allocator takes its slow path in different cases from run to run.
+        // The allocator takes its slow path in different cases from build to build.
         let noise = if self == Quantity::Work { 1000 } else { 0 };
         cost * 100 > other * LIMIT_PERCENT && cost > other + noise
     }

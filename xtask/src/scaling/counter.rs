@@ -9,6 +9,8 @@ use std::process::Command;
 pub fn under_valgrind(program: &Path) -> Command {
     let mut valgrind = Command::new("valgrind");
     valgrind.args(["--quiet", "--tool=none", "--log-fd=1"]).arg(program);
+    // The allocator returns free pages on a timer, which would charge whichever case is running.
+    valgrind.env("MIMALLOC_PURGE_DELAY", "-1");
     valgrind
 }
 
