@@ -114,8 +114,8 @@ impl<C: Client> Channels<C> {
     pub fn deliveries_for(&self, publication: &Publication) -> Vec<Push<C>> {
         let topics = self.topics();
         let mut deliveries = Vec::new();
-        let [channel, text] =
-            [&publication.channel, &publication.payload].map(|bytes| Value::Bulk(bytes.clone()));
+        let channel = || Value::Bulk(publication.channel.clone());
+        let text = || Value::Bulk(publication.payload.clone());
         let (kind, word) = if publication.sharded {
             (ChannelKind::Shards, "smessage")
         } else {
@@ -126,7 +126,7 @@ impl<C: Client> Channels<C> {
         deliveries.extend(subscribers.map(|subscriber| Push {
             subscriber: subscriber.clone(),
             topic: Some(topic.clone()),
-            message: Value::Push(vec![Value::bulk(word), channel.clone(), text.clone()]),
+            message: Value::Push(vec![Value::bulk(word), channel(), text()]),
         }));
         let patterns =
             topics.range((ChannelKind::Patterns, Bytes::new())..(ChannelKind::Shards, Bytes::new()));
@@ -134,7 +134,7 @@ impl<C: Client> Channels<C> {
             if matches(&name.1, &publication.channel) {
                 let message = || {
                     let pattern = Value::Bulk(name.1.clone());
-                    Value::Push(vec![Value::bulk("pmessage"), pattern, channel.clone(), text.clone()])
+                    Value::Push(vec![Value::bulk("pmessage"), pattern, channel(), text()])
                 };
                 deliveries.extend(subscribers.values().map(|subscriber| Push {
                     subscriber: subscriber.clone(),

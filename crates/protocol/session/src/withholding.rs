@@ -24,6 +24,8 @@ const ENTRY_BYTES: usize = 200;
 /// The first byte of a numbered message. That of a plain one is lower.
 const NUMBERED: u8 = 2;
 const LATE: u8 = 3;
+/// What precedes the channel in a late message.
+const MAX_PREFIX_BYTES: usize = 30;
 
 /// A published message between nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,6 +38,10 @@ pub struct Numbered {
 }
 
 impl Numbered {
+    pub fn max_encoded_bytes(&self) -> usize {
+        MAX_PREFIX_BYTES + self.message.channel.len() + self.message.payload.len()
+    }
+
     pub fn encode(&self, out: &mut BytesMut) {
         if self.sequence > 0 {
             out.put_u8(if self.late.is_some() { LATE } else { NUMBERED });
@@ -89,12 +95,19 @@ pub(crate) struct Withheld {
 
 impl Withheld {
     /// Returns the message's sequence number.
-    pub fn add(&mut self, message: &Publication, channel_hash: u64, peers: &[NodeId], now: Time) -> u64 {
+    pub fn add(
+        &mut self,
+        message: &Publication,
+        channel_hash: u64,
+        peers: &[NodeId],
+        now: impl FnOnce() -> Time,
+    ) -> u64 {
         self.sequence += 1;
         if !peers.is_empty() {
             self.bytes += bytes_of(message);
             self.checked.1 += bytes_of(message);
-            let kept = Kept { message: message.clone(), channel_hash, at: now, withheld_from: peers.into() };
+            let kept =
+                Kept { message: message.clone(), channel_hash, at: now(), withheld_from: peers.into() };
             self.messages.insert(self.sequence, kept);
             self.by_channel.insert((channel_hash, self.sequence));
         }
@@ -111,9 +124,9 @@ impl Withheld {
     }
 
     /// A peer for which too much is kept.
-    pub fn lagging_peer(&self, now: Time) -> Option<NodeId> {
+    pub fn lagging_peer(&self, now: impl FnOnce() -> Time) -> Option<NodeId> {
         let (_, oldest) = self.messages.first_key_value()?;
-        (self.bytes > MAX_BYTES || oldest.at + MAX_WAIT < now).then(|| oldest.withheld_from[0])
+        (self.bytes > MAX_BYTES || oldest.at + MAX_WAIT < now()).then(|| oldest.withheld_from[0])
     }
 
     pub fn up_to(&self, last: u64) -> impl Iterator<Item = u64> {
@@ -164,6 +177,13 @@ pub(crate) struct Arrivals {
 }
 
 impl Arrivals {
+    /// Counts the message as delivered if it is the next one, which needs neither the queue nor the clock.
+    pub fn pass(&mut self, Numbered { sequence, late, .. }: &Numbered) -> bool {
+        let is_next = late.is_none() && self.waiting.is_empty() && *sequence == self.last_delivered + 1;
+        self.last_delivered += u64::from(is_next);
+        is_next
+    }
+
     pub fn add(&mut self, Numbered { sequence, late, message }: Numbered, subscribed_at: Time, now: Time) {
         let mut place = self.waiting.partition_point(|waiting| waiting.sequence < sequence);
         match late {
@@ -211,6 +231,7 @@ mod tests {
             let message = Publication { sharded, channel: "c".into(), payload: "text".into() };
             let (numbered, mut bytes) = (Numbered { sequence, late, message }, BytesMut::new());
             numbered.encode(&mut bytes);
+            prop_assert!(bytes.len() <= numbered.max_encoded_bytes());
             prop_assert_eq!(Numbered::decode(bytes.freeze()), Some(numbered));
         }
 

@@ -54,8 +54,8 @@ impl Transport for Links<'_> {
         self.peers.publish(&message, is_receiver, self.max_queued_bytes, self.is_notification);
     }
 
-    fn deliver(&mut self, message: &Publication) {
-        self.arrived.push(message.clone());
+    fn deliver(&mut self, message: Publication) {
+        self.arrived.push(message);
     }
 }
 

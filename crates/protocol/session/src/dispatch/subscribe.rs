@@ -38,8 +38,9 @@ pub(super) fn is_publish(command: &Command) -> bool {
 
 pub(super) fn publication_of(command: &Command, arguments: &[Bytes]) -> Publication {
     // Copy them, so that a slow subscriber does not pin the whole read buffer.
-    let [channel, text] = [1, 2].map(|at| Bytes::copy_from_slice(&arguments[at]));
-    Publication { sharded: command.name == "spublish", channel, payload: text }
+    let mut payload = Bytes::from([&arguments[1][..], &arguments[2]].concat());
+    let channel = payload.split_to(arguments[1].len());
+    Publication { sharded: command.name == "spublish", channel, payload }
 }
 
 /// The kind of subscriptions that the command changes, and whether it adds them.

@@ -94,7 +94,7 @@ pub trait Transport {
     fn send(&mut self, to: NodeId, message: Message);
     /// Sends to all other peers.
     fn broadcast(&mut self, message: Numbered, withheld_from: &[NodeId]);
-    fn deliver(&mut self, message: &Publication);
+    fn deliver(&mut self, message: Publication);
 }
 
 #[derive(Debug, Default)]
@@ -200,7 +200,7 @@ impl Receivers {
                 |peer| self.incoming.get(peer).is_some_and(|it| it.wants(kind, &message.channel, hash));
             withheld_from.extend(self.withheld.known.keys().filter(|peer| !wants(*peer)));
             consort_types::reached!("pubsub.withheld", !withheld_from.is_empty());
-            sequence = self.withheld.add(message, hash, &withheld_from, transport.now());
+            sequence = self.withheld.add(message, hash, &withheld_from, || transport.now());
             self.check(false, transport);
         }
         transport.broadcast(Numbered { sequence, late: None, message: message.clone() }, &withheld_from);
@@ -213,7 +213,7 @@ impl Receivers {
     }
 
     fn limit_withheld(&mut self, transport: &mut impl Transport) {
-        while let Some(peer) = self.withheld.lagging_peer(transport.now()) {
+        while let Some(peer) = self.withheld.lagging_peer(|| transport.now()) {
             self.stop_withholding(peer, Time(0), transport);
         }
     }
@@ -302,23 +302,28 @@ impl Receivers {
             if is_due && has_gap && !planted!(self, Bug::MissedSubscriptionsIgnored) {
                 transport.send(*peer, Message::StartAgain);
             }
-            self.deliver(*peer, transport);
+            self.deliver(*peer, transport.now(), transport);
         }
         self.check(true, transport);
     }
 
-    fn deliver(&mut self, from: NodeId, transport: &mut impl Transport) {
-        let (arrivals, now) = (self.arrivals.entry(from).or_default(), transport.now());
+    fn deliver(&mut self, from: NodeId, now: Time, transport: &mut impl Transport) {
+        let arrivals = self.arrivals.entry(from).or_default();
         while let Some(message) = arrivals.pop(now) {
-            transport.deliver(&message);
+            transport.deliver(message);
         }
     }
 
     pub fn on_published(&mut self, from: NodeId, message: Numbered, transport: &mut impl Transport) {
         let awaited =
             if planted!(self, Bug::WithheldMessageOvertaken) { Time(0) } else { self.subscribed_at };
-        self.arrivals.entry(from).or_default().add(message, awaited, transport.now());
-        self.deliver(from, transport);
+        let arrivals = self.arrivals.entry(from).or_default();
+        if arrivals.pass(&message) {
+            return transport.deliver(message.message);
+        }
+        let now = transport.now();
+        arrivals.add(message, awaited, now);
+        self.deliver(from, now, transport);
     }
 
     pub fn on_message(&mut self, from: NodeId, message: Message, transport: &mut impl Transport) {
@@ -335,7 +340,7 @@ impl Receivers {
             Message::Answered { at } => {
                 let answered = &mut self.arrivals.entry(from).or_default().answered;
                 *answered = Time(at).min(self.subscribed_at).max(*answered);
-                self.deliver(from, transport);
+                self.deliver(from, transport.now(), transport);
             }
             Message::Check { up_to } => {
                 if let Some(&Outgoing { next, cursor: None }) =

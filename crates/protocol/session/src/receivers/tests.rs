@@ -39,8 +39,8 @@ impl Transport for End {
         }
     }
 
-    fn deliver(&mut self, message: &Publication) {
-        self.delivered.push(message.clone());
+    fn deliver(&mut self, message: Publication) {
+        self.delivered.push(message);
     }
 }
 

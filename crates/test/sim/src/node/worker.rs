@@ -330,8 +330,8 @@ impl Transport for &Bus {
         self.published().push(BusMessage::Published(withheld_from.into(), message));
     }
 
-    fn deliver(&mut self, message: &Publication) {
-        Bus::deliver(self, message);
+    fn deliver(&mut self, message: Publication) {
+        Bus::deliver(self, &message);
     }
 }
 

@@ -365,13 +365,12 @@ impl<S: Sink> Inbound<S> {
         }
     }
 
-    fn on_frame(&mut self, frame: Bytes) -> io::Result<()> {
+    fn on_frame(&mut self, mut frame: Bytes) -> io::Result<()> {
         let Inbound { sink, hello, fault, hop_fault, delayed, last_forwards, .. } = self;
         let received = match frame.first() {
             Some(&PUBLISH_TAG) => {
-                if let Some(published) =
-                    Numbered::decode(frame.slice(1..)).filter(|_| !hop_fault.drops_incoming())
-                {
+                frame.advance(1);
+                if let Some(published) = Numbered::decode(frame).filter(|_| !hop_fault.drops_incoming()) {
                     receivers::on_published(&**sink, hello.identity.node(), published);
                 }
                 return Ok(());

@@ -286,7 +286,8 @@ impl Peers {
         if links.peek().is_none() {
             return;
         }
-        let mut frame = BytesMut::from(&[0; HEADER_BYTES][..]);
+        let mut frame = BytesMut::with_capacity(HEADER_BYTES + 1 + message.max_encoded_bytes());
+        frame.put_bytes(0, HEADER_BYTES);
         frame.put_u8(PUBLISH_TAG);
         message.encode(&mut frame);
         let header = header(&frame[HEADER_BYTES..]);
