@@ -394,26 +394,30 @@ impl MergedOracle {
         Ok(())
     }
 
-    /// Checked at the end of a run. `is_lost` selects the ids of lost replicas.
+    /// Checked at the end of a run. `is_lost` selects the ids of lost replicas. Returns the keys of the
+    /// writes that were lost with them.
     pub fn check_acknowledged(
         &self,
         partition: PartitionId,
         replica: &Causal,
         is_lost: impl Fn(u64) -> bool,
-    ) -> Result<(), Violation> {
+    ) -> Result<BTreeSet<String>, Violation> {
         let is_present = |dot: Dot, payload: &Option<Bytes>| {
             replica.vector().covers(dot) && self.logged.get(&(partition, dot)) == payload.as_ref()
         };
-        let missing = self.acknowledged.iter().find(|(group, dot, payload)| {
-            *group == partition
-                && !is_present(*dot, payload)
-                && (self.surviving.contains(&(*group, *dot)) || !is_lost(dot.origin))
-        });
-        match missing {
-            None => Ok(()),
-            Some((_, dot, _)) => {
-                Err(Violation::new("acknowledged writes", format!("{dot:?} was acknowledged but is lost")))
+        let mut keys = BTreeSet::new();
+        for (group, dot, payload) in &self.acknowledged {
+            if *group != partition || is_present(*dot, payload) {
+                continue;
             }
+            if self.surviving.contains(&(partition, *dot)) || !is_lost(dot.origin) {
+                let text = format!("{dot:?} was acknowledged but is lost");
+                return Err(Violation::new("acknowledged writes", text));
+            }
+            let mutation = payload.iter().filter_map(|bytes| CrdtMutation::decode(bytes).ok());
+            let changes = mutation.flat_map(|mutation| mutation.changes);
+            keys.extend(changes.map(|change| String::from_utf8_lossy(change.key()).into_owned()));
         }
+        Ok(keys)
     }
 }

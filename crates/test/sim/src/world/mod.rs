@@ -392,9 +392,9 @@ impl World {
         let lost_keys = self.check_acknowledged_writes()?;
         self.oracles.history.forget(&lost_keys);
         if self.scenario.merged {
+            self.check_merged()?;
             // Merged keyspaces are not linearizable.
-            self.oracles.history.check_sessions()?;
-            return self.check_merged();
+            return self.oracles.history.check_sessions();
         }
         self.oracles.history.check(&mut self.counters)
     }

@@ -199,7 +199,9 @@ impl World {
                 let replica = node.process.as_ref().and_then(|process| process.shard.causal(partition));
                 if let Some(replica) = replica {
                     let is_lost = |origin| self.has_lost_replica(partition, origin);
-                    self.oracles.merged.check_acknowledged(partition, replica, is_lost)?;
+                    let lost_keys = self.oracles.merged.check_acknowledged(partition, replica, is_lost)?;
+                    self.counters.add_many("merged.keys_lost_with_replica", lost_keys.len() as u64);
+                    self.oracles.history.forget(&lost_keys);
                 }
             }
         }
