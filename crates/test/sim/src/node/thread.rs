@@ -167,6 +167,13 @@ impl Process {
         !self.is_in_long_batch(worker) && self.threads[worker].unsent.is_none()
     }
 
+    /// Call after lending a shard: it may have read the clocks outside a batch.
+    pub fn note_clock_reading(&mut self, worker: usize, now: Now, at: TrueTime) {
+        if self.shard.0[worker].cluster_now().time == now.time {
+            self.threads[worker].wall_error_ms = now.wall_ms as i64 - true_wall_ms(at) as i64;
+        }
+    }
+
     pub fn end_long_batch(&mut self, now: Now, at: TrueTime) -> Option<(usize, Vec<Output>)> {
         let batch = self.long_batch.take()?;
         let (thread, shard) = (&mut self.threads[batch.worker], &mut self.shard.0[batch.worker]);

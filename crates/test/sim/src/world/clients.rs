@@ -261,11 +261,12 @@ impl World {
             self.queue.push(paused_until, Event::ToNode { node, generation, connection, bytes });
             return Ok(());
         }
-        let now = self.nodes[node].now(self.at);
+        let (at, now) = (self.at, self.nodes[node].now(self.at));
         if let Some(process) = self.process(node, generation) {
             let worker = connection as usize / 2 % process.threads.len();
             let shard = process.is_free(worker).then_some(&mut process.shard.0[worker]);
             let effects = process.frontend.on_bytes(connection, &bytes, (shard, now));
+            process.note_clock_reading(worker, now, at);
             self.on_frontend_effects(node, generation, effects);
         }
         Ok(())

@@ -303,10 +303,11 @@ impl World {
                     self.on_feed_reply((node, generation, id), &reply);
                     self.on_mover_reply((node, generation, id), &reply);
                     self.on_moving_client_reply((node, generation, id), &reply)?;
-                    let now = self.nodes[node].now(self.at);
+                    let (at, now) = (self.at, self.nodes[node].now(self.at));
                     let Some(process) = self.process(node, generation) else { return Ok(()) };
                     let shard = process.is_free(worker.index).then_some(&mut process.shard.0[worker.index]);
                     let effects = process.frontend.on_reply(id, (reply, position), (shard, now))?;
+                    process.note_clock_reading(worker.index, now, at);
                     self.on_frontend_effects(node, generation, effects);
                 }
                 Output::Event(event) => self.on_event(node, event, &mut touched)?,
