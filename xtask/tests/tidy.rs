@@ -263,8 +263,8 @@ const LAYERS: [(&str, &[&str]); 5] = [
         "protocol/session",
         &[
             "bug client errors router",
-            "pubsub short_path transaction transaction_gate transaction_queues wait_list",
-            "publish read_run tracking withholding write_run",
+            "pubsub run transaction transaction_gate transaction_queues wait_list",
+            "publish read_run tracking withholding",
             "receivers replies state",
             "node",
             "coordinator",

@@ -195,7 +195,7 @@ impl User {
 
     /// For a command on data that names all its keys: it is permitted if this holds for each of them.
     #[inline]
-    pub fn surely_permits(&self, command: &'static Command, key: &[u8]) -> bool {
+    pub(super) fn surely_permits(&self, command: &'static Command, key: &[u8]) -> bool {
         // One set must allow all keys of a command.
         let is_enough = |set: &&Permissions| command.has_one_key() || set.is_unlimited();
         self.root.surely_permits(command, key)
@@ -203,11 +203,21 @@ impl User {
     }
 
     /// A command whose keys cannot be determined is refused elsewhere.
+    #[inline]
     pub fn permits(&self, command: &'static Command, arguments: &[Bytes]) -> Result<(), Denied> {
-        let uses_one_key = command.has_one_key() && (command.kind == Kind::Write || command.is_simple_read());
-        if (uses_one_key && arguments.get(1).is_some_and(|key| self.surely_permits(command, key)))
-            || !super::needs_authentication(command)
-        {
+        let keys = match command.has_one_key() {
+            true if command.kind == Kind::Write || command.is_simple_read() => arguments.get(1..2),
+            false if command.is_simple_read() => arguments.get(1..).filter(|keys| !keys.is_empty()),
+            _ => None,
+        };
+        match keys.is_some_and(|keys| keys.iter().all(|key| self.surely_permits(command, key))) {
+            true => Ok(()),
+            false => self.find_denial(command, arguments),
+        }
+    }
+
+    fn find_denial(&self, command: &'static Command, arguments: &[Bytes]) -> Result<(), Denied> {
+        if !super::needs_authentication(command) {
             return Ok(());
         }
         let mut denied = None;

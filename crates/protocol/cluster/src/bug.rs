@@ -221,7 +221,7 @@ consort_types::planted_bugs! {
         /// A follower overlooks its forwarded write in the log, and retries it after the election.
         LoggedReplyIgnored,
         /// A leader answers reads in place although its lease has ended.
-        ShortPathWithoutLease,
+        ReadInPlaceWithoutLease,
         /// A run is prepared without the writes that are proposed before it.
         RunMissesPendingWrites,
         /// A deposed primary refuses a run whose first entries have survived.

@@ -247,8 +247,9 @@ pub(crate) fn is_collection_tag(tag: u8) -> bool {
     tag & TYPE_MASK != TYPE_STRING
 }
 
+/// The same hash as [`xxh3_128`], with the processor's widest vectors: every write computes it twice.
 pub(crate) fn encoding_digest(encoding: &[u8]) -> Digest {
-    xxh3_128(encoding)
+    twox_hash::XxHash3_128::oneshot(encoding)
 }
 
 pub(crate) fn chunk_count(value_bytes: usize) -> usize {
@@ -290,6 +291,8 @@ mod tests {
         }
         // Replicas on different releases compare digests, so these must not change either.
         assert_eq!(persistent.digest(), xxh3_128(b"\x10\x03\x05keyvalue"));
+        let bytes = Vec::from_iter((0..2 * DIGEST_CHUNK_BYTES).map(|at| (at * 131 % 251) as u8));
+        assert!((0..bytes.len()).all(|end| encoding_digest(&bytes[..end]) == xxh3_128(&bytes[..end])));
     }
 
     #[test]

@@ -13,16 +13,16 @@ use crate::entry::{Entry, ValueRef};
 use crate::eviction::is_access;
 use crate::registry::Command;
 use crate::reply_memory;
-use crate::table::{Position, position_of};
+use crate::table::{Hint, Position, position_of};
 use crate::view::View;
 
 /// A run cannot be interrupted, and its replies are not limited one by one. It therefore ends before a reply
 /// of more than this, and before a command that may have to read more.
 const MAX_BYTES: usize = 16 << 10;
 
-/// A [simple read](Command::is_simple_read) with a valid arity.
+/// A command of a run, with a valid arity. Only [simple reads](Command::is_simple_read) are answered here.
 #[derive(Clone, Debug)]
-pub struct Read {
+pub struct Member {
     pub command: &'static Command,
     /// Its place among the arguments of the run.
     pub arguments: Range<usize>,
@@ -30,7 +30,7 @@ pub struct Read {
     pub key_count: usize,
 }
 
-impl Read {
+impl Member {
     #[inline]
     pub fn keys<'a>(&self, arguments: &'a [Bytes]) -> &'a [Bytes] {
         &arguments[self.arguments.start + 1..][..self.key_count]
@@ -43,24 +43,25 @@ pub type Output<'a> = (&'a mut BytesMut, Protocol);
 /// Returns the number of reads before the first that is large, fails or meets expired data. Adds the
 /// positions of the keys that those accessed to `accessed`.
 pub fn answer(
-    (mut reads, arguments): (&[Read], &[Bytes]),
+    (mut reads, arguments): (&[Member], &[Bytes]),
     view: &View<'_>,
     (output, protocol): Output<'_>,
     mut accessed: Option<&mut Vec<Position>>,
 ) -> (usize, Counts) {
     let _limit = reply_memory::lower_max_reply_bytes(MAX_BYTES);
-    let keys_of = |read: &Read| read.keys(arguments);
+    let keys_of = |read: &Member| read.keys(arguments);
     let (mut answered, mut counts) = (0, Counts::default());
     while !reads.is_empty() {
-        let hints = view.table.prefetch(reads.iter().flat_map(keys_of).map(|key| &key[..]));
-        let mut hints = &hints[..];
+        let mut hints: &[_] = match reads {
+            [read @ Member { key_count: 1, .. }] => &[view.table.hint_of(&keys_of(read)[0])],
+            _ => &view.table.prefetch(reads.iter().flat_map(keys_of).map(|key| &key[..])),
+        };
         while let [read, later @ ..] = reads
             && let Some(own) = hints.split_off(..read.key_count)
         {
             let (arguments, begin) = (&arguments[read.arguments.clone()], output.len());
             let first = view.table.get_with(&arguments[1], own.first());
-            let view = view.with_hints(own);
-            match answer_one(read.command, arguments, first, &view, (output, protocol)) {
+            match answer_one(read.command, arguments, first, (view, own), (output, protocol)) {
                 Some(lookups) if output.len() - begin <= MAX_BYTES => counts += lookups,
                 _ => {
                     output.truncate(begin);
@@ -81,14 +82,14 @@ pub fn answer(
 
 /// Like [`answer`], for the view of a merged table, which hides expired data by itself.
 pub fn answer_merged(
-    (reads, arguments): (&[Read], &[Bytes]),
+    (reads, arguments): (&[Member], &[Bytes]),
     view: &View<'_>,
     (output, protocol): Output<'_>,
 ) -> (usize, Counts) {
     let _limit = reply_memory::lower_max_reply_bytes(MAX_BYTES);
     let (table, mut counts) = (view.merged().expect("a merged view"), Counts::default());
     table.prefetch(reads.iter().flat_map(|read| read.keys(arguments)).map(|key| &key[..]));
-    let answer = |read: &&Read| {
+    let answer = |read: &&Member| {
         let is_small = |key: &Bytes| {
             let is_string = || {
                 [CrdtKind::String, CrdtKind::Patch].iter().any(|it| table.table_of(*it).get(key).is_some())
@@ -112,7 +113,7 @@ fn answer_one(
     command: &Command,
     arguments: &[Bytes],
     first: Option<Entry<'_>>,
-    view: &View<'_>,
+    (view, hints): (&View<'_>, &[Hint]),
     (output, protocol): Output<'_>,
 ) -> Option<Counts> {
     match first {
@@ -130,7 +131,7 @@ fn answer_one(
         }
         _ => {}
     }
-    run(command, arguments, view, (output, protocol))
+    run(command, arguments, &view.with_hints(hints), (output, protocol))
 }
 
 #[inline]

@@ -72,22 +72,18 @@ impl<'a> Reader<'a> {
         Ok(u64::from_le_bytes(number))
     }
 
-    #[inline]
+    #[inline(always)]
     pub fn varint(&mut self) -> Result<u64, Malformed> {
-        match self.bytes.split_first() {
-            Some((&byte, rest)) if byte < 0x80 => {
-                self.bytes = rest;
-                Ok(u64::from(byte))
-            }
-            _ => self.long_varint(),
-        }
+        let number;
+        (number, self.bytes) = match self.bytes {
+            [low @ ..0x80, rest @ ..] => (u64::from(*low), rest),
+            [low, high @ ..0x80, rest @ ..] => (u64::from(low & 0x7f) | u64::from(*high) << 7, rest),
+            _ => return self.long_varint(),
+        };
+        Ok(number)
     }
 
     fn long_varint(&mut self) -> Result<u64, Malformed> {
-        if let [low, high @ ..0x80, rest @ ..] = self.bytes {
-            self.bytes = rest;
-            return Ok(u64::from(low & 0x7f) | u64::from(*high) << 7);
-        }
         // Usually at least `MAX_BYTES` remain, so no bounds checks are needed.
         if let Some(bytes) = self.bytes.first_chunk::<MAX_BYTES>() {
             let mut number = 0;
@@ -115,7 +111,7 @@ impl<'a> Reader<'a> {
     }
 
     /// Reads a length-prefixed byte string.
-    #[inline]
+    #[inline(always)]
     pub fn block(&mut self) -> Result<&'a [u8], Malformed> {
         let length = self.varint()?;
         self.take(usize::try_from(length).map_err(|_| Malformed("length exceeds the remaining input"))?)

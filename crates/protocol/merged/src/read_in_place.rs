@@ -8,7 +8,7 @@ use consort_cluster::model::consistency::{Consistency, SessionPosition};
 use consort_cluster::model::request::RequestOptions;
 use consort_data::View;
 use consort_data::events::NotificationFilter;
-use consort_data::read_run::{self, Output, Read};
+use consort_data::read_run::{self, Member, Output};
 use consort_types::{Now, planted};
 
 use super::Replica;
@@ -17,7 +17,7 @@ impl Replica {
     /// Returns the number of reads before the first that needs a request.
     pub fn read_in_place(
         &mut self,
-        (reads, arguments): (&[Read], &[Bytes]),
+        (reads, arguments): (&[Member], &[Bytes]),
         options: &RequestOptions,
         now: Now,
         outbox: &mut Outbox,
@@ -33,7 +33,7 @@ impl Replica {
         let now_ms = self.now_ms(now);
         let Some(causal) = &self.causal else { return 0 };
         let persisted = causal.persisted_index();
-        let is_durable = |read: &&Read| {
+        let is_durable = |read: &&Member| {
             causal.last_index() <= persisted
                 || read.keys(arguments).iter().all(|key| causal.barrier_index(key) <= persisted)
                 || planted!(self.options, Bug::UndurableValueReadInPlace)

@@ -8,7 +8,7 @@ use consort_cluster::model::consistency::Consistency;
 use consort_cluster::model::request::RequestOptions;
 use consort_data::View;
 use consort_data::events::NotificationFilter;
-use consort_data::read_run::{self, Output, Read};
+use consort_data::read_run::{self, Member, Output};
 use consort_types::{Now, Time, planted};
 
 use super::Replica;
@@ -17,7 +17,7 @@ impl Replica {
     /// Returns the number of reads before the first that needs a request. They had arrived by `arrived`.
     pub fn read_in_place(
         &mut self,
-        reads: (&[Read], &[Bytes]),
+        reads: (&[Member], &[Bytes]),
         (partition_count, options): (u32, Option<&RequestOptions>),
         (arrived, now): (Time, Now),
         outbox: &mut Outbox,
@@ -34,7 +34,7 @@ impl Replica {
                 .then_some(0)
         } else if self.is_serving() {
             let is_current = (self.raft.has_lease(now.time)
-                || planted!(self.options.raft, Bug::ShortPathWithoutLease))
+                || planted!(self.options.raft, Bug::ReadInPlaceWithoutLease))
                 && self.raft.commit() <= self.state.applied()
                 && !self.blocked.has_pending_pop(self.state.applied());
             is_current.then(|| self.raft.visible_index())
@@ -75,7 +75,7 @@ impl Replica {
 
     /// The number of reads before the first whose keys an unapplied entry up to `last` may write.
     #[inline]
-    fn count_unaffected(&mut self, (reads, arguments): (&[Read], &[Bytes]), last: u64) -> usize {
+    fn count_unaffected(&mut self, (reads, arguments): (&[Member], &[Bytes]), last: u64) -> usize {
         let applied = self.state.applied();
         if last <= applied {
             return reads.len();

@@ -118,26 +118,29 @@ fn blob(kind: u8, parts: &[&[u8]], out: &mut BytesMut) {
     out.put_slice(b"\r\n");
 }
 
+#[inline]
 fn length(kind: u8, length: usize, out: &mut BytesMut) {
     // No object in memory is longer than isize::MAX.
     header(kind, i64::try_from(length).unwrap_or(i64::MAX), out);
 }
 
+#[inline(always)]
 fn header(kind: u8, number: i64, out: &mut BytesMut) {
     // Fixed lengths spare the call of `memcpy`.
     match number {
-        0..10 => return out.extend_from_slice(&[kind, b'0' + number as u8, b'\r', b'\n']),
+        0..10 => out.extend_from_slice(&[kind, b'0' + number as u8, b'\r', b'\n']),
         10..100 => {
-            return out.extend_from_slice(&[
-                kind,
-                b'0' + number as u8 / 10,
-                b'0' + number as u8 % 10,
-                b'\r',
-                b'\n',
-            ]);
+            out.extend_from_slice(&[kind, b'0' + number as u8 / 10, b'0' + number as u8 % 10, b'\r', b'\n']);
         }
-        _ => {}
+        100..1000 => {
+            let digit = |unit| b'0' + (number as u16 / unit % 10) as u8;
+            out.extend_from_slice(&[kind, digit(100), digit(10), digit(1), b'\r', b'\n']);
+        }
+        _ => long_header(kind, number, out),
     }
+}
+
+fn long_header(kind: u8, number: i64, out: &mut BytesMut) {
     // Filled from the end. It fits the type, a sign, 19 digits and CRLF.
     let mut text = [0_u8; 24];
     let mut at = text.len() - 2;

@@ -34,10 +34,12 @@ impl Default for Limits {
 pub struct ProtocolError(pub String);
 
 impl ProtocolError {
+    #[cold]
     pub(crate) fn new(reason: impl fmt::Display) -> Self {
         ProtocolError(format!("Protocol error: {reason}"))
     }
 
+    #[cold]
     pub(crate) fn unexpected(expected: char, got: u8) -> Self {
         ProtocolError::new(format_args!("expected '{expected}', got '{}'", printable(got)))
     }

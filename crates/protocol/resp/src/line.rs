@@ -48,27 +48,25 @@ pub(crate) enum Length {
 }
 
 /// Parses the length header whose type byte is at `start`.
-#[inline]
+#[inline(always)]
 pub(crate) fn length(bytes: &[u8], start: usize, resume_at: &mut usize, max_len: usize) -> Length {
-    // Most headers have one or two digits.
-    match bytes.get(start..).and_then(|line| line.first_chunk()).filter(|_| max_len > 2) {
+    // Most headers have up to three digits.
+    match bytes.get(start..).and_then(|line| line.first_chunk()).filter(|_| max_len > 3) {
         Some(&[_, ones @ b'0'..=b'9', b'\r', b'\n', _]) => Length::Parsed((ones - b'0').into(), start + 4),
         Some(&[_, tens @ b'1'..=b'9', ones @ b'0'..=b'9', b'\r', b'\n']) => {
             Length::Parsed(((tens - b'0') * 10 + (ones - b'0')).into(), start + 5)
+        }
+        Some(&[_, a @ b'1'..=b'9', b @ b'0'..=b'9', c @ b'0'..=b'9', b'\r'])
+            if bytes.get(start + 5) == Some(&b'\n') =>
+        {
+            Length::Parsed([a, b, c].iter().fold(0, |sum, it| sum * 10 + i64::from(it - b'0')), start + 6)
         }
         _ => length_by_digits(bytes, start, resume_at, max_len),
     }
 }
 
+#[inline(never)]
 fn length_by_digits(bytes: &[u8], start: usize, resume_at: &mut usize, max_len: usize) -> Length {
-    if let (Some(&[a @ b'1'..=b'9', b @ b'0'..=b'9', c @ b'0'..=b'9', b'\r', b'\n', ..]), 4..) =
-        (bytes.get(start + 1..), max_len)
-    {
-        return Length::Parsed(
-            [a, b, c].iter().fold(0, |sum, it| sum * 10 + i64::from(it - b'0')),
-            start + 6,
-        );
-    }
     // Nine digits cannot overflow.
     let digits = bytes.get(start + 1..).unwrap_or_default();
     let mut value = 0_i64;

@@ -94,7 +94,7 @@ impl RequestDecoder {
         self.authenticated = authenticated;
     }
 
-    /// Whether the buffer begins with a request, so that the caller may take whole requests itself.
+    /// Whether no request has been decoded in part.
     pub fn is_between_requests(&self) -> bool {
         self.array.is_none() && self.searched == 0 && self.failure.is_none() && self.oversized.is_none()
     }
@@ -108,14 +108,20 @@ impl RequestDecoder {
     /// `buffer`. After an error, every call returns the same error, unless
     /// [`skip_oversized`](Self::skip_oversized) recovers from it.
     pub fn decode(&mut self, buffer: &mut BytesMut) -> Result<Option<Vec<Bytes>>, ProtocolError> {
+        let mut arguments = Vec::new();
+        Ok(self.decode_into(buffer, &mut arguments)?.then_some(arguments))
+    }
+
+    /// Like [`decode`](Self::decode), but appends the arguments to a list. Returns whether it has.
+    pub fn decode_into(
+        &mut self,
+        buffer: &mut BytesMut,
+        list: &mut Vec<Bytes>,
+    ) -> Result<bool, ProtocolError> {
         if let Some(failure) = &self.failure {
             return Err(failure.clone());
         }
-        let outcome = self.next_command(buffer);
-        if let Err(failure) = &outcome {
-            self.failure = Some(failure.clone());
-        }
-        outcome
+        self.next_command(buffer, list).inspect_err(|failure| self.failure = Some(failure.clone()))
     }
 
     /// Recovers from the last error if its cause was a well-formed request that exceeds a size limit. Later
@@ -163,28 +169,28 @@ impl RequestDecoder {
         Ok(true)
     }
 
-    fn next_command(&mut self, buffer: &mut BytesMut) -> Result<Option<Vec<Bytes>>, ProtocolError> {
+    fn next_command(&mut self, buffer: &mut BytesMut, list: &mut Vec<Bytes>) -> Result<bool, ProtocolError> {
         if self.oversized.is_some() && !self.drop_remainder(buffer)? {
-            return Ok(None);
+            return Ok(false);
         }
         loop {
             let array = match (self.array, buffer.first()) {
                 (Some(array), _) => array,
-                (None, None) => return Ok(None),
+                (None, None) => return Ok(false),
                 (None, Some(b'*')) => match self.open_array(buffer)? {
                     Some(array) if array.missing > 0 => array,
                     Some(empty) => {
                         self.finish(buffer, empty.position);
                         continue;
                     }
-                    None => return Ok(None),
+                    None => return Ok(false),
                 },
                 (None, Some(_)) => match self.inline_command(buffer)? {
                     Some(words) if words.is_empty() => continue,
-                    other => return Ok(other),
+                    other => return Ok(other.map(|words| list.extend(words)).is_some()),
                 },
             };
-            return self.read_arguments(array, buffer);
+            return self.read_arguments(array, buffer, list);
         }
     }
 
@@ -207,55 +213,60 @@ impl RequestDecoder {
         }
     }
 
+    #[inline]
     fn read_arguments(
         &mut self,
-        mut array: PartialArray,
+        PartialArray { mut position, mut missing, mut bulk }: PartialArray,
         buffer: &mut BytesMut,
-    ) -> Result<Option<Vec<Bytes>>, ProtocolError> {
+        list: &mut Vec<Bytes>,
+    ) -> Result<bool, ProtocolError> {
         let bytes: &[u8] = buffer;
-        while array.missing > 0 {
-            let Some((length, begin)) = self.bulk_header(bytes, &array)? else {
-                self.array = Some(array);
-                return Ok(None);
+        while missing > 0 {
+            let header = match bulk.take() {
+                Some(length) => Some((length, position)),
+                None => self.bulk_header(bytes, position, missing)?,
+            };
+            let Some((length, begin)) = header else {
+                self.array = Some(PartialArray { position, missing, bulk: None });
+                return Ok(false);
             };
             let end = begin + length;
-            let Some(terminator) = bytes.get(end..end + 2) else {
-                self.array = Some(PartialArray { position: begin, bulk: Some(length), ..array });
-                buffer.reserve(reservation(end + 2 - buffer.len(), buffer.len()));
-                return Ok(None);
-            };
-            if terminator != b"\r\n" {
-                return Err(ProtocolError::new("expected CRLF at the end of a bulk string"));
+            match bytes.get(end..).and_then(|rest| rest.first_chunk()) {
+                Some(b"\r\n") => self.spans.push((begin, end)),
+                Some(_) => return Err(ProtocolError::new("expected CRLF at the end of a bulk string")),
+                None => {
+                    self.array = Some(PartialArray { position: begin, missing, bulk: Some(length) });
+                    buffer.reserve(reservation(end + 2 - buffer.len(), buffer.len()));
+                    return Ok(false);
+                }
             }
-            self.spans.push((begin, end));
-            array = PartialArray { position: end + 2, missing: array.missing - 1, bulk: None };
+            (position, missing) = (end + 2, missing - 1);
         }
-        let request = self.finish(buffer, array.position);
-        Ok(Some(self.take_arguments(request)))
+        let request = self.finish(buffer, position);
+        self.take_arguments(request, list);
+        Ok(true)
     }
 
     /// The length and payload offset, or `None` if the header is incomplete.
-    #[inline]
+    #[inline(always)]
     fn bulk_header(
         &mut self,
         bytes: &[u8],
-        array: &PartialArray,
+        position: usize,
+        missing: usize,
     ) -> Result<Option<(usize, usize)>, ProtocolError> {
-        if let Some(length) = array.bulk {
-            return Ok(Some((length, array.position)));
-        }
-        match bytes.get(array.position) {
+        match bytes.get(position) {
             Some(b'$') => {}
             Some(&other) => return Err(ProtocolError::unexpected('$', other)),
             None => return Ok(None),
         }
-        match line::length(bytes, array.position, &mut self.searched, self.limits.inline_bytes) {
+        match line::length(bytes, position, &mut self.searched, self.limits.inline_bytes) {
             Length::Parsed(length, begin) => {
                 let checked = self.check_bulk(length, begin);
                 if checked.is_err() && self.authenticated && (0..=MAX_SKIPPED_BYTES as i64).contains(&length)
                 {
                     let bytes = Some(length as usize);
-                    self.oversized = Some(Remainder { begin, bytes, arguments: array.missing });
+                    self.oversized = Some(Remainder { begin, bytes, arguments: missing });
                 }
                 checked.map(|length| Some((length, begin)))
             }
@@ -285,9 +296,11 @@ impl RequestDecoder {
         buffer.split_to(end)
     }
 
-    fn take_arguments(&mut self, request: BytesMut) -> Vec<Bytes> {
+    fn take_arguments(&mut self, request: BytesMut, arguments: &mut Vec<Bytes>) {
         let mut request = request.freeze();
-        let mut arguments = Vec::with_capacity(self.spans.len());
+        if arguments.capacity() == 0 {
+            *arguments = Vec::with_capacity(self.spans.len());
+        }
         if let Some((&(last_begin, last_end), others)) = self.spans.split_last() {
             arguments.extend(others.iter().map(|&(begin, end)| request.slice(begin..end)));
             // The last argument reuses the request's own reference, which saves two reference count updates.
@@ -299,9 +312,9 @@ impl RequestDecoder {
         if self.spans.capacity() > MAX_RETAINED_SPANS {
             self.spans = Vec::new();
         }
-        arguments
     }
 
+    #[inline(never)]
     fn inline_command(&mut self, buffer: &mut BytesMut) -> Result<Option<Vec<Bytes>>, ProtocolError> {
         let max_len = self.limits.inline_bytes;
         let window_end = buffer.len().min(max_len.saturating_add(1));

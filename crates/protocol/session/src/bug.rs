@@ -62,12 +62,12 @@ consort_types::enum_with_all! {
         BatchCommitsBeyondScript,
         /// A long transaction stays silent towards the groups that it does not need for a while.
         LocksNotRenewed,
-        /// The commands of a limited user take the short path, which checks no permissions.
-        ShortPathIgnoresPermissions,
+        /// Only the first command of a run needs a permission.
+        RunChecksOnlyFirstPermission,
         /// `EXEC` relies on the permissions with which its commands were queued.
         ExecIgnoresRevocation,
-        /// The short path always uses database 0.
-        ShortPathIgnoresDatabase,
+        /// A run always uses database 0.
+        RunIgnoresDatabase,
         /// A `SELECT` in a transaction does not affect the commands queued behind it.
         QueuedSelectIgnored,
         /// A write for several groups is sent although one of them must refuse its acknowledgement level.

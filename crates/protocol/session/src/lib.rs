@@ -7,8 +7,8 @@
 //! | modules, lowest layer first | contents |
 //! |---|---|
 //! | `client`, `errors`, `router` | A connection as others see it; shared errors; read levels and session positions |
-//! | `pubsub`, `short_path`, `transaction`, `transaction_gate`, `transaction_queues`, `wait_list` | Subscriptions; the rules for runs; `MULTI` and `WATCH`; a worker's waiting transactions and blocked clients |
-//! | `publish`, `read_run`, `tracking`, `withholding`, `write_run` | Messages that wait for earlier replies; runs of reads; client-side caching; messages that a node may not need; runs with writes |
+//! | `pubsub`, `run`, `transaction`, `transaction_gate`, `transaction_queues`, `wait_list` | Subscriptions; commands that travel together; `MULTI` and `WATCH`; a worker's waiting transactions and blocked clients |
+//! | `publish`, `read_run`, `tracking`, `withholding` | Messages that wait for earlier replies; reads in place; client-side caching; messages that a node may not need |
 //! | `receivers`, `replies`, `state` | Other nodes' subscribers; the reply queue; protocol and reply mode |
 //! | `node` | The trait through which connections reach partitions, time and each other |
 //! | `coordinator` | Transactions across `raft` groups: batches, attempts, retries and lost outcomes |
@@ -28,7 +28,7 @@ pub mod read_run;
 pub mod receivers;
 pub mod replies;
 pub mod router;
-pub mod short_path;
+pub mod run;
 pub mod state;
 #[cfg(test)]
 mod testing;
@@ -38,4 +38,3 @@ pub mod transaction_gate;
 pub mod transaction_queues;
 pub mod wait_list;
 pub mod withholding;
-pub mod write_run;

@@ -3,10 +3,10 @@
 use bytes::BytesMut;
 use consort_cluster::contract::in_place::ReadsInPlace;
 use consort_cluster::contract::outbox::Work;
-use consort_cluster::model::read_list::{MAX_RUN_REPLY_BYTES, MAX_SEGMENT_READS, ReadList};
+use consort_cluster::model::command_list::{CommandList, MAX_RUN_REPLY_BYTES, MAX_SEGMENT_READS};
 use consort_cluster::model::request::{Admin, Call, Reply};
 use consort_data::reply_memory;
-use consort_resp::{Limits, Value};
+use consort_resp::{Limits, RequestDecoder, Value};
 use consort_types::{Now, PartitionId};
 
 use super::Shard;
@@ -26,16 +26,18 @@ impl Shard {
         let Call::Admin(Admin::Reads(reads)) = &work.call else { return None };
         let is_routed = work.keyspace_count == self.placement.keyspaces_numbered;
         let replica = self.replicas.ordered_mut(partition).filter(|_| is_routed)?;
-        let (mut list, mut replies, mut bytes) = (ReadList::default(), Vec::new(), 0);
-        list.reserve(MAX_SEGMENT_READS);
+        let (mut list, mut replies, mut bytes) = (CommandList::default(), Vec::new(), 0);
+        let mut decoder = RequestDecoder::new(Limits::default());
         for requests in &reads.segments {
-            let mut end = 0;
-            while end < requests.len() && list.reads.len() < MAX_SEGMENT_READS {
-                end = list.push((requests, end), reads.database, &Limits::default(), |_, _| true)?;
+            let mut requests = BytesMut::from(&requests[..]);
+            while !requests.is_empty() && list.members.len() < MAX_SEGMENT_READS {
+                let begin = list.arguments.len();
+                decoder.decode_into(&mut requests, &mut list.arguments).ok()?;
+                list.add(begin, reads.database, |command, _| command.is_read())?;
             }
-            let mut output = BytesMut::with_capacity(list.reads.len() * 128);
+            let mut output = BytesMut::with_capacity(list.members.len() * 128);
             let answered = replica.read_in_place(
-                (&list.reads, &list.arguments),
+                (&list.members, &list.arguments),
                 (work.partition_count, None),
                 (now.time, now),
                 &mut self.outbox,
@@ -43,7 +45,7 @@ impl Shard {
             );
             bytes += output.len();
             replies.extend([Value::Integer(answered as i64), Value::Bulk(output.freeze())]);
-            if answered < list.reads.len() || end < requests.len() || bytes >= MAX_RUN_REPLY_BYTES {
+            if answered < list.members.len() || !requests.is_empty() || bytes >= MAX_RUN_REPLY_BYTES {
                 break;
             }
             list.clear();

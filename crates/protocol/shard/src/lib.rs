@@ -47,8 +47,8 @@ mod region_outages;
 mod replica;
 mod replica_sets;
 mod routing;
+mod runs;
 mod schedule;
-mod short_path;
 mod snapshot_pacing;
 mod splits;
 #[cfg(test)]

@@ -26,7 +26,7 @@ use consort_types::{CATALOGUE, NodeId, Now, PartitionId, Time, planted};
 
 use super::acknowledged::may_write;
 use super::replica::Replica;
-use super::short_path::Separated;
+use super::runs::Separated;
 use super::{Shard, forward};
 
 #[derive(Debug)]

@@ -49,7 +49,11 @@ impl Histogram {
     }
 
     pub fn add(&mut self, time: Duration) {
-        self.counts[bucket_of(time)] += 1;
+        self.add_many(time, 1);
+    }
+
+    pub fn add_many(&mut self, time: Duration, count: u64) {
+        self.counts[bucket_of(time)] += count;
         self.longest = self.longest.max(time);
     }
 

@@ -291,7 +291,7 @@ impl Polled for RefCell<Connection> {
         let Connection { socket, dispatch, input, .. } = &mut *connection;
         let count = socket.read_now(&mut dispatch.host.scratch(), &mut input.unparsed);
         dispatch.host.context().stats.client_bytes_in.add(count as u64);
-        if !input.unparsed.is_empty() {
+        if !input.unparsed.is_empty() || dispatch.has_deferred() {
             connection.run_commands();
             let mut pipeline = connection.pipeline.borrow_mut();
             pipeline.send_now(&connection.dispatch.host.context().stats);
@@ -341,7 +341,7 @@ impl Connection {
     fn report_memory(&mut self, cx: &mut Context<'_>) {
         let Connection { client, input, dispatch, .. } = self;
         let (mut pipeline, transaction) = (self.pipeline.borrow_mut(), dispatch.transaction());
-        input.release(pipeline.in_flight() > 0 || transaction.is_open());
+        input.release(pipeline.in_flight() > 0 || transaction.is_open() || dispatch.has_deferred());
         // The bytes in flight include the expected replies, which may never come.
         let in_flight = pipeline.in_flight_bytes().min(MAX_PARSED_FACTOR * input.shared_bytes());
         let commands = input.shared_bytes().max(in_flight + transaction.queued_bytes());

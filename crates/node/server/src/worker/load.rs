@@ -23,6 +23,9 @@ pub struct SampledCommand {
     pub reply_bytes: u64,
 }
 
+/// Each with the index of its command in the run.
+pub type Samples = Box<[(usize, SampledCommand)]>;
+
 impl Drop for SampledCommand {
     #[inline(never)]
     fn drop(&mut self) {

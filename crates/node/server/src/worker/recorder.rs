@@ -2,6 +2,7 @@
 //! [diagnostics](consort_state::diagnostics) before the replies are sent.
 
 use std::cell::RefCell;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,8 +14,8 @@ use consort_config::runtime::Settings;
 use consort_data::script::{CallCounts, Denial, ScriptReport};
 use consort_data::{Command, KeyLocator, NO_FREQUENCY};
 use consort_process::clock::wall_clock_ms;
-use consort_resp::{ErrorCode, Limits, RequestDecoder, Value};
-use consort_session::short_path::Taken;
+use consort_resp::{ErrorCode, Value};
+use consort_session::run::Run;
 use consort_session::tracking;
 use consort_session::tracking::ChangeMark;
 use consort_state::Context;
@@ -26,7 +27,7 @@ use consort_state::diagnostics::{CommandId, Completion, LatencyEvents, SlowCall,
 use crate::worker::Worker;
 use crate::worker::audited::Audited;
 use crate::worker::bus::Bus;
-use crate::worker::load::SampledCommand;
+use crate::worker::load::Samples;
 
 /// The limits on a thread's spare argument lists, and on the capacity of each.
 const MAX_SPARE_LISTS: usize = 1024;
@@ -37,7 +38,7 @@ thread_local! {
     static SPARE_LISTS: RefCell<Vec<Vec<Bytes>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// One command of a client, or several that took the short path together.
+/// One command of a client, or several of a run.
 #[derive(Debug)]
 pub struct Invocation {
     command: CommandId,
@@ -47,25 +48,17 @@ pub struct Invocation {
     started: Option<Instant>,
     /// The first arguments, for the slow log.
     arguments: Vec<Bytes>,
-    /// 0 on the short path, where `arguments` holds only the undecoded requests.
     argument_count: u32,
     calls: u32,
-    /// 0 on the short path, which takes no large commands.
+    /// 0 for a run, which has no large commands.
     request_bytes: u64,
     /// For `EXEC`: the commands of the transaction.
     pub queued: Box<[CommandId]>,
     pub scripts: Option<Box<ReportedScripts>>,
     pub audited: Option<Box<Audited>>,
-    pub sampled: Option<Box<SampledCommand>>,
-    pub run: Option<Box<RestOfRun>>,
-}
-
-#[derive(Debug, Default)]
-pub struct RestOfRun {
-    /// One for each further stretch of the same command.
-    pub later: Vec<Invocation>,
-    /// Each with the index of its command in the run.
-    pub samples: Vec<(usize, SampledCommand)>,
+    pub samples: Samples,
+    /// The run, which has the arguments instead, and the index of the first call in it.
+    run: Option<(Arc<Run>, usize)>,
 }
 
 /// The scripts of a command that were asked for a [report](ScriptReport).
@@ -80,66 +73,51 @@ pub struct ReportedScripts {
 
 impl Invocation {
     pub fn new(command: CommandId, arguments: &[Bytes], started: Instant) -> Invocation {
-        let retained = &arguments[..arguments.len().min(SlowLog::MAX_ARGUMENTS)];
-        let request_bytes = wire_size::of_request(arguments);
-        Invocation { request_bytes, ..Invocation::retaining(command, retained, arguments.len(), started) }
-    }
-
-    pub fn of_many(
-        command: &'static Command,
-        Taken { count, requests }: Taken,
-        row: Row,
-        started: Instant,
-    ) -> Invocation {
-        let class = if command.is_read() { Class::Read } else { Class::Write };
+        let mut first = SPARE_LISTS.with_borrow_mut(Vec::pop).unwrap_or_default();
+        first.extend_from_slice(&arguments[..arguments.len().min(SlowLog::MAX_ARGUMENTS)]);
         Invocation {
-            calls: count as u32,
-            class,
-            row,
-            ..Invocation::retaining(CommandId::of(command, &[]), &[requests], 0, started)
+            arguments: first,
+            argument_count: arguments.len() as u32,
+            request_bytes: wire_size::of_request(arguments),
+            ..Invocation::of(command, Some(started))
         }
     }
 
-    /// Undoes [`Invocation::of_many`].
-    fn separate(&self) -> impl Iterator<Item = Invocation> {
-        let (mut decoder, mut requests) =
-            (RequestDecoder::new(Limits::default()), self.arguments[0][..].into());
-        std::iter::from_fn(move || {
-            let single = Invocation::new(self.command, &decoder.decode(&mut requests).ok()??, self.started?);
-            Some(Invocation { class: self.class, row: self.row, ..single })
-        })
+    pub fn of_run(
+        command: CommandId,
+        (run, members): (&Arc<Run>, Range<usize>),
+        row: Row,
+        started: Option<Instant>,
+    ) -> Invocation {
+        let class = if command.command().is_read() { Class::Read } else { Class::Write };
+        let (calls, run) = (members.len() as u32, Some((run.clone(), members.start)));
+        Invocation { class, row, calls, run, ..Invocation::of(command, started) }
     }
 
-    fn retaining(
-        command: CommandId,
-        retained: &[Bytes],
-        argument_count: usize,
-        started: Instant,
-    ) -> Invocation {
-        let mut first = SPARE_LISTS.with_borrow_mut(Vec::pop).unwrap_or_default();
-        first.extend_from_slice(retained);
+    #[inline]
+    fn of(command: CommandId, started: Option<Instant>) -> Invocation {
         Invocation {
             command,
             class: Class::default(),
             row: Row::default(),
-            started: Some(started),
-            arguments: first,
-            argument_count: argument_count as u32,
+            started,
+            arguments: Vec::new(),
+            argument_count: 0,
             calls: 1,
             request_bytes: 0,
             queued: Box::default(),
             scripts: None,
             audited: None,
-            sampled: None,
+            samples: Box::default(),
             run: None,
         }
     }
 
     fn add_to(&self, log: &mut SlowLog, call: SlowCall<'_>) {
-        match &self.arguments[..] {
-            [] => {}
-            [requests] if self.argument_count == 0 => log.add_pipeline(call, requests, self.calls as usize),
-            arguments => log.add(call, arguments, self.argument_count as usize),
+        let count = self.calls as usize;
+        match &self.run {
+            Some((run, first)) => log.add_pipeline(call, run.list.encode(*first..first + count), count),
+            None => log.add(call, &self.arguments, self.argument_count as usize),
         }
     }
 
@@ -174,14 +152,20 @@ impl Recorder {
 
     /// `is_write` is `None` if the node answered the command itself.
     pub fn add(&mut self, mut invocation: Invocation, reply: &Value, has_run: bool, is_write: Option<bool>) {
-        if invocation.argument_count == 0 && invocation.class == Class::Write {
-            return self.add_run(invocation, reply, has_run);
+        for (index, sampled) in &mut std::mem::take(&mut invocation.samples) {
+            sampled.reply_bytes =
+                wire_size::of_reply(if invocation.calls > 1 { reply_at(reply, *index) } else { reply });
         }
+        match invocation.run.take() {
+            Some(run) => self.add_run(&invocation, run, reply, has_run),
+            None => self.add_one(invocation, reply, has_run, is_write),
+        }
+    }
+
+    #[inline]
+    fn add_one(&mut self, mut invocation: Invocation, reply: &Value, has_run: bool, is_write: Option<bool>) {
         if let Some(mut audited) = invocation.audited.take() {
             audited.on_reply(reply, !invocation.queued.is_empty());
-        }
-        if let Some(mut sampled) = invocation.sampled.take() {
-            sampled.reply_bytes = wire_size::of_reply(reply);
         }
         if let Value::Error(text) = reply {
             self.count_failure(&invocation, text, has_run);
@@ -203,27 +187,25 @@ impl Recorder {
         self.answered.push((invocation, completion, is_write));
     }
 
-    fn add_run(&mut self, mut first: Invocation, reply: &Value, has_run: bool) {
-        let RestOfRun { later, mut samples } = first.run.take().map(|rest| *rest).unwrap_or_default();
-        for (index, sampled) in &mut samples {
-            sampled.reply_bytes = wire_size::of_reply(reply_at(reply, *index));
-        }
-        let (large_bytes, mut end) = (self.bus.context().settings.large_reply_bytes.get(), 0);
+    fn add_run(&mut self, whole: &Invocation, (run, first): (Arc<Run>, usize), reply: &Value, has_run: bool) {
+        let large_bytes = self.bus.context().settings.large_reply_bytes.get();
         let is_usual = |reply: &Value| !reply.is_error() && wire_size::of_reply(reply) < large_bytes;
-        for same in std::iter::once(first).chain(later) {
-            let replies = (end..end + same.calls as usize).map(|index| reply_at(reply, index));
-            let is_write = Some(same.class == Class::Write);
-            end += same.calls as usize;
-            if matches!(reply, Value::Simple(_)) || replies.clone().all(is_usual) {
-                self.answered.push((same, Completion::Succeeded, is_write));
+        for (command, same) in run.list.by_command(first..first + whole.calls as usize) {
+            let part = |members| {
+                Invocation::of_run(CommandId::of(command, &[]), (&run, members), whole.row, whole.started)
+            };
+            let (mut replies, is_write) =
+                (same.clone().map(|index| reply_at(reply, index)), Some(!command.is_read()));
+            if matches!(reply, Value::Simple(_)) || replies.all(is_usual) {
+                self.answered.push((part(same), Completion::Succeeded, is_write));
                 continue;
             }
-            for (single, reply) in same.separate().zip(replies) {
+            for (index, reply) in same.map(|index| (index, reply_at(reply, index))) {
                 let (outcome, stats) = (outcome_of(reply.clone()), &self.bus.context().stats);
                 let has_run = has_run && !matches!(outcome, Reply::Refused(_));
                 stats.replies_refused.add((!has_run).into());
                 stats.replies_unknown.add(matches!(outcome, Reply::Unknown(_)).into());
-                self.add(single, reply, has_run, is_write);
+                self.add_one(part(index..index + 1), reply, has_run, is_write);
             }
         }
     }
@@ -375,8 +357,10 @@ impl Recorder {
         }
         drop(commands);
         SPARE_LISTS.with_borrow_mut(|spare| {
-            for (Invocation { mut arguments, .. }, ..) in self.answered.drain(..) {
-                if spare.len() < MAX_SPARE_LISTS && arguments.capacity() <= MAX_SPARE_ARGUMENTS {
+            for (Invocation { mut arguments, run, .. }, ..) in self.answered.drain(..) {
+                if let Some((run, _)) = run {
+                    run.recycle();
+                } else if spare.len() < MAX_SPARE_LISTS && arguments.capacity() <= MAX_SPARE_ARGUMENTS {
                     arguments.clear();
                     spare.push(arguments);
                 }

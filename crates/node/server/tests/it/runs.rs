@@ -2,7 +2,7 @@
 
 use consort_resp::Value;
 
-use crate::support::client::{bulk, elements, is_error, text_of};
+use crate::support::client::{bulk, elements, field, is_error, request, text_of};
 use crate::support::{Client, Cluster, eventually};
 
 fn pipeline(client: &mut Client, commands: &str) -> Vec<Value> {
@@ -180,4 +180,58 @@ fn each_command_is_permitted_and_counted() {
         );
         assert!(info.lines().any(|line| line.starts_with(&begin) && line.contains(&end)), "{info}");
     }
+}
+
+#[test]
+fn a_monitor_sees_each_command_once_and_in_order() {
+    let cluster = Cluster::start(1, "partitions = 1\nworkers = 3");
+    let (mut client, mut monitor) = (ready_client(&cluster, 0), cluster.client(0));
+    client.call_until_ok("SELECT 2");
+    client.call_until_ok(&format!("SET long {}", "x".repeat(20_000)));
+    monitor.call_until_ok("MONITOR");
+    for commands in
+        ["GET a; get long; GET b; SET a 1; incr a; GET a; ECHO x", "SET b 1; SET a 2; GET long; PING"]
+    {
+        pipeline(&mut client, commands);
+        for command in commands.split("; ") {
+            let Ok(Value::Simple(line)) = monitor.read() else { panic!("no line for {command}") };
+            let line = line.replace('"', "");
+            assert!(line.contains("[2 ") && line.ends_with(&format!("] {command}")), "{command}: {line}");
+        }
+    }
+}
+
+#[test]
+fn the_command_that_ends_a_run_is_checked_once_in_its_own_turn() {
+    let cluster = Cluster::start(1, "partitions = 1\nworkers = 3");
+    let mut admin = ready_client(&cluster, 0);
+    admin.call_until_ok("ACL SETUSER app on nopass ~k* +@all");
+    admin.call_until_ok(&format!("SET klong {}", "x".repeat(20_000)));
+    let runs = ["GET k; GET k", "GET klong; GET k", "SET k 1; SET k 1", "SET k 1; GET k"];
+    for run in runs {
+        let requests = |rest: &str| {
+            format!("AUTH app x; {run}; {rest}").split("; ").flat_map(request).collect::<Vec<_>>()
+        };
+        for (input, expected) in [
+            (requests("GET denied; PING; QUIT; SET kafter 1"), &["NOPERM", "PONG", "OK"][..]),
+            ([&requests("PING")[..], b"GET k\r\n*2\r\n:1\r\n"].concat(), &["PONG", "", "ERR Protocol error"]),
+            ([&requests("SET k 1")[..], b"*1\r\n$x\r\n"].concat(), &["OK", "ERR Protocol error"]),
+        ] {
+            let mut client = cluster.client(0);
+            client.send(&input).unwrap();
+            let replies = Vec::from_iter(std::iter::from_fn(|| client.read().ok()));
+            assert!(
+                replies.len() == 3 + expected.len() && !replies[..3].iter().any(Value::is_error),
+                "{run}"
+            );
+            assert!(
+                replies[3..].iter().zip(expected).all(|(reply, it)| format!("{reply:?}").contains(it)),
+                "{run}"
+            );
+        }
+    }
+    assert_eq!(admin.call("EXISTS kafter"), Value::Integer(0));
+    let log = admin.call("ACL LOG");
+    let counts = Vec::from_iter(elements(&log).iter().map(|entry| field(entry, "count").clone()));
+    assert_eq!(counts, [Value::Integer(runs.len() as i64)]);
 }

@@ -82,7 +82,7 @@ impl CommandStats {
         let totals = self.count(id, completion, calls);
         if completion != Completion::Rejected {
             totals.micros += duration.as_micros() as u64 * calls;
-            (0..calls).for_each(|_| totals.durations.add(duration));
+            totals.durations.add_many(duration, calls);
         }
     }
 

@@ -15,8 +15,6 @@ const MAX_ARGUMENT_BYTES: usize = 128;
 /// An entry outlives its client, whose name may take megabytes.
 const MAX_NAME_BYTES: usize = 1 << 10;
 const REDACTED: Bytes = Bytes::from_static(b"(redacted)");
-/// Longer pipelines are decoded at once, which truncates their arguments.
-const MAX_PIPELINE_BYTES: usize = 16 << 10;
 
 #[derive(Clone, Debug)]
 pub struct SlowEntry {
@@ -77,13 +75,10 @@ impl SlowLog {
         self.push(call, shown(call.command, first, count), None, 1);
     }
 
-    /// Adds `count` commands of the short path. They are decoded only if the log is read: an overloaded node
+    /// Adds `count` commands of a run. They are decoded only if the log is read: an overloaded node
     /// logs every command, and decoding one costs more than running it.
-    pub fn add_pipeline(&mut self, call: SlowCall<'_>, requests: &[u8], count: usize) {
-        if requests.len() <= MAX_PIPELINE_BYTES {
-            return self.push(call, Vec::new(), Some(Bytes::copy_from_slice(requests)), count);
-        }
-        decode(requests).iter().for_each(|arguments| self.add(call, arguments, arguments.len()));
+    pub fn add_pipeline(&mut self, call: SlowCall<'_>, requests: Bytes, count: usize) {
+        self.push(call, Vec::new(), Some(requests), count);
     }
 
     fn push(&mut self, call: SlowCall<'_>, arguments: Vec<Bytes>, requests: Option<Bytes>, count: usize) {

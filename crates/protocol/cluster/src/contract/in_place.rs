@@ -1,12 +1,12 @@
 //! Reads that a connection has a shard answer between batches, without a request.
 
 use bytes::Bytes;
-use consort_data::read_run::{Output, Read};
+use consort_data::read_run::{Member, Output};
 use consort_types::{Now, PartitionId, Time};
 
+use crate::model::command_list::Fallback;
 use crate::model::consistency::SessionPosition;
 use crate::model::placement::Placement;
-use crate::model::read_list::Fallback;
 use crate::model::request::RequestOptions;
 
 pub trait ReadsInPlace {
@@ -20,7 +20,7 @@ pub trait ReadsInPlace {
     fn read_in_place(
         &mut self,
         route: (PartitionId, &Placement, Option<&RequestOptions>),
-        reads: (&[Read], &[Bytes]),
+        reads: (&[Member], &[Bytes]),
         times: (Time, Now),
         output: Output<'_>,
     ) -> usize;

@@ -3,6 +3,7 @@
 pub mod admission;
 pub mod checkpoint;
 pub mod cluster_clock;
+pub mod command_list;
 pub mod congestion;
 pub mod consistency;
 pub mod cross_group;
@@ -22,7 +23,6 @@ pub mod outcomes;
 pub mod payload;
 pub mod placement;
 pub mod policy;
-pub mod read_list;
 pub mod refusal;
 pub mod regions;
 pub mod replica_set;

@@ -231,6 +231,7 @@ impl Placement {
         }
     }
 
+    #[inline]
     pub fn partition_of(&self, slot: u16) -> PartitionId {
         let first_slot = |number: &u32| self.partitions[*number as usize].first_slot;
         let after = self.by_slot.partition_point(|number| first_slot(number) <= slot);

@@ -9,12 +9,12 @@ use consort_raft::group::Acknowledgement;
 use consort_resp::Value;
 use consort_types::{NodeId, PartitionId, Time, Watch};
 
+use crate::model::command_list::ForwardedReads;
 use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::cross_group::{TransactionRequest, Verb};
 use crate::model::export::ExportRequest;
 use crate::model::feed::FeedRequest;
 use crate::model::keyspace_move::MoveRequest;
-use crate::model::read_list::ForwardedReads;
 use crate::model::refusal::{Refusal, Uncertainty};
 use crate::model::replica_set::Quorum;
 use crate::model::tap::TapRequest;

@@ -33,16 +33,13 @@ const PLACEHOLDER: Value = Value::Error(Cow::Borrowed(""));
 /// Whether the arguments and the value of one key bound the command's cost. A run cannot be interrupted.
 #[inline]
 pub fn may_join(command: &Command) -> bool {
+    if command.kind != Kind::Write {
+        return command.is_simple_read();
+    }
     match command.name {
         "set" | "setex" | "psetex" | "del" | "unlink" | "linsert" | "lrem" | "lset" | "ltrim" | "geoadd"
         | "xtrim" | "zremrangebylex" | "zremrangebyrank" | "zremrangebyscore" => true,
-        _ if command.is_read() => command.is_simple_read(),
-        _ => {
-            command.kind == Kind::Write
-                && command.is_fast
-                && command.has_one_key()
-                && !command.names_databases
-        }
+        _ => command.is_fast && command.has_one_key() && !command.names_databases,
     }
 }
 

@@ -49,6 +49,7 @@ fn set_all(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<(), Value> 
     if !pairs.remainder().is_empty() {
         return Err(errors::wrong_arity(context.name));
     }
+    context.expect_changes(&arguments[1..]);
     pairs.for_each(|pair| context.set(&pair[0], &pair[1], None));
     Ok(())
 }

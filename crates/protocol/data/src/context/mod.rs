@@ -452,6 +452,13 @@ impl<'a> Context<'a> {
         }
     }
 
+    /// Makes room for changes that consist of these words, so that the mutation is not copied as it grows.
+    pub fn expect_changes(&mut self, words: &[Bytes]) {
+        const WORD_HEADER_BYTES: usize = 4;
+        self.changes
+            .reserve(words.iter().map(|word| word.len() + WORD_HEADER_BYTES).sum::<usize>().min(MAX_BYTES));
+    }
+
     pub fn set(&mut self, key: &[u8], value: &[u8], expire_at_ms: Option<u64>) {
         self.change(&Operation::Set { key, value, expire_at_ms });
     }

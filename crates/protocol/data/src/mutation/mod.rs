@@ -554,7 +554,7 @@ fn read_operation<'a>(reader: &mut Reader<'a>) -> Result<Operation<'a>, Malforme
     }
 }
 
-#[inline]
+#[inline(always)]
 fn read_set<'a>(reader: &mut Reader<'a>, expire_at_ms: Option<u64>) -> Result<Operation<'a>, Malformed> {
     Ok(Operation::Set { key: reader.block()?, value: reader.block()?, expire_at_ms })
 }
@@ -647,7 +647,7 @@ impl MutationBuilder {
                     1 + expire_at_ms.map_or(0, |_| size_of::<u64>()) + block(key) + block(value),
                 );
                 match expire_at_ms {
-                    None => self.bytes.put_u8(SET),
+                    None => self.bytes.extend_from_slice(&[SET]),
                     Some(at_ms) => {
                         self.bytes.put_u8(SET_WITH_EXPIRY);
                         self.bytes.put_u64_le(at_ms);
@@ -781,9 +781,14 @@ impl MutationBuilder {
         self.block(key);
     }
 
-    #[inline]
+    #[inline(always)]
     fn block(&mut self, bytes: &[u8]) {
-        varint::put(&mut self.bytes, bytes.len() as u64);
+        // Unlike `put_slice`, this is inlined for a fixed length.
+        match bytes.len() {
+            length @ ..0x80 => self.bytes.extend_from_slice(&[length as u8]),
+            length @ ..0x4000 => self.bytes.extend_from_slice(&[length as u8 | 0x80, (length >> 7) as u8]),
+            length => varint::put(&mut self.bytes, length as u64),
+        }
         self.bytes.extend_from_slice(bytes);
     }
 }

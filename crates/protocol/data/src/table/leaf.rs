@@ -34,8 +34,8 @@ const GAP_BYTES: usize = 512;
 /// An entry's position and arena offset, packed into 12 bytes so that both share a cache line.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Slot {
-    position_high: u32,
     position_low: u32,
+    position_high: u32,
     offset: u32,
 }
 
@@ -85,8 +85,10 @@ impl Leaf {
     /// Interpolates the index of `position`, which must be within `bounds`.
     fn guess(&self, position: Position) -> usize {
         let (first, last) = self.bounds;
-        let share = (position - first) as f64 / (last - first) as f64;
-        let guess = ((self.len() - 1) as f64 * share) as usize;
+        // Signed and narrow numbers convert in one instruction.
+        let half = |distance: Position| (distance / 2) as i64 as f64;
+        let guess =
+            ((self.len() as i64 - 1) as f64 * (half(position - first) / half(last - first))) as u32 as usize;
         guess.min(self.len() - 1)
     }
 
@@ -155,6 +157,7 @@ impl Leaf {
         Err(index)
     }
 
+    #[inline(always)]
     pub fn entry(&self, index: usize) -> Entry<'_> {
         match self.out_of_line_index(index) {
             Some(number) => self.out_of_line(number).entry(),
@@ -263,7 +266,10 @@ impl Leaf {
             v1_difference: Some(0),
         };
         let before = weigh(old.expire_at_ms, &buffer[..length]);
-        entry.write(&mut &mut buffer[..length]);
+        match entry.value.as_string().filter(|_| before.expire_at_ms == entry.expire_at_ms) {
+            Some(value) => buffer[length - value.len()..length].copy_from_slice(value),
+            None => entry.write(&mut &mut buffer[..length]),
+        }
         Some((before, weigh(entry.expire_at_ms, &buffer[..length])))
     }
 
@@ -407,7 +413,7 @@ impl Leaf {
         self.out_of_line[number].as_deref().expect("stub refers to an existing entry")
     }
 
-    #[inline]
+    #[inline(always)]
     fn out_of_line_index(&self, index: usize) -> Option<usize> {
         let stub = self.arena.tail(self.start(index));
         if stub[0] & OUT_OF_LINE == 0 {
@@ -425,6 +431,7 @@ impl Leaf {
     }
 
     /// Returns the inline entry at `index` and its encoded length.
+    #[inline(always)]
     fn packed(&self, index: usize) -> (Entry<'_>, usize) {
         let bytes = self.arena.tail(self.start(index));
         let mut reader = Reader::new(bytes);

@@ -8,7 +8,7 @@
 //! Prefetching does not affect results: the table may change in between, so the user of a hint compares the
 //! key.
 
-use crate::entry::Entry;
+use crate::entry::{Entry, is_collection_tag};
 use crate::table::{Position, Table, position_of};
 
 /// Maximum keys per batch: enough to overlap cache misses, few enough to avoid evicting prefetched lines.
@@ -48,18 +48,28 @@ impl Table {
         }
         prefetch_all(&entries[..count]);
         // A small collection is searched from its beginning to its end.
-        for ((position, leaf), hint) in targets.iter().zip(&hints) {
-            leaf.packed_collection(hint.index, *position).iter().step_by(LINE_BYTES).for_each(prefetch);
+        for (((position, leaf), hint), entry) in targets.iter().zip(&hints).zip(&entries) {
+            if entry.first().is_some_and(|tag| is_collection_tag(*tag)) {
+                leaf.packed_collection(hint.index, *position).iter().step_by(LINE_BYTES).for_each(prefetch);
+            }
         }
         hints
     }
 
+    /// A single key has no cache misses to overlap.
+    pub(crate) fn hint_of(&self, key: &[u8]) -> Hint {
+        let position = position_of(key);
+        let leaf = self.leaves.find(position);
+        Hint { leaf, index: self.leaves.leaf(leaf).lower_bound(position) }
+    }
+
     /// Like [`Table::get`]. A wrong hint is harmless.
+    #[inline]
     pub fn get_with(&self, key: &[u8], hint: Option<&Hint>) -> Option<Entry<'_>> {
         hint.and_then(|hint| self.entry_at(hint, key)).or_else(|| self.get(key))
     }
 
-    #[inline]
+    #[inline(always)]
     pub(super) fn entry_at(&self, hint: &Hint, key: &[u8]) -> Option<Entry<'_>> {
         let leaf = self.leaves.get(hint.leaf).filter(|leaf| hint.index < leaf.len())?;
         Some(leaf.entry(hint.index)).filter(|entry| entry.key == key)
@@ -79,7 +89,11 @@ impl Table {
 pub(super) fn prefetch_all<T>(pieces: &[&[T]]) {
     pieces.iter().filter_map(|piece| piece.last()).for_each(prefetch);
     for piece in pieces {
-        piece.iter().step_by(LINE_BYTES / size_of::<T>()).for_each(prefetch);
+        let mut at = 0;
+        while let Some(value) = piece.get(at) {
+            prefetch(value);
+            at += LINE_BYTES / size_of::<T>();
+        }
     }
 }
 

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -10,21 +11,18 @@ use consort_cluster::Placement;
 use consort_cluster::model::consistency::Consistency;
 use consort_cluster::model::refusal::Refusal;
 use consort_cluster::model::replica_set::Quorum;
-use consort_cluster::model::request::Call;
 use consort_data::Command;
 use consort_data::database::Selection;
 use consort_raft::group::Acknowledgement;
-use consort_resp::{Limits, Value};
+use consort_resp::Value;
 use consort_types::PartitionId;
 
 use super::Dispatch;
 use crate::node::{ClientOf, Node};
-use crate::read_run::Answered;
 use crate::replies::SharedPipeline;
-use crate::short_path::Taken;
+use crate::run::Run;
 use crate::state::SessionState;
 use crate::transaction::Transaction;
-use crate::write_run::WriteRun;
 
 pub type HostPipeline<H> = SharedPipeline<<<H as Host>::Node as Node>::Sink>;
 
@@ -65,7 +63,7 @@ pub trait Host: Admission + Scripts + Diagnostics + Debug + Sized + 'static {
         None
     }
 
-    /// Called before a run of commands that were read together. Returns [`Node::now_ms`] if it has read the
+    /// Called before commands that were read together. Returns [`Node::now_ms`] if it has read the
     /// clock anyway.
     fn begin_turn(&mut self) -> Option<u64> {
         None
@@ -176,12 +174,13 @@ pub trait Admission {
         |_, _| None
     }
 
-    /// For a restricted user, a quick check of each key of a run. What it rejects is left
-    /// to [`Admission::permit`].
-    fn key_check(&self) -> Option<impl Fn(&'static Command, &[u8]) -> bool + use<Self>>;
+    /// Whether [`Admission::permit`] would succeed. It logs no denial.
+    fn permits(&self, command: &'static Command, arguments: &[Bytes]) -> bool {
+        self.permit(command, arguments, false).is_ok()
+    }
 
-    /// Whether every permitted command would be admitted at once.
-    fn admits_all(&self, _now_ms: u64) -> bool {
+    /// False while each command must be measured, or may have to wait.
+    fn allows_runs(&self) -> bool {
         true
     }
 
@@ -215,18 +214,18 @@ pub trait Scripts {
 
 /// Follows commands through dispatch.
 pub trait Diagnostics {
-    /// Commands that take the short path together are counted in one row.
-    type Row: Copy + Debug + Default + PartialEq;
+    type Row: Copy + PartialEq;
 
-    /// Returns a map from keys to their rows.
-    fn rows(&self) -> impl Fn(&[u8]) -> Self::Row + use<Self> {
-        |_| Self::Row::default()
-    }
+    /// Returns a map from keys to their rows of the statistics. The commands of a run share one.
+    fn rows(&self) -> impl Fn(&[u8]) -> Self::Row + use<Self>;
 
     fn end_turn(&mut self, _commands: u64) {}
 
     /// A command is about to be admitted.
     fn on_command(&mut self, _command: &'static Command, _arguments: &[Bytes], _now_ms: u64) {}
+
+    /// It is refused, or runs by itself.
+    fn on_single(&mut self, _command: &'static Command, _arguments: &[Bytes]) {}
 
     /// The line that `MONITOR` shows for an admitted command.
     fn monitor_line(
@@ -259,24 +258,11 @@ pub trait Diagnostics {
 
     fn on_reads_sent(&mut self) {}
 
-    /// The short path has encoded these replies. The pipeline is borrowed meanwhile.
-    fn on_reads_answered(&self, _reads: Answered<'_>, _replies: &[u8]) {}
+    /// These members have been answered in place. The pipeline is borrowed meanwhile.
+    fn on_reads_answered(&self, _reads: (&Run, Range<usize>), _replies: &[u8]) {}
 
-    /// Reads have been answered in place. `were_sent` is set if they waited for a worker or a leader.
-    fn on_reads_taken(
-        &mut self,
-        _commands: (&'static Command, Taken, Self::Row),
-        _were_sent: bool,
-        _limits: &Limits,
-        _now_ms: u64,
-    ) {
-    }
-
-    /// A run is about to take a slot.
-    fn on_write_run(&mut self, _run: &WriteRun, _row: Self::Row, _limits: &Limits, _now_ms: u64) {}
-
-    /// One request of a run that has other commands than plain `SET`s.
-    fn on_run_routed(&self, _call: &Call, _now_ms: u64) {}
+    /// These members are about to take a slot or to get their answer, perhaps after a worker or a leader.
+    fn on_run(&mut self, _run: &Arc<Run>, _members: Range<usize>, _were_sent: bool, _now_ms: u64) {}
 
     fn on_error(&self, _text: &str) {}
 

@@ -1,14 +1,21 @@
-//! Takes commands from a connection's input, one at a time.
+//! Takes commands from a connection's input.
+
+use std::collections::VecDeque;
+use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 use consort_cluster::model::admission::OVERLOADED;
 use consort_data::Command;
 use consort_data::registry::Kind;
-use consort_resp::{RequestDecoder, Value};
+use consort_resp::{ProtocolError, RequestDecoder, Value};
 
 use super::{Deferred, Dispatch, Host};
 use crate::node::ShardAccess;
 use crate::replies::ReplyStyle;
+use crate::run::Run;
+
+/// An idle connection keeps no room for more returned commands.
+const RETAINED_COMMANDS: usize = 4;
 
 /// The result of [`Dispatch::run_next`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,46 +28,112 @@ pub enum Progress {
     Malformed,
 }
 
+pub(super) struct Input<'a> {
+    decoder: &'a mut RequestDecoder,
+    pub bytes: &'a mut BytesMut,
+    /// Decoded commands that precede the bytes.
+    pub returned: VecDeque<Vec<Bytes>>,
+}
+
+impl Input<'_> {
+    pub fn is_empty(&self) -> bool {
+        self.returned.is_empty() && self.bytes.is_empty()
+    }
+
+    #[inline]
+    fn next(&mut self) -> Result<Option<Vec<Bytes>>, ProtocolError> {
+        self.returned.pop_front().map_or_else(|| self.decoder.decode(self.bytes), |next| Ok(Some(next)))
+    }
+
+    /// Appends the next command, if there is one. Malformed input fails again when its turn comes.
+    #[inline(always)]
+    pub fn next_into(&mut self, list: &mut Vec<Bytes>) -> bool {
+        match self.returned.pop_front() {
+            Some(mut next) => list.append(&mut next),
+            None => {
+                return !self.bytes.is_empty()
+                    && matches!(self.decoder.decode_into(self.bytes, list), Ok(true));
+            }
+        }
+        true
+    }
+
+    /// They are admitted again in their turn, which may be much later.
+    pub fn put_back(&mut self, run: &Run, members: Range<usize>) {
+        members.rev().for_each(|index| self.returned.push_front(run.list.request(index).into_owned()));
+    }
+}
+
 pub(super) fn overloaded() -> Value {
     Value::error(OVERLOADED.to_string())
 }
 
 impl<H: Host> Dispatch<H> {
-    /// Runs the deferred steps that are due, and then the next command, or several on the short path. Call
+    /// Runs the deferred steps that are due, and then the next command or [run](crate::run). Call
     /// [`Dispatch::end_turn`] before waiting for anything.
     #[inline]
     pub fn run_next(
         &mut self,
         decoder: &mut RequestDecoder,
-        input: &mut BytesMut,
+        bytes: &mut BytesMut,
         shard: impl ShardAccess,
     ) -> Progress {
         self.sequence.is_in_turn = true;
-        if !self.accepts_more() {
-            return self.refuse_next(decoder, input);
-        }
-        if !self.inspects_replicas
-            && decoder.is_between_requests()
-            && self.try_short_path(input, decoder.limits(), shard)
-        {
-            return Progress::Ran;
+        let accepts_more = self.accepts_more();
+        if !accepts_more && !self.refuses_more() {
+            return Progress::Stopped;
         }
         decoder.set_authenticated(self.host.is_authenticated());
-        match decoder.decode(input) {
-            Ok(Some(mut arguments)) => {
-                if H::holds_for_scripts(self, &mut arguments) {
-                    return Progress::Ran;
-                }
-                let is_cluster = |name: &Bytes| name.eq_ignore_ascii_case(b"cluster");
-                match self.inspects_replicas && !arguments.first().is_some_and(is_cluster) {
-                    true => self.deferred.push_back(Deferred::Run(arguments)),
-                    false => self.run(arguments, !input.is_empty()),
-                }
-            }
-            Ok(None) => return Progress::NeedsInput,
-            Err(error) => return self.on_malformed(&error, decoder, input),
+        let mut input = Input { decoder, bytes, returned: std::mem::take(&mut self.returned) };
+        let outcome =
+            if accepts_more { self.take_next(&mut input, shard) } else { self.refuse_next(&mut input) };
+        if !input.returned.is_empty() || input.returned.capacity() <= RETAINED_COMMANDS {
+            self.returned = input.returned;
         }
-        Progress::Ran
+        outcome.unwrap_or_else(|error| self.on_malformed(&error, decoder, bytes))
+    }
+
+    #[inline]
+    fn take_next(
+        &mut self,
+        input: &mut Input<'_>,
+        shard: impl ShardAccess,
+    ) -> Result<Progress, ProtocolError> {
+        let is_taken = if self.reads.is_open() {
+            self.continue_reads(input, shard)
+        } else {
+            let indexed = self.take_indexed_input(input.bytes.len());
+            let Some(mut arguments) = input.next()? else { return Ok(Progress::NeedsInput) };
+            self.has_more_input = !input.is_empty();
+            let Some(command) = self.admit_new(&mut arguments) else { return Ok(Progress::Ran) };
+            if !self.may_begin_run(command) {
+                self.execute(command, arguments);
+                return Ok(Progress::Ran);
+            }
+            input.returned.push_front(arguments);
+            self.collect_positions();
+            if command.is_read() {
+                self.begin_reads(indexed, input, shard)
+            } else {
+                self.submit_writes(input, shard)
+            }
+        };
+        if let Some(arguments) = input.returned.pop_front_if(|_| !is_taken) {
+            self.run(arguments, !input.is_empty() || self.reads.is_open());
+        }
+        Ok(Progress::Ran)
+    }
+
+    /// Like [`Dispatch::admit`], for a command that has not waited yet.
+    fn admit_new(&mut self, arguments: &mut Vec<Bytes>) -> Option<&'static Command> {
+        if H::holds_for_scripts(self, arguments) {
+            return None;
+        }
+        if self.inspects_replicas && !arguments[0].eq_ignore_ascii_case(b"cluster") {
+            self.deferred.push_back(Deferred::Run(std::mem::take(arguments)));
+            return None;
+        }
+        self.admit(arguments)
     }
 
     #[cold]
@@ -92,22 +165,16 @@ impl<H: Host> Dispatch<H> {
             && pipeline.in_flight() == 0
             && pipeline.reply_bytes() < self.max_reply_bytes
             && !self.closing
-            && !self.has_deferred()
+            && self.deferred.is_empty()
+            && self.reads.awaited_workers == 0
     }
 
     #[cold]
-    fn refuse_next(&mut self, decoder: &mut RequestDecoder, input: &mut BytesMut) -> Progress {
-        if !self.refuses_more() {
-            return Progress::Stopped;
-        }
-        self.drop_reads();
-        decoder.set_authenticated(self.host.is_authenticated());
-        match decoder.decode(input) {
-            Ok(Some(arguments)) => self.refuse_for_overload(arguments),
-            Ok(None) => return Progress::NeedsInput,
-            Err(error) => return self.on_malformed(&error, decoder, input),
-        }
-        Progress::Ran
+    fn refuse_next(&mut self, input: &mut Input<'_>) -> Result<Progress, ProtocolError> {
+        self.drop_reads(input);
+        let Some(arguments) = input.next()? else { return Ok(Progress::NeedsInput) };
+        self.refuse_for_overload(arguments);
+        Ok(Progress::Ran)
     }
 
     /// Commands about the connection still run, since later ones must not run without them.
@@ -125,6 +192,7 @@ impl<H: Host> Dispatch<H> {
         };
         let now_ms = self.begin_turn();
         self.host.on_command(command, &arguments, now_ms);
+        self.host.on_single(command, &arguments);
         self.refuse(command, &arguments, overloaded());
     }
 }

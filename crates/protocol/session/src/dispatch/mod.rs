@@ -15,10 +15,10 @@ mod last_write;
 mod multi;
 mod reads;
 mod route;
+mod run;
 mod scan;
 mod scope;
 mod sequence;
-mod short_path;
 mod submit;
 mod subscribe;
 mod suspend;
@@ -120,9 +120,9 @@ pub struct Dispatch<H: Host> {
     deferred: VecDeque<Deferred<H>>,
     sequence: Sequence<H::Node>,
     has_more_input: bool,
-    /// No run with writes is attempted before this turn has had that many commands.
-    next_run_at: u64,
-    reads: Reads<H::Row>,
+    /// The commands that were decoded for a run, and have not run with it.
+    returned: VecDeque<Vec<Bytes>>,
+    reads: Reads,
     /// A read that any replica may serve, or a blocking command, is in flight. Later commands must not
     /// overtake it.
     exclusive: bool,
@@ -177,7 +177,7 @@ impl<H: Host> Dispatch<H> {
             deferred: VecDeque::new(),
             sequence: Sequence::new(),
             has_more_input: false,
-            next_run_at: 0,
+            returned: VecDeque::new(),
             reads: Reads::default(),
             exclusive: false,
             max_reply_bytes: REPLY_BYTES,
@@ -235,8 +235,9 @@ impl<H: Host> Dispatch<H> {
             + self.reads.reply_bytes()
     }
 
+    /// Whether work is left that needs no further input.
     pub fn has_deferred(&self) -> bool {
-        !self.deferred.is_empty() || self.reads.awaited_workers > 0
+        !self.deferred.is_empty() || (!self.closing && (self.reads.is_open() || !self.returned.is_empty()))
     }
 
     /// The client may disconnect long before a blocking command ends.
@@ -395,7 +396,9 @@ impl<H: Host> Dispatch<H> {
 
     /// Records that the client's next command is sent after all earlier replies.
     pub fn on_all_replies_sent(&mut self) {
-        self.transaction.on_replies_received();
+        if self.returned.is_empty() && !self.reads.is_open() {
+            self.transaction.on_replies_received();
+        }
     }
 
     /// Begins a turn of the connection at its first command, and returns the turn's monotonic time.
@@ -410,50 +413,68 @@ impl<H: Host> Dispatch<H> {
     pub fn end_turn(&mut self) {
         self.send_gathered();
         self.host.end_turn(std::mem::take(&mut self.commands));
-        (self.turn_ms, self.next_run_at) = (None, 0);
+        self.turn_ms = None;
     }
 
-    fn run(&mut self, arguments: Vec<Bytes>, has_more_input: bool) {
-        self.dispatch(arguments, has_more_input);
+    /// Runs a command by itself.
+    fn run(&mut self, mut arguments: Vec<Bytes>, has_more_input: bool) {
+        self.has_more_input = has_more_input;
+        if let Some(command) = self.admit(&mut arguments) {
+            self.execute(command, arguments);
+        }
+    }
+
+    /// Returns the command, unless it has been refused or must wait.
+    fn admit(&mut self, arguments: &mut Vec<Bytes>) -> Option<&'static Command> {
+        let name = arguments.first()?;
+        let Some(command) = Command::lookup(name) else {
+            self.commands += 1;
+            // Guards against cross-protocol attacks: a web page can send HTTP to any port, with commands in
+            // the body.
+            if name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:") {
+                self.host.on_http();
+                self.closing = true;
+            } else {
+                self.fail(unknown_command(arguments));
+            }
+            return None;
+        };
+        let now_ms = self.begin_turn();
+        if H::holds_for_pause(self, command, arguments, now_ms) {
+            return None;
+        }
+        // As in Redis, `CLIENT CACHING` outlasts other `CLIENT` commands.
+        if let Some(tracking) = self.host.state_mut().tracking.as_mut().filter(|_| command.name != "client") {
+            tracking.begin_command(self.transaction.is_open());
+        }
+        self.host.on_command(command, arguments, now_ms);
+        let busy = self.node.busy_error().filter(|_| !busy::runs_during_script(command, arguments));
+        let admitted = H::admit(self, command, arguments);
+        if admitted.is_ok() && busy.is_none() {
+            return Some(command);
+        }
+        self.commands += 1;
+        self.host.on_single(command, arguments);
+        match (admitted, busy) {
+            (Err(error), _) => self.refuse(command, arguments, error),
+            (_, error) => self.refuse_during_script(command, std::mem::take(arguments), error?),
+        }
+        None
+    }
+
+    /// Runs an admitted command by itself.
+    fn execute(&mut self, command: &'static Command, arguments: Vec<Bytes>) {
+        self.commands += 1;
+        self.host.on_single(command, &arguments);
+        self.dispatch(command, arguments);
         // Pub/sub commands and `SHUTDOWN` neither reply in the usual way nor take a slot.
         if self.deferred.is_empty() {
             self.host.on_answer(&Value::OK, true);
         }
     }
 
-    fn dispatch(&mut self, mut arguments: Vec<Bytes>, has_more_input: bool) {
-        self.commands += 1;
-        self.has_more_input = has_more_input;
-        let Some(name) = arguments.first() else { return };
-        let Some(command) = Command::lookup(name) else {
-            // Guards against cross-protocol attacks: a web page can send HTTP to any port, with commands in
-            // the body.
-            if name.eq_ignore_ascii_case(b"post") || name.eq_ignore_ascii_case(b"host:") {
-                self.host.on_http();
-                self.closing = true;
-                return;
-            }
-            return self.fail(unknown_command(&arguments));
-        };
+    fn dispatch(&mut self, command: &'static Command, mut arguments: Vec<Bytes>) {
         let now_ms = self.begin_turn();
-        if H::holds_for_pause(self, command, &mut arguments, now_ms) {
-            // It is counted when it runs.
-            self.commands -= 1;
-            return;
-        }
-        // As in Redis, `CLIENT CACHING` outlasts other `CLIENT` commands.
-        if let Some(tracking) = self.host.state_mut().tracking.as_mut().filter(|_| command.name != "client") {
-            tracking.begin_command(self.transaction.is_open());
-        }
-        self.host.on_command(command, &arguments, now_ms);
-        if let Err(error) = H::admit(self, command, &arguments) {
-            return self.refuse(command, &arguments, error);
-        }
-        if let Some(error) = self.node.busy_error()
-            && !busy::runs_during_script(command, &arguments)
-        {
-            return self.refuse_during_script(command, arguments, error);
-        }
         if self.node.channels().has_monitors() {
             self.notify_monitors(command, &arguments);
         }

@@ -3,26 +3,26 @@
 //! 1. The node's replicas answer what they can: on this worker at once, and on each other after one message.
 //! 2. If enough reads are left, each of their groups gets one request. It fetches a read index, after which
 //!    step 1 repeats, or it carries the reads to the leader.
-//! 3. The rest take the general path, and the replies behind them are queued in order.
+//! 3. The rest return to the input, and the replies behind them are queued in order.
 
 use std::time::Duration;
 
-use bytes::{Buf, Bytes, BytesMut};
-use consort_cluster::model::read_list::{Fallback, MAX_SEGMENT_READS};
+use bytes::Bytes;
+use consort_cluster::model::command_list::{Fallback, MAX_SEGMENT_READS};
 use consort_cluster::model::request::{Admin, Call};
 use consort_data::Command;
-use consort_resp::Limits;
+use consort_resp::Value;
 use consort_types::{PartitionId, Time, planted};
 
+use super::input::Input;
 use super::{COMMAND_OVERHEAD_BYTES, Dispatch, Host};
 use crate::bug::Bug;
 use crate::client::Client;
 use crate::node::{Node, ReplyTarget, Routed, ShardAccess};
-use crate::read_run::{Answered, Conditions, ReadRun};
+use crate::read_run::{Conditions, ReadRun};
 use crate::replies::{Finisher, ReplyStyle};
 
-/// The limit on a run that is likely to wait.
-const MAX_WAITING_READS: usize = 128;
+const MAX_READS: usize = 128;
 /// The reads that are worth a round trip to a leader, and those that are worth delaying further input.
 const MIN_READS: usize = 4;
 const MIN_READS_BEFORE_INPUT: usize = 16;
@@ -32,38 +32,41 @@ const DECLINED_PAUSE_MS: u64 = 100;
 /// The part of the request timeout in which a run waits for leaders.
 const TIMEOUT_DIVISOR: u64 = 8;
 
-/// The start of a connection's input, for which followers have requested read indexes.
+/// Followers have requested read indexes for all of a connection's input.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct IndexedInput {
     arrived: Time,
+    /// Its length. If that differs, more has arrived.
     bytes: usize,
     /// The group of all reads since then.
     group: Option<PartitionId>,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Reads<Row> {
-    open: Option<Box<OpenRun<Row>>>,
+pub(super) struct Reads {
+    open: Option<Box<OpenRun>>,
     /// The number of workers that have segments of the open run.
     pub awaited_workers: usize,
     indexed_input: Option<IndexedInput>,
-    pub expects_to_wait: bool,
     /// The end of the pause for runs below [`MIN_READS`], and for longer ones, which succeed more often.
     pub paused_until_ms: [u64; 2],
 }
 
-impl<Row> Reads<Row> {
+impl Reads {
     pub fn reply_bytes(&self) -> usize {
-        self.open.as_ref().map_or(0, |open| open.run.reply_bytes())
+        self.open.as_ref().map_or(0, |open| open.reads.reply_bytes())
+    }
+
+    pub fn is_open(&self) -> bool {
+        self.open.is_some()
     }
 }
 
 #[derive(Debug)]
-struct OpenRun<Row> {
-    run: ReadRun,
+struct OpenRun {
+    reads: ReadRun,
     conditions: Conditions,
-    row: Row,
-    /// A time by which the run and `later_bytes` of input behind it had arrived.
+    /// A time by which the run and the `later_bytes` of input behind it had arrived.
     arrived: Time,
     later_bytes: usize,
     has_waited: bool,
@@ -75,101 +78,88 @@ struct OpenRun<Row> {
 
 impl<H: Host> Dispatch<H> {
     /// Call it before each command, since any but a read in place may see a newer state than the read index.
-    pub(super) fn take_indexed_input(&mut self) -> Option<IndexedInput> {
-        let indexed = self.reads.indexed_input.take();
-        if planted!(self.options, Bug::ReadIndexOutlivesPipeline) {
-            self.reads.indexed_input = indexed;
+    pub(super) fn take_indexed_input(&mut self, input_bytes: usize) -> Option<IndexedInput> {
+        match planted!(self.options, Bug::ReadIndexOutlivesPipeline) {
+            true => self.reads.indexed_input,
+            false => self.reads.indexed_input.take().filter(|indexed| indexed.bytes == input_bytes),
         }
-        indexed
     }
 
-    /// Begins a run. Returns false if the next command must take the general path.
+    /// Takes the reads at the start of the input. Returns false if the next one needs a request of its own.
     pub(super) fn begin_reads(
         &mut self,
         indexed: Option<IndexedInput>,
-        (input, limits): (&mut BytesMut, &Limits),
+        input: &mut Input<'_>,
         shard: impl ShardAccess,
     ) -> bool {
-        let Some(mut open) = self.collect_reads(indexed, input, limits) else { return false };
+        let Some(mut open) = self.collect_reads(indexed, input) else { return false };
         let Some(now) = self.answer_here(&mut open, shard) else {
-            open.run.recycle();
+            input.put_back(&open.reads.run, 0..open.reads.run.count());
             return false;
         };
         open.arrived = open.conditions.arrived.unwrap_or(now);
-        for group in open.run.groups() {
-            self.host.state_mut().router.record_in_place(group, open.run.options_of(group));
+        for group in open.reads.groups() {
+            self.host.state_mut().router.record_in_place(group, open.reads.run.options_of(group));
             self.streak.record(group);
         }
-        self.reads.expects_to_wait = open.run.unanswered() > 0;
-        self.advance_reads(open, input, limits)
+        self.advance_reads(open, input)
     }
 
-    /// The reads of the open run are still in the input.
-    pub(super) fn drop_reads(&mut self) {
-        (self.reads.open, self.reads.indexed_input) = (None, None);
+    pub(super) fn drop_reads(&mut self, input: &mut Input<'_>) {
+        if let Some(open) = self.reads.open.take() {
+            input.put_back(&open.reads.run, open.reads.next..open.reads.run.count());
+        }
+        self.reads.indexed_input = None;
         self.pipeline.borrow_mut().leader_reads.clear();
     }
 
-    pub(super) fn has_open_reads(&self) -> bool {
-        self.reads.open.is_some()
-    }
-
     /// Like [`Dispatch::begin_reads`], once everything that the open run waits for has returned.
-    pub(super) fn continue_reads(
-        &mut self,
-        input: &mut BytesMut,
-        limits: &Limits,
-        shard: impl ShardAccess,
-    ) -> bool {
+    pub(super) fn continue_reads(&mut self, input: &mut Input<'_>, shard: impl ShardAccess) -> bool {
         let Some(mut open) = self.reads.open.take() else { return false };
-        // Malformed input is discarded.
-        if input.is_empty() {
-            return false;
-        }
         if !open.is_ending {
             self.reads.awaited_workers = 0;
             let mut pipeline = self.pipeline.borrow_mut();
-            pipeline.answered_reads.drain(..).for_each(|reads| open.run.on_worker_reply(reads));
+            pipeline.answered_reads.drain(..).for_each(|reads| open.reads.on_worker_reply(reads));
             pipeline
                 .leader_reads
                 .drain(..)
-                .for_each(|(group, reply)| open.run.on_leader_reply(group, &reply));
+                .for_each(|(group, reply)| open.reads.on_leader_reply(group, &reply));
             drop(pipeline);
-            if open.run.unanswered() > 0 {
+            if open.reads.unanswered() > 0 {
                 self.begin_turn();
                 self.answer_here(&mut open, shard);
             }
         }
-        self.advance_reads(*open, input, limits)
+        self.advance_reads(*open, input)
     }
 
-    fn collect_reads(
-        &self,
-        indexed: Option<IndexedInput>,
-        input: &[u8],
-        limits: &Limits,
-    ) -> Option<OpenRun<H::Row>> {
-        let (routed, session, mut row) = (self.node.placement(), self.host.state(), None);
-        let mut collect = |bytes: usize| {
-            let mut path = self.short_path(&routed, limits, &mut row);
-            let max_reads = if self.reads.expects_to_wait { MAX_WAITING_READS } else { MAX_SEGMENT_READS };
-            path.max_commands = path.max_commands.min(max_reads);
-            let worker_of = |group| self.node.other_worker_of(group);
-            let plan = |group, level| {
-                session.router.plan_in_place(
-                    &routed,
-                    (&self.session_settings(), self.node.id()),
-                    group,
-                    level,
-                )
-            };
-            let (input, level) = (&input[..bytes.min(input.len())], self.host.consistency());
-            ReadRun::collect(&mut path, input, (&session.router, level), plan, worker_of)
-        };
-        let indexed_run = indexed.and_then(|indexed| Some((collect(indexed.bytes)?, Some(indexed))));
-        let (run, indexed) = indexed_run.or_else(|| Some((collect(usize::MAX)?, None)))?;
+    fn collect_reads(&self, indexed: Option<IndexedInput>, input: &mut Input<'_>) -> Option<OpenRun> {
+        let (routed, session, own_level) =
+            (self.node.placement(), self.host.state(), self.host.consistency());
+        // The connection's level overrides those of the keys, which must agree.
+        let (has_levels, mut level) = (own_level.is_none() && !routed.reads.is_empty(), own_level);
+        let me = self.node.id();
+        let run = self.collect(input, MAX_READS, |run, (command, arguments, group)| {
+            if has_levels {
+                let keys = if command.has_one_key() { &arguments[1..2] } else { &arguments[1..] };
+                level = if run.count() == 0 { routed.read_level(&keys[0]) } else { level };
+                if keys.iter().any(|key| routed.read_level(key) != level) {
+                    return false;
+                }
+            }
+            let plan = || session.router.plan_in_place(&routed, (&self.session_settings(), me), group, level);
+            command.is_read()
+                && (run.groups.last() == Some(&group)
+                    || session.router.is_plain(&routed, level, group)
+                    || run.options_of(group).is_some()
+                    || plan().map(|options| run.options.push((group, options))).is_some())
+        });
+        if run.count() == 0 {
+            run.recycle();
+            return None;
+        }
         let group = run.group();
-        let is_ordered = || run.groups().any(|it| routed.elects(it)) && self.is_ordered_across_groups();
+        let is_ordered = || run.groups.iter().any(|it| routed.elects(*it)) && self.is_ordered_across_groups();
         // Replicas that have applied their read indexes may still lag by different amounts.
         let indexed = indexed.filter(|indexed| (group.is_some() && indexed.group == group) || !is_ordered());
         let conditions = Conditions {
@@ -180,11 +170,10 @@ impl<H: Host> Dispatch<H> {
             needs_leader: self.host.redirects(),
         };
         Some(OpenRun {
-            later_bytes: indexed.map_or(input.len(), |indexed| indexed.bytes) - run.request_bytes(),
-            run,
+            reads: ReadRun::new(run, |group| self.node.other_worker_of(group)),
             conditions,
-            row: row.unwrap_or_default(),
             arrived: Time::NEVER,
+            later_bytes: input.bytes.len(),
             has_waited: indexed.is_some(),
             asked_at_ms: None,
             is_ending: false,
@@ -192,67 +181,66 @@ impl<H: Host> Dispatch<H> {
     }
 
     /// Returns the time, or `None` if the shard is in use.
-    fn answer_here(&self, open: &mut OpenRun<H::Row>, shard: impl ShardAccess) -> Option<Time> {
+    fn answer_here(&self, open: &mut OpenRun, shard: impl ShardAccess) -> Option<Time> {
         shard.read(|(shard, now)| {
             let mut pipeline = self.pipeline.borrow_mut();
             let mut output = if pipeline.is_empty() { Some(pipeline.output()) } else { None };
             let begin = output.as_ref().map_or(0, |output| output.len());
-            let reads = open.run.answer(&open.conditions, (shard, now), output.as_deref_mut());
+            let reads = open.reads.answer(&open.conditions, (shard, now), output.as_deref_mut());
             if let Some(output) = output {
-                self.host.on_reads_answered(reads, &output[begin..]);
+                self.host.on_reads_answered((&open.reads.run, reads), &output[begin..]);
             }
             Some(now.time)
         })
     }
 
-    fn advance_reads(&mut self, mut open: OpenRun<H::Row>, input: &mut BytesMut, limits: &Limits) -> bool {
-        let (now_ms, before) = (self.begin_turn(), input.len());
-        open.run.report_positions(&mut self.host.state_mut().router);
-        let mut send = |reads: Answered<'_>, replies: BytesMut| {
+    fn advance_reads(&mut self, mut open: OpenRun, input: &mut Input<'_>) -> bool {
+        let now_ms = self.begin_turn();
+        open.reads.report_positions(&mut self.host.state_mut().router);
+        let taken = open.reads.take(|reads, replies| {
             self.host.on_reads_answered(reads, &replies);
             self.pipeline.borrow_mut().ready_encoded(replies);
-        };
-        for (command, taken) in open.run.take(&mut send) {
-            input.advance(taken.requests.len());
-            self.commands += taken.count as u64;
-            self.host.on_reads_taken((command, taken, open.row), open.has_waited, limits, now_ms);
+        });
+        if !taken.is_empty() {
+            self.record_run(&open.reads.run, taken.clone(), open.has_waited);
+            self.host.on_answer(&Value::OK, true);
         }
-        if !open.is_ending && self.waits_for_reads(&mut open, now_ms) {
+        if !open.is_ending && self.waits_for_reads(&mut open, input.is_empty(), now_ms) {
             self.reads.open = Some(Box::new(open));
             return true;
         }
         open.is_ending = true;
-        if let Some(asked_at_ms) = open.asked_at_ms.filter(|_| open.run.unanswered() > 0) {
+        if let Some(asked_at_ms) = open.asked_at_ms.filter(|_| open.reads.unanswered() > 0) {
             let waited_ms = (now_ms - asked_at_ms).min(self.node.request_timeout_ms() / TIMEOUT_DIVISOR);
             self.turn_deadline = Some(self.node.deadline() - Duration::from_millis(waited_ms));
         }
-        if open.run.has_replies() {
-            open.run.skip();
+        if open.reads.has_replies() {
+            input.put_back(&open.reads.run, taken.end..taken.end + 1);
+            open.reads.skip();
             self.reads.open = Some(Box::new(open));
             return false;
         }
         // Declined reads wait again only if the last wait was worth it.
-        let (count, unanswered) = (open.run.count(), open.run.unanswered());
-        open.run.recycle();
-        input.len() < before
-            && (unanswered == 0 || !open.has_waited || count - unanswered >= MAX_SEGMENT_READS)
+        let (count, unanswered) = (open.reads.run.count(), open.reads.unanswered());
+        input.put_back(&open.reads.run, taken.end..count);
+        open.reads.run.recycle();
+        unanswered == 0
+            || (!taken.is_empty() && (!open.has_waited || count - unanswered >= MAX_SEGMENT_READS))
     }
 
     /// Begins the next wait, or notes what the outcome means for later runs.
-    fn waits_for_reads(&mut self, open: &mut OpenRun<H::Row>, now_ms: u64) -> bool {
-        let (count, unanswered) = (open.run.count(), open.run.unanswered());
+    fn waits_for_reads(&mut self, open: &mut OpenRun, is_last: bool, now_ms: u64) -> bool {
+        let (count, unanswered) = (open.reads.run.count(), open.reads.unanswered());
         if unanswered == 0 {
-            let outlives = planted!(self.options, Bug::ReadIndexOutlivesPipeline);
-            let bytes = if outlives { usize::MAX } else { open.later_bytes };
-            let arrived = open.conditions.arrived.filter(|_| bytes > 0);
+            let (bytes, group) = (open.later_bytes, open.reads.run.group());
             self.reads.indexed_input =
-                arrived.map(|arrived| IndexedInput { arrived, bytes, group: open.run.group() });
+                open.conditions.arrived.map(|arrived| IndexedInput { arrived, bytes, group });
             return false;
         }
         let pause = usize::from(count >= MIN_READS);
         if now_ms >= self.reads.paused_until_ms[pause]
             && self.node.busy_error().is_none()
-            && (self.ask_workers(open) || self.ask_leaders(open, now_ms))
+            && (self.ask_workers(open, is_last) || self.ask_leaders(open, is_last, now_ms))
         {
             if !std::mem::replace(&mut open.has_waited, true) {
                 self.host.on_reads_sent();
@@ -265,29 +253,29 @@ impl<H: Host> Dispatch<H> {
         false
     }
 
-    fn ask_workers(&mut self, OpenRun { run, conditions, later_bytes, .. }: &mut OpenRun<H::Row>) -> bool {
+    fn ask_workers(&mut self, OpenRun { reads, conditions, .. }: &mut OpenRun, is_last: bool) -> bool {
         // Each segment may take a round trip, so a long pipeline is faster as a transaction.
         let max_segments =
-            if *later_bytes == 0 { MAX_SEGMENT_READS } else { run.count() / MIN_READS_BEFORE_INPUT };
-        if conditions.is_sequential && run.groups().count() > max_segments {
+            if is_last { MAX_SEGMENT_READS } else { reads.run.count() / MIN_READS_BEFORE_INPUT };
+        if conditions.is_sequential && reads.groups().count() > max_segments {
             return false;
         }
-        for reads in run.for_workers(conditions) {
+        for reads in reads.for_workers(conditions) {
             self.reads.awaited_workers += 1;
             self.node.send_reads(self.host.client().id(), reads);
         }
         self.reads.awaited_workers > 0
     }
 
-    fn ask_leaders(&mut self, open: &mut OpenRun<H::Row>, now_ms: u64) -> bool {
-        let (unanswered, is_last) = (open.run.unanswered(), open.later_bytes == 0);
+    fn ask_leaders(&mut self, open: &mut OpenRun, is_last: bool, now_ms: u64) -> bool {
+        let unanswered = open.reads.unanswered();
         if unanswered < if is_last { MIN_READS } else { MIN_READS_BEFORE_INPUT }
             || open.conditions.is_sequential
             || open.conditions.arrived.is_some()
         {
             return false;
         }
-        let Some(groups) = open.run.fallbacks() else { return false };
+        let Some(groups) = open.reads.fallbacks() else { return false };
         // A read index serves the rest of the input too, whereas each further run would wait for the leader.
         // Nor may later reads use an index that is older than the leader's replies.
         let is_forwarded = groups.values().any(|fallback| *fallback == Fallback::Leader);
@@ -297,19 +285,19 @@ impl<H: Host> Dispatch<H> {
         let (protocol, routed) = (open.conditions.protocol, Routed::by(&open.conditions.routed));
         // If a request fails, its reads get their own attempts and errors, in the rest of the timeout.
         let deadline = open.arrived + Duration::from_millis(self.node.request_timeout_ms() / TIMEOUT_DIVISOR);
+        let silent = ReplyStyle { protocol, silent: true };
         for (group, fallback) in groups {
             let is_for_leader = fallback == Fallback::Leader;
-            let (call, finisher, bytes) = if is_for_leader {
-                let reads = Box::new(open.run.for_leader(group, self.host.database(), protocol));
-                (Call::Admin(Admin::Reads(reads)), Finisher::Reads(group), open.run.request_bytes())
+            let (call, bytes) = if is_for_leader {
+                let reads = Box::new(open.reads.for_leader(group, self.host.database(), protocol));
+                (Call::Admin(Admin::Reads(reads)), open.reads.run.bytes)
             } else {
-                open.run.retry(group);
+                open.reads.retry(group);
                 // The reply may come from the leader, and be newer than those that follow.
-                (cheapest_read(), Finisher::Discard, COMMAND_OVERHEAD_BYTES)
+                (cheapest_read(), COMMAND_OVERHEAD_BYTES)
             };
             let (client, pipeline) = (self.host.client().id(), self.pipeline.clone());
-            let slot =
-                pipeline.borrow_mut().wait(ReplyStyle { protocol, silent: true }, finisher, 1, false, bytes);
+            let slot = pipeline.borrow_mut().wait(silent, Finisher::Reads(group), 1, false, bytes);
             let target = ReplyTarget { client, pipeline, slot, part: 0, bytes };
             self.node.submit((group, routed), call, None, deadline, is_for_leader, target);
         }

@@ -160,7 +160,19 @@ impl<H: Host> Dispatch<H> {
     }
 
     /// Submits a request in its turn.
+    #[inline(always)]
     pub(super) fn send(&mut self, request: Outgoing<H::Node>) {
+        match request {
+            Outgoing { group: Some(group), routed, call, options, deadline, ordered, target, .. }
+                if !self.sequence.is_active =>
+            {
+                self.node.submit((group, routed), call, options, deadline, ordered, target);
+            }
+            request => self.send_in_order(request),
+        }
+    }
+
+    fn send_in_order(&mut self, request: Outgoing<H::Node>) {
         if let Some(group) = request.group
             && self.sequence.queue.is_empty()
             && !(self.has_more_input && self.begins_script_batch(&request))

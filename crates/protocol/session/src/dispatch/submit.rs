@@ -222,19 +222,8 @@ impl<H: Host> Dispatch<H> {
         let deadline = self.deadline();
         let target = self.reserve_slot(finish, 1, is_write, bytes)(0);
         let routed = self.node.routed();
-        match self.sequence.is_active {
-            true => self.send(Outgoing {
-                group: Some(partition),
-                routed,
-                call,
-                options,
-                deadline,
-                ordered,
-                is_whole: true,
-                target,
-            }),
-            false => self.node.submit((partition, routed), call, options, deadline, ordered, target),
-        }
+        let group = Some(partition);
+        self.send(Outgoing { group, routed, call, options, deadline, ordered, is_whole: true, target });
     }
 
     /// Submits a call whose keys have this [`Joined`](consort_cluster::model::cross_group::Joined)
@@ -353,20 +342,8 @@ impl<H: Host> Dispatch<H> {
         let deadline = self.deadline();
         let (is_whole, target) = (calls.len() == 1, self.reserve_slot(finish, calls.len(), is_write, bytes));
         for (part, ((partition, call), options)) in (0..).zip(calls.into_iter().zip(plan.options)) {
-            let (options, target) = (options.boxed(), target(part));
-            match self.sequence.is_active {
-                true => self.send(Outgoing {
-                    group: Some(partition),
-                    routed,
-                    call,
-                    options,
-                    deadline,
-                    ordered,
-                    is_whole,
-                    target,
-                }),
-                false => self.node.submit((partition, routed), call, options, deadline, ordered, target),
-            }
+            let (group, options, target) = (Some(partition), options.boxed(), target(part));
+            self.send(Outgoing { group, routed, call, options, deadline, ordered, is_whole, target });
         }
     }
 

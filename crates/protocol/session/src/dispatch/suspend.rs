@@ -37,7 +37,7 @@ pub struct Suspended<C: Client> {
     subscriptions: Subscriptions<C>,
     replies: ReplyHistory,
     is_sequenced: bool,
-    read_history: (bool, [u64; 2]),
+    reads_paused_until_ms: [u64; 2],
     partition_count: u32,
     switched_at: u16,
     written: WrittenGroups,
@@ -61,7 +61,6 @@ impl<H: Host> Dispatch<H> {
             && !pipeline.has_output()
             && !pipeline.is_disconnected
             && !self.has_deferred()
-            && !self.has_open_reads()
             && !self.transaction.is_open()
             && !self.closing
     }
@@ -78,7 +77,7 @@ impl<H: Host> Dispatch<H> {
             subscriptions: self.subscriptions,
             replies: self.pipeline.borrow_mut().take_history(),
             is_sequenced: self.sequence.is_active,
-            read_history: (self.reads.expects_to_wait, self.reads.paused_until_ms),
+            reads_paused_until_ms: self.reads.paused_until_ms,
             partition_count: self.partition_count,
             switched_at: self.switched_at,
             written: self.written,
@@ -109,7 +108,7 @@ impl<H: Host> Dispatch<H> {
             ..Dispatch::with_subscriptions(node, host, pipeline, from.options, from.subscriptions)
         };
         dispatch.sequence.is_active = from.is_sequenced;
-        (dispatch.reads.expects_to_wait, dispatch.reads.paused_until_ms) = from.read_history;
+        dispatch.reads.paused_until_ms = from.reads_paused_until_ms;
         dispatch
     }
 }

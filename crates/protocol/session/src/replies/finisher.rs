@@ -9,7 +9,7 @@ use consort_types::PartitionId;
 
 use super::scan::ScanProgress;
 use crate::publish::{DeferredPublish, Publisher, TransactionPublishes};
-use crate::write_run::Order;
+use crate::run::Order;
 
 #[derive(Debug)]
 pub enum Finisher {
@@ -38,9 +38,8 @@ pub enum Finisher {
         reads: u32,
         order: Order,
     },
-    /// A request of the connection itself, whose errors are none of the client's.
-    Discard,
-    /// The same for reads at this group's leader. The reply is kept in [`super::Pipeline::leader_reads`].
+    /// A request for a run's reads in this group, whose errors are none of the client's. The reply is kept in
+    /// [`super::Pipeline::leader_reads`].
     Reads(PartitionId),
 }
 
@@ -81,7 +80,6 @@ pub(super) fn finish_one(
             Value::OK
         }
         (Finisher::Watch, error) => fingerprints.insert(error).clone(),
-        (Finisher::Discard, _) => Value::Null,
         (_, reply) => reply,
     };
     (reply, None)

@@ -441,8 +441,7 @@ impl<S: Sink> Pipeline<S> {
             entry.state,
             State::WaitingForOne { finisher: Finisher::Transaction { is_held: true, .. } }
         );
-        let is_discarded =
-            matches!(entry.state, State::WaitingForOne { finisher: Finisher::Discard | Finisher::Reads(_) });
+        let is_discarded = matches!(entry.state, State::WaitingForOne { finisher: Finisher::Reads(_) });
         let mut reply = match &mut entry.state {
             State::Ready(_) | State::Held(_) => return (outcome, false),
             State::WaitingForOne { finisher } => {

@@ -1,11 +1,11 @@
-//! Gives each command of a [run](crate::write_run) its own reply.
+//! Gives each command of a [run](crate::run) its own reply.
 
 use consort_cluster::model::request::Reply;
 use consort_cluster::model::run::{READ_UNANSWERED, reply_at};
 use consort_resp::{ErrorCode, Value};
 
 use super::{Outcome, Pipeline, Sink};
-use crate::write_run::ALONE;
+use crate::run::ALONE;
 
 impl<S: Sink> Pipeline<S> {
     /// Whether a write outside any run is queued.

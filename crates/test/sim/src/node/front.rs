@@ -14,7 +14,7 @@ use consort_cluster::contract::status::PartitionStatus;
 use consort_cluster::model::consistency::SessionPosition;
 use consort_cluster::model::request::{Call, RequestId};
 use consort_cluster::{Event, Placement, Reply, Request};
-use consort_resp::{ErrorCode, Limits, RequestDecoder, peek_request};
+use consort_resp::{ErrorCode, Limits, RequestDecoder};
 use consort_session::bug::Bug;
 use consort_session::client::Client;
 use consort_session::coordinator::finish_orphan;
@@ -52,7 +52,7 @@ struct Connection {
     input: BytesMut,
     pipeline: SharedPipeline<NoSocket>,
     dispatch: Dispatch<SimHost>,
-    /// Its first `GET`s take the general path, which the short path would otherwise hide on a leader.
+    /// Its first `GET`s become requests, which reads in place would otherwise hide on a leader.
     is_new: bool,
     /// For the same reason, only `GET`s find the shard free unless this is set.
     reads_in_place: bool,
@@ -372,7 +372,7 @@ impl Frontend {
 impl Connection {
     /// Sends each reply as soon as it is ready. Returns false if the connection must close.
     fn run(&mut self, id: u64, mut shard: Option<(&mut Shard, Now)>, effects: &mut Effects) -> bool {
-        let is_get = || peek_request::<1>(&self.input, b"GET", self.decoder.limits()).is_some();
+        let is_get = || self.input.starts_with(b"*2\r\n$3\r\nGET\r\n");
         if !self.reads_in_place && (std::mem::take(&mut self.is_new) || !is_get()) {
             shard = None;
         }

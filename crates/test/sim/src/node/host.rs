@@ -1,6 +1,7 @@
 //! The simulator's side of a connection: its user, and only the server commands that its clients send.
 
 use std::convert::Infallible;
+use std::ops::Range;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -14,13 +15,12 @@ use consort_data::database::Selection;
 use consort_data::route::unqualified;
 use consort_data::script::{ScriptEnvelope, UserPermissions, is_script_command};
 use consort_raft::group::Acknowledgement;
-use consort_resp::{ErrorCode, Limits, Protocol, Value};
+use consort_resp::{ErrorCode, Protocol, Value};
 use consort_session::dispatch::{Admission, Diagnostics, Dispatch, Host, Scripts};
 use consort_session::node::Node;
-use consort_session::short_path::Taken;
+use consort_session::run::Run;
 use consort_session::state::SessionState;
 use consort_session::tracking::{TrackingMode, TrackingState};
-use consort_session::write_run::WriteRun;
 
 use super::worker::{SimClient, Worker};
 
@@ -178,11 +178,6 @@ impl Admission for SimHost {
         let (worker, user) = (self.worker.clone(), self.user.clone());
         move |command, arguments| denial(&worker, user.as_ref()?, command, &unqualified(command, arguments))
     }
-
-    fn key_check(&self) -> Option<impl Fn(&'static Command, &[u8]) -> bool + use<>> {
-        let (user, worker) = (self.user.clone()?, self.worker.clone());
-        Some(move |command, key: &[u8]| worker.users.borrow()[&user].surely_permits(command, key))
-    }
 }
 
 impl Scripts for SimHost {
@@ -196,6 +191,10 @@ impl Scripts for SimHost {
 
 impl Diagnostics for SimHost {
     type Row = ();
+
+    fn rows(&self) -> impl Fn(&[u8]) + use<> {
+        |_| ()
+    }
 
     /// Some connections flush at a level that `raft` groups accept and a `sync` keyspace refuses.
     fn on_command(&mut self, command: &'static Command, _: &[Bytes], _: u64) {
@@ -213,15 +212,14 @@ impl Diagnostics for SimHost {
         self.ack_level = is_weak.then_some(Acknowledgement::SemiSync(1));
     }
 
-    fn on_reads_taken(&mut self, _: (&'static Command, Taken, ()), has_waited: bool, _: &Limits, _: u64) {
-        self.counted.extend(has_waited.then_some("client.shared_read_index"));
-        self.counted.push("client.reads_in_place");
-    }
-
-    fn on_write_run(&mut self, run: &WriteRun, (): (), _: &Limits, _: u64) {
-        self.ack_level = None;
+    fn on_run(&mut self, run: &Arc<Run>, _: Range<usize>, has_waited: bool, _: u64) {
+        if run.list.members[0].command.is_read() {
+            self.counted.extend(has_waited.then_some("client.shared_read_index"));
+            return self.counted.push("client.reads_in_place");
+        }
         self.counted.push(if run.has_only_sets() { "client.coalesced_sets" } else { "client.runs" });
         self.counted.extend((run.reads() != 0).then_some("client.runs_with_reads"));
-        self.counted.extend((run.is_scattered() && !run.has_only_sets()).then_some("client.scattered_runs"));
+        self.counted
+            .extend((run.group().is_none() && !run.has_only_sets()).then_some("client.scattered_runs"));
     }
 }

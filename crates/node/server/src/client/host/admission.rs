@@ -21,7 +21,7 @@ pub const TOO_MANY_CLIENTS: &str = "ERR max number of clients reached";
 const LOCKED: &str = "NOAUTH other members require a password and this node has none: set it in this node's configuration, \
      or run NODE UPGRADE FINALIZE";
 const WITNESS: &str = "ERR this node is a witness and serves no keys: connect to another node";
-/// The short path takes smaller values than this, and does not measure them for `COMMANDLOG`.
+/// A run has smaller values than this, and does not measure them for `COMMANDLOG`.
 const UNMEASURED_BYTES: u64 = 32 << 10;
 
 /// Checks authentication, arity and permissions.
@@ -121,18 +121,14 @@ impl Admission for ServerHost {
         }
     }
 
-    fn key_check(&self) -> Option<impl Fn(&'static Command, &[u8]) -> bool + use<>> {
-        let user = Some(&self.session.user).filter(|user| !user.is_unlimited())?.clone();
-        Some(move |command, key: &[u8]| user.surely_permits(command, key))
+    #[inline]
+    fn permits(&self, command: &'static Command, arguments: &[Bytes]) -> bool {
+        self.session.user.is_unlimited() || self.session.user.permits(command, arguments).is_ok()
     }
 
-    fn admits_all(&self, now_ms: u64) -> bool {
+    fn allows_runs(&self) -> bool {
         let settings = &self.context().settings;
-        self.session.authenticated
-            && !self.session.must_be_operator
-            && !(self.has_notifications() && self.worker.bus.peers.notification_backlogs.has_any(|_| true))
-            && self.context().users.is_known()
-            && self.context().clients.pause().current(now_ms).is_none()
+        !(self.has_notifications() && self.worker.bus.peers.notification_backlogs.has_any(|_| true))
             && settings.large_request_bytes.get().min(settings.large_reply_bytes.get()) >= UNMEASURED_BYTES
     }
 

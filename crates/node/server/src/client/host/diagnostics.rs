@@ -1,16 +1,16 @@
 //! Counts and times a connection's commands as they pass through dispatch.
 
+use std::ops::Range;
+use std::sync::Arc;
+
 use bytes::Bytes;
-use consort_cluster::model::request::Call;
 use consort_data::Command;
 use consort_data::registry::Kind;
 use consort_process::clock::wall_clock_ms;
-use consort_resp::{Limits, Value};
+use consort_resp::Value;
 use consort_session::dispatch::Diagnostics;
-use consort_session::read_run::Answered;
-use consort_session::short_path::Taken;
+use consort_session::run::Run;
 use consort_session::transaction::Transaction;
-use consort_session::write_run::WriteRun;
 use consort_state::clients::monitor;
 use consort_state::diagnostics::CommandId;
 use consort_state::diagnostics::traffic::{Class, Row};
@@ -34,11 +34,14 @@ impl Diagnostics for ServerHost {
     }
 
     fn on_command(&mut self, command: &'static Command, arguments: &[Bytes], now_ms: u64) {
-        let id = CommandId::of(command, arguments);
-        self.session.touch(id, now_ms);
-        let mut invocation = Invocation::new(id, arguments, self.command_started);
+        self.session.touch(CommandId::of(command, arguments), now_ms);
+    }
+
+    fn on_single(&mut self, command: &'static Command, arguments: &[Bytes]) {
+        let mut invocation =
+            Invocation::new(CommandId::of(command, arguments), arguments, self.command_started);
         if self.picks_any(1) {
-            invocation.sampled = self.pick_command(arguments);
+            invocation.samples = self.pick_command(arguments);
         }
         self.pipeline.borrow_mut().invocation = Some(invocation);
     }
@@ -56,7 +59,7 @@ impl Diagnostics for ServerHost {
     ) {
         self.sample(transaction, command, arguments, now_ms);
         let Some(invocation) = &mut self.pipeline.borrow_mut().invocation else { return };
-        if let Some(sampled) = &mut invocation.sampled {
+        if let [(_, sampled)] = &mut *invocation.samples {
             self.pick_keys(sampled, transaction, command, arguments);
         }
         // A queued command is recorded at `EXEC`.
@@ -100,6 +103,7 @@ impl Diagnostics for ServerHost {
         let Some(recorder) = &mut pipeline.sink.recorder else { return };
         recorder.add(invocation, reply, has_run, None);
         self.command_started = recorder.flush().unwrap_or(self.command_started);
+        self.reads_in_turn.set(0);
     }
 
     fn on_reads_sent(&mut self) {
@@ -107,49 +111,25 @@ impl Diagnostics for ServerHost {
     }
 
     #[inline]
-    fn on_reads_answered(&self, reads: Answered<'_>, replies: &[u8]) {
-        self.reads_in_turn.update(|count| count + reads.0.len() as u32);
-        if self.picks_any(reads.0.len()) {
-            self.pick_reads(reads, replies);
+    fn on_reads_answered(&self, (run, reads): (&Run, Range<usize>), replies: &[u8]) {
+        self.reads_in_turn.update(|count| count + reads.len() as u32);
+        if self.picks_any(reads.len()) {
+            self.pick_reads((run, reads), replies);
         }
     }
 
-    fn on_reads_taken(
-        &mut self,
-        (command, taken, row): (&'static Command, Taken, Row),
-        were_sent: bool,
-        limits: &Limits,
-        now_ms: u64,
-    ) {
-        self.sample_taken(command, &taken, limits, now_ms);
-        self.session.touch(CommandId::of(command, &[]), now_ms);
-        self.session.record_served();
+    fn on_run(&mut self, run: &Arc<Run>, members: Range<usize>, were_sent: bool, now_ms: u64) {
+        self.sample_run(run, members.clone(), now_ms);
+        let member = &run.list.members[members.end - 1];
+        let row = self.worker.traffic_rows.borrow().of(|| Some(&member.keys(&run.list.arguments)[0]));
+        let last = CommandId::of(member.command, &[]);
+        self.session.touch(last, now_ms);
         let started = if were_sent { self.reads_started } else { self.command_started };
-        if let Some(recorder) = &mut self.pipeline.borrow_mut().sink.recorder {
-            recorder.add(Invocation::of_many(command, taken, row, started), &Value::Null, true, Some(false));
-            recorder.flush();
+        let mut invocation = Invocation::of_run(last, (run, members), row, Some(started));
+        if !run.list.members[0].command.is_read() && self.picks_any(run.count()) {
+            invocation.samples = self.pick_from_run(run);
         }
-    }
-
-    fn on_write_run(&mut self, run: &WriteRun, row: Row, limits: &Limits, now_ms: u64) {
-        let mut invocations = run.by_command().map(|(command, taken)| {
-            if run.has_only_sets() {
-                self.sample_taken(command, &taken, limits, now_ms);
-            }
-            self.session.touch(CommandId::of(command, &[]), now_ms);
-            Invocation::of_many(command, taken, row, self.command_started)
-        });
-        let Some(mut first) = invocations.next() else { return };
-        invocations.for_each(|later| first.run.get_or_insert_default().later.push(later));
-        if self.picks_any(run.count()) {
-            first.run.get_or_insert_default().samples = self.pick_from_run(run);
-        }
-        self.session.record_served();
-        self.pipeline.borrow_mut().invocation = Some(first);
-    }
-
-    fn on_run_routed(&self, call: &Call, now_ms: u64) {
-        self.sample_run(call, now_ms);
+        self.pipeline.borrow_mut().invocation = Some(invocation);
     }
 
     fn on_error(&self, text: &str) {

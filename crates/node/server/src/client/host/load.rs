@@ -2,18 +2,19 @@
 //!
 //! A command that is not picked only counts down the worker's sampling.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use consort_cluster::model::sampling::sampled_key;
 use consort_data::route::keys_of;
 use consort_data::{Command, database};
-use consort_session::read_run::Answered;
+use consort_session::run::Run;
 use consort_session::transaction::Transaction;
-use consort_session::write_run::WriteRun;
 use consort_state::diagnostics::load::Sample;
 use consort_state::diagnostics::wire_size;
 
 use super::ServerHost;
-use crate::worker::load::SampledCommand;
+use crate::worker::load::{SampledCommand, Samples};
 
 impl ServerHost {
     /// `HOTKEYS START` may ask for more samples.
@@ -28,9 +29,9 @@ impl ServerHost {
     }
 
     #[inline(never)]
-    pub(super) fn pick_command(&self, arguments: &[Bytes]) -> Option<Box<SampledCommand>> {
-        let (_, weight) = self.worker.sampling.borrow_mut().pick(1).next()?;
-        Some(Box::new(self.sampled(arguments, weight)))
+    pub(super) fn pick_command(&self, arguments: &[Bytes]) -> Samples {
+        let mut sampling = self.worker.sampling.borrow_mut();
+        sampling.pick(1).map(|(index, weight)| (index, self.sampled(arguments, weight))).collect()
     }
 
     fn sampled(&self, arguments: &[Bytes], weight: u64) -> SampledCommand {
@@ -69,10 +70,10 @@ impl ServerHost {
     }
 
     #[inline(never)]
-    pub(super) fn pick_from_run(&self, run: &WriteRun) -> Vec<(usize, SampledCommand)> {
+    pub(super) fn pick_from_run(&self, run: &Run) -> Samples {
         let sample = |(index, weight)| {
-            let arguments = run.arguments(index);
-            let mut sampled = self.sampled(&arguments, weight);
+            let arguments = run.list.arguments_of(&run.list.members[index]);
+            let mut sampled = self.sampled(arguments, weight);
             (sampled.keys, sampled.key_count) = (vec![sampled_key(&arguments[1])], 1);
             (index, sampled)
         };
@@ -80,12 +81,13 @@ impl ServerHost {
     }
 
     #[inline(never)]
-    pub(super) fn pick_reads(&self, reads: Answered<'_>, mut replies: &[u8]) {
+    pub(super) fn pick_reads(&self, (run, reads): (&Run, Range<usize>), mut replies: &[u8]) {
         let (load, client, mut next) = (self.context().diagnostics.load(), &self.session.client, 0);
         let time = (self.command_started.elapsed(), self.reads_in_turn.get());
         let mut sizes = std::iter::from_fn(|| skip_reply(&mut replies));
-        for (index, weight) in self.worker.sampling.borrow_mut().pick(reads.0.len()) {
-            let (read, arguments) = (&reads.0[index], &reads.1[reads.0[index].arguments.clone()]);
+        for (index, weight) in self.worker.sampling.borrow_mut().pick(reads.len()) {
+            let read = &run.list.members[reads.start + index];
+            let arguments = run.list.arguments_of(read);
             let keys = &Vec::from_iter(arguments[1..=read.key_count].iter().map(|key| sampled_key(key)));
             let reply_bytes = sizes.nth(index - next).unwrap_or(0);
             next = index + 1;

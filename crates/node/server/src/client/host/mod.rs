@@ -72,7 +72,7 @@ pub struct ServerHost {
     command_started: Instant,
     /// The start of the reads that wait for another worker or a leader.
     reads_started: Instant,
-    /// The reads that the short path has answered in this turn, which share its time.
+    /// The reads that were answered in place since `command_started`, which share that time.
     reads_in_turn: Cell<u32>,
     /// The next command has had its turn, however much others have published meanwhile.
     has_awaited_links: bool,

@@ -1,16 +1,15 @@
 //! Notes which commands are used on which [key prefixes](consort_state::diagnostics::prefixes).
 
 use std::cell::RefCell;
+use std::ops::Range;
 
 use bytes::Bytes;
 use consort_cluster::model::replica_set::is_conditional_write;
-use consort_cluster::model::request::Call;
 use consort_data::registry::Spread;
 use consort_data::route::keys_of;
 use consort_data::slot::key_slot;
 use consort_data::{Command, database};
-use consort_resp::{Limits, PeekedRequest};
-use consort_session::short_path::Taken;
+use consort_session::run::Run;
 use consort_session::transaction::Transaction;
 use consort_state::diagnostics::prefixes::{Sampler, Span, Use, first_segment, prefix_of};
 
@@ -38,7 +37,7 @@ impl ServerHost {
                     Use::plain("exec"),
                     queued.flat_map(|(command, arguments)| keys(command, arguments)),
                     true,
-                    now_ms,
+                    (1, now_ms),
                 );
             }
             "idempotent" => {
@@ -47,7 +46,7 @@ impl ServerHost {
                     && inner.name != "idempotent"
                     && inner.check_arity(arguments).is_ok()
                 {
-                    self.sample_keys(Use::plain("idempotent"), keys(inner, arguments), true, now_ms);
+                    self.sample_keys(Use::plain("idempotent"), keys(inner, arguments), true, (1, now_ms));
                     self.sample(transaction, inner, arguments, now_ms);
                 }
             }
@@ -58,29 +57,31 @@ impl ServerHost {
                     used,
                     keys(command, arguments),
                     matches!(command.spread, Spread::OneSlot),
-                    now_ms,
+                    (1, now_ms),
                 );
             }
         }
     }
 
-    /// Looks at every command, because a single conditional write rules out a strategy.
-    pub(super) fn sample_run(&self, call: &Call, now_ms: u64) {
-        SAMPLER.with_borrow_mut(|sampler| {
-            for (command, arguments) in call.commands() {
+    /// Most reads and plain `SET`s are only counted. A single conditional write rules out a strategy.
+    #[inline]
+    pub(super) fn sample_run(&self, run: &Run, members: Range<usize>, now_ms: u64) {
+        for (command, same) in run.list.by_command(members) {
+            let is_plain = command.is_read() || run.has_only_sets();
+            let skips = |count| is_plain && SAMPLER.with_borrow_mut(|sampler| sampler.skips(count, now_ms));
+            if skips(same.len() as u32) {
+                continue;
+            }
+            for member in run.list.members[same].iter().filter(|_| !skips(1)) {
+                let (arguments, keys) = (run.list.arguments_of(member), member.keys(&run.list.arguments));
                 let used = Use {
                     is_conditional: is_conditional_write(command, arguments),
                     ..Use::plain(command.name)
                 };
-                sampler.record(
-                    self.context().diagnostics.prefixes(),
-                    database::name_of(&arguments[1]),
-                    &used,
-                    1,
-                    now_ms,
-                );
+                let count = if is_plain { SAMPLER.with_borrow_mut(Sampler::pick) } else { 1 };
+                self.sample_keys(used, keys.iter().map(|key| database::name_of(key)), false, (count, now_ms));
             }
-        });
+        }
     }
 
     fn sample_keys<'k>(
@@ -88,7 +89,7 @@ impl ServerHost {
         mut used: Use,
         mut keys: impl Iterator<Item = &'k [u8]>,
         are_together: bool,
-        now_ms: u64,
+        (count, now_ms): (u32, u64),
     ) {
         let Some(first) = keys.next() else { return };
         let mut others: Vec<&[u8]> = Vec::new();
@@ -104,43 +105,7 @@ impl ServerHost {
         }
         SAMPLER.with_borrow_mut(|sampler| {
             for key in others.into_iter().chain([first]) {
-                sampler.record(self.context().diagnostics.prefixes(), key, &used, 1, now_ms);
-            }
-        });
-    }
-
-    /// For the commands of the short path, most of which are only counted.
-    #[inline]
-    pub(super) fn sample_taken(
-        &self,
-        command: &'static Command,
-        taken: &Taken,
-        limits: &Limits,
-        now_ms: u64,
-    ) {
-        SAMPLER.with_borrow_mut(|sampler| {
-            let (mut rest, mut left) = (&taken.requests[..], taken.count as u32);
-            while !sampler.skips(left, now_ms) {
-                let Some(mut request) = PeekedRequest::new(rest, limits) else { return };
-                if !sampler.skips(1, now_ms) {
-                    let (count, mut seen) = (sampler.pick(), Vec::new());
-                    for key in request.by_ref().skip(1).take(if command.has_one_key() { 1 } else { MAX_KEYS })
-                    {
-                        if !seen.contains(&prefix_of(key)) {
-                            seen.push(prefix_of(key));
-                            sampler.record(
-                                self.context().diagnostics.prefixes(),
-                                key,
-                                &Use::plain(command.name),
-                                count,
-                                now_ms,
-                            );
-                        }
-                    }
-                }
-                request.by_ref().for_each(drop);
-                let Some(length) = request.end() else { return };
-                (rest, left) = (&rest[length..], left - 1);
+                sampler.record(self.context().diagnostics.prefixes(), key, &used, count, now_ms);
             }
         });
     }

@@ -7,7 +7,7 @@ const COUNTERS: usize = 1024;
 const BATCH: u32 = 256;
 /// The new counters per second for each use. Beyond that, one command in [`BATCH`] stands for the others.
 const NEW_PER_SECOND: u32 = 256;
-/// The short path's commands per second that are all looked at.
+/// The commands of runs per second that are all looked at.
 const UNSKIPPED_PER_SECOND: u32 = 128;
 const MAX_STRIDE: u32 = 512;
 
@@ -25,7 +25,7 @@ pub struct Sampler {
     /// By the hash of the use, so that a flood of one command does not hide the others.
     new_counters: [u32; 256],
     picked: u32,
-    /// The distance between the short path's last pick and its next, and how much of it is left.
+    /// The distance between the last pick and the next, and how much of it is left.
     stride: u32,
     to_skip: u32,
     random: u64,
@@ -71,7 +71,7 @@ impl Sampler {
         }
     }
 
-    /// Passes over `count` commands of the short path, unless one of them is to be [picked](Sampler::pick).
+    /// Passes over `count` commands of a run, unless one of them is to be [picked](Sampler::pick).
     #[inline]
     pub fn skips(&mut self, count: u32, now_ms: u64) -> bool {
         self.advance(now_ms);

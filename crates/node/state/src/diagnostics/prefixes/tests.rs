@@ -33,7 +33,7 @@ fn flood_of_prefixes_is_bounded_and_hides_no_rare_command() {
 }
 
 #[test]
-fn short_path_rates_are_estimated_from_few_commands() {
+fn rates_of_runs_are_estimated_from_few_commands() {
     let (usage, mut sampler, mut picked) = (PrefixUsage::default(), Sampler::default(), 0);
     for number in 0..1_200_000 {
         if !sampler.skips(1, number / 20) {

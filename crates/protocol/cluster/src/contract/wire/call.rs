@@ -6,12 +6,12 @@ use consort_raft::group::Acknowledgement;
 use consort_resp::{Limits, Protocol, Value, ValueDecoder};
 use consort_types::{NodeId, Watch};
 
+use crate::model::command_list::ForwardedReads;
 use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::cross_group::{TransactionRequest, Verb};
 use crate::model::export::ExportRequest;
 use crate::model::feed;
 use crate::model::keyspace_move::MoveRequest;
-use crate::model::read_list::ForwardedReads;
 use crate::model::replica_set::{Level, Quorum};
 use crate::model::request::{Admin, Call, RequestOptions, WaitListUpdate, Waiter};
 use crate::model::tap::TapRequest;

@@ -123,7 +123,7 @@ fn unread_replies_through_a_follower_cost_no_keys() {
     cache.frees_all();
 
     // After short replies the follower forwards many reads at once, whose replies queue on the leader's link.
-    // Only replies on the general path count. A burst ends with its window of commands, so offsets differ.
+    // Only replies to requests count. A burst ends with its window of commands, so offsets differ.
     let burst =
         |short| [request("SRANDMEMBER none").repeat(short), request("GET large").repeat(1000)].concat();
     cache.closes("bursts", || (0..6).flat_map(|step| cache.hoarders(1, &burst(2000 + 170 * step))).collect());

@@ -1,4 +1,4 @@
-//! Pipelines of simple reads and plain `SET`s, which take the short path, behave like single commands.
+//! Runs of simple reads and plain `SET`s behave like single commands.
 
 use consort_resp::Value;
 
@@ -13,7 +13,7 @@ fn pipeline(client: &mut Client, commands: &str) -> Vec<Value> {
 }
 
 #[test]
-fn replies_match_those_of_the_general_path() {
+fn replies_match_those_of_single_commands() {
     compare_paths(&Cluster::start(3, "partitions = 1"));
 }
 
@@ -183,7 +183,7 @@ fn compare_paths_at(cluster: &Cluster, cases: &[(&str, &str)]) {
             client.call_until_ok(&format!("AUTH {user} x"));
             client.call_until_ok(&format!("SET {prefix}ready 1"));
             client.call_until_ok(&format!("CLIENT CONSISTENCY {level}"));
-            // A tracking client never takes the short path.
+            // The commands of a tracking client run by themselves.
             if user == "slow" {
                 client.call_until_ok("CLIENT TRACKING ON OPTIN");
             }

@@ -6,12 +6,12 @@ use bytes::Bytes;
 use consort_cluster::contract::Input;
 use consort_cluster::contract::in_place::ReadsInPlace;
 use consort_cluster::contract::outbox::{Requester, Work};
+use consort_cluster::model::command_list::Fallback;
 use consort_cluster::model::consistency::SessionPosition;
 use consort_cluster::model::placement::Placement;
-use consort_cluster::model::read_list::Fallback;
 use consort_cluster::model::request::{Call, Reply, Request, RequestId, RequestOptions};
 use consort_cluster::model::version::Version;
-use consort_data::read_run::{Output, Read};
+use consort_data::read_run::{Member, Output};
 use consort_data::{KeyLocator, Table};
 use consort_resp::Value;
 use consort_types::{Now, PartitionId, Time};
@@ -53,7 +53,7 @@ impl ReadsInPlace for Shard {
     fn read_in_place(
         &mut self,
         (partition, routed, options): (PartitionId, &Placement, Option<&RequestOptions>),
-        reads: (&[Read], &[Bytes]),
+        reads: (&[Member], &[Bytes]),
         (arrived, now): (Time, Now),
         output: Output<'_>,
     ) -> usize {

@@ -1,0 +1,115 @@
+//! A [run](consort_cluster::model::run) of admitted commands, and the request that it makes for each group.
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use consort_cluster::model::command_list::CommandList;
+use consort_cluster::model::request::{Call, RequestOptions};
+use consort_data::Command;
+use consort_data::read_run::Member;
+use consort_types::PartitionId;
+
+/// The place of a command that has a request to itself.
+pub(crate) const ALONE: u32 = u32::MAX;
+const EXPECTED_COMMANDS: usize = 16;
+
+thread_local! {
+    /// The empty lists of the last run, so that most runs allocate nothing.
+    static SPARE: Cell<Option<Arc<Run>>> = const { Cell::new(None) };
+}
+
+/// For each command of a run for several groups: its request, and its place in that.
+pub(crate) type Order = Vec<(u32, u32)>;
+
+#[derive(Debug, Default)]
+pub struct Run {
+    pub list: CommandList,
+    /// The group of each member.
+    pub(crate) groups: Vec<PartitionId>,
+    /// For the groups whose reads are not [plain](crate::router::SessionRouter::is_plain).
+    pub(crate) options: Vec<(PartitionId, RequestOptions)>,
+    /// About the length of the requests.
+    pub(crate) bytes: usize,
+    /// The number of plain `SET`s with which it begins.
+    pub(crate) sets: usize,
+}
+
+impl Run {
+    /// Nothing else refers to the result.
+    pub(crate) fn empty() -> Arc<Run> {
+        SPARE.take().unwrap_or_else(|| {
+            let members = Vec::with_capacity(EXPECTED_COMMANDS);
+            let list = CommandList { members, arguments: Vec::with_capacity(3 * EXPECTED_COMMANDS) };
+            Arc::new(Run { list, groups: Vec::with_capacity(EXPECTED_COMMANDS), ..Run::default() })
+        })
+    }
+
+    pub fn recycle(mut self: Arc<Run>) {
+        let Some(run) = Arc::get_mut(&mut self) else { return };
+        run.list.clear();
+        run.groups.clear();
+        run.options.clear();
+        (run.bytes, run.sets) = (0, 0);
+        SPARE.set(Some(self));
+    }
+
+    #[inline]
+    pub fn count(&self) -> usize {
+        self.groups.len()
+    }
+
+    pub fn has_only_sets(&self) -> bool {
+        self.count() == self.sets
+    }
+
+    /// The group of all commands.
+    #[inline]
+    pub fn group(&self) -> Option<PartitionId> {
+        self.groups.first().copied().filter(|first| self.groups.iter().all(|group| group == first))
+    }
+
+    #[inline]
+    pub(crate) fn options_of(&self, group: PartitionId) -> Option<&RequestOptions> {
+        self.options.iter().find(|(other, _)| *other == group).map(|(_, options)| options)
+    }
+
+    /// One bit for each read of a run with writes.
+    pub fn reads(&self) -> u32 {
+        let others = (0..).zip(&self.list.members).skip(self.sets);
+        others.fold(0, |bits, (index, member)| bits | (u32::from(member.command.is_read()) << index))
+    }
+
+    pub(crate) fn call_of<'m>(&self, mut members: impl ExactSizeIterator<Item = &'m Member>) -> Call {
+        let command_of = |member: &Member| (member.command, self.list.arguments_of(member).to_vec());
+        let (command, arguments) = if self.has_only_sets() {
+            let mut arguments = Vec::with_capacity(1 + 2 * members.len());
+            arguments.push(Bytes::from_static(b"MSET"));
+            members.for_each(|member| arguments.extend_from_slice(&self.list.arguments_of(member)[1..]));
+            (Command::lookup(b"MSET").expect("known command"), arguments)
+        } else if members.len() == 1
+            && let Some(only) = members.next()
+        {
+            command_of(only)
+        } else {
+            return Call::Transaction { commands: members.map(command_of).collect(), watches: Vec::new() };
+        };
+        Call::Command { command, arguments, token: None }
+    }
+
+    pub(crate) fn calls_by_group(&self) -> (Vec<(PartitionId, Call)>, Order) {
+        let (mut calls, mut order) = (Vec::new(), vec![(ALONE, ALONE); self.count()]);
+        let mut same = Vec::with_capacity(self.count());
+        for (first, &group) in self.groups.iter().enumerate() {
+            if order[first].0 == ALONE {
+                same.extend((first..self.count()).filter(|index| self.groups[*index] == group));
+                let is_alone = same.len() == 1 && !self.has_only_sets();
+                for (place, index) in (0..).zip(&same) {
+                    order[*index] = (calls.len() as u32, if is_alone { ALONE } else { place });
+                }
+                calls.push((group, self.call_of(same.drain(..).map(|index| &self.list.members[index]))));
+            }
+        }
+        (calls, order)
+    }
+}
