@@ -137,6 +137,8 @@ pub(super) struct Transfers {
     pub catch_up: CatchUp,
     throttle: Throttle,
     incoming: Option<Incoming>,
+    /// The last file found no space. An answer to the chunks behind it would have them all sent again at once.
+    awaits_offer: bool,
     pub loading: Option<Box<Loading>>,
 }
 
@@ -207,7 +209,7 @@ impl Transfers {
     }
 
     pub fn file_failed(&mut self, file: u64) {
-        self.incoming.take_if(|incoming| incoming.file == file);
+        self.awaits_offer |= self.incoming.take_if(|incoming| incoming.file == file).is_some();
     }
 }
 
@@ -475,6 +477,10 @@ impl Replica {
         }
         let start = Cursor::default();
         let is_offer = chunk.from == start && chunk.next.as_ref() == Some(&start);
+        self.transfers.awaits_offer &= !is_offer;
+        if self.transfers.awaits_offer {
+            return;
+        }
         let same =
             self.transfers.incoming.as_ref().is_some_and(|incoming| incoming.meta.index == chunk.meta.index);
         match (&mut self.transfers.incoming, is_offer) {

@@ -51,3 +51,19 @@ fn leader_keeps_its_log_while_that_is_smaller_than_a_copy() {
 fn follower_keeps_a_margin_in_case_it_leads_next() {
     assert_eq!([30, 130, 400].map(|missed_kb| is_copied(missed_kb, true)), [false, false, true]);
 }
+
+#[test]
+fn copy_that_finds_no_space_is_tried_again_only_at_the_next_offer() {
+    let mut cluster = Cluster::with(3, |options| options.snapshot_log_bytes = 100_000);
+    let (leader, absent) = (cluster.leader(), cluster.follower());
+    cluster.kill(absent);
+    (0..9).for_each(|round| fill(&mut cluster, leader, round % 3));
+    cluster.reclaim(leader);
+    cluster.run_for(Duration::from_secs(1));
+    cluster.full_disk = Some(absent);
+    cluster.restart(absent);
+    cluster.run_for(Duration::from_secs(5));
+    assert!((2..100).contains(&cluster.failed_chunks), "{}", cluster.failed_chunks);
+    cluster.full_disk = None;
+    cluster.converge();
+}

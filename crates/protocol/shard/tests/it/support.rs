@@ -78,6 +78,9 @@ pub struct Cluster {
     pub largest_chunk_bytes: usize,
     /// A node whose snapshot writes wait in `unwritten_chunks` for [`Cluster::write_one_chunk`].
     pub slow_disk: Option<NodeId>,
+    /// Its snapshot files find no space.
+    pub full_disk: Option<NodeId>,
+    pub failed_chunks: u64,
     pub unwritten_chunks: VecDeque<Input>,
     pub reconfigurations: Vec<Reconfiguration>,
     /// The options of nodes started from now on.
@@ -147,6 +150,8 @@ impl Cluster {
             refused_forwards: 0,
             largest_chunk_bytes: 0,
             slow_disk: None,
+            full_disk: None,
+            failed_chunks: 0,
             unwritten_chunks: VecDeque::new(),
             reconfigurations: Vec::new(),
             options,
@@ -471,6 +476,12 @@ impl Cluster {
                 let log = self.node(id).disk.log(partition);
                 let entries = log.1.into_iter().filter(|entry| (from..=to).contains(&entry.index)).collect();
                 self.node(id).inputs.push_back(Input::Fetched { partition, from, entries });
+            }
+            Output::Snapshot(SnapshotWrite::Chunk { partition, snapshot, .. })
+                if self.full_disk == Some(id) =>
+            {
+                self.failed_chunks += 1;
+                self.node(id).inputs.push_back(Input::SnapshotFailed { partition, snapshot });
             }
             Output::Snapshot(write) => {
                 let written = self.node(id).disk.snapshot(write);
