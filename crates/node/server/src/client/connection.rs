@@ -417,9 +417,11 @@ impl Connection {
                 let answered = flushed && self.pipeline.borrow().is_empty() && !self.dispatch.has_deferred();
                 return if answered { Poll::Ready(end) } else { Poll::Pending };
             }
-            // A blocked command may wait forever, and only reading detects a disconnect.
-            let watches_for_close =
-                self.dispatch.is_blocked() && self.input.unparsed.len() < LONG_REQUEST_BYTES;
+            // A blocked command may wait forever, and only reading detects a disconnect. A client that has
+            // merely stopped sending still gets the earlier replies.
+            let watches_for_close = self.dispatch.is_blocked()
+                && self.pipeline.borrow().in_flight() <= 1
+                && self.input.unparsed.len() < LONG_REQUEST_BYTES;
             // A client usually sends nothing until a lone read is answered, so keep waiting for input and let
             // the worker send the reply.
             let awaits_input = !stopped && (accepts_more || self.dispatch.is_exclusive());

@@ -63,3 +63,16 @@ fn expired_keys_are_absent_but_stay_until_the_pause_ends() {
     assert_eq!(cluster.client(0).call("CLIENT UNPAUSE"), Value::OK);
     eventually("the deletion", || has_deleted().then_some(()));
 }
+
+#[test]
+fn a_client_that_stops_sending_gets_the_replies_before_its_paused_write() {
+    let cluster = Cluster::start(3, "");
+    cluster.client(0).call_until_ok("SET a 1");
+    cluster.client(0).call_until_ok("CLIENT PAUSE 600000 WRITE");
+    for node in 0..3 {
+        let mut client = cluster.client(node);
+        client.send(&[request("RANDOMKEY").repeat(6), request("SET a 2")].concat()).unwrap();
+        client.stream.shutdown(std::net::Shutdown::Write).unwrap();
+        assert_eq!(Vec::from_iter(std::iter::from_fn(|| client.read().ok())), vec![bulk("a"); 6]);
+    }
+}
