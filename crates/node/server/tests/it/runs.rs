@@ -235,3 +235,15 @@ fn the_command_that_ends_a_run_is_checked_once_in_its_own_turn() {
     let counts = Vec::from_iter(elements(&log).iter().map(|entry| field(entry, "count").clone()));
     assert_eq!(counts, [Value::Integer(runs.len() as i64)]);
 }
+
+#[test]
+fn the_slow_log_shortens_the_commands_of_a_run_like_others() {
+    let cluster = Cluster::start(1, "partitions = 1");
+    let (mut client, words) = (ready_client(&cluster, 0), " x".repeat(40));
+    pipeline(&mut client, "SELECT 2; CONFIG SET slowlog-log-slower-than 0");
+    pipeline(&mut client, &format!("HMGET k{words}; SADD k{words}; SADD k{words}"));
+    for entry in elements(&client.call("SLOWLOG GET 3")) {
+        let shown = elements(&elements(entry)[3]);
+        assert_eq!((&shown[1], &shown[31..]), (&bulk("k"), &[bulk("... (11 more arguments)")][..]));
+    }
+}

@@ -136,7 +136,7 @@ fn shown(command: &Command, first: &[Bytes], count: usize) -> Vec<Bytes> {
             [&argument[..MAX_ARGUMENT_BYTES], format!("... ({more} more bytes)").as_bytes()].concat().into()
         }
     };
-    first.iter().enumerate().map(show).collect()
+    first.iter().take(SlowLog::MAX_ARGUMENTS).enumerate().map(show).collect()
 }
 
 /// Any admin command may take a password, so only the arguments known to be harmless are shown.

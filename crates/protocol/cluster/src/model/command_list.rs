@@ -16,6 +16,9 @@ pub const MAX_SEGMENT_READS: usize = 32;
 /// No further segment of a run is answered once the replies are this long.
 pub const MAX_RUN_REPLY_BYTES: usize = 128 << 10;
 
+/// Enough for an argument of a run, and its share of the request's header.
+const FRAMING_BYTES: usize = 12;
+
 /// Commands on stored keys. Their arguments share one list, at whose end the next command is decoded.
 #[derive(Debug, Default)]
 pub struct CommandList {
@@ -77,7 +80,8 @@ impl CommandList {
     }
 
     pub fn encode(&self, members: Range<usize>) -> Bytes {
-        let mut requests = BytesMut::new();
+        let words = self.members[members.clone()].iter().flat_map(|member| self.arguments_of(member));
+        let mut requests = BytesMut::with_capacity(words.map(|word| word.len() + FRAMING_BYTES).sum());
         members.for_each(|index| consort_resp::encode_request(&self.request(index), &mut requests));
         requests.freeze()
     }
