@@ -137,7 +137,7 @@ pub(super) struct Transfers {
     pub catch_up: CatchUp,
     throttle: Throttle,
     incoming: Option<Incoming>,
-    /// The last file found no space. An answer to the chunks behind it would have them all sent again at once.
+    /// The last file found no space. An answer to later chunks would have all sent again at once.
     awaits_offer: bool,
     pub loading: Option<Box<Loading>>,
 }
