@@ -27,6 +27,8 @@ use crate::state::ReplyMode;
 /// A run is one request, so each command is charged this much against the limits on bytes in flight.
 const COMMAND_CHARGE_BYTES: usize = 4 << 10;
 const HEADER_BYTES: usize = 6;
+/// A longer command gains little from a run, and may cost more over its pending writes.
+const MAX_ARGUMENTS: usize = 32;
 /// Fewer commands gain too little from a transaction across groups.
 const MIN_ACROSS_GROUPS: usize = 12;
 
@@ -177,7 +179,7 @@ impl<H: Host> Dispatch<H> {
                 || (is_new && is_scattered && !may_scatter(&placement, [first, group]))
                 || (is_scattered && (is_new || run.has_only_sets() && !is_set) && !spans_groups(group, is_set))
                 || (!is_set && !group.is_raft() && is_leaderless(group) && !suits_leaderless(command, arguments));
-            if ends_run {
+            if ends_run || arguments.len() > 1 + MAX_ARGUMENTS {
                 return false;
             }
             if !is_set && (!is_cheap_write(command) || returns_values(command, arguments)) {
