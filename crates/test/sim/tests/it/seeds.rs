@@ -148,7 +148,7 @@ fn rolling_upgrades_roll_back_and_finalize_under_faults() {
 #[ignore = "long: ./test simulator"]
 fn first_cross_slot_request_races_with_the_automatic_split() {
     let (mut counters, mut served_at) = (Counters::default(), Vec::new());
-    for seed in 1..=80 {
+    for seed in 1..=160 {
         let scenario = Scenario::from_seed_focused(seed, Focus::Growth);
         let outcome = consort_sim::run(&scenario, false);
         if outcome.counters.get("growth.served") > 0 {
