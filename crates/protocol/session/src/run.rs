@@ -13,6 +13,8 @@ use consort_types::PartitionId;
 /// The place of a command that has a request to itself.
 pub(crate) const ALONE: u32 = u32::MAX;
 const EXPECTED_COMMANDS: usize = 16;
+/// The command that ended a run was decoded into its list, and may have had any number.
+const MAX_SPARE_ARGUMENTS: usize = 1024;
 
 thread_local! {
     /// The empty lists of the last run, so that most runs allocate nothing.
@@ -48,6 +50,7 @@ impl Run {
     pub fn recycle(mut self: Arc<Run>) {
         let Some(run) = Arc::get_mut(&mut self) else { return };
         run.list.clear();
+        run.list.arguments.shrink_to(MAX_SPARE_ARGUMENTS);
         run.groups.clear();
         run.options.clear();
         (run.bytes, run.sets) = (0, 0);

@@ -106,7 +106,7 @@ impl<H: Host> Dispatch<H> {
             let Some(mut arguments) = input.next()? else { return Ok(Progress::NeedsInput) };
             self.has_more_input = !input.is_empty();
             let Some(command) = self.admit_new(&mut arguments) else { return Ok(Progress::Ran) };
-            if !self.may_begin_run(command) {
+            if !self.may_begin_run(command, &arguments) {
                 self.execute(command, arguments);
                 return Ok(Progress::Ran);
             }

@@ -37,10 +37,14 @@ pub(super) type Candidate<'a> = (&'static Command, &'a [Bytes], PartitionId);
 
 impl<H: Host> Dispatch<H> {
     /// Reads are answered in place, and must not overtake the commands in flight.
-    pub(super) fn may_begin_run(&self, command: &Command) -> bool {
+    pub(super) fn may_begin_run(&self, command: &Command, arguments: &[Bytes]) -> bool {
         let (session, placement) = (self.host.state(), self.node.borrow_placement());
         may_join(command)
-            && if command.is_read() { self.pipeline.borrow().is_empty() } else { self.has_more_input }
+            && if command.is_read() {
+                self.pipeline.borrow().is_empty()
+            } else {
+                self.has_more_input && arguments.len() <= 1 + MAX_ARGUMENTS
+            }
             && session.reply_mode == ReplyMode::On
             && session.tracking.is_none()
             && !self.transaction.is_open()
