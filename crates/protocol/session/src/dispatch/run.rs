@@ -43,7 +43,7 @@ impl<H: Host> Dispatch<H> {
             && if command.is_read() {
                 self.pipeline.borrow().is_empty()
             } else {
-                self.has_more_input && arguments.len() <= 1 + MAX_ARGUMENTS
+                self.has_more_input && !is_long(arguments)
             }
             && session.reply_mode == ReplyMode::On
             && session.tracking.is_none()
@@ -183,7 +183,7 @@ impl<H: Host> Dispatch<H> {
                 || (is_new && is_scattered && !may_scatter(&placement, [first, group]))
                 || (is_scattered && (is_new || run.has_only_sets() && !is_set) && !spans_groups(group, is_set))
                 || (!is_set && !group.is_raft() && is_leaderless(group) && !suits_leaderless(command, arguments));
-            if ends_run || arguments.len() > 1 + MAX_ARGUMENTS {
+            if ends_run || is_long(arguments) {
                 return false;
             }
             if !is_set && (!is_cheap_write(command) || returns_values(command, arguments)) {
@@ -209,6 +209,11 @@ impl<H: Host> Dispatch<H> {
         let now_ms = self.begin_turn();
         self.host.on_run(run, members, has_waited, now_ms);
     }
+}
+
+#[inline]
+fn is_long(arguments: &[Bytes]) -> bool {
+    arguments.len() > 1 + MAX_ARGUMENTS
 }
 
 fn may_scatter(placement: &Placement, groups: [PartitionId; 2]) -> bool {
