@@ -74,11 +74,13 @@ pub enum Message {
 }
 
 impl Message {
-    /// Whether it should overtake the data that is queued for a distant peer.
+    /// Whether it should overtake the data that is queued for a peer. Behind that data, acknowledgements
+    /// would shrink the windows of the opposite direction, until its writes starve.
     pub fn is_control(&self) -> bool {
         match self {
             Message::Abridged(abridged) => abridged.message.is_control(),
-            _ => matches!(self, Message::QuorumQuery { .. } | Message::QuorumReply { .. }),
+            Message::QuorumQuery { .. } | Message::QuorumReply { .. } => true,
+            _ => matches!(self, Message::Progress(_) | Message::HintAck { .. }),
         }
     }
 }

@@ -390,6 +390,8 @@ impl Shard {
     fn set_limits(&mut self, now: Time) {
         let (allowance, slowness) = (self.allowance(), self.outbox.fitness.longest_delay() * 3);
         self.outbox.window_span = TARGET_DELAY + allowance + slowness;
+        let extra_span = |group| Some((group, MAX_EXTRA_SPAN.min(self.quorum_delay(group, now)? / 2)));
+        self.admission.gate.extra_spans = self.admission.gate.groups().filter_map(extra_span).collect();
         let Admission { gate, disk, .. } = &mut self.admission;
         let most = if disk.is_saturated(now) { Duration::ZERO } else { MAX_EXTRA_SPAN };
         self.outbox.disk_queue =
@@ -410,6 +412,17 @@ impl Shard {
             ),
             distant_bytes: extra_window_bytes(self.peers.distances().farthest(self.options.node, |_| true)),
         };
+    }
+
+    /// How long the quorum rounds of a `leaderless` group wait for the writes of other nodes. If the windows
+    /// took that for their own queue, the nodes that fill their links first would starve the rest.
+    fn quorum_delay(&self, group: PartitionId, now: Time) -> Option<Duration> {
+        let (me, queues) = (self.options.node, &self.outbox.congestion.0);
+        let set = self.placement.replica_sets.get(&group).filter(|_| !queues.is_empty())?;
+        let peers = set.counted().filter(|node| *node != me && self.works(*node, now));
+        let mut delays = Vec::from_iter(peers.map(|node| queues.get(&(node, me)).map(|queue| queue.delay)));
+        delays.sort();
+        *delays.get(set.needed(set.effective_options()?.read).checked_sub(2)?)?
     }
 
     fn works(&self, node: NodeId, now: Time) -> bool {

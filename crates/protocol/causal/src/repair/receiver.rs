@@ -99,7 +99,11 @@ impl Causal {
                 peer.has_reported && !is_skipped && (lacks_edit || !self.vector.includes(&peer.compacted));
             // If the peer was unreachable until now, none of the missing mutations are in flight.
             let is_back = peer.returned_at + IN_FLIGHT_GRACE > now.time;
-            let since = if is_back || lacks_edit { now.time - IN_FLIGHT_GRACE } else { now.time };
+            let since = match is_back || lacks_edit {
+                true => now.time - IN_FLIGHT_GRACE,
+                // Its report may have overtaken them.
+                false => now.time + self.options.queue_delay,
+            };
             peer.lacking_since = lacks.then(|| peer.lacking_since.unwrap_or(since));
         }
         self.repairs.needs_full_state &= self.peers.values().any(|peer| peer.lacking_since.is_some());

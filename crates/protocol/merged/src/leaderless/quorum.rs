@@ -45,6 +45,9 @@ pub struct Rounds {
     next: Vec<PendingRequest>,
     in_flight: BTreeMap<u64, Round>,
     pub started: u64,
+    /// No query is repeated before this time. One serves all earlier rounds, and the replies to more would
+    /// delay the mutations that those wait for.
+    quiet_until: Time,
     /// Set if the batch's quota may have left requests that are ready.
     resume_at: Option<Time>,
     /// All writes acknowledged before this local time are applied here.
@@ -292,7 +295,8 @@ impl Replica {
             let round =
                 Round { requests, replies: BTreeMap::new(), started_at, retry_at, progress: (0, started_at) };
             self.rounds.in_flight.insert(number, round);
-            self.rounds.started += 1;
+            (self.rounds.started, self.rounds.quiet_until) =
+                (self.rounds.started + 1, now.time + QUERY_RETRY);
         }
         self.run_ready(now, outbox);
         if self.disk_full {
@@ -423,11 +427,12 @@ impl Replica {
 
     /// Repeats the query to lagging peers, and fails the requests that can no longer succeed.
     fn retry_rounds(&mut self, now: Now, outbox: &mut Outbox) {
-        let mut in_flight = std::mem::take(&mut self.rounds.in_flight);
-        for (&number, round) in &mut in_flight {
+        let (mut in_flight, mut is_due) = (std::mem::take(&mut self.rounds.in_flight), false);
+        for round in in_flight.values_mut() {
             if round.retry_at > now.time || round.requests.is_empty() {
                 continue;
             }
+            is_due |= now.time >= self.rounds.quiet_until;
             round.retry_at = now.time + QUERY_RETRY;
             self.keep_round_waiting(round, now.time, outbox);
             let lacking = |pending: &PendingRequest| self.no_quorum(pending.level?, false, now);
@@ -449,11 +454,14 @@ impl Replica {
                 };
                 refuse(pending.work, refusal, outbox);
             }
-            if let Some(causal) = &mut self.causal {
-                let vector = causal.vector().clone();
-                let lacks = |node| !round.replies.get(&node).is_some_and(|reply| vector.includes(reply));
-                causal.resend_quorum_query(number, lacks);
-            }
+        }
+        if let Some((causal, (&last, _))) =
+            self.causal.as_mut().filter(|_| is_due).zip(in_flight.last_key_value())
+        {
+            let vector = causal.vector().clone();
+            let has = |round: &Round, node| round.replies.get(&node).is_some_and(|it| vector.includes(it));
+            causal.resend_quorum_query(last, |node| !in_flight.values().all(|round| has(round, node)));
+            self.rounds.quiet_until = now.time + QUERY_RETRY;
         }
         self.rounds.in_flight = in_flight;
     }

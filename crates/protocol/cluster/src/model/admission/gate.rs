@@ -72,6 +72,8 @@ pub struct Gate<T> {
     pub is_memory_short: bool,
     /// These admit nothing, and count as making progress.
     pub held: BTreeSet<(PartitionId, Kind)>,
+    /// What these groups add to [`Limits::span`].
+    pub extra_spans: BTreeMap<PartitionId, Duration>,
     queues: Queues<Class, (Ticket, T)>,
     classes: BTreeMap<Class, Traffic>,
     /// A waiting connection is in a queue unless it has requests in flight.
@@ -137,6 +139,7 @@ impl<T> Gate<T> {
             limits,
             is_memory_short: false,
             held: BTreeSet::new(),
+            extra_spans: BTreeMap::new(),
             queues: Queues::new(planted),
             classes: BTreeMap::new(),
             connections: BTreeMap::new(),
@@ -255,9 +258,14 @@ impl<T> Gate<T> {
         }
     }
 
+    fn span_of(&self, (group, ..): Class) -> Duration {
+        self.limits.span + self.extra_spans.get(&group).copied().unwrap_or_default()
+    }
+
     fn has_room(&mut self, (class, is_pipelined): QueueId<Class>, now: Time) -> bool {
-        let (min_bytes, traffic) = (self.min_bytes(class, now), self.classes.entry(class).or_default());
-        let span = self.limits.span + traffic.lowest_latency.unwrap_or_default();
+        let (min_bytes, span) = (self.min_bytes(class, now), self.span_of(class));
+        let traffic = self.classes.entry(class).or_default();
+        let span = span + traffic.lowest_latency.unwrap_or_default();
         let window = &mut traffic.windows[usize::from(is_pipelined)];
         let is_draining =
             self.limits.is_congested && now < traffic.flooded_until && self.queues.contains((class, false));
@@ -303,12 +311,13 @@ impl<T> Gate<T> {
     /// Starts a connection's first request, unless it must wait.
     fn try_start(&mut self, ticket: Ticket, is_pipelined: bool, now: Time) -> bool {
         let Some((class, _)) = ticket.class else { return true };
-        let (min_bytes, queue) = (self.min_bytes(class, now), (class, is_pipelined));
+        let (min_bytes, span, queue) =
+            (self.min_bytes(class, now), self.span_of(class), (class, is_pipelined));
         let charge = match self.connections.get_mut(&ticket.connection).filter(|it| !it.window.is_idle()) {
             Some(_) if self.held.contains(&(class.0, class.1)) => None,
             Some(connection) => {
                 let traffic = self.classes.entry(class).or_default();
-                let span = self.limits.span + traffic.lowest_latency.unwrap_or_default();
+                let span = span + traffic.lowest_latency.unwrap_or_default();
                 ((traffic.following_bytes < min_bytes && now >= traffic.flooded_until)
                     || connection.window.room(0, span, now) > 0)
                     .then_some(Charge::Following)
@@ -372,7 +381,7 @@ impl<T> Gate<T> {
             Some(_) => window.on_completed(request.bytes, now),
             None => window.on_failed(request.bytes),
         };
-        let traffic = self.classes.entry(request.class).or_default();
+        let (span, traffic) = (self.span_of(request.class), self.classes.entry(request.class).or_default());
         match request.charge {
             Charge::Queue { is_pipelined } => {
                 release(&mut traffic.windows[usize::from(is_pipelined)]);
@@ -392,7 +401,7 @@ impl<T> Gate<T> {
             (traffic.completed_at, connection.completed_at, traffic.last_latency) = (now, now, latency);
             traffic.last_depth_bytes = request.depth_bytes;
             let is_flooded = self.queues.is_flooded((request.class, false));
-            traffic.peak.add(request.bytes, self.limits.span, self.limits.is_disk_saturated, is_flooded, now);
+            traffic.peak.add(request.bytes, span, self.limits.is_disk_saturated, is_flooded, now);
             traffic.reply_bytes = Some(traffic.reply_bytes.map_or(bytes, |mean| (mean * 7 + bytes) / 8));
             traffic.lowest_latency = Some(latency.min(traffic.lowest_latency.unwrap_or(MAX_LATENCY)));
             let within = if is_flooded { CONTINUES_IN_FLOOD_WITHIN } else { CONTINUES_WITHIN };
