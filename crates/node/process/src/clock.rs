@@ -13,14 +13,15 @@ use consort_types::{Now, Time};
 /// does by more than leases tolerate.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
-    start: Duration,
+    start_ns: i64,
 }
 
-const OFFSET: Duration = Duration::from_secs(3600);
+const NANOS_PER_SECOND: i64 = 1_000_000_000;
+const OFFSET_NS: i64 = 3600 * NANOS_PER_SECOND;
 
 impl Clock {
     pub fn start() -> Clock {
-        Clock { start: since_boot() }
+        Clock { start_ns: since_boot_ns() }
     }
 
     pub fn now(&self) -> Now {
@@ -29,7 +30,7 @@ impl Clock {
     }
 
     pub fn time(&self) -> Time {
-        Time(0) + (since_boot().saturating_sub(self.start) + OFFSET)
+        Time(((since_boot_ns() - self.start_ns).max(0) + OFFSET_NS) as u64)
     }
 
     /// Assumes no suspend between `instant` and now.
@@ -53,11 +54,13 @@ impl Clock {
 
 /// The time since the machine booted, including suspend. Only the raw clock is not slewed, and Linux stops it
 /// during suspend. Clocks are read through libc, where `consort verify` can intercept them.
-fn since_boot() -> Duration {
-    let raw = system_clock_ns(libc::CLOCK_MONOTONIC_RAW);
-    #[cfg(target_os = "linux")]
-    let raw = raw + suspended_ns();
-    Duration::from_nanos(raw as u64)
+fn since_boot_ns() -> i64 {
+    system_clock_ns(libc::CLOCK_MONOTONIC_RAW) + suspended_ns()
+}
+
+#[cfg(not(target_os = "linux"))]
+fn suspended_ns() -> i64 {
+    0
 }
 
 /// How long the machine has been suspended since the first call. It never decreases.
@@ -84,15 +87,16 @@ fn suspended_ns() -> i64 {
 }
 
 fn system_clock_ns(clock: libc::clockid_t) -> i64 {
-    read_clock(clock).unwrap_or_else(|error| panic!("cannot read clock {clock}: {error}")).as_nanos() as i64
+    read_clock_ns(clock).unwrap_or_else(|error| panic!("cannot read clock {clock}: {error}"))
 }
 
-fn read_clock(clock: libc::clockid_t) -> std::io::Result<Duration> {
+#[inline]
+fn read_clock_ns(clock: libc::clockid_t) -> std::io::Result<i64> {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the call only writes to `time`, which is valid for that.
     #[allow(unsafe_code)]
     match unsafe { libc::clock_gettime(clock, &raw mut time) } {
-        0 => Ok(Duration::new(time.tv_sec as u64, time.tv_nsec as u32)),
+        0 => Ok(time.tv_sec * NANOS_PER_SECOND + time.tv_nsec),
         _ => Err(std::io::Error::last_os_error()),
     }
 }
@@ -118,7 +122,7 @@ impl ThreadClock {
 
     /// `None` if the system has no such clock, or the thread has ended.
     pub fn read(self) -> Option<Duration> {
-        read_clock(self.0?).ok()
+        read_clock_ns(self.0?).ok().map(|nanos| Duration::from_nanos(nanos as u64))
     }
 }
 

@@ -354,15 +354,19 @@ impl Shard {
     }
 
     pub(super) fn send_to_controller(&mut self, now: Now) {
+        let outbox = &self.outbox;
+        if outbox.reconfigurations.is_empty()
+            && outbox.reports.is_empty()
+            && outbox.cross_slot_uses.is_empty()
+        {
+            return;
+        }
         let requests =
             std::mem::take(&mut self.outbox.reconfigurations).into_iter().map(Message::Reconfigure);
         let reports = std::mem::take(&mut self.outbox.reports).into_iter().map(Message::Members);
         let mut messages: Vec<Message> = requests.chain(reports).collect();
         if !self.outbox.cross_slot_uses.is_empty() {
             messages.push(Message::CrossSlotUses(std::mem::take(&mut self.outbox.cross_slot_uses)));
-        }
-        if messages.is_empty() {
-            return;
         }
         let (node, is_here) = (self.options.node, self.is_catalogue_shard());
         for to in self.controller_candidates() {

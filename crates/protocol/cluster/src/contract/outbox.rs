@@ -467,7 +467,7 @@ impl DurabilityBarrier {
             }
         }
         outputs.append(&mut outbox.outputs);
-        for (to, messages) in std::mem::take(&mut outbox.consensus) {
+        while let Some((to, messages)) = outbox.consensus.pop_first() {
             send_coalesced(to, messages, outputs);
         }
         if !outbox.writes.is_empty() || !outbox.tokens.is_empty() {

@@ -1,5 +1,6 @@
 //! Takes commands from a connection's input.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::ops::Range;
 
@@ -16,6 +17,14 @@ use crate::run::Run;
 
 /// An idle connection keeps no room for more returned commands.
 const RETAINED_COMMANDS: usize = 4;
+
+/// A request keeps its list of arguments, so a reused one must be short.
+const MAX_SPARE_ARGUMENTS: usize = 3;
+
+thread_local! {
+    /// The empty list of the last command that began a run.
+    static SPARE: Cell<Vec<Bytes>> = const { Cell::new(Vec::new()) };
+}
 
 /// The result of [`Dispatch::run_next`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,14 +51,26 @@ impl Input<'_> {
 
     #[inline]
     fn next(&mut self) -> Result<Option<Vec<Bytes>>, ProtocolError> {
-        self.returned.pop_front().map_or_else(|| self.decoder.decode(self.bytes), |next| Ok(Some(next)))
+        if self.bytes.is_empty() || !self.returned.is_empty() {
+            return self
+                .returned
+                .pop_front()
+                .map_or_else(|| self.decoder.decode(self.bytes), |it| Ok(Some(it)));
+        }
+        let mut arguments = SPARE.take();
+        Ok(self.decoder.decode_into(self.bytes, &mut arguments)?.then_some(arguments))
     }
 
     /// Appends the next command, if there is one. Malformed input fails again when its turn comes.
     #[inline(always)]
     pub fn next_into(&mut self, list: &mut Vec<Bytes>) -> bool {
         match self.returned.pop_front() {
-            Some(mut next) => list.append(&mut next),
+            Some(mut next) => {
+                list.append(&mut next);
+                if next.capacity() <= MAX_SPARE_ARGUMENTS {
+                    SPARE.set(next);
+                }
+            }
             None => {
                 return !self.bytes.is_empty()
                     && matches!(self.decoder.decode_into(self.bytes, list), Ok(true));

@@ -485,6 +485,9 @@ impl Shard {
 
     /// Deletes the snapshots of durably dropped replicas. Their partitions may then be reopened.
     pub(super) fn discard_dropped(&mut self, now: Now) {
+        if self.reconciler.dropping.is_empty() {
+            return;
+        }
         let durable = self.barrier.persisted_number();
         let mut gone = false;
         let left = self.reconciler.dropping.extract_if(.., |_, batch| (1..=durable).contains(batch));

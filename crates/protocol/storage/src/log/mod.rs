@@ -471,11 +471,14 @@ impl<D: Disk> Log<D> {
     /// Validates positions up front, because a write cannot be taken back.
     fn assert_consecutive<P>(&self, records: &[Record<P>]) {
         let mut changed: BTreeMap<u32, (u64, u64)> = BTreeMap::new();
+        // Most records are of the same partition as the one before.
+        let mut latest: Option<(u32, (u64, u64))> = None;
         for record in records {
             let partition = record.partition();
-            let bounds = changed.entry(partition).or_insert_with(|| self.index.bounds(partition));
-            let (start, last) = *bounds;
-            *bounds = match record {
+            changed.extend(latest.take_if(|(other, _)| *other != partition));
+            let known = latest.map(|(_, bounds)| bounds).or_else(|| changed.get(&partition).copied());
+            let (start, last) = known.unwrap_or_else(|| self.index.bounds(partition));
+            let bounds = match record {
                 Record::Append { entry, .. } => {
                     let position = entry.position;
                     assert!(
@@ -490,6 +493,7 @@ impl<D: Disk> Log<D> {
                 Record::Trim { position, .. } => (start.max(*position), last.max(*position)),
                 Record::Forget { .. } => (0, 0),
             };
+            latest = Some((partition, bounds));
         }
     }
 }
