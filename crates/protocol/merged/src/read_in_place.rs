@@ -3,7 +3,8 @@
 
 use bytes::Bytes;
 use consort_causal::Bug;
-use consort_cluster::contract::outbox::Outbox;
+use consort_cluster::contract::outbox::{Outbox, Work};
+use consort_cluster::model::command_list::ForwardedReads;
 use consort_cluster::model::consistency::{Consistency, SessionPosition};
 use consort_cluster::model::request::RequestOptions;
 use consort_data::View;
@@ -23,15 +24,9 @@ impl Replica {
         outbox: &mut Outbox,
         output: Output<'_>,
     ) -> usize {
-        if !self.is_serving()
-            || !self.needs_no_peer(options, now)
-            || self.seal() > outbox.locations.keyspaces_numbered
-            || self.options.notification_filter.filter().has(NotificationFilter::MISSED)
-        {
+        let Some(causal) = self.causal.as_ref().filter(|_| self.needs_no_peer(options, now)) else {
             return 0;
-        }
-        let now_ms = self.now_ms(now);
-        let Some(causal) = &self.causal else { return 0 };
+        };
         let persisted = causal.persisted_index();
         let is_durable = |read: &&Member| {
             causal.last_index() <= persisted
@@ -39,9 +34,41 @@ impl Replica {
                 || planted!(self.options, Bug::UndurableValueReadInPlace)
         };
         let reads = &reads[..reads.iter().take_while(is_durable).count()];
-        let view = View::from_merged(causal.table(), causal.next_dot(), now_ms);
-        let (answered, counts) = read_run::answer_merged((reads, arguments), &view, output);
+        let answered = self.read_table((reads, arguments), now, outbox, output);
         consort_types::reached!("merged.read_in_place", answered > 0);
+        answered
+    }
+
+    /// Answers a run whose quorum round has ended, once its keys are durable.
+    pub(super) fn read_run(&mut self, work: Work, run: &ForwardedReads, now: Now, outbox: &mut Outbox) {
+        let (is_routed, mut barrier) = (work.keyspace_count == outbox.locations.keyspaces_numbered, 0);
+        let reply = run.answer(|(reads, arguments), output| {
+            let Some(causal) = self.causal.as_ref().filter(|_| is_routed) else { return 0 };
+            let keys = reads.iter().flat_map(|read| read.keys(arguments));
+            barrier = keys.map(|key| causal.barrier_index(key)).fold(barrier, u64::max);
+            self.read_table((reads, arguments), now, outbox, output)
+        });
+        consort_types::reached!("quorum.run_of_reads", is_routed);
+        self.answer_at(barrier, reply.into_value(), work, None, now, outbox);
+    }
+
+    fn read_table(
+        &mut self,
+        reads: (&[Member], &[Bytes]),
+        now: Now,
+        outbox: &mut Outbox,
+        output: Output<'_>,
+    ) -> usize {
+        if !self.is_serving()
+            || self.seal() > outbox.locations.keyspaces_numbered
+            || self.options.notification_filter.filter().has(NotificationFilter::MISSED)
+        {
+            return 0;
+        }
+        let now_ms = self.now_ms(now);
+        let Some(causal) = &self.causal else { return 0 };
+        let view = View::from_merged(causal.table(), causal.next_dot(), now_ms);
+        let (answered, counts) = read_run::answer_merged(reads, &view, output);
         outbox.count(self.partition, counts);
         answered
     }

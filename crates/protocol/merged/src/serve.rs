@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use consort_cluster::contract::Output;
 use consort_cluster::contract::event::Event;
-use consort_cluster::contract::outbox::{Outbox, Requester, Work};
+use consort_cluster::contract::outbox::{Outbox, Requester, Work, is_read};
 use consort_cluster::model::admission::MAX_PROGRESS_INTERVAL;
 use consort_cluster::model::consistency::{Consistency, SessionPosition};
 use consort_cluster::model::refusal::Refusal;
@@ -225,7 +225,7 @@ impl Replica {
             work.options.position = work.options.required_position();
         }
         match self.in_force() {
-            Some(options) if !matches!(work.call, Call::Admin(_)) => {
+            Some(options) if is_read(&work.call) || !matches!(work.call, Call::Admin(_)) => {
                 self.handle_leaderless(options, work, now, outbox);
             }
             Some(_) => self.run(work, now, outbox),
@@ -254,6 +254,10 @@ impl Replica {
                 outbox.answers.push((work.requester, Reply::Refused(refusal)));
             }
             Call::Command { .. } | Call::Transaction { .. } => self.write(work, now, outbox),
+            Call::Admin(Admin::Reads(reads)) if self.in_force().is_some() => {
+                let reads = reads.clone();
+                self.read_run(work, &reads, now, outbox)
+            }
             Call::Admin(admin) => {
                 let admin = admin.clone();
                 self.admin(work.requester, work.deadline, &admin, now, outbox);

@@ -275,10 +275,10 @@ fn answer(
             }
             if !segment.unanswered.is_empty() {
                 let suits = |fallback: &Fallback| {
-                    // The leader's reply would have no session position.
-                    options.is_none_or(|options| {
-                        *fallback == Fallback::ReadIndex
-                            && options.consistency.is_none_or(|level| level == Consistency::Strong)
+                    options.is_none_or(|options| match fallback {
+                        Fallback::ReadIndex => options.consistency.is_none_or(|it| it == Consistency::Strong),
+                        // A leader ignores the options.
+                        _ => options.consistency.is_none() && conditions.routed.is_merged(group),
                     })
                 };
                 let fallback = may_answer.then(|| shard.read_fallback(group, now.time));

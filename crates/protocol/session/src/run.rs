@@ -42,7 +42,8 @@ impl Run {
     pub(crate) fn empty() -> Arc<Run> {
         SPARE.take().unwrap_or_else(|| {
             let members = Vec::with_capacity(EXPECTED_COMMANDS);
-            let list = CommandList { members, arguments: Vec::with_capacity(3 * EXPECTED_COMMANDS) };
+            let list =
+                CommandList { members, arguments: Vec::with_capacity(3 * EXPECTED_COMMANDS), latest: None };
             Arc::new(Run { list, groups: Vec::with_capacity(EXPECTED_COMMANDS), ..Run::default() })
         })
     }

@@ -204,6 +204,7 @@ impl Shard {
     pub(super) fn admit(&mut self, request: Request, now: Now) {
         let traced = (request.partition, &request.call, request.options.as_deref());
         self.tracer.on_arrival(requester_of(&request), traced, now.time);
+        self.note_if_long(requester_of(&request), (&request.call, request.options.as_deref()), now.time);
         let (bytes, admission) = (size_of_call(request.partition, &request.call), &mut self.admission);
         if bytes >= Some(LARGE_REQUEST_BYTES)
             || !admission.gate.is_calm(now.time)
@@ -286,6 +287,7 @@ impl Shard {
     #[inline]
     pub(super) fn admit_forward(&mut self, partition: PartitionId, work: Work, now: Now) {
         self.tracer.on_arrival(work.requester, (partition, &work.call, Some(&work.options)), now.time);
+        self.note_if_long(work.requester, (&work.call, Some(&work.options)), now.time);
         let (bytes, connection, deadline) =
             (size_of_call(partition, &work.call), work.connection, work.deadline);
         if self.admission.may_run(connection, bytes) {
@@ -363,6 +365,7 @@ impl Shard {
             self.refuse_late(task, now.time);
         }
         self.keep_waiting(now.time);
+        self.long_requests.forget_lost(now.time);
         self.admission.gate.review(now.time);
         self.continue_admission(now);
     }

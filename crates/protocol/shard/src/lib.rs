@@ -22,12 +22,12 @@ mod finish;
 mod fitness;
 mod former_copies;
 mod forward;
-mod forwarded_reads;
 mod group_commit;
 mod hints;
 mod inspect;
 mod keyspace_move;
 mod lag;
+mod lending;
 mod limits;
 mod link_test;
 mod liveness;
@@ -77,6 +77,7 @@ pub use self::defrag::DefragPass;
 use self::forward::Forwards;
 pub use self::forward::refuse_forward;
 use self::group_commit::GroupCommit;
+pub use self::lending::{is_brief, is_brief_request};
 use self::limits::Limits;
 use self::liveness::{Peers, SenderState};
 use self::lost_writes::LostWrites;
@@ -100,6 +101,7 @@ pub struct Shard {
     clocks: Clocks,
     peers: Peers,
     admission: admission::Admission,
+    long_requests: lending::LongRequests,
     tracer: traces::Tracer,
     router: Router,
     forwards: Forwards,
@@ -159,6 +161,7 @@ impl Shard {
             parted: parted::PartedPipelines::default(),
             group_commit: GroupCommit::new(&options),
             admission: admission::Admission::new(&options),
+            long_requests: Default::default(),
             tracer: traces::Tracer::new(options.incarnation ^ u64::from(options.shard_index)),
             options,
             placement: placement.clone(),

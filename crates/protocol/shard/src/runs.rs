@@ -1,4 +1,4 @@
-//! Reads outside a batch, and coalesced commands that a split separates.
+//! Reads outside a batch, runs of reads for a leader, and coalesced commands that a split separates.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use consort_cluster::contract::outbox::{Requester, Work};
 use consort_cluster::model::command_list::Fallback;
 use consort_cluster::model::consistency::SessionPosition;
 use consort_cluster::model::placement::Placement;
-use consort_cluster::model::request::{Call, Reply, Request, RequestId, RequestOptions};
+use consort_cluster::model::request::{Admin, Call, Reply, Request, RequestId, RequestOptions};
 use consort_cluster::model::version::Version;
 use consort_data::read_run::{Member, Output};
 use consort_data::{KeyLocator, Table};
@@ -104,14 +104,34 @@ impl ReadsInPlace for Shard {
         };
         // The link must be local: later commands wait for the reply, and declined reads travel twice.
         let is_promising = round_trip.is_some_and(|time| time.is_zero())
-            && self.placement.version >= Version::V4
-            && self.options.raft.reads_trust_clock()
+            && match self.placement.replica_sets.get(&partition) {
+                Some(set) => set.leaderless.is_some() && self.placement.version >= Version::V5,
+                None => self.placement.version >= Version::V4 && self.options.raft.reads_trust_clock(),
+            }
             && self.admission.is_calm(now);
-        if is_promising { Fallback::Leader } else { Fallback::Requests }
+        if is_promising { Fallback::Forward } else { Fallback::Requests }
     }
 }
 
 impl Shard {
+    /// For an ordered group.
+    pub(super) fn serve_reads(&mut self, partition: PartitionId, work: Work, now: Now) {
+        let (Call::Admin(Admin::Reads(reads)), true) = (&work.call, self.leads(partition)) else {
+            let leader = self.leader(partition);
+            return self.outbox.redirected.push((partition, work, leader));
+        };
+        let is_routed = work.keyspace_count == self.placement.keyspaces_numbered;
+        let mut replica = self.replicas.ordered_mut(partition).filter(|_| is_routed);
+        let (route, times) = ((work.partition_count, None), (now.time, now));
+        let reply = reads.answer(|reads, output| {
+            replica.as_mut().map_or(0, |it| it.read_in_place(reads, route, times, &mut self.outbox, output))
+        });
+        if let Some(at) = replica.and_then(|replica| replica.share_reads_at()) {
+            self.schedule.set_timer(partition, at);
+        }
+        self.outbox.answers.push((work.requester, reply));
+    }
+
     /// Whether a request with these options would go straight to the local replica, and need nothing that
     /// this node has written through others.
     fn may_read_here(&self, partition: PartitionId, routed: &Placement, options: &RequestOptions) -> bool {

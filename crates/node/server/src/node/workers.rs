@@ -93,17 +93,18 @@ impl Workers {
         }
     }
 
-    /// Passes clients to the partitions' workers in turn, unless those are saturated, and peers to worker 0.
+    /// Passes peers to worker 0, and clients too under light load. Otherwise they go to the partitions' workers
+    /// in turn, unless those are saturated.
     pub fn assign(&mut self, accepted: Accepted) {
         let index = match accepted {
-            Accepted::Client(..) => {
+            Accepted::Client(..) if !self.bus.balance.is_light() => {
                 self.assigned = self.assigned.wrapping_add(1);
                 let placement = self.node.latest_placement();
                 let partition = PartitionId(self.assigned % placement.partition_count().max(1));
                 let owner = self.node.owner_in(&placement, partition);
                 self.bus.balance.better_worker(owner, None, self.assigned as usize).unwrap_or(owner)
             }
-            Accepted::Peer(..) => 0,
+            Accepted::Client(..) | Accepted::Peer(..) => 0,
         };
         self.bus.inboxes[index].push(Delivery::Connection(accepted));
     }
@@ -193,7 +194,7 @@ fn run_worker(
     let worker = Worker::new(index, node.clone(), bus, shard, log.clone(), start_connection);
     worker.bind_to_thread();
     worker.supervise_scripts(consort_admin::command::in_script::run);
-    local.spawn_local(or_fail(node.clone(), worker.clone().watch_log(log)));
+    local.spawn_local(or_fail(node.clone(), worker.clone().watch_log(index, log)));
     local.spawn_local(or_fail(node.clone(), worker.clone().defragment()));
     local.spawn_local(or_fail(node.clone(), worker.clone().follow_keepalive()));
     if index == 0 {

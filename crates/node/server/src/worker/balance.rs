@@ -1,10 +1,11 @@
 //! Chooses the worker of each client connection, which does its socket I/O, parsing and encoding.
 //!
 //! Crossing threads costs more than most commands, so a connection stays on the worker of its group, its
-//! *owner*, until that is saturated. Load is the time that a thread does not sleep, so it includes waiting
-//! for a processor quota.
+//! *owner*, until that is saturated. One that uses several groups stays on worker 0 while that can [do the
+//! work of all](super::lending). Load is the time that a thread does not sleep, so it includes waiting for a
+//! processor quota.
 
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use consort_process::sync::Mutex;
@@ -28,11 +29,16 @@ struct Meter {
 pub struct Balance {
     meters: Vec<Meter>,
     period: AtomicU64,
+    is_light: AtomicBool,
 }
 
 impl Balance {
     pub fn new(workers: usize) -> Balance {
-        Balance { meters: (0..workers).map(|_| Meter::default()).collect(), period: AtomicU64::new(0) }
+        Balance {
+            meters: (0..workers).map(|_| Meter::default()).collect(),
+            period: AtomicU64::new(0),
+            is_light: AtomicBool::new(false),
+        }
     }
 
     pub fn set_asleep(&self, worker: usize, is_asleep: bool) {
@@ -54,6 +60,7 @@ impl Balance {
                 let asleep = (std::mem::take(total) + current).div_duration_f32(now - began);
                 meter.percent.store((100.0 * (1.0 - asleep)) as u8, Ordering::Relaxed);
             }
+            self.review_total();
             self.period.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -70,6 +77,28 @@ impl Balance {
 
     pub fn is_saturated(&self, worker: usize) -> bool {
         self.load(worker) > SATURATED_PERCENT
+    }
+
+    /// Whether one thread can do the work of all.
+    #[inline]
+    pub fn is_light(&self) -> bool {
+        self.is_light.load(Ordering::Relaxed)
+    }
+
+    fn review_total(&self) {
+        let total: u32 = (0..self.meters.len()).map(|worker| u32::from(self.load(worker))).sum();
+        let limit = if self.is_light() { SATURATED_PERCENT } else { RETURN_PERCENT };
+        self.is_light.store(total < limit.into(), Ordering::Relaxed);
+    }
+
+    /// The same as [`Balance::better_worker`] for a connection that uses several groups. Unless the load is
+    /// light, it belongs on its `home`.
+    pub fn better_for_several(&self, current: usize, home: usize, spread: usize) -> Option<usize> {
+        match current {
+            _ if self.is_light() => (current != 0).then_some(0),
+            0 if home != 0 && self.load(home) < self.load(0) => Some(home),
+            _ => self.better_worker(current, None, spread),
+        }
     }
 
     /// A better worker than `current`. `spread` chooses among several, so that not all go to the same.
@@ -105,6 +134,26 @@ mod tests {
             balance.meters.iter().zip(loads).for_each(|(it, load)| it.percent.store(load, Ordering::Relaxed));
             assert_eq!(
                 [0, 1].map(|spread| balance.better_worker(current, Some(0), spread)),
+                expected,
+                "{loads:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn connections_of_several_groups_share_worker_0_only_under_light_load() {
+        let balance = Balance::new(3);
+        for (loads, expected) in [
+            ([20, 20, 25], [None; 3]),
+            ([20, 10, 10], [None, Some(0), Some(0)]),
+            ([70, 1, 1], [None, Some(0), Some(0)]),
+            ([80, 1, 1], [Some(2), None, None]),
+            ([10, 0, 100], [None, None, Some(0)]),
+        ] {
+            balance.meters.iter().zip(loads).for_each(|(it, load)| it.percent.store(load, Ordering::Relaxed));
+            balance.review_total();
+            assert_eq!(
+                [0, 1, 2].map(|current| balance.better_for_several(current, 2, 0)),
                 expected,
                 "{loads:?}"
             );

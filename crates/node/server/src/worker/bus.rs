@@ -16,14 +16,13 @@ use consort_process::sync::Mutex;
 use consort_resp::Value;
 use consort_session::publish::Publisher;
 use consort_session::pubsub::{ChannelKind, Publication, Push};
-use consort_shard::Shard;
 use consort_state::Shared;
 use consort_state::clients::Client;
 use consort_types::NodeId;
 
-use super::Worker;
 use super::balance::Balance;
 use super::watchdog::Pulse;
+use super::{Engine, Worker};
 use crate::peer::Sink;
 use crate::peer::link::Peers;
 use crate::peer::receivers::{Links, QUEUED_BYTES};
@@ -42,7 +41,7 @@ pub struct Bus {
     pub inboxes: Vec<Arc<Inbox>>,
     pub peers: Peers,
     pub balance: Balance,
-    pub(super) lent_shards: Vec<Mutex<Option<Box<Shard>>>>,
+    pub(super) lent: Vec<Mutex<Option<Box<Engine>>>>,
     /// Per worker: whether its shard has transferred all its leaderships during shutdown.
     pub handed_over: Vec<AtomicBool>,
     pub(super) pulses: Vec<Pulse>,
@@ -53,7 +52,7 @@ impl Bus {
         Bus {
             inboxes: (0..node.workers()).map(|_| Arc::default()).collect(),
             peers: Peers::new(&node),
-            lent_shards: (0..node.workers()).map(|_| Mutex::default()).collect(),
+            lent: (0..node.workers()).map(|_| Mutex::default()).collect(),
             balance: Balance::new(node.workers()),
             handed_over: (0..node.workers()).map(|_| AtomicBool::new(false)).collect(),
             pulses: (0..node.workers()).map(|_| Pulse::default()).collect(),
@@ -180,7 +179,7 @@ impl Sink for Worker {
             if owner == self.index {
                 self.input(input);
             } else {
-                inboxes[owner].push(Delivery::Input(input));
+                self.pass_on(owner, input);
             }
         };
         message.route(inboxes.len(), |group| node.owner(group), send_to);

@@ -27,7 +27,7 @@ impl Worker {
 
     async fn run_defrag_pass(&self) {
         let (defrag, stats) = (self.node.context.jobs.defrag(), &self.node.context.stats);
-        let mut pass = self.state.borrow().shard.begin_defrag();
+        let mut pass = self.engine.borrow().shard.begin_defrag();
         let mut has_more = true;
         while has_more && let effort @ 1.. = defrag.effort_percent.get() as u32 {
             let paused = Instant::now();
@@ -35,7 +35,7 @@ impl Worker {
             let slice = (paused.elapsed() * effort / (100 - effort)).clamp(SLICE, MAX_SLICE);
             let began = Instant::now();
             while has_more && began.elapsed() < slice {
-                has_more = self.state.borrow_mut().shard.defragment(&mut pass);
+                has_more = self.engine.borrow_mut().shard.defragment(&mut pass);
             }
             stats.defrag_hits.add(std::mem::take(&mut pass.defragmenter.hits));
             stats.defrag_misses.add(std::mem::take(&mut pass.defragmenter.misses));

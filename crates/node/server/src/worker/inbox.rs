@@ -24,15 +24,6 @@ use consort_tls::Detached;
 use consort_types::PartitionId;
 use tokio::sync::{Notify, oneshot};
 
-/// A request from another worker's connection.
-#[derive(Debug)]
-pub struct RemoteRequest {
-    /// The worker to reply to.
-    pub worker: usize,
-    /// The request, with an id assigned by that worker.
-    pub request: Request,
-}
-
 /// A request id, its reply, and the session position reached in the group that served it.
 pub type RemoteReply = (u64, Reply, Option<(PartitionId, SessionPosition)>);
 
@@ -65,7 +56,8 @@ pub enum Accepted {
 #[derive(Debug)]
 pub enum Delivery {
     Input(Input),
-    Requests(Vec<RemoteRequest>),
+    /// Those of another worker, which their ids name.
+    Requests(Vec<Request>),
     Replies(Vec<RemoteReply>, TransitCharge),
     /// Reads of another worker's connection.
     Reads {
@@ -81,7 +73,6 @@ pub enum Delivery {
     },
     /// A query from another worker's connection; that worker assigned `id`.
     KeysInSlot {
-        worker: usize,
         id: u64,
         query: KeysInSlot,
     },
@@ -108,11 +99,19 @@ impl Inbox {
         self.notify.notify_one();
     }
 
-    pub fn append(&self, deliveries: &mut Vec<Delivery>) {
-        if !deliveries.is_empty() {
-            self.queue.lock().append(deliveries);
-            self.notify.notify_one();
+    /// Wakes nobody.
+    pub fn append(&self, deliveries: impl IntoIterator<Item = Delivery>) {
+        self.queue.lock().extend(deliveries);
+    }
+
+    /// Like [`Inbox::take`], if the deliveries are acceptable. Returns whether they are.
+    pub fn take_if(&self, into: &mut Vec<Delivery>, accepts: impl FnOnce(&[Delivery]) -> bool) -> bool {
+        let mut queue = self.queue.lock();
+        let is_accepted = accepts(&queue);
+        if is_accepted {
+            std::mem::swap(&mut *queue, into);
         }
+        is_accepted
     }
 
     /// Moves all deliveries to `into`, which must be empty.

@@ -1,14 +1,32 @@
-//! Lends a sleeping worker's shard to the other workers, which answer their connections' reads from it.
-//! Waking its worker, and being woken by the reply, would cost several times as much as most reads.
+//! Lends a sleeping worker's shard to the other workers. Waking its thread, and being woken by the reply,
+//! would cost several times as much as most commands.
+//!
+//! Any worker answers its connections' reads from the shard. Under light load, worker 0 also runs the batches
+//! of a few brief inputs, and awaits their log writes. Everything for connections then goes through the
+//! inboxes, as if the shard's own thread had run the batch.
 
 use std::cell::RefCell;
 use std::ops::{Deref, DerefMut};
 use std::rc::{Rc, Weak};
+use std::time::Duration;
 
+use consort_cluster::contract::Input;
+use consort_process::allocator::DeferredCounts;
 use consort_session::read_run::RemoteReads;
-use consort_shard::Shard;
+use consort_shard::{is_brief, is_brief_request};
+use consort_state::or_fail;
+use consort_types::Time;
 
-use super::Worker;
+use super::batch::PUBLISH_INTERVAL;
+use super::inbox::Delivery;
+use super::{Engine, State, Worker};
+
+/// More are worth a thread of their own.
+const MAX_INPUTS: usize = 32;
+/// Inputs do not show every cost, such as that of a long value. After a batch of this length, the shard's own
+/// thread runs all for a while.
+const LONG_BATCH: Duration = Duration::from_millis(10);
+const KEPT_FOR: Duration = Duration::from_secs(2);
 
 thread_local! {
     /// The runtime's hooks cannot capture a worker, which is not `Send`.
@@ -17,20 +35,50 @@ thread_local! {
 
 /// Empty only while none of the worker's tasks runs.
 #[derive(Debug)]
-pub(super) struct OwnShard(pub Option<Box<Shard>>);
+pub(super) struct OwnEngine(pub Option<Box<Engine>>);
 
-impl Deref for OwnShard {
-    type Target = Shard;
+impl Deref for OwnEngine {
+    type Target = Engine;
 
-    fn deref(&self) -> &Shard {
+    fn deref(&self) -> &Engine {
         self.0.as_deref().expect("the worker is awake")
     }
 }
 
-impl DerefMut for OwnShard {
-    fn deref_mut(&mut self) -> &mut Shard {
+impl DerefMut for OwnEngine {
+    fn deref_mut(&mut self) -> &mut Engine {
         self.0.as_deref_mut().expect("the worker is awake")
     }
+}
+
+impl Engine {
+    #[inline]
+    pub(super) fn note_batch(&mut self, began: Time, ended: Time) {
+        if ended >= began + LONG_BATCH {
+            self.kept_until = ended + KEPT_FOR;
+        }
+    }
+
+    fn may_be_lent(&self, now: Time) -> bool {
+        self.inputs.is_empty()
+            && self.outputs.is_empty()
+            && !self.handing_over
+            && now >= self.kept_until
+            && self.shard.may_be_lent()
+    }
+}
+
+fn are_brief(deliveries: &[Delivery]) -> bool {
+    let mut count = 0;
+    deliveries.iter().all(|delivery| {
+        count += if let Delivery::Requests(requests) = delivery { requests.len() } else { 1 };
+        match delivery {
+            _ if count > MAX_INPUTS => false,
+            Delivery::Input(input) => is_brief(input),
+            Delivery::Requests(requests) => requests.iter().all(is_brief_request),
+            _ => false,
+        }
+    })
 }
 
 impl Worker {
@@ -42,9 +90,11 @@ impl Worker {
     pub fn set_asleep(is_asleep: bool) {
         let Some(worker) = WORKER.with_borrow(Weak::upgrade) else { return };
         worker.bus.balance.set_asleep(worker.index, is_asleep);
-        let own = &mut worker.state.borrow_mut().shard.0;
+        let own = &mut worker.engine.borrow_mut().0;
         if own.is_some() == is_asleep {
-            std::mem::swap(own, &mut worker.bus.lent_shards[worker.index].lock());
+            let mut lent = worker.bus.lent[worker.index].lock();
+            std::mem::swap(own, &mut lent);
+            own.iter_mut().chain(lent.iter_mut()).for_each(|engine| engine.replies.swap_held_bytes());
         }
     }
 
@@ -54,10 +104,77 @@ impl Worker {
         if self.bus.balance.is_saturated(self.index) || self.bus.balance.is_saturated(reads.worker) {
             return false;
         }
-        let mut lent = self.bus.lent_shards[reads.worker].try_lock();
-        let Some(shard) = lent.as_mut().and_then(|lent| lent.as_deref_mut()) else { return false };
+        let mut lent = self.bus.lent[reads.worker].try_lock();
+        let Some(Engine { shard, .. }) = lent.as_mut().and_then(|lent| lent.as_deref_mut()) else {
+            return false;
+        };
         reads.answer(shard, self.node.clock.now());
         self.node.context.stats.add_counts(shard.take_counts());
         true
+    }
+
+    /// Queues an input for another worker. Only worker 0 calls it.
+    pub(super) fn pass_on(&self, worker: usize, input: Input) {
+        let inbox = &self.bus.inboxes[worker];
+        if self.queues_in_inbox.get() || !self.bus.balance.is_light() {
+            return inbox.push(Delivery::Input(input));
+        }
+        inbox.append([Delivery::Input(input)]);
+        self.state.borrow_mut().for_workers[worker].due_at = Some(Time(0));
+        self.schedule();
+    }
+
+    /// Hands the other workers what this one has for them, before its own batch, which may be long. Returns
+    /// when to call it again.
+    pub(super) fn serve_others(self: &Rc<Self>, state: &mut State, counts: &DeferredCounts) -> Time {
+        for (batch, inbox) in state.for_workers.iter_mut().zip(&self.bus.inboxes) {
+            if batch.flush(inbox) {
+                batch.due_at = Some(Time(0));
+            }
+        }
+        let mut next_at = Time::NEVER;
+        for worker in (0..state.for_workers.len()).filter(|worker| *worker != self.index) {
+            let is_due = |at: &mut Time| *at == Time(0) || *at <= self.node.clock.time();
+            if state.for_workers[worker].due_at.take_if(is_due).is_some()
+                && !self.run_lent_batch(worker, state, counts)
+            {
+                self.bus.inboxes[worker].wake();
+            }
+            next_at = next_at.min(state.for_workers[worker].due_at.unwrap_or(Time::NEVER));
+        }
+        next_at
+    }
+
+    /// Returns false if the worker must wake.
+    fn run_lent_batch(self: &Rc<Self>, worker: usize, state: &mut State, counts: &DeferredCounts) -> bool {
+        let pulse = &self.bus.pulses[worker];
+        if self.index != 0 || !self.bus.balance.is_light() {
+            return false;
+        }
+        let mut lent = self.bus.lent[worker].try_lock();
+        let Some(engine) = lent.as_mut().and_then(|lent| lent.as_deref_mut()) else { return false };
+        if !engine.may_be_lent(self.node.clock.time())
+            || pulse.has_period()
+            || !self.bus.inboxes[worker].take_if(&mut state.deliveries, are_brief)
+        {
+            return false;
+        }
+        if !std::mem::replace(&mut state.for_workers[worker].watches_log, true) {
+            let watch = self.clone().watch_log(worker, engine.log.clone());
+            tokio::task::spawn_local(or_fail(self.node.clone(), watch));
+        }
+        self.take_deliveries(engine, state);
+        engine.log.set_lent(true);
+        engine.replies.swap_held_bytes();
+        let ended = self.step_inputs(engine, state, counts, self.node.clock.now());
+        engine.replies.swap_held_bytes();
+        engine.log.set_lent(false);
+        // This worker is about to take its inbox.
+        state.for_workers[self.index].flush(&self.inbox);
+        self.flush_to_workers(state);
+        let (wake_at, known_at) = (engine.wake_at(), pulse.due_at());
+        state.for_workers[worker].due_at = Some(wake_at).filter(|at| ended < *at && *at < known_at);
+        // Only its own thread publishes the shard's status.
+        ended < wake_at && !engine.roles_changed && known_at <= ended + PUBLISH_INTERVAL
     }
 }

@@ -9,7 +9,7 @@ use consort_state::clients::Client;
 use consort_state::diagnostics::load::{Load, Sample, Times};
 use consort_types::Time;
 
-use super::{State, Worker};
+use super::{Engine, Worker};
 
 /// A sampled command that waits for its reply. It is recorded when it is dropped, with or without a reply.
 #[derive(Debug)]
@@ -37,9 +37,9 @@ impl Drop for SampledCommand {
 
 impl Worker {
     #[inline(never)]
-    pub(super) fn publish_timings(&self, state: &mut State, now: Time) {
+    pub(super) fn publish_timings(&self, engine: &mut Engine, now: Time) {
         self.sampling.borrow_mut().review(now);
-        let timings = state.shard.take_timings(now);
+        let timings = engine.shard.take_timings(now);
         self.node.context.diagnostics.load().add_timings(self.index, &self.traffic_rows.borrow(), &timings);
     }
 

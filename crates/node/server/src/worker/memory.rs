@@ -14,7 +14,7 @@ use consort_shard::NodeCopies;
 use consort_state::Context;
 use consort_types::{NodeId, Now, Time};
 
-use super::{InFlight, State, Worker};
+use super::{Engine, InFlight, Worker};
 use crate::peer::link::{Peers, ReplyBacklog};
 
 const LOG_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -37,6 +37,8 @@ type ConnectionId = (Option<NodeId>, u64);
 #[derive(Debug, Default)]
 pub(super) struct ShardReplies {
     undispatched_bytes: usize,
+    /// The size of the held replies, while no thread has the shard.
+    held_bytes: usize,
     charge: TransitCharge,
     /// The replies built above the transit limit, by connection.
     shares: BTreeMap<ConnectionId, Share>,
@@ -67,6 +69,11 @@ impl Share {
 }
 
 impl ShardReplies {
+    /// Call it when a thread takes the shard, and when it gives it up.
+    pub fn swap_held_bytes(&mut self) {
+        self.held_bytes = reply_memory::replace_held_bytes(self.held_bytes);
+    }
+
     #[inline]
     pub fn before_step(&mut self, input: &Input, context: &Context) {
         let connection;
@@ -177,37 +184,39 @@ impl Reported {
 impl Worker {
     /// Runs before every input, because one batch of large writes can use up all the room.
     #[inline]
-    pub(super) fn report_memory(&self, state: &mut State, now: Now) {
+    pub(super) fn report_memory(&self, engine: &mut Engine, now: Now) {
         let usage = self.node.context.memory.usage();
-        if !state.memory.covers(usage) {
-            state.memory.set(usage);
-            state.in_flight_limit = InFlight::limit(usage.limit_bytes, self.bus.inboxes.len());
-            state.shard.step(now, Input::Memory(usage), &mut state.outputs);
+        if !engine.memory.covers(usage) {
+            engine.memory.set(usage);
+            engine.in_flight_limit = InFlight::limit(usage.limit_bytes, self.bus.inboxes.len());
+            engine.shard.step(now, Input::Memory(usage), &mut engine.outputs);
         }
     }
 
     /// Keeps the logs short enough for a restart to fit into memory, frees spare blocks and measures the
     /// data.
-    pub(super) fn check_logs(&self, state: &mut State, now: Time) {
-        if now < state.memory.next_log_check {
+    pub(super) fn check_logs(&self, engine: &mut Engine, now: Time) {
+        if now < engine.memory.next_log_check {
             return;
         }
-        state.memory.next_log_check = now + LOG_CHECK_INTERVAL;
+        engine.memory.next_log_check = now + LOG_CHECK_INTERVAL;
+        // The worker that has borrowed the log may be busy.
+        engine.inputs.extend(engine.log.take_written().map(|number| Input::Persisted { number }));
         // Defragmentation must not get back the blocks that it has just left.
         allocator::reset_block_cache(self.node.context.jobs.defrag().busy_workers.get() == 0);
-        let is_mostly_overhead = self.node.context.memory.record_data(self.index, state.shard.data_bytes());
-        state.shard.set_mostly_overhead(is_mostly_overhead);
+        let is_mostly_overhead = self.node.context.memory.record_data(self.index, engine.shard.data_bytes());
+        engine.shard.set_mostly_overhead(is_mostly_overhead);
         let cluster = self.node.context.cluster.state();
-        state.shard.set_sizes(cluster.sizes.clone(), now);
+        engine.shard.set_sizes(cluster.sizes.clone(), now);
         let spares_cache = cluster.catalogue.as_ref().is_some_and(|it| it.spares_cache(&cluster.sizes));
-        let (memory, shard) = (&self.node.context.memory, &mut state.shard);
+        let (memory, shard) = (&self.node.context.memory, &mut engine.shard);
         memory.record_copies(self.index, shard.holds_new_copies(now), shard.abandonments());
         let (are_held, is_limit_strict) = (memory.holds_new_copies(), memory.is_near_system_limit());
         shard.set_node_copies(NodeCopies { are_held, is_limit_strict, spares_cache });
-        let bytes = self.node.context.memory.record_logs(self.index, state.shard.log_bytes());
-        state.shard.hurry_snapshots(bytes > 0 && memory.is_restart_tight());
+        let bytes = self.node.context.memory.record_logs(self.index, engine.shard.log_bytes());
+        engine.shard.hurry_snapshots(bytes > 0 && memory.is_restart_tight());
         if bytes > 0 {
-            state.inputs.push_back(Input::ShortenLogs { bytes });
+            engine.inputs.push_back(Input::ShortenLogs { bytes });
         }
     }
 }

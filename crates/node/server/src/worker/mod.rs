@@ -1,8 +1,8 @@
 //! The worker: one thread's shard and connections.
 //!
 //! This file holds the interface for connections and tasks, which queue inputs and await replies. [`batch`]
-//! steps the shard, [`log_writer`] does its disk I/O, [`replies`] sends each connection's replies, and
-//! [`bus`] reaches the other workers and nodes.
+//! steps the shard, [`outputs`] passes on its results, [`log_writer`] does its disk I/O, [`replies`] sends
+//! each connection's replies, and [`bus`] reaches the other workers and nodes.
 
 pub mod account;
 pub mod audited;
@@ -17,6 +17,7 @@ mod lending;
 pub mod load;
 pub mod log_writer;
 mod memory;
+mod outputs;
 pub mod recorder;
 pub mod replies;
 mod script_host;
@@ -53,7 +54,7 @@ use tokio::sync::{Notify, oneshot};
 use crate::peer::link::Outbox;
 use crate::polled::PolledSet;
 use crate::worker::bus::Bus;
-use crate::worker::inbox::{Accepted, Delivery, Inbox, RemoteReply, RemoteRequest};
+use crate::worker::inbox::{Accepted, Delivery, Inbox, RemoteReply};
 use crate::worker::log_writer::{Job, LogHandle};
 use crate::worker::replies::{ClientSink, Pipeline, SharedPipeline};
 
@@ -62,17 +63,16 @@ enum ReplyTo {
     Connection(ReplyTarget<ClientSink>),
     /// A task on this thread.
     Task(oneshot::Sender<(Reply, TransitCharge)>),
-    /// Another worker, with its own id for the request.
-    Worker {
-        worker: usize,
-        id: u64,
-    },
 }
 
-/// Deliveries buffered for another worker until the end of the batch.
+/// Deliveries buffered for another worker until the start or end of the batch.
 #[derive(Debug, Default)]
 struct ForWorker {
-    requests: Vec<RemoteRequest>,
+    /// When this thread must [run its batch or wake it](lending).
+    due_at: Option<Time>,
+    /// Whether this thread awaits the log writes of the batches that it runs for that worker.
+    watches_log: bool,
+    requests: Vec<Request>,
     replies: Vec<RemoteReply>,
     replies_charge: TransitCharge,
     other: Vec<Delivery>,
@@ -110,30 +110,39 @@ impl InFlight {
     }
 }
 
+/// A worker's shard, and what its batches need on any thread.
 #[derive(Debug)]
-struct State {
-    shard: lending::OwnShard,
+struct Engine {
+    worker: usize,
+    shard: Shard,
     log: LogHandle,
     inputs: VecDeque<Input>,
     outputs: Vec<Output>,
+    in_flight_limit: InFlight,
+    memory: memory::Reported,
+    replies: memory::ShardReplies,
+    outbox: Outbox,
+    /// The last batch that was written at once and has not yet been reported to the shard.
+    written: Option<u64>,
+    published: Time,
+    dirty: bool,
+    roles_changed: bool,
+    handing_over: bool,
+    /// After a long batch, no other thread runs one until this time.
+    kept_until: Time,
+}
+
+/// What stays on a worker's thread.
+#[derive(Debug)]
+struct State {
     /// Connections that were answered in this batch and are waiting for input, so the worker sends their
     /// replies.
     answered: Vec<SharedPipeline>,
     deliveries: Vec<Delivery>,
     reply_targets: Slab<ReplyTo>,
     in_flight: InFlight,
-    in_flight_limit: InFlight,
-    memory: memory::Reported,
-    replies: memory::ShardReplies,
     for_workers: Vec<ForWorker>,
-    outbox: Outbox,
     jobs: Vec<Job>,
-    /// The last batch that the worker wrote itself and has not yet reported to the shard.
-    written: Option<u64>,
-    published: Time,
-    dirty: bool,
-    roles_changed: bool,
-    handing_over: bool,
     finished: bool,
 }
 
@@ -169,6 +178,7 @@ pub struct Worker {
     /// The read buffer shared by the worker's connections.
     pub scratch: RefCell<Box<[u8]>>,
     inbox: Arc<Inbox>,
+    engine: RefCell<lending::OwnEngine>,
     state: RefCell<State>,
     scheduled: Cell<bool>,
     draining: Cell<bool>,
@@ -176,7 +186,7 @@ pub struct Worker {
     pub polled_clients: PolledSet,
     polled_peers: PolledSet,
     busy_error: Cell<Option<&'static str>>,
-    /// Set by a long script, during which `state` is in use. It lasts until the next batch, so that inputs
+    /// Set by a long script, during which `engine` and `state` are in use. It lasts until the next batch, so that inputs
     /// keep their order.
     queues_in_inbox: Cell<bool>,
     wait_lists: WaitLists,
@@ -197,26 +207,30 @@ impl Worker {
         start_connection: StartConnection,
     ) -> Rc<Worker> {
         let workers = node.workers();
-        let state = State {
-            shard: lending::OwnShard(Some(Box::new(shard))),
+        let engine = Engine {
+            worker: index,
+            shard,
             log,
             inputs: VecDeque::new(),
             outputs: Vec::new(),
-            answered: Vec::new(),
-            deliveries: Vec::new(),
-            reply_targets: Slab::new(),
-            in_flight: InFlight::default(),
             in_flight_limit: MAX_IN_FLIGHT,
             memory: memory::Reported::default(),
             replies: memory::ShardReplies::default(),
-            for_workers: (0..workers).map(|_| ForWorker::default()).collect(),
             outbox: Outbox::default(),
-            jobs: Vec::new(),
             written: None,
             published: Time(0),
             dirty: true,
             roles_changed: true,
             handing_over: false,
+            kept_until: Time(0),
+        };
+        let state = State {
+            answered: Vec::new(),
+            deliveries: Vec::new(),
+            reply_targets: Slab::new(index),
+            in_flight: InFlight::default(),
+            for_workers: (0..workers).map(|_| ForWorker::default()).collect(),
+            jobs: Vec::new(),
             finished: false,
         };
         Rc::new(Worker {
@@ -231,6 +245,7 @@ impl Worker {
             node,
             bus,
             start_connection,
+            engine: RefCell::new(lending::OwnEngine(Some(Box::new(engine)))),
             state: RefCell::new(state),
             scheduled: Cell::new(false),
             draining: Cell::new(false),
@@ -298,7 +313,7 @@ impl Worker {
     ) {
         let mut state = self.state.borrow_mut();
         let id = RequestId(state.register(reply_to));
-        let connection = connection.unwrap_or((1 << 63) | (id.0 << 8) | self.index as u64);
+        let connection = connection.unwrap_or((1 << 63) | id.0);
         let request = Request {
             id,
             connection,
@@ -312,9 +327,9 @@ impl Worker {
         };
         let owner = self.owner(partition);
         if owner == self.index {
-            state.inputs.push_back(Input::Request(request));
+            self.engine.borrow_mut().inputs.push_back(Input::Request(request));
         } else {
-            state.for_workers[owner].requests.push(RemoteRequest { worker: self.index, request });
+            state.for_workers[owner].requests.push(request);
         }
         drop(state);
         self.schedule();
@@ -355,8 +370,8 @@ impl Worker {
     /// worker's total limit, each gets an equal share.
     pub fn has_room_for(&self, requests: usize, bytes: usize) -> bool {
         let own = InFlight { requests, bytes };
-        let state = self.state.borrow();
-        state.in_flight.has_room_for(own, state.in_flight_limit, self.connections.borrow().len())
+        let (all, limit) = (self.state.borrow().in_flight, self.engine.borrow().in_flight_limit);
+        all.has_room_for(own, limit, self.connections.borrow().len())
     }
 
     /// Queues an input for this worker's shard, from a task on this thread.
@@ -364,7 +379,7 @@ impl Worker {
         if self.queues_in_inbox.get() {
             return self.inbox.push(Delivery::Input(input));
         }
-        self.state.borrow_mut().inputs.push_back(input);
+        self.engine.borrow_mut().inputs.push_back(input);
         self.schedule();
     }
 

@@ -28,6 +28,7 @@ use consort_state::scripts::long_running::ScriptKind;
 
 use super::Worker;
 use super::inbox::{Accepted, Delivery};
+use super::slab::worker_of;
 use crate::peer::link::send_summary;
 
 /// Peers are answered during a script after this long, or after the threshold if that is shorter.
@@ -56,7 +57,7 @@ impl Worker {
         set_host(Rc::new(ScriptHost {
             worker: Rc::downgrade(self),
             run_command,
-            caller: self.state.borrow().shard.running_connection(),
+            caller: self.engine.borrow().shard.running_connection(),
             next_poll: Cell::new(None),
             next_summary: Cell::default(),
             has_warned: Cell::new(false),
@@ -86,7 +87,7 @@ impl Worker {
                 from, message: Message::Forward { connection, .. }, ..
             }) => *connection ^ Requester::mask_of(*from) != caller,
             Delivery::Requests(all) => {
-                requests.extend(all.extract_if(.., |remote| remote.request.connection != caller));
+                requests.extend(all.extract_if(.., |request| request.connection != caller));
                 all.is_empty()
             }
             other => matches!(other, Delivery::Reads { .. } | Delivery::Connection(Accepted::Client(..))),
@@ -108,9 +109,10 @@ impl Worker {
                 _ => {}
             }
         }
-        for remote in requests {
-            let reply = (remote.request.id.0, Reply::Refused(refusal.clone()), None);
-            self.bus.inboxes[remote.worker].push(Delivery::Replies(vec![reply], Default::default()));
+        for request in requests {
+            let reply = (request.id.0, Reply::Refused(refusal.clone()), None);
+            self.bus.inboxes[worker_of(request.id.0)]
+                .push(Delivery::Replies(vec![reply], Default::default()));
         }
         self.busy_error.set(Some(error));
         self.polled_clients.poll_all();

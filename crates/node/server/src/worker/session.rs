@@ -48,7 +48,7 @@ impl Node for Worker {
     }
 
     fn cluster_ms(&self) -> u64 {
-        let known = self.state.borrow().shard.cluster_now();
+        let known = self.engine.borrow().shard.cluster_now();
         known.wall_ms + self.node.clock.time().since(known.time).as_millis() as u64
     }
 
@@ -192,7 +192,7 @@ impl Node for Worker {
 impl ShardAccess for &Worker {
     /// Runs a read between batches. Returns `None` while a long script holds the shard.
     fn read<T>(self, read: impl FnOnce((&mut dyn ReadsInPlace, Now)) -> Option<T>) -> Option<T> {
-        let shard = &mut *self.state.try_borrow_mut().ok()?.shard;
+        let shard = &mut self.engine.try_borrow_mut().ok()?.shard;
         let result = read((shard, self.node.clock.now()));
         self.node.context.stats.add_counts(shard.take_counts());
         result

@@ -60,12 +60,12 @@ impl Worker {
         let owner = self.node.owner(partition);
         let mut state = self.state.borrow_mut();
         if owner == self.index {
-            let answer = batch::keys_in_slot(&state.shard, partition, query);
+            let answer = batch::keys_in_slot(&self.engine.borrow().shard, partition, query);
             target.pipeline.borrow_mut().complete(target.slot, target.part, Reply::Done(answer));
             return;
         }
         let id = state.register(ReplyTo::Connection(target));
-        state.for_workers[owner].other.push(Delivery::KeysInSlot { worker: self.index, id, query });
+        state.for_workers[owner].other.push(Delivery::KeysInSlot { id, query });
         drop(state);
         self.schedule();
     }
@@ -76,11 +76,11 @@ impl Worker {
             (self.placement().partition_of(slot), KeysInSlot { database, slot, limit: None });
         let owner = self.node.owner(partition);
         let reply = if owner == self.index {
-            Some(Reply::Done(batch::keys_in_slot(&self.state.borrow().shard, partition, query)))
+            Some(Reply::Done(batch::keys_in_slot(&self.engine.borrow().shard, partition, query)))
         } else {
             let (sender, receiver) = oneshot::channel();
             let id = self.state.borrow_mut().register(ReplyTo::Task(sender));
-            self.bus.inboxes[owner].push(Delivery::KeysInSlot { worker: self.index, id, query });
+            self.bus.inboxes[owner].push(Delivery::KeysInSlot { id, query });
             receiver.await.ok().map(|(reply, _)| reply)
         };
         if let Some(Reply::Done(Value::Integer(count))) = reply { count as u64 } else { 0 }

@@ -15,7 +15,7 @@ use consort_types::Time;
 
 use super::bus::Bus;
 use super::inbox::Delivery;
-use super::{State, Worker};
+use super::{Engine, Worker};
 
 const OVERDUE: Duration = Duration::from_millis(100);
 
@@ -43,17 +43,26 @@ impl Pulse {
     pub(super) fn set_due_at(&self, time: Time) {
         self.due_at.store(time.0, Ordering::Relaxed);
     }
+
+    /// A sleeping worker wakes by this time.
+    pub(super) fn due_at(&self) -> Time {
+        Time(self.due_at.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn has_period(&self) -> bool {
+        self.has_period.load(Ordering::Relaxed)
+    }
 }
 
 impl Worker {
     /// Starts a batch. If the worker was busy, its shard learns of that before any timer fires.
-    pub(super) fn begin_batch(&self, state: &mut State, now: Time) {
+    pub(super) fn begin_batch(&self, engine: &mut Engine, now: Time) {
         let pulse = &self.bus.pulses[self.index];
         pulse.set_due_at(now);
-        if pulse.has_period.load(Ordering::Relaxed) && pulse.has_period.swap(false, Ordering::AcqRel) {
+        if pulse.has_period() && pulse.has_period.swap(false, Ordering::AcqRel) {
             let period = *pulse.period.lock();
-            state.inputs.iter_mut().for_each(|input| period.postpone(input, now));
-            state.inputs.push_front(Input::Busy(period));
+            engine.inputs.iter_mut().for_each(|input| period.postpone(input, now));
+            engine.inputs.push_front(Input::Busy(period));
         }
     }
 }
@@ -79,7 +88,7 @@ pub async fn watch(
             let used = clock
                 .read()
                 .map_or(watchdog.interval(), |now| now.saturating_sub(std::mem::replace(used, now)));
-            let due_at = Time(bus.pulses[index].due_at.load(Ordering::Relaxed));
+            let due_at = bus.pulses[index].due_at();
             let progress = WorkerProgress { due_at, used, version };
             let now = node.clock.time();
             let busy = watchdog.check(progress, now);
@@ -115,11 +124,7 @@ fn report_stuck(node: &Shared, bus: &Bus, worker: usize, report: &Message, now: 
     node.context.cluster.set_unfit(worker, [(from, Cause::Stuck)].into());
     bus.peers.send_message_now(None, report);
     // The inbox of an overdue worker would grow without bound.
-    for (inbox, _) in bus
-        .inboxes
-        .iter()
-        .zip(&bus.pulses)
-        .filter(|(_, pulse)| now < Time(pulse.due_at.load(Ordering::Relaxed)) + OVERDUE)
+    for (inbox, _) in bus.inboxes.iter().zip(&bus.pulses).filter(|(_, pulse)| now < pulse.due_at() + OVERDUE)
     {
         inbox.push(Delivery::Input(Input::Message { from, incarnation, message: report.clone() }));
     }

@@ -258,13 +258,17 @@ fn requests_from_other_workers_get_busy() {
     let cluster =
         Cluster::start(1, "replication_factor = 1\nworkers = 2\n[timing]\nbusy_reply_threshold = \"10ms\"");
     let mut clients = [0, 0, 0].map(|node| cluster.client(node));
-    send(&mut clients[0], &["EVAL", ENDLESS, "1", "k"]);
-    busy_node(&cluster);
-    for client in &mut clients[1..] {
-        assert!(is_error(&client.call("GET k"), "BUSY"));
+    // Their partitions, 2 and 5, are on different workers.
+    for key in ["b", "k"] {
+        let read = format!("GET {key}");
+        send(&mut clients[0], &["EVAL", ENDLESS, "1", key]);
+        eventually("a busy worker", || is_error(&cluster.client(0).call(&read), "BUSY").then_some(()));
+        for client in &mut clients[1..] {
+            assert!(is_error(&client.call(&read), "BUSY"));
+        }
+        assert_eq!(clients[1].call("SCRIPT KILL"), Value::OK);
+        assert!(error_of(&reply(&mut clients[0])).contains("killed by user"));
     }
-    assert_eq!(clients[1].call("SCRIPT KILL"), Value::OK);
-    assert!(error_of(&reply(&mut clients[0])).contains("killed by user"));
 }
 
 #[test]

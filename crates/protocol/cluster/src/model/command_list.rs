@@ -4,11 +4,12 @@ use std::borrow::Cow;
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
-use consort_data::read_run::Member;
+use consort_data::read_run::{Member, Output};
 use consort_data::route::unqualified;
-use consort_data::{Command, Table, database};
-use consort_resp::Protocol;
+use consort_data::{Command, Table, database, reply_memory};
+use consort_resp::{Limits, Protocol, RequestDecoder, Value};
 
+use super::request::Reply;
 use super::run::may_join;
 
 /// The most reads that a replica answers without interruption. Each reply may be 16 KiB.
@@ -24,6 +25,8 @@ const FRAMING_BYTES: usize = 12;
 pub struct CommandList {
     pub members: Vec<Member>,
     pub arguments: Vec<Bytes>,
+    /// The last command that may join, even after [`CommandList::clear`]. The next is usually the same.
+    pub latest: Option<&'static Command>,
 }
 
 impl CommandList {
@@ -37,9 +40,9 @@ impl CommandList {
         permits: impl FnOnce(&'static Command, &[Bytes]) -> bool,
     ) -> Option<(&'static Command, &[Bytes], &[Bytes])> {
         let own = &mut self.arguments[begin..];
-        let command = match self.members.last() {
-            Some(last) if last.command.is_named(own.first()?) => last.command,
-            _ => Command::lookup(own.first()?).filter(|command| may_join(command))?,
+        let command = match self.latest {
+            Some(latest) if latest.is_named(own.first()?) => latest,
+            _ => *self.latest.insert(Command::lookup(own.first()?).filter(|command| may_join(command))?),
         };
         command.check_count(own.len()).ok()?;
         let key_count = if own.len() == 2 || command.has_one_key() { 1 } else { own.len() - 1 };
@@ -107,7 +110,8 @@ impl CommandList {
     }
 }
 
-/// Pipelined reads that the leader answers at once or not at all. Needs cluster version 4.
+/// Pipelined reads that the leader answers at once or not at all. Needs cluster version 4. From version 5 on,
+/// a `leaderless` replica answers them after a quorum round.
 ///
 /// The reply is an array with two elements for each segment, up to the first incomplete one: the number of
 /// answered reads, and their encoded replies.
@@ -119,13 +123,47 @@ pub struct ForwardedReads {
     pub segments: Vec<Bytes>,
 }
 
+impl ForwardedReads {
+    /// `answer` returns how many reads of a segment it has answered.
+    pub fn answer(&self, answer: impl FnMut((&[Member], &[Bytes]), Output<'_>) -> usize) -> Reply {
+        let mut reply = Value::Array(self.answer_segments(answer).unwrap_or_default());
+        reply_memory::admit(&mut reply, false);
+        Reply::Done(reply)
+    }
+
+    fn answer_segments(
+        &self,
+        mut answer: impl FnMut((&[Member], &[Bytes]), Output<'_>) -> usize,
+    ) -> Option<Vec<Value>> {
+        let (mut list, mut replies, mut bytes) = (CommandList::default(), Vec::new(), 0);
+        let mut decoder = RequestDecoder::new(Limits::default());
+        for requests in &self.segments {
+            let mut requests = BytesMut::from(&requests[..]);
+            while !requests.is_empty() && list.members.len() < MAX_SEGMENT_READS {
+                let begin = list.arguments.len();
+                decoder.decode_into(&mut requests, &mut list.arguments).ok()?;
+                list.add(begin, self.database, |command, _| command.is_read())?;
+            }
+            let mut output = BytesMut::with_capacity(list.members.len() * 128);
+            let answered = answer((&list.members, &list.arguments), (&mut output, self.protocol));
+            bytes += output.len();
+            replies.extend([Value::Integer(answered as i64), Value::Bulk(output.freeze())]);
+            if answered < list.members.len() || !requests.is_empty() || bytes >= MAX_RUN_REPLY_BYTES {
+                break;
+            }
+            list.clear();
+        }
+        Some(replies)
+    }
+}
+
 /// How to continue with reads that were not answered in place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fallback {
     /// After one strong read, the local replica answers those that had arrived before it.
     ReadIndex,
     /// Send them as [`ForwardedReads`].
-    Leader,
+    Forward,
     /// Each needs a request of its own.
     Requests,
 }
@@ -141,7 +179,7 @@ mod tests {
         let cases = ["GET a", "hget a f", "MGET a b", "SET a 1 EX 9", "DEL a"].map(|line| (line, true));
         for (line, is_added) in cases.into_iter().chain(refused.map(|line| (line, false))) {
             let words = Vec::from_iter(line.split(' ').map(|word| Bytes::from(word.to_owned())));
-            let mut list = CommandList { arguments: words.clone(), members: Vec::new() };
+            let mut list = CommandList { arguments: words.clone(), ..CommandList::default() };
             assert_eq!(
                 list.add(0, 3, |_, own| !own.contains(&"denied".into())).is_some(),
                 is_added,

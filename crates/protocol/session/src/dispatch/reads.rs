@@ -2,7 +2,7 @@
 //!
 //! 1. The node's replicas answer what they can: on this worker at once, and on each other after one message.
 //! 2. If enough reads are left, each of their groups gets one request. It fetches a read index, after which
-//!    step 1 repeats, or it carries the reads to the leader.
+//!    step 1 repeats, or it carries the reads to the leader or through a quorum round.
 //! 3. The rest return to the input, and the replies behind them are queued in order.
 
 use std::time::Duration;
@@ -147,7 +147,8 @@ impl<H: Host> Dispatch<H> {
                     return false;
                 }
             }
-            let plan = || session.router.plan_in_place(&routed, (&self.session_settings(), me), group, level);
+            let reads = (level, self.has_more_input);
+            let plan = || session.router.plan_in_place(&routed, (&self.session_settings(), me), group, reads);
             command.is_read()
                 && (run.groups.last() == Some(&group)
                     || session.router.is_plain(&routed, level, group)
@@ -278,7 +279,7 @@ impl<H: Host> Dispatch<H> {
         let Some(groups) = open.reads.fallbacks() else { return false };
         // A read index serves the rest of the input too, whereas each further run would wait for the leader.
         // Nor may later reads use an index that is older than the leader's replies.
-        let is_forwarded = groups.values().any(|fallback| *fallback == Fallback::Leader);
+        let is_forwarded = groups.values().any(|fallback| *fallback == Fallback::Forward);
         if unanswered < 2 * groups.len() || (is_forwarded && !is_last) || !self.node.has_room(groups.len()) {
             return false;
         }
@@ -287,7 +288,7 @@ impl<H: Host> Dispatch<H> {
         let deadline = open.arrived + Duration::from_millis(self.node.request_timeout_ms() / TIMEOUT_DIVISOR);
         let silent = ReplyStyle { protocol, silent: true };
         for (group, fallback) in groups {
-            let is_for_leader = fallback == Fallback::Leader;
+            let is_for_leader = fallback == Fallback::Forward;
             let (call, bytes) = if is_for_leader {
                 let reads = Box::new(open.reads.for_leader(group, self.host.database(), protocol));
                 (Call::Admin(Admin::Reads(reads)), open.reads.run.bytes)
@@ -299,7 +300,8 @@ impl<H: Host> Dispatch<H> {
             let (client, pipeline) = (self.host.client().id(), self.pipeline.clone());
             let slot = pipeline.borrow_mut().wait(silent, Finisher::Reads(group), 1, false, bytes);
             let target = ReplyTarget { client, pipeline, slot, part: 0, bytes };
-            self.node.submit((group, routed), call, None, deadline, is_for_leader, target);
+            let options = open.reads.run.options_of(group).filter(|_| is_for_leader).cloned().map(Box::new);
+            self.node.submit((group, routed), call, options, deadline, is_for_leader, target);
         }
         let arrived =
             if planted!(self.options, Bug::OlderReadIndexAccepted) { Time(0) } else { open.arrived };

@@ -167,19 +167,22 @@ impl SessionRouter {
         Some(Plan { options, is_weak, covered, follows_others: in_flight })
     }
 
-    /// The options of reads that the replica on `node` answers in place, while nothing is in flight. `None`
-    /// if they need a request.
+    /// The options of a run of reads at `node`, while nothing is in flight. `None` if each needs a request.
     pub fn plan_in_place(
         &self,
         placement: &Placement,
         (settings, node): (&SessionSettings, NodeId),
         partition: PartitionId,
-        level: Option<Consistency>,
+        (level, is_pipeline): (Option<Consistency>, bool),
     ) -> Option<RequestOptions> {
         let wants_position = settings.wants_position(placement, partition, level);
         let mut options = RequestOptions { consistency: level, wants_position, ..RequestOptions::default() };
-        let is_local = match placement.replica_sets.get(&partition) {
-            Some(set) => set.members.contains_key(&node) && (set.leaderless.is_none() || level.is_some()),
+        let suits_run = match placement.replica_sets.get(&partition) {
+            Some(set) if set.leaderless.is_some() && level.is_none() => {
+                options.quorum = settings.quorum;
+                is_pipeline
+            }
+            Some(set) => set.members.contains_key(&node),
             // A request would cover the uses whose positions are unknown.
             None if self.history.untracked.contains(&partition) => {
                 !wants_position
@@ -188,8 +191,8 @@ impl SessionRouter {
             }
             None => true,
         };
-        options.position = self.history.positions.get(&partition).filter(|_| is_local).cloned();
-        is_local.then_some(options)
+        options.position = self.history.positions.get(&partition).filter(|_| suits_run).cloned();
+        suits_run.then_some(options)
     }
 
     /// Records reads that are about to be answered in place. `options` is `None` for plain ones.

@@ -22,9 +22,11 @@ use super::*;
 mod absence;
 mod clocks;
 mod flush;
+mod lending;
 mod reconfiguration;
 mod replica_choice;
 mod restore;
+mod runs;
 
 const GROUP: PartitionId = PartitionId(1 << 16);
 /// The catalogue's only voter, played by the test itself.

@@ -34,9 +34,11 @@ async fn client(io: &Io, number: usize, highest: &Cell<u64>, is_merged: bool) ->
             (keys, least, most) = (keys.map(|_| format!("run:{}", io.unique())), [0; 3], [0; 3]);
         }
         let last_kind = [3, 8, 9, 9][io.between(0, 3) as usize];
+        // Only a pipeline of reads passes a quorum as one request.
+        let (first_kind, last_kind) = if is_merged && io.chance(300) { (4, 7) } else { (0, last_kind) };
         let draw = |_| {
             let key = [0, 0, 0, 1, SHARED, SHARED][io.between(0, 5) as usize];
-            let command = match io.between(0, last_kind) {
+            let command = match io.between(first_kind, last_kind) {
                 0..4 => format!("HINCRBY {} n 1", keys[key]),
                 4..7 => format!("HGET {} n", keys[key]),
                 7 => format!("HVALS {}", keys[key]),

@@ -85,32 +85,3 @@ fn a_connection_leaves_its_saturated_worker_and_returns() {
         });
     }
 }
-
-#[test]
-fn reads_are_current_and_leave_the_other_workers_asleep() {
-    let cluster = Cluster::start(1, "partitions = 12\nworkers = 3");
-    let (mut writer, mut reader) = (cluster.client(0), cluster.client(0));
-    for round in 0..200 {
-        writer.call_until_ok(&format!("SET k{} {round}", round % 50));
-        assert_eq!(reader.call(&format!("GET k{}", round % 50)), bulk(&round.to_string()));
-    }
-    let field = |text: &str, name| {
-        text.lines().find_map(|line| line.strip_prefix::<&str>(name)?.trim().parse::<u64>().ok())
-    };
-    let pid = field(&text_of(&reader.call("INFO server")), "process_id:").unwrap();
-    let sleeps = || {
-        let threads = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
-        let statuses = threads.filter_map(|it| std::fs::read_to_string(it.ok()?.path().join("status")).ok());
-        Vec::from_iter(
-            statuses
-                .filter(|it| it.contains("worker-"))
-                .filter_map(|it| field(&it, "voluntary_ctxt_switches:")),
-        )
-    };
-    eventually("two sleeping workers", || {
-        let before = sleeps();
-        (0..150).for_each(|key| drop(reader.call(&format!("GET k{key}"))));
-        let undisturbed = sleeps().into_iter().zip(before).filter(|(now, before)| now - before < 15);
-        (undisturbed.count() >= 2).then_some(())
-    });
-}

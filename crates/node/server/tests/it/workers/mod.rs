@@ -1,6 +1,7 @@
 //! Changing `workers` at a restart.
 
 mod connections;
+mod lending;
 mod operations;
 
 use std::collections::BTreeSet;

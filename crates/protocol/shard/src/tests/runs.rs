@@ -1,0 +1,40 @@
+//! Tests of runs of reads in `leaderless` groups.
+
+use consort_cluster::model::command_list::ForwardedReads;
+use consort_cluster::model::request::Admin;
+use consort_resp::Protocol;
+
+use super::*;
+
+fn run() -> Call {
+    let segments = vec![Bytes::from_static(b"GET k\r\nSTRLEN k\r\n")];
+    Call::Admin(Admin::Reads(Box::new(ForwardedReads { database: 0, protocol: Protocol::Resp2, segments })))
+}
+
+#[test]
+fn run_of_reads_waits_for_the_writes_of_its_quorum() {
+    let mut cluster = Cluster::new(&[0; 3], leaderless(false));
+    cluster.without_mutations.insert(THREE);
+    assert_eq!(cluster.execute(ONE, "SET k v", 50), "OK");
+    let id = cluster.submit(THREE, 1, run());
+    cluster.run_for(STEP * 100);
+    assert_eq!(cluster.reply(id), "nothing");
+    cluster.without_mutations.clear();
+    cluster.run_for(STEP * 1000);
+    let replies = Value::Array(vec![Value::Integer(2), bulk("$1\r\nv\r\n:1\r\n")]);
+    assert_eq!(cluster.replies[&id], Reply::Done(replies));
+}
+
+#[test]
+fn run_of_reads_needs_the_quorum_of_its_session() {
+    let mut cluster = Cluster::new(&[0; 3], leaderless(false));
+    cluster.kill(THREE);
+    let all = Some(Quorum { read: Some(Level::All), write: None });
+    let ids = [None, all].map(|quorum| {
+        let options = RequestOptions { quorum, ..RequestOptions::default() };
+        cluster.submit_with(ONE, u64::from(quorum.is_some()), run(), options)
+    });
+    cluster.run_for(Duration::from_secs(6));
+    assert!(matches!(cluster.replies[&ids[0]], Reply::Done(_)));
+    assert!(cluster.reply(ids[1]).starts_with("NOQUORUM"), "{}", cluster.reply(ids[1]));
+}
