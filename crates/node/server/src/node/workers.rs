@@ -93,8 +93,8 @@ impl Workers {
         }
     }
 
-    /// Passes peers to worker 0, and clients too under light load. Otherwise they go to the partitions' workers
-    /// in turn, unless those are saturated.
+    /// Passes peers to worker 0, and clients too under light load. Otherwise they go to the partitions'
+    /// workers in turn, unless those are saturated.
     pub fn assign(&mut self, accepted: Accepted) {
         let index = match accepted {
             Accepted::Client(..) if !self.bus.balance.is_light() => {

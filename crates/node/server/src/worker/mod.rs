@@ -186,8 +186,8 @@ pub struct Worker {
     pub polled_clients: PolledSet,
     polled_peers: PolledSet,
     busy_error: Cell<Option<&'static str>>,
-    /// Set by a long script, during which `engine` and `state` are in use. It lasts until the next batch, so that inputs
-    /// keep their order.
+    /// Set by a long script, during which `engine` and `state` are in use. It lasts until the next batch, so
+    /// that inputs keep their order.
     queues_in_inbox: Cell<bool>,
     wait_lists: WaitLists,
     transaction_gate: TransactionGate,
