@@ -232,3 +232,13 @@ fn abandoned_pipeline_drops_replies() {
     pipeline.complete(slot, 0, done(1));
     assert!(pipeline.output.is_empty());
 }
+
+#[test]
+fn slots_do_not_repeat_after_a_move_to_another_worker() {
+    let (mut before, mut after) = (Pipeline::default(), Pipeline::default());
+    let slot = before.wait(NORMAL, Finisher::Plain, 1, true, 0);
+    before.complete(slot, 0, done(1));
+    assert_eq!(text(&mut before), ":1\r\n");
+    after.set_history(before.take_history());
+    assert!(after.wait(NORMAL, Finisher::Plain, 1, true, 0) > slot);
+}
