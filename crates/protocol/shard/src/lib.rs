@@ -77,7 +77,6 @@ pub use self::defrag::DefragPass;
 use self::forward::Forwards;
 pub use self::forward::refuse_forward;
 use self::group_commit::GroupCommit;
-pub use self::lending::{is_brief, is_brief_request};
 use self::limits::Limits;
 use self::liveness::{Peers, SenderState};
 use self::lost_writes::LostWrites;

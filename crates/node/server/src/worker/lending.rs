@@ -13,7 +13,7 @@ use std::time::Duration;
 use consort_cluster::contract::Input;
 use consort_process::allocator::DeferredCounts;
 use consort_session::read_run::RemoteReads;
-use consort_shard::{is_brief, is_brief_request};
+use consort_shard::Shard;
 use consort_state::or_fail;
 use consort_types::Time;
 
@@ -23,7 +23,7 @@ use super::{Engine, State, Worker};
 
 /// More are worth a thread of their own.
 const MAX_INPUTS: usize = 32;
-/// Inputs do not show every cost, such as that of a long value. After a batch of this length, the shard's own
+/// Inputs do not show every cost. After a batch of this length, the shard's own
 /// thread runs all for a while.
 const LONG_BATCH: Duration = Duration::from_millis(10);
 const KEPT_FOR: Duration = Duration::from_secs(2);
@@ -68,14 +68,14 @@ impl Engine {
     }
 }
 
-fn are_brief(deliveries: &[Delivery]) -> bool {
+fn are_brief(shard: &Shard, deliveries: &[Delivery]) -> bool {
     let mut count = 0;
     deliveries.iter().all(|delivery| {
         count += if let Delivery::Requests(requests) = delivery { requests.len() } else { 1 };
         match delivery {
             _ if count > MAX_INPUTS => false,
-            Delivery::Input(input) => is_brief(input),
-            Delivery::Requests(requests) => requests.iter().all(is_brief_request),
+            Delivery::Input(input) => shard.is_brief(input),
+            Delivery::Requests(requests) => requests.iter().all(|request| shard.is_brief_request(request)),
             _ => false,
         }
     })
@@ -155,7 +155,7 @@ impl Worker {
         let Some(engine) = lent.as_mut().and_then(|lent| lent.as_deref_mut()) else { return false };
         if !engine.may_be_lent(self.node.clock.time())
             || pulse.has_period()
-            || !self.bus.inboxes[worker].take_if(&mut state.deliveries, are_brief)
+            || !self.bus.inboxes[worker].take_if(&mut state.deliveries, |all| are_brief(&engine.shard, all))
         {
             return false;
         }

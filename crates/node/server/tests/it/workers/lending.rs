@@ -1,5 +1,7 @@
 //! Workers that use the shard of a sleeping one.
 
+use std::collections::BTreeMap;
+
 use consort_resp::Value;
 
 use crate::support::client::{bulk, error_of, is_error, text_of};
@@ -7,21 +9,24 @@ use crate::support::{Client, Cluster, eventually, request_of, reserve_processor}
 
 const WORKERS: &str = "partitions = 12\nworkers = 3\nreplication_factor = 1";
 
+fn field(text: &str, name: &str) -> Option<u64> {
+    text.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
+}
+
+/// A figure of each worker of the client's node, from one of the thread's files.
+fn of_workers(client: &mut Client, file: &str, figure: fn(&str) -> Option<u64>) -> Vec<u64> {
+    let pid = field(&text_of(&client.call("INFO server")), "process_id:").unwrap();
+    let of_worker = |thread: std::path::PathBuf| {
+        let read = |name| std::fs::read_to_string(thread.join(name)).ok();
+        Some((read("comm").filter(|name| name.starts_with("worker-"))?, figure(&read(file)?)?))
+    };
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
+    BTreeMap::from_iter(threads.filter_map(|it| of_worker(it.ok()?.path()))).into_values().collect()
+}
+
 /// Waits until two workers of the node of `observer` sleep through 300 reads.
 fn expect_two_asleep(observer: &mut Client, reader: &mut Client) {
-    let field = |text: &str, name| {
-        text.lines().find_map(|line| line.strip_prefix::<&str>(name)?.trim().parse::<u64>().ok())
-    };
-    let pid = field(&text_of(&observer.call("INFO server")), "process_id:").unwrap();
-    let sleeps = || {
-        let threads = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
-        let statuses = threads.filter_map(|it| std::fs::read_to_string(it.ok()?.path().join("status")).ok());
-        Vec::from_iter(
-            statuses
-                .filter(|it| it.contains("worker-"))
-                .filter_map(|it| field(&it, "voluntary_ctxt_switches:")),
-        )
-    };
+    let mut sleeps = || of_workers(observer, "status", |text| field(text, "voluntary_ctxt_switches:"));
     eventually("two sleeping workers", || {
         let before = sleeps();
         (0..300).for_each(|key| drop(reader.call(&format!("GET k{key}"))));
@@ -58,5 +63,31 @@ fn a_script_runs_on_the_worker_of_its_group() {
         }
         assert_eq!(cluster.client(0).call("SCRIPT KILL"), Value::OK);
         assert!(error_of(&caller.read().unwrap()).contains("killed by user"));
+    }
+}
+
+/// The command and its entry are a few bytes long.
+#[test]
+fn every_replica_removes_many_members_on_the_worker_of_their_group() {
+    const MEMBERS: usize = 300_000;
+    let _processor = reserve_processor();
+    let cluster = Cluster::start(3, "partitions = 12\nworkers = 3");
+    let mut clients = [0, 1, 2].map(|node| cluster.client(node));
+    // Its partition, 2, is on worker 2.
+    clients[0].call_until_ok("DEL b");
+    for first in (0..MEMBERS).step_by(10_000) {
+        let members: String = (first..first + 10_000).map(|member| format!(" {member} {member}")).collect();
+        clients[0].call_until_ok(&format!("ZADD b{members}"));
+    }
+    // Until then the workers lend nothing.
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    let nanos =
+        |client: &mut Client| of_workers(client, "schedstat", |it| it.split(' ').next()?.parse().ok());
+    let before = clients.each_mut().map(nanos);
+    clients[0].call_until_ok(&format!("ZREMRANGEBYRANK b 1 {}", MEMBERS - 2));
+    for (client, before) in clients.iter_mut().zip(before) {
+        assert_eq!(client.call("ZCARD b"), Value::Integer(2));
+        let used = Vec::from_iter(nanos(client).into_iter().zip(before).map(|(now, before)| now - before));
+        assert!(used[2] > used[0], "{used:?}");
     }
 }
