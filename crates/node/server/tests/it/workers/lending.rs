@@ -66,27 +66,29 @@ fn a_script_runs_on_the_worker_of_its_group() {
     }
 }
 
-/// The command and its entry are a few bytes long.
+/// The entry is a few bytes long.
 #[test]
-fn every_replica_removes_many_members_on_the_worker_of_their_group() {
+fn every_replica_pops_many_members_on_the_worker_of_their_group() {
     const MEMBERS: usize = 300_000;
     let _processor = reserve_processor();
     let cluster = Cluster::start(3, "partitions = 12\nworkers = 3");
     let mut clients = [0, 1, 2].map(|node| cluster.client(node));
     // Its partition, 2, is on worker 2.
-    clients[0].call_until_ok("DEL b");
+    clients[0].call_until_ok("SET {b}ready 1");
     for first in (0..MEMBERS).step_by(10_000) {
-        let members: String = (first..first + 10_000).map(|member| format!(" {member} {member}")).collect();
-        clients[0].call_until_ok(&format!("ZADD b{members}"));
+        let members: String = (first..first + 10_000).map(|member| format!(" m{member}")).collect();
+        assert_eq!(clients[0].call(&format!("SADD b{members}")), Value::Integer(10_000));
     }
     // Until then the workers lend nothing.
     std::thread::sleep(std::time::Duration::from_secs(3));
     let nanos =
         |client: &mut Client| of_workers(client, "schedstat", |it| it.split(' ').next()?.parse().ok());
     let before = clients.each_mut().map(nanos);
-    clients[0].call_until_ok(&format!("ZREMRANGEBYRANK b 1 {}", MEMBERS - 2));
+    // The script spares the connection's worker a long reply.
+    let script = format!("redis.call('SPOP', KEYS[1], {})", MEMBERS / 2);
+    assert_eq!(clients[0].try_call_args(&["EVAL", &script, "1", "b"]).unwrap(), Value::Null);
     for (client, before) in clients.iter_mut().zip(before) {
-        assert_eq!(client.call("ZCARD b"), Value::Integer(2));
+        assert_eq!(client.call("SCARD b"), Value::Integer(MEMBERS as i64 / 2));
         let used = Vec::from_iter(nanos(client).into_iter().zip(before).map(|(now, before)| now - before));
         assert!(used[2] > used[0], "{used:?}");
     }
