@@ -89,7 +89,8 @@ impl Workers {
         let watch =
             watchdog::watch(self.node.clone(), bus.clone(), raft_options(&self.node), self.clocks.clone());
         async move {
-            tokio::join!(watch, bus.balance.measure());
+            let has_peers = || bus.context().cluster.state().nodes.len() > 1;
+            tokio::join!(watch, bus.balance.measure(has_peers));
         }
     }
 

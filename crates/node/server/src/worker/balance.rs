@@ -47,8 +47,9 @@ impl Balance {
         *since = is_asleep.then(Instant::now);
     }
 
-    /// Runs until it is cancelled, unless there is only one worker.
-    pub async fn measure(&self) {
+    /// Runs until it is cancelled, unless there is only one worker. Without peers, which depend on worker 0
+    /// anyway, the load never counts as light, so that a long command there spares the other connections.
+    pub async fn measure(&self, has_peers: impl Fn() -> bool) {
         while self.meters.len() > 1 {
             let began = Instant::now();
             tokio::time::sleep(PERIOD).await;
@@ -60,7 +61,7 @@ impl Balance {
                 let asleep = (std::mem::take(total) + current).div_duration_f32(now - began);
                 meter.percent.store((100.0 * (1.0 - asleep)) as u8, Ordering::Relaxed);
             }
-            self.review_total();
+            self.review_total(has_peers());
             self.period.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -85,10 +86,10 @@ impl Balance {
         self.is_light.load(Ordering::Relaxed)
     }
 
-    fn review_total(&self) {
+    fn review_total(&self, has_peers: bool) {
         let total: u32 = (0..self.meters.len()).map(|worker| u32::from(self.load(worker))).sum();
         let limit = if self.is_light() { SATURATED_PERCENT } else { RETURN_PERCENT };
-        self.is_light.store(total < limit.into(), Ordering::Relaxed);
+        self.is_light.store(has_peers && total < limit.into(), Ordering::Relaxed);
     }
 
     /// The same as [`Balance::better_worker`] for a connection that uses several groups. Unless the load is
@@ -151,12 +152,15 @@ mod tests {
             ([10, 0, 100], [None, None, Some(0)]),
         ] {
             balance.meters.iter().zip(loads).for_each(|(it, load)| it.percent.store(load, Ordering::Relaxed));
-            balance.review_total();
+            balance.review_total(true);
             assert_eq!(
                 [0, 1, 2].map(|current| balance.better_for_several(current, 2, 0)),
                 expected,
                 "{loads:?}"
             );
         }
+        let alone = Balance::new(3);
+        alone.review_total(false);
+        assert_eq!(alone.better_for_several(1, 1, 0), None);
     }
 }
