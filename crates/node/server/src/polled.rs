@@ -6,6 +6,9 @@ use std::rc::Weak;
 pub trait Polled {
     /// Handles the input that has arrived, without waiting and without using the worker's shard.
     fn poll_now(&self);
+
+    /// A client connection that has moved here and has input goes back, instead of waiting for the script.
+    fn return_to_first_worker(&self) {}
 }
 
 #[derive(Debug, Default)]
@@ -23,7 +26,7 @@ impl PolledSet {
         sockets.push(socket);
     }
 
-    pub fn poll_all(&self) {
-        self.0.borrow().iter().filter_map(Weak::upgrade).for_each(|socket| socket.poll_now());
+    pub fn for_each(&self, poll: impl Fn(&dyn Polled)) {
+        self.0.borrow().iter().filter_map(Weak::upgrade).for_each(|socket| poll(&*socket));
     }
 }

@@ -94,18 +94,17 @@ impl Workers {
         }
     }
 
-    /// Passes peers to worker 0, and clients too under light load. Otherwise they go to the partitions'
-    /// workers in turn, unless those are saturated.
+    /// Passes peers to worker 0, and clients to the partitions' workers in turn, unless those are saturated.
     pub fn assign(&mut self, accepted: Accepted) {
         let index = match accepted {
-            Accepted::Client(..) if !self.bus.balance.is_light() => {
+            Accepted::Client(..) => {
                 self.assigned = self.assigned.wrapping_add(1);
                 let placement = self.node.latest_placement();
                 let partition = PartitionId(self.assigned % placement.partition_count().max(1));
                 let owner = self.node.owner_in(&placement, partition);
                 self.bus.balance.better_worker(owner, None, self.assigned as usize).unwrap_or(owner)
             }
-            Accepted::Client(..) | Accepted::Peer(..) => 0,
+            Accepted::Peer(..) => 0,
         };
         self.bus.inboxes[index].push(Delivery::Connection(accepted));
     }

@@ -16,6 +16,8 @@ const SATURATED_PERCENT: u8 = 75;
 const MARGIN_PERCENT: u8 = 25;
 /// They return if the two workers together stay below this.
 const RETURN_PERCENT: u8 = 60;
+/// A minute, in which a slow command on worker 0 may well be repeated.
+const SPREAD_PERIODS: u64 = 600;
 
 #[derive(Debug, Default)]
 #[repr(align(128))]
@@ -30,6 +32,8 @@ pub struct Balance {
     meters: Vec<Meter>,
     period: AtomicU64,
     is_light: AtomicBool,
+    /// The load does not count as light before this period.
+    spread_until: AtomicU64,
 }
 
 impl Balance {
@@ -38,6 +42,7 @@ impl Balance {
             meters: (0..workers).map(|_| Meter::default()).collect(),
             period: AtomicU64::new(0),
             is_light: AtomicBool::new(false),
+            spread_until: AtomicU64::new(0),
         }
     }
 
@@ -86,10 +91,16 @@ impl Balance {
         self.is_light.load(Ordering::Relaxed)
     }
 
+    /// Has the connections leave worker 0 for a while, whatever the load.
+    pub fn keep_spread(&self) {
+        self.spread_until.store(self.period() + SPREAD_PERIODS, Ordering::Relaxed);
+    }
+
     fn review_total(&self, has_peers: bool) {
         let total: u32 = (0..self.meters.len()).map(|worker| u32::from(self.load(worker))).sum();
         let limit = if self.is_light() { SATURATED_PERCENT } else { RETURN_PERCENT };
-        self.is_light.store(has_peers && total < limit.into(), Ordering::Relaxed);
+        let may_gather = has_peers && self.period() >= self.spread_until.load(Ordering::Relaxed);
+        self.is_light.store(may_gather && total < limit.into(), Ordering::Relaxed);
     }
 
     /// The same as [`Balance::better_worker`] for a connection that uses several groups. Unless the load is
@@ -158,6 +169,13 @@ mod tests {
                 expected,
                 "{loads:?}"
             );
+        }
+        balance.meters.iter().zip([5, 1, 1]).for_each(|(it, load)| it.percent.store(load, Ordering::Relaxed));
+        balance.keep_spread();
+        for (periods, expected) in [(SPREAD_PERIODS - 1, Some(2)), (1, None)] {
+            balance.period.fetch_add(periods, Ordering::Relaxed);
+            balance.review_total(true);
+            assert_eq!(balance.better_for_several(0, 2, 0), expected);
         }
         let alone = Balance::new(3);
         alone.review_total(false);

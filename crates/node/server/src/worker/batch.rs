@@ -115,33 +115,39 @@ impl Worker {
     /// Runs one batch and returns when the next is due if nothing wakes the worker.
     fn batch(self: &Rc<Self>) -> Time {
         let counts = allocator::defer_counts();
-        let (mut engine, mut state) = (self.engine.borrow_mut(), self.state.borrow_mut());
-        let (engine, state) = (&mut **engine, &mut *state);
-        let has_others = state.for_workers.len() > 1;
-        let others_due_at = if has_others { self.serve_others(state, &counts) } else { Time::NEVER };
-        self.inbox.take(&mut state.deliveries);
-        self.queues_in_inbox.set(false);
-        self.take_deliveries(engine, state);
+        let engine = &mut **self.engine.borrow_mut();
+        let others_due_at = if self.bus.inboxes.len() > 1 { self.serve_others(&counts) } else { Time::NEVER };
+        {
+            let state = &mut *self.state.borrow_mut();
+            self.inbox.take(&mut state.deliveries);
+            self.queues_in_inbox.set(false);
+            self.take_deliveries(engine, state);
+        }
 
         let now = self.node.clock.now();
         self.begin_batch(engine, now.time);
         self.check_logs(engine, now.time);
-        let time = self.step_inputs(engine, state, &counts, now);
+        let time = self.step_inputs(engine, &counts, now);
         if engine.shard.has_traces() {
             self.publish_timings(engine, time);
         }
-        self.flush_to_workers(state);
-        for pipeline in state.answered.drain(..) {
-            let mut pipeline = pipeline.borrow_mut();
-            pipeline.send(&self.node.context.stats);
-            account::update(&mut pipeline);
-        }
+        self.pass_on_replies(&mut self.state.borrow_mut());
         self.publish(engine, now.time);
         if engine.handing_over {
             self.bus.handed_over[self.index].store(engine.shard.leads_none(), Ordering::Release);
         }
         let next_publish = if engine.dirty { engine.published + PUBLISH_INTERVAL } else { Time::NEVER };
         engine.wake_at().min(next_publish).min(others_due_at)
+    }
+
+    #[inline]
+    pub(super) fn pass_on_replies(&self, state: &mut State) {
+        self.flush_to_workers(state);
+        for pipeline in state.answered.drain(..) {
+            let mut pipeline = pipeline.borrow_mut();
+            pipeline.send(&self.node.context.stats);
+            account::update(&mut pipeline);
+        }
     }
 
     #[inline(always)]
@@ -158,7 +164,6 @@ impl Worker {
     pub(super) fn step_inputs(
         self: &Rc<Self>,
         engine: &mut Engine,
-        state: &mut State,
         counts: &DeferredCounts,
         now: Now,
     ) -> Time {
@@ -172,13 +177,14 @@ impl Worker {
         engine.shard.begin_batch(time);
         engine.replies.renew_shares(&self.bus.peers);
         while time <= late_at && engine.has_input() {
+            std::mem::swap(&mut engine.inputs, &mut self.later_inputs.borrow_mut());
             for turn in (0..Table::PREFETCH_BATCH).cycle() {
-                if turn == 0 && engine.inputs.len() > 1 {
-                    engine.shard.prefetch(engine.inputs.iter());
+                let mut inputs = self.later_inputs.borrow_mut();
+                if turn == 0 && inputs.len() > 1 {
+                    engine.shard.prefetch(inputs.iter());
                 }
-                let Some(input) = engine.inputs.pop_front().or_else(|| engine.shard.next_turn()) else {
-                    break;
-                };
+                let Some(input) = inputs.pop_front().or_else(|| engine.shard.next_turn()) else { break };
+                drop(inputs);
                 counts.publish();
                 self.report_memory(engine, now);
                 engine.replies.before_step(&input, &self.node.context);
@@ -189,6 +195,7 @@ impl Worker {
                     break;
                 }
             }
+            std::mem::swap(&mut engine.inputs, &mut self.later_inputs.borrow_mut());
             engine.replies.set_limits(None, &self.node.context);
             match time > late_at {
                 true => engine.shard.finish_late(now, time, &mut engine.outputs),
@@ -197,7 +204,7 @@ impl Worker {
             self.node.context.stats.add_counts(engine.shard.take_counts());
             engine.dirty = true;
             engine.replies.on_dispatch();
-            self.dispatch_outputs(engine, state);
+            self.dispatch_outputs(engine, &mut self.state.borrow_mut());
             engine.inputs.extend(engine.written.take().map(|number| Input::Written { number }));
             time = self.node.clock.time();
             engine.shard.end_step(time);
@@ -221,11 +228,7 @@ impl Worker {
                 engine.inputs.push_back(input);
             }
             Delivery::Requests(requests) => engine.inputs.extend(requests.into_iter().map(Input::Request)),
-            Delivery::Replies(replies, _charge) => {
-                for (id, reply, position) in replies {
-                    self.reply(state, id, reply, position);
-                }
-            }
+            Delivery::Replies(..) | Delivery::Published(..) => self.pass_to_connections(state, delivery),
             Delivery::Reads { worker, client, mut reads } => {
                 reads.answer(&mut engine.shard, self.node.clock.now());
                 self.node.context.stats.add_counts(engine.shard.take_counts());
@@ -246,10 +249,6 @@ impl Worker {
                 let answer = keys_in_slot(&engine.shard, partition, query);
                 state.for_workers[worker_of(id)].replies.push((id, Reply::Done(answer), None));
             }
-            Delivery::Published(push, _charge) => {
-                push.subscriber.deliveries.lock().pending -= 1;
-                self.deliver(state, push);
-            }
             Delivery::Connection(accepted) => (self.start_connection)(self, accepted),
             Delivery::Recover(orders, reply) => {
                 let now = self.node.clock.now();
@@ -269,6 +268,21 @@ impl Worker {
                 }
             }
             Delivery::Finish => state.finished = true,
+        }
+    }
+
+    /// Replies and messages keep their order, so that no invalidation falls behind a reply.
+    #[inline]
+    pub(super) fn pass_to_connections(&self, state: &mut State, delivery: Delivery) {
+        match delivery {
+            Delivery::Replies(replies, _charge) => {
+                replies.into_iter().for_each(|(id, reply, position)| self.reply(state, id, reply, position))
+            }
+            Delivery::Published(push, _charge) => {
+                push.subscriber.deliveries.lock().pending -= 1;
+                self.deliver(state, push);
+            }
+            _ => unreachable!("not for a connection"),
         }
     }
 

@@ -44,6 +44,8 @@ pub struct Moved {
     pub unparsed: BytesMut,
     pub keepalive_seconds: u64,
     pub output_limit: usize,
+    /// The worker that accepted it.
+    pub first_worker: usize,
 }
 
 #[derive(Debug)]

@@ -19,7 +19,7 @@ use consort_types::Time;
 
 use super::batch::PUBLISH_INTERVAL;
 use super::inbox::Delivery;
-use super::{Engine, State, Worker};
+use super::{Engine, Worker};
 
 /// More are worth a thread of their own.
 const MAX_INPUTS: usize = 32;
@@ -126,28 +126,27 @@ impl Worker {
 
     /// Hands the other workers what this one has for them, before its own batch, which may be long. Returns
     /// when to call it again.
-    pub(super) fn serve_others(self: &Rc<Self>, state: &mut State, counts: &DeferredCounts) -> Time {
-        for (batch, inbox) in state.for_workers.iter_mut().zip(&self.bus.inboxes) {
+    pub(super) fn serve_others(self: &Rc<Self>, counts: &DeferredCounts) -> Time {
+        for (batch, inbox) in self.state.borrow_mut().for_workers.iter_mut().zip(&self.bus.inboxes) {
             if batch.flush(inbox) {
                 batch.due_at = Some(Time(0));
             }
         }
         let mut next_at = Time::NEVER;
-        for worker in (0..state.for_workers.len()).filter(|worker| *worker != self.index) {
+        for worker in (0..self.bus.inboxes.len()).filter(|worker| *worker != self.index) {
             let is_due = |at: &mut Time| *at == Time(0) || *at <= self.node.clock.time();
-            if state.for_workers[worker].due_at.take_if(is_due).is_some()
-                && !self.run_lent_batch(worker, state, counts)
-            {
+            let due_at = self.state.borrow_mut().for_workers[worker].due_at.take_if(is_due);
+            if due_at.is_some() && !self.run_lent_batch(worker, counts) {
                 self.bus.inboxes[worker].wake();
             }
-            next_at = next_at.min(state.for_workers[worker].due_at.unwrap_or(Time::NEVER));
+            next_at = next_at.min(self.state.borrow().for_workers[worker].due_at.unwrap_or(Time::NEVER));
         }
         next_at
     }
 
     /// Returns false if the worker must wake.
-    fn run_lent_batch(self: &Rc<Self>, worker: usize, state: &mut State, counts: &DeferredCounts) -> bool {
-        let pulse = &self.bus.pulses[worker];
+    fn run_lent_batch(self: &Rc<Self>, worker: usize, counts: &DeferredCounts) -> bool {
+        let (pulse, mut state) = (&self.bus.pulses[worker], self.state.borrow_mut());
         if self.index != 0 || !self.bus.balance.is_light() {
             return false;
         }
@@ -163,12 +162,14 @@ impl Worker {
             let watch = self.clone().watch_log(worker, engine.log.clone());
             tokio::task::spawn_local(or_fail(self.node.clone(), watch));
         }
-        self.take_deliveries(engine, state);
+        self.take_deliveries(engine, &mut state);
+        drop(state);
         engine.log.set_lent(true);
         engine.replies.swap_held_bytes();
-        let ended = self.step_inputs(engine, state, counts, self.node.clock.now());
+        let ended = self.step_inputs(engine, counts, self.node.clock.now());
         engine.replies.swap_held_bytes();
         engine.log.set_lent(false);
+        let state = &mut *self.state.borrow_mut();
         // This worker is about to take its inbox.
         state.for_workers[self.index].flush(&self.inbox);
         self.flush_to_workers(state);

@@ -180,14 +180,16 @@ pub struct Worker {
     inbox: Arc<Inbox>,
     engine: RefCell<lending::OwnEngine>,
     state: RefCell<State>,
+    /// During a step, the rest of the batch's inputs, which a long script may have to refuse.
+    later_inputs: RefCell<VecDeque<Input>>,
     scheduled: Cell<bool>,
     draining: Cell<bool>,
     /// The sockets that a long script reads.
     pub polled_clients: PolledSet,
     polled_peers: PolledSet,
     busy_error: Cell<Option<&'static str>>,
-    /// Set by a long script, during which `engine` and `state` are in use. It lasts until the next batch, so
-    /// that inputs keep their order.
+    /// Set by a long script, during which `engine` is in use. It lasts until the next batch, so that inputs
+    /// keep their order.
     queues_in_inbox: Cell<bool>,
     wait_lists: WaitLists,
     transaction_gate: TransactionGate,
@@ -247,6 +249,7 @@ impl Worker {
             start_connection,
             engine: RefCell::new(lending::OwnEngine(Some(Box::new(engine)))),
             state: RefCell::new(state),
+            later_inputs: RefCell::default(),
             scheduled: Cell::new(false),
             draining: Cell::new(false),
             polled_clients: PolledSet::default(),

@@ -1,10 +1,11 @@
 //! Supervises the scripts that a worker runs.
 //!
 //! A script runs on the worker's thread, so no task runs meanwhile. A long script therefore stops at times
-//! to read the worker's sockets itself: first those of peers, which may kill it, and after
-//! `timing.busy_reply_threshold` also those of clients, which then get `BUSY`.
+//! to read the worker's sockets itself: first those of clients that have moved here, which return; then those
+//! of peers, which may kill it; and after `timing.busy_reply_threshold` all, whose clients get `BUSY`.
 
 use std::cell::Cell;
+use std::collections::VecDeque;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,7 +17,7 @@ use consort_cluster::contract::Input;
 use consort_cluster::contract::outbox::Requester;
 use consort_cluster::contract::wire::Message;
 use consort_cluster::model::refusal::Refusal;
-use consort_cluster::model::request::Reply;
+use consort_cluster::model::request::{Reply, Request};
 use consort_data::Command;
 use consort_data::script::{Abort, Host, RunningScript, set_host};
 use consort_process::clock::monotonic;
@@ -31,6 +32,9 @@ use super::inbox::{Accepted, Delivery};
 use super::slab::worker_of;
 use crate::peer::link::send_summary;
 
+/// Connections may leave after this long, and some more for each, since looking at them takes time too.
+const SLOW_SCRIPT: Duration = Duration::from_millis(10);
+const PER_CONNECTION: Duration = Duration::from_micros(10);
 /// Peers are answered during a script after this long, or after the threshold if that is shorter.
 const LONG_SCRIPT: Duration = Duration::from_millis(100);
 /// The script runs this many times as long as it took to poll the sockets, before they are polled again.
@@ -81,42 +85,72 @@ impl Worker {
     /// Answers the clients of this worker, and the requests that reach it from other workers and nodes.
     /// As in Redis, those of the script's `caller` wait.
     fn answer_busy(self: &Rc<Self>, error: &'static str, caller: u64) {
+        let is_foreign = |input: &Input| match input {
+            Input::Request(request) => request.connection != caller,
+            Input::Message { from, message: Message::Forward { connection, .. }, .. } => {
+                *connection ^ Requester::mask_of(*from) != caller
+            }
+            _ => false,
+        };
+        let (mut inputs, own): (VecDeque<_>, _) = self.later_inputs.take().into_iter().partition(is_foreign);
+        self.later_inputs.replace(own);
         let mut requests = Vec::new();
         let must_answer = |delivery: &mut Delivery| match delivery {
-            Delivery::Input(Input::Message {
-                from, message: Message::Forward { connection, .. }, ..
-            }) => *connection ^ Requester::mask_of(*from) != caller,
+            Delivery::Input(input) => is_foreign(input),
             Delivery::Requests(all) => {
                 requests.extend(all.extract_if(.., |request| request.connection != caller));
                 all.is_empty()
             }
             other => matches!(other, Delivery::Reads { .. } | Delivery::Connection(Accepted::Client(..))),
         };
-        let refusal = Refusal::decode(error);
         for delivery in self.inbox.take_matching(must_answer) {
             match delivery {
-                Delivery::Input(Input::Message { from, incarnation, message: Message::Forward { sequence, receiver_incarnation, .. } })
-                    // An earlier process may have run any other.
-                    if receiver_incarnation == self.node.context.incarnation =>
-                {
-                    self.bus.peers.send_message_now(Some(from), &refuse_forward(incarnation, sequence, &refusal));
-                }
+                Delivery::Input(input) => inputs.push_back(input),
                 // They return as requests, which are refused.
                 Delivery::Reads { worker, client, reads } => {
-                    self.bus.inboxes[worker].push(Delivery::ReadsAnswered { client, reads, charge: Default::default() });
+                    let charge = Default::default();
+                    self.bus.inboxes[worker].push(Delivery::ReadsAnswered { client, reads, charge });
                 }
                 Delivery::Connection(accepted) => (self.start_connection)(self, accepted),
                 _ => {}
             }
         }
-        for request in requests {
-            let reply = (request.id.0, Reply::Refused(refusal.clone()), None);
-            self.bus.inboxes[worker_of(request.id.0)]
-                .push(Delivery::Replies(vec![reply], Default::default()));
-        }
+        let refusal = Refusal::decode(error);
+        inputs
+            .into_iter()
+            .chain(requests.into_iter().map(Input::Request))
+            .for_each(|it| self.refuse(it, &refusal));
+        self.pass_on_during_script();
         self.busy_error.set(Some(error));
-        self.polled_clients.poll_all();
+        self.polled_clients.for_each(|client| client.poll_now());
         self.busy_error.set(None);
+    }
+
+    fn refuse(&self, input: Input, refusal: &Refusal) {
+        match input {
+            Input::Request(Request { id, .. }) => {
+                let reply = (id.0, Reply::Refused(refusal.clone()), None);
+                self.bus.inboxes[worker_of(id.0)].push(Delivery::Replies(vec![reply], Default::default()));
+            }
+            // An earlier process may have run any other.
+            Input::Message {
+                from,
+                incarnation,
+                message: Message::Forward { sequence, receiver_incarnation, .. },
+            } if receiver_incarnation == self.node.context.incarnation => {
+                self.bus.peers.send_message_now(Some(from), &refuse_forward(incarnation, sequence, refusal));
+            }
+            _ => {}
+        }
+    }
+
+    /// Exchanges the requests and replies of this worker's connections with the other workers.
+    fn pass_on_during_script(&self) {
+        let state = &mut *self.state.borrow_mut();
+        let arrived =
+            self.inbox.take_matching(|it| matches!(it, Delivery::Replies(..) | Delivery::Published(..)));
+        arrived.into_iter().for_each(|delivery| self.pass_to_connections(state, delivery));
+        self.pass_on_replies(state);
     }
 }
 
@@ -133,17 +167,23 @@ impl Host for ScriptHost {
         let (context, began) = (&worker.node.context, monotonic());
         let threshold_ms = context.settings.busy_reply_threshold_ms.get();
         let is_overdue = threshold_ms > 0 && script.elapsed >= Duration::from_millis(threshold_ms);
-        if (script.elapsed < LONG_SCRIPT && !is_overdue)
-            || self.next_poll.get().is_some_and(|next| began < next)
-        {
+        let is_long = is_overdue || script.elapsed >= LONG_SCRIPT;
+        let is_slow =
+            || script.elapsed >= SLOW_SCRIPT + PER_CONNECTION * worker.connections.borrow().len() as u32;
+        if !(is_long || is_slow()) || self.next_poll.get().is_some_and(|next| began < next) {
             return Ok(());
         }
-        let check = || context.scripts.long_running().update(worker.index, &script, threshold_ms);
-        if check().is_ok() {
+        let check = || match is_long {
+            true => context.scripts.long_running().update(worker.index, &script, threshold_ms),
+            false => Ok(()),
+        };
+        if is_long && check().is_ok() {
             worker.queues_in_inbox.set(true);
-            worker.polled_peers.poll_all();
+            worker.polled_peers.for_each(|peer| peer.poll_now());
         }
-        if worker.index == 0 && began >= self.next_summary.get() {
+        worker.pass_on_during_script();
+        worker.polled_clients.for_each(|client| client.return_to_first_worker());
+        if is_long && worker.index == 0 && began >= self.next_summary.get() {
             self.next_summary.set(began + SUMMARY_INTERVAL);
             send_summary(&*worker);
         }

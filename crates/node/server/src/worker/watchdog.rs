@@ -97,6 +97,9 @@ pub async fn watch(
             }
             let Some((message, period)) = busy else { continue };
             notice.get_or_insert(message);
+            if index == 0 && watchdog.covers_long_command() {
+                bus.balance.keep_spread();
+            }
             // Worker 0 receives the messages of all workers.
             for paused in (0..bus.pulses.len()).filter(|other| index == 0 || *other == index) {
                 *bus.pulses[paused].period.lock() = period;

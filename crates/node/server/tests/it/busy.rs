@@ -7,7 +7,7 @@ use consort_resp::Value;
 
 use crate::partial_failures::alarms;
 use crate::support::admin::{get, start_with_admin_ports};
-use crate::support::client::{bulk, elements, error_of, field, is_error};
+use crate::support::client::{bulk, elements, error_of, field, is_error, text_of};
 use crate::support::{Client, Cluster, eventually, request_of, reserve_processor};
 
 /// The election timeout is long enough that a loaded machine causes no elections.
@@ -251,6 +251,31 @@ fn commands_wait_behind_their_own_long_script() {
         replies.push(reply(&mut client));
         assert!(!replies.iter().any(|reply| is_error(reply, "BUSY")), "{replies:?}");
     }
+}
+
+/// The pause makes the commands arrive together with the script.
+#[test]
+fn commands_in_the_batch_of_an_endless_script_get_busy() {
+    let _processor = reserve_processor();
+    let cluster = start_with_keyspaces(&format!("workers = 1\n{SETTINGS}"), &[]);
+    let leads = |node: &usize| text_of(&cluster.roles_and_terms(*node)[0][0]) == "leader";
+    let leader = eventually("the leader", || (0..3).find(leads));
+    let mut clients = [leader, leader, (leader + 1) % 3].map(|node| cluster.client(node));
+    clients.iter_mut().for_each(|client| client.call_until_ok("SET other 1"));
+    cluster.nodes[leader].pause();
+    send(&mut clients[0], &["EVAL", ENDLESS, "1", "k"]);
+    for client in &mut clients[1..] {
+        sleep(Duration::from_millis(20));
+        send(client, &["INCR", "other"]);
+    }
+    sleep(Duration::from_millis(20));
+    cluster.nodes[leader].resume();
+    // A write that is handled first must wait for its commit.
+    assert!(is_error(&reply(&mut clients[1]), "BUSY"));
+    assert_eq!(cluster.client(leader).call("SCRIPT KILL"), Value::OK);
+    assert!(error_of(&reply(&mut clients[0])).contains("killed by user"));
+    let has_run = !is_error(&reply(&mut clients[2]), "BUSY");
+    assert_eq!(clients[0].call("GET other"), bulk(if has_run { "2" } else { "1" }));
 }
 
 #[test]

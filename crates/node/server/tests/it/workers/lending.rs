@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use consort_resp::Value;
 
 use crate::support::client::{bulk, error_of, is_error, text_of};
-use crate::support::{Client, Cluster, eventually, request_of, reserve_processor};
+use crate::support::{Client, Cluster, Node, eventually, request_of, reserve_processor};
 
 const WORKERS: &str = "partitions = 12\nworkers = 3\nreplication_factor = 1";
 
@@ -48,6 +48,12 @@ fn local_and_forwarded_reads_are_current_and_leave_the_other_workers_asleep() {
     }
 }
 
+/// A read would not do: if it ran just before the script, in the same batch, its reply would wait.
+fn wait_for_script(cluster: &Cluster) {
+    let is_running = |node: &Node| node.log().contains("a script is still running");
+    eventually("a long script", || cluster.nodes.iter().any(is_running));
+}
+
 /// Only the thread of a script answers `BUSY`, and only for its own groups.
 #[test]
 fn a_script_runs_on_the_worker_of_its_group() {
@@ -57,13 +63,35 @@ fn a_script_runs_on_the_worker_of_its_group() {
         let (mut caller, read) = (cluster.client(0), format!("GET {key}"));
         caller.call_until_ok(&format!("SET {key} v"));
         caller.send(&request_of(&[b"EVAL", b"while true do end", b"1", key.as_bytes()])).unwrap();
-        eventually("a busy group", || is_error(&cluster.client(1).call(&read), "BUSY").then_some(()));
+        wait_for_script(&cluster);
         for node in [0, 0, 0, 1, 1, 1] {
             assert!(is_error(&cluster.client(node).call(&read), "BUSY"), "{key} at {node}");
         }
         assert_eq!(cluster.client(0).call("SCRIPT KILL"), Value::OK);
         assert!(error_of(&caller.read().unwrap()).contains("killed by user"));
     }
+}
+
+#[test]
+fn connections_that_have_gathered_on_worker_0_leave_its_script() {
+    let _processor = reserve_processor();
+    let cluster = Cluster::start(2, &format!("{WORKERS}\n[timing]\nbusy_reply_threshold = '300ms'"));
+    let (mut caller, mut clients) = (cluster.client(0), [0; 6].map(|node| cluster.client(node)));
+    // Their partitions are on this node: 2 and 8 on worker 2, and 0 on worker 0.
+    let (others, own) = (["b", "d"], "k2");
+    others.iter().for_each(|key| caller.call_until_ok(&format!("SET {key} v")));
+    let read = |client: &mut Client| others.map(|key| client.call(&format!("GET {key}")));
+    eventually("four moves", || {
+        clients.iter_mut().for_each(|client| drop(read(client)));
+        field(&text_of(&clients[0].call("INFO stats")), "moved_connections:") >= Some(4)
+    });
+    caller.send(&request_of(&[b"EVAL", b"while true do end", b"1", own.as_bytes()])).unwrap();
+    wait_for_script(&cluster);
+    let replies = clients.each_mut().map(read);
+    assert_eq!(replies.iter().filter(|it| **it == [bulk("v"), bulk("v")]).count(), 4, "{replies:?}");
+    assert_eq!(cluster.client(0).call("SCRIPT KILL"), Value::OK);
+    assert!(error_of(&caller.read().unwrap()).contains("killed by user"));
+    clients.iter_mut().for_each(|client| assert_eq!(read(client), [bulk("v"), bulk("v")]));
 }
 
 /// The entry is a few bytes long.

@@ -12,7 +12,8 @@
 //! as they are smaller. An oversized request gets an error and is skipped; a malformed one gets an error and
 //! closes the connection.
 
-use std::cell::RefCell;
+mod task;
+
 use std::future::Future;
 use std::pin::{Pin, pin};
 use std::rc::Rc;
@@ -22,27 +23,23 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use consort_process::{allocator, charge};
-use consort_resp::{Limits, RequestDecoder, Value};
+use consort_resp::{RequestDecoder, Value};
 use consort_session::dispatch::{Progress, REPLY_BYTES};
 use consort_session::replies::ReplyStyle;
 use consort_state::clients::Client;
 use consort_state::clients::memory::NEGLIGIBLE_BYTES;
-use consort_state::clients::session::Session;
-use consort_tls::{Detached, ReadHalf, Stream};
+use consort_tls::ReadHalf;
 use tokio::io::{AsyncRead, AsyncReadExt, ReadBuf};
 use tokio::time::{Instant, Sleep, sleep};
 
+pub use self::task::start;
 use crate::client::departure::Departure;
-use crate::client::host::{Dispatch, ServerHost, TOO_MANY_CLIENTS};
+use crate::client::host::Dispatch;
 use crate::client::input::Input;
 use crate::client::stall::StallTimer;
-use crate::ops::catalogue::wait_for_catalogue;
-use crate::ops::export;
 use crate::peer::handshake::client_port_error;
-use crate::polled::Polled;
 use crate::worker::Worker;
-use crate::worker::account::{self, Account};
-use crate::worker::inbox::{Accepted, Delivery, Moved};
+use crate::worker::account;
 use crate::worker::replies::{SendReplies, SharedPipeline};
 
 /// The rest of a partial request longer than this is read in place; other reads use the worker's scratch
@@ -60,11 +57,6 @@ const SEND_BLOCKED_AFTER: Duration = Duration::from_millis(300);
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum consecutive reads before yielding to other connections.
 const READS_PER_TURN: usize = 8;
-/// How long a client may take to close after a protocol error, and how much it may still send.
-const LINGER: Duration = Duration::from_millis(500);
-const LINGER_BYTES: usize = 1 << 20;
-/// The time for the first command beyond `maxclients`. `consort ctl` may first wait 3 s for another node.
-const OPERATOR_TIMEOUT: Duration = Duration::from_secs(4);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CloseReason {
@@ -102,221 +94,7 @@ struct Connection {
     reading_ended: Option<CloseReason>,
 }
 
-/// Unregisters a connection from its worker on drop.
-struct ConnectionGuard {
-    worker: Rc<Worker>,
-    client: u64,
-    pipeline: SharedPipeline,
-    has_moved: bool,
-}
-
-impl Drop for ConnectionGuard {
-    fn drop(&mut self) {
-        if let Ok(mut pipeline) = self.pipeline.try_borrow_mut() {
-            pipeline.abandon();
-            account::update(&mut pipeline);
-        }
-        self.worker.remove_connection(self.client);
-        if !self.has_moved {
-            self.worker.node.context.clients.tracking().end(self.client);
-        }
-    }
-}
-
-/// Spawns the connection's task. A long script can answer the connection before that task first runs.
-pub fn start(
-    worker: Rc<Worker>,
-    stream: Detached,
-    mut session: Session,
-    pipeline: SharedPipeline,
-    moved: Option<Moved>,
-) {
-    let client = session.client.clone();
-    let guard = ConnectionGuard { worker, client: client.id, pipeline, has_moved: false };
-    let stream = match stream.attach() {
-        Ok(stream) => stream,
-        Err(error) => return tracing::warn!(client = client.id, %error, "cannot serve a connection"),
-    };
-    client.is_plain.store(!stream.is_tls(), Ordering::Relaxed);
-    let epoch = moved.as_ref().map(|moved| moved.dispatch.epoch);
-    if moved.is_none()
-        && guard.worker.node.context.config.redis.as_ref().is_none_or(|redis| redis.certificates_log_in)
-        && let Some(name) = stream.certificate().and_then(|certificate| certificate.common_name.clone())
-    {
-        session.present_certificate(name.into(), &guard.worker.node.context.users);
-    }
-    let unproven = session.must_be_operator.then(|| {
-        tokio::task::spawn_local(reject_later(guard.worker.clone(), client.clone(), guard.pipeline.clone()))
-    });
-    let connection = Rc::new(RefCell::new(open(&guard.worker, stream, session, &guard.pipeline, moved)));
-    guard.worker.polled_clients.insert(Rc::<RefCell<Connection>>::downgrade(&connection));
-    tokio::task::spawn_local(async move {
-        let mut guard = guard;
-        if epoch.is_none() {
-            wait_for_catalogue(&guard.worker).await;
-        }
-        // The workers learn of a placement one after another.
-        while Some(guard.worker.placement().epoch) < epoch {
-            sleep(Duration::from_millis(1)).await;
-        }
-        run(&mut guard, connection, client).await;
-        unproven.inspect(|timer| timer.abort());
-    });
-}
-
-async fn reject_later(worker: Rc<Worker>, client: Arc<Client>, pipeline: SharedPipeline) {
-    sleep(OPERATOR_TIMEOUT).await;
-    let (context, mut pipeline) = (&worker.node.context, pipeline.borrow_mut());
-    if context.clients.registry().awaits_operator(client.id) {
-        context.stats.connections_rejected.add(1);
-        pipeline
-            .ready(ReplyStyle { protocol: client.protocol(), silent: false }, Value::error(TOO_MANY_CLIENTS));
-        pipeline.send_now(&context.stats);
-        client.kill();
-    }
-}
-
-fn open(
-    worker: &Rc<Worker>,
-    stream: Stream,
-    session: Session,
-    pipeline: &SharedPipeline,
-    moved: Option<Moved>,
-) -> Connection {
-    let context = &worker.node.context;
-    let limits = Limits {
-        bulk_bytes: context.settings.bulk_bytes.get() as usize,
-        request_bytes: context.config.limits.request_bytes,
-        ..Limits::default()
-    };
-    let (read_half, write_half) = stream.into_split();
-    pipeline.borrow_mut().sink.socket = Some(write_half);
-    pipeline.borrow_mut().sink.account =
-        Some(Account::new(session.client.clone(), context.clients.memory().clone()));
-    pipeline.borrow_mut().disconnects_on_failover = context.config.disconnect_on_failover;
-    let mut input = Input::default();
-    let (suspended, decoder, keepalive_seconds, output_limit) = match moved {
-        Some(Moved { dispatch, decoder, unparsed, keepalive_seconds, output_limit }) => {
-            input.append(&unparsed);
-            (Some(dispatch), decoder, keepalive_seconds, output_limit)
-        }
-        None => (None, RequestDecoder::new(limits), 0, context.settings.output_buffer_bytes.get() as usize),
-    };
-    Connection {
-        worker: worker.clone(),
-        socket: read_half,
-        keepalive_seconds,
-        decoder,
-        client: session.client.clone(),
-        input,
-        received_bytes: 0,
-        progress: StallTimer::default(),
-        departure: Departure::new(worker, session.client.id, suspended.is_some()),
-        max_transit_bytes: usize::MAX,
-        reply_limit: REPLY_BYTES,
-        pipeline: pipeline.clone(),
-        dispatch: ServerHost::dispatch(worker.clone(), session, pipeline.clone(), suspended),
-        output_limit,
-        stall_timer: None,
-        reading_ended: None,
-    }
-}
-
-async fn run(guard: &mut ConnectionGuard, connection: Rc<RefCell<Connection>>, client: Arc<Client>) {
-    let (worker, pipeline, context) = (&guard.worker, &guard.pipeline, &guard.worker.node.context);
-    let take = |shared: Rc<RefCell<Connection>>| {
-        Rc::into_inner(shared).expect("other references are weak").into_inner()
-    };
-    let mut killed = pin!(client.killed());
-    let reason = loop {
-        let reason = std::future::poll_fn(|cx| connection.borrow_mut().poll(cx, killed.as_mut())).await;
-        let CloseReason::Moves(to) = reason else { break reason };
-        {
-            // The lock keeps later messages behind the connection in the new worker's inbox.
-            let mut deliveries = client.deliveries.lock();
-            if deliveries.pending == 0 {
-                deliveries.worker = to;
-                guard.has_moved = take(connection).hand_over(to).is_ok();
-                return;
-            }
-        }
-        tokio::task::yield_now().await;
-    };
-    let mut connection = take(connection);
-    match reason {
-        CloseReason::Done => {
-            let Some(follower) = connection.dispatch.host.follower.take() else { return };
-            let Some(write_half) = pipeline.borrow_mut().sink.socket.take() else { return };
-            tokio::select! {
-                // Boxed because the future is large and few connections need it.
-                () = Box::pin(export::serve(worker, &client, follower, (connection.socket, write_half))) => {}
-                () = killed => {}
-            }
-        }
-        CloseReason::Killed | CloseReason::Moves(_) => {}
-        CloseReason::Broken => connection.dispatch.send_remaining().await,
-        CloseReason::TooSlow => {
-            context.stats.output_buffer_disconnections.add(1);
-            tracing::info!(client = client.id, peer = %client.peer, "disconnected a client that does not read its replies");
-        }
-        CloseReason::Protocol => {
-            pipeline.borrow_mut().sink.socket = None;
-            let _ = tokio::time::timeout(LINGER, linger(&mut connection.socket)).await;
-        }
-    }
-}
-
-/// Drains the input so that the client can read its error. Closing with unread input would reset the
-/// connection and discard the reply.
-async fn linger(socket: &mut ReadHalf) {
-    let mut scratch = [0; 4096];
-    let mut remaining = LINGER_BYTES;
-    while let Ok(count @ 1..) = socket.read(&mut scratch).await {
-        remaining = remaining.saturating_sub(count);
-        if remaining == 0 {
-            return;
-        }
-    }
-}
-
-impl Polled for RefCell<Connection> {
-    /// Reads nothing from the script's own connection, or from those that wait for an earlier reply.
-    fn poll_now(&self) {
-        let Ok(mut connection) = self.try_borrow_mut() else { return };
-        // A reply from just before the script may be unsent, as on a socket not yet known to be writable.
-        connection.pipeline.borrow_mut().send_now(&connection.dispatch.host.context().stats);
-        if connection.reading_ended.is_some() || !connection.dispatch.accepts_more() {
-            return;
-        }
-        let Connection { socket, dispatch, input, .. } = &mut *connection;
-        let count = socket.read_now(&mut dispatch.host.scratch(), &mut input.unparsed);
-        dispatch.host.context().stats.client_bytes_in.add(count as u64);
-        if !input.unparsed.is_empty() || dispatch.has_deferred() {
-            connection.run_commands();
-            let mut pipeline = connection.pipeline.borrow_mut();
-            pipeline.send_now(&connection.dispatch.host.context().stats);
-            pipeline.wake();
-        }
-    }
-}
-
 impl Connection {
-    /// Passes the connection to another worker.
-    fn hand_over(self, to: usize) -> std::io::Result<()> {
-        let writer = self.pipeline.borrow_mut().sink.socket.take().ok_or(std::io::ErrorKind::NotConnected)?;
-        let stream = Stream { reader: self.socket, writer }.detach()?;
-        // From now on, only the other worker reports the client's memory.
-        self.pipeline.borrow_mut().sink.account = None;
-        let (host, dispatch) = self.dispatch.suspend();
-        let Connection { decoder, keepalive_seconds, output_limit, .. } = self;
-        let moved =
-            Moved { dispatch, decoder, unparsed: self.input.unparsed, keepalive_seconds, output_limit };
-        self.worker.node.context.stats.connections_moved.add(1);
-        let accepted = Accepted::Client(stream, Box::new(host.into_session()), Some(Box::new(moved)));
-        self.worker.bus.inboxes[to].push(Delivery::Connection(accepted));
-        Ok(())
-    }
-
     fn poll(
         &mut self,
         cx: &mut Context<'_>,
