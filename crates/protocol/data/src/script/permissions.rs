@@ -91,14 +91,31 @@ impl UserPermissions {
             Some(allowed.eq_ignore_ascii_case(arguments.get(1)?))
         };
         let allows_command = |selector: &&Selector| {
-            let words = || selector.commands.split(|byte| *byte == b' ');
-            words().any(|word| word == name.as_bytes()) == selector.lists_allowed
-                || words().any(|word| allows_first_argument(word) == Some(true))
+            let mut words = selector.commands.split(|byte| *byte == b' ');
+            has_word(&selector.commands, name.as_bytes()) == selector.lists_allowed
+                || words.any(|word| allows_first_argument(word) == Some(true))
         };
         let mut result = Err(Denial::Command(Bytes::from_static(name.as_bytes())));
         for selector in self.selectors.iter().filter(allows_command) {
             result = result.or_else(|_| check_keys(&selector.keys, command, arguments));
         }
         result
+    }
+}
+
+/// `-@dangerous` alone lists a hundred words, which each call of a script would compare.
+fn has_word(words: &[u8], word: &[u8]) -> bool {
+    let is_gap = |at: usize| words.get(at).is_none_or(|byte| *byte == b' ');
+    memchr::memmem::find_iter(words, word).any(|at| is_gap(at.wrapping_sub(1)) && is_gap(at + word.len()))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn only_whole_words_count() {
+        let words = b"get hset setex +del|x config|set keys";
+        let found = ["get", "hset", "config|set", "keys", "set", "del", "config", "key"]
+            .map(|word| super::has_word(words, word.as_bytes()));
+        assert_eq!(found, [true, true, true, true, false, false, false, false]);
     }
 }

@@ -38,7 +38,7 @@ impl Table {
             if matches!(first, Operation::Set { .. }) {
                 read_batch(&mut operations, &mut batch)?;
             }
-            operations.clone().try_for_each(|operation| operation.map(drop))?;
+            self.check_and_prefetch(first.key().filter(|_| batch.is_empty()), operations.clone())?;
         }
         if self.is_accounted() {
             self.apply_accounted((&first, hint), batch, operations);
@@ -62,6 +62,28 @@ impl Table {
             self.apply_in_turn(operations.next().and_then(Result::ok), operations);
         }
         Ok(())
+    }
+
+    /// Checks the operations. With `first`, also prefetches the next few other keys, as a run has them.
+    fn check_and_prefetch(
+        &self,
+        first: Option<&[u8]>,
+        mut operations: Operations<'_>,
+    ) -> Result<(), Malformed> {
+        if let Some(first) = first {
+            let (mut keys, mut count) = ([first; Table::PREFETCH_BATCH], 1);
+            while count < keys.len()
+                && let Some(operation) = operations.next()
+            {
+                if let Some(key) = operation?.key().filter(|key| *key != keys[count - 1]) {
+                    (keys[count], count) = (key, count + 1);
+                }
+            }
+            if count > 2 {
+                self.prefetch_for_apply(keys[..count].iter().copied());
+            }
+        }
+        operations.try_for_each(|operation| operation.map(drop))
     }
 
     /// Adjacent operations on a large list or stream share one lookup, and one update of the totals.
@@ -90,7 +112,13 @@ impl Table {
         mut apply: impl FnMut(&mut Table, &Operation<'o>, Hint),
     ) {
         while !batch.is_empty() {
-            let hints = self.prefetch(batch.iter().map(|operation| operation.key().unwrap_or_default()));
+            let hints =
+                self.prefetch_for_apply(batch.iter().map(|operation| operation.key().unwrap_or_default()));
+            for (operation, hint) in batch.iter().zip(&hints) {
+                if let Operation::Set { key, value, .. } = operation {
+                    self.prefetch_old_value(hint, key.len() + value.len());
+                }
+            }
             for (operation, hint) in batch.iter().zip(hints) {
                 apply(self, operation, hint);
             }

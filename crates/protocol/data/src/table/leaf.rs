@@ -14,7 +14,7 @@ use crate::defrag::Defragmenter;
 use crate::entry::{Entry, OUT_OF_LINE, ValueRef};
 use crate::table::arena::Arena;
 use crate::table::out_of_line::OutOfLine;
-use crate::table::prefetch::prefetch;
+use crate::table::prefetch::{PREFIX_BYTES, prefetch};
 use crate::table::{Position, Weight};
 use crate::varint::{self, Reader};
 
@@ -105,10 +105,10 @@ impl Leaf {
         &self.slots[guess.saturating_sub(MAX_ERROR)..self.len().min(guess + MAX_ERROR + 1)]
     }
 
-    /// The first two or three cache lines of the entry at `index`, if it exists.
-    pub fn entry_prefix(&self, index: usize) -> &[u8] {
+    /// The first bytes of the entry at `index`, if it exists.
+    pub fn entry_prefix(&self, index: usize, length: usize) -> &[u8] {
         let bytes = self.slots.get(index).map_or(&[][..], |slot| self.arena.tail(slot.offset as usize));
-        &bytes[..bytes.len().min(100)]
+        &bytes[..bytes.len().min(length)]
     }
 
     /// The encoding of the entry at `index`, if that has this position and is an inline collection.
@@ -493,7 +493,7 @@ impl Leaf {
         const PREFETCH_AHEAD: usize = 6;
         let mut arena = Arena::default();
         for index in 0..self.len() {
-            self.entry_prefix(index + PREFETCH_AHEAD).iter().step_by(64).for_each(prefetch);
+            self.entry_prefix(index + PREFETCH_AHEAD, PREFIX_BYTES).iter().step_by(64).for_each(prefetch);
             let (start, length) = (self.start(index), self.stored_bytes(index));
             let offset = arena.reserve(length);
             arena.tail_mut(offset)[..length].copy_from_slice(&self.arena.tail(start)[..length]);

@@ -14,6 +14,10 @@ use crate::table::{Position, Table, position_of};
 /// Maximum keys per batch: enough to overlap cache misses, few enough to avoid evicting prefetched lines.
 const PREFETCH_BATCH: usize = 32;
 const LINE_BYTES: usize = 64;
+/// Two or three cache lines.
+pub(super) const PREFIX_BYTES: usize = 100;
+/// Beyond this the processor notices the sequence by itself.
+const MAX_OVERWRITE_BYTES: usize = 512;
 
 /// A key's recent location, or its insertion point.
 #[derive(Clone, Copy, Debug, Default)]
@@ -25,6 +29,20 @@ pub struct Hint {
 impl Table {
     /// Prefetches only the first [`Table::PREFETCH_BATCH`] keys.
     pub fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) -> [Hint; PREFETCH_BATCH] {
+        self.prefetch_with(keys, false)
+    }
+
+    /// Like [`Table::prefetch`], also for the records of accesses that a change of the keys updates.
+    pub fn prefetch_for_apply<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) -> [Hint; PREFETCH_BATCH] {
+        self.prefetch_with(keys, true)
+    }
+
+    #[inline]
+    fn prefetch_with<'k>(
+        &self,
+        keys: impl Iterator<Item = &'k [u8]>,
+        needs_accesses: bool,
+    ) -> [Hint; PREFETCH_BATCH] {
         let mut hints = [Hint::default(); PREFETCH_BATCH];
         let mut targets = [(0, self.leaves.leaf(0)); PREFETCH_BATCH];
         let mut count = 0;
@@ -36,6 +54,9 @@ impl Table {
             count += 1;
         }
         let targets = &targets[..count];
+        if let Some(accounting) = self.accounting.as_ref().filter(|_| needs_accesses) {
+            accounting.prefetch(targets.iter().map(|(position, _)| *position));
+        }
         let mut slots = [&[][..]; PREFETCH_BATCH];
         for (slots, (position, leaf)) in slots.iter_mut().zip(targets) {
             *slots = leaf.slots_near(*position);
@@ -44,7 +65,7 @@ impl Table {
         let mut entries = [&[][..]; PREFETCH_BATCH];
         for ((entry, hint), (position, leaf)) in entries.iter_mut().zip(&mut hints).zip(targets) {
             hint.index = leaf.lower_bound(*position);
-            *entry = leaf.entry_prefix(hint.index);
+            *entry = leaf.entry_prefix(hint.index, PREFIX_BYTES);
         }
         prefetch_all(&entries[..count]);
         // A small collection is searched from its beginning to its end.
@@ -54,6 +75,15 @@ impl Table {
             }
         }
         hints
+    }
+
+    /// An overwrite digests the old value, which is often as long as the new one.
+    #[inline]
+    pub(super) fn prefetch_old_value(&self, hint: &Hint, bytes: usize) {
+        if bytes > PREFIX_BYTES {
+            let entry = self.leaves.leaf(hint.leaf).entry_prefix(hint.index, bytes.min(MAX_OVERWRITE_BYTES));
+            entry.iter().skip(PREFIX_BYTES).rev().step_by(LINE_BYTES).for_each(prefetch);
+        }
     }
 
     /// A single key has no cache misses to overlap.

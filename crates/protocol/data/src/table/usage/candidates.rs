@@ -9,6 +9,7 @@ use hashbrown::HashTable;
 use crate::disposal;
 use crate::eviction::Accesses;
 use crate::table::Position;
+use crate::table::prefetch::prefetch;
 
 #[derive(Debug, Default)]
 pub(super) struct Candidates {
@@ -48,6 +49,13 @@ impl Candidates {
 
     pub fn get_mut(&mut self, position: Position) -> Option<&mut Accesses> {
         self.part_mut(position).get_mut(position)
+    }
+
+    /// A lookup has three dependent cache misses. Those of different positions overlap in this short loop.
+    pub fn prefetch(&self, positions: impl Iterator<Item = Position>) {
+        let Records { records, indexes } = &self.undivided;
+        let likely = positions.filter_map(|position| indexes.iter_hash(hash(position)).next());
+        likely.filter_map(|index| records.get(*index as usize)).for_each(prefetch);
     }
 
     pub fn set(&mut self, position: Position, accesses: Accesses) {

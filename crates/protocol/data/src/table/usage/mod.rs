@@ -27,6 +27,8 @@ pub const KEY_OVERHEAD_BYTES: u64 = 48;
 
 /// The number of random keys of which the coldest is evicted.
 const VICTIM_SAMPLES: usize = 16;
+/// A position does not tell its account, so each is tried.
+const MAX_PREFETCHED_ACCOUNTS: usize = 4;
 
 /// The policies of the accounted keyspaces by prefix, and `None` for other keyspaces nested in them.
 pub type AccountingRules = BTreeMap<Bytes, Option<Eviction>>;
@@ -162,6 +164,12 @@ impl Accounting {
             from.usage.decrease(to.usage);
         }
         moved
+    }
+
+    pub(super) fn prefetch(&self, positions: impl Iterator<Item = Position> + Clone) {
+        if self.accounts.len() <= MAX_PREFETCHED_ACCOUNTS {
+            self.accounts.values().for_each(|account| account.candidates.prefetch(positions.clone()));
+        }
     }
 
     fn is_counted(&self, position: Position) -> bool {
@@ -417,10 +425,15 @@ impl Table {
             return;
         };
         for account in accounts.values_mut().filter(|account| account.eviction.counts_reads()) {
-            for &position in positions {
-                if let Some(accesses) = account.candidates.get_mut(position) {
-                    accesses.record(account.eviction, *now_ms, random);
-                    on_counted(position);
+            for batch in positions.chunks(Table::PREFETCH_BATCH) {
+                if batch.len() > 1 {
+                    account.candidates.prefetch(batch.iter().copied());
+                }
+                for &position in batch {
+                    if let Some(accesses) = account.candidates.get_mut(position) {
+                        accesses.record(account.eviction, *now_ms, random);
+                        on_counted(position);
+                    }
                 }
             }
         }
