@@ -184,6 +184,10 @@ impl File for RealFile {
 
     #[cfg(target_os = "linux")]
     fn prefetch(&self, offset: u64, length: u64) {
+        // The kernel would take it for the rest of the file.
+        if length == 0 {
+            return;
+        }
         // SAFETY: `posix_fadvise` takes no pointers, and the descriptor is open for the whole call. The
         // result can be ignored because the call is only a hint.
         #[allow(unsafe_code)]

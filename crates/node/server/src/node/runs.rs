@@ -5,18 +5,20 @@ use std::fs::File;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use consort_cluster::Version;
 use consort_datadir::{runs, verdict};
 use consort_state::Shared;
 use consort_state::cluster_view::runs::Phase;
+use futures_util::FutureExt;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 /// A killed process forgets what it has seen in this time. It applies to each page of the file, which bounds
 /// the work in a large cluster.
 const WRITE_INTERVAL: Duration = Duration::from_millis(10);
+const MAX_STAY: Duration = Duration::from_millis(200);
 const PAGE_BYTES: usize = 4096;
 /// A machine that loses power forgets what it has seen in this time.
 const SYNC_INTERVAL: Duration = Duration::from_secs(1);
@@ -49,10 +51,7 @@ impl Recorder {
             loop {
                 self.node.runs.seen_changed.notified().await;
                 let this = self.clone();
-                // The next sync repeats a failed write.
-                let bytes = spawn_blocking(move || this.write().unwrap_or(0)).await.unwrap_or(0);
-                self.is_unsynced.store(true, Ordering::Release);
-                sleep(WRITE_INTERVAL * (1 + bytes / PAGE_BYTES) as u32).await;
+                let _ = spawn_blocking(move || this.write_while_changing()).await;
             }
         };
         let sync = async {
@@ -67,6 +66,20 @@ impl Recorder {
             }
         };
         tokio::join!(write, sync);
+    }
+
+    /// Staying on one thread saves three wake-ups for each write. It returns in time for the node to stop.
+    fn write_while_changing(&self) {
+        let began = Instant::now();
+        loop {
+            // The next sync repeats a failed write.
+            let bytes = self.write().unwrap_or(0);
+            self.is_unsynced.store(true, Ordering::Release);
+            std::thread::sleep(WRITE_INTERVAL * (1 + bytes / PAGE_BYTES) as u32);
+            if began.elapsed() > MAX_STAY || self.node.runs.seen_changed.notified().now_or_never().is_none() {
+                return;
+            }
+        }
     }
 
     fn maintain(&self) -> Result<(), String> {
