@@ -224,6 +224,8 @@ consort_types::planted_bugs! {
         ReadInPlaceWithoutLease,
         /// A run is prepared without the writes that are proposed before it.
         RunMissesPendingWrites,
+        /// A command of a run uses several slots without the record that stops automatic splits.
+        RunSkipsCrossSlot,
         /// A deposed primary refuses a run whose first entries have survived.
         PartialRunRefused,
         /// A read does not wait for an unapplied entry that renames another key to its own.

@@ -26,11 +26,12 @@ pub struct Member {
     pub command: &'static Command,
     /// Its place among the arguments of the run.
     pub arguments: Range<usize>,
-    /// The keys follow the command's name. There are at most [`crate::Table::PREFETCH_BATCH`].
+    /// At most [`crate::Table::PREFETCH_BATCH`].
     pub key_count: usize,
 }
 
 impl Member {
+    /// For a read, whose keys follow its name.
     #[inline]
     pub fn keys<'a>(&self, arguments: &'a [Bytes]) -> &'a [Bytes] {
         &arguments[self.arguments.start + 1..][..self.key_count]

@@ -6,6 +6,7 @@ use consort_cluster::contract::outbox::{Outbox, Work, has_reads, is_read_only};
 use consort_cluster::model::memory::{must_refuse, padding_bytes};
 use consort_cluster::model::refusal::Refusal;
 use consort_cluster::model::request::{Call, Reply};
+use consort_cluster::model::run::keys_in;
 use consort_cluster::model::version::Version;
 use consort_data::crdt::bounded::EscrowError;
 use consort_data::crdt::{Dot, bounded};
@@ -76,7 +77,7 @@ impl Replica {
     fn execute_run(&mut self, work: &Work, now: Now, outbox: &mut Outbox) -> Executed {
         consort_types::reached!("merged.run_with_reads", has_reads(&work.call));
         let writes = work.call.commands().filter(|(command, _)| !command.is_read());
-        let keys = Vec::from_iter(writes.map(|(_, arguments)| arguments.get(1)));
+        let keys = Vec::from_iter(writes.flat_map(|(command, arguments)| keys_in(command, arguments)));
         if (1..keys.len()).all(|next| !keys[next..].contains(&keys[next - 1]))
             && let Ok(executed) = self.execute(work, now, outbox)
             && !executed.reply.is_error()

@@ -46,13 +46,15 @@ pub(super) struct CrossSlot {
 /// The name under which the request is recorded if its keys span slots; `None` if it needs no check.
 #[inline]
 fn tracked_name(work: &Work, group: PartitionId, placement: &Placement) -> Option<&'static str> {
-    if matches!(placement.cross_slot, CrossSlotPolicy::Untracked) {
-        return None;
-    }
-    let follows_splits =
-        group.is_raft() || placement.groups.get(&group).is_some_and(|group| group.policy.groups == 0);
-    let is_tracked = follows_splits && group != CATALOGUE && work.partition_count > 0;
-    recorded_name(&work.call).filter(|_| is_tracked && !work.options.is_coalesced)
+    (is_tracked(work, group, placement) && !work.options.is_coalesced).then(|| recorded_name(&work.call))?
+}
+
+#[inline]
+fn is_tracked(work: &Work, group: PartitionId, placement: &Placement) -> bool {
+    !matches!(placement.cross_slot, CrossSlotPolicy::Untracked)
+        && (group.is_raft() || placement.groups.get(&group).is_some_and(|group| group.policy.groups == 0))
+        && group != CATALOGUE
+        && work.partition_count > 0
 }
 
 impl CrossSlot {
@@ -69,6 +71,41 @@ impl CrossSlot {
             return Err(Detour::FollowCrossSlot);
         }
         let Some(name) = tracked_name(work, group, placement) else { return Ok(()) };
+        self.admit_keys(work, name, |keys| keys.add_call(&work.call), placement, options)
+    }
+
+    /// Checks each command of a run by itself.
+    pub fn admit_run(
+        &mut self,
+        work: &Work,
+        group: PartitionId,
+        placement: &Placement,
+        options: &Options,
+    ) -> Result<(), Detour> {
+        if !is_tracked(work, group, placement) || planted!(options.raft, Bug::RunSkipsCrossSlot) {
+            return Ok(());
+        }
+        let mut commands =
+            work.call.commands().filter(|(command, _)| !command.is_read() && !command.has_one_key());
+        commands.try_for_each(|(command, arguments)| {
+            self.admit_keys(
+                work,
+                command.name,
+                |keys| keys.add_command(command, arguments),
+                placement,
+                options,
+            )
+        })
+    }
+
+    fn admit_keys(
+        &mut self,
+        work: &Work,
+        name: &str,
+        add_keys: impl FnOnce(&mut KeySummary),
+        placement: &Placement,
+        options: &Options,
+    ) -> Result<(), Detour> {
         // If a further split parts the keys, the request becomes a transaction across groups.
         if work.partition_count > 1 && placement.version >= Version::V3 {
             return Ok(());
@@ -80,7 +117,7 @@ impl CrossSlot {
         }
         let keys = self.keys.get_mut();
         keys.clear();
-        keys.add_call(&work.call);
+        add_keys(keys);
         self.check_keys(name, placement, options)
     }
 

@@ -84,19 +84,19 @@ impl Run {
         others.fold(0, |bits, (index, member)| bits | (u32::from(member.command.is_read()) << index))
     }
 
-    pub(crate) fn call_of<'m>(&self, mut members: impl ExactSizeIterator<Item = &'m Member>) -> Call {
+    pub(crate) fn call_of<'m>(&self, members: impl ExactSizeIterator<Item = &'m Member>) -> Call {
         let command_of = |member: &Member| (member.command, self.list.arguments_of(member).to_vec());
         let (command, arguments) = if self.has_only_sets() {
             let mut arguments = Vec::with_capacity(1 + 2 * members.len());
             arguments.push(Bytes::from_static(b"MSET"));
             members.for_each(|member| arguments.extend_from_slice(&self.list.arguments_of(member)[1..]));
             (Command::lookup(b"MSET").expect("known command"), arguments)
-        } else if members.len() == 1
-            && let Some(only) = members.next()
-        {
-            command_of(only)
         } else {
-            return Call::Transaction { commands: members.map(command_of).collect(), watches: Vec::new() };
+            let mut commands = Vec::from_iter(members.map(command_of));
+            match commands[..] {
+                [(only, _)] if may_go_alone(only) => commands.remove(0),
+                _ => return Call::Transaction { commands, watches: Vec::new() },
+            }
         };
         Call::Command { command, arguments, token: None }
     }
@@ -107,7 +107,9 @@ impl Run {
         for (first, &group) in self.groups.iter().enumerate() {
             if order[first].0 == ALONE {
                 same.extend((first..self.count()).filter(|index| self.groups[*index] == group));
-                let is_alone = same.len() == 1 && !self.has_only_sets();
+                let is_alone = same.len() == 1
+                    && !self.has_only_sets()
+                    && may_go_alone(self.list.members[first].command);
                 for (place, index) in (0..).zip(&same) {
                     order[*index] = (calls.len() as u32, if is_alone { ALONE } else { place });
                 }
@@ -116,4 +118,9 @@ impl Run {
         }
         (calls, order)
     }
+}
+
+/// An `MSET` that is a part of a run would be taken for plain `SET`s.
+fn may_go_alone(command: &Command) -> bool {
+    command.name != "mset"
 }

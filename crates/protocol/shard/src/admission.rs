@@ -15,7 +15,7 @@ use consort_cluster::model::admission::{
 use consort_cluster::model::congestion::{Congestion, TARGET_DELAY};
 use consort_cluster::model::cross_slot::has_script;
 use consort_cluster::model::refusal::Refusal;
-use consort_cluster::model::request::{Call, Reply, Request, RequestId};
+use consort_cluster::model::request::{Admin, Call, Reply, Request, RequestId};
 use consort_cluster::model::version::Version;
 use consort_data::reply_memory::memory_of;
 use consort_raft::distance::extra_window_bytes;
@@ -206,6 +206,11 @@ impl Shard {
         self.tracer.on_arrival(requester_of(&request), traced, now.time);
         self.note_if_long(requester_of(&request), (&request.call, request.options.as_deref()), now.time);
         let (bytes, admission) = (size_of_call(request.partition, &request.call), &mut self.admission);
+        // If it fails, its reads follow by themselves, and must not find the gate closed.
+        if matches!(request.call, Call::Admin(Admin::Reads(_))) && self.placement.is_merged(request.partition)
+        {
+            return self.run_in_turn(request, bytes, now);
+        }
         if bytes >= Some(LARGE_REQUEST_BYTES)
             || !admission.gate.is_calm(now.time)
             || (now.time < admission.counts_reads_until && is_read_only(&request.call))
@@ -317,7 +322,8 @@ impl Shard {
         let answer = match task {
             Task::Local(Request { id, partition, .. }) => {
                 let is_down = self.replicas.ordered(partition).is_some_and(|it| it.leader().is_none())
-                    || self.effective_deadline(partition, Time::NEVER, now) < Time::NEVER;
+                    || self.effective_deadline(partition, Time::NEVER, now) < Time::NEVER
+                    || self.lacks_replicas(partition, now);
                 let reason = || format!("{}, nothing was done", self.unavailability_reason(partition, now));
                 let is_load = self.outbox.has_long_queues()
                     && self.placement.members.iter().all(|node| self.works(*node, now));
@@ -426,6 +432,15 @@ impl Shard {
         let mut delays = Vec::from_iter(peers.map(|node| queues.get(&(node, me)).map(|queue| queue.delay)));
         delays.sort();
         *delays.get(set.needed(set.effective_options()?.read).checked_sub(2)?)?
+    }
+
+    /// Whether too few replicas of a merged group are alive even for a read.
+    pub(super) fn lacks_replicas(&self, group: PartitionId, now: Time) -> bool {
+        self.placement.replica_sets.get(&group).is_some_and(|set| {
+            let alive =
+                set.counted().filter(|node| *node == self.options.node || self.peers.is_alive(*node, now));
+            alive.count() < set.effective_options().map_or(1, |options| set.needed(options.read))
+        })
     }
 
     fn works(&self, node: NodeId, now: Time) -> bool {

@@ -51,7 +51,6 @@ impl LongRequests {
 fn is_short((call, options): (&Call, Option<&RequestOptions>)) -> bool {
     let is_cheap = |(command, arguments): (&Command, &[Bytes])| match command.is_read() {
         true => command.is_fast && command.is_simple_read(),
-        false if command.name == "mset" => true,
         false => may_join(command) && is_cheap_write(command) && !returns_values(command, arguments),
     };
     match call {

@@ -11,8 +11,9 @@ use consort_cluster::model::consistency::SessionPosition;
 use consort_cluster::model::placement::Placement;
 use consort_cluster::model::request::{Admin, Call, Reply, Request, RequestId, RequestOptions};
 use consort_cluster::model::version::Version;
+use consort_data::Table;
 use consort_data::read_run::{Member, Output};
-use consort_data::{KeyLocator, Table};
+use consort_ordered::split::{Destination, destination_of, refuse_after_split};
 use consort_resp::Value;
 use consort_types::{Now, PartitionId, Time};
 
@@ -108,6 +109,7 @@ impl ReadsInPlace for Shard {
                 Some(set) => set.leaderless.is_some() && self.placement.version >= Version::V5,
                 None => self.placement.version >= Version::V4 && self.options.raft.reads_trust_clock(),
             }
+            && !self.lacks_replicas(partition, now)
             && self.admission.is_calm(now);
         if is_promising { Fallback::Forward } else { Fallback::Requests }
     }
@@ -171,17 +173,19 @@ impl Shard {
         let calls = consort_cluster::model::run::separate(&work.call);
         self.router.await_parts(id, calls.len());
         for (index, call) in calls.into_iter().enumerate() {
-            let group = self
-                .placement
-                .group_at(self.placement.location_of(call.keys().next().expect("it has one key")));
+            let requester = Requester::Part { id, index };
+            let Destination::Group(group) = destination_of(&call, &*self.placement) else {
+                refuse_after_split(requester, &mut self.outbox);
+                continue;
+            };
             let part = Work {
-                requester: Requester::Part { id, index },
+                requester,
                 call,
                 options: RequestOptions { is_coalesced: false, ..work.options.clone() },
                 arrival: work.arrival + index as u64,
                 ..work
             };
-            self.dispatch_in_turn(group, part, now);
+            self.dispatch_in_turn(PartitionId(group), part, now);
         }
     }
 }

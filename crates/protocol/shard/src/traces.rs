@@ -134,7 +134,11 @@ impl Tracer {
             takes_keys: key_count > 0
                 || !matches!(call, Call::Command { command, .. } if !command.has_keys()),
             weight,
-            commands: if options.is_some_and(|options| options.is_coalesced) { key_count } else { 1 },
+            commands: match call {
+                _ if !options.is_some_and(|options| options.is_coalesced) => 1,
+                Call::Transaction { commands, .. } => commands.len() as _,
+                _ => key_count,
+            },
             is_write,
             peer: id.0,
             level,

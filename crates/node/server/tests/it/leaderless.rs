@@ -3,7 +3,7 @@
 use consort_resp::Value;
 
 use crate::memory::used_memory;
-use crate::support::client::{bulk, elements, error_of, field, text_of};
+use crate::support::client::{bulk, elements, error_of, field, is_error, text_of};
 use crate::support::{Client, Cluster, eventually};
 
 /// Creates the keyspace `p:` and waits until all its replicas are active.
@@ -95,6 +95,25 @@ fn requests_succeed_with_a_quorum_and_are_refused_without() {
     for node in 0..3 {
         assert_eq!(cluster.client(node).call("GET p:1"), Value::Null, "a deleted key stays deleted");
     }
+}
+
+/// Most of them wait at the gate, behind those that get no answer.
+#[test]
+fn pipelined_reads_without_any_replica_are_not_refused_as_busy() {
+    let cluster = Cluster::start(4, "partitions = 1");
+    cluster.client(0).call_until_ok("KEYSPACE CREATE l: STRATEGY leaderless REPLICAS 3 GROUPS 1");
+    let has_replica =
+        |node: &usize| text_of(&cluster.client(*node).call("INFO consort")).contains("prefix=l:");
+    let (replicas, others): (Vec<_>, Vec<_>) = eventually("three replicas", || {
+        Some((0..4).partition(has_replica)).filter(|it: &(Vec<_>, Vec<_>)| it.0.len() == 3)
+    });
+    let (mut client, reads) = (cluster.client(others[0]), vec!["GET l:k".to_owned(); 128]);
+    eventually("the keyspace", || format!("{:?}", client.call("KEYSPACE LIST")).contains("l:"));
+    client.call_until_ok("SET l:k v");
+    assert_eq!(client.pipeline(&reads), vec![bulk("v"); 128]);
+    replicas.iter().for_each(|node| cluster.nodes[*node].pause());
+    let replies = client.pipeline(&reads);
+    assert!(replies.iter().all(|reply| reply.is_error() && !is_error(reply, "BUSY")), "{replies:?}");
 }
 
 #[test]

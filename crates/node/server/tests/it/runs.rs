@@ -21,7 +21,10 @@ fn replies_match_those_of_single_commands() {
         HSET #h g 1 f 2; HMGET #h f none g; HGETALL #h; HDEL #h g f; EXISTS #h; RPUSH #h x y; LPOP #h; LLEN #h; \
         SET #e 1 PXAT 1; GET #e; APPEND #e x; PING; APPEND #e y; MGET #e; DEL #e; TYPE #e; ZADD #z 1.5 m; \
         ZSCORE #z m; GET #z; PFADD #p a; PFADD #p a; XADD #x 1-* f v; XADD #x 1-* f v; SELECT 2; INCR #a; GET #a; \
-        SELECT 0; INCR #a; GET long; GET #a; GET long";
+        SELECT 0; INCR #a; GET long; GET #a; GET long; MSET {#}a 1 {#}b 2 {#}a 3; MGET {#}a {#}b; RENAME {#}a {#}c; \
+        INCR {#}c; RENAMENX {#}b {#}c; MSETNX {#}c 1 {#}d 1; MSET {#}a; MSET {#}a 1 {#}b; RPUSH {#}l x y; \
+        LMOVE {#}l {#}m LEFT RIGHT; RPOPLPUSH {#}l {#}m; LRANGE {#}m 0 -1; SADD {#}s x; SMOVE {#}s {#}t x; \
+        EXISTS {#}s {#}t {#}t; DEL {#}b {#}c {#}none; GET {#}c; MSET #m 1 #n 2; RENAME #m #n; UNLINK #m #n";
     for partitions in [1, 2] {
         let cluster = Cluster::start(3, &format!("partitions = {partitions}\nworkers = 3"));
         cluster.client(0).call_until_ok(&format!("SET long {}", "x".repeat(3_000_000)));
@@ -56,15 +59,17 @@ fn entries_with(setting: &str, command: &str) -> u64 {
 
 #[test]
 fn writes_share_an_entry_unless_long_values_are_read_between_them() {
-    for command in ["EXPIRE a 100", "GET a", "GETEX a", "HGETALL h", "LTRIM l 0 9", "GET long", "GETEX long"]
-    {
+    let several = ["MGET a b", "RENAME a a", "DEL b c", "RPOPLPUSH l m", "MGET a long"];
+    let single = ["EXPIRE a 100", "GET a", "GETEX a", "HGETALL h", "LTRIM l 0 9", "GET long", "GETEX long"];
+    for command in several.into_iter().chain(single) {
         let entries = entries_with("SELECT 0", command);
         assert!(
             if command.ends_with("long") { entries >= 160 } else { entries < 30 },
             "{command}: {entries}"
         );
     }
-    for setting in ["CONFIG SET notify-keyspace-events KEA", "CLIENT ACK async"] {
+    for setting in ["CONFIG SET notify-keyspace-events KEA", "CLIENT ACK async", "CLIENT TRACKING ON NOLOOP"]
+    {
         assert!(entries_with(setting, "EXPIRE a 100") < 30, "{setting}");
     }
 }
@@ -141,7 +146,9 @@ fn a_full_keyspace_refuses_only_the_commands_that_change_it() {
 fn every_strategy_answers_each_command() {
     let script = "SET #a 1 EX 1000; INCR #b; HSET #h f 1; SADD #s x y; PING; INCR #a; LPUSH #b x; SETNX #c 1; PING; \
         INCR #a; INCR #a; DEL #a; INCR #a; RPUSH #l x; RPUSH #l y; HEXPIRE #h 900 FIELDS 2 f g; SET #b 2 NX; \
-        EXPIRE #s 0; SADD #s x; XADD #x 1-1 f v; APPEND #t x; APPEND #t y; GET #t; LRANGE #l 0 -1; GET #b";
+        EXPIRE #s 0; SADD #s x; XADD #x 1-1 f v; APPEND #t x; APPEND #t y; GET #t; LRANGE #l 0 -1; GET #b; \
+        INCR {#}a; MSET {#}b 1 {#}c 2; RENAME {#}b {#}d; MGET {#}b {#}d; MSETNX {#}e 1 {#}c 3; DEL {#}a {#}c; \
+        MSET #m 1 #n 2; SET #o 1; MSET #p 1; DEL #m #n #p; SMOVE #s #u x; RPOPLPUSH #l #v; LLEN #v";
     let cluster = Cluster::start(3, "partitions = 4\nworkers = 3");
     for strategy in ["raft", "primary-replica", "multi-primary", "leaderless"] {
         let options = if strategy == "primary-replica" { " ACK sync" } else { "" };
@@ -245,5 +252,33 @@ fn the_slow_log_shortens_the_commands_of_a_run_like_others() {
     for entry in elements(&client.call("SLOWLOG GET 3")) {
         let shown = elements(&elements(entry)[3]);
         assert_eq!((&shown[1], &shown[31..]), (&bulk("k"), &[bulk("... (11 more arguments)")][..]));
+    }
+}
+
+#[test]
+fn a_tracking_client_learns_of_changes_to_what_its_runs_have_read() {
+    let cluster = Cluster::start(3, "partitions = 1\nworkers = 3");
+    for node in 0..3 {
+        let mut writer = ready_client(&cluster, (node + 1) % 3);
+        for (mode, commands, tracked) in [
+            ("", "GET #a; MGET #b #c", "abc"),
+            ("NOLOOP", "SET #a 1; GET #b; MSET #c 1 #e 1; MGET #c #d", "bcd"),
+            ("OPTIN", "GET #a; CLIENT CACHING yes; GET #b; GET #c; SET #e 1; GET #d", "b"),
+            ("OPTOUT", "GET #a; CLIENT CACHING no; GET #b; GET #c; SET #e 1; GET #d", "acd"),
+        ] {
+            let (mut client, prefix) = (ready_client(&cluster, node), format!("{mode}{node}"));
+            pipeline(&mut client, format!("HELLO 3; CLIENT TRACKING ON {mode}").trim_end());
+            pipeline(&mut client, &commands.replace('#', &prefix));
+            "abcd".chars().for_each(|key| writer.call_until_ok(&format!("SET {prefix}{key} 2")));
+            // Its reply follows the invalidations of all earlier writes.
+            client.send(&request("SET ready 0")).unwrap();
+            let pushes = std::iter::repeat_with(|| client.read().unwrap()).take_while(|it| *it != Value::OK);
+            let keys = pushes.flat_map(|push| match push {
+                Value::Push(words) => elements(&words[1]).iter().map(text_of).collect::<Vec<_>>(),
+                other => panic!("{other:?}"),
+            });
+            let names = String::from_iter(keys.map(|key| key.replace(&prefix, "")));
+            assert_eq!(names, tracked, "{mode} at node {node}");
+        }
     }
 }

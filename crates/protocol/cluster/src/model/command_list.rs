@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 use consort_data::read_run::{Member, Output};
-use consort_data::route::unqualified;
+use consort_data::route::{keys_of, unqualified};
 use consort_data::{Command, Table, database, reply_memory};
 use consort_resp::{Limits, Protocol, RequestDecoder, Value};
 
@@ -31,32 +31,33 @@ pub struct CommandList {
 
 impl CommandList {
     /// Makes the arguments from `begin` on a member, if its command [may join](may_join) and is permitted.
-    /// Returns the command, its arguments, and its keys behind the first.
+    /// Returns the command, its arguments, and whether it has several keys.
     #[inline(always)]
     pub fn add(
         &mut self,
         begin: usize,
         database: u16,
         permits: impl FnOnce(&'static Command, &[Bytes]) -> bool,
-    ) -> Option<(&'static Command, &[Bytes], &[Bytes])> {
+    ) -> Option<(&'static Command, &[Bytes], bool)> {
         let own = &mut self.arguments[begin..];
         let command = match self.latest {
             Some(latest) if latest.is_named(own.first()?) => latest,
             _ => *self.latest.insert(Command::lookup(own.first()?).filter(|command| may_join(command))?),
         };
         command.check_count(own.len()).ok()?;
-        let key_count = if own.len() == 2 || command.has_one_key() { 1 } else { own.len() - 1 };
-        let is_usual = key_count == 1 || (command.is_read() && key_count <= Table::PREFETCH_BATCH);
-        if !is_usual || !permits(command, own) {
+        let has_several = own.len() > 2 && !command.has_one_key();
+        let key_count = if has_several { keys_of(command, own).ok()?.len() } else { 1 };
+        if key_count > Table::PREFETCH_BATCH || !permits(command, own) {
             return None;
         }
-        for name in own.get_mut(1..key_count + 1)? {
+        for nth in 0..key_count {
+            let name = own.get_mut(1 + nth * command.keys.step as usize)?;
             if let Cow::Owned(key) = database::stored_slice(database, name) {
                 *name = key.into();
             }
         }
         self.members.push(Member { command, arguments: begin..begin + own.len(), key_count });
-        Some((command, own, &own[2..key_count + 1]))
+        Some((command, own, has_several))
     }
 
     /// Removes the command at `begin`, which may be the last member, and returns it as its client sent it.
@@ -175,8 +176,9 @@ mod tests {
     #[test]
     fn members_are_simple_and_return_as_they_were_sent() {
         let many = format!("MGET{}", " k".repeat(Table::PREFETCH_BATCH + 1));
-        let refused = ["GET", "GET a b", "MGET", "DEL a b", "KEYS a", "NONE a", "MGET a denied", &many];
-        let cases = ["GET a", "hget a f", "MGET a b", "SET a 1 EX 9", "DEL a"].map(|line| (line, true));
+        let refused = ["GET", "GET a b", "MGET", "MSET a 1 b", "KEYS a", "NONE a", "MGET a denied", &many];
+        let cases = ["GET a", "hget a f", "MGET a b", "SET a 1 EX 9", "DEL a", "MSET a 1 b 2", "SMOVE a b m"]
+            .map(|line| (line, true));
         for (line, is_added) in cases.into_iter().chain(refused.map(|line| (line, false))) {
             let words = Vec::from_iter(line.split(' ').map(|word| Bytes::from(word.to_owned())));
             let mut list = CommandList { arguments: words.clone(), ..CommandList::default() };

@@ -219,7 +219,7 @@ impl KeySummary {
         }
     }
 
-    fn add_command(&mut self, command: &Command, arguments: &[Bytes]) {
+    pub fn add_command(&mut self, command: &Command, arguments: &[Bytes]) {
         for index in keys_of(command, arguments).unwrap_or_default() {
             self.add_key(key_at(command, arguments, index));
         }

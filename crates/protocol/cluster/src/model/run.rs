@@ -30,7 +30,7 @@ pub const READ_UNANSWERED: Refusal =
     Refusal::constant(ErrorCode::TryAgain, "the leader did not answer this read, nothing was done");
 const PLACEHOLDER: Value = Value::Error(Cow::Borrowed(""));
 
-/// Whether the arguments and the value of one key bound the command's cost. A run cannot be interrupted.
+/// Whether the arguments and the values of its keys bound the command's cost. A run cannot be interrupted.
 #[inline]
 pub fn may_join(command: &Command) -> bool {
     if command.kind != Kind::Write {
@@ -39,6 +39,7 @@ pub fn may_join(command: &Command) -> bool {
     match command.name {
         "set" | "setex" | "psetex" | "del" | "unlink" | "linsert" | "lrem" | "lset" | "ltrim" | "geoadd"
         | "xtrim" | "zremrangebylex" | "zremrangebyrank" | "zremrangebyscore" => true,
+        "mset" | "msetnx" | "rename" | "renamenx" | "smove" | "lmove" | "rpoplpush" => true,
         _ => command.is_fast && command.has_one_key() && !command.names_databases,
     }
 }
@@ -46,8 +47,18 @@ pub fn may_join(command: &Command) -> bool {
 /// Whether a write that [may join](may_join) is cheap even on a long value.
 #[inline]
 pub fn is_cheap_write(command: &Command) -> bool {
-    matches!(command.name, "set" | "setex" | "psetex" | "del")
-        || (command.is_fast && !returns_values(command, &[]))
+    matches!(command.name, "set" | "setex" | "psetex" | "del" | "unlink" | "mset" | "msetnx")
+        || (command.is_fast && command.has_one_key() && !returns_values(command, &[]))
+}
+
+/// The keys of a command that [may join](may_join) and has a valid arity.
+#[inline]
+pub fn keys_in<'a>(
+    command: &Command,
+    arguments: &'a [Bytes],
+) -> impl Iterator<Item = &'a Bytes> + Clone + use<'a> {
+    let last = usize::try_from(command.keys.last).unwrap_or(arguments.len() - 1);
+    arguments[1..=last].iter().step_by(command.keys.step as usize)
 }
 
 /// A call for each command of a run.

@@ -22,6 +22,7 @@ use crate::mutation::MAX_BYTES;
 use crate::mutation::Mutation;
 use crate::registry::{Command, returns_values};
 use crate::reply_memory::{self, memory_of};
+use crate::route::keys_of;
 use crate::stamp::Stamp;
 use crate::table::{Position, Table, position_of};
 pub use crate::transaction::Prepared;
@@ -118,9 +119,9 @@ pub fn prepare_transaction(
     })
 }
 
-/// Prepares independent commands, whose first argument is their only key, as one mutation. If the table
-/// counts reads, adds the keys that are accessed but not written to `accessed`. `parts` receives each
-/// command's own mutation.
+/// Prepares independent commands, whose first argument is a key, as one mutation. If the table counts reads,
+/// adds the keys that are accessed but not written to `accessed`. `parts` receives each command's own
+/// mutation.
 pub fn prepare_run(
     commands: &[(&'static Command, Vec<Bytes>)],
     view: &View<'_>,
@@ -132,6 +133,8 @@ pub fn prepare_run(
     view.table.prefetch(keys(0).map(|key| &key[..]));
     let (mut replies, mut total) = (Vec::with_capacity(commands.len()), 0);
     let counts_reads = view.table.counts_reads();
+    let has_other_keys =
+        commands.iter().any(|(command, arguments)| arguments.len() > 2 && !command.has_one_key());
     let mut prepared = Transaction::new(view, stamp).finish(|transaction| {
         for (next, (command, arguments)) in (1..).zip(commands) {
             command.check_arity(arguments)?;
@@ -141,13 +144,15 @@ pub fn prepare_run(
                 continue;
             }
             // A read rarely changes anything, so the search would cost more than it saves.
-            let is_read_later = command.is_read() || keys(next).any(|key| Some(key) == arguments.get(1));
+            let is_read_later =
+                has_other_keys || command.is_read() || keys(next).any(|key| Some(key) == arguments.get(1));
             let (mut reply, changes) =
                 transaction.run_apart((handler_of(command), command, arguments), is_read_later)?;
             let has_changed = !changes.is_empty();
             parts.iter_mut().for_each(|parts| parts.extend(Mutation::concat(changes)));
             if !has_changed && counts_reads && is_access(command.name) {
-                accessed.extend(arguments.get(1).map(|key| position_of(key)));
+                accessed
+                    .extend(keys_of(command, arguments)?.into_iter().map(|at| position_of(&arguments[at])));
             }
             reply_memory::admit(&mut reply, has_changed);
             total += memory_of(&reply);

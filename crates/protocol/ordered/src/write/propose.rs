@@ -117,8 +117,12 @@ impl Replica {
         let (first_index, has_parts) = (self.raft.last_index() + 1, has_several_entries && !parts.is_empty());
         let proposed = match has_several_entries {
             true if has_parts => {
-                let payload =
-                    |part: &Mutation| Payload { time_ms, mutation: Some(part.clone()), ..Payload::default() };
+                let payload = |part: &Mutation| Payload {
+                    time_ms,
+                    author,
+                    mutation: Some(part.clone()),
+                    ..Payload::default()
+                };
                 self.raft
                     .propose_all(parts.iter().map(|part| self.proposals.encode(&payload(part)).0), now.time)
             }

@@ -1,12 +1,13 @@
 //! Takes a [run](consort_cluster::model::run) through the stages of a write. A refusal applies only to the
 //! commands that would get it alone; the others are admitted again without them.
 
+use bytes::Bytes;
 use consort_cluster::bug::Bug;
 use consort_cluster::contract::outbox::{Outbox, Requester, Work};
 use consort_cluster::contract::wire::call::encode_value;
 use consort_cluster::contract::wire::{Message, READ_VALUES};
 use consort_cluster::model::request::{Call, Reply};
-use consort_cluster::model::run::{MAX_BYTES, send_read_values};
+use consort_cluster::model::run::{MAX_BYTES, keys_in, send_read_values};
 use consort_data::Mutation;
 use consort_data::cross_group::Commands;
 use consort_data::reply_memory::memory_of;
@@ -46,7 +47,7 @@ impl Replica {
         self.propose(work, draft, &parts, now, outbox);
     }
 
-    /// Tries each write behind the permitted writes of its key, and leaves out those that are refused.
+    /// Tries each write behind the permitted writes of its keys, and leaves out those that are refused.
     /// `None` if nothing is left.
     #[cold]
     fn draft_permitted(
@@ -63,8 +64,9 @@ impl Replica {
         let (mut kept, mut refused) = (Commands::new(), Vec::new());
         for (index, (command, arguments)) in work.call.commands().enumerate() {
             kept.push((command, arguments.to_vec()));
+            let is_shared = |key: &Bytes| keys_in(command, arguments).any(|own| own == key);
             let writes =
-                kept.iter().filter(|(other, its)| !other.is_read() && its.get(1) == arguments.get(1));
+                kept.iter().filter(|(other, its)| !other.is_read() && keys_in(other, its).any(is_shared));
             if !command.is_read()
                 && let Err(Detour::Refuse(refusal)) =
                     self.draft_run(&with(writes.cloned().collect()), now, outbox)
@@ -82,9 +84,11 @@ impl Replica {
 
     fn draft_run(&mut self, work: &Work, now: Now, outbox: &mut Outbox) -> Result<RunDraft, Detour> {
         let Call::Transaction { commands, .. } = &work.call else { unreachable!("not a run") };
+        self.cross_slot.admit_run(work, self.partition, &outbox.locations, &self.options)?;
         self.admit(work, now, outbox)?;
         let (stamp, mut accessed) = (self.stamp(now), std::mem::take(&mut self.evictions.accessed));
         let mut view = self.write_view(stamp.time_ms, &outbox.locations, now);
+        view.min_rename_bytes = self.min_rename_bytes();
         if planted!(self.options.raft, Bug::RunMissesPendingWrites) {
             view = consort_data::View::new(self.state.table(), None, stamp.time_ms);
         }

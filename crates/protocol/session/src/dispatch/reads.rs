@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use consort_cluster::model::command_list::{Fallback, MAX_SEGMENT_READS};
 use consort_cluster::model::request::{Admin, Call};
+use consort_cluster::model::run::keys_in;
 use consort_data::Command;
 use consort_resp::Value;
 use consort_types::{PartitionId, Time, planted};
@@ -141,11 +142,18 @@ impl<H: Host> Dispatch<H> {
         let me = self.node.id();
         let run = self.collect(input, MAX_READS, |run, (command, arguments, group)| {
             if has_levels {
-                let keys = if command.has_one_key() { &arguments[1..2] } else { &arguments[1..] };
-                level = if run.count() == 0 { routed.read_level(&keys[0]) } else { level };
-                if keys.iter().any(|key| routed.read_level(key) != level) {
+                level = if run.count() == 0 { routed.read_level(&arguments[1]) } else { level };
+                if keys_in(command, arguments).any(|key| routed.read_level(key) != level) {
                     return false;
                 }
+            }
+            // An invalidation could overtake a reply that waits outside the pipeline.
+            let may_wait = || {
+                self.node.other_worker_of(group).is_some()
+                    || run.groups.first().is_some_and(|it| *it != group)
+            };
+            if session.tracking.is_some() && may_wait() {
+                return false;
             }
             let reads = (level, self.has_more_input);
             let plan = || session.router.plan_in_place(&routed, (&self.session_settings(), me), group, reads);
@@ -199,8 +207,9 @@ impl<H: Host> Dispatch<H> {
         let now_ms = self.begin_turn();
         open.reads.report_positions(&mut self.host.state_mut().router);
         let taken = open.reads.take(|reads, replies| {
+            let count = reads.1.len() as u32;
             self.host.on_reads_answered(reads, &replies);
-            self.pipeline.borrow_mut().ready_encoded(replies);
+            self.pipeline.borrow_mut().ready_encoded(replies, count);
         });
         if !taken.is_empty() {
             self.record_run(&open.reads.run, taken.clone(), open.has_waited);
@@ -241,6 +250,7 @@ impl<H: Host> Dispatch<H> {
         let pause = usize::from(count >= MIN_READS);
         if now_ms >= self.reads.paused_until_ms[pause]
             && self.node.busy_error().is_none()
+            && self.host.state().tracking.is_none()
             && (self.ask_workers(open, is_last) || self.ask_leaders(open, is_last, now_ms))
         {
             if !std::mem::replace(&mut open.has_waited, true) {

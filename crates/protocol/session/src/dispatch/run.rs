@@ -10,10 +10,11 @@ use bytes::Bytes;
 use consort_cluster::Placement;
 use consort_cluster::contract::in_place::ReadsInPlace;
 use consort_cluster::model::replica_set::is_conditional_write;
-use consort_cluster::model::run::{MAX_BYTES, is_cheap_write, may_join, shared_limit};
+use consort_cluster::model::run::{MAX_BYTES, is_cheap_write, keys_in, may_join, shared_limit};
 use consort_cluster::model::version::Version;
 use consort_data::registry::returns_values;
-use consort_data::{Command, KeyLocation, KeyLocator};
+use consort_data::slot::key_slot;
+use consort_data::{Command, KeyLocation, KeyLocator, Route};
 use consort_types::{PartitionId, planted};
 
 use super::input::Input;
@@ -23,6 +24,7 @@ use crate::node::{Node, ShardAccess};
 use crate::replies::Finisher;
 use crate::run::Run;
 use crate::state::ReplyMode;
+use crate::tracking::TrackingState;
 
 /// A run is one request, so each command is charged this much against the limits on bytes in flight.
 const COMMAND_CHARGE_BYTES: usize = 4 << 10;
@@ -46,7 +48,7 @@ impl<H: Host> Dispatch<H> {
                 self.has_more_input && !is_long(arguments)
             }
             && session.reply_mode == ReplyMode::On
-            && session.tracking.is_none()
+            && session.tracking.as_ref().is_none_or(TrackingState::treats_all_alike)
             && !self.transaction.is_open()
             && !self.subscriptions.has_any()
             && placement.version >= Version::V2
@@ -78,12 +80,14 @@ impl<H: Host> Dispatch<H> {
                 Version(command.min_version) <= placement.version
                     && (count == 0 || !checks_all || self.host.permits(command, arguments))
             };
-            if let Some((command, arguments @ [_, key, ..], other_keys)) = list.add(begin, database, permits)
+            if let Some((command, arguments @ [_, key, ..], has_several)) = list.add(begin, database, permits)
                 && let bytes @ ..=MAX_BYTES =
                     arguments.iter().fold(run.bytes, |sum, it| sum + it.len() + HEADER_BYTES)
                 && let (group, own_row) = (group_of(key), row_of(key))
                 && *row.get_or_insert(own_row) == own_row
-                && other_keys.iter().all(|key| group_of(key) == group && row_of(key) == own_row)
+                && (!has_several
+                    || keys_in(command, arguments)
+                        .all(|key| group_of(key) == group && row_of(key) == own_row))
                 && joins(run, (command, arguments, group))
             {
                 run.bytes = bytes;
@@ -167,15 +171,21 @@ impl<H: Host> Dispatch<H> {
         };
         // It may be making a value long.
         let has_single_write = LazyCell::new(|| self.pipeline.borrow().has_single_write());
+        // An `MSET` notifies of a repeated key only once, and a primary logs its parts without their author.
+        let joins_sets = !notifies && self.author().is_none();
         let (mut was_scattered, mut first_limit, mut value_bytes) = (false, None, 0);
         let max = if max_mixed == 0 && (has_options || notifies) { 0 } else { usize::MAX };
         let run = self.collect(input, max, |run, (command, arguments, group)| {
-            // An `MSET` notifies of a repeated key only once.
-            let is_set = !notifies && run.has_only_sets() && arguments.len() == 3 && command.name == "set";
+            let is_set = joins_sets && run.has_only_sets() && arguments.len() == 3 && command.name == "set";
             let (key, first) = (&arguments[1], *run.groups.first().unwrap_or(&group));
             let (is_new, is_scattered) = (!run.groups.contains(&group), was_scattered || group != first);
-            let ends_run = (!is_set && (run.count() >= max_mixed || (arguments.len() > 2 && !command.has_one_key())))
-                || shared_limit(&placement, key).is_none_or(|limit| *first_limit.get_or_insert(limit) != limit)
+            let has_several = !is_set && arguments.len() > 2 && !command.has_one_key();
+            let mut shares_limit =
+                |key: &Bytes| shared_limit(&placement, key).is_some_and(|it| *first_limit.get_or_insert(it) == it);
+            let ends_run = (!is_set && run.count() >= max_mixed)
+                || !shares_limit(key)
+                || (has_several && !keys_in(command, arguments).all(shares_limit))
+                || (has_several && !self.keeps_keys_together(command, arguments, group))
                 // A read before its group's first write needs neither the leader nor a commit.
                 || (command.is_read() && (is_new || !serves_reads(group)))
                 || (is_new && !takes_runs(group))
@@ -187,23 +197,39 @@ impl<H: Host> Dispatch<H> {
                 return false;
             }
             if !is_set && (!is_cheap_write(command) || returns_values(command, arguments)) {
-                let bytes = shard.filter(|_| !*has_single_write).and_then(|shard| shard.key_bytes(group, key));
+                let shard = shard.filter(|_| !*has_single_write);
+                let bytes = keys_in(command, arguments).map(|key| shard?.key_bytes(group, key)).sum();
                 let Some(bytes @ ..=MAX_BYTES) = bytes else { return false };
                 // The value may be growing, and the leader cannot withhold the reply to a write.
                 value_bytes += bytes.max(self.expected_reply_bytes(!command.is_read()));
             }
+            consort_types::reached!("run.several_keys", has_several && run.count() > 0);
             (run.sets, was_scattered) = (run.sets + usize::from(is_set), is_scattered);
             true
         });
         (run, value_bytes)
     }
 
-    /// Shows commands that are taken together to the host and to monitors.
+    /// A command that a split may turn into a transaction across groups needs a request of its own.
+    fn keeps_keys_together(&self, command: &Command, arguments: &[Bytes], group: PartitionId) -> bool {
+        let (placement, slot) = (self.node.borrow_placement(), key_slot(&arguments[1]));
+        let may_part = self.sequence.is_active && placement.elects(group);
+        matches!(consort_data::route(command, arguments, &**placement, 0), Ok(Route::Location(_)))
+            && (!may_part || keys_in(command, arguments).all(|key| key_slot(key) == slot))
+    }
+
+    /// Shows commands that are taken together to the host, to monitors and to tracking.
     pub(super) fn record_run(&mut self, run: &Arc<Run>, members: Range<usize>, has_waited: bool) {
         if self.node.channels().has_monitors() {
             for index in members.clone() {
                 self.notify_monitors(run.list.members[index].command, &run.list.request(index));
             }
+        }
+        if self.host.state().tracking.is_some() && !planted!(self.options, Bug::RunIsNotTracked) {
+            let commands =
+                run.list.members[members.clone()].iter().map(|it| (it.command, run.list.arguments_of(it)));
+            commands.clone().for_each(|(command, arguments)| self.track_keys(command, arguments));
+            self.note_keys(commands);
         }
         self.commands += members.len() as u64;
         let now_ms = self.begin_turn();

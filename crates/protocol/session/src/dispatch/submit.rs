@@ -130,7 +130,7 @@ impl<H: Host> Dispatch<H> {
     }
 
     /// With `NOLOOP`, writes carry the connection's id, so that this node can tell them from those of others.
-    fn author(&self) -> Option<u64> {
+    pub(super) fn author(&self) -> Option<u64> {
         let is_needed = self.host.state().tracking.as_ref().is_some_and(|tracking| tracking.no_loop);
         (is_needed && self.node.placement().version >= Version::V2)
             .then(|| self.node.author_of(self.host.client().id()))

@@ -283,8 +283,9 @@ impl<S: Sink> Pipeline<S> {
         self.output.tail(0)
     }
 
-    /// Queues replies that are already encoded.
-    pub(crate) fn ready_encoded(&mut self, replies: BytesMut) {
+    /// Queues `count` replies that are already encoded.
+    pub(crate) fn ready_encoded(&mut self, replies: BytesMut, count: u32) {
+        self.note_reply_size(replies.len() / count as usize, count);
         if self.entries.is_empty() {
             return self.output.tail(replies.len()).extend_from_slice(&replies);
         }
@@ -508,24 +509,29 @@ impl<S: Sink> Pipeline<S> {
             let has_run = outcome != Outcome::Refused || !reply.is_error();
             self.sink.on_answer(invocation, &reply, has_run, entry.is_write);
         }
-        // The estimate falls as fast as after single replies, of which five halve it.
-        let halvings = if matches!(reply, Value::Array(_)) { entry.commands / 5 } else { 0 };
+        let count = if matches!(reply, Value::Array(_)) { entry.commands } else { 1 };
         match is_held {
             true => entry.state = State::Held(reply),
             false => self.ready_bytes += entry.become_ready(reply),
         }
-        let before = self.recent_max_reply.unwrap_or(FIRST_REPLY_BYTES).unbounded_shr(halvings);
-        if !is_discarded {
-            self.recent_max_reply =
-                Some((entry.reply_bytes / entry.commands as usize).max(before - before / 8));
-        }
+        let bytes_each = entry.reply_bytes / entry.commands as usize;
         self.in_flight -= 1;
         self.in_flight_parts -= entry.parts as usize;
         self.in_flight_bytes -= entry.bytes;
+        if !is_discarded {
+            self.note_reply_size(bytes_each, count);
+        }
         if index == 0 {
             self.advance();
         }
         (outcome, index == 0)
+    }
+
+    /// The estimate falls as fast as after single replies, of which five halve it.
+    #[inline]
+    fn note_reply_size(&mut self, bytes_each: usize, count: u32) {
+        let before = self.expected_reply_bytes().unbounded_shr(count / 5);
+        self.recent_max_reply = Some(bytes_each.max(before - before / 8));
     }
 
     /// Encodes ready replies from the front of the queue while the output is short. Call again after sending

@@ -92,6 +92,11 @@ impl TrackingState {
         }
     }
 
+    /// False for the command behind `CLIENT CACHING`.
+    pub fn treats_all_alike(&self) -> bool {
+        !self.caching_now
+    }
+
     /// Whether the current command's reads are tracked.
     pub fn tracks_reads(&self) -> bool {
         match self.mode {
@@ -172,7 +177,7 @@ struct Readers {
 }
 
 impl Readers {
-    fn track(&mut self, key: &Bytes, client: u64) {
+    fn track(&mut self, key: &[u8], client: u64) {
         if let Some(readers) = self.by_key.get_mut(key) {
             let added = usize::from(readers.insert(client));
             self.count += added;
@@ -185,8 +190,13 @@ impl Readers {
         self.bytes += key.len() + 2 * ENTRY_BYTES;
     }
 
-    fn has(&self, key: &[u8], client: u64) -> bool {
-        self.by_key.get(key).is_some_and(|readers| readers.contains(&client))
+    /// The author stays a reader: its write may have changed nothing, or be followed by a pipelined read.
+    fn take_except(&mut self, key: &[u8], author: Option<u64>) -> BTreeSet<u64> {
+        let mut readers = self.take(key);
+        if let Some(author) = author.filter(|author| readers.remove(author)) {
+            self.track(key, author);
+        }
+        readers
     }
 
     fn take(&mut self, key: &[u8]) -> BTreeSet<u64> {
@@ -363,15 +373,7 @@ impl<R: Registry> Tracking<R> {
             Unlisted::Unobserved => names.extend(table.unobserved.by_key.keys().cloned()),
             Unlisted::Any => return self.invalidate_table(&mut table),
         }
-        // The write may have changed nothing, and its author then keeps what it has cached.
-        let is_cached = |(name, author): &(&Bytes, u64)| {
-            table.read.has(name, *author) || table.unobserved.has(name, *author)
-        };
-        let kept: Vec<_> = names.iter().filter_map(|name| Some((name, author?))).filter(is_cached).collect();
-        let invalidations =
-            self.invalidate_names(&mut table, names.iter().map(|name| Some(&name[..])), author);
-        kept.into_iter().for_each(|(name, author)| table.unobserved.track(name, author));
-        invalidations
+        self.invalidate_names(&mut table, names.iter().map(|name| Some(&name[..])), author)
     }
 
     /// `None` stands for all keys.
@@ -386,8 +388,8 @@ impl<R: Registry> Tracking<R> {
         for name in names {
             let Some(key) = name else { return self.invalidate_table(table) };
             table.recent.record(key, author);
-            let mut readers = table.read.take(key);
-            readers.extend(table.unobserved.take(key));
+            let mut readers = table.read.take_except(key, author);
+            readers.extend(table.unobserved.take_except(key, author));
             let by_prefix = table.prefixes.iter().filter_map(|(client, prefixes)| {
                 Some((*client, prefixes.iter().position(|prefix| key.starts_with(prefix))?))
             });

@@ -17,8 +17,8 @@ const SESSION_CLIENT: usize = 3;
 
 pub async fn run(io: &Io, is_merged: bool) -> Checked {
     let highest = Cell::new(0);
-    run_all((0..=SESSION_CLIENT).map(|number| Task::new(client(io, number, &highest, is_merged))).collect())
-        .await
+    let clients = (0..=SESSION_CLIENT).map(|number| Task::new(client(io, number, &highest, is_merged)));
+    run_all(clients.chain([Task::new(pairs(io))]).collect()).await
 }
 
 async fn client(io: &Io, number: usize, highest: &Cell<u64>, is_merged: bool) -> Checked {
@@ -77,6 +77,58 @@ async fn client(io: &Io, number: usize, highest: &Cell<u64>, is_merged: bool) ->
             (socket, is_new) = (io.connect().await, true);
         }
         io.think(60).await;
+    }
+    Ok(())
+}
+
+/// Uses commands on two keys, and predicts every reply. After any failure it continues with other keys.
+async fn pairs(io: &Io) -> Checked {
+    let no_key = Value::error("ERR no such key");
+    'keys: while io.is_running() {
+        let (mut socket, tag) = (io.connect().await, if io.chance(500) { "{r}" } else { "" });
+        let (keys, mut values) = ([0, 1].map(|_| format!("run{tag}:{}", io.unique())), [None::<u64>; 2]);
+        while io.is_running() {
+            let mut draw = |_| {
+                let (first, new) = (io.between(0, 1) as usize, io.unique());
+                let (one, other) = (&keys[first], &keys[1 - first]);
+                match io.between(0, 5) {
+                    0 => {
+                        values = [Some(new); 2];
+                        (format!("MSET {one} {new} {other} {new}"), Value::OK)
+                    }
+                    1 => {
+                        values[first] = Some(new);
+                        (format!("SET {one} {new}"), Value::OK)
+                    }
+                    2 => {
+                        let moved = values[first].take().inspect(|value| values[1 - first] = Some(*value));
+                        (format!("RENAME {one} {other}"), moved.map_or(no_key.clone(), |_| Value::OK))
+                    }
+                    3 => {
+                        let count = std::mem::take(&mut values).iter().flatten().count();
+                        (format!("DEL {one} {other}"), Value::Integer(count as i64))
+                    }
+                    _ => {
+                        let reply =
+                            |at: usize| values[at].map_or(Value::Null, |it| Value::bulk(it.to_string()));
+                        (format!("MGET {one} {other}"), Value::Array(vec![reply(first), reply(1 - first)]))
+                    }
+                }
+            };
+            let (commands, expected): (Vec<_>, Vec<_>) = (0..io.between(2, 12)).map(&mut draw).unzip();
+            let replies = socket.pipeline(&commands).await;
+            io.think(60).await;
+            for (index, expected) in expected.iter().enumerate() {
+                match replies.get(index) {
+                    Some(reply) if reply == expected => io.count("check.run_pairs"),
+                    Some(reply) if !reply.is_error() || *reply == no_key => {
+                        let text = format!("reply {index} is not {expected:?}: {commands:?}, {replies:?}");
+                        return Err(Violation::new("run", text));
+                    }
+                    _ => continue 'keys,
+                }
+            }
+        }
     }
     Ok(())
 }

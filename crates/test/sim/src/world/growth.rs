@@ -10,6 +10,8 @@ use bytes::Bytes;
 use consort_cluster::catalogue::{Change, MemberState};
 use consort_cluster::contract::Input;
 use consort_cluster::model::request::{Call, RequestId};
+use consort_cluster::model::run::reply_at;
+use consort_cluster::model::version::Version;
 use consort_cluster::{Reply, Request};
 use consort_data::Command;
 use consort_resp::ErrorCode;
@@ -38,6 +40,9 @@ fn command(words: &[&'static str]) -> (&'static Command, Vec<Bytes>) {
     (Command::lookup(&arguments[0]).expect("a command"), arguments)
 }
 
+/// The kind of request whose commands are a run.
+const RUN: u64 = 5;
+
 /// The keys' slots differ, but are close enough to stay in one of twelve partitions.
 fn cross_slot_call(kind: u64) -> Call {
     const KEYS: [&str; 2] = ["{b}cross", "{f}cross"];
@@ -47,6 +52,11 @@ fn cross_slot_call(kind: u64) -> Call {
         1 => single(command(&["lcs", KEYS[0], KEYS[1]])),
         2 => single(command(&["eval", "return redis.call('get', ARGV[1])", "1", KEYS[0], KEYS[1]])),
         3 => Call::Fingerprint { keys: KEYS.map(Bytes::from).to_vec() },
+        RUN => {
+            let commands =
+                vec![command(&["incr", KEYS[0]]), command(&["msetnx", KEYS[0], "1", KEYS[1], "1"])];
+            Call::Transaction { commands, watches: vec![] }
+        }
         _ => {
             Call::Transaction { commands: KEYS.map(|key| command(&["incr", key])).to_vec(), watches: vec![] }
         }
@@ -56,13 +66,16 @@ fn cross_slot_call(kind: u64) -> Call {
 impl World {
     /// Sends a request through a node that still sees one partition. Any other would refuse it by itself.
     pub(super) fn send_cross_slot_request(&mut self) {
-        let (node, kind) = (self.pick_node(), self.random.below(5));
+        let (node, kind) = (self.pick_node(), self.random.below(RUN + 1));
         let (generation, now) = (self.nodes[node].generation, self.nodes[node].now(self.at));
         let Some(process) = self.process(node, generation) else { return };
         if process.placement.partition_count() > 1 {
             return;
         }
-        let request = process.frontend.request(PartitionId(0), cross_slot_call(kind), now);
+        let mut request = process.frontend.request(PartitionId(0), cross_slot_call(kind), now);
+        if kind == RUN && process.placement.version >= Version::V5 {
+            request.options.get_or_insert_default().is_coalesced = true;
+        }
         self.procedures.growth.pending.insert((node, generation, request.id));
         self.enqueue(node, generation, Input::Request(Request { partition_count: 1, ..request }));
     }
@@ -76,12 +89,13 @@ impl World {
         let placement = self.nodes[request.0].process.as_ref().map(|process| &process.placement);
         let may_span =
             placement.is_some_and(|placement| placement.partition_count() > 1 && placement.joins_groups());
-        match reply {
-            Reply::Done(value) if !value.is_error() && !may_span => {
+        // Each command of a run has its own refusal.
+        match reply_at(&reply.clone().into_value(), 1) {
+            value if !value.is_error() && !may_span => {
                 self.counters.add("growth.served");
                 self.procedures.growth.was_served = true;
             }
-            Reply::Refused(refusal) if refusal.code() == Some(ErrorCode::CrossSlot) => {
+            error if error.error_code() == Some(ErrorCode::CrossSlot) => {
                 self.counters.add("growth.refused");
                 self.procedures.growth.was_refused = true;
             }

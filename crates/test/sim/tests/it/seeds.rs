@@ -250,7 +250,10 @@ fn programs_block_wait_subscribe_and_cache_under_faults() {
                 "check.scripts_that_stayed",
             ],
         ),
-        (Focus::Runs, &["check.runs", "client.runs", "client.runs_with_reads"]),
+        (
+            Focus::Runs,
+            &["check.runs", "client.runs", "client.runs_with_reads", "check.run_pairs", "run.several_keys"],
+        ),
         (Focus::Sessions, &["check.session_routes"]),
         (Focus::Pipelines, &["check.pipelined_reads", "client.shared_read_index"]),
         (Focus::Feeds, &["check.feed_replayed", "feed.initial", "feed.expired", "feed.flushed"]),

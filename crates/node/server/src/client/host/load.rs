@@ -5,6 +5,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use consort_cluster::model::run::keys_in;
 use consort_cluster::model::sampling::sampled_key;
 use consort_data::route::keys_of;
 use consort_data::{Command, database};
@@ -71,10 +72,12 @@ impl ServerHost {
 
     #[inline(never)]
     pub(super) fn pick_from_run(&self, run: &Run) -> Samples {
-        let sample = |(index, weight)| {
+        let sample = |(index, weight): (usize, u64)| {
             let arguments = run.list.arguments_of(&run.list.members[index]);
             let mut sampled = self.sampled(arguments, weight);
-            (sampled.keys, sampled.key_count) = (vec![sampled_key(&arguments[1])], 1);
+            sampled.keys =
+                keys_in(run.list.members[index].command, arguments).map(|key| sampled_key(key)).collect();
+            sampled.key_count = sampled.keys.len() as _;
             (index, sampled)
         };
         self.worker.sampling.borrow_mut().pick(run.count()).map(sample).collect()

@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use consort_cluster::model::replica_set::is_conditional_write;
+use consort_cluster::model::run::keys_in;
 use consort_data::registry::Spread;
 use consort_data::route::keys_of;
 use consort_data::slot::key_slot;
@@ -73,13 +74,14 @@ impl ServerHost {
                 continue;
             }
             for member in run.list.members[same].iter().filter(|_| !skips(1)) {
-                let (arguments, keys) = (run.list.arguments_of(member), member.keys(&run.list.arguments));
+                let arguments = run.list.arguments_of(member);
                 let used = Use {
                     is_conditional: is_conditional_write(command, arguments),
                     ..Use::plain(command.name)
                 };
                 let count = if is_plain { SAMPLER.with_borrow_mut(Sampler::pick) } else { 1 };
-                self.sample_keys(used, keys.iter().map(|key| database::name_of(key)), false, (count, now_ms));
+                let names = keys_in(command, arguments).map(|key| database::name_of(key));
+                self.sample_keys(used, names, matches!(command.spread, Spread::OneSlot), (count, now_ms));
             }
         }
     }
