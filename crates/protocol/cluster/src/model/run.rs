@@ -84,9 +84,6 @@ pub fn reply_at(reply: &Value, index: usize) -> &Value {
 /// keyspace must not refuse the writes to another. `None` if the limit is too small for joined commands.
 #[inline]
 pub fn shared_limit<'p>(placement: &'p Placement, key: &[u8]) -> Option<Option<&'p Bytes>> {
-    if placement.memory_limits.is_empty() {
-        return Some(None);
-    }
     match longest_prefix(&placement.memory_limits, key).filter(|(_, limit)| limit.max_bytes > 0) {
         Some((prefix, limit)) => (limit.max_bytes >= MIN_LIMIT_BYTES).then_some(Some(prefix)),
         None => Some(None),

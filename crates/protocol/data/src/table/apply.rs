@@ -80,7 +80,7 @@ impl Table {
                 }
             }
             if count > 2 {
-                self.prefetch_for_apply(keys[..count].iter().copied());
+                self.prefetch_for_apply(keys[..count].iter().copied(), 0);
             }
         }
         operations.try_for_each(|operation| operation.map(drop))
@@ -111,14 +111,12 @@ impl Table {
         operations: &mut Operations<'o>,
         mut apply: impl FnMut(&mut Table, &Operation<'o>, Hint),
     ) {
-        while !batch.is_empty() {
-            let hints =
-                self.prefetch_for_apply(batch.iter().map(|operation| operation.key().unwrap_or_default()));
-            for (operation, hint) in batch.iter().zip(&hints) {
-                if let Operation::Set { key, value, .. } = operation {
-                    self.prefetch_old_value(hint, key.len() + value.len());
-                }
-            }
+        while let Some(first) = batch.first() {
+            // An overwrite digests the old value, which is often as long as the new ones.
+            let bytes =
+                if let Operation::Set { key, value, .. } = first { key.len() + value.len() } else { 0 };
+            let hints = self
+                .prefetch_for_apply(batch.iter().map(|operation| operation.key().unwrap_or_default()), bytes);
             for (operation, hint) in batch.iter().zip(hints) {
                 apply(self, operation, hint);
             }

@@ -17,7 +17,7 @@ const LINE_BYTES: usize = 64;
 /// Two or three cache lines.
 pub(super) const PREFIX_BYTES: usize = 100;
 /// Beyond this the processor notices the sequence by itself.
-const MAX_OVERWRITE_BYTES: usize = 512;
+const MAX_ENTRY_BYTES: usize = 512;
 
 /// A key's recent location, or its insertion point.
 #[derive(Clone, Copy, Debug, Default)]
@@ -29,12 +29,16 @@ pub struct Hint {
 impl Table {
     /// Prefetches only the first [`Table::PREFETCH_BATCH`] keys.
     pub fn prefetch<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) -> [Hint; PREFETCH_BATCH] {
-        self.prefetch_with(keys, false)
+        self.prefetch_with(keys, false, PREFIX_BYTES)
     }
 
-    /// Like [`Table::prefetch`], also for the records of accesses that a change of the keys updates.
-    pub fn prefetch_for_apply<'k>(&self, keys: impl Iterator<Item = &'k [u8]>) -> [Hint; PREFETCH_BATCH] {
-        self.prefetch_with(keys, true)
+    /// Like [`Table::prefetch`], also for the keys' records of accesses, and this much of each entry.
+    pub fn prefetch_for_apply<'k>(
+        &self,
+        keys: impl Iterator<Item = &'k [u8]>,
+        entry_bytes: usize,
+    ) -> [Hint; PREFETCH_BATCH] {
+        self.prefetch_with(keys, true, entry_bytes.clamp(PREFIX_BYTES, MAX_ENTRY_BYTES))
     }
 
     #[inline]
@@ -42,6 +46,7 @@ impl Table {
         &self,
         keys: impl Iterator<Item = &'k [u8]>,
         needs_accesses: bool,
+        entry_bytes: usize,
     ) -> [Hint; PREFETCH_BATCH] {
         let mut hints = [Hint::default(); PREFETCH_BATCH];
         let mut targets = [(0, self.leaves.leaf(0)); PREFETCH_BATCH];
@@ -65,7 +70,7 @@ impl Table {
         let mut entries = [&[][..]; PREFETCH_BATCH];
         for ((entry, hint), (position, leaf)) in entries.iter_mut().zip(&mut hints).zip(targets) {
             hint.index = leaf.lower_bound(*position);
-            *entry = leaf.entry_prefix(hint.index, PREFIX_BYTES);
+            *entry = leaf.entry_prefix(hint.index, entry_bytes);
         }
         prefetch_all(&entries[..count]);
         // A small collection is searched from its beginning to its end.
@@ -75,15 +80,6 @@ impl Table {
             }
         }
         hints
-    }
-
-    /// An overwrite digests the old value, which is often as long as the new one.
-    #[inline]
-    pub(super) fn prefetch_old_value(&self, hint: &Hint, bytes: usize) {
-        if bytes > PREFIX_BYTES {
-            let entry = self.leaves.leaf(hint.leaf).entry_prefix(hint.index, bytes.min(MAX_OVERWRITE_BYTES));
-            entry.iter().skip(PREFIX_BYTES).rev().step_by(LINE_BYTES).for_each(prefetch);
-        }
     }
 
     /// A single key has no cache misses to overlap.

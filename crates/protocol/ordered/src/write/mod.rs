@@ -62,6 +62,6 @@ impl Replica {
 
     fn prefetch(&self, entries: &[Entry]) -> Option<[Hint; Table::PREFETCH_BATCH]> {
         let keys = entries.iter().map(|entry| Payload::first_key(&entry.payload).unwrap_or_default());
-        (entries.len() > 1).then(|| self.state.table().prefetch_for_apply(keys))
+        (entries.len() > 1).then(|| self.state.table().prefetch_for_apply(keys, 0))
     }
 }

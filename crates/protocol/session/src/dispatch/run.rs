@@ -177,14 +177,13 @@ impl<H: Host> Dispatch<H> {
         let max = if max_mixed == 0 && (has_options || notifies) { 0 } else { usize::MAX };
         let run = self.collect(input, max, |run, (command, arguments, group)| {
             let is_set = joins_sets && run.has_only_sets() && arguments.len() == 3 && command.name == "set";
-            let (key, first) = (&arguments[1], *run.groups.first().unwrap_or(&group));
+            let first = *run.groups.first().unwrap_or(&group);
             let (is_new, is_scattered) = (!run.groups.contains(&group), was_scattered || group != first);
             let has_several = !is_set && arguments.len() > 2 && !command.has_one_key();
-            let mut shares_limit =
+            let shares_limit =
                 |key: &Bytes| shared_limit(&placement, key).is_some_and(|it| *first_limit.get_or_insert(it) == it);
             let ends_run = (!is_set && run.count() >= max_mixed)
-                || !shares_limit(key)
-                || (has_several && !keys_in(command, arguments).all(shares_limit))
+                || (!placement.memory_limits.is_empty() && !keys_in(command, arguments).all(shares_limit))
                 || (has_several && !self.keeps_keys_together(command, arguments, group))
                 // A read before its group's first write needs neither the leader nor a commit.
                 || (command.is_read() && (is_new || !serves_reads(group)))
