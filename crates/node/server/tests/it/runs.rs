@@ -143,6 +143,19 @@ fn a_full_keyspace_refuses_only_the_commands_that_change_it() {
 }
 
 #[test]
+fn a_full_keyspace_judges_a_command_behind_the_writes_that_lead_to_its_key() {
+    let cluster = Cluster::start(1, "partitions = 1");
+    let mut client = cluster.client(0);
+    client.call_until_ok("KEYSPACE CREATE k: STRATEGY raft MAXMEMORY 5mb");
+    client.call_until_success("RPUSH k:a x");
+    client.call_until_ok(&format!("MSET k:b 1 k:long {}", "x".repeat(6 << 20)));
+    eventually("a full keyspace", || is_error(&client.call("INCR k:b"), "OOM").then_some(()));
+    let replies = pipeline(&mut client, "DEL k:a; RENAME k:a k:c; APPEND k:c 1; GET k:b");
+    assert!(is_error(&replies[1], "ERR no such key") && is_error(&replies[2], "OOM"), "{replies:?}");
+    assert_eq!([&replies[0], &replies[3]], [&Value::Integer(1), &bulk("1")]);
+}
+
+#[test]
 fn every_strategy_answers_each_command() {
     let script = "SET #a 1 EX 1000; INCR #b; HSET #h f 1; SADD #s x y; PING; INCR #a; LPUSH #b x; SETNX #c 1; PING; \
         INCR #a; INCR #a; DEL #a; INCR #a; RPUSH #l x; RPUSH #l y; HEXPIRE #h 900 FIELDS 2 f g; SET #b 2 NX; \

@@ -1,7 +1,6 @@
 //! Takes a [run](consort_cluster::model::run) through the stages of a write. A refusal applies only to the
 //! commands that would get it alone; the others are admitted again without them.
 
-use bytes::Bytes;
 use consort_cluster::bug::Bug;
 use consort_cluster::contract::outbox::{Outbox, Requester, Work};
 use consort_cluster::contract::wire::call::encode_value;
@@ -47,7 +46,7 @@ impl Replica {
         self.propose(work, draft, &parts, now, outbox);
     }
 
-    /// Tries each write behind the permitted writes of its keys, and leaves out those that are refused.
+    /// Tries each write behind the permitted writes that it depends on, and leaves out those that are refused.
     /// `None` if nothing is left.
     #[cold]
     fn draft_permitted(
@@ -64,12 +63,9 @@ impl Replica {
         let (mut kept, mut refused) = (Commands::new(), Vec::new());
         for (index, (command, arguments)) in work.call.commands().enumerate() {
             kept.push((command, arguments.to_vec()));
-            let is_shared = |key: &Bytes| keys_in(command, arguments).any(|own| own == key);
-            let writes =
-                kept.iter().filter(|(other, its)| !other.is_read() && keys_in(other, its).any(is_shared));
             if !command.is_read()
                 && let Err(Detour::Refuse(refusal)) =
-                    self.draft_run(&with(writes.cloned().collect()), now, outbox)
+                    self.draft_run(&with(last_with_causes(&kept)), now, outbox)
             {
                 kept.pop();
                 refused.push((index, Reply::Refused(refusal).into_value()));
@@ -105,4 +101,17 @@ impl Replica {
         let mut draft = Draft { prepared, stamp, reported: None, growth: Vec::new() };
         self.admit_draft(work, &mut draft, now, outbox).map(|()| (draft, parts))
     }
+}
+
+/// The last command, and the writes that affect its keys, also by way of other keys.
+fn last_with_causes(commands: &Commands) -> Commands {
+    let (mut keys, mut found) = (Vec::new(), Commands::new());
+    for (command, arguments) in commands.iter().rev().filter(|(command, _)| !command.is_read()) {
+        if found.is_empty() || keys_in(command, arguments).any(|key| keys.contains(&key)) {
+            keys.extend(keys_in(command, arguments));
+            found.push((command, arguments.clone()));
+        }
+    }
+    found.reverse();
+    found
 }
