@@ -5,10 +5,8 @@ use std::rc::Weak;
 
 pub trait Polled {
     /// Handles the input that has arrived, without waiting and without using the worker's shard.
-    fn poll_now(&self);
-
-    /// A client connection that has moved here and has input goes back, instead of waiting for the script.
-    fn return_to_first_worker(&self) {}
+    /// A connection that has moved here returns to its first worker instead, whatever `may_answer` is.
+    fn poll_now(&self, may_answer: bool);
 }
 
 #[derive(Debug, Default)]
@@ -26,7 +24,7 @@ impl PolledSet {
         sockets.push(socket);
     }
 
-    pub fn for_each(&self, poll: impl Fn(&dyn Polled)) {
-        self.0.borrow().iter().filter_map(Weak::upgrade).for_each(|socket| poll(&*socket));
+    pub fn poll_all(&self, may_answer: bool) {
+        self.0.borrow().iter().filter_map(Weak::upgrade).for_each(|socket| socket.poll_now(may_answer));
     }
 }

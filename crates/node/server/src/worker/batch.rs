@@ -228,7 +228,9 @@ impl Worker {
                 engine.inputs.push_back(input);
             }
             Delivery::Requests(requests) => engine.inputs.extend(requests.into_iter().map(Input::Request)),
-            Delivery::Replies(..) | Delivery::Published(..) => self.pass_to_connections(state, delivery),
+            Delivery::Replies(..) | Delivery::Published(..) | Delivery::Connection(_) => {
+                self.pass_to_connections(state, delivery)
+            }
             Delivery::Reads { worker, client, mut reads } => {
                 reads.answer(&mut engine.shard, self.node.clock.now());
                 self.node.context.stats.add_counts(engine.shard.take_counts());
@@ -249,7 +251,6 @@ impl Worker {
                 let answer = keys_in_slot(&engine.shard, partition, query);
                 state.for_workers[worker_of(id)].replies.push((id, Reply::Done(answer), None));
             }
-            Delivery::Connection(accepted) => (self.start_connection)(self, accepted),
             Delivery::Recover(orders, reply) => {
                 let now = self.node.clock.now();
                 orders.iter().for_each(|order| engine.shard.recover(order, now));
@@ -271,9 +272,9 @@ impl Worker {
         }
     }
 
-    /// Replies and messages keep their order, so that no invalidation falls behind a reply.
+    /// These keep their order: a message needs its connection, and no invalidation may fall behind a reply.
     #[inline]
-    pub(super) fn pass_to_connections(&self, state: &mut State, delivery: Delivery) {
+    pub(super) fn pass_to_connections(self: &Rc<Self>, state: &mut State, delivery: Delivery) {
         match delivery {
             Delivery::Replies(replies, _charge) => {
                 replies.into_iter().for_each(|(id, reply, position)| self.reply(state, id, reply, position))
@@ -282,6 +283,7 @@ impl Worker {
                 push.subscriber.deliveries.lock().pending -= 1;
                 self.deliver(state, push);
             }
+            Delivery::Connection(accepted) => (self.start_connection)(self, accepted),
             _ => unreachable!("not for a connection"),
         }
     }

@@ -101,7 +101,7 @@ impl Worker {
                 requests.extend(all.extract_if(.., |request| request.connection != caller));
                 all.is_empty()
             }
-            other => matches!(other, Delivery::Reads { .. } | Delivery::Connection(Accepted::Client(..))),
+            other => matches!(other, Delivery::Reads { .. }),
         };
         for delivery in self.inbox.take_matching(must_answer) {
             match delivery {
@@ -111,7 +111,6 @@ impl Worker {
                     let charge = Default::default();
                     self.bus.inboxes[worker].push(Delivery::ReadsAnswered { client, reads, charge });
                 }
-                Delivery::Connection(accepted) => (self.start_connection)(self, accepted),
                 _ => {}
             }
         }
@@ -122,7 +121,7 @@ impl Worker {
             .for_each(|it| self.refuse(it, &refusal));
         self.pass_on_during_script();
         self.busy_error.set(Some(error));
-        self.polled_clients.for_each(|client| client.poll_now());
+        self.polled_clients.poll_all(true);
         self.busy_error.set(None);
     }
 
@@ -144,11 +143,15 @@ impl Worker {
         }
     }
 
-    /// Exchanges the requests and replies of this worker's connections with the other workers.
-    fn pass_on_during_script(&self) {
+    /// Exchanges what concerns this worker's connections with the other threads.
+    fn pass_on_during_script(self: &Rc<Self>) {
         let state = &mut *self.state.borrow_mut();
-        let arrived =
-            self.inbox.take_matching(|it| matches!(it, Delivery::Replies(..) | Delivery::Published(..)));
+        let arrived = self.inbox.take_matching(|it| {
+            matches!(
+                it,
+                Delivery::Replies(..) | Delivery::Published(..) | Delivery::Connection(Accepted::Client(..))
+            )
+        });
         arrived.into_iter().for_each(|delivery| self.pass_to_connections(state, delivery));
         self.pass_on_replies(state);
     }
@@ -179,10 +182,10 @@ impl Host for ScriptHost {
         };
         if is_long && check().is_ok() {
             worker.queues_in_inbox.set(true);
-            worker.polled_peers.for_each(|peer| peer.poll_now());
+            worker.polled_peers.poll_all(true);
         }
         worker.pass_on_during_script();
-        worker.polled_clients.for_each(|client| client.return_to_first_worker());
+        worker.polled_clients.poll_all(false);
         if is_long && worker.index == 0 && began >= self.next_summary.get() {
             self.next_summary.set(began + SUMMARY_INTERVAL);
             send_summary(&*worker);

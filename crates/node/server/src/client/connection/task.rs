@@ -237,37 +237,32 @@ impl Served {
 }
 
 impl Polled for Served {
-    fn return_to_first_worker(&self) {
+    /// Reads nothing from the script's own connection, or from those that wait for an earlier reply.
+    fn poll_now(&self, may_answer: bool) {
         let Ok(mut slot) = self.connection.try_borrow_mut() else { return };
         let Some((connection, ConnectionGuard { worker, .. })) = &mut *slot else { return };
-        if worker.index == self.first_worker
-            || Some(worker.placement().epoch) < self.epoch
-            || connection.reading_ended.is_some()
-            || connection.dispatch.host.has_backup()
-            || !connection.dispatch.may_suspend()
-            || !connection.read_now()
+        if may_answer {
+            // A reply from just before the script may be unsent, as on a socket not yet known to be writable.
+            connection.pipeline.borrow_mut().send_now(&connection.dispatch.host.context().stats);
+        }
+        let may_return = worker.index != self.first_worker
+            && Some(worker.placement().epoch) >= self.epoch
+            && !connection.dispatch.host.has_backup()
+            && connection.dispatch.may_suspend();
+        if connection.reading_ended.is_some()
+            || !(may_return || (may_answer && connection.dispatch.accepts_more()))
+            || !(connection.read_now() || connection.dispatch.has_deferred())
         {
             return;
         }
         connection.pipeline.borrow().wake();
         drop(slot);
-        self.move_to(self.first_worker);
-    }
-
-    /// Reads nothing from the script's own connection, or from those that wait for an earlier reply.
-    fn poll_now(&self) {
-        let Ok(mut slot) = self.connection.try_borrow_mut() else { return };
-        let Some((connection, _)) = &mut *slot else { return };
-        // A reply from just before the script may be unsent, as on a socket not yet known to be writable.
-        connection.pipeline.borrow_mut().send_now(&connection.dispatch.host.context().stats);
-        if connection.reading_ended.is_some() || !connection.dispatch.accepts_more() {
-            return;
+        if may_return {
+            self.move_to(self.first_worker);
         }
-        if connection.read_now() || connection.dispatch.has_deferred() {
+        if let Some((connection, _)) = self.connection.borrow_mut().as_mut().filter(|_| may_answer) {
             connection.run_commands();
-            let mut pipeline = connection.pipeline.borrow_mut();
-            pipeline.send_now(&connection.dispatch.host.context().stats);
-            pipeline.wake();
+            connection.pipeline.borrow_mut().send_now(&connection.dispatch.host.context().stats);
         }
     }
 }

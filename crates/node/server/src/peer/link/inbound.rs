@@ -239,7 +239,7 @@ struct Inbound<S> {
 }
 
 impl<S: Sink> Polled for RefCell<Inbound<S>> {
-    fn poll_now(&self) {
+    fn poll_now(&self, _: bool) {
         let Some(mut inbound) = self.try_borrow_mut().ok().filter(|inbound| inbound.error.is_none()) else {
             return;
         };

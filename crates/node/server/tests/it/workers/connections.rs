@@ -3,7 +3,7 @@
 use consort_resp::Value;
 
 use crate::support::client::{bulk, elements, is_error, text_of};
-use crate::support::{Client, Cluster, eventually};
+use crate::support::{Client, Cluster, eventually, request, request_of, reserve_processor};
 
 const ROTATING: &str = "partitions = 4\nworkers = 3\ndevelopment.rotate_connections = 'yes'";
 
@@ -70,6 +70,34 @@ fn a_moving_subscriber_gets_each_message_and_reply_in_order() {
     eventually("the end of the subscription", || {
         elements(&publisher.call("PUBSUB CHANNELS")).is_empty().then_some(())
     });
+}
+
+#[test]
+fn a_subscriber_that_moves_to_a_worker_with_a_slow_script_loses_no_message() {
+    let _processor = reserve_processor();
+    let cluster = Cluster::start(1, ROTATING);
+    let [mut client, mut publisher, mut caller] = [0; 3].map(|node| cluster.client(node));
+    caller.call_until_ok("SET k 0");
+    client.call("HELLO 3");
+    client.call("SUBSCRIBE c");
+    let slow =
+        request_of(&[b"EVAL", b"local ends = os.clock() + 0.05 while os.clock() < ends do end", b"1", b"k"]);
+    for number in 0..60 {
+        caller.send(&slow).unwrap();
+        // The subscriber moves on during the script, and the message follows it.
+        for command in ["PING", "PING"] {
+            std::thread::sleep(std::time::Duration::from_millis(3));
+            client.send(&request(command)).unwrap();
+        }
+        publisher.call(&format!("PUBLISH c {number}"));
+        let received = [0; 3].map(|_| client.read().unwrap());
+        assert!(
+            received
+                .iter()
+                .any(|it| matches!(it, Value::Push(words) if words[2] == bulk(&number.to_string())))
+        );
+        caller.read().unwrap();
+    }
 }
 
 #[test]

@@ -88,7 +88,7 @@ fn connections_that_have_gathered_on_worker_0_leave_its_script() {
     caller.send(&request_of(&[b"EVAL", b"while true do end", b"1", own.as_bytes()])).unwrap();
     wait_for_script(&cluster);
     let replies = clients.each_mut().map(read);
-    assert_eq!(replies.iter().filter(|it| **it == [bulk("v"), bulk("v")]).count(), 4, "{replies:?}");
+    assert!(replies.iter().filter(|it| **it == [bulk("v"), bulk("v")]).count() >= 4, "{replies:?}");
     assert_eq!(cluster.client(0).call("SCRIPT KILL"), Value::OK);
     assert!(error_of(&caller.read().unwrap()).contains("killed by user"));
     clients.iter_mut().for_each(|client| assert_eq!(read(client), [bulk("v"), bulk("v")]));
