@@ -46,8 +46,8 @@ impl Replica {
         self.propose(work, draft, &parts, now, outbox);
     }
 
-    /// Tries each write behind the permitted writes that it depends on, and leaves out those that are refused.
-    /// `None` if nothing is left.
+    /// Tries each write behind the permitted writes that it depends on, and leaves out those that are
+    /// refused. `None` if nothing is left.
     #[cold]
     fn draft_permitted(
         &mut self,
