@@ -205,7 +205,6 @@ impl Worker {
             engine.dirty = true;
             engine.replies.on_dispatch();
             self.dispatch_outputs(engine, &mut self.state.borrow_mut());
-            engine.inputs.extend(engine.written.take().map(|number| Input::Written { number }));
             time = self.node.clock.time();
             engine.shard.end_step(time);
         }

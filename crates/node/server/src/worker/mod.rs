@@ -122,8 +122,6 @@ struct Engine {
     memory: memory::Reported,
     replies: memory::ShardReplies,
     outbox: Outbox,
-    /// The last batch that was written at once and has not yet been reported to the shard.
-    written: Option<u64>,
     published: Time,
     dirty: bool,
     roles_changed: bool,
@@ -219,7 +217,6 @@ impl Worker {
             memory: memory::Reported::default(),
             replies: memory::ShardReplies::default(),
             outbox: Outbox::default(),
-            written: None,
             published: Time(0),
             dirty: true,
             roles_changed: true,

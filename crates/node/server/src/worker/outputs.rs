@@ -14,7 +14,7 @@ use consort_session::pubsub::Push;
 use consort_session::replies::Outcome;
 use consort_state::clients::Client;
 use consort_state::clients::memory::NEGLIGIBLE_BYTES;
-use consort_types::{CATALOGUE, PartitionId, Urgency};
+use consort_types::{CATALOGUE, PartitionId};
 
 use super::slab::worker_of;
 use super::{Engine, ForWorker, ReplyTo, State, Worker, account, events};
@@ -127,11 +127,6 @@ impl Worker {
                 Output::Send { to, message } => {
                     engine.outbox.send(to, &message, &self.node.context.stats);
                 }
-                Output::Persist(batch)
-                    if batch.urgency == Urgency::Relaxed && engine.log.write_now(&batch) =>
-                {
-                    engine.written = batch.notify_written.then_some(batch.number);
-                }
                 Output::Persist(batch) => state.jobs.push(Job::Persist(batch)),
                 Output::Fetch { partition, from, to, max_bytes } => {
                     state.jobs.push(Job::Fetch { partition, from, to, max_bytes });
@@ -198,7 +193,7 @@ impl Worker {
         }
         engine.outputs = outputs;
         engine.outbox.flush(&self.node.context.stats);
-        engine.log.push(&mut state.jobs);
+        engine.inputs.extend(engine.log.push(&mut state.jobs).map(|number| Input::Written { number }));
     }
 
     #[inline]

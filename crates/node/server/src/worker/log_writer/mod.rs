@@ -5,7 +5,7 @@
 //! step of a compaction or repair), so that those do not delay commits for long.
 //!
 //! Batches with a lower [`Urgency`] are written at once and synced a little later. The worker writes relaxed
-//! batches itself when the log is free ([`LogHandle::write_now`]), which is cheaper than two thread wakeups.
+//! batches itself when the log is free ([`LogHandle::push`]), which is cheaper than two thread wakeups.
 //!
 //! Where asynchronous writes are available ([`DirectWriter`]), most batches bypass the thread: if no writer
 //! has the [`Turn`], the queued batches are submitted to the kernel, which notifies the worker when they are
@@ -135,12 +135,23 @@ pub struct LogHandle {
 
 impl LogHandle {
     /// Queues and drains `jobs`. Must also be called, even with no jobs, after [`LogHandle::take_written`] to
-    /// start those queued meanwhile.
-    pub fn push(&self, jobs: &mut Vec<Job>) {
+    /// start those queued meanwhile. Returns the last batch with `notify_written` that it wrote itself.
+    pub fn push(&self, jobs: &mut Vec<Job>) -> Option<u64> {
         let mut queue = self.shared.queue.lock();
-        queue.unwritten += jobs.iter().filter(|job| matches!(job, Job::Persist(_))).count();
-        queue.jobs.append(jobs);
+        let mut written = None;
+        for job in jobs.drain(..) {
+            match job {
+                Job::Persist(batch) if self.write_now(&mut queue, &batch) => {
+                    written = batch.notify_written.then_some(batch.number).or(written);
+                }
+                job => {
+                    queue.unwritten += usize::from(matches!(job, Job::Persist(_)));
+                    queue.jobs.push(job);
+                }
+            }
+        }
         self.writer.schedule(&self.shared, &mut queue);
+        written
     }
 
     /// A descriptor that becomes readable when [`LogHandle::take_written`] has a result; `None` without
@@ -160,9 +171,9 @@ impl LogHandle {
 
     /// Writes a relaxed batch on the calling thread, if the log is free and no earlier batch is pending.
     /// Returns whether it did.
-    pub fn write_now(&self, batch: &Batch) -> bool {
-        let mut queue = self.shared.queue.lock();
-        if queue.unwritten > 0 || queue.stopping || queue.turn == Turn::Kernel {
+    fn write_now(&self, queue: &mut Queue, batch: &Batch) -> bool {
+        let is_free = queue.unwritten == 0 && !queue.stopping && queue.turn != Turn::Kernel;
+        if batch.urgency != Urgency::Relaxed || !is_free {
             return false;
         }
         let Some(mut journal) = self.writer.journal.try_lock() else { return false };

@@ -99,20 +99,38 @@ fn kernel_thread_and_worker_write_one_log() {
         4 => Batch { urgency: Urgency::Soon, ..batch(number, 100) },
         _ => batch(number, 5000),
     };
+    let mut jobs = Vec::new();
     for number in 1..=400 {
-        let batch = batch_for(number);
-        if batch.urgency != Urgency::Relaxed || !handle.write_now(&batch) {
-            handle.push(&mut vec![Job::Persist(batch)]);
+        jobs.push(Job::Persist(batch_for(number)));
+        // A lent shard may leave a batch behind, which is then handed over together with the next.
+        if mixed(number) % 7 < 5 {
+            handle.push(&mut jobs);
         }
         if mixed(number) % 7 == 0 {
             wait_for(&handle, &inbox, number);
             assert_eq!(last_in_files(&folder), number, "a durable batch is in the files");
         }
     }
-    handle.push(&mut vec![Job::Persist(batch(401, 77))]);
+    jobs.push(Job::Persist(batch(401, 77)));
+    handle.push(&mut jobs);
     handle.stop().unwrap();
     drop(handle);
     assert_eq!(last_in_files(&folder), 401, "stopping finishes the queued batches");
+}
+
+#[test]
+fn relaxed_batch_is_written_in_place_only_behind_written_ones() {
+    let folder = Folder::default();
+    let (handle, inbox) = opened(&folder);
+    let relaxed = |number, notify_written| {
+        Job::Persist(Batch { urgency: Urgency::Relaxed, notify_written, ..batch(number, 10) })
+    };
+    // The thread takes the journal only for a job or a sync, so nothing competes for the first two.
+    assert_eq!(handle.push(&mut vec![relaxed(1, true), relaxed(2, false)]), Some(1));
+    assert_eq!(handle.push(&mut vec![Job::Persist(batch(3, 10)), relaxed(4, true)]), None);
+    wait_for(&handle, &inbox, 4);
+    assert_eq!(last_in_files(&folder), 4);
+    handle.stop().unwrap();
 }
 
 /// Runs in its own process, because other tests could not open files meanwhile.
