@@ -21,7 +21,7 @@ use super::reconcile::nodes_of;
 /// Once the nodes needed for a request have been silent this long, the request waits only for
 /// `UNAVAILABLE_WAIT`.
 const UNAVAILABLE_AFTER: Duration = Duration::from_secs(3);
-const UNAVAILABLE_WAIT: Duration = Duration::from_millis(200);
+pub(super) const UNAVAILABLE_WAIT: Duration = Duration::from_millis(200);
 
 pub(super) fn readable_nodes(placement: &Placement, partition: PartitionId) -> impl Iterator<Item = NodeId> {
     let read_replicas = placement.read_replicas_of(partition).iter().filter(|reader| reader.ready);
@@ -132,8 +132,7 @@ impl Shard {
             // Merged replicas detect their own missing quorums.
             return deadline;
         }
-        let silent = |node: &NodeId| *node != self.options.node && !self.peers.is_alive(*node, now);
-        let is_gone = |node: &NodeId| silent(node) && self.peers.silent_for(*node, now) > UNAVAILABLE_AFTER;
+        let is_gone = |node: &NodeId| self.is_gone(*node, now);
         let without_majority = |partition: PartitionId| {
             let nodes = nodes_of(&self.placement, partition);
             !nodes.is_empty() && nodes.iter().filter(|node| is_gone(node)).count() * 2 >= nodes.len()
@@ -148,6 +147,18 @@ impl Shard {
             None => !leads() && without_majority(partition),
         };
         if unavailable { deadline.min(now + UNAVAILABLE_WAIT) } else { deadline }
+    }
+
+    fn is_gone(&self, node: NodeId, now: Time) -> bool {
+        self.peers.silent_for(node, now) > UNAVAILABLE_AFTER
+            && node != self.options.node
+            && !(self.peers.is_alive(node, now) && self.peers.reachable(node).is_some())
+    }
+
+    /// Whether every replica of a merged group has long been silent.
+    pub(super) fn has_lost_replicas(&self, group: PartitionId, now: Time) -> bool {
+        let set = self.placement.replica_sets.get(&group).filter(|set| !set.members.is_empty());
+        set.is_some_and(|set| set.members.keys().all(|node| self.is_gone(*node, now)))
     }
 
     pub(super) fn unavailability_reason(&self, partition: PartitionId, now: Time) -> String {

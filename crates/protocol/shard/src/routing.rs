@@ -25,6 +25,7 @@ use consort_resp::ErrorCode;
 use consort_types::{CATALOGUE, NodeId, Now, PartitionId, Time, planted};
 
 use super::acknowledged::may_write;
+use super::reads::UNAVAILABLE_WAIT;
 use super::replica::Replica;
 use super::runs::Separated;
 use super::{Shard, forward};
@@ -170,6 +171,10 @@ impl Shard {
         }
         if let Some(family) = self.placement.family(partition) {
             let to = match work.weak_level() {
+                _ if family == Family::Merged && self.has_lost_replicas(partition, now.time) => {
+                    work.deadline = work.deadline.min(now.time + UNAVAILABLE_WAIT);
+                    None
+                }
                 // Had others been in flight it would have followed them, so an ordered read here has waited.
                 Some(_) => self.pick_for_weak_read(partition, work.ordered, now),
                 None if family == Family::Merged => self

@@ -89,6 +89,30 @@ fn node_keeps_serving_when_the_only_holder_of_its_write_dies() {
 }
 
 #[test]
+fn node_without_a_replica_refuses_quickly_once_all_have_long_been_silent() {
+    for replica_set in [multi_primary(), leaderless(false)] {
+        let mut cluster = Cluster::new(&[0; 4], replica_set);
+        assert_eq!(cluster.execute(FOUR, "SET k v", 50), "OK");
+        cluster.cut_off(&[FOUR]);
+        cluster.run_for(Duration::from_secs(2));
+        let early = cluster.ask(FOUR, "GET k", None);
+        cluster.run_for(Duration::from_millis(1100));
+        assert_eq!(cluster.reply(early), "nothing", "the replicas might still have returned");
+        cluster.give(FOUR, Input::PeerLost { node: ONE });
+        cluster.give(FOUR, Input::PeerLost { node: TWO });
+        cluster.give(FOUR, Input::PeerLost { node: THREE });
+        let later = ["GET k", "SET k w"].map(|command| cluster.ask(FOUR, command, None));
+        cluster.run_for(Duration::from_millis(400));
+        for reply in [early, later[0], later[1]].map(|id| cluster.reply(id)) {
+            assert!(reply.starts_with("CLUSTERDOWN"), "{reply}");
+        }
+        cluster.cut.clear();
+        cluster.run_for(Duration::from_secs(1));
+        assert_eq!(cluster.execute(FOUR, "GET k", 50), "v");
+    }
+}
+
+#[test]
 fn lagging_replica_uses_a_fresher_one_until_it_has_caught_up() {
     let mut cluster = with_lagging_replica(multi_primary());
     cluster.run_for(Duration::from_secs(3));
