@@ -220,7 +220,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
     (
         "protocol/data",
         &[
-            "counts defrag disposal errors eviction number",
+            "counts defrag disposal effort errors eviction number",
             "database glob reply_memory varint",
             "slot",
             "location",

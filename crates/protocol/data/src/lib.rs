@@ -13,7 +13,7 @@
 //!
 //! | modules, lowest layer first | contents |
 //! |---|---|
-//! | `counts`, `defrag`, `disposal`, `errors`, `eviction`, `number`, `glob`, `reply_memory`, `varint` | Utilities, error replies |
+//! | `counts`, `defrag`, `disposal`, `effort`, `errors`, `eviction`, `number`, `glob`, `reply_memory`, `varint` | Utilities, error replies |
 //! | `database`, `slot`, `location`, `capture` | A key's database, slot, keyspace and change feeds |
 //! | `collection`, `sketch`, `entry`, `mutation`, `item` | Values and their changes |
 //! | `table`, `crdt` | Ordered and merged state |
@@ -35,6 +35,7 @@ pub mod cross_group;
 pub mod database;
 pub mod defrag;
 pub mod disposal;
+pub mod effort;
 mod entry;
 pub mod errors;
 pub mod events;

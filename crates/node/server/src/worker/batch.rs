@@ -19,7 +19,7 @@ use std::time::Duration;
 use consort_cluster::contract::Input;
 use consort_cluster::model::admission::MAX_BATCH_TIME;
 use consort_cluster::model::request::Reply;
-use consort_data::Table;
+use consort_data::{Table, effort};
 use consort_process::allocator::{self, DeferredCounts};
 use consort_process::charge::TransitCharge;
 use consort_resp::Value;
@@ -137,7 +137,7 @@ impl Worker {
             self.bus.handed_over[self.index].store(engine.shard.leads_none(), Ordering::Release);
         }
         let next_publish = if engine.dirty { engine.published + PUBLISH_INTERVAL } else { Time::NEVER };
-        engine.wake_at().min(next_publish).min(others_due_at)
+        self.lend_timer(engine, time).min(next_publish).min(others_due_at)
     }
 
     #[inline]
@@ -176,6 +176,7 @@ impl Worker {
         engine.shard.trace_one_in(self.node.context.diagnostics.load().max_stride());
         engine.shard.begin_batch(time);
         engine.replies.renew_shares(&self.bus.peers);
+        let long_command = self.long_command_effort();
         while time <= late_at && engine.has_input() {
             std::mem::swap(&mut engine.inputs, &mut self.later_inputs.borrow_mut());
             for turn in (0..Table::PREFETCH_BATCH).cycle() {
@@ -188,6 +189,7 @@ impl Worker {
                 counts.publish();
                 self.report_memory(engine, now);
                 engine.replies.before_step(&input, &self.node.context);
+                effort::notify_after(long_command);
                 engine.shard.step(now, input, &mut engine.outputs);
                 time = self.node.clock.time();
                 engine.shard.end_step(time);
@@ -197,10 +199,12 @@ impl Worker {
             }
             std::mem::swap(&mut engine.inputs, &mut self.later_inputs.borrow_mut());
             engine.replies.set_limits(None, &self.node.context);
+            effort::notify_after(long_command);
             match time > late_at {
                 true => engine.shard.finish_late(now, time, &mut engine.outputs),
                 false => engine.shard.finish(now, &mut engine.outputs),
             }
+            effort::notify_after(usize::MAX);
             self.node.context.stats.add_counts(engine.shard.take_counts());
             engine.dirty = true;
             engine.replies.on_dispatch();

@@ -2,15 +2,16 @@
 //! would cost several times as much as most commands.
 //!
 //! Any worker answers its connections' reads from the shard. Under light load, worker 0 also runs the batches
-//! of a few brief inputs, and awaits their log writes. Everything for connections then goes through the
-//! inboxes, as if the shard's own thread had run the batch.
+//! of a few brief inputs and of timers, and awaits their log writes. Everything for connections then goes
+//! through the inboxes, as if the shard's own thread had run the batch.
 
-use std::cell::RefCell;
+use std::cell::{LazyCell, RefCell};
 use std::ops::{Deref, DerefMut};
 use std::rc::{Rc, Weak};
 use std::time::Duration;
 
 use consort_cluster::contract::Input;
+use consort_data::effort;
 use consort_process::allocator::DeferredCounts;
 use consort_session::read_run::RemoteReads;
 use consort_shard::Shard;
@@ -32,6 +33,11 @@ thread_local! {
     /// The runtime's hooks cannot capture a worker, which is not `Send`.
     static WORKER: RefCell<Weak<Worker>> = const { RefCell::new(Weak::new()) };
 }
+
+/// The effort of a command after which connections leave its worker: a few milliseconds, and some more for
+/// each, since moving them takes time too.
+const LONG_COMMAND: usize = 100_000;
+const PER_CONNECTION: usize = 200;
 
 /// Empty only while none of the worker's tasks runs.
 #[derive(Debug)]
@@ -84,6 +90,18 @@ fn are_brief(shard: &Shard, deliveries: &[Delivery]) -> bool {
 impl Worker {
     pub fn bind_to_thread(self: &Rc<Self>) {
         WORKER.set(Rc::downgrade(self));
+        effort::set_observer(|| {
+            let Some(worker) = WORKER.with_borrow(Weak::upgrade) else { return };
+            worker.release_connections();
+            effort::notify_after(worker.long_command_effort());
+        });
+    }
+
+    pub(super) fn long_command_effort(&self) -> usize {
+        match self.bus.inboxes.len() {
+            1 => usize::MAX,
+            _ => LONG_COMMAND + PER_CONNECTION * self.connections.borrow().len(),
+        }
     }
 
     /// Call it before and after each sleep of the worker's thread.
@@ -120,7 +138,7 @@ impl Worker {
             return inbox.push(Delivery::Input(input));
         }
         inbox.append([Delivery::Input(input)]);
-        self.state.borrow_mut().for_workers[worker].due_at = Some(Time(0));
+        self.state.borrow_mut().for_workers[worker].is_due = true;
         self.schedule();
     }
 
@@ -128,20 +146,35 @@ impl Worker {
     /// when to call it again.
     pub(super) fn serve_others(self: &Rc<Self>, counts: &DeferredCounts) -> Time {
         for (batch, inbox) in self.state.borrow_mut().for_workers.iter_mut().zip(&self.bus.inboxes) {
-            if batch.flush(inbox) {
-                batch.due_at = Some(Time(0));
-            }
+            batch.is_due |= batch.flush(inbox);
         }
-        let mut next_at = Time::NEVER;
+        let (mut next_at, now) = (Time::NEVER, LazyCell::new(|| self.node.clock.time()));
         for worker in (0..self.bus.inboxes.len()).filter(|worker| *worker != self.index) {
-            let is_due = |at: &mut Time| *at == Time(0) || *at <= self.node.clock.time();
-            let due_at = self.state.borrow_mut().for_workers[worker].due_at.take_if(is_due);
-            if due_at.is_some() && !self.run_lent_batch(worker, counts) {
+            let pulse = &self.bus.pulses[worker];
+            let timer_at = || if self.index == 0 { pulse.lent_timer() } else { Time::NEVER };
+            let is_due = std::mem::take(&mut self.state.borrow_mut().for_workers[worker].is_due)
+                || (timer_at() < Time::NEVER && timer_at() <= *now);
+            if is_due && !self.run_lent_batch(worker, counts) {
+                // Its batch sets the timer again.
+                pulse.set_lent_timer(Time::NEVER);
                 self.bus.inboxes[worker].wake();
             }
-            next_at = next_at.min(self.state.borrow().for_workers[worker].due_at.unwrap_or(Time::NEVER));
+            next_at = next_at.min(timer_at());
         }
         next_at
+    }
+
+    /// Ends a batch of the worker's own thread, and returns when that must run the next. If worker 0 has been
+    /// running the others, it gets the shard's timer too.
+    pub(super) fn lend_timer(&self, engine: &mut Engine, now: Time) -> Time {
+        let (wake_at, publish_at) = (engine.wake_at(), now + PUBLISH_INTERVAL);
+        let lends = std::mem::take(&mut engine.was_lent) && now < wake_at && wake_at < publish_at;
+        self.bus.pulses[self.index].set_lent_timer(if lends { wake_at } else { Time::NEVER });
+        if !lends {
+            return wake_at;
+        }
+        self.bus.inboxes[0].wake();
+        publish_at
     }
 
     /// Returns false if the worker must wake.
@@ -174,7 +207,8 @@ impl Worker {
         state.for_workers[self.index].flush(&self.inbox);
         self.flush_to_workers(state);
         let (wake_at, known_at) = (engine.wake_at(), pulse.due_at());
-        state.for_workers[worker].due_at = Some(wake_at).filter(|at| ended < *at && *at < known_at);
+        pulse.set_lent_timer(if wake_at < known_at { wake_at } else { Time::NEVER });
+        engine.was_lent = true;
         // Only its own thread publishes the shard's status.
         ended < wake_at && !engine.roles_changed && known_at <= ended + PUBLISH_INTERVAL
     }

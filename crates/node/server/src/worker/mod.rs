@@ -68,8 +68,8 @@ enum ReplyTo {
 /// Deliveries buffered for another worker until the start or end of the batch.
 #[derive(Debug, Default)]
 struct ForWorker {
-    /// When this thread must [run its batch or wake it](lending).
-    due_at: Option<Time>,
+    /// Whether this thread must [run its batch or wake it](lending).
+    is_due: bool,
     /// Whether this thread awaits the log writes of the batches that it runs for that worker.
     watches_log: bool,
     requests: Vec<Request>,
@@ -128,6 +128,8 @@ struct Engine {
     handing_over: bool,
     /// After a long batch, no other thread runs one until this time.
     kept_until: Time,
+    /// Whether another thread has run a batch since the last of its own.
+    was_lent: bool,
 }
 
 /// What stays on a worker's thread.
@@ -222,6 +224,7 @@ impl Worker {
             roles_changed: true,
             handing_over: false,
             kept_until: Time(0),
+            was_lent: false,
         };
         let state = State {
             answered: Vec::new(),

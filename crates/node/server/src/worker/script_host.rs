@@ -1,8 +1,8 @@
 //! Supervises the scripts that a worker runs.
 //!
 //! A script runs on the worker's thread, so no task runs meanwhile. A long script therefore stops at times
-//! to read the worker's sockets itself: first those of clients that have moved here, which return; then those
-//! of peers, which may kill it; and after `timing.busy_reply_threshold` all, whose clients get `BUSY`.
+//! to serve the worker's sockets itself: first those of clients that have moved here, which return; then
+//! those of peers, which may kill it; and after `timing.busy_reply_threshold` all, whose clients get `BUSY`.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -119,7 +119,7 @@ impl Worker {
             .into_iter()
             .chain(requests.into_iter().map(Input::Request))
             .for_each(|it| self.refuse(it, &refusal));
-        self.pass_on_during_script();
+        self.pass_on_during_step();
         self.busy_error.set(Some(error));
         self.polled_clients.poll_all(true);
         self.busy_error.set(None);
@@ -143,8 +143,14 @@ impl Worker {
         }
     }
 
+    /// During a long command, has the connections that have moved here return to their first worker.
+    pub(super) fn release_connections(self: &Rc<Self>) {
+        self.pass_on_during_step();
+        self.polled_clients.poll_all(false);
+    }
+
     /// Exchanges what concerns this worker's connections with the other threads.
-    fn pass_on_during_script(self: &Rc<Self>) {
+    fn pass_on_during_step(self: &Rc<Self>) {
         let state = &mut *self.state.borrow_mut();
         let arrived = self.inbox.take_matching(|it| {
             matches!(
@@ -184,8 +190,7 @@ impl Host for ScriptHost {
             worker.queues_in_inbox.set(true);
             worker.polled_peers.poll_all(true);
         }
-        worker.pass_on_during_script();
-        worker.polled_clients.poll_all(false);
+        worker.release_connections();
         if is_long && worker.index == 0 && began >= self.next_summary.get() {
             self.next_summary.set(began + SUMMARY_INTERVAL);
             send_summary(&*worker);

@@ -24,6 +24,8 @@ const OVERDUE: Duration = Duration::from_millis(100);
 pub struct Pulse {
     /// See [`WorkerProgress::due_at`].
     due_at: AtomicU64,
+    /// When worker 0 must run the worker's next batch, or wake it.
+    lent_timer: AtomicU64,
     has_period: AtomicBool,
     /// The latest period in which the worker could not receive messages.
     period: Mutex<BusyPeriod>,
@@ -33,6 +35,7 @@ impl Default for Pulse {
     fn default() -> Pulse {
         Pulse {
             due_at: AtomicU64::new(Time::NEVER.0),
+            lent_timer: AtomicU64::new(Time::NEVER.0),
             has_period: AtomicBool::new(false),
             period: Mutex::default(),
         }
@@ -47,6 +50,14 @@ impl Pulse {
     /// A sleeping worker wakes by this time.
     pub(super) fn due_at(&self) -> Time {
         Time(self.due_at.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn set_lent_timer(&self, time: Time) {
+        self.lent_timer.store(time.0, Ordering::Release);
+    }
+
+    pub(super) fn lent_timer(&self) -> Time {
+        Time(self.lent_timer.load(Ordering::Acquire))
     }
 
     pub(super) fn has_period(&self) -> bool {

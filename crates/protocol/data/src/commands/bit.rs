@@ -102,6 +102,7 @@ impl<'a> Bits<'a> {
         let units = found.len() * 8 / unit_bits;
         let (start, end) = clamp_range(start, end.unwrap_or(i64::MAX), units)?;
         let (first, last) = (start * unit_bits, (end + 1) * unit_bits - 1);
+        crate::effort::add_bytes(((last - first) / 8) as usize);
         Some(Bits { first, last, bytes: found.read(first / 8..last / 8 + 1) })
     }
 

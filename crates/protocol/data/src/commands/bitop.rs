@@ -5,8 +5,8 @@ use consort_resp::Value;
 
 use super::{is_word, repeated_keys};
 use crate::context::Context;
-use crate::errors;
 use crate::view::FoundString;
+use crate::{effort, errors};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Operator {
@@ -51,6 +51,7 @@ pub(crate) fn bitop(context: &mut Context<'_>, arguments: &[Bytes]) -> Result<Va
     let sources = keys.iter().map(|key| context.string(key)).collect::<Result<Vec<_>, _>>()?;
     // Combining 16 bytes costs about as much as one collection element.
     repeated_keys::check(keys, sources.iter().map(|source| length(source) / 16))?;
+    effort::add_bytes(sources.iter().map(length).sum());
     let result = operator.apply(&sources);
     let existed = context.find(target).is_some();
     match result.is_empty() {

@@ -11,8 +11,8 @@ use consort_resp::Value;
 
 use super::{integer, is_word};
 use crate::context::Context;
-use crate::errors;
 use crate::view::Found;
+use crate::{effort, errors};
 
 /// The limit on the words in all rows. Redis accepts strings of 11 kB each; this allows four times as much.
 const MAX_WORDS: usize = 8 << 20;
@@ -104,6 +104,7 @@ impl<'s> Rows<'s> {
         if rows.len().saturating_add(1).saturating_mul(width) > MAX_WORDS {
             return None;
         }
+        effort::add_bytes(rows.len() * width * size_of::<u64>());
         // For each byte value, a mask of the columns that contain it.
         let mut columns_of = vec![0u64; 256 * width];
         for (column, byte) in columns.iter().enumerate() {

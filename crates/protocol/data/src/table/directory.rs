@@ -2,6 +2,7 @@
 //! a few thousand leaves, so the searched positions stay in cache, whereas tree nodes would not.
 
 use crate::defrag::Defragmenter;
+use crate::effort;
 use crate::table::Position;
 use crate::table::leaf::Leaf;
 
@@ -44,6 +45,7 @@ impl Directory {
     }
 
     pub fn leaf_mut(&mut self, leaf_index: usize) -> &mut Leaf {
+        effort::add(2);
         &mut self.leaves[leaf_index]
     }
 
@@ -62,7 +64,7 @@ impl Directory {
     }
 
     pub fn iter_from(&self, leaf_index: usize) -> impl Iterator<Item = &Leaf> {
-        self.leaves[leaf_index..].iter().map(|leaf| &**leaf)
+        self.leaves[leaf_index..].iter().map(|leaf| &**leaf).inspect(|leaf| effort::add(leaf.len()))
     }
 
     pub fn split_if_big(&mut self, leaf_index: usize) {

@@ -245,14 +245,16 @@ impl Polled for Served {
             // A reply from just before the script may be unsent, as on a socket not yet known to be writable.
             connection.pipeline.borrow_mut().send_now(&connection.dispatch.host.context().stats);
         }
+        let has_ended = connection.reading_ended.is_some();
         let may_return = worker.index != self.first_worker
             && Some(worker.placement().epoch) >= self.epoch
             && !connection.dispatch.host.has_backup()
             && connection.dispatch.may_suspend();
-        if connection.reading_ended.is_some()
-            || !(may_return || (may_answer && connection.dispatch.accepts_more()))
-            || !(connection.read_now() || connection.dispatch.has_deferred())
-        {
+        let mut has_commands = || {
+            connection.dispatch.accepts_more()
+                && (connection.read_now() || connection.dispatch.has_deferred())
+        };
+        if has_ended || !(may_return || (may_answer && has_commands())) {
             return;
         }
         connection.pipeline.borrow().wake();

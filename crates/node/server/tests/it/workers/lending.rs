@@ -72,20 +72,59 @@ fn a_script_runs_on_the_worker_of_its_group() {
     }
 }
 
+/// Their partitions are on the first node: 2 and 8 on worker 2, and 0 on worker 0.
+const KEYS_OF_WORKER_2: [&str; 2] = ["b", "d"];
+const KEY_OF_WORKER_0: &str = "k2";
+
+fn read(client: &mut Client) -> [Value; 2] {
+    KEYS_OF_WORKER_2.map(|key| client.call(&format!("GET {key}")))
+}
+
+fn moves(client: &mut Client) -> u64 {
+    field(&text_of(&client.call("INFO stats")), "moved_connections:").unwrap()
+}
+
+/// Six connections, of which four have moved to worker 0.
+fn gather(cluster: &Cluster, writer: &mut Client) -> [Client; 6] {
+    KEYS_OF_WORKER_2.iter().for_each(|key| writer.call_until_ok(&format!("SET {key} v")));
+    let mut clients = [0; 6].map(|node| cluster.client(node));
+    let before = moves(&mut clients[0]);
+    eventually("four moves", || {
+        clients.iter_mut().for_each(|client| drop(read(client)));
+        moves(&mut clients[0]) >= before + 4
+    });
+    clients
+}
+
+#[test]
+fn connections_that_have_gathered_on_worker_0_leave_its_long_command() {
+    let _processor = reserve_processor();
+    let cluster = Cluster::start(2, WORKERS);
+    // The other node's connections move without being counted here.
+    let (mut caller, mut observer) = (cluster.client(1), cluster.client(0));
+    caller.call_until_ok(&format!("SET {{{KEY_OF_WORKER_0}}}ready 1"));
+    for first in (0..200_000).step_by(2000) {
+        let members: String = (first..first + 2000).map(|member| format!(" member{member}")).collect();
+        assert_eq!(caller.call(&format!("SADD {KEY_OF_WORKER_0}{members}")), Value::Integer(2000));
+    }
+    // Only a command moves a connection that sends nothing. Load may have moved some back already.
+    let mut clients = eventually("four returns", || {
+        let clients = gather(&cluster, &mut caller);
+        let before = moves(&mut observer);
+        let found = caller.call(&format!("SSCAN {KEY_OF_WORKER_0} 0 MATCH member0 COUNT 1000000"));
+        assert_eq!(found, Value::Array(vec![bulk("0"), Value::Array(vec![bulk("member0")])]));
+        (moves(&mut observer) >= before + 4).then_some(clients)
+    });
+    clients.iter_mut().for_each(|client| assert_eq!(read(client), [bulk("v"), bulk("v")]));
+}
+
 #[test]
 fn connections_that_have_gathered_on_worker_0_leave_its_script() {
     let _processor = reserve_processor();
     let cluster = Cluster::start(2, &format!("{WORKERS}\n[timing]\nbusy_reply_threshold = '300ms'"));
-    let (mut caller, mut clients) = (cluster.client(0), [0; 6].map(|node| cluster.client(node)));
-    // Their partitions are on this node: 2 and 8 on worker 2, and 0 on worker 0.
-    let (others, own) = (["b", "d"], "k2");
-    others.iter().for_each(|key| caller.call_until_ok(&format!("SET {key} v")));
-    let read = |client: &mut Client| others.map(|key| client.call(&format!("GET {key}")));
-    eventually("four moves", || {
-        clients.iter_mut().for_each(|client| drop(read(client)));
-        field(&text_of(&clients[0].call("INFO stats")), "moved_connections:") >= Some(4)
-    });
-    caller.send(&request_of(&[b"EVAL", b"while true do end", b"1", own.as_bytes()])).unwrap();
+    let mut caller = cluster.client(0);
+    let mut clients = gather(&cluster, &mut caller);
+    caller.send(&request_of(&[b"EVAL", b"while true do end", b"1", KEY_OF_WORKER_0.as_bytes()])).unwrap();
     wait_for_script(&cluster);
     let replies = clients.each_mut().map(read);
     assert!(replies.iter().filter(|it| **it == [bulk("v"), bulk("v")]).count() >= 4, "{replies:?}");

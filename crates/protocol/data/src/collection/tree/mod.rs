@@ -21,7 +21,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use self::insertion::{Tag, tag_of};
 use super::block::{self, Element, ElementSpan, Field};
 use crate::defrag::Defragmenter;
-use crate::disposal;
+use crate::{disposal, effort};
 
 const SPLIT_BYTES: usize = 1536;
 
@@ -66,6 +66,12 @@ pub(crate) struct Tree {
     tags: Option<Vec<Tag>>,
     len: usize,
     bytes: usize,
+}
+
+#[inline]
+fn visit(run: &Arc<Vec<u8>>) -> &[u8] {
+    effort::add(run.len() / 16);
+    run
 }
 
 impl Drop for Tree {
@@ -115,7 +121,7 @@ impl Tree {
     }
 
     pub fn blocks(&self) -> impl Iterator<Item = &[u8]> {
-        self.runs.iter().map(|run| &run[..])
+        self.runs.iter().map(visit)
     }
 
     pub fn fields(&self) -> impl Iterator<Item = Field<'_>> {
@@ -147,6 +153,7 @@ impl Tree {
     }
 
     fn run_mut(&mut self, run_index: usize) -> &mut Vec<u8> {
+        effort::add(2);
         Arc::make_mut(&mut self.runs[run_index])
     }
 
@@ -155,6 +162,7 @@ impl Tree {
     }
 
     pub fn field(&self, name: &[u8]) -> Option<Field<'_>> {
+        effort::add(2);
         if self.has_insertion_order() {
             return self.tagged_runs(name).find_map(|(run_index, _)| block::get(&self.runs[run_index], name));
         }
@@ -283,7 +291,7 @@ impl Tree {
         let sizes = std::mem::take(&mut self.starts).into_iter().zip(std::mem::take(&mut self.counts));
         for (index, ((start, mut count), mut run)) in sizes.zip(std::mem::take(&mut self.runs)).enumerate() {
             let is_examined = (first..=last).contains(&index);
-            if is_examined && let Some((rest, removed)) = block::without(&run, &mut selects) {
+            if is_examined && let Some((rest, removed)) = block::without(visit(&run), &mut selects) {
                 self.bytes -= run.len() - rest.len();
                 self.len -= removed;
                 count -= removed as u32;
@@ -325,6 +333,7 @@ impl Tree {
     }
 
     pub fn at(&self, rank: usize) -> Option<Element<'_>> {
+        effort::add(4);
         let (run_index, index) = self.run_at(rank)?;
         block::elements(&self.runs[run_index]).nth(index)
     }
@@ -339,7 +348,7 @@ impl Tree {
         let run_index = self.find_run(name);
         let run = &self.runs[run_index];
         let rest = &run[block::find(run, name, self.order).start..];
-        std::iter::once(rest).chain(self.runs.range(run_index + 1..).map(|run| &run[..]))
+        std::iter::once(rest).chain(self.runs.range(run_index + 1..).map(visit))
     }
 
     /// The elements before `name`, in reverse. Requires name order.
@@ -347,14 +356,12 @@ impl Tree {
         let run_index = self.find_run(name);
         let run = &self.runs[run_index];
         let rest = &run[..block::find(run, name, self.order).start];
-        std::iter::once(rest)
-            .chain(self.runs.range(..run_index).rev().map(|run| &run[..]))
-            .flat_map(block::reversed)
+        std::iter::once(rest).chain(self.runs.range(..run_index).rev().map(visit)).flat_map(block::reversed)
     }
 
     pub fn iter_from(&self, rank: usize) -> impl Iterator<Item = Element<'_>> {
         let (run_index, index) = self.run_at(rank).unwrap_or((self.runs.len(), 0));
-        self.runs.range(run_index..).flat_map(|run| block::elements(run)).skip(index)
+        self.runs.range(run_index..).map(visit).flat_map(block::elements).skip(index)
     }
 
     /// The elements up to and including `rank`, in reverse.
@@ -362,7 +369,7 @@ impl Tree {
         let rank = rank.min(self.len.wrapping_sub(1));
         let (run_index, index) = self.run_at(rank).unwrap_or((0, 0));
         let skipped = (self.counts[run_index] as usize).saturating_sub(index + 1);
-        self.runs.range(..=run_index).rev().flat_map(|run| block::reversed(run)).skip(skipped)
+        self.runs.range(..=run_index).rev().map(visit).flat_map(block::reversed).skip(skipped)
     }
 
     /// The elements of one run with hashes from `rank` on, and the next run's start (`None` at the end).
@@ -370,8 +377,8 @@ impl Tree {
     pub fn run_from(&self, rank: u64) -> (impl Iterator<Item = Field<'_>>, Option<u64>) {
         let run_index = self.starts.partition_point(|&start| start <= rank).saturating_sub(1);
         let order = self.order;
-        let run =
-            block::fields(&self.runs[run_index]).filter(move |element| order.sort_key(element.name) >= rank);
+        let run = block::fields(visit(&self.runs[run_index]))
+            .filter(move |element| order.sort_key(element.name) >= rank);
         (run, self.starts.get(run_index + 1).copied())
     }
 

@@ -36,6 +36,28 @@ fn rank_queries_after_a_write_avoid_a_full_scan() {
 }
 
 #[test]
+fn the_host_hears_of_long_commands_but_not_of_short_ones_on_large_values() {
+    thread_local!(static HAS_HEARD: std::cell::Cell<bool> = const { std::cell::Cell::new(false) });
+    crate::effort::set_observer(|| HAS_HEARD.set(true));
+    let mut store = store();
+    (0..MANY).for_each(|key| drop(store.run(&format!("SET k{key} v"))));
+    store.run(&format!("SETRANGE bits {} x", 256 * MANY));
+    store.run("SETRANGE text 5000 x");
+    let long = "KEYS x*, SMEMBERS s, SORT l LIMIT 0 1, LPOS l x, LPOS l x RANK -1, ZREVRANGE lb 0 -1, SINTERCARD 2 s s, \
+                ZRANGEBYSCORE lb 0 +inf, SRANDMEMBER s -9000, SUNIONSTORE t s, SPOP t 9000, BITCOUNT bits, \
+                BITOP NOT other bits, LCS text text LEN";
+    let short = "ZREVRANGE lb 0 9, ZRANK lb m7, LRANGE l 5000 5099, SADD s x, SSCAN s 0, SCAN 0, BITCOUNT bits 0 99, \
+                 SETBIT bits 7 1";
+    for (commands, is_long) in [(long, true), (short, false)] {
+        for command in commands.split(", ") {
+            crate::effort::notify_after(MANY / 4);
+            store.run(command);
+            assert_eq!(HAS_HEARD.take(), is_long, "{command}");
+        }
+    }
+}
+
+#[test]
 fn pops_skip_already_removed_elements() {
     let store = store();
     for command in ["SPOP s 100", "ZREMRANGEBYRANK lb 0 99", "LTRIM l 0 -101"] {
