@@ -78,7 +78,9 @@ impl Replica {
         consort_types::reached!("merged.run_with_reads", has_reads(&work.call));
         let writes = work.call.commands().filter(|(command, _)| !command.is_read());
         let keys = Vec::from_iter(writes.flat_map(|(command, arguments)| keys_in(command, arguments)));
-        if (1..keys.len()).all(|next| !keys[next..].contains(&keys[next - 1]))
+        let refusal = self.refusal_in_run(work, now);
+        if refusal.is_none()
+            && (1..keys.len()).all(|next| !keys[next..].contains(&keys[next - 1]))
             && let Ok(executed) = self.execute(work, now, outbox)
             && !executed.reply.is_error()
         {
@@ -86,6 +88,9 @@ impl Replica {
         }
         let (mut index, mut written) = (0, None);
         let replies = Vec::from_iter(work.call.commands().map(|(command, arguments)| {
+            if let Some(refusal) = refusal.as_ref().filter(|_| !command.is_read()) {
+                return Reply::Refused(refusal.clone()).into_value();
+            }
             let call = Call::Command { command, arguments: arguments.to_vec(), token: None };
             match self.execute(&Work { call, options: work.options.clone(), ..*work }, now, outbox) {
                 Ok(own) => {

@@ -51,6 +51,10 @@ impl ReadsInPlace for Shard {
         Some(bytes.unwrap_or(0))
     }
 
+    fn suits_reads_in_runs(&self, partition: PartitionId) -> bool {
+        self.replicas.ordered(partition).is_some_and(|replica| replica.suits_reads_in_runs())
+    }
+
     fn read_in_place(
         &mut self,
         (partition, routed, options): (PartitionId, &Placement, Option<&RequestOptions>),

@@ -2,7 +2,7 @@
 //!
 //! Plain `SET`s have the form of an `MSET`. Others have that of a transaction, and need cluster version 5.
 //! A run promises order but not atomicity: its reply is one for all commands, or an array in which any may
-//! have its own refusal. Only runs for `raft` and `multi-primary` groups contain reads.
+//! have its own refusal.
 //!
 //! The reply to a forwarded write is logged, but values that were only read must not fill the log. The leader
 //! sends them [ahead](crate::contract::wire::READ_VALUES), and logs a placeholder for each.

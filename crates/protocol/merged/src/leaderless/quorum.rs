@@ -167,7 +167,9 @@ impl Replica {
             refuse(work, refusal, outbox);
             return;
         }
-        if self.disk_full && is_write(&work.call) {
+        // The reads of a run do not share the refusal of its writes.
+        let is_write = is_write(&work.call) && !(work.is_run() && has_reads(&work.call));
+        if self.disk_full && is_write {
             refuse(work, DISK_FULL, outbox);
             return;
         }
@@ -205,7 +207,7 @@ impl Replica {
             }
         }
         let [(_, read), (_, write)] = levels;
-        let cache_key = (now.time, read, is_write(&work.call).then_some(write));
+        let cache_key = (now.time, read, is_write.then_some(write));
         if self.rounds.reachable != Some(cache_key) {
             let for_write = cache_key.2.and_then(|write| self.no_quorum(write, true, now));
             let lacking = self.no_quorum(read, false, now).into_iter().chain(for_write);
@@ -220,6 +222,13 @@ impl Replica {
             true => self.run(work, now, outbox),
             false => self.rounds.next.push(PendingRequest { work, level: Some(read) }),
         }
+    }
+
+    /// For the writes of a run that has passed its read quorum because of its reads.
+    pub fn refusal_in_run(&self, work: &Work, now: Now) -> Option<Refusal> {
+        let level = self.write_level(work.options.quorum).filter(|_| has_reads(&work.call))?;
+        consort_types::reached!("quorum.run_with_reads");
+        if self.disk_full { Some(DISK_FULL) } else { Some(self.no_quorum(level, true, now)?.1) }
     }
 
     fn is_fresh_enough(&self, level: Consistency, now: Now) -> bool {

@@ -2,7 +2,7 @@
 //! commands that would get it alone; the others are admitted again without them.
 
 use consort_cluster::bug::Bug;
-use consort_cluster::contract::outbox::{Outbox, Requester, Work};
+use consort_cluster::contract::outbox::{Outbox, Requester, Work, has_reads, is_read_only};
 use consort_cluster::contract::wire::call::encode_value;
 use consort_cluster::contract::wire::{Message, READ_VALUES};
 use consort_cluster::model::request::{Call, Reply};
@@ -10,6 +10,7 @@ use consort_cluster::model::run::{MAX_BYTES, keys_in, send_read_values};
 use consort_data::Mutation;
 use consort_data::cross_group::Commands;
 use consort_data::reply_memory::memory_of;
+use consort_raft::group::Acknowledgement;
 use consort_resp::Value;
 use consort_types::{Now, planted};
 
@@ -21,7 +22,12 @@ use crate::detour::Detour;
 type RunDraft = (Draft, Vec<Mutation>);
 
 impl Replica {
-    pub(crate) fn write_run(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
+    /// Otherwise the reads of a run would delay its writes, or their expired keys have it refused.
+    pub fn suits_reads_in_runs(&self) -> bool {
+        !self.raft.is_appointed() || (self.options.raft.reads_trust_clock() && self.may_delete())
+    }
+
+    pub(crate) fn write_run(&mut self, mut work: Work, now: Now, outbox: &mut Outbox) {
         let drafted = match self.draft_run(&work, now, outbox) {
             Err(Detour::Refuse(refusal)) => {
                 self.draft_permitted(&work, now, outbox).unwrap_or(Err(refusal.into()))
@@ -42,6 +48,13 @@ impl Replica {
                     Message::Forwarded { sequence, sender_incarnation, outcome, value, position },
                 );
             });
+        }
+        if !parts.is_empty() && has_reads(&work.call) {
+            // Without a lease, only the copies of all in-sync members show that the reads were current.
+            let is_current = self.raft.has_lease(now.time);
+            work.options.ack_level =
+                work.options.ack_level.or((!is_current).then_some(Acknowledgement::Sync));
+            consort_types::reached!("primary.run_with_reads");
         }
         self.propose(work, draft, &parts, now, outbox);
     }
@@ -94,7 +107,7 @@ impl Replica {
         drop(view);
         self.evictions.accessed = accessed;
         self.record_accessed(now);
-        if !parts.is_empty() {
+        if !parts.is_empty() && !is_read_only(&work.call) {
             // Commands that change nothing need no replicas.
             self.raft.may_acknowledge()?;
         }

@@ -162,12 +162,13 @@ impl<H: Host> Dispatch<H> {
         };
         let is_leaderless =
             |group| placement.replica_sets.get(&group).is_some_and(|it| it.leaderless.is_some());
-        // Elsewhere a write's acknowledgement does not prove what a read must. A read also needs its own
-        // level and key-miss notification.
+        // A read needs its own level and key-miss notification.
         let serves_reads = |group| match placement.is_merged(group) {
             _ if has_options || notifies => false,
-            true => placement.reads.is_empty() && !is_leaderless(group),
-            false => placement.elects(group) && is_plain(group),
+            true => placement.reads.is_empty(),
+            false => {
+                is_plain(group) && (group.is_raft() || shard.is_some_and(|it| it.suits_reads_in_runs(group)))
+            }
         };
         // It may be making a value long.
         let has_single_write = LazyCell::new(|| self.pipeline.borrow().has_single_write());

@@ -1,4 +1,4 @@
-//! Tests of runs of reads in `leaderless` groups.
+//! Tests of runs with reads in `leaderless` groups.
 
 use consort_cluster::model::command_list::ForwardedReads;
 use consort_cluster::model::request::Admin;
@@ -37,4 +37,31 @@ fn run_of_reads_needs_the_quorum_of_its_session() {
     cluster.run_for(Duration::from_secs(6));
     assert!(matches!(cluster.replies[&ids[0]], Reply::Done(_)));
     assert!(cluster.reply(ids[1]).starts_with("NOQUORUM"), "{}", cluster.reply(ids[1]));
+}
+
+#[test]
+fn reads_of_a_run_are_answered_when_its_writes_are_refused() {
+    for (write, code) in [(Level::All, "NOQUORUM"), (Level::Quorum, "DISKFULL")] {
+        let mut cluster = Cluster::new(&[0; 3], leaderless(false));
+        assert_eq!(cluster.execute(TWO, "SET k old", 50), "OK");
+        cluster.kill(THREE);
+        cluster.set_disk_full(ONE, code == "DISKFULL");
+        cluster.run_for(Duration::from_secs(3));
+        let calls = ["SET k new", "GET k", "DEL missing"].map(call);
+        let commands = calls.iter().flat_map(Call::commands).map(|(command, it)| (command, it.to_vec()));
+        let run = Call::Transaction { commands: commands.collect(), watches: Vec::new() };
+        let quorum = Some(Quorum { read: None, write: Some(write) });
+        let options = RequestOptions { quorum, is_coalesced: true, ..RequestOptions::default() };
+        let id = cluster.submit_with(ONE, 1, run, options);
+        cluster.run_for(STEP * 50);
+        let Reply::Done(Value::Array(replies)) = &cluster.replies[&id] else {
+            panic!("{}", cluster.reply(id))
+        };
+        let is_refused = |reply: &Value| matches!(reply, Value::Error(text) if text.starts_with(code));
+        assert!(
+            is_refused(&replies[0]) && replies[1] == bulk("old") && is_refused(&replies[2]),
+            "{replies:?}"
+        );
+        assert_eq!(cluster.execute(TWO, "GET k", 50), "old");
+    }
 }

@@ -89,3 +89,21 @@ fn isolated_replica_without_leases_serves_no_strong_or_bounded_read() {
         }
     }
 }
+
+#[test]
+fn isolated_primary_without_leases_answers_no_read_of_a_run() {
+    for lease_reads in [true, false] {
+        let mut cluster = Cluster::primary_replica(3, Acknowledgement::Async, |options| {
+            options.raft.lease_reads = lease_reads
+        });
+        let primary = cluster.leader();
+        let done = |count: &'static str| {
+            Reply::Done(Value::Array(vec![Value::Integer(count.parse().unwrap()), Value::bulk(count)]))
+        };
+        let run = cluster.send_run(primary, &[&["INCR", "key"], &["GET", "key"]]);
+        assert_eq!(cluster.wait(run), done("1"));
+        cluster.isolate(primary);
+        let run = cluster.send_run(primary, &[&["INCR", "key"], &["GET", "key"]]);
+        assert_eq!(cluster.wait(run) == done("2"), lease_reads);
+    }
+}

@@ -358,6 +358,11 @@ impl Cluster {
         self.send_with(to, command(&["GET", "key"], None), options, ordered)
     }
 
+    pub fn send_run(&mut self, to: NodeId, commands: &[&[&str]]) -> RequestId {
+        let options = RequestOptions { is_coalesced: true, ..RequestOptions::default() };
+        self.send_with(to, transaction(commands, Vec::new()), options, true)
+    }
+
     fn send_with(&mut self, to: NodeId, call: Call, options: RequestOptions, ordered: bool) -> RequestId {
         self.next_request += 1;
         let id = RequestId(self.next_request);

@@ -103,7 +103,7 @@ impl Scenario {
         };
         let mut scenario = std::iter::repeat_with(|| Scenario::draw_focused(base, random))
             .find(|drawn| {
-                drawn.acknowledgement.is_none_or(|level| level == Acknowledgement::Sync)
+                drawn.acknowledgement != Some(Acknowledgement::Async)
                     && !drawn.bounded
                     && !drawn.keyspace_moves
             })

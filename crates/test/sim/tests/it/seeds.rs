@@ -219,6 +219,19 @@ fn caches_evict_only_their_own_keys_under_faults() {
 
 #[test]
 #[ignore = "long: ./test simulator"]
+fn reads_join_the_writes_of_primaries_and_quorums() {
+    let mut missing = vec!["primary.run_with_reads", "quorum.run_with_reads"];
+    let is_complete = (1..=60).any(|seed| {
+        let outcome = consort_sim::run(&Scenario::from_seed_focused(seed, Focus::Runs), false);
+        assert_eq!(outcome.violation, None, "seed {seed}");
+        missing.retain(|name| outcome.counters.get(name) == 0);
+        missing.is_empty()
+    });
+    assert!(is_complete, "{missing:?} never happened");
+}
+
+#[test]
+#[ignore = "long: ./test simulator"]
 fn busy_workers_keep_their_leaderships_and_stuck_ones_lose_them() {
     let mut counters = Counters::default();
     for seed in 1..=30 {
