@@ -198,7 +198,7 @@ fn retry_reason(reply: Reply, commands: &Commands, has_token: bool) -> Result<Op
         Reply::Refused(refusal @ Refusal::Coded(ErrorCode::Generic, _)) => Some((0, refusal.to_string())),
         Reply::Refused(refusal) => return Ok(Some(refusal.to_string())),
         Reply::Unknown(Uncertainty::ReplyEvicted) => None,
-        Reply::Unknown(Uncertainty::Other(reason)) => return Ok(Some(reason)),
+        Reply::Unknown(reason) => return Ok(Some(reason.to_string())),
     };
     match failure {
         Some((index, reason)) => Err(rejected(commands.get(index).map_or(&[], |(_, words)| words), &reason)),

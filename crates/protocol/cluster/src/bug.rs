@@ -224,6 +224,8 @@ consort_types::planted_bugs! {
         ReadInPlaceWithoutLease,
         /// A run is prepared without the writes that are proposed before it.
         RunMissesPendingWrites,
+        /// A run whose outcome is unknown answers a read that has seen an uncommitted write.
+        PendingValueSpared,
         /// A command of a run uses several slots without the record that stops automatic splits.
         RunSkipsCrossSlot,
         /// A deposed primary refuses a run whose first entries have survived.

@@ -159,7 +159,7 @@ impl Replica {
         let postponed = |work: Work| Work { deadline: work.deadline + now.time.since(started_at), ..work };
         let index = causal.last_index();
         self.replies.queue_notifications(index, events);
-        self.answer_at(index, Value::OK, postponed(work), last_written, now, outbox);
+        self.answer_at(index, (Value::OK, Default::default()), postponed(work), last_written, now, outbox);
         queued.into_iter().for_each(|work| self.run(postponed(work), now, outbox));
     }
 }

@@ -49,7 +49,7 @@ impl Replica {
             self.read_table((reads, arguments), now, outbox, output)
         });
         consort_types::reached!("quorum.run_of_reads", is_routed);
-        self.answer_at(barrier, reply.into_value(), work, None, now, outbox);
+        self.answer_at(barrier, (reply.into_value(), Default::default()), work, None, now, outbox);
     }
 
     fn read_table(

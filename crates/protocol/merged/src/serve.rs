@@ -19,6 +19,7 @@ use consort_cluster::model::consistency::{Consistency, SessionPosition};
 use consort_cluster::model::refusal::Refusal;
 use consort_cluster::model::replica_set::{Level, ReplicaSet};
 use consort_cluster::model::request::{Admin, Call, Reply, RequestOptions};
+use consort_cluster::model::run::spare_reads;
 use consort_data::crdt::{Dot, VersionVector};
 use consort_data::events::{KeyspaceEvent, NotificationFilter};
 use consort_data::reply_memory::HeldReply;
@@ -62,6 +63,15 @@ struct Waiting {
     reply: HeldReply,
     deadline: Time,
     written: Option<(Dot, AckRequirement)>,
+    reads: Reads,
+}
+
+/// One bit for each read of a run.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Reads {
+    pub all: u32,
+    /// Those that have seen only what was on disk.
+    pub durable: u32,
 }
 
 /// The replicas that must hold a write before it is acknowledged.
@@ -157,7 +167,11 @@ impl PendingReplies {
         reply: Value,
         now: Now,
     ) {
-        self.wait(index, Waiting { requester, reply: reply.into(), deadline, written: None }, now);
+        self.wait(
+            index,
+            Waiting { requester, reply: reply.into(), deadline, written: None, reads: Reads::default() },
+            now,
+        );
     }
 
     pub fn queue_notifications(&mut self, index: u64, notifications: Vec<KeyspaceEvent>) {
@@ -392,7 +406,7 @@ impl Replica {
             }
         };
         let minimum = self.barrier_for(&work.call);
-        self.answer_at(minimum, reply, work, None, now, outbox);
+        self.answer_at(minimum, (reply, Reads::default()), work, None, now, outbox);
     }
 
     /// Returns the log index that must be durable before the call is answered.
@@ -418,7 +432,7 @@ impl Replica {
     pub(super) fn answer_at(
         &mut self,
         index: u64,
-        reply: Value,
+        (reply, reads): (Value, Reads),
         work: Work,
         written: Option<Dot>,
         now: Now,
@@ -432,7 +446,7 @@ impl Replica {
         }
         let Work { requester, deadline, options: RequestOptions { ack_level, quorum, .. }, .. } = work;
         let written = written.map(|dot| (dot, AckRequirement { ack_level, level: self.write_level(quorum) }));
-        self.replies.wait(index, Waiting { requester, reply: reply.into(), deadline, written }, now);
+        self.replies.wait(index, Waiting { requester, reply: reply.into(), deadline, written, reads }, now);
     }
 
     /// Runs the parked requests whose session position has been reached. Returns true if there were any.
@@ -570,13 +584,15 @@ impl Replica {
                     "the data for the reply is not yet on disk",
                 )),
             };
+            let reply = spare_reads(reply, waiting.reply.value(), waiting.reads.durable);
             outbox.answers.push((waiting.requester, reply));
         }
         replies.durable.retain(|_, waiting| !waiting.is_empty());
         for (.., waiting) in replies.awaiting_peers.extract_if(.., |(.., waiting)| late(waiting)) {
             let text = "the write was applied here, but is not known to have reached the required number of \
                  replicas";
-            outbox.answers.push((waiting.requester, Reply::Unknown(text.into())));
+            let reply = spare_reads(Reply::Unknown(text.into()), waiting.reply.value(), waiting.reads.all);
+            outbox.answers.push((waiting.requester, reply));
         }
         for (_, work) in replies.parked.extract_if(.., |(_, work)| has_timed_out(work, now)) {
             outbox.answers.push((work.requester, behind_session()));

@@ -6,7 +6,7 @@ use consort_cluster::contract::outbox::{Outbox, Work, has_reads, is_read_only};
 use consort_cluster::model::memory::{must_refuse, padding_bytes};
 use consort_cluster::model::refusal::Refusal;
 use consort_cluster::model::request::{Call, Reply};
-use consort_cluster::model::run::keys_in;
+use consort_cluster::model::run::{independent_reads, keys_in, reads_in};
 use consort_cluster::model::version::Version;
 use consort_data::crdt::bounded::EscrowError;
 use consort_data::crdt::{Dot, bounded};
@@ -19,7 +19,7 @@ use consort_types::{NodeId, Now, planted};
 use super::Replica;
 use super::escrow::{EscrowShortfall, counter_loader, has_earlier_loads};
 use super::flush::{large_flush, parts_of};
-use super::serve::{DISK_FULL, has_departed, refuse};
+use super::serve::{DISK_FULL, Reads, has_departed, refuse};
 
 /// A write with more changes than this does not wait for other replicas' escrow.
 const MAX_CHANGES_FOR_ESCROW: usize = 64;
@@ -53,6 +53,7 @@ impl Replica {
 
     /// Returns the write unexecuted if it exceeds this replica's escrow for a counter.
     pub(super) fn try_write(&mut self, work: Work, now: Now, outbox: &mut Outbox) -> Option<EscrowShortfall> {
+        let reads = if work.is_run() { self.reads_of(&work.call) } else { Reads::default() };
         let executed = if work.is_run() {
             Ok(self.execute_run(&work, now, outbox))
         } else {
@@ -60,7 +61,7 @@ impl Replica {
         };
         match executed {
             Ok(Executed { index, reply, written }) => {
-                self.answer_at(index, reply, work, written, now, outbox)
+                self.answer_at(index, (reply, reads), work, written, now, outbox)
             }
             Err(Obstacle::Refused(refusal)) => refuse(work, refusal, outbox),
             Err(Obstacle::LoadedBy(node)) => outbox.redirected.push((self.partition, work, Some(node))),
@@ -70,6 +71,12 @@ impl Replica {
             }
         }
         None
+    }
+
+    fn reads_of(&self, run: &Call) -> Reads {
+        let is_pending =
+            |key: &[u8]| self.causal.as_ref().is_none_or(|it| it.barrier_index(key) > it.persisted_index());
+        Reads { all: reads_in(run), durable: independent_reads(run, is_pending) }
     }
 
     /// The commands share a mutation unless that is refused, or they write a key twice: only a key's net

@@ -135,7 +135,7 @@ impl Replica {
             self.proposals.keep_waiting(now.time, outbox);
             self.reads.keep_waiting(now.time, outbox);
         }
-        let has_proposals = self.proposals.time_out(now.time, outbox);
+        let has_proposals = self.proposals.time_out(&self.raft, now.time, outbox);
         let is_done =
             |work: &Work| work.call.token().is_some_and(|token| self.state.tokens().reply(token).is_some());
         for work in self.transactions.waiting.take_until(now.time) {

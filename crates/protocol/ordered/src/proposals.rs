@@ -4,13 +4,17 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::{Bytes, BytesMut};
 use consort_cluster::contract::outbox::{Outbox, Requester};
+use consort_cluster::contract::wire::call::encode_value;
+use consort_cluster::contract::wire::{Message, REPLIES_IF_UNKNOWN};
 use consort_cluster::model::payload::Payload;
-use consort_cluster::model::refusal::Refusal;
+use consort_cluster::model::refusal::{Refusal, Uncertainty};
 use consort_cluster::model::request::Reply;
+use consort_cluster::model::run::spare_reads;
 use consort_cluster::model::token;
 use consort_data::events::KeyspaceEvent;
 use consort_data::reply_memory::HeldReply;
 use consort_data::{Mutation, Pending, Table};
+use consort_raft::Raft;
 use consort_raft::group::{Acknowledgement, Group, PrimaryReplica};
 use consort_types::Time;
 
@@ -29,6 +33,10 @@ pub(super) struct Proposal {
     pub events: Vec<KeyspaceEvent>,
     /// A write that begins before `index` may take effect in part.
     pub earlier_entries: u32,
+    /// The reads of a run that need no commit, only a leader that was current at `proposed_at`.
+    pub independent_reads: u32,
+    pub proposed_at: Time,
+    pub had_lease: bool,
 }
 
 #[derive(Debug)]
@@ -166,11 +174,34 @@ impl Proposals {
     }
 
     /// Returns true if other clients are still waiting.
-    pub fn time_out(&mut self, now: Time, outbox: &mut Outbox) -> bool {
-        for proposal in self.queue.iter_mut().filter(|proposal| proposal.deadline <= now) {
-            if let Some(requester) = proposal.requester.take() {
+    pub fn time_out(&mut self, raft: &Raft, now: Time, outbox: &mut Outbox) -> bool {
+        for proposal in &mut self.queue {
+            let Proposal { requester: Some(requester), deadline, proposed_at, .. } = *proposal else {
+                continue;
+            };
+            let unknown = |proposal: &Proposal| {
                 let text = "the write was proposed but not committed in time: it may or may not happen";
-                outbox.answers.push((requester, Reply::Unknown(text.into())));
+                let is_current = proposal.had_lease
+                    || (proposal.term == raft.term() && raft.is_confirmed_after(proposed_at));
+                let reads = if is_current { proposal.independent_reads } else { 0 };
+                spare_reads(Reply::Unknown(text.into()), proposal.reply.value(), reads)
+            };
+            // A forwarding node gives up before this one.
+            if let Requester::Remote { node, incarnation: sender_incarnation, sequence, .. } = requester
+                && proposal.independent_reads != 0
+                && now.since(proposed_at) >= deadline.since(now)
+                && let Reply::Unknown(Uncertainty::Run(replies)) = unknown(proposal)
+            {
+                let (outcome, value, position) = (REPLIES_IF_UNKNOWN, encode_value(&replies), Bytes::new());
+                outbox.send(
+                    node,
+                    Message::Forwarded { sequence, sender_incarnation, outcome, value, position },
+                );
+                proposal.independent_reads = 0;
+            }
+            if deadline <= now {
+                outbox.answers.push((requester, unknown(proposal)));
+                proposal.requester = None;
             }
         }
         self.is_awaited()

@@ -115,6 +115,11 @@ impl Raft {
         now < self.lease_until()
     }
 
+    /// Whether a round that began after `time` has confirmed this leader.
+    pub fn is_confirmed_after(&self, time: Time) -> bool {
+        self.leading.as_ref().is_some_and(|leading| leading.rounds.confirmed_start() > Some(time))
+    }
+
     /// The end of the lease on this node's clock; `Time(0)` if there is none.
     pub fn lease_until(&self) -> Time {
         if !self.has_committed_in_term() || !self.options.reads_trust_clock() {

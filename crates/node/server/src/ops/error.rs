@@ -9,7 +9,7 @@ use consort_resp::Value;
 use consort_session::replies::partial;
 
 /// `Display` writes the error as a client sees it.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum OpError {
     /// Nothing was changed.
     Refused(Refusal),

@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use consort_resp::ErrorCode;
+use consort_resp::{ErrorCode, Value};
 
 const TOKEN_EVICTED: &str = "the group cannot tell whether this batch has run before";
 const NEEDS_OTHER_GROUPS: &str = "the script needs keys of other groups, nothing was done";
@@ -117,10 +117,12 @@ impl fmt::Display for Refusal {
 }
 
 /// The reason why a request has no definite reply. Its text does not include the code `UNKNOWN`.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum Uncertainty {
     /// The write with this idempotency token was done, but its reply is no longer stored.
     ReplyEvicted,
+    /// The replies to a [run](super::run), some of whose reads hold whether or not its writes take effect.
+    Run(Box<Value>),
     Other(String),
 }
 
@@ -136,6 +138,7 @@ impl Uncertainty {
     pub fn as_str(&self) -> &str {
         match self {
             Uncertainty::ReplyEvicted => REPLY_EVICTED,
+            Uncertainty::Run(_) => "the write was not confirmed in time: it may or may not take effect",
             Uncertainty::Other(reason) => reason,
         }
     }

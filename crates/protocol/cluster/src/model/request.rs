@@ -332,6 +332,7 @@ impl Reply {
         match self {
             Reply::Done(value) => value,
             Reply::Refused(refusal) => Value::error(refusal.to_string()),
+            Reply::Unknown(Uncertainty::Run(replies)) => *replies,
             Reply::Unknown(reason) => Value::error(reason.to_error()),
         }
     }

@@ -18,7 +18,7 @@ use consort_data::{Command, Table};
 use consort_resp::{ErrorCode, Value};
 
 use super::placement::Placement;
-use super::refusal::Refusal;
+use super::refusal::{Refusal, Uncertainty};
 use super::request::{Call, Reply};
 
 pub const MAX_COMMANDS: usize = Table::PREFETCH_BATCH;
@@ -101,6 +101,35 @@ pub fn outcome_of(reply: Value) -> Reply {
         }
         _ => Reply::Done(reply),
     }
+}
+
+/// One bit for each read.
+pub fn reads_in(run: &Call) -> u32 {
+    let commands = (0..).zip(run.commands());
+    commands.fold(0, |bits, (index, (command, _))| bits | u32::from(command.is_read()).unbounded_shl(index))
+}
+
+/// One bit for each read that follows no write of its keys, whether in the run or `is_pending`.
+pub fn independent_reads(run: &Call, is_pending: impl Fn(&[u8]) -> bool) -> u32 {
+    let Call::Transaction { commands, .. } = run else { return 0 };
+    let is_written = |before: usize, key: &Bytes| {
+        let mut writes = commands[..before].iter().filter(|(command, _)| !command.is_read());
+        writes.any(|(command, arguments)| keys_in(command, arguments).any(|written| written == key))
+    };
+    let reads = commands.iter().enumerate().take(MAX_COMMANDS).filter(|(index, (command, arguments))| {
+        command.is_read()
+            && !keys_in(command, arguments).any(|key| is_pending(key) || is_written(*index, key))
+    });
+    reads.fold(0, |bits, (index, _)| bits | 1 << index)
+}
+
+/// Limits the `failure` of a run to the commands without a bit in `reads`. The others keep their `reply`.
+#[cold]
+pub fn spare_reads(failure: Reply, reply: &Value, reads: u32) -> Reply {
+    let (Value::Array(replies), 1..) = (reply, reads) else { return failure };
+    let error = failure.into_value();
+    let pick = |(index, reply)| if reads.unbounded_shr(index) & 1 == 1 { reply } else { &error };
+    Reply::Unknown(Uncertainty::Run(Box::new(Value::Array((0..).zip(replies).map(pick).cloned().collect()))))
 }
 
 /// Replaces the values that a run has read by placeholders. Sends them in arrays of indexes and values, of

@@ -141,6 +141,7 @@ impl Replica {
         {
             self.raft.on_forwarded_write(node, index);
         }
+        let independent_reads = if work.is_run() { self.independent_reads(&work.call, time_ms) } else { 0 };
         outbox.writers.push(work.connection);
         let writes = counts.writes * if work.is_run() { 1 } else { work.commands() };
         outbox.count(self.partition, Counts { writes, ..counts });
@@ -173,6 +174,9 @@ impl Replica {
             } else {
                 (index - first_index) as u32
             },
+            independent_reads,
+            had_lease: independent_reads != 0 && self.raft.has_lease(now.time),
+            proposed_at: now.time,
         });
     }
 
@@ -225,6 +229,9 @@ impl Replica {
                     ack_level: None,
                     events,
                     earlier_entries: 0,
+                    independent_reads: 0,
+                    had_lease: false,
+                    proposed_at: now.time,
                 });
             }
         }

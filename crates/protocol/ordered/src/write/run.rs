@@ -6,7 +6,7 @@ use consort_cluster::contract::outbox::{Outbox, Requester, Work, has_reads, is_r
 use consort_cluster::contract::wire::call::encode_value;
 use consort_cluster::contract::wire::{Message, READ_VALUES};
 use consort_cluster::model::request::{Call, Reply};
-use consort_cluster::model::run::{MAX_BYTES, keys_in, send_read_values};
+use consort_cluster::model::run::{MAX_BYTES, independent_reads, keys_in, reads_in, send_read_values};
 use consort_data::Mutation;
 use consort_data::cross_group::Commands;
 use consort_data::reply_memory::memory_of;
@@ -49,14 +49,26 @@ impl Replica {
                 );
             });
         }
-        if !parts.is_empty() && has_reads(&work.call) {
-            // Without a lease, only the copies of all in-sync members show that the reads were current.
-            let is_current = self.raft.has_lease(now.time);
-            work.options.ack_level =
-                work.options.ack_level.or((!is_current).then_some(Acknowledgement::Sync));
-            consort_types::reached!("primary.run_with_reads");
+        consort_types::reached!("primary.run_with_reads", !parts.is_empty() && has_reads(&work.call));
+        if !parts.is_empty() && !self.options.raft.reads_trust_clock() && has_reads(&work.call) {
+            // A weaker level may rest on the lease, which reads must not trust here.
+            work.options.ack_level.get_or_insert(Acknowledgement::Sync);
         }
         self.propose(work, draft, &parts, now, outbox);
+    }
+
+    /// Call it before the run's own mutation is pending.
+    pub(super) fn independent_reads(&self, run: &Call, time_ms: u64) -> u32 {
+        let (table, pending) = (self.state.table(), self.proposals.pending());
+        let is_due = |at_ms: Option<u64>| at_ms.is_some_and(|at_ms| at_ms <= time_ms);
+        let has_expired = |key: &[u8]| {
+            table.get(key).is_some_and(|entry| is_due(entry.expire_at_ms) || is_due(entry.field_expiry_ms()))
+        };
+        let may_expire = is_due(table.next_expiry_ms());
+        if planted!(self.options.raft, Bug::PendingValueSpared) {
+            return reads_in(run);
+        }
+        independent_reads(run, |key| pending.position_of(key).is_some() || (may_expire && has_expired(key)))
     }
 
     /// Tries each write behind the permitted writes that it depends on, and leaves out those that are

@@ -102,7 +102,9 @@ impl Forwards {
     pub(super) fn end_lost(&mut self, selected: impl Fn(&Sent) -> bool, now: Time, outbox: &mut Outbox) {
         for sequence in self.sequences(|sent| sent.is_lost && selected(sent)) {
             self.on_read_values(sequence, None, now, outbox);
-            let Some(Sent { partition, work, twin, .. }) = self.sent.remove(&sequence) else { continue };
+            let Some(Sent { partition, work, twin, received, .. }) = self.sent.remove(&sequence) else {
+                continue;
+            };
             if self.leave_to_twin(twin) {
                 continue;
             }
@@ -115,7 +117,7 @@ impl Forwards {
                 Reply::Refused(Refusal::try_again("the connection to the node that led the partition broke"))
             } else {
                 let text = "the connection to the node that led the partition broke before it answered";
-                Reply::Unknown(text.into())
+                super::run::unknown(text.into(), received)
             };
             outbox.answers.push((work.requester, reply));
         }

@@ -418,6 +418,9 @@ impl Forwards {
             // It may get its turn just before the next notice is due, and must still commit.
             wire::POSTPONED => return sent.postpone(now + wire::POSTPONEMENT / 2, outbox),
             wire::READ_VALUES => return self.on_read_values(sequence, decode_value(value), now, outbox),
+            wire::REPLIES_IF_UNKNOWN => {
+                return sent.received.get_or_insert_default().replies_if_unknown = decode_value(value);
+            }
             _ if sent.work.is_run() && sent.awaits_values(outcome, (value, position)) => return,
             _ => {}
         }
@@ -470,7 +473,7 @@ impl Forwards {
                     flow.hedged = false;
                 });
             }
-            _ => Reply::Unknown(Uncertainty::decode(&text())),
+            _ => run::unknown(Uncertainty::decode(&text()), received),
         };
         stream.large_sent_back.on_served(from);
         if outcome == DONE && may_write(partition, &work.call) {
@@ -579,7 +582,8 @@ impl Forwards {
         }
         for sequence in self.sequences(|sent| sent.work.deadline <= now) {
             self.on_read_values(sequence, None, now, outbox);
-            let Some(Sent { partition, to, at, work, twin, .. }) = self.sent.remove(&sequence) else {
+            let Some(Sent { partition, to, at, work, twin, received, .. }) = self.sent.remove(&sequence)
+            else {
                 continue;
             };
             self.loads.answered(to, now.since(at), now);
@@ -597,7 +601,7 @@ impl Forwards {
                     "the node that was asked did not answer in time, nothing was done",
                 ))
             } else {
-                Reply::Unknown("the node that was asked did not answer in time".into())
+                run::unknown("the node that was asked did not answer in time".into(), received)
             };
             outbox.answers.push((work.requester, reply));
         }

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use consort_cluster::contract::outbox::{Outbox, Requester, has_reads};
 use consort_cluster::contract::wire::call::decode_value;
 use consort_cluster::model::consistency::SessionPosition;
+use consort_cluster::model::refusal::Uncertainty;
 use consort_cluster::model::request::{Call, Reply, RequestId};
 use consort_cluster::model::run::ReadValues;
 use consort_resp::Value;
@@ -19,6 +20,14 @@ pub(super) struct Received {
     /// The encoded reply and position of a run that is done, while values are missing.
     outcome: Option<(Bytes, Bytes)>,
     is_given_up: bool,
+    pub replies_if_unknown: Option<Value>,
+}
+
+/// The reply to a request whose outcome is unknown.
+pub(super) fn unknown(reason: Uncertainty, received: Option<Box<Received>>) -> Reply {
+    let spared = received.and_then(|it| Some(it.values.restore(it.replies_if_unknown?)));
+    consort_types::reached!("forward.reads_spared", spared.is_some());
+    Reply::Unknown(spared.map_or(reason, |replies| Uncertainty::Run(Box::new(replies))))
 }
 
 impl Sent {

@@ -2,7 +2,7 @@
 
 use consort_cluster::model::command_list::ForwardedReads;
 use consort_cluster::model::request::Admin;
-use consort_resp::Protocol;
+use consort_resp::{ErrorCode, Protocol};
 
 use super::*;
 
@@ -39,6 +39,27 @@ fn run_of_reads_needs_the_quorum_of_its_session() {
     assert!(cluster.reply(ids[1]).starts_with("NOQUORUM"), "{}", cluster.reply(ids[1]));
 }
 
+fn submit_run(cluster: &mut Cluster, write: Level, command_lines: &[&str]) -> RequestId {
+    let calls = Vec::from_iter(command_lines.iter().map(|line| call(line)));
+    let commands = calls.iter().flat_map(Call::commands).map(|(command, it)| (command, it.to_vec()));
+    let run = Call::Transaction { commands: commands.collect(), watches: Vec::new() };
+    let quorum = Some(Quorum { read: None, write: Some(write) });
+    let options = RequestOptions { quorum, is_coalesced: true, ..RequestOptions::default() };
+    cluster.submit_with(ONE, 1, run, options)
+}
+
+#[test]
+fn reads_of_a_run_are_answered_when_its_writes_miss_their_quorum() {
+    let mut cluster = Cluster::new(&[0; 3], leaderless(false));
+    cluster.kill(THREE);
+    let id = submit_run(&mut cluster, Level::All, &["SET k new", "GET k"]);
+    cluster.run_for(Duration::from_secs(6));
+    let Value::Array(replies) = cluster.replies[&id].clone().into_value() else {
+        panic!("{}", cluster.reply(id))
+    };
+    assert!(replies[0].error_code() == Some(ErrorCode::Unknown) && replies[1] == bulk("new"), "{replies:?}");
+}
+
 #[test]
 fn reads_of_a_run_are_answered_when_its_writes_are_refused() {
     for (write, code) in [(Level::All, "NOQUORUM"), (Level::Quorum, "DISKFULL")] {
@@ -47,12 +68,7 @@ fn reads_of_a_run_are_answered_when_its_writes_are_refused() {
         cluster.kill(THREE);
         cluster.set_disk_full(ONE, code == "DISKFULL");
         cluster.run_for(Duration::from_secs(3));
-        let calls = ["SET k new", "GET k", "DEL missing"].map(call);
-        let commands = calls.iter().flat_map(Call::commands).map(|(command, it)| (command, it.to_vec()));
-        let run = Call::Transaction { commands: commands.collect(), watches: Vec::new() };
-        let quorum = Some(Quorum { read: None, write: Some(write) });
-        let options = RequestOptions { quorum, is_coalesced: true, ..RequestOptions::default() };
-        let id = cluster.submit_with(ONE, 1, run, options);
+        let id = submit_run(&mut cluster, write, &["SET k new", "GET k", "DEL missing"]);
         cluster.run_for(STEP * 50);
         let Reply::Done(Value::Array(replies)) = &cluster.replies[&id] else {
             panic!("{}", cluster.reply(id))

@@ -107,3 +107,13 @@ fn isolated_primary_without_leases_answers_no_read_of_a_run() {
         assert_eq!(cluster.wait(run) == done("2"), lease_reads);
     }
 }
+
+#[test]
+fn idle_primary_answers_a_run_without_the_disks_of_its_replicas() {
+    let mut cluster = Cluster::primary_replica(3, Acknowledgement::Async, |_| {});
+    let primary = cluster.leader();
+    cluster.run_for(Duration::from_secs(10));
+    cluster.set_disk_stuck(NodeId(3), true);
+    let run = cluster.send_run(primary, &[&["SET", "key", "1"], &["GET", "key"]]);
+    assert_eq!(cluster.wait(run), Reply::Done(Value::Array(vec![Value::OK, Value::bulk("1")])));
+}

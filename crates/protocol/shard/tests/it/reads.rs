@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use consort_cluster::contract::options::Options;
 use consort_cluster::model::consistency::Consistency;
 use consort_cluster::model::request::Reply;
 use consort_raft::group::{Acknowledgement, Group};
+use consort_resp::{ErrorCode, Value};
 use consort_types::NodeId;
 
 use crate::support::{Cluster, bulk, ok};
@@ -216,6 +218,46 @@ fn weak_reads_that_wait_for_the_leader_are_answered_after_a_cut() {
         let levels = [Consistency::Session, Consistency::Eventual, Consistency::Bounded(60_000)];
         for (level, read) in levels.map(|level| (level, cluster.send_get(follower, level, false))) {
             assert_eq!(cluster.wait(read), bulk("before"), "{level:?} after {lag_secs} s");
+        }
+    }
+}
+
+#[test]
+fn reads_that_saw_no_pending_write_are_answered_when_their_run_times_out() {
+    for (is_raft, lease_reads) in [(true, true), (true, false), (false, true)] {
+        let adjust = |options: &mut Options| options.raft.lease_reads = lease_reads;
+        for is_forwarded in [false, true] {
+            let mut cluster = match is_raft {
+                true => Cluster::with(3, adjust),
+                false => Cluster::primary_replica(3, Acknowledgement::Sync, adjust),
+            };
+            let (leader, follower) = (cluster.leader(), cluster.follower());
+            for words in [&["MSET", "old", "1", "pending", "1"][..], &["SET", "expired", "1", "PX", "200"]] {
+                assert_eq!(cluster.execute(leader, words), ok());
+            }
+            cluster
+                .ids()
+                .into_iter()
+                .filter(|id| *id != leader)
+                .for_each(|id| cluster.set_disk_stuck(id, true));
+            cluster.send_command(leader, &["SET", "pending", "2"]);
+            // A primary would not trust a jump of its clock.
+            if is_raft {
+                cluster.advance_wall(300)
+            } else {
+                cluster.run_for(Duration::from_millis(300))
+            }
+            let reads = ["old", "missing", "own", "pending", "expired"].map(|key| ["GET", key]);
+            let mut commands: Vec<&[&str]> = vec![&["SET", "own", "2"]];
+            commands.extend(reads.iter().map(|read| &read[..]).chain([&["SET", "old", "2"][..]]));
+            let run = cluster.send_run(if is_forwarded { follower } else { leader }, &commands);
+            let case = format!("raft {is_raft}, leases {lease_reads}, forwarded {is_forwarded}");
+            let Value::Array(mut replies) = cluster.wait(run).into_value() else { panic!("{case}") };
+            assert_eq!(Vec::from_iter(replies.drain(1..3)), [Value::bulk("1"), Value::Null], "{case}");
+            assert!(
+                replies.iter().all(|it| it.error_code() == Some(ErrorCode::Unknown)),
+                "{case}: {replies:?}"
+            );
         }
     }
 }

@@ -133,6 +133,8 @@ pub const POSTPONED: u8 = 4;
 /// From cluster version 5 on: another such `outcome`, with the values that a [run](crate::model::run) has
 /// read. They hold only if it commits.
 pub const READ_VALUES: u8 = 5;
+/// From cluster version 5 on: another, with the replies to give if the outcome of a run stays unknown.
+pub const REPLIES_IF_UNKNOWN: u8 = 6;
 pub const POSTPONEMENT: std::time::Duration = std::time::Duration::from_millis(1500);
 
 /// The forwards of one series must arrive in order. It is below 512, and names the priority and the sending
