@@ -121,12 +121,11 @@ impl Proposals {
     }
 
     /// Decides the proposals up to `index`, where an entry of `term` is now applied: passes that entry's
-    /// proposal to `done` and refuses the others. `leads` is whether this replica leads `term`.
+    /// proposal to `done` and refuses the others.
     #[inline]
     pub fn resolve(
         &mut self,
         (index, term): (u64, u64),
-        leads: bool,
         outbox: &mut Outbox,
         mut done: impl FnMut(Proposal, &mut Outbox),
     ) {
@@ -134,10 +133,10 @@ impl Proposals {
         if self.term_start.0 != term {
             self.term_start = (term, index);
         }
-        // Once an entry of this leader's term is committed, earlier terms' proposals that do not precede it
-        // were truncated and can never commit. Terms increase along the queue, so they are at the front.
+        // Once an entry is committed, earlier terms' proposals that do not precede it can never commit.
+        // Terms increase along the queue, so they are at the front.
         while let Some(proposal) =
-            self.queue.pop_front_if(|proposal| proposal.index <= index || (leads && proposal.term < term))
+            self.queue.pop_front_if(|proposal| proposal.index <= index || proposal.term < term)
         {
             if (proposal.index, proposal.term) == (index, term) {
                 done(proposal, outbox);

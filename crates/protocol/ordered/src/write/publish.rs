@@ -71,8 +71,7 @@ impl Replica {
 
     #[inline]
     fn answer_proposals(&mut self, index: u64, term: u64, outbox: &mut Outbox) {
-        let leads = term == self.raft.term() && self.raft.is_leader();
-        self.proposals.resolve((index, term), leads, outbox, |proposal, outbox| {
+        self.proposals.resolve((index, term), outbox, |proposal, outbox| {
             if !proposal.events.is_empty() {
                 self.undo.defer_events(index, proposal.events);
             }

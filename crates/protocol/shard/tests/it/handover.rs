@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use consort_cluster::Reply;
 use consort_raft::group::Acknowledgement;
 use consort_types::NodeId;
 
-use crate::support::Cluster;
+use crate::support::{Cluster, bulk, ok};
 
 #[test]
 fn preferred_node_leads_first_although_the_others_miss_its_first_campaign() {
@@ -29,4 +30,19 @@ fn handover_that_hangs_counts_as_the_lack_of_a_leader() {
         let status = cluster.shard(NodeId(2)).status().remove(0);
         assert_eq!((status.leader, status.leader_or_outgoing()), (None, outgoing));
     }
+}
+
+#[test]
+fn deposed_leader_refuses_its_replaced_writes_without_waiting_for_new_ones() {
+    let mut cluster = Cluster::new(3);
+    let old = cluster.leader();
+    assert_eq!(cluster.execute(old, &["SET", "key", "0"]), ok());
+    cluster.isolate(old);
+    let writes = [(); 5].map(|()| cluster.send_command(old, &["INCR", "key"]));
+    cluster.run_for(Duration::from_millis(1500));
+    cluster.heal();
+    for write in writes {
+        assert!(matches!(cluster.wait(write), Reply::Refused(_)), "{:?}", cluster.reply(write));
+    }
+    assert_eq!(cluster.execute(old, &["GET", "key"]), bulk("0"));
 }
