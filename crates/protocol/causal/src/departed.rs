@@ -43,6 +43,7 @@ pub struct Abridged {
     pub departed: Departed,
     /// Of the omitted counters of one vector.
     pub sum: u64,
+    /// The other vectors of a progress report are given as distances from its own.
     pub message: Message,
 }
 
@@ -80,6 +81,21 @@ fn with_vectors(
         }
         _ => return None,
     })
+}
+
+/// Turns the older vectors of a progress report into distances from its own, which are mostly zero, or back.
+fn with_distances(mut message: Message) -> Option<Message> {
+    if let Message::Progress(super::ReplicaProgress { vector, base, compacted, .. }) = &mut message {
+        for older in [base, compacted] {
+            if !vector.includes(older) {
+                return None;
+            }
+            let distances =
+                vector.iter().map(|dot| Dot { counter: dot.counter - older.get(dot.origin), ..dot });
+            *older = only(distances.filter(|dot| dot.counter > 0));
+        }
+    }
+    Some(message)
 }
 
 fn only(dots: impl Iterator<Item = Dot>) -> VersionVector {
@@ -145,7 +161,7 @@ impl Causal {
                     progress.compacted.raise(dot.origin, dot.counter);
                 }
             }
-            if let Some(abridged) = with_vectors(message, omit) {
+            if let Some(abridged) = with_vectors(message, omit).and_then(with_distances) {
                 let (departed, sum) = (departed.clone(), departed.sum_of(own));
                 *message = Message::Abridged(Box::new(Abridged { departed, sum, message: abridged }));
             }
@@ -158,7 +174,7 @@ impl Causal {
         consort_types::reached!("departed.message_dropped", departed.sum_of(&self.vector) != *sum);
         let omitted =
             (departed.sum_of(&self.vector) == *sum).then(|| only(departed.entries_of(&self.vector)))?;
-        with_vectors(message, |rest| {
+        with_vectors(&with_distances(message.clone())?, |rest| {
             let mut vector = omitted.clone();
             vector.merge(rest);
             Some(vector)
@@ -192,5 +208,28 @@ impl Causal {
             let _ = self.write(changes, usize::MAX, now);
         }
         true
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn distances_omit_equal_entries_and_lose_nothing() {
+        let report = |base: &[(u64, u64)], compacted: &[(u64, u64)]| {
+            Message::Progress(crate::ReplicaProgress {
+                vector: [(1, 900), (2, 7)].into_iter().collect(),
+                base: base.iter().copied().collect(),
+                compacted: compacted.iter().copied().collect(),
+                digest: None,
+                applied_version: 1,
+                wants_report: false,
+            })
+        };
+        let (whole, short) = (report(&[(1, 898)], &[(1, 900), (2, 7)]), report(&[(1, 2), (2, 7)], &[]));
+        assert_eq!(with_distances(whole.clone()), Some(short.clone()));
+        assert_eq!(with_distances(short), Some(whole));
+        assert_eq!(with_distances(report(&[(2, 8)], &[])), None);
     }
 }
