@@ -95,10 +95,11 @@ impl UnfitTerms {
         let is_async =
             raft.group().is_some_and(|group| group.policy.acknowledgement == Acknowledgement::Async);
         let is_drain_likely = !is_async || self.is_first(raft.term());
+        let leader = primary.or(raft.leader());
         let fitness = raft.fitness_mut();
         (fitness.is_unfit, fitness.unfit_members) = (is_unfit, unfit_members);
-        fitness.awaits_narrow_primary = is_drain_likely
-            && primary.is_some_and(|node| view.condition(node).cause == Some(Cause::LinkSlow));
+        fitness.awaits_narrow_leader =
+            is_drain_likely && leader.is_some_and(|node| view.condition(node).cause == Some(Cause::LinkSlow));
         fitness.flapping_members =
             view.flapping(now).chain(live().filter(|node| view.was_outdone(*node))).collect();
         if is_loading || planted!(options.raft, Bug::UnfitLeaderStays) {
@@ -108,7 +109,6 @@ impl UnfitTerms {
             raft.resume_heartbeats(now);
             return true;
         }
-        let leader = primary.or(raft.leader());
         let Some(leader) =
             leader.filter(|leader| raft.could_continue_with(|node| can_relieve(*leader, node)))
         else {

@@ -92,7 +92,7 @@ consort_types::planted_bugs! {
         LeaseFromOwnTimeout,
         /// A restarted replica keeps its promise only for its new election timeout.
         RestartShortensPromise,
-        /// A primary accepts writes again, or is deposed, while its switchover is still under way.
+        /// A leader accepts writes again, or is deposed, while its transfer is still under way.
         SwitchoverNotAwaited,
     }
 }

@@ -15,8 +15,8 @@ const CAMPAIGN_DELAY_TIMEOUTS: u32 = 4;
 pub struct Fitness {
     /// Whether this node is unfit, and enough other members are not.
     pub is_unfit: bool,
-    /// Whether a primary that is unfit because of its narrow links gets longer to pass its log on.
-    pub awaits_narrow_primary: bool,
+    /// Whether a leader that is unfit because of its narrow links gets longer to pass its log on.
+    pub awaits_narrow_leader: bool,
     /// The unfit members that do much worse than this node.
     pub unfit_members: Vec<NodeId>,
     /// The members that only just look fit, and are likely to fail again.

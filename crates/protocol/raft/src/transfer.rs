@@ -15,7 +15,7 @@ use crate::{Bug, Message, ProposeRefused, Raft};
 /// election timeout. Under load the message may wait in a queue. An election would discard the writes that
 /// the leader accepted meanwhile, and an appointed successor would have to hand the group back.
 const CAMPAIGN_MARGIN: Duration = Duration::from_millis(600);
-/// The links of a narrow primary hold about half a second of entries.
+/// The links of a narrow leader hold about half a second of entries.
 const NARROW_TRANSFER_TIMEOUTS: u32 = 4;
 
 #[derive(Debug)]
@@ -28,11 +28,11 @@ pub(super) struct Transfer {
 }
 
 impl Raft {
-    /// The time for a successor to catch up. No failover can skip the entries that a narrow primary is still
-    /// sending: the successor would hand the group back, and they would be sent again.
+    /// The time for a successor to catch up. No failover can skip the entries that a narrow leader is still
+    /// sending: a primary would be handed the group back, and an elected leader would win again.
     pub fn transfer_time(&self) -> Duration {
         let is_narrow =
-            self.fitness.awaits_narrow_primary && !planted!(self.options, Bug::SwitchoverNotAwaited);
+            self.fitness.awaits_narrow_leader && !planted!(self.options, Bug::SwitchoverNotAwaited);
         self.reply_timeout() * if is_narrow { NARROW_TRANSFER_TIMEOUTS } else { 1 }
     }
 

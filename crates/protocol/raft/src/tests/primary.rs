@@ -187,7 +187,7 @@ fn primary_awaits_the_appointment_of_its_successor_once_in_a_term() {
 fn narrow_primary_gives_its_successor_longer_to_catch_up() {
     let mut harness = leading(&[1, 2, 3], Acknowledgement::Sync);
     harness.propose("on the link");
-    harness.raft.fitness_mut().awaits_narrow_primary = true;
+    harness.raft.fitness_mut().awaits_narrow_leader = true;
     harness.raft.transfer(NodeId(2), harness.now).expect("2 is in sync");
     harness.advance_ms(1150);
     assert!(harness.raft.is_transferring());

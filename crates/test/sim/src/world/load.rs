@@ -260,12 +260,14 @@ impl World {
         if let Some((group, _)) = self.workloads.load.terms.iter().find(has_changed) {
             return Err(Violation::new("churn", format!("load has cost group {:x} its leader", group.0)));
         }
-        // A failover may find the former primary ahead, but the switchover that follows must hold.
+        // A failover may find the former primary ahead, but the switchover that follows must hold. An
+        // elected leader that resigns before it has passed its log on is elected again.
         let was_handed_back = |(group, term): &&(PartitionId, u64)| {
             load.limit == Limit::Link
-                && *group != CATALOGUE
-                && !group.is_raft()
-                && self.oracles.leaders.unled_terms_since(*group, *term) > 1
+                && match group.is_raft() {
+                    true => self.oracles.leaders.latest_term(*group) > term + 1,
+                    false => self.oracles.leaders.unled_terms_since(*group, *term) > 1,
+                }
         };
         if let Some((group, _)) = self.workloads.load.terms.iter().find(was_handed_back) {
             return Err(Violation::new("churn", format!("group {:x} goes back and forth", group.0)));
