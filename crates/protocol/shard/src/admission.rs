@@ -218,7 +218,7 @@ impl Shard {
             return self.enter_gate(request, bytes, now);
         }
         if bytes.is_some() {
-            admission.gate.sample(request.id.0, false, now.time);
+            admission.gate.on_uncounted(request.id.0, now.time);
         }
         self.run_in_turn(request, bytes, now);
     }

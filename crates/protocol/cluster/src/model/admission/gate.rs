@@ -83,6 +83,8 @@ pub struct Gate<T> {
     /// which may be rare, and one for the rest.
     samples: [Option<(u64, Time)>; 2],
     limited_until: Time,
+    /// When the last request ran without a window.
+    uncounted_at: Option<Time>,
     /// See [`Gate::set_budgets`].
     budgets: BTreeMap<(PartitionId, Kind), usize>,
     /// The queues that may have room.
@@ -146,6 +148,7 @@ impl<T> Gate<T> {
             in_flight: BTreeMap::new(),
             samples: [None; 2],
             limited_until: Time(0),
+            uncounted_at: None,
             budgets: BTreeMap::new(),
             due: BTreeSet::new(),
             decided: VecDeque::new(),
@@ -179,9 +182,16 @@ impl<T> Gate<T> {
         !self.decided.is_empty() || !self.due.is_empty()
     }
 
+    /// A small request runs without [`Gate::enter`].
+    #[inline]
+    pub fn on_uncounted(&mut self, id: u64, now: Time) {
+        self.uncounted_at = Some(now);
+        self.sample(id, false, now);
+    }
+
     /// Times a request that begins to run, unless another one is being timed.
     #[inline]
-    pub fn sample(&mut self, id: u64, is_large: bool, now: Time) {
+    fn sample(&mut self, id: u64, is_large: bool, now: Time) {
         self.samples[usize::from(is_large)].get_or_insert_with(|| (id, now + self.limits.long_wait));
     }
 
@@ -253,6 +263,11 @@ impl<T> Gate<T> {
             _ if planted!(self.queues, Bug::AllWritesAdmitted) => usize::MAX,
             _ if !self.is_limited(now) => known_bytes().clamp(calm_bytes.0, calm_bytes.1) + distant_bytes,
             Kind::LargeWrite => min_bytes,
+            // The requests that have put the windows in force are in none of them. Those that a failed node
+            // holds must not slow its successor, so this ends by time.
+            _ if self.uncounted_at.is_some_and(|at| now < at + LONG_WAIT_TTL) => {
+                min_bytes.div_ceil(4) + distant_bytes / 8
+            }
             // These have no measurements to start from.
             _ => min_bytes + distant_bytes / 8,
         }

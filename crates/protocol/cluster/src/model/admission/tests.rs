@@ -85,6 +85,22 @@ fn small_requests_that_fill_a_link_go_one_at_a_time() {
 }
 
 #[test]
+fn windows_start_small_behind_requests_that_ran_uncounted() {
+    let mut gate = narrow_gate();
+    (gate.limits.is_congested, gate.limits.min_bytes) = (false, 8000);
+    (100..200).for_each(|id| gate.on_uncounted(id, at(0)));
+    let (now, class) = (at(0) + LONG_WAIT, Some(((GROUP, Kind::SmallWrite, 0), 1000)));
+    for id in 0..20 {
+        gate.enter(Ticket { id, connection: id, fingerprint: id, class }, id, now + TIMEOUT, now);
+    }
+    let admitted = [80, 990, 1000].map(|ms| {
+        gate.review(at(ms));
+        std::iter::from_fn(|| gate.next_decided(at(ms))).count()
+    });
+    assert_eq!(admitted, [2, 0, 6]);
+}
+
+#[test]
 fn clients_that_pause_after_each_reply_are_served_in_turn() {
     // One round takes 3.6 s.
     const CLIENTS: u64 = 180;
