@@ -119,8 +119,9 @@ impl Leadership {
     }
 
     /// An unfit node takes over only to pass its log on. A backlog of requests could occupy it for seconds.
-    pub fn expects_transfer(&self, raft: &mut Raft, within: Duration, now: Time) -> bool {
-        raft.fitness_mut().is_unfit && now < self.took_over_at + within
+    #[inline]
+    pub fn expects_transfer(&self, raft: &Raft, within: Duration, now: Time) -> bool {
+        raft.is_unfit() && now < self.took_over_at + within
     }
 
     pub fn step_down(&mut self) {

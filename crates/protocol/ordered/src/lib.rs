@@ -589,7 +589,6 @@ impl Replica {
         }
         if self.is_serving()
             && !self.gate.parked().is_empty()
-            && !self.leadership.expects_transfer(&mut self.raft, self.options.raft.election_timeout, now.time)
             && !self.must_delay_writes(now)
             && !self.memory().awaits_eviction(now.time, outbox)
         {

@@ -32,6 +32,11 @@ impl Raft {
         &mut self.fitness
     }
 
+    #[inline]
+    pub fn is_unfit(&self) -> bool {
+        self.fitness.is_unfit
+    }
+
     /// Whether the selected voters could serve the group on their own.
     pub fn could_continue_with(&self, is_selected: impl Fn(NodeId) -> bool) -> bool {
         let (incoming, outgoing) = self.voter_sets();

@@ -156,9 +156,12 @@ impl Replica {
             })
     }
 
-    /// Whether a write must wait for a cut, or until earlier ones are applied or held by the in-sync members.
+    /// Whether a write must wait for a cut or a transfer, or until earlier ones are applied or held by the
+    /// in-sync members.
     pub(crate) fn must_delay_writes(&self, now: Now) -> bool {
-        if self.readers.holds_writes(now.time) {
+        if self.readers.holds_writes(now.time)
+            || self.leadership.expects_transfer(&self.raft, self.options.raft.election_timeout, now.time)
+        {
             return true;
         }
         let limit = || self.raft.group().map_or(u64::MAX, |group| group.policy.max_lag_bytes);
