@@ -11,7 +11,10 @@ const RETRIES_WITHIN: Duration = Duration::from_millis(200);
 const DISTINCT_RETRIES_WITHIN: Duration = Duration::from_secs(2);
 /// A retry on a pooled connection may arrive this much before the close.
 pub(super) const RETRY_LEAD: Duration = Duration::from_millis(20);
-const MEDIAN_STEP: Duration = Duration::from_millis(2);
+/// Enough for a new connection on a local network.
+const MIN_RETRIES_WITHIN: Duration = Duration::from_millis(5);
+/// A retry may take this many times the median delay.
+const MEDIAN_FACTOR: u32 = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct Abandoned {
@@ -26,13 +29,11 @@ impl Abandoned {
     pub fn find(&mut self, fingerprint: u64, are_distinct: bool, now: Time) -> Option<(u64, Time)> {
         let within = |delay| self.requests.range((fingerprint, now - delay)..=(fingerprint, now)).copied();
         if let Some((_, latest)) = within(RETRIES_WITHIN).next_back() {
-            self.median_delay = match now.since(latest) > self.median_delay {
-                true => self.median_delay + MEDIAN_STEP,
-                false => self.median_delay.saturating_sub(MEDIAN_STEP),
-            };
+            let median = self.median_delay.max(MIN_RETRIES_WITHIN / MEDIAN_FACTOR);
+            self.median_delay = if now.since(latest) > median { median * 3 / 2 } else { median * 2 / 3 };
         }
         // A last try has no retry, so any more time than the clients need would catch fresh requests.
-        let usual = (self.median_delay * 8).clamp(RETRY_LEAD, RETRIES_WITHIN);
+        let usual = (self.median_delay * MEDIAN_FACTOR).clamp(MIN_RETRIES_WITHIN, RETRIES_WITHIN);
         within(if are_distinct { DISTINCT_RETRIES_WITHIN } else { usual }).next()
     }
 
@@ -56,5 +57,6 @@ mod tests {
         assert!((0..100).filter(|_| is_retry(150)).count() >= 90);
         assert!((0..100).all(|_| is_retry(0)));
         assert!(!is_retry(150));
+        assert!(!is_retry(15), "one late arrival must not make fresh requests count as retries");
     }
 }
