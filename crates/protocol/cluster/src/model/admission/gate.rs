@@ -299,9 +299,10 @@ impl<T> Gate<T> {
             "admission.sync_budget_spent",
             self.budgets.get(&(class.0, class.1)) == Some(&0)
         );
-        // A backlog gets half the window, so that it yields to the fresh requests of other nodes too.
+        // A backlog gets half the peak, without the quarter for growth, so that it yields to the fresh
+        // requests of other nodes too. Their windows cannot grow while they take a whole span.
         let is_backlog = self.queues.is_backlog((class, false), now);
-        let bytes = window.in_flight_bytes() << u8::from(is_backlog);
+        let bytes = if is_backlog { window.in_flight_bytes() * 5 / 2 } else { window.in_flight_bytes() };
         // Retries must not lengthen a queue further on, or the fresh requests in it would be retried too.
         let (in_flight, latency) = (window.in_flight_bytes(), traffic.last_latency);
         let tolerance =
