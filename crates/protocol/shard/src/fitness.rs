@@ -57,10 +57,7 @@ impl Shard {
         }
         view.record_short_outages(|node| self.peers.resumed_at(node), now.time);
         let unfit = view.unfit();
-        let has_failed = |node: &&NodeId| {
-            self.peers.has_been_heard(**node)
-                && (silent.contains(node) || self.peers.is_overdue(**node, now.time))
-        };
+        let has_failed = |node: &&NodeId| self.peers.has_failed(**node, now.time);
         unfit
             .keys()
             .chain(self.placement.members.iter().filter(has_failed))

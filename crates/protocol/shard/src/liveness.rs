@@ -152,6 +152,16 @@ impl Peers {
         self.peers.get(&node).is_some_and(|peer| peer.near && now.since(peer.heard_at) >= limit(peer))
     }
 
+    /// A lost connection to a near peer is no failure yet, because links also reconnect to change their route.
+    pub fn has_failed(&self, node: NodeId, now: Time) -> bool {
+        let Some(peer) = self.peers.get(&node).filter(|peer| peer.incarnation.is_some()) else {
+            return false;
+        };
+        let is_overdue = self.is_overdue(node, now);
+        consort_types::reached!("fitness.reconnection_excused", peer.near && peer.suspected && !is_overdue);
+        if peer.near { is_overdue } else { peer.suspected }
+    }
+
     pub fn resumed_at(&self, node: NodeId) -> Time {
         self.peers.get(&node).map_or(Time::default(), |peer| peer.resumed_at)
     }
