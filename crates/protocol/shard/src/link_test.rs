@@ -32,6 +32,8 @@ pub(super) struct LinkTests {
     turn: usize,
     /// After a clearly slow transfer, further ones would only add to the load.
     declines_until: Time,
+    /// Whether a trial was clearly slow since the last success. One alone may have met a stall of either end.
+    had_slow_trial: bool,
     /// The tests requested during this congestion, and the distances before its queues added to them.
     requests: u32,
     distances: Arc<Distances>,
@@ -126,8 +128,11 @@ impl Shard {
                 } else if (!is_trial && now.since(began) <= PEER_TIME)
                     || planted!(self.options.raft, Bug::IdleLinkTrusted)
                 {
+                    tests.had_slow_trial = false;
                     self.outbox.send(asker, Message::LinkTest(LinkTest::Passed { bytes }));
-                } else if now.since(began) >= PEER_TIME * 3 / if is_trial { 2 } else { 1 } {
+                } else if now.since(began) >= PEER_TIME * 3 / if is_trial { 2 } else { 1 }
+                    && (!is_trial || std::mem::replace(&mut tests.had_slow_trial, true))
+                {
                     tests.declines_until = now + INTERVAL * 3;
                 }
             }
@@ -135,5 +140,30 @@ impl Shard {
                 (tests.failed_bytes, tests.next_at) = (Some(bytes), now + INTERVAL / 5)
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use consort_cluster::Placement;
+    use consort_cluster::contract::options::Options;
+    use consort_types::Now;
+
+    use super::*;
+
+    #[test]
+    fn only_a_second_slow_trial_stops_the_tests() {
+        let [asker, me, to] = [1, 2, 3].map(NodeId);
+        let placement = Arc::new(Placement::round_robin(&[asker, me, to], 1, 3));
+        let start = Now { time: Time(0), wall_ms: 1_700_000_000_000 };
+        let mut shard = Shard::new(Options::new(me, 1, 7), placement, Vec::new(), Vec::new(), start);
+        let accepted = [1, 2, 4, 31, 34, 36].map(|second| {
+            let now = Time(0) + Duration::from_secs(second);
+            shard.on_link_test(asker, LinkTest::Request { to, bytes: MIN_BYTES }, now);
+            let is_running = shard.fitness.link_tests.timed.is_some();
+            shard.on_link_test(to, LinkTest::Received { id: now.0 }, now + PEER_TIME * 2);
+            is_running
+        });
+        assert_eq!(accepted, [true, true, false, false, true, false]);
     }
 }
