@@ -3,15 +3,13 @@
 /// Parses an integer in canonical form: no whitespace, no `+`, no leading zeros, no `-0`.
 pub(crate) fn parse_integer(bytes: &[u8]) -> Option<i64> {
     let digits = bytes.strip_prefix(b"-").unwrap_or(bytes);
-    let canonical = match digits.first()? {
-        b'0' => bytes == b"0",
-        b'1'..=b'9' => digits.iter().all(u8::is_ascii_digit),
-        _ => false,
-    };
-    if !canonical {
+    // Nineteen digits cannot overflow the sum.
+    if digits.len() > 19 || (*digits.first()? == b'0' && bytes != b"0") {
         return None;
     }
-    std::str::from_utf8(bytes).ok()?.parse().ok()
+    let add = |sum: u64, digit: &u8| digit.is_ascii_digit().then(|| sum * 10 + u64::from(digit - b'0'));
+    let magnitude = digits.iter().try_fold(0, add)?;
+    if digits.len() < bytes.len() { 0i64.checked_sub_unsigned(magnitude) } else { magnitude.try_into().ok() }
 }
 
 /// As many decimal places as Redis prints.
@@ -161,6 +159,9 @@ mod tests {
             assert_eq!(parse_integer(text.as_bytes()), Some(number));
         }
         for text in ["", "-", "+1", "01", "-0", " 1", "1 ", "1.0", "9223372036854775808", "a", "1a", "--1"] {
+            assert_eq!(parse_integer(text.as_bytes()), None, "{text}");
+        }
+        for text in ["-01", "-9223372036854775809", "9999999999999999999", "18446744073709551617"] {
             assert_eq!(parse_integer(text.as_bytes()), None, "{text}");
         }
     }

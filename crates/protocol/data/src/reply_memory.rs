@@ -110,15 +110,26 @@ impl Drop for HeldReply {
 }
 
 /// Includes per-value overhead.
+#[inline]
 pub fn memory_of(reply: &Value) -> usize {
-    let inner = match reply {
-        Value::Bulk(bytes) | Value::Verbatim(_, bytes) => bytes.len(),
+    size_of::<Value>()
+        + match reply {
+            Value::Bulk(bytes) => bytes.len(),
+            Value::Integer(_) | Value::Null => 0,
+            _ => memory_within(reply),
+        }
+}
+
+/// Apart from [`memory_of`], so that most elements of an array need no call.
+#[inline(never)]
+fn memory_within(reply: &Value) -> usize {
+    match reply {
+        Value::Verbatim(_, bytes) => bytes.len(),
         Value::Simple(text) | Value::Error(text) => text.len(),
         Value::Array(values) | Value::Set(values) | Value::Push(values) => values.iter().map(memory_of).sum(),
         Value::Map(pairs) | Value::Pairs(pairs) | Value::Keyed(pairs) => {
             pairs.iter().map(|(one, other)| memory_of(one) + memory_of(other)).sum()
         }
         _ => 0,
-    };
-    size_of::<Value>() + inner
+    }
 }
