@@ -11,7 +11,7 @@ use bytes::Bytes;
 use consort_data::Command;
 use consort_data::glob::matches;
 use consort_data::registry::{Kind, access, prefix_accesses};
-use consort_data::script::{KeyRule, ScriptEnvelope, Selector, is_script_command};
+use consort_data::script::{KeyRule, ScriptEnvelope, Selector};
 
 use super::absent;
 
@@ -257,7 +257,9 @@ impl Permissions {
 
     /// The argument index of the first denied key.
     fn denied_key(&self, command: &Command, arguments: &[Bytes]) -> Option<usize> {
-        if is_script_command(command) && ScriptEnvelope::decode(&arguments[1]).is_keyless {
+        // `EXEC` checks a queued `EVALSHA` or `FCALL` by that name, but with its expanded arguments.
+        let calls_script = command.group == "scripting" && command.has_keys();
+        if calls_script && ScriptEnvelope::decode(&arguments[1]).is_keyless {
             // That argument only routes the script, which carries its user's key permissions.
             return None;
         }
@@ -283,9 +285,10 @@ impl Permissions {
     }
 
     /// These permissions in the form that travels with a script.
-    pub fn selector(&self) -> Selector {
+    pub fn selector(&self, with_channels: bool) -> Selector {
         let (lists_allowed, commands) = self.listed.clone();
-        Selector { lists_allowed, commands, keys: self.keys.iter().map(KeyPattern::rule).collect() }
+        let keys = self.keys.iter().map(KeyPattern::rule).collect();
+        Selector { lists_allowed, commands, keys, channels: with_channels.then(|| self.channels.clone()) }
     }
 
     /// True and the allowed commands, or false and the denied ones, whichever are fewer.

@@ -250,8 +250,8 @@ impl User {
     }
 
     /// The permissions that travel with this user's scripts.
-    pub fn script_selectors(&self) -> Vec<Selector> {
-        self.permissions().map(Permissions::selector).collect()
+    pub fn script_selectors(&self, with_channels: bool) -> Vec<Selector> {
+        self.permissions().map(|permissions| permissions.selector(with_channels)).collect()
     }
 
     /// The key patterns readable through a command without key arguments, taken from the permissions that
@@ -262,8 +262,7 @@ impl User {
         allowing.flat_map(Permissions::readable).collect()
     }
 
-    /// Whether the user may publish to every channel. Scripts can do so, and the node that runs one does not
-    /// know its caller.
+    /// Whether the user may publish to every channel.
     pub fn permits_all_channels(&self) -> bool {
         self.permissions().any(Permissions::permits_all_channels)
     }

@@ -96,7 +96,8 @@ fn authenticate(call: &mut Call<'_>, name: &Bytes, password: &[u8]) -> Result<Ar
         return Err(super::NO_CATALOGUE);
     }
     authenticated.ok_or_else(|| {
-        call.context.users.log_denial(&call.session.client, "auth", "toplevel", name.clone(), name.clone());
+        let command = call.arguments[0].clone();
+        call.context.users.log_denial(&call.session.client, "auth", "toplevel", command, name.clone());
         call.session.fail_login();
         call.session.login_delay =
             call.context.on_failed_login("the client port", call.session.client.peer, name);

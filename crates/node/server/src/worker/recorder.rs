@@ -294,6 +294,7 @@ impl Recorder {
             let (reason, object) = match denial {
                 Denial::Command(name) => ("command", name),
                 Denial::Key(key) => ("key", key),
+                Denial::Channel(channel) => ("channel", channel),
             };
             context.users.log_denial(&self.client, reason, "lua", object, self.client.names().user);
         }

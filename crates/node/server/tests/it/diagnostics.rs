@@ -196,6 +196,12 @@ fn scripts_read_info_and_their_denials_are_logged() {
             ["context", "reason", "object", "username"].map(|name| text_of(field(&elements(&log)[0], name)));
         assert_eq!(found, ["lua", reason, object, "app"]);
     }
+    limited.call("AUTH nobody any");
+    let log = client.call("ACL LOG 1");
+    assert_eq!(
+        ["object", "username"].map(|name| text_of(field(&elements(&log)[0], name))),
+        ["AUTH", "nobody"]
+    );
 }
 
 mod operations {

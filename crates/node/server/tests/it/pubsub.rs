@@ -149,13 +149,11 @@ fn channel_permissions_are_enforced() {
     ] {
         assert_eq!(alice.call(command), denied, "{command}");
     }
-    for script in
-        ["return redis.call('PUBLISH', 'other', 'x')", "return redis.call('publish', 'news:1', 'x')"]
-    {
-        let reply = alice.call_args(&[b"EVAL", script.as_bytes(), b"0"]);
-        assert!(is_error(&reply, "NOPERM "), "{reply:?}");
-        assert_eq!(admin.call_args(&[b"EVAL", script.as_bytes(), b"0"]), Value::Integer(0));
-    }
+    let script = b"return redis.call('PUBLISH', ARGV[1], 'x')";
+    let reply = alice.call_args(&[b"EVAL", script, b"0", b"other"]);
+    assert!(is_error(&reply, "ERR ACL failure in script: No permissions to access a channel"), "{reply:?}");
+    assert_eq!(alice.call_args(&[b"EVAL", script, b"0", b"news:1"]), Value::Integer(0));
+    assert_eq!(admin.call_args(&[b"EVAL", script, b"0", b"other"]), Value::Integer(0));
     assert!(!alice.call("PSUBSCRIBE news:*").is_error());
     assert_eq!(admin.call("ACL SETUSER alice resetchannels"), Value::OK);
     assert!(alice.read().is_err(), "a subscriber that loses its permission is disconnected");

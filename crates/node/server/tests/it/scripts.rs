@@ -3,7 +3,7 @@
 use consort_resp::Value;
 
 use crate::support::client::{bulk, is_error, text_of};
-use crate::support::{Client, Cluster, eventually, start_unfinalized};
+use crate::support::{Client, Cluster, eventually, start_at_version, start_unfinalized};
 
 fn call(client: &mut Client, words: &[&str]) -> Value {
     client.call_args(&words.iter().map(|word| word.as_bytes()).collect::<Vec<_>>())
@@ -95,6 +95,85 @@ fn script_publishes_after_it_is_done() {
     assert_eq!(client.call("EXEC"), Value::Array(vec![Value::Integer(1)]));
     let message = ["message", "{lock}:channel", "1"].map(bulk);
     assert_eq!(listener.read().expect("a message"), Value::Array(message.to_vec()));
+}
+
+#[test]
+fn script_needs_only_the_channels_to_which_it_publishes() {
+    const PUBLISH: &str = "redis.call('SET', KEYS[1], ARGV[2]) return redis.call(ARGV[1], ARGV[2], 'text')";
+    const DENIED: &str = "ERR ACL failure in script: No permissions to access a channel";
+    let cluster = Cluster::start_with_long_timeouts(3, "");
+    let (mut admin, mut listener) = (cluster.client(1), cluster.client(1));
+    listener.call("PSUBSCRIBE *");
+    listener.call("SSUBSCRIBE news:1");
+    for rules in
+        ["~k* +@all -@dangerous &news:*", "~* +@all &news:*", "~k* +@all -@pubsub (+@pubsub &news:*)"]
+    {
+        admin.call_until_ok(&format!("ACL SETUSER publisher reset on >secret {rules}"));
+        let mut client = cluster.client(1);
+        client.call_until_ok("AUTH publisher secret");
+        for name in ["PUBLISH", "SPUBLISH"] {
+            admin.call("ACL LOG RESET");
+            let denied = eval(&mut client, "EVAL", PUBLISH, &["k"], &[name, "other"]);
+            assert!(is_error(&denied, DENIED), "{rules}: {denied:?}");
+            let log = format!("{:?}", admin.call("ACL LOG"));
+            assert!(["channel", "lua", "other"].iter().all(|word| log.contains(word)), "{log}");
+            client.call("MULTI");
+            assert!(is_error(&client.call(&format!("{name} other text")), "NOPERM"), "{rules}");
+            assert!(is_error(&client.call("EXEC"), "EXECABORT"), "{rules}");
+            client.call("MULTI");
+            eval(&mut client, "EVAL", PUBLISH, &["k"], &[name, "other"]);
+            eval(&mut client, "EVAL", "return redis.call(ARGV[1], 'other', 1)", &[], &[name]);
+            let replies = client.call("EXEC");
+            assert!(matches!(&replies, Value::Array(all) if all.iter().all(|it| is_error(it, DENIED))));
+            let reply = eval(&mut client, "EVAL", PUBLISH, &["k"], &[name, "news:1"]);
+            assert!(matches!(reply, Value::Integer(_)), "{rules}: {reply:?}");
+            let message = format!("{:?}", listener.read().expect("a message"));
+            assert!(message.contains("news:1"), "{rules}: {message}");
+        }
+    }
+}
+
+#[test]
+fn restricted_users_run_scripts_in_every_form() {
+    const READ: &str = "return redis.call('GET', 'k')";
+    let cluster = Cluster::start_with_long_timeouts(3, "");
+    let mut admin = cluster.client(1);
+    admin.call_until_ok("SET k v");
+    let digest = text_of(&call(&mut admin, &["SCRIPT", "LOAD", READ]));
+    let library = format!("#!lua name=l\nredis.register_function('f', function() {READ} end)");
+    assert_eq!(call(&mut admin, &["FUNCTION", "LOAD", &library]), bulk("l"));
+    for rules in [
+        "~k* +@all -@dangerous",
+        "~k* +@read +@write +@connection +@scripting +@transaction",
+        "~* &* +@all -@pubsub",
+        "%R~k* +@all",
+        "+@scripting +@transaction (~k* +@read)",
+    ] {
+        admin.call_until_ok(&format!("ACL SETUSER publisher reset on >secret {rules}"));
+        let mut client = cluster.client(1);
+        client.call_until_ok("AUTH publisher secret");
+        for [name, script] in [["EVAL", READ], ["EVALSHA", &digest], ["FCALL", "f"]] {
+            assert_eq!(eval(&mut client, name, script, &[], &["publish"]), bulk("v"), "{rules}: {name}");
+            client.call("MULTI");
+            eval(&mut client, name, script, &[], &["publish"]);
+            assert_eq!(client.call("EXEC"), Value::Array(vec![bulk("v")]), "{rules}: {name}");
+        }
+    }
+}
+
+/// The permissions for channels cannot travel with a script yet.
+#[test]
+fn before_version_5_only_a_script_that_mentions_publish_needs_all_channels() {
+    let cluster = start_at_version(4, 3, "");
+    let mut client = cluster.client(0);
+    client.call_until_ok("ACL SETUSER publisher on >secret ~k* +@all -@pubsub (+publish &news:*)");
+    client.call_until_ok("AUTH publisher secret");
+    assert_eq!(
+        eval(&mut client, "EVAL", "return redis.call('INCR', KEYS[1])", &["k"], &[]),
+        Value::Integer(1)
+    );
+    let reply = eval(&mut client, "EVAL", "return redis.call('PUBLISH', 'other', 1)", &["k"], &[]);
+    assert!(is_error(&reply, "NOPERM"), "{reply:?}");
 }
 
 /// In cluster version 1 peers cannot be told that a node is busy, so the limit is short.

@@ -9,7 +9,7 @@ use std::ops::Bound;
 
 use bytes::Bytes;
 use consort_data::Command;
-use consort_data::script::sha1_hex;
+use consort_data::script::{ScriptEnvelope, sha1_hex};
 use consort_process::allocator;
 use consort_process::charge::Charge;
 use consort_process::sync::Mutex;
@@ -130,6 +130,11 @@ impl ScriptCache {
         let full = match command.name {
             "evalsha" => "eval",
             "evalsha_ro" => "eval_ro",
+            "eval" | "eval_ro" if ScriptEnvelope::has_header(&arguments[1]) => {
+                return Err(Value::error(
+                    "ERR Error compiling script (new function): user_script:1: unexpected symbol",
+                ));
+            }
             "eval" | "eval_ro" => {
                 if arguments[1].len() <= consort_data::script::MAX_SCRIPT_BYTES {
                     self.insert(&arguments[1], Origin::Eval);
@@ -168,6 +173,11 @@ mod tests {
         }
         scripts.flush();
         assert!(!scripts.contains(name.as_bytes()));
+    }
+
+    #[test]
+    fn client_cannot_supply_an_envelope() {
+        assert!(resolved(&ScriptCache::default(), "EVAL", "\0\x01return 1").is_err());
     }
 
     #[test]

@@ -24,9 +24,15 @@ const ALLOWS_OOM: u8 = 32;
 const HAS_REPORT: u8 = 64;
 /// From cluster version 2 on.
 const HAS_USER: u8 = 128;
+/// The flags of a selector.
+const LISTS_ALLOWED: u8 = 1;
+/// From cluster version 5 on.
+const HAS_CHANNELS: u8 = 2;
 const SEED_PREFIX: &str = "\n--";
 const SEED_DIGITS: usize = 16;
 const MAX_SHARED_BYTES: usize = 64 << 10;
+/// Enough for a user with `-@dangerous`.
+const EXPECTED_HEADER_BYTES: usize = 2 << 10;
 
 thread_local! {
     /// Recent envelopes, by their length.
@@ -58,7 +64,11 @@ impl ScriptEnvelope {
     /// An `EVAL` script argument that is not in the format of [`ScriptEnvelope::encode`] is plain source.
     pub fn decode(argument: &Bytes) -> ScriptEnvelope {
         let as_text = || ScriptEnvelope { text: argument.clone(), ..ScriptEnvelope::default() };
-        if argument.first() != Some(&MARK) { as_text() } else { read(argument).unwrap_or_else(as_text) }
+        if Self::has_header(argument) { read(argument).unwrap_or_else(as_text) } else { as_text() }
+    }
+
+    pub fn has_header(argument: &[u8]) -> bool {
+        argument.first() == Some(&MARK)
     }
 
     pub fn encode(&self) -> Bytes {
@@ -76,7 +86,8 @@ impl ScriptEnvelope {
         if flags == 0 {
             return self.text.clone();
         }
-        let mut out = vec![MARK, flags];
+        let mut out = Vec::with_capacity(if self.user.is_some() { EXPECTED_HEADER_BYTES } else { 0 });
+        out.extend([MARK, flags]);
         out.extend(self.report.map(|report| u8::from(report.keys) | u8::from(report.commands) << 1));
         if let Some(function) = &self.function {
             put_block(&mut out, function);
@@ -88,9 +99,14 @@ impl ScriptEnvelope {
             put_block(&mut out, &user.name);
             varint::put(&mut out, user.selectors.len() as u64);
             for selector in &user.selectors {
-                out.push(selector.lists_allowed.into());
+                let has_channels = if selector.channels.is_some() { HAS_CHANNELS } else { 0 };
+                out.push(has_channels | if selector.lists_allowed { LISTS_ALLOWED } else { 0 });
                 put_block(&mut out, &selector.commands);
                 put_rules(&mut out, &selector.keys);
+                if let Some(channels) = &selector.channels {
+                    varint::put(&mut out, channels.len() as u64);
+                    channels.iter().for_each(|pattern| put_block(&mut out, pattern));
+                }
             }
         }
         if self.seed.is_none() && out.len() + self.text.len() <= MAX_SHARED_BYTES {
@@ -100,7 +116,7 @@ impl ScriptEnvelope {
         if let Some(seed) = self.seed {
             out.extend_from_slice(format!("{SEED_PREFIX}{seed:0SEED_DIGITS$x}").as_bytes());
         }
-        Bytes::from(out)
+        Bytes::from(out.into_boxed_slice())
     }
 
     pub(super) fn check_permission(&self, command: &Command, arguments: &[Bytes]) -> Result<(), Denial> {
@@ -118,6 +134,7 @@ impl ScriptEnvelope {
                     Escaped(name)
                 )
             }
+            (Denial::Channel(_), _) => "No permissions to access a channel".into(),
             _ => "No permissions to access a key".into(),
         }
     }
@@ -155,9 +172,14 @@ fn read_rules(argument: &Bytes, reader: &mut Reader<'_>) -> Option<Vec<KeyRule>>
 fn read_user(argument: &Bytes, reader: &mut Reader<'_>) -> Option<UserPermissions> {
     let (name, mut selectors) = (argument.slice_ref(reader.block().ok()?), Vec::new());
     for _ in 0..reader.varint().ok()? {
-        let lists_allowed = reader.byte().ok()? != 0;
+        let flags = reader.byte().ok()?;
         let commands = argument.slice_ref(reader.block().ok()?);
-        selectors.push(Selector { lists_allowed, commands, keys: read_rules(argument, reader)? });
+        let (keys, mut channels) = (read_rules(argument, reader)?, None);
+        if flags & HAS_CHANNELS != 0 {
+            let patterns = (0..reader.varint().ok()?).map(|_| Some(argument.slice_ref(reader.block().ok()?)));
+            channels = Some(patterns.collect::<Option<_>>()?);
+        }
+        selectors.push(Selector { lists_allowed: flags & LISTS_ALLOWED != 0, commands, keys, channels });
     }
     Some(UserPermissions { name, selectors })
 }
@@ -211,8 +233,12 @@ mod tests {
                 for rules in [None, Some(Vec::new()), Some(vec![rule.clone(), rule.clone()])] {
                     let (function, text) = (function.clone(), text.clone());
                     let seed = is_keyless.then_some(0xabc);
-                    let selector =
-                        |keys| Selector { lists_allowed: is_keyless, commands: "get".into(), keys };
+                    let selector = |keys: Vec<KeyRule>| Selector {
+                        lists_allowed: is_keyless,
+                        commands: "get".into(),
+                        channels: function.as_ref().map(|_| vec!["news:*".into(); keys.len()]),
+                        keys,
+                    };
                     let user = (rules.clone())
                         .map(|keys| UserPermissions { name: "ann".into(), selectors: vec![selector(keys)] });
                     let envelope = ScriptEnvelope {

@@ -122,14 +122,18 @@ pub fn declares_no_writes(argument: &Bytes) -> bool {
 
 /// Whether the script might publish, in which case its reply carries the messages (see [`split_messages`]).
 /// The arguments are searched too, because they can supply the command name.
+#[inline]
 pub fn may_publish(command: &Command, arguments: &[Bytes]) -> bool {
-    is_script_command(command) && arguments[1..].iter().any(|text| mentions_publish(text))
+    is_script_command(command)
+        && (mentions_publish(&ScriptEnvelope::decode(&arguments[1]).text)
+            || arguments[2..].iter().any(|text| mentions_publish(text)))
 }
 
 fn mentions_publish(mut text: &[u8]) -> bool {
     const NAME: &[u8] = b"publish";
     const STEP: usize = 64;
-    let has_name = |part: &[u8]| part.windows(NAME.len()).any(|word| word.eq_ignore_ascii_case(NAME));
+    let is_name = |word: &[u8]| word[6] | 0x20 == b'h' && word.eq_ignore_ascii_case(NAME);
+    let has_name = |part: &[u8]| part.windows(NAME.len()).any(is_name);
     // Every call searches its whole source. Comparing two letters without branches compiles to vector code.
     while let Some(part) = text.first_chunk::<{ STEP + NAME.len() - 1 }>() {
         let may_begin =

@@ -48,6 +48,7 @@ pub enum Denial {
     /// The command's full name.
     Command(Bytes),
     Key(Bytes),
+    Channel(Bytes),
 }
 
 /// Checks all the keys of a command, including those that it does not name.
@@ -81,6 +82,17 @@ pub struct Selector {
     /// allows a command with that first argument. Release 0.3 ignores such a word, and denies the command.
     pub commands: Bytes,
     pub keys: Vec<KeyRule>,
+    /// The patterns of the channels to which it may publish; `None` permits all. Needs cluster version 5.
+    pub channels: Option<Vec<Bytes>>,
+}
+
+impl Selector {
+    fn check_channel(&self, channel: &[u8]) -> Result<(), Denial> {
+        match self.channels.as_ref().is_none_or(|all| all.iter().any(|pattern| matches(pattern, channel))) {
+            true => Ok(()),
+            false => Err(Denial::Channel(Bytes::copy_from_slice(channel))),
+        }
+    }
 }
 
 impl UserPermissions {
@@ -97,7 +109,10 @@ impl UserPermissions {
         };
         let mut result = Err(Denial::Command(Bytes::from_static(name.as_bytes())));
         for selector in self.selectors.iter().filter(allows_command) {
-            result = result.or_else(|_| check_keys(&selector.keys, command, arguments));
+            result = result.or_else(|_| match name {
+                "publish" | "spublish" => selector.check_channel(&arguments[1]),
+                _ => check_keys(&selector.keys, command, arguments),
+            });
         }
         result
     }

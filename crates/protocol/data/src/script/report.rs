@@ -18,7 +18,7 @@ const MAX_BYTES: usize = 256 << 10;
 const OVERHEAD_BYTES: usize = 32;
 const MAX_ARGUMENT_BYTES: usize = 16 << 10;
 const MAX_DENIALS: usize = 32;
-/// `ACL LOG` shows no more of a key.
+/// `ACL LOG` shows no more of a key or channel.
 const MAX_DENIED_KEY_BYTES: usize = 128;
 
 /// The parts that a report has besides the counts.
@@ -112,14 +112,12 @@ impl ReportBuilder {
         }
     }
 
-    pub fn record_denial(&mut self, denial: Denial) {
+    pub fn record_denial(&mut self, mut denial: Denial) {
+        if let Denial::Key(name) | Denial::Channel(name) = &mut denial {
+            *name = Bytes::copy_from_slice(&name[..name.len().min(MAX_DENIED_KEY_BYTES)]);
+        }
         if self.report.denials.len() < MAX_DENIALS {
-            self.report.denials.push(match denial {
-                Denial::Key(key) => {
-                    Denial::Key(Bytes::copy_from_slice(&key[..key.len().min(MAX_DENIED_KEY_BYTES)]))
-                }
-                command => command,
-            });
+            self.report.denials.push(denial);
         }
     }
 
@@ -140,6 +138,7 @@ impl ReportBuilder {
         let denial = |denial| match denial {
             Denial::Command(name) => [integer(0), Value::Bulk(name)],
             Denial::Key(key) => [integer(1), Value::Bulk(key)],
+            Denial::Channel(channel) => [integer(2), Value::Bulk(channel)],
         };
         let parts = vec![
             reply,
@@ -205,6 +204,7 @@ impl ScriptReport {
         let denials = denials.chunks(2).filter_map(|denial| match denial {
             [Value::Integer(0), Value::Bulk(name)] => Some(Denial::Command(name.clone())),
             [Value::Integer(1), Value::Bulk(key)] => Some(Denial::Key(key.clone())),
+            [Value::Integer(2), Value::Bulk(channel)] => Some(Denial::Channel(channel.clone())),
             _ => None,
         });
         let report = ScriptReport {

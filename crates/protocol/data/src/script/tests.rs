@@ -438,6 +438,7 @@ fn command_permissions_travel_with_the_script() {
         lists_allowed,
         commands: commands.into(),
         keys: vec![KeyRule { reads: true, writes: true, pattern: pattern.into() }],
+        channels: Some(vec![format!("news:{pattern}").into()]),
     };
     let selectors = vec![selector(true, "get set", "{k}a*"), selector(false, "del set config|set", "{k}b*")];
     let run = |script: String| {
@@ -453,6 +454,10 @@ fn command_permissions_travel_with_the_script() {
         ("'SORT', '{k}b', 'GET', '{k}a*'", "No permissions to access a key"),
         ("'SET', '{k}b', 1", "No permissions to access a key"),
         ("'MGET', '{k}a', '{k}b'", "No permissions to access a key"),
+        ("'PUBLISH', 'news:{k}b', 1", ""),
+        ("'SPUBLISH', 'news:{k}b', 1", ""),
+        ("'PUBLISH', 'news:{k}a', 1", "No permissions to access a channel"),
+        ("'SPUBLISH', '{k}b', 1", "No permissions to access a channel"),
         ("'DEL', '{k}b'", "User ann has no permissions to run the 'del' command"),
         ("'CONFIG', 'SET', 'a', 'b'", "User ann has no permissions to run the 'config|set' command"),
     ] {

@@ -165,10 +165,6 @@ pub trait Admission {
         Ok(())
     }
 
-    fn permits_all_channels(&self) -> bool {
-        true
-    }
-
     /// Returns a check of the current user's permissions, as they are when it is called.
     fn permit_later(&self) -> impl Fn(&'static Command, &[Bytes]) -> Option<Refusal> + use<Self> {
         |_, _| None
@@ -210,6 +206,11 @@ pub trait Scripts {
 
     /// Attaches the user's permissions to a script, because its commands and keys are not known in advance.
     fn attach_key_rules(&self, _command: &'static Command, _arguments: &mut [Bytes]) {}
+
+    /// Whether the user may publish to every channel, or its scripts carry the permissions for channels.
+    fn permits_publishing_scripts(&self) -> bool {
+        true
+    }
 }
 
 /// Follows commands through dispatch.

@@ -50,6 +50,12 @@ impl<H: Host> Dispatch<H> {
         {
             return self.fail(Value::error("ERR Command not allowed inside a transaction"));
         }
+        // Admission skips a user with all commands and keys, who may still lack channels.
+        if command.group == "pubsub"
+            && let Err(error) = self.permit(command, &arguments)
+        {
+            return self.fail(error);
+        }
         if command.may_grow(&arguments) && self.host.is_out_of_memory() {
             return self.fail(consort_data::errors::OUT_OF_MEMORY);
         }
@@ -114,7 +120,7 @@ impl<H: Host> Dispatch<H> {
             };
             local.push((*index, reply));
         }
-        if !execution.publishing_scripts.is_empty() && !self.host.permits_all_channels() {
+        if !execution.publishing_scripts.is_empty() && !self.host.permits_publishing_scripts() {
             return self.fail(subscribe::NO_CHANNELS);
         }
         if planted!(self.options, Bug::PublishesBeforeExec) {

@@ -29,11 +29,13 @@ impl<H: Host> Dispatch<H> {
         mut arguments: Vec<Bytes>,
         token: Option<Bytes>,
     ) {
-        self.host.attach_key_rules(command, &mut arguments);
         // An earlier release would store the report with the token.
         if token.is_none() || self.node.placement().version >= Version::V4 {
             self.host.request_report(command, &mut arguments, None);
         }
+        let may_publish = consort_data::script::may_publish(command, &arguments);
+        // Last, because the permissions are the longest part of the envelope to decode.
+        self.host.attach_key_rules(command, &mut arguments);
         self.seed = self.seed.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
         let placement = self.node.placement();
         let (route, is_joined) = match self.find_route(command, &arguments, &placement) {
@@ -55,8 +57,8 @@ impl<H: Host> Dispatch<H> {
                 let partition = placement.group_at(location);
                 let finish = match command.name {
                     "scan" => return self.begin_scan(command, arguments),
-                    _ if consort_data::script::may_publish(command, &arguments) => {
-                        if !self.host.permits_all_channels() {
+                    _ if may_publish => {
+                        if !self.host.permits_publishing_scripts() {
                             return self.fail(subscribe::NO_CHANNELS);
                         }
                         Finisher::Script(self.node.publisher())

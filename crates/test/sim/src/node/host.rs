@@ -183,7 +183,7 @@ impl Admission for SimHost {
 impl Scripts for SimHost {
     fn attach_key_rules(&self, command: &'static Command, arguments: &mut [Bytes]) {
         let Some(name) = self.user.clone().filter(|_| is_script_command(command)) else { return };
-        let selectors = self.worker.users.borrow()[&name].script_selectors();
+        let selectors = self.worker.users.borrow()[&name].script_selectors(false);
         let user = Some(UserPermissions { name, selectors });
         arguments[1] = ScriptEnvelope { user, ..ScriptEnvelope::decode(&arguments[1]) }.encode();
     }

@@ -104,10 +104,6 @@ impl Admission for ServerHost {
         command::check_permission(command, arguments, &self.session, self.context(), in_transaction)
     }
 
-    fn permits_all_channels(&self) -> bool {
-        self.session.user.permits_all_channels()
-    }
-
     fn permit_later(&self) -> impl Fn(&'static Command, &[Bytes]) -> Option<Refusal> + use<> {
         let (users, client, former) =
             (self.context().users.clone(), self.session.client.clone(), self.session.user.clone());

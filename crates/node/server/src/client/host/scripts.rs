@@ -122,7 +122,9 @@ impl Scripts for ServerHost {
             return Err(Value::error(denial_message(&Denied::Command(called), &user)));
         }
         // The dry run needs the permissions for `redis.acl_check_cmd`.
-        let needs_permissions = is_limited && arguments[2] == "0";
+        let needs_permissions = script::is_script_command(command)
+            && arguments[2] == "0"
+            && (is_limited || self.checks_channels(command, arguments));
         if needs_permissions {
             self.attach_key_rules(command, arguments);
         }
@@ -168,8 +170,11 @@ impl Scripts for ServerHost {
     }
 
     fn attach_key_rules(&self, command: &'static Command, arguments: &mut [Bytes]) {
-        let user = &self.session.user;
-        if !script::is_script_command(command) || user.is_unlimited() {
+        if !script::is_script_command(command) {
+            return;
+        }
+        let (user, with_channels) = (&self.session.user, self.checks_channels(command, arguments));
+        if user.is_unlimited() && !with_channels {
             return;
         }
         let mut envelope = ScriptEnvelope::decode(&arguments[1]);
@@ -178,13 +183,27 @@ impl Scripts for ServerHost {
                 user.rules_for_keys(command, &consort_data::route::unqualified(command, arguments));
         } else {
             let name = self.session.client.names().user;
-            envelope.user = Some(UserPermissions { name, selectors: user.script_selectors() });
+            envelope.user = Some(UserPermissions { name, selectors: user.script_selectors(with_channels) });
         }
         arguments[1] = envelope.encode();
+    }
+
+    fn permits_publishing_scripts(&self) -> bool {
+        self.sends_channels() || self.session.user.permits_all_channels()
     }
 }
 
 impl ServerHost {
+    fn sends_channels(&self) -> bool {
+        self.worker.placement().version >= Version::V5
+    }
+
+    fn checks_channels(&self, command: &Command, arguments: &[Bytes]) -> bool {
+        self.sends_channels()
+            && !self.session.user.permits_all_channels()
+            && script::may_publish(command, arguments)
+    }
+
     fn is_version_1(&self) -> bool {
         self.worker.placement().version < Version::V2
     }
