@@ -238,7 +238,7 @@ pub(crate) fn wrong_arity(command: &str) -> Value {
     Value::error(format!("ERR wrong number of arguments for '{command}' command"))
 }
 
-pub(crate) fn unknown_subcommand(subcommand: &[u8], container: &str) -> Value {
+pub fn unknown_subcommand(subcommand: &[u8], container: &str) -> Value {
     let (shown, container) = (sanitized(subcommand), container.to_ascii_uppercase());
     Value::error(format!("ERR unknown subcommand '{shown}'. Try {container} HELP."))
 }

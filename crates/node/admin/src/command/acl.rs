@@ -175,6 +175,10 @@ pub fn check_permission(
     in_transaction: bool,
 ) -> Result<(), Value> {
     let Err(denied) = session.user.permits(command, arguments) else { return Ok(()) };
+    // Client libraries try subcommands of newer servers at every connection, which is no denial.
+    if let Some(name) = arguments.get(1).filter(|_| !command.resolve(arguments).subcommands.is_empty()) {
+        return Err(consort_data::errors::unknown_subcommand(name, command.name));
+    }
     let log_context = if in_transaction { "multi" } else { "toplevel" };
     let user = session.client.names().user;
     let (reason, object) = match &denied {

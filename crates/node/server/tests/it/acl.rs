@@ -44,6 +44,8 @@ fn users_are_cluster_wide_and_survive_restarts() {
     assert!(error_of(&replies[3]).starts_with("EXECABORT"), "{replies:?}");
     assert_eq!(admin.call("GET a:1"), bulk("x"));
 
+    assert!(is_error(&alice.call("CLIENT MAINT_NOTIFICATIONS ON"), "ERR unknown subcommand"));
+
     // Denials are logged on the node that denied them.
     let log = cluster.client(2).call("ACL LOG");
     let newest = &elements(&log)[0];
