@@ -21,6 +21,12 @@ const HAS_AUTHOR: u8 = 0x40;
 const HAS_REPLY: u8 = 0x80;
 const BUFFER_BYTES: usize = 16 << 10;
 
+/// A buffer that has grown for a long entry would keep that size for ever.
+#[inline]
+fn take_entry(buffer: &mut BytesMut) -> Bytes {
+    if buffer.len() > BUFFER_BYTES { std::mem::take(buffer) } else { buffer.split() }.freeze()
+}
+
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Payload {
     /// The leader's wall clock, never lower than in an earlier entry.
@@ -77,7 +83,7 @@ impl Payload {
             buffer.reserve(length.max(BUFFER_BYTES));
         }
         self.put(buffer);
-        let bytes = buffer.split().freeze();
+        let bytes = take_entry(buffer);
         let mutation = self.mutation.as_ref();
         let mutation = mutation.map(|mutation| Mutation(bytes.slice(bytes.len() - mutation.0.len()..)));
         (bytes, mutation)
@@ -99,7 +105,7 @@ impl Payload {
             }
             buffer.extend_from_slice(&head);
             buffer.extend_from_slice(operation);
-            Some(buffer.split().freeze())
+            Some(take_entry(buffer))
         })
     }
 

@@ -294,13 +294,20 @@ impl<S: Sink> Inbound<S> {
             link.traffic_bytes.fetch_add(count as u64, Ordering::Relaxed);
         }
         self.continue_piece()?;
+        let mut has_grown = false;
         while let Some(frame) = self.lane.next_frame()? {
+            has_grown |= frame.len() > super::MAX_RETAINED_BYTES;
             if let [PIECE_TAG, stream, a, b, c, d] = frame[..] {
                 self.piece = (stream, u32::from_le_bytes([a, b, c, d]) as usize);
                 self.continue_piece()?;
             } else {
                 self.unpack(frame)?;
             }
+        }
+        if has_grown {
+            // The buffer would keep the size of its longest frame.
+            self.lane.bytes = BytesMut::from(&self.lane.bytes[..]);
+            self.lane.charge.set(0);
         }
         self.lane.reserve_client_frame(&*self.sink, &self.hello, self.read_bytes);
         if let Some(control) =
