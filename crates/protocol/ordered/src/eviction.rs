@@ -4,6 +4,7 @@
 //! An eviction is an ordinary logged delete that only the leader proposes. Every replica ranks its keys by
 //! the writes that it applies and by the reads of all replicas, so a new leader knows which keys are hot.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,6 +30,10 @@ use super::Replica;
 /// Bounds on one eviction entry, so that lowering a limit does not stall the worker.
 const MAX_BATCH_KEYS: usize = 2048;
 const MAX_BATCH_BYTES: usize = 256 << 10;
+/// Until it is applied, an eviction takes more memory than a small key frees. So only this part of a group's
+/// keys is under way, or this many, besides twice the keys that clients are writing.
+const UNAPPLIED_DIVISOR: usize = 32;
+const MIN_UNAPPLIED_KEYS: usize = 768;
 /// Reads are passed on to the other replicas after this delay, or as soon as there are this many.
 const SHARE_READS_AFTER: Duration = Duration::from_millis(10);
 const SHARE_READS_COUNT: usize = 1024;
@@ -55,6 +60,8 @@ pub(super) struct Evictions {
     restored: VecDeque<(u64, Bytes, RestoredAccesses)>,
     /// The keys for [`Replica::record_accessed`].
     pub accessed: Vec<Position>,
+    /// The keys that scripts have used since [`Replica::record_commands`], which they need not declare.
+    used_by_scripts: RefCell<Vec<Position>>,
     /// The keys read here that the other replicas do not know of yet.
     read: Vec<Position>,
     share_reads_at: Time,
@@ -104,6 +111,7 @@ impl Evictions {
             totals: BTreeMap::new(),
             restored: VecDeque::new(),
             accessed: Vec::new(),
+            used_by_scripts: RefCell::default(),
             read: Vec::new(),
             share_reads_at: Time::NEVER,
             random: Random::new(seed),
@@ -189,13 +197,21 @@ impl Replica {
         self.is_serving() && self.may_delete() && !self.splits.is_proposed() && !self.must_delay_writes(now)
     }
 
+    /// How many keys the next eviction may have.
+    pub fn room_for_eviction(&self) -> usize {
+        let evicted = self.evictions.totals.values().map(|[_, evicted]| evicted.keys as usize).sum();
+        let written = self.proposals.pending().key_count().saturating_sub(evicted);
+        let limit = (self.state.table().len() / UNAPPLIED_DIVISOR).max(MIN_UNAPPLIED_KEYS) + 2 * written;
+        limit.saturating_sub(evicted).min(MAX_BATCH_KEYS)
+    }
+
     /// Chooses keys that count for about `bytes`, and returns them with their actual size.
     fn choose_victims(&mut self, prefix: &[u8], bytes: u64, placement: &Placement) -> (BTreeSet<Bytes>, u64) {
-        let mut random = self.evictions.random.clone();
+        let (mut random, max_keys) = (self.evictions.random.clone(), self.room_for_eviction());
         let (table, pending) = (self.state.table(), self.proposals.pending());
         let ignores_pending = planted!(self.options.raft, Bug::PendingKeyEvicted);
         let (mut keys, mut freed, mut name_bytes) = (BTreeSet::new(), 0, 0);
-        while freed < bytes && keys.len() < MAX_BATCH_KEYS && name_bytes < MAX_BATCH_BYTES {
+        while freed < bytes && keys.len() < max_keys && name_bytes < MAX_BATCH_BYTES {
             // A pending write may have removed the key's expiry, and it makes the key the most recent one.
             let is_exempt = |key: &[u8]| {
                 keys.contains(key)
@@ -328,6 +344,13 @@ impl Replica {
         }
     }
 
+    pub(super) fn record_script_key(&self, key: &[u8]) {
+        let mut used = self.evictions.used_by_scripts.borrow_mut();
+        if used.len() < MAX_UNSHARED_READS && self.state.table().counts_reads() {
+            used.push(position_of(key));
+        }
+    }
+
     pub(super) fn record_commands<'c>(
         &mut self,
         commands: impl Iterator<Item = (&'static Command, &'c [Bytes])>,
@@ -337,6 +360,13 @@ impl Replica {
             for (command, arguments) in commands.filter(|(command, _)| is_access(command.name)) {
                 let keys = route::keys_of(command, arguments).unwrap_or_default();
                 self.evictions.accessed.extend(keys.iter().map(|index| position_of(&arguments[*index])));
+            }
+            let Evictions { accessed, used_by_scripts, .. } = &mut self.evictions;
+            if !used_by_scripts.get_mut().is_empty() {
+                accessed.append(used_by_scripts.get_mut());
+                used_by_scripts.get_mut().shrink_to(SHARE_READS_COUNT);
+                accessed.sort_unstable();
+                accessed.dedup();
             }
             self.record_accessed(now);
         }

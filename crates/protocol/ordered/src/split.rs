@@ -22,7 +22,6 @@
 //! until the catalogue there has the new route. From the moment the split is proposed, the leader accepts no
 //! requests for the child's slots.
 
-use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -32,7 +31,6 @@ use consort_cluster::contract::event::Event;
 use consort_cluster::contract::options::Options;
 use consort_cluster::contract::outbox::{Outbox, Requester, Work};
 use consort_cluster::model::cross_group::Joined;
-use consort_cluster::model::cross_slot::KeySummary;
 use consort_cluster::model::payload::{Payload, SplitRecord};
 use consort_cluster::model::placement::{PartitionPlacement, Placement, Split};
 use consort_cluster::model::refusal::Refusal;
@@ -48,7 +46,6 @@ use consort_types::{Now, PartitionId, Time, planted};
 use super::Replica;
 use super::detour::Detour;
 use super::snapshot::{Trailer, slice_bytes};
-use super::transactions::Transactions;
 
 const STEP_INTERVAL: Duration = Duration::from_millis(2);
 /// Clients wait for the syncs of a child's election, which a large snapshot would slow.
@@ -144,11 +141,7 @@ pub fn destination_of(call: &Call, locations: &dyn KeyLocator) -> Destination {
 /// later than the log, so after a split only keys of the same slot are certain to be together.
 pub(super) struct ConservativeLocations<'p> {
     placement: &'p Placement,
-    is_split: bool,
-    /// Collects the keys that a script accesses in the partitions.
-    accessed: Option<&'p RefCell<KeySummary>>,
-    group: PartitionId,
-    transactions: &'p Transactions,
+    replica: &'p Replica,
 }
 
 impl KeyLocator for ConservativeLocations<'_> {
@@ -165,29 +158,31 @@ impl KeyLocator for ConservativeLocations<'_> {
     }
 
     fn location_of(&self, key: &[u8]) -> KeyLocation {
-        self.transactions.on_script_key(key);
+        self.replica.transactions.on_script_key(key);
+        self.replica.record_script_key(key);
         let location = self.placement.location_of(key);
-        if let Some(accessed) = self.accessed.filter(|_| location.keyspace == 0) {
+        if let Some(accessed) = self.replica.cross_slot.script_keys().filter(|_| location.keyspace == 0) {
             accessed.borrow_mut().add_key(key);
         }
-        if self.is_split { KeyLocation { slot: key_slot(key), ..location } } else { location }
+        if self.replica.is_split() { KeyLocation { slot: key_slot(key), ..location } } else { location }
     }
 
     fn hands_over(&self, key: &[u8], is_prefix: bool) -> bool {
-        let is_joined = self.placement.elects(self.group) && Joined(self.placement).contains(key, is_prefix);
+        let is_joined =
+            self.placement.elects(self.replica.partition) && Joined(self.placement).contains(key, is_prefix);
         if is_joined {
-            self.transactions.on_foreign_key();
+            self.replica.transactions.on_foreign_key();
         }
         is_joined
     }
 
     fn location_of_prefix(&self, prefix: &[u8]) -> Option<KeyLocation> {
-        self.transactions.on_script_prefix();
-        if self.is_split {
+        self.replica.transactions.on_script_prefix();
+        if self.replica.is_split() {
             return has_tag(prefix).then(|| self.location_of(prefix));
         }
         let location = self.placement.location_of_prefix(prefix)?;
-        if let Some(accessed) = self.accessed.filter(|_| location.keyspace == 0) {
+        if let Some(accessed) = self.replica.cross_slot.script_keys().filter(|_| location.keyspace == 0) {
             accessed.borrow_mut().add_keys_under(prefix);
         }
         Some(location)
@@ -314,13 +309,7 @@ impl Replica {
         &'p self,
         placement: &'p Placement,
     ) -> ConservativeLocations<'p> {
-        ConservativeLocations {
-            placement,
-            is_split: self.is_split(),
-            accessed: self.cross_slot.script_keys(),
-            group: self.partition,
-            transactions: &self.transactions,
-        }
+        ConservativeLocations { placement, replica: self }
     }
 
     pub fn follow_splits(&mut self, placement: &Placement) {

@@ -179,3 +179,73 @@ fn restore_sets_the_idle_time_or_the_frequency() {
         });
     }
 }
+
+#[test]
+fn reads_across_groups_and_of_computed_keys_count_as_use() {
+    let cluster = Cluster::start(1, SETTINGS);
+    let mut client = cluster.client(0);
+    client.call_until_ok("CONFIG SET maxmemory-policy allkeys-lru");
+    client.call("SADD model x");
+    let Value::Bulk(payload) = client.call("DUMP model") else { panic!("the key exists") };
+    let idle_seconds = |client: &mut Client, key: &str| match client.call(&format!("OBJECT IDLETIME {key}")) {
+        Value::Integer(seconds) => seconds,
+        _ => 0,
+    };
+    let script = "return{redis.call('scard',KEYS[1]),redis.call('scard',KEYS[1]..':2')}";
+    for (command, keys) in [
+        ("SUNION a b", ["a", "b"]),
+        ("SINTERSTORE c a b", ["a", "b"]),
+        ("ZUNION 2 a b", ["a", "b"]),
+        (&format!("EVAL {script} 1 {{t}}"), ["{t}", "{t}:2"]),
+        (&format!("EVAL {script} 1 t"), ["t", "t:2"]),
+    ] {
+        for key in keys {
+            eventually("the key to be idle", || {
+                let key_bytes = key.as_bytes();
+                client.call_args(&[b"RESTORE", key_bytes, b"0", &payload, b"REPLACE", b"IDLETIME", b"9000"]);
+                (idle_seconds(&mut client, key) >= 9000).then_some(())
+            });
+        }
+        assert!(!client.call(command).is_error(), "{command}");
+        for key in keys {
+            assert!(idle_seconds(&mut client, key) < 9000, "{command}: {key}");
+        }
+    }
+}
+
+#[test]
+fn evicting_many_small_keys_leaves_no_memory_behind() {
+    let cluster = Cluster::start(1, SETTINGS);
+    let mut client = cluster.client(0);
+    client.call_until_ok("KEYSPACE CREATE c: STRATEGY raft MAXMEMORY 8mb EVICT allkeys-lru");
+    let used = |client: &mut Client| info_field(client, "used_memory").parse::<u64>().expect("a number");
+    let before = used(&mut client);
+    for batch in 0..120 {
+        let pairs = String::from_iter((0..1000).map(|number| format!(" c:{{{batch}}}{number} v")));
+        client.call_until_ok(&format!("MSET{pairs}"));
+    }
+    assert_eq!(client.call_args(&[b"SET", b"c:large", &vec![b'v'; 7 << 20]]), Value::OK);
+    eventually("the eviction", || matches!(client.call("DBSIZE"), Value::Integer(..80_000)).then_some(()));
+    client.call_until_ok("FLUSHALL");
+    eventually("the memory to return", || (used(&mut client) < before + (8 << 20)).then_some(()));
+}
+
+#[test]
+fn deleted_large_values_leave_no_memory_behind() {
+    let cluster = Cluster::start_with_long_timeouts(3, SETTINGS);
+    let mut clients = [0, 1, 2].map(|node| cluster.client(node));
+    clients[0].call_until_ok("KEYSPACE CREATE m: STRATEGY multi-primary");
+    let used = |client: &mut Client| info_field(client, "used_memory").parse::<u64>().expect("a number");
+    let (before, value) = (clients.each_mut().map(used), vec![b'v'; 10 << 20]);
+    for (client, keys) in clients.iter_mut().zip([["a", "m:a"], ["b", "m:b"], ["c", "m:c"]]) {
+        for key in keys {
+            eventually("the write", || {
+                (client.call_args(&[b"SET", key.as_bytes(), &value]) == Value::OK).then_some(())
+            });
+            client.call_until_success(&format!("DEL {key}"));
+        }
+    }
+    for (client, before) in clients.iter_mut().zip(before) {
+        eventually("the memory to return", || (used(client) < before + (8 << 20)).then_some(()));
+    }
+}

@@ -67,6 +67,14 @@ impl Step {
         }
     }
 
+    /// The key that the step fetches for a command that runs elsewhere.
+    pub fn operand(&self) -> Option<&[u8]> {
+        match self {
+            Step::Copy(key) | Step::Head(key, _) | Step::Members(key, _) => Some(key),
+            _ => None,
+        }
+    }
+
     /// The size of the strings that may be long.
     pub(super) fn bytes(&self) -> usize {
         match self {

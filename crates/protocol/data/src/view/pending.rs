@@ -17,6 +17,9 @@ use crate::view::Found;
 use crate::view::overlay::Overlay;
 use crate::view::written_keys::WrittenKeys;
 
+/// The room that an index keeps after a burst. A key takes over 200 bytes, and `maxmemory` counts them.
+const MAX_SPARE_KEYS: usize = 1024;
+
 /// Recording a mutation costs only its size, whatever it modifies: keys and values are slices of it. A plain
 /// `SET` does not read the previous value, so the index by key is built only on the first lookup.
 #[derive(Debug, Default)]
@@ -102,7 +105,9 @@ impl Pending {
         if self.last_position.take().is_some() {
             self.unindexed.clear();
             match self.by_key.get_mut() {
-                Some(by_key) if self.was_queried.take() => by_key.clear(),
+                Some(by_key) if self.was_queried.take() && by_key.overlays.capacity() <= MAX_SPARE_KEYS => {
+                    by_key.clear()
+                }
                 _ => drop(self.by_key.take()),
             }
         }
@@ -127,6 +132,10 @@ impl Pending {
     /// The keys with pending writes other than flushes, in no particular order.
     pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
         self.by_key().into_iter().flat_map(|by_key| &by_key.overlays).map(|written| &written.key[..])
+    }
+
+    pub fn key_count(&self) -> usize {
+        self.by_key().map_or(0, |by_key| by_key.overlays.len())
     }
 
     /// Whether a pending flush hides the lower layers' keys of this database.
@@ -218,6 +227,11 @@ impl ByKey {
                 .iter_hash_mut(hash)
                 .filter(|written| written.hash == hash)
                 .for_each(|written| written.overlay.forget(position));
+        }
+        let needed = (2 * self.overlays.len()).max(MAX_SPARE_KEYS / 2);
+        if self.overlays.capacity() > 4 * needed {
+            self.overlays.shrink_to(needed, |written| written.hash);
+            self.written.shrink_to(needed);
         }
     }
 
@@ -341,5 +355,30 @@ impl ByKey {
             KeyOverlay { hash, key: encoded.slice_ref(key), overlay }
         });
         &mut written.into_mut().overlay
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mutation::MutationBuilder;
+
+    #[test]
+    fn index_returns_its_memory_after_a_burst() {
+        let deletion = |count: u32| {
+            let mut mutation = MutationBuilder::new();
+            (0..count).for_each(|number| mutation.push(&Operation::Delete { key: &number.to_le_bytes() }));
+            mutation.finish().expect("it is not empty")
+        };
+        for (applied, left) in [(1, 3), (2, 0)] {
+            let mut pending = Pending::default();
+            pending.record(1, &deletion(50_000));
+            pending.record(2, &deletion(3));
+            assert_eq!(pending.key_count(), 50_000);
+            pending.applied(applied);
+            assert_eq!(pending.key_count(), left);
+            let room = |by_key: &ByKey| by_key.overlays.capacity().max(by_key.written.capacity());
+            assert!(pending.by_key.get().map_or(0, room) <= MAX_SPARE_KEYS, "{applied}");
+        }
     }
 }

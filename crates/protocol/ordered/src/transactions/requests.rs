@@ -16,6 +16,7 @@ use consort_cluster::model::request::{Call, Reply};
 use consort_data::cross_group::records::{self, Records};
 use consort_data::cross_group::{Change, LockSet, Share, Step, replay, stage};
 use consort_data::slot::key_slot;
+use consort_data::table::position_of;
 use consort_data::{Mutation, MutationBuilder, Prepared, SingleLocation, View};
 use consort_resp::{ErrorCode, Value};
 use consort_types::{Now, PartitionId, Watch, planted};
@@ -224,6 +225,9 @@ impl Replica {
         let seed = earlier.as_ref().map_or_else(|| self.next_seed(), |earlier| earlier.seed);
         let (mut share, seen_before) = earlier.map_or_else(Default::default, |it| (it.share, it.seen_index));
         share.keep(run.valid_steps);
+        if self.state.table().counts_reads() {
+            self.evictions.accessed.extend(run.steps.iter().filter_map(Step::operand).map(position_of));
+        }
         self.record_commands(run.steps.iter().filter_map(Step::command), now);
 
         let (time_ms, valid_until_ms) = (time.local_ms, Cell::new(u64::MAX));

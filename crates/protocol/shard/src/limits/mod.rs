@@ -255,6 +255,9 @@ impl Shard {
                 budget.groups.iter_mut().filter(|(_, group)| group.led_since.is_some() && group.owed > 0);
             for (partition, group) in owing {
                 let replica = self.replicas.ordered_mut(*partition).filter(|_| !group.share.is_paused);
+                if replica.as_ref().is_some_and(|replica| replica.room_for_eviction() == 0) {
+                    continue;
+                }
                 let freed =
                     replica.map_or(0, |replica| replica.evict(prefix, group.owed, now, &mut self.outbox));
                 // Bytes that the group cannot evict are divided anew.
