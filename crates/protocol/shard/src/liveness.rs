@@ -152,7 +152,7 @@ impl Peers {
         self.peers.get(&node).is_some_and(|peer| peer.near && now.since(peer.heard_at) >= limit(peer))
     }
 
-    /// A lost connection to a near peer is no failure yet, because links also reconnect to change their route.
+    /// A lost connection to a near peer is no failure yet: links also reconnect to change their route.
     pub fn has_failed(&self, node: NodeId, now: Time) -> bool {
         let Some(peer) = self.peers.get(&node).filter(|peer| peer.incarnation.is_some()) else {
             return false;
