@@ -34,6 +34,8 @@ const MAX_BATCH_BYTES: usize = 256 << 10;
 /// keys is under way, or this many, besides twice the keys that clients are writing.
 const UNAPPLIED_DIVISOR: usize = 32;
 const MIN_UNAPPLIED_KEYS: usize = 768;
+/// Each such part of a round trip allows as many again, so that distance does not slow eviction.
+const UNAPPLIED_INTERVAL_MS: usize = 20;
 /// Reads are passed on to the other replicas after this delay, or as soon as there are this many.
 const SHARE_READS_AFTER: Duration = Duration::from_millis(10);
 const SHARE_READS_COUNT: usize = 1024;
@@ -198,16 +200,19 @@ impl Replica {
     }
 
     /// How many keys the next eviction may have.
-    pub fn room_for_eviction(&self) -> usize {
+    pub fn room_for_eviction(&self, prefix: &[u8]) -> usize {
         let evicted = self.evictions.totals.values().map(|[_, evicted]| evicted.keys as usize).sum();
         let written = self.proposals.pending().key_count().saturating_sub(evicted);
-        let limit = (self.state.table().len() / UNAPPLIED_DIVISOR).max(MIN_UNAPPLIED_KEYS) + 2 * written;
+        let part = (self.state.table().len() / UNAPPLIED_DIVISOR).max(MIN_UNAPPLIED_KEYS);
+        // The default keyspace evicts when nodes are nearly full, and so have no memory for more.
+        let round_trip = if prefix.is_empty() { Duration::ZERO } else { self.raft.round_trip() };
+        let limit = part * (1 + round_trip.as_millis() as usize / UNAPPLIED_INTERVAL_MS) + 2 * written;
         limit.saturating_sub(evicted).min(MAX_BATCH_KEYS)
     }
 
     /// Chooses keys that count for about `bytes`, and returns them with their actual size.
     fn choose_victims(&mut self, prefix: &[u8], bytes: u64, placement: &Placement) -> (BTreeSet<Bytes>, u64) {
-        let (mut random, max_keys) = (self.evictions.random.clone(), self.room_for_eviction());
+        let (mut random, max_keys) = (self.evictions.random.clone(), self.room_for_eviction(prefix));
         let (table, pending) = (self.state.table(), self.proposals.pending());
         let ignores_pending = planted!(self.options.raft, Bug::PendingKeyEvicted);
         let (mut keys, mut freed, mut name_bytes) = (BTreeSet::new(), 0, 0);

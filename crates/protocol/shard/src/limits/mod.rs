@@ -255,7 +255,7 @@ impl Shard {
                 budget.groups.iter_mut().filter(|(_, group)| group.led_since.is_some() && group.owed > 0);
             for (partition, group) in owing {
                 let replica = self.replicas.ordered_mut(*partition).filter(|_| !group.share.is_paused);
-                if replica.as_ref().is_some_and(|replica| replica.room_for_eviction() == 0) {
+                if replica.as_ref().is_some_and(|replica| replica.room_for_eviction(prefix) == 0) {
                     continue;
                 }
                 let freed =
