@@ -30,12 +30,10 @@ use super::Replica;
 /// Bounds on one eviction entry, so that lowering a limit does not stall the worker.
 const MAX_BATCH_KEYS: usize = 2048;
 const MAX_BATCH_BYTES: usize = 256 << 10;
-/// Until it is applied, an eviction takes more memory than a small key frees. So only this part of a group's
-/// keys is under way, or this many, besides twice the keys that clients are writing.
-const UNAPPLIED_DIVISOR: usize = 32;
-const MIN_UNAPPLIED_KEYS: usize = 768;
-/// Each such part of a round trip allows as many again, so that distance does not slow eviction.
-const UNAPPLIED_INTERVAL_MS: usize = 20;
+/// The default keyspace evicts by the nodes' memory, which falls only once the deletes are applied. At most
+/// this part of a group, or this many bytes, is therefore under way, or a slow commit would empty the group.
+const UNAPPLIED_DIVISOR: u64 = 8;
+const MIN_UNAPPLIED_BYTES: u64 = 1 << 20;
 /// Reads are passed on to the other replicas after this delay, or as soon as there are this many.
 const SHARE_READS_AFTER: Duration = Duration::from_millis(10);
 const SHARE_READS_COUNT: usize = 1024;
@@ -199,24 +197,21 @@ impl Replica {
         self.is_serving() && self.may_delete() && !self.splits.is_proposed() && !self.must_delay_writes(now)
     }
 
-    /// How many keys the next eviction may have.
-    pub fn room_for_eviction(&self, prefix: &[u8]) -> usize {
-        let evicted = self.evictions.totals.values().map(|[_, evicted]| evicted.keys as usize).sum();
-        let written = self.proposals.pending().key_count().saturating_sub(evicted);
-        let part = (self.state.table().len() / UNAPPLIED_DIVISOR).max(MIN_UNAPPLIED_KEYS);
-        // The default keyspace evicts when nodes are nearly full, and so have no memory for more.
-        let round_trip = if prefix.is_empty() { Duration::ZERO } else { self.raft.round_trip() };
-        let limit = part * (1 + round_trip.as_millis() as usize / UNAPPLIED_INTERVAL_MS) + 2 * written;
-        limit.saturating_sub(evicted).min(MAX_BATCH_KEYS)
+    /// Whether the next eviction must wait until earlier ones are applied.
+    pub fn awaits_evictions(&self, prefix: &[u8]) -> bool {
+        let [added, evicted] = self.evictions.totals.get(prefix).copied().unwrap_or_default();
+        let applied = || self.state.table().usage().next().map_or(0, |(_, usage)| usage.bytes);
+        prefix.is_empty()
+            && evicted.bytes > added.bytes + MIN_UNAPPLIED_BYTES.max(applied() / UNAPPLIED_DIVISOR)
     }
 
     /// Chooses keys that count for about `bytes`, and returns them with their actual size.
     fn choose_victims(&mut self, prefix: &[u8], bytes: u64, placement: &Placement) -> (BTreeSet<Bytes>, u64) {
-        let (mut random, max_keys) = (self.evictions.random.clone(), self.room_for_eviction(prefix));
+        let mut random = self.evictions.random.clone();
         let (table, pending) = (self.state.table(), self.proposals.pending());
         let ignores_pending = planted!(self.options.raft, Bug::PendingKeyEvicted);
         let (mut keys, mut freed, mut name_bytes) = (BTreeSet::new(), 0, 0);
-        while freed < bytes && keys.len() < max_keys && name_bytes < MAX_BATCH_BYTES {
+        while freed < bytes && keys.len() < MAX_BATCH_KEYS && name_bytes < MAX_BATCH_BYTES {
             // A pending write may have removed the key's expiry, and it makes the key the most recent one.
             let is_exempt = |key: &[u8]| {
                 keys.contains(key)

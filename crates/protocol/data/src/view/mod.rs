@@ -11,6 +11,7 @@
 //! See also `overlay` (one layer's state for one key), `pending` and `found`.
 
 mod collection;
+mod deleted_keys;
 mod found;
 mod overlay;
 mod patches;
@@ -299,7 +300,7 @@ fn find_in<'v>(
     let Some((top, below)) = layers.split_last() else { return base(key) };
     match top.layer(key) {
         Layer::Untouched => find_in(below, base, key),
-        Layer::Flushed => None,
+        Layer::Absent => None,
         Layer::Touched(overlay) => {
             overlay.resolve(|| find_in(below, base, overlay.key_below().unwrap_or(key)))
         }

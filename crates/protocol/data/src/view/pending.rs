@@ -14,6 +14,7 @@ use crate::database::{ALL, number_of};
 use crate::entry::{Entry, ValueRef};
 use crate::mutation::{FieldChange, Mutation, Operation};
 use crate::view::Found;
+use crate::view::deleted_keys::DeletedKeys;
 use crate::view::overlay::Overlay;
 use crate::view::written_keys::WrittenKeys;
 
@@ -40,7 +41,9 @@ pub struct Pending {
 #[derive(Debug, Default)]
 struct ByKey {
     overlays: HashTable<KeyOverlay>,
-    /// Position and key hash of each write, in order.
+    /// A key's overlay, if it has one, is newer and includes its delete.
+    deleted: DeletedKeys,
+    /// Position and key hash of each write to an overlay, in order.
     written: VecDeque<(u64, u64)>,
     /// First position and key hash of each renamed overlay, which includes writes that `written` lists under
     /// another hash.
@@ -62,7 +65,7 @@ struct KeyOverlay {
 
 pub(super) enum Layer<'a> {
     Untouched,
-    Flushed,
+    Absent,
     Touched(&'a Overlay),
 }
 
@@ -119,23 +122,22 @@ impl Pending {
     pub fn position_of(&self, key: &[u8]) -> Option<u64> {
         let by_key = self.by_key()?;
         // An overlay that outlived a flush was spared by it or written after it.
-        by_key.find(key).map(|overlay| overlay.last_position).or_else(|| by_key.flushed_at(key))
+        let hash = xxh3_64(key);
+        by_key.find(hash, key).map(|overlay| overlay.last_position).or_else(|| by_key.removed_at(hash, key))
     }
 
     /// Whether pending writes change the value of `key`, and not only its expiry.
     pub fn changes_value(&self, key: &[u8]) -> bool {
         self.by_key().is_some_and(|by_key| {
-            by_key.flushed_at(key).is_some() || by_key.find(key).is_some_and(Overlay::changes_value)
+            let hash = xxh3_64(key);
+            by_key.removed_at(hash, key).is_some()
+                || by_key.find(hash, key).is_some_and(Overlay::changes_value)
         })
     }
 
-    /// The keys with pending writes other than flushes, in no particular order.
+    /// The keys with pending writes other than deletes and flushes, in no particular order.
     pub fn keys(&self) -> impl Iterator<Item = &[u8]> {
         self.by_key().into_iter().flat_map(|by_key| &by_key.overlays).map(|written| &written.key[..])
-    }
-
-    pub fn key_count(&self) -> usize {
-        self.by_key().map_or(0, |by_key| by_key.overlays.len())
     }
 
     /// Whether a pending flush hides the lower layers' keys of this database.
@@ -151,11 +153,16 @@ impl Pending {
         values: impl Fn(&[u8]) -> [Option<Found<'v>>; 2],
     ) -> Option<Ref<'_, WrittenKeys>> {
         let by_key = self.by_key()?;
-        let keys = || by_key.overlays.iter().map(|written| written.key.clone()).collect();
+        let keys = || {
+            by_key.overlays.iter().map(|written| written.key.clone()).chain(by_key.deleted.keys()).collect()
+        };
+        let is_written = |hash, key: &[u8]| {
+            by_key.find(hash, key).is_some() || by_key.deleted.position_of(hash, key).is_some()
+        };
         let listing = by_key.listing.get_or_init(|| Box::new(WrittenKeys::new(keys()).into()));
         // An index that is in use is up to date.
         if let Ok(mut listing) = listing.try_borrow_mut() {
-            listing.update(|key| by_key.find(key).map_or([None, None], |_| values(key)));
+            listing.update(|key| if is_written(xxh3_64(key), key) { values(key) } else { [None, None] });
         }
         Some(listing.borrow())
     }
@@ -166,9 +173,10 @@ impl Pending {
 
     pub(super) fn layer(&self, key: &[u8]) -> Layer<'_> {
         let Some(by_key) = self.by_key() else { return Layer::Untouched };
-        match by_key.find(key) {
+        let hash = xxh3_64(key);
+        match by_key.find(hash, key) {
             Some(overlay) => Layer::Touched(overlay),
-            None if by_key.flushed_at(key).is_some() => Layer::Flushed,
+            None if by_key.removed_at(hash, key).is_some() => Layer::Absent,
             None => Layer::Untouched,
         }
     }
@@ -189,7 +197,16 @@ impl ByKey {
     fn record(&mut self, position: u64, mutation: &Mutation) {
         // `Table::apply` rejects a malformed mutation, so its readable prefix does not matter.
         for operation in mutation.operations().map_while(Result::ok) {
-            self.record_operation(position, &mutation.0, &operation);
+            if let Operation::Delete { key } = operation
+                && let hash = xxh3_64(key)
+                && self.find(hash, key).is_none()
+                && u32::try_from(mutation.0.len()).is_ok()
+            {
+                self.deleted.insert(position, mutation, (hash, key));
+                self.outdate_listing(&mutation.0, key);
+            } else {
+                self.record_operation(position, &mutation.0, &operation);
+            }
         }
     }
 
@@ -209,6 +226,7 @@ impl ByKey {
                 self.renamed.extend(overlay.key_below().and(overlay.first_position()).map(|at| (at, hash)));
             }
         }
+        self.deleted.applied(position, self.listing.get_mut().map(|listing| &mut listing.get_mut().stale));
         while let Some((_, hash)) = self.written.pop_front_if(|(at, _)| *at <= position) {
             if let Some(listing) = self.listing.get_mut() {
                 listing
@@ -237,6 +255,7 @@ impl ByKey {
 
     fn clear(&mut self) {
         self.overlays.clear();
+        self.deleted.clear();
         self.written.clear();
         if !self.renamed.is_empty() {
             self.renamed.clear();
@@ -248,17 +267,18 @@ impl ByKey {
         }
     }
 
-    /// The position of the last pending flush that covers `key`.
+    /// The position of the last pending flush that covers `key`, or of its delete outside an overlay.
     #[inline]
-    fn flushed_at(&self, key: &[u8]) -> Option<u64> {
-        if self.flushed_databases.is_empty() {
-            return self.flushed;
-        }
-        self.flushed_databases.get(&number_of(key)).copied().or(self.flushed)
+    fn removed_at(&self, hash: u64, key: &[u8]) -> Option<u64> {
+        let flushed = match self.flushed_databases.is_empty() {
+            true => self.flushed,
+            false => self.flushed_databases.get(&number_of(key)).copied().or(self.flushed),
+        };
+        flushed.max(self.deleted.position_of(hash, key))
     }
 
-    fn find(&self, key: &[u8]) -> Option<&Overlay> {
-        let found = self.overlays.find(xxh3_64(key), |written| written.key == key);
+    fn find(&self, hash: u64, key: &[u8]) -> Option<&Overlay> {
+        let found = self.overlays.find(hash, |written| written.key == key);
         found.map(|written| &written.overlay)
     }
 
@@ -334,21 +354,27 @@ impl ByKey {
         }
     }
 
-    fn overlay(&mut self, position: u64, encoded: &Bytes, key: &[u8]) -> &mut Overlay {
-        let (hash, flushed) = (xxh3_64(key), self.flushed_at(key));
-        if self.written.back() != Some(&(position, hash)) {
-            self.written.push_back((position, hash));
-        }
+    #[inline]
+    fn outdate_listing(&mut self, encoded: &Bytes, key: &[u8]) {
         if let Some(listing) = self.listing.get_mut().map(|listing| listing.get_mut()) {
             listing.stale.push(encoded.slice_ref(key));
             // A new index would now be cheaper, if one is ever needed again.
-            if listing.stale.len() > self.overlays.len() {
+            if listing.stale.len() > self.overlays.len() + self.deleted.len() {
                 self.listing.take();
             }
         }
+    }
+
+    fn overlay(&mut self, position: u64, encoded: &Bytes, key: &[u8]) -> &mut Overlay {
+        let hash = xxh3_64(key);
+        let removed = self.removed_at(hash, key);
+        if self.written.back() != Some(&(position, hash)) {
+            self.written.push_back((position, hash));
+        }
+        self.outdate_listing(encoded, key);
         let entry = self.overlays.entry(hash, |written| written.key == key, |written| written.hash);
         let written = entry.or_insert_with(|| {
-            let overlay = match flushed {
+            let overlay = match removed {
                 Some(at) => Overlay::absent(at),
                 None => Overlay::transparent(),
             };
@@ -363,22 +389,41 @@ mod tests {
     use super::*;
     use crate::mutation::MutationBuilder;
 
+    fn of_keys(count: u32, operation: fn(&[u8]) -> Operation<'_>) -> Mutation {
+        let mut mutation = MutationBuilder::new();
+        (0..count).for_each(|number| mutation.push(&operation(&number.to_le_bytes())));
+        mutation.finish().expect("it is not empty")
+    }
+
+    fn index_bytes(pending: &Pending) -> usize {
+        pending.by_key().map_or(0, |by_key| {
+            by_key.overlays.allocation_size() + 16 * by_key.written.capacity() + by_key.deleted.index_bytes()
+        })
+    }
+
     #[test]
     fn index_returns_its_memory_after_a_burst() {
-        let deletion = |count: u32| {
-            let mut mutation = MutationBuilder::new();
-            (0..count).for_each(|number| mutation.push(&Operation::Delete { key: &number.to_le_bytes() }));
-            mutation.finish().expect("it is not empty")
-        };
-        for (applied, left) in [(1, 3), (2, 0)] {
+        let operations: [fn(&[u8]) -> Operation<'_>; 2] =
+            [|key| Operation::Delete { key }, |key| Operation::Set { key, value: b"", expire_at_ms: None }];
+        for (operation, applied) in operations.into_iter().flat_map(|it| [(it, 1), (it, 2)]) {
             let mut pending = Pending::default();
-            pending.record(1, &deletion(50_000));
-            pending.record(2, &deletion(3));
-            assert_eq!(pending.key_count(), 50_000);
+            pending.record(1, &of_keys(50_000, operation));
+            pending.record(2, &of_keys(3, operation));
+            assert!(index_bytes(&pending) > 500_000);
             pending.applied(applied);
-            assert_eq!(pending.key_count(), left);
-            let room = |by_key: &ByKey| by_key.overlays.capacity().max(by_key.written.capacity());
-            assert!(pending.by_key.get().map_or(0, room) <= MAX_SPARE_KEYS, "{applied}");
+            pending.record(3, &of_keys(1, operation));
+            assert!(index_bytes(&pending) < 300_000, "{applied}");
+        }
+    }
+
+    #[test]
+    fn a_pending_delete_takes_less_memory_than_its_key() {
+        for count in [1000, 28_673, 57_344] {
+            let mut pending = Pending::default();
+            pending.record(1, &of_keys(count, |key| Operation::Delete { key }));
+            assert!(index_bytes(&pending) <= 30 * count as usize, "{count}");
+            let positions = [0, count - 1, count].map(|number| pending.position_of(&number.to_le_bytes()));
+            assert_eq!(positions, [Some(1), Some(1), None]);
         }
     }
 }

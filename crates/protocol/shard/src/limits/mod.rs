@@ -36,6 +36,8 @@ use super::Shard;
 const URGENT_INTERVAL: Duration = Duration::from_millis(2);
 const CHANGED_INTERVAL: Duration = Duration::from_millis(100);
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+/// A node above its target reports more often than this.
+const EXCESS_TTL: Duration = CHANGED_INTERVAL.saturating_mul(2);
 /// The pause between the steps of a long scan or eviction.
 const STEP_INTERVAL: Duration = Duration::from_millis(1);
 const SCAN_STEP_KEYS: usize = 8192;
@@ -213,15 +215,20 @@ impl Shard {
         }
         self.limits.next_ceiling_at = now + CHANGED_INTERVAL;
         let others = self.limits.recent(now).filter(|(node, _)| *node != self.options.node);
-        let nodes = others
-            .map(|(node, heard)| (node, heard.memory))
-            .chain([(self.options.node, self.memory_for_eviction(now))]);
+        let nodes = others.map(|(node, heard)| (node, heard.at, heard.memory)).chain([(
+            self.options.node,
+            now,
+            self.memory_for_eviction(now),
+        )]);
         let holds_keys = |node: NodeId| self.placement.partitions.iter().any(|placed| placed.includes(node));
-        let limited = nodes.filter(|(node, memory)| memory.limit_bytes > 0 && holds_keys(*node));
-        let left = |memory: MemoryUsage| {
-            i128::from(memory.limit_bytes / 100 * NODE_TARGET_PERCENT) - i128::from(memory.used_bytes)
+        let limited = nodes.filter(|(node, _, memory)| memory.limit_bytes > 0 && holds_keys(*node));
+        let left = |(_, at, memory): (_, Time, MemoryUsage)| {
+            let left =
+                i128::from(memory.limit_bytes / 100 * NODE_TARGET_PERCENT) - i128::from(memory.used_bytes);
+            // A silent node's excess has been evicted already, and would be again at every step.
+            if now.since(at) < EXCESS_TTL { left } else { left.max(0) }
         };
-        let left = limited.map(|(_, memory)| left(memory)).min();
+        let left = limited.map(left).min();
         if let Some(budget) = self.limits.budgets.get_mut(&b""[..]) {
             let bytes = budget.usage().bytes;
             let lowest = bytes - bytes.div_ceil(MAX_SHRINK_DIVISOR);
@@ -255,7 +262,7 @@ impl Shard {
                 budget.groups.iter_mut().filter(|(_, group)| group.led_since.is_some() && group.owed > 0);
             for (partition, group) in owing {
                 let replica = self.replicas.ordered_mut(*partition).filter(|_| !group.share.is_paused);
-                if replica.as_ref().is_some_and(|replica| replica.room_for_eviction(prefix) == 0) {
+                if replica.as_ref().is_some_and(|replica| replica.awaits_evictions(prefix)) {
                     continue;
                 }
                 let freed =
@@ -275,7 +282,8 @@ impl Shard {
         let mut has_work = !self.measure_usage(SCAN_STEP_KEYS, now);
         let (memory, limits) = (self.memory_for_eviction(now.time), &mut self.limits);
         let (mut is_urgent, mut has_changed) = (limits.is_report_due, limits.wants_reports);
-        has_changed |= limits.reported_memory != memory && limits.budgets.contains_key(&b""[..]);
+        let has_excess = (1..memory.used_bytes).contains(&(memory.limit_bytes / 100 * NODE_TARGET_PERCENT));
+        has_changed |= (limits.reported_memory != memory || has_excess) && self.outbox.memory.evicts;
         for (prefix, budget) in &limits.budgets {
             if let Some(bytes) = budget.headroom(now.time) {
                 self.outbox.headroom.set(prefix, bytes);

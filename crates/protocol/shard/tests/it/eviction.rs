@@ -129,6 +129,39 @@ fn stay_at(cluster: &mut Cluster, node: NodeId, used_bytes: u64, duration: Durat
 }
 
 #[test]
+fn the_last_report_of_a_dead_node_does_not_empty_the_cache() {
+    let mut cluster = limited(0, Eviction::AllKeysLru);
+    let (leader, follower) = (cluster.leader(), cluster.follower());
+    write(&mut cluster, leader, "a:", 0..200);
+    let limit_bytes = 1_000_000;
+    cluster.report_memory(follower, MemoryUsage { used_bytes: limit_bytes / 100 * 89, limit_bytes });
+    cluster.run_for(Duration::from_millis(150));
+    cluster.kill(follower);
+    cluster.run_for(Duration::from_secs(4));
+    let left = present(&mut cluster, "a:", 0..200);
+    assert!((170..200).contains(&left), "{left}");
+}
+
+#[test]
+fn a_stalled_commit_does_not_empty_the_cache() {
+    let mut cluster = limited(0, Eviction::AllKeysLru);
+    let (leader, value) = (cluster.leader(), "v".repeat(50_000));
+    for number in 0..200 {
+        assert_eq!(cluster.execute(leader, &["set", &format!("a:{number:03}"), &value]), ok());
+    }
+    let followers = Vec::from_iter(cluster.ids().into_iter().filter(|id| *id != leader));
+    followers.iter().for_each(|id| cluster.set_disk_stuck(*id, true));
+    for (used_bytes, ms) in [(99 << 20, 2000), (80 << 20, 10)] {
+        cluster.report_memory(leader, MemoryUsage { used_bytes, limit_bytes: 100 << 20 });
+        cluster.run_for(Duration::from_millis(ms));
+    }
+    followers.iter().for_each(|id| cluster.set_disk_stuck(*id, false));
+    cluster.run_for(Duration::from_secs(1));
+    let left = present(&mut cluster, "a:", 0..200);
+    assert!((155..175).contains(&left), "{left}");
+}
+
+#[test]
 fn writes_wait_in_order_while_eviction_makes_room() {
     let mut cluster = limited(0, Eviction::AllKeysLru);
     let (leader, follower) = (cluster.leader(), cluster.follower());

@@ -157,15 +157,36 @@ impl Records {
         }
     }
 
+    /// A record is a third of a small key's memory, which eviction must free to make room for large values.
     fn shrink(&mut self) {
         let Records { records, indexes } = self;
-        if records.capacity() > 4 * records.len() + 16 {
-            records.shrink_to_fit();
+        if records.capacity() > records.len() + records.len() / 2 + 16 {
+            records.shrink_to(records.len() + records.len() / 8);
+        }
+        if indexes.capacity() > 5 * records.len() + 16 {
             indexes.shrink_to_fit(|&index| hash(records[index as usize].0));
         }
     }
 
     fn with_capacity(count: usize) -> Records {
         Records { records: Vec::with_capacity(count), indexes: HashTable::with_capacity(count) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn memory_follows_the_number_of_keys_down() {
+        let mut candidates = Candidates::default();
+        let position = |number: u64| number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        (0..100_000).for_each(|number| candidates.set(position(number), Accesses::first(0)));
+        for left in (1000..100_000).rev() {
+            candidates.remove(position(left as u64));
+            let Records { records, indexes } = &candidates.undivided;
+            assert!(records.capacity() <= 2 * left && indexes.capacity() <= 6 * left, "{left}");
+        }
+        assert!((0..1000).all(|number| candidates.get(position(number)).is_some()));
     }
 }
