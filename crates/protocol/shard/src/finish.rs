@@ -16,11 +16,11 @@ impl Shard {
         }
         self.outbox.writers.drain(..).for_each(|connection| self.group_commit.on_write(connection));
         let touched = self.schedule.touched_mut();
-        for partition in touched.iter() {
+        for partition in touched.as_slice() {
             self.group_commit.update_backlog(*partition, self.replicas.ordered(*partition));
         }
         let deferrals = self.group_commit.begin(touched, now.time);
-        let catalogue_touched = touched.contains(&CATALOGUE);
+        let catalogue_touched = touched.as_slice().contains(&CATALOGUE);
         self.finish_replicas(deferrals, now);
         if catalogue_touched && self.read_catalogue(now) {
             // Replicas were opened or dropped.

@@ -316,7 +316,8 @@ impl Shard {
     }
 
     pub(super) fn finish_touched(&mut self, (writes, shipments): (Deferral, Deferral), now: Now) {
-        for partition in std::mem::take(self.schedule.touched_mut()) {
+        let touched = std::mem::take(self.schedule.touched_mut());
+        for &partition in touched.as_slice() {
             self.schedule.mark_changed(partition);
             match self.replicas.get_mut(partition) {
                 Some(Replica::Ordered(replica)) => {
@@ -352,6 +353,7 @@ impl Shard {
                 None => {}
             }
         }
+        self.schedule.reuse(touched);
     }
 
     /// Like [`Shard::status`], but without the keyspace groups that have been idle since the last call. There

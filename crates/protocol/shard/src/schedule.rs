@@ -5,10 +5,27 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use consort_types::{PartitionId, Time};
 
+/// A sorted set that keeps its memory, since every batch fills and empties it.
+#[derive(Debug, Default)]
+pub(super) struct Touched(Vec<PartitionId>);
+
+impl Touched {
+    #[inline]
+    pub fn insert(&mut self, partition: PartitionId) {
+        if let Err(index) = self.0.binary_search(&partition) {
+            self.0.insert(index, partition);
+        }
+    }
+
+    pub fn as_slice(&self) -> &[PartitionId] {
+        &self.0
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Schedule {
     /// Replicas that received an input since the last `finish`.
-    touched: BTreeSet<PartitionId>,
+    touched: Touched,
     /// The keyspace groups that were finished since their status was last taken.
     changed_groups: BTreeSet<PartitionId>,
     queue: BTreeSet<(Time, PartitionId)>,
@@ -21,7 +38,7 @@ pub(super) struct Schedule {
 impl Schedule {
     pub fn new(now: Time) -> Schedule {
         Schedule {
-            touched: BTreeSet::new(),
+            touched: Touched::default(),
             changed_groups: BTreeSet::new(),
             queue: BTreeSet::new(),
             by_partition: BTreeMap::new(),
@@ -36,11 +53,19 @@ impl Schedule {
     }
 
     pub fn touch_all(&mut self, partitions: impl Iterator<Item = PartitionId>) {
-        self.touched.extend(partitions);
+        partitions.for_each(|partition| self.touched.insert(partition));
     }
 
-    pub fn touched_mut(&mut self) -> &mut BTreeSet<PartitionId> {
+    pub fn touched_mut(&mut self) -> &mut Touched {
         &mut self.touched
+    }
+
+    /// Takes back the memory of a set that was taken from [`Schedule::touched_mut`].
+    pub fn reuse(&mut self, Touched(mut finished): Touched) {
+        if self.touched.0.is_empty() {
+            finished.clear();
+            self.touched.0 = finished;
+        }
     }
 
     /// Records that the status of a replica may have changed.
@@ -56,7 +81,7 @@ impl Schedule {
 
     /// Forgets a replica that is gone.
     pub fn forget(&mut self, partition: PartitionId) {
-        self.touched.remove(&partition);
+        self.touched.0.retain(|touched| *touched != partition);
         self.changed_groups.remove(&partition);
         self.cancel_timer(partition);
     }

@@ -139,7 +139,12 @@ impl Table {
             (self.leaves.leaf_mut(leaf), Entry { key, value: ValueRef::String(value), expire_at_ms });
         let Some((before, after)) = leaf.replace_in_place(index, &entry) else { return false };
         let position = leaf.position(index);
-        self.update_totals(position, before, after);
+        if before == (Weight { digest: before.digest, ..after }) {
+            let change = after.digest.wrapping_sub(before.digest);
+            self.totals.change(position, |sums| sums.digest = sums.digest.wrapping_add(change));
+        } else {
+            self.update_totals(position, before, after);
+        }
         true
     }
 

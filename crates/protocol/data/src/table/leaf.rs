@@ -243,6 +243,7 @@ impl Leaf {
 
     /// Fast path of [`Leaf::replace`] for short strings of equal length, which digests each version once.
     /// Returns the old and new weights, or `None` without any change if the key or layout differs.
+    #[inline(always)]
     pub fn replace_in_place(&mut self, index: usize, entry: &Entry<'_>) -> Option<(Weight, Weight)> {
         let start = self.start(index);
         let buffer = self.arena.tail_mut(start);

@@ -111,7 +111,7 @@ struct Sums {
 }
 
 /// One entry's contribution to the aggregates.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Weight {
     database: u16,
     bytes: usize,

@@ -20,7 +20,6 @@
 //! No guarantee depends on this module. Batched writes are an ordinary uncommitted suffix of the leader's
 //! log. Delayed shipments add to the members' lag, which a failover may lose.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use consort_cluster::contract::options::Options;
@@ -29,6 +28,7 @@ use consort_raft::{Backlog, Deferral};
 use consort_types::{PartitionId, Time};
 
 use super::commit_delay::CommitDelay;
+use super::schedule::Touched;
 
 /// Batching state shared by all leaders of a shard.
 #[derive(Debug)]
@@ -66,7 +66,7 @@ impl GroupCommit {
 
     /// Called at the end of an input batch. Returns the deferrals for writes and for shipments, and adds
     /// partitions with something to release to `touched`.
-    pub fn begin(&mut self, touched: &mut BTreeSet<PartitionId>, now: Time) -> (Deferral, Deferral) {
+    pub fn begin(&mut self, touched: &mut Touched, now: Time) -> (Deferral, Deferral) {
         let writes = self.writes.decide(self.commit_delay.until(now), touched, now);
         if writes == Deferral::Nothing && self.writes.total.unsent > 0 {
             self.commit_delay.on_release();
@@ -139,24 +139,16 @@ impl Stage {
     }
 
     /// Nothing is released before `paused_until`.
-    fn decide(
-        &mut self,
-        paused_until: Option<Time>,
-        touched: &mut BTreeSet<PartitionId>,
-        now: Time,
-    ) -> Deferral {
+    fn decide(&mut self, paused_until: Option<Time>, touched: &mut Touched, now: Time) -> Deferral {
         self.in_flight_at_release = None;
         if paused_until.is_some_and(|until| now < until) {
             return Deferral::EntriesAndCommit;
         }
         let waits = self.waits_for_earlier(now);
         let should_release = |backlog: &Backlog| backlog.unnotified > 0 || (backlog.unsent > 0 && !waits);
-        touched.extend(
-            self.backlogs
-                .iter()
-                .filter(|(_, backlog)| should_release(backlog))
-                .map(|(partition, _)| *partition),
-        );
+        for (partition, _) in self.backlogs.iter().filter(|(_, backlog)| should_release(backlog)) {
+            touched.insert(*partition);
+        }
         if waits {
             return Deferral::Entries;
         }

@@ -1,6 +1,8 @@
 //! Tests of group commit against a model of clients and of a disk that runs one fsync at a time. All times
 //! are simulated microseconds.
 
+use std::collections::BTreeSet;
+
 use consort_types::{NodeId, Random};
 
 use super::*;
@@ -66,7 +68,7 @@ fn run(
             unnotified: 0,
         };
         batcher.writes.update_backlog(P, backlog(&queued, &batched));
-        if batcher.begin(&mut BTreeSet::new(), at(now)).0 == Deferral::Nothing {
+        if batcher.begin(&mut Touched::default(), at(now)).0 == Deferral::Nothing {
             queued.append(&mut batched);
         }
         batcher.writes.update_backlog(P, backlog(&queued, &batched));
@@ -146,7 +148,7 @@ fn commit_delay_is_retried_when_the_workload_changes() {
 fn writes_are_released_once_earlier_ones_commit() {
     let mut batcher = group_commit(Duration::ZERO);
     batcher.writes.update_backlog(P, Backlog { in_flight: 2, unsent: 1, unnotified: 0 });
-    assert_eq!(batcher.begin(&mut BTreeSet::new(), at(5)).0, Deferral::Entries);
+    assert_eq!(batcher.begin(&mut Touched::default(), at(5)).0, Deferral::Entries);
     batcher.writes.update_backlog(P, Backlog { in_flight: 0, unsent: 1, unnotified: 0 });
     batcher.end(at(5));
     assert_eq!(batcher.wake_at(), at(5));
@@ -156,7 +158,7 @@ fn writes_are_released_once_earlier_ones_commit() {
 fn first_shipment_is_immediate_and_later_ones_wait_for_the_interval() {
     for held in [Backlog { unsent: 1, ..Backlog::default() }, Backlog { unnotified: 1, ..Backlog::default() }]
     {
-        let (mut batcher, mut touched) = (group_commit(Duration::ZERO), BTreeSet::new());
+        let (mut batcher, mut touched) = (group_commit(Duration::ZERO), Touched::default());
         assert_eq!(batcher.begin(&mut touched, at(5)).1, Deferral::Nothing);
         batcher.shipments.update_backlog(P, Backlog { in_flight: 1, ..Backlog::default() });
         batcher.end(at(5));
@@ -164,8 +166,8 @@ fn first_shipment_is_immediate_and_later_ones_wait_for_the_interval() {
         batcher.shipments.update_backlog(P, held);
         assert_eq!(batcher.begin(&mut touched, at(900)).1, Deferral::EntriesAndCommit);
         batcher.end(at(900));
-        assert_eq!((batcher.wake_at(), touched.len()), (at(5) + Options::SHIP_INTERVAL, 0));
+        assert_eq!((batcher.wake_at(), touched.as_slice().len()), (at(5) + Options::SHIP_INTERVAL, 0));
         assert_eq!(batcher.begin(&mut touched, batcher.wake_at()).1, Deferral::Nothing);
-        assert!(touched.contains(&P));
+        assert!(touched.as_slice().contains(&P));
     }
 }

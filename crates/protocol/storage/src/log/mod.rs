@@ -100,6 +100,7 @@ impl Default for Options {
 
 /// Alignment of the offset and length of a [`PreparedWrite`].
 pub(crate) const BLOCK_BYTES: u64 = 4096;
+const MAX_RESERVED_BYTES: usize = 64 << 10;
 
 /// A range of a segment that the caller must write and make durable.
 #[derive(Debug)]
@@ -231,12 +232,17 @@ impl<D: Disk> Log<D> {
             let read = read_exact_at(&file, offset, &mut before);
             read.map_err(|error| Failure::during("read", &segments::name(segment))(error))?;
         }
-        before.reserve_exact(GROUP_HEADER_BYTES + (size + BLOCK_BYTES) as usize);
+        let length =
+            (before.len() + GROUP_HEADER_BYTES + size as usize).next_multiple_of(BLOCK_BYTES as usize);
+        before.reserve_exact(length - before.len());
         self.prepared = Some(before);
         self.write_group(size, records.iter().map(Record::parts))?;
         let mut bytes = self.prepared.take().expect("buffer was set above");
         let whole = bytes.len() / BLOCK_BYTES as usize * BLOCK_BYTES as usize;
-        self.next_block = LastBlock { segment, tail: self.group.offset, bytes: bytes[whole..].to_vec() };
+        // With room for a next write of the same length, which then copies nothing.
+        let mut next = Vec::with_capacity(length.min(MAX_RESERVED_BYTES));
+        next.extend_from_slice(&bytes[whole..]);
+        self.next_block = LastBlock { segment, tail: self.group.offset, bytes: next };
         bytes.resize(bytes.len().next_multiple_of(BLOCK_BYTES as usize), 0);
         Ok(Some(PreparedWrite { segment, file, offset, bytes }))
     }
