@@ -417,6 +417,19 @@ mod tests {
     }
 
     #[test]
+    fn a_key_that_is_deleted_twice_stays_pending_until_the_second_delete() {
+        let mut pending = Pending::default();
+        for (position, count) in [(1, 2), (2, 1), (3, 1)] {
+            pending.record(position, &of_keys(count, |key| Operation::Delete { key }));
+        }
+        let positions =
+            |pending: &Pending| [0u32, 1].map(|number| pending.position_of(&number.to_le_bytes()));
+        assert_eq!(positions(&pending), [Some(3), Some(1)]);
+        pending.applied(2);
+        assert_eq!(positions(&pending), [Some(3), None]);
+    }
+
+    #[test]
     fn a_pending_delete_takes_less_memory_than_its_key() {
         for count in [1000, 28_673, 57_344] {
             let mut pending = Pending::default();
