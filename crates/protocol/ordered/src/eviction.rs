@@ -33,7 +33,7 @@ const MAX_BATCH_BYTES: usize = 256 << 10;
 /// The default keyspace evicts by the nodes' memory, which falls only once the deletes are applied. At most
 /// this part of a group, or this many bytes, is therefore under way, or a slow commit would empty the group.
 const UNAPPLIED_DIVISOR: u64 = 8;
-const MIN_UNAPPLIED_BYTES: u64 = 1 << 20;
+const MIN_UNAPPLIED_BYTES: u64 = 256 << 10;
 /// Reads are passed on to the other replicas after this delay, or as soon as there are this many.
 const SHARE_READS_AFTER: Duration = Duration::from_millis(10);
 const SHARE_READS_COUNT: usize = 1024;

@@ -101,6 +101,10 @@ impl Limits {
     }
 }
 
+fn target_bytes(memory: MemoryUsage) -> u64 {
+    memory.limit_bytes / 100 * NODE_TARGET_PERCENT
+}
+
 /// The rules for the tables of each keyspace number that has a limited keyspace.
 fn rules_of(placement: &Placement) -> BTreeMap<u16, Arc<AccountingRules>> {
     let mut all: BTreeMap<u16, AccountingRules> = BTreeMap::new();
@@ -215,20 +219,16 @@ impl Shard {
         }
         self.limits.next_ceiling_at = now + CHANGED_INTERVAL;
         let others = self.limits.recent(now).filter(|(node, _)| *node != self.options.node);
-        let nodes = others.map(|(node, heard)| (node, heard.at, heard.memory)).chain([(
-            self.options.node,
-            now,
-            self.memory_for_eviction(now),
-        )]);
+        let own = Heard { at: now, epoch: self.placement.epoch, memory: self.memory_for_eviction(now) };
+        let nodes = others.chain([(self.options.node, own)]);
         let holds_keys = |node: NodeId| self.placement.partitions.iter().any(|placed| placed.includes(node));
-        let limited = nodes.filter(|(node, _, memory)| memory.limit_bytes > 0 && holds_keys(*node));
-        let left = |(_, at, memory): (_, Time, MemoryUsage)| {
-            let left =
-                i128::from(memory.limit_bytes / 100 * NODE_TARGET_PERCENT) - i128::from(memory.used_bytes);
+        let limited = nodes.filter(|(node, heard)| heard.memory.limit_bytes > 0 && holds_keys(*node));
+        let left = |Heard { at, memory, .. }| {
+            let left = i128::from(target_bytes(memory)) - i128::from(memory.used_bytes);
             // A silent node's excess has been evicted already, and would be again at every step.
             if now.since(at) < EXCESS_TTL { left } else { left.max(0) }
         };
-        let left = limited.map(left).min();
+        let left = limited.map(|(_, heard)| left(heard)).min();
         if let Some(budget) = self.limits.budgets.get_mut(&b""[..]) {
             let bytes = budget.usage().bytes;
             let lowest = bytes - bytes.div_ceil(MAX_SHRINK_DIVISOR);
@@ -282,7 +282,7 @@ impl Shard {
         let mut has_work = !self.measure_usage(SCAN_STEP_KEYS, now);
         let (memory, limits) = (self.memory_for_eviction(now.time), &mut self.limits);
         let (mut is_urgent, mut has_changed) = (limits.is_report_due, limits.wants_reports);
-        let has_excess = (1..memory.used_bytes).contains(&(memory.limit_bytes / 100 * NODE_TARGET_PERCENT));
+        let has_excess = memory.limit_bytes > 0 && memory.used_bytes > target_bytes(memory);
         has_changed |= (limits.reported_memory != memory || has_excess) && self.outbox.memory.evicts;
         for (prefix, budget) in &limits.budgets {
             if let Some(bytes) = budget.headroom(now.time) {
