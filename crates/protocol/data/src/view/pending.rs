@@ -405,14 +405,19 @@ mod tests {
     fn index_returns_its_memory_after_a_burst() {
         let operations: [fn(&[u8]) -> Operation<'_>; 2] =
             [|key| Operation::Delete { key }, |key| Operation::Set { key, value: b"", expire_at_ms: None }];
-        for (operation, applied) in operations.into_iter().flat_map(|it| [(it, 1), (it, 2)]) {
+        for (operation, applied, left) in operations.into_iter().flat_map(|it| [(it, 1, 3), (it, 2, 0)]) {
             let mut pending = Pending::default();
             pending.record(1, &of_keys(50_000, operation));
             pending.record(2, &of_keys(3, operation));
-            assert!(index_bytes(&pending) > 500_000);
+            let count =
+                |pending: &Pending| pending.by_key().map_or(0, |it| it.overlays.len() + it.deleted.len());
+            assert_eq!(count(&pending), 50_000);
             pending.applied(applied);
-            pending.record(3, &of_keys(1, operation));
-            assert!(index_bytes(&pending) < 300_000, "{applied}");
+            assert_eq!(count(&pending), left);
+            if let Some(ByKey { overlays, written, deleted, .. }) = pending.by_key.get() {
+                assert!(overlays.capacity().max(written.capacity()) <= MAX_SPARE_KEYS, "{applied}");
+                assert!(deleted.index_bytes() <= 16 * MAX_SPARE_KEYS, "{applied}");
+            }
         }
     }
 
