@@ -280,6 +280,8 @@ consort_types::planted_bugs! {
         LaterWriteIgnored,
         /// A group's clock stays behind the time of a transaction that it has taken part in.
         ClockBehindTransaction,
+        /// The target of a keyspace move stays behind the clocks of its sources.
+        MoveLosesTime,
         /// A follower sends slices of a snapshot whose index it has not applied yet.
         DonorBehindSnapshot,
     }

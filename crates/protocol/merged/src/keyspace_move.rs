@@ -184,14 +184,15 @@ impl Replica {
                         loaded.iter().map(|dot| (dot.origin, dot.counter.saturating_sub(unconfirmed)));
                     waiting.done = Some((reply, written.collect()));
                 }
-                reply @ (MoveReply::Sealed { .. } | MoveReply::Batch(_)) => {
+                reply @ (MoveReply::Sealed { .. } | MoveReply::SealedAt { .. } | MoveReply::Batch(_)) => {
                     waiting.done = Some((reply, self.causal.as_ref()?.vector().clone()));
                 }
                 reply => return Some(reply),
             }
         }
         let (causal, (reply, written)) = (self.causal.as_ref()?, waiting.done.as_ref()?);
-        let is_local = matches!(reply, MoveReply::Sealed { .. } | MoveReply::Batch(_));
+        let is_local =
+            matches!(reply, MoveReply::Sealed { .. } | MoveReply::SealedAt { .. } | MoveReply::Batch(_));
         // A silent replica gets the deletions of old copies when it returns.
         let session = self.keyspace_move.session.as_ref();
         let is_cleaning =
@@ -236,6 +237,7 @@ impl Replica {
                 self.store_seal(request.attempt, outbox)
             }
             MoveVerb::Seal(count) => self.store_seal(*count, outbox),
+            MoveVerb::SealAt { count, .. } => self.store_seal(*count, outbox).map(|reply| reply.at(now_ms)),
             MoveVerb::Read { is_sealed } => self.read_moving_keys(*is_sealed, now_ms, &outbox.locations),
             MoveVerb::DrainFeeds => {
                 let is_drained = self.feeds.drain(&request.after, self.keyspace_move.seal, &outbox.locations);

@@ -78,6 +78,8 @@ pub(super) struct Attempt {
     sessions: BTreeMap<Address, u64>,
     /// The combined version vector of each merged group's replicas at their last seal.
     sealed_at: BTreeMap<PartitionId, VersionVector>,
+    /// The latest time of any source at its seal. Ordered targets continue from it.
+    sealed_ms: u64,
     /// The last batch of each source, without its contents.
     batches: BTreeMap<PartitionId, MoveBatch>,
     bytes: u64,
@@ -100,6 +102,13 @@ fn all_of(groups: &[Group]) -> impl Iterator<Item = Address> {
     groups.iter().flat_map(|group| group.replicas.iter().map(|(node, _)| (group.id, *node)))
 }
 
+fn seal(cluster: &Cluster<'_>, count: u16, time_ms: u64) -> MoveVerb {
+    match cluster.catalogue.version >= Version::V5 {
+        true => MoveVerb::SealAt { count, time_ms },
+        false => MoveVerb::Seal(count),
+    }
+}
+
 impl Attempt {
     pub fn new(
         cluster: &Cluster<'_>,
@@ -116,6 +125,7 @@ impl Attempt {
             step: Step::Open,
             sessions: BTreeMap::new(),
             sealed_at: BTreeMap::new(),
+            sealed_ms: 0,
             batches: BTreeMap::new(),
             bytes: 0,
             throttled: (now, 0),
@@ -212,6 +222,10 @@ impl Attempt {
                     self.sessions.insert(address, *session);
                     self.sealed_at.entry(address.0).or_default().merge(&vector.iter().copied().collect());
                 }
+                MoveReply::SealedAt { vector, time_ms } => {
+                    self.sealed_ms = self.sealed_ms.max(*time_ms);
+                    self.sealed_at.entry(address.0).or_default().merge(&vector.iter().copied().collect());
+                }
                 MoveReply::Purged { next: Some(next) } => purges.push((address, MoveVerb::Purge(*next))),
                 _ => {}
             }
@@ -298,11 +312,8 @@ impl Attempt {
                 self.begin(Step::Drain, drains.collect(), now);
             }
             (Step::Drain, Stage::Switching { count }) => {
-                self.begin(
-                    Step::Seal,
-                    all_of(sources).map(|address| (address, MoveVerb::Seal(count + 1))).collect(),
-                    now,
-                );
+                let seal = seal(cluster, count + 1, 0);
+                self.begin(Step::Seal, all_of(sources).map(|address| (address, seal.clone())).collect(), now);
             }
             (Step::Seal | Step::Mark, _) => self.read(true, now),
         }
@@ -343,9 +354,10 @@ impl Attempt {
         let is_purged = !cluster.catalogue.keyspaces.contains_key(&active.order.prefix);
         let is_awaited =
             |node: &NodeId| is_purged && all_of(&self.layout.sources).any(|(_, other)| other == Some(*node));
+        let time_ms = if planted!(self, Bug::MoveLosesTime) { 0 } else { self.sealed_ms };
         let mut verbs = Vec::new();
         for (group, _) in all_of(&self.layout.targets).filter(|(_, node)| node.is_none()) {
-            verbs.push(((group, None), MoveVerb::Seal(count)));
+            verbs.push(((group, None), seal(cluster, count, time_ms)));
             let awaited = cluster.catalogue.present_nodes(group).into_iter().filter(is_awaited);
             verbs.extend(awaited.map(|node| ((group, Some(node)), MoveVerb::Holds(count))));
         }

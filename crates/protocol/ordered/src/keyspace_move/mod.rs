@@ -25,7 +25,7 @@ use consort_cluster::model::version::Version;
 use consort_data::moving::{Reader, Scope};
 use consort_data::table::KEY_OVERHEAD_BYTES;
 use consort_data::{Mutation, View};
-use consort_types::{Entry, EntryKind, Lost, Now, PartitionId, Time, Watch, planted};
+use consort_types::{Entry, EntryKind, Lost, NORMAL_SKEW_MS, Now, PartitionId, Time, Watch, planted};
 
 use self::resumption::LogScan;
 use super::detour::Detour;
@@ -187,7 +187,7 @@ impl Replica {
 
     pub(super) fn on_move(&mut self, work: &Work, request: &MoveRequest, now: Now, outbox: &mut Outbox) {
         let is_early = planted!(self.options.raft, Bug::SwitchBeforeSealIsStable)
-            && matches!(request.verb, MoveVerb::Seal(_) | MoveVerb::Read { .. });
+            && matches!(request.verb, MoveVerb::Seal(_) | MoveVerb::SealAt { .. } | MoveVerb::Read { .. });
         match self.run_move(request, now, outbox) {
             Ok(reply) if !is_early => {
                 let is_read = matches!(request.verb, MoveVerb::Read { .. });
@@ -260,9 +260,14 @@ impl Replica {
             MoveVerb::Read { .. } if !self.close_feed_streams() => None,
             MoveVerb::Read { is_sealed } => self.read_moving_keys(*is_sealed, now, &outbox.locations),
             _ if self.must_delay_writes(now) || self.transactions.is_all_locked() => None,
-            MoveVerb::Seal(_) if !self.drain_transactions(!self.partition.is_raft(), now.time) => None,
+            MoveVerb::Seal(_) | MoveVerb::SealAt { .. }
+                if !self.drain_transactions(!self.partition.is_raft(), now.time) =>
+            {
+                None
+            }
             MoveVerb::Open => self.propose_seal(request.attempt, now),
             MoveVerb::Seal(count) => self.propose_seal(*count, now),
+            MoveVerb::SealAt { count, time_ms } => self.propose_seal_at(*count, *time_ms, now),
             verb => self.write_moving_keys(verb, now, outbox),
         };
         let reply = reply.ok_or(MoveReply::NotYet)?;
@@ -281,6 +286,13 @@ impl Replica {
         self.propose_payload(Payload { seal: Some(count), ..Payload::default() }, now)?;
         self.state.raise_seal(count);
         Some(MoveReply::Sealed { session: self.keyspace_move.session.as_ref()?.id, vector: Vec::new() })
+    }
+
+    /// Follows `time_ms` only as far as clocks may differ, so that a wrong clock cannot expire keys here.
+    fn propose_seal_at(&mut self, count: u16, time_ms: u64, now: Now) -> Option<MoveReply> {
+        self.state.observe(time_ms.min(now.wall_ms + NORMAL_SKEW_MS), now.time);
+        let reply = self.propose_seal(count, now)?;
+        Some(reply.at(self.clock_ms(now) - self.state.clock().ahead_ms(now)))
     }
 
     fn read_moving_keys(&mut self, is_sealed: bool, now: Now, placement: &Placement) -> Option<MoveReply> {

@@ -92,6 +92,12 @@ pub enum MoveVerb {
     /// Asks, without a session, whether a `raft` group takes over a quarter of its leader's `maxmemory`.
     /// Only release 0.3.0 sends this.
     IsOversized,
+    /// Like `Seal`, but also advances an ordered group's clock to this time, and asks for the replica's. It
+    /// needs cluster version 5.
+    SealAt {
+        count: u16,
+        time_ms: u64,
+    },
 }
 
 impl MoveVerb {
@@ -151,6 +157,11 @@ pub enum MoveReply {
     Resumable(bool),
     Drained,
     IsOversized(bool),
+    /// Like `Sealed`, with a cluster time that no write of the replica is later than.
+    SealedAt {
+        vector: Vector,
+        time_ms: u64,
+    },
 }
 
 /// A [`Batch`](consort_data::moving::Batch) with what the replica adds to it.
@@ -184,6 +195,14 @@ impl MoveRequest {
 }
 
 impl MoveReply {
+    /// Turns the reply to `Seal` into that to `SealAt`.
+    pub fn at(self, time_ms: u64) -> MoveReply {
+        match self {
+            MoveReply::Sealed { vector, .. } => MoveReply::SealedAt { vector, time_ms },
+            reply => reply,
+        }
+    }
+
     pub fn to_reply(&self) -> Reply {
         Reply::Done(Value::Bulk(postcard::to_allocvec(self).expect("all fields are serializable").into()))
     }
