@@ -394,7 +394,9 @@ impl Shard {
     }
 
     fn on_contact(&mut self, from: NodeId, incarnation: u64, now: Now) {
-        self.clocks.note_contact();
+        if self.peers.is_member(from) {
+            self.clocks.note_contact();
+        }
         let is_first = !self.peers.has_been_heard(from);
         let has_restarted = self.peers.on_message(from, incarnation, now.time) == SenderState::Restarted;
         self.forwards.on_contact(from, has_restarted, now.time, &mut self.outbox);

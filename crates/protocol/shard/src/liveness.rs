@@ -401,10 +401,10 @@ impl Peers {
         }
     }
 
-    /// The [offsets](Now::offset_ms) of the wall clocks of reachable peers. Old samples are left out: the
+    /// The [offsets](Now::offset_ms) of the wall clocks of reachable members. Old samples are left out: the
     /// clock may have been corrected since.
     pub fn clock_offsets(&self, now: Time) -> Vec<i64> {
-        let reachable = self.peers.values().filter(|peer| !peer.removed && !peer.suspected);
+        let reachable = self.peers.values().filter(|peer| peer.is_member && !peer.suspected);
         let is_recent =
             |sample: &Now| now.since(sample.time) <= self.heartbeat_interval * FAR_INTERVAL_FACTOR * 2;
         reachable.filter_map(|peer| peer.clock).filter(is_recent).map(Now::offset_ms).collect()
@@ -412,7 +412,11 @@ impl Peers {
 
     /// The number of other members, reachable or not.
     pub fn members(&self) -> usize {
-        self.peers.values().filter(|peer| !peer.removed).count()
+        self.peers.values().filter(|peer| peer.is_member).count()
+    }
+
+    pub fn is_member(&self, node: NodeId) -> bool {
+        self.peers.get(&node).is_some_and(|peer| peer.is_member)
     }
 
     /// How long to wait for a silent peer because of recent stalls.
@@ -472,10 +476,25 @@ mod tests {
         {
             let mut peers = Peers::new(Duration::from_millis(100), Duration::from_millis(500), Time(0));
             let (node, now) = (NodeId(2), Time(0) + Duration::from_secs(10));
+            peers.add([node].into_iter(), Time(0));
             peers.on_message(node, 7, Time(0));
             peers.record_clock(node, 0, Duration::ZERO, Time(0));
             peers.record_clock(node, wall_ms, Duration::from_millis(queued_ms), now);
             assert_eq!(peers.clock_offsets(now), [offset_ms]);
+        }
+    }
+
+    #[test]
+    fn only_the_clocks_of_members_count() {
+        let mut peers = Peers::new(Duration::from_millis(100), Duration::from_millis(500), Time(0));
+        for (members, offsets) in [(&[2, 3][..], &[2, 3][..]), (&[2, 4], &[2, 4]), (&[], &[])] {
+            let members: BTreeSet<NodeId> = members.iter().copied().map(NodeId).collect();
+            peers.replace(&members, &members, Time(0));
+            for node in 2..=5 {
+                peers.on_message(NodeId(node), 7, Time(0));
+                peers.record_clock(NodeId(node), node, Duration::ZERO, Time(0));
+            }
+            assert_eq!((&peers.clock_offsets(Time(0))[..], peers.members()), (offsets, offsets.len()));
         }
     }
 
