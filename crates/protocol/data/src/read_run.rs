@@ -31,10 +31,10 @@ pub struct Member {
 }
 
 impl Member {
-    /// For a read, whose keys follow its name.
+    /// Of an `MSET`, only the first is a key.
     #[inline]
     pub fn keys<'a>(&self, arguments: &'a [Bytes]) -> &'a [Bytes] {
-        &arguments[self.arguments.start + 1..][..self.key_count]
+        &arguments[self.arguments.start + 1 + self.command.numkeys as usize..][..self.key_count]
     }
 }
 

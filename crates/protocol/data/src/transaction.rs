@@ -136,6 +136,8 @@ pub(crate) struct Transaction<'a> {
     max_changed_bytes: usize,
     count: u64,
     scripts: u64,
+    /// How many of them do not share their time budget with the later ones.
+    separate_scripts: u64,
     counts: Counts,
     grows: bool,
     declares_growth: bool,
@@ -165,6 +167,7 @@ impl<'a> Transaction<'a> {
             max_changed_bytes: MAX_MUTATION_BYTES,
             count: 0,
             scripts: 0,
+            separate_scripts: 0,
             counts: Counts::default(),
             grows: false,
             declares_growth: false,
@@ -251,7 +254,7 @@ impl<'a> Transaction<'a> {
     }
 
     pub fn is_first_script(&self) -> bool {
-        self.scripts <= 1
+        self.scripts <= self.separate_scripts + 1
     }
 
     pub fn location_of(&self, key: &[u8]) -> KeyLocation {
@@ -349,15 +352,16 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Runs a command whose reply is limited by itself. Also returns its changes.
+    /// Runs a command or script with limits of its own. Also returns its changes.
+    #[inline]
     pub fn run_apart(
         &mut self,
-        (handler, command, arguments): (Handler, &Command, &[Bytes]),
         is_read_later: bool,
+        run: impl FnOnce(&mut Self) -> Result<Value, Value>,
     ) -> Result<(Value, &[Mutation]), Value> {
-        (self.reply_bytes, self.is_read_later) = (0, is_read_later);
+        (self.reply_bytes, self.is_read_later, self.separate_scripts) = (0, is_read_later, self.scripts);
         let before = self.changes.len();
-        match (self.run_with(handler, command, arguments), self.changes.len() > before) {
+        match (run(self), self.changes.len() > before) {
             (Err(error), true) => Err(error),
             (Ok(reply) | Err(reply), _) => Ok((reply, &self.changes[before..])),
         }

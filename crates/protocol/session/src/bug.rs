@@ -68,6 +68,8 @@ consort_types::enum_with_all! {
         ExecIgnoresRevocation,
         /// A run always uses database 0.
         RunIgnoresDatabase,
+        /// All script calls of a run get the source of the first.
+        RunCallsFirstScript,
         /// The keys that a run reads are not tracked for client-side caching.
         RunIsNotTracked,
         /// A `SELECT` in a transaction does not affect the commands queued behind it.

@@ -35,6 +35,16 @@ pub struct Run {
     pub(crate) bytes: usize,
     /// The number of plain `SET`s with which it begins.
     pub(crate) sets: usize,
+    pub(crate) scripts: Vec<Script>,
+}
+
+/// A script that members of a run call.
+#[derive(Debug)]
+pub(crate) struct Script {
+    /// The first two arguments, as the client has sent them and as the leader gets them.
+    pub called: [Bytes; 2],
+    pub expanded: [Bytes; 2],
+    pub command: &'static Command,
 }
 
 impl Run {
@@ -54,6 +64,7 @@ impl Run {
         run.list.arguments.shrink_to(MAX_SPARE_ARGUMENTS);
         run.groups.clear();
         run.options.clear();
+        run.scripts.clear();
         (run.bytes, run.sets) = (0, 0);
         SPARE.set(Some(self));
     }
@@ -65,6 +76,14 @@ impl Run {
 
     pub fn has_only_sets(&self) -> bool {
         self.count() == self.sets
+    }
+
+    pub fn has_scripts(&self) -> bool {
+        !self.scripts.is_empty()
+    }
+
+    pub(crate) fn script_of(&self, arguments: &[Bytes]) -> Option<&Script> {
+        self.scripts.iter().find(|script| arguments.starts_with(&script.called))
     }
 
     /// The group of all commands.
@@ -85,7 +104,13 @@ impl Run {
     }
 
     pub(crate) fn call_of<'m>(&self, members: impl ExactSizeIterator<Item = &'m Member>) -> Call {
-        let command_of = |member: &Member| (member.command, self.list.arguments_of(member).to_vec());
+        let command_of = |member: &Member| {
+            let arguments = self.list.arguments_of(member);
+            match self.script_of(arguments) {
+                Some(script) => (script.command, [&script.expanded, &arguments[2..]].concat()),
+                None => (member.command, arguments.to_vec()),
+            }
+        };
         let (command, arguments) = if self.has_only_sets() {
             let mut arguments = Vec::with_capacity(1 + 2 * members.len());
             arguments.push(Bytes::from_static(b"MSET"));

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use consort_cluster::health::Outcomes;
 use consort_cluster::model::request::Reply;
-use consort_cluster::model::run::{outcome_of, reply_at};
+use consort_cluster::model::run::{is_script, outcome_of, reply_at};
 use consort_config::runtime::Settings;
 use consort_data::script::{CallCounts, Denial, ScriptReport};
 use consort_data::{Command, KeyLocator, NO_FREQUENCY};
@@ -69,6 +69,8 @@ pub struct ReportedScripts {
     pub database: u16,
     /// If the connection tracks the scripts' reads: the mark from before they were sent.
     pub tracked_since: Option<ChangeMark>,
+    /// The codes of the errors that they have returned, which in a run may look like refusals.
+    pub own_errors: RefCell<Vec<ErrorCode>>,
 }
 
 impl Invocation {
@@ -89,7 +91,11 @@ impl Invocation {
         row: Row,
         started: Option<Instant>,
     ) -> Invocation {
-        let class = if command.command().is_read() { Class::Read } else { Class::Write };
+        let class = match command.command() {
+            command if command.is_read() => Class::Read,
+            command if is_script(command) => Class::Script,
+            _ => Class::Write,
+        };
         let (calls, run) = (members.len() as u32, Some((run.clone(), members.start)));
         Invocation { class, row, calls, run, ..Invocation::of(command, started) }
     }
@@ -190,6 +196,10 @@ impl Recorder {
     fn add_run(&mut self, whole: &Invocation, (run, first): (Arc<Run>, usize), reply: &Value, has_run: bool) {
         let large_bytes = self.bus.context().settings.large_reply_bytes.get();
         let is_usual = |reply: &Value| !reply.is_error() && wire_size::of_reply(reply) < large_bytes;
+        let is_own = |reply: &Value| {
+            let known = whole.scripts.as_ref().zip(reply.error_code());
+            known.is_some_and(|(scripts, code)| scripts.own_errors.borrow().contains(&code))
+        };
         for (command, same) in run.list.by_command(first..first + whole.calls as usize) {
             let part = |members| {
                 Invocation::of_run(CommandId::of(command, &[]), (&run, members), whole.row, whole.started)
@@ -201,7 +211,9 @@ impl Recorder {
                 continue;
             }
             for (index, reply) in same.map(|index| (index, reply_at(reply, index))) {
-                let (outcome, stats) = (outcome_of(reply.clone()), &self.bus.context().stats);
+                let outcome =
+                    if is_own(reply) { Reply::Done(Value::Null) } else { outcome_of(reply.clone()) };
+                let stats = &self.bus.context().stats;
                 let has_run = has_run && !matches!(outcome, Reply::Refused(_));
                 stats.replies_refused.add((!has_run).into());
                 stats.replies_unknown.add(matches!(outcome, Reply::Unknown(_)).into());
@@ -261,15 +273,18 @@ impl Recorder {
     /// Removes the scripts' reports from a partition's reply, and acts on them.
     pub(super) fn take_reports(&self, invocation: &Invocation, reply: &mut Value) {
         let Some(scripts) = &invocation.scripts else { return };
-        let reports: Vec<ScriptReport> = match reply {
-            Value::Array(replies) => scripts
-                .indexes
-                .iter()
-                .filter_map(|index| ScriptReport::detach(replies.get_mut(*index)?))
-                .collect(),
-            reply => ScriptReport::detach(reply).into_iter().collect(),
+        let take = |reply: &mut Value| {
+            let Some(report) = ScriptReport::detach(reply) else { return };
+            scripts.own_errors.borrow_mut().extend(reply.error_code());
+            self.on_report(scripts, report);
         };
-        reports.into_iter().for_each(|report| self.on_report(scripts, report));
+        match reply {
+            Value::Array(replies) if invocation.run.is_some() => replies.iter_mut().for_each(take),
+            Value::Array(replies) => {
+                scripts.indexes.iter().for_each(|index| replies.get_mut(*index).into_iter().for_each(take));
+            }
+            reply => take(reply),
+        }
     }
 
     fn on_report(&self, scripts: &ReportedScripts, report: ScriptReport) {

@@ -69,6 +69,7 @@ mod routes;
 mod runs;
 mod sampling;
 mod scan;
+mod script_runs;
 mod scripts;
 mod scrub;
 mod secrets;

@@ -5,11 +5,11 @@ use consort_resp::Value;
 use crate::support::client::{bulk, elements, field, is_error, request, text_of};
 use crate::support::{Client, Cluster, eventually};
 
-fn pipeline(client: &mut Client, commands: &str) -> Vec<Value> {
+pub fn pipeline(client: &mut Client, commands: &str) -> Vec<Value> {
     client.pipeline(&Vec::from_iter(commands.split("; ").map(String::from)))
 }
 
-fn ready_client(cluster: &Cluster, node: usize) -> Client {
+pub fn ready_client(cluster: &Cluster, node: usize) -> Client {
     let mut client = cluster.client(node);
     client.call_until_ok("SET ready 0");
     client
@@ -40,7 +40,7 @@ fn replies_match_those_of_single_commands() {
 }
 
 /// The log's length after 160 `INCR`s, each followed by `command`.
-fn entries_with(setting: &str, command: &str) -> u64 {
+pub fn entries_with(setting: &str, command: &str) -> u64 {
     let cluster = Cluster::start(1, "partitions = 1\nworkers = 1");
     let mut client = cluster.client(0);
     client.call_until_ok(&format!("SET long {}", "x".repeat(20_000)));

@@ -47,11 +47,11 @@ impl CommandList {
         command.check_count(own.len()).ok()?;
         let has_several = own.len() > 2 && !command.has_one_key();
         let key_count = if has_several { keys_of(command, own).ok()?.len() } else { 1 };
-        if key_count > Table::PREFETCH_BATCH || !permits(command, own) {
+        if !(1..=Table::PREFETCH_BATCH).contains(&key_count) || !permits(command, own) {
             return None;
         }
         for nth in 0..key_count {
-            let name = own.get_mut(1 + nth * command.keys.step as usize)?;
+            let name = own.get_mut(1 + command.numkeys as usize + nth * command.keys.step.max(1) as usize)?;
             if let Cow::Owned(key) = database::stored_slice(database, name) {
                 *name = key.into();
             }

@@ -31,6 +31,7 @@ pub const READ_UNANSWERED: Refusal =
 const PLACEHOLDER: Value = Value::Error(Cow::Borrowed(""));
 
 /// Whether the arguments and the values of its keys bound the command's cost. A run cannot be interrupted.
+/// A script must also [be short](consort_data::script::is_short).
 #[inline]
 pub fn may_join(command: &Command) -> bool {
     if command.kind != Kind::Write {
@@ -40,6 +41,7 @@ pub fn may_join(command: &Command) -> bool {
         "set" | "setex" | "psetex" | "del" | "unlink" | "linsert" | "lrem" | "lset" | "ltrim" | "geoadd"
         | "xtrim" | "zremrangebylex" | "zremrangebyrank" | "zremrangebyscore" => true,
         "mset" | "msetnx" | "rename" | "renamenx" | "smove" | "lmove" | "rpoplpush" => true,
+        "eval" | "evalsha" => true,
         _ => command.is_fast && command.has_one_key() && !command.names_databases,
     }
 }
@@ -57,8 +59,17 @@ pub fn keys_in<'a>(
     command: &Command,
     arguments: &'a [Bytes],
 ) -> impl Iterator<Item = &'a Bytes> + Clone + use<'a> {
-    let last = usize::try_from(command.keys.last).unwrap_or(arguments.len() - 1);
-    arguments[1..=last].iter().step_by(command.keys.step as usize)
+    let keys = match is_script(command) {
+        true => 3..=2 + str::from_utf8(&arguments[2]).map_or(0, |count| count.parse().unwrap_or(0)),
+        false => 1..=usize::try_from(command.keys.last).unwrap_or(arguments.len() - 1),
+    };
+    arguments.get(keys).unwrap_or_default().iter().step_by(command.keys.step.max(1) as usize)
+}
+
+/// For a command that [may join](may_join).
+#[inline]
+pub fn is_script(command: &Command) -> bool {
+    command.numkeys > 0
 }
 
 /// A call for each command of a run.
@@ -90,7 +101,7 @@ pub fn shared_limit<'p>(placement: &'p Placement, key: &[u8]) -> Option<Option<&
     }
 }
 
-/// Undoes [`Reply::into_value`]. No command of a run has errors with these codes of its own.
+/// Undoes [`Reply::into_value`]. Only scripts have errors with these codes of their own.
 #[inline]
 pub fn outcome_of(reply: Value) -> Reply {
     let Value::Error(text) = &reply else { return Reply::Done(reply) };
@@ -109,12 +120,14 @@ pub fn reads_in(run: &Call) -> u32 {
     commands.fold(0, |bits, (index, (command, _))| bits | u32::from(command.is_read()).unbounded_shl(index))
 }
 
-/// One bit for each read that follows no write of its keys, whether in the run or `is_pending`.
+/// One bit for each read that follows no script and no write of its keys, whether in the run or `is_pending`.
 pub fn independent_reads(run: &Call, is_pending: impl Fn(&[u8]) -> bool) -> u32 {
     let Call::Transaction { commands, .. } = run else { return 0 };
     let is_written = |before: usize, key: &Bytes| {
         let mut writes = commands[..before].iter().filter(|(command, _)| !command.is_read());
-        writes.any(|(command, arguments)| keys_in(command, arguments).any(|written| written == key))
+        writes.any(|(command, arguments)| {
+            is_script(command) || keys_in(command, arguments).any(|written| written == key)
+        })
     };
     let reads = commands.iter().enumerate().take(MAX_COMMANDS).filter(|(index, (command, arguments))| {
         command.is_read()

@@ -119,7 +119,7 @@ pub fn prepare_transaction(
     })
 }
 
-/// Prepares independent commands, whose first argument is a key, as one mutation. If the table counts reads,
+/// Prepares independent commands and scripts as one mutation. If the table counts reads,
 /// adds the keys that are accessed but not written to `accessed`. `parts` receives each command's own
 /// mutation.
 pub fn prepare_run(
@@ -146,11 +146,13 @@ pub fn prepare_run(
             // A read rarely changes anything, so the search would cost more than it saves.
             let is_read_later =
                 has_other_keys || command.is_read() || keys(next).any(|key| Some(key) == arguments.get(1));
-            let (mut reply, changes) =
-                transaction.run_apart((handler_of(command), command, arguments), is_read_later)?;
+            let (mut reply, changes) = transaction.run_apart(is_read_later, |it| match command.handler {
+                Some(handler) => it.run_with(handler, command, arguments),
+                None => run(it, command, arguments),
+            })?;
             let has_changed = !changes.is_empty();
             parts.iter_mut().for_each(|parts| parts.extend(Mutation::concat(changes)));
-            if !has_changed && counts_reads && is_access(command.name) {
+            if (!has_changed || command.handler.is_none()) && counts_reads && is_access(command.name) {
                 accessed
                     .extend(keys_of(command, arguments)?.into_iter().map(|at| position_of(&arguments[at])));
             }

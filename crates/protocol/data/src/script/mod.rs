@@ -41,7 +41,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use call::{Caller, ScriptEnvironment};
 use consort_resp::Value;
-pub use declared::may_compute_keys;
+pub use declared::{is_short, may_compute_keys};
 pub use envelope::ScriptEnvelope;
 use functions::Shebang;
 pub use host::{Abort, Host, RunningScript, set_host};

@@ -108,7 +108,10 @@ impl Replica {
         self.cross_slot.admit_run(work, self.partition, &outbox.locations, &self.options)?;
         self.admit(work, now, outbox)?;
         let (stamp, mut accessed) = (self.stamp(now), std::mem::take(&mut self.evictions.accessed));
+        let reported = self.memory().usage_for_scripts(&work.call, now.time, outbox);
+        let locations = self.conservative_locations(&outbox.locations);
         let mut view = self.write_view(stamp.time_ms, &outbox.locations, now);
+        (view.locator, view.is_out_of_memory) = (&locations, reported.is_some());
         view.min_rename_bytes = self.min_rename_bytes();
         if planted!(self.options.raft, Bug::RunMissesPendingWrites) {
             view = consort_data::View::new(self.state.table(), None, stamp.time_ms);
@@ -123,7 +126,7 @@ impl Replica {
             // Commands that change nothing need no replicas.
             self.raft.may_acknowledge()?;
         }
-        let mut draft = Draft { prepared, stamp, reported: None, growth: Vec::new() };
+        let mut draft = Draft { prepared, stamp, reported, growth: Vec::new() };
         self.admit_draft(work, &mut draft, now, outbox).map(|()| (draft, parts))
     }
 }

@@ -190,6 +190,15 @@ pub trait Admission {
     }
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ScriptPlace {
+    Alone,
+    /// With its index among the commands that are sent.
+    Transaction(usize),
+    /// [`Diagnostics::on_run`] follows.
+    Run,
+}
+
 /// Prepares scripts for the leader of their keys. Other commands pass unchanged.
 pub trait Scripts {
     /// Expands a call by digest or function name into a full `EVAL`, with a key that routes it.
@@ -201,8 +210,8 @@ pub trait Scripts {
         Ok(command)
     }
 
-    /// Asks a script for a report of its commands. `index` is its position in a transaction.
-    fn request_report(&self, _command: &Command, _arguments: &mut [Bytes], _index: Option<usize>) {}
+    /// Asks a script for a report of its commands.
+    fn request_report(&self, _command: &Command, _arguments: &mut [Bytes], _place: ScriptPlace) {}
 
     /// Attaches the user's permissions to a script, because its commands and keys are not known in advance.
     fn attach_key_rules(&self, _command: &'static Command, _arguments: &mut [Bytes]) {}

@@ -99,7 +99,7 @@ impl<H: Host> Dispatch<H> {
         };
         let (mut scripts, mut shared_bytes) = (SharedScripts::default(), 0);
         for (index, (command, arguments)) in execution.commands.iter_mut().enumerate() {
-            self.host.request_report(command, arguments, Some(index));
+            self.host.request_report(command, arguments, super::ScriptPlace::Transaction(index));
             self.track_keys(command, arguments);
             self.host.attach_key_rules(command, arguments);
             shared_bytes += scripts.share(command, arguments);

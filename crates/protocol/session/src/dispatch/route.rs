@@ -12,7 +12,7 @@ use consort_data::{Blocking, Command, Route};
 use consort_resp::Value;
 use consort_types::{PartitionId, planted};
 
-use super::{Deferred, Dispatch, Host, command_bytes, subscribe};
+use super::{Deferred, Dispatch, Host, ScriptPlace, command_bytes, subscribe};
 use crate::blocking;
 use crate::blocking::BlockedCommand;
 use crate::bug::Bug;
@@ -31,7 +31,7 @@ impl<H: Host> Dispatch<H> {
     ) {
         // An earlier release would store the report with the token.
         if token.is_none() || self.node.placement().version >= Version::V4 {
-            self.host.request_report(command, &mut arguments, None);
+            self.host.request_report(command, &mut arguments, ScriptPlace::Alone);
         }
         let may_publish = consort_data::script::may_publish(command, &arguments);
         // Last, because the permissions are the longest part of the envelope to decode.

@@ -10,19 +10,21 @@ use bytes::Bytes;
 use consort_cluster::Placement;
 use consort_cluster::contract::in_place::ReadsInPlace;
 use consort_cluster::model::replica_set::is_conditional_write;
-use consort_cluster::model::run::{MAX_BYTES, is_cheap_write, keys_in, may_join, shared_limit};
+use consort_cluster::model::run::{MAX_BYTES, is_cheap_write, is_script, keys_in, may_join, shared_limit};
 use consort_cluster::model::version::Version;
 use consort_data::registry::returns_values;
+use consort_data::route::unqualified;
+use consort_data::script::{is_script_command, is_short, may_publish};
 use consort_data::slot::key_slot;
 use consort_data::{Command, KeyLocation, KeyLocator, Route};
 use consort_types::{PartitionId, planted};
 
 use super::input::Input;
-use super::{Dispatch, Host};
+use super::{Dispatch, Host, ScriptPlace};
 use crate::bug::Bug;
 use crate::node::{Node, ShardAccess};
 use crate::replies::Finisher;
-use crate::run::Run;
+use crate::run::{Run, Script};
 use crate::state::ReplyMode;
 use crate::tracking::TrackingState;
 
@@ -80,7 +82,8 @@ impl<H: Host> Dispatch<H> {
                 Version(command.min_version) <= placement.version
                     && (count == 0 || !checks_all || self.host.permits(command, arguments))
             };
-            if let Some((command, arguments @ [_, key, ..], has_several)) = list.add(begin, database, permits)
+            if let Some((command, arguments, has_several)) = list.add(begin, database, permits)
+                && let Some(key) = arguments.get(1 + command.numkeys as usize)
                 && let bytes @ ..=MAX_BYTES =
                     arguments.iter().fold(run.bytes, |sum, it| sum + it.len() + HEADER_BYTES)
                 && let (group, own_row) = (group_of(key), row_of(key))
@@ -203,6 +206,9 @@ impl<H: Host> Dispatch<H> {
                 // The value may be growing, and the leader cannot withhold the reply to a write.
                 value_bytes += bytes.max(self.expected_reply_bytes(!command.is_read()));
             }
+            if is_script(command) && self.add_script(run, command, arguments).is_none() {
+                return false;
+            }
             consort_types::reached!("run.several_keys", has_several && run.count() > 0);
             (run.sets, was_scattered) = (run.sets + usize::from(is_set), is_scattered);
             true
@@ -210,9 +216,32 @@ impl<H: Host> Dispatch<H> {
         (run, value_bytes)
     }
 
+    /// Prepares a script for the leader, once for all its calls in the run. `None` if it must run alone.
+    fn add_script(&self, run: &mut Run, called: &'static Command, arguments: &[Bytes]) -> Option<()> {
+        if run.script_of(arguments).is_none() && self.host.state().tracking.is_none() {
+            let mut own = unqualified(called, arguments).into_owned();
+            let command = self.host.expand_script(called, &mut own).ok()?;
+            (is_script_command(command) && is_short(&own[1], may_join)).then_some(())?;
+            self.qualify(command, &mut own).ok()?;
+            self.host.request_report(command, &mut own, ScriptPlace::Run);
+            self.host.attach_key_rules(command, &mut own);
+            // The user's permissions may be long.
+            (own[1].len() <= MAX_BYTES).then_some(())?;
+            let (called, expanded) = (arguments.first_chunk()?.clone(), own.first_chunk()?.clone());
+            let first = run.scripts.first().filter(|_| planted!(self.options, Bug::RunCallsFirstScript));
+            let expanded = first.map_or(expanded, |first| first.expanded.clone());
+            run.scripts.push(Script { called, expanded, command });
+            consort_types::reached!("run.script", run.count() > 0);
+        }
+        // Nothing would send its messages.
+        let script = run.script_of(arguments)?;
+        (!may_publish(script.command, arguments)).then_some(())
+    }
+
     /// A command that a split may turn into a transaction across groups needs a request of its own.
     fn keeps_keys_together(&self, command: &Command, arguments: &[Bytes], group: PartitionId) -> bool {
-        let (placement, slot) = (self.node.borrow_placement(), key_slot(&arguments[1]));
+        let (placement, slot) =
+            (self.node.borrow_placement(), key_slot(&arguments[1 + command.numkeys as usize]));
         let may_part = self.sequence.is_active && placement.elects(group);
         matches!(consort_data::route(command, arguments, &**placement, 0), Ok(Route::Location(_)))
             && (!may_part || keys_in(command, arguments).all(|key| key_slot(key) == slot))

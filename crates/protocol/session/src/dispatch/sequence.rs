@@ -144,6 +144,7 @@ impl<H: Host> Dispatch<H> {
     fn may_compute_keys(&self, request: &Outgoing<H::Node>) -> bool {
         let mut scripts = request.call.commands().filter(|(command, _)| is_script_command(command));
         !self.host.is_cluster_aware()
+            && !request.options.as_ref().is_some_and(|options| options.is_coalesced)
             && !planted!(self.options, Bug::ComputingScriptOvertaken)
             && scripts.any(|(command, arguments)| may_compute_keys(command, arguments))
     }

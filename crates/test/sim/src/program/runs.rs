@@ -1,4 +1,4 @@
-//! Pipelines mix short writes and reads, which nodes join into runs. A client's own counters show exactly its
+//! Pipelines mix short writes, scripts and reads, which nodes join into runs. A client's own counters show exactly its
 //! earlier increments, apart from those with an unknown outcome. A shared counter never goes back.
 //! In a merged keyspace, and at the level `session`, each connection has new counters, and shares none.
 
@@ -14,6 +14,11 @@ use crate::task::Task;
 
 const SHARED: usize = 2;
 const SESSION_CLIENT: usize = 3;
+const INCREMENT: &str = "return(redis.call('hincrby',KEYS[1],'n',1))";
+/// Its write is rolled back.
+const FAIL: &str = "redis.call('hincrby',KEYS[1],'n',1000)error('failed')";
+const COPY: &str = "local\tv=redis.call('get',KEYS[1])or(ARGV[1])\
+    redis.call('set',KEYS[1],v)redis.call('set',KEYS[2],v)return(v)";
 
 pub async fn run(io: &Io, is_merged: bool) -> Checked {
     let highest = Cell::new(0);
@@ -39,7 +44,9 @@ async fn client(io: &Io, number: usize, highest: &Cell<u64>, is_merged: bool) ->
         let draw = |_| {
             let key = [0, 0, 0, 1, SHARED, SHARED][io.between(0, 5) as usize];
             let command = match io.between(first_kind, last_kind) {
+                0..4 if io.chance(300) => format!("EVAL {INCREMENT} 1 {}", keys[key]),
                 0..4 => format!("HINCRBY {} n 1", keys[key]),
+                4 if io.chance(300) && first_kind == 0 => format!("EVAL {FAIL} 1 {}", keys[key]),
                 4..7 => format!("HGET {} n", keys[key]),
                 7 => format!("HVALS {}", keys[key]),
                 8 => format!("HGETEX {} FIELDS 1 n", keys[key]),
@@ -54,7 +61,10 @@ async fn client(io: &Io, number: usize, highest: &Cell<u64>, is_merged: bool) ->
         }
         let replies = socket.pipeline(&commands).await;
         for (index, (key, command)) in used.into_iter().zip(&commands).enumerate() {
-            let (added, reply) = (u64::from(command.starts_with("HINCRBY")), replies.get(index));
+            let (added, reply) = (
+                u64::from(command.starts_with("HINCRBY") || command.contains(INCREMENT)),
+                replies.get(index),
+            );
             let Some(reply) = reply.filter(|reply| reply.error_code() != Some(ErrorCode::Unknown)) else {
                 most[key] += added;
                 continue;
@@ -91,7 +101,7 @@ async fn pairs(io: &Io) -> Checked {
             let mut draw = |_| {
                 let (first, new) = (io.between(0, 1) as usize, io.unique());
                 let (one, other) = (&keys[first], &keys[1 - first]);
-                match io.between(0, 5) {
+                match io.between(0, 6) {
                     0 => {
                         values = [Some(new); 2];
                         (format!("MSET {one} {new} {other} {new}"), Value::OK)
@@ -107,6 +117,11 @@ async fn pairs(io: &Io) -> Checked {
                     3 => {
                         let count = std::mem::take(&mut values).iter().flatten().count();
                         (format!("DEL {one} {other}"), Value::Integer(count as i64))
+                    }
+                    4 => {
+                        values = [values[first].or(Some(new)); 2];
+                        let reply = values[0].map_or(Value::Null, |it| Value::bulk(it.to_string()));
+                        (format!("EVAL {COPY} 2 {one} {other} {new}"), reply)
                     }
                     _ => {
                         let reply =

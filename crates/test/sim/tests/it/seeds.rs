@@ -265,7 +265,14 @@ fn programs_block_wait_subscribe_and_cache_under_faults() {
         ),
         (
             Focus::Runs,
-            &["check.runs", "client.runs", "client.runs_with_reads", "check.run_pairs", "run.several_keys"],
+            &[
+                "check.runs",
+                "client.runs",
+                "client.runs_with_reads",
+                "check.run_pairs",
+                "run.several_keys",
+                "run.script",
+            ],
         ),
         (Focus::Sessions, &["check.session_routes"]),
         (Focus::Pipelines, &["check.pipelined_reads", "client.shared_read_index"]),

@@ -17,7 +17,7 @@ use consort_state::diagnostics::traffic::{Class, Row};
 
 use super::ServerHost;
 use crate::worker::audited::Audited;
-use crate::worker::recorder::Invocation;
+use crate::worker::recorder::{Invocation, ReportedScripts};
 
 impl Diagnostics for ServerHost {
     type Row = Row;
@@ -128,6 +128,10 @@ impl Diagnostics for ServerHost {
         let mut invocation = Invocation::of_run(last, (run, members), row, Some(started));
         if !run.list.members[0].command.is_read() && self.picks_any(run.count()) {
             invocation.samples = self.pick_from_run(run);
+        }
+        if run.has_scripts() {
+            let database = self.session.database();
+            invocation.scripts = Some(Box::new(ReportedScripts { database, ..ReportedScripts::default() }));
         }
         self.pipeline.borrow_mut().invocation = Some(invocation);
     }

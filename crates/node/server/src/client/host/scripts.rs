@@ -13,7 +13,7 @@ use consort_data::script::{ReportRequest, ScriptEnvelope, UserPermissions};
 use consort_data::{Command, script};
 use consort_process::clock::wall_clock_ms;
 use consort_resp::{ErrorCode, Value};
-use consort_session::dispatch::Scripts;
+use consort_session::dispatch::{ScriptPlace, Scripts};
 use consort_session::tracking::TrackingState;
 use consort_state::diagnostics::load::Times;
 use consort_state::scripts::functions::Edit;
@@ -149,22 +149,26 @@ impl Scripts for ServerHost {
         Ok(command)
     }
 
-    fn request_report(&self, command: &Command, arguments: &mut [Bytes], index: Option<usize>) {
+    fn request_report(&self, command: &Command, arguments: &mut [Bytes], place: ScriptPlace) {
         if !script::is_script_command(command) || self.is_version_1() {
             return;
         }
         let (context, mut pipeline) = (self.context(), self.pipeline.borrow_mut());
-        let Some(invocation) = &mut pipeline.invocation else { return };
         let keys = self.session.state.tracking.as_ref().is_some_and(TrackingState::tracks_reads);
-        let scripts = invocation.scripts.get_or_insert_with(|| {
-            let tracked_since = keys.then(|| context.clients.tracking().mark());
-            Box::new(ReportedScripts {
-                indexes: Vec::new(),
-                database: self.session.database(),
-                tracked_since,
-            })
-        });
-        scripts.indexes.extend(index);
+        if place != ScriptPlace::Run {
+            let Some(invocation) = &mut pipeline.invocation else { return };
+            let scripts = invocation.scripts.get_or_insert_with(|| {
+                let tracked_since = keys.then(|| context.clients.tracking().mark());
+                Box::new(ReportedScripts {
+                    database: self.session.database(),
+                    tracked_since,
+                    ..ReportedScripts::default()
+                })
+            });
+            if let ScriptPlace::Transaction(index) = place {
+                scripts.indexes.push(index);
+            }
+        }
         let report = Some(ReportRequest { keys, commands: context.clients.channels().has_monitors() });
         arguments[1] = ScriptEnvelope { report, ..ScriptEnvelope::decode(&arguments[1]) }.encode();
     }
