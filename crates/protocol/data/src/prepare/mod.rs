@@ -129,7 +129,11 @@ pub fn prepare_run(
     accessed: &mut Vec<Position>,
     mut parts: Option<&mut Vec<Mutation>>,
 ) -> Prepared {
-    let keys = |first: usize| commands[first..].iter().filter_map(|(_, arguments)| arguments.get(1));
+    let keys = |first: usize| {
+        commands[first..]
+            .iter()
+            .filter_map(|(command, arguments)| arguments.get(1 + command.numkeys as usize))
+    };
     view.table.prefetch(keys(0).map(|key| &key[..]));
     let (mut replies, mut total) = (Vec::with_capacity(commands.len()), 0);
     let counts_reads = view.table.counts_reads();

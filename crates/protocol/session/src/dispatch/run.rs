@@ -48,6 +48,8 @@ impl<H: Host> Dispatch<H> {
                 self.pipeline.borrow().is_empty()
             } else {
                 self.has_more_input && !is_long(arguments)
+                // It would not join anyway.
+                && !(is_script(command) && self.pipeline.borrow().has_single_write())
             }
             && session.reply_mode == ReplyMode::On
             && session.tracking.as_ref().is_none_or(TrackingState::treats_all_alike)
