@@ -1,6 +1,6 @@
-//! Pipelines mix short writes, scripts and reads, which nodes join into runs. A client's own counters show exactly its
-//! earlier increments, apart from those with an unknown outcome. A shared counter never goes back.
-//! In a merged keyspace, and at the level `session`, each connection has new counters, and shares none.
+//! Pipelines mix short writes, scripts and reads, which nodes join into runs. A client's own counters show
+//! exactly its earlier increments, apart from those with an unknown outcome. A shared counter never goes
+//! back. In a merged keyspace, and at the level `session`, each connection has new counters, and shares none.
 
 use std::cell::Cell;
 
