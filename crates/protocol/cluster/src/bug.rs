@@ -18,6 +18,8 @@ consort_types::planted_bugs! {
         PendingKeyEvicted,
         /// The victim's neighbour in the table is evicted, whatever its keyspace.
         EvictionCrossesKeyspaces,
+        /// After a burst of writes, each shard divides the whole excess at once.
+        BurstEvictedAtOnce,
         /// A replica is dropped as soon as the local catalogue omits it, regardless of its log.
         DroppedTooEarly,
         /// A replica that the catalogue omits is dropped unless it knows of a newer membership change,

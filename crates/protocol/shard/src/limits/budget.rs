@@ -43,11 +43,21 @@ impl Group {
         !self.share.is_paused && now.since(self.updated_at) < MEMORY_REPORT_TTL
     }
 
+    /// The bytes that it could evict besides those that it owes.
+    fn available(&self, now: Time) -> u64 {
+        if self.can_evict(now) { self.share.usage.evictable_bytes.saturating_sub(self.owed) } else { 0 }
+    }
+
+    fn charge(&mut self, bytes: u64) {
+        self.owed += bytes;
+        self.charged += bytes;
+    }
+
     /// The coldest part that is not charged yet, and its size.
     fn coldest_part(&self, eviction: Eviction, now: Time) -> Option<(Coldness, u64)> {
         let Share { usage, samples, .. } = &self.share;
-        let available = usage.evictable_bytes.saturating_sub(self.owed);
-        if !self.can_evict(now) || available == 0 || samples.is_empty() {
+        let available = self.available(now);
+        if available == 0 || samples.is_empty() {
             return None;
         }
         let part = usage.evictable_bytes.div_ceil(samples.len() as u64);
@@ -157,6 +167,24 @@ impl Budget {
         self.ramp = (self.usage().bytes, now + RAMP_INTERVAL);
     }
 
+    /// Charges a burst to the groups by their size, and leaves its last part to a ramp. Samples miss most of
+    /// a burst, so each shard could take its own groups for the coldest and empty them.
+    pub fn spread_burst(&mut self, now: Time) {
+        let height = self.ramp.0.max(self.limit.max_bytes + self.limit.max_bytes / 2);
+        let excess = self.expected_bytes().saturating_sub(height);
+        if excess == 0 || self.limit.max_bytes == 0 || self.groups.values().all(|it| it.led_since.is_some()) {
+            return;
+        }
+        if self.ramp.0 < height {
+            self.ramp = (height, now + RAMP_INTERVAL);
+        }
+        let total: u64 = self.groups.values().map(|group| group.available(now)).sum();
+        for group in self.groups.values_mut().filter(|group| group.available(now) > 0) {
+            let bytes = u128::from(excess.min(total)) * u128::from(group.available(now)) / u128::from(total);
+            group.charge(bytes as u64);
+        }
+    }
+
     /// Charges the bytes above the target to the groups with the coldest keys.
     pub fn divide_excess(&mut self, now: Time) {
         if let (height @ 1.., step_at) = self.ramp
@@ -173,8 +201,7 @@ impl Budget {
                 .filter_map(|group| Some((group.coldest_part(self.limit.eviction, now)?, group)));
             let Some(((_, bytes), group)) = parts.max_by_key(|((coldness, _), _)| *coldness) else { return };
             let bytes = bytes.min(excess);
-            group.owed += bytes;
-            group.charged += bytes;
+            group.charge(bytes);
             excess -= bytes;
         }
     }
@@ -258,6 +285,14 @@ mod tests {
         budget.start_ramp(NOW);
         let steps: Vec<u64> = (0..30).map(|step| owed(&mut budget, NOW + RAMP_INTERVAL * step)[0]).collect();
         assert_eq!((&steps[..3], steps[29]), (&[0, 100, 197][..], 1600));
+    }
+
+    #[test]
+    fn a_burst_is_charged_by_size_and_its_last_part_by_coldness_in_steps() {
+        let mut budget = budget(1000, [share(0, 3000, &[9]), share(1, 6000, &[1])]);
+        budget.spread_burst(NOW);
+        let steps = Vec::from_iter((0..30).map(|step| owed(&mut budget, NOW + RAMP_INTERVAL * step)));
+        assert_eq!([&steps[0], &steps[1], &steps[29]], [&[2500, 5000], &[2547, 5000], &[3000, 5000]]);
     }
 
     #[test]

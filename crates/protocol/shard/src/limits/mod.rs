@@ -257,6 +257,9 @@ impl Shard {
                 let followers = self.replicas.all_ordered_mut().filter(|(_, replica)| !replica.is_leader());
                 followers.for_each(|(_, replica)| replica.evict_without_the_log(prefix));
             }
+            if !planted!(self.options.raft, Bug::BurstEvictedAtOnce) {
+                budget.spread_burst(now.time);
+            }
             budget.divide_excess(now.time);
             let owing =
                 budget.groups.iter_mut().filter(|(_, group)| group.led_since.is_some() && group.owed > 0);

@@ -1,8 +1,9 @@
 //! A keyspace that evicts, its clients, and the checks on its evictions.
 //!
-//! Only keys that the policy allows are evicted, and none with a pending write. After healing the keyspace
-//! returns to its limit. The other oracles see the rest: the ordinary clients' keys share the cache's tables
-//! and must stay linearizable, and replicas must have equal digests.
+//! Only keys that the policy allows are evicted, and none with a pending write. A full keyspace never
+//! shrinks to half its limit, and after healing it returns to that limit. The other oracles see the rest: the
+//! ordinary clients' keys share the cache's tables and must stay linearizable, and replicas must have equal
+//! digests.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,7 @@ use consort_cluster::model::memory_limit::MemoryLimit;
 use consort_cluster::model::payload::keys_written;
 use consort_cluster::model::request::Call;
 use consort_data::table::KEY_OVERHEAD_BYTES;
-use consort_data::{Command, Eviction, KeyLocator};
+use consort_data::{Command, Eviction, KeyLocator, Table};
 use consort_types::{Batch, EntryKind, PartitionId, Write};
 
 use super::stages::Stage;
@@ -36,6 +37,9 @@ pub(super) struct Cache {
     logged: BTreeMap<(usize, PartitionId, u64), Vec<Bytes>>,
     /// Evictions that are not logged yet: the leader's applied index at the time, and the keys.
     proposed: BTreeMap<(usize, PartitionId, u64), (u64, Vec<Bytes>)>,
+    /// The highest applied index that was seen in each group, and the cache's bytes there.
+    sizes: BTreeMap<PartitionId, (u64, u64)>,
+    was_full: bool,
 }
 
 impl Cache {
@@ -44,6 +48,8 @@ impl Cache {
             random: Random::for_stream(chance, CACHE_STREAM),
             logged: BTreeMap::new(),
             proposed: BTreeMap::new(),
+            sizes: BTreeMap::new(),
+            was_full: false,
         }
     }
 }
@@ -64,6 +70,14 @@ pub(super) fn with_cache(founding: Catalogue, limit: MemoryLimit, has_maxmemory:
     changes.extend(has_maxmemory.then(|| Change::LimitMemory { prefix: Bytes::new(), limit }));
     let (after, _) = Change::Sequence(changes).apply(&founding).expect("the cache can be created");
     Catalogue { epoch: founding.epoch, ..after }
+}
+
+/// The bytes of each key of the cache, and whether it has an expiry.
+fn cached_in(table: &Table) -> impl Iterator<Item = (u64, bool)> {
+    let entries = table.entries_from(0).map(|(_, entry)| entry);
+    entries
+        .filter(|entry| entry.key.starts_with(PREFIX.as_bytes()) && !entry.key.starts_with(NESTED.as_bytes()))
+        .map(|it| ((it.key.len() + it.value.bytes()) as u64 + KEY_OVERHEAD_BYTES, it.expire_at_ms.is_some()))
 }
 
 fn draw_command(random: &mut Random) -> String {
@@ -98,6 +112,37 @@ impl World {
         let node = *random.pick(&members);
         let commands: Vec<String> = (0..random.between(1, 8)).map(|_| draw_command(random)).collect();
         self.send_unchecked(node, commands);
+        self.check_cache_is_kept();
+    }
+
+    /// Clients write far more than they delete, so only eviction can shrink the cache that much.
+    fn check_cache_is_kept(&mut self) {
+        let (Some(limit), cache) = (self.scenario.cache, &mut self.workloads.cache) else { return };
+        for shard in self.nodes.iter().filter_map(|node| Some(&node.process.as_ref()?.shard)) {
+            for status in shard.status() {
+                let is_newer =
+                    cache.sizes.get(&status.partition).is_none_or(|known| known.0 < status.applied);
+                if let Some(table) = shard.table(status.partition).filter(|_| is_newer) {
+                    cache
+                        .sizes
+                        .insert(status.partition, (status.applied, cached_in(table).map(|it| it.0).sum()));
+                }
+            }
+        }
+        let bytes: u64 = cache.sizes.values().map(|(_, bytes)| bytes).sum();
+        cache.was_full |= bytes > limit.max_bytes / 10 * 9;
+        self.counters.add_many("check.cache_kept", cache.was_full.into());
+        // Room is made for a write when it is logged.
+        let has_pending_write = || {
+            cache.logged.iter().any(|((_, group, index), keys)| {
+                cache.sizes.get(group).is_some_and(|(applied, _)| applied < index)
+                    && keys.iter().any(|key| key.starts_with(PREFIX.as_bytes()))
+            })
+        };
+        if cache.was_full && bytes < limit.max_bytes / 2 && !has_pending_write() {
+            let text = format!("the cache has shrunk to {bytes} bytes, with a limit of {}", limit.max_bytes);
+            self.oracles.pending_violation.get_or_insert(Violation::new("eviction", text));
+        }
     }
 
     /// The first argument of each command is its key.
@@ -175,12 +220,9 @@ impl World {
         for (id, shard) in self.nodes.iter().filter_map(|node| Some((node.id, &node.process.as_ref()?.shard)))
         {
             let led = placement.all().filter(|group| shard.leader(*group) == Some(id));
-            let entries = led.filter_map(|group| shard.table(group)).flat_map(|table| table.entries_from(0));
-            for (_, entry) in entries {
-                if entry.key.starts_with(PREFIX.as_bytes()) && !entry.key.starts_with(NESTED.as_bytes()) {
-                    bytes += (entry.key.len() + entry.value.bytes()) as u64 + KEY_OVERHEAD_BYTES;
-                    can_evict |= limit.eviction.may_evict(entry.expire_at_ms.is_some());
-                }
+            for (size, has_expiry) in led.filter_map(|group| shard.table(group)).flat_map(cached_in) {
+                bytes += size;
+                can_evict |= limit.eviction.may_evict(has_expiry);
             }
         }
         (can_evict && bytes > limit.max_bytes)

@@ -212,7 +212,7 @@ fn caches_evict_only_their_own_keys_under_faults() {
         assert_eq!(outcome.violation, None, "seed {seed}");
         counters.merge(&outcome.counters);
     }
-    for name in ["eviction.keys", "check.evictions", "split.applied", "memory.full"] {
+    for name in ["eviction.keys", "check.evictions", "check.cache_kept", "split.applied", "memory.full"] {
         assert!(counters.get(name) > 0, "{name} never happened");
     }
 }
