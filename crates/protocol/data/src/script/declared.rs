@@ -62,7 +62,7 @@ fn is_plain(script @ Script { source, .. }: Script<'_>) -> bool {
     let is_plain = |at: usize| is_plain_call(script, &source[at + "call".len()..]).is_some();
     let is_read = |(before, after): (&[u8], _)| {
         ["#", "pairs(", "unpack("].iter().any(|reader| before.ends_with(reader.as_bytes()))
-            || after_index(after).is_some_and(|rest| assigned_value(rest).is_none())
+            || after_index(after).is_some_and(|rest| !is_assigned(rest))
     };
     source.len() <= MAX_SOURCE_BYTES
         && memmem::find_iter(source, "call").all(is_plain)
@@ -90,6 +90,22 @@ fn after_index(text: &[u8]) -> Option<&[u8]> {
 
 fn assigned_value(text: &[u8]) -> Option<&[u8]> {
     after(text, b"=").filter(|rest| !rest.starts_with(b"="))
+}
+
+/// Whether the text continues an assignment, like `= 1` or `, t.n = 1, 2`.
+fn is_assigned(mut text: &[u8]) -> bool {
+    while assigned_value(text).is_none() {
+        text = match after(text, b",.").map(split_name) {
+            // That use is examined in its turn.
+            Some((b"KEYS", _)) => return false,
+            Some((_, rest)) => rest,
+            None => match after_index(text) {
+                Some(rest) => rest,
+                None => return false,
+            },
+        };
+    }
+    true
 }
 
 /// The text before and after each use of a name.
@@ -199,6 +215,7 @@ mod tests {
     fn only_plain_scripts_compute_no_keys() {
         for source in [
             "for _,k in ipairs(KEYS) do redis.call('incr',k) end redis.call('del', unpack(KEYS))",
+            "local a, b = KEYS[1], ARGV[1] b = redis.call('set', KEYS[1], b == a)",
             "for i = 2, #KEYS do redis.call('rpoplpush', KEYS[i - 1], KEYS[i]) end",
             "if redis.call('get', KEYS[1]) == ARGV[1] then return redis.pcall(\"DEL\",KEYS[1]) end",
             "local key = KEYS[1] local now = redis.call('time') redis.call('zadd', key, now[1], ARGV[1])",
@@ -216,6 +233,9 @@ mod tests {
             "for k in pairs(KEYS) do redis.call('get', k) end",
             "local rcall = redis.call",
             "KEYS[1] = 'a' redis.call('get', KEYS[1])",
+            "local n KEYS[1], n = 'a', 1 redis.call('get', KEYS[1])",
+            "local t = {} KEYS[1], t.n, t[1] = 'a' redis.call('get', KEYS[1])",
+            "local n KEYS[1], KEYS[2], n = 'a' redis.call('get', KEYS[1])",
             "table.insert(KEYS, 'a') redis.call('get', KEYS[2])",
             "local key = KEYS[1] .. 'x' redis.call('get', key)",
             "local key = KEYS[2] or 'x' redis.call('get', key)",
