@@ -48,15 +48,10 @@ impl Group {
         if self.can_evict(now) { self.share.usage.evictable_bytes.saturating_sub(self.owed) } else { 0 }
     }
 
-    fn charge(&mut self, bytes: u64) {
-        self.owed += bytes;
-        self.charged += bytes;
-    }
-
     /// The coldest part that is not charged yet, and its size.
-    fn coldest_part(&self, eviction: Eviction, now: Time) -> Option<(Coldness, u64)> {
+    fn coldest_part(&self, eviction: Eviction, floor: u64, now: Time) -> Option<(Coldness, u64)> {
         let Share { usage, samples, .. } = &self.share;
-        let available = self.available(now);
+        let available = self.available(now).saturating_sub(floor);
         if available == 0 || samples.is_empty() {
             return None;
         }
@@ -167,22 +162,35 @@ impl Budget {
         self.ramp = (self.usage().bytes, now + RAMP_INTERVAL);
     }
 
-    /// Charges a burst to the groups by their size, and leaves its last part to a ramp. Samples miss most of
-    /// a burst, so each shard could take its own groups for the coldest and empty them.
-    pub fn spread_burst(&mut self, now: Time) {
-        let height = self.ramp.0.max(self.limit.max_bytes + self.limit.max_bytes / 2);
-        let excess = self.expected_bytes().saturating_sub(height);
-        if excess == 0 || self.limit.max_bytes == 0 || self.groups.values().all(|it| it.led_since.is_some()) {
-            return;
-        }
-        if self.ramp.0 < height {
+    /// Leaves the last part of a burst to a ramp, since other shards' reports and samples miss most of it.
+    pub fn ramp_after_burst(&mut self, now: Time) {
+        let height = self.limit.max_bytes + self.limit.max_bytes / 2;
+        if self.ramp.0 < height
+            && self.expected_bytes() > height
+            && self.groups.values().any(|group| group.led_since.is_none())
+        {
             self.ramp = (height, now + RAMP_INTERVAL);
         }
-        let total: u64 = self.groups.values().map(|group| group.available(now)).sum();
-        for group in self.groups.values_mut().filter(|group| group.available(now) > 0) {
-            let bytes = u128::from(excess.min(total)) * u128::from(group.available(now)) / u128::from(total);
-            group.charge(bytes as u64);
+    }
+
+    /// The evictable bytes that each group keeps at this step of a ramp, however cold it seems. With outdated
+    /// reports, every shard could take its own groups for the coldest and empty them. Together the groups
+    /// keep up to three quarters of the limit, in parts as equal as their sizes allow.
+    fn floor(&self, now: Time) -> u64 {
+        let limit = self.limit.max_bytes;
+        let kept = self.ramp.0.saturating_sub(limit).min(limit / 2) / 2 * 3;
+        if kept == 0 {
+            return 0;
         }
+        let mut sizes = Vec::from_iter(self.groups.values().map(|group| group.available(now)));
+        sizes.sort_unstable();
+        let mut rest = kept.saturating_sub(self.expected_bytes().saturating_sub(sizes.iter().sum()));
+        let mut floor = 0;
+        for (index, size) in sizes.iter().enumerate() {
+            floor = (rest / (sizes.len() - index) as u64).min(*size);
+            rest -= floor;
+        }
+        floor
     }
 
     /// Charges the bytes above the target to the groups with the coldest keys.
@@ -194,14 +202,16 @@ impl Budget {
             self.ramp = (if lower > self.target() { lower } else { 0 }, now + RAMP_INTERVAL);
         }
         let mut excess = self.expected_bytes().saturating_sub(self.target().max(self.ramp.0));
+        let floor = self.floor(now);
         while excess > 0 {
             let parts = self
                 .groups
                 .values_mut()
-                .filter_map(|group| Some((group.coldest_part(self.limit.eviction, now)?, group)));
+                .filter_map(|group| Some((group.coldest_part(self.limit.eviction, floor, now)?, group)));
             let Some(((_, bytes), group)) = parts.max_by_key(|((coldness, _), _)| *coldness) else { return };
             let bytes = bytes.min(excess);
-            group.charge(bytes);
+            group.owed += bytes;
+            group.charged += bytes;
             excess -= bytes;
         }
     }
@@ -288,11 +298,31 @@ mod tests {
     }
 
     #[test]
-    fn a_burst_is_charged_by_size_and_its_last_part_by_coldness_in_steps() {
-        let mut budget = budget(1000, [share(0, 3000, &[9]), share(1, 6000, &[1])]);
-        budget.spread_burst(NOW);
+    fn the_last_part_of_a_burst_is_evicted_in_steps_and_spares_the_hot_group() {
+        let mut budget = budget(1000, [share(0, 6000, &[9]), share(1, 900, &[1])]);
+        budget.ramp_after_burst(NOW);
         let steps = Vec::from_iter((0..30).map(|step| owed(&mut budget, NOW + RAMP_INTERVAL * step)));
-        assert_eq!([&steps[0], &steps[1], &steps[29]], [&[2500, 5000], &[2547, 5000], &[3000, 5000]]);
+        assert_eq!([&steps[0], &steps[1], &steps[29]], [&[5400, 0], &[5447, 0], &[5900, 0]]);
+    }
+
+    #[test]
+    fn outdated_reports_of_a_burst_do_not_empty_a_group() {
+        let mut budget = budget(1000, [share(2, 50, &[20])]);
+        budget.on_local(share(0, 3000, &[]), NOW);
+        budget.groups.values_mut().for_each(|group| _ = group.report(vec![9], NOW));
+        for _ in 0..10 {
+            budget.on_remote(share(1, 1500, &[1]), NOW);
+            budget.ramp_after_burst(NOW);
+            assert_eq!(owed(&mut budget, NOW), [2650, 400, 0]);
+        }
+    }
+
+    #[test]
+    fn no_group_keeps_a_part_while_other_keys_fill_the_limit() {
+        let lasting = Share { usage: Usage { bytes: 2000, keys: 1, evictable_bytes: 0 }, ..share(0, 0, &[]) };
+        let mut budget = budget(1000, [lasting, share(1, 300, &[1])]);
+        budget.ramp_after_burst(NOW);
+        assert_eq!(owed(&mut budget, NOW), [0, 300]);
     }
 
     #[test]

@@ -258,7 +258,7 @@ impl Shard {
                 followers.for_each(|(_, replica)| replica.evict_without_the_log(prefix));
             }
             if !planted!(self.options.raft, Bug::BurstEvictedAtOnce) {
-                budget.spread_burst(now.time);
+                budget.ramp_after_burst(now.time);
             }
             budget.divide_excess(now.time);
             let owing =
