@@ -134,6 +134,10 @@ impl Eviction {
         matches!(self, Eviction::AllKeysLfu | Eviction::VolatileLfu)
     }
 
+    pub fn may_choose_new_keys_first(self) -> bool {
+        self.counts_frequency() || self == Eviction::VolatileTtl
+    }
+
     pub(crate) fn counts_reads(self) -> bool {
         self.counts_frequency() || matches!(self, Eviction::AllKeysLru | Eviction::VolatileLru)
     }

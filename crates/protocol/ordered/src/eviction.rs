@@ -15,7 +15,7 @@ use consort_cluster::contract::event::Event;
 use consort_cluster::contract::outbox::Outbox;
 use consort_cluster::contract::wire::Message;
 use consort_cluster::model::memory::keyspace_margin;
-use consort_cluster::model::memory_limit::Share;
+use consort_cluster::model::memory_limit::{MemoryLimit, Share};
 use consort_cluster::model::placement::Placement;
 use consort_cluster::model::refusal::Refusal;
 use consort_cluster::model::request::Call;
@@ -197,12 +197,21 @@ impl Replica {
         self.is_serving() && self.may_delete() && !self.splits.is_proposed() && !self.must_delay_writes(now)
     }
 
-    /// Whether the next eviction must wait until earlier ones are applied.
-    pub fn awaits_evictions(&self, prefix: &[u8]) -> bool {
-        let [added, evicted] = self.evictions.totals.get(prefix).copied().unwrap_or_default();
-        let applied = || self.state.table().usage().next().map_or(0, |(_, usage)| usage.bytes);
-        prefix.is_empty()
-            && evicted.bytes > added.bytes + MIN_UNAPPLIED_BYTES.max(applied() / UNAPPLIED_DIVISOR)
+    /// The part of `owed` to evict now. The rest waits until earlier proposals are applied.
+    pub fn due_for_eviction(&self, prefix: &Bytes, limit: MemoryLimit, owed: u64) -> u64 {
+        let [added, evicted] =
+            self.evictions.totals.get(prefix).copied().unwrap_or_default().map(|it| it.bytes);
+        let applied =
+            self.state.table().usage().find(|it| it.0 == prefix).map_or(0, |(_, usage)| usage.bytes);
+        if prefix.is_empty() && evicted > added + MIN_UNAPPLIED_BYTES.max(applied / UNAPPLIED_DIVISOR) {
+            return 0;
+        }
+        if limit.max_bytes == 0 || !limit.eviction.may_choose_new_keys_first() {
+            return owed;
+        }
+        // Keys of unapplied writes cannot be chosen, so room for a whole burst would cost the hot keys.
+        let kept = (applied + added).saturating_sub(evicted + owed);
+        owed.saturating_sub(added.saturating_sub(kept / UNAPPLIED_DIVISOR))
     }
 
     /// Chooses keys that count for about `bytes`, and returns them with their actual size.

@@ -79,6 +79,25 @@ fn a_cache_stays_within_its_limit_beside_other_keys_through_skew_a_split_and_a_f
 }
 
 #[test]
+fn a_write_larger_than_the_cache_spares_the_keys_that_the_policy_prefers() {
+    let cluster = Cluster::start(3, "partitions = 1");
+    let mut client = cluster.client(0);
+    let script = "for i = 1, 600 do redis.call('set', KEYS[1] .. i, ('v'):rep(1000), 'ex', 1000) end";
+    for policy in ["allkeys-lfu", "volatile-lfu", "volatile-ttl"] {
+        client
+            .call_until_ok(&format!("KEYSPACE CREATE {policy} STRATEGY raft MAXMEMORY 200kb EVICT {policy}"));
+        // Writing a key again raises its frequency.
+        for number in (0..3).flat_map(|_| 0..40) {
+            client.call_until_ok(&format!("SET {policy}hot{number} {} EX 9000", "v".repeat(1000)));
+        }
+        let key = format!("{policy}{{cold}}");
+        assert!(!client.call_args(&[b"EVAL", script.as_bytes(), b"1", key.as_bytes()]).is_error());
+        assert!(settled(&mut client, policy) > 150, "{policy} evicted far too much");
+        assert!(count(&mut client, &format!("{policy}hot*")) > 30, "{policy} evicted the hot keys");
+    }
+}
+
+#[test]
 fn every_strategy_refuses_growth_at_its_limit_and_merged_ones_refuse_to_evict() {
     let cluster = Cluster::start(3, SETTINGS);
     let mut client = cluster.client(0);

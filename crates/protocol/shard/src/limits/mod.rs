@@ -265,11 +265,12 @@ impl Shard {
                 budget.groups.iter_mut().filter(|(_, group)| group.led_since.is_some() && group.owed > 0);
             for (partition, group) in owing {
                 let replica = self.replicas.ordered_mut(*partition).filter(|_| !group.share.is_paused);
-                if replica.as_ref().is_some_and(|replica| replica.awaits_evictions(prefix)) {
+                let due = replica.as_ref().map(|it| it.due_for_eviction(prefix, budget.limit, group.owed));
+                if due == Some(0) {
                     continue;
                 }
                 let freed =
-                    replica.map_or(0, |replica| replica.evict(prefix, group.owed, now, &mut self.outbox));
+                    replica.zip(due).map_or(0, |(it, due)| it.evict(prefix, due, now, &mut self.outbox));
                 // Bytes that the group cannot evict are divided anew.
                 group.owed = if freed == 0 { 0 } else { group.owed.saturating_sub(freed) };
                 self.schedule.touch(*partition);
