@@ -111,8 +111,14 @@ impl Budget {
         if group.share.is_paused != share.is_paused {
             group.reported_bytes = None;
         }
+        let resumes = group.share.is_paused && !share.is_paused;
         group.share = Share { samples: std::mem::take(&mut group.share.samples), ..share };
         group.updated_at = now;
+        // Groups often pause together, and each that resumes would evict in the place of all others.
+        let is_paused_elsewhere = |group: &Group| group.led_since.is_none() && !group.can_evict(now);
+        if resumes && self.ramp.0 <= self.target() && self.groups.values().any(is_paused_elsewhere) {
+            self.start_ramp(now);
+        }
         is_new
     }
 
@@ -315,6 +321,22 @@ mod tests {
             budget.ramp_after_burst(NOW);
             assert_eq!(owed(&mut budget, NOW), [2650, 400, 0]);
         }
+    }
+
+    #[test]
+    fn a_group_that_resumes_first_does_not_pay_for_the_others_at_once() {
+        let paused = |number| Share { is_paused: true, ..share(number, 640, &[9]) };
+        let mut budget = budget(1000, [paused(1)]);
+        budget.on_local(paused(0), NOW);
+        budget.groups.values_mut().for_each(|group| _ = group.report(vec![9], NOW));
+        // Pausing again and again does not put off the steps.
+        let steps = [0, 1, 2].map(|step| {
+            let now = NOW + RAMP_INTERVAL * step;
+            budget.on_local(paused(0), now);
+            budget.on_local(share(0, 640, &[]), now);
+            owed(&mut budget, now)[0]
+        });
+        assert_eq!(steps, [0, 40, 79]);
     }
 
     #[test]
