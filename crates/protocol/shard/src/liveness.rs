@@ -462,11 +462,12 @@ mod tests {
         peers.on_message(node, 7, Time(4));
         assert_eq!(peers.on_forward(node, 7, 0x200), Arrival::Repeated);
         assert_eq!(peers.on_forward(node, 7, 0x100), Arrival::Overtaken);
-        assert_eq!(peers.members(), 2);
+        let tracked = |peers: &Peers| peers.peers.values().filter(|peer| !peer.removed).count();
+        assert_eq!((tracked(&peers), peers.members()), (2, 1));
         for tenths in 1..400 {
             peers.wake(at(Time(0) + Duration::from_millis(100) * tenths), Version::V3, &mut outbox);
         }
-        assert_eq!(peers.members(), 1, "a late message does not bring it back for good");
+        assert_eq!(tracked(&peers), 1, "a late message does not bring it back for good");
     }
 
     #[test]
