@@ -55,7 +55,21 @@ pub fn is_short(source: &[u8], may_call: fn(&Command) -> bool) -> bool {
         && !source.starts_with(b"#!")
         && !source.split(|byte| !is_in_name(byte)).any(is_unbounded)
         && uses_of(source, b"redis").chain(uses_of(source, b"server")).all(|(_, rest)| rest.starts_with(b"."))
+        && uses_of(source, b"KEYS").all(is_surely_read)
         && is_plain(Script { source, is_tagged: false, may_call })
+}
+
+/// Whether a use of `KEYS` cannot be among the targets of an assignment, whatever form the others have.
+fn is_surely_read((before, rest): (&[u8], &[u8])) -> bool {
+    let follows_value = match before.trim_ascii_end() {
+        [.., b'=' | b'('] => true,
+        // An earlier use is examined in its turn.
+        [list @ .., b','] => {
+            matches!(list, [.., b'\'' | b'"'] | [.., b'K', b'E', b'Y', b'S', b'[', _, b']'])
+        }
+        _ => false,
+    };
+    follows_value || after_index(rest).is_none_or(|rest| after(rest, b",-").is_none())
 }
 
 fn is_plain(script @ Script { source, .. }: Script<'_>) -> bool {
@@ -193,6 +207,7 @@ mod tests {
             "local n = redis.call('INCR', KEYS[1]) if n == 1 then redis.call('EXPIRE', KEYS[1], 9) end return n",
             "local key, format = KEYS[1], 1 return server.error_reply('no')",
             "local key = KEYS[1] return redis.pcall('del', key, KEYS[2])",
+            "local key = KEYS[1] -- note\nreturn redis.call('del', KEYS[1], KEYS[2], KEYS[3])",
         ] {
             assert!(is_short(source), "{source}");
         }
@@ -206,6 +221,10 @@ mod tests {
             "redis.call('get', KEYS[1] .. 'x')",
             "redis[ARGV[1]]('get', 'x')",
             "loadstring(ARGV[1])()",
+            "local t = {} KEYS[1], (t).x = 'a' redis.call('get', KEYS[1])",
+            "local t = {} t.x, KEYS[1], t[ARGV[1]] = 1, 'a' redis.call('get', KEYS[1])",
+            "KEYS[1], assert({}).x = 'a' redis.call('get', KEYS[1])",
+            "KEYS[1] --[[ note ]] = 'a' redis.call('get', KEYS[1])",
         ] {
             assert!(!is_short(source), "{source}");
         }
