@@ -82,6 +82,8 @@ pub struct NodeCopies {
     pub is_limit_strict: bool,
     /// See [`Catalogue::spares_cache`](consort_cluster::catalogue::Catalogue::spares_cache).
     pub spares_cache: bool,
+    /// See [`Catalogue::evicts_for_copies`](consort_cluster::catalogue::Catalogue::evicts_for_copies).
+    pub evicts_for_copies: bool,
 }
 
 impl Shard {
@@ -93,11 +95,17 @@ impl Shard {
         self.new_copies.node = node;
     }
 
+    /// The nodes' sizes are up to a second old, and lack keys that eviction already knows of.
+    fn spares_cache(&self) -> bool {
+        let NodeCopies { spares_cache, evicts_for_copies, .. } = self.new_copies.node;
+        spares_cache || (!evicts_for_copies && self.limits.has_evictable_cache())
+    }
+
     /// Whether copies account for the memory for which keys would be evicted. That ends if they fill the
     /// node and are not freed.
     pub(super) fn defers_eviction(&self, now: Time) -> bool {
         let state = &self.new_copies;
-        state.node.spares_cache
+        self.spares_cache()
             && (state.node.are_held || self.holds_new_copies(now) || now < state.moving_until)
             && !self.outbox.memory.own.is_full()
             && state.full_since.is_none_or(|since| now < since + 2 * FREED_WITHIN)
@@ -161,11 +169,12 @@ impl Shard {
             self.extend_hold(now);
             self.abandon_excess(now);
         }
+        let spares_cache = self.spares_cache();
         let state = &mut self.new_copies;
         if self.placement.moving.is_some() && self.placement.version >= Version::V5 {
             state.moving_until = now + FREED_WITHIN;
         }
-        let NodeCopies { are_held, is_limit_strict, spares_cache } = state.node;
+        let NodeCopies { are_held, is_limit_strict, .. } = state.node;
         // While writes wait for eviction, so does the move.
         let may_evict = |since| self.outbox.memory.evicts && !spares_cache && now < since + EVICTION_WAIT / 2;
         let stops_move = now < state.moving_until && !state.full_since.is_some_and(may_evict);
@@ -190,7 +199,7 @@ impl Shard {
         let sized = Vec::from_iter(state.copies.keys().copied().filter(|group| self.has_size(*group)));
         // A full cache gives way to the copies that the plan needs, if it can.
         let may_evict = |since| evicts && now < since + EVICTION_WAIT && usage.is_within_margin();
-        let (is_full, percent) = match state.node.spares_cache {
+        let (is_full, percent) = match self.spares_cache() {
             true => (is_above(NODE_TARGET_PERCENT), NODE_TARGET_PERCENT),
             false => (state.full_since.is_some_and(|since| !may_evict(since)), 100),
         };

@@ -209,10 +209,12 @@ impl Worker {
         let cluster = self.node.context.cluster.state();
         engine.shard.set_sizes(cluster.sizes.clone(), now);
         let spares_cache = cluster.catalogue.as_ref().is_some_and(|it| it.spares_cache(&cluster.sizes));
+        let evicts_for_copies =
+            cluster.catalogue.as_ref().is_none_or(|it| it.evicts_for_copies(&cluster.sizes));
         let (memory, shard) = (&self.node.context.memory, &mut engine.shard);
         memory.record_copies(self.index, shard.holds_new_copies(now), shard.abandonments());
         let (are_held, is_limit_strict) = (memory.holds_new_copies(), memory.is_near_system_limit());
-        shard.set_node_copies(NodeCopies { are_held, is_limit_strict, spares_cache });
+        shard.set_node_copies(NodeCopies { are_held, is_limit_strict, spares_cache, evicts_for_copies });
         let bytes = self.node.context.memory.record_logs(self.index, engine.shard.log_bytes());
         engine.shard.hurry_snapshots(bytes > 0 && memory.is_restart_tight());
         if bytes > 0 {

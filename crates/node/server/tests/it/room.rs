@@ -177,16 +177,18 @@ fn with_keyspace(strategy: &str) -> (Cluster, u64) {
 /// The move is admitted, and then the limit falls below what it needs.
 #[test]
 fn keyspace_move_is_rolled_back_instead_of_refusing_writes_or_evicting() {
-    for (from, to, policy) in [
-        ("raft", "multi-primary", "noeviction"),
-        ("multi-primary", "raft", "noeviction"),
-        ("raft", "multi-primary", "allkeys-lru"),
+    for (from, to, policy, rate) in [
+        ("raft", "multi-primary", "noeviction", "8mb"),
+        ("multi-primary", "raft", "noeviction", "8mb"),
+        ("raft", "multi-primary", "allkeys-lru", "8mb"),
+        // The copy fills the node before the node's sizes show the cache.
+        ("raft", "multi-primary", "allkeys-lru", "40mb"),
     ] {
         let (cluster, used) = with_keyspace(from);
         let mut client = cluster.client(0);
         client.call_until_ok(&format!("CONFIG SET maxmemory-policy {policy}"));
         (0..100).for_each(|key| client.call_until_ok(&format!("SET cached{key} v")));
-        client.call_until_ok("NODE SETTING move-bytes-per-second 8mb");
+        client.call_until_ok(&format!("NODE SETTING move-bytes-per-second {rate}"));
         client.call_until_ok(&format!("KEYSPACE ALTER k: STRATEGY {to}"));
         client.call_until_ok(&format!("CONFIG SET maxmemory {}", used + (12 << 20)));
         eventually("the rollback", || {

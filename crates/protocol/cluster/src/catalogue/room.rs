@@ -401,17 +401,21 @@ impl Room {
 impl Catalogue {
     /// Whether the default keyspace has keys that it could evict, and must not evict them for copies.
     pub fn spares_cache(&self, sizes: &Sizes) -> bool {
+        sizes.values().any(|it| it.evictable_bytes > 0) && !self.evicts_for_copies(sizes)
+    }
+
+    /// Whether such keys, if there are any, give way to copies.
+    pub fn evicts_for_copies(&self, sizes: &Sizes) -> bool {
         let has_evicted = sizes.values().any(|it| it.has_evicted && !it.is_stale);
         let is_full = |it: &Arc<NodeSizes>| match has_evicted {
             true => (1..=it.used_bytes).contains(&(it.limit_bytes / 100 * EVICTING_CACHE_PERCENT)),
             false => (1..=it.settled_bytes()).contains(&(it.limit_bytes / 100 * FULL_CACHE_PERCENT)),
         };
-        sizes.values().any(|it| it.evictable_bytes > 0)
-            && match self.evict_for_copies {
-                EvictForCopies::WhenFull => !sizes.values().any(is_full),
-                EvictForCopies::Always => false,
-                EvictForCopies::Never => true,
-            }
+        match self.evict_for_copies {
+            EvictForCopies::WhenFull => sizes.values().any(is_full),
+            EvictForCopies::Always => true,
+            EvictForCopies::Never => false,
+        }
     }
 
     /// Whether a partition must move for more than balance.

@@ -76,6 +76,11 @@ impl Limits {
         self.wake_at.unwrap_or(Time::NEVER)
     }
 
+    /// Whether the default keyspace has keys that it could evict.
+    pub fn has_evictable_cache(&self) -> bool {
+        self.budgets.get(&b""[..]).is_some_and(|budget| budget.usage().evictable_bytes > 0)
+    }
+
     pub fn on_report(&mut self, from: NodeId, report: UsageReport, now: Time) {
         // A node's shards learn of a catalogue at different times, and reports may be reordered.
         let known = self.heard.get(&from).filter(|heard| now.since(heard.at) < MEMORY_REPORT_TTL);

@@ -99,9 +99,9 @@ impl World {
             (self.nodes[node].id, self.nodes[node].generation, self.nodes[node].now(self.at));
         let Some(process) = &mut self.nodes[node].process else { return Ok(()) };
         let are_held = process.shard.0.iter().any(|shard| shard.holds_new_copies(now.time));
-        for shard in &mut process.shard.0 {
-            shard.set_node_copies(NodeCopies { are_held, is_limit_strict: false, spares_cache });
-        }
+        let copies =
+            NodeCopies { are_held, is_limit_strict: false, spares_cache, evicts_for_copies: !spares_cache };
+        process.shard.0.iter_mut().for_each(|shard| shard.set_node_copies(copies));
         let Room { sizes, receivers, .. } = &mut self.procedures.room;
         let receiver = receivers.entry(node).or_default();
         if receiver.generation != generation {
