@@ -159,9 +159,14 @@ impl World {
     }
 
     /// Whether it has succeeded; `None` while it goes on. A proxy holds a handshake until its route works.
+    /// So does the kernel of a paused peer, which accepts connections for it.
     fn outcome_of(&self, link: Link, handshake: Handshake) -> Option<bool> {
         let is_answered = self.at >= handshake.opened_at && self.route_works(link, handshake.route);
-        let is_held = self.scenario.links.connection_cost > 0
+        let peer = &self.nodes[link.1];
+        let is_accepted = peer.process.is_some()
+            && peer.paused_until > self.at
+            && self.route_reaches(link, handshake.route, |node| node == link.1 || self.is_running(node));
+        let is_held = (self.scenario.links.connection_cost > 0 || is_accepted)
             && Time(self.at) < Time(handshake.began) + HANDSHAKE_TIMEOUT;
         (is_answered || !is_held).then_some(is_answered)
     }
@@ -211,11 +216,14 @@ impl World {
             && node.process.as_ref().is_some_and(|process| !process.is_in_long_batch(0))
     }
 
+    fn route_works(&self, link: Link, route: Route) -> bool {
+        self.route_reaches(link, route, |node| self.is_running(node))
+    }
+
     /// A connection needs both directions of each hop.
-    fn route_works(&self, (from, to): Link, route: Route) -> bool {
-        let reaches = |from, to| {
-            self.is_running(to) && !self.network.is_cut((from, to)) && !self.network.is_cut((to, from))
-        };
+    fn route_reaches(&self, (from, to): Link, route: Route, answers: impl Fn(usize) -> bool) -> bool {
+        let reaches =
+            |from, to| answers(to) && !self.network.is_cut((from, to)) && !self.network.is_cut((to, from));
         match route {
             Route::Direct | Route::Reverse => reaches(from, to),
             Route::Via(relay) => {
