@@ -174,10 +174,10 @@ impl Link {
 }
 
 fn recycle(buffer: &mut BytesMut) {
-    if buffer.capacity() > MAX_RETAINED_BYTES {
+    buffer.clear();
+    // The capacity leaves out the part of the allocation that has been sent.
+    if buffer.try_reclaim(MAX_RETAINED_BYTES + 1) {
         *buffer = BytesMut::new();
-    } else {
-        buffer.clear();
     }
 }
 

@@ -133,7 +133,9 @@ impl Link {
         let idle = idle.as_ref().filter(|_| !self.fault.is_narrow());
         let sent = idle.and_then(|idle| idle.write_now(frames).ok());
         frames.advance(sent.unwrap_or(0));
-        if !frames.is_empty() {
+        if frames.is_empty() {
+            recycle(frames);
+        } else {
             self.notify.notify_one();
         }
     }

@@ -215,3 +215,16 @@ async fn heartbeats_to_a_distant_peer_overtake_data_and_appends_do_not() {
         [Message::Raft { partition: CATALOGUE, message: append.clone() }, many(&[&heartbeat])]
     );
 }
+
+#[test]
+fn large_buffer_is_freed_however_much_of_it_was_sent() {
+    for (bytes, is_kept) in [(MAX_RETAINED_BYTES, true), (10 * MAX_RETAINED_BYTES, false)] {
+        for sent in [0, bytes / 2, bytes - 1, bytes] {
+            let mut buffer = BytesMut::zeroed(bytes);
+            buffer.advance(sent);
+            recycle(&mut buffer);
+            assert!(buffer.is_empty());
+            assert_eq!(buffer.try_reclaim(bytes), is_kept, "{sent} of {bytes}");
+        }
+    }
+}
