@@ -210,8 +210,6 @@ consort_types::planted_bugs! {
         FullNodeKeepsGrowing,
         /// A primary that hears no other node removes its replicas from the in-sync set.
         DeafPrimaryExpels,
-        /// A silent node is awaited for the whole grace period, although the others no longer stall.
-        StallsDelayFailover,
         /// A move that resumes overlooks the keys written since its checkpoint.
         MoveResumesWithoutChanges,
         /// A move stores no checkpoints, so each attempt copies everything.

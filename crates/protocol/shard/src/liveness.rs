@@ -10,9 +10,6 @@
 //! nodes extend their timeouts to 1.5 times that length (a failure detector that learns from its mistakes:
 //! Chandra and Toueg 1996, section 5). A long command is no stall while
 //! [notices](consort_cluster::contract::watchdog) cover it.
-//!
-//! The longest wait leaves no time for a failover within the promised outage. A node that runs therefore
-//! waits that long only while the stalls go on, so that no healthy majority could take over.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,7 +21,7 @@ use consort_cluster::contract::wire::{Message, forward_series};
 use consort_cluster::model::placement::Placement;
 use consort_cluster::model::version::Version;
 use consort_raft::distance::{Distances, allowance};
-use consort_types::timing::{FAR_INTERVAL_FACTOR, MAX_GRACE_PERIOD, MAX_MINORITY_GRACE_PERIOD, RECENT_STALL};
+use consort_types::timing::{FAR_INTERVAL_FACTOR, MAX_GRACE_PERIOD, MAX_MINORITY_GRACE_PERIOD};
 use consort_types::{NodeId, Now, PartitionId, Time};
 
 use super::arrivals::{Arrival, Arrivals};
@@ -39,27 +36,19 @@ const REMOVED_TTL: Duration = Duration::from_secs(60);
 /// Stalls shorter than the failure timeout divided by this are not reported.
 const STALL_THRESHOLD_DIVISOR: u32 = 4;
 const STALL_TTL: Duration = Duration::from_secs(60);
-/// The longest stall that the grace period of a minority covers. A node reports no more unless it has had a
-/// longer one within [`RECENT_STALL`].
-const SHORT_STALL: Duration = Duration::from_millis(MAX_MINORITY_GRACE_PERIOD.as_millis() as u64 * 2 / 3);
 
 /// A period in which a live shard sent nothing.
 #[derive(Clone, Copy, Debug, Default)]
 struct Stall {
     length: Duration,
     until: Time,
-    /// Until this time the shard is expected to have another long one.
-    recurs_until: Time,
 }
 
 impl Stall {
-    /// The longest stall is remembered.
-    fn record(&mut self, length: Duration, recurs_for: Duration, now: Time) {
+    /// Records a stall, unless a longer one is still remembered.
+    fn record(&mut self, length: Duration, now: Time) {
         if length >= self.at(now) && length > Duration::ZERO {
-            (self.length, self.until) = (length, now + STALL_TTL);
-        }
-        if length > SHORT_STALL {
-            self.recurs_until = now + recurs_for;
+            *self = Stall { length, until: now + STALL_TTL };
         }
     }
 
@@ -73,8 +62,6 @@ pub(crate) struct Peers {
     /// This shard's own stall.
     stall: Stall,
     grace_period: Duration,
-    /// The part of the grace period for which a peer may be silent while this shard runs.
-    excused_silence: Duration,
     peers: BTreeMap<NodeId, Peer>,
     heartbeat_interval: Duration,
     dead_after: Duration,
@@ -128,7 +115,6 @@ impl Peers {
         Peers {
             stall: Stall::default(),
             grace_period: Duration::ZERO,
-            excused_silence: Duration::ZERO,
             peers: BTreeMap::new(),
             heartbeat_interval,
             dead_after,
@@ -162,7 +148,7 @@ impl Peers {
 
     /// Whether a near peer has been silent for long enough to interrupt the groups that need it.
     pub fn is_overdue(&self, node: NodeId, now: Time) -> bool {
-        let limit = |peer: &Peer| (self.dead_after / 2 + peer.allowance).max(self.excused_silence);
+        let limit = |peer: &Peer| (self.dead_after / 2 + peer.allowance).max(self.grace_period);
         self.peers.get(&node).is_some_and(|peer| peer.near && now.since(peer.heard_at) >= limit(peer))
     }
 
@@ -334,8 +320,8 @@ impl Peers {
     }
 
     fn is_silent(&self, peer: &Peer, now: Time) -> bool {
-        let factor = if peer.near { 1 } else { FAR_INTERVAL_FACTOR };
-        now.since(peer.heard_at) >= ((self.dead_after + peer.allowance) * factor).max(self.excused_silence)
+        let dead_after = (self.dead_after + peer.allowance).max(self.grace_period);
+        now.since(peer.heard_at) >= if peer.near { dead_after } else { dead_after * FAR_INTERVAL_FACTOR }
     }
 
     /// Returns true if `node` was not already suspected.
@@ -353,12 +339,11 @@ impl Peers {
     ) -> Vec<NodeId> {
         let Some(late) = self.lateness(now) else { return Vec::new() };
         if late >= self.dead_after / STALL_THRESHOLD_DIVISOR {
-            self.stall.record(late, RECENT_STALL, now);
+            self.stall.record(late, now);
             // Nothing could be received during the stall, so it does not count as the peers' silence.
             self.peers.values_mut().for_each(|peer| peer.heard_at = now.min(peer.heard_at + late));
         }
-        let longest = if now < self.stall.recurs_until { MAX_GRACE_PERIOD } else { SHORT_STALL };
-        let stalled_ms = self.stall.at(now).min(longest).as_millis() as u32;
+        let stalled_ms = self.stall.at(now).as_millis().min(MAX_GRACE_PERIOD.as_millis()) as u32;
         self.peers.retain(|_, peer| !peer.removed || now.since(peer.heard_at) < REMOVED_TTL);
         self.next_heartbeat = now + self.heartbeat_interval;
         self.rounds = self.rounds.wrapping_add(1);
@@ -390,8 +375,7 @@ impl Peers {
 
     pub fn record_stall(&mut self, node: NodeId, stalled_ms: u32, now: Time) {
         if let Some(peer) = self.peers.get_mut(&node) {
-            // Each heartbeat renews this, so a silent peer's own stalls excuse it no longer than that.
-            peer.stall.record(Duration::from_millis(u64::from(stalled_ms)), MAX_MINORITY_GRACE_PERIOD, now);
+            peer.stall.record(Duration::from_millis(u64::from(stalled_ms)), now);
         }
     }
 
@@ -435,42 +419,19 @@ impl Peers {
         self.peers.get(&node).is_some_and(|peer| peer.is_member)
     }
 
-    /// How long Raft's timers wait because of recent stalls. They also run during a stall of this node.
+    /// How long to wait for a silent peer because of recent stalls.
     pub fn grace_period(&self) -> Duration {
         self.grace_period
     }
 
-    fn near_stalls(&self) -> impl Iterator<Item = &Stall> + Clone {
+    /// Recomputes the grace period and returns it if it changed.
+    pub fn update_grace_period(&mut self, now: Time) -> Option<Duration> {
         let near = self.peers.values().filter(|peer| peer.near && !peer.removed);
-        near.map(|peer| &peer.stall).chain([&self.stall])
-    }
-
-    /// Whether so many nodes keep stalling that the others are no majority if one of them falls silent.
-    pub fn do_stalls_recur(&self, now: Time) -> bool {
-        let stalling = self.near_stalls().filter(|stall| now < stall.recurs_until).count();
-        stalling > 0 && (stalling + 1) * 2 >= self.near_stalls().count()
-    }
-
-    /// Recomputes the grace period and returns it if it changed. A majority includes `needed` peers.
-    pub fn update_grace_period(
-        &mut self,
-        do_stalls_recur: bool,
-        needed: usize,
-        now: Time,
-    ) -> Option<Duration> {
-        let stalls = self.near_stalls().map(|stall| stall.at(now));
+        let stalls = near.map(|peer| peer.stall.at(now)).chain([self.stall.at(now)]);
         let longest = stalls.clone().max().unwrap_or_default();
         let is_common = stalls.clone().filter(|stall| *stall * 4 >= longest).count() * 2 >= stalls.count();
         let limit = if is_common { MAX_GRACE_PERIOD } else { MAX_MINORITY_GRACE_PERIOD };
-        let mut grace_period = (longest + longest / 2).min(limit);
-        self.excused_silence = grace_period;
-        if !do_stalls_recur && grace_period >= MAX_MINORITY_GRACE_PERIOD {
-            self.excused_silence = MAX_MINORITY_GRACE_PERIOD;
-            // The followers of a deaf leader wait for it to step down.
-            if self.is_isolated(needed, false, now) {
-                grace_period = Duration::ZERO;
-            }
-        }
+        let grace_period = (longest + longest / 2).min(limit);
         (std::mem::replace(&mut self.grace_period, grace_period) != grace_period).then_some(grace_period)
     }
 
@@ -481,8 +442,6 @@ impl Peers {
 
 #[cfg(test)]
 mod tests {
-    use consort_cluster::contract::Output;
-
     use super::*;
 
     fn at(time: Time) -> Now {
@@ -558,7 +517,7 @@ mod tests {
                 suspected_at.entry(node).or_insert(now);
             }
             for output in outbox.outputs {
-                let Output::Send { to, .. } = output else { continue };
+                let consort_cluster::contract::Output::Send { to, .. } = output else { continue };
                 *heartbeats.entry(to).or_default() += 1;
             }
             now = now + interval;
@@ -587,72 +546,24 @@ mod tests {
             late.wake(at(now), Version::V3, &mut outbox).is_empty(),
             "its own stall does not count as the peer's silence"
         );
-        let [Output::Send { message: Message::NodeHeartbeat { stalled_ms, .. }, .. }] = outbox.outputs[..]
+        let [
+            consort_cluster::contract::Output::Send {
+                message: Message::NodeHeartbeat { stalled_ms, .. },
+                ..
+            },
+        ] = outbox.outputs[..]
         else {
             panic!("{:?}", outbox.outputs)
         };
         assert_eq!(stalled_ms, 1000);
-        assert_eq!(late.update_grace_period(true, 1, now), Some(second * 3 / 2));
+        assert_eq!(late.update_grace_period(now), Some(second * 3 / 2));
         other.on_message(node, 7, now);
         other.record_stall(node, stalled_ms, now);
-        assert_eq!(other.update_grace_period(true, 1, now), Some(second * 3 / 2));
-        assert_eq!(other.update_grace_period(true, 1, now), None);
+        assert_eq!(other.update_grace_period(now), Some(second * 3 / 2));
+        assert_eq!(other.update_grace_period(now), None);
         assert!(other.is_alive(node, now + second), "alive only because of the grace period");
         now = now + STALL_TTL;
-        assert_eq!(other.update_grace_period(true, 1, now), Some(Duration::ZERO));
-    }
-
-    /// Runs three nodes that pause as `pauses` says: the node, and from when to when, in seconds. Returns for
-    /// how long node 0 has been silent when node 2 first suspects it.
-    fn suspected_after(pauses: &[(usize, f64, f64)]) -> Option<Duration> {
-        let interval = Duration::from_millis(100);
-        let mut nodes = [0, 1, 2].map(|me| {
-            let mut peers = Peers::new(interval, 6 * interval, Time(0));
-            peers.add((0..3).filter(|node| *node != me).map(NodeId), Time(0));
-            peers
-        });
-        let (_, last_pause, _) = pauses[pauses.len() - 1];
-        for (round, me) in (0..1000).flat_map(|round| (0..3).map(move |me| (round, me))) {
-            let (now, seconds) = (Time(0) + interval * round, f64::from(round) / 10.0);
-            let runs = |node| !pauses.iter().any(|it| it.0 == node && (it.1..it.2).contains(&seconds));
-            if !runs(me) {
-                continue;
-            }
-            let mut outbox = Outbox::default();
-            let silent = nodes[me].wake(at(now), Version::V3, &mut outbox);
-            if me == 2 && seconds >= last_pause && silent.contains(&NodeId(0)) {
-                return Some(nodes[me].silent_for(NodeId(0), now));
-            }
-            nodes[me].update_grace_period(nodes[me].do_stalls_recur(now), 1, now);
-            for output in outbox.outputs {
-                if let Output::Send { to, message: Message::NodeHeartbeat { stalled_ms, .. } } = output
-                    && runs(to.0 as usize)
-                {
-                    nodes[to.0 as usize].on_message(NodeId(me as u64), 7, now);
-                    nodes[to.0 as usize].record_stall(NodeId(me as u64), stalled_ms, now);
-                }
-            }
-        }
-        None
-    }
-
-    #[test]
-    fn long_silence_is_excused_only_while_other_nodes_keep_stalling() {
-        let (short, long) = (Some(MAX_MINORITY_GRACE_PERIOD), Some(MAX_GRACE_PERIOD));
-        let earlier = [(2, 1.0, 3.5), (1, 5.0, 7.5)];
-        for (later, expected) in [
-            (&[(0, 15.0, 17.5)][..], None),
-            (&[(0, 15.0, 30.0)], long),
-            (&[(0, 19.0, 30.0)], short),
-            (
-                &[(0, 20.0, 22.5), (0, 25.0, 30.0)],
-                Some(MAX_MINORITY_GRACE_PERIOD + Duration::from_millis(100)),
-            ),
-            (&[(1, 30.0, 31.0), (0, 35.0, 37.5)], None),
-            (&[(1, 30.0, 30.5), (0, 35.0, 37.5)], short),
-        ] {
-            assert_eq!(suspected_after(&[&earlier, later].concat()), expected, "{later:?}");
-        }
+        assert_eq!(other.update_grace_period(now), Some(Duration::ZERO));
     }
 
     #[test]

@@ -47,8 +47,6 @@ const FAILOVER: Duration = scaled(ELECTION_TIMEOUT, 2, 1);
 pub const MAX_GRACE_PERIOD: Duration = MAX_OUTAGE;
 /// The limit while only a minority of the nodes stalls. The others should then replace them, not wait.
 pub const MAX_MINORITY_GRACE_PERIOD: Duration = scaled(MAX_OUTAGE, 1, 3);
-/// After a stall that this limit does not cover, a node is expected to stall again for this long.
-pub const RECENT_STALL: Duration = ms(10_000);
 /// How long a request may wait for a failed node once another one serves its group.
 pub const ABANDON_AFTER: Duration = scaled(FAILOVER, 2, 1);
 /// The end of a condition is repeated for this long, so that it reaches every peer.

@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use consort_client::status::{Status, field, text};
 use consort_resp::{Value, encode_request};
-use consort_types::timing::RECENT_STALL;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, sleep_until};
@@ -129,11 +128,6 @@ impl FaultInjector<'_> {
     /// Waits until every replica could take over, because the promise covers only one fault at a time.
     async fn settle(&self) -> Result<(), String> {
         let Some(cluster) = &self.cluster else { return Ok(()) };
-        // Once half of the nodes have stalled, each is expected to do so again for a while.
-        let resumed = cluster.nodes.iter().filter_map(|node| node.resumed_at);
-        if let Some(last) = resumed.clone().max().filter(|_| resumed.count() * 2 >= cluster.nodes.len()) {
-            sleep_until((last + RECENT_STALL).into()).await;
-        }
         let address = &cluster.nodes[0].client;
         let settle = async {
             loop {
