@@ -26,11 +26,13 @@ impl Version {
     pub const V3: Version = Version(3);
     /// Release 0.4.0.
     pub const V4: Version = Version(4);
+    /// Release 0.5.0.
     pub const V5: Version = Version(5);
+    pub const V6: Version = Version(6);
     /// The oldest version that this binary can run with.
     pub const OLDEST: Version = Version::V1;
     /// The version of this binary, at which new clusters start.
-    pub const NEWEST: Version = Version::V5;
+    pub const NEWEST: Version = Version::V6;
 
     pub fn require(self, needed: Version, feature: &str) -> Result<(), VersionTooOld> {
         if self >= needed {
