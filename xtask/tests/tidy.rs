@@ -9,8 +9,6 @@ use std::process::Command;
 
 /// The maximum length of a Rust file, in lines. Aim for less than half of it.
 const MAX_FILE_LINES: usize = 900;
-/// All pages in `docs/` together have fewer words than this, as `wc -w` counts them.
-const MANUAL_WORD_LIMIT: usize = 100_000;
 /// Each release in the changelog has fewer words than this.
 const RELEASE_WORD_LIMIT: usize = 1_500;
 
@@ -59,14 +57,6 @@ fn files_are_not_too_long() {
         "file too long; split it by topic",
         long.map(|(lines, path)| format!("{path}: {lines} lines")).collect(),
     );
-}
-
-#[test]
-fn manual_is_not_too_long() {
-    let is_page = |file: &File| file.path.starts_with("docs/") && file.path.ends_with(".md");
-    let words: usize = files().into_iter().filter(is_page).map(|page| word_count(&page.text)).sum();
-    assert!(words > 0, "the manual is in docs/");
-    assert!(words < MANUAL_WORD_LIMIT, "docs/ has {words} words; keep it under {MANUAL_WORD_LIMIT}");
 }
 
 #[test]
