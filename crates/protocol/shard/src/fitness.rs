@@ -130,7 +130,7 @@ impl Shard {
     }
 
     /// The fewest peers that a node hears if it is on the side of the catalogue's majority.
-    fn peers_for_majority(&self) -> usize {
+    pub(super) fn peers_for_majority(&self) -> usize {
         self.placement.catalogue.len() / 2
     }
 

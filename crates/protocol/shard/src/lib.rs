@@ -469,7 +469,7 @@ impl Shard {
             }
         }
         let silent = self.peers.wake(self.clocks.local(), self.placement.version, &mut self.outbox);
-        if let Some(grace_period) = self.peers.update_grace_period(now.time) {
+        if let Some(grace_period) = self.peers.update_grace_period(self.peers_for_majority(), now.time) {
             self.replicas.all_ordered_mut().for_each(|(_, replica)| replica.set_grace_period(grace_period));
         }
         for &node in &silent {

@@ -21,7 +21,7 @@ use consort_cluster::contract::wire::{Message, forward_series};
 use consort_cluster::model::placement::Placement;
 use consort_cluster::model::version::Version;
 use consort_raft::distance::{Distances, allowance};
-use consort_types::timing::{FAR_INTERVAL_FACTOR, MAX_GRACE_PERIOD, MAX_MINORITY_GRACE_PERIOD};
+use consort_types::timing::{FAR_INTERVAL_FACTOR, MAX_GRACE_PERIOD, MAX_MINORITY_GRACE_PERIOD, STALL_TTL};
 use consort_types::{NodeId, Now, PartitionId, Time};
 
 use super::arrivals::{Arrival, Arrivals};
@@ -35,7 +35,6 @@ const REMOVED_TTL: Duration = Duration::from_secs(60);
 
 /// Stalls shorter than the failure timeout divided by this are not reported.
 const STALL_THRESHOLD_DIVISOR: u32 = 4;
-const STALL_TTL: Duration = Duration::from_secs(60);
 
 /// A period in which a live shard sent nothing.
 #[derive(Clone, Copy, Debug, Default)]
@@ -61,6 +60,9 @@ impl Stall {
 pub(crate) struct Peers {
     /// This shard's own stall.
     stall: Stall,
+    /// How long a peer may be silent because of recent stalls.
+    excused_silence: Duration,
+    /// See [`Peers::grace_period`].
     grace_period: Duration,
     peers: BTreeMap<NodeId, Peer>,
     heartbeat_interval: Duration,
@@ -114,6 +116,7 @@ impl Peers {
     pub fn new(heartbeat_interval: Duration, dead_after: Duration, now: Time) -> Peers {
         Peers {
             stall: Stall::default(),
+            excused_silence: Duration::ZERO,
             grace_period: Duration::ZERO,
             peers: BTreeMap::new(),
             heartbeat_interval,
@@ -148,7 +151,7 @@ impl Peers {
 
     /// Whether a near peer has been silent for long enough to interrupt the groups that need it.
     pub fn is_overdue(&self, node: NodeId, now: Time) -> bool {
-        let limit = |peer: &Peer| (self.dead_after / 2 + peer.allowance).max(self.grace_period);
+        let limit = |peer: &Peer| (self.dead_after / 2 + peer.allowance).max(self.excused_silence);
         self.peers.get(&node).is_some_and(|peer| peer.near && now.since(peer.heard_at) >= limit(peer))
     }
 
@@ -320,8 +323,8 @@ impl Peers {
     }
 
     fn is_silent(&self, peer: &Peer, now: Time) -> bool {
-        let dead_after = (self.dead_after + peer.allowance).max(self.grace_period);
-        now.since(peer.heard_at) >= if peer.near { dead_after } else { dead_after * FAR_INTERVAL_FACTOR }
+        let factor = if peer.near { 1 } else { FAR_INTERVAL_FACTOR };
+        now.since(peer.heard_at) >= ((self.dead_after + peer.allowance) * factor).max(self.excused_silence)
     }
 
     /// Returns true if `node` was not already suspected.
@@ -419,19 +422,24 @@ impl Peers {
         self.peers.get(&node).is_some_and(|peer| peer.is_member)
     }
 
-    /// How long to wait for a silent peer because of recent stalls.
+    /// How long Raft's timers wait because of recent stalls.
     pub fn grace_period(&self) -> Duration {
         self.grace_period
     }
 
-    /// Recomputes the grace period and returns it if it changed.
-    pub fn update_grace_period(&mut self, now: Time) -> Option<Duration> {
+    /// Recomputes the grace period and returns it if it changed. A majority includes `needed` peers.
+    pub fn update_grace_period(&mut self, needed: usize, now: Time) -> Option<Duration> {
         let near = self.peers.values().filter(|peer| peer.near && !peer.removed);
         let stalls = near.map(|peer| peer.stall.at(now)).chain([self.stall.at(now)]);
         let longest = stalls.clone().max().unwrap_or_default();
         let is_common = stalls.clone().filter(|stall| *stall * 4 >= longest).count() * 2 >= stalls.count();
         let limit = if is_common { MAX_GRACE_PERIOD } else { MAX_MINORITY_GRACE_PERIOD };
-        let grace_period = (longest + longest / 2).min(limit);
+        self.excused_silence = (longest + longest / 2).min(limit);
+        // The followers of a deaf leader still hear it, and wait for it to step down. Its own timers may have
+        // been postponed, so they get no grace period once this node has waited that long for its peers.
+        let is_deaf =
+            self.excused_silence >= MAX_MINORITY_GRACE_PERIOD && self.is_isolated(needed, false, now);
+        let grace_period = if is_deaf { Duration::ZERO } else { self.excused_silence };
         (std::mem::replace(&mut self.grace_period, grace_period) != grace_period).then_some(grace_period)
     }
 
@@ -556,14 +564,42 @@ mod tests {
             panic!("{:?}", outbox.outputs)
         };
         assert_eq!(stalled_ms, 1000);
-        assert_eq!(late.update_grace_period(now), Some(second * 3 / 2));
+        assert_eq!(late.update_grace_period(1, now), Some(second * 3 / 2));
         other.on_message(node, 7, now);
         other.record_stall(node, stalled_ms, now);
-        assert_eq!(other.update_grace_period(now), Some(second * 3 / 2));
-        assert_eq!(other.update_grace_period(now), None);
+        assert_eq!(other.update_grace_period(1, now), Some(second * 3 / 2));
+        assert_eq!(other.update_grace_period(1, now), None);
         assert!(other.is_alive(node, now + second), "alive only because of the grace period");
         now = now + STALL_TTL;
-        assert_eq!(other.update_grace_period(now), Some(Duration::ZERO));
+        other.on_message(node, 7, now);
+        assert_eq!(other.update_grace_period(1, now), Some(Duration::ZERO));
+    }
+
+    /// Two near peers that have stalled for long, and one that is not near. All were last heard at time 0.
+    fn after_long_stalls() -> Peers {
+        let [near, other, far] = [2, 3, 4].map(NodeId);
+        let mut peers = Peers::new(Duration::from_millis(100), Duration::from_millis(500), Time(0));
+        peers.replace(&BTreeSet::from([near, other, far]), &BTreeSet::from([near, other]), Time(0));
+        [near, other, far].iter().for_each(|node| _ = peers.on_message(*node, 7, Time(0)));
+        [near, other].iter().for_each(|node| peers.record_stall(*node, 2500, Time(0)));
+        assert_eq!(peers.update_grace_period(1, Time(0)), Some(MAX_GRACE_PERIOD));
+        peers
+    }
+
+    #[test]
+    fn timeout_of_far_peers_does_not_multiply_the_grace_period() {
+        let (peers, timeout) = (after_long_stalls(), Duration::from_millis(500) * FAR_INTERVAL_FACTOR);
+        assert!(peers.is_alive(NodeId(4), Time(0) + MAX_GRACE_PERIOD));
+        assert!(!peers.is_alive(NodeId(4), Time(0) + timeout));
+    }
+
+    #[test]
+    fn deaf_node_waits_out_a_stall_and_then_ends_its_grace_period() {
+        let (mut peers, end) = (after_long_stalls(), Time(0) + MAX_GRACE_PERIOD);
+        assert_eq!(peers.update_grace_period(1, Time(0) + MAX_GRACE_PERIOD * 9 / 10), None);
+        assert_eq!(peers.update_grace_period(1, end), Some(Duration::ZERO));
+        peers.on_message(NodeId(2), 7, end);
+        assert_eq!(peers.update_grace_period(1, end), Some(MAX_GRACE_PERIOD));
     }
 
     #[test]

@@ -31,6 +31,13 @@ pub const HEARTBEAT: Duration = ms(60);
 pub const MAX_OUTAGE: Duration = ms(3000);
 /// The same after a disk fault.
 pub const MAX_DISK_OUTAGE: Duration = ms(5000);
+/// The same while stalls of half of the nodes are remembered. A further stall cannot be told from a death, so
+/// it is waited out before the failover begins.
+pub const MAX_OUTAGE_AFTER_STALLS: Duration = ms(5000);
+/// A node reports a stall of its own for this long, and its peers remember each report for as long again.
+pub const STALL_TTL: Duration = ms(60_000);
+/// How long the stall of one node affects the others.
+pub const STALLS_REMEMBERED_FOR: Duration = scaled(STALL_TTL, 2, 1);
 /// If the controller has had no message from a primary for this long, one in-sync member's suspicion is
 /// enough to depose it.
 pub const PRIMARY_SILENCE_LIMIT: Duration = ms(800);
@@ -120,6 +127,7 @@ const _: () = {
     assert!(is_shorter(sum(FAILOVER, PRIMARY_SILENCE_LIMIT), MAX_OUTAGE));
     // Each way to find a fault leaves time for the failover.
     assert!(is_shorter(sum(MAX_MINORITY_GRACE_PERIOD, ABANDON_AFTER), MAX_OUTAGE));
+    assert!(is_shorter(sum(MAX_GRACE_PERIOD, ABANDON_AFTER), MAX_OUTAGE_AFTER_STALLS));
     assert!(is_shorter(sum(SLOW_FOR, FAILOVER), MAX_OUTAGE));
     assert!(is_shorter(REPLICA_SILENT_AFTER, MAX_OUTAGE));
     assert!(is_shorter(sum(sum(LOG_STALLED_AFTER, DISK_REPORT_TIME), FAILOVER), MAX_DISK_OUTAGE));

@@ -12,7 +12,7 @@ use std::fs;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use consort_client::connection::{Connection, Login};
 use consort_client::node_process::NodeProcess;
@@ -50,6 +50,8 @@ pub struct Node {
     machine: Option<Machine>,
     child: Option<NodeProcess>,
     paused: bool,
+    /// The end of its latest pause.
+    pub resumed_at: Option<Instant>,
 }
 
 /// A node, as tasks that cannot borrow the cluster know it.
@@ -211,6 +213,7 @@ impl Cluster {
             machine,
             child: None,
             paused: false,
+            resumed_at: None,
         });
         Ok(())
     }
@@ -421,6 +424,7 @@ impl Node {
     pub fn resume(&mut self) {
         if std::mem::replace(&mut self.paused, false) {
             self.signal(Signal::CONT);
+            self.resumed_at = Some(Instant::now());
         }
     }
 

@@ -212,7 +212,7 @@ impl Scenario {
             Focus::Residency => scenario = Scenario::draw_with_lost_regions(random),
             Focus::Apart => scenario = Scenario::draw_apart(random),
             Focus::Fresh => scenario = Scenario::draw_fresh(random),
-            Focus::Partial => scenario = Scenario::draw_with_lasting_faults(random),
+            Focus::Partial => scenario = Scenario::draw_with_earlier_stalls(random),
             Focus::Probes => scenario = Scenario::draw_with_balancer(random),
             Focus::Relays => scenario = Scenario::draw_with_relays(random),
             Focus::Busy => scenario = Scenario::draw_with_busy_workers(random),

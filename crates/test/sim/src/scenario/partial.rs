@@ -5,7 +5,7 @@ use consort_raft::group::Acknowledgement;
 use serde::{Deserialize, Serialize};
 
 use super::draw::planned;
-use super::{Fault, Focus, Scenario, milliseconds};
+use super::{Fault, Focus, PlannedFault, Scenario, milliseconds};
 use crate::clock::{MILLISECOND, SECOND, TrueTime};
 use crate::network::Profile;
 use crate::random::Random;
@@ -112,6 +112,23 @@ impl Scenario {
             scenario.faults.extend(times.map(|at| planned(Fault::Rot, at, 0, random)));
         }
         Scenario { partial: Some(Partial { at, faults, idle, outage: None, balancer: false }), ..scenario }
+    }
+
+    /// In some seeds, half of the nodes have stalled before the faults, and have then recovered.
+    pub(super) fn draw_with_earlier_stalls(random: &mut Random) -> Scenario {
+        const TURN: TrueTime = 3 * SECOND;
+        let mut scenario = Scenario::draw_with_lasting_faults(random);
+        let stalls = if random.chance(300) { scenario.nodes.div_ceil(2) } else { 0 };
+        let delay = stalls as u64 * TURN + if stalls > 0 { 7 * SECOND } else { 0 };
+        scenario.faults.iter_mut().for_each(|planned| planned.at += delay);
+        scenario.partial.iter_mut().for_each(|partial| partial.at += delay);
+        scenario.breaks_until += delay;
+        for index in 0..stalls {
+            let (at, lasts) = (2 * SECOND + index as u64 * TURN, random.between(1000, 2500) * MILLISECOND);
+            let pause = planned(Fault::Pause, at, lasts, random);
+            scenario.faults.insert(index, PlannedFault { node: Some(index + 1), ..pause });
+        }
+        scenario
     }
 
     pub(super) fn draw_with_balancer(random: &mut Random) -> Scenario {

@@ -15,11 +15,12 @@ use consort_types::{Now, PartitionId};
 use super::{Event, Stage, World};
 use crate::clock::{MILLISECOND, SECOND, TrueTime};
 use crate::oracle::Violation;
-use crate::scenario::{LastingFault, Outage, Partial};
+use crate::scenario::{Fault, LastingFault, Outage, Partial};
 
 const TURN: TrueTime = 50 * MILLISECOND;
 const BOUND: TrueTime = 3 * SECOND;
 const DISK_BOUND: TrueTime = 5 * SECOND;
+const BOUND_AFTER_STALLS: TrueTime = 5 * SECOND;
 /// Makes up the server's default request timeout. A shorter one would free waiting clients early.
 const LONGER_TIMEOUT: Duration = Duration::from_secs(2);
 /// A fault may cost a group a failover, one return to the node, and a second failover.
@@ -143,7 +144,12 @@ impl World {
         let is_disk = |fault| {
             matches!(fault, &(LastingFault::DiskFull | LastingFault::DiskHung | LastingFault::DiskSlow))
         };
-        let bound = if faults.iter().any(is_disk) || outage.is_some() { DISK_BOUND } else { BOUND };
+        let stalls = self.scenario.faults.iter().filter(|planned| planned.fault == Fault::Pause).count();
+        let bound = match () {
+            () if faults.iter().any(is_disk) || outage.is_some() => DISK_BOUND,
+            () if stalls * 2 >= self.nodes.len() => BOUND_AFTER_STALLS,
+            () => BOUND,
+        };
         let must_serve = |probe: &&Probe| match outage {
             None => self.is_healthy(probe.node),
             Some(Outage::AllDisksFull | Outage::AllDisksHung) => probe.words[0] == "get",

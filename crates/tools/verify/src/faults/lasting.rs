@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use consort_client::status::{Status, field, text};
 use consort_resp::{Value, encode_request};
+use consort_types::timing::{MAX_OUTAGE_AFTER_STALLS, STALLS_REMEMBERED_FOR};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, sleep_until};
@@ -53,6 +54,7 @@ impl FaultInjector<'_> {
         let role = if controller.is_some() { " (the controller)" } else { "" };
         let what =
             lasting.describe(&format!("{}{role}", cluster.nodes[node].name), &cluster.nodes[other].name);
+        let bound = bound(lasting, cluster.nodes.iter().map(|node| Some(node.resumed_at?.elapsed())));
         let unhealthy = match lasting {
             // A relay may not carry a keyspace outside its regions.
             Lasting::Link | Lasting::OneWay if !cluster.regions().is_empty() => vec![node, other],
@@ -90,8 +92,7 @@ impl FaultInjector<'_> {
         let [probed_from, until] = [probed_from, end].map(|time| (time - started).as_micros() as u64);
         let observed = probes.and(held).and_then(|()| {
             let stalls = stalls.map_err(|error| format!("cannot watch this machine's disk: {error}"))?;
-            let observed =
-                Observed { bound_us: (lasting.bound() + distance).as_micros() as u64, waits, stalls };
+            let observed = Observed { bound_us: (bound + distance).as_micros() as u64, waits, stalls };
             match observed.exceeds_bound(observed.charged_us((probed_from, until))) {
                 true => Ok(observed),
                 false => Err("this machine stalled, or the fault was too short".to_owned()),
@@ -282,6 +283,15 @@ impl FaultInjector<'_> {
     }
 }
 
+/// How long clients may go unserved, given how long ago each node's latest pause ended.
+fn bound(lasting: Lasting, pauses: impl ExactSizeIterator<Item = Option<Duration>>) -> Duration {
+    let nodes = pauses.len();
+    match pauses.flatten().filter(|ago| *ago < STALLS_REMEMBERED_FOR).count() * 2 >= nodes {
+        true => lasting.bound().max(MAX_OUTAGE_AFTER_STALLS),
+        false => lasting.bound(),
+    }
+}
+
 fn require_version(version: u64, statuses: &[Status]) -> Result<(), String> {
     match statuses.iter().all(|status| status.counter("cluster_version") >= version) {
         true => Ok(()),
@@ -353,4 +363,22 @@ async fn stop_reading(address: &str, tags: &[String], end: Instant) -> Result<()
         let _ = send_admin(address, &["DEL", key]).await;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bound_is_longer_for_two_minutes_after_half_of_the_nodes_were_paused() {
+        for (pauses, seconds) in [
+            ([None, None, None], 3),
+            ([Some(1), None, None], 3),
+            ([Some(1), Some(119), None], 5),
+            ([Some(1), Some(120), None], 3),
+        ] {
+            let ago = pauses.iter().map(|ago| ago.map(Duration::from_secs));
+            assert_eq!(bound(Lasting::Mute, ago), Duration::from_secs(seconds), "{pauses:?}");
+        }
+    }
 }
