@@ -175,6 +175,7 @@ impl Replica {
         if let Some(refusal) = super::memory_limit::admit(&work.call, &prepared, outbox) {
             return Err(Obstacle::Refused(refusal));
         }
+        outbox.locations.check_reserved(prepared.mutation.as_ref()).map_err(Obstacle::Refused)?;
         self.keyspace_move.check_loaded_keys(self.partition, prepared.mutation.as_ref());
         // Nothing may be deleted by a flush that is then refused.
         if let Some(database) = large_flush(&work.call, &prepared, causal.table())

@@ -162,6 +162,10 @@ pub enum Change {
     ReopenKeyspace {
         prefix: Bytes,
     },
+    /// Stops writes under a prefix until its keyspace is created.
+    ReservePrefix(Bytes),
+    /// Ends the reservation that has this count.
+    ReleasePrefix(u16),
     KeyspaceMove(Box<MoveChange>),
     Feed(FeedChange),
     /// A step of a forced recovery.
@@ -216,6 +220,7 @@ impl Change {
         super::locality::follow_change(before, &mut after, &mut touched);
         super::local_reads::prune(&mut after, &mut touched);
         super::copies::prune_abandoned(&mut after, &mut touched);
+        super::reservations::prune(&mut after, &mut touched);
         feeds::check_change(self, before, &after)?;
         super::ack_regions::check_change(self, before, &after)?;
         touched.retain(|record| record.value(&after) != record.value(before));
@@ -424,6 +429,11 @@ impl Change {
             }
             Change::Finalize { to, supported } => upgrade::finalize(catalogue, touched, *to, supported),
             Change::ReadReplicas(decided) => read_replicas::set(catalogue, touched, decided),
+            Change::ReservePrefix(prefix) => super::reservations::reserve(catalogue, touched, prefix),
+            Change::ReleasePrefix(count) => {
+                super::reservations::release(catalogue, touched, *count);
+                Ok(())
+            }
             Change::CreateKeyspace { prefix, policy, read, regions } => {
                 catalogue.keyspace_moves.check_unrelated(prefix)?;
                 catalogue.keyspace_moves.forget_failure(touched, prefix);

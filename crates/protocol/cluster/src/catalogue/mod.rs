@@ -47,6 +47,7 @@ mod regions;
 mod regrouping;
 mod repair;
 mod replication_factor;
+mod reservations;
 mod room;
 mod spread;
 mod upgrade;
@@ -165,6 +166,9 @@ pub struct Catalogue {
     pub groups: Groups,
     pub keyspaces_numbered: u16,
     pub keyspace_moves: KeyspaceMoves,
+    /// The prefixes of the keyspaces that are about to be created, each with the value of
+    /// `keyspaces_numbered` after its reservation.
+    pub reservations: BTreeMap<Bytes, u16>,
     /// The moves that have switched to a lower keyspace number; see [`ScanGeneration`].
     pub scan_restarts: u16,
     pub former_copies: FormerCopies,
@@ -281,6 +285,7 @@ impl Catalogue {
             was_founded_small: self.growth.is_some(),
             moving: self.moving_keys().map(std::sync::Arc::new),
             switched_at: self.keyspace_moves.switched_at,
+            reserved: self.reserved_keys(),
             // An older node would take the generation for a part of the position.
             scan_generation: match self.version >= Version::V3 {
                 true => ScanGeneration::after(self.scan_restarts),

@@ -61,6 +61,7 @@ pub enum Record {
     Growth,
     Gathered,
     ScanRestarts,
+    Reservations,
     Group(PartitionId),
     RaftGroup(PartitionId),
     KeyspacesNumbered,
@@ -88,6 +89,7 @@ impl Record {
             | KeyspacesNumbered | NotificationFilter | ReplicaSet(_) | ReadReplicas(_) => {
                 crate::model::version::Version::V1
             }
+            Reservations => crate::model::version::Version::V6,
             BackupCheckpoints | MoveCheckpoint => crate::model::version::Version::V3,
             Passwords | LastBackup | KeyspaceMoves | Regions | MemoryLimit(_) => {
                 crate::model::version::Version::V2
@@ -111,6 +113,7 @@ impl Record {
             Record::PartitionsWanted => key.put_slice(b"partitions-wanted"),
             Record::Abandoned => key.put_slice(b"abandoned"),
             Record::AutomaticFactor => key.put_slice(b"automatic-factor"),
+            Record::Reservations => key.put_slice(b"reservations"),
             Record::Split => key.put_slice(b"split"),
             Record::Parents => key.put_slice(b"parents"),
             Record::Growth => key.put_slice(b"growth"),
@@ -178,6 +181,7 @@ impl Record {
             b"partitions-wanted" => Record::PartitionsWanted,
             b"abandoned" => Record::Abandoned,
             b"automatic-factor" => Record::AutomaticFactor,
+            b"reservations" => Record::Reservations,
             b"split" => Record::Split,
             b"parents" => Record::Parents,
             b"growth" => Record::Growth,
@@ -242,6 +246,7 @@ impl Record {
             Record::PartitionsWanted => {
                 (catalogue.partitions_wanted > 0).then(|| encode(&catalogue.partitions_wanted))
             }
+            Record::Reservations => Some(&catalogue.reservations).filter(|all| !all.is_empty()).map(encode),
             Record::Split => catalogue.split.as_ref().map(encode),
             Record::Growth => catalogue.growth.as_ref().map(encode),
             Record::Gathered => (!catalogue.gathered.is_empty()).then(|| encode(&catalogue.gathered)),
@@ -306,6 +311,7 @@ impl Record {
             Record::Abandoned,
             Record::AutomaticFactor,
             Record::PartitionsWanted,
+            Record::Reservations,
             Record::Split,
             Record::Parents,
             Record::Growth,
@@ -554,6 +560,7 @@ fn decode_all<'t>(
             Record::Split => catalogue.split = Some(decode(&record, bytes)?),
             Record::Growth => catalogue.growth = Some(decode(&record, bytes)?),
             Record::Parents => catalogue.parents = decode(&record, bytes)?,
+            Record::Reservations => catalogue.reservations = decode(&record, bytes)?,
             Record::KeyspacesNumbered => catalogue.keyspaces_numbered = decode(&record, bytes)?,
             Record::FormerCopies => catalogue.former_copies = decode(&record, bytes)?,
             Record::KeyspaceMoves => catalogue.keyspace_moves = decode(&record, bytes)?,

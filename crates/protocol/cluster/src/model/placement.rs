@@ -98,6 +98,9 @@ pub struct Placement {
     /// The value of `keyspaces_numbered` after the last switch of a keyspace move.
     #[serde(skip)]
     pub switched_at: u16,
+    /// The keys that may not be written, because a keyspace is about to be created for them.
+    #[serde(skip)]
+    pub reserved: Vec<consort_data::moving::Scope>,
     #[serde(skip)]
     pub scan_generation: ScanGeneration,
     #[serde(skip)]

@@ -217,6 +217,15 @@ impl Replica {
             let bytes = table.bytes() + table.len() as u64 * KEY_OVERHEAD_BYTES;
             return Err(MoveReply::IsOversized(limit > 0 && bytes > limit / 4));
         }
+        if let MoveVerb::Fence(count) = request.verb {
+            // With an older catalogue, this leader would stop serving all keys until it has the new one.
+            if count > outbox.locations.keyspaces_numbered || self.must_delay_writes(now) {
+                return Err(MoveReply::NotYet);
+            }
+            self.propose_payload(Payload { seal: Some(count), ..Payload::default() }, now)
+                .ok_or(MoveReply::NotYet)?;
+            return Ok(MoveReply::Done);
+        }
         if let MoveVerb::Measure { scope, rules, from } = &request.verb {
             return Err(measure(
                 &View::new(self.state.table(), None, self.clock_ms(now)),

@@ -353,6 +353,7 @@ impl Replica {
         let call = Call::Transaction { commands: Vec::new(), watches: Vec::new() };
         self.memory().reserve_padding(&call, &prepared, self.table(), now.time, outbox)?;
         self.check_limits(&call, &prepared, outbox)?;
+        outbox.locations.check_reserved(prepared.mutation.as_ref())?;
         self.add_feed_entries(&mut prepared, (true, FeedRoom::Checked), now, &outbox.locations)?;
         Ok(prepared)
     }

@@ -81,6 +81,9 @@ impl Replica {
             self.prepare_before_expiry(&work.call, draft, &outbox.locations, now);
             self.check_computed_keys(&work.call, now)?;
         }
+        if self.partition != CATALOGUE {
+            outbox.locations.check_reserved(draft.prepared.mutation.as_ref())?;
+        }
         self.cross_slot.admit_script(&work.call, &outbox.locations, &self.options)?;
         self.keyspace_move.on_prepared(self.partition, draft.prepared.mutation.as_ref());
         if self.state.table().is_accounted() {

@@ -17,6 +17,7 @@ mod memory;
 mod notifications;
 mod planted;
 mod reads;
+mod reservations;
 mod snapshot_pacing;
 mod support;
 mod tokens;

@@ -275,6 +275,19 @@ impl Cluster {
         self.run_for(Duration::from_millis(50));
     }
 
+    /// Reserves a prefix in a new epoch, of which only the nodes in `to` learn. Returns the count.
+    pub fn reserve(&mut self, prefix: &'static str, to: &[NodeId]) -> u16 {
+        let mut placement = (*self.placement).clone();
+        (placement.epoch, placement.keyspaces_numbered) =
+            (placement.epoch + 1, placement.keyspaces_numbered + 2);
+        placement.reserved.push(consort_data::moving::Scope { prefix: prefix.into(), nested: Vec::new() });
+        self.placement = Arc::new(placement);
+        let placement = self.placement.clone();
+        to.iter().for_each(|id| self.node(*id).inputs.push_back(Input::Placement(placement.clone())));
+        self.run_for(Duration::from_millis(50));
+        placement.keyspaces_numbered
+    }
+
     pub fn set_version(&mut self, version: consort_cluster::Version) {
         let placement = Arc::make_mut(&mut self.placement);
         placement.epoch += 1;
