@@ -62,7 +62,7 @@ pub(super) const NODE: Container = Container {
             name: "remove",
             arity: -3,
             usage: "REMOVE <node> [FORCE]",
-            about: "Move a node's copies away, then remove it. FORCE discards a dead node's last copies.",
+            about: "Move a node's copies away, then remove it. FORCE gives up what only a dead node holds.",
             run: remove,
         },
         Subcommand {
@@ -136,9 +136,9 @@ fn remove(call: &mut Call<'_>) -> Action {
     };
     let state = call.context.cluster.state();
     let Some(catalogue) = &state.catalogue else { return no_catalogue().into() };
-    // The controller checks again before it drops a copy; this check gives the operator an immediate error.
+    // Such a removal could only wait, and the operator should know that FORCE would cost more than usual.
     let needed = catalogue.blocks_removal_of(node, &|other| state.is_reachable(other));
-    match (state.is_alive(node), force, needed) {
+    match (state.is_reachable(node), force, needed) {
         (true, true, _) => {
             error("ERR the node is reachable and can hand its copies over: remove it without FORCE").into()
         }
@@ -405,6 +405,10 @@ fn entry(id: NodeId, member: &Member, state: &ClusterState, catalogue: &Catalogu
         ("region", bulk(catalogue.regions.get(&id).map_or("", String::as_str))),
         ("witness", Value::Boolean(catalogue.witness_nodes.contains(&id))),
         ("round_trip_us", state.round_trip(id).map_or(Value::Null, |time| integer(time.as_micros() as u64))),
+        (
+            "removal_waits",
+            catalogue.removal_wait(id, &|node| state.is_reachable(node)).map_or(Value::Null, bulk),
+        ),
     ])
 }
 

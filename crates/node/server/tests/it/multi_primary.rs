@@ -230,6 +230,39 @@ fn joining_node_gets_the_state_and_leaving_node_loses_nothing() {
 }
 
 #[test]
+fn removal_of_a_cut_off_replica_waits_for_its_writes_unless_it_is_forced() {
+    for is_forced in [false, true] {
+        let mut cluster =
+            Cluster::start(4, "development.faults = \"yes\"\nmembership.replace_after = \"3s\"");
+        create(&cluster, "REPLICAS 4");
+        let (mut client, mut cut_off) = (cluster.client(0), cluster.client(3));
+        cluster.wait_until_caught_up(3);
+        cut_off.call_until_ok("CONSORT FAULT CUT n0 n1 n2");
+        (1..=50).for_each(|sum| assert_eq!(cut_off.call_until_success("INCR m:sum"), Value::Integer(sum)));
+        let members = |client: &mut Client| elements(&client.call("NODE LIST")).to_vec();
+        eventually("replace-after to pass", || {
+            members(&mut client).iter().any(|member| *field(member, "state") == bulk("silent"))
+        });
+        client.call_until_ok("NODE REMOVE n3");
+        eventually("the status to name the command, once no partition needs the node", || {
+            let status = format!("{:?}", client.call("CONSORT STATUS"));
+            let is_drained = |member: &Value| {
+                *field(member, "removal_waits") != Value::Null
+                    && *field(member, "partitions") == Value::Integer(0)
+            };
+            status.contains("NODE REMOVE n3 FORCE") && members(&mut client).iter().any(is_drained)
+        });
+        match is_forced {
+            true => client.call_until_ok("NODE REMOVE n3 FORCE"),
+            false => cut_off.call_until_ok("CONSORT FAULT HEAL"),
+        }
+        eventually("the removal", || members(&mut client).len() == 3);
+        cluster.nodes[3].kill();
+        wait_for_reply(&cluster, &[0, 1, 2], "GET m:sum", &if is_forced { Value::Null } else { bulk("50") });
+    }
+}
+
+#[test]
 fn session_resumes_on_another_node() {
     let mut cluster = Cluster::start(3, "");
     create(&cluster, "");

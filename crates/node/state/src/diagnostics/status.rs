@@ -18,16 +18,19 @@ const MAX_SHARED: usize = 16;
 /// See [`NodeSizes::has_evicted`].
 const RECENT_EVICTION_SAMPLES: u32 = 120;
 
-/// Risks that lie in the configuration. `is_open` says whether clients are admitted without a password.
+/// Risks in the configuration, and decisions that are due from an operator. `is_open` says whether clients are
+/// admitted without a password.
 pub fn warnings(context: &Context, is_open: bool) -> Vec<String> {
-    let (config, catalogue) = (&context.config, context.cluster.state().catalogue.clone());
+    let (config, state) = (&context.config, context.cluster.state());
     let intended = config.is_factor_set.then_some(config.replication_factor as u32);
     let mut warnings = crate::users::security::warnings(context, is_open);
-    if let Some(catalogue) = catalogue {
+    if let Some(catalogue) = &state.catalogue {
         let is_intended = Some(catalogue.settings.replication_factor) == intended;
         warnings.extend(catalogue.factor_warning().filter(|_| !is_intended));
         warnings.extend(catalogue.home_warning());
         warnings.extend(catalogue.ack_regions_warnings());
+        let removal_wait = |node: &_| catalogue.removal_wait(*node, &|other| state.is_reachable(other));
+        warnings.extend(catalogue.members.keys().filter_map(removal_wait));
     }
     warnings
 }

@@ -21,9 +21,9 @@ use crate::model::version::Version;
 /// wait at least as long.
 pub const LIVENESS_WINDOW: Duration = Duration::from_secs(3);
 
-/// With automatic replacement disabled (`replace-after 0`), a leaving node that is silent for this long is
-/// presumed dead.
-const PRESUMED_DEAD_AFTER: Duration = Duration::from_secs(300);
+/// Before cluster version 5 the catalogue cannot record a forced removal, so this long a silence of a leaving
+/// node stands for one. Such a cluster could not be upgraded otherwise, since that needs every member.
+const FORCED_BY_SILENCE_AFTER: Duration = Duration::from_secs(300);
 
 pub struct ControllerInput<'a> {
     /// The latest committed catalogue.
@@ -49,14 +49,15 @@ pub struct ControllerInput<'a> {
 }
 
 impl ControllerInput<'_> {
-    /// Returns true if a node has been silent for long enough to be replaced, at least if it is leaving.
-    fn is_presumed_dead(&self, node: NodeId) -> bool {
-        let limit = match self.catalogue.settings.replace_after_ms {
-            _ if self.catalogue.abandoned.contains(&node) => LIVENESS_WINDOW,
-            0 => PRESUMED_DEAD_AFTER,
-            limit_ms => Duration::from_millis(limit_ms),
-        };
-        (self.silent_for)(node) >= limit
+    /// Whether an operator has given up the writes that only this node holds. Silence alone never does that,
+    /// because a node that is cut off may go on acknowledging writes.
+    fn is_given_up(&self, node: NodeId) -> bool {
+        let (catalogue, silence) = (self.catalogue, (self.silent_for)(node));
+        if catalogue.version >= Version::V5 {
+            return catalogue.abandoned.contains(&node) && silence >= LIVENESS_WINDOW;
+        }
+        catalogue.members.get(&node).is_some_and(|member| member.state == MemberState::Leaving)
+            && silence >= FORCED_BY_SILENCE_AFTER
     }
 
     /// Returns true if a node has definitely sent a message recently.
@@ -184,7 +185,7 @@ fn next_replica_sets(input: &ControllerInput<'_>) -> Option<Change> {
         };
         let holds_no_hints = |node: &NodeId| {
             let mut from_node = requests.iter().filter(is_current).filter(|request| request.from == *node);
-            input.is_presumed_dead(*node)
+            input.is_given_up(*node)
                 || from_node.any(|request| matches!(request.reconfiguration, Reconfiguration::Release { .. }))
         };
         let reports_full = |node: NodeId| {
@@ -226,14 +227,6 @@ fn next_replica_sets(input: &ControllerInput<'_>) -> Option<Change> {
             }
         }
         next.members.retain(|node, _| catalogue.members.contains_key(node));
-        // A dead node that is being removed cannot hand over, so the others must hold enough without it.
-        for (&node, member) in record.members.keys().filter_map(|node| catalogue.members.get_key_value(node))
-        {
-            let is_gone = member.state == MemberState::Leaving && input.is_presumed_dead(node);
-            if is_gone && catalogue.can_drop_member(&next, node, &|other| input.is_alive(other)) {
-                next.members.remove(&node);
-            }
-        }
         match (next.leaderless, multi_primary.get(&partition.keyspace())) {
             (Some(options), _) => {
                 let wanted = spread
@@ -373,16 +366,10 @@ fn choose_successor(
 
 /// Moves `primary-replica` groups to their desired nodes.
 ///
-/// A former primary stays in its group until it has listed its lost writes. The exceptions are a removed node
-/// and a leaving node that is presumed dead: its list is gone with it, and it must not stay a member forever.
+/// A former primary stays in its group until it has listed its lost writes, unless it is removed by force.
 fn next_group_moves(input: &ControllerInput<'_>) -> Option<Change> {
     let ControllerInput { catalogue, .. } = input;
-    let may_return = |node: &NodeId| {
-        catalogue
-            .members
-            .get(node)
-            .is_some_and(|member| member.state != MemberState::Leaving || !input.is_presumed_dead(*node))
-    };
+    let may_return = |node: &NodeId| catalogue.members.contains_key(node) && !input.is_given_up(*node);
     let mut moved = Vec::new();
     let mut spread = catalogue.spread_groups();
     for (_, policy) in catalogue.policies() {
@@ -448,8 +435,7 @@ fn next_voters(input: &ControllerInput<'_>) -> Option<Change> {
     (present != voters && are_enough).then_some(Change::Voters(voters))
 }
 
-/// Removes a leaving member that has no replicas and no hints. A node that is presumed dead is not expected
-/// to release its hints.
+/// Removes a leaving member that has no replicas, and whose hints are delivered or given up.
 fn next_removal(input: &ControllerInput<'_>) -> Option<Change> {
     let ControllerInput { catalogue, requests, .. } = input;
     let may_have_hints = catalogue.may_have_hints();
@@ -463,7 +449,7 @@ fn next_removal(input: &ControllerInput<'_>) -> Option<Change> {
         let released: BTreeSet<(u8, u8)> = released.collect();
         // The node may have restarted with another number of shards.
         let is_complete = |count: u8| (0..count.max(1)).all(|shard| released.contains(&(shard, count)));
-        input.is_presumed_dead(node) || released.iter().any(|(_, count)| is_complete(*count))
+        input.is_given_up(node) || released.iter().any(|(_, count)| is_complete(*count))
     };
     let leaving = catalogue.members.iter().filter(|(_, member)| member.state == MemberState::Leaving);
     let node = leaving
@@ -690,7 +676,8 @@ mod tests {
             };
             let requests: Vec<ReconfigurationRequest> =
                 release.chain([(1, Reconfiguration::ConfirmQuorums)]).map(request).collect();
-            let silent_for = |_| Duration::ZERO;
+            // The fallback node may only be cut off.
+            let silent_for = |node: NodeId| Duration::from_secs(if node.0 == 4 { 600 } else { 0 });
             let input = ControllerInput {
                 catalogue: &catalogue,
                 silent_for: &silent_for,
@@ -807,31 +794,5 @@ mod tests {
         run(&mut catalogue, &[NodeId(6)]);
         assert_eq!(catalogue.voters, [2, 3, 4, 5, 7].map(NodeId));
         assert!(!catalogue.members.contains_key(&node));
-    }
-
-    #[test]
-    fn dead_leaving_node_is_removed_with_auto_replacement_disabled() {
-        let mut catalogue = founded(4, 12, 0);
-        let down = NodeId(4);
-        // The node is in a replica set, which it normally leaves only at its own request.
-        let options = MultiPrimary {
-            conflict: Conflict::Lww,
-            replicas: Replicas::Count(4),
-            counters: Counters::Sum,
-            groups: 0,
-        };
-        let policy = Policy::MultiPrimary { number: 0, options };
-        let create = Change::CreateKeyspace { prefix: "m:".into(), policy, read: None, regions: None };
-        catalogue = create.apply(&catalogue).expect("there are four nodes").0;
-        for (node, set_member) in catalogue.groups.all_merged_mut().flat_map(|(_, set)| &mut set.members) {
-            (set_member.origin, set_member.claim, set_member.joined) = (node.0, 1, true);
-        }
-        assert!(catalogue.groups.all_merged().any(|(_, set)| set.members.contains_key(&down)));
-        run(&mut catalogue, &[down]);
-        assert_eq!(catalogue.members[&down].state, MemberState::Active);
-        let leave = Change::State { node: down, state: MemberState::Leaving };
-        catalogue = leave.apply(&catalogue).expect("three are enough").0;
-        run(&mut catalogue, &[down]);
-        assert!(!catalogue.members.contains_key(&down));
     }
 }

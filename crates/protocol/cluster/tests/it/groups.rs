@@ -240,9 +240,9 @@ fn groups_follow_their_partition_and_primaries_can_be_pinned() {
     let _ = second;
 }
 
-/// A former primary stays a member until it has listed its lost writes, unless it is leaving and dead.
+/// A former primary stays a member until it has listed its lost writes, unless it is removed by force.
 #[test]
-fn dead_leaving_former_primary_is_removed() {
+fn dead_former_primary_is_removed_only_by_force() {
     let catalogue = genesis((1..=4).map(|number| member(number, 0, 1)), 1, 3);
     let catalogue = with_keyspace(&catalogue, "p:", PrimaryReplica::new(Acknowledgement::Async));
     let one = catalogue.groups.primary(GROUP).unwrap().primary;
@@ -252,7 +252,7 @@ fn dead_leaving_former_primary_is_removed() {
     let target = Target::Forced { node: two, dead, except: Vec::new() };
     let mut catalogue = changed(&catalogue, &Change::Failover { prefix, target });
     catalogue = changed(&catalogue, &Change::State { node: one, state: MemberState::Leaving });
-    let limit = Duration::from_millis(catalogue.settings.replace_after_ms);
+    let day = Duration::from_secs(86_400);
     let run_controller = |catalogue: &mut Catalogue, silent: Duration| {
         let silent_for = |node: NodeId| if node == one { silent } else { Duration::ZERO };
         for _ in 0..100 {
@@ -266,10 +266,12 @@ fn dead_leaving_former_primary_is_removed() {
         }
         panic!("the controller did not converge");
     };
-    run_controller(&mut catalogue, limit - Duration::from_millis(1));
+    run_controller(&mut catalogue, day);
     assert!(catalogue.members.contains_key(&one), "its lost writes are still awaited");
     assert!(catalogue.groups.primary(GROUP).unwrap().settling.contains(&one));
-    run_controller(&mut catalogue, limit);
+    assert!(catalogue.removal_wait(one, &|node| node != one).is_some_and(|text| text.contains("'p:'")));
+    catalogue = changed(&catalogue, &Change::Abandon { node: one });
+    run_controller(&mut catalogue, day);
     assert!(
         catalogue.removed.contains_key(&one)
             && !catalogue.groups.primary(GROUP).unwrap().settling.contains(&one)
@@ -307,8 +309,7 @@ fn dismissed_replica_is_consulted_until_the_primary_confirms() {
     assert_eq!(after_requests(&confirmed, &[], &[(primary, Reconfiguration::Appoint(NodeId(other)))]), None);
 }
 
-/// A leaving node may hold hints. It is removed once each of its shards has released them, or once it is
-/// presumed dead.
+/// A leaving node may hold hints. It is removed once each of its shards has released them.
 #[test]
 fn node_with_hints_is_not_removed() {
     let catalogue = genesis((1..=4).map(|number| member(number, 0, 1)), 1, 1);
@@ -331,7 +332,7 @@ fn node_with_hints_is_not_removed() {
         .find(|node| !catalogue.has_replicas(*node) && !catalogue.voters.contains(node));
     let node = idle.expect("one of four nodes holds nothing");
     catalogue = changed(&catalogue, &Change::State { node, state: MemberState::Leaving });
-    let limit = Duration::from_millis(catalogue.settings.replace_after_ms);
+    let day = Duration::from_secs(86_400);
     let is_removed = |silent: Duration, shards: &[(u8, u8)]| {
         let release = |&(shard, shard_count): &(u8, u8)| ReconfigurationRequest {
             partition: CATALOGUE,
@@ -350,5 +351,5 @@ fn node_with_hints_is_not_removed() {
     assert!(is_removed(Duration::ZERO, &[(1, 2), (0, 2)]));
     assert!(!is_removed(Duration::ZERO, &[(0, 2), (1, 3)]), "neither run has released all its hints");
     assert!(is_removed(Duration::ZERO, &[(0, 2), (0, 1)]), "it restarted with one shard");
-    assert!(is_removed(limit, &[]), "it is presumed dead");
+    assert!(!is_removed(day, &[]), "it may only be cut off");
 }

@@ -37,6 +37,8 @@ struct Member {
     id: String,
     /// The values from `NODE LIST`, in the order of [`COLUMNS`].
     cells: Vec<String>,
+    /// Why its removal does not proceed.
+    removal_waits: Option<String>,
 }
 
 #[derive(Debug)]
@@ -169,7 +171,8 @@ impl Catalogue {
                 join_names(&names, &partition.moving_to)
             )
         };
-        let mut lines: Vec<String> = moving.map(line).collect();
+        let waits = self.members.iter().filter_map(|member| member.removal_waits.clone());
+        let mut lines: Vec<String> = waits.chain(moving.map(line)).collect();
         lines.extend(self.members.iter().filter_map(Member::drain_status));
         lines.extend(self.split.as_ref().map(|split| {
             let Split { partition, child, first_slot } = split;
@@ -214,6 +217,7 @@ impl Member {
             name: text(field(value, "name")?)?,
             id: text(field(value, "id")?)?,
             cells: COLUMNS.into_iter().map(cell).collect::<Option<_>>()?,
+            removal_waits: field(value, "removal_waits").and_then(text),
         })
     }
 }

@@ -6,13 +6,13 @@
 //! | `primary-replica` | in sync |
 //! | `multi-primary`, `leaderless` | a member that has joined and is not excluded |
 //!
-//! During a move, the group itself drops the old copy only after the new one is complete. A rebuild and the
-//! removal of a dead node discard a copy without consulting the group, so they are checked here.
+//! During a move, the group itself drops the old copy only after the new one is complete. A rebuild discards
+//! a copy without consulting the group, so it is checked here. A forced removal is not checked.
 //!
 //! A joining merged replica may wait for the very node that is to be discarded. It therefore stands in the
 //! way only if it replaces a discarded copy, whose writes may be left on that node alone.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use consort_raft::Membership;
 use consort_types::{CATALOGUE, NodeId, PartitionId};
@@ -22,6 +22,8 @@ use crate::model::placement::PartitionPlacement;
 use crate::model::policy::Policy;
 use crate::model::replica_set::{ReplicaSet, ReplicaSetMember};
 use crate::model::version::Version;
+
+const MAX_NAMED_KEYSPACES: usize = 5;
 
 /// A partition or group whose copies are not all complete and on their desired nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -174,8 +176,36 @@ impl Catalogue {
         short.map(|(partition, _)| self.describe(partition))
     }
 
+    /// Says why the removal of an unreachable node waits for its return, and how to end the wait.
+    pub fn removal_wait(&self, node: NodeId, is_reachable: &dyn Fn(NodeId) -> bool) -> Option<String> {
+        let member = self.members.get(&node).filter(|member| member.state == MemberState::Leaving)?;
+        if is_reachable(node) || self.abandoned.contains(&node) {
+            return None;
+        }
+        // Any node may hold hints for a `leaderless` group.
+        let merged = self.groups.all_merged().filter(|(_, set)| {
+            set.leaderless.is_some() || set.members.get(&node).is_some_and(|own| own.origin != 0)
+        });
+        let primary = self.groups.all_primary().filter(|(_, group)| group.settling.contains(&node));
+        let groups = merged.map(|(id, _)| id).chain(primary.map(|(id, _)| id));
+        let by_keyspace = BTreeMap::from_iter(groups.map(|id| (id.keyspace(), id)));
+        let (name, others) = (&member.name, by_keyspace.len().saturating_sub(MAX_NAMED_KEYSPACES));
+        let named = by_keyspace.values().take(MAX_NAMED_KEYSPACES).map(|id| self.describe(*id));
+        let named = Vec::from_iter(named.chain((others > 0).then(|| format!("{others} more"))));
+        let also = self
+            .blocks_removal_of(node, is_reachable)
+            .map_or(String::new(), |short| format!(", and a copy without which {short} is incomplete"));
+        (!named.is_empty()).then(|| {
+            format!(
+                "the removal of {name} waits for its return, because it alone may hold acknowledged writes \
+                 to {}. If it will never return, NODE REMOVE {name} FORCE gives them up{also}",
+                named.join(" and ")
+            )
+        })
+    }
+
     /// Returns true if the other replicas of a merged group hold enough data without this node.
-    pub(super) fn can_drop_member(
+    fn can_drop_member(
         &self,
         group: &ReplicaSet,
         node: NodeId,
@@ -248,7 +278,10 @@ pub(super) fn abandon(
     touched: &mut BTreeSet<Record>,
     node: NodeId,
 ) -> Result<(), Refusal> {
-    Change::State { node, state: MemberState::Leaving }.edit(catalogue, touched)?;
+    // A removal that waits has passed these checks, and other nodes may have failed since.
+    if catalogue.members.get(&node).is_none_or(|member| member.state != MemberState::Leaving) {
+        Change::State { node, state: MemberState::Leaving }.edit(catalogue, touched)?;
+    }
     if catalogue.version >= Version::V5 {
         catalogue.abandoned.insert(node);
         touched.insert(Record::Abandoned);

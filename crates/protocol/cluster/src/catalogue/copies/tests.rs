@@ -334,33 +334,61 @@ fn dead_node_with_only_complete_copy_is_removed_only_by_force() {
     assert!(!cluster.catalogue.members.contains_key(&NodeId(1)));
 }
 
+/// The node may only be cut off, and go on acknowledging writes.
+#[test]
+fn no_silence_gives_up_a_merged_replica() {
+    let node = NodeId(1);
+    let lower = Change::ReplicationFactor(2);
+    let states = [MemberState::Leaving, MemberState::Draining, MemberState::Silent];
+    let changes = states.map(|state| Change::State { node, state });
+    for policy in [multi_primary(0), leaderless()] {
+        for change in changes.iter().chain([&Change::Weight { node, weight: 0 }, &lower]) {
+            for replace_after_ms in [0, 3000] {
+                let mut cluster = Cluster::new(4, policy.clone());
+                cluster.catalogue.settings.replace_after_ms = replace_after_ms;
+                cluster.down.push(node);
+                cluster.apply(change.clone());
+                cluster.run(&[]);
+                cluster.request(4, Reconfiguration::Claim(7));
+                cluster.request(4, Reconfiguration::Join);
+                assert!(cluster.set_member(1).is_some(), "{policy:?}, {change:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn waiting_removal_names_the_keyspace_and_the_command_that_ends_it() {
+    let (mut cluster, node) = (Cluster::new(4, multi_primary(0)), NodeId(1));
+    let wait = |cluster: &Cluster| cluster.catalogue.removal_wait(node, &|it| !cluster.down.contains(&it));
+    cluster.set_state(1, MemberState::Leaving);
+    assert_eq!(wait(&cluster), None, "it hands its writes over");
+    cluster.down.push(node);
+    let text = wait(&cluster).unwrap();
+    assert!(text.contains("the keyspace 'k:'") && text.ends_with("NODE REMOVE n1 FORCE gives them up"));
+    cluster.down.extend([2, 3].map(NodeId));
+    assert!(wait(&cluster).unwrap().ends_with("without which the keyspace 'k:' is incomplete"));
+    cluster.down.truncate(2);
+    cluster.set_state(2, MemberState::Silent);
+    cluster.apply(Change::Abandon { node });
+    assert_eq!((wait(&cluster), cluster.set_member(1)), (None, None));
+}
+
 #[test]
 fn only_a_forced_removal_does_not_wait_for_a_dead_nodes_hints() {
     for (version, is_cancelled) in [(Version::V4, false), (Version::V5, true), (Version::V5, false)] {
         let (mut cluster, node) = (Cluster::new(4, leaderless()), NodeId(1));
-        (cluster.catalogue.version, cluster.catalogue.settings.replace_after_ms) = (version, 3_600_000);
+        cluster.catalogue.version = version;
         cluster.down.push(node);
         cluster.apply(Change::Abandon { node });
         if is_cancelled {
             cluster.apply(Change::State { node, state: MemberState::Active });
         }
         cluster.set_state(1, MemberState::Leaving);
-        assert_eq!(cluster.catalogue.removed.contains_key(&node), version == Version::V5 && !is_cancelled);
+        assert_eq!(cluster.catalogue.removed.contains_key(&node), !is_cancelled);
+        assert_eq!(cluster.catalogue.removal_wait(node, &|other| other != node).is_some(), is_cancelled);
         assert!(cluster.catalogue.abandoned.is_empty());
     }
-}
-
-#[test]
-fn dead_leaderless_replica_stays_while_it_may_hold_the_only_copy_of_a_write() {
-    let mut cluster = Cluster::new(5, leaderless());
-    let holders: Vec<NodeId> =
-        cluster.catalogue.groups.merged(GROUP).unwrap().members.keys().copied().collect();
-    cluster.down.extend(&holders[..2]);
-    cluster.set_state(holders[0].0, MemberState::Leaving);
-    assert!(cluster.set_member(holders[0].0).is_some());
-    cluster.down.pop();
-    cluster.run(&[]);
-    assert_eq!(cluster.set_member(holders[0].0), None);
 }
 
 #[test]
