@@ -219,6 +219,9 @@ pub fn multi_primary_nodes(catalogue: &Catalogue, replicas: Replicas, present: &
         Replicas::Count(count) => count as usize,
         Replicas::AllZones => factor.max(zones.len()),
     };
+    if count == 1 && !candidates.iter().any(|(id, _)| present.contains(id)) {
+        catalogue.keep_single_copies(&mut candidates);
+    }
     let mut chosen: Vec<(&NodeId, &Member)> = Vec::new();
     while chosen.len() < count.min(candidates.len()) {
         let in_zone = |zone: &str| chosen.iter().filter(|(_, other)| other.zone == zone).count();
@@ -267,6 +270,9 @@ impl Nodes {
             if eligible.len() >= copies {
                 break;
             }
+        }
+        if copies == 1 {
+            catalogue.keep_single_copies(&mut eligible);
         }
         eligible.sort_by(|(_, a), (_, b)| a.name.cmp(&b.name));
         // With two regions one holds a majority anyway, and zones protect better.

@@ -1,7 +1,8 @@
 //! The replication factor of a cluster that was founded with fewer than three nodes.
 //!
 //! Unless somebody has set it, it becomes 3 once three members are up. It skips 2, which tolerates no failure
-//! either. It falls when an operator takes nodes away, but never because they fail.
+//! either. It falls when an operator takes nodes away, but never because they fail. While it is 1, the data
+//! stays where it is.
 
 use consort_types::NodeId;
 
@@ -40,6 +41,18 @@ impl Catalogue {
         let mut others =
             self.members.keys().copied().filter(|it| self.members.get(it) == after.members.get(it));
         others.find(|node| is_lowered && !is_reachable(*node))
+    }
+
+    /// Narrows the `candidates` for single copies to the nodes that hold the partitions, unless an operator
+    /// has chosen the factor 1. Spreading such copies would only add disks whose loss loses data.
+    pub(super) fn keep_single_copies<T>(&self, candidates: &mut Vec<(&NodeId, T)>) {
+        if self.min_automatic_factor.is_none() || self.settings.replication_factor > 1 {
+            return;
+        }
+        let holds = |node: &NodeId| self.partitions.iter().any(|record| record.wanted().contains(node));
+        if candidates.iter().any(|(node, _)| holds(node)) {
+            candidates.retain(|(node, _)| holds(node));
+        }
     }
 
     /// Whether a second node holds no partition, so that its vote could only stop the first.
@@ -97,10 +110,15 @@ pub(super) fn next(catalogue: &Catalogue, is_alive: &dyn Fn(NodeId) -> bool) -> 
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
+    use consort_raft::group::{Acknowledgement, PrimaryReplica};
+
     use super::*;
     use crate::catalogue::growth::tests::{after, member};
-    use crate::catalogue::plan::catalogue_voters;
-    use crate::model::replica_set::{Conflict, Leaderless, Level};
+    use crate::catalogue::plan::{self, catalogue_voters};
+    use crate::model::policy::RaftGroups;
+    use crate::model::replica_set::{Conflict, Leaderless, Level, MultiPrimary, Replicas};
 
     fn founded(version: Version) -> Catalogue {
         let settings = Settings { replication_factor: 1, moves_at_once: 1, ..Settings::default() };
@@ -139,6 +157,58 @@ mod tests {
         let alone = after(&shrunk, &[unload(2)]);
         assert_eq!([&shrunk, &alone].map(|it| it.settings.replication_factor), [2, 1]);
         assert!(unload(3).apply(&alone).is_err());
+    }
+
+    #[test]
+    fn only_copies_go_to_a_newcomer_only_at_an_operators_request() {
+        let (number, conflict, counters) = (0, Conflict::default(), Default::default());
+        let policies = |groups| {
+            let (read, write, replicas) = (Level::Quorum, Level::Quorum, Replicas::Count(0));
+            let primary = PrimaryReplica { groups, ..PrimaryReplica::new(Acknowledgement::Sync) };
+            let leaderless = Leaderless { replicas: 0, read, write, conflict, sloppy: false, groups };
+            [
+                Policy::RaftGroups { number, options: RaftGroups { groups, replicas: 0 } },
+                Policy::PrimaryReplica { number, options: primary },
+                Policy::MultiPrimary {
+                    number,
+                    options: MultiPrimary { conflict, replicas, counters, groups },
+                },
+                Policy::Leaderless { number, options: leaderless },
+            ]
+        };
+        let create = |(prefix, policy): (u8, Policy)| Change::CreateKeyspace {
+            prefix: vec![prefix].into(),
+            policy,
+            read: None,
+            regions: None,
+        };
+        let keyspaces =
+            |first| Vec::from_iter((first..).zip([1, 8].into_iter().flat_map(policies)).map(create));
+        let holders = |catalogue: &Catalogue| {
+            let moves = catalogue.pending_moves(&|_| true).into_iter().flat_map(|pending| pending.to);
+            let present = catalogue.groups.all().flat_map(|(id, _)| catalogue.present_nodes(id));
+            let all = plan::plan(catalogue).into_iter().flatten().chain(moves).chain(present);
+            Vec::from_iter(BTreeSet::from_iter(all.map(|node| node.0)))
+        };
+        // The newcomer's name comes first.
+        let settings = founded(Version::NEWEST).settings;
+        let lone = Catalogue::genesis([(NodeId(2), member(2))].into(), 12, settings).with_automatic_factor();
+        let two = after(&lone, &[keyspaces(b'a'), vec![join(1)], keyspaces(b'A')].concat());
+        assert_eq!((holders(&two), catalogue_voters(&two)), (vec![2], vec![NodeId(2)]));
+        let three = after(&two, &[join(3)]);
+        assert_eq!(holders(&three), [2], "the factor has yet to rise");
+        let raised = after(&three, &[next(&three, &|_| true).unwrap()]);
+        assert!(plan::plan(&raised).iter().all(|nodes| nodes.len() == 3));
+
+        let drained = after(&two, &[Change::State { node: NodeId(2), state: MemberState::Draining }]);
+        assert_eq!(plan::plan(&drained), vec![[NodeId(1)]; 12]);
+        for factor in [1, 2] {
+            let planned = plan::plan(&after(&two, &[Change::ReplicationFactor(factor)]));
+            assert_eq!(
+                planned.iter().filter(|nodes| nodes.contains(&NodeId(1))).count(),
+                6 * factor as usize
+            );
+        }
     }
 
     #[test]
