@@ -188,7 +188,7 @@ pub struct Policy {
     /// primary-replica: durable, or relaxed to acknowledge before the fsync
     #[arg(long, value_name = "LEVEL")]
     durability: Option<String>,
-    /// primary-replica: refuse writes with fewer in-sync members
+    /// primary-replica: refuse writes with fewer in-sync members (default: 2 for sync from 3 replicas)
     #[arg(long, value_name = "N")]
     min_in_sync: Option<String>,
     /// primary-replica: a replica that lags by more leaves the in-sync set

@@ -12,7 +12,7 @@ pub const FLAG: &str = "--force-new-cluster";
 const KEYSPACES: [(&str, &str); 6] = [
     ("r:", "raft"),
     ("g:", "raft GROUPS 2"),
-    ("p:", "primary-replica ACK sync"),
+    ("p:", "primary-replica ACK sync MIN-IN-SYNC 1"),
     ("s:", "primary-replica ACK semi-sync 1 MIN-IN-SYNC 2"),
     ("m:", "multi-primary"),
     ("l:", "leaderless REPLICAS 3 R 2 W 3"),

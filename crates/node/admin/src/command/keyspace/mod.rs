@@ -168,7 +168,10 @@ fn create(call: &mut Call<'_>) -> Action {
     if take_flag(&mut call.arguments[3..].to_vec(), "dry-run") {
         return error("ERR DRY-RUN needs ADOPT").into();
     }
-    build_create(call.arguments).map_or_else(Action::Reply, Action::Change)
+    let Some(catalogue) = call.context.cluster.state().catalogue.clone() else {
+        return no_catalogue().into();
+    };
+    build_create(call.arguments, &catalogue).map_or_else(Action::Reply, Action::Change)
 }
 
 fn build_adoption(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Value> {
@@ -178,18 +181,18 @@ fn build_adoption(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, 
     let [_, _, is_forced] = ["adopt", "dry-run", "force"].map(|flag| take_flag(&mut rest, flag));
     let mode = local_reads::take(&mut rest)?;
     let (rest, limit) = memory_limit::parse(&rest, MemoryLimit::default())?;
-    let (policy, regions) = placed_policy(&rest, None)?;
+    let (policy, regions) = placed_policy(&rest, None, catalogue)?;
     let (policy, read) = (Some(policy), read.flatten());
     let order = MoveOrder { prefix: prefix.clone(), regions, policy, read, limit, is_forced };
     Ok(local_reads::with_mode(moves::order(order), &prefix, mode))
 }
 
-fn build_create(arguments: &[Bytes]) -> Result<Change, Value> {
+fn build_create(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Value> {
     let prefix = &arguments[2];
     let (mut rest, read) = read_level(&check_new_prefix(prefix, &arguments[3..])?)?;
     let mode = local_reads::take(&mut rest)?;
     let (rest, limit) = memory_limit::parse(&rest, MemoryLimit::default())?;
-    let ((policy, regions), read) = (placed_policy(&rest, None)?, read.unwrap_or_default());
+    let ((policy, regions), read) = (placed_policy(&rest, None, catalogue)?, read.unwrap_or_default());
     let create = Change::CreateKeyspace { prefix: prefix.clone(), policy, read, regions };
     Ok(local_reads::with_mode(memory_limit::with_limit(create, prefix, limit), prefix, mode))
 }
@@ -209,8 +212,7 @@ fn build_alter(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Val
     let mode = local_reads::take(&mut rest)?;
     let read = read.unwrap_or_else(|| catalogue.reads.get(&prefix).copied());
     let (rest, limit) = memory_limit::parse(&rest, catalogue.memory_limit(&prefix))?;
-    let (policy, regions) =
-        placed_policy(&rest, Some((&keyspace.policy, catalogue.region_policy(&keyspace.policy))))?;
+    let (policy, regions) = placed_policy(&rest, Some(&keyspace.policy), catalogue)?;
     let change = if keyspace.policy.needs_move_to(&policy) {
         moves::order(MoveOrder {
             prefix: prefix.clone(),

@@ -51,7 +51,8 @@ const OPTIONS: &[KeyspaceOption] = &[
         "min-in-sync",
         "<members>",
         PRIMARY_REPLICA,
-        "Writes are refused with fewer in-sync members, counting the primary.",
+        "Writes are refused with fewer in-sync members, counting the primary. The default is 2 for ACK sync \
+         with three or more replicas, and otherwise 1.",
     ),
     row("max-lag-bytes", "<size>", PRIMARY_REPLICA, "A replica that lags by more leaves the in-sync set."),
     row(
@@ -163,8 +164,8 @@ pub(super) fn strategy_of(
     }
 }
 
-/// Omitted options keep their values from `current`.
-pub(super) fn policy(arguments: &[Bytes], current: Option<&Policy>) -> Result<Policy, Value> {
+/// Omitted options keep their values from `current`. `factor` is the cluster's replication factor.
+pub(super) fn policy(arguments: &[Bytes], current: Option<&Policy>, factor: u32) -> Result<Policy, Value> {
     let (strategy, start) = strategy_of(arguments, current)?;
     let rest = &arguments[start..];
     check_option(rest.first(), strategy)?;
@@ -179,7 +180,7 @@ pub(super) fn policy(arguments: &[Bytes], current: Option<&Policy>) -> Result<Po
                 Some(Policy::PrimaryReplica { options, .. }) => Some(*options),
                 _ => None,
             };
-            let options = parse_primary_replica(rest, options)?;
+            let options = parse_primary_replica(rest, options, factor)?;
             Ok(Policy::PrimaryReplica { number: 0, options })
         }
         StrategyKind::MultiPrimary => {
@@ -283,10 +284,11 @@ fn parse_raft(rest: &[Bytes], current: Option<&Policy>) -> Result<Policy, Value>
 fn parse_primary_replica(
     mut rest: &[Bytes],
     current: Option<PrimaryReplica>,
+    factor: u32,
 ) -> Result<PrimaryReplica, Value> {
     let is_new = current.is_none();
     let mut options = current.unwrap_or(PrimaryReplica::new(Acknowledgement::Sync));
-    let mut has_ack = false;
+    let (mut has_ack, mut min_in_sync) = (false, None);
     while let Some(word) = rest.first() {
         check_option(Some(word), StrategyKind::PrimaryReplica)?;
         let name = keyword(word);
@@ -311,7 +313,7 @@ fn parse_primary_replica(
             "durability" if value.eq_ignore_ascii_case(b"durable") => options.relaxed = false,
             "durability" if value.eq_ignore_ascii_case(b"relaxed") => options.relaxed = true,
             "durability" => return Err(error("ERR DURABILITY must be one of durable, relaxed")),
-            "min-in-sync" => options.min_in_sync = count()?,
+            "min-in-sync" => min_in_sync = Some(count()?),
             "groups" => options.groups = parse_groups(&text)?,
             "replicas" => options.replicas = count()?,
             "max-lag-bytes" => {
@@ -330,6 +332,14 @@ fn parse_primary_replica(
             "ERR an acknowledgement level is required: ACK async, ACK semi-sync <replicas> or ACK sync",
         ));
     }
+    // `sync` waits only for the members that are in sync, which may be the primary alone. With fewer than
+    // three copies, requiring two would let any failure stop the writes.
+    let is_sync = |options: &PrimaryReplica| options.acknowledgement == Acknowledgement::Sync;
+    let copies = if options.replicas == 0 { factor } else { options.replicas };
+    if is_sync(&options) && !current.as_ref().is_some_and(is_sync) && copies >= 3 {
+        options.min_in_sync = options.min_in_sync.max(2);
+    }
+    options.min_in_sync = min_in_sync.unwrap_or(options.min_in_sync);
     Ok(options)
 }
 

@@ -16,9 +16,10 @@ use crate::command::{bulk, error, integer, lossy};
 /// options keep their `current` values. The regions are `None` for a new keyspace that names none.
 pub(super) fn placed_policy(
     options: &[Bytes],
-    current: Option<(&Policy, RegionPolicy)>,
+    current: Option<&Policy>,
+    catalogue: &Catalogue,
 ) -> Result<(Policy, Option<RegionPolicy>), Value> {
-    let (current, former) = current.unzip();
+    let former = current.map(|policy| catalogue.region_policy(policy));
     let (strategy, start) = strategy_of(options, current)?;
     let was_placed = former.as_ref().is_some_and(RegionPolicy::is_set);
     let mut regions = former.map(|former| match strategy {
@@ -35,7 +36,8 @@ pub(super) fn placed_policy(
     if copies > 0 && strategy == StrategyKind::Raft && current.is_none_or(|policy| policy.groups() == 0) {
         implied.extend(["groups", "1"].map(Bytes::from));
     }
-    Ok((policy(&[&options[..start], &implied, &rest].concat(), current)?, regions))
+    let words = [&options[..start], &implied, &rest].concat();
+    Ok((policy(&words, current, catalogue.settings.replication_factor)?, regions))
 }
 
 /// Applies the region options to `regions`, and returns the other options.

@@ -23,6 +23,7 @@ use super::{Action, COMMANDS, Call, Context};
 
 mod aliases;
 mod cluster;
+mod min_in_sync;
 mod sentinel;
 mod spellings;
 mod table;
