@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use consort_cluster::model::payload::{Payload, SplitRecord};
 use consort_cluster::recovery::{LogSurvey, MissedSplit};
+use consort_data::Mutation;
 use consort_raft::{ForcedEntry, Membership};
 use consort_types::{EntryKind, NodeId, Now};
 
@@ -44,6 +45,10 @@ impl Replica {
             self.unapplied().filter_map(|payload| Payload::decode(payload)?.seal).fold(self.seal(), u16::max);
         consort_types::reached!("recovery.unapplied_seal", logged > self.seal());
         logged
+    }
+
+    pub fn unapplied_mutations(&self) -> impl Iterator<Item = Mutation> {
+        self.unapplied().filter_map(|payload| Payload::decode(payload)?.mutation)
     }
 
     fn unapplied(&self) -> impl Iterator<Item = Bytes> {

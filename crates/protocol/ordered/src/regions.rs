@@ -8,7 +8,7 @@ use std::time::Duration;
 use consort_cluster::bug::Bug;
 use consort_cluster::catalogue::{self, generation};
 use consort_cluster::contract::outbox::{Outbox, Work, is_read_only};
-use consort_cluster::model::regions::AckRegions;
+use consort_cluster::model::regions::WantedRule;
 use consort_raft::group::{Reconfiguration, ReconfigurationRequest};
 use consort_raft::regions::{RegionQuorum, RegionRule};
 use consort_types::{CATALOGUE, Time, planted};
@@ -20,7 +20,7 @@ const REPORT_INTERVAL: Duration = Duration::from_millis(400);
 
 #[derive(Debug, Default)]
 pub(super) struct Regions {
-    /// While the setting is not in force: when the leader next reports its rule.
+    /// While the controller awaits it: when the leader next reports its rule.
     report_at: Option<Time>,
     /// The term and last index of the log when the leader began to wait for another region, and that time.
     awaited: Option<((u64, u64), Time)>,
@@ -36,11 +36,17 @@ impl Replica {
     /// Runs before each batch is sent, so no write of that batch commits without a new rule.
     #[inline]
     pub(super) fn follow_regions(&mut self, now: Time, outbox: &mut Outbox) {
-        if !self.raft.is_leader() || self.raft.is_appointed() {
+        if !self.raft.is_leader() {
             return;
         }
         let wanted = outbox.locations.regions.wanted_rule(self.partition);
-        if wanted.is_some()
+        if self.raft.is_appointed() {
+            // A primary has the rule from the catalogue, and the cluster's setting does not cover it.
+            let report_at = self.regions.report_at.take();
+            if let Some(wanted) = wanted.filter(|it| it.awaits_report && it.is_required) {
+                self.report_rule(wanted, self.raft.spans_regions(), report_at, now, outbox);
+            }
+        } else if wanted.is_some()
             || self.raft.membership().regions.is_some()
             || self.raft.has_regions().is_err()
             || self.regions.is_pending()
@@ -53,7 +59,7 @@ impl Replica {
     /// Returns the regions that the group has and needs, if writes need a rule that it cannot have.
     fn reconcile_rule(
         &mut self,
-        wanted: Option<(u32, AckRegions)>,
+        wanted: Option<WantedRule>,
         now: Time,
         outbox: &mut Outbox,
     ) -> Option<(u32, u32)> {
@@ -62,14 +68,14 @@ impl Replica {
         let report_at = self.regions.report_at.take();
         let rule_epoch = present.as_ref().map_or(0, |rule| rule.epoch);
         // The catalogue must remain able to end the setting.
-        let is_required = self.partition != CATALOGUE && wanted.is_some_and(|(_, it)| it.is_in_force);
+        let is_required = self.partition != CATALOGUE && wanted.is_some_and(|it| it.is_required);
         if outbox.keeps_all_copies && generation(placement.epoch) >= generation(rule_epoch) {
             // A forced recovery needs commits from the survivors, whatever their regions.
             self.raft.set_region_rule(None, now);
-            return wanted.filter(|_| is_required).map(|(needed, _)| (1, needed));
+            return wanted.filter(|_| is_required).map(|it| (1, it.needed));
         }
         let is_stale = placement.epoch < rule_epoch;
-        let Some((needed, setting)) = wanted.filter(|_| !is_stale) else {
+        let Some(wanted @ WantedRule { needed, since, .. }) = wanted.filter(|_| !is_stale) else {
             if !is_stale {
                 self.raft.set_region_rule(None, now);
             }
@@ -83,35 +89,48 @@ impl Replica {
         }
         let quorum = RegionQuorum { needed, region_of: placement.regions.region_of.clone() };
         let membership = self.raft.membership();
-        let voters = || membership.voters.iter().chain(&membership.outgoing);
+        let mut voters = membership.voters.iter().chain(&membership.outgoing);
         let is_current = present.as_ref().is_some_and(|RegionRule { quorum: own, epoch }| {
-            (own.needed, *epoch >= setting.since) == (needed, true)
-                && voters().all(|node| own.region_of.get(node) == quorum.region_of.get(node))
+            (own.needed, *epoch >= since) == (needed, true)
+                && voters.all(|node| own.region_of.get(node) == quorum.region_of.get(node))
         });
-        if !setting.is_in_force {
+        if wanted.awaits_report {
             let is_committed = is_current && self.raft.membership_is_committed();
-            let is_due = report_at.is_none_or(|at| at <= now)
-                && (is_committed || planted!(self.options.raft, Bug::RegionRuleReportedEarly));
-            self.regions.report_at =
-                if is_due { Some(now + REPORT_INTERVAL) } else { report_at.or(Some(now)) };
-            outbox.reconfigurations.extend(is_due.then_some(ReconfigurationRequest {
-                partition: self.partition,
-                version: setting.since,
-                from: self.options.node,
-                reconfiguration: Reconfiguration::SpansRegions,
-            }));
+            let is_met = is_committed || planted!(self.options.raft, Bug::RegionRuleReportedEarly);
+            self.report_rule(wanted, is_met, report_at, now, outbox);
         }
         if is_current {
             return None;
         }
+        let membership = self.raft.membership();
         if let Some(have) = quorum.shortfall(membership.voters.iter().copied()) {
             return is_required.then_some((have, needed));
         }
-        let rule = RegionRule { quorum: quorum.among(voters()), epoch: placement.epoch };
+        let voters = membership.voters.iter().chain(&membership.outgoing);
+        let rule = RegionRule { quorum: quorum.among(voters), epoch: placement.epoch };
         if is_required || present.is_some() || self.have_regions_caught_up(&quorum, now) {
             self.raft.set_region_rule(Some(rule), now);
         }
         None
+    }
+
+    /// Tells the controller at intervals that all committed writes meet the rule, once they do.
+    fn report_rule(
+        &mut self,
+        rule: WantedRule,
+        is_met: bool,
+        report_at: Option<Time>,
+        now: Time,
+        outbox: &mut Outbox,
+    ) {
+        let is_due = is_met && report_at.is_none_or(|at| at <= now);
+        self.regions.report_at = if is_due { Some(now + REPORT_INTERVAL) } else { report_at.or(Some(now)) };
+        outbox.reconfigurations.extend(is_due.then_some(ReconfigurationRequest {
+            partition: self.partition,
+            version: rule.since,
+            from: self.options.node,
+            reconfiguration: Reconfiguration::SpansRegions,
+        }));
     }
 
     /// Whether enough regions hold all that the log had a moment ago. Under load they never hold its end.

@@ -294,6 +294,7 @@ pub enum Reconfiguration {
     /// The sender has abandoned its incomplete copy or read replica for lack of memory. Needs cluster
     /// version 5.
     NoRoom,
-    /// An elected group has committed the region rule of the setting whose epoch is the request's version.
+    /// All committed writes of an ordered group meet the region rule that is wanted since the epoch in the
+    /// request's version.
     SpansRegions,
 }

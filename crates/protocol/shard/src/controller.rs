@@ -283,9 +283,7 @@ impl Controller {
                 .members
                 .get(&request.from)
                 .is_some_and(|member| member.state == MemberState::Leaving),
-            Reconfiguration::SpansRegions => {
-                catalogue.ack_regions.is_some_and(|it| !it.is_in_force && it.since == request.version)
-            }
+            Reconfiguration::SpansRegions => catalogue.awaits_region_report(request),
             Reconfiguration::Ready => {
                 let mut readers = catalogue.read_replicas.get(&request.partition).into_iter().flatten();
                 readers.any(|reader| reader.node == request.from && !reader.ready)

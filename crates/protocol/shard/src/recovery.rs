@@ -7,7 +7,7 @@ use consort_cluster::catalogue::Change;
 use consort_cluster::contract::Output;
 use consort_cluster::model::replica_set::ReplicaSet;
 use consort_cluster::recovery::{Action, Order, Survey};
-use consort_types::{NodeId, Now, PartitionId, Time, planted};
+use consort_types::{CATALOGUE, NodeId, Now, PartitionId, Time, planted};
 
 use super::Shard;
 
@@ -52,6 +52,7 @@ impl Shard {
             epoch: self.placement.epoch,
             keyspaces_numbered: stored.map(PartitionId::keyspace).fold(self.highest_seal(), u16::max),
             records: Vec::new(),
+            logged_records: Vec::new(),
             logs: self
                 .replicas
                 .all_ordered()
@@ -63,6 +64,8 @@ impl Shard {
         if let Some(catalogue) = self.catalogue() {
             survey.set_catalogue(catalogue);
         }
+        let logged = self.replicas.ordered(CATALOGUE).into_iter().flat_map(|it| it.unapplied_mutations());
+        logged.for_each(|mutation| survey.add_logged(&mutation));
         survey
     }
 
@@ -92,8 +95,7 @@ impl Shard {
                     return;
                 }
                 match action {
-                    Action::Discard if replica.backs_children() || *partition == consort_types::CATALOGUE => {
-                    }
+                    Action::Discard if replica.backs_children() || *partition == CATALOGUE => {}
                     Action::Discard => self.drop_replica(*partition),
                     Action::Pad => self.with_ordered(*partition, |replica, _| replica.pad_log()),
                     Action::Force { term, splits, membership } => {

@@ -3,7 +3,7 @@
 use consort_resp::Value;
 
 use crate::support::client::{bulk, elements, field, is_error, text_of};
-use crate::support::{Cluster, eventually, start_unfinalized};
+use crate::support::{Client, Cluster, eventually, start_unfinalized};
 
 pub fn start(regions: [&str; 3], extra: &str) -> Cluster {
     let mut cluster = Cluster::prepare(3, &format!("partitions = 3\nregion = \"REGION\"\n{extra}"));
@@ -52,6 +52,39 @@ fn distant_member_gives_up_its_leaderships_and_answers_bounded_reads() {
     cluster.nodes[2].start(&[]);
     cluster.wait_until_serving(2);
     eventually("a partition and a group to return", || (leaderships(&cluster, 2) == 2).then_some(()));
+}
+
+#[test]
+fn raised_ack_regions_promises_nothing_until_the_earlier_writes_are_in_both_regions() {
+    let mut cluster = start(["eu", "eu", "us"], "");
+    let mut client = cluster.client(0);
+    let keyspaces = [
+        ("r:", "raft"),
+        ("p:", "primary-replica ACK semi-sync 1"),
+        ("m:", "multi-primary"),
+        ("l:", "leaderless"),
+    ];
+    for (prefix, strategy) in keyspaces {
+        client.call_until_ok(&format!(
+            "KEYSPACE CREATE {prefix} STRATEGY {strategy} GROUPS 1 REGIONS eu=2,us=1"
+        ));
+        client.call_until_ok(&format!("SET {prefix}early 1"));
+    }
+    eventually("complete copies", || elements(&client.call("NODE MOVES")).is_empty());
+    let survives_without_eu = |client: &mut Client, prefix| {
+        let explained = client.call(&format!("KEYSPACE EXPLAIN {prefix} IF REGION eu FAILS"));
+        *field(&explained, "could_be_lost") == bulk("nothing acknowledged")
+    };
+    cluster.nodes[2].kill();
+    for (prefix, _) in keyspaces {
+        client.call_until_ok(&format!("SET {prefix}late 1"));
+        client.call_until_ok(&format!("KEYSPACE ALTER {prefix} ACK-REGIONS 2"));
+    }
+    assert_eq!(keyspaces.map(|(prefix, _)| survives_without_eu(&mut client, prefix)), [false; 4]);
+    cluster.nodes[2].start(&[]);
+    for (prefix, _) in keyspaces {
+        eventually(prefix, || survives_without_eu(&mut client, prefix));
+    }
 }
 
 #[test]

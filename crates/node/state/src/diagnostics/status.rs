@@ -18,8 +18,8 @@ const MAX_SHARED: usize = 16;
 /// See [`NodeSizes::has_evicted`].
 const RECENT_EVICTION_SAMPLES: u32 = 120;
 
-/// Risks in the configuration, and decisions that are due from an operator. `is_open` says whether clients are
-/// admitted without a password.
+/// Risks in the configuration, and decisions that are due from an operator. `is_open` says whether clients
+/// are admitted without a password.
 pub fn warnings(context: &Context, is_open: bool) -> Vec<String> {
     let (config, state) = (&context.config, context.cluster.state());
     let intended = config.is_factor_set.then_some(config.replication_factor as u32);
@@ -51,7 +51,7 @@ pub fn region_loss(context: &Context, state: &ClusterState) -> Option<Duration> 
     let (catalogue, region_of) = (state.catalogue.as_ref()?, &state.placement.regions.region_of);
     let own = region_of.get(&state.myself).filter(|own| region_of.values().any(|other| other != *own))?;
     Some(context.diagnostics.lag().oldest_lacked_by(|group, node| {
-        region_of.get(&node) != Some(own) && catalogue.acknowledging_regions(group.keyspace()) < 2
+        region_of.get(&node) != Some(own) && catalogue.regions_holding_writes(group.keyspace()) < 2
     }))
 }
 

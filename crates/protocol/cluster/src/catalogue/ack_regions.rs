@@ -2,10 +2,13 @@
 //!
 //! Each group's leader logs the [rule](consort_raft::regions) once another region has caught up, and reports
 //! when that is committed.
+//!
+//! A keyspace's raised `ACK-REGIONS` binds new writes at once. Its groups report likewise when their earlier
+//! writes meet it too, and only then does anything predict that the keyspace survives the loss of a region.
 
 use std::collections::BTreeSet;
 
-use consort_raft::group::Reconfiguration;
+use consort_raft::group::{Reconfiguration, ReconfigurationRequest};
 use consort_resp::Escaped;
 use consort_types::CATALOGUE;
 
@@ -20,7 +23,7 @@ use crate::model::version::Version;
 const MIN_COPIES: usize = 3;
 
 impl Catalogue {
-    /// The number of regions that hold each acknowledged write of a keyspace, or 0 for no requirement.
+    /// The number of regions that a keyspace's writes wait for, or 0 for no requirement.
     pub fn acknowledging_regions(&self, keyspace: u16) -> u32 {
         match self.region_policies.get(&keyspace) {
             Some(regions) => regions.acknowledging,
@@ -31,6 +34,20 @@ impl Catalogue {
             }
             None => 0,
         }
+    }
+
+    /// The number of regions that hold every acknowledged write of a keyspace, or 0 if that is not known.
+    pub fn regions_holding_writes(&self, keyspace: u16) -> u32 {
+        let have_caught_up = self.raised_ack_regions.get(&keyspace).is_none_or(|rise| rise.is_in_force)
+            && self.replica_sets_of(keyspace).all(|(_, set)| set.unsettled_version == 0);
+        if have_caught_up { self.acknowledging_regions(keyspace) } else { 0 }
+    }
+
+    /// Whether a group's report that it spans its regions may still be of use.
+    pub fn awaits_region_report(&self, report: &ReconfigurationRequest) -> bool {
+        let settings =
+            self.ack_regions.iter().chain(self.raised_ack_regions.get(&report.partition.keyspace()));
+        settings.clone().any(|it| !it.is_in_force) && settings.clone().any(|it| it.since == report.version)
     }
 
     /// Why some group could never have copies in two regions.
@@ -101,6 +118,37 @@ pub(super) fn set(
     Ok(())
 }
 
+/// Notes the keyspaces whose earlier writes may be in fewer regions than their new ones wait for.
+pub(super) fn follow_change(before: &Catalogue, after: &mut Catalogue, touched: &mut BTreeSet<Record>) {
+    let altered = touched.iter().filter_map(|record| match record {
+        Record::RegionPolicy(keyspace) => Some(*keyspace),
+        _ => None,
+    });
+    for keyspace in Vec::from_iter(altered) {
+        let is_raised = after.acknowledging_regions(keyspace) > before.acknowledging_regions(keyspace);
+        if !is_raised || before.group_ids(keyspace).next().is_none() {
+            continue;
+        }
+        if after.replica_sets_of(keyspace).next().is_some() {
+            // The replicas confirm this as they do new quorums, once each holds what any of them held.
+            for (group, set) in after.groups.all_merged_mut().filter(|(id, _)| id.keyspace() == keyspace) {
+                set.version += 1;
+                set.unsettled_version = set.version;
+                touched.insert(Record::ReplicaSet(group));
+            }
+        } else if after.version >= Version::V6 {
+            let rise = AckRegions { since: before.epoch + 1, is_in_force: false };
+            after.raised_ack_regions.insert(keyspace, rise);
+        }
+    }
+    let mut raised = std::mem::take(&mut after.raised_ack_regions);
+    raised.retain(|keyspace, _| {
+        after.acknowledging_regions(*keyspace) > 0 && after.group_ids(*keyspace).next().is_some()
+    });
+    after.raised_ack_regions = raised;
+    touched.insert(Record::RaisedAckRegions);
+}
+
 /// Refuses a change that the setting rules out. Nodes may still rejoin and name their regions.
 pub(super) fn check_change(change: &Change, before: &Catalogue, after: &Catalogue) -> Result<(), Refusal> {
     fn is_of_node(change: &Change) -> bool {
@@ -117,18 +165,29 @@ pub(super) fn check_change(change: &Change, before: &Catalogue, after: &Catalogu
     }
 }
 
-/// The controller's decision that the setting is in force.
+/// The controller's decision that the setting is in force, or that a keyspace has caught up.
 pub(super) fn next(input: &ControllerInput<'_>) -> Option<Change> {
     let catalogue = input.catalogue;
     // The child of a split may have left its parent before that had the rule.
-    let since = catalogue.ack_regions.filter(|it| !it.is_in_force && catalogue.split.is_none())?.since;
+    let is_pending = catalogue.ack_regions.is_some_and(|it| !it.is_in_force) && catalogue.split.is_none();
+    let raised = catalogue.raised_ack_regions.iter().filter(|(_, rise)| !rise.is_in_force);
+    if !is_pending && raised.clone().next().is_none() {
+        return None;
+    }
+    let regions = catalogue.numbered_regions();
     let reports = input.requests.iter().filter(|request| {
-        request.reconfiguration == Reconfiguration::SpansRegions && request.version == since
+        request.reconfiguration == Reconfiguration::SpansRegions
+            && regions.wanted_rule(request.partition).is_some_and(|rule| rule.since == request.version)
     });
     let reported = BTreeSet::from_iter(reports.map(|request| request.partition));
     let groups = catalogue.raft_records().map(|(group, _)| group).chain([CATALOGUE]);
     let mut covered = groups.filter(|group| !catalogue.region_policies.contains_key(&group.keyspace()));
-    covered.all(|group| reported.contains(&group)).then_some(Change::AckRegionsInForce)
+    if is_pending && covered.all(|group| reported.contains(&group)) {
+        return Some(Change::AckRegionsInForce);
+    }
+    let has_caught_up =
+        |keyspace: &u16| catalogue.group_ids(*keyspace).all(|group| reported.contains(&group));
+    raised.map(|(keyspace, _)| *keyspace).find(has_caught_up).map(Change::RegionsCaughtUp)
 }
 
 /// Whether a call to the catalogue ends the setting, and builds on `epoch` or a later one.

@@ -148,6 +148,8 @@ pub enum Change {
     /// Whether a write waits for a second region.
     AckRegions(bool),
     AckRegionsInForce,
+    /// The earlier writes of the keyspace with this number are in as many regions as its new ones.
+    RegionsCaughtUp(u16),
     EvictForCopies(super::EvictForCopies),
     /// Activates cluster version `to`; `supported` is the newest version that each member has reported.
     Finalize {
@@ -218,6 +220,7 @@ impl Change {
         let mut touched = BTreeSet::new();
         self.edit(&mut after, &mut touched)?;
         super::locality::follow_change(before, &mut after, &mut touched);
+        super::ack_regions::follow_change(before, &mut after, &mut touched);
         super::local_reads::prune(&mut after, &mut touched);
         super::copies::prune_abandoned(&mut after, &mut touched);
         super::reservations::prune(&mut after, &mut touched);
@@ -410,6 +413,11 @@ impl Change {
             Change::AckRegionsInForce => {
                 catalogue.ack_regions.iter_mut().for_each(|setting| setting.is_in_force = true);
                 touched.insert(Record::AckRegions);
+                Ok(())
+            }
+            Change::RegionsCaughtUp(keyspace) => {
+                catalogue.raised_ack_regions.entry(*keyspace).and_modify(|rise| rise.is_in_force = true);
+                touched.insert(Record::RaisedAckRegions);
                 Ok(())
             }
             Change::BackupCheckpoint(id, positions) => {

@@ -149,6 +149,8 @@ pub struct Catalogue {
     pub witness_nodes: BTreeSet<NodeId>,
     pub home: Home,
     pub ack_regions: Option<AckRegions>,
+    /// See [`Regions::raised`].
+    pub raised_ack_regions: BTreeMap<u16, AckRegions>,
     pub evict_for_copies: EvictForCopies,
     /// By keyspace number, for the keyspaces with `REGIONS`.
     pub region_policies: BTreeMap<u16, RegionPolicy>,

@@ -50,6 +50,7 @@ pub enum Record {
     Regions,
     WitnessNodes,
     AckRegions,
+    RaisedAckRegions,
     Home,
     EvictForCopies,
     RegionPolicy(u16),
@@ -101,6 +102,7 @@ impl Record {
             Abandoned | AutomaticFactor | AckRegions | Home | EvictForCopies => {
                 crate::model::version::Version::V5
             }
+            RaisedAckRegions => crate::model::version::Version::V6,
         }
     }
 
@@ -129,6 +131,7 @@ impl Record {
             Record::EvictForCopies => key.put_slice(b"evict-for-copies"),
             Record::Home => key.put_slice(b"home"),
             Record::AckRegions => key.put_slice(b"ack-regions"),
+            Record::RaisedAckRegions => key.put_slice(b"raised-ack-regions"),
             Record::WitnessNodes => key.put_slice(b"witnesses"),
             Record::RegionPolicy(number) => key.put_slice(format!("regions/{number:04x}").as_bytes()),
             Record::BackupCheckpoints => key.put_slice(b"backup-checkpoints"),
@@ -197,6 +200,7 @@ impl Record {
             b"evict-for-copies" => Record::EvictForCopies,
             b"home" => Record::Home,
             b"ack-regions" => Record::AckRegions,
+            b"raised-ack-regions" => Record::RaisedAckRegions,
             b"witnesses" => Record::WitnessNodes,
             b"backup-checkpoints" => Record::BackupCheckpoints,
             b"move-checkpoint" => Record::MoveCheckpoint,
@@ -277,6 +281,9 @@ impl Record {
             }
             Record::Home => (catalogue.home != Default::default()).then(|| encode(&catalogue.home)),
             Record::AckRegions => catalogue.ack_regions.as_ref().map(encode),
+            Record::RaisedAckRegions => {
+                Some(&catalogue.raised_ack_regions).filter(|it| !it.is_empty()).map(encode)
+            }
             Record::WitnessNodes => {
                 (!catalogue.witness_nodes.is_empty()).then(|| encode(&catalogue.witness_nodes))
             }
@@ -331,6 +338,7 @@ impl Record {
             Record::Regions,
             Record::WitnessNodes,
             Record::AckRegions,
+            Record::RaisedAckRegions,
             Record::Home,
             Record::EvictForCopies,
             Record::Version,
@@ -573,6 +581,7 @@ fn decode_all<'t>(
             Record::EvictForCopies => catalogue.evict_for_copies = decode(&record, bytes)?,
             Record::Home => catalogue.home = decode(&record, bytes)?,
             Record::AckRegions => catalogue.ack_regions = Some(decode(&record, bytes)?),
+            Record::RaisedAckRegions => catalogue.raised_ack_regions = decode(&record, bytes)?,
             Record::WitnessNodes => catalogue.witness_nodes = decode(&record, bytes)?,
             Record::RegionPolicy(number) => {
                 catalogue.region_policies.insert(*number, decode(&record, bytes)?);

@@ -89,7 +89,7 @@ impl Catalogue {
             .then(|| format!("region {region} has {active} active nodes for {copies} copies"))
     }
 
-    pub(super) fn numbered_regions(&self) -> Regions {
+    pub(crate) fn numbered_regions(&self) -> Regions {
         let by_region = self.nodes_by_region();
         let numbers: BTreeMap<&str, u16> = by_region.keys().copied().zip(0..).collect();
         let region_of = by_region
@@ -112,6 +112,7 @@ impl Catalogue {
             witness_nodes: self.witness_nodes.clone(),
             home: self.home_region().and_then(|home| numbers.get(home).copied()),
             ack_regions: self.ack_regions,
+            raised: self.raised_ack_regions.clone(),
             keyspaces: keyspaces.collect(),
             refusals: self.region_refusals(),
         }

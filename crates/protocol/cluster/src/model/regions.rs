@@ -38,17 +38,31 @@ impl RegionPolicy {
     }
 }
 
-/// The setting `ack-regions 2`. It covers the catalogue, and the `raft` keyspaces without `REGIONS`.
+/// The setting `ack-regions 2`, which covers the catalogue and the `raft` keyspaces without `REGIONS`; or a
+/// rise in the regions that one keyspace's writes wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AckRegions {
     /// The epoch at which it was set.
     pub since: u64,
-    /// Whether all those groups have committed its rule.
+    /// Whether all those groups hold their earlier writes in enough regions.
     pub is_in_force: bool,
 }
 
 impl AckRegions {
     pub const NEEDED: u32 = 2;
+}
+
+/// What the catalogue asks of the writes of an ordered group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WantedRule {
+    /// The number of regions that a write must reach.
+    pub needed: u32,
+    /// The epoch from which that has been asked without interruption, or 0 if it always has.
+    pub since: u64,
+    /// Whether the group must refuse writes until it has the rule.
+    pub is_required: bool,
+    /// Whether the controller waits to hear that the group's earlier writes meet it too.
+    pub awaits_report: bool,
 }
 
 /// The catalogue's regions, with numbers in place of their names.
@@ -61,6 +75,8 @@ pub struct Regions {
     /// The region that leads the groups without `REGIONS`.
     pub home: Option<u16>,
     pub ack_regions: Option<AckRegions>,
+    /// By keyspace number, the last rise in the regions that an ordered keyspace's writes wait for.
+    pub raised: BTreeMap<u16, AckRegions>,
     /// By keyspace number, for the keyspaces with `REGIONS`.
     pub keyspaces: BTreeMap<u16, KeyspaceRegions>,
     /// By keyspace number, why a keyspace without a node in its regions refuses requests.
@@ -105,15 +121,22 @@ impl Regions {
         }
     }
 
-    /// The number of regions that an elected group's writes should reach. A keyspace's own option is in
-    /// force at once.
+    /// A keyspace's own option binds new writes at once, and the cluster's setting once it is in force.
     #[inline]
-    pub fn wanted_rule(&self, group: PartitionId) -> Option<(u32, AckRegions)> {
-        match self.keyspaces.get(&group.keyspace()).map(|regions| regions.acknowledging) {
-            Some(0) => None,
-            Some(needed) => Some((needed, AckRegions { since: 0, is_in_force: true })),
-            None => self.ack_regions.map(|setting| (AckRegions::NEEDED, setting)),
-        }
+    pub fn wanted_rule(&self, group: PartitionId) -> Option<WantedRule> {
+        let always = AckRegions { since: 0, is_in_force: true };
+        let (needed, setting) = match self.keyspaces.get(&group.keyspace()).map(|it| it.acknowledging) {
+            Some(0) => return None,
+            Some(needed) => (needed, always),
+            None => (AckRegions::NEEDED, self.ack_regions?),
+        };
+        let raised = self.raised.get(&group.keyspace()).unwrap_or(&always);
+        Some(WantedRule {
+            needed,
+            since: setting.since.max(raised.since),
+            is_required: setting.is_in_force,
+            awaits_report: !setting.is_in_force || !raised.is_in_force,
+        })
     }
 }
 

@@ -57,7 +57,9 @@ impl Plan {
             survivors.has_lost_group(*id, group) || (is_async && !survivors.includes(group.primary))
         });
         let ordered = partitions.chain(primaries.map(|(partition, _)| partition));
-        let mut groups: Vec<LostGroup> = ordered.map(|partition| survivors.ordered_loss(partition)).collect();
+        let protected = survivors.protected_groups();
+        let mut groups =
+            Vec::from_iter(ordered.map(|id| survivors.ordered_loss(id, protected.contains(&id))));
         groups.extend(
             catalogue.groups.ids(Family::Merged).filter_map(|partition| survivors.merged_loss(partition)),
         );
@@ -68,7 +70,7 @@ impl Plan {
         }
         let nodes: Vec<NodeId> = survivors.surveys.iter().map(|survey| survey.node).collect();
         let mut notes = shortfalls(catalogue, &nodes);
-        notes.extend(survivors.notes_on_moves());
+        notes.extend(survivors.notes_on_moves(protected.contains(&CATALOGUE)));
         let listed = groups.iter().map(|group| group.partition);
         let forced =
             Vec::from_iter(listed.filter(|group| survivors.placement.elects(*group) && *group != CATALOGUE));
@@ -83,7 +85,7 @@ impl Plan {
                     .into(),
             );
         }
-        if groups.iter().any(|group| group.is_protected) {
+        if survivors.is_stale() && groups.iter().any(|group| group.is_protected) {
             notes.push(
                 "the survivors cannot tell whether ack-regions or ACK-REGIONS was lowered after they lost \
                  contact. If so, the writes since are lost, and transactions may be kept in part"
@@ -93,7 +95,7 @@ impl Plan {
         if catalogue.ack_regions.is_some() {
             notes.push("ack-regions returns to 1: set it again once a second region has nodes".into());
         }
-        if survivors.placement.joins_groups() && forced.iter().any(|group| !survivors.is_protected(*group)) {
+        if survivors.placement.joins_groups() && forced.iter().any(|group| !protected.contains(group)) {
             notes.push(
                 "a transaction across groups that loses its writes or its decision in one group may keep \
                  its writes in the others"
@@ -125,12 +127,14 @@ impl Survivors<'_> {
         catalogue.describe(partition) + &slots
     }
 
-    fn ordered_loss(&self, partition: PartitionId) -> LostGroup {
+    fn ordered_loss(&self, partition: PartitionId, is_protected: bool) -> LostGroup {
         let best = self.best(partition).filter(|(_, log)| log.last_index > 0);
         let what = if partition == CATALOGUE { "changes" } else { "writes" };
         let ancestor = self.unsplit_ancestor(partition);
-        let is_protected = self.is_protected(partition);
         let loss = match (best, ancestor) {
+            _ if is_protected && self.is_stale() => {
+                "nothing acknowledged, unless the dead nodes lowered ack-regions".into()
+            }
             _ if is_protected => "nothing acknowledged".into(),
             (Some((_, log)), _) if log.is_exact => format!("{what} after log entry {}", log.last_index),
             (Some((_, log)), _) => format!(
@@ -232,7 +236,7 @@ impl Survivors<'_> {
         }
     }
 
-    fn notes_on_moves(&self) -> Vec<String> {
+    fn notes_on_moves(&self, is_catalogue_protected: bool) -> Vec<String> {
         let (catalogue, mut notes) = (&self.catalogue, Vec::new());
         if let Some(active) = catalogue.keyspace_moves.active.as_ref().filter(|active| active.is_undecided())
         {
@@ -247,7 +251,7 @@ impl Survivors<'_> {
                 ));
             }
         }
-        if self.is_stale() && !self.is_protected(CATALOGUE) {
+        if self.is_stale() && !is_catalogue_protected {
             notes.push(
                 "keyspaces that only the dead nodes knew of are lost with their keys, and so are the writes \
                  after a move that only they knew of"

@@ -4,32 +4,70 @@ use std::collections::BTreeSet;
 
 use consort_raft::regions::RegionRule;
 use consort_resp::Escaped;
-use consort_types::{PartitionId, planted};
+use consort_types::{CATALOGUE, PartitionId, planted};
 
 use super::survivors::Survivors;
 use crate::bug::Bug;
+use crate::catalogue::Catalogue;
+use crate::model::regions::WantedRule;
 
 impl Survivors<'_> {
     pub fn is_any_in_regions(&self, keyspace: u16) -> bool {
         self.surveys.iter().any(|survey| self.catalogue.is_in_regions(keyspace, survey.node))
     }
 
-    /// Whether the best log of an elected group has every committed entry, unless its rule was lifted later.
-    pub fn is_protected(&self, group: PartitionId) -> bool {
+    /// The elected groups whose best log has every committed entry, unless the dead nodes lifted their rule
+    /// and no survivor has any sign of that.
+    pub fn protected_groups(&self) -> BTreeSet<PartitionId> {
+        // A small change of the catalogue can cross a link long before the writes that it allowed.
+        let mut known = Vec::new();
+        for survey in &self.surveys {
+            match survey.logged_catalogue() {
+                None if survey.logged_records.is_empty() => {}
+                Some(catalogue) if !survey.is_busy => known.push(catalogue),
+                // It knows more than its survey shows.
+                _ => return BTreeSet::new(),
+            }
+        }
+        let latest = known.iter().map(|catalogue| catalogue.epoch).max().unwrap_or(0);
+        // Logs may disagree about an uncommitted change.
+        let known =
+            Vec::from_iter(known.iter().filter(|it| it.epoch == latest).map(Catalogue::numbered_regions));
+        let Some(regions) = known.first() else { return BTreeSet::new() };
+        let groups = || self.electing().chain([CATALOGUE]);
+        // One setting decides for all groups of a keyspace with regions, and one for all the others.
+        let scope =
+            |group: PartitionId| Some(group.keyspace()).filter(|it| regions.keyspaces.contains_key(it));
+        // Another group's log may show the rule lifted, or renewed for a change that no survivor has.
+        let shows_change = |group: &PartitionId| {
+            let log = self.best(*group).map(|(_, log)| log).filter(|log| log.membership_index > 0);
+            log.is_some_and(|log| log.membership.regions.as_ref().is_none_or(|rule| rule.epoch > latest))
+        };
+        let changed = BTreeSet::from_iter(groups().filter(shows_change).map(scope));
+        let is_protected = |group: &PartitionId| {
+            !changed.contains(&scope(*group))
+                && known
+                    .iter()
+                    .all(|it| it.wanted_rule(*group).is_some_and(|rule| self.has_met(*group, rule)))
+        };
+        groups().filter(is_protected).collect()
+    }
+
+    /// Whether the best log has the rule that is wanted now, and the dead nodes alone could not satisfy it.
+    fn has_met(&self, group: PartitionId, wanted: WantedRule) -> bool {
         let Some((_, log)) = self.best(group).filter(|(_, log)| log.is_exact) else { return false };
         let Some(RegionRule { quorum, epoch }) = &log.membership.regions else { return false };
+        let is_current = wanted.is_required && *epoch >= wanted.since && quorum.needed <= wanted.needed;
         // Another leader may have replaced a rule that was never committed.
-        let is_committed = log.membership_index <= log.commit
-            || self
-                .placement
-                .regions
-                .wanted_rule(group)
-                .is_some_and(|(_, setting)| setting.is_in_force && (1..=*epoch).contains(&setting.since));
+        let is_committed = log.membership_index <= log.commit || (wanted.since > 0 && !wanted.awaits_report);
         // The voters may have changed since, to any of the dead members.
         let dead = self.catalogue.members.keys().filter(|node| !self.includes(**node));
         let dead_regions = BTreeSet::from_iter(dead.filter_map(|node| self.catalogue.region_of(*node)));
         let dead_voters = log.membership.members().into_iter().filter(|node| !self.includes(*node));
-        is_committed && dead_regions.len() < quorum.needed as usize && quorum.shortfall(dead_voters).is_some()
+        is_current
+            && is_committed
+            && dead_regions.len() < quorum.needed as usize
+            && quorum.shortfall(dead_voters).is_some()
     }
 
     /// The keyspaces whose groups are removed, because no survivor holds their keys or may do so. A keyspace

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use consort_data::slot::SLOTS;
-use consort_data::{MutationBuilder, Operation, Table};
+use consort_data::{Mutation, MutationBuilder, Operation, Table};
 use consort_raft::Membership;
 use consort_types::{NodeId, PartitionId};
 use serde::de::DeserializeOwned;
@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use crate::catalogue::{self, Catalogue, Record, Repair};
 
 /// Surveys and orders pass between `consort ctl` and nodes of the same release, and are never stored.
-const VERSION: u8 = 2;
+const VERSION: u8 = 3;
 
 /// The state of one shard or, once [merged](Survey::merge), of one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +33,9 @@ pub struct Survey {
     pub keyspaces_numbered: u16,
     /// The keys and values of its catalogue, without users, passwords and functions.
     pub records: Vec<(Vec<u8>, Vec<u8>)>,
+    /// The writes to those keys in its log that it has not applied, in order; `None` deletes. The dead nodes
+    /// may have committed them.
+    pub logged_records: Vec<(Vec<u8>, Option<Vec<u8>>)>,
     pub logs: BTreeMap<PartitionId, LogSurvey>,
     /// The groups for which it stores hints.
     pub hinted: BTreeSet<PartitionId>,
@@ -162,6 +165,7 @@ impl Survey {
         self.epoch = self.epoch.min(other.epoch);
         self.keyspaces_numbered = self.keyspaces_numbered.max(other.keyspaces_numbered);
         self.records.extend(other.records);
+        self.logged_records.extend(other.logged_records);
         self.logs.extend(other.logs);
         self.hinted.extend(other.hinted);
         self.copies.extend(other.copies);
@@ -169,23 +173,49 @@ impl Survey {
     }
 
     pub fn set_catalogue(&mut self, catalogue: &Catalogue) {
-        let is_public =
-            |record: &Record| !matches!(record, Record::User(_) | Record::Passwords | Record::Library(_));
         let records = Record::all(catalogue).into_iter().filter(is_public);
         let pair = |record: Record| Some((record.key().to_vec(), record.value(catalogue)?.to_vec()));
         self.records = records.filter_map(pair).collect();
     }
 
+    /// Adds the next unapplied entry of the catalogue's log.
+    pub fn add_logged(&mut self, mutation: &Mutation) {
+        let writes = mutation.operations().flatten().filter_map(|operation| match operation {
+            Operation::Set { key, value, .. } => Some((key.to_vec(), Some(value.to_vec()))),
+            Operation::Delete { key } => Some((key.to_vec(), None)),
+            _ => None,
+        });
+        let is_shown = |key: &[u8]| Record::from_key(key).is_some_and(|record| is_public(&record));
+        self.logged_records.extend(writes.filter(|(key, _)| is_shown(key)));
+    }
+
     /// `None` if the node has not loaded a catalogue.
     pub fn catalogue(&self) -> Option<Catalogue> {
+        self.catalogue_after(&[])
+    }
+
+    /// The catalogue as it is if the node's whole log is committed.
+    pub fn logged_catalogue(&self) -> Option<Catalogue> {
+        self.catalogue_after(&self.logged_records)
+    }
+
+    fn catalogue_after(&self, writes: &[(Vec<u8>, Option<Vec<u8>>)]) -> Option<Catalogue> {
         let mut mutation = MutationBuilder::new();
-        for (key, value) in &self.records {
-            mutation.push(&Operation::Set { key, value, expire_at_ms: None });
+        let records = self.records.iter().map(|(key, value)| (key, Some(value)));
+        for (key, value) in records.chain(writes.iter().map(|(key, value)| (key, value.as_ref()))) {
+            mutation.push(&match value {
+                Some(value) => Operation::Set { key, value, expire_at_ms: None },
+                None => Operation::Delete { key },
+            });
         }
         let mut table = Table::new();
         table.apply(&mutation.finish()?).ok()?;
         catalogue::load(&table).ok()
     }
+}
+
+fn is_public(record: &Record) -> bool {
+    !matches!(record, Record::User(_) | Record::Passwords | Record::Library(_))
 }
 
 /// Encodes a [`Survey`] or a list of [`Order`]s.

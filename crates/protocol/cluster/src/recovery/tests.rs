@@ -1,10 +1,13 @@
 //! The decisions of a recovery, from surveys written by hand. The simulator runs whole recoveries.
 
+use consort_data::{MutationBuilder, Operation};
 use consort_raft::group::{Acknowledgement, PrimaryReplica};
+use consort_raft::regions::{RegionQuorum, RegionRule};
 
 use super::*;
-use crate::catalogue::{Catalogue, Change, Member, MemberState, Settings};
-use crate::model::policy::Policy;
+use crate::catalogue::{Catalogue, Change, Home, Member, MemberState, Settings};
+use crate::model::policy::{Policy, RaftGroups};
+use crate::model::regions::RegionPolicy;
 
 const FIRST: PartitionId = PartitionId(0);
 
@@ -183,4 +186,97 @@ fn plan_says_when_it_keeps_writes_that_may_have_been_refused() {
         let plan = recovery().plan(&surveys(&catalogue(), [log(&[1, 1], commit), log(&[1], 1)]));
         assert_eq!(plan.notes.iter().any(|note| note.contains("refused them")), is_noted);
     }
+}
+
+/// The group of the keyspace `k:`, which has its own `ACK-REGIONS`.
+const OWN: PartitionId = PartitionId(1 << 16);
+
+fn after(catalogue: &Catalogue, changes: &[Change]) -> Catalogue {
+    changes.iter().fold(catalogue.clone(), |catalogue, change| change.apply(&catalogue).unwrap().0)
+}
+
+fn with_ack_regions(acknowledging: u32) -> Change {
+    let copies = [("away".into(), 2), ("home".into(), 3)].into();
+    Change::AlterKeyspace {
+        prefix: "k:".into(),
+        policy: Policy::RaftGroups { number: 0, options: RaftGroups { groups: 1, replicas: 5 } },
+        read: None,
+        regions: Some(RegionPolicy { copies, leader: None, acknowledging }),
+    }
+}
+
+/// The catalogue of two sites on which all writes wait for both, and the surveys of the smaller site.
+fn two_sites() -> (Catalogue, Vec<Survey>) {
+    let mut changes = Vec::from_iter((1..=5).map(|number| {
+        let region = if number <= 2 { "away" } else { "home" }.into();
+        Change::Region { node: NodeId(number), region, is_witness: false }
+    }));
+    let Change::AlterKeyspace { prefix, policy, read, regions } = with_ack_regions(2) else { panic!() };
+    changes.extend([Change::Home(Home::Region("home".into())), Change::AckRegions(true)]);
+    changes.extend([Change::AckRegionsInForce, Change::CreateKeyspace { prefix, policy, read, regions }]);
+    let catalogue = after(&catalogue(), &changes);
+    let quorum = RegionQuorum { needed: 2, region_of: catalogue.placement().regions.region_of };
+    let mut ruled = LogSurvey { membership_index: 1, ..log(&[1, 1], 2) };
+    ruled.membership.regions = Some(RegionRule { quorum, epoch: catalogue.epoch });
+    let survey = |number| {
+        let logs = [CATALOGUE, FIRST, OWN].map(|group| (group, ruled.clone())).into();
+        let mut survey = Survey { node: NodeId(number), logs, ..Survey::default() };
+        survey.set_catalogue(&catalogue);
+        survey
+    };
+    let surveys = [1, 2].map(survey).into();
+    (catalogue, surveys)
+}
+
+/// Whether the plan promises that the first partition and the keyspace `k:` lose nothing.
+fn promises(surveys: &[Survey]) -> [bool; 2] {
+    let plan = recovery().plan(surveys);
+    let loss = |id| &plan.groups.iter().find(|group| group.partition == id).unwrap().loss;
+    [FIRST, OWN].map(|id| loss(id).contains("nothing acknowledged"))
+}
+
+#[test]
+fn plan_promises_nothing_if_a_survivor_has_any_sign_of_a_lowered_setting() {
+    let (protected, surveys) = two_sites();
+    assert_eq!(promises(&surveys), [true, true]);
+    for (changes, expected) in [
+        (vec![Change::Partitions(2)], [true, true]),
+        (vec![Change::AckRegions(false)], [false, true]),
+        (vec![Change::AckRegions(false), Change::AckRegions(true)], [false, true]),
+        (vec![with_ack_regions(0)], [true, false]),
+        (vec![with_ack_regions(0), with_ack_regions(2)], [true, false]),
+    ] {
+        let (mut applied, mut logged) = (surveys.clone(), surveys.clone());
+        applied[1].set_catalogue(&after(&protected, &changes));
+        let mut catalogue = protected.clone();
+        for change in &changes {
+            let (next, touched) = change.apply(&catalogue).unwrap();
+            let mut mutation = MutationBuilder::new();
+            for record in touched {
+                let (key, value) = (&record.key()[..], record.value(&next));
+                mutation.push(&match &value {
+                    Some(value) => Operation::Set { key, value, expire_at_ms: None },
+                    None => Operation::Delete { key },
+                });
+            }
+            logged[1].add_logged(&mutation.finish().unwrap());
+            catalogue = next;
+        }
+        assert_eq!([promises(&applied), promises(&logged)], [expected; 2], "{changes:?}");
+    }
+    // The catalogue's leader lifts its rule before it logs the change.
+    let mut lifted = surveys.clone();
+    let log = lifted[1].logs.get_mut(&CATALOGUE).unwrap();
+    (log.membership.regions, log.membership_index, log.last_index) = (None, 3, 3);
+    assert_eq!(promises(&lifted), [false, true]);
+}
+
+#[test]
+fn unapplied_changes_show_no_secrets() {
+    let (mut survey, mut mutation) = (Survey::default(), MutationBuilder::new());
+    for key in [&b"user/admin"[..], b"passwords"] {
+        mutation.push(&Operation::Set { key, value: b"secret", expire_at_ms: None });
+    }
+    survey.add_logged(&mutation.finish().unwrap());
+    assert_eq!(survey, Survey::default());
 }

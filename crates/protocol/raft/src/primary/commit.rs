@@ -100,6 +100,11 @@ impl Raft {
         }
     }
 
+    /// On the primary: whether the required regions hold every acknowledged write, also of earlier terms.
+    pub fn spans_regions(&self) -> bool {
+        self.leading.as_ref().is_some_and(|it| self.held_in_regions() >= self.commit.max(it.first_index))
+    }
+
     /// On the primary: the highest index that the required number of regions hold.
     fn held_in_regions(&self) -> u64 {
         let Some(appointed) = &self.appointed else { return 0 };

@@ -16,6 +16,8 @@ use crate::scenario::Fault;
 pub(super) struct TwoSites {
     /// The newest epoch when the operator last asked to lower the setting.
     lowered_at: Option<u64>,
+    /// Whether a survivor had learned of that when home was lost.
+    is_lowering_known: bool,
     /// The highest applied index and its term in each group: at that time, or when home was lost.
     applied: BTreeMap<PartitionId, (u64, Option<u64>)>,
     /// Whether all writes were protected when home was lost.
@@ -125,7 +127,13 @@ impl World {
             false => self.workloads.program = None,
         }
         let lost = usize::from(catalogue.home_region() == Some("r1"));
-        self.member_nodes().into_iter().filter(|node| self.scenario.region_of(*node) != lost).collect()
+        let mut survivors = self.member_nodes();
+        survivors.retain(|node| self.scenario.region_of(*node) != lost);
+        let mut known =
+            survivors.iter().filter_map(|node| self.nodes[*node].process.as_ref()?.shard.catalogue());
+        self.procedures.two_sites.is_lowering_known =
+            known.any(|known| Some(known.ack_regions.map_or(known.epoch, |it| it.since)) > lowered_at);
+        survivors
     }
 
     /// A forced log must have every applied entry, if the setting or the plan says so.
@@ -135,7 +143,7 @@ impl World {
         group: PartitionId,
         last_index: u64,
     ) -> Result<(), Violation> {
-        let TwoSites { lowered_at, applied, is_promised } = &self.procedures.two_sites;
+        let TwoSites { lowered_at, is_lowering_known, applied, is_promised } = &self.procedures.two_sites;
         let Some(&(index, term)) = applied.get(&group) else { return Ok(()) };
         let mut planned = self.procedures.disaster.earlier.plan.iter().flat_map(|(plan, _)| &plan.groups);
         let is_planned = planned.any(|lost| lost.partition == group && lost.is_protected);
@@ -145,7 +153,9 @@ impl World {
         let own = self.nodes[node].process.as_ref().and_then(|process| process.shard.term_at(group, index));
         let is_lost = last_index < index
             || own.zip(term.filter(|term| *term > 0)).is_some_and(|(own, term)| own != term);
-        if is_lost && (*is_promised || has_own_rule || (is_planned && lowered_at.is_none())) {
+        if is_lost
+            && (*is_promised || has_own_rule || (is_planned && (lowered_at.is_none() || *is_lowering_known)))
+        {
             let text =
                 format!("{:x} continues from entry {last_index} without {index} of term {term:?}", group.0);
             return Err(Violation::new("second region", text));

@@ -8,7 +8,7 @@ use consort_types::NodeId;
 
 use super::promise::ONE_COPY;
 use super::quorums::Quorums;
-use super::{Fault, count_on_side, count_regions, regions_needed};
+use super::{Fault, count_on_side, count_regions};
 use crate::catalogue::Catalogue;
 use crate::model::policy::Policy;
 
@@ -50,7 +50,7 @@ fn lost_with(catalogue: &Catalogue, policy: &Policy, down: &BTreeSet<NodeId>) ->
     // With `ACK-REGIONS`, a write is lost only with copies in that many regions.
     let spans_regions = |group| {
         count_regions(catalogue, down.iter().copied().filter(|node| catalogue.involves(group, *node)))
-            >= regions_needed(catalogue, keyspace)
+            >= catalogue.regions_holding_writes(keyspace) as usize
     };
     let mut sets =
         catalogue.replica_sets_of(keyspace).filter(|(id, _)| spans_regions(*id)).map(|(_, set)| set);

@@ -56,7 +56,8 @@ pub fn promise(catalogue: &Catalogue, policy: &Policy) -> Promise {
             if options.counters == Counters::Bounded {
                 text += "; no counter is ever below 0, on any replica";
             }
-            Promise { freshness: Freshness::Eventual, min_copies: regions.max(1), text }
+            let min_copies = catalogue.regions_holding_writes(*number).max(1) as usize;
+            Promise { freshness: Freshness::Eventual, min_copies, text }
         }
         Policy::Leaderless { number, options } => leaderless(catalogue, *number, options),
     }
@@ -88,7 +89,7 @@ fn raft(catalogue: &Catalogue, policy: &Policy) -> Promise {
 fn primary_replica(catalogue: &Catalogue, number: u16, options: &PrimaryReplica) -> Promise {
     let groups = || catalogue.groups_of(number).map(|(_, group)| group);
     let weakest = groups().map(|group| group.guaranteed).fold(options.acknowledgement, Ord::min);
-    let regions = regions_needed(catalogue, number);
+    let regions = catalogue.regions_holding_writes(number) as usize;
     let min_copies = match weakest {
         Acknowledgement::Async => 1,
         Acknowledgement::SemiSync(others) => regions.max(others as usize + 1),
@@ -159,7 +160,7 @@ fn of_quorums(catalogue: &Catalogue, keyspace: u16, options: &Leaderless, sets: 
         || sets.iter().map(|set| Quorums { catalogue, localities, keyspace, set, options: *options });
     let freshness = groups().map(|group| group.freshness()).min().unwrap_or(Freshness::Eventual);
     let min_copies = groups().filter_map(|group| group.min_copies()).min().unwrap_or(1);
-    let min_copies = min_copies.max(regions_needed(catalogue, keyspace));
+    let min_copies = min_copies.max(catalogue.regions_holding_writes(keyspace) as usize);
     let copies = sets.iter().map(|set| set.copies as usize).max();
     let copies = copies.unwrap_or(options.copies(catalogue.settings.replication_factor));
     let (read, write, scope) = (options.read, options.write, local_scope(catalogue, keyspace));
