@@ -336,6 +336,11 @@ impl<H: Host> Dispatch<H> {
         if is_followed { count } else { 0 }
     }
 
+    /// Gives up the transactions across groups that have not reached their commit.
+    pub fn withdraw_transactions(&self) {
+        self.sequence.coordinator.iter().for_each(|coordinator| coordinator.is_withdrawn.set(true));
+    }
+
     /// Submits the accepted commands of a client that has left without reading its replies.
     pub async fn send_remaining(&mut self) {
         poll_fn(|cx| {

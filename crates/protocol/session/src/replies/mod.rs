@@ -640,6 +640,11 @@ impl<S: Sink> Pipeline<S> {
         self.entries.len()
     }
 
+    /// The slots of the queued commands.
+    pub fn slots(&self) -> std::ops::Range<ReplySlot> {
+        self.first..self.first + self.entries.len() as u64
+    }
+
     /// The approximate memory held by unsent replies, both encoded and queued.
     pub fn reply_bytes(&self) -> usize {
         self.output.len() + self.ready_bytes

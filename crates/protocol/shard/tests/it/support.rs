@@ -398,6 +398,11 @@ impl Cluster {
         id
     }
 
+    /// The node closes the connection that the ordered requests share.
+    pub fn withdraw_ordered(&mut self, id: NodeId) {
+        self.node(id).inputs.push_back(Input::Withdrawn { connection: 0 });
+    }
+
     pub fn send_command(&mut self, to: NodeId, words: &[&str]) -> RequestId {
         self.send(to, command(words, None), false)
     }

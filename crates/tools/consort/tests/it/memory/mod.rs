@@ -7,6 +7,7 @@
 mod clients;
 mod defrag;
 mod survival;
+mod waiting;
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
