@@ -445,7 +445,7 @@ impl Shard {
         })
     }
 
-    fn works(&self, node: NodeId, now: Time) -> bool {
+    pub(super) fn works(&self, node: NodeId, now: Time) -> bool {
         (node == self.options.node || self.peers.is_alive(node, now))
             && !self.outbox.fitness.condition(node).cause.is_some_and(|cause| cause.blocks_requests())
     }
