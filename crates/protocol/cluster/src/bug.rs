@@ -286,5 +286,9 @@ consort_types::planted_bugs! {
         MoveLosesTime,
         /// A follower sends slices of a snapshot whose index it has not applied yet.
         DonorBehindSnapshot,
+        /// A watched key that the leader does not list counts as unwritten, without a search of the log.
+        WatchIgnoresEarlierLeaders,
+        /// A primary takes over the watches of one whose last writes it lacks.
+        WatchOutlivesLostWrites,
     }
 }

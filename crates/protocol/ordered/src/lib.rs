@@ -105,6 +105,7 @@ use self::state::StateMachine;
 use self::transactions::Transactions;
 use self::unapplied::UnappliedKeys;
 use self::undo::UndoLog;
+use self::watch::Watched;
 pub use idempotency::TOKEN_BYTES;
 
 #[derive(Debug)]
@@ -116,6 +117,7 @@ pub struct Replica {
     state: StateMachine,
     gate: Gate,
     proposals: Proposals,
+    watched: Watched,
     reads: Reads,
     lease_demand: LeaseDemand,
     unapplied: UnappliedKeys,
@@ -191,7 +193,8 @@ impl Replica {
             raft,
             state,
             gate: Gate::new(),
-            proposals: Proposals::new(seed),
+            proposals: Proposals::default(),
+            watched: Watched::default(),
             reads: Reads::default(),
             lease_demand: LeaseDemand::default(),
             unapplied: UnappliedKeys::default(),
@@ -517,6 +520,7 @@ impl Replica {
         }
         effects.role_changed = false;
         for (to, message) in effects.send.drain(..) {
+            self.watched.before_sending(context!(self), to, &message, outbox);
             outbox.send_consensus(partition, to, message);
         }
         if !effects.lost.is_empty() {
@@ -546,6 +550,7 @@ impl Replica {
             outbox.reconfigurations.extend(effects.reconfigurations.drain(..).map(request));
         }
         for (to, message) in effects.send_after_persist.drain(..) {
+            self.watched.before_sending(context!(self), to, &message, outbox);
             outbox.send_when_durable(partition, to, message);
         }
         for (to, message) in effects.send_after_write.drain(..) {
@@ -623,6 +628,9 @@ impl Replica {
         self.acks.step_down(outbox);
         self.blocked.step_down(outbox);
         self.proposals.step_down();
+        if let Some(leader) = leader {
+            self.watched.hand_over(context!(self), leader, outbox);
+        }
         self.readers.step_down(outbox);
         self.transfers.step_down();
         self.splits.step_down();

@@ -18,8 +18,6 @@ use consort_raft::Raft;
 use consort_raft::group::{Acknowledgement, Group, PrimaryReplica};
 use consort_types::Time;
 
-use super::watch::Watched;
-
 #[derive(Debug)]
 pub(super) struct Proposal {
     pub index: u64,
@@ -39,7 +37,7 @@ pub(super) struct Proposal {
     pub had_lease: bool,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Proposals {
     /// In log order. They outlive leadership: the outcome is known once an entry at the same index is
     /// applied.
@@ -48,27 +46,12 @@ pub(super) struct Proposals {
     pending: Pending,
     /// Their idempotency tokens, each with its index (leader only).
     tokens: BTreeMap<Bytes, u64>,
-    /// Which of the keys under `WATCH` they have written (leader only).
-    watched: Watched,
     buffer: BytesMut,
     /// The last applied term, and the first index that was applied in it.
     term_start: (u64, u64),
 }
 
 impl Proposals {
-    pub fn new(seed: u64) -> Proposals {
-        let (queue, pending, tokens, buffer, term_start) = Default::default();
-        Proposals { queue, pending, tokens, watched: Watched::new(seed), buffer, term_start }
-    }
-
-    pub fn watch(&mut self, keys: &[Bytes]) {
-        self.watched.watch(keys);
-    }
-
-    pub fn watched(&self) -> &Watched {
-        &self.watched
-    }
-
     pub fn pending(&self) -> &Pending {
         &self.pending
     }
@@ -89,7 +72,6 @@ impl Proposals {
     /// briefly retains.
     pub fn record_mutation(&mut self, index: u64, mutation: &Mutation, table: &Table, group: Option<&Group>) {
         self.pending.record(index, mutation);
-        self.watched.record(index, mutation);
         let is_ahead = |policy: &&PrimaryReplica| policy.acknowledgement != Acknowledgement::Sync;
         // A table within the limit can be removed entirely without exceeding it.
         if let Some(policy) = group.map(|group| &group.policy).filter(is_ahead)
@@ -150,7 +132,6 @@ impl Proposals {
     pub fn step_down(&mut self) {
         self.pending.clear();
         self.tokens.clear();
-        self.watched.forget();
     }
 
     /// Answers the proposals up to `index`, whose outcome this replica will never learn.

@@ -479,7 +479,7 @@ impl Replica {
             return self.divert(work, detour, now, outbox);
         }
         if let Call::Fingerprint { keys } = &work.call {
-            self.proposals.watch(keys);
+            self.watched.watch(context!(self), keys, self.proposals.pending());
         }
         let clock_ms = self.clock_ms(now);
         // Later requests must not see an earlier time, even if the clock goes back.
@@ -877,14 +877,9 @@ impl Replica {
         match call {
             Call::Command { command, arguments, .. } => consort_data::answer(command, arguments, &view, seed),
             Call::Fingerprint { keys } => {
-                let fingerprint = |key: &Bytes| {
-                    consort_data::watch::begin(
-                        key,
-                        self.proposals.watched().mark(key, self.state.applied()),
-                        &view,
-                    )
-                };
-                let fingerprints = keys.iter().map(|key| fingerprint(key).to_le_bytes());
+                let mark = self.watched.mark(context!(self));
+                let fingerprints =
+                    keys.iter().map(|key| consort_data::watch::begin(key, mark, &view).to_le_bytes());
                 let fingerprints = fingerprints
                     .map(|fingerprint| Value::Bulk(Bytes::copy_from_slice(&fingerprint)))
                     .collect();

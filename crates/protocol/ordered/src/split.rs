@@ -43,9 +43,9 @@ use consort_raft::{Membership, SnapshotMeta};
 use consort_resp::ErrorCode;
 use consort_types::{Now, PartitionId, Time, planted};
 
-use super::Replica;
 use super::detour::Detour;
 use super::snapshot::{Trailer, slice_bytes};
+use super::{Replica, context};
 
 const STEP_INTERVAL: Duration = Duration::from_millis(2);
 /// Clients wait for the syncs of a child's election, which a large snapshot would slow.
@@ -476,6 +476,7 @@ impl Replica {
                 moving_to: Vec::new(),
             },
             leads,
+            watched: self.watched.for_child(context!(self), child),
             time_ms,
         });
     }

@@ -375,6 +375,9 @@ impl Shard {
                     replica.on_digest(from, index, (version, digest), outbox)
                 });
             }
+            Message::WatchedKeys(list) => {
+                self.with_ordered(list.partition, |replica, _| replica.on_watched_keys(*list));
+            }
             Message::Usage(report) => {
                 self.fitness.memory.record(from, report.memory);
                 self.limits.on_report(from, *report, now.time)

@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use consort_resp::Value;
-use consort_types::Watch;
 use serde::{Deserialize, Serialize};
 
 use super::extract::{self, Pieces};
@@ -33,7 +32,7 @@ pub enum Step {
     Copy(Bytes),
     /// A command that has run on copies, and its mutation of this group's keys.
     Write(Vec<Bytes>, Bytes),
-    /// Replies 1 if the key still has this fingerprint, or else 0.
+    /// Replies 1 if the keys of all such steps in the request still have their fingerprints, or else 0.
     Watch(Bytes, u128),
     /// Like `Copy` for a value of up to this many bytes. A larger one is only described.
     Head(Bytes, u32),
@@ -162,7 +161,7 @@ impl Share {
         &mut self,
         steps: &[Step],
         (view, seed): (&View<'_>, u64),
-        is_unchanged: &dyn Fn(&Watch) -> bool,
+        are_watches_unchanged: bool,
     ) -> (Vec<StepReply>, Counts) {
         let (mut replies, mut counts, mut reply_bytes) = (Vec::new(), Counts::default(), 0);
         for step in steps {
@@ -199,11 +198,10 @@ impl Share {
                     (&arguments[..], outcome)
                 }
                 Step::Write(arguments, mutation) => (arguments, self.load(&Mutation(mutation.clone()), view)),
-                Step::Watch(key, fingerprint) => {
+                Step::Watch(key, _) => {
                     // The lookup notes when the key expires.
                     run(&[Bytes::from_static(b"EXISTS"), key.clone()]);
-                    let is_unchanged = is_unchanged(&Watch { key: key.clone(), fingerprint: *fingerprint });
-                    (&[], unchanged(Value::Integer(is_unchanged.into())))
+                    (&[], unchanged(Value::Integer(are_watches_unchanged.into())))
                 }
             };
             if outcome.mutation.take_if(|mutation| mutation.check().is_err()).is_some() {

@@ -105,7 +105,7 @@ pub fn prepare_transaction(
     view: &View<'_>,
     stamp: &Stamp,
 ) -> Prepared {
-    let unchanged = |watched| watch::is_unchanged(watched, 0, view, stamp.time_ms);
+    let unchanged = |watched| watch::mark_of(watched, view, stamp.time_ms) == 0;
     if !watches.iter().all(unchanged) {
         return Prepared::reply_only(Value::NullArray);
     }

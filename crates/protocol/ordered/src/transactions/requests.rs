@@ -24,9 +24,9 @@ use consort_types::{Now, PartitionId, Watch, planted};
 use super::Attempt;
 use super::intent::Intent;
 use super::time::AttemptTime;
-use crate::Replica;
 use crate::feed::FeedRoom;
 use crate::write::known_reply;
+use crate::{Replica, context};
 
 pub(super) const NOT_NOW: Refusal = Refusal::constant(
     ErrorCode::TryAgain,
@@ -233,18 +233,12 @@ impl Replica {
         let (time_ms, valid_until_ms) = (time.local_ms, Cell::new(u64::MAX));
         let mut view = self.share_view(time_ms, now, &outbox.locations);
         (view.ahead_ms, view.valid_until_ms) = (time.ahead_ms, Some(&valid_until_ms));
-        self.proposals
-            .watched()
-            .note_transaction(run.steps.iter().filter(|it| matches!(it, Step::Watch(..))).count());
-        let is_unchanged = |watch: &Watch| {
-            consort_data::watch::is_unchanged(
-                watch,
-                self.proposals.watched().mark(&watch.key, u64::MAX),
-                &view,
-                time_ms,
-            )
-        };
-        let (replies, counts) = share.run(&run.steps, (&view, seed), &is_unchanged);
+        let watches = run.steps.iter().filter_map(|step| match step {
+            Step::Watch(key, fingerprint) => Some(Watch { key: key.clone(), fingerprint: *fingerprint }),
+            _ => None,
+        });
+        let are_unchanged = self.watched.are_unchanged(context!(self), &Vec::from_iter(watches), &view);
+        let (replies, counts) = share.run(&run.steps, (&view, seed), are_unchanged);
         drop(view);
         outbox.count(self.partition, counts);
         let seen_index = seen_before.max(self.last_pending_write(&run.steps, locks.is_whole));

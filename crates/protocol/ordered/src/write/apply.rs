@@ -6,6 +6,7 @@ use consort_cluster::bug::Bug;
 use consort_cluster::contract::event::Event;
 use consort_cluster::contract::footprint::ENTRY_OVERHEAD_BYTES;
 use consort_cluster::contract::outbox::Outbox;
+use consort_cluster::model::export::LogPosition;
 use consort_cluster::model::payload::Payload;
 use consort_data::table::Hint;
 use consort_types::{Entry, EntryKind, Now, planted};
@@ -53,8 +54,11 @@ impl Replica {
         if let Some(payload) = payload {
             self.apply_payload(entry, payload, hint, now, outbox);
         }
-        if term != self.state.applied_term() && term == self.raft.term() && self.raft.is_leader() {
-            self.restore_transactions(now.time);
+        if term != self.state.applied_term() {
+            self.watched.on_new_term(context!(self), LogPosition { term, index });
+            if term == self.raft.term() && self.raft.is_leader() {
+                self.restore_transactions(now.time);
+            }
         }
         self.state.advance(index, term);
         self.state.note_renames();

@@ -10,9 +10,9 @@ use consort_cluster::model::version::Version;
 use consort_data::table::{LARGE_VALUE_BYTES, Usage};
 use consort_data::{Mutation, Prepared, Stamp, View};
 use consort_resp::Value;
-use consort_types::{Now, Watch};
+use consort_types::Now;
 
-use crate::Replica;
+use crate::{Replica, context};
 
 /// A write that has run, but may yet be turned away.
 pub(super) struct Draft {
@@ -75,12 +75,7 @@ impl Replica {
                 Prepared { reply: batch_reply(prepared.reply), ..prepared }
             }
             Call::Transaction { commands, watches } => {
-                self.proposals.watched().note_transaction(watches.len());
-                let is_unchanged = |watch: &Watch| {
-                    let mark = self.proposals.watched().mark(&watch.key, u64::MAX);
-                    consort_data::watch::is_unchanged(watch, mark, &view, stamp.time_ms)
-                };
-                match watches.iter().all(is_unchanged) {
+                match self.watched.are_unchanged(context!(self), watches, &view) {
                     true => consort_data::prepare_transaction(commands, &[], &view, stamp),
                     false => Prepared::reply_only(Value::NullArray),
                 }

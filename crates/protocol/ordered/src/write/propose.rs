@@ -241,6 +241,7 @@ impl Replica {
     /// Records a proposed mutation, so that later writes are prepared on top of it.
     fn record_proposed(&mut self, index: u64, mutation: &Mutation, time_ms: u64) {
         self.transactions.record_write(mutation, time_ms);
+        self.watched.record(index, mutation);
         self.proposals.record_mutation(index, mutation, self.state.table(), self.raft.group());
     }
 

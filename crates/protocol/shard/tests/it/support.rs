@@ -235,6 +235,14 @@ impl Cluster {
         self.place(|_| {});
     }
 
+    /// Records the child of the split, and sends all further requests to it.
+    pub fn use_child(&mut self, first_slot: u16) {
+        let placement = Arc::make_mut(&mut self.placement);
+        placement.partitions.push(PartitionPlacement { first_slot, ..placement.partitions[0].clone() });
+        (placement.split, self.partition) = (None, PartitionId(1));
+        self.place(|parent| parent.last_slot = first_slot - 1);
+    }
+
     /// Changes the group's configuration, as the catalogue would.
     pub fn configure(&mut self, change: impl FnOnce(&mut Configuration)) {
         self.alter(|group| change(&mut group.configuration));
