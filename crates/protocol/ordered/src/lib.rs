@@ -3,8 +3,7 @@
 //!
 //! The leader prepares a write against the state *after* the writes ahead of it, proposes it, and replies
 //! once it is committed and applied. Any replica answers a read from its applied state, once that state is
-//! known to include everything committed when the read arrived. Expiry is also a write: a key exists until
-//! its deletion commits.
+//! known to include everything committed when the read arrived. Expiry is also a write.
 //!
 //! [`Replica`] composes parts whose fields are private to their modules. A part's methods read the rest of
 //! the replica through a `Context`. Start reading at `write` and `read`.

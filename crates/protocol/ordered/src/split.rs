@@ -383,7 +383,7 @@ impl Replica {
     pub(super) fn apply_split_record(
         &mut self,
         split_record: SplitRecord,
-        (index, time_ms): (u64, u64),
+        index: u64,
         now: Now,
         outbox: &mut Outbox,
     ) {
@@ -396,12 +396,11 @@ impl Replica {
             }
             SplitRecord::Split { child, first_slot, slots } => {
                 self.splits.proposed = None;
-                self.reads.hide_expired(time_ms);
                 let meta = self.raft.meta_at(index).expect("the entry being applied is in the log");
                 // Ignore a duplicate from a leader that did not know of the first split, and a split that
                 // would include departing members.
                 if child.0 >= self.state.split().partition_count && !meta.membership.is_joint() {
-                    self.split(child, first_slot, slots, &meta.membership, (index, time_ms), now, outbox);
+                    self.split(child, first_slot, slots, &meta.membership, index, now, outbox);
                 }
             }
         }
@@ -413,7 +412,7 @@ impl Replica {
         first_slot: u16,
         (first, last): (u16, u16),
         membership: &Membership,
-        (index, time_ms): (u64, u64),
+        index: u64,
         now: Now,
         outbox: &mut Outbox,
     ) {
@@ -477,7 +476,6 @@ impl Replica {
             },
             leads,
             watched: self.watched.for_child(context!(self), child),
-            time_ms,
         });
     }
 
@@ -508,8 +506,7 @@ impl Replica {
 
     /// Starts a new child: requests a snapshot, so that it becomes durable by itself, and campaigns at once
     /// if `leads`.
-    pub fn start_as_child(&mut self, leads: bool, split_ms: u64, now: Now) {
-        self.reads.hide_expired(split_ms);
+    pub fn start_as_child(&mut self, leads: bool, now: Now) {
         if !planted!(self.options.raft, Bug::SnapshotBeforeChildIsDurable) {
             let is_large = self.state.table().bytes() > 4 * slice_bytes(&self.options) as u64;
             match is_large {

@@ -203,6 +203,8 @@ pub struct Outbox {
     pub headroom: Headroom,
     /// Whether `CLIENT PAUSE` is in force, during which expired keys are not deleted.
     pub is_paused: bool,
+    /// How far cluster time here may be ahead of the slowest member's wall clock.
+    pub clock_lead_ms: u64,
     /// The true time, while a batch that took long is being finished.
     pub late_at: Option<Time>,
     /// Set during a forced recovery, when any [former copy](crate::model::former_copies) may be the last.

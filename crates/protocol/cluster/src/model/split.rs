@@ -25,8 +25,6 @@ pub struct ChildState {
     /// Whether this node leads the parent, and so should lead the child at first.
     pub leads: bool,
     pub watched: Option<WatchedKeys>,
-    /// The time in the split's entry.
-    pub time_ms: u64,
 }
 
 pub fn child_in(entry: &Entry) -> Option<PartitionId> {

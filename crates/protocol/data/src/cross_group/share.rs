@@ -109,6 +109,9 @@ pub struct Share {
     settled: usize,
     bytes: usize,
     pieces: Pieces,
+    /// While set, reads do not delete the expired keys and fields that they meet.
+    pub keeps_expired: bool,
+    has_kept_expired: bool,
 }
 
 pub(super) fn command_of(arguments: &[Bytes]) -> Option<&'static Command> {
@@ -130,6 +133,10 @@ fn unchanged(reply: Value) -> Outcome {
 }
 
 impl Share {
+    pub fn has_kept_expired(&self) -> bool {
+        self.has_kept_expired
+    }
+
     pub fn changes(&self) -> &[Change] {
         &self.changes
     }
@@ -204,6 +211,9 @@ impl Share {
                     (&[], unchanged(Value::Integer(are_watches_unchanged.into())))
                 }
             };
+            if self.keeps_expired && command_of(arguments).is_some_and(Command::is_read) {
+                self.has_kept_expired |= outcome.mutation.take().is_some();
+            }
             if outcome.mutation.take_if(|mutation| mutation.check().is_err()).is_some() {
                 outcome.reply = errors::UNDECODABLE_MUTATION;
             }

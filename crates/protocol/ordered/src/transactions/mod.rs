@@ -187,6 +187,13 @@ impl Transactions {
         }
     }
 
+    /// Keeps open attempts from finding keys that a reply has shown as expired at this time.
+    pub fn record_hiding(&mut self, time_ms: u64) {
+        if self.has_locks() {
+            self.last_uses.record(None, time_ms);
+        }
+    }
+
     /// Whether a key that an open attempt has yet to lock may have been used after its time.
     fn is_overtaken(&self, id: AttemptId, locks: &LockSet, time_ms: u64) -> bool {
         let is_newer =

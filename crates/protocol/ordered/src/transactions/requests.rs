@@ -41,6 +41,8 @@ pub(super) enum Outcome {
     Fail(Reply),
     /// Once leadership is confirmed and this index is applied.
     Confirm(Value, u64),
+    /// The same for reads that have met expired keys whose deletion cannot be logged.
+    ConfirmUndeleted(u64),
     Wait(LockSet),
     Propose(Box<Prepared>, Option<Bytes>),
 }
@@ -127,6 +129,9 @@ impl Replica {
             Ok(Outcome::Confirm(reply, index)) => {
                 self.wake_blocked(&work, None, now);
                 self.confirm(work, reply, index, now, outbox);
+            }
+            Ok(Outcome::ConfirmUndeleted(index)) => {
+                self.confirm_undeleted(work, Value::OK, index, now, outbox)
             }
             Ok(Outcome::Propose(prepared, token)) => {
                 let (index, growth) = (self.raft.last_index() + 1, self.growth_of(&prepared));
@@ -225,6 +230,7 @@ impl Replica {
         let seed = earlier.as_ref().map_or_else(|| self.next_seed(), |earlier| earlier.seed);
         let (mut share, seen_before) = earlier.map_or_else(Default::default, |it| (it.share, it.seen_index));
         share.keep(run.valid_steps);
+        share.keeps_expired = !self.may_delete();
         if self.state.table().counts_reads() {
             self.evictions.accessed.extend(run.steps.iter().filter_map(Step::operand).map(position_of));
         }
@@ -287,11 +293,15 @@ impl Replica {
     }
 
     fn confirm_reads(&mut self, id: AttemptId, releases: bool) -> Result<Outcome, Refusal> {
-        let seen_index = self.transactions.attempts.get(&id).ok_or(Refusal::LocksLost)?.seen_index;
+        let attempt = self.transactions.attempts.get(&id).ok_or(Refusal::LocksLost)?;
+        let outcome = match releases && attempt.share.has_kept_expired() {
+            true => Outcome::ConfirmUndeleted(attempt.seen_index),
+            false => Outcome::Confirm(Value::OK, attempt.seen_index),
+        };
         if releases {
             self.transactions.release(id);
         }
-        Ok(Outcome::Confirm(Value::OK, seen_index))
+        Ok(outcome)
     }
 
     /// The attempt locks the staged key, and so does its intent. Without that lock the key is deleted.
@@ -321,6 +331,10 @@ impl Replica {
         }
         self.transactions.attempts.get_mut(&id).ok_or(Refusal::LocksLost)?.share.keep(share.valid_steps);
         let (stamp, attempt) = (self.stamp(now), &self.transactions.attempts[&id]);
+        // Its writes may rely on the deletions that its reads have left out.
+        if attempt.share.has_kept_expired() && self.may_delete() {
+            return Err(NOT_NOW);
+        }
         let view = self.share_view(attempt.time.local_ms, now, &outbox.locations);
         let prepared = replay(attempt.share.changes(), &view, &stamp);
         drop(view);

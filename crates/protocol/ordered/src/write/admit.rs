@@ -11,9 +11,10 @@ use consort_cluster::model::memory::must_refuse;
 use consort_cluster::model::refusal::Refusal;
 use consort_cluster::model::request::Call;
 use consort_cluster::model::run::{MAX_BYTES, is_cheap_write, may_join};
+use consort_data::Prepared;
 use consort_raft::ProposeRefused;
 use consort_raft::group::Acknowledgement;
-use consort_resp::ErrorCode;
+use consort_resp::{ErrorCode, Value};
 use consort_types::{CATALOGUE, Now, planted};
 
 use super::prepare::Draft;
@@ -78,8 +79,9 @@ impl Replica {
         }
         self.memory().reserve_padding(&work.call, &draft.prepared, self.table(), now.time, outbox)?;
         if draft.prepared.mutation.is_some() && is_read_only(&work.call) && !self.may_delete() {
-            self.prepare_before_expiry(&work.call, draft, &outbox.locations, now);
-            self.check_computed_keys(&work.call, now)?;
+            let reply = std::mem::replace(&mut draft.prepared.reply, Value::Null);
+            (draft.prepared, draft.hides_expired) = (Prepared::reply_only(reply), true);
+            self.state.observe(draft.stamp.time_ms, now.time);
         }
         if self.partition != CATALOGUE {
             outbox.locations.check_reserved(draft.prepared.mutation.as_ref())?;

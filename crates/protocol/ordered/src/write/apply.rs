@@ -94,7 +94,7 @@ impl Replica {
             payload.mutation.iter().for_each(|deletions| self.keep_purged(seal, deletions, now, outbox));
         }
         if outbox.is_paused && payload.mutation.is_none() {
-            self.reads.hide_expired(payload.time_ms);
+            self.reads.hidden_until_ms = self.reads.hidden_until_ms.max(payload.time_ms);
         }
         if payload.author.is_some() && self.changes_expired_key(payload) {
             payload.author = None;
@@ -117,7 +117,7 @@ impl Replica {
             self.changed_keys = changed.with(mutation, [digest, self.state.table().digest()]);
         }
         if let Some(split_record) = payload.split_record {
-            self.apply_split_record(split_record, (entry.index, payload.time_ms), now, outbox);
+            self.apply_split_record(split_record, entry.index, now, outbox);
         }
         if let Some((token, reply)) = &payload.token {
             self.proposals.forget_token(token);

@@ -8,7 +8,7 @@ use consort_cluster::model::placement::Placement;
 use consort_cluster::model::request::Call;
 use consort_cluster::model::version::Version;
 use consort_data::table::{LARGE_VALUE_BYTES, Usage};
-use consort_data::{Mutation, Prepared, Stamp, View};
+use consort_data::{Prepared, Stamp, View};
 use consort_resp::Value;
 use consort_types::Now;
 
@@ -22,6 +22,8 @@ pub(super) struct Draft {
     pub reported: Option<MemoryUsage>,
     /// What it adds to limited keyspaces, once it is admitted.
     pub growth: Vec<(Bytes, Usage)>,
+    /// It only reads, and has met expired keys whose deletion cannot be logged.
+    pub hides_expired: bool,
 }
 
 impl Replica {
@@ -35,21 +37,8 @@ impl Replica {
             stamp,
             reported,
             growth: Vec::new(),
+            hides_expired: false,
         }
-    }
-
-    /// Runs a read-only call again, at a time at which it has no expired keys to delete.
-    #[cold]
-    pub(super) fn prepare_before_expiry(
-        &self,
-        call: &Call,
-        draft: &mut Draft,
-        placement: &Placement,
-        now: Now,
-    ) {
-        let deletions = draft.prepared.mutation.iter().flat_map(Mutation::operations).flatten();
-        draft.stamp.time_ms = self.time_before_expiry(deletions.filter_map(|operation| operation.key()));
-        draft.prepared = self.run(call, &draft.stamp, placement, draft.reported.is_some(), now);
     }
 
     pub(super) fn run(

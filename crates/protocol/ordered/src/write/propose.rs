@@ -41,6 +41,9 @@ impl Replica {
             let min_index = self.last_pending_seen_by(&work.call).max(shown);
             outbox.count(self.partition, draft.prepared.counts);
             self.wake_blocked(&work, None, now);
+            if draft.hides_expired {
+                return self.confirm_undeleted(work, draft.prepared.reply, min_index, now, outbox);
+            }
             return self.confirm(work, draft.prepared.reply, min_index, now, outbox);
         }
         let index = self.raft.last_index() + 1;

@@ -54,6 +54,18 @@ fn attempt_that_was_reported_as_aborted_never_commits() {
 }
 
 #[test]
+fn read_finds_an_expired_key_absent_while_all_disks_are_full() {
+    let (mut cluster, leader) = start(None);
+    assert_eq!(cluster.execute(leader, &["SET", "a", "1", "PX", "300"]), ok());
+    cluster.ids().into_iter().for_each(|node| cluster.set_disk_full(node, true));
+    cluster.run_for(Duration::from_secs(1));
+    let Reply::Done(reply) = ask(&mut cluster, (leader, 1), run("GET a")) else { panic!("not done") };
+    let Some(RunReply::Ran { replies, .. }) = RunReply::from_value(reply) else { panic!("not run") };
+    assert_eq!((&replies[0].value, replies[0].has_written), (&consort_resp::Value::Null, false));
+    assert_eq!(ask(&mut cluster, (leader, 1), Verb::Confirm { releases: true }), ok());
+}
+
+#[test]
 fn isolated_home_reports_no_outcome() {
     for planted in [None, Some(Bug::DeposedHomeDecides)] {
         let (mut cluster, leader) = start(planted);

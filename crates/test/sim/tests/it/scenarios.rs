@@ -16,7 +16,7 @@ use consort_sim::Scenario;
 use consort_types::BugId;
 
 /// Bugs without a stored scenario. Raft's own tests detect most of them, and `cargo xtask mutants` detects
-/// `VoteNotPersisted`. The tests of `consort-cluster` detect the first seven.
+/// `VoteNotPersisted`. The tests of `consort-cluster` detect the first eight.
 const UNDETECTED: [BugId; 17] = [
     Bug::DeposedHomeDecides.id(),
     Bug::CommitAfterAbort.id(),
