@@ -322,8 +322,6 @@ pub struct Membership {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tokens {
     pub retention: Duration,
-    /// Per partition.
-    pub limit: usize,
 }
 
 /// Limits on the hints stored for unreachable replicas in keyspaces with `SLOPPY yes`.

@@ -155,7 +155,7 @@ fn defaults() -> Config {
             scrub_interval: Duration::from_secs(10),
             scrub_bytes_per_second: 4 << 20,
         },
-        tokens: Tokens { retention: Duration::from_secs(600), limit: 100_000 },
+        tokens: Tokens { retention: Duration::from_secs(600) },
         hints: Hints { bytes: 64 << 20, window: Duration::from_secs(3 * 3600) },
         membership: Membership {
             replace_after: Duration::from_secs(300),

@@ -314,7 +314,8 @@ fn nodes_in_one_line() {
 
 #[test]
 fn printed_configuration_round_trips() {
-    let text = "password = 'a\"b'\npeer_secret = \"s\"\nlog = \"info,server=debug\"\n[tokens]\nlimit = 7";
+    let text =
+        "password = 'a\"b'\npeer_secret = \"s\"\nlog = \"info,server=debug\"\n[tokens]\nretention = '7m'";
     let config = load_with(text).expect("valid").config;
     for explained in [false, true] {
         let printed = config.to_toml(explained, true);

@@ -680,7 +680,6 @@ impl Replica {
                 lag: self.raft.lag(),
                 has_follower_lease: self.raft.follower_lease_until() > Time(0),
                 tokens: self.state.tokens().len() as u64,
-                shortened_retention: self.state.tokens().shortened_retention(),
             }),
             staleness: self.reads.staleness(),
         }

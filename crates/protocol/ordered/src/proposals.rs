@@ -44,8 +44,9 @@ pub(super) struct Proposals {
     queue: VecDeque<Proposal>,
     /// Their mutations, on top of which later writes are prepared (leader only).
     pending: Pending,
-    /// Their idempotency tokens, each with its index (leader only).
-    tokens: BTreeMap<Bytes, u64>,
+    /// Their idempotency tokens, each with its index and the size of its reply (leader only).
+    tokens: BTreeMap<Bytes, (u64, usize)>,
+    token_bytes: usize,
     buffer: BytesMut,
     /// The last applied term, and the first index that was applied in it.
     term_start: (u64, u64),
@@ -81,12 +82,18 @@ impl Proposals {
         }
     }
 
-    pub fn record_token(&mut self, token: Bytes, index: u64) {
-        self.tokens.insert(token, index);
+    pub fn record_token(&mut self, (token, reply): (Bytes, Bytes), index: u64) {
+        self.forget_token(&token);
+        self.token_bytes += reply.len();
+        self.tokens.insert(token, (index, reply.len()));
     }
 
     pub fn forget_token(&mut self, token: &Bytes) {
-        self.tokens.remove(token);
+        self.token_bytes -= self.tokens.remove(token).map_or(0, |(_, bytes)| bytes);
+    }
+
+    pub fn token_bytes(&self) -> usize {
+        self.token_bytes
     }
 
     pub fn check_caller(&self, token: &[u8]) -> Result<(), Refusal> {
@@ -94,7 +101,7 @@ impl Proposals {
     }
 
     pub fn with_token(&self, token: &Bytes) -> Option<&Proposal> {
-        let index = *token::find(&self.tokens, token)?.1;
+        let (index, _) = *token::find(&self.tokens, token)?.1;
         Some(&self.queue[self.queue.partition_point(|proposal| proposal.index < index)])
     }
 
@@ -131,7 +138,7 @@ impl Proposals {
     /// The proposals remain, but no more writes are prepared on top of them.
     pub fn step_down(&mut self) {
         self.pending.clear();
-        self.tokens.clear();
+        (self.tokens, self.token_bytes) = Default::default();
     }
 
     /// Answers the proposals up to `index`, whose outcome this replica will never learn.

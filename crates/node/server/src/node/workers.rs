@@ -244,7 +244,6 @@ fn make_shard(index: usize, node: &Shared, recovered: Vec<Recovered>) -> Shard {
         max_payload_bytes: config.max_entry_bytes(),
         orders_pipelines: config.ordered_pipelines.unwrap_or(config.is_standalone),
         token_retention_ms: config.tokens.retention.as_millis() as u64,
-        token_limit: config.tokens.limit,
         hint_bytes: config.hints.bytes,
         hint_window: config.hints.window,
         hot_reads: config.hot_reads,

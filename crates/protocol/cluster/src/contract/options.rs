@@ -44,8 +44,6 @@ pub struct Options {
     pub fragment_bytes: usize,
     /// How long an idempotency token is kept after its write.
     pub token_retention_ms: u64,
-    /// The maximum number of tokens per partition; the oldest are evicted first.
-    pub token_limit: usize,
     /// The size of stored hints beyond which a fallback node accepts no more.
     pub hint_bytes: u64,
     /// How long fallback nodes store hints for an unreachable member.
@@ -117,7 +115,6 @@ impl Options {
             max_payload_bytes: 64 << 20,
             fragment_bytes: 2 << 20,
             token_retention_ms: 600_000,
-            token_limit: 100_000,
             hint_bytes: 64 << 20,
             hint_window: Duration::from_secs(3 * 3600),
             hot_reads: 0,

@@ -334,11 +334,16 @@ impl Replica {
     /// Always proposes an entry, whose commit proves that no other leader has written meanwhile.
     fn write_moving_keys(&mut self, verb: &MoveVerb, now: Now, outbox: &Outbox) -> Option<MoveReply> {
         if let MoveVerb::Load { operations, tokens, .. } = verb {
-            if let Some(refusal) =
-                move_refusal(self.memory().pressure(outbox)).filter(|_| operations.is_some())
+            if let Some(refusal) = move_refusal(self.memory().pressure(outbox))
+                .filter(|_| operations.is_some() || !tokens.is_empty())
             {
                 return (!self.memory().awaits_eviction(now.time, outbox))
                     .then(|| MoveReply::Failed(refusal.to_string()));
+            }
+            if let Err(Detour::Refuse(refusal)) =
+                tokens.iter().try_for_each(|(token, _)| self.check_room_for_token(token, now, outbox))
+            {
+                return Some(MoveReply::Failed(refusal.to_string()));
             }
             self.propose_tokens(tokens, now)?;
         }

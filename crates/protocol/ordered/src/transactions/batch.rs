@@ -109,9 +109,7 @@ impl Replica {
         let taken = attempt.batch.as_mut().and_then(|batch| batch.take(commit.requests.clone()));
         let (taken, seen_index) = (taken.ok_or(Refusal::LocksLost)?, attempt.seen_index);
         let (token, stored) = commit.token.clone().unzip();
-        if token.as_ref().is_some_and(|token| self.has_token(token)) {
-            return Err(Refusal::LocksLost);
-        }
+        token.iter().try_for_each(|token| self.check_new_token(token, now, outbox))?;
         if self.must_delay_writes(now) {
             return Err(NOT_NOW);
         }

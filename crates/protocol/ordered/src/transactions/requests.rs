@@ -24,6 +24,7 @@ use consort_types::{Now, PartitionId, Watch, planted};
 use super::Attempt;
 use super::intent::Intent;
 use super::time::AttemptTime;
+use crate::detour::Detour;
 use crate::feed::FeedRoom;
 use crate::write::known_reply;
 use crate::{Replica, context};
@@ -384,8 +385,15 @@ impl Replica {
         Ok(Outcome::Propose(Box::new(Prepared { mutation, ..Prepared::reply_only(Value::OK) }), None))
     }
 
-    pub(super) fn has_token(&self, token: &Bytes) -> bool {
-        self.state.tokens().reply(token).is_some() || self.proposals.with_token(token).is_some()
+    /// If another attempt has stored the token meanwhile, the next one finds its reply.
+    pub(super) fn check_new_token(&self, token: &Bytes, now: Now, outbox: &Outbox) -> Result<(), Refusal> {
+        if self.state.tokens().reply(token).is_some() || self.proposals.with_token(token).is_some() {
+            return Err(Refusal::LocksLost);
+        }
+        self.check_room_for_token(token, now, outbox).map_err(|detour| match detour {
+            Detour::Refuse(refusal) => refusal,
+            _ => NOT_NOW,
+        })
     }
 
     fn prepare_decision(
@@ -396,9 +404,7 @@ impl Replica {
         outbox: &mut Outbox,
     ) -> Result<Outcome, Refusal> {
         let (token, reply) = token.clone().unzip();
-        if token.as_ref().is_some_and(|token| self.has_token(token)) {
-            return Err(Refusal::LocksLost);
-        }
+        token.iter().try_for_each(|token| self.check_new_token(token, now, outbox))?;
         let mut prepared = self.check_share(id, share, now, outbox)?;
         self.keyspace_move.on_prepared(self.partition, prepared.mutation.as_ref());
         prepared.reply = reply.and_then(|reply| decode_value(&reply)).unwrap_or(Value::OK);

@@ -59,7 +59,8 @@ impl Replica {
         {
             return Err(refusal.into());
         }
-        self.check_memory(work, now, outbox)
+        self.check_memory(work, now, outbox)?;
+        work.call.token().map_or(Ok(()), |token| self.check_room_for_token(token, now, outbox))
     }
 
     /// Also completes the draft with its growth and its feed entries.

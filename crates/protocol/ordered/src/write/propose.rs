@@ -91,7 +91,7 @@ impl Replica {
         now: Now,
         outbox: &mut Outbox,
     ) {
-        let token_and_reply = token.clone().map(|token| (token, encode_value(&reply_for_retries(&reply))));
+        let token_and_reply = token.map(|token| (token, encode_value(&reply_for_retries(&reply))));
         let author = work.options.author;
         let payload = Payload {
             time_ms,
@@ -155,7 +155,7 @@ impl Replica {
             self.record_proposed(index, mutation, time_ms);
         }
         self.wake_blocked(&work, mutation.as_ref().map(|mutation| (index, mutation)), now);
-        if let Some(token) = token {
+        if let Some(token) = payload.token {
             self.proposals.record_token(token, index);
         }
         // Later entries must not be prepared with an earlier time than this one.
