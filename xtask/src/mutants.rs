@@ -50,9 +50,11 @@ const SMALL_SNAPSHOTS: &[&str] = &["--set", "storage.snapshot_log_bytes=16KiB"];
 /// Makes catch-up transfers span many chunks: chunks are as small as snapshots, and every write has its own
 /// key.
 const MANY_CHUNKS: &[&str] = &["--set", "storage.snapshot_log_bytes=16KiB", "--workloads", "writes"];
+const LEASES: &[&str] = &["--set", "reads.leases=yes"];
 const THREE_REGIONS: &[&str] = &["--regions", "eu=1,us=1,ap=1", "--rtt", "60ms"];
 /// The majority needs no distant node, and the load is too light to cost that one its leases.
-const DISTANT_HOLDER: &[&str] = &["--regions", "eu=2,us=1", "--rtt", "60ms", "--rate", "600"];
+const DISTANT_HOLDER: &[&str] =
+    &["--regions", "eu=2,us=1", "--rtt", "60ms", "--rate", "600", "--set", "reads.leases=yes"];
 const FOUR_NODES: &[&str] = &["--nodes", "4"];
 const FIVE_NODES: &[&str] = &["--nodes", "5"];
 /// Partitions move, with snapshots before and after.
@@ -66,7 +68,7 @@ const MUTANTS: &[Mutant] = &[
     mutant("ReadWithoutConfirming", "late ears", "default"),
     mutant("SessionIgnored", CUTS, "near"),
     mutant("BoundIgnored", CUTS, "within"),
-    mutant("LeaseTooLong", "late ears", "default"),
+    mutant("LeaseTooLong", "late ears", "default").with(LEASES),
     mutant("CommitIgnoresHolders", "delay", "default").with(DISTANT_HOLDER),
     mutant("ReadIgnoresAnnouncement", "delay", "default").with(THREE_REGIONS),
     mutant("MissingFence", CUTS, "async,semi"),
@@ -83,7 +85,7 @@ const MUTANTS: &[Mutant] = &[
     mutant("LostTailIgnored", OVERLAP, "relaxed"),
     mutant("StableBeforeDurable", OVERLAP, "relaxed"),
     mutant("CommitOfEarlierTerm", "isolate,kill,pause", "default"),
-    mutant("NoPromiseAfterRestart", "kill overlap", "default"),
+    mutant("NoPromiseAfterRestart", "kill overlap", "default").with(LEASES),
     mutant("MembershipNotReverted", "cut move", "default"),
     mutant("JointNeedsOneMajority", "cut move", "default"),
     mutant("SnapshotWithOldMembership", "drain,kill all", "default").with(MANY_MOVES),
@@ -96,7 +98,7 @@ const MUTANTS: &[Mutant] = &[
     mutant("ExpiryByFollower", "clock jump,clock drift", "default"),
     mutant("TokenLost", "kill,failover,isolate", "default"),
     mutant("ServesChildKeys", "split,delay", "default"),
-    mutant("LeaseDuringTransfer", "late failover", "default"),
+    mutant("LeaseDuringTransfer", "late failover", "default").with(LEASES),
     mutant("DuplicateApply", "mix messages", ""),
     mutant("ChecksumIgnored", "corrupt", ""),
     mutant("RepliesBeforeApplied", "keyspaces,delay", "default"),

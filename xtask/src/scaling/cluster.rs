@@ -94,6 +94,8 @@ impl Cluster {
                 commit_delay: Duration::ZERO,
                 ship_interval: Duration::ZERO,
                 snapshot_log_bytes: 1 << 40,
+                // A round of confirmation would hide the cost of a short read.
+                raft: consort_raft::Options { lease_reads: true, ..Default::default() },
                 ..Options::new(NodeId(number), number, number)
             };
             Shard::new(

@@ -166,7 +166,7 @@ pub struct Config {
     pub select_profiles: BTreeMap<u32, Profile>,
     /// The reads per second and replica at which a read replica is added; 0 means never.
     pub hot_reads: u32,
-    /// Whether reads may rely on this node's monotonic clock.
+    /// Whether strong reads may rely on this node's monotonic clock.
     pub lease_reads: bool,
     pub peer_secret: Secret,
     pub admin_password: Secret,

@@ -128,7 +128,7 @@ fn defaults() -> Config {
         databases: 16,
         select_profiles: BTreeMap::new(),
         hot_reads: 20_000,
-        lease_reads: true,
+        lease_reads: false,
         peer_secret: super::Secret::default(),
         admin_password: super::Secret::default(),
         tls: super::tls::Tls::default(),

@@ -353,7 +353,7 @@ fn the_reference_in_the_docs_is_up_to_date() {
 fn values_and_names_may_be_spelled_as_people_type_them() {
     let expected = load_with(
         "maxmemory = '1536MiB'\nredis_mode = 'standalone'\nredirect = 'never'\ndisconnect_on_failover = 'yes'\n\
-         maxmemory_policy = 'allkeys-lru'\nadmin.listen = '0.0.0.0:9001'\nreads.leases = 'no'\n\
+         maxmemory_policy = 'allkeys-lru'\nadmin.listen = '0.0.0.0:9001'\nreads.leases = 'yes'\n\
          limits.max_clients = 20000\nlimits.request_bytes = 64000000\ntiming.election_timeout = '500ms'\n\
          tokens.retention = '90m'",
     );
@@ -365,7 +365,7 @@ fn values_and_names_may_be_spelled_as_people_type_them() {
         ("disconnect_on_failover", "true"),
         ("maxmemory-policy", "ALLKEYS_LRU"),
         ("admin.listen", ":9001"),
-        ("reads.leases", "Off\n"),
+        ("reads.leases", "On\n"),
         ("limits.max_clients", "20_000"),
         ("limits.request_bytes", "64M"),
         ("Timing.election-timeout", "0.5s"),

@@ -48,15 +48,12 @@ struct Requirement {
     arrived_at: Time,
     /// The latest poll at that time.
     after_poll: u64,
-    /// `None` if clocks are not trusted, so that only a later poll counts.
-    max_age: Option<Duration>,
+    max_age: Duration,
 }
 
 impl Requirement {
     fn is_met_by(self, poll: Option<Start>) -> bool {
-        poll.is_some_and(|poll| {
-            poll.number > self.after_poll || self.max_age.is_some_and(|age| poll.at + age >= self.arrived_at)
-        })
+        poll.is_some_and(|poll| poll.number > self.after_poll || poll.at + self.max_age >= self.arrived_at)
     }
 }
 
@@ -103,10 +100,10 @@ impl Replica {
         let requirement = max_age.filter(|_| has_reads(&work.call)).map(|max_age| Requirement {
             arrived_at: now.time,
             after_poll: freshness.latest.map_or(0, |poll| poll.number),
-            max_age: raft.reads_trust_clock().then_some(max_age),
+            max_age,
         });
         if let Some(requirement) = requirement {
-            let half = Requirement { max_age: requirement.max_age.map(|age| age / 2), ..requirement };
+            let half = Requirement { max_age: requirement.max_age / 2, ..requirement };
             freshness.wants_poll |= !half.is_met_by(freshness.latest);
         }
         let is_fresh = requirement.is_none_or(|requirement| requirement.is_met_by(freshness.completed));

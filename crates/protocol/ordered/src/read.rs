@@ -84,7 +84,6 @@ impl Freshness {
             Consistency::Strong => false,
             Consistency::Eventual => true,
             Consistency::Session => covers_session,
-            Consistency::Bounded(_) if !options.reads_trust_clock() => false,
             Consistency::Bounded(_) => {
                 let max_age = level.max_staleness(options.clock_drift_ppm).unwrap_or_default();
                 let age = now.since(as_of);
@@ -570,13 +569,17 @@ impl Replica {
             || position.is_none_or(|position| {
                 position.is_covered_by(self.state.applied_term(), self.state.applied())
             });
-        self.reads.freshness.allows(
-            level,
-            covers_session,
-            self.raft.is_leader(),
-            &self.options.raft,
-            now.time,
-        )
+        let (freshness, options) = (&mut self.reads.freshness, &self.options.raft);
+        freshness.allows(level, covers_session, self.raft.is_leader(), options, now.time)
+            || (matches!(level, Consistency::Bounded(_)) && covers_session && self.is_current_by_clock(now))
+    }
+
+    /// Spares a leader's bounded reads the round that its strong reads take without a lease.
+    fn is_current_by_clock(&self, now: Now) -> bool {
+        !self.raft.has_lease(now.time)
+            && self.raft.leads_by_clock(now.time)
+            && self.is_serving()
+            && self.raft.visible_index() <= self.state.applied()
     }
 
     fn answer_weak_read(&mut self, work: Work, level: Consistency, now: Now, outbox: &mut Outbox) {

@@ -56,7 +56,7 @@ consort_types::planted_bugs! {
         StableBeforeDurable,
         /// A follower mistakes a new leader's rounds for delayed rounds of the former leader.
         RoundsOfFormerLeader,
-        /// Reads rely on the monotonic clock although `lease_reads` is off.
+        /// A leader answers strong reads under its lease although `lease_reads` is off.
         LeaseSettingIgnored,
         /// Timeouts and leaderships ignore the measured round trips.
         DistanceIgnored,

@@ -10,8 +10,8 @@
 //! In every case the leader must first commit an entry of its own term, since only then is its commit index
 //! current. Any index at or above [`Raft::visible_index`] at the read's arrival is correct.
 //!
-//! A lease assumes that clock *rates* differ by at most `clock_drift_ppm`, and only reads rely on it. Where a
-//! clock may stop, `lease_reads` is turned off and every read takes a round.
+//! A lease assumes that clock *rates* differ by at most `clock_drift_ppm`. A clock that stops breaks that, so
+//! strong reads use leases only on request ([`Raft::reads_trust_clock`]), and otherwise take a round.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -120,12 +120,26 @@ impl Raft {
         self.leading.as_ref().is_some_and(|leading| leading.rounds.confirmed_start() > Some(time))
     }
 
-    /// The end of the lease on this node's clock; `Time(0)` if there is none.
+    /// The end of the lease for strong reads on this node's clock; `Time(0)` if there is none.
     pub fn lease_until(&self) -> Time {
-        if !self.has_committed_in_term() || !self.options.reads_trust_clock() {
-            return Time(0);
+        // A leader that is a quorum by itself needs no clock to know that it leads.
+        let is_alone = || self.leading.as_ref().is_some_and(|leading| leading.rounds.confirmed() == u64::MAX);
+        if (self.reads_trust_clock() || is_alone()) && self.has_committed_in_term() {
+            self.raw_lease_until()
+        } else {
+            Time(0)
         }
-        self.raw_lease_until()
+    }
+
+    /// Like [`Raft::has_lease`], for bounded reads, which rely on the clock whatever the settings.
+    pub fn leads_by_clock(&self, now: Time) -> bool {
+        self.has_committed_in_term() && now < self.raw_lease_until()
+    }
+
+    /// An `async` primary already acknowledges writes under its lease. Confirming its reads would make them
+    /// wait for the replicas for which its writes do not wait.
+    pub(super) fn reads_trust_clock(&self) -> bool {
+        self.options.lease_reads || self.is_async() || planted!(self.options, Bug::LeaseSettingIgnored)
     }
 
     /// The end of the lease, whether or not an entry of this term is committed.

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use consort_types::timing::{ELECTION_TIMEOUT, HEARTBEAT, IMPLICIT_PROMISE};
-use consort_types::{BugId, Entry, NodeId, Packed, PersistToken, Urgency, Write, planted};
+use consort_types::{BugId, Entry, NodeId, Packed, PersistToken, Urgency, Write};
 use serde::{Deserialize, Serialize};
 
 use crate::group::Reconfiguration;
@@ -230,8 +230,8 @@ pub struct Options {
     /// The maximum difference between clock rates, in parts per million. A lease is shorter than the promise
     /// by this fraction.
     pub clock_drift_ppm: u32,
-    /// Whether reads may rely on the monotonic clock: on leases, and on the age of the state for bounded
-    /// reads. Turned off where that clock can stop, as in a paused virtual machine.
+    /// Whether strong reads may rely on leases, which is safe only where the monotonic clock never stops. It
+    /// may stop in a paused virtual machine.
     pub lease_reads: bool,
     /// The maximum payload bytes in one append.
     pub max_append_bytes: usize,
@@ -254,15 +254,6 @@ pub struct Options {
     pub planted: Option<BugId>,
 }
 
-impl Options {
-    pub fn reads_trust_clock(&self) -> bool {
-        if planted!(self, Bug::LeaseSettingIgnored) {
-            return true;
-        }
-        self.lease_reads
-    }
-}
-
 impl Default for Options {
     fn default() -> Self {
         Options {
@@ -270,7 +261,7 @@ impl Default for Options {
             implicit_promise: IMPLICIT_PROMISE,
             heartbeat_interval: HEARTBEAT,
             clock_drift_ppm: 50_000,
-            lease_reads: true,
+            lease_reads: false,
             max_append_bytes: 1 << 20,
             max_inflight_bytes: 8 << 20,
             memory_tail_bytes: 256 << 10,

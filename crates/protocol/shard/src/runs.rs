@@ -14,6 +14,7 @@ use consort_cluster::model::version::Version;
 use consort_data::Table;
 use consort_data::read_run::{Member, Output};
 use consort_ordered::split::{Destination, destination_of, refuse_after_split};
+use consort_raft::group::Acknowledgement;
 use consort_resp::Value;
 use consort_types::{Now, PartitionId, Time};
 
@@ -111,11 +112,19 @@ impl ReadsInPlace for Shard {
         let is_promising = round_trip.is_some_and(|time| time.is_zero())
             && match self.placement.replica_sets.get(&partition) {
                 Some(set) => set.leaderless.is_some() && self.placement.version >= Version::V5,
-                None => self.placement.version >= Version::V4 && self.options.raft.reads_trust_clock(),
+                None => self.placement.version >= Version::V4 && self.expects_lease(partition),
             }
             && !self.lacks_replicas(partition, now)
             && self.admission.is_calm(now);
         if is_promising { Fallback::Forward } else { Fallback::Requests }
+    }
+
+    /// Whether the group's leader usually has a lease, without which it declines forwarded reads.
+    fn expects_lease(&self, partition: PartitionId) -> bool {
+        let group = self.placement.groups.get(&partition);
+        self.options.raft.lease_reads
+            || self.placement.copies_of(partition) == 1
+            || group.is_some_and(|group| group.policy.acknowledgement == Acknowledgement::Async)
     }
 }
 

@@ -49,6 +49,10 @@ pub async fn start(
     // Several workers exercise the case where one has newer state than the other.
     settings.push(format!("workers={}", if seed.is_multiple_of(2) { 1 } else { 3 }));
     settings.extend(options.topology.setting());
+    // Odd seeds cover leases. Another binary may lack the setting.
+    if !seed.is_multiple_of(2) && options.binary.is_none() && options.upgrade_from.is_none() {
+        settings.push("reads.leases=yes".into());
+    }
     settings.extend(transactions::order_setting(options));
     let field = |setting: &str| consort_parse::word(setting.split('=').next().unwrap_or_default());
     settings.retain(|default| options.set.iter().all(|custom| field(custom) != field(default)));

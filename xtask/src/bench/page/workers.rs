@@ -91,9 +91,11 @@ pub fn measure(folder: &Path, program: &Path, round: Duration) -> Result<String,
     let (valkey, raft) = (bench.peer(Peer::RedisEverysec)?, bench.clusters(3, 1, Keyspace::Raft)?);
     add("`GET` at all nodes, to Valkey", bench.ratios(&raft, &valkey, GET)?);
     add("Pipelined `GET` at a follower, CPU µs", bench.follower_cpu_us(&raft)?);
-    shares.apply(raft.iter().flat_map(System::processes))?;
-    let gains = [bench.replica_gain(&raft[0])?, bench.replica_gain(&raft[1])?];
     drop(raft);
+    let leased = bench.clusters_with(3, 1, Keyspace::Raft, true)?;
+    shares.apply(leased.iter().flat_map(System::processes))?;
+    let gains = [bench.replica_gain(&leased[0])?, bench.replica_gain(&leased[1])?];
+    drop(leased);
     add("The same with twelve partitions", bench.follower_cpu_us(&bench.clusters(3, 12, Keyspace::Raft)?)?);
     add("Strong reads at all nodes, to the leader alone", gains);
 
@@ -120,9 +122,19 @@ impl Bench<'_> {
 
     /// One cluster for each number of [`WORKERS`]. They start together, since that is mostly waiting.
     fn clusters(&self, nodes: usize, partitions: u16, keyspace: Keyspace) -> Result<[System; 2], String> {
+        self.clusters_with(nodes, partitions, keyspace, false)
+    }
+
+    fn clusters_with(
+        &self,
+        nodes: usize,
+        partitions: u16,
+        keyspace: Keyspace,
+        leases: bool,
+    ) -> Result<[System; 2], String> {
         let start = |workers: usize| {
-            let name = format!("{}-{partitions}-{workers}", keyspace.describe().0).leak();
-            let settings = format!("partitions = {partitions}\nworkers = {workers}");
+            let name = format!("{}-{partitions}-{workers}-{leases}", keyspace.describe().0).leak();
+            let settings = format!("partitions = {partitions}\nworkers = {workers}\nreads.leases = {leases}");
             System::consort_nodes(
                 nodes,
                 &self.supervisor,

@@ -241,7 +241,11 @@ pub(super) const READS: &[Field] = &[
     },
     Field {
         path: "reads.leases",
-        about: "Whether this node may answer strong reads under a lease, grant leases to followers, and answer bounded reads by the age of its copy. All rely on its monotonic clock, which counts suspend but may stop in a paused or migrating virtual machine. With no, these reads first ask the other replicas, which costs a round trip per batch of reads.",
+        about: "Whether this node answers strong reads under a lease, and grants leases to followers. With no, \
+                the leader first asks the other replicas, which costs a round trip per batch of reads. Choose \
+                yes only if the node's monotonic clock never stops. It may stop in a paused or migrating \
+                virtual machine, and a strong read can then be stale. Bounded reads and keyspaces with ACK \
+                async rely on that clock with either value.",
         accepts: Accepts::Other("yes or no"),
         set: |draft, text| put(&mut draft.config.lease_reads, yes_or_no(text)?),
         get: |config| quoted(if config.lease_reads { "yes" } else { "no" }),

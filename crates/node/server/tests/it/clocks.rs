@@ -175,7 +175,7 @@ fn cut_off_node_answers_no_stale_read(cluster: &Cluster, node: usize) {
 
 #[test]
 fn slewed_clock_does_not_extend_a_lease() {
-    let rig = Rig::start("development.faults = 'yes'");
+    let rig = Rig::start("development.faults = 'yes'\nreads.leases = 'yes'");
     rig.cluster.client(0).call_until_success("SET key old");
     let holder = crate::local_reads::holder(&rig.cluster);
     // Ten times chrony's default, so that a stale read needs no luck.
@@ -185,7 +185,8 @@ fn slewed_clock_does_not_extend_a_lease() {
 
 #[test]
 fn longer_timeout_of_the_leader_does_not_extend_its_lease() {
-    let mut rig = Rig::start("development.faults = 'yes'\ntiming.election_timeout = '300ms'");
+    let mut rig =
+        Rig::start("development.faults = 'yes'\nreads.leases = 'yes'\ntiming.election_timeout = '300ms'");
     rig.cluster.client(0).call_until_success("SET key old");
     let node = &mut rig.cluster.nodes[0];
     node.kill();
@@ -198,10 +199,10 @@ fn longer_timeout_of_the_leader_does_not_extend_its_lease() {
 
 #[test]
 fn lease_expires_while_the_machine_is_suspended() {
-    resumed_leader_answers_no_stale_read("", Control::Suspended);
+    resumed_leader_answers_no_stale_read("reads.leases = 'yes'", Control::Suspended);
 }
 
 #[test]
-fn paused_vm_serves_no_stale_read_without_leases() {
-    resumed_leader_answers_no_stale_read("[reads]\nleases = \"no\"", Control::Paused);
+fn paused_vm_serves_no_stale_read_by_default() {
+    resumed_leader_answers_no_stale_read("", Control::Paused);
 }

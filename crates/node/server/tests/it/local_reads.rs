@@ -7,7 +7,7 @@ use crate::support::{Client, Cluster, eventually, start_at_version};
 
 const SETTINGS: &str = "partitions = 1\nworkers = 3\ndevelopment.rotate_connections = 'yes'\n\
                         development.faults = 'yes'\ntiming.election_timeout = '2s'\n\
-                        timing.request_timeout = '1s'";
+                        timing.request_timeout = '1s'\nreads.leases = 'yes'";
 
 fn has_lease(cluster: &Cluster, node: usize) -> bool {
     *field(&cluster.replicas(node)[0], "follower_lease") == Value::Integer(1)
@@ -98,7 +98,7 @@ fn counts_of_keys_keep_their_place_in_a_pipeline() {
 #[test]
 fn isolated_nodes_count_their_keys_without_waiting_for_the_request_timeout() {
     // The client gives up much earlier.
-    let settings = "development.faults = 'yes'\ntiming.request_timeout = '300s'\nreads.leases = 'no'";
+    let settings = "development.faults = 'yes'\ntiming.request_timeout = '300s'";
     let cluster = crate::regions::start(["eu", "us", "ap"], settings);
     let count = format!("CLUSTER COUNTKEYSINSLOT {}", consort_data::slot::key_slot(b"b"));
     cluster.client(0).call_until_ok("SET b v");
@@ -117,7 +117,7 @@ fn isolated_nodes_count_their_keys_without_waiting_for_the_request_timeout() {
 
 #[test]
 fn option_belongs_to_raft_keyspaces() {
-    let cluster = Cluster::start(1, "");
+    let cluster = Cluster::start(1, "reads.leases = 'yes'");
     let mut client = cluster.client(0);
     let mode = |client: &mut Client| text_of(field(&client.call("KEYSPACE INFO a:"), "local_reads"));
     client.call_until_ok("KEYSPACE CREATE a: STRATEGY raft local-reads ALL MAXMEMORY 1gb");

@@ -194,8 +194,8 @@ pub fn latency(
         false => consort_types::timing::IMPLICIT_PROMISE,
     };
     let lease = config.timing.election_timeout.min(longest).mul_f64(1.0 - drift);
-    let lease_reach = lease.checked_sub(config.timing.heartbeat).filter(|_| config.lease_reads);
-    let network = Network { round_trip: &round_trip, lease_reach };
+    let lease_reach = lease.saturating_sub(config.timing.heartbeat);
+    let network = Network { round_trip: &round_trip, lease_reach, lease_reads: config.lease_reads };
     latencies(catalogue, prefix, side, &|partition| state.observed_leader(partition), &network)
 }
 

@@ -233,8 +233,7 @@ impl Replica {
 
     fn is_fresh_enough(&self, level: Consistency, now: Now) -> bool {
         let max_age = level.max_staleness(self.options.raft.clock_drift_ppm).unwrap_or_default();
-        self.options.raft.reads_trust_clock()
-            && self.rounds.as_of.is_some_and(|as_of| now.time.since(as_of) <= max_age)
+        self.rounds.as_of.is_some_and(|as_of| now.time.since(as_of) <= max_age)
     }
 
     /// The size of a quorum that cannot be reached, and the error. With `for_write`, fallback nodes must be

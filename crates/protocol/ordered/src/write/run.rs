@@ -10,7 +10,6 @@ use consort_cluster::model::run::{MAX_BYTES, independent_reads, keys_in, reads_i
 use consort_data::Mutation;
 use consort_data::cross_group::Commands;
 use consort_data::reply_memory::memory_of;
-use consort_raft::group::Acknowledgement;
 use consort_resp::Value;
 use consort_types::{Now, planted};
 
@@ -22,12 +21,12 @@ use crate::detour::Detour;
 type RunDraft = (Draft, Vec<Mutation>);
 
 impl Replica {
-    /// Otherwise the reads of a run would delay its writes, or their expired keys have it refused.
+    /// Otherwise the expired keys that the reads of a run meet would have it refused.
     pub fn suits_reads_in_runs(&self) -> bool {
-        !self.raft.is_appointed() || (self.options.raft.reads_trust_clock() && self.may_delete())
+        !self.raft.is_appointed() || self.may_delete()
     }
 
-    pub(crate) fn write_run(&mut self, mut work: Work, now: Now, outbox: &mut Outbox) {
+    pub(crate) fn write_run(&mut self, work: Work, now: Now, outbox: &mut Outbox) {
         let drafted = match self.draft_run(&work, now, outbox) {
             Err(Detour::Refuse(refusal)) => {
                 self.draft_permitted(&work, now, outbox).unwrap_or(Err(refusal.into()))
@@ -50,10 +49,6 @@ impl Replica {
             });
         }
         consort_types::reached!("primary.run_with_reads", !parts.is_empty() && has_reads(&work.call));
-        if !parts.is_empty() && !self.options.raft.reads_trust_clock() && has_reads(&work.call) {
-            // A weaker level may rest on the lease, which reads must not trust here.
-            work.options.ack_level.get_or_insert(Acknowledgement::Sync);
-        }
         self.propose(work, draft, &parts, now, outbox);
     }
 

@@ -152,7 +152,7 @@ impl Raft {
     /// New voters thus make their first promises after the last grant.
     fn may_grant(&self, leading: &LeaderState, node: NodeId) -> bool {
         let hands_over = leading.lease_released || leading.transfer.is_some();
-        self.options.reads_trust_clock()
+        self.options.lease_reads
             && self.has_committed_in_term()
             && (!hands_over || planted!(self.options, Bug::TransferWithoutRevocation))
             && self.membership_is_committed()

@@ -34,7 +34,7 @@ impl Raft {
     /// Makes a follower keep renewing a lease, or give it back. Must be repeated after the leader changes.
     pub fn want_follower_lease(&mut self, is_wanted: bool) {
         self.holder.is_wanted = is_wanted
-            && self.options.reads_trust_clock()
+            && self.options.lease_reads
             && self.leader.id().is_some_and(|leader| leader != self.id)
             && !self.is_appointed()
             && !self.admission.is_pending()

@@ -214,7 +214,7 @@ fn two_leaders_in_one_term_panic() {
 
 #[test]
 fn a_transfer_makes_the_successor_lead_without_waiting() {
-    let mut group = Group::led_by_1(3);
+    let mut group = Group::with_leases(3);
     group.propose(1, "a").expect("it leads");
     let now = group.now;
     assert_eq!(
@@ -256,7 +256,7 @@ fn leader_accepts_no_write_that_a_slow_successor_would_discard() {
 
 #[test]
 fn transfer_that_fails_late_voids_the_lease_for_the_term() {
-    let mut group = Group::led_by_1(3);
+    let mut group = Group::with_leases(3);
     group.cut.insert((1, 3));
     group.advance_ms(10);
     group.cut.clear();

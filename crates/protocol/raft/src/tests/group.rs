@@ -79,6 +79,13 @@ impl Group {
         group
     }
 
+    /// Like [`Group::led_by_1`].
+    pub fn with_leases(count: u64) -> Group {
+        let mut group = Group::with_options(count, Options { lease_reads: true, ..Options::default() });
+        group.elect(1);
+        group
+    }
+
     pub fn add(&mut self, id: u64, membership: Membership) {
         let initial = Initial {
             snapshot: SnapshotMeta { membership, ..SnapshotMeta::default() },

@@ -12,7 +12,7 @@ fn has_lease(group: &mut Group, id: u64) -> bool {
 
 /// Replica 1 leads, and replica 3 holds a lease.
 fn with_holder(count: u64) -> Group {
-    let mut group = Group::led_by_1(count);
+    let mut group = Group::with_leases(count);
     group.raft(3).want_follower_lease(true);
     group.settle();
     assert!(has_lease(&mut group, 3));
@@ -175,7 +175,7 @@ fn restarted_holder_needs_the_entries_that_it_had_received() {
 #[test]
 fn distant_forwarder_commits_once_it_and_the_leader_have_synced() {
     for slow in [1, 2] {
-        let mut group = Group::led_by_1(3);
+        let mut group = Group::with_leases(3);
         let row = [2, 3].map(|id| (NodeId(id), Duration::from_millis(60)));
         group.raft(1).set_distances(&Distances([(NodeId(1), row.into())].into()).into());
         group.cut.extend([(2, 1), (3, 1)]);

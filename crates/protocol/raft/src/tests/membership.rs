@@ -175,7 +175,7 @@ fn truncated_membership_is_reverted() {
 
 #[test]
 fn idle_group_quiesces_and_wakes_on_activity() {
-    let mut group = Group::led_by_1(3);
+    let mut group = Group::with_leases(3);
     group.propose(1, "a").expect("it leads");
     group.advance_ms(3_000);
     for id in 1..=3 {

@@ -19,7 +19,8 @@ fn restart_with(group: &mut Group, id: u64, timeout_ms: u64, is_explicit: bool) 
 /// Replica 1 leads.
 fn with_timeouts(timeouts_ms: &[u64], is_explicit: bool, planted: Option<BugId>) -> Group {
     let (heartbeat_interval, quiesce_after) = (Duration::from_millis(20), Duration::from_secs(60));
-    let options = Options { heartbeat_interval, quiesce_after, planted, ..Options::default() };
+    let options =
+        Options { heartbeat_interval, quiesce_after, planted, lease_reads: true, ..Options::default() };
     let mut group = Group::with_options(timeouts_ms.len() as u64, options);
     (1..).zip(timeouts_ms).for_each(|(id, ms)| restart_with(&mut group, id, *ms, is_explicit));
     group.elect(1);

@@ -16,7 +16,7 @@ fn sent_heartbeats(group: &mut Group) -> usize {
 
 #[test]
 fn a_leader_with_a_lease_answers_at_once() {
-    let mut group = Group::led_by_1(3);
+    let mut group = Group::with_leases(3);
     group.propose(1, "a").expect("it leads");
     group.take_sent();
     group.read(1, 7);
@@ -25,8 +25,21 @@ fn a_leader_with_a_lease_answers_at_once() {
 }
 
 #[test]
+fn by_default_only_a_sole_voter_answers_without_a_round() {
+    for count in [1, 3] {
+        let mut group = Group::led_by_1(count);
+        group.propose(1, "a").expect("it leads");
+        group.isolate(1);
+        let now = group.now;
+        assert_eq!(group.raft(1).has_lease(now), count == 1);
+        group.read(1, 7);
+        assert_eq!(reads(&mut group, 1).len(), usize::from(count == 1));
+    }
+}
+
+#[test]
 fn lease_is_shorter_than_the_promise_and_starts_at_send_time() {
-    let mut group = Group::led_by_1(3);
+    let mut group = Group::with_leases(3);
     group.propose(1, "a").expect("it leads");
     let sent_at = group.now;
     group.isolate(1);
@@ -41,7 +54,7 @@ fn lease_is_shorter_than_the_promise_and_starts_at_send_time() {
 
 #[test]
 fn read_without_a_lease_needs_a_new_round() {
-    let mut group = Group::led_by_1(3);
+    let mut group = Group::with_leases(3);
     group.propose(1, "a").expect("it leads");
     group.isolate(1);
     group.advance_ms(290);
@@ -54,7 +67,7 @@ fn read_without_a_lease_needs_a_new_round() {
 
 #[test]
 fn reply_to_an_earlier_round_confirms_nothing() {
-    let mut group = Group::led_by_1(3);
+    let mut group = Group::with_leases(3);
     group.propose(1, "a").expect("it leads");
     group.cut.extend([(2, 1), (3, 1)]);
     group.advance_ms(290);
@@ -81,7 +94,7 @@ fn reply_to_an_earlier_round_confirms_nothing() {
 
 #[test]
 fn follower_batches_read_index_requests() {
-    let mut group = Group::led_by_1(3);
+    let mut group = Group::with_leases(3);
     group.propose(1, "a").expect("it leads");
     group.take_sent();
     let now = group.now;
@@ -96,7 +109,7 @@ fn follower_batches_read_index_requests() {
 
 #[test]
 fn lost_read_index_request_is_retried_and_duplicate_reply_ignored() {
-    let mut group = Group::led_by_1(3);
+    let mut group = Group::with_leases(3);
     group.propose(1, "a").expect("it leads");
     group.cut.insert((3, 1));
     group.read(3, 1);
@@ -120,7 +133,7 @@ fn lost_read_index_request_is_retried_and_duplicate_reply_ignored() {
 
 #[test]
 fn reads_are_refused_when_the_leader_is_lost() {
-    let mut group = Group::led_by_1(3);
+    let mut group = Group::with_leases(3);
     group.isolate(3);
     group.read(3, 1);
     group.advance_ms(601);
@@ -138,7 +151,7 @@ fn reads_are_refused_when_the_leader_is_lost() {
 
 #[test]
 fn new_leader_delays_reads_until_its_first_commit() {
-    let mut group = Group::led_by_1(3);
+    let mut group = Group::with_leases(3);
     group.propose(1, "a").expect("it leads");
     group.isolate(1);
     let now = group.now;

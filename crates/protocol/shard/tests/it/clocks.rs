@@ -74,37 +74,49 @@ fn stream_ids_follow_cluster_time() {
 
 /// A paused machine cannot tell how long it has been isolated: by its clock, the network partition has only
 /// just begun.
+fn answers_when_isolated(mut cluster: Cluster, consistency: Consistency) -> bool {
+    let leader = cluster.leader();
+    assert_eq!(cluster.execute(leader, &["SET", "key", "1"]), ok());
+    cluster.run_for(Duration::from_millis(100));
+    cluster.isolate(leader);
+    let read = cluster.send_get(leader, consistency, false);
+    cluster.wait(read) == bulk("1")
+}
+
 #[test]
-fn isolated_replica_without_leases_serves_no_strong_or_bounded_read() {
-    for lease_reads in [true, false] {
-        for consistency in [Consistency::Strong, Consistency::Bounded(1000)] {
-            let mut cluster = Cluster::with(3, |options| options.raft.lease_reads = lease_reads);
-            let leader = cluster.leader();
-            assert_eq!(cluster.execute(leader, &["SET", "key", "1"]), ok());
-            let read = cluster.send_get(leader, consistency, false);
-            assert_eq!(cluster.wait(read), bulk("1"));
-            cluster.isolate(leader);
-            let read = cluster.send_get(leader, consistency, false);
-            assert_eq!(cluster.wait(read) == bulk("1"), lease_reads, "{consistency:?}");
-        }
+fn isolated_leader_serves_strong_reads_only_if_leases_or_async_were_chosen() {
+    let answers = |cluster| answers_when_isolated(cluster, Consistency::Strong);
+    assert!(!answers(Cluster::new(3)));
+    assert!(answers(Cluster::with(3, |options| options.raft.lease_reads = true)));
+    for ack in [Acknowledgement::Sync, Acknowledgement::SemiSync(1)] {
+        assert!(!answers(Cluster::primary_replica(3, ack, |_| {})), "{ack:?}");
+        assert!(answers(Cluster::primary_replica(3, ack, |options| options.raft.lease_reads = true)));
+    }
+    assert!(answers(Cluster::primary_replica(3, Acknowledgement::Async, |_| {})));
+}
+
+#[test]
+fn leader_answers_bounded_reads_without_a_round() {
+    for cluster in both_strategies() {
+        assert!(answers_when_isolated(cluster, Consistency::Bounded(10)));
     }
 }
 
 #[test]
-fn isolated_primary_without_leases_answers_no_read_of_a_run() {
-    for lease_reads in [true, false] {
-        let mut cluster = Cluster::primary_replica(3, Acknowledgement::Async, |options| {
-            options.raft.lease_reads = lease_reads
-        });
+fn isolated_primary_answers_the_reads_of_a_run_only_with_async() {
+    for ack in [Acknowledgement::Sync, Acknowledgement::SemiSync(1), Acknowledgement::Async] {
+        let mut cluster = Cluster::primary_replica(3, ack, |_| {});
         let primary = cluster.leader();
-        let done = |count: &'static str| {
-            Reply::Done(Value::Array(vec![Value::Integer(count.parse().unwrap()), Value::bulk(count)]))
-        };
-        let run = cluster.send_run(primary, &[&["INCR", "key"], &["GET", "key"]]);
-        assert_eq!(cluster.wait(run), done("1"));
+        assert_eq!(cluster.execute(primary, &["SET", "old", "1"]), ok());
         cluster.isolate(primary);
-        let run = cluster.send_run(primary, &[&["INCR", "key"], &["GET", "key"]]);
-        assert_eq!(cluster.wait(run) == done("2"), lease_reads);
+        // Only the first run has an effect.
+        let runs =
+            ["new", "old"].map(|key| cluster.send_run(primary, &[&["SETNX", key, "2"], &["GET", "old"]]));
+        for run in runs {
+            let reply = cluster.wait(run).into_value();
+            let has_read = matches!(&reply, Value::Array(replies) if replies[1] == Value::bulk("1"));
+            assert_eq!(has_read, ack == Acknowledgement::Async, "{ack:?}: {reply:?}");
+        }
     }
 }
 

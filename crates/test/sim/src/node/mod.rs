@@ -63,8 +63,6 @@ pub struct Node {
     pub generation: u64,
     pub process: Option<Process>,
     pub paused_until: TrueTime,
-    /// The end of the latest pause in which its clocks stood still.
-    pub thawed_at: TrueTime,
     pub slow_faults: u32,
     /// A factor on the time of its disk operations, until the fault phase ends.
     pub disk_slowdown: u64,

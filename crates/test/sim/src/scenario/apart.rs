@@ -55,7 +55,6 @@ impl Scenario {
         scenario.workload.levels = vec![Session, bounded, bounded, Eventual];
         scenario.workload.token_per_mille = 0;
         scenario.workload.think = 60 * MILLISECOND;
-        scenario.no_leases = random.chance(200);
         scenario
     }
 }

@@ -1,11 +1,19 @@
 //! Scenarios of [`Focus::Clocks`]: clock faults on top of the usual faults of some strategy.
 
+use consort_cluster::model::consistency::Consistency;
+use consort_raft::group::Acknowledgement;
+
 use super::draw::planned;
 use super::{Fault, Focus, PlannedFault, Scenario};
 use crate::clock::{MILLISECOND, SECOND};
 use crate::random::Random;
 
 impl Scenario {
+    /// Leases are not for machines whose clocks stop.
+    pub(super) fn suits_leases(&self) -> bool {
+        self.faults.iter().all(|planned| planned.fault != Fault::Freeze)
+    }
+
     pub(super) fn draw_with_wrong_clocks(random: &mut Random) -> Scenario {
         const STRATEGIES: [Option<Focus>; 7] = [
             None,
@@ -21,13 +29,19 @@ impl Scenario {
             true => Some(Focus::Reads),
             false => *random.pick(&STRATEGIES),
         };
-        let mut scenario = match strategy {
+        let draw = || match strategy {
             Some(strategy) => Scenario::draw_focused(strategy, random),
             None => Scenario::draw(random),
         };
+        // `ACK async` and bounded reads promise nothing if a clock stops.
+        let mut scenario = std::iter::repeat_with(draw)
+            .find(|drawn| fault != Fault::Freeze || drawn.acknowledgement != Some(Acknowledgement::Async))
+            .expect("it is endless");
+        if fault == Fault::Freeze {
+            scenario.workload.levels.retain(|level| !matches!(level, Consistency::Bounded(_)));
+        }
         scenario.wall_trusted = false;
         scenario.most_clocks_right = fault == Fault::WallStep;
-        scenario.no_leases = fault == Fault::Freeze;
         // Keys must outlive the tolerance for an early expiry to show.
         scenario.workload.ttl_factor = 20;
         scenario.faults.retain(|planned| planned.fault != Fault::WallJump);

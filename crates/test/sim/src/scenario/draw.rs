@@ -156,7 +156,7 @@ impl Scenario {
             sync_time: (0..nodes).map(|_| disk_speed(random)).collect(),
             wall_trusted,
             most_clocks_right: false,
-            no_leases: false,
+            leases: false,
             varies_settings: false,
             all_read_locally: false,
             relays: false,

@@ -45,6 +45,7 @@ impl Scenario {
         let mut scenario = std::iter::repeat_with(|| Scenario::draw_focused(base, random))
             .find(is_suited)
             .expect("it is endless");
+        scenario.leases = scenario.suits_leases();
         scenario.all_read_locally = random.chance(800);
         if matches!(base, Elections | Members | Moves | Pauses | Splits) {
             (scenario.program, scenario.clients) = (Some(Program::LocalReads), 2);

@@ -351,9 +351,9 @@ pub struct Scenario {
     /// Only a minority of the wall clocks is ever far off, so no key may expire more than two seconds early.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub most_clocks_right: bool,
-    /// Reads rely on no clock (`reads.leases = "no"`).
+    /// Strong reads rely on leases (`reads.leases = "yes"`).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub no_leases: bool,
+    pub leases: bool,
     /// Each process draws its own timeouts and other settings.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub varies_settings: bool,
@@ -440,7 +440,7 @@ impl Scenario {
             max_inflight_bytes: self.consensus.max_inflight_bytes,
             memory_tail_bytes: self.consensus.memory_tail_bytes,
             max_apply_entries: self.consensus.max_apply_entries,
-            lease_reads: !self.no_leases,
+            lease_reads: self.leases,
             early_timeouts: if self.consensus.quick_start { 10 } else { 0 },
             quiesce_after: std::time::Duration::from_nanos(self.consensus.quiet_after),
             #[cfg(feature = "planted-bugs")]

@@ -40,11 +40,12 @@ impl Resources {
 }
 
 impl Scenario {
-    /// Deploys a random one of each two seeds, because a sweep may give a focus only even ones.
+    /// Deploys a random one of each two seeds, because a sweep may give a focus only even ones. Half
+    /// of the others use leases.
     pub(super) fn deployed_in_half(self, seed: u64) -> Scenario {
         let mut random = Random::for_stream(seed / 2, DEPLOYMENT_STREAM);
         if random.below(2) != seed % 2 {
-            return self;
+            return Scenario { leases: self.leases || (self.suits_leases() && random.chance(500)), ..self };
         }
         let workers = *random.pick(&[3, 3, 4, 5]);
         let resources = Resources { workers, ..self.resources.unwrap_or(Resources::ample(workers)) };

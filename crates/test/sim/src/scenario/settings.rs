@@ -15,7 +15,8 @@ impl Scenario {
         use Focus::{Elections, Members, Moves, Pauses, Primary, Reads, Splits, Upgrades};
         let base =
             *random.pick(&[Elections, Members, Moves, Pauses, Primary, Primary, Reads, Splits, Upgrades]);
-        let mut scenario = Scenario { varies_settings: true, ..Scenario::draw_focused(base, random) };
+        let mut scenario =
+            Scenario { varies_settings: true, leases: true, ..Scenario::draw_focused(base, random) };
         if matches!(base, Elections | Members | Moves | Pauses | Splits) && random.chance(500) {
             (scenario.program, scenario.clients) = (Some(Program::LocalReads), 2);
             scenario.all_read_locally = true;

@@ -27,7 +27,6 @@ impl World {
         let (id, at) = (self.nodes[node].id.0, self.at);
         self.log(|| format!("node {id} and its clock are frozen for {} ms", (until - at) / MILLISECOND));
         self.nodes[node].paused_until = until;
-        self.nodes[node].thawed_at = until;
         self.nodes[node].clock.freeze(at, until);
         self.counters.add("clock.frozen");
     }

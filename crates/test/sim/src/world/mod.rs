@@ -530,7 +530,6 @@ fn new_node(id: NodeId, scenario: &Scenario, mut random: Random) -> Node {
         generation: 0,
         process: None,
         paused_until: 0,
-        thawed_at: 0,
         slow_faults: 0,
         disk_slowdown: 1,
         hung_since: None,

@@ -95,14 +95,10 @@ impl World {
                     && !status.ordered().and_then(|ordered| ordered.group.as_ref()).is_some_and(all_hold)
             })
         };
-        // A machine whose clocks stood still cannot know that its lease is over (`docs/clocks.md`).
-        let lease = self.scenario.raft().election_timeout.as_nanos() as u64;
-        let was_frozen = self.at < self.nodes[node].thawed_at + lease;
         // A semi-sync write's copy may have been made before the successor consulted that member.
         if self.scenario.acknowledgement == Some(Acknowledgement::Async)
             && !matches!(ack_level, Some(Acknowledgement::SemiSync(_)))
             && latest > term
-            && !was_frozen
             && self.nodes[node].process.as_ref().is_some_and(leads)
         {
             let id = self.nodes[node].id.0;

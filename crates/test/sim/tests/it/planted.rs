@@ -20,7 +20,8 @@ enum Sabotage {
 }
 
 fn scenario(seed: u64, focus: Option<Focus>, sabotage: Sabotage) -> Scenario {
-    let drawn = Scenario::bare(seed, focus);
+    let mut drawn = Scenario::bare(seed, focus);
+    drawn.leases |= matches!(sabotage, Sabotage::Consensus(bug) if bug == RaftBug::LeaseTooLong.id());
     match sabotage {
         Sabotage::SyncsLie => Scenario { syncs_lie: true, ..drawn },
         Sabotage::Consensus(bug) => Scenario { planted: Some(bug), ..drawn },

@@ -27,6 +27,6 @@ fn distant_reads_are_local_only_on_request() {
     assert!(all[0] >= 99, "{all:?}");
     let auto = shares("read", |_| ());
     assert!(auto[1] > 20 && auto[2] == 0, "{auto:?}");
-    let off = shares("read", |scenario| (scenario.all_read_locally, scenario.no_leases) = (true, true));
+    let off = shares("read", |scenario| (scenario.all_read_locally, scenario.leases) = (true, false));
     assert_eq!(off[0], 0);
 }

@@ -36,7 +36,9 @@ pub fn explain(prefix: &[u8], catalogue: &Catalogue, config: &Config) -> Vec<(&'
     let failure = "a holder that fails delays writes once, by about 0.3 s";
     let asks = "a strong read at a follower takes a round trip to the leader";
     let mut cost = match mode {
-        _ if !config.lease_reads => format!("{asks}, since reads.leases is no"),
+        _ if !config.lease_reads => {
+            format!("{asks}, and the leader asks a majority, since reads.leases is no")
+        }
         _ if catalogue.version < Version::V4 => format!("{asks}, until the upgrade is finalized"),
         LocalReads::No => asks.to_owned(),
         LocalReads::Auto => format!(

@@ -113,7 +113,7 @@ const OPTIONS: &[KeyspaceOption] = &[
         "local-reads",
         "auto|all|no",
         &[StrategyKind::Raft],
-        "The followers that serve strong reads under a lease: near ones while reads dominate, all, or none.",
+        "With reads.leases, the followers that hold a lease: near ones while reads dominate, all, or none.",
     ),
 ];
 

@@ -27,8 +27,10 @@ const SAMPLED_NODES: usize = 16;
 pub struct Network<'a> {
     /// The round trip between two different nodes, if it has been measured.
     pub round_trip: &'a dyn Fn(NodeId, NodeId) -> Option<Duration>,
-    /// The longest round trip at which heartbeats renew a lease in time; `None` if leases are off.
-    pub lease_reach: Option<Duration>,
+    /// The longest round trip at which heartbeats renew a lease in time.
+    pub lease_reach: Duration,
+    /// The setting `reads.leases`.
+    pub lease_reads: bool,
 }
 
 /// Over a region's nodes and the slots that they serve.
@@ -190,7 +192,8 @@ impl<'a> Model<'a> {
             let round = self.reach(*node, &voters, majority(replicas.len()))?;
             let write = round.max(self.reach_regions(*node, &voters).unwrap_or_default());
             let (holders, announced_after) = Default::default();
-            Some(Leader { node: *node, read: self.confirmation(round), write, holders, announced_after })
+            let read = self.confirmation(round, self.network.lease_reads);
+            Some(Leader { node: *node, read, write, holders, announced_after })
         };
         let mut leaders: Vec<Leader> =
             self.suitable_leaders(&voters).iter().map(leader).collect::<Option<_>>()?;
@@ -207,12 +210,15 @@ impl<'a> Model<'a> {
     /// Accounts for leases and announcements. With `LOCAL-READS all`, every replica is assumed to serve
     /// reads.
     fn add_followers(&self, leader: &mut Leader, voters: &[NodeId], majority: usize) -> Option<()> {
-        let reach = self.network.lease_reach.filter(|_| self.catalogue.has_distant_leases(self.number));
+        let has_leases = self.network.lease_reads && self.catalogue.has_distant_leases(self.number);
         let without = |nodes: &[NodeId], node| Vec::from_iter(nodes.iter().copied().filter(|it| *it != node));
         for node in without(voters, leader.node) {
             let others = self.reach(leader.node, &without(voters, node), majority - 1)?;
             let renewal = others + self.round_trip(leader.node, node)?;
-            if reach.is_some_and(|reach| renewal <= reach) && !self.catalogue.witness_nodes.contains(&node) {
+            if has_leases
+                && renewal <= self.network.lease_reach
+                && !self.catalogue.witness_nodes.contains(&node)
+            {
                 leader.holders.push(node);
             }
             if self.catalogue.region_of(node) != self.catalogue.region_of(leader.node) {
@@ -239,12 +245,13 @@ impl<'a> Model<'a> {
             false => self.suitable_leaders(&in_sync),
         };
         let primary = |node: NodeId| {
-            let read = self.confirmation(self.reach(node, &in_sync, in_sync.len())?);
+            // An asynchronous primary reads and acknowledges under a lease.
+            let needs_lease = options.acknowledgement == Acknowledgement::Async;
+            let round = self.reach(node, &in_sync, in_sync.len())?;
+            let read = self.confirmation(round, needs_lease || self.network.lease_reads);
             let write = self.reach(node, &in_sync, copies.min(in_sync.len()))?;
             // If too few regions are here, writes are refused, but reads may still be served.
             let write = write.max(self.reach_regions(node, &in_sync).unwrap_or_default());
-            // An asynchronous primary acknowledges only under a lease.
-            let needs_lease = options.acknowledgement == Acknowledgement::Async;
             let (holders, announced_after) = Default::default();
             Some(Leader {
                 node,
@@ -271,8 +278,8 @@ impl<'a> Model<'a> {
     }
 
     /// How long a strong read waits on a leader whose heartbeat round takes `round`.
-    fn confirmation(&self, round: Duration) -> Duration {
-        if self.network.lease_reach.is_some_and(|reach| round <= reach) { Duration::ZERO } else { round }
+    fn confirmation(&self, round: Duration, uses_lease: bool) -> Duration {
+        if uses_lease && round <= self.network.lease_reach { Duration::ZERO } else { round }
     }
 
     fn request(&self, group: &Group<'_>, from: NodeId, is_write: bool) -> Option<Estimate> {
@@ -292,10 +299,6 @@ impl<'a> Model<'a> {
                 };
                 let bound = match self.level.filter(|_| !is_write) {
                     None | Some(Consistency::Strong) => return via_leader(from),
-                    // A bound relies on clocks as a lease does.
-                    Some(Consistency::Bounded(_)) if self.network.lease_reach.is_none() => {
-                        return via_leader(from);
-                    }
                     Some(Consistency::Bounded(ms)) => Some(Duration::from_millis(ms.into())),
                     Some(Consistency::Session | Consistency::Eventual) => None,
                 };
@@ -304,7 +307,9 @@ impl<'a> Model<'a> {
                 let (hop, reader) =
                     near.filter_map(|node| Some((self.round_trip(from, node)?, node))).min()?;
                 // A replica refreshes itself at half the bound. If that takes longer, it makes strong reads.
-                let wait = match bound {
+                // The leader knows by its clock that it is current.
+                let is_current = |it: &Leader| it.node == reader && it.read <= self.network.lease_reach;
+                let wait = match bound.filter(|_| !leaders.iter().all(is_current)) {
                     Some(bound) => Some(via_leader(reader)?).filter(|refresh| refresh.max * 2 > bound),
                     None => None,
                 };

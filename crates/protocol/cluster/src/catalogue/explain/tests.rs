@@ -219,9 +219,13 @@ fn two_regions(policy: Policy) -> Catalogue {
 
 /// The mean read and write latency from each region in milliseconds, if n3 is `far_ms` from the others.
 fn latency(catalogue: &Catalogue, down: &[u64], far_ms: u64) -> String {
+    latency_with(true, catalogue, down, far_ms)
+}
+
+fn latency_with(lease_reads: bool, catalogue: &Catalogue, down: &[u64], far_ms: u64) -> String {
     let round_trip =
         |a: NodeId, b: NodeId| Some(Duration::from_millis(if a.max(b).0 == 3 { far_ms } else { 2 }));
-    let network = Network { round_trip: &round_trip, lease_reach: Some(Duration::from_millis(220)) };
+    let network = Network { round_trip: &round_trip, lease_reach: Duration::from_millis(220), lease_reads };
     let side = &explain(catalogue, b"k:", &Fault::Down(nodes(down))).unwrap().sides[0];
     let ms =
         |time: Option<latency::Estimate>| time.map_or("-".into(), |time| time.mean.as_millis().to_string());
@@ -235,6 +239,19 @@ fn leases_trade_the_latency_of_reads_for_that_of_writes() {
     catalogue.local_reads.insert("k:".into(), crate::model::local_reads::LocalReads::All);
     assert_eq!(latency(&catalogue, &[], 80), "eu 0/81, us 0/82");
     assert_eq!(latency(&catalogue, &[], 300), "eu 0/3, us 300/302", "too far for a lease");
+}
+
+#[test]
+fn without_leases_only_strong_reads_of_synchronous_groups_take_a_round() {
+    let primary = |ack| Policy::PrimaryReplica { number: 0, options: PrimaryReplica::new(ack) };
+    let latency = |catalogue: &Catalogue| latency_with(false, catalogue, &[], 80);
+    assert_eq!(latency(&two_regions(primary(Acknowledgement::Sync))), "eu 81/81, us 160/160");
+    assert_eq!(latency(&two_regions(primary(Acknowledgement::Async))), "eu 1/1, us 80/80");
+    let mut catalogue = two_regions(Policy::Raft);
+    catalogue.local_reads.insert("k:".into(), crate::model::local_reads::LocalReads::All);
+    assert_eq!(latency(&catalogue), "eu 3/3, us 82/80");
+    catalogue.reads.insert("k:".into(), Consistency::Bounded(200));
+    assert_eq!(latency(&catalogue), "eu 0/3, us 0/80");
 }
 
 #[test]
