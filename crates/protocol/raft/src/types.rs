@@ -10,9 +10,9 @@ use consort_types::timing::{ELECTION_TIMEOUT, HEARTBEAT, IMPLICIT_PROMISE};
 use consort_types::{BugId, Entry, NodeId, Packed, PersistToken, Urgency, Write};
 use serde::{Deserialize, Serialize};
 
+use crate::Message;
 use crate::group::Reconfiguration;
 use crate::regions::{RegionQuorum, RegionRule};
-use crate::{Bug, Message};
 
 const VERSION: u8 = 1;
 const VERSION_UNADMITTED: u8 = 2;
@@ -250,7 +250,7 @@ pub struct Options {
     /// How many times this node has restarted without its unsynced data, after a machine crash or a disk
     /// failure (`primary::relaxed_durability`).
     pub losses: u64,
-    /// A [`Bug`], or one of a crate that builds on this one.
+    /// A [`Bug`](crate::Bug), or one of a crate that builds on this one.
     pub planted: Option<BugId>,
 }
 

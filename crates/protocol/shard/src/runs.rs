@@ -118,7 +118,9 @@ impl ReadsInPlace for Shard {
             && self.admission.is_calm(now);
         if is_promising { Fallback::Forward } else { Fallback::Requests }
     }
+}
 
+impl Shard {
     /// Whether the group's leader usually has a lease, without which it declines forwarded reads.
     fn expects_lease(&self, partition: PartitionId) -> bool {
         let group = self.placement.groups.get(&partition);
@@ -126,9 +128,7 @@ impl ReadsInPlace for Shard {
             || self.placement.copies_of(partition) == 1
             || group.is_some_and(|group| group.policy.acknowledgement == Acknowledgement::Async)
     }
-}
 
-impl Shard {
     /// For an ordered group.
     pub(super) fn serve_reads(&mut self, partition: PartitionId, work: Work, now: Now) {
         let (Call::Admin(Admin::Reads(reads)), true) = (&work.call, self.leads(partition)) else {

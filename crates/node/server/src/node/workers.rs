@@ -242,7 +242,6 @@ fn make_shard(index: usize, node: &Shared, recovered: Vec<Recovered>) -> Shard {
         raft: raft_options(node),
         snapshot_log_bytes: config.storage.snapshot_log_bytes,
         max_payload_bytes: config.max_entry_bytes(),
-        orders_pipelines: config.ordered_pipelines.unwrap_or(config.is_standalone),
         token_retention_ms: config.tokens.retention.as_millis() as u64,
         hint_bytes: config.hints.bytes,
         hint_window: config.hints.window,

@@ -284,7 +284,6 @@ impl Catalogue {
             keyspaces_numbered: self.keyspaces_numbered,
             cross_slot: self.cross_slot_policy(),
             is_splitting: self.split.is_some() || self.partitions_wanted as usize > self.partitions.len(),
-            was_founded_small: self.growth.is_some(),
             moving: self.moving_keys().map(std::sync::Arc::new),
             switched_at: self.keyspace_moves.switched_at,
             reserved: self.reserved_keys(),

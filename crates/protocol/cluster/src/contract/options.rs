@@ -56,8 +56,6 @@ pub struct Options {
     pub split_step_keys: usize,
     /// The bytes of requests that each group may have in flight however long they take.
     pub min_window_bytes: usize,
-    /// Whether pipelines keep their order across groups although the cluster was not founded small.
-    pub orders_pipelines: bool,
     /// Group commit: the longest that a write waits to share a log batch and frames while earlier writes are
     /// in flight. Zero disables it.
     pub group_commit_delay: Duration,
@@ -121,7 +119,6 @@ impl Options {
             split_after: Duration::ZERO,
             min_window_bytes: 32 << 10,
             split_step_keys: 2048,
-            orders_pipelines: false,
             group_commit_delay: Duration::from_millis(2),
             commit_delay: Options::COMMIT_DELAY,
             ship_interval: Options::SHIP_INTERVAL,

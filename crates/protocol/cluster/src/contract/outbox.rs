@@ -111,9 +111,8 @@ impl Work {
     }
 
     /// Whether it must keep its place in its pipeline through a split.
-    pub fn keeps_order(&self, orders_pipelines: bool, placement: &Placement) -> bool {
-        (orders_pipelines || placement.was_founded_small)
-            && placement.version >= Version::V3
+    pub fn keeps_order(&self, placement: &Placement) -> bool {
+        placement.version >= Version::V3
             && (self.ordered || matches!(self.requester, Requester::Remote { .. }))
             && self.weak_level().is_none()
     }

@@ -90,9 +90,6 @@ pub struct Placement {
     /// Whether a split is decided or under way.
     #[serde(skip)]
     pub is_splitting: bool,
-    /// Whether the cluster was founded with one partition because it was small.
-    #[serde(skip)]
-    pub was_founded_small: bool,
     #[serde(skip)]
     pub moving: Option<Arc<MovingKeys>>,
     /// The value of `keyspaces_numbered` after the last switch of a keyspace move.

@@ -135,8 +135,7 @@ impl<H: Host> Dispatch<H> {
 
     pub(super) fn is_ordered_across_groups(&self) -> bool {
         !planted!(self.options, Bug::PipelineOvertakesAcrossGroups)
-            && (self.host.orders_pipelines(&self.node.borrow_placement())
-                || self.pipeline.borrow().has_missed_repeat)
+            && (self.host.orders_pipelines() || self.pipeline.borrow().has_missed_repeat)
     }
 
     /// Such a script cannot run again across groups once later commands have overtaken it. The others need no

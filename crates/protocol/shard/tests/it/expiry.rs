@@ -181,7 +181,7 @@ fn read_that_meets_an_expired_key_during_a_split_keeps_its_place_in_the_pipeline
     // The split moves both keys, only the expired one, or neither.
     assert!(key_slot(b"b") < key_slot(b"a"));
     for first_slot in [key_slot(b"b"), key_slot(b"a"), key_slot(b"a") + 1] {
-        let mut cluster = Cluster::with(3, |options| options.orders_pipelines = true);
+        let mut cluster = Cluster::new(3);
         cluster.set_version(Version::V3);
         let leader = cluster.leader();
         assert_eq!(cluster.execute(leader, &["SET", "b", "first"]), ok());
