@@ -97,7 +97,8 @@ def start(options: argparse.Namespace, stack: ExitStack) -> tuple[list[int], Cal
 
     def run(node: int, flag: str) -> subprocess.Popen[bytes]:
         checked(LIBC.setns(namespaces[node - 1], CLONE_NEWNET))
-        process = subprocess.Popen([options.binary, "server", flag, "--config", folder / f"n{node}.toml"])
+        command = [options.binary, "server", flag, "--config", folder / f"n{node}.toml"]
+        process = subprocess.Popen(command, env=os.environ | {"CONSORT_PROTECTED_MODE": "no"})
         stack.enter_context(process)
         stack.callback(process.kill)
         return process

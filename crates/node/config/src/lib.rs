@@ -23,6 +23,7 @@ mod max_memory;
 mod nodes;
 mod parse;
 mod print;
+mod protection;
 pub mod redact;
 mod redis_names;
 pub mod redis_server;
@@ -128,8 +129,8 @@ pub struct Config {
     pub listen_peer: Address,
     pub listen_unix: Option<PathBuf>,
     pub unix_mode: u32,
-    /// Set only by `consort redis-server`.
-    pub redis: Option<redis_server::Access>,
+    /// Set only by `consort redis-server`, which may listen for clients on several addresses.
+    pub redis_ports: Option<Vec<ClientPort>>,
     /// The HTTP address for the status page, metrics and health checks; `None` disables them.
     pub listen_admin: Option<Address>,
     /// Whether `/metrics` includes the series of the first release.
@@ -167,6 +168,8 @@ pub struct Config {
     pub lease_reads: bool,
     pub peer_secret: Secret,
     pub admin_password: Secret,
+    /// Whether ports without authentication serve only loopback addresses.
+    pub protected_mode: bool,
     pub tls: tls::Tls,
     pub limits: Limits,
     pub timing: Timing,
@@ -187,11 +190,6 @@ impl Config {
         if self.is_standalone { "standalone" } else { "cluster" }
     }
 
-    /// Whether a host must prove that it belongs to the cluster before the peer port admits it.
-    pub fn authenticates_peers(&self) -> bool {
-        self.peer_secret.is_set() || self.tls.mode(tls::Port::Peer) == tls::Mode::Required
-    }
-
     pub fn has_port(&self, port: tls::Port) -> bool {
         match port {
             tls::Port::Client | tls::Port::Peer => true,
@@ -203,12 +201,7 @@ impl Config {
     pub fn client_ports(&self) -> Vec<ClientPort> {
         let is_plain = self.tls.mode(tls::Port::Client) == tls::Mode::Off;
         let only = ClientPort { address: self.listen_client.clone(), is_plain, is_optional: false };
-        self.redis.as_ref().map_or(vec![only], |redis| redis.ports.clone())
-    }
-
-    /// Whether only this machine's clients are admitted while the default user needs no password.
-    pub fn is_protected(&self) -> bool {
-        self.redis.as_ref().is_some_and(|redis| redis.is_protected)
+        self.redis_ports.clone().unwrap_or(vec![only])
     }
 
     pub fn listen_sentinel(&self) -> Option<Address> {

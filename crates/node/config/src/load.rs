@@ -119,7 +119,7 @@ fn defaults() -> Config {
         listen_peer: Address::loopback(17000),
         listen_unix: None,
         unix_mode: 0o700,
-        redis: None,
+        redis_ports: None,
         listen_admin: None,
         legacy_metrics: true,
         partitions: None,
@@ -142,6 +142,7 @@ fn defaults() -> Config {
         lease_reads: false,
         peer_secret: super::Secret::default(),
         admin_password: super::Secret::default(),
+        protected_mode: true,
         tls: super::tls::Tls::default(),
         limits: Limits {
             max_clients: 10_000,

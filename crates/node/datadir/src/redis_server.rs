@@ -22,11 +22,11 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// For other ways of starting a node: refuses a partly loaded folder, and names Redis' files in a new one.
 pub fn check(config: &Config) -> Result<(), Error> {
-    if config.redis.is_none() && config.data.join(MARKER).exists() {
+    if config.redis_ports.is_none() && config.data.join(MARKER).exists() {
         let folder = config.data.display();
         return Err(Error::Refused(format!("{folder} is partly loaded: run consort redis-server again")));
     }
-    if config.redis.is_none() && !identity::path(&config.data).exists() {
+    if config.redis_ports.is_none() && !identity::path(&config.data).exists() {
         let is_of_redis = |path: &PathBuf| {
             path.ends_with("appendonlydir") || path.extension().is_some_and(|it| it == "rdb" || it == "aof")
         };

@@ -140,6 +140,12 @@ impl Roster {
         self.content.lock().clone()
     }
 
+    /// The peer addresses of the members other than `myself`.
+    pub fn other_peers(&self, myself: &str) -> Vec<consort_config::Address> {
+        let others = self.content().nodes.into_iter().filter(|(name, _)| name != myself);
+        others.filter_map(|(_, other)| consort_config::Address::parse(&other.peer)).collect()
+    }
+
     /// Durably replaces the member list.
     pub fn replace(&self, next: MemberList) -> Result<(), Error> {
         let _writing = self.writing.lock();

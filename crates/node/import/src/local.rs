@@ -4,8 +4,8 @@ use std::io;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
-use consort_config::Config;
 use consort_config::tls::Port;
+use consort_config::{Address, Config};
 use consort_process::scan;
 use consort_resp::{Limits, Value, ValueDecoder, encode_request};
 use consort_state::Shared;
@@ -113,12 +113,25 @@ impl Local {
     }
 }
 
+/// The client port's loopback address, if it has one. Protected mode may admit no other.
+fn over_loopback(config: &Config) -> Option<Address> {
+    let addresses = config.client_ports().into_iter().map(|port| port.address);
+    addresses.filter(|address| address.port == config.listen_client.port).find_map(|address| {
+        match address.host.as_str() {
+            "0.0.0.0" => Some(Address::loopback(address.port)),
+            "::" => Some(Address { host: "::1".into(), ..address }),
+            _ => address.is_loopback().then_some(address),
+        }
+    })
+}
+
 async fn connect(config: &Config) -> io::Result<Stream> {
     if let Some(path) = &config.listen_unix {
         return Ok(consort_tls::from_unix(tokio::net::UnixStream::connect(path).await?)?.into());
     }
     let (address, tls) = (&config.myself().client, &config.tls);
-    let socket = TcpStream::connect((address.host.as_str(), address.port)).await?;
+    let dialed = over_loopback(config).filter(|_| !address.is_loopback()).unwrap_or(address.clone());
+    let socket = TcpStream::connect((dialed.host.as_str(), dialed.port)).await?;
     if !tls.dials(Port::Client) {
         return Ok(socket.into());
     }

@@ -119,7 +119,9 @@ pub fn environment() -> Vec<(String, String)> {
 }
 
 pub fn show(options: &ShowOptions) -> Result<ExitCode, String> {
-    terminal::document(&configuration(&options.from)?.to_toml(options.explain, options.secrets));
+    let config = configuration(&options.from)?;
+    config.check_peers(&[])?;
+    terminal::document(&config.to_toml(options.explain, options.secrets));
     Ok(ExitCode::SUCCESS)
 }
 

@@ -81,7 +81,7 @@ spec:
             - { name: CONSORT_TLS_CERT_FILE, value: /etc/consort/tls/tls.crt }
             - { name: CONSORT_TLS_KEY_FILE, value: /etc/consort/tls/tls.key }
             - { name: CONSORT_TLS_CA_FILE, value: /etc/consort/tls/ca.crt }
-            # Otherwise anyone who shares the issuer could log in without a password.
+            # Clients log in with passwords, so a certificate of another issuer must not get them refused.
             - { name: CONSORT_TLS_CLIENT_CERTIFICATES, value: "off" }
             - { name: CONSORT_CACERT, value: /etc/consort/tls/ca.crt }
             {{- end }}

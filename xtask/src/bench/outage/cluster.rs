@@ -170,6 +170,8 @@ fn consort(node: usize, folder: &Path, program: &Path) -> Result<Command, String
     }
     let mut command = command_on(node, program);
     nodes::clear_settings(&mut command);
+    // Open, like the other products. Earlier releases ignore the variable.
+    command.env("CONSORT_PROTECTED_MODE", "no");
     command.args(["server", "--bootstrap", "--config"]).arg(write(folder.join("consort.toml"), &text)?);
     Ok(command)
 }

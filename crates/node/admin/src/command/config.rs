@@ -214,6 +214,11 @@ const PARAMETERS: &[Parameter] = &[
         setter: Setter::Notifications,
     },
     fixed("port", |context| context.config.listen_client.port.to_string(), SET_IN_FILE),
+    fixed(
+        "protected-mode",
+        |context| if context.config.protected_mode { "yes" } else { "no" }.into(),
+        SET_IN_FILE,
+    ),
     Parameter {
         name: "proto-max-bulk-len",
         get: |context| context.settings.bulk_bytes.get().to_string(),

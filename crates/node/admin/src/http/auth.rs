@@ -12,6 +12,8 @@ use consort_state::Context;
 
 const CHALLENGE: &str = "Basic realm=\"Consort\", charset=\"UTF-8\"";
 const REFUSAL: &str = "this port requires admin_password, by Basic authentication or as a bearer token\n";
+const PROTECTED: &str = "protected mode: this port has no password, so it serves only loopback addresses. Set \
+    admin_password_file, or restart with the setting protected_mode as no to serve anyone\n";
 
 /// Health probes stay open, because load balancers and Kubernetes cannot read a password from a secret.
 pub async fn require(
@@ -22,9 +24,13 @@ pub async fn require(
 ) -> Response {
     let password = &context.config.admin_password;
     let given = request.headers().get(header::AUTHORIZATION).and_then(|value| password_in(value.as_bytes()));
-    let is_open = !password.is_set() || request.uri().path().starts_with("/health/");
-    if is_open || given.as_ref().is_some_and(|given| password.matches(given)) {
+    let is_open = !password.is_set() && !context.config.is_protected_from(peer.ip());
+    let is_probe = request.uri().path().starts_with("/health/");
+    if is_open || is_probe || given.as_ref().is_some_and(|given| password.matches(given)) {
         return next.run(request).await;
+    }
+    if !password.is_set() {
+        return (StatusCode::FORBIDDEN, PROTECTED).into_response();
     }
     // A browser first asks without a password.
     if given.is_some() {

@@ -15,8 +15,8 @@ pub(super) const PROTOCOL: &[Field] = &[
     Field {
         path: "password",
         about: "The password that clients must give in AUTH or HELLO before any other command. If empty, this \
-             node accepts the passwords of the other members, and is open only if the cluster has none. \
-             Removing the setting does not open the cluster.",
+             node accepts the passwords of the other members, and is open only if the cluster has none; \
+             see `protected_mode`. Removing the setting does not open the cluster.",
         accepts: Accepts::Other("a string, empty for none"),
         set: |draft, text| put(&mut draft.config.password.text, secret(text)?),
         get: |config| quoted(config.password.text.as_deref().unwrap_or_default()),

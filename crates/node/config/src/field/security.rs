@@ -1,9 +1,9 @@
-//! Secrets of the peer and HTTP ports, and TLS.
+//! Protected mode, the secrets of the peer and HTTP ports, and TLS.
 
 use std::path::PathBuf;
 
 use super::{Field, put, quoted};
-use crate::parse::secret;
+use crate::parse::{secret, yes_or_no};
 use crate::tls::{Mode, Port, parse_client_certificates};
 use crate::units::Accepts;
 
@@ -15,9 +15,22 @@ pub(super) fn quoted_path(path: &Option<PathBuf>) -> String {
 
 pub(super) const SECRETS: &[Field] = &[
     Field {
+        path: "protected_mode",
+        about: "Whether a port without authentication refuses connections from addresses other than loopback. \
+             The client port needs a password, the Sentinel port `sentinel.password`, the peer port \
+             `peer_secret` and the HTTP port `admin_password`. Required TLS also suffices for peers, and \
+             required client certificates for the first two. Health probes are always answered. With no, \
+             anyone who reaches such a port can use it.",
+        accepts: Accepts::Other("yes or no"),
+        set: |draft, text| put(&mut draft.config.protected_mode, yes_or_no(text)?),
+        get: |config| quoted(if config.protected_mode { "yes" } else { "no" }),
+        secret: false,
+    },
+    Field {
         path: "peer_secret",
         about: "The shared secret with which nodes authenticate each other. It must be the same on all nodes. \
-             If empty, any connection to the peer port is trusted, unless that port requires TLS.",
+             If empty, and the peer port does not require TLS, that port trusts every connection that \
+             `protected_mode` admits.",
         accepts: Accepts::Other("a string, empty for none"),
         set: |draft, text| put(&mut draft.config.peer_secret.text, secret(text)?),
         get: |config| quoted(config.peer_secret.text.as_deref().unwrap_or_default()),
@@ -77,8 +90,8 @@ pub(super) const TLS: &[Field] = &[
     Field {
         path: "tls.ca_file",
         about: "The CAs that sign the certificates of nodes and clients, in PEM. Whoever can get a \
-             certificate from them can join the cluster, unless there is a `peer_secret`, and can log \
-             in as any user.",
+             certificate from them can join the cluster, unless there is a `peer_secret`. With \
+             `tls.certificate_login`, they can also log in as any user.",
         accepts: Accepts::Other("a path, empty for none"),
         set: |draft, text| put(&mut draft.config.tls.ca_file, secret(text)?.map(PathBuf::from)),
         get: |config| quoted_path(&config.tls.ca_file),
@@ -129,11 +142,20 @@ pub(super) const TLS: &[Field] = &[
     },
     Field {
         path: "tls.client_certificates",
-        about: "Whether the client and Sentinel ports ask for a certificate. On the client port, one whose \
-             common name is an enabled user logs in as that user, without a password.",
+        about: "Whether the client and Sentinel ports ask for a certificate. It replaces no password, \
+             unless `tls.certificate_login` is set.",
         accepts: Accepts::Other("off, optional or required"),
         set: |draft, text| put(&mut draft.config.tls.client_certificates, parse_client_certificates(text)?),
         get: |config| quoted(config.tls.client_certificates()),
+        secret: false,
+    },
+    Field {
+        path: "tls.certificate_login",
+        about: "Whether a client certificate whose common name is an enabled user logs in as that user on the \
+             client port, without a password. That includes the user default.",
+        accepts: Accepts::Other("yes or no"),
+        set: |draft, text| put(&mut draft.config.tls.certificate_login, yes_or_no(text)?),
+        get: |config| quoted(if config.tls.certificate_login { "yes" } else { "no" }),
         secret: false,
     },
     Field {

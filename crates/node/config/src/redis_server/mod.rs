@@ -15,12 +15,13 @@ use crate::redis_names::{advice, is_among};
 use crate::{Address, ClientPort, Config, ConfigError, Loaded, Sources};
 
 /// Settings that mean the same as a field.
-const FIELDS: [(&str, &str); 9] = [
+const FIELDS: [(&str, &str); 10] = [
     ("availability-zone", "zone"),
     ("databases", "databases"),
     ("loglevel", "log"),
     ("maxclients", "limits.max_clients"),
     ("maxmemory", "maxmemory"),
+    ("protected-mode", "protected_mode"),
     ("requirepass", "password"),
     ("tls-client-cert-file", "tls.remote_cert_file"),
     ("tls-client-key-file", "tls.remote_key_file"),
@@ -49,14 +50,6 @@ const REFUSED: [(&str, &str, &str); 14] = [
     ("tls-key-file-pass tls-client-key-file-pass", "", "store the key without a passphrase"),
     ("unixsocketgroup", "", "put the socket in a folder with that group and the setgid bit"),
 ];
-
-/// Redis' rules of access that no field expresses.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Access {
-    pub ports: Vec<ClientPort>,
-    pub is_protected: bool,
-    pub certificates_log_in: bool,
-}
 
 #[derive(Debug)]
 pub struct RedisServer {
@@ -93,8 +86,8 @@ impl RedisServer {
             from.set("listen.unix_mode", mode);
         }
         from.limits();
-        let (access, users, appends) =
-            (from.access(), from.users()?, from.value("appendonly", "yes or no", boolean));
+        let (ports, users, appends) =
+            (from.ports(), from.users()?, from.value("appendonly", "yes or no", boolean));
         let (files, unused_log) = from.files(appends);
         let saves =
             from.rest.iter().rfind(|it| it.name == "save").is_none_or(|it| !it.values.concat().is_empty());
@@ -111,7 +104,7 @@ impl RedisServer {
         let Loaded { mut config, mut warnings } =
             crate::load(Sources { file: None, environment: &environment, flags: &from.flags })?;
         let address = |port: Option<&ClientPort>| port.map_or(Address::loopback(0), |it| it.address.clone());
-        config.listen_client = address(access.ports.first());
+        config.listen_client = address(ports.first());
         // Several servers may share a directory.
         let instance =
             match (config.listen_client.port, config.listen_unix.as_ref().and_then(|it| it.file_name())) {
@@ -126,7 +119,7 @@ impl RedisServer {
         }
         if !is_set("CONSORT_NODES") {
             // The node dials itself with TLS if it has any.
-            let client = address(access.ports.iter().min_by_key(|port| port.is_plain));
+            let client = address(ports.iter().min_by_key(|port| port.is_plain));
             config.nodes[0].client =
                 if client.host == "0.0.0.0" { Address::loopback(client.port) } else { client };
             if !is_set("CONSORT_LISTEN_PEER") {
@@ -140,7 +133,7 @@ impl RedisServer {
         if config.password.is_set() && users.contains_key("default") {
             warnings.push("the rules of the user default replace requirepass, as in Redis".into());
         }
-        config.redis = Some(access);
+        config.redis_ports = Some(ports);
         Ok(RedisServer { config, warnings, ignored, parameters, users, files, logfile, pidfile, daemonize })
     }
 }
@@ -193,7 +186,7 @@ impl Translation {
         }
     }
 
-    fn access(&mut self) -> Access {
+    fn ports(&mut self) -> Vec<ClientPort> {
         let [port, tls_port] = [("port", 6379u16), ("tls-port", 0)].map(|(name, default)| {
             self.value(name, "a number up to 65535", |text| text.parse().ok()).unwrap_or(default)
         });
@@ -224,9 +217,11 @@ impl Translation {
             self.copy("tls-ca-cert-file", "tls.ca_file");
             let allows_ours = |text: &str| text.contains("1.2").then_some(());
             self.value("tls-protocols", "a list with TLSv1.2, which cannot be turned off", allows_ours);
+            if self.choice("tls-auth-clients-user", "off", "CN") {
+                self.set("tls.certificate_login", "yes");
+            }
         }
-        let certificates_log_in = self.choice("tls-auth-clients-user", "off", "CN");
-        Access { ports, is_protected: self.switch("protected-mode", true), certificates_log_in }
+        ports
     }
 
     fn users(&mut self) -> Result<BTreeMap<String, Vec<String>>, String> {

@@ -81,6 +81,7 @@ pub struct Tls {
     /// Indexed by [`Port`].
     pub(super) modes: [Option<Mode>; 4],
     pub(super) client_certificates: ClientCertificates,
+    pub certificate_login: bool,
     live: Arc<Live>,
 }
 
@@ -116,9 +117,9 @@ impl Tls {
         ["off", "optional", "required"][self.client_certificates as usize]
     }
 
-    /// Whether every client has shown a certificate.
-    pub fn authenticates_clients(&self) -> bool {
-        self.mode(Port::Client) == Mode::Required && self.client_certificates == ClientCertificates::Required
+    /// Whether every client of the client or Sentinel port has shown a certificate.
+    pub fn authenticates_clients(&self, port: Port) -> bool {
+        self.mode(port) == Mode::Required && self.client_certificates == ClientCertificates::Required
     }
 
     /// Checks the settings, and reads the files for the first time.
@@ -137,7 +138,7 @@ impl Tls {
         if self.remote_cert_file.is_some() != self.remote_key_file.is_some() {
             return Err("set both tls.remote_cert_file and tls.remote_key_file, or neither".into());
         }
-        if requires_certificates && !self.authenticates_clients() {
+        if requires_certificates && !self.authenticates_clients(Port::Client) {
             return Err(
                 "tls.client_certificates is required, but the client port accepts plain connections, \
                         which have none; accepted: tls.client_mode = required"

@@ -36,8 +36,15 @@ static TLS_REQUIRED: LazyLock<String> = LazyLock::new(|| format!("-{}\r\n", know
 static REJECTION: LazyLock<String> = LazyLock::new(|| format!("-{TOO_MANY_CLIENTS}\r\n"));
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Clients know this error by its first words.
 const PROTECTED: &[u8] = b"-DENIED Redis is running in protected mode: the default user has no password, so \
-    only clients on this machine are accepted. Set requirepass, or restart with --protected-mode no\r\n";
+    only connections from loopback addresses are accepted. Set password_file (or requirepass), or restart with \
+    the setting protected_mode (or protected-mode) as no to serve anyone\r\n";
+const SENTINEL_PROTECTED: &[u8] = b"-DENIED Redis is running in protected mode: the Sentinel port has no \
+    password, so only connections from loopback addresses are accepted. Set sentinel.password, or restart with \
+    the setting protected_mode as no to serve anyone\r\n";
+const PASSWORD_UNKNOWN: &[u8] =
+    b"-CLUSTERDOWN this node is starting, and does not know yet whether the cluster has a password\r\n";
 /// Both addresses of a connection over a Unix socket.
 const UNIX: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 0));
 
@@ -148,10 +155,6 @@ pub async fn accept_sentinel_clients(node: &Shared, listener: Option<TcpListener
 fn register(context: &Context, port: Port, incoming: Incoming) -> Option<(TcpStream, Session)> {
     context.stats.connections_received.add(1);
     let (socket, peer) = (&incoming.socket, incoming.peer.unwrap_or(UNIX));
-    if context.config.is_protected() && !peer.ip().to_canonical().is_loopback() && context.users.is_open() {
-        reject(context, port, incoming, PROTECTED);
-        return None;
-    }
     let local = incoming
         .peer
         .map_or(Ok(UNIX), |_| socket.set_nodelay(true).and_then(|()| socket.local_addr()))
@@ -159,6 +162,12 @@ fn register(context: &Context, port: Port, incoming: Incoming) -> Option<(TcpStr
     let registry = context.clients.registry();
     let is_full = registry.is_full(context.settings.max_clients.get());
     let mut session = registry.register(peer, local.ok()?, &context.users);
+    let has_certificate = !incoming.is_plain && context.config.tls.authenticates_clients(port);
+    session.needs_password = context.config.is_protected_from(peer.ip()) && !has_certificate;
+    if let Some(denial) = denial(context, port, &session) {
+        reject(context, port, incoming, denial);
+        return None;
+    }
     if is_full && !(registry.add_extra(&mut session) && matches!(port, Port::Client)) {
         reject(context, port, incoming, REJECTION.as_bytes());
         return None;
@@ -167,6 +176,16 @@ fn register(context: &Context, port: Port, incoming: Incoming) -> Option<(TcpStr
         session.client.unix_path.get_or_init(|| path.display().to_string());
     }
     Some((incoming.socket, session))
+}
+
+/// Why protected mode refuses a new connection, if it does.
+fn denial(context: &Context, port: Port, session: &Session) -> Option<&'static [u8]> {
+    match port {
+        _ if !session.needs_password => None,
+        Port::Sentinel => (!context.config.sentinel.password.is_set()).then_some(SENTINEL_PROTECTED),
+        _ if !session.authenticated => None,
+        _ => Some(if context.users.is_known() { PROTECTED } else { PASSWORD_UNKNOWN }),
+    }
 }
 
 /// Tells a client why it is closed. With TLS that holds a descriptor, so only a few are told at once.

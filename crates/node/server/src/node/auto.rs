@@ -177,6 +177,7 @@ impl FirstStart<'_> {
         loop {
             tokio::select! {
                 accepted = listener.accept() => match accepted {
+                    Ok((_, source)) if self.config.refuses_peers_from(source.ip()) => {}
                     Ok((stream, _)) => open.extend(limiter.admit().map(|permit| self.answer(stream, permit))),
                     Err(_) => tokio::time::sleep(MIN_PAUSE).await,
                 },

@@ -53,6 +53,11 @@ pub async fn open(config: &Config, start: StartMode, waiting: &Waiting) -> Resul
         Err(_) if damage.is_some() => Roster::empty(folder),
         loaded => loaded.or_else(|reason| ignore_if_rebuilding(reason).map(|()| Roster::empty(folder)))?,
     };
+    let mut peers = roster.other_peers(&config.node);
+    if let StartMode::Join(seed) | StartMode::Rebuild(Some(seed)) = &start {
+        peers.push(seed.clone());
+    }
+    config.check_peers(&peers)?;
     let finished = found.as_ref().is_some_and(|found| !found.rebuilding);
     let is_outdated = is_auto && !has_force_flag && verdict::load(folder) == Some(Verdict::Outdated);
     let is_new = !finished || is_outdated || damage.is_some() || matches!(start, StartMode::Rebuild(_));

@@ -2,6 +2,7 @@
 
 use consort_cluster::catalogue::{Catalogue, Change, Member, MemberState, generation};
 use consort_cluster::model::refusal::Refusal;
+use consort_config::Address;
 use consort_datadir::roster::MemberList;
 use consort_datadir::version::check_binary;
 use consort_tls::Stream;
@@ -15,6 +16,7 @@ use crate::worker::Worker;
 pub async fn admit(worker: &Worker, stream: &mut Stream, request: JoinRequest) {
     let node = &worker.node;
     let id = NodeId(request.node);
+    let peer = Vec::from_iter(Address::parse(&request.peer));
     let member = Member {
         name: request.name.clone(),
         client: request.client,
@@ -30,6 +32,8 @@ pub async fn admit(worker: &Worker, stream: &mut Stream, request: JoinRequest) {
     let is_reachable = |node: NodeId| worker.node.context.cluster.state().is_reachable(node);
     // Rebuilt for each attempt, since the catalogue may have changed.
     let change = |catalogue: &Catalogue| {
+        // The request may have come over loopback, but the links would use the advertised addresses.
+        node.context.config.check_peers(&peer).map_err(|error| Refusal::Uncoded(error.into()))?;
         // Checked against the catalogue that the change applies to, since a finalization may race with it.
         check_binary(catalogue.version, &request.name, request.newest)
             .map_err(|error| Refusal::Uncoded(error.into()))?;

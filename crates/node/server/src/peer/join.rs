@@ -32,9 +32,8 @@ pub async fn join_cluster(
 ) -> Result<Identity, String> {
     let rebuilds = kind != Rebuilds::No;
     let others = || config.other_founders().map(|node| node.peer.clone());
-    let peer = roster.content().nodes.into_iter().filter(|(name, _)| *name != config.node);
-    let peer: Vec<Address> = peer.filter_map(|(_, peer)| Address::parse(&peer.peer)).collect();
-    let seeds: Vec<Address> = seed.into_iter().chain(peer).chain(others()).collect();
+    let seeds: Vec<Address> =
+        seed.into_iter().chain(roster.other_peers(&config.node)).chain(others()).collect();
     if seeds.is_empty() {
         let text =
             "--rebuild fetches everything from the other nodes, and none is known: name one with --join";

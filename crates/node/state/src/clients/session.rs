@@ -43,6 +43,8 @@ pub struct Session {
     /// Change the protocol with [`Session::set_protocol`].
     pub state: SessionState,
     pub authenticated: bool,
+    /// Protected mode has admitted it only because the default user needs a password.
+    pub needs_password: bool,
     /// It has connected beyond `maxclients`, and has sent no administrative command yet.
     pub must_be_operator: bool,
     /// Change it with [`Session::become_user`].
@@ -75,6 +77,7 @@ impl Session {
             state: SessionState::default(),
             authenticated: user.is_open(),
             user,
+            needs_password: false,
             must_be_operator: false,
             users_version,
             login,
@@ -147,8 +150,8 @@ impl Session {
         }
     }
 
-    /// Applies changes of the users. Ends the connection if its user is gone, or if current users overturn a
-    /// decision that was made with outdated ones.
+    /// Applies changes of the users. Ends the connection if its user is gone, if current users overturn a
+    /// decision that was made with outdated ones, or if it would get past protected mode without a login.
     pub fn follow(&mut self, users: &Users) {
         let version = users.version();
         if version == self.users_version {
@@ -161,6 +164,7 @@ impl Session {
             user.is_same(&self.user)
                 && self.client.recheck_login(users)
                 && !(self.login.was_denied_change && *user != self.user)
+                && !(self.needs_password && !self.authenticated && user.is_open())
         };
         let Some(user) = users.find(&name).filter(stays) else {
             self.user = Arc::new(User::new());

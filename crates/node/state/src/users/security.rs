@@ -106,11 +106,15 @@ fn tls_warnings(config: &Config, now_seconds: u64) -> Vec<String> {
 }
 
 fn exposed_ports(config: &Config, is_open: bool) -> Vec<String> {
+    if config.protected_mode {
+        return Vec::new();
+    }
+    let has_certificates = |port| config.tls.authenticates_clients(port);
     let client = config
         .client_ports()
         .into_iter()
-        .find(|port| !port.address.is_loopback() && (port.is_plain || !config.tls.authenticates_clients()));
-    let (client, is_open) = (client.map(|port| port.address), is_open && !config.is_protected());
+        .find(|port| !port.address.is_loopback() && (port.is_plain || !has_certificates(Port::Client)));
+    let client = client.map(|port| port.address);
     let ports = [
         (client.as_ref(), is_open, "client", "run commands; set password_file"),
         (
@@ -148,6 +152,7 @@ mod tests {
                 listen_client,
                 listen_peer,
                 listen_admin: Some(address),
+                protected_mode: false,
                 ..consort_config::testing::three_nodes()
             }
         };
@@ -158,6 +163,7 @@ mod tests {
             let mut config = listening(host);
             let warnings = exposed_ports(&config, true);
             assert_eq!(warnings.len(), 3, "{host}");
+            assert_eq!(exposed_ports(&Config { protected_mode: true, ..config.clone() }, true), [""; 0]);
             assert!(warnings[1].starts_with(&format!("the peer port {host}:1 has no authentication")));
             config.peer_secret = Secret::new(Some("a"));
             assert_eq!(exposed_ports(&config, false), warnings[2..]);

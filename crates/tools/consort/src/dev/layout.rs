@@ -149,7 +149,7 @@ impl Layout {
         let dashboard_scheme = if tls.mode(Port::Admin) == Mode::Off { "http" } else { "https" };
         let tls = match tls.mode(Port::Client) {
             Mode::Off => Flags::default(),
-            _ if tls.authenticates_clients() => {
+            _ if tls.authenticates_clients(Port::Client) => {
                 Flags { cacert: tls.ca_file, cert: tls.cert_file, cert_key: tls.key_file, ..Flags::default() }
             }
             _ => Flags { cacert: tls.ca_file, ..Flags::default() },

@@ -11,6 +11,7 @@ mod local_cluster;
 mod lost_quorum;
 mod lost_regions;
 mod memory;
+mod protected_mode;
 mod redis_server;
 mod reference;
 mod releases;

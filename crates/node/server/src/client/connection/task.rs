@@ -85,7 +85,7 @@ pub fn start(
     let epoch = moved.as_ref().map(|moved| moved.dispatch.epoch);
     let first_worker = moved.as_ref().map_or(guard.worker.index, |moved| moved.first_worker);
     if moved.is_none()
-        && guard.worker.node.context.config.redis.as_ref().is_none_or(|redis| redis.certificates_log_in)
+        && guard.worker.node.context.config.tls.certificate_login
         && let Some(name) = stream.certificate().and_then(|certificate| certificate.common_name.clone())
     {
         session.present_certificate(name.into(), &guard.worker.node.context.users);

@@ -37,7 +37,7 @@ use bytes::{BufMut, BytesMut};
 use consort_cluster::Version;
 use consort_cluster::catalogue::generation;
 use consort_cluster::model::runs::{Position, Record, Report};
-use consort_config::tls::{Mode, Port, Tls};
+use consort_config::tls::{Mode, Port};
 use consort_config::{Address, Config, Secret};
 use consort_datadir::first_start::{Stage, Status};
 use consort_datadir::identity::{FoundingParams, Identity, derived_id};
@@ -63,6 +63,8 @@ const PROTOCOL_OFFSET: u16 = 17;
 const FIRST_RELEASE: &str =
     "release 0.1.0 cannot run beside this one: stop all nodes, and start them with the new binary";
 const CLIENT_PORT: &str = "ERR this is a client port; the peer address is ";
+const PROTECTED: &str = "protected mode: this peer port has no authentication, so it admits only loopback \
+    addresses. Set the same peer_secret_file on all nodes, or require TLS";
 const MAX_ERROR_BYTES: u64 = 512;
 const MAX_FRAME_BYTES: usize = 64 << 10;
 /// The limit for frames with the member list, which are accepted only from a node that this one dialed.
@@ -304,15 +306,24 @@ async fn read_error(start: &[u8], stream: &mut Stream) -> io::Result<Rejection> 
     })
 }
 
-/// Starts TLS if the dialer does, and tells a dialer whose mode does not fit this node's.
-pub async fn accept_transport(socket: TcpStream, tls: &Tls) -> Option<Stream> {
+/// Starts TLS if the dialer does. Tells a dialer whose mode does not fit this node's, or that protected mode
+/// keeps out.
+pub async fn accept_transport(socket: TcpStream, config: &Config) -> Option<Stream> {
+    let (tls, address) = (&config.tls, socket.peer_addr().ok()?);
     let reason = "this peer port requires TLS; set tls.peer_mode to preferred or required".into();
     let refusal = encode(&Frame::Refused { wiped: None, reason }).ok()?;
     if tls.mode(Port::Peer) == Mode::Off && consort_tls::begins_with_tls(&socket).await.ok()? {
         consort_tls::refuse(socket, MAGIC).await;
         return None;
     }
-    tls.accept(Port::Peer, socket, &refusal).await?.attach().ok()
+    let stream = tls.accept(Port::Peer, socket, &refusal).await?.attach().ok()?;
+    if config.refuses_peers_from(address.ip()) {
+        tracing::warn!(%address, rejection = PROTECTED, "rejected a peer");
+        let refusal = encode(&Frame::Refused { wiped: None, reason: PROTECTED.into() }).ok()?;
+        consort_tls::refuse(stream, &refusal).await;
+        return None;
+    }
+    Some(stream)
 }
 
 /// Checks that the other side of a TLS connection is the node `name`, or some node.

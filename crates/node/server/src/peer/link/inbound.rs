@@ -61,7 +61,7 @@ async fn accept<S: Sink>(
     let address = stream.peer_addr().map_or_else(|_| "?".to_string(), |address| address.to_string());
     configure_socket(&stream).ok()?;
     let accepting = tokio::time::timeout(HANDSHAKE_TIMEOUT, async {
-        let mut stream = handshake::accept_transport(stream, &node.context.config.tls).await?;
+        let mut stream = handshake::accept_transport(stream, &node.context.config).await?;
         Some((handshake::accept(&mut stream, node).await, stream))
     });
     let introduced = tokio::select! {

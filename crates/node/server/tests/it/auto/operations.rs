@@ -190,7 +190,10 @@ fn host_names_appear_late_and_change_their_address() {
     publish(&[]);
     let script =
         r#"mount --bind "$0" /etc/hosts && mount --bind "$1" /etc/nsswitch.conf && shift && exec "$@""#;
-    let launcher = ["unshare", "-rm", "sh", "-c", script, hosts.to_str().unwrap(), sources.to_str().unwrap()];
+    // Protected mode does not take host names for loopback.
+    let [hosts_path, sources_path] = [&hosts, &sources].map(|path| path.to_str().unwrap());
+    let launcher =
+        ["env", "CONSORT_PROTECTED_MODE=no", "unshare", "-rm", "sh", "-c", script, hosts_path, sources_path];
     let ports: Vec<u16> = cluster.nodes.iter().map(|node| node.peer).collect();
     for node in &mut cluster.nodes {
         node.launcher = launcher.map(String::from).into();

@@ -97,7 +97,7 @@ fn buffers_of_clients_that_do_not_read_are_not_data() {
 }
 
 #[test]
-fn certificates_log_in_enabled_users() {
+fn certificates_log_in_enabled_users_only_on_request() {
     let mut site = Site::new("tls-users", 1);
     for line in ["client default", "client alice", "ca --dir other", "client alice --dir other"] {
         site.ok(&format!("consort cert {line}"));
@@ -105,6 +105,12 @@ fn certificates_log_in_enabled_users() {
     let [admin, alice, foreign] =
         ["tls/default", "tls/alice", "other/alice"].map(|name| site.login(Some(name)));
     site.start(1, "password=secret");
+    site.wait_as(&admin, 1, "AUTH secret; SET k v", "OK");
+    for commands in ["GET k", "AUTH secret; RESET; GET k"] {
+        assert_has(site.call_as(&admin, 1, commands), "NOAUTH");
+    }
+
+    site.start(1, "password=secret tls.certificate_login=yes");
     site.wait_as(&admin, 1, "SET k v", "OK");
     assert_has(site.call(1, "GET k"), "NOAUTH");
     assert_has(site.call_as(&alice, 1, "GET k"), "NOAUTH");
@@ -114,7 +120,8 @@ fn certificates_log_in_enabled_users() {
     assert_has(site.call_as(&alice, 1, "SET k w"), "NOPERM");
     assert_has(site.call_as(&foreign, 1, "GET k"), "does not trust");
 
-    site.start(1, "password=secret tls.client_certificates=required tls.client_ca_file=other/ca.pem");
+    let required = "tls.client_certificates=required tls.client_ca_file=other/ca.pem";
+    site.start(1, &format!("password=secret tls.certificate_login=yes {required}"));
     site.wait_as(&foreign, 1, "GET k; ACL WHOAMI", "alice");
     assert_has(site.call_as(&foreign, 1001, "PING"), "does not trust");
     assert_has(site.call(1, "GET k"), "requires a certificate");
@@ -126,7 +133,7 @@ fn certificates_log_in_enabled_users() {
 fn restore_checks_the_permissions_of_the_certificates_user() {
     let mut site = Site::new("tls-restore", 1);
     site.ok("consort cert client ops");
-    site.start(1, "");
+    site.start(1, "tls.certificate_login=yes");
     site.wait_for(1, "SET k v", "OK");
     site.wait_for(1, "ACL SETUSER ops on ~* +@all", "OK");
     let ops = site.login(Some("tls/ops"));
