@@ -400,6 +400,10 @@ fn status(call: &mut Call<'_>) -> Action {
         ("partitions", Value::Array(partitions.map(|number| partition_entry(number, &state)).collect())),
         ("groups", Value::Array(state.groups.values().map(|status| group_entry(status, &state)).collect())),
         ("catalogue_epoch", integer(state.catalogue.as_ref().map_or(0, |catalogue| catalogue.epoch))),
+        (
+            "never_had_users",
+            Value::Boolean(state.catalogue.as_ref().is_some_and(|it| !it.may_have_had_users())),
+        ),
         ("moves", moves_reply(&state).unwrap_or(Value::Array(Vec::new()))),
         ("moves_known", Value::Boolean(copies::catalogue(&state).is_some())),
         ("keyspaces", Value::Array(replication_lag::reports(&state).iter().map(keyspace_entry).collect())),

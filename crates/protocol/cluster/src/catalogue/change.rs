@@ -522,6 +522,10 @@ fn set_users(
     for (name, rules) in changed {
         touched.insert(Record::User(name.clone()));
         let Some(rules) = rules else {
+            if catalogue.version >= Version::V6 && catalogue.users.contains_key(name) {
+                catalogue.may_have_deleted_users = true;
+                touched.insert(Record::DeletedUsers);
+            }
             catalogue.users.remove(name);
             continue;
         };

@@ -133,6 +133,8 @@ pub struct Catalogue {
     pub local_reads: BTreeMap<Bytes, LocalReads>,
     /// Only the server interprets them.
     pub users: UserRecords,
+    /// Set from cluster version 6 once a user is deleted, and in every cluster that began at an earlier one.
+    pub may_have_deleted_users: bool,
     /// The SHA-256 of each member's configured password. While this is not empty, every node requires a
     /// password.
     pub passwords: BTreeMap<NodeId, [u8; 32]>,

@@ -41,6 +41,7 @@ pub enum Record {
     Read(Bytes),
     MemoryLimit(Bytes),
     User(Bytes),
+    DeletedUsers,
     Passwords,
     LastBackup,
     FirstFolder,
@@ -98,6 +99,7 @@ impl Record {
             Growth | RaftGroup(_) | WitnessNodes | RegionPolicy(_) => crate::model::version::Version::V2,
             FormerCopies | Feeds | Gathered | ScanRestarts => crate::model::version::Version::V3,
             Version => crate::model::version::Version::V2,
+            DeletedUsers => crate::model::version::Version::V6,
             FirstFolder | LocalReads => crate::model::version::Version::V4,
             Abandoned | AutomaticFactor | AckRegions | Home | EvictForCopies => {
                 crate::model::version::Version::V5
@@ -126,6 +128,7 @@ impl Record {
             Record::KeyspaceMoves => key.put_slice(b"keyspace-moves"),
             Record::FormerCopies => key.put_slice(b"former-copies"),
             Record::Feeds => key.put_slice(b"feeds"),
+            Record::DeletedUsers => key.put_slice(b"deleted-users"),
             Record::Passwords => key.put_slice(b"passwords"),
             Record::Regions => key.put_slice(b"regions"),
             Record::EvictForCopies => key.put_slice(b"evict-for-copies"),
@@ -195,6 +198,7 @@ impl Record {
             b"former-copies" => Record::FormerCopies,
             b"keyspace-moves" => Record::KeyspaceMoves,
             b"feeds" => Record::Feeds,
+            b"deleted-users" => Record::DeletedUsers,
             b"passwords" => Record::Passwords,
             b"regions" => Record::Regions,
             b"evict-for-copies" => Record::EvictForCopies,
@@ -271,6 +275,7 @@ impl Record {
             }
             Record::LocalReads => (!catalogue.local_reads.is_empty()).then(|| encode(&catalogue.local_reads)),
             Record::Feeds => (!catalogue.feeds.is_empty()).then(|| encode(&catalogue.feeds)),
+            Record::DeletedUsers => catalogue.may_have_deleted_users.then(|| encode(&true)),
             Record::Passwords => (!catalogue.passwords.is_empty()).then(|| encode(&catalogue.passwords)),
             Record::NotificationFilter => {
                 (!catalogue.notification_filter.is_empty()).then(|| encode(&catalogue.notification_filter))
@@ -329,6 +334,7 @@ impl Record {
             Record::KeyspaceMoves,
             Record::FormerCopies,
             Record::Feeds,
+            Record::DeletedUsers,
             Record::Passwords,
             Record::LastBackup,
             Record::FirstFolder,
@@ -575,6 +581,7 @@ fn decode_all<'t>(
             Record::Gathered => catalogue.gathered = decode(&record, bytes)?,
             Record::ScanRestarts => catalogue.scan_restarts = decode(&record, bytes)?,
             Record::Feeds => catalogue.feeds = decode(&record, bytes)?,
+            Record::DeletedUsers => catalogue.may_have_deleted_users = decode(&record, bytes)?,
             Record::Passwords => catalogue.passwords = decode(&record, bytes)?,
             Record::NotificationFilter => catalogue.notification_filter = decode(&record, bytes)?,
             Record::Regions => catalogue.regions = decode(&record, bytes)?,

@@ -30,6 +30,11 @@ pub(super) fn finalize(
     if !obstacles.is_empty() {
         return refuse(format!("cluster version {to} cannot be activated: {}", obstacles.join(", ")));
     }
+    if catalogue.version < Version::V6 && to >= Version::V6 {
+        // Earlier versions keep no trace of a deletion.
+        catalogue.may_have_deleted_users = true;
+        touched.insert(Record::DeletedUsers);
+    }
     catalogue.version = to;
     touched.insert(Record::Version);
     Ok(())
@@ -81,6 +86,22 @@ mod tests {
         for active in [Version::V2, Version(3)] {
             let before = Catalogue { version: active, ..first_release() };
             assert_eq!(finalize(&[]).apply(&before), Ok((before, BTreeSet::new())));
+        }
+    }
+
+    #[test]
+    fn only_a_cluster_founded_at_version_6_is_known_to_have_had_no_users() {
+        let after = |catalogue: &Catalogue, change: Change| change.apply(catalogue).unwrap().0;
+        let user =
+            |rules: Option<&'static str>| Change::Users([("app".into(), rules.map(Into::into))].into());
+        for version in [Version::V5, Version::V6] {
+            let new = Catalogue { version, ..first_release() };
+            assert_eq!(after(&new, user(None)).may_have_had_users(), version == Version::V5);
+            let used = after(&new, user(Some("on")));
+            assert!(used.may_have_had_users() && after(&used, user(None)).may_have_had_users());
+            let supported = new.members.keys().map(|id| (*id, Version::V6)).collect();
+            let finalized = after(&new, Change::Finalize { to: Version::V6, supported });
+            assert_eq!(finalized.may_have_had_users(), version == Version::V5);
         }
     }
 

@@ -7,6 +7,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::Catalogue;
+use crate::model::version::Version;
+
 /// About the square root of the most users, since a change copies the list of buckets and one bucket.
 const BUCKETS: u64 = 128;
 
@@ -67,6 +70,13 @@ impl UserRecords {
             other.buckets.get(number).is_none_or(|theirs| !Arc::ptr_eq(bucket, theirs))
         });
         buckets.flat_map(|(_, bucket)| bucket.iter())
+    }
+}
+
+impl Catalogue {
+    /// False only if no user was ever created or edited, so that a restore cannot bring back a revoked one.
+    pub fn may_have_had_users(&self) -> bool {
+        self.version < Version::V6 || self.may_have_deleted_users || self.users.count() > 0
     }
 }
 

@@ -49,6 +49,10 @@ pub struct Options {
     /// Restore only keys, keyspaces and feeds, and leave users and function libraries as they are
     #[arg(long)]
     data_only: bool,
+    /// Also restore the users into a cluster that has had users. Those deleted since the backup return with
+    /// their old passwords
+    #[arg(long, conflicts_with_all = ["data_only", "only"])]
+    users: bool,
     /// Restore users that need no password, even where that removes the cluster's authentication
     #[arg(long)]
     allow_nopass: bool,
@@ -185,8 +189,7 @@ impl Restore {
         let feeds = Feeds::plan(dataset, &existing, &keyspaces, findings);
         let libraries =
             definitions::plan_libraries(link, &dataset.libraries, options.replace, findings).await?;
-        let users =
-            Users::plan(link, &dataset.users, (options.replace, options.allow_nopass), findings).await?;
+        let users = Users::plan(link, &dataset.users, options, findings).await?;
         let keeps_one_partition = dataset.combines_slots && partitions == 1;
         if dataset.combines_slots {
             let effect = match keeps_one_partition {

@@ -1,14 +1,16 @@
-//! Users: writes those that differ from the cluster's, but refuses to open the cluster unasked.
+//! Users: writes those that differ from the cluster's, but neither opens the cluster nor brings back a
+//! revoked user unasked.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use consort_client::status::list;
+use consort_client::status::{field, list, number};
 use consort_client::terminal;
 use consort_resp::Escaped;
 
+use super::Options;
 use super::definitions::{Definitions, bulk};
-use super::findings::{Findings, quoted};
+use super::findings::{Findings, counted, quoted};
 use super::target::Link;
 
 const DEFAULT: &[u8] = b"default";
@@ -36,10 +38,18 @@ impl Users {
     pub async fn plan(
         link: &mut Link<'_>,
         records: &Rules,
-        (replace, allow_nopass): (bool, bool),
+        &Options { users: is_requested, replace, allow_nopass, .. }: &Options,
         findings: &mut Findings,
     ) -> Result<Users, String> {
         if records.is_empty() {
+            return Ok(Users::default());
+        }
+        if !is_requested && !never_had_users(link).await? {
+            findings.notes.push(format!(
+                "this leaves out the backup's {}, because the cluster has or may have had its own: pass \
+                 --users to restore them, with their old passwords",
+                counted(records.len(), "user")
+            ));
             return Ok(Users::default());
         }
         // A record starts with the id that tells the user from earlier ones of that name.
@@ -119,12 +129,18 @@ impl Users {
                      new rules: {reason}",
                     quoted(name)
                 ),
-                false => format!("cannot restore the user {}: {reason}", quoted(name)),
+                false => {
+                    format!("cannot restore the user {}: {reason}\nthe next run needs --users", quoted(name))
+                }
             })?;
             self.print(name, "created", "changed");
         }
         Ok(())
     }
+}
+
+async fn never_had_users(link: &mut Link<'_>) -> Result<bool, String> {
+    Ok(field(&link.call(&["CONSORT", "STATUS"]).await?, "never_had_users").and_then(number) == Some(1))
 }
 
 async fn fetch(link: &mut Link<'_>) -> Result<Rules, String> {

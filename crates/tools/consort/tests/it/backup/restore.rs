@@ -144,7 +144,7 @@ fn everything_is_restored_into_a_smaller_cluster() {
     run_all(&target, &["HSET m:large-hash new 1", "APPEND r:long x", "DEL l:set", "ACL SETUSER app +del"]);
 
     assert_mentions(
-        &restore(&target, &backup, &[]).unwrap_err(),
+        &restore(&target, &backup, &["--users"]).unwrap_err(),
         &["3 keys", "'b:stock'", "1 user ('app')", "--replace"],
     );
     assert!(!call::<bool>(&target, 0, "EXISTS l:set"), "nothing is written before a refusal");
@@ -153,7 +153,7 @@ fn everything_is_restored_into_a_smaller_cluster() {
         &["restored 40 keys", "left unchanged"],
     );
     assert!(call::<bool>(&target, 0, "EXISTS l:set") && call::<bool>(&target, 0, "HEXISTS m:large-hash new"));
-    restore(&target, &backup, &["--replace"]).unwrap();
+    restore(&target, &backup, &["--replace", "--users"]).unwrap();
     assert!(contents(&target) == expected);
     assert_eq!(call::<Vec<String>>(&target, 0, "ACL LIST"), call::<Vec<String>>(&source, 0, "ACL LIST"));
 }
@@ -287,7 +287,7 @@ fn problems_are_found_before_anything_is_written() {
     });
 
     // The restoring user loses its password and the right to write users, so it must come last.
-    let operator = ["--replace", "--user", "operator", "--password", "new"];
+    let operator = ["--replace", "--users", "--user", "operator", "--password", "new"];
     assert_mentions(&restore(&cluster, &backup, &operator).unwrap(), &["restored 3 keys", "2 users"]);
     call::<()>(&cluster, 0, "AUTH zed secret");
     call::<()>(&cluster, 0, "AUTH operator old");

@@ -61,7 +61,8 @@ fn restore_leaves_the_password_to_the_configuration() {
             client.call_until_ok(&format!("CONFIG SET requirepass {present}"));
             client.call_until_ok("ACL SETUSER default -get (~a +flushall) consistency=session");
         }
-        let printed = restore(&target, &backup, &[login(present), vec!["--replace"]].concat()).unwrap();
+        let printed =
+            restore(&target, &backup, &[login(present), vec!["--replace", "--users"]].concat()).unwrap();
         assert!(text_of(&elements(&client.call("ACL LIST"))[0]).ends_with(" ~* &* +@all -flushall"));
         let accepts = |line: &str| !connect(&target).call(line).is_error();
         if (stored, present) == ("old", "") {
@@ -70,7 +71,10 @@ fn restore_leaves_the_password_to_the_configuration() {
             continue;
         }
         assert_eq!(accepts("GET key"), present.is_empty());
-        assert_mentions(&restore(&target, &backup, &login(present)).unwrap(), &["0 users"]);
+        assert_mentions(
+            &restore(&target, &backup, &[login(present), vec!["--users"]].concat()).unwrap(),
+            &["0 users"],
+        );
         assert!(!client.call("CONFIG SET requirepass new").is_error());
         assert_eq!(["AUTH new", "AUTH own", "AUTH old"].map(accepts), [true, false, false]);
     }
@@ -89,6 +93,29 @@ fn restore_gives_no_more_to_clients_without_a_password() {
         [("guest >new", "'guest'"), ("guest off nopass", "'guest'"), ("default -get", "'default'")]
     {
         run_all(&target, &[&format!("ACL SETUSER {rules}")]);
-        assert_mentions(&restore(&target, &backup, &["--replace"]).unwrap_err(), &[name, "--allow-nopass"]);
+        assert_mentions(
+            &restore(&target, &backup, &["--replace", "--users"]).unwrap_err(),
+            &[name, "--allow-nopass"],
+        );
+    }
+}
+
+#[test]
+fn deleted_user_returns_only_on_request() {
+    let [source, target] = ["users-deleted-source", "users-deleted-target"].map(start);
+    run_all(&source, &["SET key 1", "ACL SETUSER former on >old"]);
+    let backup = create(&source);
+    assert_mentions(&restore(&target, &backup, &[]).unwrap(), &["created the user 'former'"]);
+    for cluster in [&source, &target] {
+        run_all(cluster, &["FLUSHALL", "ACL DELUSER former"]);
+        for flags in [&[][..], &["--replace"], &["--keep-existing"]] {
+            assert_mentions(
+                &restore(cluster, &backup, flags).unwrap(),
+                &["1 key, 0 keyspaces, 0 users", "--users"],
+            );
+            assert_eq!(call::<Vec<String>>(cluster, 0, "ACL USERS"), ["default"]);
+        }
+        restore(cluster, &backup, &["--users"]).unwrap();
+        call::<()>(cluster, 0, "AUTH former old");
     }
 }
