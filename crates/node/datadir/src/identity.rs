@@ -17,7 +17,6 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -287,14 +286,9 @@ pub fn derived_id(cluster: &str, name: &str) -> NodeId {
 
 /// Replaces a file durably. A crash leaves either the old or the new contents.
 pub(crate) fn replace_file(path: &Path, bytes: &[u8]) -> Result<(), Error> {
-    replace_with_mode(path, bytes, 0o666)
-}
-
-pub(crate) fn replace_with_mode(path: &Path, bytes: &[u8], mode: u32) -> Result<(), Error> {
     let write = || -> io::Result<()> {
         let temporary = path.with_extension("new");
-        let mut file =
-            fs::File::options().write(true).create(true).truncate(true).mode(mode).open(&temporary)?;
+        let mut file = fs::File::create(&temporary)?;
         file.write_all(bytes)?;
         consort_storage::fault::before_sync()?;
         file.sync_all()?;

@@ -65,7 +65,7 @@ impl RedisFolder {
     /// Also gives `config` the peer port and the peer secret that it lacks.
     pub fn open(config: &mut Config) -> Result<RedisFolder, Error> {
         let path = config.data.clone();
-        permissions::restrict_if_empty(&path);
+        permissions::restrict(&path);
         let _lock = lock(&path).map_err(Error::io("open", &path))?;
         let (marker, identity) = (path.join(MARKER), identity::path(&path));
         let folder = RedisFolder { is_new: marker.exists() || !identity.exists(), path: path.clone() };
@@ -89,7 +89,7 @@ impl RedisFolder {
             let mut secret = folder.read("peer-secret")?;
             if secret.is_empty() {
                 secret = [(); 4].map(|()| format!("{:016x}", consort_process::random::number())).concat();
-                identity::replace_with_mode(&path.join("peer-secret"), secret.as_bytes(), 0o600)?;
+                replace_file(&path.join("peer-secret"), secret.as_bytes())?;
             }
             config.peer_secret = Secret::new(Some(&secret));
         }
@@ -133,7 +133,7 @@ impl RedisFolder {
             return Ok(());
         }
         let lines: String = settings.iter().map(|(name, digest)| format!("{name}={digest}\n")).collect();
-        identity::replace_with_mode(&self.path.join(SETTINGS), lines.as_bytes(), 0o600)
+        replace_file(&self.path.join(SETTINGS), lines.as_bytes())
     }
 
     /// Must succeed before the first client is served.

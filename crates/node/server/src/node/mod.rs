@@ -83,7 +83,7 @@ pub async fn run(
 ) -> Result<(), Failure> {
     let mut shutdown = std::pin::pin!(shutdown);
     consort_process::allocator::disable_huge_pages();
-    consort_datadir::permissions::restrict_if_empty(&config.data);
+    consort_datadir::permissions::restrict(&config.data);
     let restarts = config.auto && matches!(start, StartMode::Normal | StartMode::Join(_));
     let open = async {
         let waiting = Waiting::default();

@@ -13,6 +13,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::io::ErrorKind;
 use std::net::TcpListener;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use consort_client::connection::Login;
@@ -144,6 +145,9 @@ impl Layout {
             config.check_founding()?;
             (password, tls) = (config.password, config.tls);
             fs::create_dir_all(&node.folder).map_err(|error| write_error(&node.folder, error))?;
+            // The configuration may hold passwords.
+            fs::set_permissions(&node.folder, fs::Permissions::from_mode(0o700))
+                .map_err(|error| write_error(&node.folder, error))?;
             fs::write(node.config(), text).map_err(|error| write_error(&node.config(), error))?;
         }
         let dashboard_scheme = if tls.mode(Port::Admin) == Mode::Off { "http" } else { "https" };

@@ -5,12 +5,14 @@ mod setup;
 use std::fs::{self, File};
 use std::io::{self, PipeWriter, Read, Write};
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::PermissionsExt;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use consort_client::connection::Login;
 use consort_server::config::redis_server::{Directives, RedisServer};
 use consort_server::{REDIS_VERSION, RedisFolder, StartMode, log};
+use rustix::fs::Mode;
 use tokio::signal::unix::{SignalKind, signal};
 
 use crate::{serve, terminal};
@@ -55,8 +57,13 @@ async fn run_node(
     start: StartMode,
     parent: &mut Option<PipeWriter>,
 ) -> Result<ExitCode, String> {
+    // Other programs read the log and the pid file, so these keep the umask that the node replaces.
+    let shared =
+        fs::Permissions::from_mode(0o666 & !rustix::process::umask(Mode::RWXG | Mode::RWXO).as_raw_mode());
     match server.logfile.clone() {
-        Some(path) => log_to(path).map_err(|error| format!("cannot open logfile: {error}"))?,
+        Some(path) => {
+            log_to(path, shared.clone()).map_err(|error| format!("cannot open logfile: {error}"))?
+        }
         None => redirect(&io::stdout(), &[2]),
     }
     crate::ignored_signals::install()?;
@@ -86,7 +93,9 @@ async fn run_node(
     let on_ready = |_| {
         let pid = std::process::id();
         pidfile = server.pidfile.as_ref();
-        if let Some(Err(error)) = pidfile.map(|path| fs::write(path, format!("{pid}\n"))) {
+        if let Some(Err(error)) =
+            pidfile.map(|path| create(path, &shared).and_then(|()| fs::write(path, format!("{pid}\n"))))
+        {
             tracing::warn!(%error, "cannot write pidfile");
         }
         let (time, ports) = (chrono::Utc::now().format("%d %b %Y %T%.3f"), server.config.client_ports());
@@ -100,9 +109,20 @@ async fn run_node(
     failure.map_or(outcome, Err)
 }
 
+/// Leaves an existing file as it is.
+fn create(path: &str, permissions: &fs::Permissions) -> io::Result<()> {
+    match File::create_new(path) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+        created => created?.set_permissions(permissions.clone()),
+    }
+}
+
 /// Keeps reopening the file, because logrotate sends Redis no signal.
-fn log_to(path: String) -> io::Result<()> {
-    let open = move || File::options().create(true).append(true).open(&path).map(|it| redirect(&it, &[1, 2]));
+fn log_to(path: String, permissions: fs::Permissions) -> io::Result<()> {
+    let open = move || {
+        create(&path, &permissions)?;
+        File::options().create(true).append(true).open(&path).map(|it| redirect(&it, &[1, 2]))
+    };
     open()?;
     std::thread::spawn(move || {
         loop {

@@ -3,6 +3,7 @@
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use consort_resp::Value;
@@ -313,4 +314,41 @@ fn a_backup_has_the_password_that_was_set_after_the_rules() {
     assert!(source.run(&format!("backup create --addr {} --password new copy", source.1)).0);
     assert!(source.run(&format!("backup restore --addr {} copy", target.1)).0);
     assert!(target.call("AUTH old").is_error() && is_error(&target.call("AUTH new; KEYS *"), "NOPERM"));
+}
+
+/// Every file and folder in `folder`.
+fn entries(folder: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(folder).into_iter().flatten().map(|entry| entry.unwrap().path());
+    paths.flat_map(|path| entries(&path).into_iter().chain([path])).collect()
+}
+
+#[test]
+fn only_the_owner_can_read_the_data_and_other_files_keep_their_modes() {
+    let site = Site::new();
+    let data = site.0.join(format!("consort-{}", site.1));
+    let mode = |path: &Path| Some(path.metadata().ok()?.permissions().mode() & 0o777);
+    site.write("usual", "");
+    for is_existing in [false, true] {
+        let server = site.start("--pidfile pid --requirepass pw");
+        assert_eq!(site.call("AUTH pw; SET a 1"), Value::OK);
+        assert_eq!(mode(&site.0.join("pid")), mode(&site.0.join("usual")));
+        let files = entries(&data);
+        assert!(files.iter().any(|path| path.to_string_lossy().contains("shard-0/wal-")));
+        for path in &files {
+            let is_foreign = is_existing && path.ends_with("foreign.toml");
+            let expected = if is_foreign {
+                0o755
+            } else if path.is_dir() {
+                0o700
+            } else {
+                0o600
+            };
+            assert!(mode(path).is_none_or(|mode| mode == expected), "{path:?}");
+        }
+        drop(server);
+        fs::write(data.join("foreign.toml"), "").unwrap();
+        entries(&data)
+            .iter()
+            .for_each(|path| fs::set_permissions(path, PermissionsExt::from_mode(0o755)).unwrap());
+    }
 }
