@@ -314,7 +314,7 @@ impl<'a> Transaction<'a> {
         if reply_bytes > max_reply_bytes() || reply == errors::REPLY_TOO_LARGE {
             return Err(errors::REPLY_TOO_LARGE);
         }
-        if reply == errors::COPY_TOO_LARGE {
+        if reply == errors::COPY_TOO_LARGE || reply == errors::BEING_RESTORED {
             return Err(reply);
         }
         // The replies that a script keeps count towards its own memory limit.

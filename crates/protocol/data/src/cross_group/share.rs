@@ -184,6 +184,7 @@ impl Share {
                     // The lookup deletes an expired key.
                     lookup = [Bytes::from_static(b"EXISTS"), key.clone()];
                     let reply = self.find(key, view).map_or(Value::Null, |found| match step {
+                        _ if found.is_partial() => errors::BEING_RESTORED,
                         Step::Head(_, max_bytes) => extract::head(key, &found, *max_bytes as usize, view),
                         Step::Members(_, names) => extract::members(key, &found, names, view),
                         _ => extract::whole(key, &found, view),

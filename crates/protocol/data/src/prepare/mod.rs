@@ -49,8 +49,9 @@ pub fn remove_expired(
     notify: NotificationFilter,
 ) -> Option<Prepared> {
     let view = View::new(table, None, now_ms);
-    let find_all: Handler =
-        |context, keys| Ok(Value::Integer(keys.iter().filter_map(|key| context.find(key)).count() as i64));
+    let find_all: Handler = |context, keys| {
+        Ok(Value::Integer(keys.iter().filter_map(|key| context.find_even_partial(key)).count() as i64))
+    };
     let is_expired = |key: &Bytes| view.find(None, key).is_some_and(|found| found.is_expired(now_ms));
     let (expired, hashes): (Vec<_>, Vec<_>) = keys.iter().cloned().partition(is_expired);
     let Outcome { mutation: fields, counts, .. } =

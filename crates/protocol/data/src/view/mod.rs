@@ -34,6 +34,7 @@ use crate::collection::Kind;
 use crate::crdt::view::{Scratch, visible_kind, visible_value};
 use crate::crdt::{CrdtKind, Dot, MergedTable};
 use crate::entry::ValueRef;
+use crate::load::is_partial;
 use crate::location::{KeyLocator, Scope};
 use crate::mutation::MAX_BYTES;
 use crate::slot::SLOTS;
@@ -201,10 +202,12 @@ impl<'a> View<'a> {
         self.crdt.as_ref().map(|(dot, ..)| *dot)
     }
 
-    /// The number of elements at `key`, even if it has expired, or 0 if it is not of this kind.
+    /// The number of elements at `key`, even if it has expired, or 0 if it is not of this kind or is still being restored.
     pub fn element_count(&self, key: &[u8], kind: Kind) -> usize {
         match self.find(None, key) {
-            Some(Found::Collection(found)) if found.kind == kind => found.len(),
+            Some(Found::Collection(found)) if found.kind == kind && !is_partial(found.expire_at_ms) => {
+                found.len()
+            }
             _ => 0,
         }
     }

@@ -34,7 +34,12 @@ impl Replica {
         now: Now,
         outbox: &mut Outbox,
     ) {
-        let token = work.call.token().cloned();
+        // A retry must not get the same refusal from the token.
+        let token = work
+            .call
+            .token()
+            .filter(|_| draft.prepared.reply != consort_data::errors::BEING_RESTORED)
+            .cloned();
         if draft.prepared.mutation.is_none() && token.is_none() {
             // Nothing changes, so nothing is logged, but the reply must be confirmed like a read.
             let shown = if needs_all_entries(&work, &self.options) { self.raft.visible_index() } else { 0 };

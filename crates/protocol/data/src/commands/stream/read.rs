@@ -341,6 +341,7 @@ impl WaitPosition {
 pub fn ready_waiters(table: &Table, key: &[u8], position: &[u8], limit: usize) -> usize {
     let view = View::new(table, None, 0);
     let stream = match view.find(None, key) {
+        Some(found) if found.is_partial() => return 0,
         Some(Found::Collection(found)) if found.kind == Kind::Stream => Some(Stream::new(&found)),
         _ => None,
     };
