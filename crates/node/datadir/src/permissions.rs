@@ -1,7 +1,7 @@
 //! Keeps other users of the machine out of the data folder.
 //!
-//! A folder that already has contents keeps its own mode, and so do files that are not the node's, because the
-//! folder may be shared with other programs.
+//! A folder that already has contents keeps its own mode, and so do files that are not the node's, because
+//! the folder may be shared with other programs.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -15,8 +15,8 @@ const OWN_NAMES: &str = "asked.toml boot.toml catalogue.toml founding.toml node.
     peer-secret redis-settings removed runs seen unreplicated";
 const OWN_PREFIXES: [&str; 3] = ["before-rebuild-", "reshard-", "shard-"];
 
-/// Makes the node's files accessible only to its user: those in `folder`, and all that the process creates from
-/// now on.
+/// Makes the node's files accessible only to its user: those in `folder`, and all that the process creates
+/// from now on.
 pub fn restrict(folder: &Path) {
     rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o077));
     restrict_if_empty(folder);

@@ -41,7 +41,8 @@ enum Kind {
         #[arg(long, value_name = "HOST", value_delimiter = ',')]
         host: Vec<String>,
     },
-    /// Create a client's certificate, which logs in as USER if tls.certificate_login is set: USER.pem and USER.key
+    /// Create a client's certificate, which logs in as USER if tls.certificate_login is set: USER.pem and
+    /// USER.key
     Client {
         /// The ACL user
         user: String,

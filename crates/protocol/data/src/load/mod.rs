@@ -15,8 +15,8 @@
 //! retry after an unknown outcome cannot be mistaken for an overwrite.
 //!
 //! A value that is too large for one request is loaded in pieces. From `FIRST` until `LAST` has checked
-//! its digest, the key has an expiry that [marks it as partial](is_partial). Commands that would read or change
-//! such a value are refused, and a later attempt recognises it.
+//! its digest, the key has an expiry that [marks it as partial](is_partial). Commands that would read or
+//! change such a value are refused, and a later attempt recognises it.
 //!
 //! In a merged keyspace, a replica that lacks `FIRST` still accepts writes to the key. No step removes them:
 //! a repeated `FIRST` continues a partial value that has its mark, and pieces add only missing elements.

@@ -202,7 +202,8 @@ impl<'a> View<'a> {
         self.crdt.as_ref().map(|(dot, ..)| *dot)
     }
 
-    /// The number of elements at `key`, even if it has expired, or 0 if it is not of this kind or is still being restored.
+    /// The number of elements at `key`, even if it has expired, or 0 if it is not of this kind or is still
+    /// being restored.
     pub fn element_count(&self, key: &[u8], kind: Kind) -> usize {
         match self.find(None, key) {
             Some(Found::Collection(found)) if found.kind == kind && !is_partial(found.expire_at_ms) => {

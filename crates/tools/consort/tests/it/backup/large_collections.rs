@@ -1,5 +1,5 @@
-//! One large collection goes through a restart, a rebuild, a keyspace move, a backup and a restore, and clients
-//! use one while it is restored.
+//! One large collection goes through a restart, a rebuild, a keyspace move, a backup and a restore, and
+//! clients use one while it is restored.
 
 use std::process::Child;
 use std::time::{Duration, Instant};
