@@ -61,7 +61,7 @@ const OTHER_VARIABLES: [&str; 5] =
     ["CONSORT_CONFIG", "CONSORT_ADDR", "CONSORT_CACERT", "CONSORT_CERT", "CONSORT_KEY"];
 
 /// Fields of earlier releases, and what to do instead. Ignoring one would silently change what clients see.
-const REMOVED: [(&str, &str); 2] = [
+const REMOVED: [(&str, &str); 3] = [
     (
         "scan_scope",
         "DBSIZE, KEYS and SCAN cover all keys by default, and one node's share if redis_mode is cluster, which \
@@ -71,6 +71,7 @@ const REMOVED: [(&str, &str); 2] = [
         "ordered_pipelines",
         "pipelines are always ordered, except those of cluster clients if redis_mode is cluster",
     ),
+    ("tokens.limit", "tokens are kept for all of tokens.retention, and count against maxmemory"),
 ];
 
 /// Reads and validates a configuration, reporting all problems at once.

@@ -250,7 +250,11 @@ fn cross_field_errors_show_the_arithmetic() {
 
 #[test]
 fn removed_settings_are_refused_with_advice() {
-    for (name, value) in [("scan_scope", "node"), ("ordered_pipelines", "auto")] {
+    for (name, value, advice) in [
+        ("scan_scope", "node", "redis_mode"),
+        ("ordered_pipelines", "auto", "redis_mode"),
+        ("tokens.limit", "5", "tokens.retention"),
+    ] {
         let (flags, environment) =
             (pairs(&[(name, value)]), pairs(&[(&super::field::env_name(name), value)]));
         let refusal = |sources| load(sources).expect_err("the setting is refused").to_string();
@@ -259,7 +263,7 @@ fn removed_settings_are_refused_with_advice() {
             refusal(Sources { flags: &flags, ..Sources::default() }),
             refusal(Sources { environment: &environment, ..Sources::default() }),
         ] {
-            assert!(text.contains("no longer exists; delete it") && text.contains("redis_mode"), "{text}");
+            assert!(text.contains("no longer exists; delete it") && text.contains(advice), "{text}");
         }
     }
 }

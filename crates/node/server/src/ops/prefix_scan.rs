@@ -250,7 +250,9 @@ async fn find_key_written_meanwhile(
                     tokio::time::sleep(POLL_INTERVAL).await
                 }
                 _ => {
-                    return Err(Refusal::generic("a replica of the enclosing keyspace does not answer").into());
+                    return Err(
+                        Refusal::generic("a replica of the enclosing keyspace does not answer").into()
+                    );
                 }
             }
         }

@@ -73,8 +73,14 @@ pub const MOVE_REPLIES: &[&str] = &[
 ];
 
 /// The names that were removed on purpose. The changelog says what replaces each.
-const REMOVED: [&str; 3] =
-    ["setting ordered_pipelines", "setting scan_scope", "reply CONFIG GET *: cluster-scan-scope"];
+const REMOVED: [&str; 6] = [
+    "setting ordered_pipelines",
+    "setting scan_scope",
+    "reply CONFIG GET *: cluster-scan-scope",
+    "setting tokens.limit",
+    "field INFO everything: tokens_limit_per_partition",
+    "metric consort_tokens_limit_per_partition",
+];
 
 const JSON_TOOLS: [&str; 7] =
     ["status", "events", "catalogue", "moves", "prefixes", "node list", "keyspace list"];
