@@ -4,6 +4,7 @@
 //! `maxmemory` that the cap would give and checks the peak resident set instead.
 #![allow(clippy::disallowed_methods)]
 
+mod absence;
 mod clients;
 mod defrag;
 mod survival;
