@@ -230,7 +230,7 @@ fn partial_value_reaches_no_transaction_waiter_or_export() {
     let prepared = prepare_transaction(&commands, &[], &view, &Stamp::default());
     assert_eq!((prepared.reply, prepared.mutation), (errors::BEING_RESTORED, None));
     let steps = [cross_group::Step::Copy("k".into()), cross_group::Step::Head("k".into(), 0)];
-    let (replies, _) = cross_group::Share::default().run(&steps, (&view, 0), &|_| true);
+    let (replies, _) = cross_group::Share::default().run(&steps, (&view, 0), true);
     assert!(replies.iter().all(|reply| reply.value == errors::BEING_RESTORED));
     assert_eq!(view.element_count(b"k", Kind::List), 0);
     assert!(crate::rdb::Dumped::from_table(&replica.table, b"k", 0).is_none());

@@ -25,7 +25,6 @@ mod watch;
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use consort_cluster::contract::event::Event;
 use consort_cluster::model::consistency::Consistency;
 use consort_cluster::model::request::Call;
