@@ -79,6 +79,7 @@ pub async fn run<N: Node>(
         // Queue workers reconnect after a broken connection, but exit on an error. Both mean unknown.
         pipeline.borrow_mut().disconnect();
     }
+    pipeline.borrow_mut().is_first_attempt = false;
     pipeline.borrow_mut().complete(slot, 0, reply);
     if waiting.command.is_read() {
         node.push(node.tracking().after_blocking_read(client.id(), &waiting.blocking.keys));

@@ -245,6 +245,14 @@ impl<H: Host> Dispatch<H> {
         self.blocked
     }
 
+    /// Whether all that is left is a blocked command and those behind it, which end with their client. A
+    /// blocking command first gets one attempt if others follow it, because they run if it need not wait.
+    pub fn is_waiting(&self, has_input: bool) -> bool {
+        let pipeline = self.pipeline.borrow();
+        let may_continue = pipeline.is_first_attempt && (has_input || self.has_deferred());
+        self.blocked && pipeline.in_flight() == 1 && !may_continue
+    }
+
     /// Marks the connection as blocked until the commands in flight are answered.
     pub fn set_blocked(&mut self) {
         self.blocked = true;
@@ -486,8 +494,9 @@ impl<H: Host> Dispatch<H> {
             return self.refuse(command, &arguments, error);
         }
         let called = command;
-        let command = match self.host.expand_script(command, &mut arguments) {
+        let command = match self.expand_script(command, &mut arguments) {
             Ok(command) => command,
+            Err(error) if self.transaction.is_open() => return self.queue_failure(error),
             Err(error) => return self.fail(error),
         };
         if let Err(error) = self.qualify(command, &mut arguments) {

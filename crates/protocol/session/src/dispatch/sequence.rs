@@ -7,9 +7,7 @@
 //! an unordered pipeline run as a batch that each group commits by itself.
 
 use std::collections::VecDeque;
-use std::future::poll_fn;
 use std::rc::Rc;
-use std::task::Poll;
 
 use consort_cluster::model::admission::OVERLOADED;
 use consort_cluster::model::consistency::Consistency;
@@ -338,18 +336,6 @@ impl<H: Host> Dispatch<H> {
     /// Gives up the transactions across groups that have not reached their commit.
     pub fn withdraw_transactions(&self) {
         self.sequence.coordinator.iter().for_each(|coordinator| coordinator.is_withdrawn.set(true));
-    }
-
-    /// Submits the accepted commands of a client that has left without reading its replies.
-    pub async fn send_remaining(&mut self) {
-        poll_fn(|cx| {
-            self.send_due();
-            let mut pipeline = self.pipeline.borrow_mut();
-            pipeline.begin_poll(cx.waker());
-            pipeline.has_queued |= pipeline.repeatable.is_some();
-            if pipeline.has_queued && !pipeline.is_disconnected { Poll::Pending } else { Poll::Ready(()) }
-        })
-        .await;
     }
 
     /// How many of the waiting requests should share a transaction with `first`.

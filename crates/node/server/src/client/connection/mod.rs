@@ -11,6 +11,8 @@
 //! [budget](consort_state::clients::memory) has no room for them, its requests are buffered instead, as long
 //! as they are smaller. A large request [stays unread](crate::client::intake) while many commands wait. An
 //! oversized request gets an error and is skipped; a malformed one gets an error and closes the connection.
+//!
+//! As in Redis, the commands of a client that has left still run, up to the first one that blocks.
 
 mod task;
 
@@ -92,6 +94,8 @@ struct Connection {
     /// While many replies are unsent: the bytes sent when the client last made progress, and the stall timer.
     stall_timer: Option<(u64, Pin<Box<Sleep>>)>,
     reading_ended: Option<CloseReason>,
+    /// The client has closed or reset its side of the connection.
+    has_left: bool,
 }
 
 impl Connection {
@@ -196,6 +200,9 @@ impl Connection {
             if self.dispatch.host.is_draining() && self.reading_ended.is_none() {
                 self.reading_ended = Some(CloseReason::Done);
             }
+            if self.has_left && self.dispatch.is_waiting(!self.input.unparsed.is_empty()) {
+                return Poll::Ready(CloseReason::Broken);
+            }
             if let Some(end) = self.reading_ended {
                 let answered = flushed && self.pipeline.borrow().is_empty() && !self.dispatch.has_deferred();
                 return if answered { Poll::Ready(end) } else { Poll::Pending };
@@ -246,10 +253,10 @@ impl Connection {
                     }
                     return Poll::Pending;
                 }
-                Poll::Ready(Ok(0)) if watches_for_close => return Poll::Ready(CloseReason::Broken),
-                Poll::Ready(Ok(0)) => self.reading_ended = Some(CloseReason::Done),
+                Poll::Ready(Ok(0) | Err(_)) => {
+                    (self.reading_ended, self.has_left) = (Some(CloseReason::Done), true);
+                }
                 Poll::Ready(Ok(_)) => {}
-                Poll::Ready(Err(_)) => return Poll::Ready(CloseReason::Broken),
             }
         }
         cx.waker().wake_by_ref();

@@ -166,6 +166,7 @@ fn open(
         output_limit,
         stall_timer: None,
         reading_ended: None,
+        has_left: false,
     }
 }
 
@@ -194,9 +195,8 @@ async fn run(worker: &Rc<Worker>, served: &Served, client: Arc<Client>) {
                 () = killed => {}
             }
         }
-        CloseReason::Moves(_) => {}
+        CloseReason::Broken | CloseReason::Moves(_) => {}
         CloseReason::Killed => connection.withdraw(),
-        CloseReason::Broken => connection.dispatch.send_remaining().await,
         CloseReason::TooSlow => {
             connection.withdraw();
             context.stats.output_buffer_disconnections.add(1);
