@@ -114,6 +114,8 @@ pub struct Replica {
     writes: Vec<Write>,
     clock: Clock,
     seed: u64,
+    /// The last `TIME` that a script has got here.
+    script_us: std::cell::Cell<u64>,
     disk_full: bool,
     /// See [`Replica::set_paused`].
     is_paused: bool,
@@ -169,6 +171,7 @@ impl Replica {
             writes: Vec::new(),
             clock: Clock::new(own_clock_at),
             seed,
+            script_us: Default::default(),
             disk_full: false,
             is_paused: false,
             is_abandoned: false,

@@ -142,6 +142,8 @@ pub struct Replica {
     transactions: Transactions,
 
     seed: u64,
+    /// The last `TIME` that a script has got here, or in a transaction across groups on keys of this one.
+    script_us: std::cell::Cell<u64>,
     effects: Option<Box<Effects>>,
 }
 
@@ -218,6 +220,7 @@ impl Replica {
             cross_slot: CrossSlot::default(),
             transactions: Transactions::default(),
             seed,
+            script_us: Default::default(),
             effects: None,
             options,
         }

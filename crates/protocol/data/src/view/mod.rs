@@ -87,6 +87,8 @@ pub struct View<'a> {
     pub(crate) original_lens: Option<&'a BTreeMap<Bytes, usize>>,
     /// Lowered to the last time at which the commands that have run would have the same outcome.
     pub valid_until_ms: Option<&'a Cell<u64>>,
+    /// The last `TIME` that a script of the group has got.
+    pub script_us: Option<&'a Cell<u64>>,
     /// For CRDT tables: the dot of the mutation being prepared, the table, and space for rendered values.
     crdt: Option<(Dot, &'a MergedTable, Scratch)>,
     /// Inclusive range of slots that the table covers.
@@ -120,6 +122,7 @@ impl<'a> View<'a> {
             misses: None,
             original_lens: None,
             valid_until_ms: None,
+            script_us: None,
             crdt,
             slots,
             hints: Default::default(),
@@ -153,6 +156,7 @@ impl<'a> View<'a> {
             misses: None,
             original_lens: None,
             valid_until_ms: None,
+            script_us: None,
             crdt,
             slots,
             hints: Default::default(),

@@ -88,7 +88,6 @@ impl Replica {
         let (batch, replies) = Batch::run(requests, (&view, &stamp), || script.needs_other_groups.take());
         drop(view);
         *locks = std::mem::take(&mut self.transactions.script).locks.into_inner();
-        self.transactions.batched_requests += replies.len() as u64;
         (batch, replies)
     }
 

@@ -68,8 +68,6 @@ pub(super) struct Transactions {
     drains_until: Time,
     upkeep_at: Time,
     script: ScriptKeys,
-    /// Each has used a sequence number for `TIME`, but no log index.
-    pub batched_requests: u64,
 }
 
 #[derive(Debug)]

@@ -59,7 +59,7 @@ impl Replica {
     pub(crate) fn on_transaction(
         &mut self,
         work: Work,
-        TransactionRequest { id, verb, time_ms }: TransactionRequest,
+        TransactionRequest { id, verb, time_ms, script_us }: TransactionRequest,
         now: Now,
         outbox: &mut Outbox,
     ) {
@@ -75,6 +75,11 @@ impl Replica {
             && let Some(attempt) = self.transactions.attempts.get_mut(&id)
         {
             attempt.time.follow(time_ms, now);
+            if let Some(time_us @ 1..) =
+                script_us.filter(|_| !planted!(self.options.raft, Bug::ScriptTimeRepeated))
+            {
+                self.script_us.update(|last_us| last_us.max(attempt.time.accept_script(time_us)));
+            }
             // Later requests must not get an earlier time. A clock that is ahead would never return to
             // cluster time if attempts advanced it.
             if attempt.time.ahead_ms == 0 && !planted!(self.options.raft, Bug::ClockBehindTransaction) {
@@ -92,7 +97,9 @@ impl Replica {
             {
                 Err(NOT_NOW)
             }
-            Verb::Run(run) => self.run_steps(id, (run, time_ms), &work.call, now, outbox),
+            Verb::Run(run) => {
+                self.run_steps(id, (run, time_ms, time_ms.and(script_us).is_some()), &work.call, now, outbox)
+            }
             Verb::Confirm { releases } => self.confirm_reads(id, *releases),
             Verb::Prepare { share, home } => self.prepare_intent(id, *share, *home, now, outbox),
             Verb::Commit { share, others, token } => {
@@ -193,7 +200,7 @@ impl Replica {
     fn run_steps(
         &mut self,
         id: AttemptId,
-        (run, asked_ms): (&Run, Option<u64>),
+        (run, asked_ms, orders_scripts): (&Run, Option<u64>, bool),
         call: &Call,
         now: Now,
         outbox: &mut Outbox,
@@ -212,10 +219,17 @@ impl Replica {
         let mut time = known.or(first).ok_or(Refusal::LocksLost)?;
         time.follow(asked_ms.unwrap_or(0), now);
         let mut locks = self.locks_for(&run.steps, time.local_ms);
-        if known.and(asked_ms).is_some()
-            && self.transactions.is_overtaken(id, &locks, time.local_ms)
-            && !planted!(self.options.raft, Bug::LaterWriteIgnored)
-        {
+        // A use in the attempt's own millisecond counts too, if it may have been that of a script.
+        let shares_millisecond =
+            orders_scripts && self.script_us.get() / 1000 + time.ahead_ms >= time.local_ms;
+        let is_overtaken = known.and(asked_ms).is_some()
+            && self.transactions.is_overtaken(
+                id,
+                &locks,
+                time.local_ms.saturating_sub(shares_millisecond.into()),
+            )
+            && !planted!(self.options.raft, Bug::LaterWriteIgnored);
+        if is_overtaken {
             time.catch_up(self.clock_ms(now));
             locks = self.locks_for(&run.steps, time.local_ms);
         }
@@ -265,7 +279,11 @@ impl Replica {
         self.transactions.attempts.insert(id, attempt);
         let validity = asked_ms.map(|_| time.validity(valid_until_ms.get()));
         let has_seen_pending = seen_index > self.state.applied();
-        let mut reply = RunReply::Ran { replies, has_seen_pending, validity }.into_value();
+        // A time from before the clocks were corrected is left out.
+        let earlier_us = Some(self.script_us.get())
+            .filter(|last_us| (known.is_none() || is_overtaken) && time.accept_script(*last_us) == *last_us);
+        let earlier_us = orders_scripts.then(|| earlier_us.unwrap_or(0));
+        let mut reply = RunReply::Ran { replies, has_seen_pending, validity, earlier_us }.into_value();
         consort_data::reply_memory::admit(&mut reply, false);
         Ok(Outcome::Answer(reply))
     }

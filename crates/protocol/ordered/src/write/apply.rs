@@ -58,6 +58,7 @@ impl Replica {
             self.watched.on_new_term(context!(self), LogPosition { term, index });
             if term == self.raft.term() && self.raft.is_leader() {
                 self.restore_transactions(now.time);
+                self.follow_earlier_scripts(now);
             }
         }
         self.state.advance(index, term);

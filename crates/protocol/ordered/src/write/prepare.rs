@@ -81,6 +81,7 @@ impl Replica {
         (view.ahead_ms, view.transaction_records) =
             (self.state.clock().ahead_ms(now), self.transactions.record_keys());
         (view.hidden, view.feeds) = (self.keyspace_move.hidden.as_ref(), &self.feeds.captures);
+        view.script_us = Some(&self.script_us);
         view.trim_step = self.options.trim_step.load(std::sync::atomic::Ordering::Relaxed);
         view.is_version_2 = placement.version >= Version::V2;
         view.is_version_4 = placement.version >= Version::V4;
@@ -97,6 +98,13 @@ impl Replica {
         }
     }
 
+    /// Called when a leader begins to serve. The scripts of its predecessor may have used any microsecond of
+    /// the last millisecond in the log.
+    pub(super) fn follow_earlier_scripts(&mut self, now: Now) {
+        let next_ms = self.state.clock().latest_ms() + 1;
+        self.state.observe(next_ms, now.time);
+    }
+
     pub(crate) fn next_seed(&mut self) -> u64 {
         self.seed = self.seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         self.seed ^ (self.seed >> 31)
@@ -104,12 +112,10 @@ impl Replica {
 
     pub(crate) fn stamp(&mut self, now: Now) -> Stamp {
         let time_ms = self.clock_ms(now);
-        let sequence = self.raft.last_index() + 1 + self.transactions.batched_requests;
         Stamp {
             time_ms,
             logical: 0,
             origin: self.options.node.0,
-            sequence,
             seed: self.next_seed(),
             notify: self.options.notification_filter.filter(),
         }

@@ -98,6 +98,8 @@ impl Replica {
     ) {
         let token_and_reply = token.map(|token| (token, encode_value(&reply_for_retries(&reply))));
         let author = work.options.author;
+        // The `TIME` of a batch's last scripts may lie in a later millisecond, which a new leader must know.
+        let time_ms = time_ms.max(self.script_us.get() / 1000);
         let payload = Payload {
             time_ms,
             author,

@@ -80,6 +80,8 @@ enum Deferred<H: Host> {
     Scan(&'static Command, Vec<Bytes>),
     /// Run this step if `EXEC` was aborted, so that its `SELECT` has no effect.
     Reselect(H::Step),
+    /// Answer `TIME`, which must not be earlier than that of a script before it.
+    Time(&'static Command, Vec<Bytes>),
     Host(H::Step),
     /// See [`Dispatch::inspect_replicas`].
     Inspect(H::Step),
@@ -390,6 +392,7 @@ impl<H: Host> Dispatch<H> {
                 self.node.push(self.node.tracking().invalidate_all_once(before));
             }
             Some(Deferred::Scan(command, arguments)) => self.continue_scan(command, arguments),
+            Some(Deferred::Time(command, arguments)) => H::run_local(self, command, arguments),
             Some(Deferred::Host(step)) => H::run_step(self, step),
             Some(Deferred::Inspect(step)) => {
                 self.inspects_replicas = true;
@@ -520,6 +523,7 @@ impl<H: Host> Dispatch<H> {
             }
             "reset" | "quit" => H::run_local(self, command, arguments),
             _ if self.transaction.is_open() => self.queue(called, command, arguments),
+            "time" => self.defer(Deferred::Time(command, arguments)),
             "migrate" => H::run_local(self, command, arguments),
             "clusterscan" => self.begin_cluster_scan(&arguments),
             "idempotent" => self.on_idempotent(arguments),

@@ -210,7 +210,10 @@ fn export_is_incomplete_while_an_intent_is_open() {
 
 /// Returns the time at which the command has run.
 fn run_at(cluster: &mut Cluster, node: NodeId, command: &'static str, time_ms: u64) -> u64 {
-    let request = TransactionRequest { id: AttemptId::default(), verb: run(command), time_ms: Some(time_ms) };
+    let request = TransactionRequest {
+        time_ms: Some(time_ms),
+        ..TransactionRequest::new(AttemptId::default(), run(command))
+    };
     let id = cluster.send(node, request.into_call(), false);
     let Reply::Done(reply) = cluster.wait(id) else { panic!("{command} has failed") };
     let Some(RunReply::Ran { validity, .. }) = RunReply::from_value(reply) else { panic!("it has not run") };
