@@ -29,6 +29,7 @@ mod fitness;
 mod former_copies;
 mod gate;
 mod idempotency;
+mod imports;
 mod keyspace_move;
 mod lag;
 mod leadership;

@@ -170,6 +170,11 @@ pub enum Change {
     ReleasePrefix(u16),
     KeyspaceMove(Box<MoveChange>),
     Feed(FeedChange),
+    Import {
+        prefix: Bytes,
+        node: NodeId,
+        step: super::ImportStep,
+    },
     /// A step of a forced recovery.
     Recover(Box<super::Repair>),
 }
@@ -222,6 +227,7 @@ impl Change {
         super::locality::follow_change(before, &mut after, &mut touched);
         super::ack_regions::follow_change(before, &mut after, &mut touched);
         super::local_reads::prune(&mut after, &mut touched);
+        super::imports::prune(&mut after, &mut touched);
         super::copies::prune_abandoned(&mut after, &mut touched);
         super::reservations::prune(&mut after, &mut touched);
         feeds::check_change(self, before, &after)?;
@@ -272,6 +278,9 @@ impl Change {
             Change::Found(_) => unreachable!("handled in apply"),
             Change::Join { node, member, replaces } => join(catalogue, touched, *node, member, *replaces),
             Change::Feed(change) => feeds::apply(catalogue, touched, change),
+            Change::Import { prefix, node, step } => {
+                super::imports::apply(catalogue, touched, (prefix, *node), *step)
+            }
             Change::WithdrawRebuild { node, requested } => {
                 rebuild::withdraw(catalogue, touched, *node, *requested)
             }

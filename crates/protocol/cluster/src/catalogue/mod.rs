@@ -30,6 +30,7 @@ mod former_copies;
 mod groups;
 mod growth;
 mod home;
+mod imports;
 mod keyspace_moves;
 mod keyspaces;
 mod last_backup;
@@ -90,6 +91,7 @@ pub use groups::{GroupRecord, Groups};
 pub use growth::Growth;
 pub use growth::StableMembers;
 pub use home::Home;
+pub use imports::ImportStep;
 pub use keyspace_moves::{KeyspaceMove, KeyspaceMoves, MAX_RETRIES, MoveChange, MoveOrder, MoveProgress};
 pub use keyspaces::MAX_GROUPS;
 pub use last_backup::LastBackup;
@@ -178,6 +180,8 @@ pub struct Catalogue {
     pub former_copies: FormerCopies,
     pub checkpoints: Checkpoints,
     pub feeds: Vec<Feed>,
+    /// The prefixes that are being imported, each with its importing node.
+    pub imports: BTreeMap<Bytes, NodeId>,
     /// Read replicas by partition or group. No list is empty.
     pub read_replicas: BTreeMap<PartitionId, Vec<ReadReplica>>,
 }
@@ -298,6 +302,7 @@ impl Catalogue {
             former_copies: self.former_copies.clone(),
             checkpoints: self.checkpoints.clone().into(),
             feeds: self.feeds.clone(),
+            imports: self.imports.keys().cloned().collect(),
             ..Placement::new(self.partitions.clone())
         }
     }

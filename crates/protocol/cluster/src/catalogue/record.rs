@@ -70,6 +70,7 @@ pub enum Record {
     KeyspaceMoves,
     FormerCopies,
     Feeds,
+    Imports,
     NotificationFilter,
     ReplicaSet(PartitionId),
     ReadReplicas(PartitionId),
@@ -99,7 +100,7 @@ impl Record {
             Growth | RaftGroup(_) | WitnessNodes | RegionPolicy(_) => crate::model::version::Version::V2,
             FormerCopies | Feeds | Gathered | ScanRestarts => crate::model::version::Version::V3,
             Version => crate::model::version::Version::V2,
-            DeletedUsers => crate::model::version::Version::V6,
+            DeletedUsers | Imports => crate::model::version::Version::V6,
             FirstFolder | LocalReads => crate::model::version::Version::V4,
             Abandoned | AutomaticFactor | AckRegions | Home | EvictForCopies => {
                 crate::model::version::Version::V5
@@ -129,6 +130,7 @@ impl Record {
             Record::FormerCopies => key.put_slice(b"former-copies"),
             Record::Feeds => key.put_slice(b"feeds"),
             Record::DeletedUsers => key.put_slice(b"deleted-users"),
+            Record::Imports => key.put_slice(b"imports"),
             Record::Passwords => key.put_slice(b"passwords"),
             Record::Regions => key.put_slice(b"regions"),
             Record::EvictForCopies => key.put_slice(b"evict-for-copies"),
@@ -199,6 +201,7 @@ impl Record {
             b"keyspace-moves" => Record::KeyspaceMoves,
             b"feeds" => Record::Feeds,
             b"deleted-users" => Record::DeletedUsers,
+            b"imports" => Record::Imports,
             b"passwords" => Record::Passwords,
             b"regions" => Record::Regions,
             b"evict-for-copies" => Record::EvictForCopies,
@@ -274,6 +277,7 @@ impl Record {
                 (catalogue.keyspace_moves != Default::default()).then(|| encode(&catalogue.keyspace_moves))
             }
             Record::LocalReads => (!catalogue.local_reads.is_empty()).then(|| encode(&catalogue.local_reads)),
+            Record::Imports => (!catalogue.imports.is_empty()).then(|| encode(&catalogue.imports)),
             Record::Feeds => (!catalogue.feeds.is_empty()).then(|| encode(&catalogue.feeds)),
             Record::DeletedUsers => catalogue.may_have_deleted_users.then(|| encode(&true)),
             Record::Passwords => (!catalogue.passwords.is_empty()).then(|| encode(&catalogue.passwords)),
@@ -335,6 +339,7 @@ impl Record {
             Record::FormerCopies,
             Record::Feeds,
             Record::DeletedUsers,
+            Record::Imports,
             Record::Passwords,
             Record::LastBackup,
             Record::FirstFolder,
@@ -580,6 +585,7 @@ fn decode_all<'t>(
             Record::KeyspaceMoves => catalogue.keyspace_moves = decode(&record, bytes)?,
             Record::Gathered => catalogue.gathered = decode(&record, bytes)?,
             Record::ScanRestarts => catalogue.scan_restarts = decode(&record, bytes)?,
+            Record::Imports => catalogue.imports = decode(&record, bytes)?,
             Record::Feeds => catalogue.feeds = decode(&record, bytes)?,
             Record::DeletedUsers => catalogue.may_have_deleted_users = decode(&record, bytes)?,
             Record::Passwords => catalogue.passwords = decode(&record, bytes)?,

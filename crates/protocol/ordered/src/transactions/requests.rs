@@ -371,6 +371,9 @@ impl Replica {
         if let Value::Error(text) = &prepared.reply {
             return Err(Refusal::decode(text));
         }
+        if !outbox.locations.imports.is_empty() {
+            self.check_imported_changes(prepared.mutation.as_ref(), &outbox.locations, now)?;
+        }
         prepared.declares_growth = prepared.grows && begins_by_growing;
         if let Some(refusal) = self.memory().oom_refusal(outbox)
             && must_refuse(&prepared, self.memory().pressure(outbox).map(|(_, usage)| usage))

@@ -22,6 +22,7 @@ use crate::Replica;
 use crate::acks::check_ack_level;
 use crate::detour::{DISK_FULL, Detour};
 use crate::feed::FeedRoom;
+use crate::imports::may_be_import;
 
 /// How long in-sync members may lag before waiting writes are refused. Shorter than the request timeout, so
 /// that clients get the reason.
@@ -51,6 +52,9 @@ impl Replica {
         if let Some(token) = work.call.token() {
             self.check_token(token, &work.call)?;
         }
+        if !outbox.locations.imports.is_empty() || work.call.token().is_some() {
+            self.check_imported_names(&work.call, &outbox.locations)?;
+        }
         if self.transactions.has_locks() {
             self.check_locks(&work.call, now)?;
         }
@@ -74,6 +78,9 @@ impl Replica {
     ) -> Result<(), Detour> {
         if self.transactions.has_computed_keys() {
             self.check_computed_keys(&work.call, now)?;
+        }
+        if !outbox.locations.imports.is_empty() && !may_be_import(&work.call) && !is_read_only(&work.call) {
+            self.check_imported_changes(draft.prepared.mutation.as_ref(), &outbox.locations, now)?;
         }
         if self.memory().is_full(outbox) && must_refuse(&draft.prepared, draft.reported) {
             return Err(self.memory().delay_or_refuse(now.time, outbox));

@@ -37,6 +37,13 @@ impl<H: Host> Dispatch<H> {
             return Ok(());
         }
         self.host.check_serves_keys()?;
+        // Each group runs these by itself, so those without imported keys would not refuse.
+        if !self.node.borrow_placement().imports.is_empty()
+            && matches!(command.name, "flushall" | "flushdb" | "swapdb")
+            && !self.host.belongs_to_import()
+        {
+            self.node.placement().check_not_imported(None).map_err(|it| Value::error(it.to_string()))?;
+        }
         let needed = Version(command.min_version);
         if needed > Version::OLDEST {
             let allowed = self.node.placement().version.require(needed, &command.name.to_uppercase());

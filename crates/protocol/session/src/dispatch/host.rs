@@ -177,6 +177,11 @@ pub trait Admission {
         true
     }
 
+    /// Whether the connection is that of an import to its own node.
+    fn belongs_to_import(&self) -> bool {
+        false
+    }
+
     fn check_serves_keys(&self) -> Result<(), Value> {
         Ok(())
     }

@@ -2,6 +2,7 @@
 
 mod consort;
 mod databases;
+mod read_only;
 mod restarts;
 mod scan;
 mod sources;

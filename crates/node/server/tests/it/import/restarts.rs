@@ -115,7 +115,7 @@ fn batch_whose_token_was_evicted_is_not_applied_again() {
     cluster.nodes[0].kill();
     std::fs::write(path, bytes).unwrap();
     for number in 0..30 {
-        cluster.client(1).call_until_success(&format!("IDEMPOTENT t{number} DEL absent"));
+        cluster.client(1).call_until_success(&format!("IDEMPOTENT t{number} EVAL return(1) 1 absent"));
     }
     restart(&mut cluster, 0);
     assert_eq!(count(&whole::finish(&mut cluster.client(0)), "full_syncs"), 1);
