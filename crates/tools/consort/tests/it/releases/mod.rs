@@ -13,6 +13,7 @@ mod interface;
 mod moving;
 mod programs;
 pub mod record;
+mod sites;
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
