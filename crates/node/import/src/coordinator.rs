@@ -59,7 +59,7 @@ impl Coordinator<'_> {
         }
         let mut next_discovery = Instant::now();
         loop {
-            job.check_catalogue().await?;
+            job.check_keyspace()?;
             if import.is_stop_requested() {
                 return Err(Interruption::Stopped);
             }

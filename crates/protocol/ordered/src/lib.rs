@@ -3,7 +3,8 @@
 //!
 //! The leader prepares a write against the state *after* the writes ahead of it, proposes it, and replies
 //! once it is committed and applied. Any replica answers a read from its applied state, once that state is
-//! known to include everything committed when the read arrived. Expiry is also a write.
+//! known to include everything committed when the read arrived. Expiry is also a write: a key exists until
+//! its deletion commits.
 //!
 //! [`Replica`] composes parts whose fields are private to their modules. A part's methods read the rest of
 //! the replica through a `Context`. Start reading at `write` and `read`.
@@ -29,7 +30,6 @@ mod fitness;
 mod former_copies;
 mod gate;
 mod idempotency;
-mod imports;
 mod keyspace_move;
 mod lag;
 mod leadership;
@@ -105,7 +105,6 @@ use self::state::StateMachine;
 use self::transactions::Transactions;
 use self::unapplied::UnappliedKeys;
 use self::undo::UndoLog;
-use self::watch::Watched;
 pub use idempotency::TOKEN_BYTES;
 
 #[derive(Debug)]
@@ -117,7 +116,6 @@ pub struct Replica {
     state: StateMachine,
     gate: Gate,
     proposals: Proposals,
-    watched: Watched,
     reads: Reads,
     lease_demand: LeaseDemand,
     unapplied: UnappliedKeys,
@@ -143,8 +141,6 @@ pub struct Replica {
     transactions: Transactions,
 
     seed: u64,
-    /// The last `TIME` that a script has got here, or in a transaction across groups on keys of this one.
-    script_us: std::cell::Cell<u64>,
     effects: Option<Box<Effects>>,
 }
 
@@ -195,8 +191,7 @@ impl Replica {
             raft,
             state,
             gate: Gate::new(),
-            proposals: Proposals::default(),
-            watched: Watched::default(),
+            proposals: Proposals::new(seed),
             reads: Reads::default(),
             lease_demand: LeaseDemand::default(),
             unapplied: UnappliedKeys::default(),
@@ -221,7 +216,6 @@ impl Replica {
             cross_slot: CrossSlot::default(),
             transactions: Transactions::default(),
             seed,
-            script_us: Default::default(),
             effects: None,
             options,
         }
@@ -523,7 +517,6 @@ impl Replica {
         }
         effects.role_changed = false;
         for (to, message) in effects.send.drain(..) {
-            self.watched.before_sending(context!(self), to, &message, outbox);
             outbox.send_consensus(partition, to, message);
         }
         if !effects.lost.is_empty() {
@@ -553,7 +546,6 @@ impl Replica {
             outbox.reconfigurations.extend(effects.reconfigurations.drain(..).map(request));
         }
         for (to, message) in effects.send_after_persist.drain(..) {
-            self.watched.before_sending(context!(self), to, &message, outbox);
             outbox.send_when_durable(partition, to, message);
         }
         for (to, message) in effects.send_after_write.drain(..) {
@@ -631,9 +623,6 @@ impl Replica {
         self.acks.step_down(outbox);
         self.blocked.step_down(outbox);
         self.proposals.step_down();
-        if let Some(leader) = leader {
-            self.watched.hand_over(context!(self), leader, outbox);
-        }
         self.readers.step_down(outbox);
         self.transfers.step_down();
         self.splits.step_down();
@@ -684,6 +673,7 @@ impl Replica {
                 lag: self.raft.lag(),
                 has_follower_lease: self.raft.follower_lease_until() > Time(0),
                 tokens: self.state.tokens().len() as u64,
+                shortened_retention: self.state.tokens().shortened_retention(),
             }),
             staleness: self.reads.staleness(),
         }

@@ -185,11 +185,9 @@ impl Shard {
         self.admission.turns.has_waiting()
     }
 
-    pub(super) fn withdraw(&mut self, connection: u64, now: Now) {
-        // A request that has just passed the gate must not run without those that wait for their turn.
-        self.continue_admission(now);
-        self.admission.gate.withdraw(connection);
-        self.admission.turns.withdraw(connection);
+    /// While waiting requests threaten to exhaust the clients' memory, they wait only for their timeout.
+    pub fn set_client_memory_short(&mut self, is_short: bool) {
+        self.admission.gate.is_memory_short = is_short;
     }
 
     /// The resources of this node for which work has been waiting.
@@ -445,7 +443,7 @@ impl Shard {
         })
     }
 
-    pub(super) fn works(&self, node: NodeId, now: Time) -> bool {
+    fn works(&self, node: NodeId, now: Time) -> bool {
         (node == self.options.node || self.peers.is_alive(node, now))
             && !self.outbox.fitness.condition(node).cause.is_some_and(|cause| cause.blocks_requests())
     }

@@ -90,8 +90,7 @@ pub fn wait_until_blocked(cluster: &Cluster, node: usize, count: usize) {
     let mut client = cluster.client(node);
     eventually("clients to block", || {
         let list = text_of(&client.call("CLIENT LIST"));
-        let here = format!("laddr={}:{} ", cluster.nodes[node].host, cluster.nodes[node].port);
-        list.lines().filter(|row| row.contains("flags=b") && row.contains(&here)).count() == count
+        (list.lines().filter(|row| row.contains("flags=b")).count() == count).then_some(())
     });
 }
 

@@ -35,7 +35,6 @@ mod growth;
 mod import;
 mod keepalive;
 mod key_permissions;
-mod keyspace_creation;
 mod keyspace_moves;
 mod leaderless;
 mod limits;

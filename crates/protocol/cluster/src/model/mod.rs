@@ -36,4 +36,3 @@ pub mod split;
 pub mod tap;
 pub mod token;
 pub mod version;
-pub mod watched_keys;

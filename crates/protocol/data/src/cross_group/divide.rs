@@ -20,8 +20,7 @@ use crate::route::{self, Route};
 use crate::view::View;
 
 /// These end the whole transaction.
-const FATAL: [Value; 5] = [
-    errors::BEING_RESTORED,
+const FATAL: [Value; 4] = [
     errors::REPLY_TOO_LARGE,
     errors::COPY_TOO_LARGE,
     errors::CHANGES_TOO_LARGE,

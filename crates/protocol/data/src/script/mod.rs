@@ -15,7 +15,6 @@
 //! with a script), `functions`, `meter` (resource limits) and [`Host`] (time).
 
 mod call;
-pub(crate) mod clock;
 mod convert;
 mod declared;
 mod envelope;

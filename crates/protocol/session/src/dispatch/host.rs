@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use consort_cluster::Placement;
 use consort_cluster::model::consistency::Consistency;
 use consort_cluster::model::refusal::Refusal;
 use consort_cluster::model::replica_set::Quorum;
@@ -115,7 +116,9 @@ pub trait Host: Admission + Scripts + Diagnostics + Debug + Sized + 'static {
     }
 
     /// Whether the connection's commands take effect in order across `raft` groups.
-    fn orders_pipelines(&self) -> bool;
+    fn orders_pipelines(&self, placement: &Placement) -> bool {
+        placement.was_founded_small
+    }
 
     /// Whether the client may get `MOVED`.
     fn redirects(&self) -> bool {
@@ -128,7 +131,7 @@ pub trait Host: Admission + Scripts + Diagnostics + Debug + Sized + 'static {
     }
 
     /// The partitions whose slots `DBSIZE`, `KEYS` and `SCAN` cover, if not all.
-    fn scan_scope(&self) -> Option<BTreeSet<PartitionId>> {
+    fn scan_scope(&self, _placement: &Placement) -> Option<BTreeSet<PartitionId>> {
         None
     }
 
@@ -175,11 +178,6 @@ pub trait Admission {
     /// False while each command must be measured, or may have to wait.
     fn allows_runs(&self) -> bool {
         true
-    }
-
-    /// Whether the connection is that of an import to its own node.
-    fn belongs_to_import(&self) -> bool {
-        false
     }
 
     fn check_serves_keys(&self) -> Result<(), Value> {

@@ -22,7 +22,6 @@ use super::*;
 mod absence;
 mod clocks;
 mod flush;
-mod full_nodes;
 mod lending;
 mod reconfiguration;
 mod replica_choice;
@@ -55,8 +54,6 @@ struct Cluster {
     released: BTreeSet<NodeId>,
     /// Nodes that have reported that they accept no writes.
     refusing_writes: BTreeSet<NodeId>,
-    /// Nodes that the controller finds silent.
-    excludable: BTreeSet<NodeId>,
 }
 
 impl Cluster {
@@ -92,7 +89,6 @@ impl Cluster {
             incarnations: ids.iter().map(|id| (*id, id.0)).collect(),
             released: BTreeSet::new(),
             refusing_writes: BTreeSet::new(),
-            excludable: BTreeSet::new(),
         };
         cluster.place();
         cluster.run_for(Duration::from_secs(2));
@@ -186,9 +182,7 @@ impl Cluster {
             Reconfiguration::Join => self.replica_set.join(from),
             Reconfiguration::Release { .. } => drop(self.released.insert(from)),
             Reconfiguration::Exclude(node) if node == from => drop(self.refusing_writes.insert(node)),
-            Reconfiguration::Exclude(node)
-                if self.refusing_writes.contains(&node) || self.excludable.contains(&node) =>
-            {
+            Reconfiguration::Exclude(node) if self.refusing_writes.contains(&node) => {
                 self.replica_set.exclude(node)
             }
             Reconfiguration::Reactivate => self.replica_set.reactivate(from),

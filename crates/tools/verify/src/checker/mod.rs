@@ -87,7 +87,8 @@ pub fn check_keyspace(
     histories: SharedHistories,
     evidence: &Evidence<'_>,
 ) -> CheckedKeyspace {
-    tolerance::assign(&mut histories.lock().expiring, evidence.fault_records);
+    let refused_at = recorder.lock().writes_refused_at.clone();
+    tolerance::assign(&mut histories.lock().expiring, evidence.fault_records, &refused_at);
     let mut checker = Checker {
         shades: evidence
             .fault_records

@@ -1,6 +1,5 @@
 //! Changing `workers` at a restart.
 
-mod blocking;
 mod connections;
 mod lending;
 mod operations;
