@@ -510,7 +510,7 @@ fn empty_member_gets_a_snapshot_instead_of_entries_from_disk() {
 
 #[test]
 fn deferred_commit_is_sent_to_readers_first() {
-    let mut group = Group::led_by_1(3);
+    let mut group = Group::with_leases(3);
     group.replicas.values_mut().for_each(|replica| replica.slow_disk = true);
     group.propose(1, "a").expect("it leads");
     group.raft(1).set_deferral(Deferral::EntriesAndCommit, Deferral::Nothing);

@@ -59,6 +59,7 @@ fn each_port_serves_other_addresses_only_with_its_own_secret() {
         # An import connects to its own node.
         node 3 --bootstrap &
         says OK redis-cli -p 3001 set i:key imported
+        says OK redis-cli -p 2001 keyspace create i: strategy raft
         says OK redis-cli -p 2001 keyspace import i: from redis://127.0.0.1:3001
         says imported redis-cli -p 2001 get i:key
 
@@ -77,7 +78,7 @@ fn each_port_serves_other_addresses_only_with_its_own_secret() {
         says NOAUTH cat replies
         says OK redis-cli -p 2001 -a pw config set requirepass ''
         says value redis-cli -p 2001 get key
-        printf 'get key\nget key\n' >&3
+        printf 'get key\nget key\nget key\nget key\n' >&3
         exec 3>&-
         says DENIED cat replies
         grep value replies && exit

@@ -255,7 +255,7 @@ fn problems_are_found_before_anything_is_written() {
             "ACL SETUSER reader on >secret ~* +@all -@admin",
         ],
     );
-    let refusal = restore(&cluster, &backup, &[]).unwrap_err();
+    let refusal = restore(&cluster, &backup, &["--users"]).unwrap_err();
     assert_mentions(
         &refusal,
         &["'a:' is leaderless in the cluster", "'a:stream'", "'b:hidden'", "'operator'"],

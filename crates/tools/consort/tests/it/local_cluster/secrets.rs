@@ -83,6 +83,7 @@ fn open_ports_are_reported_in_the_log_and_in_ctl_status() {
     let [client, peer] = [base + 1, base + 1001].map(|port| format!("127.1:{port}"));
     let mut command = Dev::command(&folder, base, 1);
     command.args(["--set", &format!("listen.client={client}"), "--set", &format!("listen.peer={peer}")]);
+    command.args(["--set", "protected_mode=no"]);
     let dev = Dev::run(&mut command, &folder);
     let address = dev.wait_until_ready().remove(0).client;
     let warnings =

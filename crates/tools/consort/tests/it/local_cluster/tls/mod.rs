@@ -105,10 +105,10 @@ fn certificates_log_in_enabled_users_only_on_request() {
     let [admin, alice, foreign] =
         ["tls/default", "tls/alice", "other/alice"].map(|name| site.login(Some(name)));
     site.start(1, "password=secret");
-    site.wait_as(&admin, 1, "AUTH secret; SET k v", "OK");
-    for commands in ["GET k", "AUTH secret; RESET; GET k"] {
-        assert_has(site.call_as(&admin, 1, commands), "NOAUTH");
-    }
+    let with_password = Login { password: Some("secret".into()), ..admin.clone() };
+    site.wait_as(&with_password, 1, "SET k v", "OK");
+    assert_has(site.call_as(&admin, 1, "GET k"), "NOAUTH");
+    assert_has(site.call_as(&with_password, 1, "RESET; GET k"), "NOAUTH");
 
     site.start(1, "password=secret tls.certificate_login=yes");
     site.wait_as(&admin, 1, "SET k v", "OK");
