@@ -16,6 +16,8 @@ pub struct SessionState {
     /// The placement of the tokens given to `CLIENT SESSION RESUME`.
     pub resumed_at: Option<ResumedAt>,
     pub tracking: Option<TrackingState>,
+    /// The last reply to `TIME`.
+    pub time_us: u64,
 }
 
 impl Default for SessionState {
@@ -26,6 +28,7 @@ impl Default for SessionState {
             router: SessionRouter::default(),
             resumed_at: None,
             tracking: None,
+            time_us: 0,
         }
     }
 }

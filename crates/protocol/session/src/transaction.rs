@@ -11,6 +11,7 @@ use bytes::Bytes;
 use consort_data::errors::CROSS_SLOT;
 use consort_data::registry::Kind;
 use consort_data::route::cross_location_error;
+use consort_data::script::is_script_command;
 use consort_data::slot::key_slot;
 use consort_data::{Command, KeyLocation, KeyLocator, Route};
 use consort_resp::Value;
@@ -90,7 +91,7 @@ pub struct SharedScripts(BTreeSet<Bytes>);
 impl SharedScripts {
     /// Returns the bytes that the command shares with an earlier one.
     pub fn share(&mut self, command: &Command, arguments: &mut [Bytes]) -> usize {
-        if !consort_data::script::is_script_command(command) {
+        if !is_script_command(command) {
             return 0;
         }
         let Some(known) = self.0.get(&arguments[1]) else {
@@ -128,6 +129,8 @@ pub struct Execution {
     pub failures: Vec<(usize, Value)>,
     /// The ascending indexes of scripts that may publish.
     pub publishing_scripts: Vec<usize>,
+    /// The ascending indexes among `commands` of the scripts that stand for the command `TIME`.
+    pub times: Vec<usize>,
 }
 
 const QUEUED: Value = Value::Simple(Cow::Borrowed("QUEUED"));
@@ -328,8 +331,18 @@ impl Transaction {
         let (mut commands, mut local, mut publishing_scripts) = (Vec::new(), Vec::new(), Vec::new());
         let failures = taken.failures;
         let indexes = (0..).filter(|index| failures.binary_search_by_key(index, |(at, _)| *at).is_err());
+        // `TIME` must be in order with that of the scripts around it, which may run on another node.
+        let mut shares_time = taken.queued.iter().any(|queued| is_script_command(queued.command));
+        let mut times = Vec::new();
         for (index, Queued { command, arguments, .. }) in indexes.zip(taken.queued) {
+            if shares_time && command.name == "time" {
+                times.push(commands.len());
+                commands.push(time_script());
+                continue;
+            }
             if is_local(command, &arguments) {
+                // It may take the permission for a later `TIME` away.
+                shares_time &= !affects_keys(command, &arguments);
                 local.push((index, command, arguments));
                 continue;
             }
@@ -352,7 +365,7 @@ impl Transaction {
         }
         let watches =
             taken.watches.into_iter().map(|(key, fingerprint)| Watch { key, fingerprint }).collect();
-        Ok(Execution { location, commands, watches, local, failures, publishing_scripts })
+        Ok(Execution { location, commands, watches, local, failures, publishing_scripts, times })
     }
 
     /// Returns the keys whose fingerprints to fetch. Inside a transaction it fails without aborting it.
@@ -429,6 +442,11 @@ impl Transaction {
         self.watched_location = None;
         self.watch_failed = false;
     }
+}
+
+fn time_script() -> (&'static Command, Vec<Bytes>) {
+    let arguments = ["EVAL_RO", "return redis.call('TIME')", "0"].map(Bytes::from);
+    (Command::lookup(&arguments[0]).expect("known command"), arguments.into())
 }
 
 fn weight(argument: &Bytes) -> usize {

@@ -163,11 +163,6 @@ fn hello_checked(call: &mut Call<'_>) -> Result<Value, Value> {
     Ok(Value::Map(fields.into_iter().map(|(name, value)| (bulk(name), value)).collect()))
 }
 
-pub(super) fn time(_: &mut Call<'_>) -> Action {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
-    Value::Array(vec![bulk(now.as_secs().to_string()), bulk(now.subsec_micros().to_string())]).into()
-}
-
 /// Every node accepts writes, so by default it reports itself as a master with the other nodes as replicas.
 pub(super) fn role(call: &mut Call<'_>) -> Action {
     let state = call.context.cluster.state();

@@ -259,7 +259,6 @@ const COMMANDS: &[(&str, fn(&mut Call<'_>) -> Action)] = &[
     ("slaveof", connection::replicaof),
     ("slowlog", command_log::slowlog),
     ("sync", export::psync),
-    ("time", connection::time),
 ];
 
 #[cfg(test)]

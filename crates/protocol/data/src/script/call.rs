@@ -299,13 +299,9 @@ impl<'c, 'v> Caller<'c, 'v> {
 
     fn run_local(&mut self, name: &str, arguments: &[Bytes]) -> Value {
         match (name, arguments.get(1)) {
-            ("time", _) => {
-                let time_us =
-                    *self.time_us.get_or_insert_with(|| self.transaction.take_time_us(clock::next_us));
-                Value::Array(
-                    [time_us / 1_000_000, time_us % 1_000_000].map(|it| Value::bulk(it.to_string())).into(),
-                )
-            }
+            ("time", _) => clock::time_reply(
+                *self.time_us.get_or_insert_with(|| self.transaction.take_time_us(clock::next_us)),
+            ),
             // No replica has the script's writes before it ends.
             ("wait", _) => Value::Integer(0),
             ("waitaof", _) => Value::Array(vec![Value::Integer(0); 2]),

@@ -1,8 +1,9 @@
-//! The microseconds of a script's `TIME`.
+//! The microseconds of `TIME`.
 //!
 //! Commands have their time in milliseconds, and all commands of a batch have the same. Scripts use `TIME` to
 //! name and to order things, so each must get a later one than the script before it.
 
+use consort_resp::Value;
 use consort_types::NORMAL_SKEW_MS;
 
 use super::host;
@@ -18,6 +19,17 @@ pub(crate) fn next_us(time_ms: u64, last_us: u64) -> u64 {
     // Time would otherwise stand still until it has caught up with clocks that were wrong.
     let was_wrong = last_us / 1000 > time_ms.saturating_add(2 * NORMAL_SKEW_MS);
     if was_wrong { now_us } else { now_us.max(last_us + 1) }
+}
+
+/// The time of the command `TIME`, after one that got `last_us`. As for scripts, the node's clock counts only
+/// while it agrees with the cluster's.
+pub fn node_us(cluster_ms: u64, last_us: u64) -> u64 {
+    let clock_ms = host::current().map_or(0, |host| host.wall_us() / 1000);
+    next_us(if clock_ms.abs_diff(cluster_ms) <= NORMAL_SKEW_MS { clock_ms } else { cluster_ms }, last_us)
+}
+
+pub fn time_reply(time_us: u64) -> Value {
+    Value::Array([time_us / 1_000_000, time_us % 1_000_000].map(|it| Value::bulk(it.to_string())).into())
 }
 
 #[cfg(test)]

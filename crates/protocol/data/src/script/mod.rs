@@ -15,7 +15,7 @@
 //! with a script), `functions`, `meter` (resource limits) and [`Host`] (time).
 
 mod call;
-pub(crate) mod clock;
+pub mod clock;
 mod convert;
 mod declared;
 mod envelope;

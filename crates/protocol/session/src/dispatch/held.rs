@@ -64,6 +64,7 @@ impl<H: Host> Dispatch<H> {
         match command.name {
             // `EXEC` has cleared all watches.
             "unwatch" => Some(Value::OK),
+            "time" => Some(self.time()),
             "wait" | "waitaof" => Some(self.wait_in_transaction(arguments)),
             _ => self
                 .subscribe_in_transaction(command, arguments)

@@ -32,6 +32,7 @@ use bytes::Bytes;
 use consort_cluster::model::cross_group::Joined;
 use consort_data::Command;
 use consort_data::registry::Kind;
+use consort_data::script::clock;
 use consort_resp::Value;
 use consort_types::Time;
 
@@ -81,7 +82,7 @@ enum Deferred<H: Host> {
     /// Run this step if `EXEC` was aborted, so that its `SELECT` has no effect.
     Reselect(H::Step),
     /// Answer `TIME`, which must not be earlier than that of a script before it.
-    Time(&'static Command, Vec<Bytes>),
+    Time,
     Host(H::Step),
     /// See [`Dispatch::inspect_replicas`].
     Inspect(H::Step),
@@ -392,7 +393,10 @@ impl<H: Host> Dispatch<H> {
                 self.node.push(self.node.tracking().invalidate_all_once(before));
             }
             Some(Deferred::Scan(command, arguments)) => self.continue_scan(command, arguments),
-            Some(Deferred::Time(command, arguments)) => H::run_local(self, command, arguments),
+            Some(Deferred::Time) => {
+                let time = self.time();
+                self.reply(time)
+            }
             Some(Deferred::Host(step)) => H::run_step(self, step),
             Some(Deferred::Inspect(step)) => {
                 self.inspects_replicas = true;
@@ -521,7 +525,7 @@ impl<H: Host> Dispatch<H> {
             }
             "reset" | "quit" => H::run_local(self, command, arguments),
             _ if self.transaction.is_open() => self.queue(called, command, arguments),
-            "time" => self.defer(Deferred::Time(command, arguments)),
+            "time" => self.defer(Deferred::Time),
             "migrate" => H::run_local(self, command, arguments),
             "clusterscan" => self.begin_cluster_scan(&arguments),
             "idempotent" => self.on_idempotent(arguments),
@@ -535,6 +539,12 @@ impl<H: Host> Dispatch<H> {
                 None => self.route(command, arguments, None),
             },
         }
+    }
+
+    fn time(&mut self) -> Value {
+        let time_us = clock::node_us(self.node.cluster_ms(), self.host.state().time_us);
+        self.host.state_mut().time_us = time_us;
+        clock::time_reply(time_us)
     }
 
     fn deadline(&mut self) -> Time {

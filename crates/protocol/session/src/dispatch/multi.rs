@@ -1,7 +1,5 @@
 //! `MULTI`, `EXEC`, `DISCARD` and `WATCH`. The queue itself is in [`crate::transaction`].
 
-use std::collections::BTreeSet;
-
 use bytes::Bytes;
 use consort_cluster::model::cross_group::Joined;
 use consort_cluster::model::request::{Call, Reply};
@@ -133,6 +131,9 @@ impl<H: Host> Dispatch<H> {
         };
         let (mut scripts, mut shared_bytes) = (SharedScripts::default(), 0);
         for (index, (command, arguments)) in execution.commands.iter_mut().enumerate() {
+            if execution.times.binary_search(&index).is_ok() {
+                continue;
+            }
             self.host.request_report(command, arguments, super::ScriptPlace::Transaction(index));
             self.track_keys(command, arguments);
             self.host.attach_key_rules(command, arguments);
@@ -140,22 +141,13 @@ impl<H: Host> Dispatch<H> {
         }
         let reselect = (selects && !execution.watches.is_empty()).then(|| self.host.reselect()).flatten();
         let (mut local, mut messages, mut held) = (Vec::new(), Vec::new(), HeldCommands::default());
-        // A held `TIME` would be later than that of the scripts behind it.
-        let others = execution.local.iter().map(|it| it.0).chain(execution.failures.iter().map(|it| it.0));
-        let others = BTreeSet::from_iter(others);
-        let mut on_keys = (0..).filter(|index| !others.contains(index)).zip(&execution.commands);
-        let first_script = on_keys.find(|(_, (command, _))| command.group == "scripting").map(|it| it.0);
-        let early_until = first_script.filter(|_| self.pipeline.borrow().in_flight() == 0).unwrap_or(0);
-        let holds = |index: usize, command: &Command| {
-            must_hold(command) && !(command.name == "time" && index < early_until)
-        };
-        let is_held = execution.local.iter().any(|(index, command, _)| holds(*index, command));
+        let is_held = execution.local.iter().any(|(_, command, _)| must_hold(command));
         for (index, command, arguments) in &execution.local {
             let reply = if subscribe::is_publish(command) {
                 // Publish only once the transaction has run.
                 messages.push((*index, subscribe::publication_of(command, arguments)));
                 Value::Null
-            } else if holds(*index, command) || (is_held && execution.location.is_none()) {
+            } else if must_hold(command) || (is_held && execution.location.is_none()) {
                 held.commands.push_back((*index, *command, arguments.clone()));
                 Value::Null
             } else {

@@ -1,6 +1,7 @@
 //! A transaction across groups has one time. It is no earlier than what the transaction reads, and all its
 //! deadlines, stream ids and expiries follow from it. Each script's `TIME` is later than that of the scripts
-//! whose writes it reads, also within a batch.
+//! whose writes it reads, also within a batch. The command `TIME` is in order with the scripts of its
+//! transaction.
 
 use consort_resp::Value;
 
@@ -34,7 +35,7 @@ const DERIVE: &str = "local id = redis.call('xadd', KEYS[1], '*', 'f', 1) \
 
 pub async fn run(io: &Io) -> Checked {
     let scripts = (0..3).map(|_| Task::new(run_scripts(io)));
-    run_all(scripts.chain([Task::new(watch_expiry(io))]).collect()).await
+    run_all(scripts.chain([Task::new(watch_expiry(io)), Task::new(ask_time(io))]).collect()).await
 }
 
 fn eval(body: &str, arguments: &str) -> String {
@@ -80,6 +81,26 @@ async fn run_scripts(io: &Io) -> Checked {
                     format!("a script at {now} has read a write of {latest}"),
                 ));
             }
+        }
+    }
+    Ok(())
+}
+
+async fn ask_time(io: &Io) -> Checked {
+    let script = || eval("return t", &format!("1 {}", io.random.borrow_mut().pick(&NAMES)));
+    while io.is_running() {
+        let commands = ["MULTI", "TIME", &script(), "TIME", &script(), "TIME", "EXEC"].map(String::from);
+        let replies = io.connect().await.pipeline(&commands).await;
+        replies.iter().try_for_each(|reply| check_error(io, reply))?;
+        let Some(Value::Array(replies)) = replies.get(commands.len() - 1) else { continue };
+        let parts = |reply: &Value| match reply {
+            Value::Array(parts) => parts.iter().map(number_in).collect::<Result<Vec<_>, _>>(),
+            other => Err(Violation::new("time", format!("TIME has answered {other:?}"))),
+        };
+        let times = replies.iter().map(parts).collect::<Result<Vec<_>, _>>()?;
+        io.count("check.ordered_times");
+        if !times.is_sorted_by(|one, next| one < next) {
+            return Err(Violation::new("time", format!("TIME steps back within a transaction: {times:?}")));
         }
     }
     Ok(())

@@ -275,7 +275,16 @@ fn programs_block_wait_subscribe_and_cache_under_faults() {
         (Focus::Blocking, &["check.turns", "jobs.acknowledged", "jobs.timed_out", "jobs.never_received"][..]),
         (Focus::Streams, &["jobs.acknowledged", "jobs.timed_out", "jobs.tailed"]),
         (Focus::Transactions, &["check.transactions", "transaction.orphans"]),
-        (Focus::Time, &["check.read_times", "check.derived_times", "time.all_expired", "time.none_expired"]),
+        (
+            Focus::Time,
+            &[
+                "check.read_times",
+                "check.ordered_times",
+                "check.derived_times",
+                "time.all_expired",
+                "time.none_expired",
+            ],
+        ),
         (
             Focus::Contention,
             &[

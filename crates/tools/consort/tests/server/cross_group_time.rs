@@ -177,15 +177,19 @@ fn each_script_has_a_later_time_however_it_is_batched() {
 
 #[test]
 fn time_does_not_step_back_between_the_command_and_a_script_of_one_transaction() {
-    let cluster = Cluster::start(1, "partitions = 1");
-    let (mut client, eval) = (cluster.client(0), "EVAL return(redis.call('TIME')) 1 k");
     let microseconds = |reply: &Value| {
         let parts = elements(reply).iter().map(|part| text_of(part).parse::<i64>().unwrap());
         parts.fold(0, |seconds, part| seconds * 1_000_000 + part)
     };
-    for _ in 0..20 {
-        let commands = ["MULTI", "SET k v", "TIME", eval, "TIME", "EXEC"].map(String::from);
-        let times = Vec::from_iter(elements(&client.pipeline(&commands)[5])[1..].iter().map(microseconds));
-        assert!(times.is_sorted(), "{times:?}");
+    let cluster = start();
+    // The second pair of keys is in two groups.
+    for (node, [one, other]) in (0..3).flat_map(|node| [(node, ["k2", "k2"]), (node, ["k2", "k49"])]) {
+        let [one, other] = [one, other].map(|key| format!("EVAL return(redis.call('TIME')) 1 {key}"));
+        let commands = ["MULTI", "SET k2 v", "TIME", &one, "TIME", &other, "TIME", "EXEC"].map(String::from);
+        let replies = cluster.client(node).pipeline(&[&commands[..]; 5].concat());
+        for exec in replies.chunks(8).map(|replies| elements(&replies[7])) {
+            let times = Vec::from_iter(exec[1..].iter().map(microseconds));
+            assert!(times.len() == 5 && times.is_sorted_by(|one, next| one < next), "{times:?}");
+        }
     }
 }

@@ -181,8 +181,6 @@ fn small_commands() {
     assert_eq!(fixture.error("SELECT x"), "ERR value is not an integer or out of range");
     assert_eq!(fixture.reply("READONLY"), Value::OK);
     assert!(fixture.session.readonly);
-    let Value::Array(time) = fixture.reply("TIME") else { panic!("TIME is an array") };
-    assert_eq!(time.len(), 2);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use crate::command::{COMMANDS, CONTAINERS};
 
 /// Commands of kind `Server` that the connection handles itself, because they concern its transaction or
 /// pipeline.
-const CONNECTION_COMMANDS: [&str; 19] = [
+const CONNECTION_COMMANDS: [&str; 20] = [
     "clusterscan",
     "discard",
     "exec",
@@ -24,6 +24,7 @@ const CONNECTION_COMMANDS: [&str; 19] = [
     "ssubscribe",
     "subscribe",
     "sunsubscribe",
+    "time",
     "unsubscribe",
     "unwatch",
     "wait",
