@@ -70,6 +70,7 @@ pub const GET: Load = Load {
     logs_in: false,
 };
 pub const SET: Load = Load { writes_in_ten: 10, ..GET };
+pub const MIX: Load = Load { writes_in_ten: 1, ..GET };
 
 impl Load {
     /// Returns the number of requests. Without a duration, there is one for each of `keys`.

@@ -27,6 +27,7 @@ mod page;
 mod process;
 mod rejoin;
 mod report;
+mod saturated;
 mod share;
 mod systems;
 mod tls;
@@ -113,6 +114,9 @@ pub struct Arguments {
     /// Which nodes clients connect to for --growth: the current leaders, or the first three nodes
     #[arg(long, value_enum, default_value = "any")]
     growth_route: Route,
+    /// Also measure the capacity of saturated clusters with these numbers of nodes
+    #[arg(long, value_name = "NODES", value_delimiter = ',')]
+    saturated: Vec<usize>,
     /// Also measure the write outage after a node is killed, this many times per keyspace
     #[arg(long, value_name = "TIMES")]
     failover: Option<u32>,
@@ -143,7 +147,7 @@ pub struct Arguments {
     #[arg(long)]
     move_speed: Option<String>,
     /// Limit every node, including those of other systems, to this percentage of a CPU, as if it had its own
-    /// machine (needs root); 0 means no limit [default: 0, or 20 for --growth if permitted]
+    /// machine (needs root); 0 means no limit [default: 0, or 20 for --growth and --saturated if permitted]
     #[arg(long)]
     node_share: Option<u64>,
     /// The Consort binary to measure [default: build it]
@@ -210,9 +214,12 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
         shares.apply(systems.iter().flat_map(System::processes))?;
         measure_all(&mut systems, arguments, &mut report)?;
     }
-    if let (true, Some(program)) = (arguments.mix.unwrap_or(arguments.seconds > 0), &program) {
-        let programs: Vec<_> =
-            [program].into_iter().chain(&arguments.baseline).map(PathBuf::as_path).collect();
+    let programs = Vec::from_iter(program.iter().chain(&arguments.baseline).map(PathBuf::as_path));
+    if !arguments.saturated.is_empty() {
+        let share = arguments.node_share.unwrap_or_else(share::default_for_growth);
+        print!("\n{}", saturated::measure(&folder, &programs, &arguments.saturated, share)?);
+    }
+    if arguments.mix.unwrap_or(arguments.seconds > 0) && program.is_some() {
         let rounds = if arguments.quick { 1 } else { arguments.rounds.max(1) };
         print!("\nCPU time per command\n\n{}", mix::measure(&folder, &programs, rounds)?);
     }

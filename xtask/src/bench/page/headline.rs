@@ -6,13 +6,12 @@ use std::time::Duration;
 use super::{ROUNDS, version};
 use crate::bench::KEYS;
 use crate::bench::children::Supervisor;
-use crate::bench::deployed::{self, GET, Load, SET};
+use crate::bench::deployed::{self, GET, Load, MIX, SET};
 use crate::bench::keys::keys_of;
 use crate::bench::report::markdown_table;
 use crate::bench::systems::{Keyspace, Peer, Route, System};
 
 const SET_EX: Load = Load { expires: true, ..SET };
-const MIX: Load = Load { writes_in_ten: 1, ..GET };
 const LOADS: [(&str, Load); 8] = [
     ("`SET`, pipeline 16", SET),
     ("`GET`, pipeline 16", GET),
