@@ -308,7 +308,7 @@ const LAYERS: [(&str, &[&str]); 5] = [
     (
         "protocol/session",
         &[
-            "bug client errors router",
+            "bug client errors read_queues router",
             "pubsub run transaction transaction_gate transaction_queues wait_list",
             "publish read_run tracking withholding",
             "receivers replies state",

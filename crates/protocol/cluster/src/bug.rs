@@ -284,5 +284,13 @@ consort_types::planted_bugs! {
         WatchOutlivesLostWrites,
         /// Keys are served with the catalogue of a release that is too old.
         ServesBeforeConversion,
+        /// A follower answers the reads of a run after the entries that are committed together with it.
+        RunReadsTooLate,
+        /// A follower answers a run's read although the run writes its key.
+        WrittenKeyReadAtFollower,
+        /// The replies to a run that was taken apart are joined in the order of their arrival.
+        PartsJoinedAsTheyArrive,
+        /// A read without locks overlooks the intents on its keys.
+        UnlockedReadIgnoresIntent,
     }
 }

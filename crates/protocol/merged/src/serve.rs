@@ -359,7 +359,9 @@ impl Replica {
                 "a multi-primary or leaderless keyspace has no log that a Redis replica could follow",
             )),
             Admin::Transaction(_) => Reply::Refused(Refusal::generic("only raft groups share transactions")),
-            Admin::Lost { .. } | Admin::Reads(_) => Reply::Done(Value::Array(Vec::new())),
+            Admin::Lost { .. } | Admin::Reads(_) | Admin::UnchangedReads(_) => {
+                Reply::Done(Value::Array(Vec::new()))
+            }
             Admin::ForgetLost { .. }
             | Admin::Epoch { .. }
             | Admin::IsComplete { .. }

@@ -49,6 +49,7 @@ pub mod split;
 mod state;
 mod transactions;
 mod unapplied;
+mod unchanged_reads;
 mod undo;
 mod watch;
 mod write;
@@ -69,7 +70,7 @@ use consort_cluster::model::consistency::SessionPosition;
 use consort_cluster::model::outcomes::{OutcomeQuery, Outcomes};
 use consort_cluster::model::placement::PartitionPlacement;
 use consort_cluster::model::regions::Unsuitable;
-use consort_cluster::model::request::{Call, Reply};
+use consort_cluster::model::request::{Admin, Call, Reply};
 use consort_data::Table;
 use consort_data::defrag::Defragmenter;
 use consort_data::table::DefragCursor;
@@ -137,6 +138,7 @@ pub struct Replica {
     feeds: Feeds,
     former: FormerCopy,
     transactions: Transactions,
+    recent_writes: unchanged_reads::RecentWrites,
 
     seed: u64,
     /// The last `TIME` that a script has got here, or in a transaction across groups on keys of this one.
@@ -216,6 +218,7 @@ impl Replica {
             former,
             transactions: Transactions::default(),
             seed,
+            recent_writes: Default::default(),
             script_us: Default::default(),
             effects: None,
             options,
@@ -229,7 +232,7 @@ impl Replica {
         }
         match &work.call {
             Call::Command { command, .. } if command.is_read() => self.read(work, now, outbox),
-            Call::Fingerprint { .. } => self.read(work, now, outbox),
+            Call::Fingerprint { .. } | Call::Admin(Admin::UnchangedReads(_)) => self.read(work, now, outbox),
             _ if work.is_run() => self.write_run(work, now, outbox),
             Call::Command { .. } | Call::Transaction { .. } => self.write(work, now, outbox),
             Call::Admin(_) => self.admin(work, now, outbox),

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use bytes::{Bytes, BytesMut};
 use consort_cluster::contract::outbox::{Outbox, Requester};
 use consort_cluster::contract::wire::call::encode_value;
-use consort_cluster::contract::wire::{Message, REPLIES_IF_UNKNOWN};
+use consort_cluster::contract::wire::{Message, READ_VALUES, REPLIES_IF_UNKNOWN};
 use consort_cluster::model::payload::Payload;
 use consort_cluster::model::refusal::{Refusal, Uncertainty};
 use consort_cluster::model::request::Reply;
@@ -16,6 +16,7 @@ use consort_data::reply_memory::HeldReply;
 use consort_data::{Mutation, Pending, Table};
 use consort_raft::Raft;
 use consort_raft::group::{Acknowledgement, Group, PrimaryReplica};
+use consort_resp::Value;
 use consort_types::Time;
 
 #[derive(Debug)]
@@ -33,6 +34,8 @@ pub(super) struct Proposal {
     pub earlier_entries: u32,
     /// The reads of a run that need no commit, only a leader that was current at `proposed_at`.
     pub independent_reads: u32,
+    /// The values that a run's sender reads itself. It needs them if the entry does not commit in time.
+    pub left_values: Option<HeldReply>,
     pub proposed_at: Time,
     pub had_lease: bool,
 }
@@ -109,6 +112,12 @@ impl Proposals {
         self.queue.push_back(proposal);
     }
 
+    pub fn hold_values(&mut self, index: u64, values: Value) {
+        if let Some(proposal) = self.queue.back_mut().filter(|proposal| proposal.index == index) {
+            proposal.left_values = Some(values.into());
+        }
+    }
+
     /// Decides the proposals up to `index`, where an entry of `term` is now applied: passes that entry's
     /// proposal to `done` and refuses the others.
     #[inline]
@@ -179,11 +188,14 @@ impl Proposals {
                 && now.since(proposed_at) >= deadline.since(now)
                 && let Reply::Unknown(Uncertainty::Run(replies)) = unknown(proposal)
             {
-                let (outcome, value, position) = (REPLIES_IF_UNKNOWN, encode_value(&replies), Bytes::new());
-                outbox.send(
-                    node,
-                    Message::Forwarded { sequence, sender_incarnation, outcome, value, position },
-                );
+                let left = proposal.left_values.take().map(|values| (READ_VALUES, values.release()));
+                for (outcome, value) in left.into_iter().chain([(REPLIES_IF_UNKNOWN, *replies)]) {
+                    let (value, position) = (encode_value(&value), Bytes::new());
+                    outbox.send(
+                        node,
+                        Message::Forwarded { sequence, sender_incarnation, outcome, value, position },
+                    );
+                }
                 proposal.independent_reads = 0;
             }
             if deadline <= now {

@@ -31,7 +31,7 @@ use consort_cluster::contract::event::Event;
 use consort_cluster::contract::outbox::{Outbox, Requester, Work};
 use consort_cluster::model::consistency::{Consistency, SessionPosition};
 use consort_cluster::model::refusal::Refusal;
-use consort_cluster::model::request::{Call, Reply};
+use consort_cluster::model::request::{Admin, Call, Reply};
 use consort_data::events::NotificationFilter;
 use consort_data::reply_memory::HeldReply;
 use consort_data::{Answer, Counts, View, events};
@@ -472,7 +472,8 @@ impl Replica {
         if !self.raft.is_leader() && is_behind {
             return outbox.redirected.push((self.partition, work, self.raft.leader()));
         }
-        if !self.raft.is_leader() {
+        // Such reads keep no order with writes, and look for intents instead of waiting for locks.
+        if !self.raft.is_leader() || matches!(work.call, Call::Admin(Admin::UnchangedReads(_))) {
             return self.reads.open.push(PendingRead { work, min_index: 0, stage: Stage::NeedsIndex });
         }
         // A read that finds an expired key proposes its deletion, which must wait for a cut.
@@ -772,6 +773,10 @@ impl Replica {
         let check_split = |()| self.splits.admit(&work, self.state.split(), &self.options, outbox);
         if let Err(detour) = self.check_seal(&work, outbox).and_then(check_split) {
             return self.divert(work, detour, now, outbox);
+        }
+        if let Call::Admin(Admin::UnchangedReads(reads)) = &work.call {
+            let report = self.read_unchanged(&work, reads, now, outbox);
+            return outbox.answers.push((work.requester, Reply::Done(report)));
         }
         let answer = self.answer(&work.call, self.clock_ms(now), now);
         if answer.expired.is_empty() && !self.meets_intent(&work.call) {

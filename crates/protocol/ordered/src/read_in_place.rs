@@ -5,7 +5,7 @@ use bytes::Bytes;
 use consort_cluster::bug::Bug;
 use consort_cluster::contract::outbox::Outbox;
 use consort_cluster::model::consistency::Consistency;
-use consort_cluster::model::request::RequestOptions;
+use consort_cluster::model::request::{Call, RequestOptions};
 use consort_data::View;
 use consort_data::events::NotificationFilter;
 use consort_data::read_run::{self, Member, Output};
@@ -33,11 +33,13 @@ impl Replica {
             (self.is_fresh_enough(level, options.position.as_ref(), now) && !self.reads.needs_refresh())
                 .then_some(0)
         } else if self.is_serving() {
-            let is_current = (self.raft.has_lease(now.time)
-                || planted!(self.options.raft, Bug::ReadInPlaceWithoutLease))
-                && self.raft.commit() <= self.state.applied()
-                && !self.blocked.has_pending_pop(self.state.applied());
-            is_current.then(|| self.raft.visible_index())
+            let has_lease =
+                self.raft.has_lease(now.time) || planted!(self.options.raft, Bug::ReadInPlaceWithoutLease);
+            match has_lease {
+                _ if self.blocked.has_pending_pop(self.state.applied()) => None,
+                true => (self.raft.commit() <= self.state.applied()).then(|| self.raft.visible_index()),
+                false => self.reads.is_fresher_than(arrived).then_some(0),
+            }
         } else if self.reads.is_fresher_than(arrived) && self.has_usable_state() {
             Some(0)
         } else {
@@ -45,13 +47,19 @@ impl Replica {
         };
         let Some(last) = last else { return 0 };
         if self.reads_have_effects()
-            || self.has_applied_intents()
             || !self.owns_all_routed(partition_count)
             || self.seal() > outbox.locations.keyspaces_numbered
         {
             return 0;
         }
-        let reads = (&reads.0[..self.count_unaffected(reads, last)], reads.1);
+        let mut reads = (&reads.0[..self.count_unaffected(reads, last)], reads.1);
+        if self.has_applied_intents() {
+            let is_free = |read: &&Member| {
+                let arguments = reads.1[read.arguments.clone()].to_vec();
+                !self.meets_intent(&Call::Command { command: read.command, arguments, token: None })
+            };
+            reads.0 = &reads.0[..reads.0.iter().take_while(is_free).count()];
+        }
         let clock_ms = self.clock_ms(now);
         if self.is_serving() {
             self.state.observe(clock_ms, now.time);
@@ -90,13 +98,15 @@ impl Replica {
             .count()
     }
 
-    /// Whether this follower answers reads in place once it has applied a read index that is newer than they.
-    pub fn reads_in_place_as_follower(&self) -> bool {
-        self.has_usable_state() && !self.reads_have_effects()
+    /// Whether this replica needs a read index to answer reads in place, and does so once it has applied one
+    /// that is newer than they.
+    pub fn reads_after_index(&self, now: Time) -> bool {
+        let needs_index = if self.is_serving() { !self.raft.has_lease(now) } else { self.has_usable_state() };
+        needs_index && !self.reads_have_effects()
     }
 
     /// Whether this replica is a follower that can answer strong reads from its table.
-    pub(super) fn has_usable_state(&self) -> bool {
+    pub fn has_usable_state(&self) -> bool {
         self.raft.leader().is_some_and(|leader| leader != self.options.node)
             && self.membership().contains(self.options.node)
             && !self.is_removed()
@@ -111,7 +121,7 @@ impl Replica {
         !self.raft.is_appointed() && self.has_usable_state() && self.raft.received_index() >= index
     }
 
-    fn reads_have_effects(&self) -> bool {
+    pub(super) fn reads_have_effects(&self) -> bool {
         self.options.notification_filter.filter().has(NotificationFilter::MISSED)
     }
 }

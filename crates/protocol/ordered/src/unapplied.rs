@@ -48,27 +48,17 @@ impl UnappliedKeys {
 
     /// Returns `None` if the entry may affect any key.
     fn add(&mut self, entry: &Entry, skips_renames: bool) -> Option<()> {
-        if entry.kind != EntryKind::Normal {
-            return Some(());
-        }
-        let payload = PayloadRef::parse(&entry.payload)?;
-        let Some(mutation) = payload.mutation else {
-            // An entry with nothing but a time makes expired keys absent.
-            return payload.token.map(drop);
-        };
-        for operation in Mutation(entry.payload.slice_ref(mutation)).operations() {
-            let operation = operation.ok().filter(|_| self.writes.len() < MAX_WRITES)?;
-            let (key, is_skipped) =
-                (operation.key()?, skips_renames && matches!(operation, Operation::Rename { .. }));
+        visit_writes(entry, |key, operation| {
             if database::is_internal(key) && records::is_intents(key) {
                 self.last_intent = entry.index;
             }
-            let hash = xxh3_64(key);
+            let (hash, is_skipped) =
+                (xxh3_64(key), skips_renames && matches!(operation, Operation::Rename { .. }));
             if !is_skipped && self.last_writes.insert(hash, entry.index) != Some(entry.index) {
                 self.writes.push_back((entry.index, hash));
             }
-        }
-        Some(())
+            (self.writes.len() < MAX_WRITES).then_some(())
+        })
     }
 
     /// The last indexed entry that may write one of `keys`. It may have been applied since.
@@ -110,6 +100,26 @@ impl UnappliedKeys {
         let intent = if cx.raft.is_leader() { 0 } else { self.last_intent };
         self.last_write(keys).max(intent).min(last)
     }
+}
+
+/// Passes on each key that an entry writes, until `on_write` returns `None`. Also returns `None` if the entry
+/// may affect any key.
+pub(super) fn visit_writes(
+    entry: &Entry,
+    mut on_write: impl FnMut(&[u8], &Operation<'_>) -> Option<()>,
+) -> Option<()> {
+    if entry.kind != EntryKind::Normal {
+        return Some(());
+    }
+    let payload = PayloadRef::parse(&entry.payload)?;
+    let Some(mutation) = payload.mutation else {
+        // An entry with nothing but a time makes expired keys absent.
+        return payload.token.map(drop);
+    };
+    Mutation(entry.payload.slice_ref(mutation)).operations().try_for_each(|operation| {
+        let operation = operation.ok()?;
+        on_write(operation.key()?, &operation)
+    })
 }
 
 /// `None` if the call may use keys that it does not name.

@@ -94,5 +94,7 @@ consort_types::planted_bugs! {
         RestartShortensPromise,
         /// A leader accepts writes again, or is deposed, while its transfer is still under way.
         SwitchoverNotAwaited,
+        /// A follower's request for a read index needs no round, although it and the leader are no majority.
+        AnyFollowerConfirmsRead,
     }
 }

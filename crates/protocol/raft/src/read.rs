@@ -5,7 +5,8 @@
 //! - Without a lease, a majority must confirm a round that started after the read arrived. This proves that
 //!   the replica still led at that point.
 //! - A follower sends the leader one request for all reads since the last `finish`, and retries if no reply
-//!   comes.
+//!   comes. The request shows that its sender was still in the term after the reads arrived, so it needs no
+//!   round if the two are a majority.
 //!
 //! In every case the leader must first commit an entry of its own term, since only then is its commit index
 //! current. Any index at or above [`Raft::visible_index`] at the read's arrival is correct.
@@ -18,6 +19,7 @@ use std::time::Duration;
 
 use consort_types::{NodeId, Time, planted};
 
+use crate::quorum::joint_agrees;
 use crate::{Bug, Message, Raft, ReadRefused};
 
 #[derive(Clone, Copy, Debug)]
@@ -29,7 +31,7 @@ enum ReadSource {
 #[derive(Debug)]
 struct PendingRead {
     source: ReadSource,
-    /// The round that must be confirmed, or `None` if the next `finish` starts it.
+    /// The round that must be confirmed, or `None` if the next `finish` starts it. Round 0 always is.
     round: Option<u64>,
     deadline: Time,
 }
@@ -165,14 +167,18 @@ impl Raft {
     pub(super) fn on_read_index(&mut self, from: NodeId, term: u64, batch: u64, now: Time) {
         self.advance_term(term, now);
         if term == self.term() && self.is_leader() {
-            self.wait_for_read(ReadSource::Batch { node: from, batch }, now);
+            let (incoming, outgoing) = self.voter_sets();
+            let is_confirmed = !self.is_appointed()
+                && (joint_agrees(incoming, outgoing, |node| node == from || node == self.id)
+                    || planted!(self.options, Bug::AnyFollowerConfirmsRead));
+            self.wait_for_read(ReadSource::Batch { node: from, batch }, is_confirmed.then_some(0), now);
             self.wake_up(now);
         }
     }
 
-    fn wait_for_read(&mut self, source: ReadSource, now: Time) {
+    fn wait_for_read(&mut self, source: ReadSource, round: Option<u64>, now: Time) {
         let deadline = now + self.read_timeout();
-        self.reads.waiting.push_back(PendingRead { source, round: None, deadline });
+        self.reads.waiting.push_back(PendingRead { source, round, deadline });
     }
 
     /// Answers confirmed reads and starts a round for the rest. Called by the leader's `finish` before
@@ -182,7 +188,7 @@ impl Raft {
             return;
         }
         for ticket in std::mem::take(&mut self.reads.fresh) {
-            self.wait_for_read(ReadSource::Ticket(ticket), now);
+            self.wait_for_read(ReadSource::Ticket(ticket), None, now);
         }
         if self.reads.waiting.is_empty() {
             return;
@@ -231,12 +237,29 @@ impl Raft {
                 if let Some(progress) =
                     self.leading.as_mut().and_then(|leading| leading.progress.get_mut(&node))
                 {
-                    progress.read_index = index;
+                    progress.read_index = progress.read_index.max(index);
                 }
                 self.send(node, Message::ReadIndexOk { term: self.term(), batch, index });
             }
             (ReadSource::Batch { .. }, Err(ReadRefused)) => {}
         }
+    }
+
+    /// Returns whether the voter `node` is about to receive the next entry. If so, it is also told of that
+    /// entry's commit without delay, because reads will wait there.
+    pub fn await_next_entry_at(&mut self, node: NodeId) -> bool {
+        let (window_bytes, last_index) = (self.window_bytes(node), self.log.last_index());
+        let is_settled = self.membership().is_voter(node) && !self.membership().is_joint();
+        let released = self.log.released();
+        let Some(progress) = self.leading.as_mut().and_then(|leading| leading.progress.get_mut(&node)) else {
+            return false;
+        };
+        let is_current = progress.is_replicating() && !progress.paused && progress.next_index > released;
+        let is_due = is_settled && is_current && progress.has_capacity(window_bytes / 2);
+        if is_due {
+            progress.read_index = last_index + 1;
+        }
+        is_due
     }
 
     pub(super) fn request_read_index(&mut self, now: Time) {

@@ -182,10 +182,11 @@ impl Raft {
         }
     }
 
-    /// Learns that another member has applied this entry. A log that has it also has the same earlier
-    /// entries.
+    /// Learns that another member has applied this entry. A log that has it, or ends with an earlier one of
+    /// its term, has the same entries up to there.
     pub fn on_applied_elsewhere(&mut self, index: u64, term: u64) {
         let is_following = !self.is_leader() && !self.is_appointed() && term == self.term();
+        let index = index.min(self.log.last_index());
         if is_following && self.log.term_at(index) == Some(term) {
             self.on_commit(index);
         }

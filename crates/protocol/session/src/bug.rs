@@ -82,5 +82,9 @@ consort_types::enum_with_all! {
         WithheldMessageNeverSent,
         /// Later messages do not wait for such a message.
         WithheldMessageOvertaken,
+        /// A read without locks accepts the writes up to a position that was learned after it began.
+        PositionLearnedTooLate,
+        /// A read without locks accepts replies that hold at different times.
+        UnlockedReadIgnoresTime,
     }
 }

@@ -6,7 +6,7 @@
 //!
 //! | modules, lowest layer first | contents |
 //! |---|---|
-//! | `client`, `errors`, `router` | A connection as others see it; shared errors; read levels and session positions |
+//! | `client`, `errors`, `read_queues`, `router` | A connection as others see it; shared errors; a worker's reads across groups; read levels and session positions |
 //! | `pubsub`, `run`, `transaction`, `transaction_gate`, `transaction_queues`, `wait_list` | Subscriptions; commands that travel together; `MULTI` and `WATCH`; a worker's waiting transactions and blocked clients |
 //! | `publish`, `read_run`, `tracking`, `withholding` | Messages that wait for earlier replies; reads in place; client-side caching; messages that a node may not need |
 //! | `receivers`, `replies`, `state` | Other nodes' subscribers; the reply queue; protocol and reply mode |
@@ -24,6 +24,7 @@ pub mod errors;
 pub mod node;
 pub mod publish;
 pub mod pubsub;
+mod read_queues;
 pub mod read_run;
 pub mod receivers;
 pub mod replies;

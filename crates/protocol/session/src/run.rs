@@ -102,11 +102,11 @@ impl Run {
         self.options.iter().find(|(other, _)| *other == group).map(|(_, options)| options)
     }
 
-    /// A bit mask of the commands that are reads. It is only for a run with writes, whose length fits the
-    /// mask.
+    /// A bit mask of the commands that are reads. A longer run than the mask has only reads, or only `SET`s.
     pub fn reads(&self) -> u32 {
         let others = (0..).zip(&self.list.members).skip(self.sets);
-        others.fold(0, |bits, (index, member)| bits | (u32::from(member.command.is_read()) << index))
+        others
+            .fold(0, |bits, (index, member)| bits | u32::from(member.command.is_read()).unbounded_shl(index))
     }
 
     pub(crate) fn call_of<'m>(&self, members: impl ExactSizeIterator<Item = &'m Member>) -> Call {

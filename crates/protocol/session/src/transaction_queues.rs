@@ -17,6 +17,8 @@ use consort_data::route::keys_of;
 use consort_data::script::is_script_command;
 use consort_types::PartitionId;
 
+use crate::read_queues::ReadQueues;
+
 /// Limits how many keys a batch locks, and for how long. A script counts as several commands.
 pub(crate) const MAX_BATCH_COMMANDS: usize = 512;
 /// The same for the [parts](Job::parts) of a batch, whose locks last for only one round trip.
@@ -149,6 +151,7 @@ struct Queues {
 /// Shared by the coordinators of one worker.
 #[derive(Debug, Default)]
 pub struct TransactionQueues {
+    pub(crate) reads: ReadQueues,
     queues: RefCell<Queues>,
     last_number: Cell<u64>,
     /// The groups that have failed to answer their last request.

@@ -408,7 +408,8 @@ impl Shard {
                 Task::Forwarded(_, work) => outbox.keep_waiting(work.requester, &mut work.deadline, now),
             }
         }
-        outbox.postponed.drain(..).for_each(|id| gate.on_postponed(id.0, now));
+        let with_run = |id| [id].into_iter().chain(self.separated.run_of(id));
+        outbox.postponed.drain(..).flat_map(with_run).for_each(|id| gate.on_postponed(id.0, now));
         for (request, deadline) in gate.waiting().filter(|(it, later)| (it.deadline..*later).contains(&now)) {
             request.deadline = deadline;
             outbox.event(Event::DeadlinePostponed(request.id, deadline));

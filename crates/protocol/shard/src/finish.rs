@@ -55,6 +55,7 @@ impl Shard {
             self.fitness.meter.on_batch(batch, now.time);
             self.admission.disk.on_batch(batch, now.time);
         }
+        self.separated.rename_in_events(outputs);
         self.drop_fenced(outputs);
         self.assign_drops_to_batch();
         self.end_reclaim(outputs);

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use consort_cluster::admission::MAX_WAIT;
 use consort_cluster::contract::Input;
-use consort_cluster::contract::in_place::ReadsInPlace;
 use consort_cluster::contract::outbox::Requester;
 use consort_cluster::contract::wire::Message;
 use consort_cluster::contract::wire::call::decode_call;

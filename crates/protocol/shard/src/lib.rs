@@ -44,6 +44,7 @@ mod replica_sets;
 mod routing;
 mod runs;
 mod schedule;
+mod separation;
 mod snapshot_pacing;
 mod splits;
 mod traces;
@@ -98,6 +99,7 @@ pub struct Shard {
     router: Router,
     forwards: Forwards,
     own_writes: own_writes::OwnWrites,
+    separated: separation::Separated,
     parted: parted::PartedPipelines,
     group_commit: GroupCommit,
     barrier: DurabilityBarrier,
@@ -150,6 +152,7 @@ impl Shard {
         let mut shard = Shard {
             forwards: Forwards::new(options.shard_index),
             own_writes: own_writes::OwnWrites::default(),
+            separated: Default::default(),
             parted: parted::PartedPipelines::default(),
             group_commit: GroupCommit::new(&options),
             admission: admission::Admission::new(&options),
@@ -205,6 +208,7 @@ impl Shard {
     pub fn step(&mut self, now: Now, input: Input, outputs: &mut Vec<Output>) {
         let now = self.cluster_time(now);
         match input {
+            Input::Request(request) if self.is_unfit_run(&request) => self.admit_separately(request, now),
             Input::Request(request) => self.admit(request, now),
             Input::Turn { .. } => self.on_turn(now),
             Input::Closed { connection, is_lone } => self.admission.on_closed(connection, is_lone, now.time),
@@ -331,6 +335,9 @@ impl Shard {
                     self.admission.on_forwarded(value.len(), now.time);
                     let (answer, outbox) = ((&value, &position), &mut self.outbox);
                     self.forwards.on_forwarded(from, sequence, outcome, answer, now.time, outbox);
+                    if let Some((partition, position)) = self.forwards.position_of_waiting_run(sequence) {
+                        self.on_relayed(partition, &position);
+                    }
                 }
             }
             Message::OutcomeQuery(query) => {

@@ -119,7 +119,9 @@ impl Shard {
         let Output::Reply { id, reply: outcome, .. } = &mut reply else { unreachable!("not a reply") };
         self.forwards.complete_run(*id, outcome);
         self.admission.on_reply(*id, outcome, now);
-        let Some(write) = self.own_writes.in_flight.remove(id) else { return outputs.push(reply) };
+        let Some(write) = self.own_writes.in_flight.remove(id) else {
+            return self.push_reply(reply, now, outputs);
+        };
         // After a split, the position may be that of the child.
         let is_seen = self.replicas.ordered(write.partition).is_some()
             && write.partition_count >= self.placement.partition_count();
@@ -139,7 +141,7 @@ impl Shard {
             }
             _ => outputs.push(self.report_unseen(write)),
         }
-        outputs.push(reply);
+        self.push_reply(reply, now, outputs);
     }
 
     /// The events of this batch must already be in `outputs`.
@@ -157,7 +159,7 @@ impl Shard {
                 *missed = held.index;
                 outputs.push(self.report_unseen(held.write));
             }
-            outputs.push(held.reply);
+            self.push_reply(held.reply, now, outputs);
         }
     }
 

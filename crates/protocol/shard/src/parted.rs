@@ -16,7 +16,7 @@ pub(super) struct PartedPipelines {
     /// By connection.
     pipelines: BTreeMap<u64, Pipeline>,
     /// The connection of each dispatched request.
-    in_flight: BTreeMap<(RequestId, usize), u64>,
+    in_flight: BTreeMap<RequestId, u64>,
     due_at: Option<Time>,
 }
 
@@ -27,12 +27,8 @@ struct Pipeline {
     in_flight: usize,
 }
 
-fn id_of(requester: Requester) -> Option<(RequestId, usize)> {
-    match requester {
-        Requester::Local { id, .. } => Some((id, 0)),
-        Requester::Part { id, index } => Some((id, index + 1)),
-        Requester::Remote { .. } | Requester::Internal => None,
-    }
+fn id_of(requester: Requester) -> Option<RequestId> {
+    if let Requester::Local { id, .. } = requester { Some(id) } else { None }
 }
 
 impl PartedPipelines {

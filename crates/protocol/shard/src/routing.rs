@@ -11,14 +11,15 @@ use consort_cluster::bug::Bug;
 use consort_cluster::contract::Output;
 use consort_cluster::contract::in_place::ReadsInPlace;
 use consort_cluster::contract::options::SWEEP_INTERVAL;
-use consort_cluster::contract::outbox::{Requester, Work, is_read};
+use consort_cluster::contract::outbox::{Requester, Work, has_reads, is_read};
 use consort_cluster::contract::wire::call::take_scripts;
 use consort_cluster::model::consistency::{Consistency, SessionPosition};
 use consort_cluster::model::cross_group::Verb;
 use consort_cluster::model::export::LogPosition;
 use consort_cluster::model::placement::{Family, Placement};
 use consort_cluster::model::refusal::Refusal;
-use consort_cluster::model::request::{Admin, Call, Reply, Request, RequestId};
+use consort_cluster::model::request::{Admin, Call, Reply, Request};
+use consort_cluster::model::version::Version;
 use consort_ordered::split::{Destination, destination_of};
 use consort_resp::ErrorCode;
 use consort_types::{CATALOGUE, NodeId, Now, PartitionId, Time, planted};
@@ -26,7 +27,6 @@ use consort_types::{CATALOGUE, NodeId, Now, PartitionId, Time, planted};
 use super::acknowledged::may_write;
 use super::reads::UNAVAILABLE_WAIT;
 use super::replica::Replica;
-use super::runs::Separated;
 use super::{Shard, forward};
 
 #[derive(Debug)]
@@ -35,7 +35,6 @@ pub(super) struct Router {
     routes_since: u16,
     /// The number of the latest request.
     arrivals: u64,
-    separated: Separated,
     /// Before this time no node can have been silent long enough for its requests to be abandoned.
     earliest_peer_timeout: Time,
     /// The time of the next check for such nodes, if any may exist.
@@ -47,7 +46,6 @@ impl Router {
         Router {
             routes_since: placement.keyspaces_numbered,
             arrivals: 0,
-            separated: Separated::default(),
             earliest_peer_timeout: Time::default(),
             next_peer_timeout_check: Time::default(),
         }
@@ -61,11 +59,6 @@ impl Router {
 
     pub fn has_current_routes(&self, work: &Work) -> bool {
         work.keyspace_count >= self.routes_since
-    }
-
-    /// Makes the reply to request `id` wait for those of its `count` separated commands.
-    pub fn await_parts(&mut self, id: RequestId, count: usize) {
-        self.separated.begin(id, count);
     }
 
     /// Whether some node may have been silent long enough for its requests to be abandoned. `earliest`
@@ -292,6 +285,11 @@ impl Shard {
                 work.options.wants_position |= may_write(partition, &work.call);
                 let position = self.deciding_position(partition, &mut work, leader);
                 work.options.term = position.and_then(|position| NonZeroU64::new(position.term));
+                work.options.keeps_values = work.is_run()
+                    && work.options.term.is_some()
+                    && self.placement.version >= Version::V6
+                    && self.replicas.ordered(partition).is_some_and(|replica| replica.has_usable_state())
+                    && has_reads(&work.call);
                 let applied = position.map_or(0, |position| position.index);
                 self.forwards.forward_after(
                     applied,
@@ -403,7 +401,7 @@ impl Shard {
     }
 
     /// Another replica has shown this position to a local session.
-    fn on_relayed(&mut self, partition: PartitionId, position: &SessionPosition) {
+    pub(super) fn on_relayed(&mut self, partition: PartitionId, position: &SessionPosition) {
         match (self.replicas.get_mut(partition), position) {
             (Some(Replica::Merged(replica)), _) => replica.on_relayed(position),
             // The next read then need not wait for the leader's commit notice.
@@ -445,11 +443,6 @@ impl Shard {
             self.long_requests.remove(requester);
             match requester {
                 Requester::Internal => {}
-                Requester::Part { id, index } => {
-                    if let Some(reply) = self.router.separated.join(id, index, reply) {
-                        self.emit_reply(Output::Reply { id, reply, position: None }, None, now.time, outputs);
-                    }
-                }
                 Requester::Local { id, position_group } => {
                     let reported = self.outbox.positions.remove(&id);
                     self.diversions.on_reply(id, &reply);

@@ -1,65 +1,26 @@
 //! The shard's part in [runs](consort_cluster::model::run) of commands.
 //!
 //! It answers runs of reads *in place*: straight from a local replica, between batches and without a request.
-//! As a leader, it answers the runs of reads that other nodes forward. It also takes a run apart if a split
-//! has put its keys into different groups.
-
-use std::collections::BTreeMap;
+//! As a leader, it answers the runs of reads that other nodes forward.
 
 use bytes::Bytes;
 use consort_cluster::contract::Input;
 use consort_cluster::contract::in_place::ReadsInPlace;
-use consort_cluster::contract::outbox::{Requester, Work};
+use consort_cluster::contract::outbox::Work;
 use consort_cluster::model::command_list::Fallback;
 use consort_cluster::model::consistency::SessionPosition;
 use consort_cluster::model::placement::Placement;
-use consort_cluster::model::request::{Admin, Call, Reply, Request, RequestId, RequestOptions};
+use consort_cluster::model::request::{Admin, Call, Request, RequestOptions};
 use consort_data::Table;
 use consort_data::read_run::{Member, Output};
-use consort_ordered::split::{Destination, destination_of, refuse_after_split};
 use consort_raft::group::Acknowledgement;
-use consort_resp::Value;
 use consort_types::{Now, PartitionId, Time};
 
 use super::Shard;
 use super::reconcile::nodes_of;
 use super::replica::Replica;
 
-/// For each run that was taken apart, the replies that its commands have got so far.
-#[derive(Debug, Default)]
-pub(super) struct Separated(BTreeMap<RequestId, Vec<Option<Value>>>);
-
-impl Separated {
-    pub fn begin(&mut self, id: RequestId, count: usize) {
-        self.0.insert(id, vec![None; count]);
-    }
-
-    /// Records the reply to one command. Returns the reply to the whole run once all its commands are
-    /// answered.
-    pub fn join(&mut self, id: RequestId, index: usize, reply: Reply) -> Option<Reply> {
-        let replies = self.0.get_mut(&id)?;
-        replies[index] = Some(reply.into_value());
-        if replies.iter().rev().any(Option::is_none) {
-            return None;
-        }
-        Some(Reply::Done(Value::Array(self.0.remove(&id)?.into_iter().flatten().collect())))
-    }
-}
-
 impl ReadsInPlace for Shard {
-    fn key_bytes(&self, partition: PartitionId, key: &[u8]) -> Option<usize> {
-        let bytes = match self.replicas.get(partition)? {
-            Replica::Ordered(replica) => replica.table().memory_bytes(key),
-            Replica::Merged(replica) if replica.is_serving() => replica.causal()?.table().memory_bytes(key),
-            _ => return None,
-        };
-        Some(bytes.unwrap_or(0))
-    }
-
-    fn suits_reads_in_runs(&self, partition: PartitionId) -> bool {
-        self.replicas.ordered(partition).is_some_and(|replica| replica.suits_reads_in_runs())
-    }
-
     fn read_in_place(
         &mut self,
         (partition, routed, options): (PartitionId, &Placement, Option<&RequestOptions>),
@@ -102,7 +63,7 @@ impl ReadsInPlace for Shard {
     }
 
     fn read_fallback(&self, partition: PartitionId, now: Time) -> Fallback {
-        if self.reads_in_place_as_follower(partition) {
+        if self.replicas.ordered(partition).is_some_and(|replica| replica.reads_after_index(now)) {
             return Fallback::ReadIndex;
         }
         let (me, distances) = (self.options.node, self.peers.distances());
@@ -162,12 +123,6 @@ impl Shard {
             && self.has_acknowledged_writes(partition, options)
     }
 
-    /// Whether this follower could answer the reads that have already arrived in place, after one strong read
-    /// has fetched a read index.
-    pub fn reads_in_place_as_follower(&self, partition: PartitionId) -> bool {
-        self.replicas.ordered(partition).is_some_and(|replica| replica.reads_in_place_as_follower())
-    }
-
     /// Loads the keys of the next [`Table::PREFETCH_BATCH`] inputs into the processor's cache, so that their
     /// cache misses overlap. It has no other effect.
     pub fn prefetch<'i>(&self, inputs: impl Iterator<Item = &'i Input>) {
@@ -182,30 +137,6 @@ impl Shard {
         let Some(&(first, _)) = keys.peek() else { return };
         if let Some(table) = self.table(first).filter(|_| self.leader(first) == Some(self.options.node)) {
             table.prefetch(keys.filter(|(partition, _)| *partition == first).map(|(_, key)| key));
-        }
-    }
-
-    /// Dispatches the commands of a run one by one, with the arrival numbers that were reserved for them.
-    pub(super) fn separate(&mut self, work: Work, now: Now) {
-        let Requester::Local { id, .. } = work.requester else {
-            unreachable!("only local commands wait for a route")
-        };
-        let calls = consort_cluster::model::run::separate(&work.call);
-        self.router.await_parts(id, calls.len());
-        for (index, call) in calls.into_iter().enumerate() {
-            let requester = Requester::Part { id, index };
-            let Destination::Group(group) = destination_of(&call, &*self.placement) else {
-                refuse_after_split(requester, &mut self.outbox);
-                continue;
-            };
-            let part = Work {
-                requester,
-                call,
-                options: RequestOptions { is_coalesced: false, ..work.options.clone() },
-                arrival: work.arrival + index as u64,
-                ..work
-            };
-            self.dispatch_in_turn(PartitionId(group), part, now);
         }
     }
 }

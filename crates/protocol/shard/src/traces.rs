@@ -8,11 +8,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use consort_cluster::contract::outbox::{Requester, is_read};
+use consort_cluster::contract::outbox::{Requester, is_read, is_read_only};
 use consort_cluster::contract::timings::{Timings, Trace};
 use consort_cluster::model::cross_group::Verb;
 use consort_cluster::model::replica_set::Level;
-use consort_cluster::model::request::{Call, Reply, RequestOptions};
+use consort_cluster::model::request::{Admin, Call, Reply, RequestOptions};
 use consort_cluster::sampling::{Sampling, sampled_key};
 use consort_data::Command;
 use consort_data::cross_group::Step;
@@ -57,7 +57,7 @@ pub(super) fn id_of(requester: &Requester) -> Option<Id> {
     match *requester {
         Requester::Local { id, .. } => Some((None, id.0)),
         Requester::Remote { node, sequence, .. } => Some((Some(node), sequence)),
-        Requester::Part { .. } | Requester::Internal => None,
+        Requester::Internal => None,
     }
 }
 
@@ -118,11 +118,21 @@ impl Tracer {
         }
         let (keys, key_count) = match (call, call.transaction_verb()) {
             (Call::Command { .. } | Call::Transaction { .. }, _) => sampling.some_keys(call.keys()),
+            (Call::Admin(Admin::UnchangedReads(reads)), _) => {
+                sampling.some_keys(reads.commands.iter().map(|(_, arguments)| &arguments[1]))
+            }
             (_, Some(Verb::Run(run))) => sampling.some_keys(run.steps.iter().filter_map(key_of)),
             (_, Some(Verb::RunBatch(run))) => sampling.some_keys(run.requests.words().filter_map(first_key)),
             _ => return,
         };
-        let is_write = !is_read(call) || call.commands().any(|(command, _)| is_script_command(command));
+        let is_coalesced = options.is_some_and(|options| options.is_coalesced);
+        let only_reads = match call.transaction_verb() {
+            Some(Verb::Run(run)) => {
+                run.steps.iter().all(|step| step.command().is_some_and(|(it, _)| it.is_read()))
+            }
+            _ => is_read(call) || (is_coalesced && is_read_only(call)),
+        };
+        let is_write = !only_reads || call.commands().any(|(command, _)| is_script_command(command));
         let level = options.and_then(|options| {
             let quorum = options.quorum.and_then(|quorum| if is_write { quorum.write } else { quorum.read });
             let others = options.ack_level.map(|level| level.copies(usize::MAX).min(u8::MAX.into()));
@@ -135,7 +145,8 @@ impl Tracer {
                 || !matches!(call, Call::Command { command, .. } if !command.has_keys()),
             weight,
             commands: match call {
-                _ if !options.is_some_and(|options| options.is_coalesced) => 1,
+                Call::Admin(Admin::UnchangedReads(_)) => key_count,
+                _ if !is_coalesced => 1,
                 Call::Transaction { commands, .. } => commands.len() as _,
                 _ => key_count,
             },

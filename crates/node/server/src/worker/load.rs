@@ -46,8 +46,7 @@ impl Worker {
     #[inline(never)]
     pub(super) fn record_times(&self, call: &Call, times: &Times) {
         let row = self.traffic_rows.borrow().of(|| call.keys().next().map(|key| &key[..]));
-        let is_read =
-            matches!(call, Call::Command { command, .. } if command.is_read() && !is_script_command(command));
+        let is_read = call.commands().all(|(command, _)| command.is_read() && !is_script_command(command));
         self.node.context.diagnostics.load().add_times((row, !is_read), times);
     }
 }

@@ -1,5 +1,7 @@
 //! Ids for requests that await a reply.
 
+use consort_cluster::model::request::RequestId;
+
 /// Stores values under ids that are not reused for a long time, and differ from those of other workers: 32
 /// bits of sequence number, 8 of worker and 24 of index.
 #[derive(Debug)]
@@ -10,7 +12,7 @@ pub struct Slab<T> {
     prefix: u64,
 }
 
-const INDEX_BITS: u32 = 24;
+const INDEX_BITS: u32 = RequestId::RESERVED_BITS;
 
 #[inline]
 pub fn worker_of(id: u64) -> usize {
@@ -23,7 +25,7 @@ impl<T> Slab<T> {
     }
 
     pub fn has_room(&self, count: usize) -> bool {
-        self.free.len() + ((1 << INDEX_BITS) - self.entries.len()) >= count
+        self.free.len() + ((1 << INDEX_BITS) - 1 - self.entries.len()) >= count
     }
 
     pub fn insert(&mut self, value: T) -> u64 {

@@ -12,12 +12,6 @@ use crate::model::request::RequestOptions;
 pub trait ReadsInPlace {
     fn leads(&self, partition: PartitionId) -> bool;
 
-    /// The memory of a key at the local replica, which may be stale. `None` if there is no replica.
-    fn key_bytes(&self, partition: PartitionId, key: &[u8]) -> Option<usize>;
-
-    /// Whether an ordered group's reads may join its writes. The answer only decides how soon replies come.
-    fn suits_reads_in_runs(&self, partition: PartitionId) -> bool;
-
     /// Answers reads if the local replica is known to suit their level. Returns their number before the first
     /// that needs a request. `route` has the placement that chose the partition, and `times` their arrival.
     fn read_in_place(

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use consort_data::{Command, Counts};
 use consort_raft as raft;
 use consort_raft::group::ReconfigurationRequest;
-use consort_resp::ErrorCode;
+use consort_resp::{ErrorCode, Value};
 use consort_types::{Batch, CATALOGUE, Lost, NodeId, PartitionId, Time, Urgency, Write};
 
 use crate::admission::LONG_WAIT;
@@ -23,6 +23,7 @@ use crate::model::memory_limit::Headroom;
 use crate::model::placement::Placement;
 use crate::model::refusal::Refusal;
 use crate::model::request::{Admin, Call, Reply, RequestId, RequestOptions};
+use crate::model::run::KeptReads;
 use crate::model::split::ChildState;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,8 +38,6 @@ pub enum Requester {
         generation: u64,
         position_group: Option<PartitionId>,
     },
-    /// One of the coalesced commands of a local request, after a split has separated them.
-    Part { id: RequestId, index: usize },
     /// The shard itself, which needs no reply and observes the effect instead.
     Internal,
 }
@@ -151,7 +150,7 @@ impl Work {
 pub fn is_read(call: &Call) -> bool {
     match call {
         Call::Command { command, .. } => command.is_read(),
-        Call::Fingerprint { .. } | Call::Admin(Admin::Reads(_)) => true,
+        Call::Fingerprint { .. } | Call::Admin(Admin::Reads(_) | Admin::UnchangedReads(_)) => true,
         _ => false,
     }
 }
@@ -162,7 +161,7 @@ pub fn is_read_only(call: &Call) -> bool {
     match call {
         Call::Transaction { commands, .. } => commands.iter().all(|(command, _)| only_reads(command)),
         Call::Command { command, .. } => only_reads(command),
-        Call::Admin(Admin::Reads(_)) => true,
+        Call::Admin(Admin::Reads(_) | Admin::UnchangedReads(_)) => true,
         _ => false,
     }
 }
@@ -179,6 +178,11 @@ pub fn has_reads(call: &Call) -> bool {
 pub enum LogOutcome {
     /// The entry holds this forward, with its [logged reply](crate::model::payload::LoggedReply).
     Applied { sequence: u64, reply: Bytes, position: SessionPosition },
+    /// The replica has answered the reads that the leader left to it, in the form of [`READ_VALUES`]. `None`
+    /// if it could not.
+    ///
+    /// [`READ_VALUES`]: crate::contract::wire::READ_VALUES
+    Read { sequence: u64, values: Option<Value> },
     /// The entry is the first of `term`. The replica has reported on all entries after `skipped_to`.
     NewTerm { partition: PartitionId, term: u64, skipped_to: u64 },
 }
@@ -220,6 +224,8 @@ pub struct Outbox {
     /// node, or later.
     pub redirected: Vec<(PartitionId, Work, Option<NodeId>)>,
     pub log_outcomes: Vec<LogOutcome>,
+    /// The reads of the forwarded runs that [keep their values](RequestOptions::keeps_values), by sequence.
+    pub kept_reads: BTreeMap<u64, KeptReads>,
     pub reports: Vec<Report>,
     pub reconfigurations: Vec<ReconfigurationRequest>,
     pub lost_writes: Vec<(PartitionId, Vec<Lost>)>,
@@ -288,7 +294,7 @@ impl Outbox {
     pub fn postpone(&mut self, requester: Requester, deadline: &mut Time, now: Time) {
         *deadline = (now + POSTPONEMENT).max(*deadline);
         match requester {
-            Requester::Local { id, .. } | Requester::Part { id, .. } => {
+            Requester::Local { id, .. } => {
                 self.postponed.push(id);
                 self.event(Event::DeadlinePostponed(id, *deadline));
             }

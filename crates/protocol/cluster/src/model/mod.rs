@@ -28,5 +28,6 @@ pub mod shard_layout;
 pub mod split;
 pub mod tap;
 pub mod token;
+pub mod unchanged_reads;
 pub mod version;
 pub mod watched_keys;

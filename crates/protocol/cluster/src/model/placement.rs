@@ -430,6 +430,13 @@ impl Placement {
             || self.read_replicas_of(partition).iter().any(|reader| reader.node == node)
     }
 
+    /// Whether `node` is meant to have a replica of a group of any strategy.
+    pub fn has_replica(&self, group: PartitionId, node: NodeId) -> bool {
+        self.includes(group, node)
+            || self.groups.get(&group).is_some_and(|it| it.configuration.replicas.contains(&node))
+            || self.replica_sets.get(&group).is_some_and(|set| set.members.contains_key(&node))
+    }
+
     /// The record of a partition, or of a group of a `raft` keyspace.
     pub fn get(&self, partition: PartitionId) -> Option<&PartitionPlacement> {
         self.partitions.get(partition.0 as usize).or_else(|| Some(&self.raft_groups.get(&partition)?.placed))

@@ -19,10 +19,21 @@ use crate::model::keyspace_move::MoveRequest;
 use crate::model::refusal::{Refusal, Uncertainty};
 use crate::model::replica_set::Quorum;
 use crate::model::tap::TapRequest;
+use crate::model::unchanged_reads::UnchangedReads;
 
 /// An id assigned by the worker to match a reply to its request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
+
+impl RequestId {
+    /// Workers assign no id in which all of this many low bits are set.
+    pub const RESERVED_BITS: u32 = 24;
+
+    /// An id for a request that a shard makes by itself.
+    pub fn of_shard(number: u64) -> RequestId {
+        RequestId(!(!number << RequestId::RESERVED_BITS))
+    }
+}
 
 #[derive(Clone, Debug)]
 pub struct Request {
@@ -79,6 +90,8 @@ pub struct RequestOptions {
     /// The `MSET` stands for consecutive `SET`s, and need not be atomic. On a
     /// transaction it marks a [run](super::run).
     pub is_coalesced: bool,
+    /// The sender of this run is a follower, which can answer the run's reads when it applies the entry.
+    pub keeps_values: bool,
     /// The request is an attempt of this [`Waiter`].
     pub waiter: Option<NonZeroU64>,
 }
@@ -137,6 +150,9 @@ impl Call {
                 Some(commands.iter().map(|(_, arguments)| size(arguments)).sum())
             }
             Call::Admin(Admin::Reads(reads)) => Some(size(&reads.segments)),
+            Call::Admin(Admin::UnchangedReads(reads)) => {
+                Some(reads.commands.iter().map(|(_, arguments)| size(arguments)).sum())
+            }
             // Any other request of a coordinator may hold locks elsewhere.
             Call::Admin(Admin::Transaction(request)) => match &request.verb {
                 Verb::RunBatch(run) if request.verb.commits_batch() => Some(run.requests.bytes()),
@@ -221,7 +237,7 @@ impl Call {
 /// The reply to [`Admin::Wait`] from a primary whose term differs from the requested one.
 pub const TERM_CHANGED: i64 = -1;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub enum Admin {
     Transfer {
         to: NodeId,
@@ -244,6 +260,7 @@ pub enum Admin {
     /// list again.
     WaitList(Box<WaitListUpdate>),
     Reads(Box<ForwardedReads>),
+    UnchangedReads(Box<UnchangedReads>),
     /// In a merged keyspace: returns an encoded version vector that covers everything the caller may have
     /// seen.
     SessionPosition,

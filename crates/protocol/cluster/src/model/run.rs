@@ -6,8 +6,9 @@
 //! commands, or an array in which any command may have its own refusal.
 //!
 //! The reply to a forwarded write is logged, but values that a run has only read must not fill the log. The
-//! leader therefore sends them [in a separate message](crate::contract::wire::READ_VALUES), and logs a
-//! placeholder for each.
+//! leader therefore logs a placeholder for each. If the run changes none of a read's keys, the follower
+//! that has sent it finds the same value in its own table when it applies the entry. The leader sends the
+//! other values [in a separate message](crate::contract::wire::READ_VALUES).
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -33,6 +34,8 @@ const MIN_LIMIT_BYTES: u64 = 256 * MAX_BYTES as u64;
 pub const READ_UNANSWERED: Refusal =
     Refusal::constant(ErrorCode::TryAgain, "the leader did not answer this read, nothing was done");
 const PLACEHOLDER: Value = Value::Error(Cow::Borrowed(""));
+/// The placeholder of a value that the follower reads itself.
+const KEPT: Value = Value::Error(Cow::Borrowed("="));
 
 /// Whether a command may be part of a run. A run cannot be interrupted, so this allows only commands whose
 /// cost is bounded by the size of their arguments and of their keys' values. A script must also
@@ -56,6 +59,12 @@ pub fn may_join(command: &Command) -> bool {
 pub fn is_cheap_write(command: &Command) -> bool {
     matches!(command.name, "set" | "setex" | "psetex" | "del" | "unlink" | "mset" | "msetnx")
         || (command.is_fast && command.has_one_key() && !returns_values(command, &[]))
+}
+
+/// Whether the cost or the reply of a command that [may join](may_join) grows with its keys' values.
+#[inline]
+pub fn depends_on_size(command: &Command, arguments: &[Bytes]) -> bool {
+    !is_cheap_write(command) || returns_values(command, arguments)
 }
 
 /// The keys of a command that [may join](may_join) and has a valid arity.
@@ -163,7 +172,7 @@ pub fn send_read_values(call: &Call, reply: &mut Value, mut send: impl FnMut(Val
     let Value::Array(replies) = reply else { return };
     let (count, mut values, mut bytes) = (replies.len(), Vec::new(), 0);
     for (index, ((command, _), reply)) in call.commands().zip(replies).enumerate() {
-        if command.is_read() && !matches!(reply, Value::Integer(_) | Value::Null) {
+        if command.is_read() && is_value(reply) {
             bytes += memory_of(reply);
             values.extend([Value::Integer(index as i64), std::mem::replace(reply, PLACEHOLDER)]);
         }
@@ -174,7 +183,51 @@ pub fn send_read_values(call: &Call, reply: &mut Value, mut send: impl FnMut(Val
     }
 }
 
-/// The values of a run's reads that have arrived from the leader, by the index of their command.
+fn is_value(reply: &Value) -> bool {
+    !matches!(reply, Value::Integer(_) | Value::Null) && *reply != KEPT
+}
+
+fn is_placeholder(reply: &Value) -> bool {
+    *reply == PLACEHOLDER || *reply == KEPT
+}
+
+/// Leaves the values of the reads to the follower, unless `is_changed` holds for one of their keys. Returns
+/// them in the form of [`send_read_values`].
+pub fn leave_read_values(call: &Call, reply: &mut Value, is_changed: impl Fn(&[u8]) -> bool) -> Vec<Value> {
+    let (Value::Array(replies), mut values) = (reply, Vec::new()) else { return Vec::new() };
+    for (index, ((command, arguments), reply)) in (0..).zip(call.commands().zip(replies)) {
+        if command.is_read()
+            && is_value(reply)
+            && !reply.is_error()
+            && !keys_in(command, arguments).any(|key| is_changed(key))
+        {
+            values.extend([Value::Integer(index), std::mem::replace(reply, KEPT)]);
+        }
+    }
+    values
+}
+
+/// The reads of a forwarded run, each with its index.
+#[derive(Debug)]
+pub struct KeptReads(Vec<(usize, &'static Command, Vec<Bytes>)>);
+
+impl KeptReads {
+    pub fn of(run: &Call) -> KeptReads {
+        let reads = run.commands().enumerate().filter(|(_, (command, _))| command.is_read());
+        KeptReads(reads.map(|(index, (command, arguments))| (index, command, arguments.to_vec())).collect())
+    }
+
+    /// The reads that the leader's reply leaves to this node.
+    pub fn left_by<'a>(
+        &'a self,
+        reply: &'a Value,
+    ) -> impl Iterator<Item = (usize, &'a Command, &'a [Bytes])> {
+        let left = self.0.iter().filter(|(index, ..)| *reply_at(reply, *index) == KEPT);
+        left.map(|(index, command, arguments)| (*index, *command, &arguments[..]))
+    }
+}
+
+/// The values of a run's reads that are known so far, by the index of their command.
 #[derive(Debug, Default)]
 pub struct ReadValues(BTreeMap<i64, HeldReply>);
 
@@ -188,14 +241,14 @@ impl ReadValues {
 
     pub fn suffice_for(&self, reply: &Value) -> bool {
         let Value::Array(replies) = reply else { return true };
-        replies.iter().filter(|reply| **reply == PLACEHOLDER).count() <= self.0.len()
+        replies.iter().filter(|reply| is_placeholder(reply)).count() <= self.0.len()
     }
 
     /// Puts the values back in place of the placeholders. A read whose value has not arrived is refused, and
     /// the writes keep their replies.
     pub fn restore(mut self, mut reply: Value) -> Value {
         let Value::Array(replies) = &mut reply else { return reply };
-        for (index, reply) in (0..).zip(replies).filter(|(_, reply)| **reply == PLACEHOLDER) {
+        for (index, reply) in (0..).zip(replies).filter(|(_, reply)| is_placeholder(reply)) {
             let refused = || Reply::Refused(READ_UNANSWERED).into_value();
             *reply = self.0.remove(&index).map_or_else(refused, HeldReply::release);
         }

@@ -12,11 +12,12 @@ mod publish;
 mod retry;
 mod run;
 
-use consort_cluster::contract::outbox::{Outbox, Work};
+use consort_cluster::bug::Bug;
+use consort_cluster::contract::outbox::{LogOutcome, Outbox, Work};
 use consort_cluster::model::payload::Payload;
 use consort_data::Table;
 use consort_data::table::Hint;
-use consort_types::{Entry, Now};
+use consort_types::{Entry, Now, planted};
 
 pub(super) use self::apply::hash_of;
 pub(super) use self::retry::known_reply;
@@ -56,6 +57,15 @@ impl Replica {
             self.on_committed(entry, hints.as_ref().map(|hints| hints[turn]), now, outbox);
             // Wake after each entry, because a read must not see writes that came after it.
             more |= self.wake_applied(now, outbox);
+        }
+        if planted!(self.options.raft, Bug::RunReadsTooLate) {
+            let applied = outbox.log_outcomes.iter().filter_map(|outcome| match outcome {
+                LogOutcome::Applied { sequence, reply, .. } => Some((*sequence, reply.clone())),
+                _ => None,
+            });
+            for (sequence, reply) in Vec::from_iter(applied) {
+                self.read_left_values(sequence, (&reply, self.clock_ms(now)), outbox);
+            }
         }
         more
     }

@@ -21,7 +21,7 @@ use crate::proposals::Proposal;
 use crate::unapplied::{keys_used, needs_all_entries};
 
 /// For each command.
-const MAX_LOGGED_REPLY_BYTES: usize = 256 << 10;
+pub(super) const MAX_LOGGED_REPLY_BYTES: usize = 256 << 10;
 
 impl Replica {
     #[inline(always)]
@@ -182,6 +182,7 @@ impl Replica {
                 (index - first_index) as u32
             },
             independent_reads,
+            left_values: None,
             had_lease: independent_reads != 0 && self.raft.has_lease(now.time),
             proposed_at: now.time,
         });
@@ -237,6 +238,7 @@ impl Replica {
                     events,
                     earlier_entries: 0,
                     independent_reads: 0,
+                    left_values: None,
                     had_lease: false,
                     proposed_at: now.time,
                 });

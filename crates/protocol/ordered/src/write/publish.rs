@@ -60,6 +60,9 @@ impl Replica {
             && reply.process == process_id(self.options.node, self.options.incarnation)
             && !planted!(self.options.raft, Bug::LoggedReplyIgnored)
         {
+            if !planted!(self.options.raft, Bug::RunReadsTooLate) {
+                self.read_left_values(reply.sequence, (&reply.value, payload.time_ms), outbox);
+            }
             let position = SessionPosition::Log { term: entry.term, index: entry.index };
             outbox.log_outcomes.push(LogOutcome::Applied {
                 sequence: reply.sequence,

@@ -1,19 +1,25 @@
 //! Takes a [run](consort_cluster::model::run) through the stages of a write. A refusal applies only to the
 //! commands that would get it alone; the others are admitted again without them.
 
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
 use consort_cluster::bug::Bug;
-use consort_cluster::contract::outbox::{Outbox, Requester, Work, has_reads, is_read_only};
-use consort_cluster::contract::wire::call::encode_value;
+use consort_cluster::contract::outbox::{LogOutcome, Outbox, Requester, Work, has_reads, is_read_only};
+use consort_cluster::contract::wire::call::{decode_value, encode_value};
 use consort_cluster::contract::wire::{Message, READ_VALUES};
 use consort_cluster::model::request::{Call, Reply};
-use consort_cluster::model::run::{MAX_BYTES, independent_reads, keys_in, reads_in, send_read_values};
-use consort_data::Mutation;
+use consort_cluster::model::run::{
+    MAX_BYTES, independent_reads, keys_in, leave_read_values, reads_in, send_read_values,
+};
 use consort_data::cross_group::Commands;
 use consort_data::reply_memory::memory_of;
+use consort_data::{Mutation, View};
 use consort_resp::Value;
 use consort_types::{Now, planted};
 
 use super::prepare::Draft;
+use super::propose::MAX_LOGGED_REPLY_BYTES;
 use crate::Replica;
 use crate::detour::Detour;
 
@@ -37,6 +43,7 @@ impl Replica {
             Ok(draft) => draft,
             Err(detour) => return self.divert(work, detour, now, outbox),
         };
+        let left = self.leave_values(&work, &mut draft, now);
         if let Requester::Remote { node, incarnation: sender_incarnation, sequence, .. } = work.requester
             && (draft.prepared.mutation.is_some() || memory_of(&draft.prepared.reply) > MAX_BYTES)
         {
@@ -49,7 +56,56 @@ impl Replica {
             });
         }
         consort_types::reached!("primary.run_with_reads", !parts.is_empty() && has_reads(&work.call));
+        let index = self.raft.last_index() + 1;
         self.propose(work, draft, &parts, now, outbox);
+        if !left.is_empty() {
+            self.proposals.hold_values(index, Value::Array(left));
+        }
+    }
+
+    /// Takes the values out of the reply that the run's sender will find in its own table.
+    fn leave_values(&mut self, work: &Work, draft: &mut Draft, now: Now) -> Vec<Value> {
+        let (Requester::Remote { node, .. }, true, Some(mutation)) =
+            (work.requester, work.options.keeps_values, &draft.prepared.mutation)
+        else {
+            return Vec::new();
+        };
+        // The follower knows only the entry, which must hold the reply and the very time of the reads.
+        let is_reproducible = memory_of(&draft.prepared.reply) <= MAX_LOGGED_REPLY_BYTES / 2
+            && self.script_us.get() / 1000 <= draft.stamp.time_ms
+            && self.state.clock().ahead_ms(now) == 0
+            && self.keyspace_move.hidden.is_none();
+        let changed: Option<BTreeSet<&[u8]>> = mutation.operations().map(|it| it.ok()?.key()).collect();
+        match changed.filter(|_| is_reproducible && self.raft.await_next_entry_at(node)) {
+            Some(changed) => leave_read_values(&work.call, &mut draft.prepared.reply, |key| {
+                changed.contains(key) && !planted!(self.options.raft, Bug::WrittenKeyReadAtFollower)
+            }),
+            None => Vec::new(),
+        }
+    }
+
+    /// Answers the reads that the leader has left to this follower. The run's entry must be the last applied,
+    /// so that they see the writes before them, and none that their connection has sent behind them.
+    pub(super) fn read_left_values(
+        &self,
+        sequence: u64,
+        (reply, time_ms): (&Bytes, u64),
+        outbox: &mut Outbox,
+    ) {
+        let Some((reads, reply)) = outbox.kept_reads.remove(&sequence).zip(decode_value(reply)) else {
+            return;
+        };
+        let (view, mut values) = (View::new(self.state.table(), None, time_ms), Vec::new());
+        self.state.table().prefetch(reads.left_by(&reply).map(|(_, _, arguments)| &arguments[1][..]));
+        for (index, command, arguments) in reads.left_by(&reply) {
+            let answer = consort_data::answer(command, arguments, &view, 0);
+            values.extend([Value::Integer(index as i64), answer.reply]);
+        }
+        if !values.is_empty() {
+            consort_types::reached!("run.values_read_at_follower");
+            let values = self.state.is_exact().then_some(Value::Array(values));
+            outbox.log_outcomes.push(LogOutcome::Read { sequence, values });
+        }
     }
 
     /// Call it before the run's own mutation is pending.
@@ -108,7 +164,7 @@ impl Replica {
         (view.locator, view.is_out_of_memory) = (&locations, reported.is_some());
         view.min_rename_bytes = self.min_rename_bytes();
         if planted!(self.options.raft, Bug::RunMissesPendingWrites) {
-            view = consort_data::View::new(self.state.table(), None, stamp.time_ms);
+            view = View::new(self.state.table(), None, stamp.time_ms);
         }
         let mut parts = Vec::new();
         let wanted = self.raft.is_appointed().then_some(&mut parts);

@@ -2,13 +2,14 @@
 //!
 //! A coordinator stores nothing. `batch` joins transactions, `attempt` runs their commands under locks and
 //! commits them, and `outcome` finishes a transaction whose reply or coordinator was lost. `scripts` runs
-//! pipelines whose scripts may turn out to need a transaction.
+//! pipelines whose scripts may turn out to need a transaction. `unlocked` lets most reads do without locks.
 
 mod admission;
 mod attempt;
 mod batch;
 mod outcome;
 mod scripts;
+mod unlocked;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -93,6 +94,11 @@ impl<N: Node> Coordinator<N> {
                     let mut groups: BTreeSet<_> =
                         call.keys().map(|key| placement.group_at(placement.location_of(key))).collect();
                     groups.retain(|group| self.may_be_down(*group));
+                    if groups.is_empty()
+                        && let Some(reply) = self.read_unlocked(&job, &placement).await
+                    {
+                        return Reply::Done(reply);
+                    }
                     match self.await_groups(&groups, &job, until_ms).await {
                         Ok(()) => return self.run_in_turn(job, until_ms, is_wanted).await,
                         Err(reply) => reply,

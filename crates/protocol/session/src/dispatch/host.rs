@@ -206,6 +206,14 @@ pub enum ScriptPlace {
     Run,
 }
 
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RunStage {
+    /// The whole run is about to become a request.
+    Submitted,
+    /// Reads were answered in place, perhaps after waiting for a worker or a leader.
+    Answered { has_waited: bool },
+}
+
 /// Prepares scripts for the leader of their keys. Other commands pass unchanged.
 pub trait Scripts {
     /// Expands a call by digest or function name into a full `EVAL`, with a key that routes it.
@@ -273,8 +281,8 @@ pub trait Diagnostics {
     /// These members have been answered in place. The pipeline is borrowed meanwhile.
     fn on_reads_answered(&self, _reads: (&Run, Range<usize>), _replies: &[u8]) {}
 
-    /// These members are about to take a slot or to get their answer, perhaps after a worker or a leader.
-    fn on_run(&mut self, _run: &Arc<Run>, _members: Range<usize>, _were_sent: bool, _now_ms: u64) {}
+    /// These members are about to take a slot or to get their answer.
+    fn on_run(&mut self, _run: &Arc<Run>, _members: Range<usize>, _stage: RunStage, _now_ms: u64) {}
 
     fn on_error(&self, _text: &str) {}
 

@@ -133,10 +133,10 @@ impl<H: Host> Dispatch<H> {
             }
             input.returned.push_front(arguments);
             self.collect_positions();
-            if command.is_read() {
+            if self.may_read_in_place(command) {
                 self.begin_reads(indexed, input, shard)
             } else {
-                self.submit_writes(input, shard)
+                self.submit_next_run(input)
             }
         };
         if let Some(arguments) = input.returned.pop_front_if(|_| !is_taken) {

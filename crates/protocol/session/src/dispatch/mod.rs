@@ -39,7 +39,7 @@ use consort_types::Time;
 pub use self::admission::{changes_state, is_client_subcommand, subscribes};
 use self::databases::Swap;
 use self::held::HeldCommands;
-pub use self::host::{Admission, Diagnostics, Host, HostPipeline, ScriptPlace, Scripts};
+pub use self::host::{Admission, Diagnostics, Host, HostPipeline, RunStage, ScriptPlace, Scripts};
 pub use self::input::Progress;
 use self::last_write::WrittenGroups;
 use self::reads::Reads;

@@ -3,8 +3,10 @@
 //! 1. The node's replicas answer what they can: on this worker at once, and on each other after one message.
 //! 2. If enough reads are left, each of their groups gets one request. It fetches a read index, after which
 //!    step 1 repeats, or it carries the reads to the leader or through a quorum round.
-//! 3. The rest return to the input, and the replies behind them are queued in order.
+//! 3. If none is answered, ordered reads for several groups become one transaction. Otherwise the rest return
+//!    to the input, and the replies behind them are queued in order.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -16,16 +18,17 @@ use consort_resp::Value;
 use consort_types::{PartitionId, Time, planted};
 
 use super::input::Input;
-use super::{COMMAND_OVERHEAD_BYTES, Dispatch, Host};
+use super::{COMMAND_OVERHEAD_BYTES, Dispatch, Host, RunStage};
 use crate::bug::Bug;
 use crate::client::Client;
 use crate::node::{Node, ReplyTarget, Routed, ShardAccess};
 use crate::read_run::{Conditions, ReadRun};
-use crate::replies::{Finisher, ReplyStyle};
+use crate::replies::{Finisher, MAX_IN_FLIGHT_BYTES, ReplyStyle};
+use crate::run::Run;
 
 const MAX_READS: usize = 128;
 /// The reads that are worth a round trip to a leader, and those that are worth delaying further input.
-const MIN_READS: usize = 4;
+const MIN_READS: usize = 2;
 const MIN_READS_BEFORE_INPUT: usize = 16;
 /// After most of the reads that it waited for were declined, a connection waits for none for this long. The
 /// cause, such as long values, usually lasts.
@@ -93,7 +96,21 @@ impl<H: Host> Dispatch<H> {
         input: &mut Input<'_>,
         shard: impl ShardAccess,
     ) -> bool {
-        let Some(mut open) = self.collect_reads(indexed, input) else { return false };
+        let mut run = self.collect_reads(input);
+        let count = run.count();
+        if count == 0 {
+            run.recycle();
+            return false;
+        }
+        // The commit of a write confirms the reads before it too, and their replies leave together.
+        if run.list.latest.is_some_and(|next| !next.is_read()) {
+            let value_bytes;
+            (run, value_bytes) = self.collect_request(run, input);
+            if run.count() > count {
+                return self.submit_run(run, value_bytes);
+            }
+        }
+        let mut open = self.open_reads(run, indexed, input);
         let Some(now) = self.answer_here(&mut open, shard) else {
             input.put_back(&open.reads.run, 0..open.reads.run.count());
             return false;
@@ -134,13 +151,13 @@ impl<H: Host> Dispatch<H> {
         self.advance_reads(*open, input)
     }
 
-    fn collect_reads(&self, indexed: Option<IndexedInput>, input: &mut Input<'_>) -> Option<OpenRun> {
+    fn collect_reads(&self, input: &mut Input<'_>) -> Arc<Run> {
         let (routed, session, own_level) =
-            (self.node.placement(), self.host.state(), self.host.consistency());
+            (self.node.borrow_placement(), self.host.state(), self.host.consistency());
         // The connection's level overrides those of the keys, which must agree.
         let (has_levels, mut level) = (own_level.is_none() && !routed.reads.is_empty(), own_level);
         let me = self.node.id();
-        let run = self.collect(input, MAX_READS, |run, (command, arguments, group)| {
+        self.collect(Run::empty(), input, MAX_READS, |run, (command, arguments, group)| {
             if has_levels {
                 level = if run.count() == 0 { routed.read_level(&arguments[1]) } else { level };
                 if keys_in(command, arguments).any(|key| routed.read_level(key) != level) {
@@ -162,12 +179,11 @@ impl<H: Host> Dispatch<H> {
                     || session.router.is_plain(&routed, level, group)
                     || run.options_of(group).is_some()
                     || plan().map(|options| run.options.push((group, options))).is_some())
-        });
-        if run.count() == 0 {
-            run.recycle();
-            return None;
-        }
-        let group = run.group();
+        })
+    }
+
+    fn open_reads(&self, run: Arc<Run>, indexed: Option<IndexedInput>, input: &Input<'_>) -> OpenRun {
+        let (routed, group) = (self.node.placement(), run.group());
         let is_sequential =
             || run.groups.iter().any(|it| routed.elects(*it)) && self.keeps_order_across_groups();
         // Replicas that have applied their read indexes may still lag by different amounts.
@@ -176,11 +192,11 @@ impl<H: Host> Dispatch<H> {
         let conditions = Conditions {
             is_sequential: group.is_none() && is_sequential(),
             routed,
-            protocol: session.protocol,
+            protocol: self.host.state().protocol,
             arrived: indexed.map(|indexed| indexed.arrived),
             needs_leader: self.host.redirects(),
         };
-        Some(OpenRun {
+        OpenRun {
             reads: ReadRun::new(run, |group| self.node.other_worker_of(group)),
             conditions,
             arrived: Time::NEVER,
@@ -188,7 +204,7 @@ impl<H: Host> Dispatch<H> {
             has_waited: indexed.is_some(),
             asked_at_ms: None,
             is_ending: false,
-        })
+        }
     }
 
     /// Returns the time, or `None` if the shard is in use.
@@ -214,7 +230,11 @@ impl<H: Host> Dispatch<H> {
             self.pipeline.borrow_mut().ready_encoded(replies, count);
         });
         if !taken.is_empty() {
-            self.record_run(&open.reads.run, taken.clone(), open.has_waited);
+            self.record_run(
+                &open.reads.run,
+                taken.clone(),
+                RunStage::Answered { has_waited: open.has_waited },
+            );
             self.host.on_answer(&Value::OK, true);
         }
         if !open.is_ending && self.waits_for_reads(&mut open, input.is_empty(), now_ms) {
@@ -232,12 +252,33 @@ impl<H: Host> Dispatch<H> {
             self.reads.open = Some(Box::new(open));
             return false;
         }
+        // Reads that other commands follow would wait less as part of their transaction.
+        if open.reads.next == 0
+            && (input.is_empty() || open.reads.run.count() >= MIN_READS_BEFORE_INPUT)
+            && let Some(value_bytes) = self.suits_one_transaction(&open)
+        {
+            return self.submit_run(open.reads.run, value_bytes);
+        }
         // Declined reads wait again only if the last wait was worth it.
         let (count, unanswered) = (open.reads.run.count(), open.reads.unanswered());
         input.put_back(&open.reads.run, taken.end..count);
         open.reads.run.recycle();
         unanswered == 0
             || (!taken.is_empty() && (!open.has_waited || count - unanswered >= MAX_SEGMENT_READS))
+    }
+
+    /// Whether reads for several `raft` groups go to a coordinator as they are. Returns the expected size of
+    /// their replies.
+    fn suits_one_transaction(&self, OpenRun { reads, conditions, .. }: &OpenRun) -> Option<usize> {
+        let (run, routed) = (&reads.run, &conditions.routed);
+        let value_bytes = run.count() * self.expected_reply_bytes(true);
+        let suits = conditions.is_sequential
+            && !conditions.needs_leader
+            && run.options.is_empty()
+            && value_bytes <= MAX_IN_FLIGHT_BYTES
+            && Routed::by(routed) == self.node.routed()
+            && run.groups.iter().all(|group| routed.elects(*group));
+        suits.then_some(value_bytes)
     }
 
     /// Begins the next wait, or notes what the outcome means for later runs.

@@ -1,5 +1,5 @@
 //! Joins a command with those behind it in the input into a [run](crate::run), and submits the runs that
-//! contain writes.
+//! are not answered in place.
 //!
 //! The first command has already passed the checks on the state of the connection and the node. The others
 //! therefore need only the checks that depend on the command, such as its permissions.
@@ -8,16 +8,15 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use consort_cluster::contract::in_place::ReadsInPlace;
-use consort_cluster::model::run::{MAX_BYTES, is_script, keys_in, may_join};
+use consort_cluster::model::run::{MAX_BYTES, keys_in, may_join};
 use consort_data::{Command, KeyLocation, KeyLocator};
 use consort_types::{PartitionId, planted};
 
 use super::input::Input;
 use super::write_run::is_long;
-use super::{Dispatch, Host};
+use super::{Dispatch, Host, RunStage};
 use crate::bug::Bug;
-use crate::node::{Node, ShardAccess};
+use crate::node::Node;
 use crate::replies::Finisher;
 use crate::run::Run;
 use crate::state::ReplyMode;
@@ -27,26 +26,19 @@ use crate::tracking::TrackingState;
 /// bytes in flight.
 const COMMAND_CHARGE_BYTES: usize = 4 << 10;
 const HEADER_BYTES: usize = 6;
-/// A run for several groups becomes one transaction only if it has this many commands. Fewer would not repay
-/// the cost of a transaction across groups.
+/// A run of writes for several groups becomes one transaction only if it has this many commands. Fewer would
+/// not repay the cost of a transaction across groups.
 const MIN_ACROSS_GROUPS: usize = 12;
 
 /// A command on stored keys, and their group.
 pub(super) type Candidate<'a> = (&'static Command, &'a [Bytes], PartitionId);
 
 impl<H: Host> Dispatch<H> {
-    /// Whether a run may begin with this command. A run of reads is answered straight from the local replica,
-    /// so it may begin only if it would overtake no command in flight.
+    /// Whether a run may begin with this command.
     pub(super) fn may_begin_run(&self, command: &Command, arguments: &[Bytes]) -> bool {
         let (session, placement) = (self.host.state(), self.node.borrow_placement());
         may_join(command)
-            && if command.is_read() {
-                self.pipeline.borrow().is_empty()
-            } else {
-                self.has_more_input && !is_long(arguments)
-                // A script cannot join a run while a write outside any run is pending.
-                && !(is_script(command) && self.pipeline.borrow().has_single_write())
-            }
+            && (self.may_read_in_place(command) || (self.has_more_input && !is_long(arguments)))
             && session.reply_mode == ReplyMode::On
             && session.tracking.as_ref().is_none_or(TrackingState::treats_all_alike)
             && !self.transaction.is_open()
@@ -56,22 +48,30 @@ impl<H: Host> Dispatch<H> {
             && self.check_routable(command).is_ok()
     }
 
-    /// Takes up to `max` commands from the input for as long as `joins` accepts them. The first command that
-    /// it does not accept stays in the input.
+    /// A run of reads is answered straight from the local replica, so it must overtake no command in flight.
+    #[inline]
+    pub(super) fn may_read_in_place(&self, command: &Command) -> bool {
+        command.is_read() && self.pipeline.borrow().is_empty()
+    }
+
+    /// Adds commands from the input to a run, until it has `max`, for as long as `joins` accepts them. The
+    /// first command that it does not accept stays in the input.
     #[inline]
     pub(super) fn collect(
         &self,
+        mut shared: Arc<Run>,
         input: &mut Input<'_>,
         max: usize,
         mut joins: impl FnMut(&mut Run, Candidate<'_>) -> bool,
     ) -> Arc<Run> {
-        let (mut shared, placement, row_of) = (Run::empty(), self.node.borrow_placement(), self.host.rows());
+        let (placement, row_of) = (self.node.borrow_placement(), self.host.rows());
         let run = Arc::get_mut(&mut shared).expect("it is not shared yet");
-        let (mut list, mut row) = (std::mem::take(&mut run.list), None);
+        let mut list = std::mem::take(&mut run.list);
+        let mut row = list.members.first().map(|first| row_of(&first.keys(&list.arguments)[0]));
         let database = if planted!(self.options, Bug::RunIgnoresDatabase) { 0 } else { self.host.database() };
         let group_of = |key: &[u8]| placement.group_at(placement.location_of(key));
         let checks_all = !planted!(self.options, Bug::RunChecksOnlyFirstPermission);
-        for count in 0..max.min(self.options.in_flight) {
+        for count in run.count()..max.min(self.options.in_flight) {
             let begin = list.arguments.len();
             if !input.next_into(&mut list.arguments) {
                 break;
@@ -101,32 +101,35 @@ impl<H: Host> Dispatch<H> {
         shared
     }
 
-    /// Submits the write at the start of the input, together with the commands that may join it. Returns
-    /// false if it has taken nothing, so that the write is still in the input.
-    pub(super) fn submit_writes(&mut self, input: &mut Input<'_>, shard: impl ShardAccess) -> bool {
-        let mut collect = |shard: Option<&dyn ReadsInPlace>| self.collect_writes(input, shard);
-        let (run, value_bytes) =
-            shard.read(|(shard, _)| Some(collect(Some(shard)))).unwrap_or_else(|| collect(None));
+    /// Submits the command at the start of the input, together with the commands that may join it. Returns
+    /// false if it has taken nothing, so that the command is still in the input.
+    pub(super) fn submit_next_run(&mut self, input: &mut Input<'_>) -> bool {
+        let (run, value_bytes) = self.collect_request(Run::empty(), input);
+        self.submit_run(run, value_bytes)
+    }
+
+    pub(super) fn submit_run(&mut self, run: Arc<Run>, value_bytes: usize) -> bool {
         let (count, group) = (run.count(), run.group());
         let is_transaction = group.is_none()
             && count > 0
             && self.keeps_order_across_groups()
             && self.node.placement().elects(run.groups[0]);
-        if count < if is_transaction { MIN_ACROSS_GROUPS } else { 2 } {
+        let is_write = run.list.members.iter().any(|member| !member.command.is_read());
+        if count < if is_transaction && is_write { MIN_ACROSS_GROUPS } else { 2 } {
             for (index, member) in run.list.members.iter().enumerate() {
                 self.execute(member.command, run.list.request(index).into_owned());
             }
             run.recycle();
             return count > 0;
         }
-        self.record_run(&run, 0..count, false);
+        self.record_run(&run, 0..count, RunStage::Submitted);
         let finish = |order| Finisher::Run { count: count as u32, reads: run.reads(), order };
         let (bytes, call) =
             (run.bytes + value_bytes + count * COMMAND_CHARGE_BYTES, || run.call_of(run.list.members.iter()));
         match group {
-            Some(group) => self.submit_one(group, call(), finish(Vec::new()), true, bytes),
+            Some(group) => self.submit_one(group, call(), finish(Vec::new()), is_write, bytes),
             None if is_transaction => {
-                self.submit_joined(KeyLocation::default(), call(), finish(Vec::new()), true, bytes)
+                self.submit_joined(KeyLocation::default(), call(), finish(Vec::new()), is_write, bytes)
             }
             None => {
                 let (calls, order) = run.calls_by_group();
@@ -138,7 +141,7 @@ impl<H: Host> Dispatch<H> {
 
     /// Reports these members of a run to the host, to monitors and to client-side tracking, as is done for a
     /// single command.
-    pub(super) fn record_run(&mut self, run: &Arc<Run>, members: Range<usize>, has_waited: bool) {
+    pub(super) fn record_run(&mut self, run: &Arc<Run>, members: Range<usize>, stage: RunStage) {
         if self.node.channels().has_monitors() {
             for index in members.clone() {
                 self.notify_monitors(run.list.members[index].command, &run.list.request(index));
@@ -152,6 +155,6 @@ impl<H: Host> Dispatch<H> {
         }
         self.commands += members.len() as u64;
         let now_ms = self.begin_turn();
-        self.host.on_run(run, members, has_waited, now_ms);
+        self.host.on_run(run, members, stage, now_ms);
     }
 }

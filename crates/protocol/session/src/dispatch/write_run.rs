@@ -1,14 +1,15 @@
-//! Decides which commands join a [run](crate::run) that begins with a write.
+//! Decides which commands join a [run](crate::run) that is sent as a request.
+//!
+//! It sees no values, because they may belong to another worker. The group's shard takes a run apart if they
+//! are large.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use consort_cluster::Placement;
-use consort_cluster::contract::in_place::ReadsInPlace;
 use consort_cluster::model::consistency::Consistency;
 use consort_cluster::model::replica_set::is_conditional_write;
-use consort_cluster::model::run::{MAX_BYTES, is_cheap_write, is_script, keys_in, may_join, shared_limit};
-use consort_data::registry::returns_values;
+use consort_cluster::model::run::{MAX_BYTES, depends_on_size, is_script, keys_in, may_join, shared_limit};
 use consort_data::route::unqualified;
 use consort_data::script::{is_script_command, is_short, may_publish};
 use consort_data::slot::key_slot;
@@ -20,6 +21,7 @@ use super::run::Candidate;
 use super::{Dispatch, Host, ScriptPlace};
 use crate::bug::Bug;
 use crate::node::Node;
+use crate::replies::MAX_IN_FLIGHT_BYTES;
 use crate::run::{Run, Script};
 
 /// The most arguments that a command in a run may have. A longer command gains little from a run, and may
@@ -31,7 +33,7 @@ enum End {
     Full,
     OtherMemoryLimit,
     KeysMayPart,
-    /// A read before its group's first write needs neither the leader nor a commit.
+    /// Only in a run for one `raft` group does a read gain from waiting for a later write.
     ReadBeforeWrite,
     UnsuitableRead,
     UnsuitableGroup,
@@ -47,7 +49,6 @@ enum End {
 struct Collector<'a, H: Host> {
     dispatch: &'a Dispatch<H>,
     placement: &'a Placement,
-    shard: Option<&'a dyn ReadsInPlace>,
     level: Option<Consistency>,
     notifies: bool,
     /// Whether the connection has its own consistency or acknowledgement level.
@@ -58,8 +59,10 @@ struct Collector<'a, H: Host> {
     max_mixed: usize,
     /// Whether the run has commands for several groups.
     is_scattered: bool,
+    begins_with_read: bool,
     first_limit: Option<Option<&'a Bytes>>,
-    has_single_write: Option<bool>,
+    /// The last group whose values the node is known to see.
+    replicated: Option<PartitionId>,
     value_bytes: usize,
 }
 
@@ -81,7 +84,10 @@ impl<H: Host> Collector<'_, H> {
             () if has_several && !dispatch.keeps_keys_together(command, arguments, group) => {
                 Err(End::KeysMayPart)
             }
-            () if command.is_read() && is_new => Err(End::ReadBeforeWrite),
+            () if is_scattered && self.begins_with_read => Err(End::ReadBeforeWrite),
+            () if command.is_read() && is_new && (is_scattered || !placement.elects(group)) => {
+                Err(End::ReadBeforeWrite)
+            }
             () if command.is_read() && !self.serves_reads(group) => Err(End::UnsuitableRead),
             () if is_new && !self.takes_runs(group) => Err(End::UnsuitableGroup),
             () if is_new && is_redirected() => Err(End::Redirected),
@@ -97,13 +103,14 @@ impl<H: Host> Collector<'_, H> {
             () if is_long(arguments) => Err(End::TooManyArguments),
             () => Ok(()),
         }?;
-        if !is_set && (!is_cheap_write(command) || returns_values(command, arguments)) {
-            self.add_values((command, arguments, group)).ok_or(End::ValuesMayBeLarge)?;
+        if !is_set && depends_on_size(command, arguments) {
+            self.add_values(group).ok_or(End::ValuesMayBeLarge)?;
         }
         if is_script(command) {
             dispatch.add_script(run, command, arguments).ok_or(End::UnsuitableScript)?;
         }
         consort_types::reached!("run.several_keys", has_several && run.count() > 0);
+        self.begins_with_read |= run.count() == 0 && command.is_read();
         (run.sets, self.is_scattered) = (run.sets + usize::from(is_set), is_scattered);
         Ok(())
     }
@@ -138,10 +145,7 @@ impl<H: Host> Collector<'_, H> {
         match self.placement.is_merged(group) {
             _ if self.has_options || self.notifies => false,
             true => self.placement.reads.is_empty(),
-            false => {
-                self.is_plain(group)
-                    && (group.is_raft() || self.shard.is_some_and(|it| it.suits_reads_in_runs(group)))
-            }
+            false => self.is_plain(group),
         }
     }
 
@@ -156,33 +160,36 @@ impl<H: Host> Collector<'_, H> {
         !self.has_options && (!self.placement.elects(group) || (self.is_plain(group) && suits_batches()))
     }
 
-    /// Counts the values that a command's reply may hold. Returns `None` unless the local replica shows that
-    /// they are small.
-    fn add_values(&mut self, (command, arguments, group): Candidate<'_>) -> Option<()> {
-        let dispatch = self.dispatch;
-        // A pending write outside any run may be making a value long, so the sizes at the local replica
-        // cannot be trusted then.
-        let shard = self.shard.filter(|_| {
-            !*self.has_single_write.get_or_insert_with(|| dispatch.pipeline.borrow().has_single_write())
+    /// Counts the reply of a command that may use large values. Returns `None` if the node's replica cannot
+    /// tell whether it does, or if the connection's recent replies leave no room for it.
+    fn add_values(&mut self, group: PartitionId) -> Option<()> {
+        let pipeline = self.dispatch.pipeline.borrow();
+        if self.replicated != Some(group) {
+            // A pending write outside any run may be making a value long.
+            let is_known =
+                self.placement.has_replica(group, self.dispatch.node.id()) && !pipeline.has_single_write();
+            self.replicated = Some(is_known.then_some(group)?);
+        }
+        (self.value_bytes < MAX_IN_FLIGHT_BYTES).then(|| self.value_bytes += pipeline.expected_reply_bytes())
+    }
+
+    /// Whether the reads that were collected to be answered in place may begin the run.
+    fn accepts_reads(&mut self, run: &mut Run) -> bool {
+        let (list, groups) = (std::mem::take(&mut run.list), std::mem::take(&mut run.groups));
+        let accepts = list.members.iter().zip(&groups).all(|(member, group)| {
+            let joins = self.join(run, (member.command, list.arguments_of(member), *group)).is_ok();
+            run.groups.push(*group);
+            joins
         });
-        let bytes: Option<usize> = keys_in(command, arguments).map(|key| shard?.key_bytes(group, key)).sum();
-        let bytes = bytes.filter(|bytes| *bytes <= MAX_BYTES)?;
-        // The value may be growing, so the connection's expected reply size counts too. The leader cannot
-        // withhold the reply to a write if it turns out to be large.
-        self.value_bytes += bytes.max(dispatch.expected_reply_bytes(!command.is_read()));
-        Some(())
+        (run.list, run.groups) = (list, groups);
+        accepts
     }
 }
 
 impl<H: Host> Dispatch<H> {
-    /// Collects a run that begins with a write. Also returns the size of the values that its replies may hold
-    /// until the commit. The node's shard is borrowed during the call, so nothing here may reach it through
-    /// the node.
-    pub(super) fn collect_writes(
-        &self,
-        input: &mut Input<'_>,
-        shard: Option<&dyn ReadsInPlace>,
-    ) -> (Arc<Run>, usize) {
+    /// Extends a run that is empty or has only reads. Also returns the size of the values that its replies
+    /// may hold until the commit.
+    pub(super) fn collect_request(&self, mut run: Arc<Run>, input: &mut Input<'_>) -> (Arc<Run>, usize) {
         let placement = self.node.placement();
         // With a change feed, a keyspace move or a refusal by region, one command could have a whole run
         // refused. Only plain `SET`s are joined then.
@@ -194,7 +201,6 @@ impl<H: Host> Dispatch<H> {
         let mut collector = Collector {
             dispatch: self,
             placement: &placement,
-            shard,
             level,
             notifies,
             has_options,
@@ -204,12 +210,16 @@ impl<H: Host> Dispatch<H> {
             joins_sets: !notifies && self.author().is_none(),
             max_mixed,
             is_scattered: false,
+            begins_with_read: false,
             first_limit: None,
-            has_single_write: None,
+            replicated: None,
             value_bytes: 0,
         };
         let max = if max_mixed == 0 && (has_options || notifies) { 0 } else { usize::MAX };
-        let run = self.collect(input, max, |run, candidate| collector.join(run, candidate).is_ok());
+        if run.count() == 0 || collector.accepts_reads(Arc::get_mut(&mut run).expect("it is not shared yet"))
+        {
+            run = self.collect(run, input, max, |run, candidate| collector.join(run, candidate).is_ok());
+        }
         (run, collector.value_bytes)
     }
 

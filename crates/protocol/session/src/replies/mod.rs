@@ -31,6 +31,7 @@ use std::rc::Rc;
 use std::task::{Poll, Waker, ready};
 
 use bytes::BytesMut;
+use consort_cluster::admission::OVERLOADED;
 use consort_cluster::model::consistency::SessionPosition;
 use consort_cluster::model::request::Reply;
 use consort_data::route::Gather;
@@ -41,6 +42,7 @@ pub use self::finisher::Finisher;
 use self::finisher::finish_one;
 pub(crate) use self::history::ReplyHistory;
 use self::output::Output;
+pub(crate) use self::overload::MAX_IN_FLIGHT_BYTES;
 use self::partial::join;
 pub(crate) use self::repeat::Repeatable;
 use self::run::{finish_errors, join_parts, replies_of};
@@ -242,7 +244,7 @@ impl<S: Sink> Default for Pipeline<S> {
             has_missed_repeat: false,
             has_queued: false,
             has_failed_last: false,
-            max_in_flight_bytes: overload::MAX_IN_FLIGHT_BYTES,
+            max_in_flight_bytes: MAX_IN_FLIGHT_BYTES,
         }
     }
 }
@@ -506,8 +508,11 @@ impl<S: Sink> Pipeline<S> {
         if entry.commands > 1 {
             finish_errors(&mut reply, entry.commands, entry.reads);
         }
+        let mut is_overloaded = false;
         for reply in replies_of(&reply, entry.commands as usize) {
             let Value::Error(text) = reply else { continue };
+            // The commands of a run that was taken apart are admitted one by one.
+            is_overloaded |= entry.commands > 1 && *text == OVERLOADED.to_string();
             self.sink.on_error(text.clone());
             self.is_disconnected |= self.disconnects_on_failover && is_failover_error(text);
         }
@@ -527,6 +532,9 @@ impl<S: Sink> Pipeline<S> {
         self.in_flight_bytes -= entry.bytes;
         if !is_discarded {
             self.note_reply_size(bytes_each, count);
+        }
+        if is_overloaded {
+            self.refuse_behind(slot);
         }
         if index == 0 {
             self.advance();

@@ -8,7 +8,7 @@ use super::{Pipeline, ReplySlot, Sink, State};
 
 /// The limit on one connection's in-flight commands and their expected replies. The last command accepted may
 /// exceed it.
-pub(super) const MAX_IN_FLIGHT_BYTES: usize = 4 << 20;
+pub(crate) const MAX_IN_FLIGHT_BYTES: usize = 4 << 20;
 
 impl<S: Sink> Pipeline<S> {
     pub fn is_refusing(&self) -> bool {

@@ -141,6 +141,7 @@ impl Forwards {
                     let from = sent.to;
                     self.on_forwarded(from, sequence, DONE, (&reply, &position), now, outbox);
                 }
+                LogOutcome::Read { sequence, values } => self.on_read_values(sequence, values, now, outbox),
                 LogOutcome::NewTerm { partition, term, skipped_to } => {
                     self.on_new_term(partition, term, skipped_to, now, outbox);
                 }

@@ -36,6 +36,7 @@ use consort_cluster::model::consistency::SessionPosition;
 use consort_cluster::model::export::LogPosition;
 use consort_cluster::model::refusal::{Refusal, Uncertainty};
 use consort_cluster::model::request::{Admin, Call, Reply, RequestId};
+use consort_cluster::model::run::KeptReads;
 use consort_resp::{ErrorCode, Value};
 use consort_types::{NodeId, PartitionId, Time};
 
@@ -383,6 +384,9 @@ impl Forwards {
         let sequence = (self.next << 8) | priority | u64::from(self.shard_index);
         self.next += 1;
         let Work { call, options, .. } = &sent.work;
+        if options.keeps_values {
+            outbox.kept_reads.insert(sequence, KeptReads::of(call));
+        }
         let call = match has_long_script(call) {
             true => self.sent_scripts.encode((call, options), self.shard_index, (sent.to, sent.partition)),
             false => encode_call(call, options),
@@ -427,6 +431,7 @@ impl Forwards {
             return;
         };
         self.hedges.remove(&(hedge_at, sequence));
+        outbox.kept_reads.remove(&sequence);
         self.loads.answered(from, now.since(at), now);
         if outcome == NOT_LEADER {
             self.sent_scripts.on_sent_back((from, partition));
@@ -603,6 +608,7 @@ impl Forwards {
             };
             outbox.answers.push((work.requester, reply));
         }
+        outbox.kept_reads.retain(|sequence, _| self.sent.contains_key(sequence));
         let first = self.first_deadline();
         self.next_sweep = first.map_or(Time::NEVER, |first| sweep_at(first, now));
     }

@@ -10,7 +10,7 @@ use consort_cluster::model::refusal::Uncertainty;
 use consort_cluster::model::request::{Call, Reply, RequestId};
 use consort_cluster::model::run::ReadValues;
 use consort_resp::Value;
-use consort_types::Time;
+use consort_types::{PartitionId, Time};
 
 use super::{DONE, Forwards, Sent};
 
@@ -68,6 +68,14 @@ impl Forwards {
         if let Some((reply, position)) = received.outcome.take() {
             self.on_forwarded(from, sequence, DONE, (&reply, &position), now, outbox);
         }
+    }
+
+    /// What the leader had applied when it answered a run that still waits for the local replica.
+    #[inline]
+    pub fn position_of_waiting_run(&self, sequence: u64) -> Option<(PartitionId, SessionPosition)> {
+        let sent = self.sent.get(&sequence).filter(|sent| sent.work.options.keeps_values)?;
+        let (_, position) = sent.received.as_ref()?.outcome.as_ref()?;
+        Some((sent.partition, SessionPosition::decode(position)?))
     }
 
     /// Requeues the last reads of a run that is done. Returns the run if it has none.

@@ -198,7 +198,7 @@ impl Shard {
             return Some((partition, work));
         }
         // Its keys are not parsed here. With the old count the leader declines, and each read is routed anew.
-        if matches!(work.call, Call::Admin(Admin::Reads(_))) {
+        if matches!(work.call, Call::Admin(Admin::Reads(_) | Admin::UnchangedReads(_))) {
             consort_types::reached!("split.forwarded_reads_keep_count");
             return Some((partition, work));
         }
@@ -218,7 +218,7 @@ impl Shard {
             }
             Destination::Any => Some((partition, work)),
             Destination::Multiple if work.options.is_coalesced => {
-                self.separate(work, now);
+                self.dispatch_separately(work, now);
                 None
             }
             Destination::Multiple => {

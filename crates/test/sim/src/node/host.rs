@@ -15,7 +15,7 @@ use consort_data::route::unqualified;
 use consort_data::script::{ScriptEnvelope, UserPermissions, is_script_command};
 use consort_raft::group::Acknowledgement;
 use consort_resp::{ErrorCode, Protocol, Value};
-use consort_session::dispatch::{Admission, Diagnostics, Dispatch, Host, Scripts};
+use consort_session::dispatch::{Admission, Diagnostics, Dispatch, Host, RunStage, Scripts};
 use consort_session::node::Node;
 use consort_session::run::Run;
 use consort_session::state::SessionState;
@@ -211,8 +211,8 @@ impl Diagnostics for SimHost {
         self.ack_level = is_weak.then_some(Acknowledgement::SemiSync(1));
     }
 
-    fn on_run(&mut self, run: &Arc<Run>, _: Range<usize>, has_waited: bool, _: u64) {
-        if run.list.members[0].command.is_read() {
+    fn on_run(&mut self, run: &Arc<Run>, _: Range<usize>, stage: RunStage, _: u64) {
+        if let RunStage::Answered { has_waited } = stage {
             self.counted.extend(has_waited.then_some("client.shared_read_index"));
             return self.counted.push("client.reads_in_place");
         }

@@ -4,6 +4,7 @@
 
 use std::cell::Cell;
 
+use consort_cluster::model::run::MAX_BYTES;
 use consort_resp::{ErrorCode, Value};
 
 use super::io::Io;
@@ -91,6 +92,11 @@ async fn client(io: &Io, number: usize, highest: &Cell<u64>, is_merged: bool) ->
     Ok(())
 }
 
+/// Some values are so long that the runs which use them are taken apart.
+fn text_of(number: u64) -> String {
+    format!("{number:0width$}", width = if number.is_multiple_of(16) { MAX_BYTES } else { 0 })
+}
+
 /// Uses commands on two keys, and predicts every reply. After any failure it continues with other keys.
 async fn pairs(io: &Io) -> Checked {
     let no_key = Value::error("ERR no such key");
@@ -104,11 +110,11 @@ async fn pairs(io: &Io) -> Checked {
                 match io.between(0, 6) {
                     0 => {
                         values = [Some(new); 2];
-                        (format!("MSET {one} {new} {other} {new}"), Value::OK)
+                        (format!("MSET {one} {0} {other} {0}", text_of(new)), Value::OK)
                     }
                     1 => {
                         values[first] = Some(new);
-                        (format!("SET {one} {new}"), Value::OK)
+                        (format!("SET {one} {}", text_of(new)), Value::OK)
                     }
                     2 => {
                         let moved = values[first].take().inspect(|value| values[1 - first] = Some(*value));
@@ -120,12 +126,11 @@ async fn pairs(io: &Io) -> Checked {
                     }
                     4 => {
                         values = [values[first].or(Some(new)); 2];
-                        let reply = values[0].map_or(Value::Null, |it| Value::bulk(it.to_string()));
-                        (format!("EVAL {COPY} 2 {one} {other} {new}"), reply)
+                        let reply = values[0].map_or(Value::Null, |it| Value::bulk(text_of(it)));
+                        (format!("EVAL {COPY} 2 {one} {other} {}", text_of(new)), reply)
                     }
                     _ => {
-                        let reply =
-                            |at: usize| values[at].map_or(Value::Null, |it| Value::bulk(it.to_string()));
+                        let reply = |at: usize| values[at].map_or(Value::Null, |it| Value::bulk(text_of(it)));
                         (format!("MGET {one} {other}"), Value::Array(vec![reply(first), reply(1 - first)]))
                     }
                 }

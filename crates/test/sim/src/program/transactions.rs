@@ -1,5 +1,6 @@
 //! Transactions across groups. Pipelines of them must be strictly serializable and keep their order, and
-//! commands that move values between groups must neither lose nor double one.
+//! commands that move values between groups must neither lose nor double one. Reads across groups see one
+//! moment.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -8,6 +9,7 @@ use consort_check::serial::{self, Outcome, Plan, Transaction};
 use consort_resp::{ErrorCode, Value};
 
 use super::io::Io;
+use super::pipelines::value_in;
 use super::{Checked, number_in, run_all, unexpected};
 use crate::clock::SECOND;
 use crate::oracle::Violation;
@@ -18,11 +20,14 @@ const NAMES: [&str; 7] = ["ta", "tb", "tc", "{td}x", "{td}y", "v:t", "v:n:t"];
 const LISTS: [&str; 3] = ["ring:a", "ring:b", "v:ring"];
 /// Always written together.
 pub const TWINS: [&str; 2] = ["twin:a", "twin:b"];
+/// Incremented one after another, so none is ahead of those before it, or behind them by more than 1.
+const STEPS: [&str; 3] = ["step:a", "step:b", "step:c"];
 
 pub async fn run(io: &Io) -> Checked {
     let history = RefCell::new(Vec::new());
     let clients = (0..4).map(|_| Task::new(client(io, &history)));
-    run_all(clients.chain((0..2).map(|_| Task::new(mover(io)))).collect()).await?;
+    let others = [Task::new(mover(io)), Task::new(mover(io)), Task::new(step(io)), Task::new(observe(io))];
+    run_all(clients.chain(others).collect()).await?;
     // A node goes on with the commands of a client that has given up.
     io.sleep(3 * SECOND).await;
     let history = history.take();
@@ -122,6 +127,50 @@ async fn mover(io: &Io) -> Checked {
             return Err(Violation::new("transactions", format!("twins and lengths are {read:?}")));
         }
         io.think(100).await;
+    }
+    Ok(())
+}
+
+async fn step(io: &Io) -> Checked {
+    let mut socket = io.connect().await;
+    for key in STEPS.iter().cycle().take_while(|_| io.is_running()) {
+        let commands = [format!("IDEMPOTENT step{} INCR {key}", io.unique())];
+        if !matches!(socket.pipeline(&commands).await[..], [Value::Integer(_)]) {
+            io.retry(&commands).await;
+            socket = io.connect().await;
+        }
+        io.think(if io.chance(800) { 2 } else { 200 }).await;
+    }
+    Ok(())
+}
+
+async fn observe(io: &Io) -> Checked {
+    let mut socket = io.connect().await;
+    while io.is_running() {
+        let commands = match io.between(0, 2) {
+            0 => vec![format!("MGET {}", TWINS.join(" "))],
+            1 => vec![format!("MGET {}", STEPS.join(" "))],
+            // Each later read can only be further ahead.
+            _ => STEPS.iter().rev().map(|key| format!("GET {key}")).collect(),
+        };
+        let replies = socket.pipeline(&commands).await;
+        replies.iter().try_for_each(|reply| check_error(io, reply))?;
+        if replies.len() < commands.len() || io.chance(20) {
+            socket = io.connect().await;
+        } else if !replies.iter().any(Value::is_error) {
+            let values = if let [Value::Array(values)] = &replies[..] { values } else { &replies };
+            let is_possible = match values.iter().map(value_in).collect::<Result<Vec<_>, _>>()?[..] {
+                [one, other] => one == other,
+                [c, b, a] if commands.len() > 1 => c <= b && b <= a,
+                [a, b, c] => c <= b && b <= a && a <= c + 1,
+                _ => false,
+            };
+            if !is_possible {
+                return Err(Violation::new("snapshot", format!("{commands:?} have got {replies:?}")));
+            }
+            io.count("check.snapshots");
+        }
+        io.think(40).await;
     }
     Ok(())
 }

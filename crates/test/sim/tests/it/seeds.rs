@@ -274,7 +274,16 @@ fn programs_block_wait_subscribe_and_cache_under_faults() {
     for (focus, expected) in [
         (Focus::Blocking, &["check.turns", "jobs.acknowledged", "jobs.timed_out", "jobs.never_received"][..]),
         (Focus::Streams, &["jobs.acknowledged", "jobs.timed_out", "jobs.tailed"]),
-        (Focus::Transactions, &["check.transactions", "transaction.orphans"]),
+        (
+            Focus::Transactions,
+            &[
+                "check.transactions",
+                "transaction.orphans",
+                "check.snapshots",
+                "transaction.read_unlocked",
+                "transaction.unlocked_read_met_write",
+            ],
+        ),
         (
             Focus::Time,
             &[
@@ -305,6 +314,8 @@ fn programs_block_wait_subscribe_and_cache_under_faults() {
                 "check.run_pairs",
                 "run.several_keys",
                 "run.script",
+                "run.separated_for_size",
+                "run.values_read_at_follower",
             ],
         ),
         (Focus::Sessions, &["check.session_routes"]),

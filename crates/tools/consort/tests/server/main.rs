@@ -23,6 +23,7 @@ mod diagnostics;
 mod disk;
 mod disk_faults;
 mod eviction;
+mod exchanges;
 mod export;
 mod faults;
 mod fd_limit;

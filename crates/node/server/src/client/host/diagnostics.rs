@@ -8,7 +8,7 @@ use consort_data::Command;
 use consort_data::registry::Kind;
 use consort_process::clock::wall_clock_ms;
 use consort_resp::Value;
-use consort_session::dispatch::Diagnostics;
+use consort_session::dispatch::{Diagnostics, RunStage};
 use consort_session::run::Run;
 use consort_session::transaction::Transaction;
 use consort_state::clients::monitor;
@@ -118,15 +118,19 @@ impl Diagnostics for ServerHost {
         }
     }
 
-    fn on_run(&mut self, run: &Arc<Run>, members: Range<usize>, were_sent: bool, now_ms: u64) {
+    fn on_run(&mut self, run: &Arc<Run>, members: Range<usize>, stage: RunStage, now_ms: u64) {
         self.sample_run(run, members.clone(), now_ms);
         let member = &run.list.members[members.end - 1];
         let row = self.worker.traffic_rows.borrow().of(|| Some(&member.keys(&run.list.arguments)[0]));
         let last = CommandId::of(member.command, &[]);
         self.session.touch(last, now_ms);
-        let started = if were_sent { self.reads_started } else { self.command_started };
+        let started = if stage == (RunStage::Answered { has_waited: true }) {
+            self.reads_started
+        } else {
+            self.command_started
+        };
         let mut invocation = Invocation::of_run(last, (run, members), row, Some(started));
-        if !run.list.members[0].command.is_read() && self.picks_any(run.count()) {
+        if stage == RunStage::Submitted && self.picks_any(run.count()) {
             invocation.samples = self.pick_from_run(run);
         }
         if run.has_scripts() {

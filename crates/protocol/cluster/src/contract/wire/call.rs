@@ -9,12 +9,13 @@ use consort_types::{NodeId, Watch};
 use crate::model::command_list::ForwardedReads;
 use crate::model::consistency::{Consistency, SessionPosition};
 use crate::model::cross_group::{TransactionRequest, Verb};
-use crate::model::export::ExportRequest;
+use crate::model::export::{ExportRequest, LogPosition};
 use crate::model::feed;
 use crate::model::keyspace_move::MoveRequest;
 use crate::model::replica_set::{Level, Quorum};
 use crate::model::request::{Admin, Call, RequestOptions, WaitListUpdate, Waiter};
 use crate::model::tap::TapRequest;
+use crate::model::unchanged_reads::UnchangedReads;
 use crate::model::version::Version;
 
 // Early releases used 10 and 18.
@@ -51,6 +52,10 @@ const READS: u8 = 77;
 const SCRIPT_BATCH: u8 = 92;
 /// From cluster version 6 on.
 const CROSS_GROUP_WITH_SCRIPT_TIME: u8 = 104;
+/// From cluster version 6 on.
+const KEEPS_VALUES: u8 = 105;
+/// From cluster version 6 on.
+const UNCHANGED_READS: u8 = 106;
 
 /// The most common reply, which needs no allocation in either direction.
 const ENCODED_OK: &[u8] = b"+OK\r\n";
@@ -82,10 +87,13 @@ pub fn encode_call(call: &Call, options: &RequestOptions) -> Bytes {
                 put_string(&watch.key, &mut out);
                 out.put_u128_le(watch.fingerprint);
             }
-            out.put_u32_le(commands.len() as u32);
-            for (_, arguments) in commands {
-                put_strings(arguments, &mut out);
-            }
+            put_commands(commands, &mut out);
+        }
+        Call::Admin(Admin::UnchangedReads(reads)) => {
+            out.put_u8(UNCHANGED_READS);
+            out.put_u64_le(reads.since.term);
+            out.put_u64_le(reads.since.index);
+            put_commands(&reads.commands, &mut out);
         }
         Call::Fingerprint { keys } => {
             out.put_u8(FINGERPRINT);
@@ -182,11 +190,14 @@ pub fn decode_call(mut bytes: Bytes) -> Option<(Call, RequestOptions)> {
                 let key = get_string(&mut bytes)?;
                 watches.push(Watch { key, fingerprint: bytes.try_get_u128_le().ok()? });
             }
-            let mut commands = Vec::new();
-            for _ in 0..bytes.try_get_u32_le().ok()? {
-                commands.push(get_command(&mut bytes)?);
-            }
-            Call::Transaction { commands, watches }
+            Call::Transaction { commands: get_commands(&mut bytes)?, watches }
+        }
+        UNCHANGED_READS => {
+            let since =
+                LogPosition { term: bytes.try_get_u64_le().ok()?, index: bytes.try_get_u64_le().ok()? };
+            let commands = get_commands(&mut bytes)?;
+            commands.iter().all(|(command, _)| command.is_simple_read()).then_some(())?;
+            Call::Admin(Admin::UnchangedReads(Box::new(UnchangedReads { since, commands })))
         }
         FINGERPRINT => Call::Fingerprint { keys: get_strings(&mut bytes)? },
         TRANSFER => Call::Admin(Admin::Transfer { to: get_node(&mut bytes)? }),
@@ -291,6 +302,9 @@ fn put_options(options: &RequestOptions, out: &mut BytesMut) {
     if options.is_coalesced {
         out.put_u8(COALESCED);
     }
+    if options.keeps_values {
+        out.put_u8(KEEPS_VALUES);
+    }
     if let Some(waiter) = options.waiter {
         out.put_u8(WAITER);
         out.put_u64_le(waiter.get());
@@ -300,8 +314,12 @@ fn put_options(options: &RequestOptions, out: &mut BytesMut) {
 /// The version that must be active before this encoded call is sent.
 pub(super) fn since(call: &Bytes) -> Version {
     let mut rest = call.clone();
-    get_options(&mut rest);
-    if rest.first() == Some(&CROSS_GROUP_WITH_SCRIPT_TIME) { Version::V6 } else { Version::OLDEST }
+    let keeps_values = get_options(&mut rest).is_some_and(|options| options.keeps_values);
+    if keeps_values || matches!(rest.first(), Some(&(CROSS_GROUP_WITH_SCRIPT_TIME | UNCHANGED_READS))) {
+        Version::V6
+    } else {
+        Version::OLDEST
+    }
 }
 
 /// Leaves a repeated or misplaced option unread, so that its tag is then rejected as a call.
@@ -330,10 +348,20 @@ fn get_options(bytes: &mut Bytes) -> Option<RequestOptions> {
         options.term = Some(bytes.try_get_u64_le().ok()?.try_into().ok()?);
     }
     options.is_coalesced = take_tag(bytes, COALESCED);
+    options.keeps_values = take_tag(bytes, KEEPS_VALUES);
     if take_tag(bytes, WAITER) {
         options.waiter = Some(bytes.try_get_u64_le().ok()?.try_into().ok()?);
     }
     Some(options)
+}
+
+fn put_commands(commands: &[(&Command, Vec<Bytes>)], out: &mut BytesMut) {
+    out.put_u32_le(commands.len() as u32);
+    commands.iter().for_each(|(_, arguments)| put_strings(arguments, out));
+}
+
+fn get_commands(bytes: &mut Bytes) -> Option<Vec<(&'static Command, Vec<Bytes>)>> {
+    (0..bytes.try_get_u32_le().ok()?).map(|_| get_command(bytes)).collect()
 }
 
 fn put_wait_list(update: &WaitListUpdate, out: &mut BytesMut) {
@@ -529,6 +557,7 @@ mod tests {
             is_retry: false,
             is_relayed: false,
             is_coalesced: true,
+            keeps_values: true,
             waiter: 8.try_into().ok(),
         };
         let parts = [
@@ -539,14 +568,16 @@ mod tests {
             [&[40][..], &5u64.to_le_bytes()].concat(),
             [&[41][..], &6u64.to_le_bytes()].concat(),
             vec![42],
+            vec![105],
             [&[50][..], &8u64.to_le_bytes()].concat(),
             vec![12],
         ];
         let bytes = encode_call(&Call::Admin(Admin::SessionPosition), &options);
         assert_eq!(bytes, parts.concat());
+        assert_eq!(since(&bytes), Version::V6);
         assert_eq!(decode_call(bytes).map(|(_, decoded)| decoded), Some(options));
-        for (first, second) in (0..8).flat_map(|first| (0..8).map(move |second| (first, second))) {
-            let bytes = [first, second, 8].map(|part| &parts[part][..]).concat();
+        for (first, second) in (0..9).flat_map(|first| (0..9).map(move |second| (first, second))) {
+            let bytes = [first, second, 9].map(|part| &parts[part][..]).concat();
             assert_eq!(decode_call(bytes.into()).is_some(), first < second, "{first}, {second}");
         }
     }
@@ -567,8 +598,21 @@ mod tests {
         let node = NodeId(7);
         let segments = vec![Bytes::from_static(b"one"), Bytes::from_static(b"two")];
         let run = Admin::Reads(Box::new(ForwardedReads { database: 3, protocol: Protocol::Resp3, segments }));
-        for admin in [list, run, Admin::Epoch { node }, Admin::IsComplete { node }, Admin::LiveNodes { node }]
-        {
+        let commands = vec![(Command::lookup(b"get").unwrap(), vec!["GET".into(), "k".into()])];
+        let unchanged = UnchangedReads { since: LogPosition { term: 2, index: 3 }, commands };
+        let unchanged = Admin::UnchangedReads(Box::new(unchanged));
+        assert_eq!(
+            since(&encode_call(&Call::Admin(unchanged.clone()), &RequestOptions::default())),
+            Version::V6
+        );
+        for admin in [
+            list,
+            run,
+            unchanged,
+            Admin::Epoch { node },
+            Admin::IsComplete { node },
+            Admin::LiveNodes { node },
+        ] {
             let bytes = encode_call(&Call::Admin(admin.clone()), &RequestOptions::default());
             assert!(
                 matches!(decode_call(bytes.clone()), Some((Call::Admin(decoded), _)) if decoded == admin)

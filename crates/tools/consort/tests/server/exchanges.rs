@@ -1,0 +1,98 @@
+//! What a pipeline costs in log entries, traffic and locks, at every node and on every worker.
+
+use consort_resp::Value;
+
+use crate::support::client::{bulk, text_of};
+use crate::support::{Client, Cluster, eventually};
+
+const ROUNDS: u64 = 50;
+
+fn info(client: &mut Client, name: &str) -> u64 {
+    let text = text_of(&client.call("INFO everything"));
+    text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')?.parse().ok()).expect(name)
+}
+
+/// The status is published with a delay, so it must show a new key first.
+fn applied_index(client: &mut Client) -> u64 {
+    let Value::Integer(keys) = client.call("DBSIZE") else { panic!("DBSIZE has failed") };
+    client.call_until_ok(&format!("SET marker{keys} 1"));
+    eventually("the status after the last write", || {
+        let (text, keys) = (text_of(&client.call("INFO consort")), format!("keys={}", keys + 1));
+        let fields = Vec::from_iter(text.lines().find(|line| line.starts_with("partition0:"))?.split(','));
+        fields.contains(&&*keys).then_some(())?;
+        fields.iter().find_map(|field| field.strip_prefix("applied=")?.parse::<u64>().ok())
+    })
+}
+
+fn start_with_values(nodes: usize, settings: &str, value: &str) -> Cluster {
+    let cluster = Cluster::start_with_long_timeouts(nodes, settings);
+    (0..16).for_each(|key| cluster.client(0).call_until_ok(&format!("SET k{key} {value}")));
+    cluster
+}
+
+/// Four `SET`s among twelve `GET`s of other keys, beginning with a read.
+fn mix() -> Vec<String> {
+    Vec::from_iter((0..16).map(|at| if at % 4 == 2 { format!("SET w{at} 1") } else { format!("GET k{at}") }))
+}
+
+#[test]
+fn pipeline_takes_one_entry_on_any_worker() {
+    let cluster =
+        start_with_values(3, "partitions = 1\nworkers = 3\ndevelopment.rotate_connections = 'yes'", "v");
+    let scripts = vec!["EVAL return(redis.call('incr',KEYS[1])) 1 n".to_owned(); 16];
+    for (node, commands) in (0..3).flat_map(|node| [(node, mix()), (node, scripts.clone())]) {
+        let mut client = cluster.client(node);
+        let before = applied_index(&mut client);
+        for _ in 0..ROUNDS {
+            assert!(!client.pipeline(&commands).iter().any(Value::is_error));
+        }
+        // The marker takes one too.
+        assert_eq!(applied_index(&mut client) - before, ROUNDS + 1, "{} at node {node}", commands[0]);
+    }
+}
+
+#[test]
+fn values_stay_at_the_follower_that_reads_them() {
+    let value = "v".repeat(4000);
+    let cluster = start_with_values(3, "partitions = 1\nworkers = 3", &value);
+    let reads = Vec::from_iter((0..16).map(|key| format!("GET k{key}")));
+    for (node, commands) in (0..3).flat_map(|node| [(node, mix()), (node, reads.clone())]) {
+        cluster.wait_until_caught_up(node);
+        let mut client = cluster.client(node);
+        client.call_until_success("DBSIZE");
+        let before = info(&mut client, "peer_bytes_in");
+        for _ in 0..ROUNDS {
+            let replies = client.pipeline(&commands);
+            assert!(replies[0] == bulk(&value) && replies[15] == replies[0]);
+        }
+        let each = (info(&mut client, "peer_bytes_in") - before) / ROUNDS;
+        assert!(each < value.len() as u64, "{each} bytes for {commands:?} at node {node}");
+    }
+}
+
+#[test]
+fn reads_across_groups_take_no_locks_unless_a_value_is_large() {
+    let cluster = start_with_values(5, "partitions = 12\nreplication_factor = 3\nworkers = 3", "v");
+    let keys = Vec::from_iter((0..16).map(|key| format!("k{key}")));
+    let (gets, keys) = (Vec::from_iter(keys.iter().map(|key| format!("GET {key}"))), keys.join(" "));
+    let transaction = [&["MULTI".into()], &gets[..], &["EXEC".into()]].concat();
+    let (values, long) = (vec![bulk("v"); 16], "x".repeat(100_000));
+    cluster.client(0).call_until_ok(&format!("SET long {long}"));
+    for node in 0..5 {
+        let mut client = cluster.client(node);
+        // A leader that is still on its way to its preferred node may turn a read away.
+        eventually("reads without locks", || {
+            let before = info(&mut client, "cross_group_transactions");
+            assert_eq!(client.pipeline(&gets), values);
+            assert_eq!(client.call(&format!("MGET {keys}")), Value::Array(values.clone()));
+            assert_eq!(client.call(&format!("EXISTS none {keys}")), Value::Integer(16));
+            assert_eq!(client.pipeline(&transaction)[17], Value::Array(values.clone()));
+            info(&mut client, "cross_group_transactions") == before
+        });
+        let before = info(&mut client, "cross_group_transactions");
+        assert!(
+            client.call(&format!("MGET {keys} long")) == Value::Array([&values[..], &[bulk(&long)]].concat())
+        );
+        assert!(info(&mut client, "cross_group_transactions") > before);
+    }
+}
