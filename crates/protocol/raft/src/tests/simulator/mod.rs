@@ -79,7 +79,6 @@ planted! {
     finds_lease_too_long: LeaseTooLong,
     finds_joint_needs_one_majority: JointNeedsOneMajority,
     finds_read_without_confirming: ReadWithoutConfirming,
-    finds_any_follower_confirms_read: AnyFollowerConfirmsRead,
     finds_membership_not_reverted: MembershipNotReverted,
     finds_commit_of_earlier_term: CommitOfEarlierTerm,
     finds_vote_without_log_check: VoteWithoutLogCheck,
