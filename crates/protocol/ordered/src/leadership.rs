@@ -8,7 +8,7 @@ use consort_cluster::model::regions::Unsuitable;
 use consort_raft::group::Configuration;
 use consort_raft::{Message, Raft};
 use consort_types::timing::FIRST_HOLD_DOWN;
-use consort_types::{NodeId, Role, Time};
+use consort_types::{CATALOGUE, NodeId, PartitionId, Role, Time};
 
 /// How often a leader that is not the preferred one tries to transfer leadership.
 const TRANSFER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -24,6 +24,7 @@ const MAX_HANDOVER: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(super) struct Leadership {
     node: NodeId,
+    partition: PartitionId,
     preferred: Option<NodeId>,
     unsuitable: BTreeMap<NodeId, Unsuitable>,
     /// While this replica leads: when it took over or last tried a transfer.
@@ -47,9 +48,10 @@ pub(super) struct Leadership {
 }
 
 impl Leadership {
-    pub fn new(node: NodeId, preferred: Option<NodeId>) -> Leadership {
+    pub fn new(node: NodeId, partition: PartitionId, preferred: Option<NodeId>) -> Leadership {
         Leadership {
             node,
+            partition,
             preferred,
             unsuitable: BTreeMap::new(),
             checked_at: None,
@@ -182,10 +184,10 @@ impl Leadership {
         let faster_than = |node| raft.faster_leader(node, alive).filter(|other| self.rank(*other) <= best);
         let preferred = self.preferred.filter(|node| is_candidate(node) && faster_than(*node).is_none());
         // The plan changes whenever a flapping node is replaced or returns, and that node has already cost
-        // this group several leaders.
+        // this group several leaders. The catalogue has no load to balance, so it follows no such plan.
+        let may_return = |node| self.partition == CATALOGUE || fitness.keeps_returning(node, now);
         let is_unsettled = |node: NodeId| {
-            let waits =
-                self.deposed.is_some_and(|other| other != node && fitness.keeps_returning(other, now));
+            let waits = self.deposed.is_some_and(|other| other != node && may_return(other));
             consort_types::reached!("fitness.flapping_leader_replaced", waits);
             waits
         };

@@ -182,7 +182,7 @@ impl Replica {
         if let Some(group) = group {
             raft.appoint(group, now.time);
         }
-        let mut leadership = Leadership::new(options.node, preferred);
+        let mut leadership = Leadership::new(options.node, partition, preferred);
         match preferred == Some(options.node) && group.is_none() {
             true if fresh => leadership.campaign_eagerly(&mut raft, now.time),
             true => raft.campaign_early(now.time),
