@@ -308,7 +308,8 @@ const LAYERS: [(&str, &[&str]); 5] = [
     (
         "protocol/session",
         &[
-            "bug client errors read_queues router",
+            "bug client errors job read_queues router",
+            "write_queues",
             "pubsub run transaction transaction_gate transaction_queues wait_list",
             "publish read_run tracking withholding",
             "receivers replies state",

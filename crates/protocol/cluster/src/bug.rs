@@ -292,5 +292,9 @@ consort_types::planted_bugs! {
         PartsJoinedAsTheyArrive,
         /// A read without locks overlooks the intents on its keys.
         UnlockedReadIgnoresIntent,
+        /// An independent step runs although another transaction has locked its key.
+        IndependentStepIgnoresLock,
+        /// A decision is stored without its dropped steps, so an orphan commits them.
+        DroppedStepsNotStored,
     }
 }

@@ -4,21 +4,23 @@
 
 use std::cell::Cell;
 
-use bytes::Bytes;
 use consort_cluster::bug::Bug;
 use consort_cluster::contract::outbox::{Outbox, Work};
 use consort_cluster::model::export::LogPosition;
-use consort_cluster::model::request::Call;
-use consort_cluster::model::run::{MAX_BYTES, keys_in};
+use consort_cluster::model::run::MAX_BYTES;
 use consort_cluster::model::unchanged_reads::{Finding, ReadReport, UnchangedReads};
+use consort_data::cross_group::{Share, Step};
 use consort_data::reply_memory::memory_of;
-use consort_data::{Command, Table, View};
+use consort_data::route::keys_of;
+use consort_data::table::position_of;
+use consort_data::{Counts, Table, View};
 use consort_raft::Raft;
 use consort_resp::Value;
 use consort_types::{Now, planted};
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::Replica;
+use super::transactions::IntentKeys;
 use super::unapplied::visit_writes;
 
 const SLOTS: usize = 1024;
@@ -97,9 +99,10 @@ impl Replica {
         // After a forced recovery, an index of another term may belong to a lost history.
         let is_comparable = reads.since.term == position.term && reads.since.index <= position.index;
         let (clock_ms, ahead_ms) = (self.clock_ms(now), self.state.clock().ahead_ms(now));
+        let count = reads.commands.len() + reads.operands.len();
         let findings = match () {
-            () if !is_routed || self.reads_have_effects() => vec![Finding::Declined; reads.commands.len()],
-            () if !is_comparable => vec![Finding::Changed; reads.commands.len()],
+            () if !is_routed || self.reads_have_effects() => vec![Finding::Declined; count],
+            () if !is_comparable => vec![Finding::Changed; count],
             () => {
                 self.recent_writes.follow(&self.raft, reads.since.index, position.index);
                 self.find_all(reads, (clock_ms, ahead_ms), now, outbox)
@@ -111,60 +114,70 @@ impl Replica {
     fn find_all(
         &mut self,
         reads: &UnchangedReads,
-        times: (u64, u64),
+        (clock_ms, ahead_ms): (u64, u64),
         now: Now,
         outbox: &mut Outbox,
     ) -> Vec<Finding> {
         if self.is_serving() {
-            self.state.observe(times.0, now.time);
+            self.state.observe(clock_ms, now.time);
         }
-        let (mut findings, mut bytes) = (Vec::with_capacity(reads.commands.len()), 0);
         let has_intents =
             self.has_applied_intents() && !planted!(self.options.raft, Bug::UnlockedReadIgnoresIntent);
-        for commands in reads.commands.chunks(Table::PREFETCH_BATCH) {
-            self.state.table().prefetch(commands.iter().map(|(_, arguments)| &arguments[1][..]));
-            for (command, arguments) in commands {
-                let is_written = |key: &Bytes| self.recent_writes.last_write(key) > reads.since.index;
-                let call = || Call::Command { command, arguments: arguments.clone(), token: None };
-                let finding = match () {
-                    () if bytes >= MAX_REPLY_BYTES => Finding::Declined,
-                    () if keys_in(command, arguments).any(is_written) => Finding::Changed,
-                    () if has_intents && self.meets_intent(&call()) => Finding::Changed,
-                    () => self.find((command, arguments), times, outbox),
-                };
-                if let Finding::Unchanged { reply, .. } = &finding {
-                    bytes += memory_of(reply);
-                }
-                findings.push(finding);
+        let intents = if has_intents { self.keys_of_intents() } else { IntentKeys::default() };
+        let (seed, table, until_ms) = (self.next_seed(), self.state.table(), Cell::new(u64::MAX));
+        let mut view = View::new(table, None, clock_ms);
+        (view.ahead_ms, view.valid_until_ms) = (ahead_ms, Some(&until_ms));
+        let (mut findings, mut bytes) = (Vec::with_capacity(reads.commands.len()), 0);
+        let is_changed =
+            |key: &[u8]| self.recent_writes.last_write(key) > reads.since.index || intents.contains(key);
+        let is_large = |key: &[u8]| table.memory_bytes(key) > Some(MAX_BYTES);
+        let mut add = |is_changed: bool, read: &dyn Fn() -> Option<(Value, Counts)>| {
+            let answer = if is_changed || bytes >= MAX_REPLY_BYTES { None } else { read() };
+            let until_ms = until_ms.replace(u64::MAX);
+            findings.push(
+                match answer.filter(|(reply, _)| !reply.is_error() && memory_of(reply) <= MAX_BYTES) {
+                    Some((reply, counts)) => {
+                        bytes += memory_of(&reply);
+                        outbox.count(self.partition, counts);
+                        let until_ms = if until_ms == u64::MAX { until_ms } else { until_ms - ahead_ms };
+                        Finding::Unchanged { reply, until_ms }
+                    }
+                    None if is_changed => Finding::Changed,
+                    None => Finding::Declined,
+                },
+            );
+        };
+        for (first, commands) in
+            (0..).step_by(Table::PREFETCH_BATCH).zip(reads.commands.chunks(Table::PREFETCH_BATCH))
+        {
+            table.prefetch(commands.iter().map(|(_, arguments)| &arguments[1][..]));
+            for (index, (command, arguments)) in (first..).zip(commands) {
+                let indexes = keys_of(command, arguments).unwrap_or_default();
+                let keys = || indexes.iter().map(|at| &arguments[*at][..]);
+                add(keys().any(is_changed), &|| {
+                    (command.is_fast || !keys().any(is_large)).then_some(())?;
+                    let answer = consort_data::answer(command, arguments, &view, seed.wrapping_add(index));
+                    answer.expired.is_empty().then_some((answer.reply, answer.counts))
+                });
             }
+        }
+        for (step, key) in reads.operands.iter().filter_map(|step| Some((step, step.operand()?))) {
+            add(is_changed(key), &|| {
+                // These steps would copy a large value, whereas the others only describe it or pick from it.
+                (!matches!(step, Step::Copy(_) | Step::Head(_, u32::MAX)) || !is_large(key)).then_some(())?;
+                let (mut replies, counts) =
+                    Share::default().run(std::slice::from_ref(step), (&view, seed), true);
+                Some((replies.pop().filter(|reply| !reply.has_written)?.value, counts))
+            });
+        }
+        drop(view);
+        if self.state.table().counts_reads() {
+            self.evictions.accessed.extend(reads.operands.iter().filter_map(Step::operand).map(position_of));
         }
         self.record_commands(
             reads.commands.iter().map(|(command, arguments)| (*command, &arguments[..])),
             now,
         );
         findings
-    }
-
-    fn find(
-        &self,
-        (command, arguments): (&Command, &[Bytes]),
-        (clock_ms, ahead_ms): (u64, u64),
-        outbox: &mut Outbox,
-    ) -> Finding {
-        let (table, until_ms) = (self.state.table(), Cell::new(u64::MAX));
-        if !command.is_fast
-            && keys_in(command, arguments).any(|key| table.memory_bytes(key) > Some(MAX_BYTES))
-        {
-            return Finding::Declined;
-        }
-        let mut view = View::new(table, None, clock_ms);
-        (view.ahead_ms, view.valid_until_ms) = (ahead_ms, Some(&until_ms));
-        let answer = consort_data::answer(command, arguments, &view, 0);
-        if !answer.expired.is_empty() || answer.reply.is_error() || memory_of(&answer.reply) > MAX_BYTES {
-            return Finding::Declined;
-        }
-        outbox.count(self.partition, answer.counts);
-        let until_ms = if until_ms.get() == u64::MAX { u64::MAX } else { until_ms.get() - ahead_ms };
-        Finding::Unchanged { reply: answer.reply, until_ms }
     }
 }

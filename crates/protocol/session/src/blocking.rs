@@ -24,10 +24,10 @@ use consort_types::{PartitionId, planted};
 use crate::bug::Bug;
 use crate::client::Client;
 use crate::coordinator::{Coordinator, join_all};
+use crate::job::Job;
 use crate::node::{ClientOf, Node, unless};
 use crate::replies::{ReplySlot, SharedPipeline};
 use crate::tracking::observes;
-use crate::transaction_queues::Job;
 use crate::wait_list::{SharedWaitList, Wakeup};
 
 /// A wait list is renewed at this interval, because the leader may have failed or the keys may have moved.

@@ -86,5 +86,11 @@ consort_types::enum_with_all! {
         PositionLearnedTooLate,
         /// A read without locks accepts replies that hold at different times.
         UnlockedReadIgnoresTime,
+        /// Each round trip of a script without locks has its own positions.
+        PositionsRenewedEachRound,
+        /// An independent request commits although it has seen a write that is dropped.
+        DroppedWriteSeen,
+        /// Independent steps commit although their replies hold at different times.
+        IndependentStepIgnoresTime,
     }
 }

@@ -136,6 +136,11 @@ pub trait Node: Debug + 'static {
         false
     }
 
+    /// Whether a round trip to some peer takes much longer than on a local network.
+    fn has_distant_peers(&self) -> bool {
+        false
+    }
+
     /// An attempt at a transaction across groups has ended.
     fn count_attempt(&self, _is_retried: bool) {}
 

@@ -12,6 +12,7 @@ use consort_cluster::Placement;
 use consort_cluster::model::export::LogPosition;
 use consort_cluster::model::unchanged_reads::{Finding, MAX_KEYS, ReadReport, UnchangedReads};
 use consort_data::Command;
+use consort_data::cross_group::Step;
 use consort_types::PartitionId;
 
 /// No replica has applied this term, so every key counts as changed.
@@ -20,12 +21,25 @@ const UNKNOWN: LogPosition = LogPosition { term: u64::MAX, index: 0 };
 /// The partition and keyspace counts with which reads were routed.
 pub(crate) type Counts = (u32, u16);
 
-/// A command whose keys are in one group.
-#[derive(Clone, Debug)]
-pub(crate) struct GroupRead {
-    pub group: PartitionId,
-    pub command: &'static Command,
-    pub arguments: Vec<Bytes>,
+/// The position of each group at one moment.
+pub(crate) type Positions = BTreeMap<PartitionId, LogPosition>;
+
+/// A read whose keys are in one group.
+#[derive(Debug)]
+pub(crate) enum Read {
+    Command(&'static Command, Vec<Bytes>),
+    Operand(Step),
+}
+
+impl Read {
+    /// An upper bound on the keys or members that it names.
+    pub fn weight(&self) -> usize {
+        match self {
+            Read::Command(_, arguments) => arguments.len() - 1,
+            Read::Operand(Step::Members(_, names)) => 1 + names.len(),
+            Read::Operand(_) => 1,
+        }
+    }
 }
 
 /// Reads that began together, and so must be of one moment.
@@ -57,7 +71,7 @@ pub(crate) type Target = (Rc<Snapshot>, usize);
 
 #[derive(Debug)]
 struct Queued {
-    read: GroupRead,
+    read: Read,
     /// The group's position when the snapshot began.
     since: LogPosition,
     counts: Counts,
@@ -80,12 +94,16 @@ pub(crate) struct ReadQueues {
 }
 
 impl ReadQueues {
-    /// Queues the reads of a snapshot. `spawn` must start a task that calls [`ReadQueues::take`] for the
-    /// group until that returns `None`.
+    pub fn positions(&self) -> Positions {
+        self.groups.borrow().iter().filter_map(|(id, group)| Some((*id, group.position?))).collect()
+    }
+
+    /// Queues the reads of a snapshot, which continues an earlier one if that one's positions are given.
+    /// `spawn` must start a task that calls [`ReadQueues::take`] for the group until that returns `None`.
     pub fn begin(
         &self,
-        reads: &[GroupRead],
-        counts: Counts,
+        reads: Vec<(PartitionId, Read)>,
+        (counts, earlier): (Counts, Option<&Positions>),
         mut spawn: impl FnMut(PartitionId),
     ) -> Rc<Snapshot> {
         let findings = RefCell::new(vec![Finding::Declined; reads.len()]);
@@ -94,12 +112,13 @@ impl ReadQueues {
             Rc::new(Snapshot { findings, missing, time_ms, waker: RefCell::default() }),
             self.groups.borrow_mut(),
         );
-        for (index, read) in reads.iter().enumerate() {
-            let group = groups.entry(read.group).or_default();
-            let (since, target) = (group.position.unwrap_or(UNKNOWN), (snapshot.clone(), index));
-            group.queue.push_back(Queued { read: read.clone(), since, counts, target });
+        for (index, (id, read)) in reads.into_iter().enumerate() {
+            let group = groups.entry(id).or_default();
+            let since =
+                earlier.map_or(group.position, |earlier| earlier.get(&id).copied()).unwrap_or(UNKNOWN);
+            group.queue.push_back(Queued { read, since, counts, target: (snapshot.clone(), index) });
             if !std::mem::replace(&mut group.has_sender, true) {
-                spawn(read.group);
+                spawn(id);
             }
         }
         snapshot
@@ -116,7 +135,7 @@ impl ReadQueues {
         let mut keys = 0;
         let fits = |next: &&Queued| {
             let has_room = keys < MAX_KEYS;
-            keys += next.read.arguments.len() - 1;
+            keys += next.read.weight();
             // A read with an older position than the request's could miss a write.
             has_room
                 && next.counts == counts
@@ -124,9 +143,22 @@ impl ReadQueues {
                 && next.since.index >= since.index
         };
         let count = group.queue.iter().take_while(fits).count();
-        let parts = group.queue.drain(..count).map(|it| ((it.read.command, it.read.arguments), it.target));
-        let (commands, targets) = parts.unzip();
-        Some((UnchangedReads { since, commands }, counts, targets))
+        let mut reads = UnchangedReads { since, commands: Vec::with_capacity(count), operands: Vec::new() };
+        let (mut targets, mut of_operands) = (Vec::with_capacity(count), Vec::new());
+        for Queued { read, target, .. } in group.queue.drain(..count) {
+            match read {
+                Read::Command(command, arguments) => {
+                    reads.commands.push((command, arguments));
+                    targets.push(target);
+                }
+                Read::Operand(step) => {
+                    reads.operands.push(step);
+                    of_operands.push(target);
+                }
+            }
+        }
+        targets.append(&mut of_operands);
+        Some((reads, counts, targets))
     }
 
     /// Ends a request. Without a report its reads are declined, and so are those that would wait as long.

@@ -8,94 +8,25 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::task::Waker;
 
 use bytes::Bytes;
-use consort_cluster::model::request::{Call, Reply, RequestOptions};
+use consort_cluster::model::request::{Call, Reply};
 use consort_data::cross_group::lock_of;
 use consort_data::route::keys_of;
-use consort_data::script::is_script_command;
 use consort_types::PartitionId;
 
+use crate::job::{Job, MAX_BATCH_COMMANDS, MAX_PART_COMMANDS, weight_of};
 use crate::read_queues::ReadQueues;
+use crate::write_queues::WriteQueues;
 
-/// Limits how many keys a batch locks, and for how long. A script counts as several commands.
-pub(crate) const MAX_BATCH_COMMANDS: usize = 512;
-/// The same for the [parts](Job::parts) of a batch, whose locks last for only one round trip.
-pub(crate) const MAX_PART_COMMANDS: usize = 4096;
-const COMMANDS_PER_SCRIPT: usize = 4;
-const BYTES_PER_COMMAND: usize = 8 << 10;
 /// A key that all clients use is among the first that a transaction names.
 const MAX_NOTED_KEYS: usize = 32;
 const MAX_CONTENDED_KEYS: usize = 1024;
 const CONTENTION_MS: u64 = 3000;
 /// Calls of one script may meet at keys that they compute, so only this many run side by side.
 const QUEUES_PER_SCRIPT: u64 = 4;
-
-/// A request whose keys are all in `raft` groups.
-#[derive(Clone, Debug)]
-pub(crate) struct Job {
-    pub call: Call,
-    pub options: Option<Box<RequestOptions>>,
-    /// Its only group has found that it needs others.
-    pub was_refused: bool,
-    /// It stands for several requests, which run separately if it is refused.
-    pub is_batch: bool,
-    /// Those requests, if each group may commit its own without the others.
-    pub parts: Vec<Rc<Part>>,
-}
-
-impl Job {
-    pub fn new(call: Call, options: Option<Box<RequestOptions>>) -> Job {
-        Job { call, options, was_refused: false, is_batch: false, parts: Vec::new() }
-    }
-}
-
-/// A request for one group in a pipeline with scripts.
-#[derive(Debug)]
-pub(crate) struct Part {
-    pub job: Job,
-    pub state: Cell<PartState>,
-    /// Its group has refused a commit, while others may have committed later requests.
-    pub is_overtaken: Cell<bool>,
-    reply: RefCell<Option<Reply>>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PartState {
-    /// For the next batch.
-    Waiting,
-    RunsAlone,
-    LeavesSlots,
-}
-
-impl Part {
-    pub fn new(job: Job) -> Rc<Part> {
-        let (is_overtaken, reply) = Default::default();
-        Rc::new(Part { job, state: PartState::Waiting.into(), is_overtaken, reply })
-    }
-
-    pub fn leaves_slots(&self) -> bool {
-        self.state.get() == PartState::LeavesSlots
-    }
-
-    pub fn answer(&self, reply: Reply) {
-        self.reply.replace(Some(reply));
-    }
-
-    pub fn take_reply(&self) -> Option<Reply> {
-        self.reply.take()
-    }
-}
-
-/// A call's share of [`MAX_BATCH_COMMANDS`].
-pub(crate) fn weight_of(call: &Call) -> usize {
-    let weight = |(command, arguments): (_, &[Bytes])| {
-        let bytes: usize = arguments.iter().map(|word| word.len() + size_of::<Bytes>()).sum();
-        bytes / BYTES_PER_COMMAND + if is_script_command(command) { COMMANDS_PER_SCRIPT } else { 1 }
-    };
-    call.commands().map(weight).sum()
-}
 
 /// A job in a queue.
 pub(crate) struct Member {
@@ -152,18 +83,20 @@ struct Queues {
 #[derive(Debug, Default)]
 pub struct TransactionQueues {
     pub(crate) reads: ReadQueues,
+    /// Shared with the other workers.
+    pub(crate) writes: Arc<WriteQueues>,
     queues: RefCell<Queues>,
     last_number: Cell<u64>,
     /// The groups that have failed to answer their last request.
     pub(crate) silent_groups: RefCell<BTreeSet<PartitionId>>,
-    /// The locks of batches of scripts that have met others, and until when they count as contended.
+    /// The locks that batches have kept meeting, and until when they count as contended.
     contended: RefCell<BTreeMap<u64, u64>>,
 }
 
 impl TransactionQueues {
     /// Each worker has its own numbers, so that a connection's attempts stay distinct when it moves.
-    pub fn of_worker(index: usize) -> Self {
-        TransactionQueues { last_number: Cell::new((index as u64) << 48), ..Self::default() }
+    pub fn of_worker(index: usize, writes: Arc<WriteQueues>) -> Self {
+        TransactionQueues { last_number: Cell::new((index as u64) << 48), writes, ..Self::default() }
     }
 
     pub(crate) fn next_number(&self) -> u64 {

@@ -65,10 +65,10 @@ pub(super) fn may_write(partition: PartitionId, call: &Call) -> bool {
         _ if partition == CATALOGUE => false,
         Call::Command { .. } | Call::Transaction { .. } => !is_read_only(call),
         _ if call.commits_batch() => true,
-        _ => matches!(
-            call.transaction_verb(),
-            Some(Verb::Prepare { .. } | Verb::Commit { .. } | Verb::Resolve { commits: true } | Verb::Status)
-        ),
+        _ => call.transaction_verb().is_some_and(|verb| {
+            verb.home().is_some()
+                || matches!(verb, Verb::Commit { .. } | Verb::Resolve { commits: true } | Verb::Status)
+        }),
     }
 }
 

@@ -225,7 +225,13 @@ impl Shard {
                 || matches!(destination_of(call, placement), Destination::Group(_)));
         let prepares = matches!(
             call.transaction_verb(),
-            Some(Verb::Prepare { .. } | Verb::Commit { .. } | Verb::Stage { .. } | Verb::RunBatch(_))
+            Some(
+                Verb::Prepare { .. }
+                    | Verb::Commit { .. }
+                    | Verb::Stage { .. }
+                    | Verb::RunBatch(_)
+                    | Verb::RunIndependent(_)
+            )
         );
         (writes_keys || prepares || !placement.has(partition)).then(|| {
             Reply::Refused(Refusal::new(ErrorCode::ClusterDown, format!("{reason}; nothing was done")))

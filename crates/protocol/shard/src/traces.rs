@@ -123,6 +123,8 @@ impl Tracer {
             }
             (_, Some(Verb::Run(run))) => sampling.some_keys(run.steps.iter().filter_map(key_of)),
             (_, Some(Verb::RunBatch(run))) => sampling.some_keys(run.requests.words().filter_map(first_key)),
+            (_, Some(Verb::RunIndependent(steps))) => sampling
+                .some_keys(steps.connections.iter().flatten().filter_map(|(_, words)| first_key(words))),
             _ => return,
         };
         let is_coalesced = options.is_some_and(|options| options.is_coalesced);

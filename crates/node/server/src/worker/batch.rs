@@ -228,6 +228,10 @@ impl Worker {
                     let catalogue_worker = self.node.owner(CATALOGUE);
                     state.for_workers[catalogue_worker].other.push(Delivery::Input(applied));
                 }
+                if let Input::Distances(distances) = &input {
+                    let me = consort_session::node::Node::id(&**self);
+                    self.has_distant_peers.set(!distances.farthest(me, |_| true).is_zero());
+                }
                 engine.inputs.push_back(input);
             }
             Delivery::Requests(requests) => engine.inputs.extend(requests.into_iter().map(Input::Request)),

@@ -16,6 +16,7 @@ use consort_process::sync::Mutex;
 use consort_resp::Value;
 use consort_session::publish::Publisher;
 use consort_session::pubsub::{ChannelKind, Publication, Push};
+use consort_session::write_queues::WriteQueues;
 use consort_state::Shared;
 use consort_state::clients::Client;
 use consort_types::NodeId;
@@ -41,6 +42,7 @@ pub struct Bus {
     pub inboxes: Vec<Arc<Inbox>>,
     pub peers: Peers,
     pub balance: Balance,
+    pub(super) write_queues: Arc<WriteQueues>,
     pub(super) lent: Vec<Mutex<Option<Box<Engine>>>>,
     /// Per worker: whether its shard has transferred all its leaderships during shutdown.
     pub handed_over: Vec<AtomicBool>,
@@ -54,6 +56,7 @@ impl Bus {
             peers: Peers::new(&node),
             lent: (0..node.workers()).map(|_| Mutex::default()).collect(),
             balance: Balance::new(node.workers()),
+            write_queues: Arc::default(),
             handed_over: (0..node.workers()).map(|_| AtomicBool::new(false)).collect(),
             pulses: (0..node.workers()).map(|_| Pulse::default()).collect(),
             node,

@@ -191,6 +191,7 @@ pub struct Worker {
     /// Set by a long script, during which `engine` is in use. It lasts until the next batch, so that inputs
     /// keep their order.
     queues_in_inbox: Cell<bool>,
+    has_distant_peers: Cell<bool>,
     wait_lists: WaitLists,
     transaction_gate: TransactionGate,
     transaction_queues: TransactionQueues,
@@ -244,6 +245,7 @@ impl Worker {
             sampling: RefCell::new(Sampling::new(consort_process::random::number())),
             scratch: RefCell::new(vec![0; READ_BYTES].into_boxed_slice()),
             inbox: bus.inboxes[index].clone(),
+            transaction_queues: TransactionQueues::of_worker(index, bus.write_queues.clone()),
             node,
             bus,
             start_connection,
@@ -256,9 +258,9 @@ impl Worker {
             polled_peers: PolledSet::default(),
             busy_error: Cell::new(None),
             queues_in_inbox: Cell::new(false),
+            has_distant_peers: Cell::new(false),
             wait_lists: WaitLists::default(),
             transaction_gate: TransactionGate::default(),
-            transaction_queues: TransactionQueues::of_worker(index),
             connections: RefCell::default(),
         })
     }

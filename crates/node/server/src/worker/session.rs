@@ -150,6 +150,10 @@ impl Node for Worker {
         self.node.context.cluster.state().observed_leader(group).is_none()
     }
 
+    fn has_distant_peers(&self) -> bool {
+        self.has_distant_peers.get()
+    }
+
     fn count_attempt(&self, is_retried: bool) {
         let stats = &self.node.context.stats;
         if is_retried { &stats.cross_group_retries } else { &stats.cross_group_transactions }.add(1);

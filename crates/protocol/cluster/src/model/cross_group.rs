@@ -14,6 +14,7 @@ use consort_resp::Value;
 use consort_types::PartitionId;
 use serde::{Deserialize, Serialize};
 
+use crate::model::independent::IndependentSteps;
 use crate::model::placement::Placement;
 use crate::model::request::{Admin, Call};
 
@@ -26,6 +27,13 @@ pub struct AttemptId {
     pub number: u64,
 }
 
+impl AttemptId {
+    pub fn hash(self, seed: u64) -> u64 {
+        let words = [self.began_ms, self.node, self.connection, self.number].map(u64::to_le_bytes);
+        xxhash_rust::xxh3::xxh3_64_with_seed(words.as_flattened(), seed)
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TransactionRequest {
     pub id: AttemptId,
@@ -36,6 +44,10 @@ pub struct TransactionRequest {
     /// The latest `TIME` that the attempt's scripts have got, or 0. Likewise, but since cluster version 6.
     #[serde(skip)]
     pub script_us: Option<u64>,
+    /// The [independent](super::independent) steps that a commit or a resolution leaves out, in ascending order.
+    /// They are encoded before the rest too.
+    #[serde(skip)]
+    pub dropped: Vec<Range<u32>>,
 }
 
 /// A refusal with `TRYAGAIN` ends the attempt, and invites another.
@@ -46,13 +58,15 @@ pub enum Verb {
     /// For a transaction without writes: replies once the leader has confirmed that it still holds the locks,
     /// and has applied all that the steps have seen.
     Confirm { releases: bool },
-    /// Logs the share as an intent, which keeps its locks until it is resolved.
+    /// Logs the share as an intent, which keeps its locks until it is resolved. Replies 0 if all that follows
+    /// the group's keys waits for the intent, or else `OK`.
     Prepare { share: FinalShare, home: PartitionId },
     /// At the home group: logs its own share together with the decision, and a token with its encoded reply.
     Commit { share: FinalShare, others: Vec<PartitionId>, token: Option<(Bytes, Bytes)> },
     /// Replies 1 if it has found an intent, or else 0.
     Resolve { commits: bool },
-    /// At the home group: replies 1 if the decision is stored. Otherwise it never will be, or is forgotten.
+    /// At the home group: replies 1 if the decision is stored, or its encoded dropped steps if it has any.
+    /// After 0 it never will be stored, or is forgotten.
     Status,
     /// At the home group: every intent is resolved.
     Forget,
@@ -70,9 +84,21 @@ pub enum Verb {
     PinBatch,
     /// Logs the effects of the next requests, whatever other groups do.
     CommitBatch(CommitBatch),
+    /// Takes the place of [`Verb::Run`] and [`Verb::Prepare`]. The reply is an
+    /// [`IndependentReply`](super::independent::IndependentReply).
+    RunIndependent(IndependentSteps),
 }
 
 impl Verb {
+    /// The home group, if the request logs an intent.
+    pub fn home(&self) -> Option<PartitionId> {
+        match self {
+            Verb::Prepare { home, .. } => Some(*home),
+            Verb::RunIndependent(steps) => steps.home,
+            _ => None,
+        }
+    }
+
     pub fn commits_batch(&self) -> bool {
         matches!(self, Verb::CommitBatch(_) | Verb::RunBatch(RunBatch { mode: BatchMode::Commit, .. }))
     }
@@ -124,6 +150,10 @@ pub struct FinalShare {
     pub begins_by_growing: bool,
 }
 
+impl FinalShare {
+    pub const WHOLE: FinalShare = FinalShare { valid_steps: u32::MAX, begins_by_growing: true };
+}
+
 #[derive(Debug)]
 pub enum RunReply {
     Ran {
@@ -147,7 +177,7 @@ pub enum Orphan {
 
 impl TransactionRequest {
     pub fn new(id: AttemptId, verb: Verb) -> Self {
-        TransactionRequest { id, verb, time_ms: None, script_us: None }
+        TransactionRequest { id, verb, time_ms: None, script_us: None, dropped: Vec::new() }
     }
 
     pub fn into_call(self) -> Call {

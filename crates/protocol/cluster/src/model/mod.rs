@@ -9,6 +9,7 @@ pub mod export;
 pub mod feed;
 pub mod fitness;
 pub mod former_copies;
+pub mod independent;
 pub mod keyspace_move;
 pub mod local_reads;
 pub mod locality;

@@ -7,6 +7,8 @@
 
 use bytes::Bytes;
 use consort_data::Command;
+use consort_data::cross_group::Step;
+use consort_data::route::keys_read;
 use consort_resp::Value;
 
 use super::export::LogPosition;
@@ -14,17 +16,31 @@ use super::export::LogPosition;
 /// The most keys of one request, which is answered without interruption.
 pub const MAX_KEYS: usize = 256;
 
-/// The [simple reads](Command::is_simple_read) of any number of connections, for one `raft` group. Any of its
-/// replicas answers with a [`ReadReport`].
+/// The reads of any number of connections, for one `raft` group. Any of its replicas answers with a
+/// [`ReadReport`].
 #[derive(Clone, Debug)]
 pub struct UnchangedReads {
     pub since: LogPosition,
     pub commands: Vec<(&'static Command, Vec<Bytes>)>,
+    /// The steps that [fetch values](Step::operand). Their findings follow those of the commands.
+    pub operands: Vec<Step>,
+}
+
+/// Whether a command only reads the keys that it names.
+pub fn reads_named_keys(command: &Command, arguments: &[Bytes]) -> bool {
+    command.is_simple_read() || (command.is_read() && keys_read(command, arguments).is_some())
+}
+
+impl UnchangedReads {
+    pub fn is_valid(&self) -> bool {
+        self.commands.iter().all(|(command, arguments)| reads_named_keys(command, arguments))
+            && self.operands.iter().all(|step| step.operand().is_some())
+    }
 }
 
 impl PartialEq for UnchangedReads {
     fn eq(&self, other: &Self) -> bool {
-        self.since == other.since
+        (self.since, &self.operands) == (other.since, &other.operands)
             && self.commands.iter().map(|it| &it.1).eq(other.commands.iter().map(|it| &it.1))
     }
 }

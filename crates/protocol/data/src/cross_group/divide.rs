@@ -19,14 +19,17 @@ use crate::registry::{Command, Spread};
 use crate::route::{self, Route};
 use crate::view::View;
 
-/// These end the whole transaction.
-const FATAL: [Value; 5] = [
-    errors::BEING_RESTORED,
-    errors::REPLY_TOO_LARGE,
-    errors::COPY_TOO_LARGE,
-    errors::CHANGES_TOO_LARGE,
-    errors::UNDECODABLE_MUTATION,
-];
+/// Whether a step's reply ends the whole transaction.
+pub fn is_fatal(reply: &Value) -> bool {
+    [
+        errors::BEING_RESTORED,
+        errors::REPLY_TOO_LARGE,
+        errors::COPY_TOO_LARGE,
+        errors::CHANGES_TOO_LARGE,
+        errors::UNDECODABLE_MUTATION,
+    ]
+    .contains(reply)
+}
 
 /// A command's own errors are replies. `Err` ends the run.
 pub(super) type Reply = Result<Value, Value>;
@@ -67,7 +70,7 @@ impl Divider<'_> {
         };
         let is_copy = step.arguments().is_none() && !matches!(step, Step::Store(_));
         let reply = self.trace.borrow_mut().step((group, step), if_absent)?;
-        if reply.is_error() && (is_copy || FATAL.contains(&reply)) { Err(reply) } else { Ok(reply) }
+        if reply.is_error() && (is_copy || is_fatal(&reply)) { Err(reply) } else { Ok(reply) }
     }
 
     /// Runs a command whose first argument is its key.

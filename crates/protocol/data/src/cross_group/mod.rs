@@ -35,6 +35,7 @@ use consort_resp::Value;
 use consort_types::Watch;
 
 pub use self::batch::{Batch, Commands, Obstacle, Requests};
+pub use self::divide::is_fatal;
 pub use self::extract::stage;
 pub use self::lock_set::{LockSet, lock_of};
 use self::run::{Ran, Runner, Suspended};

@@ -1,5 +1,7 @@
 //! One group's part of a transaction: writes that only the transaction's own steps see until it commits.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use consort_resp::Value;
 use serde::{Deserialize, Serialize};
@@ -98,6 +100,13 @@ pub struct Change {
     mutation: Bytes,
 }
 
+impl Change {
+    /// The ranges must be in ascending order.
+    pub fn is_in(&self, steps: &[Range<u32>]) -> bool {
+        steps.get(steps.partition_point(|it| it.end <= self.step)).is_some_and(|it| it.start <= self.step)
+    }
+}
+
 #[derive(Debug, Default)]
 pub struct Share {
     steps: u32,
@@ -141,7 +150,7 @@ impl Share {
         &self.changes
     }
 
-    /// Undoes all but the first steps.
+    /// Undoes all but the first steps. The next step gets this number.
     pub fn keep(&mut self, steps: u32) {
         self.steps = steps;
         let kept = self.changes.partition_point(|change| change.step < steps);
@@ -155,6 +164,11 @@ impl Share {
             lower.record(position, &Mutation(change.mutation.clone()));
         }
         (self.pending.earlier, self.settled) = ((kept > 0).then_some(lower), kept);
+    }
+
+    /// Leaves out steps on which no other depends. No step may run afterwards.
+    pub fn drop_steps(&mut self, steps: &[Range<u32>]) {
+        self.changes.retain(|change| !change.is_in(steps));
     }
 
     fn add(&mut self, change: Change) {
@@ -290,6 +304,10 @@ fn without_values(arguments: &[Bytes]) -> Vec<Bytes> {
 pub fn replay(changes: &[Change], view: &View<'_>, stamp: &Stamp) -> Prepared {
     let (mut prepared, mut whole, mut own) =
         (Prepared::reply_only(Value::OK), MutationBuilder::new(), Pending::default());
+    let is_flush =
+        |change: &Change| command_of(&change.arguments).is_some_and(|it| it.name.starts_with("flush"));
+    // Indexing the changes costs as much as running the steps did.
+    let reads_earlier = !view.feeds.is_empty() || !stamp.notify.is_disabled() || changes.iter().any(is_flush);
     for (position, Change { arguments, mutation, .. }) in changes.iter().enumerate() {
         let Some(command) = command_of(arguments) else { continue };
         // A flush names or copies the keys that it spares, and those change without locks.
@@ -307,7 +325,7 @@ pub fn replay(changes: &[Change], view: &View<'_>, stamp: &Stamp) -> Prepared {
         prepared.events.extend(events::for_command(call, Some(&mutation), views, stamp.notify, view.now_ms));
         prepared.grows |= command.may_grow(arguments);
         prepared.counts.writes += u32::from(!command.is_read());
-        if position + 1 < changes.len() {
+        if reads_earlier && position + 1 < changes.len() {
             own.record(position as u64, &mutation);
         }
         whole.append(&mutation);

@@ -1,20 +1,18 @@
 //! Runs a group's requests from a pipeline with scripts, and keeps their effects under locks until the
 //! coordinator knows that no earlier script of another group has left its slots.
 
-use std::time::Duration;
-
 use consort_cluster::contract::outbox::Outbox;
 use consort_cluster::contract::wire::call::decode_value;
 use consort_cluster::model::cross_group::{AttemptId, BatchMode, CommitBatch, RunBatch};
 use consort_cluster::model::refusal::Refusal;
 use consort_cluster::model::request::Call;
 use consort_data::Prepared;
-use consort_data::cross_group::{Batch, Commands, LockSet, Share};
+use consort_data::cross_group::{Batch, Commands, LockSet};
 use consort_resp::Value;
 use consort_types::Now;
 
 use super::Attempt;
-use super::requests::{NOT_NOW, Outcome, ROUND_TRIPS};
+use super::requests::{NOT_NOW, Outcome};
 use super::time::AttemptTime;
 use crate::Replica;
 
@@ -47,19 +45,12 @@ impl Replica {
         }
         self.record_commands(commands(), now);
         self.state.observe(time.local_ms, now.time);
-        let hold = Duration::from_millis(run.hold_ms.into()) + self.raft.round_trip() * ROUND_TRIPS;
         let all = CommitBatch { requests: 0..batch.request_count(), token: None, is_last: true };
         let attempt = Attempt {
-            share: Share::default(),
             batch: Some(Box::new(batch)),
             is_pinned,
-            time,
-            seed: 0,
-            hold,
-            due_at: now.time + hold,
-            home: None,
-            is_orphan: false,
             seen_index: if self.proposals.pending().is_empty() { 0 } else { self.raft.last_index() },
+            ..Attempt::new(time, self.hold_for(run.hold_ms), now.time)
         };
         self.transactions.locks.add(id, &locks);
         self.transactions.attempts.insert(id, attempt);

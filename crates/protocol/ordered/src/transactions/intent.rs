@@ -1,10 +1,22 @@
-//! The stored form of a prepared share. Since cluster version 3.
+//! The stored forms of a prepared share and of a decision. Since cluster version 3.
+
+use std::ops::Range;
 
 use bytes::Bytes;
 use consort_cluster::model::feed::encode;
-use consort_data::cross_group::{Change, LockSet};
+use consort_data::cross_group::{Change, LockSet, lock_of};
 use consort_types::PartitionId;
 use serde::{Deserialize, Serialize};
+
+/// Since cluster version 6, the dropped steps follow the other groups, if there are any.
+pub(super) fn encode_decision(others: &[PartitionId], dropped: &[Range<u32>]) -> Bytes {
+    if dropped.is_empty() { encode(&others) } else { encode(&(others, dropped)) }
+}
+
+/// The other groups, and the encoded dropped steps.
+pub(super) fn decode_decision(bytes: &[u8]) -> (Vec<PartitionId>, &[u8]) {
+    postcard::take_from_bytes(bytes).expect("this version can read every decision")
+}
 
 /// The changes follow it. Reads check it without decoding those.
 #[derive(Debug, Serialize, Deserialize)]
@@ -16,6 +28,20 @@ pub(super) struct Intent<'a> {
     /// Ascending, in eight big-endian bytes each.
     shared: &'a [u8],
     exclusive: &'a [u8],
+}
+
+/// The keys that a group's intents may write.
+#[derive(Debug, Default)]
+pub(crate) struct IntentKeys {
+    /// Ascending.
+    locks: Vec<u64>,
+    is_whole: bool,
+}
+
+impl IntentKeys {
+    pub fn contains(&self, key: &[u8]) -> bool {
+        self.is_whole || (!self.locks.is_empty() && self.locks.binary_search(&lock_of(key)).is_ok())
+    }
 }
 
 impl<'a> Intent<'a> {
@@ -39,6 +65,12 @@ impl<'a> Intent<'a> {
             keys.as_chunks().0.iter().map(move |key| (u64::from_be_bytes(*key), mode))
         });
         LockSet { keys: keys.collect(), is_whole: self.is_whole }
+    }
+
+    pub fn add_to(&self, keys: &mut IntentKeys) {
+        keys.is_whole |= self.is_whole;
+        keys.locks.extend(self.exclusive.as_chunks().0.iter().map(|key| u64::from_be_bytes(*key)));
+        keys.locks.sort();
     }
 
     pub fn may_write(&self, read: &LockSet) -> bool {

@@ -3,12 +3,14 @@
 //! The leader keeps each attempt's locks and share in memory, and may drop them until the attempt is
 //! prepared. Intents and decisions are in the table, from which a new leader restores their locks. `requests`
 //! serves coordinators, `waiting` holds the requests that need locked keys, and `time` decides
-//! at what time steps run. `batch` uses the same locks for pipelines with scripts.
+//! at what time steps run. `independent` prepares in one request, and `batch` uses the same locks for
+//! pipelines with scripts.
 //!
 //! A transaction commits only in its home group's log, and that decision outlives its intents. Splits,
 //! keyspace moves and a backup's cut wait for open intents.
 
 mod batch;
+mod independent;
 mod intent;
 mod locks;
 mod requests;
@@ -32,7 +34,8 @@ use consort_data::{Mutation, MutationBuilder, Operation, View, database};
 use consort_resp::ErrorCode;
 use consort_types::{Now, PartitionId, Time, planted};
 
-use self::intent::Intent;
+pub(super) use self::intent::IntentKeys;
+use self::intent::{Intent, decode_decision};
 use self::locks::Locks;
 use self::time::{AttemptTime, LastUses};
 use self::waiting::Waiting;
@@ -70,7 +73,7 @@ pub(super) struct Transactions {
     script: ScriptKeys,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Attempt {
     share: Share,
     /// Takes the place of the share.
@@ -85,9 +88,17 @@ struct Attempt {
     due_at: Time,
     /// Set once the intent is proposed.
     home: Option<PartitionId>,
+    /// The number of the last ordinary request that was [given an age](Waiting::last_number) by then.
+    prepared_after: u64,
     is_orphan: bool,
     /// The last pending write that its steps have seen.
     seen_index: u64,
+}
+
+impl Attempt {
+    fn new(time: AttemptTime, hold: Duration, now: Time) -> Attempt {
+        Attempt { time, hold, due_at: now + hold, ..Attempt::default() }
+    }
 }
 
 /// What the scripts of an ordinary request have accessed.
@@ -233,6 +244,13 @@ impl Replica {
         Records::open(&intents, &view).all().map(|(name, _)| Bytes::copy_from_slice(name)).collect()
     }
 
+    pub(super) fn keys_of_intents(&mut self) -> IntentKeys {
+        let ([intents, _], view) = (self.record_keys(), View::new(self.state.table(), None, 0));
+        let mut keys = IntentKeys::default();
+        Records::open(&intents, &view).all().for_each(|(_, value)| Intent::decode(value).0.add_to(&mut keys));
+        keys
+    }
+
     fn pending_view(&self, time_ms: u64) -> View<'_> {
         View::new(self.state.table(), Some(self.proposals.pending()), time_ms)
     }
@@ -260,24 +278,11 @@ impl Replica {
                     .retain(|(lock, _)| self.transactions.staged.iter().all(|key| lock_of(key) != *lock));
             }
             self.transactions.locks.add(id_of(name), &locks);
-            let (share, hold, home) = (Share::default(), Duration::ZERO, Some(home));
-            let time = AttemptTime::of_intent(time_ms);
-            let attempt = Attempt {
-                share,
-                batch: None,
-                is_pinned: false,
-                time,
-                seed: 0,
-                hold,
-                due_at: now,
-                home,
-                is_orphan: false,
-                seen_index: 0,
-            };
-            self.transactions.attempts.insert(id_of(name), attempt);
+            let attempt = Attempt::new(AttemptTime::of_intent(time_ms), Duration::ZERO, now);
+            self.transactions.attempts.insert(id_of(name), Attempt { home: Some(home), ..attempt });
         }
         for (name, others) in Records::open(&decisions, &view).all() {
-            let others = decode(others).expect("this version can read every record");
+            let (others, _) = decode_decision(others);
             // A coordinator that has missed its reply gets time to ask.
             self.transactions.decisions.insert(id_of(name), (others, now + ORPHAN_INTERVAL));
         }

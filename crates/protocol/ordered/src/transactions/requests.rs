@@ -1,6 +1,7 @@
 //! Serves the requests of coordinators.
 
 use std::cell::Cell;
+use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -14,6 +15,7 @@ use consort_cluster::model::feed::{decode, encode};
 use consort_cluster::model::memory::must_refuse;
 use consort_cluster::model::refusal::Refusal;
 use consort_cluster::model::request::{Call, Reply};
+use consort_cluster::model::version::Version;
 use consort_data::cross_group::records::{self, Records};
 use consort_data::cross_group::{Change, LockSet, Share, Step, replay, stage};
 use consort_data::slot::key_slot;
@@ -23,7 +25,7 @@ use consort_resp::{ErrorCode, Value};
 use consort_types::{Now, PartitionId, Watch, planted};
 
 use super::Attempt;
-use super::intent::Intent;
+use super::intent::{Intent, decode_decision, encode_decision};
 use super::time::AttemptTime;
 use crate::detour::Detour;
 use crate::feed::FeedRoom;
@@ -35,7 +37,7 @@ pub(super) const NOT_NOW: Refusal = Refusal::constant(
     "a group of the transaction waits for a split, a move, a backup or eviction, nothing was done",
 );
 /// A coordinator is silent for this many round trips of the other groups.
-pub(super) const ROUND_TRIPS: u32 = 6;
+const ROUND_TRIPS: u32 = 6;
 
 /// How a request ends.
 pub(super) enum Outcome {
@@ -60,7 +62,7 @@ impl Replica {
     pub(crate) fn on_transaction(
         &mut self,
         work: Work,
-        TransactionRequest { id, verb, time_ms, script_us }: TransactionRequest,
+        TransactionRequest { id, verb, time_ms, script_us, dropped }: TransactionRequest,
         now: Now,
         outbox: &mut Outbox,
     ) {
@@ -94,6 +96,7 @@ impl Replica {
             | Verb::Stage { .. }
             | Verb::RunBatch(_)
             | Verb::CommitBatch(_)
+            | Verb::RunIndependent(_)
                 if !self.owns_routed(&work, outbox) =>
             {
                 Err(NOT_NOW)
@@ -102,11 +105,19 @@ impl Replica {
                 self.run_steps(id, (run, time_ms, time_ms.and(script_us).is_some()), &work.call, now, outbox)
             }
             Verb::Confirm { releases } => self.confirm_reads(id, *releases),
-            Verb::Prepare { share, home } => self.prepare_intent(id, *share, *home, now, outbox),
-            Verb::Commit { share, others, token } => {
-                self.prepare_decision(id, (*share, others, token), now, outbox)
+            Verb::Prepare { share, home } => {
+                // The listings of the previous release do not wait for intents.
+                let is_followed = self.is_followed() || outbox.locations.version < Version::V6;
+                let reply = if is_followed { Value::OK } else { Value::Integer(0) };
+                self.prepare_intent(id, (*share, *home), reply, now, outbox)
             }
-            Verb::Resolve { commits } => self.prepare_resolution(id, *commits, now, outbox),
+            Verb::RunIndependent(steps) => {
+                self.run_independent(id, (steps, time_ms.unwrap_or(0)), now, outbox)
+            }
+            Verb::Commit { share, others, token } => {
+                self.prepare_decision(id, (*share, others, token), &dropped, now, outbox)
+            }
+            Verb::Resolve { commits } => self.prepare_resolution(id, (*commits, &dropped), now, outbox),
             Verb::Stage { number, piece } => self.prepare_piece(id, *number, piece),
             Verb::RunBatch(run) => self.run_batch(id, (run, &work.call), now, outbox),
             Verb::PinBatch => self.pin_batch(id, now),
@@ -154,7 +165,10 @@ impl Replica {
         }
         // The later requests of a batch depend on the earlier ones.
         let is_continued = has_succeeded && matches!(&verb, Verb::CommitBatch(commit) if !commit.is_last);
-        if verb.commits_batch() && !is_continued && self.transactions.attempts.contains_key(&id) {
+        let is_unprepared = !has_succeeded && matches!(&verb, Verb::RunIndependent(it) if it.home.is_some());
+        if ((verb.commits_batch() && !is_continued) || is_unprepared)
+            && self.transactions.attempts.contains_key(&id)
+        {
             self.transactions.release(id);
         }
     }
@@ -164,9 +178,10 @@ impl Replica {
         let attempt = state.attempts.get_mut(&id).expect("it has been checked");
         let due_at = now.time + attempt.hold;
         match verb {
-            Verb::Prepare { home, .. } => {
+            Verb::Prepare { .. } | Verb::RunIndependent(_) => {
+                attempt.prepared_after = state.waiting.last_number();
                 return (attempt.share, attempt.home, attempt.due_at) =
-                    (Share::default(), Some(*home), due_at);
+                    (Share::default(), verb.home(), due_at);
             }
             Verb::RunBatch(_) | Verb::CommitBatch(_) => return attempt.seen_index = self.raft.last_index(),
             Verb::Stage { .. } => return attempt.due_at = due_at,
@@ -189,7 +204,17 @@ impl Replica {
             && self.seal() <= placement.keyspaces_numbered
     }
 
-    fn share_view(&self, time_ms: u64, now: Now) -> View<'_> {
+    /// Blocked clients and change feeds learn of a write only at its resolution, and nothing waits for them.
+    pub(super) fn is_followed(&self) -> bool {
+        !self.blocked.is_empty() || !self.feeds.captures.is_empty()
+    }
+
+    /// How long a coordinator may be silent.
+    pub(super) fn hold_for(&self, asked_ms: u32) -> Duration {
+        Duration::from_millis(asked_ms.into()) + self.raft.round_trip() * ROUND_TRIPS
+    }
+
+    pub(super) fn share_view(&self, time_ms: u64, now: Now) -> View<'_> {
         let mut view = self.write_view(time_ms, now);
         view.locator = &SingleLocation;
         view.min_rename_bytes = self.min_rename_bytes();
@@ -262,20 +287,8 @@ impl Replica {
         drop(view);
         outbox.count(self.partition, counts);
         let seen_index = seen_before.max(self.last_pending_write(&run.steps, locks.is_whole));
-        let hold = Duration::from_millis(run.hold_ms.into()) + self.raft.round_trip() * ROUND_TRIPS;
-        let attempt = Attempt {
-            share,
-            batch: None,
-            is_pinned: false,
-            time,
-            seed,
-            hold,
-            due_at: now.time + hold,
-            home: None,
-            is_orphan: false,
-            seen_index,
-        };
-        self.transactions.attempts.insert(id, attempt);
+        let attempt = Attempt::new(time, self.hold_for(run.hold_ms), now.time);
+        self.transactions.attempts.insert(id, Attempt { share, seed, seen_index, ..attempt });
         let validity = asked_ms.map(|_| time.validity(valid_until_ms.get()));
         let has_seen_pending = seen_index > self.state.applied();
         // A time from before the clocks were corrected is left out.
@@ -387,11 +400,11 @@ impl Replica {
         Ok(prepared)
     }
 
-    fn prepare_intent(
+    pub(super) fn prepare_intent(
         &mut self,
         id: AttemptId,
-        share: FinalShare,
-        home: PartitionId,
+        (share, home): (FinalShare, PartitionId),
+        reply: Value,
         now: Now,
         outbox: &mut Outbox,
     ) -> Result<Outcome, Refusal> {
@@ -402,7 +415,7 @@ impl Replica {
             (Intent::encode(home, time.local_ms, state.locks.of(id), share.changes()), self.pending_view(0));
         let mutation =
             followed_by(None, |out| Records::open(&intents, &view).insert(out, &encode(&id), &intent));
-        Ok(Outcome::Propose(Box::new(Prepared { mutation, ..Prepared::reply_only(Value::OK) }), None))
+        Ok(Outcome::Propose(Box::new(Prepared { mutation, ..Prepared::reply_only(reply) }), None))
     }
 
     /// If another attempt has stored the token meanwhile, the next one finds its reply.
@@ -420,18 +433,21 @@ impl Replica {
         &mut self,
         id: AttemptId,
         (share, others, token): (FinalShare, &[PartitionId], &Option<(Bytes, Bytes)>),
+        dropped: &[Range<u32>],
         now: Now,
         outbox: &mut Outbox,
     ) -> Result<Outcome, Refusal> {
         let (token, reply) = token.clone().unzip();
         token.iter().try_for_each(|token| self.check_new_token(token, now, outbox))?;
+        self.transactions.attempts.get_mut(&id).ok_or(Refusal::LocksLost)?.share.drop_steps(dropped);
         let mut prepared = self.check_share(id, share, now, outbox)?;
         self.keyspace_move.on_prepared(self.partition, prepared.mutation.as_ref());
         prepared.reply = reply.and_then(|reply| decode_value(&reply)).unwrap_or(Value::OK);
         if !others.is_empty() {
             let ([_, decisions], view) = (self.record_keys(), self.pending_view(0));
-            let decide =
-                |out: &mut _| Records::open(&decisions, &view).insert(out, &encode(&id), &encode(&others));
+            let dropped = if planted!(self.options.raft, Bug::DroppedStepsNotStored) { &[] } else { dropped };
+            let decision = encode_decision(others, dropped);
+            let decide = |out: &mut _| Records::open(&decisions, &view).insert(out, &encode(&id), &decision);
             prepared.mutation = followed_by(prepared.mutation, decide);
         }
         Ok(Outcome::Propose(Box::new(prepared), token))
@@ -440,7 +456,7 @@ impl Replica {
     fn prepare_resolution(
         &mut self,
         id: AttemptId,
-        commits: bool,
+        (commits, dropped): (bool, &[Range<u32>]),
         now: Now,
         outbox: &mut Outbox,
     ) -> Result<Outcome, Refusal> {
@@ -462,7 +478,8 @@ impl Replica {
             let view = self.share_view(self.transactions.attempts[&id].time.local_ms, now);
             let (_, changes) =
                 Intent::decode(Records::open(&intents, &view).get(&name).expect("it is prepared"));
-            let changes: Vec<Change> = decode(changes).expect("this version can read every intent");
+            let mut changes: Vec<Change> = decode(changes).expect("this version can read every intent");
+            changes.retain(|change| !change.is_in(dropped));
             prepared = replay(&changes, &view, &stamp);
         }
         prepared.mutation = prepared.mutation.and_then(|mutation| self.within_own_slots(mutation));
@@ -489,10 +506,13 @@ impl Replica {
             self.transactions.release(id);
         }
         let ([_, decisions], view) = (self.record_keys(), self.pending_view(0));
-        let is_stored = Value::Integer(Records::open(&decisions, &view).get(&encode(&id)).is_some().into());
+        let status = match Records::open(&decisions, &view).get(&encode(&id)).map(decode_decision) {
+            Some((_, dropped @ [_, ..])) => Value::Bulk(Bytes::copy_from_slice(dropped)),
+            decision => Value::Integer(decision.is_some().into()),
+        };
         match planted!(self.options.raft, Bug::DeposedHomeDecides) {
-            true => Outcome::Answer(is_stored),
-            false => Outcome::Confirm(is_stored, self.raft.last_index()),
+            true => Outcome::Answer(status),
+            false => Outcome::Confirm(status, self.raft.last_index()),
         }
     }
 }

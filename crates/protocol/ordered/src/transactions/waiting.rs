@@ -17,6 +17,7 @@ use consort_data::cross_group::records::Records;
 use consort_data::{KeyLocator, View};
 use consort_types::{Now, Time, planted};
 
+use super::Attempt;
 use super::intent::Intent;
 use super::locks::Locks;
 use crate::Replica;
@@ -69,6 +70,15 @@ impl Waiting {
         self.wanted.conflicts(locks).any(|other| other != owner)
     }
 
+    pub(super) fn wants(&self, locks: &LockSet) -> bool {
+        self.wanted.conflicts(locks).next().is_some()
+    }
+
+    /// Ordinary requests get rising numbers, whether they have to wait or not.
+    pub(super) fn last_number(&self) -> u64 {
+        self.youngest.number
+    }
+
     /// An attempt has one request at a time in each group.
     pub fn insert(&mut self, id: AttemptId, work: Work, locks: LockSet) {
         self.wanted.add(id, &locks);
@@ -107,6 +117,11 @@ fn locks_of(call: &Call, view: &View<'_>) -> LockSet {
     locks
 }
 
+/// A listing must show the transactions that were answered before it, whose intents may still be open.
+fn is_listing(call: &Call) -> bool {
+    matches!(call, Call::Command { command, .. } if command.is_read()) && call.keys().next().is_none()
+}
+
 impl Replica {
     pub fn awaits_locks(&self, connection: u64) -> bool {
         !self.transactions.waiting.is_empty() && self.transactions.waiting.connections.contains(&connection)
@@ -117,7 +132,9 @@ impl Replica {
         let state = &mut self.transactions;
         let is_prepared = |id: &AttemptId| state.attempts[id].home.is_some();
         if *locks == LockSet::default() {
-            return false;
+            // Later intents do not hold it up, since a busy group always has some.
+            let precedes = |attempt: &Attempt| attempt.home.is_some() && attempt.prepared_after < age.number;
+            return is_listing(call) && state.attempts.values().any(precedes);
         }
         // Until an attempt is prepared, it cannot have committed anywhere.
         if is_read(call) && locks.keys.iter().all(|(_, is_exclusive)| !is_exclusive) {
@@ -175,8 +192,9 @@ impl Replica {
         self.has_applied_intents() && {
             let ([intents, _], view) = (self.record_keys(), View::new(self.state.table(), None, 0));
             let (locks, intents) = (locks_of(read, &view), Records::open(&intents, &view));
-            !locks.keys.is_empty()
-                && intents.all().any(|(_, value)| Intent::decode(value).0.may_write(&locks))
+            is_listing(read)
+                || (!locks.keys.is_empty()
+                    && intents.all().any(|(_, value)| Intent::decode(value).0.may_write(&locks)))
         }
     }
 

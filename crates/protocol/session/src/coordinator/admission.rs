@@ -30,24 +30,31 @@ impl<N: Node> Drop for Permit<'_, N> {
 }
 
 /// At least one.
-fn groups_of(node: &impl Node, call: &Call) -> Vec<PartitionId> {
+fn groups_of<'c>(node: &impl Node, calls: impl Iterator<Item = &'c Call>) -> Vec<PartitionId> {
     let placement = node.borrow_placement();
-    let groups = BTreeSet::from_iter(call.keys().map(|key| placement.group_at(placement.location_of(key))));
+    let groups = BTreeSet::from_iter(
+        calls.flat_map(Call::keys).map(|key| placement.group_at(placement.location_of(key))),
+    );
     if groups.is_empty() { vec![PartitionId(0)] } else { Vec::from_iter(groups) }
 }
 
 /// Also returns the deadline, which is later than `until_ms` if other transactions have finished meanwhile.
-pub(super) async fn admit<'a, N: Node>(
+pub(super) async fn admit<'a, 'c, N: Node>(
     coordinator: &'a Coordinator<N>,
-    call: &Call,
+    calls: impl Iterator<Item = &'c Call> + Clone,
     until_ms: u64,
 ) -> Result<(Permit<'a, N>, u64), Refusal> {
-    let (node, sender) = (&*coordinator.node, (coordinator.client, fingerprint_of(call)));
-    let bytes: usize =
-        call.commands().flat_map(|(_, arguments)| arguments).map(|argument| argument.len()).sum();
+    let (node, sender) =
+        (&*coordinator.node, (coordinator.client, calls.clone().next().map_or(0, fingerprint_of)));
+    let bytes: usize = calls
+        .clone()
+        .flat_map(Call::commands)
+        .flat_map(|(_, arguments)| arguments)
+        .map(|argument| argument.len())
+        .sum();
     let gate = node.transaction_gate();
     let (id, waiter) =
-        gate.enter(sender, (groups_of(node, call), bytes), time(until_ms), time(node.now_ms()));
+        gate.enter(sender, (groups_of(node, calls.clone()), bytes), time(until_ms), time(node.now_ms()));
     let permit = Permit { node, id, reply_bytes: None };
     loop {
         gate.review(|group| coordinator.may_be_down(group), time(node.now_ms()));
@@ -57,7 +64,7 @@ pub(super) async fn admit<'a, N: Node>(
                 return Ok((permit, deadline.since(Time(0)).as_millis() as u64));
             }
             Some(Verdict::Stalled)
-                if groups_of(node, call).into_iter().any(|it| coordinator.may_be_down(it)) =>
+                if groups_of(node, calls.clone()).into_iter().any(|it| coordinator.may_be_down(it)) =>
             {
                 return Err(STALLED);
             }

@@ -3,7 +3,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use consort_cluster::Placement;
@@ -11,7 +10,7 @@ use consort_cluster::contract::wire::encode_value;
 use consort_cluster::model::cross_group::{
     AttemptId, FinalShare, Joined, RunReply, RunSteps, TransactionRequest, Verb,
 };
-use consort_cluster::model::refusal::{Refusal, Uncertainty};
+use consort_cluster::model::refusal::Refusal;
 use consort_cluster::model::request::{Call, Reply};
 use consort_cluster::model::token::reply_for_retries;
 use consort_cluster::model::version::Version;
@@ -20,13 +19,11 @@ use consort_data::cross_group::{Execution, Groups, Progress, Step, StepReply};
 use consort_resp::{ErrorCode, Value};
 use consort_types::{PartitionId, planted};
 
-use super::{Coordinator, MIN_HOLD_MS, Turn, join_all, outcome};
+use super::commit::Commit;
+use super::{Coordinator, MIN_HOLD_MS, Turn, join_all, outcome, values_of};
 use crate::bug::Bug;
-use crate::node::{Node, Routed, unless};
-use crate::transaction_queues::Job;
-
-/// How long the reply waits for resolutions. Reads do not depend on that, but listings and caches do.
-const MAX_RESOLUTION_WAIT: Duration = Duration::from_millis(500);
+use crate::job::Job;
+use crate::node::{Node, Routed};
 
 /// An attempt that keeps finding newer keys in the same groups locks those groups after this many restarts.
 const MAX_RESTARTS: u32 = 2;
@@ -77,21 +74,6 @@ pub(super) struct Attempt<'a, N> {
     unapplied: BTreeSet<PartitionId>,
 }
 
-/// The values of requests before the decision, where a lost reply only ends the attempt. Of several failures,
-/// one that a retry would meet again is reported.
-pub(super) fn values_of(replies: Vec<Reply>) -> Result<Vec<Value>, Reply> {
-    let (mut values, mut failure) = (Vec::new(), None);
-    for reply in replies {
-        match reply {
-            Reply::Done(value) if !value.is_error() => values.push(value),
-            Reply::Refused(refusal) if refusal.invites_retry() => failure = Some(refusal),
-            Reply::Unknown(Uncertainty::Other(_)) => failure = Some(outcome::NO_ANSWER),
-            lasting => return Err(lasting),
-        }
-    }
-    failure.map_or(Ok(values), |refusal| Err(Reply::Refused(refusal)))
-}
-
 impl<'a, N: Node> Attempt<'a, N> {
     pub fn new(
         coordinator: &'a Coordinator<N>,
@@ -128,23 +110,23 @@ impl<'a, N: Node> Attempt<'a, N> {
         reply
     }
 
+    fn request(&self, verb: Verb) -> TransactionRequest {
+        let request = TransactionRequest::new(self.id, verb);
+        TransactionRequest { time_ms: Some(self.time_ms), script_us: self.script_us, ..request }
+    }
+
     async fn send(&self, group: PartitionId, verb: Verb) -> Reply {
-        let is_last = !matches!(
-            verb,
-            Verb::Run(_) | Verb::Stage { .. } | Verb::Prepare { .. } | Verb::Confirm { releases: false }
-        );
+        let is_last = verb == Verb::Confirm { releases: true };
         let (route, options) =
             ((group, Routed::by(self.placement)), self.job.options.clone().filter(|_| is_last));
-        let request =
-            TransactionRequest { id: self.id, verb, time_ms: Some(self.time_ms), script_us: self.script_us };
-        let reply = outcome::request(&**self.node, route, request, options).await;
+        let reply = outcome::request(&**self.node, route, self.request(verb), options).await;
         self.turn.awaited.borrow_mut().remove(&group);
         reply
     }
 
     fn discard(&mut self, is_selected: impl Fn(&PartitionId) -> bool) {
         for group in self.locked.extract_if(.., is_selected) {
-            outcome::notify(self.node, group, self.id, Verb::Resolve { commits: false });
+            outcome::discard(self.node, group, self.id);
         }
     }
 
@@ -154,17 +136,11 @@ impl<'a, N: Node> Attempt<'a, N> {
         Some(self.job.call.keys().next().map_or(0, |key| Joined(self.placement).owner_of(key)))
     }
 
-    fn hash(&self, seed: u64) -> u64 {
-        let AttemptId { began_ms, node, connection, number } = self.id;
-        let words = [began_ms, node, connection, number].map(u64::to_le_bytes);
-        xxhash_rust::xxh3::xxh3_64_with_seed(words.as_flattened(), seed)
-    }
-
     async fn execute(&mut self) -> Result<Value, Reply> {
         let (call, groups) = (&self.job.call, Joined(self.placement));
         let commands = Vec::from_iter(call.commands());
         let watches = if let Call::Transaction { watches, .. } = call { &watches[..] } else { &[] };
-        let seed = self.hash(0);
+        let seed = self.id.hash(0);
         let stamp = Stamp { time_ms: self.time_ms, seed, ..Stamp::default() };
         let mut execution = Execution::new(&commands, watches, stamp);
         (execution.is_batch, execution.aborted) = (self.job.is_batch, self.retries.aborted.clone());
@@ -173,12 +149,8 @@ impl<'a, N: Node> Attempt<'a, N> {
         }
         let (mut restarts, mut group_count) = (0, 0);
         let mut replies = loop {
-            let (before_ms, progress) = (self.node.now_ms(), execution.advance(&groups));
+            let (progress, ran_ms) = self.coordinator.advance(&mut execution, call, &groups);
             self.retries.aborted.clone_from(&execution.aborted);
-            let ran_ms = self.node.now_ms() - before_ms;
-            if ran_ms > 0 {
-                self.node.count_execution(self.id.connection, call, Duration::from_millis(ran_ms));
-            }
             let next_run_ms = (RUN_GROWTH * ran_ms).min(self.node.script_timeout_ms());
             self.retries.hold_ms = self.retries.hold_ms.max(next_run_ms);
             match progress {
@@ -234,7 +206,7 @@ impl<'a, N: Node> Attempt<'a, N> {
     ) -> Result<u64, Reply> {
         let [from, to] = [source, target].map(|key| Joined(self.placement).owner_of(key));
         let (number, began_ms) =
-            (self.hash(self.node.transaction_queues().next_number()), self.node.now_ms());
+            (self.id.hash(self.node.transaction_queues().next_number()), self.node.now_ms());
         for index in 0.. {
             let mut replies =
                 self.run_steps([(from, vec![Step::Piece(source.clone(), index)])].into(), execution).await?;
@@ -330,30 +302,13 @@ impl<'a, N: Node> Attempt<'a, N> {
         let others = Vec::from_iter(self.locked.iter().copied().filter(|group| *group != home));
         let prepare =
             |group: &PartitionId| self.send(*group, Verb::Prepare { share: share_of(*group), home });
-        values_of(join_all(others.iter().map(prepare)).await)?;
+        let is_followed = values_of(join_all(others.iter().map(prepare)).await)?.contains(&Value::OK);
         let token =
             self.job.call.token().map(|token| (token.clone(), encode_value(&reply_for_retries(reply))));
-        let until_ms = self.node.now_ms() + self.node.request_timeout_ms();
         (self.turn.on_commit)();
-        match self.send(home, Verb::Commit { share: share_of(home), others: others.clone(), token }).await {
-            Reply::Done(_) => self.locked.clear(),
-            refused @ Reply::Refused(_) => return Err(refused),
-            unknown @ Reply::Unknown(_) => {
-                self.locked.clear();
-                let has_committed = outcome::learn(&**self.node, self.id, (home, &others), until_ms).await;
-                if !has_committed.ok_or(unknown)? {
-                    return Err(Reply::Refused(outcome::NO_ANSWER));
-                }
-            }
-        }
-        let resolutions =
-            join_all(others.iter().map(|group| self.send(*group, Verb::Resolve { commits: true })));
-        if !others.is_empty()
-            && let Ok(replies) = unless(self.node.sleep(MAX_RESOLUTION_WAIT), resolutions).await
-            && values_of(replies).is_ok()
-        {
-            outcome::notify(self.node, home, self.id, Verb::Forget);
-        }
-        Ok(())
+        self.locked.clear();
+        let request = self.request(Verb::Commit { share: share_of(home), others, token });
+        let (route, options) = ((home, Routed::by(self.placement)), self.job.options.clone());
+        Commit { request, route, options, is_followed }.run(self.node).await
     }
 }

@@ -17,8 +17,9 @@ use consort_types::planted;
 
 use super::{Coordinator, MIN_HOLD_MS, TIMED_OUT, Turn};
 use crate::bug::Bug;
+use crate::job::Job;
 use crate::node::{Node, unless};
-use crate::transaction_queues::{Job, Member, Outcome};
+use crate::transaction_queues::{Member, Outcome};
 
 /// The part of the request timeout in which a batch is retried. The failing group may concern only one job.
 const TIMEOUT_DIVISOR: u64 = 4;
@@ -52,8 +53,14 @@ fn divide<'j>(jobs: impl Iterator<Item = &'j Job>, reply: Reply) -> Option<Vec<R
     Some(jobs.map(reply_to).map(Reply::Done).collect())
 }
 
-fn is_coalesced(job: &Job) -> bool {
-    job.options.as_ref().is_some_and(|options| options.is_coalesced)
+/// The reply to a run whose commands have run separately.
+pub(super) fn join_replies(mut replies: Vec<Reply>) -> Reply {
+    // After a refusal, the rest of the pipeline gets no more time.
+    let are_refused = replies.iter().all(|reply| matches!(reply, Reply::Refused(_)));
+    match are_refused || replies.iter().all(|reply| matches!(reply, Reply::Unknown(_))) {
+        true => replies.swap_remove(0),
+        false => Reply::Done(Value::Array(replies.into_iter().map(Reply::into_value).collect())),
+    }
 }
 
 impl<N: Node> Coordinator<N> {
@@ -61,14 +68,14 @@ impl<N: Node> Coordinator<N> {
         self.node.now_ms() + self.node.request_timeout_ms() / TIMEOUT_DIVISOR
     }
 
-    /// Runs a connection's jobs in order, and passes on each reply.
-    pub(crate) async fn run_pipeline(
+    /// Runs a connection's jobs as one, and passes on each reply.
+    pub(super) async fn run_joined(
         &self,
         jobs: Vec<Job>,
         mut until_ms: u64,
         mut complete: impl FnMut(Reply),
     ) {
-        if (jobs.len() > 1 || is_coalesced(&jobs[0])) && self.node.now_ms() < until_ms {
+        if (jobs.len() > 1 || jobs[0].is_coalesced()) && self.node.now_ms() < until_ms {
             let reply = self.run(join(jobs.iter()), self.batch_deadline_ms(), self.until_withdrawn()).await;
             if reply == Reply::Refused(OVERLOADED) {
                 return jobs.iter().for_each(|_| complete(reply.clone()));
@@ -91,7 +98,7 @@ impl<N: Node> Coordinator<N> {
             reply
         };
         for job in jobs {
-            if !is_coalesced(&job) {
+            if !job.is_coalesced() {
                 complete(run(job).await);
                 continue;
             }
@@ -99,11 +106,7 @@ impl<N: Node> Coordinator<N> {
             for call in separate(&job.call) {
                 replies.push(run(Job { was_refused: job.was_refused, ..Job::new(call, None) }).await);
             }
-            // After a refusal, the rest of the pipeline gets no more time.
-            complete(match replies.iter().all(|reply| matches!(reply, Reply::Refused(_))) {
-                true => replies.swap_remove(0),
-                false => Reply::Done(Value::Array(replies.into_iter().map(Reply::into_value).collect())),
-            });
+            complete(join_replies(replies));
         }
     }
 

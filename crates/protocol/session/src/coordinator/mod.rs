@@ -1,38 +1,46 @@
 //! Coordinates a connection's [transactions across groups](consort_cluster::model::cross_group).
 //!
-//! A coordinator stores nothing. `batch` joins transactions, `attempt` runs their commands under locks and
-//! commits them, and `outcome` finishes a transaction whose reply or coordinator was lost. `scripts` runs
-//! pipelines whose scripts may turn out to need a transaction. `unlocked` lets most reads do without locks.
+//! A coordinator stores nothing. `pipeline` chooses how requests run. Most reads do without locks (`unlocked`),
+//! and most writes never wait for one (`independent`). For the others, `batch` joins transactions and `attempt`
+//! runs their commands under locks. `commit` ends both kinds of writes, and `outcome` finishes a transaction
+//! whose reply or coordinator was lost. `scripts` runs pipelines whose scripts may need a transaction.
 
 mod admission;
 mod attempt;
 mod batch;
+mod commit;
+mod independent;
 mod outcome;
+mod pipeline;
+mod plan;
 mod scripts;
 mod unlocked;
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
 use consort_cluster::admission::OVERLOADED;
 use consort_cluster::model::cross_group::{AttemptId, Joined, TransactionRequest, Verb};
-use consort_cluster::model::refusal::Refusal;
+use consort_cluster::model::refusal::{Refusal, Uncertainty};
 use consort_cluster::model::request::{Call, Reply};
 use consort_data::KeyLocator;
+use consort_data::cross_group::{Execution, Progress};
 use consort_data::reply_memory::memory_of;
 use consort_resp::{ErrorCode, Value};
 use consort_types::PartitionId;
 
-use self::attempt::{Attempt, Retries, values_of};
+use self::attempt::{Attempt, Retries};
 pub use self::outcome::finish_orphan;
 use crate::bug::Bug;
+use crate::job::Job;
 use crate::node::{Node, Routed, unless};
-use crate::transaction_queues::Job;
 
 /// A silent coordinator keeps its locks for about as long as a failover takes. A slow transaction gets longer
 /// when it is retried.
@@ -49,7 +57,7 @@ pub struct Coordinator<N> {
     node: Rc<N>,
     client: u64,
     /// Set when the node closes the client's connection.
-    pub(crate) is_withdrawn: Rc<Cell<bool>>,
+    pub(crate) is_withdrawn: Arc<AtomicBool>,
     planted: Option<Bug>,
 }
 
@@ -65,12 +73,12 @@ struct Turn<'a> {
 
 impl<N: Node> Coordinator<N> {
     pub fn new(node: Rc<N>, client: u64, planted: Option<Bug>) -> Self {
-        Coordinator { node, client, is_withdrawn: Rc::default(), planted }
+        Coordinator { node, client, is_withdrawn: Arc::default(), planted }
     }
 
     fn until_withdrawn(&self) -> Box<dyn Fn() -> bool> {
         let is_withdrawn = self.is_withdrawn.clone();
-        Box::new(move || !is_withdrawn.get())
+        Box::new(move || !is_withdrawn.load(Ordering::Relaxed))
     }
 
     /// Runs the job in its only group, or else across groups. Failures are retried until `until_ms`.
@@ -78,7 +86,7 @@ impl<N: Node> Coordinator<N> {
         let (node, mut reason, mut delay_ms) = (&*self.node, TIMED_OUT, 0);
         while node.now_ms() < until_ms {
             node.await_keys(&job.call).await;
-            if self.is_withdrawn.get() {
+            if self.is_withdrawn.load(Ordering::Relaxed) {
                 // This refusal covers the rest of the pipeline.
                 return Reply::Refused(OVERLOADED);
             }
@@ -122,10 +130,11 @@ impl<N: Node> Coordinator<N> {
         let (node, timeout_ms) = (&*self.node, until_ms.saturating_sub(self.node.now_ms()));
         // Dividing a batch would add to the load for which it waits.
         let admitted_by_ms = if job.is_batch { node.now_ms() + node.request_timeout_ms() } else { until_ms };
-        let (mut permit, mut until_ms) = match admission::admit(self, &job.call, admitted_by_ms).await {
-            Ok(admitted) => admitted,
-            Err(refusal) => return Reply::Refused(refusal),
-        };
+        let (mut permit, mut until_ms) =
+            match admission::admit(self, [&job.call].into_iter(), admitted_by_ms).await {
+                Ok(admitted) => admitted,
+                Err(refusal) => return Reply::Refused(refusal),
+            };
         if job.is_batch {
             until_ms = node.now_ms() + timeout_ms;
         }
@@ -183,6 +192,16 @@ impl<N: Node> Coordinator<N> {
         AttemptId { began_ms, node: node.id().0, connection: node.author_of(self.client), number }
     }
 
+    /// Also returns how many milliseconds the commands have run.
+    fn advance(&self, execution: &mut Execution<'_>, call: &Call, groups: &Joined<'_>) -> (Progress, u64) {
+        let (before_ms, progress) = (self.node.now_ms(), execution.advance(groups));
+        let ran_ms = self.node.now_ms() - before_ms;
+        if ran_ms > 0 {
+            self.node.count_execution(self.node.author_of(self.client), call, Duration::from_millis(ran_ms));
+        }
+        (progress, ran_ms)
+    }
+
     fn count_lock_wait(&self, job: &Job, since_ms: u64) {
         let commands = if job.is_batch { job.call.commands().count() as u64 } else { 1 };
         let lost_ms = self.node.now_ms().saturating_sub(since_ms) * commands;
@@ -199,6 +218,12 @@ impl<N: Node> Coordinator<N> {
             self.node.sleep(Duration::from_millis(*delay_ms)).await;
         }
         *delay_ms = (2 * *delay_ms).clamp(1, MAX_RETRY_DELAY_MS);
+    }
+
+    /// How long a group has to answer a request that waits for no lock. The rest of the request timeout is left
+    /// for a transaction that does, and that finds the reason for a failure.
+    fn group_timeout_ms(&self) -> u64 {
+        (self.node.request_timeout_ms() / 8).min(MAX_HOLD_MS)
     }
 
     fn may_be_down(&self, group: PartitionId) -> bool {
@@ -243,6 +268,21 @@ impl<N: Node> Coordinator<N> {
         }
         Reply::Done(Value::Array(fingerprints))
     }
+}
+
+/// The values of requests before the decision, where a lost reply only ends the attempt. Of several failures,
+/// one that a retry would meet again is reported.
+fn values_of(replies: Vec<Reply>) -> Result<Vec<Value>, Reply> {
+    let (mut values, mut failure) = (Vec::new(), None);
+    for reply in replies {
+        match reply {
+            Reply::Done(value) if !value.is_error() => values.push(value),
+            Reply::Refused(refusal) if refusal.invites_retry() => failure = Some(refusal),
+            Reply::Unknown(Uncertainty::Other(_)) => failure = Some(outcome::NO_ANSWER),
+            lasting => return Err(lasting),
+        }
+    }
+    failure.map_or(Ok(values), |refusal| Err(Reply::Refused(refusal)))
 }
 
 pub(crate) async fn join_all<T>(futures: impl Iterator<Item = impl Future<Output = T>>) -> Vec<T> {

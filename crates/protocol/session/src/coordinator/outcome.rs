@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use consort_cluster::model::cross_group::{AttemptId, Orphan, TransactionRequest, Verb};
+use consort_cluster::model::feed::decode;
 use consort_cluster::model::refusal::Refusal;
 use consort_cluster::model::request::{Reply, RequestOptions};
 use consort_resp::{ErrorCode, Value};
@@ -47,23 +48,42 @@ pub(super) async fn request(
     Reply::Refused(Refusal::Overtaken)
 }
 
-/// Whether the group had a record; `None` if the request failed.
-async fn ask(node: &impl Node, group: PartitionId, id: AttemptId, verb: Verb) -> Option<bool> {
+/// `None` if the request failed.
+async fn ask(node: &impl Node, group: PartitionId, question: TransactionRequest) -> Option<Value> {
     let placement = node.placement();
     // A group is dropped only once it has no records, or has lost its majority.
     if (1..=placement.keyspaces_numbered).contains(&group.keyspace()) && !placement.has(group) {
-        return Some(false);
+        return Some(Value::Integer(0));
     }
-    match request(node, (group, node.routed()), TransactionRequest::new(id, verb), None).await {
-        Reply::Done(Value::Integer(found)) => Some(found == 1),
+    match request(node, (group, node.routed()), question, None).await {
+        Reply::Done(value) if !value.is_error() => Some(value),
         _ => None,
     }
+}
+
+/// The request that resolves an attempt's intents as its home group has decided.
+async fn resolution(node: &impl Node, id: AttemptId, home: PartitionId) -> Option<TransactionRequest> {
+    let (commits, dropped) = match ask(node, home, TransactionRequest::new(id, Verb::Status)).await? {
+        Value::Integer(found) => (found == 1, Vec::new()),
+        Value::Bulk(dropped) => (true, decode(&dropped)?),
+        _ => return None,
+    };
+    Some(TransactionRequest { dropped, ..TransactionRequest::new(id, Verb::Resolve { commits }) })
+}
+
+fn commits(resolution: &TransactionRequest) -> bool {
+    resolution.verb == Verb::Resolve { commits: true }
 }
 
 /// If the request is lost, the group's timeout takes its place.
 pub(super) fn notify(node: &Rc<impl Node>, group: PartitionId, id: AttemptId, verb: Verb) {
     let sender = node.clone();
-    node.spawn(async move { _ = ask(&*sender, group, id, verb).await });
+    node.spawn(async move { _ = ask(&*sender, group, TransactionRequest::new(id, verb)).await });
+}
+
+/// Tells a group that nothing of its share commits.
+pub(super) fn discard(node: &Rc<impl Node>, group: PartitionId, id: AttemptId) {
+    notify(node, group, id, Verb::Resolve { commits: false });
 }
 
 /// Whether an attempt has committed, if that can be found out by `until_ms`.
@@ -74,14 +94,13 @@ pub(super) async fn learn(
     until_ms: u64,
 ) -> Option<bool> {
     while !others.is_empty() && node.now_ms() < until_ms {
-        match ask(node, home, id, Verb::Status).await {
-            Some(true) => return Some(true),
+        match resolution(node, id, home).await {
+            Some(resolution) if commits(&resolution) => return Some(true),
             // A decision is forgotten only after its last intent, so an intent shows that there never was
             // one.
-            Some(false) => {
-                let aborts =
-                    others.iter().map(|group| ask(node, *group, id, Verb::Resolve { commits: false }));
-                return join_all(aborts).await.contains(&Some(true)).then_some(false);
+            Some(abort) => {
+                let aborts = others.iter().map(|group| ask(node, *group, abort.clone()));
+                return join_all(aborts).await.contains(&Some(Value::Integer(1))).then_some(false);
             }
             None => node.sleep(Duration::from_millis(MAX_RETRY_DELAY_MS)).await,
         }
@@ -94,17 +113,16 @@ pub async fn finish_orphan(node: Rc<impl Node>, orphan: Orphan) {
     let node = &*node;
     match orphan {
         Orphan::Intent { id, group, home } => {
-            if let Some(commits) = ask(node, home, id, Verb::Status).await {
-                ask(node, group, id, Verb::Resolve { commits }).await;
+            if let Some(resolution) = resolution(node, id, home).await {
+                ask(node, group, resolution).await;
             }
         }
         Orphan::Decision { id, home, others } => {
-            let resolve = |group: &PartitionId| ask(node, *group, id, Verb::Resolve { commits: true });
             // The decision may only have been proposed.
-            if ask(node, home, id, Verb::Status).await == Some(true)
-                && join_all(others.iter().map(resolve)).await.iter().all(Option::is_some)
-            {
-                ask(node, home, id, Verb::Forget).await;
+            let Some(commit) = resolution(node, id, home).await.filter(commits) else { return };
+            let resolve = |group: &PartitionId| ask(node, *group, commit.clone());
+            if join_all(others.iter().map(resolve)).await.iter().all(Option::is_some) {
+                ask(node, home, TransactionRequest::new(id, Verb::Forget)).await;
             }
         }
     }

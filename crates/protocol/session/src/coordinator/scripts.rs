@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 
 use consort_cluster::admission::OVERLOADED;
 use consort_cluster::contract::wire::encode_value;
@@ -18,12 +19,11 @@ use consort_data::cross_group::{Obstacle, Requests};
 use consort_resp::Value;
 use consort_types::{PartitionId, planted};
 
-use super::attempt::values_of;
 use super::batch::join;
-use super::{Coordinator, MIN_HOLD_MS, TIMED_OUT, join_all, outcome};
+use super::{Coordinator, MIN_HOLD_MS, TIMED_OUT, join_all, outcome, values_of};
 use crate::bug::Bug;
+use crate::job::{Job, MAX_BATCH_COMMANDS, Part, PartState, weight_of};
 use crate::node::Node;
-use crate::transaction_queues::{Job, MAX_BATCH_COMMANDS, Part, PartState, weight_of};
 
 /// If a script leaves its slots after fewer requests, the next ones likely do too, and share its transaction.
 const MIN_REQUESTS_BETWEEN: usize = 16;
@@ -50,7 +50,9 @@ impl<N: Node> Coordinator<N> {
             };
             let next = parts.iter().take(max_count).map(|(_, part)| part);
             let batch = Vec::from_iter(next.take_while(suits_batch).cloned());
-            let is_batch = batch.len() > 1 && self.node.now_ms() < until_ms && !self.is_withdrawn.get();
+            let is_batch = batch.len() > 1
+                && self.node.now_ms() < until_ms
+                && !self.is_withdrawn.load(Ordering::Relaxed);
             let made_progress = if is_batch {
                 self.run_batch(batch).await;
                 true
@@ -173,8 +175,7 @@ impl<N: Node> Coordinator<N> {
                 job.options.clone(),
             )
         };
-        let discard =
-            |group: &PartitionId| outcome::notify(&self.node, *group, id, Verb::Resolve { commits: false });
+        let discard = |group: &PartitionId| outcome::discard(&self.node, *group, id);
         let parts = Vec::from_iter(job.parts.iter().map_while(|part| Some((self.group_of(part)?, &**part))));
         let mut requests = BTreeMap::<_, Requests>::new();
         parts

@@ -8,6 +8,7 @@
 
 use std::collections::VecDeque;
 use std::rc::Rc;
+use std::sync::atomic::Ordering;
 
 use consort_cluster::admission::OVERLOADED;
 use consort_cluster::model::consistency::Consistency;
@@ -22,9 +23,9 @@ use super::{Dispatch, Host};
 use crate::bug::Bug;
 use crate::client::Client;
 use crate::coordinator::Coordinator;
+use crate::job::{Job, MAX_BATCH_COMMANDS, MAX_PART_COMMANDS, weight_of};
 use crate::node::{Node, ReplyTarget, Routed};
 use crate::replies::{Repeatable, ReplySlot};
-use crate::transaction_queues::{Job, MAX_BATCH_COMMANDS, MAX_PART_COMMANDS, weight_of};
 
 const MAX_UNBATCHED_SCRIPTS: usize = 8;
 
@@ -330,7 +331,10 @@ impl<H: Host> Dispatch<H> {
 
     /// Gives up the transactions across groups that have not reached their commit.
     pub fn withdraw_transactions(&self) {
-        self.sequence.coordinator.iter().for_each(|coordinator| coordinator.is_withdrawn.set(true));
+        self.sequence
+            .coordinator
+            .iter()
+            .for_each(|coordinator| coordinator.is_withdrawn.store(true, Ordering::Relaxed));
     }
 
     /// How many of the waiting requests should share a transaction with `first`.

@@ -232,6 +232,11 @@ impl<R: Registry> Tracking<R> {
         self.notifications.set_reports_changes(true);
     }
 
+    /// Whether any client of the node tracks keys.
+    pub fn is_active(&self) -> bool {
+        self.notifications.reports_changes()
+    }
+
     /// Disables tracking for a connection, or forgets a closed one.
     pub fn end(&self, client: u64) {
         if !self.notifications.reports_changes() {

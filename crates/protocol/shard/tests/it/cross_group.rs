@@ -7,6 +7,7 @@ use consort_cluster::export::{self, Export};
 use consort_cluster::model::cross_group::{
     AttemptId, FinalShare, RunReply, RunSteps, TransactionRequest, Verb,
 };
+use consort_cluster::model::independent::{IndependentReply, IndependentSteps};
 use consort_cluster::model::request::RequestId;
 use consort_cluster::{Placement, Reply, Version};
 use consort_data::cross_group::Step;
@@ -43,6 +44,55 @@ fn run(command: &'static str) -> Verb {
 
 fn commit() -> Verb {
     Verb::Commit { share: SHARE, others: vec![OTHER], token: None }
+}
+
+/// Prepares the commands of several connections, which are numbered in turn. Returns those that have run.
+fn run_independent(cluster: &mut Cluster, (node, began_ms): (NodeId, u64), commands: &[&[&str]]) -> Vec<u32> {
+    let mut numbers = 0..;
+    let mut step = |command: &&str| {
+        (numbers.next().unwrap(), command.split(' ').map(|word| word.to_owned().into()).collect())
+    };
+    let connections = commands.iter().map(|own| own.iter().map(&mut step).collect()).collect();
+    let verb = Verb::RunIndependent(IndependentSteps { connections, home: Some(OTHER), hold_ms: 500 });
+    let Reply::Done(reply) = ask(cluster, (node, began_ms), verb) else { panic!("not done") };
+    IndependentReply::from_value(reply).unwrap().steps.iter().map(|step| step.number).collect()
+}
+
+#[test]
+fn independent_steps_end_at_each_connections_first_conflict_and_commit_in_part() {
+    let (mut cluster, former) = start(None);
+    cluster.set_version(Version::V6);
+    assert_eq!(run_independent(&mut cluster, (former, 1), &[&["SET locked 1"]]), [0]);
+    // A waiting request keeps later transactions from its other key too.
+    let waiting = cluster.send_command(former, &["MSET", "locked", "2", "awaited", "2"]);
+    let commands: [&[&str]; 3] =
+        [&["SET a 1", "GET locked", "SET b 1"], &["SET awaited 1"], &["SET c 1", "SET d 1"]];
+    assert_eq!(run_independent(&mut cluster, (former, 2), &commands), [0, 4, 5]);
+    ask(&mut cluster, (former, 1), Verb::Resolve { commits: true });
+    assert_eq!(cluster.wait(waiting), ok());
+    cluster.kill(former);
+    cluster.run_for(Duration::from_secs(3));
+    let (leader, id) = (cluster.leader(), AttemptId { began_ms: 2, ..AttemptId::default() });
+    let resolve = TransactionRequest::new(id, Verb::Resolve { commits: true });
+    let resolve = TransactionRequest { dropped: vec![1..4, 5..6], ..resolve };
+    let resolve = cluster.send(leader, resolve.into_call(), false);
+    assert_eq!(cluster.wait(resolve), integer(1));
+    for (key, count) in [("a", 1), ("b", 0), ("c", 1), ("d", 0)] {
+        assert_eq!(cluster.execute(leader, &["EXISTS", key]), integer(count), "{key}");
+    }
+}
+
+#[test]
+fn listing_waits_for_the_intents_before_it_but_for_no_later_one() {
+    let (mut cluster, leader) = start(None);
+    cluster.set_version(Version::V6);
+    run_independent(&mut cluster, (leader, 1), &[&["SET a 1"]]);
+    let sizes = [leader, cluster.follower()].map(|node| cluster.send_command(node, &["DBSIZE"]));
+    cluster.run_for(Duration::from_millis(200));
+    assert!(sizes.iter().all(|size| cluster.reply(*size).is_none()));
+    assert_eq!(run_independent(&mut cluster, (leader, 2), &[&["SET b 1"]]), [0]);
+    ask(&mut cluster, (leader, 1), Verb::Resolve { commits: true });
+    sizes.into_iter().for_each(|size| assert_eq!(cluster.wait(size), integer(1)));
 }
 
 #[test]

@@ -17,6 +17,12 @@ use crate::task::Task;
 
 /// Some are in the moving keyspaces, and two share a slot.
 const NAMES: [&str; 7] = ["ta", "tb", "tc", "{td}x", "{td}y", "v:t", "v:n:t"];
+/// For pipelines of requests whose steps are independent. There are enough for some to meet no lock.
+const INDEPENDENT_NAMES: [&str; 12] =
+    ["ta", "v:t", "ia", "ib", "ic", "id", "ie", "if", "ig", "ih", "ii", "ij"];
+/// Reads its first three keys. A guess leads it to the next three, so each read takes a round trip.
+const READ_IN_TURN: &str = "local found = {redis.call('get', KEYS[1])} \
+    for i = 2, 3 do found[i] = redis.call('get', KEYS[found[i - 1] and i or i + 2]) end return found";
 const LISTS: [&str; 3] = ["ring:a", "ring:b", "v:ring"];
 /// Always written together.
 pub const TWINS: [&str; 2] = ["twin:a", "twin:b"];
@@ -25,7 +31,7 @@ const STEPS: [&str; 3] = ["step:a", "step:b", "step:c"];
 
 pub async fn run(io: &Io) -> Checked {
     let history = RefCell::new(Vec::new());
-    let clients = (0..4).map(|_| Task::new(client(io, &history)));
+    let clients = (0..7).map(|number| Task::new(client(io, number >= 4, &history)));
     let others = [Task::new(mover(io)), Task::new(mover(io)), Task::new(step(io)), Task::new(observe(io))];
     run_all(clients.chain(others).collect()).await?;
     // A node goes on with the commands of a client that has given up.
@@ -57,13 +63,23 @@ pub(super) fn check_error(io: &Io, reply: &Value) -> Checked {
     if is_lasting || (io.is_calm && reply.is_error()) { Err(unexpected(reply)) } else { Ok(()) }
 }
 
-async fn client(io: &Io, history: &RefCell<Vec<Transaction>>) -> Checked {
+fn draw(io: &Io, is_independent: bool) -> (u64, Plan) {
+    let (id, names) = (io.unique(), if is_independent { &INDEPENDENT_NAMES[..] } else { &NAMES });
+    let is_dependent = |command: &String| command.contains("EVAL") || command.starts_with("WATCH");
+    loop {
+        let plan = Plan::draw(id, names, &mut |limit| io.random.borrow_mut().index(limit));
+        if !is_independent || !plan.commands.iter().any(is_dependent) {
+            return (id, plan);
+        }
+    }
+}
+
+async fn client(io: &Io, is_independent: bool, history: &RefCell<Vec<Transaction>>) -> Checked {
     let mut socket = io.connect().await;
     while io.is_running() {
         let (pipeline, invoked, length) =
             (io.unique(), io.now(), if io.chance(300) { io.between(2, 6) } else { 1 });
-        let draw = |id| (id, Plan::draw(id, &NAMES, &mut |limit| io.random.borrow_mut().index(limit)));
-        let plans = Vec::from_iter((0..length).map(|_| draw(io.unique())));
+        let plans = Vec::from_iter((0..length).map(|_| draw(io, is_independent)));
         socket.send(&Vec::from_iter(plans.iter().flat_map(|(_, plan)| &plan.commands)));
         let mut is_broken = false;
         for (id, Plan { accesses, commands, is_idempotent }) in plans {
@@ -147,9 +163,13 @@ async fn step(io: &Io) -> Checked {
 async fn observe(io: &Io) -> Checked {
     let mut socket = io.connect().await;
     while io.is_running() {
-        let commands = match io.between(0, 2) {
+        let commands = match io.between(0, 3) {
             0 => vec![format!("MGET {}", TWINS.join(" "))],
             1 => vec![format!("MGET {}", STEPS.join(" "))],
+            2 => {
+                let (script, [a, b, c]) = (READ_IN_TURN.replace(' ', "\t"), STEPS);
+                vec![format!("EVAL {script} 5 {a} {b} {c} {{{b}}}none {{{c}}}none")]
+            }
             // Each later read can only be further ahead.
             _ => STEPS.iter().rev().map(|key| format!("GET {key}")).collect(),
         };

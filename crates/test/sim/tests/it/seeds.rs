@@ -282,6 +282,11 @@ fn programs_block_wait_subscribe_and_cache_under_faults() {
                 "check.snapshots",
                 "transaction.read_unlocked",
                 "transaction.unlocked_read_met_write",
+                "transaction.unlocked_round",
+                "transaction.independent_step_met_lock",
+                "transaction.independent_writes_stalled",
+                "transaction.committed_in_part",
+                "transaction.answered_before_resolution",
             ],
         ),
         (

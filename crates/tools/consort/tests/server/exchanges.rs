@@ -78,6 +78,8 @@ fn reads_across_groups_take_no_locks_unless_a_value_is_large() {
     let transaction = [&["MULTI".into()], &gets[..], &["EXEC".into()]].concat();
     let (values, long) = (vec![bulk("v"); 16], "x".repeat(100_000));
     cluster.client(0).call_until_ok(&format!("SET long {long}"));
+    (0..4).for_each(|set| _ = cluster.client(0).call_until_success(&format!("SADD s{set} all {set}")));
+    let script = "return(redis.call('mget',unpack(KEYS)))";
     for node in 0..5 {
         let mut client = cluster.client(node);
         // A leader that is still on its way to its preferred node may turn a read away.
@@ -87,6 +89,8 @@ fn reads_across_groups_take_no_locks_unless_a_value_is_large() {
             assert_eq!(client.call(&format!("MGET {keys}")), Value::Array(values.clone()));
             assert_eq!(client.call(&format!("EXISTS none {keys}")), Value::Integer(16));
             assert_eq!(client.pipeline(&transaction)[17], Value::Array(values.clone()));
+            assert_eq!(client.call(&format!("EVAL {script} 16 {keys}")), Value::Array(values.clone()));
+            assert_eq!(client.call("SINTER s0 s1 s2 s3"), Value::Array(vec![bulk("all")]));
             info(&mut client, "cross_group_transactions") == before
         });
         let before = info(&mut client, "cross_group_transactions");
@@ -95,4 +99,62 @@ fn reads_across_groups_take_no_locks_unless_a_value_is_large() {
         );
         assert!(info(&mut client, "cross_group_transactions") > before);
     }
+}
+
+#[test]
+fn writes_across_groups_are_visible_to_every_command_once_they_are_answered() {
+    let cluster = start_with_values(5, "partitions = 12\nreplication_factor = 3\nworkers = 3", "v");
+    let mut clients = Vec::from_iter((0..5).map(|node| cluster.client(node)));
+    for round in 0..ROUNDS as usize {
+        let keys = Vec::from_iter((0..16).map(|key| format!("r{round}:{key}")));
+        let writes = match round % 3 {
+            0 => vec![format!("MSET {} 1", keys.join(" 1 "))],
+            1 => keys.iter().map(|key| format!("SET {key} 1")).collect(),
+            _ => keys.iter().map(|key| format!("SET {key} 1 EX 1000")).collect(),
+        };
+        assert!(clients[round % 5].pipeline(&writes).iter().all(|reply| *reply == Value::OK));
+        let reader = &mut clients[round / 5 % 5];
+        match round % 2 {
+            0 => assert_eq!(reader.call("DBSIZE"), Value::Integer(16 * (round as i64 + 2))),
+            _ => assert_eq!(reader.call(&format!("EXISTS {}", keys.join(" "))), Value::Integer(16)),
+        }
+    }
+}
+
+#[test]
+fn pipelines_that_share_keys_keep_their_order_and_run_each_command_once() {
+    const KEYS: usize = 64;
+    let cluster = start_with_values(5, "partitions = 12\nreplication_factor = 3\nworkers = 3", "v");
+    let write = |writer: usize| {
+        let mut client = cluster.client(writer % 5);
+        for round in 0..ROUNDS as usize {
+            // Every pipeline counts up its own keys in order, between keys that all writers use.
+            let pair = |at| {
+                [format!("INCR own{writer}:{at}"), format!("INCR n{}", (writer + round * 8 + at) % KEYS)]
+            };
+            let replies = client.pipeline(&Vec::from_iter((0..8).flat_map(pair)));
+            assert!(
+                replies.iter().step_by(2).all(|own| *own == Value::Integer(round as i64 + 1)),
+                "{replies:?}"
+            );
+        }
+    };
+    let numbers = |client: &mut Client, keys: Vec<String>| {
+        let Value::Array(values) = client.call(&format!("MGET {}", keys.join(" "))) else {
+            panic!("no array")
+        };
+        Vec::from_iter(
+            values.iter().map(|it| if *it == Value::Null { 0 } else { text_of(it).parse::<u64>().unwrap() }),
+        )
+    };
+    let mut reader = cluster.client(1);
+    std::thread::scope(|scope| {
+        let writers = Vec::from_iter((0..10).map(|writer| scope.spawn(move || write(writer))));
+        while !writers.iter().all(|writer| writer.is_finished()) {
+            let own = numbers(&mut reader, (0..8).map(|at| format!("own0:{at}")).collect());
+            assert!(own.is_sorted_by(|one, next| one >= next) && own[0] <= own[7] + 1, "{own:?}");
+        }
+    });
+    let shared = numbers(&mut reader, (0..KEYS).map(|key| format!("n{key}")).collect());
+    assert_eq!(shared.iter().sum::<u64>(), 10 * ROUNDS * 8);
 }

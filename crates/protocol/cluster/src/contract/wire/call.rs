@@ -56,6 +56,8 @@ const CROSS_GROUP_WITH_SCRIPT_TIME: u8 = 104;
 const KEEPS_VALUES: u8 = 105;
 /// From cluster version 6 on.
 const UNCHANGED_READS: u8 = 106;
+/// From cluster version 6 on.
+const DROPPED_STEPS: u8 = 107;
 
 /// The most common reply, which needs no allocation in either direction.
 const ENCODED_OK: &[u8] = b"+OK\r\n";
@@ -94,6 +96,7 @@ pub fn encode_call(call: &Call, options: &RequestOptions) -> Bytes {
             out.put_u64_le(reads.since.term);
             out.put_u64_le(reads.since.index);
             put_commands(&reads.commands, &mut out);
+            put_string(&feed::encode(&reads.operands), &mut out);
         }
         Call::Fingerprint { keys } => {
             out.put_u8(FINGERPRINT);
@@ -117,6 +120,10 @@ pub fn encode_call(call: &Call, options: &RequestOptions) -> Bytes {
             put_string(&feed::encode(request), &mut out);
         }
         Call::Admin(Admin::Transaction(request)) => {
+            if !request.dropped.is_empty() {
+                out.put_u8(DROPPED_STEPS);
+                put_string(&feed::encode(&request.dropped), &mut out);
+            }
             out.put_u8(match request.verb {
                 _ if request.script_us.is_some() => CROSS_GROUP_WITH_SCRIPT_TIME,
                 _ if request.time_ms.is_some() => CROSS_GROUP_WITH_TIME,
@@ -195,22 +202,19 @@ pub fn decode_call(mut bytes: Bytes) -> Option<(Call, RequestOptions)> {
         UNCHANGED_READS => {
             let since =
                 LogPosition { term: bytes.try_get_u64_le().ok()?, index: bytes.try_get_u64_le().ok()? };
-            let commands = get_commands(&mut bytes)?;
-            commands.iter().all(|(command, _)| command.is_simple_read()).then_some(())?;
-            Call::Admin(Admin::UnchangedReads(Box::new(UnchangedReads { since, commands })))
+            let (commands, operands) = (get_commands(&mut bytes)?, feed::decode(&get_string(&mut bytes)?)?);
+            let reads =
+                Some(UnchangedReads { since, commands, operands }).filter(UnchangedReads::is_valid)?;
+            Call::Admin(Admin::UnchangedReads(Box::new(reads)))
         }
         FINGERPRINT => Call::Fingerprint { keys: get_strings(&mut bytes)? },
         TRANSFER => Call::Admin(Admin::Transfer { to: get_node(&mut bytes)? }),
         SESSION_POSITION => Call::Admin(Admin::SessionPosition),
         EXPORT => Call::Admin(Admin::Export(Box::new(ExportRequest::decode(&get_string(&mut bytes)?)?))),
-        CROSS_GROUP | SCRIPT_BATCH => {
-            Call::Admin(Admin::Transaction(feed::decode(&get_string(&mut bytes)?)?))
-        }
-        tag @ (CROSS_GROUP_WITH_TIME | CROSS_GROUP_WITH_SCRIPT_TIME) => {
-            let time_ms = Some(bytes.try_get_u64_le().ok()?);
-            let script_us =
-                (tag != CROSS_GROUP_WITH_TIME).then(|| bytes.try_get_u64_le()).transpose().ok()?;
-            TransactionRequest { time_ms, script_us, ..feed::decode(&get_string(&mut bytes)?)? }.into_call()
+        DROPPED_STEPS => {
+            let dropped = feed::decode(&get_string(&mut bytes)?)?;
+            TransactionRequest { dropped, ..get_transaction(bytes.try_get_u8().ok()?, &mut bytes)? }
+                .into_call()
         }
         FEED => Call::Admin(Admin::Feed(feed::decode(&get_string(&mut bytes)?)?)),
         MOVE => Call::Admin(Admin::Move(Box::new(MoveRequest::decode(&get_string(&mut bytes)?)?))),
@@ -239,9 +243,20 @@ pub fn decode_call(mut bytes: Bytes) -> Option<(Call, RequestOptions)> {
             }
             Call::Admin(Admin::ForgetLost { node, entries })
         }
-        _ => return None,
+        tag => get_transaction(tag, &mut bytes)?.into_call(),
     };
     bytes.is_empty().then_some((call, options))
+}
+
+fn get_transaction(tag: u8, bytes: &mut Bytes) -> Option<TransactionRequest> {
+    let mut time = || bytes.try_get_u64_le().ok().map(Some);
+    let (time_ms, script_us) = match tag {
+        CROSS_GROUP | SCRIPT_BATCH => (None, None),
+        CROSS_GROUP_WITH_TIME => (time()?, None),
+        CROSS_GROUP_WITH_SCRIPT_TIME => (time()?, time()?),
+        _ => return None,
+    };
+    Some(TransactionRequest { time_ms, script_us, ..feed::decode(&get_string(bytes)?)? })
 }
 
 pub type NumberedScript = (u64, Bytes);
@@ -315,7 +330,9 @@ fn put_options(options: &RequestOptions, out: &mut BytesMut) {
 pub(super) fn since(call: &Bytes) -> Version {
     let mut rest = call.clone();
     let keeps_values = get_options(&mut rest).is_some_and(|options| options.keeps_values);
-    if keeps_values || matches!(rest.first(), Some(&(CROSS_GROUP_WITH_SCRIPT_TIME | UNCHANGED_READS))) {
+    if keeps_values
+        || matches!(rest.first(), Some(&(CROSS_GROUP_WITH_SCRIPT_TIME | UNCHANGED_READS | DROPPED_STEPS)))
+    {
         Version::V6
     } else {
         Version::OLDEST
@@ -599,16 +616,23 @@ mod tests {
         let segments = vec![Bytes::from_static(b"one"), Bytes::from_static(b"two")];
         let run = Admin::Reads(Box::new(ForwardedReads { database: 3, protocol: Protocol::Resp3, segments }));
         let commands = vec![(Command::lookup(b"get").unwrap(), vec!["GET".into(), "k".into()])];
-        let unchanged = UnchangedReads { since: LogPosition { term: 2, index: 3 }, commands };
+        let operands = vec![consort_data::cross_group::Step::Head("k".into(), 9)];
+        let unchanged = UnchangedReads { since: LogPosition { term: 2, index: 3 }, commands, operands };
+        let dropped = vec![1..3, 7..8];
+        let resolve = TransactionRequest::new(Default::default(), Verb::Resolve { commits: true });
+        let resolve = Admin::Transaction(Box::new(TransactionRequest { dropped, ..resolve }));
         let unchanged = Admin::UnchangedReads(Box::new(unchanged));
-        assert_eq!(
-            since(&encode_call(&Call::Admin(unchanged.clone()), &RequestOptions::default())),
-            Version::V6
-        );
+        for admin in [&unchanged, &resolve] {
+            assert_eq!(
+                since(&encode_call(&Call::Admin(admin.clone()), &RequestOptions::default())),
+                Version::V6
+            );
+        }
         for admin in [
             list,
             run,
             unchanged,
+            resolve,
             Admin::Epoch { node },
             Admin::IsComplete { node },
             Admin::LiveNodes { node },
