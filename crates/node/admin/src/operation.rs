@@ -138,3 +138,10 @@ pub struct RedisReplica {
 pub fn number(digits: &[u8]) -> Option<u64> {
     std::str::from_utf8(digits).ok()?.parse().ok()
 }
+
+/// What a command does with one of Redis' configuration files.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ConfigFile {
+    SaveUsers,
+    LoadUsers,
+}

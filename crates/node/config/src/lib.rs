@@ -7,7 +7,7 @@
 //! [`validate`].
 #![allow(clippy::disallowed_methods)]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -76,6 +76,8 @@ pub struct RedisMode {
     pub file: PathBuf,
     /// Redis' settings as they were given, without passwords, for `CONFIG GET`.
     pub given: BTreeMap<String, String>,
+    /// The users that `redis.conf` defines, which the ACL file must not define again.
+    pub inline_users: BTreeSet<String>,
     /// Known once the data folder is open.
     pub is_transient: bool,
 }

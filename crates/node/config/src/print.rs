@@ -115,8 +115,8 @@ Without a list the node forms a single-node cluster on ports 7000 and 17000 of t
 
 `CONFIG SET` changes `maxmemory`, `maxclients`, `timeout`, `proto-max-bulk-len`, `client-output-buffer-limit`,
 `maxmemory-clients`, `activedefrag`, `tcp-keepalive`,
-`loglevel`, `requirepass` and `request-timeout` until the node stops; a cluster that has had a password keeps requiring
-one ([security](how-to/security.md)). SIGHUP applies `log` and `log_format`, and rereads secret and TLS files.
+`loglevel` and `request-timeout` until the node stops, and `requirepass`
+[for the whole cluster](how-to/security.md#passwords). SIGHUP applies `log` and `log_format`, and rereads secret and TLS files.
 Everything else needs a restart. `cluster` and `name` are fixed when
 the data folder is created, and `partitions` when the cluster is founded. `NODE SETTING` and
 `CONFIG SET notify-keyspace-events` make permanent, cluster-wide changes and can be run on any node.

@@ -119,8 +119,7 @@ impl Settings {
         self.redirect.store(index.unwrap_or_default() as u8, Ordering::Relaxed);
     }
 
-    /// Only changes what `CONFIG GET requirepass` reports. Authentication uses the
-    /// user's password.
+    /// Remembers the text of the last password that this node was given. The catalogue has only its hash.
     pub fn set_password(&self, password: Option<String>) {
         *self.password.write() = password;
     }

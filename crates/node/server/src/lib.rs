@@ -22,7 +22,7 @@ mod worker;
 pub use consort_admin::command::REDIS_VERSION;
 pub use consort_config as config;
 pub use consort_datadir::identity::StartMode;
-pub use consort_datadir::redis_server::{DumpFile, RedisFolder};
+pub use consort_datadir::redis_server::{DumpFile, RedisFolder, applied};
 pub use consort_process::allocator::{CountingAllocator, defer_counts, set_page_release};
 pub use consort_process::fd_limit::cap_max_clients;
 pub use consort_process::log;

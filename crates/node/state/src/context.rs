@@ -84,6 +84,9 @@ impl Context {
 
     pub fn follow_users(&self, catalogue: &Catalogue) {
         let before = self.users.version();
+        // First, because the removal of the default user's record must not uncover a former password.
+        let shared = crate::parameters::wanted(self, catalogue).get(passwords::PARAMETER).cloned();
+        self.users.change_passwords(|passwords| passwords.shared = shared);
         self.users.load_records(&catalogue.users);
         let published = catalogue.passwords.values().copied().collect();
         passwords::update(&self.users, &self.clients, |passwords| passwords.published = published);

@@ -14,6 +14,7 @@ mod context;
 pub mod diagnostics;
 pub mod jobs;
 pub mod memory;
+pub mod parameters;
 pub mod scripts;
 mod shared;
 #[cfg(any(test, feature = "testing"))]

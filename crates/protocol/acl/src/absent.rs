@@ -12,7 +12,7 @@ const COMMANDS: &str = "arcount ardel ardelrange arget argetrange argrep arinfo 
     xidmprecord";
 
 /// Their subcommands that are missing from commands that Consort has.
-const SUBCOMMANDS: &str = "acl|load acl|save cluster|addslots \
+const SUBCOMMANDS: &str = "cluster|addslots \
     cluster|addslotsrange cluster|bumpepoch cluster|count-failure-reports cluster|delslots cluster|delslotsrange \
     cluster|failover cluster|flushslots cluster|forget cluster|meet cluster|migration cluster|replicate cluster|reset \
     cluster|saveconfig cluster|set-config-epoch cluster|setslot cluster|syncslots config|rewrite \

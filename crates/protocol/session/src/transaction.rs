@@ -43,7 +43,7 @@ fn affects_keys(command: &Command, arguments: &[Bytes]) -> bool {
         |word: &Bytes, names: &[&str]| names.iter().any(|name| word.eq_ignore_ascii_case(name.as_bytes()));
     let row = command.resolve(arguments);
     match row.name {
-        "auth" | "acl|setuser" | "acl|deluser" => true,
+        "auth" | "acl|setuser" | "acl|deluser" | "acl|load" => true,
         "hello" => arguments.iter().any(|word| is_any(word, &["auth"])),
         "config|set" => {
             arguments.iter().any(|word| is_any(word, &["maxmemory-policy", "notify-keyspace-events"]))

@@ -1,10 +1,11 @@
 //! `ACL`: users, their permissions and the log of denials.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use consort_cluster::catalogue::{Catalogue, Change};
 use consort_cluster::model::refusal::Refusal;
+use consort_config::redis_server::UserRules;
 use consort_data::Command;
 use consort_process::clock::wall_clock_ms;
 use consort_resp::Value;
@@ -15,6 +16,7 @@ use consort_state::users::{DEFAULT, Denied, LogEntry, User, Users, passwords};
 
 use super::subcommand::{Container, row};
 use super::{Action, Call, Context, bulk, error, integer, lossy, map, parse_integer, wrong_arity};
+use crate::operation::ConfigFile;
 
 pub(super) const ACL: Container = Container {
     name: "acl",
@@ -49,7 +51,19 @@ pub(super) const ACL: Container = Container {
         ),
         row("getuser", 3, "GETUSER <username>", "Get the rules of a user.", get_user),
         row("list", 2, "LIST", "List the users and their rules in SETUSER format.", list),
+        row("load", 2, "LOAD", "Replace the users on all nodes by those in this node's ACL file.", |call| {
+            with_file(
+                call,
+                ConfigFile::LoadUsers,
+                error(format!("{NO_FILE}; users are stored in the cluster")),
+            )
+        }),
         row("log", -2, "LOG [<count> | RESET]", "List or clear this node's log of denials.", log),
+        row("save", 2, "SAVE", "Write the users to this node's ACL file, if it has one.", |call| {
+            // Without a file there is nothing to do, unless the catalogue ends with the process.
+            let reply = if call.context.config.is_transient() { error(NO_FILE) } else { Value::OK };
+            with_file(call, ConfigFile::SaveUsers, reply)
+        }),
         row(
             "setuser",
             -3,
@@ -66,20 +80,16 @@ pub(super) const ACL: Container = Container {
             Value::Bulk(call.session.client.names().user).into()
         }),
     ],
-    // Programs know Redis' first words, and then go on without the file.
-    unsupported: &[
-        (
-            "load",
-            "This Redis instance is not configured to use an ACL file while it runs; users are \
-             stored in the catalogue",
-        ),
-        (
-            "save",
-            "This Redis instance is not configured to use an ACL file while it runs; SETUSER \
-             already stores users in the catalogue",
-        ),
-    ],
+    unsupported: &[],
 };
+
+/// Programs know Redis' words, and then go on without the file.
+const NO_FILE: &str = "ERR This Redis instance is not configured to use an ACL file";
+
+fn with_file(call: &Call<'_>, action: ConfigFile, otherwise: Value) -> Action {
+    let file = call.context.config.redis.as_ref().and_then(|redis| redis.acl_file());
+    if file.is_some() { Action::File(action) } else { otherwise.into() }
+}
 
 /// An edit to the users, applied to the catalogue that is current at each attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -87,6 +97,11 @@ pub enum Edit {
     /// Applies rules on top of the user's existing ones.
     Set(Bytes, Vec<Bytes>),
     Delete(Vec<Bytes>),
+    /// Sets the `listed` users, and deletes all others except `default` and the `kept` ones.
+    Replace {
+        listed: UserRules,
+        kept: BTreeSet<String>,
+    },
 }
 
 impl Edit {
@@ -94,29 +109,7 @@ impl Edit {
     pub fn change(&self, catalogue: &Catalogue, users: &Users) -> Result<(Change, Value), Refusal> {
         match self {
             Edit::Set(name, rules) => {
-                let stored = passwords::default_rules(&catalogue.users);
-                let mut is_configured =
-                    name == DEFAULT && (stored.is_some() || !catalogue.users.contains_key(name));
-                let mut user = match catalogue.users.get(name) {
-                    _ if is_configured => Passwords { rules: stored, ..users.passwords() }.default_user(),
-                    Some(text) => User::from_record(text),
-                    None => User::with_id(consort_process::random::number()),
-                };
-                for rule in users::parse_rules(rules).map_err(|invalid| Refusal::generic(invalid.0))? {
-                    let rule = Bytes::from(rule);
-                    is_configured &= !passwords::names_password(&rule);
-                    check_pattern(&rule).map_err(Refusal::generic)?;
-                    user.set(&rule).map_err(|reason| {
-                        Refusal::generic(format!(
-                            "Error in ACL SETUSER modifier '{}': {reason}",
-                            lossy(&redact_password(&rule))
-                        ))
-                    })?;
-                }
-                let record = match is_configured {
-                    true => passwords::default_record(user, &catalogue.passwords),
-                    false => user.record(),
-                };
+                let record = edited_record(name, rules, catalogue, users)?;
                 Ok((Change::Users(BTreeMap::from([(name.clone(), Some(record))])), Value::OK))
             }
             Edit::Delete(names) => {
@@ -127,6 +120,18 @@ impl Edit {
                     .collect();
                 let count = deleted.len();
                 Ok((Change::Users(deleted), integer(count)))
+            }
+            Edit::Replace { listed, kept } => {
+                let is_kept =
+                    |name: &Bytes| name == DEFAULT || kept.iter().any(|kept| name == kept.as_bytes());
+                let others = catalogue.users.iter().filter(|(name, _)| !is_kept(name));
+                let mut records = BTreeMap::from_iter(others.map(|(name, _)| (name.clone(), None)));
+                for (name, rules) in listed {
+                    let name = Bytes::from(name.clone());
+                    let rules = Vec::from_iter(rules.iter().cloned().map(Bytes::from));
+                    records.insert(name.clone(), Some(edited_record(&name, &rules, catalogue, users)?));
+                }
+                Ok((Change::Users(records), Value::OK))
             }
         }
     }
@@ -149,8 +154,41 @@ impl Edit {
                 Err(error("ERR The 'default' user cannot be removed"))
             }
             Edit::Delete(_) => Ok(()),
+            Edit::Replace { listed, .. } => {
+                listed.keys().try_for_each(|name| Edit::Set(name.clone().into(), Vec::new()).check())
+            }
         }
     }
+}
+
+fn edited_record(
+    name: &Bytes,
+    rules: &[Bytes],
+    catalogue: &Catalogue,
+    users: &Users,
+) -> Result<Bytes, Refusal> {
+    let stored = passwords::default_rules(&catalogue.users);
+    let mut is_configured = name == DEFAULT && (stored.is_some() || !catalogue.users.contains_key(name));
+    let mut user = match catalogue.users.get(name) {
+        _ if is_configured => Passwords { rules: stored, ..users.passwords() }.default_user(),
+        Some(text) => User::from_record(text),
+        None => User::with_id(consort_process::random::number()),
+    };
+    for rule in users::parse_rules(rules).map_err(|invalid| Refusal::generic(invalid.0))? {
+        let rule = Bytes::from(rule);
+        is_configured &= !passwords::names_password(&rule);
+        check_pattern(&rule).map_err(Refusal::generic)?;
+        user.set(&rule).map_err(|reason| {
+            Refusal::generic(format!(
+                "Error in ACL SETUSER modifier '{}': {reason}",
+                lossy(&redact_password(&rule))
+            ))
+        })?;
+    }
+    Ok(match is_configured {
+        true => passwords::default_record(user, &catalogue.passwords, &catalogue.parameters),
+        false => user.record(),
+    })
 }
 
 /// Refuses a new key or channel pattern that is slow to match. Stored users keep the patterns they have.

@@ -1,8 +1,7 @@
 //! `CONFIG`: the Redis parameters that apply to Consort, some of which can be changed at run time.
 //!
 //! Changes last until the node stops; permanent settings belong in the configuration file. The exceptions are
-//! `maxmemory-policy` and `notify-keyspace-events`, which are stored in the catalogue because any node may
-//! lead a key.
+//! `requirepass`, `maxmemory-policy` and `notify-keyspace-events`, which are stored in the catalogue.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,7 +19,7 @@ use consort_process::{fd_limit, log};
 use consort_resp::Value;
 
 use super::subcommand::{Container, Subcommand};
-use super::{Action, Call, Context, bulk, error, lossy, wrong_arity};
+use super::{Action, Call, ConfigEdit, Context, bulk, error, lossy, wrong_arity};
 
 struct Parameter {
     name: &'static str,
@@ -247,7 +246,10 @@ const PARAMETERS: &[Parameter] = &[
     },
     Parameter {
         name: "requirepass",
-        get: |context| context.settings.password().unwrap_or_default(),
+        get: |context| {
+            let mut known = context.settings.password().into_iter().chain(context.config.password.current());
+            known.find(|text| context.users.is_default_password(text)).unwrap_or_default()
+        },
         setter: Setter::Password,
     },
     fixed("save", |_| String::new(), ALWAYS_DURABLE),
@@ -483,25 +485,20 @@ fn set_checked(call: &Call<'_>) -> Result<Action, Value> {
     if sets_password && is_unverified && users.passwords().own.is_none() {
         return Err(error("CLUSTERDOWN this node cannot reach the catalogue, nothing was done"));
     }
-    let state = call.context.cluster.state();
-    let is_published = state.catalogue.is_some();
-    let action = if sets_password && is_published { Action::Password } else { Value::OK.into() };
     tuned.into_iter().for_each(|(parameter, value)| call.context.settings.tuning.set(parameter, value));
-    let mut shared = Vec::new();
+    let mut edit = ConfigEdit::default();
     for (parameter, value) in changes {
         match value {
             Checked::Notifications(filter) => {
-                shared.push(catalogue::Change::NotificationFilter(filter.letters()))
+                edit.changes.push(catalogue::Change::NotificationFilter(filter.letters()))
             }
-            Checked::Eviction(eviction) => shared.push(catalogue::Change::SetEviction(eviction)),
+            Checked::Eviction(eviction) => edit.changes.push(catalogue::Change::SetEviction(eviction)),
+            Checked::Password(password) => edit.password = Some(password),
             value => parameter.apply(value, call.context),
         }
     }
     call.context.check_client_memory();
-    Ok(match shared.len() {
-        0 | 1 => shared.pop().map_or(action, Action::Change),
-        _ => Action::Change(catalogue::Change::Sequence(shared)),
-    })
+    Ok(if edit == ConfigEdit::default() { Value::OK.into() } else { Action::Config(edit) })
 }
 
 fn find(name: &[u8]) -> Result<&'static Parameter, Value> {
@@ -522,7 +519,7 @@ enum Checked {
     Same,
     Number(u64),
     ClientMemory(Option<MaxMemory>),
-    Password(Option<String>),
+    Password(String),
     LogLevel(log::Filter),
     Redirect(Redirect),
     Notifications(NotificationFilter),
@@ -601,10 +598,7 @@ impl Parameter {
                 }
                 Some(redirect) => Ok(Checked::Redirect(redirect)),
             },
-            Setter::Password if context.users.has_default_record() => {
-                Err("the user 'default' is managed by ACL SETUSER; set its password there".into())
-            }
-            Setter::Password => Ok(Checked::Password((!value.is_empty()).then(|| value.to_string()))),
+            Setter::Password => Ok(Checked::Password(value.into())),
         }
     }
 
@@ -619,14 +613,10 @@ impl Parameter {
             (Checked::Number(number), Setter::Keepalive) => settings.keepalive.set(number),
             (Checked::Number(number), Setter::Clients) => settings.max_clients.set(number),
             (Checked::Number(number), _) => settings.output_buffer_bytes.set(number),
-            (Checked::Password(password), _) => {
-                context.users.set_password(password.as_deref());
-                settings.set_password(password);
-            }
             (Checked::ClientMemory(limit), _) => *settings.maxmemory_clients.write() = limit,
             (Checked::LogLevel(filter), _) => settings.set_log_filter(filter),
             (Checked::Redirect(redirect), _) => settings.set_redirect(redirect),
-            (Checked::Same | Checked::Notifications(_) | Checked::Eviction(_), _) => {}
+            (Checked::Same | Checked::Password(_) | Checked::Notifications(_) | Checked::Eviction(_), _) => {}
         }
     }
 }

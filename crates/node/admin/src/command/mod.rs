@@ -13,6 +13,7 @@ mod cluster;
 mod cluster_replies;
 mod command_log;
 mod config;
+mod config_edit;
 mod connection;
 mod consort;
 mod diagnostics;
@@ -42,6 +43,7 @@ use std::sync::Arc;
 
 pub use acl::Edit;
 use bytes::Bytes;
+pub use config_edit::ConfigEdit;
 use consort_cluster::catalogue::{Catalogue, Change};
 use consort_cluster::model::request::Admin;
 use consort_data::Command;
@@ -89,8 +91,9 @@ pub enum Action {
     /// Describe what a change of a keyspace would do.
     DryRun(ChangeBuilder),
     Users(Edit),
-    /// `CONFIG SET requirepass` changed this node's password. Reply `OK` once it is published to the cluster.
-    Password,
+    /// `CONFIG SET`: reply `OK` once the reachable nodes have applied it.
+    Config(ConfigEdit),
+    File(crate::operation::ConfigFile),
     Functions(functions::Edit),
     /// `NODE UPGRADE`: asks every member for its version.
     Upgrade(crate::operation::Upgrade),

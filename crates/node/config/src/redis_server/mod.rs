@@ -4,6 +4,7 @@
 
 mod directives;
 mod files;
+mod users;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -13,6 +14,7 @@ use consort_parse::{boolean, size};
 use self::directives::Directive;
 pub use self::directives::Directives;
 pub use self::files::Files;
+pub use self::users::UserRules;
 use crate::redis_names::{advice, is_among};
 use crate::{Address, ClientPort, Config, ConfigError, Loaded, RedisMode, Sources};
 
@@ -95,8 +97,7 @@ pub struct RedisServer {
     pub ignored: BTreeSet<String>,
     /// For `CONFIG SET`.
     pub parameters: BTreeMap<String, String>,
-    /// For `ACL SETUSER`.
-    pub users: BTreeMap<String, Vec<String>>,
+    pub users: UserRules,
     pub files: Files,
     /// The port or the socket's name, after which data folders are named. `None` if `CONSORT_DATA` counts.
     pub instance: Option<String>,
@@ -136,6 +137,12 @@ impl RedisServer {
         let unix_mode = from.text("unixsocketperm").filter(|mode| mode != "0");
         unix_mode.iter().for_each(|mode| from.set("listen.unix_mode", mode));
         from.limits();
+        let inline_users = from
+            .rest
+            .iter()
+            .filter(|it| it.name == "user")
+            .filter_map(|it| it.values.first().cloned())
+            .collect();
         let (ports, users, appends) =
             (from.ports(&given["bind"]), from.users()?, from.value("appendonly", "yes or no", boolean));
         let names = ["dbfilename", "appendfilename", "appenddirname"].map(|name| from.text_or_default(name));
@@ -190,7 +197,8 @@ impl RedisServer {
         if config.password.is_set() && users.contains_key("default") {
             warnings.push("the rules of the user default replace requirepass, as in Redis".into());
         }
-        config.redis = Some(RedisMode { ports, file: directives.file, given, is_transient: false });
+        config.redis =
+            Some(RedisMode { ports, file: directives.file, given, inline_users, is_transient: false });
         Ok(RedisServer {
             instance: Some(instance).filter(|_| !is_set("CONSORT_DATA") || dir_replaces(&config.data)),
             may_be_transient: !stores && is_alone && !is_set("CONSORT_LISTEN_PEER"),
@@ -330,24 +338,13 @@ impl Translation {
         ports
     }
 
-    fn users(&mut self) -> Result<BTreeMap<String, Vec<String>>, String> {
-        let (mut lines, mut users) = (self.take("user"), BTreeMap::new());
+    fn users(&mut self) -> Result<UserRules, String> {
+        let mut lines = self.take("user");
         if let Some(path) = self.text("aclfile") {
-            // This file has no quoting.
-            let split = |line: &str| Some(line.split_ascii_whitespace().map(String::from).collect());
-            lines.extend(directives::parse(&path, std::fs::File::open(&path), split)?);
+            lines.extend(users::acl_lines(&path, std::fs::File::open(&path))?);
         }
         let has_channels = self.choice("acl-pubsub-default", "resetchannels", "allchannels");
-        for Directive { place, name, values } in lines {
-            match values.split_first().filter(|(user, _)| name == "user" && !users.contains_key(*user)) {
-                Some((user, rules)) => {
-                    let first = ["reset", if has_channels { "allchannels" } else { "resetchannels" }];
-                    users.insert(user.clone(), [&first.map(String::from), rules].concat());
-                }
-                None => self.problems.push(format!("{place}: accepted: user NAME RULES, once for each user")),
-            }
-        }
-        Ok(users)
+        Ok(users::collect(lines, has_channels, &mut self.problems))
     }
 
     /// Returns the parameters, and the names of the ignored settings.

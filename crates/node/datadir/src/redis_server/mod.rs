@@ -3,17 +3,16 @@
 //! A marker is in the folder from its creation until just before its first client. A folder with the marker
 //! may hold a part of Redis' files and nothing else, so the next start empties it.
 
+pub mod applied;
 mod place;
 mod record;
 
-use std::collections::BTreeMap;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use consort_config::redis_server::RedisServer;
 use consort_config::{Config, Secret};
-use sha2::{Digest, Sha256};
 
 use self::place::Place;
 pub use self::record::DumpFile;
@@ -22,7 +21,6 @@ use crate::identity::{self, replace_file};
 use crate::{Error, format};
 
 const MARKER: &str = "loading";
-const SETTINGS: &str = "redis-settings";
 /// The subfolder with the [`Record`], and with the lock of the server that has chosen the folder.
 const CLAIM: &str = "redis-files";
 
@@ -108,29 +106,6 @@ impl RedisFolder {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
             text => Ok(text.map_err(Error::io("read", &path))?.trim().into()),
         }
-    }
-
-    /// The settings that earlier starts have put into the catalogue, with the [digests](Self::digest) of
-    /// their values. An empty digest means that the value is unknown.
-    pub fn settings(&self) -> Result<BTreeMap<String, String>, Error> {
-        let entry = |line: &str| {
-            let (name, digest) = line.rsplit_once('=').unwrap_or((line, ""));
-            (name.into(), digest.into())
-        };
-        Ok(self.read(SETTINGS)?.lines().map(entry).collect())
-    }
-
-    /// Values hold passwords.
-    pub fn digest(value: &str) -> String {
-        Sha256::digest(value).iter().map(|byte| format!("{byte:02x}")).collect()
-    }
-
-    pub fn record_settings(&self, settings: &BTreeMap<String, String>) -> Result<(), Error> {
-        if *settings == self.settings()? {
-            return Ok(());
-        }
-        let lines: String = settings.iter().map(|(name, digest)| format!("{name}={digest}\n")).collect();
-        replace_file(&self.path.join(SETTINGS), lines.as_bytes())
     }
 
     /// Must succeed before the first client is served.

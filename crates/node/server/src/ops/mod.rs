@@ -4,6 +4,7 @@ pub mod acl;
 pub mod admit;
 pub mod backup;
 pub mod catalogue;
+pub mod configuration;
 pub mod dry_run;
 pub mod error;
 pub mod export;

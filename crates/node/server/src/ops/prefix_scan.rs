@@ -103,9 +103,7 @@ pub async fn change(
     if planted::has(planted::Mutant::RepliesBeforeApplied) {
         return Ok(());
     }
-    // Keyspace notifications are emitted by each key's leader, so every node needs the new filter.
-    if changes_keyspaces(change) || matches!(change, Change::NotificationFilter(_) | Change::KeyspaceMove(_))
-    {
+    if changes_keyspaces(change) || matches!(change, Change::KeyspaceMove(_)) {
         wait_until_applied(worker, catalogue.epoch).await;
     }
     let Change::CreateKeyspace { prefix, policy, .. } = change else { return Ok(()) };

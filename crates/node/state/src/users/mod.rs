@@ -215,23 +215,21 @@ impl Users {
         self.all.read().contains_key(DEFAULT)
     }
 
+    /// Whether this is one of the default user's passwords, even if that user is disabled.
+    pub fn is_default_password(&self, password: &str) -> bool {
+        let rule = passwords::to_rules(&[password.into()]);
+        self.default_user().passwords().iter().any(|hash| *hash == rule[1..])
+    }
+
     /// Whether a connection may start as `default` without a password.
     pub fn is_open(&self) -> bool {
         self.default_user().is_open()
     }
 
-    /// Changes the password of this node. Removing it also withdraws it from the cluster.
-    pub fn set_password(&self, password: Option<&str>) {
-        self.set_passwords(password.as_slice());
-    }
-
-    /// Like [`Users::set_password`], with the second password of a rotation if there is one.
+    /// Sets this node's configured password, with the second password of a rotation if there is one.
     pub fn set_passwords(&self, accepted: &[impl AsRef<str>]) {
         let hash = |index: usize| accepted.get(index).map(|text| hash_password(text.as_ref().as_bytes()));
-        self.change_passwords(|passwords| {
-            (passwords.own, passwords.second) = (hash(0), hash(1));
-            passwords.is_withdrawn = accepted.is_empty();
-        });
+        self.change_passwords(|passwords| (passwords.own, passwords.second) = (hash(0), hash(1)));
     }
 
     pub fn passwords(&self) -> Passwords {

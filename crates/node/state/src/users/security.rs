@@ -64,9 +64,13 @@ pub fn warnings(context: &Context, is_open: bool) -> Vec<String> {
                 );
             }
             continue;
-        } else if name == "password" && context.settings.password() != secret.current() {
-            // `CONFIG SET requirepass` has replaced it.
-            accepted = context.settings.password().into_iter().collect();
+        } else if name == "password" && context.users.passwords().shared.is_some() {
+            if !accepted.iter().all(|password| context.users.is_default_password(password)) {
+                let warning = "the configured password is not in effect, because the cluster's has changed";
+                warnings.push(format!("{warning}; update or remove it"));
+            }
+            accepted.extend(context.settings.password().filter(|given| !accepted.contains(given)));
+            accepted.retain(|password| context.users.is_default_password(password));
         }
         if accepted.iter().any(|secret| secret.chars().count() < MIN_SECRET_CHARACTERS) {
             warnings.push(format!(

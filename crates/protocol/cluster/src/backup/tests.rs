@@ -119,6 +119,7 @@ impl Source {
         catalogue.users.insert("ann".into(), "on ~*".into());
         catalogue.libraries.insert("lib".into(), "code".into());
         catalogue.passwords.insert(NodeId(1), [7; 32]);
+        catalogue.parameters.set("requirepass", "nopass");
         self.records.push(Record::from_catalogue(&catalogue));
         let mark = |index: u64, digest: Digest| Mark {
             position: at(index),
@@ -211,6 +212,7 @@ fn version_1_is_read() {
         (&b"on ~*"[..], &b"code"[..])
     );
     assert!(metadata.passwords.is_empty(), "the nodes' passwords are not backed up");
+    assert!(metadata.parameters.values.is_empty());
     assert_eq!(
         replay.cut().map(|cut| (cut.time_ms, &cut.missing[..])),
         Some((NOW_MS, &["n3".to_owned()][..]))

@@ -129,6 +129,7 @@ pub enum Change {
     /// Sets the rules of users; `None` deletes the user.
     Users(BTreeMap<Bytes, Option<Bytes>>),
     Passwords(BTreeMap<NodeId, [u8; 32]>),
+    Parameters(super::Parameters),
     /// Sets the source of function libraries; `None` deletes the library.
     Libraries(BTreeMap<Bytes, Option<Bytes>>),
     NotificationFilter(String),
@@ -396,6 +397,11 @@ impl Change {
             Change::Passwords(hashes) => {
                 catalogue.passwords.clone_from(hashes);
                 touched.insert(Record::Passwords);
+                Ok(())
+            }
+            Change::Parameters(parameters) => {
+                catalogue.parameters.clone_from(parameters);
+                touched.insert(Record::Parameters);
                 Ok(())
             }
             Change::NotificationFilter(flags) => {

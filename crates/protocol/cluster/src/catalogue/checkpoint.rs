@@ -16,5 +16,6 @@ impl Catalogue {
             || self.former_copies.salvage != checkpointed.former_copies.salvage
             || !self.groups.all_merged().eq(checkpointed.groups.all_merged())
             || (&self.users, &self.passwords) != (&checkpointed.users, &checkpointed.passwords)
+            || self.parameters.values != checkpointed.parameters.values
     }
 }

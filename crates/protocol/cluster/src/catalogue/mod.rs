@@ -41,6 +41,7 @@ mod local_reads;
 mod locality;
 mod lost_regions;
 mod min_in_sync;
+mod parameters;
 pub mod plan;
 mod raft_groups;
 mod read_replicas;
@@ -97,6 +98,7 @@ pub use keyspaces::MAX_GROUPS;
 pub use last_backup::LastBackup;
 pub use libraries::check_libraries;
 pub use lineage::Lineage;
+pub use parameters::{Configured, ParameterValue, Parameters};
 pub use record::{Reader, Record, RecordError, epoch_of, load, read_epoch};
 pub use repair::{Finish, Repair, first_of_generation, generation};
 pub use replication_factor::MAX_FACTOR;
@@ -147,6 +149,7 @@ pub struct Catalogue {
     /// The SHA-256 of each member's configured password. While this is not empty, every node requires a
     /// password.
     pub passwords: BTreeMap<NodeId, [u8; 32]>,
+    pub parameters: Parameters,
     /// The source of each function library, by name. Only the server interprets it.
     pub libraries: BTreeMap<Bytes, Bytes>,
     /// The keyspace notifications to publish, as `notify-keyspace-events` flags.

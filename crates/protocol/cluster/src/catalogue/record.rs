@@ -48,6 +48,7 @@ pub enum Record {
     User(Bytes),
     DeletedUsers,
     Passwords,
+    Parameters,
     LastBackup,
     FirstFolder,
     LocalReads,
@@ -101,7 +102,9 @@ impl Record {
             | MemoryLimit(_) | Growth | RaftGroup(_) | WitnessNodes | RegionPolicy(_) | FormerCopies
             | Feeds | Gathered | ScanRestarts | Version | FirstFolder | LocalReads | Abandoned
             | AutomaticFactor | AckRegions | Home | EvictForCopies => crate::model::version::Version::OLDEST,
-            Reservations | DeletedUsers | Imports | RaisedAckRegions => crate::model::version::Version::V6,
+            Reservations | DeletedUsers | Imports | RaisedAckRegions | Parameters => {
+                crate::model::version::Version::V6
+            }
         }
     }
 
@@ -128,6 +131,7 @@ impl Record {
             Record::DeletedUsers => key.put_slice(b"deleted-users"),
             Record::Imports => key.put_slice(b"imports"),
             Record::Passwords => key.put_slice(b"passwords"),
+            Record::Parameters => key.put_slice(b"parameters"),
             Record::Regions => key.put_slice(b"regions"),
             Record::EvictForCopies => key.put_slice(b"evict-for-copies"),
             Record::Home => key.put_slice(b"home"),
@@ -199,6 +203,7 @@ impl Record {
             b"deleted-users" => Record::DeletedUsers,
             b"imports" => Record::Imports,
             b"passwords" => Record::Passwords,
+            b"parameters" => Record::Parameters,
             b"regions" => Record::Regions,
             b"evict-for-copies" => Record::EvictForCopies,
             b"home" => Record::Home,
@@ -277,6 +282,9 @@ impl Record {
             Record::Feeds => (!catalogue.feeds.is_empty()).then(|| encode(&catalogue.feeds)),
             Record::DeletedUsers => catalogue.may_have_deleted_users.then(|| encode(&true)),
             Record::Passwords => (!catalogue.passwords.is_empty()).then(|| encode(&catalogue.passwords)),
+            Record::Parameters => {
+                Some(&catalogue.parameters).filter(|it| **it != Default::default()).map(encode)
+            }
             Record::NotificationFilter => {
                 (!catalogue.notification_filter.is_empty()).then(|| encode(&catalogue.notification_filter))
             }
@@ -337,6 +345,7 @@ impl Record {
             Record::DeletedUsers,
             Record::Imports,
             Record::Passwords,
+            Record::Parameters,
             Record::LastBackup,
             Record::FirstFolder,
             Record::LocalReads,
@@ -590,6 +599,7 @@ fn decode_all<'t>(
             Record::Feeds => catalogue.feeds = decode(&record, bytes)?,
             Record::DeletedUsers => catalogue.may_have_deleted_users = decode(&record, bytes)?,
             Record::Passwords => catalogue.passwords = decode(&record, bytes)?,
+            Record::Parameters => catalogue.parameters = decode(&record, bytes)?,
             Record::NotificationFilter => catalogue.notification_filter = decode(&record, bytes)?,
             Record::Regions => catalogue.regions = decode(&record, bytes)?,
             Record::EvictForCopies => catalogue.evict_for_copies = decode(&record, bytes)?,

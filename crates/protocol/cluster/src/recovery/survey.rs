@@ -215,7 +215,7 @@ impl Survey {
 }
 
 fn is_public(record: &Record) -> bool {
-    !matches!(record, Record::User(_) | Record::Passwords | Record::Library(_))
+    !matches!(record, Record::User(_) | Record::Passwords | Record::Parameters | Record::Library(_))
 }
 
 /// Encodes a [`Survey`] or a list of [`Order`]s.

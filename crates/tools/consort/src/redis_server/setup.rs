@@ -1,18 +1,17 @@
 //! Applies Redis' users and parameters and loads its data, before the node admits clients.
 //!
-//! A lone node applies all of them, as Redis does. One with other members applies only what has changed in
-//! its configuration, so that its restart undoes nothing for the cluster, and needs no majority.
+//! It applies only the users and shared settings that have changed in its configuration, so that its restart
+//! undoes no command, and needs no majority.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use consort_client::connection::{Connection, Login};
 use consort_client::status::{Status, text};
 use consort_resp::{ErrorCode, Value};
-use consort_server::RedisFolder;
 use consort_server::config::MaxMemory;
 use consort_server::config::redis_server::RedisServer;
+use consort_server::{RedisFolder, applied};
 
 /// The parameters that the catalogue stores, with their defaults.
 const STORED: [(&str, &str); 2] = [("maxmemory-policy", "noeviction"), ("notify-keyspace-events", "")];
@@ -28,9 +27,10 @@ pub async fn run(server: &RedisServer, folder: &RedisFolder, login: &Login) -> R
         ready = call(login, &["DBSIZE"]) => ready.and(has_peers(login).await)?,
         found = await_peers(login) => found.map(|()| true)?,
     };
-    let (earlier, current) = (folder.settings()?, stored_settings(server));
+    let (data, current) = (&server.config.data, stored_settings(server));
+    // A first start that did not finish has left its record, but not its catalogue.
+    let earlier = if folder.is_new { applied::Digests::new() } else { applied::load(data)? };
     let is_changed = |name: &str| earlier.get(name) != current.get(name);
-    let is_due = |name: &str| !has_peers || is_changed(name);
     if has_peers && earlier != current {
         // Until there is a majority, restoring the former file must still help.
         tracing::info!("changed users and shared settings need a majority; undo them to start without one");
@@ -39,7 +39,7 @@ pub async fn run(server: &RedisServer, folder: &RedisFolder, login: &Login) -> R
     let mut pending = earlier.clone();
     pending.extend(current.clone());
     pending.iter_mut().filter(|(name, _)| is_changed(name)).for_each(|(_, digest)| digest.clear());
-    folder.record_settings(&pending)?;
+    applied::store(data, &pending)?;
 
     // What has left the configuration must leave the catalogue too.
     let mut users = server.users.clone();
@@ -55,19 +55,13 @@ pub async fn run(server: &RedisServer, folder: &RedisFolder, login: &Login) -> R
             None => drop(call(login, &["ACL", "DELUSER", name.trim_start_matches("user ")]).await?),
         }
     }
-    for (name, rules) in users.iter().filter(|(name, _)| is_due(&format!("user {name}"))) {
+    for (name, rules) in users.iter().filter(|(name, _)| is_changed(&format!("user {name}"))) {
         let command = ["ACL", "SETUSER", name].into_iter().chain(rules.iter().map(String::as_str));
         call(login, &Vec::from_iter(command)).await.map_err(|reason| format!("user {name}: {reason}"))?;
     }
     if !users.contains_key("default") {
-        // `CONFIG SET` is refused once the default user has rules of its own.
-        if server.clears_password
-            && is_due(PASSWORD)
-            && call(login, &["CONFIG", "SET", PASSWORD, ""]).await.is_err()
-        {
-            call(login, &["ACL", "SETUSER", "default", "nopass"]).await?;
-        }
-        apply_password(server.config.password.current(), is_due(PASSWORD), login).await?;
+        // On a new folder, the password is this node's own, and must not replace that of a cluster.
+        apply_password(server, is_changed(PASSWORD) && !folder.is_new, login).await?;
     }
 
     let file = server.files.existing.first().filter(|_| folder.is_new);
@@ -83,26 +77,27 @@ pub async fn run(server: &RedisServer, folder: &RedisFolder, login: &Login) -> R
     }
     // An eviction policy would have dropped keys during the load.
     for (name, value) in
-        server.parameters.iter().filter(|(name, _)| !current.contains_key(*name) || is_due(name))
+        server.parameters.iter().filter(|(name, _)| !current.contains_key(*name) || is_changed(name))
     {
         call(login, &["CONFIG", "SET", name, value]).await?;
     }
     if file.is_some() {
         call(login, &["CONFIG", "SET", "maxmemory", &limit.to_string()]).await?;
     }
-    folder.record_settings(&current)?;
+    applied::store(data, &current)?;
     call(login, &["CONFIG", "RESETSTAT"]).await?;
     call(login, &["SLOWLOG", "RESET"]).await?;
     Ok(folder.finish()?)
 }
 
-/// The configuration's part of the catalogue, as [`RedisFolder::settings`] lists it.
-fn stored_settings(server: &RedisServer) -> BTreeMap<String, String> {
-    let users = server.users.iter().map(|(name, rules)| (format!("user {name}"), rules.join("\n")));
+/// The configuration's part of the catalogue.
+fn stored_settings(server: &RedisServer) -> applied::Digests {
     let parameters =
-        STORED.iter().filter_map(|(name, _)| Some((name.to_string(), server.parameters.get(*name)?.clone())));
-    let password = server.config.password.current().map(|text| (PASSWORD.into(), text));
-    users.chain(parameters).chain(password).map(|(name, value)| (name, RedisFolder::digest(&value))).collect()
+        STORED.iter().filter_map(|(name, _)| Some((*name, server.parameters.get(*name)?.clone())));
+    let password = server.config.password.current().or(server.clears_password.then(String::new));
+    let values = parameters.chain(password.map(|text| (PASSWORD, text)));
+    let digests = values.map(|(name, value)| (name.into(), applied::digest(&value)));
+    digests.chain(applied::of_users(&server.users)).collect()
 }
 
 async fn has_peers(login: &Login) -> Result<bool, String> {
@@ -120,23 +115,24 @@ async fn await_peers(login: &Login) -> Result<(), String> {
     }
 }
 
-/// As in Redis, a start ends whatever `ACL SETUSER` has put in the place of `requirepass`. Unless that
-/// is due, it only ends `nopass`.
-async fn apply_password(password: Option<String>, is_due: bool, login: &Login) -> Result<(), String> {
+/// A changed `requirepass` replaces whatever commands have put in its place. An unchanged one only ends
+/// `nopass`.
+async fn apply_password(server: &RedisServer, is_changed: bool, login: &Login) -> Result<(), String> {
     let Value::Array(users) = call(login, &["ACL", "LIST"]).await? else {
         return Err("cannot list the users".into());
     };
     let is_open =
         |line: String| line.starts_with("user default ") && line.split(' ').any(|rule| rule == "nopass");
     let is_open = users.iter().filter_map(text).any(is_open);
-    let Some(password) = password else {
-        if !is_open {
-            tracing::warn!("an earlier password still applies; CONFIG SET requirepass \"\" removes it");
-        }
-        return Ok(());
+    let password = server.config.password.current().unwrap_or_default();
+    let is_due = match password.is_empty() {
+        true => !is_open && is_changed && server.clears_password,
+        false => is_open || (is_changed && call(login, &["AUTH", "default", &password]).await.is_err()),
     };
-    if is_open || (is_due && call(login, &["AUTH", "default", &password]).await.is_err()) {
-        call(login, &["ACL", "SETUSER", "default", "resetpass", &format!(">{password}")]).await?;
+    if is_due {
+        call(login, &["CONFIG", "SET", PASSWORD, &password]).await?;
+    } else if password.is_empty() && !is_open {
+        tracing::warn!("an earlier password still applies; CONFIG SET requirepass \"\" removes it");
     }
     Ok(())
 }

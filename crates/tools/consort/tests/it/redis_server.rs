@@ -135,6 +135,47 @@ fn no_restart_leaves_a_protected_server_open() {
 }
 
 #[test]
+fn acl_save_and_load_use_the_file_and_a_restart_undoes_no_command() {
+    let site = Site::new();
+    site.write("redis.conf", "aclfile users.acl\nrequirepass old\nuser inline on >i +ping");
+    site.write(
+        "users.acl",
+        "user ann on >a1 ~* +get (~b* +set)\nuser bob on >b ~* +get\nuser cy on >c +ping",
+    );
+    let admits = |login: &str| site.call(&format!("AUTH {login}")) == Value::OK;
+    let server = site.start("redis.conf");
+    let changes = "AUTH old; ACL SETUSER ann resetpass >a2; ACL DELUSER bob; CONFIG SET requirepass new";
+    assert_eq!(site.call(&format!("{changes}; ACL SAVE")), Value::OK);
+    let saved = fs::read_to_string(site.0.join("users.acl")).unwrap();
+    assert!(saved.contains("user ann on #") && !saved.contains("bob"), "{saved}");
+    assert_eq!(site.call("AUTH new; ACL DELUSER cy"), Value::Integer(1));
+    drop(server);
+
+    let server = site.start("redis.conf");
+    assert_eq!(["ann a1", "bob b", "cy c", "old"].map(admits), [false; 4]);
+    assert_eq!(["ann a2", "inline i", "new"].map(admits), [true; 3]);
+    let mut ann = Client::connect(site.1).unwrap();
+    assert_eq!(ann.call("AUTH ann a2"), Value::OK);
+    for wrong in ["user dan on >hunter2 +nonsense", "user inline on", "dan >hunter2"] {
+        site.write("users.acl", format!("user eve on >e\n{wrong}"));
+        let reply = site.call("AUTH new; ACL LOAD");
+        assert!(is_error(&reply, "ERR") && !format!("{reply:?}").contains("hunter2"), "{reply:?}");
+        assert_eq!(["ann a2", "eve e"].map(admits), [true, false], "{wrong}");
+    }
+    site.write("users.acl", format!("{saved}user dan on >d"));
+    assert_eq!(site.call("AUTH new; ACL SETUSER extra on >x; ACL LOAD"), Value::OK);
+    assert_eq!(["dan d", "cy c", "inline i", "extra x"].map(admits), [true, true, true, false]);
+    assert_eq!(ann.call("SET b 1"), Value::OK);
+    assert_eq!(site.call("AUTH new; ACL DELUSER dan"), Value::Integer(1));
+    drop(server);
+    let _server = site.start("redis.conf");
+    assert!(!admits("dan d"));
+    site.write("users.acl", "");
+    assert_eq!(site.call("AUTH new; ACL LOAD"), Value::OK);
+    assert!(!admits("ann a2") && is_error(&site.call("GET b"), "NOAUTH"));
+}
+
+#[test]
 fn leftovers_of_earlier_settings_are_named() {
     let site = Site::new();
     site.write("appendonly.aof", request("SET deleted 1"));

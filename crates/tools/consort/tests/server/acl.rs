@@ -110,11 +110,8 @@ fn default_user_can_be_disabled() {
     };
     (0..3).for_each(wait_for_noauth);
     root.call_until_ok("ACL SETUSER default resetpass");
-    assert_eq!(
-        error_of(&root.call("CONFIG SET requirepass x")),
-        "ERR CONFIG SET failed (possibly related to argument 'requirepass') - the user 'default' is managed by ACL \
-         SETUSER; set its password there"
-    );
+    root.call_until_ok("CONFIG SET requirepass x");
+    assert!(is_error(&cluster.client(2).call("AUTH x"), "WRONGPASS"), "the user stays disabled");
     // Existing connections stay, as in Redis. After a restart, a node admits nobody until it has loaded the
     // users.
     assert_eq!(early.call("PING"), Value::Simple("PONG".into()));

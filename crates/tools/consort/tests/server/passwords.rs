@@ -2,10 +2,12 @@
 
 use consort_resp::Value;
 
-use crate::support::client::{bulk, is_error};
+use crate::support::client::{bulk, elements, is_error};
+use crate::support::versions::format_at_version;
 use crate::support::{Client, Cluster, eventually};
 
 const PASSWORD: &str = "password = \"secret\"";
+const NEXT: &str = "password = \"next\"";
 const SMALL: &str =
     "partitions = 1\nstorage.segment_bytes = \"1MiB\"\npeer_secret = \"peers\"\ndevelopment.faults = \"yes\"";
 
@@ -59,8 +61,8 @@ fn start_protected() -> Cluster {
     let mut cluster = Cluster::prepare(3, &format!("{PASSWORD}\n{SMALL}"));
     cluster.nodes.iter_mut().for_each(|node| node.start(&["--bootstrap"]));
     for node in 0..3 {
-        // Answered once the catalogue has this node's password.
-        login(&cluster, node, "secret").call_until_ok("CONFIG SET requirepass secret");
+        // Answered once the catalogue has this node's configuration. The nodes keep their own passwords.
+        login(&cluster, node, "secret").call_until_ok("CONFIG SET maxmemory-policy noeviction");
     }
     cluster
 }
@@ -69,6 +71,63 @@ fn restart_without_password(cluster: &mut Cluster, node: usize, start: &[&str]) 
     cluster.nodes[node].kill();
     cluster.nodes[node].reconfigure(PASSWORD, "");
     cluster.nodes[node].start(start);
+}
+
+fn restart_with(cluster: &mut Cluster, node: usize, from: &str, to: &str) {
+    cluster.nodes[node].kill();
+    cluster.nodes[node].reconfigure(from, to);
+    cluster.nodes[node].start(&[]);
+}
+
+#[track_caller]
+fn assert_only(cluster: &Cluster, password: &str, former: &str) {
+    for node in 0..cluster.nodes.len() {
+        login(cluster, node, password);
+        assert!(is_error(&cluster.client(node).call(&format!("AUTH {former}")), "WRONGPASS"), "node {node}");
+    }
+}
+
+#[test]
+fn config_set_replaces_the_password_everywhere_until_a_file_changes() {
+    let mut cluster = start_protected();
+    let mut admin = login(&cluster, 0, "secret");
+    admin.call_until_ok("CONFIG SET requirepass new");
+    for node in 0..3 {
+        assert!(is_error(&cluster.client(node).call("AUTH secret"), "WRONGPASS"), "node {node}");
+    }
+    let shown = |node| elements(&login(&cluster, node, "new").call("CONFIG GET requirepass"))[1].clone();
+    assert_eq!([0, 1].map(shown), [bulk("new"), bulk("")]);
+    assert!(format!("{:?}", admin.call("CONSORT STATUS")).contains("password is not in effect"));
+
+    // Every file still has the old password, also that of a rebuilt node and of a new one.
+    cluster.nodes.iter_mut().for_each(|node| node.kill());
+    cluster.nodes.iter_mut().for_each(|node| node.start(&[]));
+    assert_only(&cluster, "new", "secret");
+    cluster.nodes[2].kill();
+    cluster.nodes[2].start(&["--rebuild"]);
+    let joined = cluster.add(&format!("{PASSWORD}\n{SMALL}"));
+    cluster.join(joined, 0);
+    assert_only(&cluster, "new", "secret");
+
+    restart_with(&mut cluster, 1, PASSWORD, NEXT);
+    assert_only(&cluster, "next", "new");
+    login(&cluster, 0, "next").call_until_ok("ACL SETUSER default resetpass >third -keys");
+    login(&cluster, 0, "third").call_until_ok("CONFIG SET requirepass fourth");
+    assert_only(&cluster, "fourth", "third");
+    assert!(is_error(&login(&cluster, 2, "fourth").call("KEYS *"), "NOPERM"));
+}
+
+#[test]
+fn config_set_replaces_the_password_everywhere_during_an_upgrade() {
+    let mut cluster =
+        format_at_version(consort_cluster::Version::OLDEST.0, 2, &format!("{PASSWORD}\n{SMALL}"));
+    cluster.nodes.iter_mut().for_each(|node| node.start(&[]));
+    let mut admins = [0, 1].map(|node| login(&cluster, node, "secret"));
+    admins[0].call_until_ok("CONFIG SET requirepass new");
+    assert_only(&cluster, "new", "secret");
+    admins[0].call_until_success("NODE UPGRADE FINALIZE");
+    admins[1].call_until_ok("CONFIG SET maxmemory-policy noeviction");
+    assert_only(&cluster, "new", "secret");
 }
 
 #[test]
@@ -118,8 +177,7 @@ fn only_a_command_removes_the_password() {
         // The first node to restart has no peers.
         assert_protected(&cluster, node);
     }
-    let mut admins = [0, 1, 2].map(|node| login(&cluster, node, "secret"));
-    admins.iter_mut().for_each(|admin| admin.call_until_ok("CONFIG SET requirepass "));
+    login(&cluster, 1, "secret").call_until_ok("CONFIG SET requirepass ");
     (0..3).for_each(|node| eventually("an open node", || is_open(&cluster, node).then_some(())));
 }
 
@@ -137,15 +195,14 @@ fn password_is_rotated_node_by_node() {
     let mut cluster = start_protected();
     restart_without_password(&mut cluster, 2, &[]);
     let mut old = login(&cluster, 2, "secret");
-    login(&cluster, 0, "secret").call_until_ok("CONFIG SET requirepass next");
+    restart_with(&mut cluster, 0, PASSWORD, NEXT);
+    login(&cluster, 0, "next");
     assert!(is_error(&cluster.client(0).call("AUTH secret"), "WRONGPASS"));
     login(&cluster, 1, "secret");
     login(&cluster, 2, "secret");
     login(&cluster, 2, "next");
 
-    cluster.nodes[1].kill();
-    cluster.nodes[1].reconfigure(PASSWORD, "password = \"next\"");
-    cluster.nodes[1].start(&[]);
+    restart_with(&mut cluster, 1, PASSWORD, NEXT);
     login(&cluster, 1, "next");
     eventually("the old password to be rejected", || {
         is_error(&cluster.client(2).call("AUTH secret"), "WRONGPASS").then_some(())

@@ -298,7 +298,6 @@ fn errors_have_the_words_of_redis() {
         ("ACL GENPASS x", "ERR value is not an integer or out of range"),
         ("CONFIG SET timeout -1", "argument must be between 0 and 2147483647 inclusive"),
         ("ACL LOAD", "This Redis instance is not configured to use an ACL file"),
-        ("ACL SAVE", "This Redis instance is not configured to use an ACL file"),
         ("CONFIG REWRITE", "The server is running without a config file"),
     ] {
         assert!(Fixture::new(&[]).error(command).contains(words), "{command}");
@@ -415,14 +414,17 @@ fn config_set_changes_all_or_nothing() {
     assert_eq!(fixture.error("CONFIG SET timeout 1 timeout 2"), failed("timeout", "duplicate parameter"));
     assert_eq!(fixture.reply("CONFIG SET proto-max-bulk-len 1mb"), Value::OK);
     assert_eq!(fixture.context.settings.bulk_bytes.get(), 1 << 20);
-    fixture.reply("CONFIG SET requirepass new");
-    assert!(!fixture.context.users.is_open());
+    assert!(fixture.error("CONFIG SET requirepass new timeout x").contains("'timeout'"));
+    assert!(fixture.context.users.is_open());
 }
 
 #[test]
 fn notify_keyspace_events_changes_the_catalogue() {
     let mut fixture = Fixture::new(&[]);
-    let change = |letters: &str| Action::Change(Change::NotificationFilter(letters.into()));
+    let change = |letters: &str| {
+        let changes = vec![Change::NotificationFilter(letters.into())];
+        Action::Config(super::ConfigEdit { changes, ..Default::default() })
+    };
     assert_eq!(fixture.action("CONFIG SET notify-keyspace-events KEA timeout 7"), change("AKE"));
     assert_eq!(fixture.context.settings.idle_timeout_ms.get(), 7_000);
     assert_eq!(fixture.action("CONFIG SET notify-keyspace-events "), change(""));

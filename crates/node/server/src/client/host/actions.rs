@@ -14,11 +14,10 @@ use consort_data::Command;
 use consort_resp::Value;
 use consort_session::dispatch::{COMMAND_OVERHEAD_BYTES, Diagnostics};
 use consort_session::replies::Finisher;
-use consort_state::users;
 
 use super::{Dispatch, Step, admission, scripts};
-use crate::ops::acl::passwords;
-use crate::ops::catalogue::{NOT_READ, change_catalogue, wait_until_applied};
+use crate::ops::catalogue::NOT_READ;
+use crate::ops::configuration;
 use crate::ops::error::OpError;
 use crate::peer::script_exchange::query_clients;
 use crate::worker::inbox::{Delivery, KeysInSlot};
@@ -74,7 +73,8 @@ pub(super) fn run_local(dispatch: &mut Dispatch, command: &'static Command, argu
         | Action::BuildChange(_)
         | Action::DryRun(_)
         | Action::Users(_)
-        | Action::Password
+        | Action::Config(_)
+        | Action::File(_)
         | Action::Functions(_)
         | Action::Scripts(..)
         | Action::QueryClients(_)
@@ -123,7 +123,8 @@ pub(super) fn run_in_transaction(
         action @ (Action::Change(_)
         | Action::BuildChange(_)
         | Action::Users(_)
-        | Action::Password
+        | Action::Config(_)
+        | Action::File(_)
         | Action::Functions(_)
         | Action::Scripts(..)
         | Action::QueryClients(_)
@@ -188,27 +189,18 @@ pub(super) fn begin_action(dispatch: &mut Dispatch, action: Action) {
                 async move { change_reply(crate::ops::dry_run::run(&worker, &builder).await) },
             )
         }
-        Action::Users(edit) => reply_with(dispatch, async move {
-            let reply = std::cell::Cell::new(Value::OK);
-            let users = worker.node.context.users.clone();
-            let change = |catalogue: &Catalogue| {
-                let (change, answer) = edit.change(catalogue, &users)?;
-                reply.set(answer);
-                Ok(change)
-            };
-            let changed = change_catalogue(&worker, &change).await;
-            if let Ok(catalogue) = &changed {
-                let _ = tokio::time::timeout(
-                    users::PROPAGATION_TIMEOUT,
-                    wait_until_applied(&worker, catalogue.epoch),
-                )
-                .await;
-            }
-            change_reply(changed.map(|_| reply.into_inner()))
-        }),
-        Action::Password => reply_with(dispatch, async move {
-            change_reply(passwords::announce(&worker).await.map(|()| Value::OK))
-        }),
+        Action::Users(edit) => {
+            reply_with(
+                dispatch,
+                async move { change_reply(configuration::edit_users(&worker, &edit).await) },
+            );
+        }
+        Action::Config(edit) => {
+            reply_with(dispatch, async move { change_reply(configuration::set(&worker, edit).await) });
+        }
+        Action::File(action) => {
+            reply_with(dispatch, async move { change_reply(configuration::use_file(&worker, action).await) });
+        }
         Action::Functions(edit) => {
             reply_with(dispatch, async move { change_reply(scripts::change_libraries(&worker, edit).await) });
         }

@@ -1,71 +1,54 @@
-//! Publishes this node's [password](consort_state::users::passwords) in the catalogue.
+//! Publishes this node's [password](consort_state::users::passwords) and the rest of its
+//! [configuration](consort_state::parameters) in the catalogue.
 
 use std::rc::Rc;
 use std::time::Duration;
 
+use consort_cluster::Version;
 use consort_cluster::catalogue::{Catalogue, Change};
-use consort_state::Shared;
-use consort_state::users::DEFAULT;
-use consort_state::users::passwords::{default_record, default_rules};
+use consort_state::users::passwords::{default_record, default_rules, set_default_record};
+use consort_state::{Shared, parameters};
 
-use crate::ops::catalogue::{change_catalogue, wait_until_applied};
-use crate::ops::error::OpError;
+use crate::ops::catalogue::change_catalogue;
 use crate::worker::Worker;
 
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
+/// Other founders wait for the first publication before they serve.
+const STARTING_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Whether the catalogue lacks a change that this node has to make.
 pub fn is_unpublished(node: &Shared, catalogue: &Catalogue) -> bool {
-    node.context.users.passwords().wanted(node.identity.node(), catalogue) != catalogue.passwords
+    !changes(node, catalogue).is_empty()
 }
 
-/// Returns a catalogue epoch that has this node's password.
-async fn publish(worker: &Worker) -> Result<u64, OpError> {
-    let (users, id) = (&worker.node.context.users, worker.node.identity.node());
-    let change = |catalogue: &Catalogue| {
-        let hashes = users.passwords().wanted(id, catalogue);
-        let Some(user) = default_rules(&catalogue.users) else { return Ok(Change::Passwords(hashes)) };
-        let record = Change::Users([(DEFAULT.into(), Some(default_record(user, &hashes)))].into());
-        Ok(Change::Sequence(vec![Change::Passwords(hashes), record]))
+fn changes(node: &Shared, catalogue: &Catalogue) -> Vec<Change> {
+    let hashes = node.context.users.passwords().wanted(node.identity.node(), catalogue);
+    let parameters = match catalogue.version >= Version::V6 {
+        true => parameters::wanted(&node.context, catalogue),
+        false => catalogue.parameters.clone(),
     };
-    Ok(change_catalogue(worker, &change).await?.epoch)
-}
-
-/// Completes `CONFIG SET requirepass`: returns once every reachable node knows of the change. After an error,
-/// the other nodes may still be open.
-pub async fn announce(worker: &Worker) -> Result<(), OpError> {
-    let passwords = worker.node.context.users.passwords();
-    match publish(worker).await {
-        Ok(epoch) => drop(wait_until_applied(worker, epoch).await),
-        Err(reason) if passwords.own.is_some() && passwords.published.is_empty() => {
-            return Err(OpError::unknown(format!(
-                "this node now requires the password; the others will once it reaches the catalogue \
-                 ({reason})"
-            )));
-        }
-        Err(_) => {}
+    if (&hashes, &parameters) == (&catalogue.passwords, &catalogue.parameters) {
+        return Vec::new();
     }
-    Ok(())
+    let record = default_rules(&catalogue.users).map(|user| default_record(user, &hashes, &parameters));
+    let changes = [Change::Passwords(hashes), Change::Parameters(parameters)];
+    changes.into_iter().chain(record.map(set_default_record)).collect()
 }
 
-/// Keeps the catalogue in step with this node's password.
+/// Keeps the catalogue in step with this node's configuration.
 pub async fn keep_published(worker: Rc<Worker>) {
     let (node, config) = (&worker.node, &worker.node.context.config);
     if config.password.is_set() && !config.authenticates_peers() {
         tracing::warn!("password is set without peer_secret: anyone who can reach the peer port can join");
     }
+    let change = |catalogue: &Catalogue| Ok(Change::Sequence(changes(node, catalogue)));
     loop {
-        let (users, catalogue) = (&node.context.users, node.context.cluster.state().catalogue.clone());
-        if let Some(catalogue) = catalogue {
-            if !is_unpublished(node, &catalogue) {
-                users.change_passwords(|passwords| {
-                    passwords.is_withdrawn &=
-                        passwords.wanted(node.identity.node(), &catalogue) != catalogue.passwords;
-                });
-            } else if let Err(reason) = publish(&worker).await {
-                tracing::debug!(reason = reason.to_string(), "this node's password is not published yet");
-            }
+        let catalogue = node.context.cluster.state().catalogue.clone();
+        if catalogue.as_ref().is_some_and(|catalogue| is_unpublished(node, catalogue))
+            && let Err(reason) = change_catalogue(&worker, &change).await
+        {
+            tracing::debug!(reason = reason.to_string(), "this node's configuration is not published yet");
         }
-        tokio::time::sleep(PUBLISH_INTERVAL).await;
+        tokio::time::sleep(if catalogue.is_some() { PUBLISH_INTERVAL } else { STARTING_INTERVAL }).await;
     }
 }
