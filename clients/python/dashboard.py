@@ -134,11 +134,11 @@ def faults_that_the_page_did_not_inject_show():
     expect(banner).to_have_text("All nodes are reachable.")
 
     limit = client.config_get("maxmemory")["maxmemory"]
-    client.config_set("maxmemory", 1)
+    client.config_set("maxmemory", 1, "LOCAL")
     until(lambda: not writes("a") and "writes fail with OOM" in page.inner_text("#keyspaces"), "the refusals to show")
     expect(banner).to_contain_text("node n1: memory is full")
     expect(page.locator("#resources .bad").first).to_contain_text("of 1 B")
-    client.config_set("maxmemory", limit)
+    client.config_set("maxmemory", limit, "LOCAL")
     expect(banner).to_have_text("All nodes are reachable.")
     page.close()
 

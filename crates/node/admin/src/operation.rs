@@ -144,4 +144,5 @@ pub fn number(digits: &[u8]) -> Option<u64> {
 pub enum ConfigFile {
     SaveUsers,
     LoadUsers,
+    Rewrite(consort_config::redis_server::rewrite::Lines),
 }

@@ -21,6 +21,7 @@ mod file;
 mod load;
 mod max_memory;
 mod nodes;
+pub mod parameter;
 mod parse;
 mod print;
 mod protection;
@@ -76,6 +77,8 @@ pub struct RedisMode {
     pub file: PathBuf,
     /// Redis' settings as they were given, without passwords, for `CONFIG GET`.
     pub given: BTreeMap<String, String>,
+    /// The values of those settings that have no field.
+    pub parameters: parameter::Values,
     /// The users that `redis.conf` defines, which the ACL file must not define again.
     pub inline_users: BTreeSet<String>,
     /// Known once the data folder is open.

@@ -100,7 +100,7 @@ pub fn load(sources: Sources<'_>) -> Result<Loaded, ConfigError> {
     if problems.is_empty() { Ok(Loaded { config, warnings }) } else { Err(ConfigError(problems)) }
 }
 
-fn defaults() -> Config {
+pub(super) fn defaults() -> Config {
     Config {
         cluster: "consort".into(),
         node: String::new(),

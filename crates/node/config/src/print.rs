@@ -113,13 +113,29 @@ Without a list the node forms a single-node cluster on ports 7000 and 17000 of t
 
 ## Changing a running node
 
-`CONFIG SET` changes `maxmemory`, `maxclients`, `timeout`, `proto-max-bulk-len`, `client-output-buffer-limit`,
-`maxmemory-clients`, `activedefrag`, `tcp-keepalive`,
-`loglevel` and `request-timeout` until the node stops, and `requirepass`
-[for the whole cluster](how-to/security.md#passwords). SIGHUP applies `log` and `log_format`, and rereads secret and TLS files.
-Everything else needs a restart. `cluster` and `name` are fixed when
-the data folder is created, and `partitions` when the cluster is founded. `NODE SETTING` and
-`CONFIG SET notify-keyspace-events` make permanent, cluster-wide changes and can be run on any node.
+`CONFIG SET` on any node changes a setting on all nodes, also on those that are down or join later, and the change survives restarts. It
+needs a majority, and replies once the reachable nodes have the value. It takes `maxmemory`, `maxmemory-policy`, `maxmemory-clients`,
+`maxclients`, `timeout`, `proto-max-bulk-len`, `client-output-buffer-limit`, `activedefrag`, `tcp-keepalive`, `busy-reply-threshold`,
+`request-timeout`, `cluster-redirect` and [`requirepass`](how-to/security.md#passwords), and Redis' settings of notifications and diagnostics.
+With `LOCAL` as its last word, it changes one node until that stops or the setting is next changed for all, and needs no majority.
+`loglevel` always changes only one node.
+
+The fields for those settings work together with the command. An unchanged file never undoes it:
+
+| If | Then |
+|---|---|
+| The cluster has no value yet | Each node uses its own. A value that all nodes have becomes the cluster's |
+| A new node has another value than the cluster | The cluster's value applies |
+| You change a value, and restart that node | It applies to all nodes |
+| You remove the cluster's value from the last file that has it | The default applies again |
+| A node has a `maxmemory` of its own, or you change one that was not the cluster's | It applies to that node only, until the next `CONFIG SET maxmemory` |
+
+`consort ctl status` warns of each of these settings in which a node differs. It also compares `databases`, `redis_mode`,
+`disconnect_on_failover`, `select.profiles`, `sentinel.name`, `sentinel.port_offset`, `tokens.retention` and `limits.request_bytes`,
+which only a restart of each node changes.
+
+SIGHUP applies `log` and `log_format`, and rereads secret and TLS files. Other changes of the file need a restart. `cluster` and `name`
+are fixed when the data folder is created, and `partitions` when the cluster is founded. `NODE SETTING` changes the replication.
 
 ## Fields
 ";

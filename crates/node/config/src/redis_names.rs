@@ -78,7 +78,7 @@ const ADVICE: &[(&str, &str)] = &[
     (
         "slowlog-log-slower-than slowlog-max-len latency-monitor-threshold tracking-table-max-keys \
          active-defrag-cycle-* active-defrag-ignore-bytes active-defrag-threshold-* commandlog-*",
-        "use the command CONFIG SET, which lasts until the node stops",
+        "use the command CONFIG SET, which stores it on all nodes",
     ),
     (
         "daemonize supervised pidfile oom-score-adj* *cpulist",

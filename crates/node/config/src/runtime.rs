@@ -3,17 +3,21 @@
 use std::sync::atomic::{AtomicU8, Ordering};
 
 use consort_process::keepalive::Keepalive;
-use consort_process::log;
 use consort_process::stats::Counter;
 use consort_process::sync::RwLock;
+use consort_process::{fd_limit, log};
 
+use crate::parameter::Parameter;
 use crate::tuning::{Tuning, TuningValues};
 use crate::{Config, MaxMemory, Redirect};
 
-/// Initialized from the configuration and not persisted.
+/// Initialized from the configuration. The catalogue's [parameters](crate::parameter) override that.
 #[derive(Debug, Default)]
 pub struct Settings {
+    /// Lower than `wanted_clients` if there are too few file descriptors.
     pub max_clients: Counter,
+    pub(crate) wanted_clients: Counter,
+    pub(crate) maxmemory: RwLock<Option<MaxMemory>>,
     /// 0 means no limit.
     pub maxmemory_bytes: Counter,
     pub maxmemory_clients: RwLock<Option<MaxMemory>>,
@@ -61,7 +65,8 @@ impl Settings {
     pub fn new(config: &Config) -> Settings {
         let settings = Settings::default();
         settings.max_clients.set(config.limits.max_clients as u64);
-        settings.maxmemory_bytes.set(config.maxmemory.bytes());
+        settings.wanted_clients.set(config.limits.max_clients as u64);
+        settings.set_maxmemory(config.maxmemory);
         *settings.maxmemory_clients.write() = config.maxmemory_clients;
         settings.bulk_bytes.set(config.limits.bulk_bytes as u64);
         settings.output_buffer_bytes.set(config.limits.output_buffer_bytes as u64);
@@ -93,7 +98,21 @@ impl Settings {
                 settings.tuning.set(parameter, value);
             }
         }
+        for (name, value) in config.redis.iter().flat_map(|redis| &redis.parameters) {
+            Parameter::find(name).and_then(|parameter| parameter.apply(value, &settings));
+        }
         settings
+    }
+
+    pub fn set_max_clients(&self, mut clients: usize) {
+        self.wanted_clients.set(clients as u64);
+        fd_limit::cap_max_clients(&mut clients);
+        self.max_clients.set(clients as u64);
+    }
+
+    pub(crate) fn set_maxmemory(&self, limit: MaxMemory) {
+        *self.maxmemory.write() = Some(limit);
+        self.maxmemory_bytes.set(limit.bytes());
     }
 
     pub fn log_filter(&self) -> log::Filter {

@@ -24,7 +24,7 @@ pub use consort_config as config;
 pub use consort_datadir::identity::StartMode;
 pub use consort_datadir::redis_server::{DumpFile, RedisFolder, applied};
 pub use consort_process::allocator::{CountingAllocator, defer_counts, set_page_release};
-pub use consort_process::fd_limit::cap_max_clients;
+pub use consort_process::fd_limit::raise_limit as raise_fd_limit;
 pub use consort_process::log;
 pub use consort_state::cluster_view::events::CLUSTER_EVENT_KINDS;
 pub use consort_state::diagnostics::audit::audit_kinds;

@@ -13,6 +13,7 @@ use crate::diagnostics::Diagnostics;
 use crate::diagnostics::audit::Event;
 use crate::jobs::Jobs;
 use crate::memory::Memory;
+use crate::parameters::{self, NodeParameters};
 use crate::scripts::Scripts;
 use crate::users::{Users, passwords};
 
@@ -21,6 +22,7 @@ use crate::users::{Users, passwords};
 pub struct Context {
     pub config: Arc<Config>,
     pub settings: Arc<Settings>,
+    pub parameters: Arc<NodeParameters>,
     pub stats: Arc<Stats>,
     pub memory: Arc<Memory>,
     pub clients: Clients,
@@ -37,6 +39,7 @@ pub struct Context {
 impl Context {
     pub fn new(config: Arc<Config>, cluster: Arc<ClusterView>, incarnation: u64) -> Context {
         let settings = Arc::new(Settings::new(&config));
+        settings.set_max_clients(config.limits.max_clients);
         let clients = Clients::new(settings.clone());
         if config.is_standalone {
             clients.registry().randomize_ids(incarnation);
@@ -46,6 +49,7 @@ impl Context {
             users.set_passwords(&config.password.accepted());
         }
         let context = Context {
+            parameters: Arc::new(NodeParameters::new(&config)),
             stats: Arc::default(),
             memory: Arc::new(Memory::new(settings.clone(), config.workers())),
             scripts: Scripts::new(incarnation),
@@ -82,10 +86,13 @@ impl Context {
         author.wrapping_sub(self.incarnation)
     }
 
-    pub fn follow_users(&self, catalogue: &Catalogue) {
+    /// Adopts the catalogue's users and settings.
+    pub fn follow_configuration(&self, catalogue: &Catalogue) {
+        let wanted = parameters::wanted(self, catalogue);
+        let shared = wanted.get(passwords::PARAMETER).cloned();
+        parameters::follow(self, catalogue, wanted);
         let before = self.users.version();
         // First, because the removal of the default user's record must not uncover a former password.
-        let shared = crate::parameters::wanted(self, catalogue).get(passwords::PARAMETER).cloned();
         self.users.change_passwords(|passwords| passwords.shared = shared);
         self.users.load_records(&catalogue.users);
         let published = catalogue.passwords.values().copied().collect();

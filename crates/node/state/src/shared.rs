@@ -149,7 +149,7 @@ impl Shared {
             alive: false,
         };
         self.record_changes(catalogue);
-        self.context.follow_users(catalogue);
+        self.context.follow_configuration(catalogue);
         self.context.cluster.keyspace_names().follow(catalogue);
         self.context.diagnostics.traffic().follow(catalogue.keyspaces.keys());
         self.context.jobs.saves().on_backup(catalogue.last_backup.time_ms, &self.context.stats);

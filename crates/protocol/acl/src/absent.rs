@@ -15,7 +15,7 @@ const COMMANDS: &str = "arcount ardel ardelrange arget argetrange argrep arinfo 
 const SUBCOMMANDS: &str = "cluster|addslots \
     cluster|addslotsrange cluster|bumpepoch cluster|count-failure-reports cluster|delslots cluster|delslotsrange \
     cluster|failover cluster|flushslots cluster|forget cluster|meet cluster|migration cluster|replicate cluster|reset \
-    cluster|saveconfig cluster|set-config-epoch cluster|setslot cluster|syncslots config|rewrite \
+    cluster|saveconfig cluster|set-config-epoch cluster|setslot cluster|syncslots \
     module|load module|loadex module|unload script|debug client|capa \
     client|import-source cluster|cancelslotmigrations cluster|flushslot cluster|getslotmigrations cluster|migrateslots";
 

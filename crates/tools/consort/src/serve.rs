@@ -143,13 +143,13 @@ pub async fn run(options: Options) -> Result<ExitCode> {
 }
 
 pub async fn run_node(
-    mut config: Config,
+    config: Config,
     start: StartMode,
     setup: Option<Setup>,
     on_ready: impl FnOnce(Node),
     stop: impl Future<Output = ()>,
 ) -> Result<ExitCode, String> {
-    consort_server::cap_max_clients(&mut config.limits.max_clients);
+    consort_server::raise_fd_limit(config.limits.max_clients);
     consort_server::set_page_release(release_pages);
     tokio::spawn(release_memory());
     notify_systemd(&[NotifyState::Status("opening the data folder, or waiting for the other nodes")]);

@@ -4,6 +4,7 @@
 
 mod directives;
 mod files;
+pub mod rewrite;
 mod users;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +16,7 @@ use self::directives::Directive;
 pub use self::directives::Directives;
 pub use self::files::Files;
 pub use self::users::UserRules;
+use crate::parameter::{Parameter, Values};
 use crate::redis_names::{advice, is_among};
 use crate::{Address, ClientPort, Config, ConfigError, Loaded, RedisMode, Sources};
 
@@ -33,9 +35,10 @@ const FIELDS: [(&str, &str); 10] = [
 ];
 
 /// Settings that `CONFIG SET` takes as Redis does.
-const PARAMETERS: &str = "activedefrag active-defrag-* busy-reply-threshold commandlog-* lua-time-limit \
-    latency-monitor-threshold maxmemory-clients maxmemory-policy notify-keyspace-events slowlog-max-len \
-    slowlog-log-slower-than stream-node-max-entries tcp-keepalive timeout tracking-table-max-keys";
+const PARAMETERS: &str = "activedefrag active-defrag-* busy-reply-threshold cluster-redirect commandlog-* \
+    lua-time-limit latency-monitor-threshold maxmemory-clients maxmemory-policy notify-keyspace-events \
+    request-timeout slowlog-max-len slowlog-log-slower-than stream-node-max-entries tcp-keepalive timeout \
+    tracking-table-max-keys";
 
 /// Limits that Redis lets be higher, with the highest value here.
 const CEILINGS: [(&str, u64); 5] = [
@@ -95,7 +98,7 @@ pub struct RedisServer {
     pub config: Config,
     pub warnings: Vec<String>,
     pub ignored: BTreeSet<String>,
-    /// For `CONFIG SET`.
+    /// For `CONFIG SET`: those that are not among [`RedisMode::parameters`].
     pub parameters: BTreeMap<String, String>,
     pub users: UserRules,
     pub files: Files,
@@ -119,6 +122,7 @@ struct Translation {
     flags: Vec<(String, String)>,
     problems: Vec<String>,
     warnings: Vec<String>,
+    values: Values,
 }
 
 impl RedisServer {
@@ -197,8 +201,14 @@ impl RedisServer {
         if config.password.is_set() && users.contains_key("default") {
             warnings.push("the rules of the user default replace requirepass, as in Redis".into());
         }
-        config.redis =
-            Some(RedisMode { ports, file: directives.file, given, inline_users, is_transient: false });
+        config.redis = Some(RedisMode {
+            ports,
+            file: directives.file,
+            given,
+            parameters: from.values,
+            inline_users,
+            is_transient: false,
+        });
         Ok(RedisServer {
             instance: Some(instance).filter(|_| !is_set("CONSORT_DATA") || dir_replaces(&config.data)),
             may_be_transient: !stores && is_alone && !is_set("CONSORT_LISTEN_PEER"),
@@ -360,7 +370,11 @@ impl Translation {
                 let is_off = value.eq_ignore_ascii_case(off) || (*off == "no one" && value.is_empty());
                 refused.insert(name, (!is_off).then_some(problem));
             } else if limits_output || is_among(&name, PARAMETERS) {
-                parameters.insert(name, value);
+                match Parameter::find(&name).map(|parameter| (parameter.name(), parameter.parse(&value))) {
+                    Some((name, Ok(stored))) => self.values.extend(stored.map(|text| (name.into(), text))),
+                    Some((_, Err(reason))) => self.problems.push(format!("{place}: '{name}': {reason}")),
+                    None => drop(parameters.insert(name, value)),
+                }
             } else if is_ignorable(&name) {
                 ignored.insert(name);
             } else {

@@ -1,7 +1,7 @@
 //! Carries out the commands that change users and settings, and those that use Redis' files for them.
 
 use std::cell::Cell;
-use std::fs::File;
+use std::fs::{self, File};
 use std::path::Path;
 
 use consort_admin::command::{ConfigEdit, Edit};
@@ -10,6 +10,7 @@ use consort_cluster::catalogue::Catalogue;
 use consort_cluster::model::refusal::Refusal;
 use consort_config::RedisMode;
 use consort_config::redis_server::UserRules;
+use consort_config::redis_server::rewrite::rewrite;
 use consort_datadir::redis_server::applied;
 use consort_resp::Value;
 use consort_state::Context;
@@ -51,6 +52,14 @@ pub async fn use_file(worker: &Worker, action: ConfigFile) -> Result<Value, OpEr
             // Outdated users in the file would come back with the next `ACL LOAD`.
             confirmed_catalogue(worker).await?;
             with_files(worker, save_users).await?;
+        }
+        ConfigFile::Rewrite(lines) => {
+            with_files(worker, move |_, redis| {
+                let text =
+                    fs::read(&redis.file).map_err(|error| format!("Rewriting config file: {error}"))?;
+                Ok(applied::replace_configuration(&redis.file, &rewrite(&text, &lines))?)
+            })
+            .await?;
         }
         ConfigFile::LoadUsers => {
             let (listed, kept) = with_files(worker, |_, redis| {

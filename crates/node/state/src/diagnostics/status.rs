@@ -26,6 +26,7 @@ pub fn warnings(context: &Context, is_open: bool) -> Vec<String> {
     if let Some(catalogue) = &state.catalogue {
         let is_intended = Some(catalogue.settings.replication_factor) == intended;
         warnings.extend(catalogue.factor_warning().filter(|_| !is_intended));
+        warnings.extend(crate::parameters::differences(context, catalogue));
         warnings.extend(catalogue.home_warning());
         warnings.extend(catalogue.ack_regions_warnings());
         let removal_wait = |node: &_| catalogue.removal_wait(*node, &|other| state.is_reachable(other));

@@ -10,11 +10,14 @@ use consort_client::connection::{Connection, Login};
 use consort_client::status::{Status, text};
 use consort_resp::{ErrorCode, Value};
 use consort_server::config::MaxMemory;
+use consort_server::config::parameter::Parameter;
 use consort_server::config::redis_server::RedisServer;
 use consort_server::{RedisFolder, applied};
 
-/// The parameters that the catalogue stores, with their defaults.
+/// The parameters that have catalogue records of their own, with their defaults.
 const STORED: [(&str, &str); 2] = [("maxmemory-policy", "noeviction"), ("notify-keyspace-events", "")];
+/// The parameters that could interrupt a load.
+const LIMITS: [&str; 3] = ["maxmemory", "maxmemory-clients", "timeout"];
 const PASSWORD: &str = "requirepass";
 /// The node answers only after it has read its log, which may take any time.
 const NO_TIMEOUT: Duration = Duration::MAX;
@@ -67,22 +70,22 @@ pub async fn run(server: &RedisServer, folder: &RedisFolder, login: &Login) -> R
     let file = server.files.existing.first().filter(|_| folder.is_new);
     let limit = server.config.maxmemory.bytes();
     if let Some(file) = file {
-        // Like Redis, the node loads all keys and only then applies its limit.
+        // Like Redis, the node loads all keys and only then applies its limits.
         let raised = if limit == 0 { 0 } else { limit.max(MEMORY_FOR_LOADING.bytes()) };
-        call(login, &["CONFIG", "SET", "maxmemory", &raised.to_string()]).await?;
+        set_limits(login, [raised.to_string(), "auto".into(), "0".into()]).await?;
         let advice = "To start without it, move it away; consort backup restore has more options";
         load(file, login)
             .await
             .map_err(|reason| format!("cannot load {}: {reason}\n{advice}", file.display()))?;
     }
     // An eviction policy would have dropped keys during the load.
-    for (name, value) in
-        server.parameters.iter().filter(|(name, _)| !current.contains_key(*name) || is_changed(name))
-    {
+    for (name, value) in server.parameters.iter().filter(|(name, _)| is_changed(name)) {
         call(login, &["CONFIG", "SET", name, value]).await?;
     }
     if file.is_some() {
-        call(login, &["CONFIG", "SET", "maxmemory", &limit.to_string()]).await?;
+        let values = server.config.observable_values();
+        let shown = |name: &str| Parameter::find(name).map(|it| it.show(&values[name])).unwrap_or_default();
+        set_limits(login, LIMITS.map(shown)).await?;
     }
     applied::store(data, &current)?;
     call(login, &["CONFIG", "RESETSTAT"]).await?;
@@ -98,6 +101,11 @@ fn stored_settings(server: &RedisServer) -> applied::Digests {
     let values = parameters.chain(password.map(|text| (PASSWORD, text)));
     let digests = values.map(|(name, value)| (name.into(), applied::digest(&value)));
     digests.chain(applied::of_users(&server.users)).collect()
+}
+
+async fn set_limits(login: &Login, values: [String; 3]) -> Result<(), String> {
+    let pairs = LIMITS.into_iter().zip(&values).flat_map(|(name, value)| [name, value.as_str()]);
+    call(login, &Vec::from_iter(["CONFIG", "SET"].into_iter().chain(pairs).chain(["LOCAL"]))).await.map(drop)
 }
 
 async fn has_peers(login: &Login) -> Result<bool, String> {

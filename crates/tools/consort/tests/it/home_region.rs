@@ -33,8 +33,9 @@ mod survival {
         assert_ctl(&cluster, 0, "moves --wait");
         (0..64).for_each(|key| drop(until_ok(&cluster, 0, &format!("SETRANGE {key} 650000 v"))));
         let set_limit = |limit: &str| {
-            WEST.into_iter()
-                .for_each(|node| drop(until_ok(&cluster, node, &format!("CONFIG SET maxmemory {limit}"))))
+            WEST.into_iter().for_each(|node| {
+                drop(until_ok(&cluster, node, &format!("CONFIG SET maxmemory {limit} LOCAL")))
+            })
         };
         set_limit("40mb");
         eventually("the prediction", || {

@@ -176,6 +176,38 @@ fn acl_save_and_load_use_the_file_and_a_restart_undoes_no_command() {
 }
 
 #[test]
+fn config_rewrite_makes_settings_last_with_and_without_persistence() {
+    for save in ["save 60 1", "save \"\""] {
+        let site = Site::new();
+        let file = format!("# note\n{save}\nTIMEOUT 50\nlua-time-limit 7\nrequirepass old\nuser bob on >b");
+        site.write("redis.conf", &file);
+        let server = site.start("redis.conf");
+        let set = "CONFIG SET timeout 60 busy-reply-threshold 8 maxmemory 30% maxmemory-policy allkeys-lru \
+                   request-timeout 5s requirepass n\"w";
+        let users = "ACL DELUSER bob; ACL SETUSER ann on >a ~it's +get (~b* +set)";
+        assert_eq!(site.call(&format!("AUTH old; {set}; {users}; CONFIG REWRITE")), Value::OK);
+        let names = ["timeout", "lua-time-limit", "maxmemory-policy", "request-timeout", "maxmemory"];
+        let values = || names.map(|name| site.get("AUTH n\"w", name));
+        let before = values();
+        assert_eq!(before[..4], ["60", "8", "allkeys-lru", "5000"]);
+        drop(server);
+        let _server = site.start("redis.conf");
+        assert_eq!(values(), before, "{save}");
+        assert!(site.call("AUTH old").is_error() && site.call("AUTH bob b").is_error(), "{save}");
+        assert_eq!(
+            ["GET it's", "SET b 1"].map(|it| site.call(&format!("AUTH ann a; {it}"))),
+            [Value::Null, Value::OK]
+        );
+        let text = fs::read_to_string(site.0.join("redis.conf")).unwrap();
+        assert!(text.starts_with("# note\n") && (text == file) == (save == "save 60 1"), "{text}");
+    }
+    let site = Site::new();
+    let _server = site.start("--save");
+    assert!(is_error(&site.call("CONFIG REWRITE"), "ERR The server is running without a config file"));
+    assert!(is_error(&site.call("ACL SAVE"), "ERR This Redis instance is not configured to use an ACL file"));
+}
+
+#[test]
 fn leftovers_of_earlier_settings_are_named() {
     let site = Site::new();
     site.write("appendonly.aof", request("SET deleted 1"));
@@ -209,7 +241,7 @@ fn an_empty_requirepass_removes_the_password() {
 #[test]
 fn the_page_leads_to_three_nodes_that_outlive_the_first() {
     let (site, peer_port) = (Site::new(), free_ports(1)[0].to_string());
-    site.write("redis.conf", format!("port {}\nrequirepass pw", site.1));
+    site.write("redis.conf", format!("port {}\nrequirepass pw\nmaxmemory 64mb\ntimeout 900", site.1));
     let alone = site.start("redis.conf");
     assert_eq!(site.call("AUTH pw; SET k v"), Value::OK);
     drop(alone);
@@ -247,6 +279,12 @@ fn the_page_leads_to_three_nodes_that_outlive_the_first() {
     assert!(is_error(&client.call("GET k"), "NOAUTH"));
     ["AUTH pw", "SET later 1"].iter().for_each(|command| client.call_until_ok(command));
     assert_eq!(client.call_until_success("GET k"), bulk("v"));
+    let limits = ["maxmemory", "67108864", "timeout", "900"].map(bulk);
+    assert_eq!(
+        elements(&client.call("CONFIG GET maxmemory timeout")),
+        limits,
+        "a new node gets the settings"
+    );
     await_status(&["n3 cannot reach n1"]);
     assert!(is_error(&client.call("NODE REMOVE n2"), "ERR"), "two copies would need the dead node");
     let first = start(1);
@@ -321,7 +359,7 @@ fn redis_files_are_loaded_whole_and_once() {
     site.refuses("--appendonly yes", "manifest");
     site.write("appendonlydir/appendonly.aof.manifest", "file appendonly.aof.1.incr.aof seq 1 type i\n");
     // This start fails after it has written the key.
-    site.refuses("--appendonly yes --timeout soon", "restored 1 key");
+    site.refuses("--appendonly yes --maxmemory-policy soon", "restored 1 key");
     assert!(site.run(&format!("server --data consort-{}", site.1)).1.contains("partly loaded"));
     assert!(site.run("server --data .").1.contains("dump.rdb is not loaded"));
     for expected in [bulk("b"), Value::Null] {

@@ -45,7 +45,7 @@ fn wait_for_page(cluster: &Cluster, node: usize, path: &str, status: u16, text: 
 #[test]
 fn a_busy_node_is_not_called_down() {
     let cluster = started_with(&["--bootstrap", "--set", "workers=1"]);
-    cluster.request(0, "CONFIG SET busy-reply-threshold 8000").unwrap();
+    cluster.request(0, "CONFIG SET busy-reply-threshold 8000 LOCAL").unwrap();
     // Its report of the load is then too long for a short response.
     (0..5).for_each(|number| _ = until_ok(&cluster, 0, &format!("SET {number:0600} v")));
     let mut caller = std::net::TcpStream::connect(cluster.client_address(0)).unwrap();

@@ -443,7 +443,7 @@ fn nearly_full_node_stores_only_the_hints_that_a_quorum_needs() {
         };
         write("ALL", 600);
         let limit = used_memory(&mut fallback) / 93 * 100;
-        fallback.call_until_ok(&format!("CONFIG SET maxmemory {limit}"));
+        fallback.call_until_ok(&format!("CONFIG SET maxmemory {limit} LOCAL"));
         write("ALL", 5);
         write("ONE", 200);
         assert!(used_memory(&mut fallback) < limit);

@@ -156,7 +156,7 @@ fn full_node_has_an_alarm_and_room_for_operators() {
     let passes = |node: usize| crate::support::admin::get(admin[node], "/health/serving") == "ready\n";
     let mut leaked = cluster.client(0);
     leaked.call_until_ok("ACL SETUSER app on >pw ~* +@all -@admin");
-    leaked.call_until_ok("CONFIG SET maxclients 1");
+    leaked.call_until_ok("CONFIG SET maxclients 1 LOCAL");
     eventually("the probes", || !passes(0) && passes(1));
     for commands in [&["GET k"][..], &["HELLO 2", "SET k v"], &["AUTH app pw", "CLIENT LIST"]] {
         let mut client = cluster.client(0);

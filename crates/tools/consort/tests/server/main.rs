@@ -76,6 +76,7 @@ mod scrub;
 mod secrets;
 mod sentinel;
 mod server_commands;
+mod settings;
 mod splits;
 mod standalone;
 mod start;

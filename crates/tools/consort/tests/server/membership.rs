@@ -392,7 +392,7 @@ fn node_with_a_stale_catalogue_deletes_no_keys_of_other_keyspaces() {
     assert_eq!(client.call("KEYSPACE CREATE cart: STRATEGY raft"), Value::OK);
     // The third node would relay around a cut from the leader alone. Requests still get out.
     assert_eq!(late.call(&format!("CONSORT FAULT CUT n{leads} n{other} IN")), Value::OK);
-    assert_eq!(client.call("CONFIG SET timeout 2"), Value::OK);
+    assert_eq!(client.call("CONFIG SET timeout 2 LOCAL"), Value::OK);
     // The wait for the isolated node may take longer than the idle timeout.
     assert_eq!(client.call("KEYSPACE CREATE cart:vip: STRATEGY raft"), Value::OK);
     for key in 0..24 {

@@ -46,7 +46,7 @@ fn one_full_replica_stops_growth_until_it_has_room_or_dies() {
         redis.register_function('set', set)\n\
         redis.register_function{function_name='force', callback=set, flags={'allow-oom'}}";
     assert_eq!(client.call_args(&[b"FUNCTION", b"LOAD", library.as_bytes()]), bulk("lib"));
-    assert_eq!(full.call("CONFIG SET maxmemory 1k"), Value::OK);
+    assert_eq!(full.call("CONFIG SET maxmemory 1k LOCAL"), Value::OK);
     assert_eq!(full.call("CONFIG GET maxmemory"), Value::Array(vec![bulk("maxmemory"), bulk("1000")]));
     assert!(text_of(&full.call("INFO memory")).contains("memory_full:1"));
     assert!(text_of(&client.call("INFO memory")).contains("memory_full:0"));
@@ -85,9 +85,9 @@ fn one_full_replica_stops_growth_until_it_has_room_or_dies() {
     assert_eq!(client.call("FLUSHALL"), Value::OK);
     assert!(!text_of(&client.call("INFO stats")).contains("oom_refusals:0"));
 
-    assert_eq!(full.call("CONFIG SET maxmemory 0"), Value::OK);
+    assert_eq!(full.call("CONFIG SET maxmemory 0 LOCAL"), Value::OK);
     wait_until_accepted(&mut client);
-    assert_eq!(full.call("CONFIG SET maxmemory 1"), Value::OK);
+    assert_eq!(full.call("CONFIG SET maxmemory 1 LOCAL"), Value::OK);
     wait_until_refused(&mut client);
     cluster.nodes[2].kill();
     wait_until_accepted(&mut client);

@@ -18,7 +18,7 @@ fn fill(cluster: &Cluster, percent: u64) {
         cluster.wait_until_caught_up(node);
         let mut client = cluster.client(node);
         let limit = used_memory(&mut client) * 100 / percent;
-        client.call_until_ok(&format!("CONFIG SET maxmemory {limit}"));
+        client.call_until_ok(&format!("CONFIG SET maxmemory {limit} LOCAL"));
     }
     let (mut last, expected) =
         (cluster.client(cluster.nodes.len() - 1), if cluster.nodes.len() == 4 { 3 } else { 1 });
@@ -123,13 +123,13 @@ fn assert_abandons(policy: &str, room_bytes: u64) {
     let empty = used_memory(&mut receiver);
     client.call_until_ok("NODE SETTING replication-factor 2");
     eventually("the copy to begin", || used_memory(&mut receiver) > empty + (6 << 20));
-    receiver.call_until_ok(&format!("CONFIG SET maxmemory {}", empty + room_bytes));
+    receiver.call_until_ok(&format!("CONFIG SET maxmemory {} LOCAL", empty + room_bytes));
     eventually("the copy to be dropped", || {
         assert_eq!(client.call("SET small v"), Value::OK);
         used_memory(&mut receiver) < empty + (4 << 20)
             && format!("{:?}", client.call("CONSORT STATUS")).contains("ConsortNoRoom")
     });
-    receiver.call_until_ok("CONFIG SET maxmemory 1gb");
+    receiver.call_until_ok("CONFIG SET maxmemory 1gb LOCAL");
     client.call_until_ok("NODE SETTING move-bytes-per-second 1gb");
     eventually("the copy to be complete", || {
         assert_eq!(client.call_until_success("DBSIZE"), Value::Integer(1601));
@@ -145,7 +145,7 @@ fn donor_of_many_groups_stays_below_its_limit() {
     let value = "v".repeat(16_000);
     (0..2000).for_each(|key| client.call_until_ok(&format!("SET l:{key} {value}")));
     let limit = used_memory(&mut client) * 100 / 75;
-    client.call_until_ok(&format!("CONFIG SET maxmemory {limit}"));
+    client.call_until_ok(&format!("CONFIG SET maxmemory {limit} LOCAL"));
     for _ in 0..2 {
         let node = cluster.add("");
         cluster.join(node, 0);

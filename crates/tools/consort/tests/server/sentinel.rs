@@ -110,7 +110,7 @@ fn blocking_pop_with_an_unknown_outcome_closes_its_connection() {
     eventually("the preferred node leads", || Some(0).filter(leads));
     let mut popper = cluster.client(1);
     popper.call_until_ok("SET forwarded 1");
-    assert_eq!(popper.call("CONFIG SET request-timeout 300"), Value::OK);
+    assert_eq!(popper.call("CONFIG SET request-timeout 300 LOCAL"), Value::OK);
     cluster.nodes[0].pause();
     assert_closed(popper.try_call("BLPOP queue 0"));
 }
@@ -123,7 +123,7 @@ fn cut_off_node_sends_its_clients_to_the_others() {
     let (one, other) = ((old + 1) % 3, (old + 2) % 3);
     let (mut operator, mut application) = (resp3(cluster.client(old)), cluster.client(old));
     assert_eq!(operator.call(&format!("CONSORT FAULT CUT n{one} n{other}")), Value::OK);
-    assert_eq!(operator.call("CONFIG SET request-timeout 300"), Value::OK);
+    assert_eq!(operator.call("CONFIG SET request-timeout 300 LOCAL"), Value::OK);
 
     eventually("the node misses the others", || operator.call("SENTINEL ckquorum mymaster").is_error());
     assert!(master(&cluster, &mut operator).is_some_and(|named| named != old));

@@ -319,6 +319,15 @@ fn tag_led_by<'a>(node: &str, statuses: &[Status], tags: &'a [String]) -> &'a st
     tags.get(led.unwrap_or(0)).map_or("", String::as_str)
 }
 
+async fn limit_memory(address: &str, bytes: u64) -> Result<Value> {
+    let command = ["CONFIG", "SET", "maxmemory", &bytes.to_string(), "LOCAL"];
+    match send_admin(address, &command).await {
+        // In a rehearsed upgrade, the previous release changes one node without that word.
+        Err(error) if error.to_string().starts_with("ERR") => send_admin(address, &command[..4]).await,
+        reply => reply,
+    }
+}
+
 /// Limits the node's memory, asks for large values of every partition, and reads no reply.
 async fn stop_reading(address: &str, tags: &[String], end: Instant) -> Result<()> {
     let (Value::Bulk(info) | Value::Verbatim(_, info)) = send_admin(address, &["INFO", "memory"]).await?
@@ -338,13 +347,13 @@ async fn stop_reading(address: &str, tags: &[String], end: Instant) -> Result<()
     let mut requests = bytes::BytesMut::new();
     keys.iter().cycle().take(UNREAD_REPLIES).for_each(|key| encode_request(&["GET", key], &mut requests));
     let mut stream = TcpStream::connect(address).await.with_context(|| address.to_owned())?;
-    send_admin(address, &["CONFIG", "SET", "maxmemory", &limit.to_string()]).await?;
+    limit_memory(address, limit).await?;
     // The node may stop reading too, or drop this client.
     let _ = tokio::time::timeout_at(end.into(), stream.write_all(&requests)).await;
     sleep_until(end.into()).await;
     drop(stream);
     // A failure from here on must not discard what the probes saw.
-    let _ = send_admin(address, &["CONFIG", "SET", "maxmemory", &before.to_string()]).await;
+    let _ = limit_memory(address, before).await;
     for key in &keys {
         let _ = send_admin(address, &["DEL", key]).await;
     }

@@ -280,7 +280,7 @@ fn subcommand_errors_match_redis() {
     assert_eq!(fixture.error("CLIENT NOPE"), "ERR unknown subcommand 'NOPE'. Try CLIENT HELP.");
     assert_eq!(fixture.error("CLIENT SETNAME"), "ERR wrong number of arguments for 'client|setname' command");
     assert_eq!(fixture.error("CLIENT ID x"), "ERR wrong number of arguments for 'client|id' command");
-    assert!(fixture.error("CONFIG REWRITE").starts_with("ERR CONFIG REWRITE is not supported: "));
+    assert!(fixture.error("MODULE LOAD x").starts_with("ERR MODULE LOAD is not supported: "));
     for container in ["CLIENT", "CLUSTER", "CONFIG", "MEMORY", "SLOWLOG", "LATENCY", "CONSORT"] {
         let Value::Array(lines) = fixture.reply(&format!("{container} help")) else {
             panic!("HELP is a list")
@@ -298,7 +298,6 @@ fn errors_have_the_words_of_redis() {
         ("ACL GENPASS x", "ERR value is not an integer or out of range"),
         ("CONFIG SET timeout -1", "argument must be between 0 and 2147483647 inclusive"),
         ("ACL LOAD", "This Redis instance is not configured to use an ACL file"),
-        ("CONFIG REWRITE", "The server is running without a config file"),
     ] {
         assert!(Fixture::new(&[]).error(command).contains(words), "{command}");
     }
@@ -368,7 +367,7 @@ fn config_set_remembers_tuning_parameters_and_refuses_promises() {
         Value::Map(pairs) if pairs.len() == 1 => pairs[0].1.clone(),
         other => panic!("{other:?}"),
     };
-    assert_eq!(fixture.reply("CONFIG SET list-max-ziplist-size -5 repl-backlog-size 2mb"), Value::OK);
+    assert_eq!(fixture.reply("CONFIG SET list-max-ziplist-size -5 repl-backlog-size 2mb LOCAL"), Value::OK);
     assert_eq!(value(&mut fixture, "list-max-listpack-size"), Value::bulk("-5"));
     assert_eq!(value(&mut fixture, "repl-backlog-size"), Value::bulk("2097152"));
     for (refused, reason) in [
@@ -386,14 +385,14 @@ fn config_set_remembers_tuning_parameters_and_refuses_promises() {
 #[test]
 fn config_set_changes_all_or_nothing() {
     let mut fixture = Fixture::new(&[]);
-    assert_eq!(fixture.reply("CONFIG SET maxclients 5 timeout 7"), Value::OK);
+    assert_eq!(fixture.reply("CONFIG SET maxclients 5 timeout 7 LOCAL"), Value::OK);
     assert_eq!(fixture.context.settings.max_clients.get(), 5);
     assert_eq!(fixture.context.settings.idle_timeout_ms.get(), 7_000);
     let failed = |name: &str, why: &str| {
         format!("ERR CONFIG SET failed (possibly related to argument '{name}') - {why}")
     };
     assert_eq!(
-        fixture.error("CONFIG SET timeout 9 maxclients x"),
+        fixture.error("CONFIG SET timeout 9 maxclients x LOCAL"),
         failed("maxclients", "argument couldn't be parsed into an integer")
     );
     assert_eq!(fixture.context.settings.idle_timeout_ms.get(), 7_000, "nothing was changed");
@@ -412,7 +411,7 @@ fn config_set_changes_all_or_nothing() {
         "setting the current value is allowed"
     );
     assert_eq!(fixture.error("CONFIG SET timeout 1 timeout 2"), failed("timeout", "duplicate parameter"));
-    assert_eq!(fixture.reply("CONFIG SET proto-max-bulk-len 1mb"), Value::OK);
+    assert_eq!(fixture.reply("CONFIG SET proto-max-bulk-len 1mb LOCAL"), Value::OK);
     assert_eq!(fixture.context.settings.bulk_bytes.get(), 1 << 20);
     assert!(fixture.error("CONFIG SET requirepass new timeout x").contains("'timeout'"));
     assert!(fixture.context.users.is_open());
@@ -425,8 +424,9 @@ fn notify_keyspace_events_changes_the_catalogue() {
         let changes = vec![Change::NotificationFilter(letters.into())];
         Action::Config(super::ConfigEdit { changes, ..Default::default() })
     };
-    assert_eq!(fixture.action("CONFIG SET notify-keyspace-events KEA timeout 7"), change("AKE"));
-    assert_eq!(fixture.context.settings.idle_timeout_ms.get(), 7_000);
+    assert_eq!(fixture.action("CONFIG SET notify-keyspace-events KEA"), change("AKE"));
+    assert!(fixture.error("CONFIG SET timeout 7 notify-keyspace-events KEA LOCAL").contains("omit LOCAL"));
+    assert_eq!(fixture.context.settings.idle_timeout_ms.get(), 0);
     assert_eq!(fixture.action("CONFIG SET notify-keyspace-events "), change(""));
     assert!(fixture.error("CONFIG SET notify-keyspace-events Kq").contains("Invalid event class character"));
 }
@@ -468,7 +468,7 @@ fn client_tracking_rejects_invalid_options() {
 fn config_set_output_buffer_limit() {
     let mut fixture = Fixture::new(&[]);
     let mut set = |value: &str| {
-        let words: Vec<Bytes> = ["CONFIG", "SET", "client-output-buffer-limit", value]
+        let words: Vec<Bytes> = ["CONFIG", "SET", "client-output-buffer-limit", value, "LOCAL"]
             .map(|word| Bytes::from(word.to_string()))
             .to_vec();
         let call = &mut Call { arguments: &words, session: &mut fixture.session, context: &fixture.context };

@@ -46,7 +46,7 @@ fn keyspace_help_lists_every_option() {
 fn settings_take_units() {
     let mut fixture = fixture();
     let line = "CONFIG SET timeout 1.5m request-timeout 0.5s slowlog-log-slower-than 2ms maxmemory 1.5GiB \
-                cluster-redirect NEVER appendonly true dynamic-hz off";
+                cluster-redirect NEVER appendonly true dynamic-hz off local";
     assert_eq!(fixture.reply(line), Value::OK);
     for (name, value) in [
         ("timeout", "90"),
@@ -58,7 +58,7 @@ fn settings_take_units() {
     ] {
         assert_eq!(field(&fixture.reply(&format!("CONFIG GET {name}")), name), &Value::bulk(value));
     }
-    assert_eq!(fixture.reply("CONFIG SET slowlog-log-slower-than -1"), Value::OK);
+    assert_eq!(fixture.reply("CONFIG SET slowlog-log-slower-than -1 LOCAL"), Value::OK);
     assert_eq!(fixture.reply("CLIENT CONSISTENCY BOUNDED 1m0.5s"), Value::OK);
     assert_eq!(fixture.reply("CLIENT CONSISTENCY"), Value::bulk("bounded 60500"));
     let Action::BuildChange(builder) = fixture.action("NODE SETTING REPLACE_AFTER 1h30m") else { panic!() };

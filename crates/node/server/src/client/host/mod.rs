@@ -273,7 +273,8 @@ impl Host for ServerHost {
         match self.context().settings.redirect() {
             Redirect::Never => false,
             Redirect::Aware => self.is_cluster_aware(),
-            Redirect::Always => true,
+            // A node in cluster mode may have set this for all.
+            Redirect::Always => !self.context().config.is_standalone,
         }
     }
 

@@ -253,6 +253,7 @@ const CONFIG: &[Command] = &[
     query("config|get", -3, ADMIN, "", "2.0.0", "Reads settings."),
     row("config|help", 2, ALWAYS_ALLOWED, "", "5.0.0", "Lists the subcommands."),
     row("config|resetstat", 2, ADMIN, "", "2.0.0", "Resets the INFO counters."),
+    row("config|rewrite", 2, ADMIN, "", "2.8.0", "Makes the changed settings last."),
     row("config|set", -4, ADMIN, "", "2.0.0", "Changes settings."),
 ];
 

@@ -74,7 +74,7 @@ impl Cache {
     }
 
     fn limit_clients(&self, limit: impl std::fmt::Display) {
-        self.cluster.call::<()>(self.node, &format!("CONFIG SET maxmemory-clients {limit}")).unwrap();
+        self.cluster.call::<()>(self.node, &format!("CONFIG SET maxmemory-clients {limit} LOCAL")).unwrap();
     }
 
     /// Lets the clients exceed the budget, then makes it a limit. Some must be closed, so that the rest fit.
@@ -188,7 +188,7 @@ fn only_a_configured_budget_limits_clients_that_keep_up() {
     assert!(echoes.query::<Vec<Vec<u8>>>(&mut client).unwrap().iter().all(|reply| *reply == long));
     assert_eq!(cache.info("evicted_clients"), 0);
 
-    cache.cluster.call::<()>(0, "CONFIG SET maxmemory-clients 10%").unwrap();
+    cache.cluster.call::<()>(0, "CONFIG SET maxmemory-clients 10% LOCAL").unwrap();
     let refusal = client.mget::<_, ()>(vec!["large"; 900]).unwrap_err().to_string();
     assert!(refusal.contains("maxmemory-clients"), "{refusal}");
     assert!(echoes.exec(&mut cache.connect()).is_err_and(|error| error.is_io_error()));
@@ -232,7 +232,7 @@ fn reply_far_above_the_default_budget_is_served() {
 #[test]
 fn clients_may_pause_while_memory_is_free() {
     let cache = Cache::start(1, "");
-    cache.cluster.call::<()>(0, "CONFIG SET maxmemory 256mb").unwrap();
+    cache.cluster.call::<()>(0, "CONFIG SET maxmemory 256mb LOCAL").unwrap();
     let unfinished = request_of(&[b"EXISTS", &vec![0; 10 << 20]]);
     let mut senders = cache.hoarders(9, &unfinished[..8 << 20]);
     let readers = cache.hoarders(8, &request(&format!("MGET{}", " large".repeat(800))));

@@ -54,12 +54,12 @@ fn fill_and_restart(strategy: &str) -> Cluster {
     assert_eq!(wait_until_equal(&cluster), data_bytes);
     let restart = cluster.peak_bytes(2);
 
-    cluster.eventually("a lower limit", || cluster.call::<()>(1, "CONFIG SET maxmemory 100mb"));
+    cluster.eventually("a lower limit", || cluster.call::<()>(1, "CONFIG SET maxmemory 100mb LOCAL"));
     cluster.eventually("the alarm", || {
         let status = crate::command().args(["ctl", "status", "--addr", &cluster.address(0)]).output();
         String::from_utf8_lossy(&status.ok()?.stdout).contains("node n1: memory is full").then_some(())
     });
-    cluster.eventually("the old limit", || cluster.call::<()>(1, "CONFIG SET maxmemory 200mb"));
+    cluster.eventually("the old limit", || cluster.call::<()>(1, "CONFIG SET maxmemory 200mb LOCAL"));
     let [data, steady, restart] = [data_bytes, steady, restart].map(|bytes| bytes >> 20);
     println!("{strategy}: {data} MiB of data in {steady}, restart {restart}");
     cluster

@@ -19,7 +19,7 @@ fn narrow_cluster(rate: u64) -> Cluster {
     cluster.eventually("the preferred leader", || cluster.info(0, "partitions_led").filter(|led| *led > 0));
     cluster.eventually("a write", || cluster.call::<()>(0, "SET first 1"));
     if cluster.cgroups[0].is_none() {
-        cluster.call::<()>(0, &format!("CONFIG SET maxmemory-clients {}", CAP_BYTES / 5 * 2)).unwrap();
+        cluster.call::<()>(0, &format!("CONFIG SET maxmemory-clients {} LOCAL", CAP_BYTES / 5 * 2)).unwrap();
     }
     set_rate(&cluster, rate);
     cluster
