@@ -24,6 +24,8 @@ pub struct Memory {
     data_bytes: Vec<Counter>,
     /// For each worker, whether it holds new copies, and how often it has abandoned some.
     copies: Vec<(AtomicBool, AtomicU8)>,
+    /// For each worker, whether one of its replicas is catching up.
+    catching_up: Vec<AtomicBool>,
     /// The memory that really is in use, if that is near a limit, and otherwise 0.
     scarce_bytes: Counter,
     surcharge_bytes: Counter,
@@ -47,6 +49,7 @@ impl Memory {
             log_bytes: (0..workers).map(|_| Counter::default()).collect(),
             data_bytes: (0..workers).map(|_| Counter::default()).collect(),
             copies: (0..workers).map(|_| Default::default()).collect(),
+            catching_up: (0..workers).map(|_| AtomicBool::default()).collect(),
             scarce_bytes: Counter::default(),
             surcharge_bytes: Counter::default(),
             peak_bytes: Counter::default(),
@@ -102,6 +105,12 @@ impl Memory {
     pub fn record_copies(&self, worker: usize, are_held: bool, abandonments: u8) {
         self.copies[worker].0.store(are_held, Ordering::Relaxed);
         self.copies[worker].1.store(abandonments, Ordering::Relaxed);
+    }
+
+    /// Returns whether any worker is catching up.
+    pub fn record_catching_up(&self, worker: usize, is_catching_up: bool) -> bool {
+        self.catching_up[worker].store(is_catching_up, Ordering::Relaxed);
+        self.catching_up.iter().any(|flag| flag.load(Ordering::Relaxed))
     }
 
     pub fn holds_new_copies(&self) -> bool {

@@ -32,6 +32,11 @@ impl Replica {
         (index > applied && self.has_been_fresh()).then_some(SessionPosition::Log { term, index })
     }
 
+    /// Whether it is receiving a snapshot, or follows a leader and has not been up to date since its start.
+    pub fn is_returning(&self) -> bool {
+        self.transfers.is_receiving() || (self.raft.leader().is_some() && !self.has_been_fresh())
+    }
+
     /// Requests the leader's commit index at the end of the batch. Returns false if the group is idle.
     pub fn poll_leader(&mut self) -> bool {
         let is_active = !self.raft.is_quiesced();

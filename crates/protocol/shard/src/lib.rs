@@ -9,6 +9,7 @@
 mod acknowledged;
 mod admission;
 mod arrivals;
+mod catch_up;
 mod clock;
 mod commit_delay;
 mod controller;
@@ -111,6 +112,7 @@ pub struct Shard {
     lags: lag::Lags,
     diversions: diversion::Diversions,
     limits: Limits,
+    catch_up: catch_up::CatchUp,
     new_copies: new_copies::NewCopies,
     pending_children: PendingChildren,
     fitness: failure::OwnFitness,
@@ -174,6 +176,7 @@ impl Shard {
             lags: lag::Lags::default(),
             diversions: diversion::Diversions::default(),
             limits: Limits::default(),
+            catch_up: Default::default(),
             new_copies: Default::default(),
             pending_children,
             fitness: failure::OwnFitness::default(),

@@ -72,6 +72,16 @@ pub(super) struct NewCopies {
     abandonments: u8,
 }
 
+impl NewCopies {
+    pub fn contains(&self, group: PartitionId) -> bool {
+        self.copies.contains_key(&group)
+    }
+
+    pub fn is_limit_strict(&self) -> bool {
+        self.node.is_limit_strict
+    }
+}
+
 /// What the shards of a node tell each other about their new copies.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NodeCopies {
@@ -168,7 +178,7 @@ impl Shard {
             self.extend_hold(now);
             self.abandon_excess(now);
         }
-        let spares_cache = self.spares_cache();
+        let (spares_cache, is_excused) = (self.spares_cache(), self.excuses_excess(usage, now));
         let state = &mut self.new_copies;
         if self.placement.moving.is_some() {
             state.moving_until = now + FREED_WITHIN;
@@ -181,7 +191,7 @@ impl Shard {
             && !is_limit_strict
             && usage.is_within_margin()
             && !planted!(self.options.raft, Bug::RefusesBeforeCopyIsGone);
-        match usage.is_full() && has_margin {
+        match usage.is_full() && (has_margin || (is_excused && !is_limit_strict)) {
             true => MemoryUsage { used_bytes: usage.limit_bytes, ..usage },
             false => usage,
         }

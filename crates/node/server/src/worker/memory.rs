@@ -213,6 +213,9 @@ impl Worker {
             cluster.catalogue.as_ref().is_none_or(|it| it.evicts_for_copies(&cluster.sizes));
         let (memory, shard) = (&self.node.context.memory, &mut engine.shard);
         memory.record_copies(self.index, shard.holds_new_copies(now), shard.abandonments());
+        if memory.record_catching_up(self.index, shard.is_catching_up()) {
+            shard.note_catching_up(now);
+        }
         let (are_held, is_limit_strict) = (memory.holds_new_copies(), memory.is_near_system_limit());
         shard.set_node_copies(NodeCopies { are_held, is_limit_strict, spares_cache, evicts_for_copies });
         let bytes = self.node.context.memory.record_logs(self.index, engine.shard.log_bytes());

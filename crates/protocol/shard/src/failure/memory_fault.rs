@@ -27,7 +27,7 @@ const SPARE_CACHE_PERCENT: u64 = 50;
 pub(crate) struct MemoryFault {
     pub is_paused: bool,
     /// See [`Shard::set_mostly_overhead`].
-    is_mostly_overhead: bool,
+    pub is_mostly_overhead: bool,
     /// What the peers have reported meanwhile.
     peers: BTreeMap<NodeId, MemoryUsage>,
     /// The same when the pause began.
@@ -75,7 +75,8 @@ impl Shard {
 
     /// The usage for which keys should be evicted. That begins below the limit, and so before a pause.
     pub(crate) fn memory_for_eviction(&self, now: Time) -> MemoryUsage {
-        let is_spared = self.fitness.memory.spares_cache || self.defers_eviction(now);
+        let is_spared =
+            self.fitness.memory.spares_cache || self.defers_eviction(now) || self.awaits_catch_up(now);
         if is_spared { MemoryUsage::default() } else { self.reported_memory() }
     }
 

@@ -80,7 +80,12 @@ impl World {
                 !is_lasting && self.scenario.chance.is_multiple_of(2) && self.at < self.scenario.breaks_until;
             let used_bytes = if is_near { limit_bytes / 20 * 19 } else { used_bytes };
             let used_bytes = if is_full { limit_bytes + 1 } else { used_bytes };
+            let now = self.nodes[node].now(self.at).time;
             if let Some(process) = &mut self.nodes[node].process {
+                if process.shard.0.iter().any(|shard| shard.is_catching_up()) {
+                    self.counters.add("memory.catching_up");
+                    process.shard.0.iter_mut().for_each(|shard| shard.note_catching_up(now));
+                }
                 process.shard.0.iter_mut().for_each(|shard| shard.set_mostly_overhead(is_full && !is_near));
             }
             let shard = self.nodes[node].process.as_ref().map(|process| &process.shard);

@@ -268,3 +268,32 @@ fn deleted_large_values_leave_no_memory_behind() {
         eventually("the memory to return", || (used(client) < before + (8 << 20)).then_some(()));
     }
 }
+
+/// The first node has a lower limit than the others, and misses writes that exceed it.
+#[test]
+fn a_returning_replica_with_a_lower_limit_neither_refuses_writes_nor_empties_the_cache() {
+    let mut cluster = Cluster::prepare(3, "partitions = 1\nstorage.snapshot_log_bytes = '4MiB'\n#limit");
+    cluster.nodes[0].reconfigure("#limit", "maxmemory = '64mb'");
+    cluster.start_all(&["--bootstrap"]);
+    let (mut client, value) = (cluster.client(1), "v".repeat(50_000));
+    client.call_until_ok("CONFIG SET maxmemory-policy allkeys-lru");
+    // The transfer takes several seconds, as a large one does.
+    client.call_until_ok("NODE SETTING move-bytes-per-second 24mb");
+    cluster.nodes[0].kill();
+    (0..3000).for_each(|key| client.call_until_ok(&format!("SET {key} {value}")));
+    cluster.nodes[0].start(&[]);
+    cluster.nodes[0].client();
+    let mut keys = || {
+        let reply = client.call("SET probe v");
+        assert!(!is_error(&reply, "OOM"), "{reply:?}");
+        let Value::Integer(keys) = client.call_until_success("DBSIZE") else { panic!("a number") };
+        keys
+    };
+    let used = || info_field(&mut cluster.client(0), "used_memory").parse::<u64>().expect("a number");
+    eventually("the eviction to begin", || keys() < 2000);
+    eventually("the node to be within its limit", || keys() < 1200 && used() < 58 << 20);
+    cluster.wait_until_caught_up(0);
+    // About 1,000 values fit below the start of eviction.
+    let left = keys();
+    assert!(left > 600, "{left}");
+}
