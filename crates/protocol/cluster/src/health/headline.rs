@@ -10,6 +10,7 @@ use consort_resp::ErrorCode;
 use serde::Serialize;
 
 use super::AlarmKind;
+use super::remedy::{WAYS_OUT, remedy};
 use crate::model::fitness::Cause;
 
 /// The alarm that `consort ctl` raises for a node that it cannot query.
@@ -20,6 +21,8 @@ pub struct Headline {
     /// The runbook entry to start with.
     pub name: String,
     pub text: String,
+    /// What to do first. Empty for an alarm of another release.
+    pub remedy: String,
     /// The positions of the alarms that it explains, except one that it repeats.
     pub related: Vec<usize>,
 }
@@ -62,7 +65,12 @@ struct Group<'a> {
 
 impl<'a> Group<'a> {
     fn of(alarm: &Decoded<'a>) -> Self {
-        let headline = Headline { name: alarm.name.into(), text: alarm.text.into(), related: Vec::new() };
+        let remedy = match alarm.name {
+            NODE_DOWN => "read the end of its log and start it, or rebuild or remove it if its data is lost",
+            _ => alarm.kind.map_or("", remedy),
+        };
+        let (name, text) = (alarm.name.into(), alarm.text.into());
+        let headline = Headline { name, text, remedy: remedy.into(), related: Vec::new() };
         Group { headline, kind: alarm.kind, nodes: alarm.node.into_iter().collect() }
     }
 
@@ -130,7 +138,14 @@ pub fn headlines<'a>(alarms: impl IntoIterator<Item = (&'a str, &'a str)>) -> Ve
     for alarm in &others {
         let causes = groups.iter_mut().filter(|group| group.explains(alarm));
         match causes.min_by_key(|group| !group.has_node_of(alarm)) {
-            Some(group) => group.headline.related.push(alarm.position),
+            Some(Group { headline, .. }) => {
+                headline.related.push(alarm.position);
+                for (_, more) in WAYS_OUT.iter().filter(|(command, _)| alarm.text.contains(command)) {
+                    if !headline.remedy.contains(more) {
+                        headline.remedy += more;
+                    }
+                }
+            }
             None => groups.push(Group::of(alarm)),
         }
     }

@@ -11,6 +11,7 @@ mod domain_losses;
 mod headline;
 mod outcomes;
 mod probes;
+mod remedy;
 mod stopping;
 #[cfg(test)]
 mod tests;

@@ -204,6 +204,20 @@ fn one_cause_has_one_headline() {
 }
 
 #[test]
+fn the_remedy_of_a_cause_names_the_way_out_of_its_effects_once() {
+    let refusal =
+        |node| format!("node {node} cannot serve the default keyspace: NODE SETTING ack-regions 1 goes on");
+    let refusals = ["a", "b"].map(refusal);
+    let cut = [("ConsortPeerUnreachable", "node a cannot reach c, d")];
+    let found =
+        headlines(cut.into_iter().chain(refusals.iter().map(|it| ("ConsortKeyspaceUnavailable", &**it))));
+    let [headline] = &found[..] else { panic!("{found:?}") };
+    assert!(headline.remedy.starts_with("check that the nodes run"), "{headline:?}");
+    assert_eq!(headline.remedy.matches("ack-regions 1").count(), 1);
+    assert!(!headlines(cut)[0].remedy.contains("ack-regions"));
+}
+
+#[test]
 fn a_second_cause_is_not_hidden_by_the_first() {
     for other in [
         ("ConsortDiskFull", "node n3: the disk is full"),

@@ -224,7 +224,13 @@ impl Report {
     }
 
     fn lines(&self) -> Vec<String> {
-        let mut lines = vec![format!("cluster {}, via {}", self.cluster, self.asked), String::new()];
+        let (mut lines, causes) =
+            (vec![format!("cluster {}, via {}", self.cluster, self.asked)], self.headlines());
+        for Headline { name, text, remedy, .. } in &causes {
+            lines.push(format!("ALARM: {text} [{name}]"));
+            lines.extend((!remedy.is_empty()).then(|| format!("  To do: {remedy}")));
+        }
+        lines.push(String::new());
         let headings =
             ["NODE", "ID", "CLIENTS AT", "STATE", "LEADS", "KEYS", "MEMORY", "FSYNCS", "OPS/S", "UP FOR"];
         let rows: Vec<_> = self.nodes.iter().map(|(name, node)| node.row(name)).collect();
@@ -273,15 +279,17 @@ impl Report {
             lines.push(format!("node failures tolerated: {tolerated_failures} of {configured_failures}"));
         }
         lines.extend(self.health.shortages_if_lost.iter().cloned());
-        for Headline { name, text, related } in self.headlines() {
-            lines.push(format!("ALARM: {text} [{name}]"));
+        for Headline { text, related, .. } in causes.into_iter().filter(|cause| !cause.related.is_empty()) {
+            lines.push(format!("because {text}:"));
             lines.extend(
                 related.into_iter().map(|at| format!("  - {} [{}]", alarms[at].text, alarms[at].name)),
             );
         }
         lines.push(match alarms.is_empty() {
             true => "no alarms".into(),
-            false => "docs/runbook.md has an entry for each name in brackets".into(),
+            false => {
+                "the alarms are at the top; docs/runbook.md has an entry for each name in brackets".into()
+            }
         });
         lines
     }

@@ -168,8 +168,10 @@ fn alarms_of_all_nodes_are_merged_and_name_their_runbook_entry() {
     };
     let report = report(vec![node(1, 1, vec![]), node(2, 0, vec![unfit.clone()]), node(3, 0, vec![unfit])]);
     assert_eq!(report.alarms, ["node n3 is unfit"]);
-    let expected = ["node failures tolerated: 0 of 1", "ALARM: node n3 is unfit [ConsortNodeUnfit]"];
-    assert!(report.lines().windows(2).any(|lines| lines == expected), "{:#?}", report.lines());
+    let lines = report.lines();
+    assert_eq!(lines[1], "ALARM: node n3 is unfit [ConsortNodeUnfit]");
+    assert!(lines[2].starts_with("  To do: repair"), "{lines:#?}");
+    assert!(lines.contains(&"node failures tolerated: 0 of 1".into()), "{lines:#?}");
 }
 
 #[test]
