@@ -11,9 +11,9 @@ use crate::connection::{self, ConnectError, Connection, Login};
 
 #[derive(clap::Args, Clone, Debug, Default)]
 pub struct Target {
-    /// Any node of the cluster, also as a redis:// or rediss:// URL or the path of a Unix socket (default: a
-    /// consort dev that runs in this directory or above it, then ports 7001, 7000 and,
-    /// without a password, 6379 of 127.0.0.1)
+    /// Any node of the cluster, also as a redis:// or rediss:// URL or the path of a Unix socket. Several
+    /// addresses, separated by commas, are tried in order (default: a consort dev that runs in this directory
+    /// or above it, then ports 7001, 7000 and, without a password, 6379 of 127.0.0.1)
     #[arg(long, global = true, env = "CONSORT_ADDR", hide_env_values = true, value_name = "HOST:PORT")]
     pub addr: Option<String>,
     /// Use the consort dev that runs with this --data folder. Takes precedence over --addr
@@ -59,10 +59,12 @@ impl Target {
             }
             (None, Some(text)) => {
                 let shown = consort_resp::redact::value(text);
-                let address = crate::url::apply(text, login)
-                    .map_err(|reason| ConnectError::Arguments(format!("--addr is \"{shown}\"; {reason}")))?;
-                trust_dev_cluster(&address, login);
-                return connection::connect(Some(&address), login).await;
+                let invalid = |reason| ConnectError::Arguments(format!("--addr is \"{shown}\"; {reason}"));
+                let addresses = split(text).map(|one| crate::url::apply(one, login).map_err(invalid));
+                let addresses = addresses.collect::<Result<Vec<_>, _>>()?;
+                addresses.iter().for_each(|address| trust_dev_cluster(address, login));
+                let node = |client| DevNode { client, pid: None, cacert: None, witness: false };
+                addresses.into_iter().map(node).collect()
             }
             (None, None) => match discover(&std::env::current_dir().unwrap_or_default())
                 .map_err(ConnectError::Arguments)?
@@ -81,6 +83,13 @@ impl Target {
         }
         Err(ConnectError::Unreachable { failures, tried_defaults: false })
     }
+}
+
+/// A comma before the last `@` may be part of a password, so only the first address can have a login.
+fn split(text: &str) -> impl Iterator<Item = &str> {
+    let hosts = text.rfind('@').unwrap_or(0);
+    let (first, rest) = text.split_at(text[hosts..].find(',').map_or(text.len(), |comma| hosts + comma));
+    [first].into_iter().chain(rest.split(',').skip(1).map(str::trim))
 }
 
 /// The nodes in `folder/nodes.json` that run on this machine for this user. A killed `consort dev` leaves the
@@ -122,6 +131,12 @@ fn discover(start: &Path) -> Result<Option<Vec<DevNode>>, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn commas_separate_addresses_but_not_a_password() {
+        assert!(split("a:1").eq(["a:1"]) && split("a:1, b:2,7003").eq(["a:1", "b:2", "7003"]));
+        assert!(split("rediss://u:p,w@a:1,b:2").eq(["rediss://u:p,w@a:1", "b:2"]));
+    }
 
     #[test]
     fn finds_only_running_local_clusters() {

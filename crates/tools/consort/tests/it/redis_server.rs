@@ -286,6 +286,9 @@ fn the_page_leads_to_three_nodes_that_outlive_the_first() {
         "a new node gets the settings"
     );
     await_status(&["n3 cannot reach n1"]);
+    let (is_done, text) =
+        site.run(&format!("ctl --addr 127.0.1.1:{0},127.0.1.3:{0} --password pw node", site.1));
+    assert!(is_done, "the second address answers: {text}");
     assert!(is_error(&client.call("NODE REMOVE n2"), "ERR"), "two copies would need the dead node");
     let first = start(1);
     await_status(&["tolerated: 1 of 1", "no alarms"]);
