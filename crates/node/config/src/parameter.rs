@@ -186,7 +186,9 @@ impl Parameter {
     /// A stored text as `CONFIG SET` and `redis.conf` take it.
     pub fn show(self, stored: &str) -> String {
         match self.kind {
-            Kind::Number(.., Some(SECOND)) => (stored.parse().unwrap_or(0u64) / 1000).to_string(),
+            Kind::Number(.., unit) if unit == Some(SECOND) => {
+                (stored.parse().unwrap_or(0u64) / 1000).to_string()
+            }
             Kind::OutputBuffer => format!("normal {stored} 0 0 slave 0 0 0 pubsub 0 0 0"),
             _ => stored.into(),
         }

@@ -36,7 +36,7 @@ impl NodeParameters {
 pub fn wanted(context: &Context, catalogue: &Catalogue) -> Parameters {
     let (NodeParameters { defaults, initial, .. }, accepted) =
         (&*context.parameters, context.config.password.accepted());
-    let changed = initial.iter().filter(|(name, text)| defaults.get(*name) != Some(text));
+    let changed = initial.iter().filter(|(name, text)| defaults.get(*name) != Some(*text));
     let mut file = Values::from_iter(changed.map(|(name, text)| (name.clone(), text.clone())));
     if !accepted.is_empty() {
         file.insert(passwords::PARAMETER.into(), passwords::to_rules(&accepted));

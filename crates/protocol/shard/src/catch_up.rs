@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use consort_cluster::model::memory::MemoryUsage;
-use consort_types::{CATALOGUE, Time};
+use consort_types::{CATALOGUE, PartitionId, Time};
 
 use super::Shard;
 
@@ -30,7 +30,7 @@ impl Shard {
     /// Whether a replica lags that the node cannot give up. [New copies](super::new_copies) have their own
     /// rules. Always false unless the default keyspace evicts.
     pub fn is_catching_up(&self) -> bool {
-        let is_kept = |group| group != CATALOGUE && !self.new_copies.contains(group);
+        let is_kept = |group: PartitionId| group != CATALOGUE && !self.new_copies.contains(group);
         let mut lags = self.lags.all().iter();
         self.outbox.memory.evicts
             && (lags.any(|(group, lag)| lag.age >= MIN_LAG && is_kept(*group))

@@ -227,7 +227,7 @@ fn rewrite(context: &Context) -> Result<Action, Value> {
         let mut users = context.users.all();
         // The default user's line would override `requirepass`.
         users.retain(|(name, _)| name != DEFAULT || catalogue.users.contains_key(name));
-        let lines_of = users.iter().map(|(name, user)| [name, &b" "[..], &user.text()].concat());
+        let lines_of = users.iter().map(|(name, user)| [&name[..], b" ", &user.text()[..]].concat());
         let words = |line: Vec<u8>| line.split(|byte| *byte == b' ').map(<[u8]>::to_vec).collect();
         lines.insert("user", lines_of.map(words).collect());
     }
@@ -236,7 +236,7 @@ fn rewrite(context: &Context) -> Result<Action, Value> {
 
 /// The settings that a command has ever set, or that differ from those at the start.
 fn changed_lines(context: &Context, redis: &RedisMode) -> Lines {
-    let (state, mut values) = (context.cluster.state(), Vec::new());
+    let (state, mut values) = (context.cluster.state(), Vec::<(&str, String)>::new());
     let is_set = |name: &str| state.catalogue.as_ref().is_some_and(|it| it.parameters.get(name).is_some());
     for parameter in Parameter::all() {
         let (name, stored) = (parameter.name(), parameter.stored(&context.settings));

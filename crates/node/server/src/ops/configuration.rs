@@ -94,7 +94,7 @@ fn save_users(context: &Context, redis: &RedisMode) -> Result<(), String> {
     let mut users = context.users.all();
     users.retain(|(name, _)| !redis.inline_users.iter().any(|inline| name == inline.as_bytes()));
     let lines =
-        users.iter().flat_map(|(name, user)| [b"user ", &name[..], b" ", &user.text(), b"\n"].concat());
+        users.iter().flat_map(|(name, user)| [b"user ", &name[..], b" ", &user.text()[..], b"\n"].concat());
     let text = Vec::from_iter(lines);
     // A file that cannot be read would prevent the next start.
     let saved = redis.read_users(Ok(&text[..]))?;

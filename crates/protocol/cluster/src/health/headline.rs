@@ -142,7 +142,7 @@ pub fn headlines<'a>(alarms: impl IntoIterator<Item = (&'a str, &'a str)>) -> Ve
                 headline.related.push(alarm.position);
                 for (_, more) in WAYS_OUT.iter().filter(|(command, _)| alarm.text.contains(command)) {
                     if !headline.remedy.contains(more) {
-                        headline.remedy += more;
+                        headline.remedy.push_str(more);
                     }
                 }
             }

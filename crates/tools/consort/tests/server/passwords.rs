@@ -3,8 +3,7 @@
 use consort_resp::Value;
 
 use crate::support::client::{bulk, elements, is_error};
-use crate::support::versions::format_at_version;
-use crate::support::{Client, Cluster, eventually};
+use crate::support::{Client, Cluster, eventually, format_at_version};
 
 const PASSWORD: &str = "password = \"secret\"";
 const NEXT: &str = "password = \"next\"";

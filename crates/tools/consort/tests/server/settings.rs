@@ -3,8 +3,7 @@
 use consort_resp::Value;
 
 use crate::support::client::{elements, field, is_error, text_of};
-use crate::support::versions::start_unfinalized;
-use crate::support::{Cluster, eventually};
+use crate::support::{Cluster, eventually, start_unfinalized};
 
 const SETTINGS: &str = "partitions = 1\nmaxmemory = '200mb'\nlimits.idle_timeout = '100s'";
 

@@ -100,6 +100,13 @@ pub fn start(
     tokio::task::spawn_local(async move {
         if epoch.is_none() {
             wait_for_catalogue(&worker).await;
+            // A starting node has only now learned the cluster's limits.
+            if let Some((connection, _)) = &mut *served.connection.borrow_mut() {
+                let settings = &worker.node.context.settings;
+                let bulk_bytes = settings.bulk_bytes.get() as usize;
+                connection.decoder.set_limits(Limits { bulk_bytes, ..*connection.decoder.limits() });
+                connection.output_limit = settings.output_buffer_bytes.get() as usize;
+            }
         }
         // The workers learn of a placement one after another.
         while Some(worker.placement().epoch) < epoch {
