@@ -89,3 +89,35 @@ fn script_that_has_written_may_exceed_the_limit_only_by_a_margin() {
         }
     }
 }
+
+#[test]
+fn nothing_is_evicted_or_refused_for_a_replica_until_it_has_caught_up() {
+    let mut cluster = with_short_logs();
+    let (leader, absent) = (cluster.leader(), cluster.follower());
+    cluster
+        .limit_memory(&[("", MemoryLimit { max_bytes: 0, eviction: Eviction::AllKeysLru })], &cluster.ids());
+    cluster.converge();
+    cluster.isolate(absent);
+    overwrite(&mut cluster, leader);
+    cluster.slow_disk = Some(absent);
+    cluster.heal();
+    cluster.run_for(Duration::from_secs(1));
+    // Plays the worker of a node at twice its limit, and returns the leader's keys.
+    let run = |cluster: &mut Cluster, steps| {
+        for _ in 0..steps {
+            let now = cluster.now.time;
+            if cluster.shard(absent).is_catching_up() {
+                cluster.shard_mut(absent).note_catching_up(now);
+            }
+            cluster.report_memory(absent, MemoryUsage { used_bytes: 2 * USAGE.limit_bytes, ..USAGE });
+            cluster.run_for(Duration::from_millis(100));
+            assert_eq!(cluster.execute(leader, &["set", "probe", "v"]), ok());
+        }
+        cluster.shard(leader).status()[0].keys
+    };
+    assert_eq!(run(&mut cluster, 50), 41);
+    cluster.slow_disk = None;
+    (0..100).for_each(|_| cluster.write_one_chunk(absent));
+    let left = run(&mut cluster, 25);
+    assert!((5..35).contains(&left), "{left}");
+}

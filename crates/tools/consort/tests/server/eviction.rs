@@ -271,13 +271,13 @@ fn deleted_large_values_leave_no_memory_behind() {
 
 /// The first node has a lower limit than the others, and misses writes that exceed it.
 #[test]
+#[cfg_attr(unoptimised, ignore = "slow: ./test optimised")]
 fn a_returning_replica_with_a_lower_limit_neither_refuses_writes_nor_empties_the_cache() {
     let mut cluster = Cluster::prepare(3, "partitions = 1\nstorage.snapshot_log_bytes = '4MiB'\n#limit");
     cluster.nodes[0].reconfigure("#limit", "maxmemory = '64mb'");
     cluster.start_all(&["--bootstrap"]);
     let (mut client, value) = (cluster.client(1), "v".repeat(50_000));
     client.call_until_ok("CONFIG SET maxmemory-policy allkeys-lru");
-    // The transfer takes several seconds, as a large one does.
     client.call_until_ok("NODE SETTING move-bytes-per-second 24mb");
     cluster.nodes[0].kill();
     (0..3000).for_each(|key| client.call_until_ok(&format!("SET {key} {value}")));
