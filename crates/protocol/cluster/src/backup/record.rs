@@ -117,7 +117,7 @@ impl Record {
         }
     }
 
-    /// Leaves out the cluster's nodes, their passwords and settings and the placement, which a restore does not use.
+    /// Leaves out the nodes, their passwords and settings, and the placement, which a restore does not use.
     pub(super) fn from_catalogue(catalogue: &Catalogue) -> Record {
         use catalogue::Record::*;
         let describes_cluster = |record: &catalogue::Record| {

@@ -60,7 +60,7 @@ fn start_protected() -> Cluster {
     let mut cluster = Cluster::prepare(3, &format!("{PASSWORD}\n{SMALL}"));
     cluster.nodes.iter_mut().for_each(|node| node.start(&["--bootstrap"]));
     for node in 0..3 {
-        // Answered once the catalogue has this node's configuration. The nodes keep their own passwords.
+        // This records the node's configuration, so that a later change of it counts as an edit.
         login(&cluster, node, "secret").call_until_ok("CONFIG SET maxmemory-policy noeviction");
     }
     cluster
