@@ -217,7 +217,9 @@ const ACL: &[Command] = &[
     query("acl|getuser", 3, ADMIN, "", "6.0.0", "Returns the rules of a user."),
     row("acl|help", 2, ALWAYS_ALLOWED, "", "6.0.0", "Lists the subcommands."),
     query("acl|list", 2, ADMIN, "", "6.0.0", "Lists the users and their rules."),
+    row("acl|load", 2, ADMIN, "", "6.0.0", "Replaces the users by those in the ACL file."),
     row("acl|log", -2, ADMIN, "", "6.0.0", "Lists recent access denials."),
+    row("acl|save", 2, ADMIN, "", "6.0.0", "Writes the users to the ACL file."),
     row("acl|setuser", -3, ADMIN, "", "6.0.0", "Creates or modifies a user."),
     query("acl|users", 2, ADMIN, "", "6.0.0", "Lists the user names."),
     row("acl|whoami", 2, "noscript loading stale", "", "6.0.0", "Returns the name of the connection's user."),
@@ -251,6 +253,7 @@ const CONFIG: &[Command] = &[
     query("config|get", -3, ADMIN, "", "2.0.0", "Reads settings."),
     row("config|help", 2, ALWAYS_ALLOWED, "", "5.0.0", "Lists the subcommands."),
     row("config|resetstat", 2, ADMIN, "", "2.0.0", "Resets the INFO counters."),
+    row("config|rewrite", 2, ADMIN, "", "2.8.0", "Makes the changed settings last."),
     row("config|set", -4, ADMIN, "", "2.0.0", "Changes settings."),
 ];
 
