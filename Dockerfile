@@ -38,4 +38,4 @@ VOLUME /var/lib/consort
 WORKDIR /var/lib/consort
 EXPOSE 6379 7379 8379
 ENTRYPOINT ["consort"]
-CMD ["server", "--auto"]
+CMD ["server"]

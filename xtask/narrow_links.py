@@ -62,10 +62,11 @@ class Cluster:
             entry = entry.replace("{1}:7100", "100:710{0}")
         head = f'cluster = "narrow"\npassword = "secret"\npeer_secret = "{os.urandom(16).hex()}"\n'
         (folder / "consort.toml").write_text(head + settings + "".join(entry.format(node, node + 1) for node in NODES))
-        self.processes = [self.start(node, "--bootstrap") for node in NODES]
+        self.processes = [self.start(node) for node in NODES]
+        self.init = self.start(NODES[0], "init")
 
-    def start(self, node: int, mode: str = "") -> subprocess.Popen[bytes]:
-        flags = f"server {mode} --stop-with-stdin --config consort.toml --name n{node} --data n{node}"
+    def start(self, node: int, name: str = "server") -> subprocess.Popen[bytes]:
+        flags = f"{name} --stop-with-stdin --config consort.toml --name n{node} --data n{node}"
         flags += f" --set listen.peer=10.0.0.{node + 1}:7100"
         with (self.folder / f"n{node}.log").open("a") as log:
             command = ["ip", "netns", "exec", f"n{node}", self.binary, *flags.split()]

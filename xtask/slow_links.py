@@ -95,9 +95,9 @@ def start(options: argparse.Namespace, stack: ExitStack) -> tuple[list[int], Cal
     devices: dict[int, int] = {}
     namespaces: list[int] = []
 
-    def run(node: int, flag: str) -> subprocess.Popen[bytes]:
+    def run(node: int, *words: str) -> subprocess.Popen[bytes]:
         checked(LIBC.setns(namespaces[node - 1], CLONE_NEWNET))
-        command = [options.binary, "server", flag, "--config", folder / f"n{node}.toml"]
+        command = [options.binary, *words, "--config", folder / f"n{node}.toml"]
         process = subprocess.Popen(command, env=os.environ | {"CONSORT_PROTECTED_MODE": "no"})
         stack.enter_context(process)
         stack.callback(process.kill)
@@ -107,7 +107,7 @@ def start(options: argparse.Namespace, stack: ExitStack) -> tuple[list[int], Cal
         process.kill()
         process.wait()
         shutil.rmtree(folder / f"n{NODES[-1]}")
-        run(NODES[-1], "--rebuild")
+        run(NODES[-1], "server", "--rebuild")
 
     for node in NODES:
         checked(LIBC.unshare(CLONE_NEWNET))
@@ -125,7 +125,8 @@ def start(options: argparse.Namespace, stack: ExitStack) -> tuple[list[int], Cal
             f'partitions = {options.partitions}\npeer_secret = "{folder.name * 4}"\n'
             f'listen.client = "127.0.0.1:7000"\ntiming.request_timeout = "{options.timeout}s"\n{members}'
         )
-        process = run(node, "--bootstrap")
+        process = run(node, "server")
+    run(NODES[-1], "init")
     forwarder = multiprocessing.get_context("fork").Process(target=relay, args=(devices, options))
     forwarder.start()
     stack.callback(forwarder.kill)

@@ -1,6 +1,7 @@
 # Three nodes with TLS and generated passwords. See docs/how-to/kubernetes.md#docker-compose.
 #
-#     docker compose up --wait
+#     docker compose up --detach
+#     docker compose exec n1 consort init --name n1    # only once, to found the cluster
 #     docker compose exec n1 consort ctl status
 name: consort
 
@@ -58,19 +59,19 @@ services:
 
   n1:
     <<: *node
-    command: [server, --auto, --name, n1]
+    command: [server, --name, n1]
     volumes: ["secrets:/etc/consort:ro", "n1:/var/lib/consort"]
     ports: ["127.0.0.1:7001:6379", "127.0.0.1:9001:8379"]
 
   n2:
     <<: *node
-    command: [server, --auto, --name, n2]
+    command: [server, --name, n2]
     volumes: ["secrets:/etc/consort:ro", "n2:/var/lib/consort"]
     ports: ["127.0.0.1:7002:6379", "127.0.0.1:9002:8379"]
 
   n3:
     <<: *node
-    command: [server, --auto, --name, n3]
+    command: [server, --name, n3]
     volumes: ["secrets:/etc/consort:ro", "n3:/var/lib/consort"]
     ports: ["127.0.0.1:7003:6379", "127.0.0.1:9003:8379"]
 

@@ -61,9 +61,11 @@ class Cluster:
                 'workers = 1\npartitions = 3\n[timing]\nheartbeat = "500ms"\nelection_timeout = "5s"\n'
                 f'request_timeout = "30s"\n{members}'
             )
-            command = [*shlex.split(program), "server", "--bootstrap", "--config", str(config)]
+            command = [*shlex.split(program), "server", "--config", str(config)]
             with (self.folder / f"n{node}.log").open("ab") as log:
                 self.processes.append(subprocess.Popen(command, stdout=log, stderr=log, env=ENVIRONMENT))
+        init = [*shlex.split(programs[0]), "init", "--config", str(self.folder / "n0.toml")]
+        subprocess.run(init, check=True, stdout=subprocess.DEVNULL, env=ENVIRONMENT, timeout=180)
         # The process ids show that no other cluster has these ports.
         pids = [process.pid for process in self.processes]
         self.wait("the nodes", lambda: [self.status(node)["pid"] for node in NODES] == pids)

@@ -79,6 +79,8 @@ class Release:
         step("install")
         rules = f"--set-file=monitoring.rules={REPOSITORY}/deploy/prometheus/alerts.yml"
         run(*UPGRADE, rules, "--set=monitoring.serviceMonitor=true,shutdownDelaySeconds=0")
+        until("the pods to wait", lambda: len(self.kubelet.pods) == 3 and "waiting for consort init" in self.pod(0).log())
+        assert "founded" in run(*self.pod(0).container.command("consort", "init"))
         self.wait(3)
         self.password = secret("db-consort-auth")["password"]
         (scrape,) = get("servicemonitor")["spec"]["endpoints"]

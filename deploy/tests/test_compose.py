@@ -60,6 +60,8 @@ def cluster(image: Image) -> None:
     step("up")
     run(*inside("init", *services["init"]["entrypoint"]))
     processes = {name: start(name) for name in NODES}
+    until("the nodes to wait", lambda: "waiting for consort init" in Path("n1.log").read_text())
+    assert "founded" in run(*inside("n1", "consort", "init", "--name", "n1"))
     wait()
     ca, password = Path(shutil.copy("secrets/ca.pem", WORK)), run("cat", "secrets/password")
     sandbox.check_secured(NODES["n2"], ca, run("cat", "secrets/admin-password"))

@@ -76,6 +76,10 @@ pub struct RedisMode {
     pub file: PathBuf,
     /// Redis' settings as they were given, without passwords, for `CONFIG GET`.
     pub given: BTreeMap<String, String>,
+    /// Whether it was given a peer address, which Redis' settings never imply.
+    pub expects_peers: bool,
+    /// The dump or append-only file that Redis would load.
+    pub data_file: Option<PathBuf>,
     /// Known once the data folder is open.
     pub is_transient: bool,
 }
@@ -129,13 +133,11 @@ pub struct Config {
     pub compresses_between_zones: bool,
     /// Empty unless it overrides the zone in `nodes`; see [`Config::own_zone`].
     pub zone: String,
-    /// The founders, including this node, or only this node if it joined later. Sorted by name, because the
-    /// initial placement depends on the order and must not vary between files.
+    /// The founders of a new cluster, or the nodes through which to join an existing one. Sorted by name,
+    /// because the initial placement depends on the order and must not vary between files.
     pub nodes: Vec<NodeConfig>,
-    /// This node, if `auto` is on and `nodes` does not list it.
+    /// This node, if `nodes` does not list it.
     pub unlisted: Option<NodeConfig>,
-    /// Whether the node decides by itself what to do with an empty data folder.
-    pub auto: bool,
     pub data: PathBuf,
     pub listen_client: Address,
     pub listen_peer: Address,
@@ -360,8 +362,27 @@ impl Config {
         Selection { database, count: self.databases, aliases }
     }
 
-    /// Checks that there are enough nodes to found a cluster. Does not apply to nodes that join or restart.
+    /// Whether the node knows no other, and no other machine can reach it. Only then does an empty data
+    /// folder mean a new cluster; otherwise the node may have lost its disk.
+    pub fn is_alone(&self) -> bool {
+        self.other_founders().next().is_none()
+            && self.myself().peer.is_loopback()
+            && self.listen_peer.is_loopback()
+            && !self.redis.as_ref().is_some_and(|redis| redis.expects_peers)
+    }
+
+    /// Checks that this node can found a cluster. Does not apply to nodes that join or restart.
     pub fn check_founding(&self) -> Result<(), ConfigError> {
+        if let Some(file) = self.redis.as_ref().and_then(|redis| redis.data_file.as_ref())
+            && !self.is_alone()
+        {
+            return Err(format!(
+                "a new cluster would lack the data in {}. To load it, start this server once without \
+                 peers, and then let the others join it. To do without it, move it away",
+                file.display()
+            )
+            .into());
+        }
         if self.unlisted.is_some() {
             return Err(
                 format!("'{}' is not listed under [[nodes]], so it is not a founder", self.node).into()

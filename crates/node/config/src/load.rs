@@ -53,6 +53,7 @@ const OTHER_VARIABLES: [&str; 5] =
 
 /// Fields of earlier releases, and what to do instead. Ignoring one would silently change what clients see.
 const REMOVED: &[(&str, &str)] = &[
+    ("auto", "every node now joins or replaces its former self unasked, and consort init founds a cluster"),
     ("metrics.legacy", "the legacy series are gone, and the changelog names the replacement of each"),
     (
         "scan_scope",
@@ -111,7 +112,6 @@ fn defaults() -> Config {
         compresses_between_zones: false,
         nodes: Vec::new(),
         unlisted: None,
-        auto: false,
         data: PathBuf::from("consort-data"),
         listen_client: Address::loopback(7000),
         listen_peer: Address::loopback(17000),
@@ -195,7 +195,7 @@ fn apply_derived_defaults(draft: Draft) -> Config {
     };
     config.is_factor_set = draft.replication_factor.is_some();
     config.replication_factor = draft.replication_factor.unwrap_or(config.default_replication_factor());
-    if config.auto && config.nodes.iter().all(|node| node.name != config.node) {
+    if config.nodes.iter().all(|node| node.name != config.node) {
         let listen = [draft.listen_client.as_ref(), draft.listen_peer.as_ref()];
         config.unlisted = nodes::unlisted(&config.node, &config.nodes, listen);
     }

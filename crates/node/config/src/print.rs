@@ -98,8 +98,8 @@ In the file, everything except numbers, `true` and `false` is in quotes. The fil
 
 ## Nodes
 
-Each founder's file lists all founders of the cluster. A node that joins later has the same list with `auto`, or
-lists only itself and is started with `--join`.
+Each founder's file lists all founders of the cluster. A node that joins later lists at least one member, and
+either lists itself too or sets `listen.client` and `listen.peer`.
 
     [[nodes]]
     name = \"a\"

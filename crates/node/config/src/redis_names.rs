@@ -50,10 +50,7 @@ const ADVICE: &[(&str, &str)] = &[
     ),
     ("cluster-config-file", "there is no equivalent: the membership is stored in the folder `data`"),
     ("cluster-*", "there is no equivalent: each keyspace's strategy decides its failover and availability"),
-    (
-        "replicaof slaveof",
-        "list the nodes under [[nodes]] or use consort server --join; KEYSPACE IMPORT follows a Redis",
-    ),
+    ("replicaof slaveof", "list the nodes under [[nodes]]; KEYSPACE IMPORT follows a Redis"),
     ("min-replicas-to-write min-slaves-to-write", "use the keyspace option MIN-IN-SYNC; see KEYSPACE HELP"),
     ("min-replicas-max-lag min-slaves-max-lag", "use the keyspace option MAX-LAG-MS; see KEYSPACE HELP"),
     ("replica-priority slave-priority", "use weight under [[nodes]], or the command KEYSPACE FAILOVER"),

@@ -46,23 +46,35 @@ fn defaults_are_valid_and_listen_on_advertised_addresses() {
 
 #[test]
 fn unlisted_node_takes_its_addresses_from_the_founders_pattern_or_its_listeners() {
-    let load_as = |nodes: &str, listen: &str, auto: &str| {
+    let load_as = |nodes: &str, listen: &str| {
         let (client, peer) = (format!("{listen}:1"), format!("{listen}:2"));
         let flags = [("nodes", nodes), ("name", "db-7"), ("listen.client", &client), ("listen.peer", &peer)];
-        let (flags, environment) = (pairs(&flags), pairs(&[("CONSORT_AUTO", auto)]));
-        load(Sources { flags: &flags, environment: &environment, file: None }).map(|loaded| loaded.config)
+        load(Sources { flags: &pairs(&flags), ..Sources::default() }).map(|loaded| loaded.config)
     };
     let named = "db-0=db-0.db:6379/db-0.db:7379,db-1=db-1.db:6379/db-1.db:7379";
-    let config = load_as(named, "0.0.0.0", "yes").expect("valid");
+    let config = load_as(named, "0.0.0.0").expect("valid");
     assert_eq!((config.myself().peer.to_string().as_str(), config.nodes.len()), ("db-7.db:7379", 2));
     assert!(config.check_founding().unwrap_err().to_string().contains("not a founder"));
     let printed = config.to_toml(false, true);
     assert_eq!(load(Sources { file: Some(("f", &printed)), ..Sources::default() }).unwrap().config, config);
-    assert!(load_as(named, "0.0.0.0", "no").is_err());
 
     let numbered = "db-0=192.0.2.1:6379/192.0.2.1:7379";
-    assert_eq!(load_as(numbered, "192.0.2.7", "yes").unwrap().myself().client.to_string(), "192.0.2.7:1");
-    assert!(load_as(numbered, "[::]", "yes").unwrap_err().to_string().contains("others can reach"));
+    assert_eq!(load_as(numbered, "192.0.2.7").unwrap().myself().client.to_string(), "192.0.2.7:1");
+    assert!(load_as(numbered, "[::]").unwrap_err().to_string().contains("others can reach"));
+}
+
+#[test]
+fn only_a_single_node_with_a_peer_port_on_loopback_is_alone() {
+    let is_alone = |flags: &[(&str, &str)]| {
+        load(Sources { flags: &pairs(flags), ..Sources::default() }).expect("valid").config.is_alone()
+    };
+    assert!(is_alone(&[]) && is_alone(&[("listen.client", ":6379")]));
+    let (local, remote) = (("nodes", "a=a:1/127.0.0.1:2"), ("nodes", "a=a:1/a:2"));
+    assert!(is_alone(&[local]));
+    assert!(!is_alone(&[local, ("listen.peer", ":2")]));
+    assert!(!is_alone(&[remote, ("listen.peer", "2")]));
+    assert!(!is_alone(&[local, ("name", "b"), ("listen.client", "3"), ("listen.peer", "4")]));
+    assert!(!load_with("").expect("valid").config.is_alone());
 }
 
 #[test]
@@ -303,7 +315,8 @@ fn nodes_are_checked() {
     };
     assert_eq!(
         file(&THREE_NODES.replacen("name = \"n2\"", "name = \"n4\"", 1)),
-        "name is \"n4\"; accepted: one of the names under [[nodes]]: n1, n2, n3 (the nearest is n1)"
+        "name is \"n4\"; accepted: one of the names under [[nodes]]: n1, n2, n3 (the nearest is n1), or a new \
+         name if listen.client and listen.peer are addresses that others can reach"
     );
     assert_eq!(
         file(&THREE_NODES.replacen("name = \"n2\"", "", 1)),

@@ -59,12 +59,9 @@ fn check_nodes(config: &Config, problems: &mut Vec<String>) {
         ));
     } else if !names.contains(&config.node.as_str()) && config.unlisted.is_none() {
         let near = load::nearest(&config.node, names.iter().copied()).unwrap_or_default();
-        let new = match config.auto {
-            true => ", or a new name if listen.client and listen.peer are addresses that others can reach",
-            false => "",
-        };
         problems.push(format!(
-            "name is \"{}\"; accepted: one of the names under [[nodes]]: {} (the nearest is {near}){new}",
+            "name is \"{}\"; accepted: one of the names under [[nodes]]: {} (the nearest is {near}), or a new \
+             name if listen.client and listen.peer are addresses that others can reach",
             config.node,
             names.join(", ")
         ));

@@ -1,11 +1,10 @@
 //! The node's identity, stored as `node.toml` in its data folder.
 //!
-//! Formatting the folder creates the identity; only its version and shards change afterwards. Formatting
-//! needs a flag or `auto`, because a node that returned empty under its old identity could break that
-//! identity's promises (votes, acknowledged writes). `--bootstrap` founds a cluster. A node that lost its
-//! disk returns with `--rebuild` under a *new* identity and is admitted as a new member. Each formatting
-//! draws a random *format id*. Peers store it with the node id (see [`crate::roster`]) and reject a
-//! node whose disk was wiped without a rebuild.
+//! Formatting the folder creates the identity; only its version and shards change afterwards. A node that
+//! returned empty under its old identity could break that identity's promises (votes, acknowledged writes),
+//! so it is admitted as a new member under a *new* one ([`crate::first_start`]). Each formatting draws a
+//! random *format id*. Peers store it with the node id (see [`crate::roster`]) and reject a node whose
+//! folder has another.
 //!
 //! The founders are the nodes listed in a new cluster's configuration. That list determines the initial
 //! placement, stored in `founding.toml`, so it must be the same on all of them ([`FoundingParams`]). Later
@@ -22,30 +21,22 @@ use std::sync::Arc;
 
 use consort_cluster::Version;
 use consort_cluster::model::shard_layout::{ShardLayout, Spread};
-use consort_config::{Address, Config, NodeConfig};
+use consort_config::{Config, NodeConfig};
 use consort_process::{file_copies, random};
 use consort_types::{NodeId, PartitionId};
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum StartMode {
-    /// The data folder must already be formatted, unless the setting `auto` is on.
-    #[default]
-    Normal,
-    /// Formats an empty data folder for a new cluster. A formatted one is used as it is, so the flag may stay
-    /// in a start script.
-    Bootstrap,
-    /// Discards the data folder's contents. The node returns under a new identity, through the given peer
-    /// address or any known peer, and fetches its data again.
-    Rebuild(Option<Address>),
-    /// Formats an empty data folder and joins the cluster through this peer address. A formatted one is used
-    /// as it is.
-    Join(Address),
-    /// Starts in the given mode, and then continues as the only member if no other answers. This happens only
-    /// once, so it may stay in a start script.
-    ForceNewCluster(Box<StartMode>),
+/// The decisions that only an operator may make, because they can lose data.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StartFlags {
+    /// Discards the data folder's contents. The node returns under a new identity, through any known peer,
+    /// and fetches its data again.
+    pub rebuild: bool,
+    /// Continues as the only member if no other answers. This happens only once, so it may stay in a start
+    /// script.
+    pub force_new_cluster: bool,
 }
 
 /// The contents of `node.toml`.
@@ -233,7 +224,7 @@ impl FoundingParams {
             // The default depends on the release, so both nodes may have left it unset.
             Some((("partitions", ours), (_, theirs))) => Err(Error::Refused(format!(
                 "`partitions` differs: {ours} on one node and {theirs} on the other. Found a new cluster with \
-                 the same number on all nodes; a node that lost its data folder needs --rebuild"
+                 the same number on all nodes"
             ))),
             Some(((field, ours), (_, theirs))) => Err(Error::Refused(format!(
                 "`{field}` differs: {ours} on one node and {theirs} on the other"

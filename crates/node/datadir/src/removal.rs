@@ -1,6 +1,6 @@
 //! The file `removed`, which records that the cluster has removed or replaced this node.
 //!
-//! A supervisor restarts the node after it exits. With `--auto`, the file makes that start wait instead of
+//! A supervisor restarts the node after it exits. The file makes that start wait instead of
 //! failing again. It holds the node's id, and so means nothing once the node is rebuilt.
 
 use std::fs;

@@ -35,7 +35,7 @@ pub fn advice(data: &Path, verdict: Verdict) -> String {
     match verdict {
         Verdict::Outdated => format!(
             "the data folder {} is an outdated copy: it lacks writes or votes that this node has confirmed \
-             to its peers. Put back the current folder, or start with --rebuild or --auto to fetch the data \
+             to its peers. Put back the current folder, or start with --rebuild to fetch the data \
              from the other nodes ({MANUAL})",
             data.display()
         ),

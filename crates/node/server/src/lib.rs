@@ -21,7 +21,7 @@ mod worker;
 
 pub use consort_admin::command::REDIS_VERSION;
 pub use consort_config as config;
-pub use consort_datadir::identity::StartMode;
+pub use consort_datadir::identity::StartFlags;
 pub use consort_datadir::redis_server::{DumpFile, RedisFolder};
 pub use consort_process::allocator::{CountingAllocator, defer_counts, set_page_release};
 pub use consort_process::fd_limit::cap_max_clients;
@@ -30,7 +30,7 @@ pub use consort_state::cluster_view::events::CLUSTER_EVENT_KINDS;
 pub use consort_state::diagnostics::audit::audit_kinds;
 pub use consort_state::jobs::saves::{BackupWriter, DumpWriter};
 pub use consort_storage::FolderLock;
-pub use node::{Failure, Node, Setup, run};
+pub use node::{Failure, Node, Setup, init, run};
 pub use peer::frame::frame_bytes;
 pub use peer::handshake::dialer_name;
 

@@ -14,6 +14,10 @@ use crate::{Client, Daemon, Folder, eventually, free_ports, nodes};
 /// one, so that the number of workers does not depend on the machine.
 const PROCESSORS: &str = "CLUSTER_TEST_PROCESSORS";
 
+/// Among the flags of [`Node::start`], has the cluster founded once all founders have started. Releases up
+/// to 0.5.0 take it as it is, and for later ones the first founder runs `consort init` instead.
+pub const FOUND: &str = "--bootstrap";
+
 pub struct Node {
     pub name: String,
     pub host: String,
@@ -25,6 +29,10 @@ pub struct Node {
     pub launcher: Vec<String>,
     /// A change takes effect at the next start.
     pub binary: PathBuf,
+    /// Whether the test damages the node's folder. Otherwise a rebuild would hide that the node lost it.
+    pub may_rebuild_itself: bool,
+    /// The `consort init` of the first of several founders.
+    init: Option<Daemon>,
     /// Whether the configuration serves all nodes, and so names neither this node nor its data folder.
     shares_config: bool,
     data: PathBuf,
@@ -44,6 +52,8 @@ impl Node {
             environment,
             launcher,
             binary: crate::binary().into(),
+            may_rebuild_itself: false,
+            init: None,
             shares_config: false,
             data,
             daemon,
@@ -71,19 +81,37 @@ impl Node {
     /// `flags` are those of `consort server`.
     pub fn start(&mut self, flags: &[&str]) {
         assert!(!self.is_started(), "the node is already running");
+        let mut flags = flags.to_vec();
+        if flags.contains(&FOUND) && (self.binary == crate::binary() || nodes::has_init(&self.binary)) {
+            flags.retain(|flag| *flag != FOUND);
+            let mut command = self.command("init", &flags);
+            self.init.iter_mut().for_each(|init| init.start(&mut command));
+        }
+        let mut command = self.command("server", &flags);
+        self.daemon.start(&mut command);
+    }
+
+    /// Runs `consort init` with this node's configuration.
+    pub fn init(&self) -> Daemon {
+        let log = self.config.with_file_name("init.log");
+        let _ = fs::remove_file(&log);
+        Daemon::spawn(&mut self.command("init", &[]), log)
+    }
+
+    fn command(&self, name: &str, flags: &[&str]) -> Command {
         let mut words: Vec<PathBuf> = self.launcher.iter().map(PathBuf::from).collect();
         words.push(self.binary.clone());
         let mut command = Command::new(&words[0]);
         nodes::clear_settings(command.args(&words[1..]));
-        command.args(["server", "--stop-with-stdin", "--config"]).arg(&self.config);
+        command.args([name, "--stop-with-stdin", "--config"]).arg(&self.config);
         if self.shares_config {
             command.args(["--name", &self.name, "--data"]).arg(&self.data);
         } else if !self.read_config().contains("development.processors") {
             let processors = std::env::var(PROCESSORS).unwrap_or_else(|_| "1".into());
             command.args(["--set", &format!("development.processors={processors}")]);
         }
-        command.args(flags);
-        self.daemon.start(command.envs(self.environment.iter().cloned()).stdin(Stdio::piped()));
+        command.args(flags).envs(self.environment.iter().cloned()).stdin(Stdio::piped());
+        command
     }
 
     pub fn terminate(&mut self) {
@@ -140,6 +168,13 @@ impl Cluster {
         let nodes = Vec::from_iter((0..count).map(|index| Node::with_own_folder(&folder, index)));
         let list: String = nodes.iter().map(Node::entry).collect();
         nodes.iter().for_each(|node| node.configure(&format!("{extra}\n{list}")));
+        Cluster::with_founders(nodes, count, folder)
+    }
+
+    fn with_founders(mut nodes: Vec<Node>, founders: usize, folder: Folder) -> Cluster {
+        if founders > 1 {
+            nodes[0].init = Some(Daemon::new(folder.join("founding.log")));
+        }
         Cluster { nodes, folder }
     }
 
@@ -158,7 +193,7 @@ impl Cluster {
         }));
         let list: String = nodes[..founders].iter().map(Node::entry).collect();
         fs::write(&nodes[0].config, format!("{settings}\n{list}")).expect("write the configuration");
-        Cluster { nodes, folder }
+        Cluster::with_founders(nodes, founders, folder)
     }
 
     /// Prepares another node, whose configuration lists only itself. Returns its index.
@@ -169,14 +204,17 @@ impl Cluster {
         self.nodes.len() - 1
     }
 
+    /// Lists the member `through` in the configuration of `node`, and starts that.
     pub fn join(&mut self, node: usize, through: usize) {
-        let seed = format!("{}:{}", self.nodes[through].host, self.nodes[through].peer);
-        self.nodes[node].start(&["--join", &seed]);
+        let (member, node) = (self.nodes[through].entry(), &mut self.nodes[node]);
+        let text = node.read_config().replace(&member, "");
+        fs::write(&node.config, format!("{text}\n{member}")).expect("write the configuration");
+        node.start(&[]);
     }
 
     pub fn start(count: usize, extra: &str) -> Cluster {
         let mut cluster = Cluster::prepare(count, extra);
-        cluster.start_all(&["--bootstrap"]);
+        cluster.start_all(&[FOUND]);
         cluster
     }
 
@@ -203,6 +241,8 @@ impl Cluster {
             let mut client = Client::connect_to(&node.host, node.port).ok()?;
             matches!(client.try_call("DBSIZE"), Ok(Value::Integer(_))).then_some(())
         });
+        let node = &self.nodes[node];
+        assert!(node.may_rebuild_itself || !node.log().contains("in place of its"), "{}", node.log());
     }
 
     /// Waits until a node's current id is a voter in every partition and no membership change is in progress.

@@ -19,7 +19,7 @@ mod wait;
 pub use allocator::{CountingAllocator, allocated_by, retained_by};
 pub use binary::{binary, command};
 pub use client::Client;
-pub use cluster::{Cluster, Node};
+pub use cluster::{Cluster, FOUND, Node};
 pub use daemon::{Daemon, log_tail};
 pub use folder::Folder;
 pub use ports::{ephemeral_ports, free_base_port, free_ports, is_free};

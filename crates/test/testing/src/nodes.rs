@@ -1,6 +1,7 @@
 //! The configuration of Consort's nodes.
 
 use std::fmt::Display;
+use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -16,6 +17,11 @@ pub fn unique_host() -> String {
     static COUNT: AtomicU32 = AtomicU32::new(0);
     let (process, number) = (std::process::id(), COUNT.fetch_add(1, Ordering::Relaxed));
     format!("127.{}.{}.{}", 1 + process / 256 % 254, process % 256, 1 + number % 254)
+}
+
+/// Whether a binary has `consort init`. Releases up to 0.5.0 have `--bootstrap` and `--join` instead.
+pub fn has_init(binary: &Path) -> bool {
+    Command::new(binary).args(["init", "--help"]).output().is_ok_and(|output| output.status.success())
 }
 
 /// Keeps the settings in this process's environment from a node.

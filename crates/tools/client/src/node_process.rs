@@ -22,6 +22,15 @@ pub struct NodeProcess {
 impl NodeProcess {
     /// The command for [`NodeProcess::start`], to which the caller may add flags and variables.
     pub fn command(binary: &Path, config: &Path) -> Command {
+        NodeProcess::subcommand(binary, "server", config)
+    }
+
+    /// Like [`NodeProcess::command`], for the process that founds the cluster and then exits.
+    pub fn init_command(binary: &Path, config: &Path) -> Command {
+        NodeProcess::subcommand(binary, "init", config)
+    }
+
+    fn subcommand(binary: &Path, name: &str, config: &Path) -> Command {
         let mut command = Command::new(binary);
         // A node must be configured by its own file: an inherited CONSORT_NAME would apply to all nodes.
         for (name, _) in
@@ -29,7 +38,7 @@ impl NodeProcess {
         {
             command.env_remove(name);
         }
-        command.args(["server", "--stop-with-stdin", "--config"]).arg(config);
+        command.args([name, "--stop-with-stdin", "--config"]).arg(config);
         command
     }
 

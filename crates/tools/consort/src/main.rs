@@ -12,6 +12,7 @@ mod check;
 mod ctl;
 mod dev;
 mod ignored_signals;
+mod init;
 mod redis_server;
 mod reference;
 mod serve;
@@ -51,6 +52,8 @@ enum Command {
     Server(serve::Options),
     /// Run one node in the place of redis-server, with its file and flags
     RedisServer(redis_server::Options),
+    /// Found a new cluster, once its nodes are started. Changes nothing if the cluster exists
+    Init(init::Options),
     /// Print a node's effective configuration, merged from file, environment and flags
     Config(serve::ShowOptions),
     /// Create a CA and certificates for TLS
@@ -81,6 +84,7 @@ fn main() -> ExitCode {
         Command::Dev(options) => in_runtime(dev::run(options)),
         Command::Server(options) => in_runtime(serve::run(options)),
         Command::RedisServer(options) => redis_server::run(&options),
+        Command::Init(options) => in_runtime(init::run(options)),
         Command::Config(options) => serve::show(&options).map_err(with_causes),
         Command::Cert(options) => cert::run(&options).map_err(with_causes),
         Command::Ctl(options) => in_runtime(ctl::run(options)),

@@ -6,8 +6,8 @@ use std::process::ExitCode;
 
 use anyhow::{Context, Error, Result, anyhow};
 use clap::Args;
-use consort_server::config::{Address, Config, Loaded, Sources, decode, load};
-use consort_server::{Node, Setup, StartMode};
+use consort_server::config::{Config, Loaded, Sources, decode, load};
+use consort_server::{Node, Setup, StartFlags};
 use sd_notify::NotifyState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -25,10 +25,6 @@ pub struct ConfigArgs {
     /// The data folder
     #[arg(long, value_name = "DIR")]
     data: Option<String>,
-    /// Found the cluster, restart, join it or replace this node's former self, whichever is safe, and wait
-    /// until one is. The same command serves for the node's whole life
-    #[arg(long)]
-    auto: bool,
     /// Override a setting, such as timing.heartbeat=50ms; takes precedence over the file and the environment
     #[arg(long = "set", value_name = "FIELD=VALUE", value_parser = pair)]
     set: Vec<(String, String)>,
@@ -38,14 +34,6 @@ pub struct ConfigArgs {
 pub struct Options {
     #[command(flatten)]
     from: ConfigArgs,
-    /// Allow formatting an empty data folder, for the first start of a new cluster. A formatted folder is
-    /// used unchanged
-    #[arg(long, conflicts_with_all = ["rebuild", "auto"])]
-    bootstrap: bool,
-    /// Join the cluster through the node with this peer or client address. A formatted data folder is used
-    /// unchanged, unless --rebuild is also given
-    #[arg(long, value_name = "ADDRESS", conflicts_with = "bootstrap", value_parser = address)]
-    join: Option<Address>,
     /// Discard the contents of the data folder, rejoin under a new identity, and fetch all data from the
     /// peers
     #[arg(long)]
@@ -78,21 +66,14 @@ fn pair(text: &str) -> Result<(String, String), String> {
     }
 }
 
-fn address(text: &str) -> Result<Address, String> {
-    Address::to_dial(text).map_err(|reason| {
-        format!("accepted: the peer or client address of a member, such as 10.0.0.1:17000 ({reason})")
-    })
-}
-
-fn configuration(sources: &ConfigArgs) -> Result<Config> {
+pub fn configuration(sources: &ConfigArgs) -> Result<Config> {
     let Loaded { config, warnings } = read_sources(sources)?;
     warnings.iter().for_each(terminal::warning);
     Ok(config)
 }
 
 fn read_sources(sources: &ConfigArgs) -> Result<Loaded> {
-    let auto = sources.auto.then(|| "yes".to_string());
-    let named = [("name", &sources.name), ("data", &sources.data), ("auto", &auto)];
+    let named = [("name", &sources.name), ("data", &sources.data)];
     let named = named.into_iter().filter_map(|(field, value)| Some((field.to_string(), value.clone()?)));
     let flags: Vec<(String, String)> = sources.set.iter().cloned().chain(named).collect();
     let file = match &sources.config {
@@ -130,13 +111,7 @@ pub async fn run(options: Options) -> Result<ExitCode> {
     consort_server::log::start(&config.node, &config.log, config.log_format);
     warnings.iter().for_each(terminal::warning);
     let started_with = config.clone();
-    let start = match (options.bootstrap, options.rebuild, options.join) {
-        (true, ..) => StartMode::Bootstrap,
-        (_, true, seed) => StartMode::Rebuild(seed),
-        (.., Some(seed)) => StartMode::Join(seed),
-        _ => StartMode::Normal,
-    };
-    let start = if options.force_new_cluster { StartMode::ForceNewCluster(Box::new(start)) } else { start };
+    let start = StartFlags { rebuild: options.rebuild, force_new_cluster: options.force_new_cluster };
     let stop = stop_signal(options.stop_with_stdin).map_err(Error::msg)?;
     let on_ready = |node| drop(tokio::spawn(reload_on_hangup(hangups, node, options.from, started_with)));
     run_node(config, start, None, on_ready, stop).await.map_err(Error::msg)
@@ -144,7 +119,7 @@ pub async fn run(options: Options) -> Result<ExitCode> {
 
 pub async fn run_node(
     mut config: Config,
-    start: StartMode,
+    start: StartFlags,
     setup: Option<Setup>,
     on_ready: impl FnOnce(Node),
     stop: impl Future<Output = ()>,
@@ -261,7 +236,7 @@ pub fn stop_signal(with_stdin: bool) -> Result<impl Future<Output = ()>, String>
 }
 
 /// Completes when standard input closes. Uses a blocking thread, because stdin can be any kind of file.
-fn stdin_closed() -> tokio::sync::oneshot::Receiver<()> {
+pub fn stdin_closed() -> tokio::sync::oneshot::Receiver<()> {
     let (ended, input) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || {
         let mut buffer = [0; 64];

@@ -39,6 +39,11 @@ fn tip(command: &str, argument: &str) -> Option<String> {
         ("ctl" | "backup", "--data") => "name the folder of a consort dev with --dev DIR",
         ("verify", "--duration") => "use --minutes, which also takes a duration such as 90s",
         ("dev", "-p" | "--port") => "use --base-port P; the first node listens on P + 1",
+        ("server" | "config", "--auto") => {
+            "remove it: every node now joins or replaces its former self unasked"
+        }
+        ("server", "--bootstrap") => "remove it, and run consort init once to found a new cluster",
+        ("server", "--join") => "remove it, and list a member under [[nodes]]",
         ("server" | "config", file) if file.ends_with(".conf") || file.ends_with(".toml") => {
             "name the configuration file with --config FILE"
         }

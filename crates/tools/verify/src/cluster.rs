@@ -77,6 +77,9 @@ pub struct Cluster {
     settings: Vec<String>,
     environment: Vec<(String, String)>,
     ports: Ports,
+    founders: Vec<NodeSpec>,
+    /// The process that founds the cluster.
+    init: Option<NodeProcess>,
     /// Panics logged by nodes that have left.
     departed_panics: Vec<String>,
 }
@@ -132,6 +135,8 @@ impl Cluster {
             settings: spec.settings,
             environment: spec.environment,
             ports: Ports(spec.base_port),
+            founders: Vec::new(),
+            init: None,
             departed_panics: Vec::new(),
         };
         let mut nodes = Vec::new();
@@ -142,11 +147,19 @@ impl Cluster {
         for node in &nodes {
             cluster.configure(node, &nodes)?;
         }
+        cluster.founders.clone_from(&nodes);
         for node in nodes {
             cluster.add(node)?;
         }
         for index in 0..cluster.nodes.len() {
             cluster.spawn(index, StartMode::Bootstrap)?;
+        }
+        if cluster.previous.is_none() {
+            let config = cluster.nodes[0].folder.join("consort.toml");
+            let mut command = NodeProcess::init_command(&cluster.binary, &config);
+            command.envs(cluster.environment.iter().cloned());
+            let init = NodeProcess::start(&mut command, &config.with_file_name("init.log"));
+            cluster.init = Some(init.context("cannot start consort init")?);
         }
         Ok(cluster)
     }
@@ -179,7 +192,7 @@ impl Cluster {
     /// Returns the new node's index.
     pub fn join(&mut self, name: String, region: String) -> Result<usize> {
         let node = self.allocate(name, region)?;
-        self.configure(&node, std::slice::from_ref(&node))?;
+        self.configure(&node, &[&self.founders[..], std::slice::from_ref(&node)].concat())?;
         self.add(node)?;
         let index = self.nodes.len() - 1;
         self.spawn(index, StartMode::Join)?;
@@ -260,12 +273,12 @@ impl Cluster {
         let node = &mut self.nodes[index];
         let failed = || format!("cannot start {}", node.name);
         let mut command = NodeProcess::command(&binary, &node.folder.join("consort.toml"));
-        let join = seed.iter().flat_map(|at| ["--join", at]);
         match mode {
-            StartMode::Bootstrap => command.arg("--bootstrap"),
-            StartMode::Normal => &mut command,
-            StartMode::Rebuild => command.arg("--rebuild").args(join),
-            StartMode::Join => command.args(join),
+            StartMode::Rebuild => command.arg("--rebuild"),
+            // Release 0.5.0 formats an empty folder only with a flag.
+            StartMode::Bootstrap if node.runs_previous => command.arg("--bootstrap"),
+            StartMode::Join if node.runs_previous => command.args(seed.iter().flat_map(|at| ["--join", at])),
+            _ => &mut command,
         };
         if let Some(library) = preload {
             command.env("LD_PRELOAD", library).env("VERIFY_FAULTS", &node.faults.path);
@@ -369,6 +382,7 @@ impl Cluster {
     }
 }
 
+#[derive(Clone)]
 struct NodeSpec {
     name: String,
     region: String,
@@ -456,15 +470,14 @@ impl Node {
         Status::fetch(&mut connection, timeout).await.ok()
     }
 
-    /// The panics and digest mismatches in the node's log. Unlike the mismatch counters, the log survives
-    /// restarts.
+    /// The panics, digest mismatches and unusable data folders in the node's log. Unlike the counters, the
+    /// log survives restarts, and the rebuild with which a node would hide the loss of its folder.
     pub fn panics(&self) -> Vec<String> {
+        const SIGNS: [&str; 3] = ["panicked at", "hold different states", "in place of its"];
         let text = fs::read_to_string(self.folder.join("log")).unwrap_or_default();
         let lines: Vec<&str> = text.lines().collect();
-        let panics = lines
-            .iter()
-            .enumerate()
-            .filter(|(_, line)| line.contains("panicked at") || line.contains("hold different states"));
+        let panics =
+            lines.iter().enumerate().filter(|(_, line)| SIGNS.iter().any(|sign| line.contains(sign)));
         panics
             .map(|(at, _)| format!("{}: {}", self.name, lines[at..lines.len().min(at + 2)].join(" ")))
             .collect()

@@ -56,7 +56,6 @@ spec:
           imagePullPolicy: {{ .Values.image.pullPolicy }}
           args:
             - server
-            - --auto
             {{- include "consort.flags" (dict "settings" .Values.config "prefix" "") | indent 12 }}
           env:
             - name: CONSORT_NAME

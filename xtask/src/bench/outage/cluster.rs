@@ -101,11 +101,15 @@ impl Cluster {
         let mut servers = Vec::new();
         for (node, folder) in folders.iter().enumerate() {
             let mut command = match product {
-                Product::Consort | Product::ConsortSync => consort(node, folder, program)?,
+                Product::Consort | Product::ConsortSync => consort(node, folder, program, "server")?,
                 Product::Etcd => etcd(node, folder),
                 Product::Valkey => valkey(node, folder)?,
             };
             servers.push(supervisor.start(&format!("n{node}"), &mut command)?);
+        }
+        if matches!(product, Product::Consort | Product::ConsortSync) && nodes::has_init(program) {
+            let _init = supervisor.start("init", &mut consort(0, &folders[0], program, "init")?)?;
+            wait_until("the founding", &mut servers, || Client::connect(socket(0, CLIENT_PORT)))?;
         }
         let first = || Client::connect(socket(0, CLIENT_PORT));
         if product == Product::ConsortSync {
@@ -163,7 +167,7 @@ fn write(file: PathBuf, text: &str) -> Result<PathBuf, String> {
     Ok(file)
 }
 
-fn consort(node: usize, folder: &Path, program: &Path) -> Result<Command, String> {
+fn consort(node: usize, folder: &Path, program: &Path, name: &str) -> Result<Command, String> {
     let mut text = format!("cluster = \"bench\"\nname = \"n{node}\"\ndata = {:?}\n", folder.join("data"));
     for node in 0..NODES {
         text += &nodes::entry(&format!("n{node}"), address(node), CLIENT_PORT, SECOND_PORT);
@@ -172,7 +176,8 @@ fn consort(node: usize, folder: &Path, program: &Path) -> Result<Command, String
     nodes::clear_settings(&mut command);
     // Open, like the other products. Earlier releases ignore the variable.
     command.env("CONSORT_PROTECTED_MODE", "no");
-    command.args(["server", "--bootstrap", "--config"]).arg(write(folder.join("consort.toml"), &text)?);
+    command.args([name, "--config"]).arg(write(folder.join(format!("{name}.toml")), &text)?);
+    command.args((!nodes::has_init(program)).then_some(consort_testing::FOUND));
     Ok(command)
 }
 

@@ -1,4 +1,4 @@
-//! Consort: nodes started as an operator would, with a configuration file each and `--bootstrap`.
+//! Consort: nodes started as an operator would, with a configuration file each and `consort init`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use consort_data::slot::SLOTS;
 use consort_resp::Value;
 use consort_testing::client::{elements, field, text_of};
-use consort_testing::nodes;
+use consort_testing::{FOUND, nodes};
 
 use super::super::children::{Server, Supervisor, free_ports, wait_until};
 use super::super::keys::keys_of;
@@ -30,7 +30,8 @@ pub fn start(
     let (clients, peers) = ports.split_at(count);
     let entry = |index| nodes::entry(&format!("n{index}"), "127.0.0.1", clients[index], peers[index]);
     let nodes: String = (0..count).map(entry).collect();
-    let (mut commands, mut rebuild) = (Vec::new(), None);
+    let (mut commands, mut rebuild, mut init) = (Vec::new(), None, None);
+    let has_init = nodes::has_init(program);
     for index in 0..count {
         let folder = supervisor.folder(&format!("{name}-{index}"))?;
         let file = folder.join("consort.toml");
@@ -39,10 +40,12 @@ pub fn start(
             "cluster = \"bench\"\nname = \"n{index}\"\ndata = {data:?}\nlog = \"warn\"\n{settings}\n{nodes}"
         );
         fs::write(&file, text).map_err(|error| format!("{}: {error}", file.display()))?;
-        commands.push(server(program, &file, "--bootstrap"));
-        rebuild = Some(server(program, &file, "--rebuild"));
+        commands.push(command(program, &file, if has_init { &["server"] } else { &["server", FOUND] }));
+        rebuild = Some(command(program, &file, &["server", "--rebuild"]));
+        init = has_init.then(|| command(program, &file, &["init"]));
     }
     let mut servers = start_all(supervisor, name, &mut commands)?;
+    let _init = init.map(|mut init| supervisor.start(&format!("{name}-init"), &mut init)).transpose()?;
     let addresses: Vec<_> = clients.iter().map(|port| loopback(*port)).collect();
     let mut last_seen = (owners(&addresses).unwrap_or_default(), Instant::now());
     let owners = wait_until(name, &mut servers, || stable_owners(&addresses, &mut last_seen))?;
@@ -100,16 +103,20 @@ pub fn join(
          [listen]\nclient = \"127.0.0.1:{client}\"\npeer = \"127.0.0.1:{own_peer}\"\n"
     );
     fs::write(&file, text).map_err(|error| format!("{}: {error}", file.display()))?;
-    let mut command = server(program, &file, "--join");
-    command.arg(peer.to_string());
+    let mut command = command(program, &file, &["server"]);
+    match nodes::has_init(program) {
+        // Only the peer address of the member is used.
+        true => command.args(["--set", &format!("nodes=n0=127.0.0.1:1/{peer}")]),
+        false => command.args(["--join", &peer.to_string()]),
+    };
     supervisor.start(&name, &mut command)
 }
 
-fn server(program: &Path, file: &Path, start: &str) -> Command {
+fn command(program: &Path, file: &Path, words: &[&str]) -> Command {
     let mut command = Command::new(program);
     // Measure the defaults: do not inherit settings from the shell.
     nodes::clear_settings(&mut command);
-    command.arg("server").arg("--config").arg(file).arg(start);
+    command.args(words).arg("--config").arg(file);
     command
 }
 

@@ -123,7 +123,7 @@ pub(super) const CLUSTER: Container = Container {
         ("failover", "use CONSORT TRANSFER"),
         ("flushslots", AUTOMATIC_PLACEMENT),
         ("forget", "use NODE REMOVE"),
-        ("meet", "start the new node with: consort server --join <address>"),
+        ("meet", "a new node joins by itself; see docs/how-to/membership.md"),
         ("replicate", AUTOMATIC_PLACEMENT),
         ("reset", AUTOMATIC_PLACEMENT),
         ("saveconfig", "the cluster configuration is saved automatically"),

@@ -94,7 +94,7 @@ pub(super) const NODE: Container = Container {
             run: weight,
         },
     ],
-    unsupported: &[("join", "start the new node with consort server --join and the address of any member")],
+    unsupported: &[("join", "a new node joins by itself; see docs/how-to/membership.md")],
 };
 
 pub(super) fn node(call: &mut Call<'_>) -> Action {

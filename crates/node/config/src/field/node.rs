@@ -26,7 +26,8 @@ pub(super) const NODE: &[Field] = &[
     },
     Field {
         path: "name",
-        about: "The name of this node: one of the names under [[nodes]]. Optional if [[nodes]] has one entry.",
+        about: "The name of this node: one of the names under [[nodes]], or a new name for a node that joins \
+             them. Optional if [[nodes]] has one entry.",
         accepts: Accepts::Other(NAME),
         set: |draft, text| put(&mut draft.node, Some(name(text)?)),
         get: |config| quoted(&config.node),
@@ -84,17 +85,6 @@ pub(super) const NODE: &[Field] = &[
         accepts: Accepts::Other("a path"),
         set: |draft, text| put(&mut draft.config.data, PathBuf::from((!text.is_empty()).then_some(text)?)),
         get: |config| quoted(&config.data.to_string_lossy()),
-        secret: false,
-    },
-    Field {
-        path: "auto",
-        about: "Whether the node decides by itself what to do with an empty data folder, as with --auto: it \
-             founds the cluster once all founders are reachable and empty, joins if it is new, and replaces \
-             its former self if it lost its disk. Until one of these is safe, it waits and logs the reason. \
-             `name` may then be one that [[nodes]] does not list.",
-        accepts: Accepts::Other("no or yes"),
-        set: |draft, text| put(&mut draft.config.auto, yes_or_no(text)?),
-        get: |config| quoted(if config.auto { "yes" } else { "no" }),
         secret: false,
     },
     Field {

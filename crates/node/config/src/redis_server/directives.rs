@@ -25,8 +25,9 @@ pub struct Directives {
     pub(super) file: PathBuf,
     /// Redis changes its working directory at each `dir`, which affects later includes.
     pub dir: PathBuf,
-    /// The one flag of `consort server` that has no variable, and that alarms advise.
+    /// The two flags of `consort server` that have no variable, and that messages advise.
     pub forces_new_cluster: bool,
+    pub rebuilds: bool,
 }
 
 impl Directives {
@@ -50,8 +51,8 @@ impl Directives {
             let flag = word.strip_prefix("--").and_then(split).filter(|words| !words.is_empty());
             let mut values = flag.ok_or_else(|| "accepted: one file, and then --NAME VALUE".to_owned())?;
             let name = values.remove(0).to_ascii_lowercase();
-            if name == "force-new-cluster" && values.is_empty() {
-                all.forces_new_cluster = true;
+            if matches!(name.as_str(), "force-new-cluster" | "rebuild") && values.is_empty() {
+                *(if name == "rebuild" { &mut all.rebuilds } else { &mut all.forces_new_cluster }) = true;
                 continue;
             }
             // The first value may begin with dashes, unless the flag needs none.

@@ -72,7 +72,11 @@ const REFUSED: [(&str, &str, &str); 19] = [
     ("preload-file", "", "load the file with consort backup restore"),
     ("rdma-port", "0", "connect over TCP"),
     ("rename-command", "", "deny the command in a user's rules, such as -flushall"),
-    ("replicaof slaveof", "no one", "follow a Redis with KEYSPACE IMPORT, or use consort server --join"),
+    (
+        "replicaof slaveof",
+        "no one",
+        "follow a Redis with KEYSPACE IMPORT, or form a cluster of several nodes",
+    ),
     ("sentinel", "no", "point Sentinel clients at the nodes, which answer them"),
     ("socket-mark-id", "0", "mark packets in the firewall"),
     ("syslog-enabled", "no", "use logfile, or let the service manager collect standard output"),
@@ -173,9 +177,9 @@ impl RedisServer {
                 (0, Some(socket)) => socket.display().to_string(),
                 (port, _) => port.to_string(),
             };
-        let is_alone = config.nodes.len() == 1;
+        let lists_one = config.nodes.len() == 1;
         // The image's variable lists the node at the default port of the loopback address.
-        if !is_set("CONSORT_NODES") || (is_alone && config.nodes[0].client == Address::loopback(6379)) {
+        if !is_set("CONSORT_NODES") || (lists_one && config.nodes[0].client == Address::loopback(6379)) {
             // The node dials itself with TLS if it has any.
             let client = address(ports.iter().min_by_key(|port| port.is_plain));
             config.nodes[0].client =
@@ -190,10 +194,17 @@ impl RedisServer {
         if config.password.is_set() && users.contains_key("default") {
             warnings.push("the rules of the user default replace requirepass, as in Redis".into());
         }
-        config.redis = Some(RedisMode { ports, file: directives.file, given, is_transient: false });
+        config.redis = Some(RedisMode {
+            ports,
+            file: directives.file,
+            given,
+            expects_peers: is_set("CONSORT_LISTEN_PEER"),
+            data_file: files.existing.first().cloned(),
+            is_transient: false,
+        });
         Ok(RedisServer {
             instance: Some(instance).filter(|_| !is_set("CONSORT_DATA") || dir_replaces(&config.data)),
-            may_be_transient: !stores && is_alone && !is_set("CONSORT_LISTEN_PEER"),
+            may_be_transient: !stores && config.is_alone(),
             lacks_unix_mode: unix_mode.is_none() && !is_set("CONSORT_LISTEN_UNIX_MODE"),
             clears_password,
             config,

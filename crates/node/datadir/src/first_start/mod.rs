@@ -1,7 +1,8 @@
-//! Decides what a node with an empty data folder does under `--auto`: found the cluster, ask to be admitted,
-//! or wait. It does no I/O and reads no clock; `node::auto` drives it.
+//! Decides what a node with an empty data folder does: found the cluster, ask to be admitted, or wait. It
+//! does no I/O and reads no clock; `node::first_start` drives it.
 //!
-//! An empty node stores a random format id and probes the founders in rounds. Founding takes two steps:
+//! An empty node stores a random format id and probes the founders in rounds. Empty founders cannot tell a
+//! new cluster from a lost one, so they found only while `consort init` asks them to. That takes two steps:
 //!
 //! 1. A founder that finds all founders empty *proposes* their format ids, and shows them to every probe.
 //! 2. It formats its folder once all founders show the same proposal, and accepts only those ids as peers.
@@ -61,8 +62,8 @@ pub struct Round {
     pub others: Vec<Answer>,
     /// A node that knows the cluster and has dialed this one recently.
     pub caller: Option<String>,
-    /// Whether members outside the list of founders have had time to dial this node.
-    pub has_listened: bool,
+    /// Whether `consort init` has recently asked this node to found the cluster.
+    pub is_requested: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -78,6 +79,7 @@ pub enum Decision {
 /// Deliberate faults that the tests must find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
+    FoundsUnasked,
     MajorityFounds,
     FoundsWithoutAgreement,
     FormatIgnored,
@@ -133,11 +135,15 @@ impl EmptyNode {
         if let Some(caller) = round.caller.as_ref().filter(|_| !planted!(self, Bug::CallerIgnored)) {
             return Decision::Wait(format!(
                 "for a member to answer: all founders are empty, but {caller} knows the cluster and has \
-                 dialed this node. Name a member's peer address with --join. {IF_LOST}"
+                 dialed this node. List a member among this node's `nodes`. {IF_LOST}"
             ));
         }
-        if !round.has_listened {
-            return Decision::Wait("for calls from an existing cluster: all founders are empty".into());
+        if !round.is_requested && !planted!(self, Bug::FoundsUnasked) {
+            return Decision::Wait(
+                "for consort init if the cluster is new, or else for a member to dial this node: all \
+                 founders are empty"
+                    .into(),
+            );
         }
         let agrees = |proposal: Option<&Formats>| proposal == Some(&formats);
         let others_agree = proposals.into_iter().all(agrees) || planted!(self, Bug::FoundsWithoutAgreement);
@@ -210,7 +216,7 @@ impl EmptyNode {
                 "This node has seen the cluster, and will not found another. {IF_LOST}. If all data is lost, \
                  stop all nodes, empty their data folders and restore a backup"
             ),
-            false => "This node is not a founder".into(),
+            false => "This node cannot found a cluster".into(),
         };
         format!("for a member to answer ({}). {advice}", answers.join("; "))
     }
@@ -224,18 +230,7 @@ impl Answer {
         matches!(self, Answer::OlderMember | Answer::Status(Status { stage: Stage::Member { .. }, .. }))
     }
 
-    /// Whether a member knows the founder `name` with another data folder, or no longer as a founder.
-    pub fn has_met(&self, name: &str) -> bool {
-        match self {
-            Answer::Status(Status { stage: Stage::Member { founders }, .. }) => {
-                founders.get(name) != Some(&0)
-            }
-            Answer::OlderMember => true,
-            _ => false,
-        }
-    }
-
-    fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         match self {
             Answer::Failed(reason) => reason.clone(),
             Answer::Status(Status { stage: Stage::Empty { .. }, .. }) => "empty".into(),

@@ -61,6 +61,10 @@ struct World<'a> {
     /// The last node is not a founder. It does not crash, so that it can always dial the founders.
     nodes: Vec<Node>,
     clusters: Vec<Cluster>,
+    /// Whether `consort init` runs. It ends when a founder has formatted its folder, and may be repeated.
+    is_init_running: bool,
+    /// Whether it has ever reached a node.
+    was_requested: bool,
     planted: Option<Bug>,
     coverage: &'a mut Coverage,
 }
@@ -155,7 +159,8 @@ impl World<'_> {
                         round.caller = Some(name(last));
                         round.others.extend((!is_lost).then(|| self.answer(last)));
                     }
-                    round.has_listened = true;
+                    round.is_requested = self.is_init_running && !is_lost;
+                    self.was_requested |= round.is_requested;
                     Next::CarryOut(empty.on_round(&round))
                 } else {
                     let other = left[self.below(left.len())];
@@ -211,6 +216,9 @@ impl World<'_> {
                 if let Some((other, _)) = self.nodes.iter().enumerate().find(knows_a_cluster) {
                     return Err(format!("n{index} founds a second cluster beside that of n{other}"));
                 }
+                if !self.was_requested {
+                    return Err(format!("n{index} founds a cluster unasked"));
+                }
                 self.coverage.refoundings += u32::from(!self.clusters.is_empty());
                 let members = (0..params.nodes.len()).map(|index| (index, index as u64)).collect();
                 let mut formats = formats;
@@ -232,6 +240,7 @@ impl World<'_> {
         self.coverage.late_founders += u32::from(founded.members.len() > params.nodes.len());
         let members = (0..params.nodes.len()).map(|index| (index, index as u64)).collect();
         self.nodes[index].disk = Disk::Member { cluster, id: index as u64, members };
+        self.is_init_running = false;
         self.start(index);
         Ok(())
     }
@@ -254,6 +263,7 @@ impl World<'_> {
                     self.clusters[cluster].voters.remove(&index);
                 }
             }
+            7 => self.is_init_running = true,
             _ => {}
         }
     }
@@ -276,6 +286,7 @@ impl World<'_> {
                 self.start(index);
             }
         }
+        self.is_init_running |= self.clusters.is_empty();
         for step in 0..SETTLING_STEPS {
             self.step(step % self.nodes.len(), false)?;
         }
@@ -293,8 +304,17 @@ impl World<'_> {
 
 fn run(seed: u64, planted: Option<Bug>, coverage: &mut Coverage) -> Result<(), String> {
     let founders = [3, 3, 3, 1, 2, 5][seed as usize % 6];
-    let mut world =
-        World { random: seed, founders, nodes: Vec::new(), clusters: Vec::new(), planted, coverage };
+    let (nodes, clusters, is_init_running) = (Vec::new(), Vec::new(), !seed.is_multiple_of(5));
+    let mut world = World {
+        random: seed,
+        founders,
+        nodes,
+        clusters,
+        is_init_running,
+        was_requested: false,
+        planted,
+        coverage,
+    };
     for _ in 0..=founders {
         let disk = Disk::Empty { format: world.draw(), asked: None };
         world.nodes.push(Node { disk, is_up: false, params: params(founders), process: None });
@@ -321,6 +341,7 @@ fn one_cluster_is_founded_and_every_node_joins_it() {
 #[cfg_attr(unoptimised, ignore = "slow: ./test optimised")]
 fn planted_bugs_are_found() {
     for bug in [
+        Bug::FoundsUnasked,
         Bug::MajorityFounds,
         Bug::FoundsWithoutAgreement,
         Bug::FormatIgnored,

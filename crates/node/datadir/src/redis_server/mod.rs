@@ -1,7 +1,8 @@
 //! The data folder of `consort redis-server`.
 //!
 //! A marker is in the folder from its creation until just before its first client. A folder with the marker
-//! may hold a part of Redis' files and nothing else, so the next start empties it.
+//! may hold a part of Redis' files and nothing else, so the next start empties it. Only a node that is
+//! alone loads those files: any other may have lost its disk, and then its cluster has newer data.
 
 mod place;
 mod record;
@@ -18,7 +19,7 @@ use sha2::{Digest, Sha256};
 use self::place::Place;
 pub use self::record::DumpFile;
 use self::record::Record;
-use crate::identity::{self, replace_file};
+use crate::identity::{self, Identity, replace_file};
 use crate::{Error, format};
 
 const MARKER: &str = "loading";
@@ -43,9 +44,10 @@ pub fn check(config: &Config) -> Result<(), Error> {
     Ok(())
 }
 
-/// Whether the folder has served a client.
+/// Whether the folder has served a client, or its node has seen a cluster.
 fn has_data(folder: &Path) -> bool {
-    identity::path(folder).exists() && !folder.join(MARKER).exists()
+    let awaits_founding = matches!(Identity::load(folder), Ok(Some(it)) if it.rebuilding && !it.joined);
+    identity::path(folder).exists() && !awaits_founding && !folder.join(MARKER).exists()
 }
 
 fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> {
@@ -55,7 +57,7 @@ fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> {
 #[derive(Debug)]
 pub struct RedisFolder {
     path: PathBuf,
-    /// It has never served a client.
+    /// It has never served a client, and is to be filled from Redis' files.
     pub is_new: bool,
     pub dump: DumpFile,
     _place: Place,
@@ -69,22 +71,38 @@ impl RedisFolder {
         config.data = path.clone();
         config.redis.iter_mut().for_each(|redis| redis.is_transient = place.is_transient);
         let _lock = place::lock(&path, place::RESTART_TIMEOUT).map_err(Error::io("open", &path))?;
-        let (marker, identity, is_new) = (path.join(MARKER), identity::path(&path), !has_data(&path));
+        let (marker, identity, is_empty) = (path.join(MARKER), identity::path(&path), !has_data(&path));
+        let is_new = is_empty && config.is_alone();
         if marker.exists() {
             format::remove_data(config)?;
             if identity.exists() {
                 fs::remove_file(&identity).map_err(Error::io("remove", &identity))?;
             }
+            if !is_new {
+                fs::remove_file(&marker).map_err(Error::io("remove", &marker))?;
+            }
         } else if is_new {
             format::check_unused(config)?;
             replace_file(&marker, b"")?;
         }
-        Record::update(&path, &server.files, is_new)?;
+        if let Some(file) = server.files.existing.first().filter(|_| is_empty && !is_new) {
+            tracing::warn!(
+                "{} is not loaded, because this node gets its data from its peers",
+                file.display()
+            );
+        }
+        Record::update(&path, &server.files, is_empty)?;
         let folder = RedisFolder { dump: DumpFile::new(&path), path: path.clone(), is_new, _place: place };
         // Whoever joins can read all data, and Redis has no such port.
         if !config.authenticates_peers() {
             let mut secret = folder.read("peer-secret")?;
-            if secret.is_empty() {
+            if secret.is_empty() && is_empty && !is_new {
+                return Err(Error::Refused(format!(
+                    "{} is empty, and this node can have peers, so it founds no cluster by itself. Give it \
+                     the secret of its cluster in CONSORT_PEER_SECRET_FILE",
+                    path.display()
+                )));
+            } else if secret.is_empty() {
                 secret = [(); 4].map(|()| format!("{:016x}", consort_process::random::number())).concat();
                 replace_file(&path.join("peer-secret"), secret.as_bytes())?;
             }
@@ -110,6 +128,11 @@ impl RedisFolder {
         }
     }
 
+    /// Whether the node has joined a cluster, and has recorded no [settings](Self::settings) since.
+    pub fn has_just_joined(&self) -> Result<bool, Error> {
+        Ok(!self.path.join(SETTINGS).exists() && Identity::load(&self.path)?.is_some_and(|it| it.joined))
+    }
+
     /// The settings that earlier starts have put into the catalogue, with the [digests](Self::digest) of
     /// their values. An empty digest means that the value is unknown.
     pub fn settings(&self) -> Result<BTreeMap<String, String>, Error> {
@@ -126,7 +149,7 @@ impl RedisFolder {
     }
 
     pub fn record_settings(&self, settings: &BTreeMap<String, String>) -> Result<(), Error> {
-        if *settings == self.settings()? {
+        if *settings == self.settings()? && !self.has_just_joined()? {
             return Ok(());
         }
         let lines: String = settings.iter().map(|(name, digest)| format!("{name}={digest}\n")).collect();

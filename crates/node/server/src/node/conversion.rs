@@ -64,8 +64,6 @@ fn decide(answers: &Answers, is_left_out: impl Fn(&str) -> bool) -> Decision {
 }
 
 /// Returns the version that the folder may take. A node that `forces` a new cluster waits for nobody.
-///
-/// Fails if a member runs an earlier release, except under `auto`, where a node waits instead of exiting.
 pub async fn wait_for_members(
     config: &Config,
     identity: &Identity,
@@ -103,16 +101,12 @@ pub async fn wait_for_members(
             .await;
             let decision = decide(&answers.borrow(), is_left_out);
             match decision {
-                Decision::Convert(version) => return Ok(version),
+                Decision::Convert(version) => return version,
                 Decision::Refuse(name) => {
-                    let reason = format!(
-                        "this data folder is at cluster version {old}, and node '{name}' runs an earlier \
-                         release. Nothing has been changed. {FINALIZE_FIRST}"
-                    );
-                    if !config.auto {
-                        return Err(reason);
-                    }
-                    waiting.set(&format!("for an operator: {reason}"));
+                    waiting.set(&format!(
+                        "for an operator: this data folder is at cluster version {old}, and node '{name}' \
+                         runs an earlier release. Nothing has been changed. {FINALIZE_FIRST}"
+                    ));
                 }
                 Decision::Wait(silent) => {
                     let names = Vec::from_iter(silent.iter().map(|(name, _)| name.as_str())).join(",");
@@ -130,7 +124,7 @@ pub async fn wait_for_members(
     };
     let listener = listeners::listen(&config.listen_peer, "listen.peer").await?;
     let version = tokio::select! {
-        version = ask_all => version?,
+        version = ask_all => version,
         never = listeners::answer_before_start(&listener, config, answer) => never,
     };
     waiting.clear();

@@ -4,11 +4,12 @@
 //! thread for its shard and clients, a log thread and a snapshot thread. Worker 0 owns the peer sockets.
 
 mod acceptor;
-mod auto;
 mod conversion;
 mod disk_probe;
+mod first_start;
 mod folder_history;
 mod history;
+mod init;
 mod listeners;
 mod probes;
 mod rebuild;
@@ -24,11 +25,12 @@ use std::sync::Arc;
 
 use consort_admin::http;
 use consort_config::Config;
-use consort_datadir::identity::StartMode;
+use consort_datadir::identity::StartFlags;
 use consort_datadir::removal;
 use consort_state::jobs::saves::{BackupWriter, DumpWriter};
 use consort_state::{Fatal, Shared};
 
+pub use crate::node::init::init;
 use crate::node::waiting::Waiting;
 use crate::node::workers::Workers;
 use crate::peer::probe;
@@ -70,10 +72,10 @@ impl Node {
 /// the requests in flight. Needs a tokio runtime with I/O and time enabled, and also starts threads of its
 /// own. `on_ready` is called once all ports are open and `setup` has ended.
 ///
-/// With `auto`, a node whose data folder is damaged or rejected executes the process's command line again.
+/// A node with peers whose data folder is damaged or rejected executes the process's command line again.
 pub async fn run(
     config: Config,
-    start: StartMode,
+    start: StartFlags,
     backup_writer: BackupWriter,
     setup: Option<Setup>,
     on_ready: impl FnOnce(Node),
@@ -82,10 +84,11 @@ pub async fn run(
     let mut shutdown = std::pin::pin!(shutdown);
     consort_process::allocator::disable_huge_pages();
     consort_datadir::permissions::restrict(&config.data);
-    let restarts = config.auto && matches!(start, StartMode::Normal | StartMode::Join(_));
+    // `consort redis-server` has overwritten its arguments, so it exits and leaves this to its supervisor.
+    let restarts = !config.is_alone() && start == StartFlags::default() && config.redis.is_none();
     let open = async {
         let waiting = Waiting::default();
-        let admin = if config.auto { waiting.begin(&config).await? } else { None };
+        let admin = if config.is_alone() { None } else { waiting.begin(&config).await? };
         Ok((startup::open(&config, start, &waiting).await?, admin))
     };
     let (opened, early_admin) = tokio::select! {

@@ -1,4 +1,4 @@
-//! Executes the process's command line again, so that `--auto` can rebuild a folder that is in use.
+//! Executes the process's command line again, so that the node can rebuild a folder that is in use.
 
 use std::env;
 use std::os::unix::process::CommandExt;
@@ -9,7 +9,7 @@ const DAMAGE: &str = "_CONSORT_DAMAGE";
 
 /// Returns only if it fails.
 pub fn execute(damage: Option<&str>) {
-    tracing::warn!(damage, "--auto: restarting this process");
+    tracing::warn!(damage, "restarting this process");
     let restart = |program| {
         Command::new(program).args(env::args_os().skip(1)).env(DAMAGE, damage.unwrap_or_default()).exec()
     };

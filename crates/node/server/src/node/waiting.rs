@@ -1,4 +1,4 @@
-//! What a node under `--auto` shows while it cannot serve yet: the reason in its log and on its admin port.
+//! What a node shows while it cannot serve yet: the reason in its log and on its admin port.
 
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -56,7 +56,10 @@ impl Waiting {
         let router = Router::new().route("/health/live", get(async || "alive\n")).fallback(unavailable);
         let server = http::serve(config, router)?;
         self.until_local(&config.listen_peer).await;
-        self.until_local(&config.listen_client).await;
+        // Redis' `bind` may name addresses that the machine lacks.
+        if config.redis.is_none() {
+            self.until_local(&config.listen_client).await;
+        }
         Ok(server)
     }
 

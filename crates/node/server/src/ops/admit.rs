@@ -57,7 +57,8 @@ pub async fn admit(worker: &Worker, stream: &mut Stream, request: JoinRequest) {
         }
         if rebuilds && former.is_none() && !was_lost && !is_automatic {
             return Err(Refusal::generic(format!(
-                "there is no node '{}' in the cluster for this one to replace; start it with --join",
+                "there is no node '{}' in the cluster for this one to replace; start it without --rebuild, on an \
+                 empty data folder",
                 request.name
             )));
         }

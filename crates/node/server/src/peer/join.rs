@@ -1,4 +1,4 @@
-//! The joining node's side of `--join` and `--rebuild`. The member's side is `ops::admit`.
+//! The joining node's side of a join or a rebuild. The member's side is `ops::admit`.
 
 use std::time::Duration;
 
@@ -23,37 +23,31 @@ const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// Allows for the catalogue electing a leader.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Creates an identity and has the cluster admit it, as a new node or in place of its former self.
-pub async fn join_cluster(
+/// Creates an identity and has the cluster admit it in place of the node's former self.
+pub async fn rebuild(
     config: &Config,
     roster: &Roster,
     found: Option<Identity>,
-    seed: Option<Address>,
     kind: Rebuilds,
 ) -> Result<Identity, String> {
-    let rebuilds = kind != Rebuilds::No;
     let others = || config.other_founders().map(|node| node.peer.clone());
-    let seeds: Vec<Address> =
-        seed.into_iter().chain(roster.other_peers(&config.node)).chain(others()).collect();
+    let seeds: Vec<Address> = roster.other_peers(&config.node).into_iter().chain(others()).collect();
     if seeds.is_empty() {
         let text =
-            "--rebuild fetches everything from the other nodes, and none is known: name one with --join";
+            "--rebuild fetches everything from the other nodes, and none is known: list one under `nodes`";
         return Err(text.into());
     }
     if let Some(found) = &found {
         found.check(config)?;
     }
-    let has_old_files = rebuilds && has_data(config) && found.as_ref().is_none_or(|found| !found.rebuilding);
+    let has_old_files = has_data(config) && found.as_ref().is_none_or(|found| !found.rebuilding);
     if has_old_files {
         rebuild::check_replicated(&config.data)?;
     }
     // Resume an interrupted attempt, because its identity may already have been admitted.
     let pending = match found.clone().filter(|found| found.rebuilding && found.joined) {
         Some(pending) => Some(pending),
-        None => match Identity::load_pending(&config.data) {
-            Err(reason) if !rebuilds => return Err(reason.into()),
-            attempt => attempt.ok().flatten().filter(|attempt| attempt.check(config).is_ok()),
-        },
+        None => Identity::load_pending(&config.data).ok().flatten().filter(|it| it.check(config).is_ok()),
     };
     let mut is_resumed = pending.is_some();
     let new_identity = || new_identity(config, found.as_ref().map_or(0, |found| found.created_ms));
@@ -63,7 +57,7 @@ pub async fn join_cluster(
         identity.save_pending(&config.data)?;
         match request_admission(config, &seeds, &identity, kind).await {
             // The node stopped after withdrawing this request, but before deleting its file.
-            Err((_, denial)) if rebuilds && is_resumed && denial.kind == DenialKind::RetiredId => {
+            Err((_, denial)) if is_resumed && denial.kind == DenialKind::RetiredId => {
                 tracing::info!("the earlier request was withdrawn; asking again under a new id");
                 (identity, is_resumed) = (new_identity(), false);
             }

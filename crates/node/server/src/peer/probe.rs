@@ -1,12 +1,12 @@
 //! Probes, by which nodes find out whether their cluster exists ([`consort_datadir::first_start`]).
 //!
 //! A probe is a join request for the cluster `?<name>`, which no cluster can be called. It is therefore
-//! dialed and authenticated like a join.
+//! dialed and authenticated like a join. One for `!<name>` also asks an empty node to found the cluster.
 
 use std::time::Duration;
 
 use consort_cluster::Version;
-use consort_config::{Address, Config, NodeConfig};
+use consort_config::{Address, Config};
 use consort_datadir::first_start::Answer;
 use consort_state::Shared;
 use futures_util::future::join_all;
@@ -15,14 +15,22 @@ use crate::peer::handshake::{JoinRequest, Rebuilds, Rejection};
 use crate::peer::{handshake, join};
 
 pub const TIMEOUT: Duration = Duration::from_secs(3);
-/// How often a member probes a founder that is not connected.
-pub const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a member probes a node that is not connected.
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// `node` is the sender's id, or 0 if the sender has not seen the cluster.
 pub async fn probe(config: &Config, address: &Address, node: u64) -> Answer {
+    send(config, address, handshake::probed_cluster(&config.cluster), node).await
+}
+
+pub async fn ask_to_found(config: &Config, address: &Address) -> Answer {
+    send(config, address, handshake::cluster_to_found(&config.cluster), 0).await
+}
+
+async fn send(config: &Config, address: &Address, cluster: String, node: u64) -> Answer {
     let myself = config.myself();
     let request = JoinRequest {
-        cluster: handshake::probed_cluster(&config.cluster),
+        cluster,
         name: config.node.clone(),
         node,
         format: 0,
@@ -44,33 +52,22 @@ pub async fn probe(config: &Config, address: &Address, node: u64) -> Answer {
     }
 }
 
-/// Fails if another founder shows that `--bootstrap` would found a second cluster. It cannot wait for
-/// founders that are down, since the first to start must not depend on the others.
-pub async fn check_bootstrap(config: &Config) -> Result<(), String> {
-    let others: Vec<&NodeConfig> = config.other_founders().collect();
-    let answers = join_all(others.iter().map(|founder| probe(config, &founder.peer, 0))).await;
-    match others.iter().zip(answers).find(|(_, answer)| answer.has_met(&config.node)) {
-        None => Ok(()),
-        Some((member, _)) => Err(format!(
-            "the cluster '{}' already runs on node '{}', and this node's data folder is empty: --bootstrap \
-             would found a second cluster. Start it with --rebuild, or with --auto",
-            config.cluster, member.name
-        )),
-    }
-}
-
-/// Probes the founders that are not connected, for as long as the node runs. They may all be empty and know
-/// no other member, and would then found a second cluster.
+/// Probes the founders and members that are not connected, for as long as the node runs. They may have lost
+/// their disks, and know no current member through which to return.
 pub async fn announce(node: &Shared) {
-    let founders = node.context.config.other_founders().filter(|_| node.context.config.auto);
-    join_all(founders.map(|founder| announce_to(node, founder))).await;
-}
-
-async fn announce_to(node: &Shared, founder: &NodeConfig) {
+    let config = &node.context.config;
     loop {
-        if !node.context.cluster.state().nodes.iter().any(|peer| peer.name == founder.name && peer.alive) {
-            probe(&node.context.config, &founder.peer, node.identity.node).await;
-        }
         tokio::time::sleep(ANNOUNCE_INTERVAL).await;
+        let members = node.roster.content().nodes.into_iter();
+        let members = members.filter_map(|(name, member)| Some((name, Address::parse(&member.peer)?)));
+        let founders = config.other_founders().map(|founder| (founder.name.clone(), founder.peer.clone()));
+        let (state, mut absent) = (node.context.cluster.state(), Vec::new());
+        for (name, address) in members.chain(founders).filter(|(name, _)| *name != config.node) {
+            if !state.nodes.iter().any(|peer| peer.name == name && peer.alive) && !absent.contains(&address) {
+                absent.push(address);
+            }
+        }
+        drop(state);
+        join_all(absent.iter().map(|address| probe(config, address, node.identity.node))).await;
     }
 }

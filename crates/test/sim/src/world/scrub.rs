@@ -1,7 +1,7 @@
 //! Rots files of running nodes, runs their scrubbers, and restarts all nodes once they should be repaired.
 //!
 //! A node that crashes before its repair is done finds the damage at its next start. It then asks to be
-//! rebuilt, as under `--auto`. If it is not admitted, the bits flip back, and its files must hold everything.
+//! rebuilt, as a server does. If it is not admitted, the bits flip back, and its files must hold everything.
 
 use std::collections::{BTreeMap, BTreeSet};
 

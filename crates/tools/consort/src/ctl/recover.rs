@@ -214,7 +214,7 @@ pub async fn run(
     }
     apply(&mut members, Recovery::new(dead), id, surveys, output).await?;
     plan.notes.iter().for_each(|note| output.text(format_args!("note: {note}")));
-    output.text("recovered. Start the lost nodes with --rebuild, or new ones with --join");
+    output.text("recovered. Start the lost nodes with --rebuild, or add new ones");
     output.json(&json!({ "needed": true, "recovered": true, "notes": plan.notes }));
     Ok(ExitCode::SUCCESS)
 }

@@ -14,6 +14,8 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(15);
 #[derive(Debug)]
 pub struct Children {
     children: Vec<(String, NodeProcess)>,
+    /// Founds the cluster, unless it exists.
+    _init: NodeProcess,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,7 +29,11 @@ impl Children {
     /// On failure, the children already started stop when their stdin closes.
     pub fn start(layout: &Layout) -> Result<Children> {
         let start = |node: &NodeLayout| Ok((node.name.clone(), start(layout, node)?));
-        Ok(Children { children: layout.nodes.iter().map(start).collect::<Result<_>>()? })
+        let children = layout.nodes.iter().map(start).collect::<Result<_>>()?;
+        let config = layout.nodes[0].config();
+        let mut init = NodeProcess::init_command(&layout.program, &config);
+        let init = NodeProcess::start(&mut init, &config.with_file_name("init.log"));
+        Ok(Children { children, _init: init.context("cannot start consort init")? })
     }
 
     pub fn state(&mut self, index: usize) -> Option<ChildState> {
@@ -71,6 +77,6 @@ impl Children {
 }
 
 fn start(layout: &Layout, node: &NodeLayout) -> Result<NodeProcess> {
-    NodeProcess::start(NodeProcess::command(&layout.program, &node.config()).arg("--bootstrap"), &node.log())
+    NodeProcess::start(&mut NodeProcess::command(&layout.program, &node.config()), &node.log())
         .with_context(|| format!("cannot start {}", node.name))
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use consort_client::connection::Login;
 use consort_server::config::redis_server::{Directives, RedisServer};
-use consort_server::{Node, REDIS_VERSION, RedisFolder, StartMode, log};
+use consort_server::{Node, REDIS_VERSION, RedisFolder, StartFlags, log};
 use rustix::fs::Mode;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -40,10 +40,7 @@ pub fn run(Options { arguments }: &Options) -> Result<ExitCode, String> {
     let directives = Directives::read(arguments).map_err(invalid)?;
     std::env::set_current_dir(&directives.dir)
         .map_err(|error| format!("cannot use dir {}: {error}", directives.dir.display()))?;
-    let start = match directives.forces_new_cluster {
-        true => StartMode::ForceNewCluster(Box::new(StartMode::Bootstrap)),
-        false => StartMode::Bootstrap,
-    };
+    let start = StartFlags { rebuild: directives.rebuilds, force_new_cluster: directives.forces_new_cluster };
     let server = RedisServer::new(directives, &serve::environment()).map_err(invalid)?;
     let _ = replace_command_line(&server, arguments.len());
     let mut parent = server.daemonize.then(daemonize).transpose().map_err(|error| error.to_string())?;
@@ -56,7 +53,7 @@ pub fn run(Options { arguments }: &Options) -> Result<ExitCode, String> {
 
 async fn run_node(
     mut server: RedisServer,
-    start: StartMode,
+    start: StartFlags,
     parent: &mut Option<PipeWriter>,
 ) -> Result<ExitCode, String> {
     // The log, the pid file and the socket are for other programs, so they keep the inherited umask.

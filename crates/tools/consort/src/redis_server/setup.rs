@@ -28,7 +28,9 @@ pub async fn run(server: &RedisServer, folder: &RedisFolder, login: &Login) -> R
         ready = call(login, &["DBSIZE"]) => ready.and(has_peers(login).await)?,
         found = await_peers(login) => found.map(|()| true)?,
     };
-    let (earlier, current) = (folder.settings()?, stored_settings(server));
+    let current = stored_settings(server);
+    // The file of a node that has lost its disk may be older than the cluster's users and passwords.
+    let earlier = if folder.has_just_joined()? { current.clone() } else { folder.settings()? };
     let is_changed = |name: &str| earlier.get(name) != current.get(name);
     let is_due = |name: &str| !has_peers || is_changed(name);
     if has_peers && earlier != current {

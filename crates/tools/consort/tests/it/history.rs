@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use consort_testing::http;
+use consort_testing::{FOUND, http};
 use serde_json::Value;
 
 use crate::lost_quorum::{ctl, until_ok, wait_for_log};
@@ -11,7 +11,7 @@ use crate::releases::cluster::{Cluster, eventually};
 
 fn started(nodes: usize, flags: &[&str]) -> Cluster {
     let mut cluster = Cluster::with_nodes(crate::binary(), nodes);
-    (0..nodes).for_each(|node| cluster.start(node, &[&["--bootstrap"], flags].concat()));
+    (0..nodes).for_each(|node| cluster.start(node, &[&[FOUND], flags].concat()));
     (0..nodes).for_each(|node| drop(until_ok(&cluster, node, "SET k v")));
     cluster
 }
@@ -93,8 +93,9 @@ fn joins_splits_and_backups_are_listed_once() {
     let backups = cluster.folder.join("backups");
     let arguments = ["backup", "create", "--addr", &cluster.client_address(0)];
     assert!(crate::command().args(arguments).arg(backups).output().unwrap().status.success());
-    let nodes = format!("nodes=n2={}/{}", cluster.client_address(1), cluster.peer_address(1));
-    cluster.start(1, &["--join", &cluster.client_address(0), "--set", &nodes]);
+    let nodes =
+        [0, 1].map(|n| format!("n{}={}/{}", n + 1, cluster.client_address(n), cluster.peer_address(n)));
+    cluster.start(1, &["--set", &format!("nodes={}", nodes.join(","))]);
     until_ok(&cluster, 1, "SET k v");
     until_ok(&cluster, 0, "NODE SETTING partitions 3");
     let expected = ["a backup stored the restore point", "node n2 joined", "partition 2 was split from"];

@@ -1,15 +1,17 @@
 //! Strong data on two sites, with real processes and the commands of the manual.
 
 mod survival {
+    use consort_testing::FOUND;
+
     use crate::lost_quorum::{assert_ctl, ctl, plan, until_ok, wait_until_healthy};
     use crate::releases::cluster::{Cluster, eventually, field, name, text};
 
     const EAST: [usize; 2] = [0, 1];
     const WEST: [usize; 2] = [2, 3];
 
-    fn start(cluster: &mut Cluster, nodes: [usize; 2], flag: &str) {
+    fn start(cluster: &mut Cluster, nodes: [usize; 2], flags: &[&str]) {
         let region = if nodes == EAST { "region=east" } else { "region=west" };
-        nodes.into_iter().for_each(|node| cluster.start(node, &[flag, "--set", region]));
+        nodes.into_iter().for_each(|node| cluster.start(node, &[flags, &["--set", region]].concat()));
     }
 
     fn await_setting(cluster: &Cluster, name: &str, expected: &str) {
@@ -28,7 +30,7 @@ mod survival {
     #[ignore = "long: ./test survival"]
     fn switchover_waits_for_majorities_that_lack_room() {
         let mut cluster = Cluster::with_nodes(crate::binary(), 4);
-        [EAST, WEST].into_iter().for_each(|nodes| start(&mut cluster, nodes, "--bootstrap"));
+        [EAST, WEST].into_iter().for_each(|nodes| start(&mut cluster, nodes, &[FOUND]));
         await_setting(&cluster, "home-region", "east");
         assert_ctl(&cluster, 0, "moves --wait");
         (0..64).for_each(|key| drop(until_ok(&cluster, 0, &format!("SETRANGE {key} 650000 v"))));
@@ -53,7 +55,7 @@ mod survival {
     #[ignore = "long: ./test survival"]
     fn home_goes_on_alone_when_told_and_its_loss_costs_no_write() {
         let mut cluster = Cluster::with_nodes(crate::binary(), 4);
-        [EAST, WEST].into_iter().for_each(|nodes| start(&mut cluster, nodes, "--bootstrap"));
+        [EAST, WEST].into_iter().for_each(|nodes| start(&mut cluster, nodes, &[FOUND]));
         await_setting(&cluster, "home-region", "east");
         assert_ctl(&cluster, 0, "moves --wait");
         until_ok(&cluster, 0, "KEYSPACE CREATE k: STRATEGY raft REGIONS east=1,west=2 ACK-REGIONS 2");
@@ -75,7 +77,7 @@ mod survival {
         });
         until_ok(&cluster, 0, "NODE SETTING ack-regions 1");
         until_ok(&cluster, 0, "SET alone 1");
-        start(&mut cluster, WEST, "--auto");
+        start(&mut cluster, WEST, &[]);
         protect(&cluster);
 
         assert_ctl(&cluster, 0, "node setting home-region west --wait");
@@ -97,7 +99,7 @@ mod survival {
         assert!(cluster.request(0, "SET k:new 1").unwrap_err().starts_with("NOREPLICAS"));
 
         WEST.into_iter().for_each(|node| std::fs::remove_dir_all(cluster.folder.join(name(node))).unwrap());
-        start(&mut cluster, WEST, "--rebuild");
+        start(&mut cluster, WEST, &["--rebuild"]);
         until_ok(&cluster, 2, "SET k:new 1");
         await_setting(&cluster, "home-region", "east");
         protect(&cluster);

@@ -4,6 +4,10 @@
 use std::path::Path;
 use std::process::Stdio;
 
+use consort_datadir::format;
+use consort_datadir::roster::Roster;
+use consort_server::config::{Sources, load};
+use consort_testing::FOUND;
 use redis::Value;
 
 use crate::releases::cluster::{Cluster, eventually, field, name, request, text};
@@ -46,7 +50,7 @@ pub fn wait_until_healthy(cluster: &Cluster, node: usize) {
 /// Founds a cluster whose replicas all hold every key of every strategy.
 fn filled(nodes: usize) -> Cluster {
     let mut cluster = Cluster::with_nodes(crate::binary(), nodes);
-    (0..nodes).for_each(|node| cluster.start(node, &["--bootstrap"]));
+    (0..nodes).for_each(|node| cluster.start(node, &[FOUND]));
     for (prefix, strategy) in KEYSPACES {
         eventually("a keyspace", || {
             let created = cluster.request(0, &format!("KEYSPACE CREATE {prefix} STRATEGY {strategy}"));
@@ -105,7 +109,7 @@ fn rebuild_empty(cluster: &mut Cluster, nodes: &[usize]) {
 /// Founds three nodes, each of which has loaded the catalogue.
 pub fn founded() -> Cluster {
     let mut cluster = Cluster::with_nodes(crate::binary(), 3);
-    (0..3).for_each(|node| cluster.start(node, &["--bootstrap"]));
+    (0..3).for_each(|node| cluster.start(node, &[FOUND]));
     (0..3).for_each(|node| drop(until_ok(&cluster, node, "SET key 1")));
     cluster
 }
@@ -113,7 +117,14 @@ pub fn founded() -> Cluster {
 #[test]
 fn founder_that_has_not_seen_the_users_takes_no_recovery_orders() {
     let mut cluster = Cluster::with_nodes(crate::binary(), 3);
-    cluster.start(0, &["--bootstrap"]);
+    let text = std::fs::read_to_string(cluster.config()).unwrap();
+    let data = cluster.nodes[0].data();
+    let flags = [("name".into(), name(0)), ("data".into(), data.display().to_string())];
+    let config =
+        load(Sources { file: Some(("file", &text)), environment: &[], flags: &flags }).unwrap().config;
+    std::fs::create_dir(&data).unwrap();
+    format::bootstrap(&config, &Roster::empty(&data), &Default::default()).unwrap();
+    cluster.start(0, &[]);
     until_ok(&cluster, 0, "CONSORT STATUS");
     assert!(cluster.request(0, "CONSORT RECOVER").unwrap_err().starts_with("CLUSTERDOWN"));
 }
@@ -290,10 +301,10 @@ mod survival {
         cluster.kill_all();
 
         // The flag takes effect although the first attempt is killed after it has fenced the others.
-        cluster.start(0, &["--bootstrap", FLAG]);
+        cluster.start(0, &[FLAG]);
         wait_for_log(&cluster, 0, "these nodes are fenced out");
         cluster.nodes[0].kill();
-        cluster.start(0, &["--bootstrap", FLAG]);
+        cluster.start(0, &[FLAG]);
         wait_for_log(&cluster, 0, "forced a new cluster");
         assert_keys(&cluster, 0, &["r:", "p:", "s:", "m:"]);
         ["r:", "p:", "m:"]
@@ -317,7 +328,12 @@ mod survival {
             let files = [1, 2].map(|node| log_files(&cluster, node));
             [1, 2].into_iter().for_each(|node| cluster.start(node, &[]));
             for node in [1, 2] {
-                assert!(!cluster.nodes[node].wait().success());
+                if is_survivor_up {
+                    assert!(!cluster.nodes[node].wait().success());
+                } else {
+                    wait_for_log(&cluster, node, "waiting for an operator");
+                    assert!(cluster.connect(node).is_err());
+                }
                 assert!(
                     cluster.nodes[node]
                         .log()
@@ -335,7 +351,7 @@ mod survival {
         }
 
         // One node returns with its old files, the other with an empty folder. All keep the flag.
-        cluster.start(0, &["--bootstrap", FLAG]);
+        cluster.start(0, &[FLAG]);
         let _ = std::fs::remove_file(cluster.folder.join(name(1)).join("unreplicated"));
         std::fs::remove_dir_all(cluster.folder.join(name(2))).unwrap();
         [1, 2].into_iter().for_each(|node| cluster.start(node, &["--rebuild", FLAG]));

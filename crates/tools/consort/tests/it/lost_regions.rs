@@ -18,7 +18,7 @@ mod survival {
 
     fn filled() -> Cluster {
         let mut cluster = Cluster::new(crate::binary());
-        (0..5).for_each(|node| start(&mut cluster, node, "--bootstrap"));
+        (0..5).for_each(|node| start(&mut cluster, node, consort_testing::FOUND));
         for (prefix, strategy) in KEYSPACES {
             until_ok(&cluster, 0, &format!("KEYSPACE CREATE {prefix} STRATEGY {strategy} REGIONS eu=2"));
             until_ok(&cluster, 0, &format!("SET {prefix}old {SECRET}"));

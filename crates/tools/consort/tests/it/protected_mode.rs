@@ -10,10 +10,13 @@ const PRELUDE: &str = r#"
     echo began
     node() {
         number=$1; shift
-        "$0" server --name n$number --data n$number --set workers=1 --set partitions=1 \
+        $limit "$0" server --name n$number --data n$number --set workers=1 --set partitions=1 \
             --set nodes=n$number=192.0.2.1:${number}001/192.0.2.1:${number}002 \
             --set listen.client=:${number}001 --set listen.peer=:${number}002 "$@"
     }
+    # The setting with which node N joins through this peer address of node 2.
+    via() { echo "--set nodes=n2=192.0.2.1:2009/$2,n$1=192.0.2.1:${1}001/192.0.2.1:${1}002"; }
+    init() { "$0" init --set nodes=n$1=192.0.2.1:${1}001/127.0.0.1:${1}002 >&2; }
     stop() { redis-cli -p ${1}001 $2 shutdown; says refused redis-cli -p ${1}001 ping; wait $3; }
     says() {
         text=$1; shift
@@ -46,8 +49,9 @@ fn run(script: &str) {
 #[test]
 fn each_port_serves_other_addresses_only_with_its_own_secret() {
     run(r#"
-        ports="--bootstrap --set admin.listen=:2003 --set sentinel.port_offset=10"
+        ports="--set admin.listen=:2003 --set sentinel.port_offset=10"
         node 2 $ports & pid=$!
+        init 2
         says OK redis-cli -p 2001 set key value
         says '^DENIED.*default user' remote 2001 get key
         says '^DENIED.*Sentinel port' remote 2011 ping
@@ -57,7 +61,8 @@ fn each_port_serves_other_addresses_only_with_its_own_secret() {
         for probe in live ready serving; do says ' 200 ' curl -si 192.0.2.1:2003/health/$probe; done
 
         # An import connects to its own node.
-        node 3 --bootstrap &
+        node 3 &
+        init 3
         says OK redis-cli -p 3001 set i:key imported
         says OK redis-cli -p 2001 keyspace create i: strategy raft
         says OK redis-cli -p 2001 keyspace import i: from redis://127.0.0.1:3001
@@ -66,9 +71,11 @@ fn each_port_serves_other_addresses_only_with_its_own_secret() {
         says OK redis-cli -p 2001 config set requirepass pw
         says value remote 2001 -a pw get key
         says '^DENIED' remote 2011 ping
+        limit="timeout 1"
         for seed in 192.0.2.1:2002 192.0.2.1:2001 127.0.0.1:2002; do
-            says 'refused to admit this node.*protected mode' node 4 --join $seed --set protected_mode=no
+            says 'waiting.*refused by the peer.*protected mode' node 4 $(via 4 $seed) --set protected_mode=no
         done
+        limit=
 
         # A connection that never logged in is not let in by the removal of the password.
         mkfifo commands
@@ -88,7 +95,7 @@ fn each_port_serves_other_addresses_only_with_its_own_secret() {
         says value remote 2001 -a a get key
         says consort_ curl -su :b 192.0.2.1:2003/metrics
         says PONG remote 2011 -a c ping
-        node 5 --join 192.0.2.1:2002 --set peer_secret=d &
+        node 5 $(via 5 192.0.2.1:2002) --set peer_secret=d &
         says value remote 5001 -a a get key
     "#);
 }
@@ -98,11 +105,12 @@ fn each_port_serves_other_addresses_only_with_its_own_secret() {
 fn member_of_an_open_cluster_starts_only_with_the_setting() {
     run(r#"
         open="--set protected_mode=no"
-        node 2 --bootstrap $open --set admin.listen=:2003 &
+        node 2 $open --set admin.listen=:2003 &
+        init 2
         says OK remote 2001 set key value
         says consort_ curl -s 192.0.2.1:2003/metrics
-        says CONSORT_PROTECTED_MODE=no node 3 --join 192.0.2.1:2002
-        node 3 --join 192.0.2.1:2002 $open & pid=$!
+        says CONSORT_PROTECTED_MODE=no node 3 $(via 3 192.0.2.1:2002)
+        node 3 $(via 3 192.0.2.1:2002) $open & pid=$!
         says value remote 3001 get key
         stop 3 "" $pid
         says CONSORT_PROTECTED_MODE=no node 3 --set password=pw

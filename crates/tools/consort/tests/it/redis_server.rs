@@ -168,7 +168,8 @@ fn an_empty_requirepass_removes_the_password() {
 #[test]
 fn the_page_leads_to_three_nodes_that_outlive_the_first() {
     let (site, peer_port) = (Site::new(), free_ports(1)[0].to_string());
-    site.write("redis.conf", format!("port {}\nrequirepass pw", site.1));
+    site.write("redis.conf", format!("port {}\nrequirepass pw\nappendonly yes", site.1));
+    site.write("appendonly.aof", request("SET k outdated"));
     let alone = site.start("redis.conf");
     assert_eq!(site.call("AUTH pw; SET k v"), Value::OK);
     drop(alone);
@@ -177,20 +178,22 @@ fn the_page_leads_to_three_nodes_that_outlive_the_first() {
     let page = crate::deployed::pages::sections()["redis-server.md: Replicate a single server"]
         .replace("\\\n", "")
         .replace("192.0.2.", "127.0.1.")
-        .replace(":6379 ", &format!(":{} ", site.1))
-        .replace(":7379 ", &format!(":{peer_port} "));
+        .replace(":6379", &format!(":{}", site.1))
+        .replace(":7379", &format!(":{peer_port}"));
     let start_with = |node: usize, flags: &[&str]| {
         let (mut env, line) = (Command::new("env"), page.lines().nth(node - 1).unwrap());
         env.arg("PATH=.").args(line.split_whitespace()).args(flags).current_dir(&*site.0);
         Daemon::spawn(&mut env, site.0.join(format!("{node}.log")))
     };
     let start = |node| start_with(node, &[]);
-    let await_status = |expected: &[&str]| {
+    let await_status_as = |password: &str, expected: &[&str]| {
         eventually("the status", || {
-            let (_, text) = site.run(&format!("ctl --addr 127.0.1.2:{} --password pw status", site.1));
+            let (_, text) =
+                site.run(&format!("ctl --addr 127.0.1.2:{} --password {password} status", site.1));
             if expected.iter().all(|part| text.contains(part)) { Ok(()) } else { Err(text) }
         })
     };
+    let await_status = |expected: &[&str]| await_status_as("pw", expected);
     let at_first = |commands: &str| {
         let mut client = eventually("the first node", || Client::connect(site.1).ok());
         commands.split("; ").for_each(|command| drop(client.call_until_success(command)));
@@ -214,18 +217,64 @@ fn the_page_leads_to_three_nodes_that_outlive_the_first() {
     // Only a changed file overrides the cluster.
     client.call_until_ok("ACL SETUSER default resetpass >new");
     drop(first);
-    site.write("redis.conf", format!("port {}\nrequirepass pw\nuser ann on >a +ping", site.1));
+    site.write(
+        "redis.conf",
+        format!("port {}\nrequirepass pw\nappendonly yes\nuser ann on >a +ping", site.1),
+    );
     let first = start(1);
     at_first("AUTH ann a; AUTH new; SET k w");
     assert!(is_error(&site.call("AUTH pw"), "WRONGPASS"));
 
+    // The first node loses its folder while its peers are silent. Redis' old file is still there.
     drop((first, others));
+    fs::remove_dir_all(site.data()).unwrap();
+    let first = start(1);
+    eventually("the wait", || first.log().contains("appendonly.aof is not loaded, because this node"));
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    assert!(Client::connect(site.1).is_err());
+    let others = [start(2), start(3)];
+    at_first("AUTH new; GET later");
+    assert_eq!(site.call("AUTH new; GET k"), bulk("w"));
+    assert!(is_error(&site.call("AUTH pw"), "WRONGPASS"), "its file is older than the cluster's password");
+    await_status_as("new", &["tolerated: 1 of 1", "no alarms"]);
+
+    // Another node goes on alone, and the first is told to rebuild itself.
+    drop((first, others));
+    let survivor = start_with(2, &["--force-new-cluster"]);
+    eventually("the recovery", || survivor.log().contains("forced a new cluster"));
+    let mut first = start(1);
+    assert!(!first.wait().success() && first.log().contains("start the node with --rebuild"));
+    let (first, third) = (start_with(1, &["--rebuild"]), start_with(3, &["--rebuild"]));
+    at_first("AUTH new; GET later");
+    await_status_as("new", &["tolerated: 1 of 1", "no alarms"]);
+
+    drop((first, survivor, third));
     let survivor = start(1);
     at_first("AUTH new; CONSORT STATUS");
     drop(survivor);
     let _survivor = start_with(1, &["--force-new-cluster"]);
     at_first("AUTH new; SET alone 1");
     assert_eq!(site.call("AUTH new; GET later"), bulk("1"));
+}
+
+/// As release 0.5.0 started the first of several nodes, whose secret was in its folder.
+#[test]
+fn server_with_a_peer_address_founds_nothing_on_an_empty_folder() {
+    let site = Site::new();
+    site.write("appendonly.aof", request("SET k outdated"));
+    let peer = format!("127.0.0.1:{}", free_ports(1)[0]);
+    let mut command = site.command(&site.line("--appendonly yes"));
+    let mut server = site.spawn_command(command.env("CONSORT_LISTEN_PEER", &peer));
+    assert!(!server.wait().success() && server.log().contains("founds no cluster"), "{}", server.log());
+
+    // Not even `consort init` founds a cluster that would hide Redis' data.
+    let server = site.spawn_command(command.env("CONSORT_PEER_SECRET", "s"));
+    let mut init = site.command(&format!("init --set peer_secret=s --set listen.peer={peer}"));
+    let init = Daemon::spawn(&mut init, site.0.join("init.log"));
+    eventually("the refusal", || init.log().contains("would lack the data in appendonly.aof"));
+    drop((init, server));
+    let _alone = site.start("--appendonly yes");
+    assert_eq!(site.call("GET k"), bulk("outdated"));
 }
 
 #[test]
@@ -282,7 +331,12 @@ fn redis_files_are_loaded_whole_and_once() {
     // This start fails after it has written the key.
     site.refuses("--appendonly yes --timeout soon", "restored 1 key");
     assert!(site.run(&format!("server --data consort-{}", site.1)).1.contains("partly loaded"));
-    assert!(site.run("server --data .").1.contains("dump.rdb is not loaded"));
+    site.write("other/dump.rdb", dump);
+    let [client, peer] = consort_testing::ephemeral_ports();
+    let other =
+        site.spawn(&format!("server --data other --set listen.client={client} --set listen.peer={peer}"));
+    eventually("the warning", || other.log().contains("dump.rdb is not loaded"));
+    drop(other);
     for expected in [bulk("b"), Value::Null] {
         let _server = site.start("--requirepass pw");
         assert_eq!(site.call("AUTH pw; GET logged"), Value::Null);
@@ -327,7 +381,7 @@ fn any_node_serves_a_unix_socket_and_takes_no_other_file() {
     let (site, ports) = (Site::new(), free_ports(2));
     let listen = format!("client = {}\npeer = {}\nunix = 'socket'\nunix_mode = 660", ports[0], ports[1]);
     site.write("file", format!("workers = 3\npartitions = 12\npassword = 'pw'\n[listen]\n{listen}"));
-    let mut node = site.spawn("server --bootstrap -c file");
+    let mut node = site.spawn("server -c file");
     assert!(is_error(&site.socket().call("GET a"), "NOAUTH"));
     ["socket", "file"].iter().for_each(|path| site.refuses(&format!("--unixsocket {path}"), "in use"));
     node.start(&mut site.command("server -c file"));

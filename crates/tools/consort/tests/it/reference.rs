@@ -24,7 +24,7 @@ fn bash_completes_subcommands_and_flags() {
     let script = printed(crate::command().args(["completions", "bash"]));
     let folder = Folder::new("completions");
     fs::write(folder.path().join("script"), script).unwrap();
-    for (before, word, expected) in [("", "ser", "server\n"), ("server", "--boot", "--bootstrap\n")] {
+    for (before, word, expected) in [("", "ser", "server\n"), ("server", "--reb", "--rebuild\n")] {
         let complete = format!(
             ". ./script; COMP_WORDS=(consort {before} {word}); COMP_CWORD=$((${{#COMP_WORDS[@]}} - 1))
              _consort consort {word} \"${{COMP_WORDS[COMP_CWORD - 1]}}\"; echo \"${{COMPREPLY[@]}}\""
@@ -35,7 +35,7 @@ fn bash_completes_subcommands_and_flags() {
         );
     }
     for shell in ["zsh", "fish", "elvish", "powershell"] {
-        assert!(printed(crate::command().args(["completions", shell])).contains("bootstrap"), "{shell}");
+        assert!(printed(crate::command().args(["completions", shell])).contains("rebuild"), "{shell}");
     }
 }
 
@@ -46,7 +46,7 @@ fn man_pages_cover_subcommands_without_values_of_the_environment() {
     printed(crate::command().arg("man").arg(&pages).env("CONSORT_PASSWORD", "hunter2"));
     let page = |name: &str| fs::read_to_string(pages.join(name)).unwrap();
     assert!(page("consort.1").contains("consort\\-server(1)"));
-    assert!(page("consort-server.1").contains("bootstrap"));
+    assert!(page("consort-server.1").contains("rebuild"));
     let status = page("consort-ctl-status.1");
     assert!(status.contains("CONSORT_PASSWORD") && !status.contains("hunter2"), "{status}");
 }

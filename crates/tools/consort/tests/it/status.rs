@@ -4,13 +4,13 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use consort_testing::http;
+use consort_testing::{FOUND, http};
 
 use crate::lost_quorum::{FLAG, ctl, until_ok, wait_until_healthy};
 use crate::releases::cluster::{Cluster, eventually, request};
 
 fn started() -> Cluster {
-    started_with(&["--bootstrap"])
+    started_with(&[FOUND])
 }
 
 fn started_with(flags: &[&str]) -> Cluster {
@@ -44,7 +44,7 @@ fn wait_for_page(cluster: &Cluster, node: usize, path: &str, status: u16, text: 
 
 #[test]
 fn a_busy_node_is_not_called_down() {
-    let cluster = started_with(&["--bootstrap", "--set", "workers=1"]);
+    let cluster = started_with(&[FOUND, "--set", "workers=1"]);
     cluster.request(0, "CONFIG SET busy-reply-threshold 8000").unwrap();
     // Its report of the load is then too long for a short response.
     (0..5).for_each(|number| _ = until_ok(&cluster, 0, &format!("SET {number:0600} v")));
@@ -130,7 +130,7 @@ fn assert_probes_pass(cluster: &Cluster, nodes: &[usize], command: &str, seconds
 /// Returns a cluster that n1 leads and whose logs are idle. No disk could store the votes of an election, so
 /// a loaded machine must cause none.
 fn idle() -> Cluster {
-    let cluster = started_with(&["--bootstrap", "--set", "timing.election_timeout=1500ms"]);
+    let cluster = started_with(&[FOUND, "--set", "timing.election_timeout=1500ms"]);
     wait_until_leading(&cluster, 1);
     until_ok(&cluster, 0, "KEYSPACE CREATE m: STRATEGY multi-primary");
     until_ok(&cluster, 0, "SET m:k v");
@@ -173,7 +173,7 @@ fn a_full_leader_keeps_serving_reads_if_the_idle_disks_are_full_too() {
 #[test]
 fn sites_that_are_apart_pass_their_probes_also_after_a_restart() {
     let mut cluster = Cluster::with_nodes(crate::binary(), 4);
-    (0..4).for_each(|node| cluster.start(node, &["--bootstrap"]));
+    (0..4).for_each(|node| cluster.start(node, &[FOUND]));
     until_ok(&cluster, 0, "KEYSPACE CREATE m: STRATEGY multi-primary REPLICAS 4");
     (0..4).for_each(|node| drop(until_ok(&cluster, node, "KEYSPACE INFO m:")));
     wait_until_healthy(&cluster, 0);
@@ -285,7 +285,7 @@ fn a_wrong_peer_secret_raises_an_alarm_before_any_restart() {
     for node in 0..3 {
         let path = secret(&cluster, node);
         fs::write(&path, "the secret that all nodes share").unwrap();
-        cluster.start(node, &["--bootstrap", "--set", &format!("peer_secret_file={}", path.display())]);
+        cluster.start(node, &[FOUND, "--set", &format!("peer_secret_file={}", path.display())]);
     }
     wait_until_healthy(&cluster, 0);
     fs::write(secret(&cluster, 2), "a secret of this node alone").unwrap();

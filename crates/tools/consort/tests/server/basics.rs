@@ -36,7 +36,7 @@ fn every_node_serves_every_command() {
 fn multiple_workers_act_as_one_node() {
     let mut cluster = Cluster::prepare(3, "workers = 2\npartitions = 7");
     cluster.nodes[1].reconfigure("workers = 2", "workers = 1");
-    cluster.start_all(&["--bootstrap"]);
+    cluster.start_all(&[consort_testing::FOUND]);
     for node in 0..3 {
         // Two connections, one on each worker.
         let (mut one, mut other) = (cluster.client(node), cluster.client(node));

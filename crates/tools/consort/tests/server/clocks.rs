@@ -42,7 +42,7 @@ impl Rig {
             fs::write(&path, [0; 64]).expect("the control file can be written");
             controls.push(File::options().write(true).open(&path).expect("the control file opens"));
             node.environment = vec![("LD_PRELOAD", library.clone()), ("VERIFY_FAULTS", path)];
-            node.start(&["--bootstrap"]);
+            node.start(&[consort_testing::FOUND]);
         }
         (0..3).for_each(|node| cluster.wait_until_serving(node));
         Rig { cluster, controls }

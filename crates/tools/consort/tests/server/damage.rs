@@ -103,6 +103,7 @@ const DAMAGES: [(&str, Damage); 6] = [
 #[test]
 fn damage_is_detected_at_startup_and_repaired_by_a_rebuild() {
     let mut cluster = Cluster::start(3, SMALL);
+    cluster.nodes[VICTIM].may_rebuild_itself = true;
     write_round(&cluster, 0, 0);
     write_round(&cluster, 0, 1);
     for (round, (description, damage)) in (2..).zip(DAMAGES) {
@@ -115,15 +116,15 @@ fn damage_is_detected_at_startup_and_repaired_by_a_rebuild() {
         damage(&folder);
         let before = cluster.nodes[VICTIM].log().len();
         cluster.nodes[VICTIM].start(&[]);
-        assert_eq!(cluster.nodes[VICTIM].wait().code(), Some(1), "{description}");
-        let log = cluster.nodes[VICTIM].log()[before..].to_owned();
+        let log = eventually(description, || {
+            Some(cluster.nodes[VICTIM].log()[before..].to_owned()).filter(|log| log.contains("joined the"))
+        });
         assert!(log.contains("damaged at offset"), "{description}: {log}");
         assert!(
             log.contains("wal-") || log.contains("snap-"),
             "{description}: the message names no file: {log}"
         );
         assert_round(&cluster, 1, round);
-        cluster.nodes[VICTIM].start(&["--rebuild"]);
         cluster.wait_until_serving(VICTIM);
         cluster.wait_until_member(VICTIM);
         // Now the rebuilt node is needed for a majority.

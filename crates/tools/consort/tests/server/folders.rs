@@ -10,6 +10,7 @@ use crate::support::client::{bulk, elements, field};
 use crate::support::{Client, Cluster, eventually, format_at_version};
 
 const OUTDATED: &str = "is an outdated copy";
+const AWAITS_REBUILD: &str = "in place of its outdated data folder";
 const KEYSPACES: [(&str, &str); 4] =
     [("r:", "raft"), ("p:", "primary-replica ACK sync"), ("m:", "multi-primary"), ("l:", "leaderless")];
 
@@ -78,21 +79,17 @@ fn restart(cluster: &mut Cluster, nodes: &[usize]) {
     nodes.iter().for_each(|node| cluster.wait_until_serving(*node));
 }
 
-fn start_auto(cluster: &mut Cluster, node: usize) {
-    cluster.nodes[node].reconfigure("partitions", "auto = \"yes\"\npartitions");
-    cluster.nodes[node].start(&[]);
-}
-
 fn wait_for_log(cluster: &Cluster, node: usize, text: &str) {
     eventually(text, || cluster.nodes[node].log().contains(text).then_some(()));
 }
 
-fn assert_exits(cluster: &mut Cluster, node: usize, text: &str) {
+/// Starts a node, which must find that it cannot use its folder.
+fn assert_rejected(cluster: &mut Cluster, node: usize, text: &str) {
     let node = &mut cluster.nodes[node];
     let before = node.log().len();
     node.start(&[]);
+    node.may_rebuild_itself = true;
     eventually(text, || node.log()[before..].contains(text).then_some(()));
-    assert_eq!(node.wait().code(), Some(1));
 }
 
 fn leads(cluster: &Cluster, node: usize) -> bool {
@@ -115,7 +112,7 @@ fn add_clone(cluster: &mut Cluster, node: usize) -> usize {
 }
 
 #[test]
-fn follower_on_an_old_copy_exits_until_it_is_rebuilt() {
+fn follower_on_an_old_copy_serves_nobody_until_it_is_rebuilt() {
     let mut cluster = start("");
     let node = (0..3).find(|node| !leads(&cluster, *node)).unwrap();
     let others = [(node + 1) % 3, (node + 2) % 3];
@@ -125,19 +122,21 @@ fn follower_on_an_old_copy_exits_until_it_is_rebuilt() {
     write(&cluster, node, "a");
     expect(&cluster, &others, "a");
     put_back(&mut cluster, node);
-    assert_exits(&mut cluster, node, "start with --rebuild");
+    // One peer can reject the copy, but cannot admit a rebuild.
+    cluster.nodes[others[1]].kill();
+    assert_rejected(&mut cluster, node, AWAITS_REBUILD);
     wait_for_log(&cluster, others[0], OUTDATED);
 
-    others.iter().for_each(|other| cluster.nodes[*other].kill());
-    assert_exits(&mut cluster, node, OUTDATED);
+    [node, others[0]].iter().for_each(|node| cluster.nodes[*node].kill());
+    assert_rejected(&mut cluster, node, AWAITS_REBUILD);
+    assert!(Client::connect(cluster.nodes[node].port).is_err());
     others.iter().for_each(|other| cluster.nodes[*other].start(&[]));
-    cluster.nodes[node].start(&["--rebuild"]);
     expect(&cluster, &[node], "a");
     restart(&mut cluster, &[node]);
 }
 
 #[test]
-fn auto_rebuilds_a_leader_from_a_running_copy_after_all_nodes_were_killed() {
+fn leader_on_a_running_copy_rebuilds_itself_after_all_nodes_were_killed() {
     let mut cluster = start("workers = 2");
     let node = eventually("a leader", || (0..3).find(|node| leads(&cluster, *node)));
     let others = [(node + 1) % 3, (node + 2) % 3];
@@ -149,7 +148,7 @@ fn auto_rebuilds_a_leader_from_a_running_copy_after_all_nodes_were_killed() {
     others.iter().for_each(|other| cluster.nodes[*other].kill());
     // The copy runs alone first, with new logs.
     cluster.nodes[node].reconfigure("workers = 2", "workers = 1");
-    start_auto(&mut cluster, node);
+    cluster.nodes[node].start(&[]);
     cluster.client(node).call("PING");
     others.iter().for_each(|other| cluster.nodes[*other].start(&[]));
     wait_for_log(&cluster, node, "joined the cluster");
@@ -171,7 +170,7 @@ fn peer_that_missed_the_writes_learns_of_them_from_another() {
     put_back(&mut cluster, 2);
     restart(&mut cluster, &[0]);
     cluster.nodes[1].kill();
-    assert_exits(&mut cluster, 2, OUTDATED);
+    assert_rejected(&mut cluster, 2, AWAITS_REBUILD);
 }
 
 #[test]
@@ -189,7 +188,7 @@ fn writes_that_a_copy_took_alone_are_kept_and_reach_no_peer() {
     expect(&cluster, &[0, 1], "a");
     put_back(&mut cluster, 2);
     (0..2).for_each(|node| cluster.nodes[node].kill());
-    start_auto(&mut cluster, 2);
+    cluster.nodes[2].start(&[]);
     (0..20).for_each(|_| cluster.client(2).call_until_ok("SET m:a0 reused"));
     restart(&mut cluster, &[0, 1]);
     wait_for_log(&cluster, 2, "writes that no other replica holds");
@@ -197,12 +196,12 @@ fn writes_that_a_copy_took_alone_are_kept_and_reach_no_peer() {
 }
 
 #[test]
-fn auto_keeps_an_outdated_folder_that_holds_the_last_copy() {
+fn outdated_folder_that_holds_the_last_copy_is_kept() {
     let mut cluster = Cluster::start(3, "partitions = 3\nreplication_factor = 1");
     save_running(&cluster, 2);
     write(&cluster, 2, "a");
     put_back(&mut cluster, 2);
-    start_auto(&mut cluster, 2);
+    cluster.nodes[2].start(&[]);
     wait_for_log(&cluster, 2, "too few nodes hold");
     assert!(Client::connect(cluster.nodes[2].port).is_err());
 
@@ -222,7 +221,7 @@ fn clone_is_rejected_and_its_original_is_not_disturbed() {
     let clone = add_clone(&mut cluster, 2);
     let disconnections = |cluster: &Cluster| cluster.nodes[2].log().matches("connection lost").count();
     let before = disconnections(&cluster);
-    start_auto(&mut cluster, clone);
+    cluster.nodes[clone].start(&[]);
     eventually("the clone's rejection", || {
         let reply = Client::connect(cluster.nodes[clone].port).and_then(|mut it| it.try_call("SET m:lost 1"));
         assert_ne!(reply.ok(), Some(Value::OK));
@@ -235,9 +234,10 @@ fn clone_is_rejected_and_its_original_is_not_disturbed() {
     assert_eq!(disconnections(&cluster), before);
 
     let outdated_clone = add_clone(&mut cluster, 2);
-    assert_exits(&mut cluster, outdated_clone, "another process runs as this node");
-    cluster.nodes[2].kill();
-    assert_exits(&mut cluster, outdated_clone, "another process runs as this node");
+    assert_rejected(&mut cluster, outdated_clone, "waiting for an operator: another process");
+    [2, outdated_clone].iter().for_each(|node| cluster.nodes[*node].kill());
+    assert_rejected(&mut cluster, outdated_clone, "waiting for an operator: another process");
+    assert!(Client::connect(cluster.nodes[outdated_clone].port).is_err());
 }
 
 #[test]
@@ -249,8 +249,8 @@ fn current_copy_replaces_a_frozen_process_whose_links_stay_open() {
     restart(&mut cluster, &[moved]);
     write(&cluster, moved, "a");
     cluster.nodes[2].resume();
-    wait_for_log(&cluster, 2, "another process runs as this node");
-    assert_eq!(cluster.nodes[2].wait().code(), Some(1));
+    wait_for_log(&cluster, 2, "waiting for an operator: another process runs as this node");
+    assert!(Client::connect(cluster.nodes[2].port).is_err());
     expect(&cluster, &[0, 1, moved], "a");
 }
 
@@ -281,5 +281,5 @@ fn copy_from_before_the_conversion_is_outdated() {
     eventually("the positions of both peers", || fs::read(&seen).ok().filter(|bytes| bytes.len() >= 128));
     restart(&mut cluster, &[1]);
     put_back(&mut cluster, 2);
-    assert_exits(&mut cluster, 2, OUTDATED);
+    assert_rejected(&mut cluster, 2, AWAITS_REBUILD);
 }

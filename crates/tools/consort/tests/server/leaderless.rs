@@ -345,7 +345,7 @@ fn local_quorum_keeps_each_zone_available() {
         }
     }
     for node in &mut cluster.nodes {
-        node.start(&["--bootstrap"]);
+        node.start(&[consort_testing::FOUND]);
     }
     (0..4).for_each(|node| cluster.wait_until_serving(node));
     create(&cluster, "REPLICAS 4 R LOCAL-QUORUM W LOCAL-QUORUM");

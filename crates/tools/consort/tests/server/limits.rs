@@ -208,7 +208,7 @@ fn many_long_pipelines_cause_no_election() {
 fn password_is_required() {
     let cluster = Cluster::prepare(1, "password = \"secret\"");
     let mut cluster = cluster;
-    cluster.nodes[0].start(&["--bootstrap"]);
+    cluster.nodes[0].start(&[]);
     let mut client = cluster.client(0);
     assert_eq!(client.call("GET a"), Value::error("NOAUTH Authentication required."));
     assert_eq!(client.call("MULTI"), Value::error("NOAUTH Authentication required."));
@@ -236,7 +236,7 @@ fn large_values_round_trip_on_every_node() {
 #[test]
 fn unauthenticated_requests_are_limited_in_size() {
     let mut cluster = Cluster::prepare(1, "password = \"secret\"");
-    cluster.nodes[0].start(&["--bootstrap"]);
+    cluster.nodes[0].start(&[]);
     let many: Vec<&[u8]> = vec![b"a"; 20];
     let long = vec![b'v'; 20 << 10];
     let wrong = [

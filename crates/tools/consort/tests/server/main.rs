@@ -5,7 +5,6 @@
 
 mod acl;
 mod audit;
-mod auto;
 mod backup_stream;
 mod basics;
 mod broadcast;
@@ -29,6 +28,7 @@ mod faults;
 mod fd_limit;
 mod feeds;
 mod field_expiry;
+mod first_start;
 mod folders;
 mod groups;
 mod growth;

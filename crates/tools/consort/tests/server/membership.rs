@@ -147,23 +147,18 @@ fn invalid_joins_are_explained_and_members_survive_a_restart() {
     settled(&cluster, 0);
     set(&cluster, 3, "a", "b");
 
-    let mut twin = Cluster::prepare(0, "");
-    (0..4).for_each(|_| {
-        twin.add("");
-    });
-    twin.nodes[3].peer = cluster.nodes[0].peer;
-    let seed = format!("127.0.0.1:{}", cluster.nodes[0].peer);
-    twin.nodes[3].start(&["--join", &seed]);
-    assert_eq!(twin.nodes[3].wait().code(), Some(1), "its name is taken");
-    assert!(twin.nodes[3].log().contains("the name 'n3' is already used by node"), "{}", twin.nodes[3].log());
-    twin.nodes[2].reconfigure("cluster = \"test\"", "cluster = \"other\"");
-    twin.nodes[2].start(&["--join", &seed]);
-    assert_eq!(twin.nodes[2].wait().code(), Some(1), "another cluster");
-    assert!(
-        twin.nodes[2].log().contains("this is the cluster 'test', not 'other'"),
-        "{}",
-        twin.nodes[2].log()
-    );
+    for (from, to, reason) in [
+        ("\"n4\"", "\"n3\"", "another node named 'n3' is running"),
+        ("cluster = \"test\"", "cluster = \"other\"", "this is the cluster 'test', not 'other'"),
+    ] {
+        let twin = cluster.add("");
+        let _ = std::fs::remove_dir_all(cluster.nodes[twin].data());
+        cluster.nodes[twin].reconfigure(from, to);
+        cluster.join(twin, 0);
+        let twin = cluster.nodes.pop().unwrap();
+        eventually(reason, || twin.log().contains(reason));
+        assert!(consort_testing::Client::connect(twin.port).is_err());
+    }
 
     for node in &mut cluster.nodes {
         node.kill();

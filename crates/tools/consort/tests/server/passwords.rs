@@ -1,6 +1,7 @@
 //! A password protects the cluster, not only the nodes whose configuration has it.
 
 use consort_resp::Value;
+use consort_testing::FOUND;
 
 use crate::support::client::{bulk, is_error};
 use crate::support::{Client, Cluster, eventually};
@@ -57,7 +58,7 @@ fn is_open(cluster: &Cluster, node: usize) -> bool {
 
 fn start_protected() -> Cluster {
     let mut cluster = Cluster::prepare(3, &format!("{PASSWORD}\n{SMALL}"));
-    cluster.nodes.iter_mut().for_each(|node| node.start(&["--bootstrap"]));
+    cluster.nodes.iter_mut().for_each(|node| node.start(&[FOUND]));
     for node in 0..3 {
         // Answered once the catalogue has this node's password.
         login(&cluster, node, "secret").call_until_ok("CONFIG SET requirepass secret");
@@ -127,7 +128,7 @@ fn only_a_command_removes_the_password() {
 fn one_founder_with_a_password_protects_all() {
     let mut cluster = Cluster::prepare(3, SMALL);
     cluster.nodes[0].reconfigure("partitions", &format!("{PASSWORD}\npartitions"));
-    cluster.nodes.iter_mut().for_each(|node| node.start(&["--bootstrap"]));
+    cluster.nodes.iter_mut().for_each(|node| node.start(&[FOUND]));
     (0..3).for_each(|node| assert_protected(&cluster, node));
     login(&cluster, 2, "secret");
 }

@@ -13,7 +13,7 @@ fn start(regions: &[&str]) -> Cluster {
     for (node, region) in cluster.nodes.iter_mut().zip(regions) {
         node.reconfigure("REGION", region);
         node.reconfigure("WITNESS", if *region == "w" { "yes" } else { "no" });
-        node.start(&["--bootstrap"]);
+        node.start(&[consort_testing::FOUND]);
     }
     cluster.wait_until_serving(0);
     let mut client = cluster.client(0);

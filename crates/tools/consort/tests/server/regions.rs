@@ -1,6 +1,7 @@
 //! Nodes in different regions, and distant links.
 
 use consort_resp::Value;
+use consort_testing::FOUND;
 
 use crate::support::client::{bulk, elements, field, is_error, text_of};
 use crate::support::{Client, Cluster, eventually};
@@ -9,7 +10,7 @@ pub fn start(regions: [&str; 3], extra: &str) -> Cluster {
     let mut cluster = Cluster::prepare(3, &format!("partitions = 3\nregion = \"REGION\"\n{extra}"));
     for (node, region) in cluster.nodes.iter_mut().zip(regions) {
         node.reconfigure("REGION", region);
-        node.start(&["--bootstrap"]);
+        node.start(&[FOUND]);
     }
     for node in 0..3 {
         cluster.wait_until_serving(node);
@@ -128,7 +129,7 @@ fn start_with_local_quorums(region: &str) -> Cluster {
     let mut cluster = Cluster::prepare(3, &settings);
     for (node, zone) in cluster.nodes.iter_mut().zip(["a", "b", "c"]) {
         node.reconfigure("ZONE", zone);
-        node.start(&["--bootstrap"]);
+        node.start(&[FOUND]);
     }
     (0..3).for_each(|node| cluster.wait_until_serving(node));
     eventually("all zones", || (listed(&cluster, 0, "zone") == ["a", "b", "c"].map(bulk)).then_some(()));

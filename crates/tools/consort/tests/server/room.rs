@@ -88,7 +88,7 @@ fn repair_waits_until_the_zone_has_room() {
         let listed = format!("[[nodes]]\nname = \"n{number}\"");
         node.reconfigure(&listed, &format!("{listed}\nzone = \"z{}\"", number % 3));
     }
-    cluster.start_all(&["--bootstrap"]);
+    cluster.start_all(&[consort_testing::FOUND]);
     fill(&cluster, 60);
     cluster.nodes[5].kill();
     cluster.client(0).call_until_ok("NODE SETTING replace-after 5000");

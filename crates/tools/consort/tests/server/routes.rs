@@ -8,7 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use consort_server::dialer_name;
-use consort_testing::free_ports;
+use consort_testing::{FOUND, free_ports};
 
 use crate::partial_failures::alarms;
 use crate::support::client::{bulk, elements};
@@ -105,7 +105,7 @@ fn start(count: usize) -> (Cluster, Arc<Mutex<Link>>) {
             }
         });
     }
-    cluster.start_all(&["--bootstrap"]);
+    cluster.start_all(&[FOUND]);
     eventually("the preferred leader", || {
         cluster.client(1).call_until_ok("SET k before");
         cluster.roles_and_terms(0)[0][0] == bulk("leader") && alarms(&cluster, 1).is_empty()

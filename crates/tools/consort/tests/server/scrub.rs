@@ -1,4 +1,4 @@
-//! Damaged files are repaired from memory while a node runs, and from its peers at a start with `--auto`.
+//! Damaged files are repaired from memory while a node runs, and from its peers at a start.
 
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -11,9 +11,14 @@ use crate::support::client::{bulk, field, text_of};
 use crate::support::{Client, Cluster, eventually};
 
 const FAST: &str = "partitions = 2\nworkers = 2\nstorage.scrub_interval = \"100ms\"";
-const AUTO: &str = "partitions = 1\nauto = \"yes\"";
 const KEYSPACES: [(&str, &str); 4] =
     [("r:", "raft"), ("p:", "primary-replica ACK sync"), ("m:", "multi-primary"), ("l:", "leaderless")];
+
+fn start_damageable(extra: &str) -> Cluster {
+    let mut cluster = Cluster::start(3, extra);
+    cluster.nodes.iter_mut().for_each(|node| node.may_rebuild_itself = true);
+    cluster
+}
 
 fn create_keyspaces(cluster: &Cluster) {
     for (prefix, strategy) in KEYSPACES {
@@ -151,8 +156,8 @@ fn a_single_node_repairs_a_snapshot_by_default() {
 }
 
 #[test]
-fn unreplicated_writes_are_repaired_without_peers_and_never_discarded_by_auto() {
-    let mut cluster = Cluster::start(3, &format!("{FAST}\nauto = \"yes\""));
+fn unreplicated_writes_are_repaired_without_peers_and_never_discarded() {
+    let mut cluster = start_damageable(FAST);
     create_keyspaces(&cluster);
     write(&cluster, "shared");
     cluster.nodes[1..].iter_mut().for_each(|node| node.kill());
@@ -173,8 +178,8 @@ fn unreplicated_writes_are_repaired_without_peers_and_never_discarded_by_auto() 
 }
 
 #[test]
-fn auto_rebuilds_a_damaged_node_only_while_enough_copies_exist() {
-    let mut cluster = Cluster::start(3, AUTO);
+fn damaged_node_rebuilds_itself_only_while_enough_copies_exist() {
+    let mut cluster = start_damageable("partitions = 1");
     write(&cluster, "saved");
     take_snapshots(&cluster, 2);
     let ids = [0, 1, 2].map(|node| id(&cluster, node));
@@ -199,8 +204,8 @@ fn auto_rebuilds_a_damaged_node_only_while_enough_copies_exist() {
 }
 
 #[test]
-fn auto_rebuilds_a_node_with_a_damaged_log_in_every_strategy() {
-    let mut cluster = Cluster::start(3, AUTO);
+fn node_with_a_damaged_log_rebuilds_itself_in_every_strategy() {
+    let mut cluster = start_damageable("partitions = 1");
     let strategies = ["raft", "primary-replica ACK sync", "multi-primary", "leaderless"];
     for (name, strategy) in strategies.iter().enumerate() {
         cluster.client(0).call_until_ok(&format!("KEYSPACE CREATE {name}: STRATEGY {strategy}"));
@@ -218,8 +223,8 @@ fn auto_rebuilds_a_node_with_a_damaged_log_in_every_strategy() {
 }
 
 #[test]
-fn auto_rebuilds_a_node_with_a_damaged_small_file() {
-    let mut cluster = Cluster::start(3, AUTO);
+fn node_with_a_damaged_small_file_rebuilds_itself() {
+    let mut cluster = start_damageable("partitions = 1");
     write(&cluster, "saved");
     let before = id(&cluster, 2);
     cluster.nodes[2].kill();

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use consort_resp::Value;
-use consort_testing::StopOnDrop;
+use consort_testing::{FOUND, StopOnDrop};
 
 use crate::support::client::{bulk, elements, field, is_error, text_of};
 use crate::support::{Client, Cluster, eventually};
@@ -68,7 +68,7 @@ fn terms(client: &mut Client) -> Vec<Value> {
 fn rotation_under_load_fails_no_write_and_causes_no_election() {
     let mut cluster = Cluster::prepare(3, SETTINGS);
     let mut volumes: Vec<Volume> = (0..3).map(|node| Volume::mount(&cluster, node, &[OLD])).collect();
-    cluster.nodes.iter_mut().for_each(|node| node.start(&["--bootstrap"]));
+    cluster.nodes.iter_mut().for_each(|node| node.start(&[FOUND]));
     let mut clients: Vec<Client> = (0..3).map(|node| login(&cluster, node, OLD)).collect();
     // The balancer moves the leadership there after the first election.
     eventually("the first node leads", || {
@@ -139,8 +139,8 @@ fn rotation_under_load_fails_no_write_and_causes_no_election() {
     let joiner = cluster.add("#secrets");
     let mut volume = Volume::mount(&cluster, joiner, &[OLD]);
     cluster.join(joiner, 0);
-    assert!(!cluster.nodes[joiner].wait().success());
-    assert!(cluster.nodes[joiner].log().contains("`peer_secret` differs"));
+    eventually("the refusal", || cluster.nodes[joiner].log().contains("`peer_secret` differs"));
+    cluster.nodes[joiner].kill();
     volume.swap(&[NEW]);
     cluster.join(joiner, 0);
     let mut client = login(&cluster, joiner, NEW);
@@ -161,7 +161,7 @@ fn rotation_under_load_fails_no_write_and_causes_no_election() {
 fn the_file_stays_in_charge_until_a_rule_names_a_password() {
     let mut cluster = Cluster::prepare(2, SETTINGS);
     let mut volumes = [0, 1].map(|node| Volume::mount(&cluster, node, &[OLD]));
-    cluster.nodes.iter_mut().for_each(|node| node.start(&["--bootstrap"]));
+    cluster.nodes.iter_mut().for_each(|node| node.start(&[FOUND]));
     let mut admin = login(&cluster, 0, OLD);
     admin.call_until_ok("ACL SETUSER default -flushall");
     admin.call_until_ok("ACL SETUSER default -keys");

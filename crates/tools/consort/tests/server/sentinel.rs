@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use consort_resp::Value;
-use consort_testing::is_free;
+use consort_testing::{FOUND, is_free};
 
 use crate::support::client::{bulk, elements, error_of, field, is_error, text_of};
 use crate::support::{Client, Cluster, eventually, request};
@@ -151,7 +151,7 @@ fn start_with_sentinel_ports(count: usize, extra: &str) -> (Cluster, Vec<u16>) {
     let ports = ports(offset);
     for node in &mut cluster.nodes {
         node.reconfigure("OFFSET", &offset.to_string());
-        node.start(&["--bootstrap"]);
+        node.start(&[FOUND]);
     }
     (cluster, ports)
 }
@@ -234,7 +234,8 @@ fn sentinel_port_has_its_own_password_and_limits() {
 #[test]
 fn node_that_has_not_read_the_catalogue_reports_the_master_down() {
     let mut cluster = Cluster::prepare(3, "");
-    cluster.nodes[0].start(&["--bootstrap"]);
+    crate::support::format_founder(&cluster.nodes[0]);
+    cluster.nodes[0].start(&[]);
     let mut sentinel = resp3(connect(cluster.nodes[0].port));
     assert_eq!(master(&cluster, &mut sentinel), None);
     let masters = sentinel.call("SENTINEL masters");

@@ -5,25 +5,16 @@ use std::fs;
 use consort_resp::Value;
 
 use crate::support::client::{bulk, elements, field};
-use crate::support::{Cluster, eventually};
+use crate::support::{Cluster, eventually, format_founder};
 
 #[test]
-fn empty_folder_needs_a_flag() {
+fn node_that_is_alone_founds_its_cluster_and_keeps_its_name() {
     let mut cluster = Cluster::prepare(1, "");
-    let node = &mut cluster.nodes[0];
-    node.start(&[]);
-    assert_eq!(node.wait().code(), Some(1));
-    assert!(node.log().contains("--bootstrap") && node.log().contains("--rebuild"), "{}", node.log());
-    node.start(&["--bootstrap"]);
-    cluster.wait_until_serving(0);
+    cluster.start_all(&[]);
     assert_eq!(cluster.client(0).call("SET a 1"), Value::OK);
-    // The flag may be left on, but a setting fixed at formatting may not change.
-    for start in [&["--bootstrap"][..], &[]] {
-        cluster.nodes[0].kill();
-        cluster.nodes[0].start(start);
-        cluster.wait_until_serving(0);
-        assert_eq!(cluster.client(0).call("GET a"), bulk("1"));
-    }
+    cluster.nodes[0].kill();
+    cluster.start_all(&[]);
+    assert_eq!(cluster.client(0).call("GET a"), bulk("1"));
     let node = &mut cluster.nodes[0];
     node.kill();
     node.reconfigure("cluster = \"test\"", "cluster = \"other\"");
@@ -52,7 +43,8 @@ fn node_of_another_cluster_is_rejected() {
     let mut cluster = Cluster::prepare(3, "");
     cluster.nodes[2].reconfigure("cluster = \"test\"", "cluster = \"other\"");
     for node in &mut cluster.nodes {
-        node.start(&["--bootstrap"]);
+        format_founder(node);
+        node.start(&[]);
     }
     cluster.wait_until_serving(0);
     assert_eq!(cluster.client(1).call("SET a 1"), Value::OK);
@@ -71,7 +63,7 @@ fn node_list_order_and_later_edits_do_not_matter() {
     let mut parts: Vec<&str> = text.split("[[nodes]]").collect();
     parts[1..].reverse();
     fs::write(&cluster.nodes[2].config, parts.join("[[nodes]]")).expect("write the configuration");
-    cluster.start_all(&["--bootstrap"]);
+    cluster.start_all(&[consort_testing::FOUND]);
     let voters = |cluster: &Cluster, node: usize| -> Vec<Value> {
         let status = cluster.client(node).call("CONSORT STATUS");
         let partitions = elements(field(&status, "partitions"));
@@ -94,7 +86,7 @@ fn node_with_a_missing_shard_does_not_start() {
     let node = &mut cluster.nodes[0];
     node.kill();
     fs::remove_dir_all(node.data().join("shard-0")).unwrap();
-    node.start(&["--bootstrap"]);
+    node.start(&[]);
     assert_eq!(node.wait().code(), Some(1));
     assert!(node.log().contains("shard-0 does not belong to the node.toml beside it"), "{}", node.log());
 }
@@ -104,7 +96,8 @@ fn peers_must_share_the_secret() {
     let mut cluster = Cluster::prepare(3, "peer_secret = \"one\"");
     cluster.nodes[2].reconfigure("peer_secret = \"one\"", "peer_secret = \"two\"");
     for node in &mut cluster.nodes {
-        node.start(&["--bootstrap"]);
+        format_founder(node);
+        node.start(&[]);
     }
     cluster.wait_until_serving(0);
     let text = "`peer_secret` differs";
@@ -130,16 +123,15 @@ fn node_with_every_file_damaged_is_rebuilt() {
 }
 
 #[test]
-fn wiped_node_must_be_rebuilt_and_then_holds_everything() {
+fn node_with_its_old_id_on_another_disk_must_be_rebuilt_and_then_holds_everything() {
     let mut cluster = Cluster::start(3, "");
     let commands: Vec<String> = (0..200).map(|key| format!("SET k{key} {key}")).collect();
     assert!(cluster.client(0).pipeline(&commands).iter().all(|reply| *reply == Value::OK));
     cluster.nodes[2].kill();
     fs::remove_dir_all(cluster.nodes[2].data()).unwrap();
 
+    format_founder(&cluster.nodes[2]);
     cluster.nodes[2].start(&[]);
-    assert_eq!(cluster.nodes[2].wait().code(), Some(1), "an empty folder");
-    cluster.nodes[2].start(&["--bootstrap"]);
     assert_eq!(cluster.nodes[2].wait().code(), Some(1), "the peers know it with another disk");
     assert!(cluster.nodes[2].log().contains("Start it with --rebuild"), "{}", cluster.nodes[2].log());
 

@@ -153,7 +153,7 @@ fn zones_are_compressed_on_request_and_their_loss_is_predicted() {
     for (node, zone) in cluster.nodes.iter().zip(["a", "b", "c"]) {
         node.reconfigure("ZONE", zone);
     }
-    cluster.start_all(&["--bootstrap"]);
+    cluster.start_all(&[consort_testing::FOUND]);
     let expected = [bulk("without one of the zones a, b, c: writes go on; no acknowledged write is lost")];
     eventually("the prediction", || {
         elements(field(field(&cluster.client(0).call("CONSORT STATUS"), "health"), "domain_losses"))

@@ -14,7 +14,7 @@ fn start(count: usize, extra: &str, keyspace: &str) -> Cluster {
     );
     for (number, node) in cluster.nodes.iter_mut().enumerate() {
         node.reconfigure("SITE", if number < 2 { "eu" } else { "us" });
-        node.start(&["--bootstrap"]);
+        node.start(&[consort_testing::FOUND]);
     }
     (0..count).for_each(|node| cluster.wait_until_serving(node));
     cluster.client(0).call_until_ok(&format!("KEYSPACE CREATE m: STRATEGY multi-primary {keyspace}"));

@@ -611,7 +611,7 @@ fn node_commands_resolve_and_change_members() {
             .error("NODE SETTING speed 1")
             .starts_with("ERR no setting 'speed'; accepted: move-bytes-per-second, ")
     );
-    assert!(fixture.error("NODE JOIN h:1").contains("consort server --join"));
+    assert!(fixture.error("NODE JOIN h:1").contains("joins by itself"));
     let Value::Array(members) = fixture.reply("NODE LIST") else { panic!("a list") };
     assert_eq!(members.len(), 3);
     assert_eq!(field(&members[0], "name"), &Value::bulk("n1"));

@@ -111,6 +111,7 @@ pub struct JoinRequest {
 /// that lack the third.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Rebuilds {
+    /// Sent only by release 0.5.0.
     No,
     /// The former member's data is gone.
     Lost,
@@ -121,9 +122,7 @@ pub enum Rebuilds {
     IfMember,
     /// The node has an outdated or damaged folder of the member `node`. It replaces only that member, and
     /// only if its data has enough other copies.
-    Outdated {
-        node: u64,
-    },
+    Outdated { node: u64 },
 }
 
 /// The reply to an admitted node.
@@ -494,11 +493,12 @@ pub struct Caller {
     pub peer: Option<Address>,
 }
 
-/// The accepting side for a node without an identity. It answers only probes.
+/// The accepting side for a node without an identity. It answers only probes. `status` is told whether
+/// the probe asks it to found the cluster, and may refuse that.
 pub async fn accept_while_empty(
     stream: &mut Stream,
     config: &Config,
-    status: impl Fn() -> Status,
+    status: impl Fn(bool) -> Result<Status, String>,
 ) -> Result<Option<Caller>, Rejection> {
     match read_introduction(stream).await? {
         // No reply: `--force-new-cluster` takes even a refusal for a sign of life.
@@ -507,7 +507,10 @@ pub async fn accept_while_empty(
         }
         Frame::Join { request, nonce } if request.cluster != config.cluster => {
             accept_join(stream, config, &request, nonce).await?;
-            write(stream, &Frame::Status(Box::new(status()))).await?;
+            match status(request.cluster == cluster_to_found(&config.cluster)) {
+                Ok(status) => write(stream, &Frame::Status(Box::new(status))).await?,
+                Err(reason) => return Err(refuse(stream, reason.into(), Vec::new()).await),
+            }
             let caller = Caller { peer: Address::parse(&request.peer), name: request.name };
             Ok((request.node != 0).then_some(caller))
         }
@@ -526,6 +529,11 @@ fn member_status(node: &Shared) -> Status {
 /// The cluster that a probe names in place of `cluster`.
 pub fn probed_cluster(cluster: &str) -> String {
     format!("?{cluster}")
+}
+
+/// The cluster that a probe of `consort init` names in place of `cluster`.
+pub fn cluster_to_found(cluster: &str) -> String {
+    format!("!{cluster}")
 }
 
 /// Authenticates a join request or a probe.
@@ -553,12 +561,10 @@ async fn accept_join(
         }
         other => return Err(unexpected(other)),
     };
-    let is_ours = request.cluster == config.cluster || request.cluster == probed_cluster(&config.cluster);
-    let checked = secret.and_then(|_| match is_ours {
+    let named = request.cluster.strip_prefix(['?', '!']).unwrap_or(&request.cluster);
+    let checked = secret.and_then(|_| match named == config.cluster {
         true => Ok(()),
-        false => {
-            Err(Refusal::from(format!("this is the cluster '{}', not '{}'", config.cluster, request.cluster)))
-        }
+        false => Err(Refusal::from(format!("this is the cluster '{}', not '{named}'", config.cluster))),
     });
     match checked {
         Ok(()) => Ok(()),

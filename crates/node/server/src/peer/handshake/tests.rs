@@ -445,7 +445,8 @@ async fn links_joins_and_probes_need_a_certificate_that_names_the_node() {
 
         let (mut ours, mut theirs) = certified(&folders[0], dialer, acceptor).await;
         let question = JoinRequest { cluster: probed_cluster(&request.cluster), ..request.clone() };
-        let answering = accept_while_empty(&mut theirs, &second.context.config, || member_status(&second));
+        let status = |_| Ok(member_status(&second));
+        let answering = accept_while_empty(&mut theirs, &second.context.config, status);
         check(tokio::join!(probe(&mut ours, question, &secret), answering).0.err());
 
         // Any node may admit another.

@@ -16,7 +16,7 @@ fn empty_successor_neither_hides_nor_deletes_the_backups() {
     let tool = Tool(vec![("CONSORT_ADDR", cluster.client_address(0))]);
     let [followed, created, saved, older] =
         ["followed", "created", "saved", "older"].map(|name| cluster.folder.join(name).display().to_string());
-    let flags = ["--bootstrap", "--set", &format!("backup.destination={saved}")];
+    let flags = ["--set", &format!("backup.destination={saved}")];
     let back_up = |cluster: &Cluster| {
         cluster.run("SAVE");
         tool.run(&["create", &created]).unwrap();

@@ -33,12 +33,13 @@ pub fn join_command(cluster: &Cluster, number: u16) -> (SocketAddr, Vec<String>)
         [number - 1, number + 999, 1000].map(|offset| SocketAddr::new(founder.ip(), founder.port() + offset));
     let settings = [
         format!("name=n{number}"),
+        format!("nodes=n1={founder}/{seed}"),
         format!("cluster={}", cluster_name(cluster)),
         format!("listen.client={client}"),
         format!("listen.peer={peer}"),
         format!("data={}", cluster.folder().join(format!("n{number}-data")).display()),
     ];
-    let start = [crate::binary().to_str().unwrap(), "server", "--join", &seed.to_string()].map(String::from);
+    let start = [crate::binary().to_str().unwrap(), "server"].map(String::from);
     (
         client,
         start.into_iter().chain(settings.into_iter().flat_map(|setting| ["--set".into(), setting])).collect(),

@@ -116,6 +116,7 @@ fn command_line_errors_hide_secrets() {
         &["config", "--set", "password=a", "hunter2"],
         &["config", "--password=hunter2"],
         &["server", "--join", &url],
+        &["init", "--set", &format!("nodes={url}")],
         &["ctl", "--addr", &url, "status"],
         &["ctl", "--password", "a", "hunter2"],
         &["verify", "--cluster", &url, "--out", data],

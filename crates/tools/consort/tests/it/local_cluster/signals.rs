@@ -23,7 +23,7 @@ impl Server {
         let node = format!("[[nodes]]\nname = \"n\"\nclient = \"{client}\"\npeer = \"{peer}\"\n");
         fs::write(&config, format!("cluster = \"test\"\nname = \"n\"\n{node}")).expect("it is writable");
         let mut command = crate::command();
-        command.args(["server", "--bootstrap", "--config"]).arg(config);
+        command.args(["server", "--config"]).arg(config);
         command.arg("--data").arg(folder.path().join("data")).stdin(Stdio::null()).stderr(stderr);
         let server = Server { child: Process::spawn(&mut command), port: ports[0] };
         retry_until(server.port, &["SET", "k", "v"], "+OK");

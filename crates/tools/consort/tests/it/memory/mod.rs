@@ -15,7 +15,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use consort_testing::{Folder, Node, Wait};
+use consort_testing::{FOUND, Folder, Node, Wait};
 
 const CAP_BYTES: u64 = 400 << 20;
 const NODES: usize = 3;
@@ -93,7 +93,7 @@ impl Cluster {
             println!("no cgroup can be created: checking the peak resident set instead");
             node.environment = vec![("CONSORT_MAXMEMORY", (CAP_BYTES / 2).to_string().into())];
         }
-        node.start(&["--bootstrap", "--set", "development.processors=1"]);
+        node.start(&[FOUND, "--set", "development.processors=1"]);
     }
 
     /// Throttles the writes of a running node, where the system allows it.

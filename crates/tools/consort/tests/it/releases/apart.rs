@@ -10,6 +10,8 @@ use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::Duration;
 
+use consort_testing::FOUND;
+
 use super::backups::succeed;
 use super::cluster::{Cluster, eventually, request, text};
 use super::{contents, fixtures, interface, lines, write_lines};
@@ -139,7 +141,7 @@ fn record() {
     let (binary, release) = (&super::released_binary(), release());
     assert!(!release.join(ARCHIVE).exists(), "a recorded release must not be overwritten");
     let mut cluster = Cluster::with_nodes(binary, NODES);
-    start(&mut cluster, 0..NODES, &["--bootstrap"]);
+    start(&mut cluster, 0..NODES, &[FOUND]);
     for (prefix, strategy) in MERGED {
         cluster.run(&format!("KEYSPACE CREATE {prefix} STRATEGY {strategy}"));
     }
@@ -225,7 +227,7 @@ fn restore(binary: &Path) {
     let mut cluster = Cluster::with_nodes(binary, NODES);
     cluster.extract(&release().join(ARCHIVE));
     ["n1", "n2", "n3"].iter().for_each(|name| fs::remove_dir_all(cluster.folder.join(name)).unwrap());
-    start(&mut cluster, 0..NODES, &["--bootstrap"]);
+    start(&mut cluster, 0..NODES, &[FOUND]);
     contents::expect_on(&cluster, 0..NODES, &["DBSIZE => 0".into()]);
     succeed(cluster.tool("backup restore backup"));
     let mut expected = lines(&release().join(CONTENTS));

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use consort_testing::Process;
+use consort_testing::{FOUND, Process};
 
 use super::cluster::{Cluster, NODES, eventually, text};
 use super::contents::{self, HINTED_KEY};
@@ -47,7 +47,7 @@ pub fn check(binary: &Path, release: &Path) {
     expected.push("GET undone => nil".into());
     let restore = |source: &str| {
         let mut cluster = Cluster::unpack(binary, &release.join(ARCHIVE));
-        (0..NODES).for_each(|node| cluster.start(node, &["--bootstrap"]));
+        (0..NODES).for_each(|node| cluster.start(node, &[FOUND]));
         contents::expect(&cluster, &["DBSIZE => 0".into()]);
         succeed(cluster.tool(&format!("backup restore {source}")));
         contents::expect_on(&cluster, 0..1, &expected);

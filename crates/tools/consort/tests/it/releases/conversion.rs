@@ -101,8 +101,9 @@ fn cluster_that_is_not_finalized_is_refused_and_unchanged() {
     let before = files(&cluster.nodes[last].data());
     cluster.nodes[last].binary = crate::binary().into();
     cluster.start(last, &[]);
-    assert!(!cluster.nodes[last].wait().success());
-    assert!(cluster.nodes[last].log().contains("NODE UPGRADE FINALIZE"));
+    wait_for_log(&cluster, last, "runs an earlier release");
+    assert!(cluster.nodes[last].log().contains("NODE UPGRADE FINALIZE") && cluster.connect(last).is_err());
+    cluster.nodes[last].kill();
     assert!(files(&cluster.nodes[last].data()) == before);
 
     // An empty node does not ask to be admitted either.

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use age::secrecy::ExposeSecret;
-use consort_testing::Process;
+use consort_testing::{FOUND, Process};
 
 use super::backups::succeed;
 use super::cluster::{Cluster, eventually, field, name, node_named, request, text};
@@ -64,7 +64,7 @@ fn record() {
     let mut cluster = Cluster::with_nodes(binary, NODES);
     let all_nodes = fs::read_to_string(cluster.config()).unwrap();
     fs::write(cluster.config(), all_nodes.rsplit_once("[[nodes]]").unwrap().0).unwrap();
-    let founder = ["--bootstrap", "--set", "membership.split_after=1s"];
+    let founder = [FOUND, "--set", "membership.split_after=1s"];
     (0..NODES - 1).for_each(|node| start(&mut cluster, node, &founder));
     cluster.run("RPUSH queue:due a b");
     cluster.run("LMOVE queue:due job:taken LEFT LEFT");
@@ -174,7 +174,7 @@ fn restore(binary: &Path, release: &Path) {
     let mut cluster = Cluster::with_nodes(binary, 1);
     cluster.extract(&release.join(ARCHIVE));
     fs::remove_dir_all(cluster.folder.join("n1")).unwrap();
-    start(&mut cluster, 0, &["--bootstrap"]);
+    start(&mut cluster, 0, &[FOUND]);
     expect(&cluster, 0, &["DBSIZE => 0"]);
     succeed(cluster.tool("backup restore encrypted --identity-file identity"));
     expect(&cluster, 0, &BACKED_UP);

@@ -74,9 +74,14 @@ pub const MOVE_REPLIES: &[&str] = &[
 ];
 
 /// The names that were removed on purpose. The changelog says what replaces each.
-const REMOVED: [&str; 8] = [
+const REMOVED: [&str; 13] = [
     // Only clusters below version 3 refused this, and they are now converted.
     "error RENAME a b: CROSSSLOT",
+    "flag config --auto",
+    "flag server --auto",
+    "flag server --bootstrap",
+    "flag server --join",
+    "setting auto",
     "setting membership.split_after",
     "setting ordered_pipelines",
     "setting scan_scope",

@@ -25,8 +25,9 @@ fn start(binary: &Path, archive: Option<&Path>) -> Cluster {
     archive.inspect(|archive| cluster.extract(archive));
     for (node, settings) in SETTINGS.iter().enumerate() {
         let settings = settings.split(' ').chain(["partitions=auto", "workers=1"]);
-        let flags =
-            settings.flat_map(|setting| ["--set", setting]).chain(archive.is_none().then_some("--bootstrap"));
+        let flags = settings
+            .flat_map(|setting| ["--set", setting])
+            .chain(archive.is_none().then_some(consort_testing::FOUND));
         cluster.start(node, &flags.collect::<Vec<_>>());
     }
     cluster

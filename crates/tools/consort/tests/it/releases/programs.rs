@@ -127,7 +127,7 @@ fn released_controller_does_not_split_once_a_node_is_upgraded() {
     let mut cluster = Cluster::with_nodes(&released_binary(), 4);
     let all_nodes = std::fs::read_to_string(cluster.config()).unwrap();
     std::fs::write(cluster.config(), all_nodes.rsplit_once("[[nodes]]").unwrap().0).unwrap();
-    (0..3).for_each(|node| cluster.start(node, &[&released[..], &["--bootstrap"]].concat()));
+    (0..3).for_each(|node| cluster.start(node, &[&released[..], &[consort_testing::FOUND]].concat()));
     cluster.run("SET a 1");
     eventually("the third founder", || cluster.request(2, "GET a"));
 

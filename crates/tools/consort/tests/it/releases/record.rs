@@ -88,7 +88,7 @@ fn record() {
 /// Fills and backs up a new cluster, kills it and archives its folders. Returns its recorded contents.
 fn write_data(binary: &Path, release: &Path) -> Vec<String> {
     let mut cluster = Cluster::new(binary);
-    (0..NODES).for_each(|node| cluster.start(node, &["--bootstrap"]));
+    (0..NODES).for_each(|node| cluster.start(node, &[consort_testing::FOUND]));
     let mut reads = Vec::new();
     for (prefix, strategy) in KEYSPACES.into_iter().chain(VERSION_2_KEYSPACES) {
         reads.push(format!("KEYSPACE INFO {prefix} | strategy read maxmemory evict"));

@@ -10,6 +10,8 @@ use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::Duration;
 
+use consort_testing::FOUND;
+
 use super::backups::succeed;
 use super::cluster::{Cluster, NODES, eventually, request, text};
 use super::{contents, fixtures, interface, lines, write_lines};
@@ -76,7 +78,7 @@ fn record() {
     let (binary, release) = (&super::released_binary(), release());
     assert!(!release.join(ARCHIVE).exists(), "a recorded release must not be overwritten");
     let mut cluster = Cluster::new(binary);
-    start(&mut cluster, 0..NODES, &["--bootstrap"]);
+    start(&mut cluster, 0..NODES, &[FOUND]);
     SET_UP.iter().for_each(|command| drop(cluster.run(command)));
     eventually("an increment", || cluster.request(REMOVED, "INCRBY m:counter 12"));
     expect(&cluster, 0..NODES, &KEYS);
@@ -130,7 +132,7 @@ fn heal(binary: &Path, finalizes: bool, released: &BTreeSet<String>) -> BTreeSet
 fn restore(binary: &Path) {
     let mut cluster = Cluster::unpack(binary, &release().join(ARCHIVE));
     ["n1", "n2", "n3", "n4"].iter().for_each(|name| fs::remove_dir_all(cluster.folder.join(name)).unwrap());
-    start(&mut cluster, 0..NODES, &["--bootstrap"]);
+    start(&mut cluster, 0..NODES, &[FOUND]);
     expect(&cluster, 0..NODES, &["DBSIZE => 0"]);
     succeed(cluster.tool("backup restore backup"));
     expect_before_healing(&cluster, 0..1);

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use consort_testing::{free_ports, http};
+use consort_testing::{FOUND, free_ports, http};
 
 use super::Cluster;
 
@@ -12,7 +12,7 @@ pub fn start_with_admin_ports(count: usize, extra: &str) -> (Cluster, Vec<u16>) 
     let ports = free_ports(count);
     for (node, port) in cluster.nodes.iter_mut().zip(&ports) {
         node.reconfigure("ADMIN", &format!("127.0.0.1:{port}"));
-        node.start(&["--bootstrap"]);
+        node.start(&[FOUND]);
     }
     (0..count).for_each(|node| cluster.wait_until_serving(node));
     (cluster, ports)

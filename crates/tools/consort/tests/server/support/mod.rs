@@ -8,7 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub use consort_testing::client::{self, request, request_of};
 pub use consort_testing::{Client, Cluster, LIMIT, Node, eventually};
-pub use versions::{format_at_version, start_unfinalized};
+pub use versions::{format_at_version, format_founder, start_unfinalized};
 
 /// Tests that saturate a processor run one at a time, because a starved leader is replaced.
 pub fn reserve_processor() -> MutexGuard<'static, ()> {

@@ -3,8 +3,21 @@
 use std::fs;
 
 use consort_cluster::Version;
+use consort_datadir::format;
+use consort_datadir::roster::Roster;
+use consort_server::config::{Sources, load};
 
-use super::{Cluster, eventually};
+use super::{Cluster, Node};
+
+/// Formats a founder's folder without the agreement of the others, so that it can start alone.
+pub fn format_founder(node: &Node) {
+    let text = fs::read_to_string(&node.config).expect("read the configuration");
+    let flags = [("development.processors".into(), "1".into())];
+    let loaded = load(Sources { file: Some(("consort.toml", &text)), environment: &[], flags: &flags });
+    let config = loaded.expect("the configuration is valid").config;
+    fs::create_dir_all(&config.data).expect("create the data folder");
+    format::bootstrap(&config, &Roster::empty(&config.data), &Default::default()).expect("format the folder");
+}
 
 /// Like [`Cluster::start`], but upgraded from the previous release and not finalized.
 pub fn start_unfinalized(count: usize, extra: &str) -> Cluster {
@@ -15,15 +28,9 @@ pub fn start_unfinalized(count: usize, extra: &str) -> Cluster {
 
 /// Stopped founders whose folders claim this version.
 pub fn format_at_version(version: u16, count: usize, extra: &str) -> Cluster {
-    assert!(count > 1, "a single node founds the cluster before it can be stopped");
-    let mut cluster = Cluster::prepare(count, extra);
-    // Alone, a founder formats its folder but has no majority to create the catalogue.
-    for node in &mut cluster.nodes {
-        node.start(&["--bootstrap"]);
-        eventually("formatting", || node.log().contains("data folder formatted").then_some(()));
-        node.kill();
-        // It may have got far enough to store its run.
-        let _ = fs::remove_file(node.data().join("runs"));
+    let cluster = Cluster::prepare(count, extra);
+    for node in &cluster.nodes {
+        format_founder(node);
         let path = node.data().join("node.toml");
         let identity = fs::read_to_string(&path).expect("the folder is formatted");
         let mut identity: toml::Table = identity.parse().expect("node.toml is valid");

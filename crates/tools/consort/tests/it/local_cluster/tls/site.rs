@@ -13,6 +13,8 @@ use consort_tls::Flags;
 use super::super::harness::{Folder, eventually, free_base_port};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// The number of the process that founds the cluster.
+const INIT: u16 = 100;
 
 pub struct Site {
     pub processes: BTreeMap<u16, Daemon>,
@@ -78,10 +80,11 @@ impl Site {
             "nodes={founders} listen.client={client} listen.peer={peer} admin.listen={admin} \
              tls.cert_file=tls/n{node}.pem tls.key_file=tls/n{node}.key tls.ca_file=tls/ca.pem {settings}"
         );
-        self.spawn(
-            node,
-            &format!("consort server --auto --name n{node} --data n{node} {}", flags(&settings)),
-        );
+        let flags = format!("--name n{node} --data n{node} {}", flags(&settings));
+        if node == 1 && self.founders > 1 && !self.folder.join("n1").exists() {
+            self.spawn(INIT, &format!("consort init {flags}"));
+        }
+        self.spawn(node, &format!("consort server {flags}"));
     }
 
     pub fn signal(&self, name: &str, node: u16) {

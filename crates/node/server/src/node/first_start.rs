@@ -1,10 +1,10 @@
-//! Formats an empty data folder under `--auto`: probes the founders, answers their probes, and carries out
-//! the decisions of [`EmptyNode`].
+//! Formats an empty data folder: probes the founders, answers their probes, and carries out the
+//! decisions of [`EmptyNode`].
 //!
 //! The node's format id, and whether it has seen the cluster, are stored as an unfinished `node.toml`. Its
 //! client port stays closed and it completes no peer handshake, so a forced recovery counts it as dead.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -23,8 +23,8 @@ use crate::node::waiting::Waiting;
 use crate::peer::handshake::{Caller, Joined, Rebuilds, Rejection};
 use crate::peer::{handshake, join, probe};
 
-/// How long an empty founder gives the members of an existing cluster to dial it.
-const LISTEN_PERIOD: Duration = probe::ANNOUNCE_INTERVAL.saturating_mul(2);
+/// `consort init` repeats its request, so that none outlives it for long.
+const REQUEST_LIFETIME: Duration = Duration::from_secs(5);
 const CALLER_LIFETIME: Duration = Duration::from_secs(10);
 const MAX_CALLERS: usize = 16;
 const MIN_PAUSE: Duration = Duration::from_millis(100);
@@ -37,32 +37,27 @@ enum Outcome {
 
 struct FirstStart<'a> {
     config: &'a Config,
-    seed: Option<Address>,
     waiting: &'a Waiting,
     node: RefCell<EmptyNode>,
+    /// When `consort init` last asked this node to found the cluster.
+    requested_at: Cell<Option<Instant>>,
     /// The nodes that know the cluster and have dialed this one, with their addresses if authenticated.
     callers: RefCell<BTreeMap<String, (Option<Address>, Instant)>>,
 }
 
-/// `found` is the unfinished identity in the folder, if any. With a `seed`, the node never founds.
+/// `found` is the unfinished identity in the folder, if any.
 pub async fn format_folder(
     config: &Config,
     roster: &Roster,
     found: Option<Identity>,
-    seed: Option<Address>,
     waiting: &Waiting,
 ) -> Result<Identity, String> {
-    if found.is_none() {
-        format::check_unused(config)?;
-    }
-    let may_found = config.unlisted.is_none() && seed.is_none();
-    if may_found {
-        config.check_founding()?;
-    }
+    let may_found = config.check_founding().is_ok();
     let identity = unfinished_identity(config, found)?;
     let params = identity.founding_params();
     let node = EmptyNode::new(config.node.clone(), params, identity.format, may_found, identity.joined);
-    let start = FirstStart { config, seed, waiting, node: RefCell::new(node), callers: RefCell::default() };
+    let (requested_at, callers) = Default::default();
+    let start = FirstStart { config, waiting, node: RefCell::new(node), requested_at, callers };
     let listener = listeners::listen(&config.listen_peer, "listen.peer").await?;
     let outcome = tokio::select! {
         outcome = start.decide(identity) => outcome?,
@@ -95,8 +90,7 @@ impl FirstStart<'_> {
     async fn decide(&self, mut identity: Identity) -> Result<Outcome, String> {
         let started = Instant::now();
         loop {
-            let has_listened = started.elapsed() >= LISTEN_PERIOD;
-            let (round, members) = self.probe_all(&identity, has_listened).await;
+            let (round, members) = self.probe_all(&identity).await;
             let decision = self.node.borrow_mut().on_round(&round);
             match decision {
                 Decision::Found(formats) => return Ok(Outcome::Agreed(formats)),
@@ -112,14 +106,14 @@ impl FirstStart<'_> {
     }
 
     /// Also returns the addresses of the members that answered.
-    async fn probe_all(&self, identity: &Identity, has_listened: bool) -> (Round, Vec<Address>) {
+    async fn probe_all(&self, identity: &Identity) -> (Round, Vec<Address>) {
         let founders = || self.config.other_founders();
         let mut addresses: Vec<Address> = founders().map(|founder| founder.peer.clone()).collect();
         self.callers.borrow_mut().retain(|_, (_, at)| at.elapsed() < CALLER_LIFETIME);
         let callers: Vec<_> = self.callers.borrow().values().filter_map(|caller| caller.0.clone()).collect();
-        for address in self.seed.iter().chain(&callers) {
-            if !addresses.contains(address) {
-                addresses.push(address.clone());
+        for address in callers {
+            if !addresses.contains(&address) {
+                addresses.push(address);
             }
         }
         let id = if identity.joined { identity.node } else { 0 };
@@ -129,7 +123,8 @@ impl FirstStart<'_> {
         let mut answers = answers.into_iter();
         let founders = founders().map(|founder| founder.name.clone()).zip(answers.by_ref()).collect();
         let caller = self.callers.borrow().keys().next().cloned();
-        (Round { founders, others: answers.collect(), caller, has_listened }, members)
+        let is_requested = self.requested_at.get().is_some_and(|at| at.elapsed() < REQUEST_LIFETIME);
+        (Round { founders, others: answers.collect(), caller, is_requested }, members)
     }
 
     /// Asks each member for admission, under an id that is durable first.
@@ -161,7 +156,16 @@ impl FirstStart<'_> {
     }
 
     async fn answer(&self, socket: TcpStream) -> Option<()> {
-        let status = || self.node.borrow().status();
+        let status = |asks_to_found| {
+            if asks_to_found {
+                self.config.check_founding()?;
+                if let Some(caller) = self.callers.borrow().keys().next() {
+                    return Err(format!("node '{caller}' of an existing cluster has dialed this node"));
+                }
+                self.requested_at.set(Some(Instant::now()));
+            }
+            Ok(self.node.borrow().status())
+        };
         let mut stream = self.config.tls.accept(Port::Peer, socket, &[]).await?.attach().ok()?;
         let Caller { name, peer } =
             handshake::accept_while_empty(&mut stream, self.config, status).await.ok()??;

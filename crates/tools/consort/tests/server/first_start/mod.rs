@@ -1,4 +1,4 @@
-//! `--auto`: one start command that founds, restarts, joins and replaces.
+//! One start command that restarts, joins and replaces, and `consort init`, without which nothing is founded.
 
 mod operations;
 
@@ -10,16 +10,31 @@ use consort_testing::{free_ports, http};
 use crate::support::client::{bulk, elements, field};
 use crate::support::{Client, Cluster, eventually};
 
-const AUTO: &str = "auto = \"yes\"\npartitions = \"auto\"\npeer_secret = \"a secret that all nodes share\"";
+const AWAITS_INIT: &str = "waiting for consort init";
+const SETTINGS: &str = "partitions = \"auto\"\npeer_secret = \"a secret that all nodes share\"";
 
 fn start(cluster: &mut Cluster, nodes: &[usize]) {
     nodes.iter().for_each(|node| cluster.nodes[*node].start(&[]));
+}
+
+fn prepare_reachable_founder() -> Cluster {
+    let cluster = Cluster::prepare(1, SETTINGS);
+    // This name of the loopback address stands for one that other machines can reach.
+    let peer = cluster.nodes[0].peer;
+    cluster.nodes[0].reconfigure(&format!("127.0.0.1:{peer}"), &format!("127.1:{peer}"));
+    cluster
+}
+
+fn assert_init_ends_with(cluster: &Cluster, text: &str) {
+    let mut init = cluster.nodes[0].init();
+    assert!(init.wait().success() && init.log().trim_end().ends_with(text), "{}", init.log());
 }
 
 /// Founds a cluster of all prepared nodes, and stores a key.
 fn found(cluster: &mut Cluster) {
     let all: Vec<usize> = (0..cluster.nodes.len()).collect();
     start(cluster, &all);
+    assert_init_ends_with(cluster, "founded the cluster");
     all.iter().for_each(|node| cluster.wait_until_serving(*node));
     cluster.client(0).call_until_ok("SET key acknowledged");
 }
@@ -73,19 +88,23 @@ fn get(port: u16, path: &str) -> String {
 }
 
 #[test]
-fn one_command_founds_restarts_replaces_and_joins() {
-    let mut cluster = Cluster::prepare(3, AUTO);
+fn one_command_starts_restarts_replaces_and_joins() {
+    let mut cluster = Cluster::prepare(3, SETTINGS);
     let admin = free_ports(1)[0];
-    cluster.nodes[0].reconfigure("auto = ", &format!("admin.listen = \"127.0.0.1:{admin}\"\nauto = "));
+    cluster.nodes[0].reconfigure("partitions", &format!("admin.listen = \"127.0.0.1:{admin}\"\npartitions"));
     start(&mut cluster, &[0, 1]);
     assert_waits(&cluster, 0, "waiting for all founders to be reachable and empty");
     assert!(get(admin, "/health/live").starts_with("HTTP/1.1 200"));
     let ready = get(admin, "/health/ready");
     assert!(ready.starts_with("HTTP/1.1 503") && ready.contains("n2: 127.0.0.1"), "{ready}");
 
+    let mut init = cluster.nodes[0].init();
+    eventually("the obstacle", || init.log().contains("(n2: 127.0.0.1"));
     start(&mut cluster, &[2]);
+    assert!(init.wait().success() && init.log().contains("founded the cluster"), "{}", init.log());
     (0..3).for_each(|node| cluster.wait_until_serving(node));
     cluster.client(0).call_until_ok("SET key acknowledged");
+    assert_init_ends_with(&cluster, "the cluster already exists");
     eventually("readiness", || get(admin, "/health/ready").starts_with("HTTP/1.1 200").then_some(()));
 
     let before = id(&cluster, 1);
@@ -111,16 +130,72 @@ fn two_empty_nodes_found_no_second_cluster_beside_the_third() {
     cluster.client(0).call_until_ok("SET key acknowledged");
     (0..2).for_each(|peer| wait_for_log(&cluster, 2, &format!("connected peer=\"n{peer}\"")));
     wipe(&mut cluster, &[0, 1]);
-    (0..2).for_each(|node| cluster.nodes[node].start(&["--bootstrap"]));
-    for node in &mut cluster.nodes[..2] {
-        assert_eq!(node.wait().code(), Some(1));
-        assert!(node.log().contains("--bootstrap would found a second cluster"), "{}", node.log());
-        assert!(!node.data().join("node.toml").exists());
-        node.reconfigure("partitions", "auto = \"yes\"\npartitions");
-    }
     start(&mut cluster, &[0, 1]);
     for node in 0..2 {
         assert_waits(&cluster, node, "waiting for the cluster to admit this node");
         assert!(cluster.nodes[node].log().contains("recover-from-a-lost-quorum"));
     }
+    assert_init_ends_with(&cluster, "the cluster already exists");
+    assert!(cluster.nodes[..2].iter().all(|node| Client::connect(node.port).is_err()));
+}
+
+/// Its configuration lists only itself, so the silence of its peers tells it nothing.
+#[test]
+fn first_node_of_a_grown_cluster_waits_for_its_silent_peers_after_losing_its_disk() {
+    let mut cluster = prepare_reachable_founder();
+    found(&mut cluster);
+    for _ in 0..2 {
+        let new = cluster.add(SETTINGS);
+        cluster.join(new, 0);
+        assert_has_key(&mut cluster, new);
+    }
+    eventually("three replicas", || {
+        let status = cluster.client(1).call("CONSORT STATUS");
+        elements(field(&elements(field(&status, "partitions"))[0], "voters")).len() == 3
+    });
+    (0..3).for_each(|node| cluster.wait_for_moves(node));
+
+    (1..3).for_each(|node| cluster.nodes[node].kill());
+    wipe(&mut cluster, &[0]);
+    let before = cluster.nodes[0].log().len();
+    start(&mut cluster, &[0]);
+    eventually("the wait", || cluster.nodes[0].log()[before..].contains(AWAITS_INIT));
+    // Release 0.5.0 founded a cluster after two seconds.
+    std::thread::sleep(std::time::Duration::from_secs(3));
+    assert!(Client::connect(cluster.nodes[0].port).is_err());
+    start(&mut cluster, &[1, 2]);
+    assert_has_key(&mut cluster, 0);
+    assert_eq!(member_count(&cluster, 0), 3);
+}
+
+#[test]
+fn founders_that_are_all_empty_again_wait_for_another_init() {
+    let mut cluster = Cluster::prepare(2, SETTINGS);
+    found(&mut cluster);
+    wipe(&mut cluster, &[0, 1]);
+    let before = cluster.nodes[0].log().len();
+    start(&mut cluster, &[0, 1]);
+    eventually("the wait", || cluster.nodes[0].log()[before..].contains(AWAITS_INIT));
+    std::thread::sleep(std::time::Duration::from_secs(1));
+    assert!(cluster.nodes.iter().all(|node| Client::connect(node.port).is_err()));
+    assert_init_ends_with(&cluster, "founded the cluster");
+    assert_eq!(cluster.client(1).call_until_success("GET key"), Value::Null);
+}
+
+#[test]
+fn init_names_the_founder_that_cannot_found() {
+    for (from, to, reason) in [
+        ("all nodes share", "differs", "`peer_secret` differs"),
+        ("partitions = \"auto\"", "partitions = 2", "`partitions` differs"),
+    ] {
+        let mut cluster = Cluster::prepare(2, SETTINGS);
+        cluster.nodes[1].reconfigure(from, to);
+        start(&mut cluster, &[0, 1]);
+        let init = cluster.nodes[0].init();
+        eventually(reason, || init.log().lines().any(|line| line.contains("(n1: ") && line.contains(reason)));
+    }
+    let mut cluster = Cluster::prepare(2, "replication_factor = 3");
+    start(&mut cluster, &[0, 1]);
+    let init = cluster.nodes[0].init();
+    eventually("the refusal", || init.log().contains("replication_factor is 3, but [[nodes]] has 2"));
 }

@@ -1,4 +1,4 @@
-//! `--auto` when disks are lost, nodes are killed at any step, and configurations disagree.
+//! First starts when disks are lost, nodes are killed at any step, and configurations disagree.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ fn wait_until_complete(cluster: &Cluster, nodes: &[usize]) {
 #[test]
 #[ignore = "long: ./test operations"]
 fn lost_majority_waits_for_a_forced_recovery_and_then_rejoins() {
-    let mut cluster = Cluster::prepare(3, AUTO);
+    let mut cluster = Cluster::prepare(3, SETTINGS);
     found(&mut cluster);
     // A later write tells the survivor that the first is committed.
     cluster.client(2).call_until_ok("SET later 1");
@@ -44,6 +44,7 @@ fn interrupt_founder(cluster: &mut Cluster, node: usize) {
     let obstacle = cluster.nodes[node].data().join("founding.new");
     fs::create_dir_all(&obstacle).unwrap();
     start(cluster, &[0, 1]);
+    let _init = cluster.nodes[0].init();
     eventually("a founder that has formatted its folder", || {
         start(cluster, &[node]);
         assert_eq!(cluster.nodes[node].wait().code(), Some(1));
@@ -57,7 +58,7 @@ fn interrupt_founder(cluster: &mut Cluster, node: usize) {
 #[ignore = "long: ./test operations"]
 fn founder_that_stops_after_the_agreement_founds_late_unless_it_is_wiped() {
     for is_wiped in [false, true] {
-        let mut cluster = Cluster::prepare(3, AUTO);
+        let mut cluster = Cluster::prepare(3, SETTINGS);
         interrupt_founder(&mut cluster, 2);
         if is_wiped {
             wipe(&mut cluster, &[2]);
@@ -74,8 +75,9 @@ fn founder_that_stops_after_the_agreement_founds_late_unless_it_is_wiped() {
 #[test]
 #[ignore = "long: ./test operations"]
 fn nodes_are_killed_at_any_step_of_founding_and_replacement() {
-    let mut cluster = Cluster::prepare(3, AUTO);
+    let mut cluster = Cluster::prepare(3, SETTINGS);
     start(&mut cluster, &[0, 1, 2]);
+    let _init = cluster.nodes[0].init();
     for text in ["waiting for", "waiting for the founders to agree", "founding the cluster", "formatted"] {
         let has_logged = |node: &usize| cluster.nodes[*node].log().contains(text);
         let node = eventually(text, || (0..3).find(has_logged));
@@ -102,10 +104,11 @@ fn nodes_are_killed_at_any_step_of_founding_and_replacement() {
 #[test]
 #[ignore = "long: ./test operations"]
 fn founders_with_different_lists_wait_until_they_are_corrected() {
-    let mut cluster = Cluster::prepare(3, AUTO);
+    let mut cluster = Cluster::prepare(3, SETTINGS);
     let (listed, zoned) = ("[[nodes]]\nname = \"n0\"", "[[nodes]]\nzone = \"a\"\nname = \"n0\"");
     cluster.nodes[2].reconfigure(listed, zoned);
     start(&mut cluster, &[0, 1, 2]);
+    let _init = cluster.nodes[0].init();
     (0..3).for_each(|node| assert_waits(&cluster, node, "`nodes` differs"));
     cluster.nodes[2].kill();
     cluster.nodes[2].reconfigure(zoned, listed);
@@ -117,7 +120,7 @@ fn founders_with_different_lists_wait_until_they_are_corrected() {
 #[test]
 #[ignore = "long: ./test operations"]
 fn removed_founder_waits_with_its_data_and_joins_when_it_returns_empty() {
-    let mut cluster = Cluster::prepare(1, AUTO);
+    let mut cluster = prepare_reachable_founder();
     found(&mut cluster);
     let new = add_unlisted(&mut cluster);
     start(&mut cluster, &[new]);
@@ -137,7 +140,7 @@ fn removed_founder_waits_with_its_data_and_joins_when_it_returns_empty() {
 #[ignore = "long: ./test operations"]
 fn node_with_the_only_copy_of_a_keyspace_is_replaced_only_on_command() {
     let mut cluster =
-        Cluster::prepare(3, &format!("{}\nreplication_factor = 1", AUTO.replace("\"auto\"", "12")));
+        Cluster::prepare(3, &format!("{}\nreplication_factor = 1", SETTINGS.replace("\"auto\"", "12")));
     found(&mut cluster);
     wipe(&mut cluster, &[1]);
     start(&mut cluster, &[1]);
@@ -150,9 +153,9 @@ fn node_with_the_only_copy_of_a_keyspace_is_replaced_only_on_command() {
 #[test]
 #[ignore = "long: ./test operations"]
 fn second_node_with_a_running_members_name_waits() {
-    let mut cluster = Cluster::prepare(3, AUTO);
+    let mut cluster = Cluster::prepare(3, SETTINGS);
     found(&mut cluster);
-    let twin = cluster.add(AUTO);
+    let twin = cluster.add(SETTINGS);
     cluster.nodes[twin].reconfigure("\"n3\"", "\"n2\"");
     cluster.join(twin, 0);
     assert_waits(&cluster, twin, "another node named 'n2' is running");
@@ -165,7 +168,6 @@ fn node_is_replaced_before_an_upgrade_is_finalized() {
     let mut cluster = start_unfinalized(3, "partitions = 1");
     cluster.client(0).call_until_ok("SET key acknowledged");
     wipe(&mut cluster, &[2]);
-    cluster.nodes[2].reconfigure("partitions", "auto = \"yes\"\npartitions");
     start(&mut cluster, &[2]);
     assert_has_key(&mut cluster, 2);
     let identity = fs::read_to_string(cluster.nodes[2].data().join("node.toml")).unwrap();
@@ -179,7 +181,7 @@ fn host_names_appear_late_and_change_their_address() {
     if !std::process::Command::new("unshare").args(["-rm", "true"]).status().is_ok_and(|it| it.success()) {
         return println!("skipped: unshare cannot create a mount namespace");
     }
-    let mut cluster = Cluster::prepare(3, AUTO);
+    let mut cluster = Cluster::prepare(3, SETTINGS);
     let [hosts, sources] =
         ["hosts", "nsswitch.conf"].map(|name| cluster.nodes[0].data().with_file_name(name));
     fs::write(&sources, "hosts: files\n").unwrap();
@@ -207,6 +209,7 @@ fn host_names_appear_late_and_change_their_address() {
     publish(&[10, 11]);
     assert_waits(&cluster, 0, "n2: n2.test");
     publish(&[10, 11, 12]);
+    assert_init_ends_with(&cluster, "founded the cluster");
     (0..3).for_each(|node| cluster.wait_until_serving(node));
     cluster.client(0).call_until_ok("SET key acknowledged");
 
