@@ -15,7 +15,7 @@ import sandbox
 from sandbox import REPOSITORY, WORK, run, spawn, step, until
 
 PAGE = (REPOSITORY / "docs/how-to/deploy.md").read_text()
-MANUAL = PAGE.partition("\n## Create the cluster")[2].partition("\n## ")[0]
+MANUAL = PAGE.partition("\n## Set up machines over SSH")[2].partition("\n## ")[0]
 CGROUPS = WORK / "cgroups"
 # Prints whether needrestart's configuration lets it restart each of the given units.
 NEEDRESTART = r"""

@@ -33,6 +33,7 @@ mod secret;
 #[cfg(any(test, feature = "testing"))]
 pub mod testing;
 pub mod tls;
+pub mod token;
 pub mod tuning;
 pub mod units;
 mod validate;

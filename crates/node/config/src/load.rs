@@ -94,6 +94,7 @@ pub fn load(sources: Sources<'_>) -> Result<Loaded, ConfigError> {
     if !problems.is_empty() {
         return Err(ConfigError(problems));
     }
+    super::token::apply(&mut draft)?;
     let config = apply_derived_defaults(draft);
     super::secret::read_files(&config, &mut problems);
     problems.extend(config.tls.open(&config.node).err());

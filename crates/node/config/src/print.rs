@@ -68,7 +68,7 @@ const INTRODUCTION: &str = "\
      CONSORT_WRITE_DOCS=1 cargo test -p consort-config reference -->
 
 A node is configured by a TOML file (`--config FILE`), environment variables, which override the file, and
-flags (`--set FIELD=VALUE`, `--name`, `--data`), which override both. `consort config` with the same sources
+flags (`--set FIELD=VALUE`, `--name`, `--data`, `--token-file`), which override both. `consort config` with the same sources
 prints the resulting configuration; `consort config --explain` adds the meaning of each field.
 Variables are named like `CONSORT_TIMING_HEARTBEAT` for `timing.heartbeat`.
 
@@ -98,7 +98,8 @@ In the file, everything except numbers, `true` and `false` is in quotes. The fil
 
 ## Nodes
 
-Each founder's file lists all founders of the cluster. A node that joins later lists at least one member, and
+A [token](#token_file) names the nodes. Without one, or to give founders zones or weights, each founder's file lists
+all founders of the cluster. A node that joins later lists at least one member, and
 either lists itself too or sets `listen.client` and `listen.peer`.
 
     [[nodes]]

@@ -30,7 +30,7 @@ impl Config {
             None => Ok(()),
             Some(address) => Err(format!(
                 "protected mode: the cluster reaches beyond loopback ({address}), but nodes do not authenticate \
-                 each other, so anyone could join it and receive the data. Set the same peer_secret_file on all \
+                 each other, so anyone could join it and receive the data. Set the same token_file on all \
                  nodes, or require TLS. Nodes with and without a secret do not connect, so to restart or upgrade \
                  an open cluster one node at a time, set protected_mode = \"no\" (CONSORT_PROTECTED_MODE=no)"
             )

@@ -10,13 +10,15 @@ use consort_tls::secret_file;
 use sha2::{Digest, Sha256};
 
 use super::Config;
-use crate::ConfigError;
+use crate::{ConfigError, token};
 
 /// Clones share the file's contents, so all see a reload.
 #[derive(Clone, Default)]
 pub struct Secret {
     pub(super) text: Option<String>,
     pub(super) file: Option<PathBuf>,
+    /// In place of `file`, one whose lines are [tokens](crate::token).
+    pub(super) token_file: Option<PathBuf>,
     /// The last usable contents of `file`.
     lines: Arc<RwLock<Vec<String>>>,
 }
@@ -27,11 +29,15 @@ impl Secret {
     }
 
     pub fn is_set(&self) -> bool {
-        self.text.is_some() || self.file.is_some()
+        self.text.is_some() || self.file().is_some()
     }
 
     pub fn file(&self) -> Option<&Path> {
-        self.file.as_deref()
+        self.file.as_deref().or(self.token_file.as_deref())
+    }
+
+    pub fn is_token(&self) -> bool {
+        self.token_file.is_some()
     }
 
     /// The current secret first, then the other one of a rotation. Empty if there is no secret.
@@ -52,12 +58,18 @@ impl Secret {
     /// Reads the file, and returns whether the secrets changed. After an error they are unchanged. `name` is
     /// the setting without `_file`.
     pub fn reload(&self, name: &str) -> Result<bool, ConfigError> {
-        let Some(path) = &self.file else { return Ok(false) };
+        let Some(path) = self.file() else { return Ok(false) };
         let lines = match path.metadata() {
             // A pipe can be read only once, and opening it again could wait forever.
             Ok(found) if !found.is_file() => Err("is not a regular file".into()),
             _ => secret_file::read(path).map_err(|error| error.to_string()),
         };
+        let secret = |line: String| match self.is_token() {
+            true => token::split(&line).map(|(secret, _)| secret.to_owned()).ok_or(token::MALFORMED.into()),
+            false => Ok(line),
+        };
+        let lines: Result<Vec<String>, String> =
+            lines.and_then(|lines| lines.into_iter().map(secret).collect());
         let lines =
             lines.map_err(|reason| format!("{name}_file {} {reason}", Printable(&path.to_string_lossy())))?;
         let mut known = self.lines.write();
@@ -67,7 +79,7 @@ impl Secret {
 
 impl PartialEq for Secret {
     fn eq(&self, other: &Secret) -> bool {
-        (&self.text, &self.file) == (&other.text, &other.file)
+        (&self.text, &self.file, &self.token_file) == (&other.text, &other.file, &other.token_file)
     }
 }
 
@@ -84,7 +96,7 @@ impl Config {
     pub fn secrets(&self) -> [(&'static str, &Secret); 4] {
         [
             ("password", &self.password),
-            ("peer_secret", &self.peer_secret),
+            (if self.peer_secret.is_token() { "token" } else { "peer_secret" }, &self.peer_secret),
             ("admin_password", &self.admin_password),
             ("sentinel.password", &self.sentinel.password),
         ]

@@ -54,6 +54,8 @@ enum Command {
     RedisServer(redis_server::Options),
     /// Found a new cluster, once its nodes are started. Changes nothing if the cluster exists
     Init(init::Options),
+    /// Write a token, with which nodes find and authenticate each other
+    Token(init::TokenOptions),
     /// Print a node's effective configuration, merged from file, environment and flags
     Config(serve::ShowOptions),
     /// Create a CA and certificates for TLS
@@ -85,6 +87,7 @@ fn main() -> ExitCode {
         Command::Server(options) => in_runtime(serve::run(options)),
         Command::RedisServer(options) => redis_server::run(&options),
         Command::Init(options) => in_runtime(init::run(options)),
+        Command::Token(options) => init::token(&options).map_err(with_causes),
         Command::Config(options) => serve::show(&options).map_err(with_causes),
         Command::Cert(options) => cert::run(&options).map_err(with_causes),
         Command::Ctl(options) => in_runtime(ctl::run(options)),

@@ -14,14 +14,17 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use crate::terminal;
 
 /// The sources of the configuration.
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 pub struct ConfigArgs {
     /// The configuration file (TOML)
     #[arg(long, short, env = "CONSORT_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
-    /// This node's name, as listed under [[nodes]]
+    /// The file with the cluster's token, which names its members and holds their secret
+    #[arg(long, value_name = "FILE")]
+    pub token_file: Option<String>,
+    /// This node's name, as listed in the token or under [[nodes]]
     #[arg(long, value_name = "NAME")]
-    name: Option<String>,
+    pub name: Option<String>,
     /// The data folder
     #[arg(long, value_name = "DIR")]
     data: Option<String>,
@@ -73,7 +76,7 @@ pub fn configuration(sources: &ConfigArgs) -> Result<Config> {
 }
 
 fn read_sources(sources: &ConfigArgs) -> Result<Loaded> {
-    let named = [("name", &sources.name), ("data", &sources.data)];
+    let named = [("name", &sources.name), ("data", &sources.data), ("token_file", &sources.token_file)];
     let named = named.into_iter().filter_map(|(field, value)| Some((field.to_string(), value.clone()?)));
     let flags: Vec<(String, String)> = sources.set.iter().cloned().chain(named).collect();
     let file = match &sources.config {

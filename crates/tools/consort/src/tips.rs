@@ -43,7 +43,7 @@ fn tip(command: &str, argument: &str) -> Option<String> {
             "remove it: every node now joins or replaces its former self unasked"
         }
         ("server", "--bootstrap") => "remove it, and run consort init once to found a new cluster",
-        ("server", "--join") => "remove it, and list a member under [[nodes]]",
+        ("server", "--join") => "remove it, and use --token-file, or list a member under [[nodes]]",
         ("server" | "config", file) if file.ends_with(".conf") || file.ends_with(".toml") => {
             "name the configuration file with --config FILE"
         }

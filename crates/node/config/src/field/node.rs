@@ -27,7 +27,7 @@ pub(super) const NODE: &[Field] = &[
     Field {
         path: "name",
         about: "The name of this node: one of the names under [[nodes]], or a new name for a node that joins \
-             them. Optional if [[nodes]] has one entry.",
+             them. Optional if [[nodes]] has one entry, or with `token_file`.",
         accepts: Accepts::Other(NAME),
         set: |draft, text| put(&mut draft.node, Some(name(text)?)),
         get: |config| quoted(&config.node),

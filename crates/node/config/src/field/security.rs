@@ -18,12 +18,22 @@ pub(super) const SECRETS: &[Field] = &[
         path: "protected_mode",
         about: "Whether a port without authentication refuses connections from addresses other than loopback. \
              The client port needs a password, the Sentinel port `sentinel.password`, the peer port \
-             `peer_secret` and the HTTP port `admin_password`. Required TLS also suffices for peers, and \
+             `token_file` or `peer_secret`, and the HTTP port `admin_password`. Required TLS also suffices for peers, and \
              required client certificates for the first two. Health probes are always answered. With no, \
              anyone who reaches such a port can use it.",
         accepts: Accepts::Other("yes or no"),
         set: |draft, text| put(&mut draft.config.protected_mode, yes_or_no(text)?),
         get: |config| quoted(if config.protected_mode { "yes" } else { "no" }),
+        secret: false,
+    },
+    Field {
+        path: "token_file",
+        about: "A file that holds the cluster's token, which `consort token` writes. The token takes the place \
+             of `peer_secret` and [[nodes]]. Without a `name`, the node is the member whose address this \
+             machine has. The secret is reread like `password_file`.",
+        accepts: Accepts::Other("a path, empty for none"),
+        set: |draft, text| put(&mut draft.config.peer_secret.token_file, secret(text)?.map(PathBuf::from)),
+        get: |config| quoted_path(&config.peer_secret.token_file),
         secret: false,
     },
     Field {
@@ -41,9 +51,7 @@ pub(super) const SECRETS: &[Field] = &[
         about: "A file that holds `peer_secret`, read like `password_file`.",
         accepts: Accepts::Other("a path, empty for none"),
         set: |draft, text| put(&mut draft.config.peer_secret.file, secret(text)?.map(PathBuf::from)),
-        get: |config| {
-            quoted(&config.peer_secret.file().map(|path| path.to_string_lossy()).unwrap_or_default())
-        },
+        get: |config| quoted_path(&config.peer_secret.file),
         secret: false,
     },
     Field {

@@ -17,7 +17,7 @@ use crate::redis_names::{advice, is_among};
 use crate::{Address, ClientPort, Config, ConfigError, Loaded, RedisMode, Sources};
 
 /// Settings that mean the same as a field.
-const FIELDS: [(&str, &str); 10] = [
+const FIELDS: [(&str, &str); 11] = [
     ("availability-zone", "zone"),
     ("databases", "databases"),
     ("loglevel", "log"),
@@ -27,6 +27,7 @@ const FIELDS: [(&str, &str); 10] = [
     ("requirepass", "password"),
     ("tls-client-cert-file", "tls.remote_cert_file"),
     ("tls-client-key-file", "tls.remote_key_file"),
+    ("token-file", "token_file"),
     ("unixsocket", "listen.unix"),
 ];
 
@@ -178,14 +179,15 @@ impl RedisServer {
                 (port, _) => port.to_string(),
             };
         let lists_one = config.nodes.len() == 1;
+        let lists_nodes = is_set("CONSORT_NODES") || config.peer_secret.is_token();
         // The image's variable lists the node at the default port of the loopback address.
-        if !is_set("CONSORT_NODES") || (lists_one && config.nodes[0].client == Address::loopback(6379)) {
+        if !lists_nodes || (lists_one && config.nodes[0].client == Address::loopback(6379)) {
             // The node dials itself with TLS if it has any.
             let client = address(ports.iter().min_by_key(|port| port.is_plain));
             config.nodes[0].client =
                 if client.host == "0.0.0.0" { Address::loopback(client.port) } else { client };
         }
-        if !is_set("CONSORT_NODES") && !is_set("CONSORT_LISTEN_PEER") {
+        if !lists_nodes && !is_set("CONSORT_LISTEN_PEER") {
             config.listen_peer.port = 0;
         }
         warnings.extend(from.warnings);

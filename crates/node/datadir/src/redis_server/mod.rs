@@ -99,7 +99,7 @@ impl RedisFolder {
             if secret.is_empty() && is_empty && !is_new {
                 return Err(Error::Refused(format!(
                     "{} is empty, and this node can have peers, so it founds no cluster by itself. Give it \
-                     the secret of its cluster in CONSORT_PEER_SECRET_FILE",
+                     the token of its cluster with --token-file",
                     path.display()
                 )));
             } else if secret.is_empty() {

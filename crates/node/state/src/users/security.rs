@@ -121,7 +121,7 @@ fn exposed_ports(config: &Config, is_open: bool) -> Vec<String> {
             Some(&config.listen_peer),
             !config.authenticates_peers(),
             "peer",
-            "join the cluster and read or change all data; set peer_secret_file, or require TLS",
+            "join the cluster and read or change all data; set token_file, or require TLS",
         ),
         (
             config.listen_admin.as_ref(),

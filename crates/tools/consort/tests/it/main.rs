@@ -5,6 +5,7 @@ mod backup;
 mod clients;
 mod deployed;
 mod former_copies;
+mod forming;
 mod history;
 mod home_region;
 mod local_cluster;

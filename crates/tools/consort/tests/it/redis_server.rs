@@ -173,17 +173,25 @@ fn the_page_leads_to_three_nodes_that_outlive_the_first() {
     let alone = site.start("redis.conf");
     assert_eq!(site.call("AUTH pw; SET k v"), Value::OK);
     drop(alone);
-    fs::copy(site.0.join(format!("consort-{}/peer-secret", site.1)), site.0.join("peer-secret")).unwrap();
-    symlink(crate::binary(), site.0.join("consort")).unwrap();
     let page = crate::deployed::pages::sections()["redis-server.md: Replicate a single server"]
-        .replace("\\\n", "")
         .replace("192.0.2.", "127.0.1.")
-        .replace(":6379", &format!(":{}", site.1))
-        .replace(":7379", &format!(":{peer_port}"));
+        .replace(":6379", &format!(":{}", site.1));
+    let [token, server] = [0, 1].map(|line| page.lines().nth(line).unwrap().trim_start_matches("consort "));
+    // The default peer port may be another test's.
+    let with_peer = |word: &str| match word.split_once(':') {
+        Some((host, _)) => format!("{word}/{host}:{peer_port}"),
+        None => word.into(),
+    };
+    assert!(site.run(&Vec::from_iter(token.split(' ').map(with_peer)).join(" ")).0);
+    for (node, file) in [2, 3].into_iter().flat_map(|node| [(node, "token"), (node, "redis.conf")]) {
+        site.write(&format!("{node}/{file}"), fs::read(site.0.join(file)).unwrap());
+    }
+    // The nodes share this machine, so each needs its name and its own addresses.
     let start_with = |node: usize, flags: &[&str]| {
-        let (mut env, line) = (Command::new("env"), page.lines().nth(node - 1).unwrap());
-        env.arg("PATH=.").args(line.split_whitespace()).args(flags).current_dir(&*site.0);
-        Daemon::spawn(&mut env, site.0.join(format!("{node}.log")))
+        let (folder, own) = if node == 1 { (".".into(), "127.0.0.1") } else { (node.to_string(), "") };
+        let mut command = site.command(&server.replace("0.0.0.0", &format!("127.0.1.{node} {own}")));
+        command.args(flags).current_dir(site.0.join(folder)).env("CONSORT_NAME", format!("n{node}"));
+        Daemon::spawn(&mut command, site.0.join(format!("{node}.log")))
     };
     let start = |node| start_with(node, &[]);
     let await_status_as = |password: &str, expected: &[&str]| {

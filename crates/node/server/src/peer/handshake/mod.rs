@@ -64,7 +64,7 @@ const VERSIONS: (u16, u16) = (PROTOCOL_OFFSET + 1, Version::NEWEST.0 + PROTOCOL_
 const PROTOCOL_OFFSET: u16 = 17;
 const CLIENT_PORT: &str = "ERR this is a client port; the peer address is ";
 const PROTECTED: &str = "protected mode: this peer port has no authentication, so it admits only loopback \
-    addresses. Set the same peer_secret_file on all nodes, or require TLS";
+    addresses. Set the same token_file on all nodes, or require TLS";
 const MAX_ERROR_BYTES: u64 = 512;
 const MAX_FRAME_BYTES: usize = 64 << 10;
 /// The limit for frames with the member list, which are accepted only from a node that this one dialed.

@@ -9,9 +9,10 @@ use super::workstation::Workstation;
 use crate::clients::tools;
 
 /// The pages and sections whose commands are not run. Those of any other section must be.
-const NOT_RUN: [&str; 22] = [
+const NOT_RUN: [&str; 23] = [
     // Other ways to install and secure a cluster.
     "deploy.md: Install the binary",
+    "deploy.md: Form a cluster",
     "deploy.md: Debian package",
     "kubernetes.md",
     "redis-server.md",
@@ -95,7 +96,7 @@ fn exits(operator: &Workstation, machine: u8) -> String {
 }
 
 fn deploy(operator: &mut Workstation) {
-    assert_shows(&operator.follow("deploy.md: Create the cluster"), "no alarms");
+    assert_shows(&operator.follow("deploy.md: Set up machines over SSH"), "no alarms");
     assert_eq!(operator.follow("deploy.md: The operator's shell"), "OK\nhello\n");
     operator.run("redis-cli SET likes:1 7");
     assert_shows(
@@ -111,9 +112,9 @@ fn secure(operator: &mut Workstation) {
     assert!(!operator.follow("security.md: Client certificates").contains("AUTH"));
     operator.follow("security.md: Renew certificates");
     operator.run("cp password old-password");
-    for secret in ["peer-secret", "password", "admin-password"] {
+    for secret in ["token", "password", "admin-password"] {
         let choice = format!("secret={secret}");
-        operator.follow_with("security.md: Rotate a secret", &[("secret=peer-secret", &choice)]);
+        operator.follow_with("security.md: Rotate a secret", &[("secret=token", &choice)]);
     }
     wait_for(operator, "consort ctl node list --password-file old-password", "WRONGPASS");
     wait_for(operator, "on n3 cat journal", "reloaded the TLS files");
