@@ -155,7 +155,7 @@ impl Request<'_> {
 }
 
 /// `rcgen` defaults to P-384, with which each handshake between peers stalls a worker for milliseconds.
-fn new_key() -> Result<KeyPair, SetupError> {
+pub(crate) fn new_key() -> Result<KeyPair, SetupError> {
     KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(failed)
 }
 

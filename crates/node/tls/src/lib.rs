@@ -2,6 +2,7 @@
 #![allow(clippy::disallowed_methods)]
 
 mod accept;
+mod anonymous;
 mod certificate;
 mod connect;
 mod error;

@@ -20,8 +20,10 @@ thread_local! {
 }
 
 pub struct Session {
-    /// The other side's verified certificate; `None` only for a client that sent none.
+    /// The other side's verified certificate; `None` for a client that sent none, and with a `binding`.
     pub certificate: Option<Certificate>,
+    /// Set only for [anonymous](crate::anonymous) TLS.
+    pub binding: Option<[u8; 32]>,
     records: Mutex<Records>,
 }
 
@@ -42,16 +44,29 @@ pub struct Records {
 }
 
 impl Session {
-    pub fn new(mut connection: Connection) -> io::Result<Arc<Session>> {
+    pub fn new(connection: Connection) -> io::Result<Arc<Session>> {
         let leaf = connection.peer_certificates().and_then(<[_]>::first);
         let damaged = || error::to_io(&rustls::CertificateError::BadEncoding.into());
         let certificate = leaf.map(|leaf| Certificate::parse(leaf).ok_or_else(damaged)).transpose()?;
+        Ok(Session::open(connection, certificate, None))
+    }
+
+    pub fn anonymous(connection: Connection) -> io::Result<Arc<Session>> {
+        let binding = connection.export_keying_material([0; 32], b"EXPORTER-Channel-Binding", None);
+        Ok(Session::open(connection, None, Some(binding.map_err(|failure| error::to_io(&failure))?)))
+    }
+
+    fn open(
+        mut connection: Connection,
+        certificate: Option<Certificate>,
+        binding: Option<[u8; 32]>,
+    ) -> Arc<Session> {
         connection.set_buffer_limit(None);
         let mut records =
             Records { connection, unread: BytesMut::new(), end: None, unreported: BytesMut::new() };
         // Data may have arrived together with the end of the handshake.
         records.decrypt(&mut ReadBuf::new(&mut []));
-        Ok(Arc::new(Session { certificate, records: Mutex::new(records) }))
+        Arc::new(Session { certificate, binding, records: Mutex::new(records) })
     }
 
     pub fn lock(&self) -> MutexGuard<'_, Records> {

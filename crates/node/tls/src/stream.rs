@@ -75,6 +75,15 @@ impl Stream {
         self.reader.session.as_ref()?.certificate.as_ref()
     }
 
+    /// A value that only the two ends of a session without certificates share. Empty for other connections.
+    pub fn binding(&self) -> &[u8] {
+        self.reader.session.as_ref().and_then(|session| session.binding.as_ref()).map_or(&[], |it| it)
+    }
+
+    pub(crate) fn set_session(&mut self, session: Arc<Session>) {
+        (self.reader.session, self.writer.session) = (Some(session.clone()), Some(session));
+    }
+
     /// Leaves TLS without a further byte, so that another connection can begin on the socket. Both sides must
     /// do so at an agreed point, with nothing unread.
     pub fn into_socket(mut self) -> io::Result<TcpStream> {

@@ -39,6 +39,7 @@ pub(super) const SECRETS: &[Field] = &[
     Field {
         path: "peer_secret",
         about: "The shared secret with which nodes authenticate each other. It must be the same on all nodes. \
+             Links beyond loopback are then encrypted, also without certificates. \
              If empty, and the peer port does not require TLS, that port trusts every connection that \
              `protected_mode` admits.",
         accepts: Accepts::Other("a string, empty for none"),
@@ -134,7 +135,8 @@ pub(super) const TLS: &[Field] = &[
     },
     Field {
         path: "tls.peer_mode",
-        about: "Overrides `tls.mode` for the peer port, and for the links that this node dials.",
+        about: "Overrides `tls.mode` for the peer port, and for the links that this node dials. It concerns \
+             only certificates: a peer secret encrypts the links that use none.",
         accepts: Accepts::Other(TLS_MODE),
         set: |draft, text| put(&mut draft.config.tls.modes[Port::Peer as usize], Mode::parse(text)?),
         get: |config| quoted(config.tls.modes[Port::Peer as usize].map_or("auto", Mode::name)),

@@ -31,6 +31,17 @@ const MACHINES: &str = r#"
     healthy() { says 'tolerated: 1 of 1' consort ctl status --addr 192.0.2.$1:6379 --password pw; }
 "#;
 
+/// Appends each TCP packet that crosses the switch to a file named after its server's port.
+const RECORDER: &str = "
+import socket
+wire = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
+files = {port.to_bytes(2, 'big'): open(f'{port}.packets', 'wb', 0) for port in (6379, 7379)}
+print('recording', flush=True)
+while packet := wire.recv(1 << 17):
+    if file := files.get(packet[34:36]) or files.get(packet[36:38]):
+        file.write(packet)
+";
+
 /// The namespace of processes ends the nodes with the script.
 fn run(script: &str) {
     let (folder, mut command) = (Folder::new("forming"), Command::new("timeout"));
@@ -51,6 +62,8 @@ fn one_command_on_each_machine_and_one_to_found() {
     let [init, server] = Vec::from_iter(commands.lines())[..] else { panic!("more commands: {commands}") };
     run(&format!(
         r#"
+        python3 -c "{RECORDER}" >recorder &
+        says recording cat recorder
         {init} >&2 & init=$!
         says @ cat token
         for n in 1 2 3; do cp token $n; done
@@ -78,6 +91,11 @@ fn one_command_on_each_machine_and_one_to_found() {
         says first-value at 1 get key
         healthy 1
         grep -F "$(cut -d@ -f1 token)" log && exit
+
+        # Only clients send the value in clear. Of a link, only the first frames can be read.
+        says first-value grep -ao first-value 6379.packets
+        says consort grep -ao consort 7379.packets
+        grep -ao -e first-value -e "$(cut -d@ -f1 token)" 7379.packets && exit
         "#
     ));
 }

@@ -21,7 +21,8 @@
 //! The challenge keeps a stranger from collecting a [proof] to guess the secret against. It is left out
 //! without a secret.
 //!
-//! With TLS, these frames follow its handshake, and each side's certificate must list its name.
+//! With certificates, these frames follow the TLS handshake, and each side's certificate must list its name.
+//! Without them, the [challenge] may start TLS, and the proofs then also cover that session.
 //!
 //! A refusal that reports the other side's disk as wiped ends that process, so it carries its own proof.
 //! Without a secret, only a dialer trusts it, having dialed the configured address.
@@ -29,6 +30,7 @@
 //! The frame header (length, magic, versions) is the same in all protocol versions. A trailing CRC-32 of
 //! everything but the length keeps corruption from being taken for the peer's message.
 
+mod challenge;
 mod proof;
 pub mod standing;
 
@@ -176,6 +178,10 @@ pub(super) enum Frame {
     /// These two may follow a handshake with `members_only`.
     Route(RouteRequest),
     Ready,
+    /// A challenge that a TLS handshake follows. Sent only to binaries that support cluster version 6.
+    EncryptingChallenge {
+        nonce: [u8; 32],
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -254,7 +260,7 @@ pub async fn dial(
     let ours = Hello { members_only, ..hello(node) };
     let secrets = node.context.config.peer_secret.accepted();
     let (theirs, secret) = greet(stream, &secrets, &ours).await?;
-    let transcript = transcript(&ours, &theirs);
+    let transcript = transcript(stream, &ours, &theirs);
     let checked = match check_name(&theirs, expected) {
         Ok(()) => check_peer(node, &theirs).await,
         refused => refused,
@@ -290,13 +296,13 @@ async fn greet<'a>(
 ) -> Result<(Hello, Option<&'a str>), Rejection> {
     write(stream, &Frame::Hello(ours.clone())).await?;
     let mut reply = read(stream).await?;
-    if let Frame::Challenge { nonce } = reply {
-        let proofs = make_proofs(secrets, ProofPurpose::Challenged, &challenge_transcript(ours, &nonce));
+    if let Some(nonce) = challenge::receive(stream, &reply).await? {
+        let proofs = make_proofs(secrets, ProofPurpose::Challenged, &transcript(stream, ours, &nonce));
         write(stream, &Frame::Proofs(proofs)).await?;
         reply = read(stream).await?;
     }
     let Frame::Welcome(theirs, proof) = reply else { return Err(unexpected(reply)) };
-    match shared_secret(secrets, ProofPurpose::Acceptor, &transcript(ours, &theirs), &[proof]) {
+    match shared_secret(secrets, ProofPurpose::Acceptor, &transcript(stream, ours, &theirs), &[proof]) {
         Ok(secret) => Ok((theirs, secret)),
         Err(refusal) => Err(refuse(stream, refusal, Vec::new()).await),
     }
@@ -343,7 +349,7 @@ pub async fn accept_transport(socket: TcpStream, config: &Config) -> Option<Stre
 async fn check_certificate(stream: &mut Stream, name: Option<&str>) -> Result<(), Rejection> {
     let checked = match stream.certificate() {
         Some(certificate) => certificate.check_node(name),
-        None if stream.is_tls() => Err(consort_tls::Defect::Missing),
+        None if stream.is_tls() && stream.binding().is_empty() => Err(consort_tls::Defect::Missing),
         None => Ok(()),
     };
     match checked {
@@ -378,12 +384,12 @@ pub async fn accept(stream: &mut Stream, node: &Shared) -> Result<Incoming, Reje
         }
         other => return Err(unexpected(other)),
     };
-    let secret = match challenge_dialer(stream, &secrets, &theirs).await? {
+    let secret = match challenge_dialer(stream, &node.context.config, &secrets, &theirs).await? {
         Ok(secret) => secret,
         Err(refusal) => return Err(refuse(stream, refusal, Vec::new()).await),
     };
     let ours = hello(node);
-    let transcript = transcript(&theirs, &ours);
+    let transcript = transcript(stream, &theirs, &ours);
     let proof = make_proof(secret, ProofPurpose::Acceptor, &transcript);
     write(stream, &Frame::Welcome(ours, proof)).await?;
     if standing::is_question(&theirs, &node.context.config) {
@@ -421,24 +427,19 @@ pub async fn accept(stream: &mut Stream, node: &Shared) -> Result<Incoming, Reje
 /// Returns the secret for the rest of the handshake.
 async fn challenge_dialer<'a>(
     stream: &mut Stream,
+    config: &Config,
     secrets: &'a [String],
     theirs: &Hello,
 ) -> Result<Result<Option<&'a str>, Refusal>, Rejection> {
     if secrets.is_empty() {
         return Ok(Ok(None));
     }
-    let transcript = challenge_transcript(theirs, &send_challenge(stream).await?);
+    let nonce = challenge::send(stream, config, theirs.newest).await?;
+    let transcript = transcript(stream, theirs, &nonce);
     match read(stream).await? {
         Frame::Proofs(proofs) => Ok(shared_secret(secrets, ProofPurpose::Challenged, &transcript, &proofs)),
         other => Err(unexpected(other)),
     }
-}
-
-async fn send_challenge(stream: &mut Stream) -> Result<[u8; 32], Rejection> {
-    let mut nonce = [0; 32];
-    random::fill(&mut nonce);
-    write(stream, &Frame::Challenge { nonce }).await?;
-    Ok(nonce)
 }
 
 pub async fn join(stream: &mut Stream, request: JoinRequest, secret: &Secret) -> Result<Joined, Rejection> {
@@ -466,11 +467,10 @@ async fn send_request(
     random::fill(&mut nonce);
     let encoded_request = postcard::to_allocvec(&request).unwrap_or_default();
     write(stream, &Frame::Join { request: Box::new(request), nonce }).await?;
-    let challenge = match read(stream).await? {
-        Frame::Challenge { nonce } => nonce,
-        other => return Err(unexpected(other)),
-    };
-    let (transcript, secrets) = ([&nonce[..], &challenge, &encoded_request].concat(), secret.accepted());
+    let reply = read(stream).await?;
+    let Some(challenge) = challenge::receive(stream, &reply).await? else { return Err(unexpected(reply)) };
+    let transcript = [&nonce[..], &challenge, &encoded_request, stream.binding()].concat();
+    let secrets = secret.accepted();
     if secrets.is_empty() {
         write(stream, &Frame::Proof(Vec::new())).await?;
     } else {
@@ -544,9 +544,9 @@ async fn accept_join(
     nonce: [u8; 32],
 ) -> Result<(), Rejection> {
     let secrets = &config.peer_secret.accepted();
-    let challenge = send_challenge(stream).await?;
+    let challenge = challenge::send(stream, config, request.newest).await?;
     let encoded_request = postcard::to_allocvec(request).unwrap_or_default();
-    let transcript = [&nonce[..], &challenge, &encoded_request].concat();
+    let transcript = [&nonce[..], &challenge, &encoded_request, stream.binding()].concat();
     let secret = match read(stream).await? {
         // From a node without a secret, which expects no proof in return.
         Frame::Proof(proof) if proof.is_empty() => {
@@ -665,12 +665,9 @@ fn is_fenced_out(node: &Shared, theirs: &Hello) -> bool {
         || (!is_member && generation(theirs.members_epoch) < generation(members.epoch))
 }
 
-fn transcript(dialer: &Hello, acceptor: &Hello) -> Vec<u8> {
-    postcard::to_allocvec(&(dialer, acceptor)).unwrap_or_default()
-}
-
-fn challenge_transcript(dialer: &Hello, challenge: &[u8; 32]) -> Vec<u8> {
-    postcard::to_allocvec(&(dialer, challenge)).unwrap_or_default()
+/// What a proof covers. `answer` is the acceptor's challenge or hello.
+fn transcript(stream: &Stream, dialer: &Hello, answer: &impl Serialize) -> Vec<u8> {
+    [&postcard::to_allocvec(&(dialer, answer)).unwrap_or_default(), stream.binding()].concat()
 }
 
 pub(super) async fn write(stream: &mut Stream, frame: &Frame) -> Result<(), Rejection> {

@@ -88,14 +88,14 @@ pub async fn answer(
 ) -> Result<Option<(String, Standing)>, Rejection> {
     let Frame::Hello(theirs) = read_introduction(stream).await? else { return Ok(None) };
     let secrets = config.peer_secret.accepted();
-    let secret = match challenge_dialer(stream, &secrets, &theirs).await? {
+    let secret = match challenge_dialer(stream, config, &secrets, &theirs).await? {
         Ok(secret) => secret,
         Err(refusal) => return Err(refuse(stream, refusal, Vec::new()).await),
     };
     let standing = Standing::of(&theirs);
     if is_question(&theirs, config) {
         let ours = hello(config, identity.clone());
-        let proof = make_proof(secret, ProofPurpose::Acceptor, &transcript(&theirs, &ours));
+        let proof = make_proof(secret, ProofPurpose::Acceptor, &transcript(stream, &theirs, &ours));
         write(stream, &Frame::Welcome(ours, proof)).await?;
         // A joining node asks too, and its identity says nothing about the cluster.
         return Ok((standing == Standing::Waiting).then_some((theirs.identity.name, standing)));

@@ -1,6 +1,7 @@
 //! Tests of handshake frames, proofs and trust.
 
 use consort_config::Config;
+use consort_datadir::version::ActiveVersion;
 use consort_state::testing::founder;
 use consort_testing::Folder;
 use tokio::net::TcpListener;
@@ -274,7 +275,7 @@ async fn dialer_gets_no_proof_before_it_gives_one() {
             write(&mut dialer, &Frame::Hello(ours.clone())).await.unwrap();
             let Frame::Challenge { nonce } = read(&mut dialer).await.unwrap() else { panic!("no challenge") };
             if secret != "replay" {
-                let transcript = challenge_transcript(&ours, &nonce);
+                let transcript = super::transcript(&dialer, &ours, &nonce);
                 replayed = make_proofs(&[secret.into()], ProofPurpose::Challenged, &transcript);
             }
             write(&mut dialer, &Frame::Proofs(replayed.clone())).await.unwrap();
@@ -456,5 +457,89 @@ async fn links_joins_and_probes_need_a_certificate_that_names_the_node() {
             let accepting = async move { accept(&mut theirs, second).await };
             check(tokio::join!(join(&mut ours, request.clone(), &secret), accepting).1.err());
         }
+    }
+}
+
+/// A node that other machines can reach, by its configuration.
+fn remote_node(folder: &Folder, name: &str) -> Shared {
+    let mut config: Config = consort_config::testing::three_nodes();
+    config.nodes.iter_mut().for_each(|node| node.peer.host = "192.0.2.1".into());
+    let (data, peer_secret) = (folder.path().to_path_buf(), Secret::new(Some("secret")));
+    founder(Config { node: name.into(), data, peer_secret, ..config })
+}
+
+#[tokio::test]
+async fn link_with_a_secret_is_encrypted_unless_it_is_on_loopback() {
+    for is_remote in [true, false] {
+        let (folders, peers) = ([Folder::default(), Folder::default()], Peers::default());
+        let [one, other] = [(&folders[0], "n1"), (&folders[1], "n2")].map(|(folder, name)| match is_remote {
+            true => remote_node(folder, name),
+            false => node(folder, name, Some("secret")),
+        });
+        let (mut dialer, mut acceptor) = connection().await;
+        let (dialed, accepted) =
+            tokio::join!(dial(&mut dialer, &one, &peers, "n2", false), accept(&mut acceptor, &other));
+        assert!(dialed.is_ok() && matches!(accepted, Ok(Incoming::Peer(_))), "{dialed:?} {accepted:?}");
+        assert_eq!([dialer.is_tls(), acceptor.is_tls()], [is_remote; 2]);
+    }
+}
+
+#[tokio::test]
+async fn proofs_do_not_pass_through_a_proxy_that_decrypts() {
+    for (is_join, encrypts_to_dialer) in [(false, true), (false, false), (true, true), (true, false)] {
+        let (folders, peers) = ([Folder::default(), Folder::default()], Peers::default());
+        let (one, other) = (remote_node(&folders[0], "n1"), remote_node(&folders[1], "n2"));
+        let ((mut dialer, mut front), (mut back, mut acceptor)) = (connection().await, connection().await);
+        let proxy = async {
+            write(&mut back, &read(&mut front).await.unwrap()).await.unwrap();
+            let challenge = read(&mut back).await.unwrap();
+            let nonce = challenge::receive(&mut back, &challenge).await.unwrap().unwrap();
+            if encrypts_to_dialer {
+                write(&mut front, &challenge).await.unwrap();
+                front.encrypt_as_server().await.unwrap();
+            } else {
+                write(&mut front, &Frame::Challenge { nonce }).await.unwrap();
+            }
+            write(&mut back, &read(&mut front).await.unwrap()).await.unwrap();
+            write(&mut front, &read(&mut back).await.unwrap()).await.unwrap();
+        };
+        let (config, stream) = (&one.context.config, &mut dialer);
+        let request = crate::peer::join::request(config, &one.identity, Rebuilds::IfMember);
+        let dialing = async {
+            match is_join {
+                true => join(stream, request, &config.peer_secret).await.map(drop),
+                false => dial(stream, &one, &peers, "n2", false).await.map(drop),
+            }
+        };
+        let (dialed, accepted, ()) = tokio::join!(dialing, accept(&mut acceptor, &other), proxy);
+        for rejection in [dialed.unwrap_err(), accepted.unwrap_err()] {
+            assert!(rejection.to_string().contains("`peer_secret` differs"), "{rejection}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn binary_without_encryption_gets_a_plain_link_only_before_version_6() {
+    for version in [Version::OLDEST, Version::V6] {
+        let (folders, peers) = ([Folder::default(), Folder::default()], Peers::default());
+        let (one, mut other) = (remote_node(&folders[0], "n1"), remote_node(&folders[1], "n2"));
+        other.version = ActiveVersion::from_identity(&other.identity.clone().with_cluster_version(version));
+        let ((mut dialer, mut front), (mut back, mut acceptor)) = (connection().await, connection().await);
+        let proxy = async {
+            let old = (VERSIONS.0, Version::OLDEST.0 + PROTOCOL_OFFSET);
+            let hello = bytes(MAGIC, old, &read(&mut front).await.unwrap());
+            back.write_all(&[&(hello.len() as u32).to_le_bytes()[..], &hello].concat()).await.unwrap();
+            let _ = tokio::io::copy_bidirectional(&mut front, &mut back).await;
+            std::future::pending::<()>().await;
+        };
+        let handshake = async {
+            tokio::join!(dial(&mut dialer, &one, &peers, "n2", false), accept(&mut acceptor, &other))
+        };
+        let (dialed, accepted) = tokio::select! {
+            outcomes = handshake => outcomes,
+            () = proxy => unreachable!(),
+        };
+        assert_eq!([dialed.is_ok(), accepted.is_ok()], [version < Version::V6; 2], "{dialed:?}");
+        assert!(!acceptor.is_tls());
     }
 }

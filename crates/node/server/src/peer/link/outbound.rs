@@ -83,7 +83,7 @@ async fn run_link<S: Sink>(sink: Rc<S>, link: Arc<Link>) {
                 link.reset();
                 link.connected.store(true, Ordering::Release);
                 node.context.cluster.set_alive(link.id, true);
-                tracing::info!(peer = link.name, id = %hexadecimal(link.id), "connected");
+                tracing::info!(peer = link.name, id = %hexadecimal(link.id), encrypted = stream.is_tls(), "connected");
                 node.context.diagnostics.health().rejections.lock().remove(&link.id);
                 let state = node.context.cluster.state();
                 if let Some(text) = describe_route([state.myself, link.id], route, |id| node_name(&state, id))

@@ -142,3 +142,34 @@ fn released_controller_does_not_split_once_a_node_is_upgraded() {
     assert_eq!(*field(&cluster.run("CONSORT CATALOGUE"), "partitions_wanted"), redis::Value::Int(1));
     eventually("a command across slots", || cluster.request(2, "RENAME a b"));
 }
+
+#[test]
+#[ignore = "long: ./test upgrade"]
+fn links_are_encrypted_node_by_node_and_none_is_cut() {
+    let mut cluster = Cluster::with_nodes(&released_binary(), 3);
+    // The short form of an address counts as a host name, and so as beyond loopback.
+    let host = cluster.nodes[0].host.clone();
+    let [_, a, b, c] = host.parse::<std::net::Ipv4Addr>().unwrap().octets();
+    let short = format!("peer = \"127.{a}.{}", u16::from_be_bytes([b, c]));
+    cluster.nodes[0].reconfigure(&format!("peer = \"{host}"), &short);
+    (0..3).for_each(|node| cluster.start(node, &[consort_testing::FOUND]));
+    let check = |cluster: &Cluster| {
+        (0..3).for_each(|node| drop(crate::lost_quorum::until_ok(cluster, node, "INCR count")));
+        crate::lost_quorum::wait_until_healthy(cluster, 0);
+    };
+    (0..3).for_each(|node| drop(crate::lost_quorum::until_ok(&cluster, node, "SET count 0")));
+    for node in 0..3 {
+        cluster.nodes[node].binary = crate::binary().into();
+        cluster.start(node, &[]);
+        check(&cluster);
+        for peer in (0..3).filter(|peer| *peer != node) {
+            eventually("the link", || {
+                let (log, link) = (cluster.nodes[node].log(), format!("connected peer=\"n{}\"", peer + 1));
+                let last = log.lines().rfind(|line| line.contains(&link)).unwrap_or_default();
+                if last.contains(&format!("encrypted={}", peer < node)) { Ok(()) } else { Err(last.into()) }
+            });
+        }
+    }
+    cluster.run("NODE UPGRADE FINALIZE");
+    check(&cluster);
+}
