@@ -18,7 +18,7 @@ pub(super) const SECRETS: &[Field] = &[
         path: "protected_mode",
         about: "Whether a port without authentication refuses connections from addresses other than loopback. \
              The client port needs a password, the Sentinel port `sentinel.password`, the peer port \
-             `peer_secret` and the HTTP port `admin_password`. Required TLS also suffices for peers, and \
+             `token_file` or `peer_secret`, and the HTTP port `admin_password`. Required TLS also suffices for peers, and \
              required client certificates for the first two. Health probes are always answered. With no, \
              anyone who reaches such a port can use it.",
         accepts: Accepts::Other("yes or no"),
@@ -27,8 +27,19 @@ pub(super) const SECRETS: &[Field] = &[
         secret: false,
     },
     Field {
+        path: "token_file",
+        about: "A file that holds the cluster's token, which `consort token` writes. The token takes the place \
+             of `peer_secret` and [[nodes]]. Without a `name`, the node is the member whose address this \
+             machine has. The secret is reread like `password_file`.",
+        accepts: Accepts::Other("a path, empty for none"),
+        set: |draft, text| put(&mut draft.config.peer_secret.token_file, secret(text)?.map(PathBuf::from)),
+        get: |config| quoted_path(&config.peer_secret.token_file),
+        secret: false,
+    },
+    Field {
         path: "peer_secret",
         about: "The shared secret with which nodes authenticate each other. It must be the same on all nodes. \
+             Links beyond loopback are then encrypted, also without certificates. \
              If empty, and the peer port does not require TLS, that port trusts every connection that \
              `protected_mode` admits.",
         accepts: Accepts::Other("a string, empty for none"),
@@ -41,9 +52,7 @@ pub(super) const SECRETS: &[Field] = &[
         about: "A file that holds `peer_secret`, read like `password_file`.",
         accepts: Accepts::Other("a path, empty for none"),
         set: |draft, text| put(&mut draft.config.peer_secret.file, secret(text)?.map(PathBuf::from)),
-        get: |config| {
-            quoted(&config.peer_secret.file().map(|path| path.to_string_lossy()).unwrap_or_default())
-        },
+        get: |config| quoted_path(&config.peer_secret.file),
         secret: false,
     },
     Field {
@@ -126,7 +135,8 @@ pub(super) const TLS: &[Field] = &[
     },
     Field {
         path: "tls.peer_mode",
-        about: "Overrides `tls.mode` for the peer port, and for the links that this node dials.",
+        about: "Overrides `tls.mode` for the peer port, and for the links that this node dials. It concerns \
+             only certificates: a peer secret encrypts the links that use none.",
         accepts: Accepts::Other(TLS_MODE),
         set: |draft, text| put(&mut draft.config.tls.modes[Port::Peer as usize], Mode::parse(text)?),
         get: |config| quoted(config.tls.modes[Port::Peer as usize].map_or("auto", Mode::name)),

@@ -21,7 +21,7 @@ use crate::redis_names::{advice, is_among};
 use crate::{Address, ClientPort, Config, ConfigError, Loaded, RedisMode, Sources};
 
 /// Settings that mean the same as a field.
-const FIELDS: [(&str, &str); 10] = [
+const FIELDS: [(&str, &str); 11] = [
     ("availability-zone", "zone"),
     ("databases", "databases"),
     ("loglevel", "log"),
@@ -31,6 +31,7 @@ const FIELDS: [(&str, &str); 10] = [
     ("requirepass", "password"),
     ("tls-client-cert-file", "tls.remote_cert_file"),
     ("tls-client-key-file", "tls.remote_key_file"),
+    ("token-file", "token_file"),
     ("unixsocket", "listen.unix"),
 ];
 
@@ -77,7 +78,11 @@ const REFUSED: [(&str, &str, &str); 19] = [
     ("preload-file", "", "load the file with consort backup restore"),
     ("rdma-port", "0", "connect over TCP"),
     ("rename-command", "", "deny the command in a user's rules, such as -flushall"),
-    ("replicaof slaveof", "no one", "follow a Redis with KEYSPACE IMPORT, or use consort server --join"),
+    (
+        "replicaof slaveof",
+        "no one",
+        "follow a Redis with KEYSPACE IMPORT, or form a cluster of several nodes",
+    ),
     ("sentinel", "no", "point Sentinel clients at the nodes, which answer them"),
     ("socket-mark-id", "0", "mark packets in the firewall"),
     ("syslog-enabled", "no", "use logfile, or let the service manager collect standard output"),
@@ -184,15 +189,16 @@ impl RedisServer {
                 (0, Some(socket)) => socket.display().to_string(),
                 (port, _) => port.to_string(),
             };
-        let is_alone = config.nodes.len() == 1;
+        let lists_one = config.nodes.len() == 1;
+        let lists_nodes = is_set("CONSORT_NODES") || config.peer_secret.is_token();
         // The image's variable lists the node at the default port of the loopback address.
-        if !is_set("CONSORT_NODES") || (is_alone && config.nodes[0].client == Address::loopback(6379)) {
+        if !lists_nodes || (lists_one && config.nodes[0].client == Address::loopback(6379)) {
             // The node dials itself with TLS if it has any.
             let client = address(ports.iter().min_by_key(|port| port.is_plain));
             config.nodes[0].client =
                 if client.host == "0.0.0.0" { Address::loopback(client.port) } else { client };
         }
-        if !is_set("CONSORT_NODES") && !is_set("CONSORT_LISTEN_PEER") {
+        if !lists_nodes && !is_set("CONSORT_LISTEN_PEER") {
             config.listen_peer.port = 0;
         }
         warnings.extend(from.warnings);
@@ -207,11 +213,13 @@ impl RedisServer {
             given,
             parameters: from.values,
             inline_users,
+            expects_peers: is_set("CONSORT_LISTEN_PEER"),
+            data_file: files.existing.first().cloned(),
             is_transient: false,
         });
         Ok(RedisServer {
             instance: Some(instance).filter(|_| !is_set("CONSORT_DATA") || dir_replaces(&config.data)),
-            may_be_transient: !stores && is_alone && !is_set("CONSORT_LISTEN_PEER"),
+            may_be_transient: !stores && config.is_alone(),
             lacks_unix_mode: unix_mode.is_none() && !is_set("CONSORT_LISTEN_UNIX_MODE"),
             clears_password,
             config,

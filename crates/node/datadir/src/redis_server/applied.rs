@@ -9,7 +9,7 @@ use std::path::Path;
 use consort_config::redis_server::UserRules;
 use sha2::{Digest, Sha256};
 
-use crate::identity::replace_file;
+use crate::identity::{Identity, replace_file};
 use crate::{Error, read_text};
 
 const FILE: &str = "redis-settings";
@@ -34,8 +34,13 @@ pub fn load(folder: &Path) -> Result<Digests, Error> {
     Ok(read_text(&folder.join(FILE))?.unwrap_or_default().trim().lines().map(entry).collect())
 }
 
+/// Whether the node has joined a cluster, and has stored no record since.
+pub fn has_just_joined(folder: &Path) -> Result<bool, Error> {
+    Ok(!folder.join(FILE).exists() && Identity::load(folder)?.is_some_and(|it| it.joined))
+}
+
 pub fn store(folder: &Path, digests: &Digests) -> Result<(), Error> {
-    if *digests == load(folder)? {
+    if *digests == load(folder)? && !has_just_joined(folder)? {
         return Ok(());
     }
     let lines: String = digests.iter().map(|(name, digest)| format!("{name}={digest}\n")).collect();

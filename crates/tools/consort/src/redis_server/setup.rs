@@ -31,8 +31,13 @@ pub async fn run(server: &RedisServer, folder: &RedisFolder, login: &Login) -> R
         found = await_peers(login) => found.map(|()| true)?,
     };
     let (data, current) = (&server.config.data, stored_settings(server));
-    // A first start that did not finish has left its record, but not its catalogue.
-    let earlier = if folder.is_new { applied::Digests::new() } else { applied::load(data)? };
+    let earlier = match () {
+        // The file of a node that has lost its disk may be older than the cluster's users and passwords.
+        () if applied::has_just_joined(data)? => current.clone(),
+        // A first start that did not finish has left its record, but not its catalogue.
+        () if folder.is_new => applied::Digests::new(),
+        () => applied::load(data)?,
+    };
     let is_changed = |name: &str| earlier.get(name) != current.get(name);
     if has_peers && earlier != current {
         // Until there is a majority, restoring the former file must still help.

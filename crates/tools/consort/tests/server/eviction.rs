@@ -275,7 +275,7 @@ fn deleted_large_values_leave_no_memory_behind() {
 fn a_returning_replica_with_a_lower_limit_neither_refuses_writes_nor_empties_the_cache() {
     let mut cluster = Cluster::prepare(3, "partitions = 1\nstorage.snapshot_log_bytes = '4MiB'\n#limit");
     cluster.nodes[0].reconfigure("#limit", "maxmemory = '64mb'");
-    cluster.start_all(&["--bootstrap"]);
+    cluster.start_all(&[consort_testing::FOUND]);
     let (mut client, value) = (cluster.client(1), "v".repeat(50_000));
     client.call_until_ok("CONFIG SET maxmemory-policy allkeys-lru");
     client.call_until_ok("NODE SETTING move-bytes-per-second 24mb");
