@@ -83,6 +83,25 @@ fn independent_steps_end_at_each_connections_first_conflict_and_commit_in_part()
 }
 
 #[test]
+fn decision_names_its_dropped_steps_after_a_failover() {
+    for planted in [None, Some(Bug::DroppedStepsNotStored)] {
+        let (mut cluster, former) = start(planted);
+        cluster.set_version(Version::V6);
+        ask(&mut cluster, (former, 1), run("SET a 1"));
+        let (id, dropped) = (AttemptId { began_ms: 1, ..AttemptId::default() }, vec![0..1, 3..5]);
+        let status = Reply::Done(consort_resp::Value::Bulk(consort_cluster::model::feed::encode(&dropped)));
+        let commit = TransactionRequest { dropped, ..TransactionRequest::new(id, commit()) };
+        let commit = cluster.send(former, commit.into_call(), false);
+        assert_eq!(cluster.wait(commit), ok());
+        cluster.kill(former);
+        cluster.run_for(Duration::from_secs(3));
+        let leader = cluster.leader();
+        assert_eq!(cluster.execute(leader, &["EXISTS", "a"]), integer(0));
+        assert_eq!(ask(&mut cluster, (leader, 1), Verb::Status) == status, planted.is_none());
+    }
+}
+
+#[test]
 fn listing_waits_for_the_intents_before_it_but_for_no_later_one() {
     let (mut cluster, leader) = start(None);
     cluster.set_version(Version::V6);

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use consort_check::serial::{self, Outcome, Plan, Transaction};
 use consort_resp::{ErrorCode, Value};
 
-use super::io::Io;
+use super::io::{Io, Socket};
 use super::pipelines::value_in;
 use super::{Checked, number_in, run_all, unexpected};
 use crate::clock::SECOND;
@@ -31,7 +31,7 @@ const STEPS: [&str; 3] = ["step:a", "step:b", "step:c"];
 
 pub async fn run(io: &Io) -> Checked {
     let history = RefCell::new(Vec::new());
-    let clients = (0..7).map(|number| Task::new(client(io, number >= 4, &history)));
+    let clients = (0..8).map(|number| Task::new(client(io, number >= 4, &history)));
     let others = [Task::new(mover(io)), Task::new(mover(io)), Task::new(step(io)), Task::new(observe(io))];
     run_all(clients.chain(others).collect()).await?;
     // A node goes on with the commands of a client that has given up.
@@ -74,11 +74,22 @@ fn draw(io: &Io, is_independent: bool) -> (u64, Plan) {
     }
 }
 
+/// Independent requests share a transaction only with those of the same node, so they use only two.
+async fn connect(io: &Io, is_independent: bool) -> Socket<'_> {
+    loop {
+        let socket = io.connect().await;
+        if !is_independent || socket.node < 2 {
+            return socket;
+        }
+    }
+}
+
 async fn client(io: &Io, is_independent: bool, history: &RefCell<Vec<Transaction>>) -> Checked {
-    let mut socket = io.connect().await;
+    let (mut socket, pipelines_per_mille) =
+        (connect(io, is_independent).await, if is_independent { 800 } else { 300 });
     while io.is_running() {
         let (pipeline, invoked, length) =
-            (io.unique(), io.now(), if io.chance(300) { io.between(2, 6) } else { 1 });
+            (io.unique(), io.now(), if io.chance(pipelines_per_mille) { io.between(2, 6) } else { 1 });
         let plans = Vec::from_iter((0..length).map(|_| draw(io, is_independent)));
         socket.send(&Vec::from_iter(plans.iter().flat_map(|(_, plan)| &plan.commands)));
         let mut is_broken = false;
@@ -108,7 +119,7 @@ async fn client(io: &Io, is_independent: bool, history: &RefCell<Vec<Transaction
             history.borrow_mut().push(Transaction { id, accesses, invoked, pipeline, outcome });
         }
         if is_broken || io.chance(30) {
-            socket = io.connect().await;
+            socket = connect(io, is_independent).await;
         }
         io.think(if io.chance(700) { 2 } else { 150 }).await;
     }

@@ -323,6 +323,7 @@ fn the_page_leads_to_three_nodes_that_outlive_the_first() {
     fs::remove_dir_all(site.data()).unwrap();
     let first = start(1);
     eventually("the wait", || first.log().contains("appendonly.aof is not loaded, because this node"));
+    #[allow(clippy::disallowed_methods)]
     std::thread::sleep(std::time::Duration::from_secs(1));
     assert!(Client::connect(site.1).is_err());
     let others = [start(2), start(3)];
