@@ -212,6 +212,6 @@ fn split_cluster_returns_to_one_group() {
         client.call_args(&["KEYSPACE", "ALTER", "", "GROUPS", "default"].map(str::as_bytes)),
         Value::OK
     );
-    eventually("the way back", || !client.call("LCS c d").is_error() && has_crossed(&mut client));
+    eventually("the way back", || !client.call("COPY d c REPLACE").is_error() && has_crossed(&mut client));
     assert_eq!(text_of(&client.call_until_success("GET d")), "2");
 }
