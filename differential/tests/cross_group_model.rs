@@ -2,9 +2,9 @@
 
 use stateright::{Checker, Model, Property};
 
-/// The requests of an independent transaction, as bits. The first has a step in both groups. The second follows
-/// it on its connection, and the third belongs to another connection but uses the key of the second. Those two
-/// have their steps in the other group.
+/// The requests of an independent transaction, as bits. The first has a step in both groups. The second
+/// follows it on its connection, and the third belongs to another connection but uses the key of the second.
+/// Those two have their steps in the other group.
 const FIRST: u8 = 1;
 const SECOND: u8 = 2;
 const THIRD: u8 = 4;

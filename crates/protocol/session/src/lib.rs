@@ -6,7 +6,8 @@
 //!
 //! | modules, lowest layer first | contents |
 //! |---|---|
-//! | `client`, `errors`, `read_queues`, `router` | A connection as others see it; shared errors; a worker's reads across groups; read levels and session positions |
+//! | `client`, `errors`, `job`, `read_queues`, `router` | A connection as others see it; shared errors; requests for a coordinator; a worker's reads across groups; read levels and session positions |
+//! | `write_queues` | A node's writes across groups |
 //! | `pubsub`, `run`, `transaction`, `transaction_gate`, `transaction_queues`, `wait_list` | Subscriptions; commands that travel together; `MULTI` and `WATCH`; a worker's waiting transactions and blocked clients |
 //! | `publish`, `read_run`, `tracking`, `withholding` | Messages that wait for earlier replies; reads in place; client-side caching; messages that a node may not need |
 //! | `receivers`, `replies`, `state` | Other nodes' subscribers; the reply queue; protocol and reply mode |

@@ -44,8 +44,8 @@ pub struct TransactionRequest {
     /// The latest `TIME` that the attempt's scripts have got, or 0. Likewise, but since cluster version 6.
     #[serde(skip)]
     pub script_us: Option<u64>,
-    /// The [independent](super::independent) steps that a commit or a resolution leaves out, in ascending order.
-    /// They are encoded before the rest too.
+    /// The [independent](super::independent) steps that a commit or a resolution leaves out, in ascending
+    /// order. They are encoded before the rest too.
     #[serde(skip)]
     pub dropped: Vec<Range<u32>>,
 }

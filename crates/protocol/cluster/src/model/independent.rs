@@ -1,8 +1,8 @@
 //! *Independent* steps need no reply from another group, so one request can lock their keys, run them and log
 //! the intent. Since cluster version 6.
 //!
-//! The request carries the steps of several connections, and never waits for a lock. The transaction's decision
-//! then names the steps that are [dropped](super::cross_group::TransactionRequest::dropped).
+//! The request carries the steps of several connections, and never waits for a lock. The transaction's
+//! decision then names the steps that are [dropped](super::cross_group::TransactionRequest::dropped).
 
 use bytes::Bytes;
 use consort_resp::Value;

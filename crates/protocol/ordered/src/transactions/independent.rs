@@ -1,7 +1,7 @@
 //! Locks, runs and prepares [independent steps](consort_cluster::model::independent) in one request.
 //!
-//! Such an attempt never waits, so it is part of no deadlock and is not wounded. It leaves a key to any request
-//! that waits for it, which would otherwise starve.
+//! Such an attempt never waits, so it is part of no deadlock and is not wounded. It leaves a key to any
+//! request that waits for it, which would otherwise starve.
 
 use std::cell::Cell;
 

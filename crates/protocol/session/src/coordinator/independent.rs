@@ -1,8 +1,8 @@
 //! Runs the [independent](consort_cluster::model::independent) requests of several connections as one
 //! transaction, which commits for each connection the requests before the first that some group has not run.
 //!
-//! The home group is asked first. An intent elsewhere may be aborted by asking the home group, which could not
-//! refuse an attempt that reached it only afterwards.
+//! The home group is asked first. An intent elsewhere may be aborted by asking the home group, which could
+//! not refuse an attempt that reached it only afterwards.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -196,8 +196,8 @@ impl<'a, N: Node> Batch<'a, N> {
                 }
             }
         }
-        // After this time the connections that do not need a group go on without it, and the other groups must
-        // still have the attempt.
+        // After this time the connections that do not need a group go on without it, and the other groups
+        // must still have the attempt.
         let wait_ms = self.coordinator.group_timeout_ms();
         let hold_ms = (wait_ms + MIN_HOLD_MS / 2) as u32;
         let (replies, this) = (RefCell::new(BTreeMap::new()), &*self);

@@ -1,9 +1,10 @@
 //! Coordinates a connection's [transactions across groups](consort_cluster::model::cross_group).
 //!
-//! A coordinator stores nothing. `pipeline` chooses how requests run. Most reads do without locks (`unlocked`),
-//! and most writes never wait for one (`independent`). For the others, `batch` joins transactions and `attempt`
-//! runs their commands under locks. `commit` ends both kinds of writes, and `outcome` finishes a transaction
-//! whose reply or coordinator was lost. `scripts` runs pipelines whose scripts may need a transaction.
+//! A coordinator stores nothing. `pipeline` chooses how requests run. Most reads do without locks
+//! (`unlocked`), and most writes never wait for one (`independent`). For the others, `batch` joins
+//! transactions and `attempt` runs their commands under locks. `commit` ends both kinds of writes, and
+//! `outcome` finishes a transaction whose reply or coordinator was lost. `scripts` runs pipelines whose
+//! scripts may need a transaction.
 
 mod admission;
 mod attempt;
@@ -220,8 +221,8 @@ impl<N: Node> Coordinator<N> {
         *delay_ms = (2 * *delay_ms).clamp(1, MAX_RETRY_DELAY_MS);
     }
 
-    /// How long a group has to answer a request that waits for no lock. The rest of the request timeout is left
-    /// for a transaction that does, and that finds the reason for a failure.
+    /// How long a group has to answer a request that waits for no lock. The rest of the request timeout is
+    /// left for a transaction that does, and that finds the reason for a failure.
     fn group_timeout_ms(&self) -> u64 {
         (self.node.request_timeout_ms() / 8).min(MAX_HOLD_MS)
     }

@@ -122,8 +122,8 @@ impl<N: Node> Coordinator<N> {
         self.run_requests(requests, until_ms, gather).await;
     }
 
-    /// Takes runs apart, and also returns the length of each job that was one. `None` unless there are writes,
-    /// and all requests are independent.
+    /// Takes runs apart, and also returns the length of each job that was one. `None` unless there are
+    /// writes, and all requests are independent.
     fn requests_of(&self, jobs: &[Job]) -> Option<(VecDeque<Request>, VecDeque<Option<usize>>)> {
         let placement = self.node.placement();
         (placement.version >= Version::V6 && !jobs.iter().all(|job| is_read_only(&job.call))).then_some(())?;
@@ -261,7 +261,8 @@ async fn run_all(node: Rc<impl Node>, keyspaces: Keyspaces, planted: Option<Bug>
             node.sleep(Duration::from_millis(wait_ms)).await;
         }
     }
-    // A new task follows those that send the resolutions, and those of the connections with remaining requests.
+    // A new task follows those that send the resolutions, and those of the connections with remaining
+    // requests.
     if !queues.close_if_empty(&keyspaces) {
         spawn_all(&node, keyspaces, planted);
     }

@@ -96,8 +96,8 @@ impl<N: Node> Coordinator<N> {
         Ok(plan.reply_to(call, replies.into_iter()))
     }
 
-    /// Runs scripts, and commands that combine the values of several groups. The reads of all round trips have
-    /// the same positions, and so are one snapshot.
+    /// Runs scripts, and commands that combine the values of several groups. The reads of all round trips
+    /// have the same positions, and so are one snapshot.
     async fn read_in_rounds(&self, job: &Job, placement: &Placement) -> Result<Value, Failure> {
         let (node, commands) = (&*self.node, Vec::from_iter(job.call.commands()));
         let (id, mut positions) =
