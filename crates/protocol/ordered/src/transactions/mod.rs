@@ -321,7 +321,7 @@ impl Replica {
             self.remove_garbage(now);
             let Transactions { attempts, last_uses, .. } = &mut self.transactions;
             let running = attempts.values().filter(|attempt| attempt.home.is_none());
-            last_uses.forget_until(running.map(|attempt| attempt.time.local_ms).min().unwrap_or(u64::MAX));
+            last_uses.forget_before(running.map(|attempt| attempt.time.local_ms).min().unwrap_or(u64::MAX));
         }
         self.resume_waiting(now, outbox);
         true

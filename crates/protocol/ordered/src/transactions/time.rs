@@ -81,7 +81,8 @@ impl LastUses {
         self.by_lock.get(&lock).map_or(self.all_ms, |last_ms| self.all_ms.max(*last_ms))
     }
 
-    pub fn forget_until(&mut self, time_ms: u64) {
-        self.by_lock.retain(|_, last_ms| *last_ms > time_ms.max(self.all_ms));
+    /// A use in that very millisecond stays, because it may have been a script with a later `TIME`.
+    pub fn forget_before(&mut self, time_ms: u64) {
+        self.by_lock.retain(|_, last_ms| *last_ms >= time_ms && *last_ms > self.all_ms);
     }
 }
