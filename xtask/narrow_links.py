@@ -37,6 +37,7 @@ def build_network() -> None:
     run("mount -t tmpfs none /run")
     for node in NODES:
         run(f"ip netns add n{node}")
+        run(f"ip -n n{node} link set dev lo up")
     for subnet, name in enumerate(["peer", "client"]):
         run(f"ip link add {name}s up type bridge")
         run(f"ip address add 10.0.{subnet}.100/24 dev {name}s")
