@@ -4,7 +4,7 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
 
@@ -14,6 +14,7 @@ use crate::job::{MAX_BATCH_COMMANDS, weight_of};
 
 /// Limits how long the coordinator and a leader are busy with one transaction.
 const MAX_WEIGHT: usize = 2 * MAX_BATCH_COMMANDS;
+const PAUSE_MS: u64 = 3000;
 
 /// The keyspaces that a connection's requests use. The groups of another one may be much slower.
 pub(crate) type Keyspaces = Vec<u16>;
@@ -87,11 +88,24 @@ pub(crate) enum Entered {
 }
 
 #[derive(Debug, Default)]
-pub struct WriteQueues(Mutex<BTreeMap<Keyspaces, Queue>>);
+pub struct WriteQueues {
+    queues: Mutex<BTreeMap<Keyspaces, Queue>>,
+    paused_until_ms: AtomicU64,
+}
 
 impl WriteQueues {
+    /// A group has not answered in time. If overload is the cause, further transactions would add to it in
+    /// vain, whereas requests that wait for their locks are admitted one by one.
+    pub(crate) fn pause(&self, now_ms: u64) {
+        self.paused_until_ms.store(now_ms + PAUSE_MS, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_paused(&self, now_ms: u64) -> bool {
+        now_ms < self.paused_until_ms.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn enter(&self, keyspaces: Keyspaces, writer: Arc<Writer>) -> Entered {
-        let mut queues = lock(&self.0);
+        let mut queues = lock(&self.queues);
         let entry = queues.entry(keyspaces);
         let (is_new, queue) = (matches!(entry, Entry::Vacant(_)), entry.or_default());
         queue.weight += writer.weight;
@@ -105,18 +119,18 @@ impl WriteQueues {
 
     /// `None` unless a transaction is running or gathering.
     pub(crate) fn waiting(&self, keyspaces: &Keyspaces) -> Option<usize> {
-        Some(lock(&self.0).get(keyspaces)?.writers.len())
+        Some(lock(&self.queues).get(keyspaces)?.writers.len())
     }
 
     pub(crate) fn has(&self, keyspaces: &Keyspaces, writer: &Arc<Writer>) -> bool {
-        lock(&self.0)
+        lock(&self.queues)
             .get(keyspaces)
             .is_some_and(|queue| queue.writers.iter().any(|it| Arc::ptr_eq(it, writer)))
     }
 
     /// The writers of the next transaction. With `only_full`, there are none unless they fill it.
     pub(crate) fn take(&self, keyspaces: &Keyspaces, only_full: bool) -> Vec<Arc<Writer>> {
-        let (mut queues, mut writers, mut weight) = (lock(&self.0), Vec::new(), 0);
+        let (mut queues, mut writers, mut weight) = (lock(&self.queues), Vec::new(), 0);
         let Some(queue) = queues.get_mut(keyspaces).filter(|it| !only_full || it.weight >= MAX_WEIGHT) else {
             return writers;
         };
@@ -129,7 +143,7 @@ impl WriteQueues {
     }
 
     pub(crate) fn close_if_empty(&self, keyspaces: &Keyspaces) -> bool {
-        let mut queues = lock(&self.0);
+        let mut queues = lock(&self.queues);
         queues.get(keyspaces).is_some_and(|queue| queue.writers.is_empty())
             && queues.remove(keyspaces).is_some()
     }

@@ -211,7 +211,10 @@ impl<'a, N: Node> Batch<'a, N> {
         let mut replies = replies.into_inner();
         for group in groups {
             let reply = replies.remove(&group);
-            node.transaction_queues().silent_groups.borrow_mut().extend(reply.is_none().then_some(group));
+            if reply.is_none() {
+                node.transaction_queues().silent_groups.borrow_mut().insert(group);
+                node.transaction_queues().writes.pause(node.now_ms());
+            }
             self.on_reply(group, group == home, reply);
         }
         self.drop_failed();

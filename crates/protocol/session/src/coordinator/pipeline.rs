@@ -22,7 +22,7 @@ use super::batch::join_replies;
 use super::plan::Plan;
 use super::{Coordinator, TIMED_OUT};
 use crate::bug::Bug;
-use crate::job::{Job, MAX_BATCH_COMMANDS, weight_of};
+use crate::job::{Job, MAX_BATCH_COMMANDS};
 use crate::node::{Node, unless};
 use crate::write_queues::{Entered, Keyspaces, Progress, Stop, Writer};
 
@@ -39,6 +39,9 @@ const MIN_JOINING_REQUESTS: usize = 8;
 /// Between transactions, the node waits up to this many times for its connections to return, each time for
 /// this part of the last transaction's duration.
 const RETURN_WAITS: (u32, u64) = (4, 24);
+
+/// A larger request gains little from sharing a transaction, and must pass admission by itself.
+const MAX_REQUEST_BYTES: usize = 16 << 10;
 
 /// A request, and what its plan has shown.
 struct Request {
@@ -57,7 +60,7 @@ impl Request {
         let is_plain = !has_options
             && job.call.token().is_none()
             && job.call.watched_keys().next().is_none()
-            && weight_of(&job.call) <= MAX_BATCH_COMMANDS;
+            && job.call.argument_bytes() <= Some(MAX_REQUEST_BYTES);
         let plan = Plan::of(&job.call, placement).filter(|_| is_plain)?;
         let (group, is_write) = (plan.only_group(), plan.has_write());
         (group.is_some() || !job.call.commands().any(may_use_time)).then_some(Request {
@@ -176,7 +179,8 @@ impl<N: Node> Coordinator<N> {
             let count = if is_across { count.min(window) } else { count };
             let keys = requests.iter().take(count).flat_map(|request| request.job.call.keys());
             let is_contended = queues.is_any_contended(keys, node.now_ms());
-            if !is_across || is_contended || stop == Stop::NeedsLocks {
+            let is_paused = queues.writes.is_paused(node.now_ms());
+            if !is_across || is_contended || is_paused || stop == Stop::NeedsLocks {
                 let jobs = requests.drain(..count).map(|request| request.job).collect();
                 self.run_joined(jobs, until_ms, &mut complete).await;
                 (window, stalls, stop) = (MAX_BATCH_COMMANDS.min(2 * window), 0, Stop::None);
