@@ -158,6 +158,11 @@ pub trait Node: Debug + 'static {
         false
     }
 
+    /// Whether clients can ask for the keys of a slot. That reads a table without waiting for its intents.
+    fn counts_slots(&self) -> bool {
+        false
+    }
+
     /// The error for commands that arrive while a long script runs.
     fn busy_error(&self) -> Option<&'static str> {
         None

@@ -21,9 +21,11 @@ use consort_cluster::model::request::{Admin, Call, Reply, Request, RequestId};
 use consort_data::reply_memory::memory_of;
 use consort_raft::distance::extra_window_bytes;
 use consort_resp::ErrorCode;
+use consort_types::timing::REPLICA_SILENT_AFTER;
 use consort_types::{CATALOGUE, NodeId, Now, PartitionId, Time};
 
 use super::Shard;
+use super::reconcile::nodes_of;
 
 /// Requests of at least this size always pass the gate. Smaller ones do so only while requests take long.
 const LARGE_REQUEST_BYTES: usize = 1 << 10;
@@ -339,7 +341,8 @@ impl Shard {
             Task::Local(Request { id, partition, .. }) => {
                 let is_down = self.replicas.ordered(partition).is_some_and(|it| it.leader().is_none())
                     || self.effective_deadline(partition, Time::NEVER, now) < Time::NEVER
-                    || self.lacks_replicas(partition, now);
+                    || self.lacks_replicas(partition, now)
+                    || self.hears_no_majority(partition, now);
                 let reason = || format!("{}, nothing was done", self.unavailability_reason(partition, now));
                 let is_load = self.outbox.has_long_queues()
                     && self.placement.members.iter().all(|node| self.works(*node, now));
@@ -465,6 +468,14 @@ impl Shard {
                 set.counted().filter(|node| *node == self.options.node || self.peers.is_alive(*node, now));
             alive.count() < set.effective_options().map_or(1, |options| set.needed(options.read))
         })
+    }
+
+    /// Liveness does not tell, since a peer that shares no group with this node counts as alive for longer
+    /// than a request waits. On congested links, silence may come from load.
+    fn hears_no_majority(&self, group: PartitionId, now: Time) -> bool {
+        let nodes = nodes_of(&self.placement, group);
+        let silent = nodes.iter().filter(|node| self.peers.silent_for(**node, now) >= REPLICA_SILENT_AFTER);
+        self.outbox.congestion.0.is_empty() && silent.count() * 2 >= nodes.len().max(1)
     }
 
     pub(super) fn works(&self, node: NodeId, now: Time) -> bool {

@@ -177,6 +177,10 @@ impl Node for Worker {
         self.is_draining()
     }
 
+    fn counts_slots(&self) -> bool {
+        !self.node.context.config.is_standalone
+    }
+
     fn busy_error(&self) -> Option<&'static str> {
         self.busy_error()
     }

@@ -56,7 +56,7 @@ impl Commit {
             }
         };
         // Only a resolution invalidates clients' caches, and a node that stops would leave the keys locked.
-        if is_followed || node.tracking().is_active() || node.is_draining() {
+        if is_followed || node.tracking().is_active() || node.is_draining() || node.counts_slots() {
             _ = unless(node.sleep(MAX_RESOLUTION_WAIT), resolve).await;
         } else {
             consort_types::reached!("transaction.answered_before_resolution");

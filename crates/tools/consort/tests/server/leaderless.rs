@@ -1,5 +1,7 @@
 //! Leaderless keyspaces: any node takes a request and consults the configured number of replicas.
 
+use std::time::Duration;
+
 use consort_resp::Value;
 
 use crate::memory::used_memory;
@@ -110,9 +112,19 @@ fn pipelined_reads_without_any_replica_are_not_refused_as_busy() {
     eventually("the keyspace", || format!("{:?}", client.call("KEYSPACE LIST")).contains("l:"));
     client.call_until_ok("SET l:k v");
     assert_eq!(client.pipeline(&reads), vec![bulk("v"); 128]);
+    let mut other = cluster.client(others[0]);
     replicas.iter().for_each(|node| cluster.nodes[*node].pause());
-    let replies = client.pipeline(&reads);
-    assert!(replies.iter().all(|reply| reply.is_error() && !is_error(reply, "BUSY")), "{replies:?}");
+    let check = |replies: Vec<Value>| {
+        assert!(replies.iter().all(|reply| reply.is_error() && !is_error(reply, "BUSY")), "{replies:?}");
+    };
+    std::thread::scope(|scope| {
+        // By then the first pipeline has taken long, so this one always finds the gate's limits in force.
+        scope.spawn(|| {
+            std::thread::sleep(Duration::from_millis(300));
+            check(other.pipeline(&reads));
+        });
+        check(client.pipeline(&reads));
+    });
 }
 
 #[test]

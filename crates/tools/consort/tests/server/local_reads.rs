@@ -99,6 +99,21 @@ fn counts_of_keys_keep_their_place_in_a_pipeline() {
 }
 
 #[test]
+fn counts_of_a_slot_include_the_connections_writes_across_groups() {
+    let cluster = Cluster::start(3, "partitions = 12\nredis_mode = 'cluster'");
+    for node in 0..3 {
+        let mut client = cluster.client(node);
+        let tags = ["a", "b", "c", "d", "e", "f"].map(|tag| format!("{tag}{node}"));
+        tags.iter().for_each(|tag| drop(client.call_until_success(&format!("DEL {tag}"))));
+        for round in 1..=120 {
+            client.load_ok(tags.iter().map(|tag| format!("SET {{{tag}}}{round} v")));
+            let slot = consort_data::slot::key_slot(tags[round as usize % tags.len()].as_bytes());
+            assert_eq!(client.call(&format!("CLUSTER COUNTKEYSINSLOT {slot}")), Value::Integer(round));
+        }
+    }
+}
+
+#[test]
 fn isolated_nodes_count_their_keys_without_waiting_for_the_request_timeout() {
     // The client gives up much earlier.
     let settings = "development.faults = 'yes'\ntiming.request_timeout = '300s'\nredis_mode = 'cluster'";
