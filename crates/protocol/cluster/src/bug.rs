@@ -138,6 +138,8 @@ consort_types::planted_bugs! {
         PlanOmitsMovedKeys,
         /// A forced recovery continues a group from the survivor with the shortest log.
         ShorterSurvivorChosen,
+        /// A forced recovery prefers a voter's log to the longer one of a learner.
+        RecoveryIgnoresLearners,
         /// After a forced recovery, survivors exchange messages with the nodes that were declared dead.
         OldMajorityReadmitted,
         /// A write is proposed and then refused with `OOM`.

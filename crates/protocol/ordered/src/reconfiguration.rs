@@ -96,6 +96,7 @@ impl Reconfiguration {
     ) {
         let Some(placement) = &self.placement else { return };
         if !is_serving || !raft.membership_is_committed() {
+            raft.add_learners_for_rule(placement.wanted(), now);
             consort_types::reached!(
                 "raft.report_while_unsettled",
                 raft.is_leader() && self.report_at > Time::default()
@@ -107,8 +108,10 @@ impl Reconfiguration {
         let (current, wanted) = (sorted(&placement.replicas), sorted(placement.wanted()));
         let known = present.voters == current || present.voters == wanted;
         let voters = if known { wanted } else { present.voters.clone() };
-        let learners: Vec<NodeId> =
-            self.read_replicas.iter().copied().filter(|node| !voters.contains(node)).collect();
+        // Until the catalogue knows these voters, the group may depend on a learner for its commits.
+        let learners =
+            if known || present.regions.is_none() { &self.read_replicas } else { &present.learners };
+        let learners = Vec::from_iter(learners.iter().copied().filter(|node| !voters.contains(node)));
         if present.voters == voters && present.learners == learners {
             self.target = None;
             let index = raft.membership_index();
@@ -152,7 +155,7 @@ impl Reconfiguration {
             }
             let regions = present.regions.as_ref().map(|rule| {
                 let quorum = RegionQuorum { needed: rule.quorum.needed, region_of: self.region_of.clone() };
-                RegionRule { quorum: quorum.among(voters.iter().chain(&present.voters)), epoch: rule.epoch }
+                RegionRule { quorum: quorum.among(present.nodes()), epoch: rule.epoch }
             });
             Membership { voters: voters.clone(), outgoing: Vec::new(), learners: learners.clone(), regions }
         } else {

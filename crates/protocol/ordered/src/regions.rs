@@ -89,10 +89,9 @@ impl Replica {
         }
         let quorum = RegionQuorum { needed, region_of: placement.regions.region_of.clone() };
         let membership = self.raft.membership();
-        let mut voters = membership.voters.iter().chain(&membership.outgoing);
         let is_current = present.as_ref().is_some_and(|RegionRule { quorum: own, epoch }| {
             (own.needed, *epoch >= since) == (needed, true)
-                && voters.all(|node| own.region_of.get(node) == quorum.region_of.get(node))
+                && membership.nodes().all(|node| own.region_of.get(node) == quorum.region_of.get(node))
         });
         if wanted.awaits_report {
             let is_committed = is_current && self.raft.membership_is_committed();
@@ -103,11 +102,12 @@ impl Replica {
             return None;
         }
         let membership = self.raft.membership();
-        if let Some(have) = quorum.shortfall(membership.voters.iter().copied()) {
+        // A learner may take the place of a lost voter, but is no reason to begin the rule.
+        let counted = membership.nodes().filter(|node| present.is_some() || membership.voters.contains(node));
+        if let Some(have) = quorum.shortfall(counted.copied()) {
             return is_required.then_some((have, needed));
         }
-        let voters = membership.voters.iter().chain(&membership.outgoing);
-        let rule = RegionRule { quorum: quorum.among(voters), epoch: placement.epoch };
+        let rule = RegionRule { quorum: quorum.among(membership.nodes()), epoch: placement.epoch };
         if is_required || present.is_some() || self.have_regions_caught_up(&quorum, now) {
             self.raft.set_region_rule(Some(rule), now);
         }

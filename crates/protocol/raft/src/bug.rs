@@ -70,6 +70,8 @@ consort_types::planted_bugs! {
         RegionCountedTwice,
         /// An elected leader commits without its region rule.
         CommitInOneRegion,
+        /// Only voters count for a region rule, so a region's only voter cannot be replaced.
+        RuleIgnoresLearners,
         /// An announcement lets a follower commit without the region rule.
         FollowerCommitsInOneRegion,
         /// A follower's lease runs from the arrival of the grant.

@@ -309,8 +309,11 @@ impl Raft {
         for &node in members.iter().filter(|&&node| node != id) {
             leading.progress.entry(node).or_insert_with(|| {
                 let mut progress = Progress::new(next_index, admitted, since_round, now);
-                // A voter that was never a learner may be needed to commit this very entry.
-                if changed_at >= leading.first_index && learners.contains(&node) {
+                // A voter that was never a learner may be needed to commit this very entry. So may a learner
+                // under a region rule, whose former time as a member the applied state must then cover.
+                let is_needed = self.memberships.current().regions.is_some()
+                    && !self.memberships.was_member_since(node, self.log.applied());
+                if changed_at >= leading.first_index && learners.contains(&node) && !is_needed {
                     progress.snapshot_after = changed_at;
                 }
                 progress

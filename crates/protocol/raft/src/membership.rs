@@ -63,6 +63,12 @@ impl Memberships {
         self.history[committed..].iter().any(|(_, membership)| membership.contains(node))
     }
 
+    /// Like [`Memberships::is_member_since`], without the current membership.
+    pub fn was_member_since(&self, node: NodeId, index: u64) -> bool {
+        let first = self.history.iter().rposition(|(from, _)| *from <= index).unwrap_or(0);
+        self.history[first..].iter().rev().skip(1).any(|(_, membership)| membership.contains(node))
+    }
+
     /// The memberships that took effect in `(after, to]`.
     pub fn between(&self, after: u64, to: u64) -> impl Iterator<Item = &(u64, Membership)> {
         self.history.iter().filter(move |(index, _)| *index > after && *index <= to)

@@ -2,7 +2,8 @@
 //!
 //! An elected group has its [`RegionRule`] in its membership, so every later leader and every child of a
 //! split obeys it. The rule only delays commits and changes no majority, so a leader may change it at any
-//! time. `docs/design/two-sites.md` has the argument.
+//! time. Learners count too, so that a group can replace its only voter in a region.
+//! `docs/design/two-sites.md` has the argument.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,7 +15,7 @@ use crate::{Bug, Membership, ProposeRefused, Raft};
 /// Writes are refused once a needed region has been silent for this many times as long as a leader may be.
 const SILENCES_BEFORE_REFUSAL: u32 = 3;
 
-/// An entry commits only once voters in enough regions hold it durably.
+/// An entry commits only once members in enough regions hold it durably.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RegionRule {
     pub quorum: RegionQuorum,
@@ -79,8 +80,22 @@ impl Raft {
         }
     }
 
-    /// On the leader: refuses writes while the voters that answer cannot satisfy the rule, or while the
-    /// caller names the regions that the voters have and those that they need.
+    /// On the leader: adds these nodes as learners if too few regions answer. Like a change of the rule, that
+    /// waits for no commit, since the group may commit again only with their help.
+    pub fn add_learners_for_rule(&mut self, nodes: &[NodeId], now: Time) {
+        let present = self.membership();
+        let new = Vec::from_iter(nodes.iter().copied().filter(|node| !present.contains(*node)));
+        if !new.is_empty() && present.regions.is_some() && self.has_regions().is_err() {
+            let mut next = present.clone();
+            next.learners.extend(new);
+            next.learners.sort_unstable();
+            consort_types::reached!("raft.learner_added_for_rule");
+            self.append_membership(next, now);
+        }
+    }
+
+    /// On the leader: refuses writes while the members that answer cannot satisfy the rule, or while the
+    /// caller names the regions that the members have and those that they need.
     pub fn review_regions(&mut self, lacking: Option<(u32, u32)>, now: Time) {
         let Some(leading) = &self.leading else { return };
         let limit = self.silence_timeout() * SILENCES_BEFORE_REFUSAL;
@@ -89,7 +104,7 @@ impl Raft {
             progress.is_none_or(|it| !it.paused && (self.is_quiesced() || now < it.last_reply_at + limit))
         };
         let unreachable = self.membership().regions.as_ref().and_then(|RegionRule { quorum, .. }| {
-            Some((quorum.shortfall(self.all_voters().filter(answers))?, quorum.needed))
+            Some((quorum.shortfall(self.counted_by_rule().filter(answers))?, quorum.needed))
         });
         if let Some(leading) = &mut self.leading {
             leading.region_shortfall = lacking.or(unreachable);
@@ -105,18 +120,24 @@ impl Raft {
         }
     }
 
-    /// The highest index that the rule allows to commit, given the durable index of each voter.
+    /// The highest index that the rule allows to commit, given the durable index of each member.
     #[inline]
     pub(super) fn held_by_rule(&self, durable: impl Fn(NodeId) -> u64) -> u64 {
         match &self.membership().regions {
             Some(_) if planted!(self.options, Bug::CommitInOneRegion) => u64::MAX,
-            Some(rule) => rule.quorum.held(self.all_voters().map(|node| (node, durable(node)))),
+            Some(rule) => rule.quorum.held(self.counted_by_rule().map(|node| (node, durable(node)))),
             None => u64::MAX,
         }
     }
 
-    fn all_voters(&self) -> impl Iterator<Item = NodeId> {
-        self.membership().voters.iter().chain(&self.membership().outgoing).copied()
+    /// A learner counts once it has the entry that added it. Before that it could drop its copy unasked.
+    fn counted_by_rule(&self) -> impl Iterator<Item = NodeId> {
+        let Membership { voters, outgoing, learners, .. } = self.membership();
+        let has_joined = |node: &&NodeId| {
+            let progress = self.leading.as_ref().and_then(|leading| leading.progress.get(node));
+            progress.is_some_and(|it| it.admitted == 0) && !planted!(self.options, Bug::RuleIgnoresLearners)
+        };
+        voters.iter().chain(outgoing).chain(learners.iter().filter(has_joined)).copied()
     }
 }
 

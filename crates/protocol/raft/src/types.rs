@@ -81,10 +81,14 @@ impl Membership {
         !self.outgoing.is_empty()
     }
 
+    /// All voters and learners, with repetitions.
+    pub fn nodes(&self) -> impl Iterator<Item = &NodeId> + Clone {
+        self.voters.iter().chain(&self.outgoing).chain(&self.learners)
+    }
+
     /// All voters and learners, sorted and deduplicated.
     pub fn members(&self) -> Vec<NodeId> {
-        let mut members: Vec<NodeId> =
-            self.voters.iter().chain(&self.outgoing).chain(&self.learners).copied().collect();
+        let mut members: Vec<NodeId> = self.nodes().copied().collect();
         members.sort_unstable();
         members.dedup();
         members

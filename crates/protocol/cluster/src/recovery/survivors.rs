@@ -108,7 +108,8 @@ impl<'a> Survivors<'a> {
         self.holders(partition).max_by_key(|(node, log)| {
             let elects = partition.is_raft() || self.catalogue.groups.raft(partition).is_some();
             let is_sound = elects.then(|| (log.covers(committed), log.is_exact));
-            (is_sound, log.end(), log.is_exact, Reverse(*node))
+            let is_preferred = planted!(self, Bug::RecoveryIgnoresLearners) && log.membership.is_voter(*node);
+            (is_preferred, is_sound, log.end(), log.is_exact, Reverse(*node))
         })
     }
 

@@ -140,6 +140,15 @@ impl Scenario {
                 scenario.faults.push(planned(Crash, at, 100 * MILLISECOND, random));
             }
         }
+        if random.chance(350) {
+            // Each site needs a second node, and the catalogue needs it from the start.
+            scenario.founders = scenario.nodes;
+            scenario.two_sites = Some(TwoSites::default());
+            scenario.faults.retain(|planned| planned.fault != Members);
+            scenario.snapshot_log_bytes = *random.pick(&[256, 4096, scenario.snapshot_log_bytes]);
+            let (at, lasts) = (random.between(5000, 7000), random.between(200, 5000));
+            scenario.faults.push(planned(Rebuild, at * MILLISECOND, lasts * MILLISECOND, random));
+        }
         scenario.faults.sort_by_key(|planned| planned.at);
         scenario
     }

@@ -118,8 +118,10 @@ impl World {
     pub(super) fn prepare_loss_of_home(&mut self) -> Vec<usize> {
         let catalogue = self.operator.newest().clone();
         let lowered_at = self.procedures.two_sites.lowered_at;
+        // A lost disk may have held the other site's only copy, so only the plan's claims are checked.
         let is_promised =
-            catalogue.ack_regions.is_some_and(|it| it.is_in_force && Some(it.since) > lowered_at);
+            catalogue.ack_regions.is_some_and(|it| it.is_in_force && Some(it.since) > lowered_at)
+                && self.scenario.faults.iter().all(|planned| planned.fault != Fault::Rebuild);
         self.procedures.two_sites.is_promised = is_promised;
         self.record_applied();
         match is_promised {
