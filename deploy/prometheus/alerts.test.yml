@@ -285,6 +285,21 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: 'consort_alarm{job="consort",instance="n1",name="ConsortAckRegionsLowered"}'
+        values: 1x60
+      - series: 'consort_alarm{job="consort-ok",instance="n1",name="ConsortAckRegionsLowered"}'
+        values: 0x60
+    alert_rule_test:
+      - eval_time: 40m
+        alertname: ConsortAckRegionsLowered
+        exp_alerts:
+          - exp_labels: {severity: warning, job: consort}
+            exp_annotations:
+              summary: "Writes are still acknowledged on one site after a fault."
+              runbook: docs/runbook.md#consortackregionslowered
+
+  - interval: 1m
+    input_series:
       - series: 'consort_indirect_links{job="consort",instance="n1"}'
         values: 1x60
       - series: 'consort_indirect_links{job="consort-ok",instance="n1"}'

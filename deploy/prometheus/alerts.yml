@@ -75,6 +75,15 @@ groups:
           summary: "A keyspace has fewer copies than configured."
           runbook: docs/runbook.md#consorttoofewcopies
 
+      - alert: ConsortAckRegionsLowered
+        expr: max by (job) (consort_alarm{name="ConsortAckRegionsLowered"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Writes are still acknowledged on one site after a fault."
+          runbook: docs/runbook.md#consortackregionslowered
+
       - alert: ConsortFrequentLeaderChanges
         expr: increase(consort_leader_changes_total[15m]) > 6 * consort_partitions_held
         for: 5m

@@ -66,6 +66,9 @@ pub struct Health {
     pub configured_failures: u64,
     /// What the other nodes would lack to repair this node's loss.
     pub shortages_if_lost: Vec<String>,
+    pub home_region: Option<String>,
+    /// The cluster's setting.
+    pub ack_regions: u64,
     /// What the loss of each region or zone would do.
     pub domain_losses: Vec<String>,
     /// The age of the oldest acknowledged write that only the node's region holds.
@@ -90,6 +93,8 @@ impl Health {
             tolerated_failures: number(field(value, "tolerated_failures")?)?,
             configured_failures: number(field(value, "configured_failures")?)?,
             shortages_if_lost: texts("shortages_if_lost")?,
+            home_region: field(value, "home_region").and_then(text),
+            ack_regions: field(value, "ack_regions").and_then(number).unwrap_or(1),
             domain_losses: texts("domain_losses")?,
             region_loss_ms: field(value, "region_loss_ms").and_then(number),
         })

@@ -404,6 +404,8 @@ fn status(call: &mut Call<'_>) -> Action {
         ("tolerated_failures", integer(tolerance.now)),
         ("configured_failures", integer(tolerance.configured)),
         ("shortages_if_lost", Value::Array(shortages.collect())),
+        ("home_region", status::home(&state).map_or(Value::Null, |(region, _)| bulk(region))),
+        ("ack_regions", integer(status::home(&state).map_or(1, |(_, regions)| regions))),
         ("domain_losses", Value::Array(losses.into_iter().map(bulk).collect())),
         ("region_loss_ms", region_loss.map_or(Value::Null, |age| integer(age.as_millis() as u64))),
     ]);

@@ -220,7 +220,8 @@ const EVICT_FOR_COPIES: &str = "evict-for-copies";
 
 fn setting(call: &mut Call<'_>) -> Action {
     if call.arguments.len() > 2 {
-        return ChangeBuilder::action(call, set);
+        let has_fault = !call.context.cluster.state().out_of_contact().is_empty();
+        return ChangeBuilder::action(call, if has_fault { set_during_fault } else { set });
     }
     let state = call.context.cluster.state();
     let Some(catalogue) = &state.catalogue else { return no_catalogue().into() };
@@ -234,6 +235,11 @@ fn setting(call: &mut Call<'_>) -> Action {
         (EVICT_FOR_COPIES, bulk(catalogue.evict_for_copies.name())),
     ];
     map(entries.chain(others)).into()
+}
+
+fn set_during_fault(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Value> {
+    let change = set(arguments, catalogue)?;
+    Ok(if change == Change::AckRegions(false) { Change::SuspendAckRegions } else { change })
 }
 
 fn set(arguments: &[Bytes], catalogue: &Catalogue) -> Result<Change, Value> {

@@ -113,8 +113,9 @@ pub fn state(context: &Context) -> Value {
         "alarms": alarms.iter().map(|(_, text)| text).collect::<Vec<_>>(),
         "health": {
             "alarms": alarms.iter().map(|(name, text)| json!({ "name": name, "text": text })).collect::<Vec<_>>(),
-            "headlines": headlines(alarms.iter().map(|(name, text)| (&**name, &**text))),
+            "headlines": headlines(alarms.iter().map(|(name, text)| (&**name, &**text)), &Default::default()),
             "tolerated_failures": tolerance.now, "configured_failures": tolerance.configured,
+            "home": status::home(&state),
             "domain_losses": status::domain_losses(context, &state),
             "region_loss_ms": status::region_loss(context, &state).map(|age| age.as_millis() as u64),
         },

@@ -86,8 +86,10 @@ impl Record {
                     )));
                 }
                 Some(_) => continue,
-                None if is_used && (index > 0 || !is_new) => {
-                    tracing::warn!("{name} is not loaded, because {data} has data");
+                None if is_used && !is_new => tracing::warn!("{name} is not loaded, because {data} has data"),
+                None if is_used && index > 0 => {
+                    let first = files.existing[0].display();
+                    tracing::warn!("{name} is not loaded, because Redis would load {first} instead");
                 }
                 None => {}
             }

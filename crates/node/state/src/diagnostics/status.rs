@@ -27,6 +27,7 @@ pub fn warnings(context: &Context, is_open: bool) -> Vec<String> {
         let is_intended = Some(catalogue.settings.replication_factor) == intended;
         warnings.extend(catalogue.factor_warning().filter(|_| !is_intended));
         warnings.extend(crate::parameters::differences(context, catalogue));
+        warnings.extend(catalogue.region_warnings());
         warnings.extend(catalogue.home_warning());
         warnings.extend(catalogue.ack_regions_warnings());
         let removal_wait = |node: &_| catalogue.removal_wait(*node, &|other| state.is_reachable(other));
@@ -44,6 +45,12 @@ pub fn advice(context: &Context, state: &ClusterState) -> Vec<String> {
     catalogue.advice_on_idle_members().into_iter().chain(one_group).collect()
 }
 
+/// The home region and the setting `ack-regions`, if there is a home.
+pub fn home(state: &ClusterState) -> Option<(&str, u32)> {
+    let catalogue = state.catalogue.as_ref()?;
+    Some((catalogue.home_region()?, 1 + u32::from(catalogue.ack_regions.is_some())))
+}
+
 /// What the loss of each region or zone would do.
 pub fn domain_losses(context: &Context, state: &ClusterState) -> Vec<String> {
     let Some(catalogue) = &state.catalogue else { return Vec::new() };
@@ -55,10 +62,13 @@ pub fn domain_losses(context: &Context, state: &ClusterState) -> Vec<String> {
 }
 
 /// How far back the loss of this node's region would lose acknowledged writes now, in the groups for which
-/// the node knows the lag. `None` unless there are several regions.
+/// the node knows the lag. `None` unless the groups have copies in several regions.
 pub fn region_loss(context: &Context, state: &ClusterState) -> Option<Duration> {
     let (catalogue, region_of) = (state.catalogue.as_ref()?, &state.placement.regions.region_of);
     let own = region_of.get(&state.myself).filter(|own| region_of.values().any(|other| other != *own))?;
+    if catalogue.lacks_second_region() {
+        return None;
+    }
     Some(context.diagnostics.lag().oldest_lacked_by(|group, node| {
         region_of.get(&node) != Some(own) && catalogue.regions_holding_writes(group.keyspace()) < 2
     }))

@@ -73,6 +73,15 @@ impl Catalogue {
         Some(format!("{MIN_COPIES} REPLICAS, or REGIONS, in the keyspace '{}'", Escaped(prefix)))
     }
 
+    pub(super) fn suspend_ack_regions(&mut self) {
+        self.is_ack_regions_suspended |= self.ack_regions.take().is_some() && self.version >= Version::V6;
+    }
+
+    /// Whether the setting was lowered for a fault, and the cluster has the nodes to raise it again.
+    pub fn can_resume_ack_regions(&self) -> bool {
+        self.is_ack_regions_suspended && self.obstacle_to_ack_regions().is_none()
+    }
+
     /// What an operator who has set `ack-regions 2` could wrongly assume.
     pub fn ack_regions_warnings(&self) -> Vec<String> {
         let Some(setting) = self.ack_regions else { return Vec::new() };
@@ -89,7 +98,7 @@ impl Catalogue {
         if away.any(|copies| copies < 2) {
             warnings.push(
                 "with ack-regions 2 and one copy outside the home region, writes stop while that copy's node \
-                 is down: keep five copies, two of them there".into(),
+                 is down, until it is replaced: keep five copies, two of them there".into(),
             );
         }
         let others =
@@ -111,7 +120,8 @@ pub(super) fn set(
 ) -> Result<(), Refusal> {
     let new = AckRegions { since: catalogue.epoch + 1, is_in_force: false };
     catalogue.ack_regions = is_on.then_some(catalogue.ack_regions.unwrap_or(new));
-    touched.insert(Record::AckRegions);
+    catalogue.is_ack_regions_suspended = false;
+    touched.extend([Record::AckRegions, Record::AckRegionsSuspended]);
     Ok(())
 }
 

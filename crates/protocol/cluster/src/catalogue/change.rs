@@ -145,6 +145,8 @@ pub enum Change {
     Home(super::Home),
     /// Whether a write waits for a second region.
     AckRegions(bool),
+    /// Like `AckRegions(false)` during a fault. An alarm reminds of it once the fault has ended.
+    SuspendAckRegions,
     AckRegionsInForce,
     /// The earlier writes of the keyspace with this number are in as many regions as its new ones.
     RegionsCaughtUp(u16),
@@ -415,6 +417,11 @@ impl Change {
             }
             Change::Home(home) => super::home::set(catalogue, touched, home),
             Change::AckRegions(is_on) => super::ack_regions::set(catalogue, touched, *is_on),
+            Change::SuspendAckRegions => {
+                catalogue.suspend_ack_regions();
+                touched.extend([Record::AckRegions, Record::AckRegionsSuspended]);
+                Ok(())
+            }
             Change::EvictForCopies(when) => {
                 catalogue.evict_for_copies = *when;
                 touched.insert(Record::EvictForCopies);

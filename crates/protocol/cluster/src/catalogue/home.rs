@@ -44,6 +44,10 @@ impl Catalogue {
         self.home_region().is_some_and(|home| self.region_of(node) == Some(home))
     }
 
+    fn all_have_regions(&self) -> bool {
+        self.members.keys().all(|node| self.region_of(*node).is_some())
+    }
+
     /// Why a region cannot hold the majorities and leaders, if it cannot.
     fn obstacle_to_home(&self, region: &str) -> Option<String> {
         let is_inside = |node: &NodeId| self.region_of(*node) == Some(region);
@@ -72,7 +76,8 @@ impl Catalogue {
                  NODE SETTING home-region"
             ));
         }
-        let best = self.best_home().filter(|_| self.home == Home::Unset)?;
+        // The choice could be wrong while some nodes have yet to name their region.
+        let best = self.best_home().filter(|_| self.home == Home::Unset && self.all_have_regions())?;
         Some(format!(
             "the cluster has two regions and no home, so a cut between them can leave each with only some \
              keys writable: run NODE SETTING home-region {}",
@@ -102,13 +107,12 @@ pub(super) fn set(
 
 /// The controller's decision to choose a home, or to give up its choice.
 pub(super) fn next(catalogue: &Catalogue) -> Option<Change> {
-    let have_regions = || catalogue.members.keys().all(|node| catalogue.region_of(*node).is_some());
     match catalogue.home {
         Home::Undecided if catalogue.members.values().all(|member| member.format != 0) => {
-            let best = catalogue.best_home().filter(|_| have_regions());
+            let best = catalogue.best_home().filter(|_| catalogue.all_have_regions());
             Some(Change::Home(best.map_or(Home::Unset, |region| Home::Automatic(region.into()))))
         }
-        Home::Automatic(_) if catalogue.nodes_by_region().len() > 2 && have_regions() => {
+        Home::Automatic(_) if catalogue.nodes_by_region().len() > 2 && catalogue.all_have_regions() => {
             Some(Change::Home(Home::Unset))
         }
         _ => None,

@@ -146,6 +146,8 @@ pub struct Catalogue {
     pub users: UserRecords,
     /// Set from cluster version 6 once a user is deleted, and in every cluster that began at an earlier one.
     pub may_have_deleted_users: bool,
+    /// Whether a fault has made `ack-regions` return to 1, and nobody has set it since.
+    pub is_ack_regions_suspended: bool,
     /// The SHA-256 of each member's configured password. While this is not empty, every node requires a
     /// password.
     pub passwords: BTreeMap<NodeId, [u8; 32]>,

@@ -191,7 +191,9 @@ pub(super) fn catalogue_voters_among(
             let is_at_home = catalogue.is_at_home(**id);
             let on_side = chosen.iter().filter(|other| catalogue.is_at_home(**other) == is_at_home).count();
             let share = if is_at_home { majority(count) } else { count - majority(count) };
-            (leaves, catalogue.home_region().is_some() && on_side >= share, in_region, in_zone(id))
+            // A node without a region would take the other site's vote, and count for neither site.
+            let unfit = catalogue.home_region().map(|_| (region.is_none(), on_side >= share));
+            (leaves, unfit, in_region, in_zone(id))
         });
         match next.copied() {
             Some(next) => chosen.push(next),

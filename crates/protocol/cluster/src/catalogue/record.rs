@@ -47,6 +47,7 @@ pub enum Record {
     MemoryLimit(Bytes),
     User(Bytes),
     DeletedUsers,
+    AckRegionsSuspended,
     Passwords,
     Parameters,
     LastBackup,
@@ -102,7 +103,7 @@ impl Record {
             | MemoryLimit(_) | Growth | RaftGroup(_) | WitnessNodes | RegionPolicy(_) | FormerCopies
             | Feeds | Gathered | ScanRestarts | Version | FirstFolder | LocalReads | Abandoned
             | AutomaticFactor | AckRegions | Home | EvictForCopies => crate::model::version::Version::OLDEST,
-            Reservations | DeletedUsers | Imports | RaisedAckRegions | Parameters => {
+            Reservations | DeletedUsers | AckRegionsSuspended | Imports | RaisedAckRegions | Parameters => {
                 crate::model::version::Version::V6
             }
         }
@@ -129,6 +130,7 @@ impl Record {
             Record::FormerCopies => key.put_slice(b"former-copies"),
             Record::Feeds => key.put_slice(b"feeds"),
             Record::DeletedUsers => key.put_slice(b"deleted-users"),
+            Record::AckRegionsSuspended => key.put_slice(b"ack-regions-suspended"),
             Record::Imports => key.put_slice(b"imports"),
             Record::Passwords => key.put_slice(b"passwords"),
             Record::Parameters => key.put_slice(b"parameters"),
@@ -201,6 +203,7 @@ impl Record {
             b"keyspace-moves" => Record::KeyspaceMoves,
             b"feeds" => Record::Feeds,
             b"deleted-users" => Record::DeletedUsers,
+            b"ack-regions-suspended" => Record::AckRegionsSuspended,
             b"imports" => Record::Imports,
             b"passwords" => Record::Passwords,
             b"parameters" => Record::Parameters,
@@ -281,6 +284,7 @@ impl Record {
             Record::Imports => (!catalogue.imports.is_empty()).then(|| encode(&catalogue.imports)),
             Record::Feeds => (!catalogue.feeds.is_empty()).then(|| encode(&catalogue.feeds)),
             Record::DeletedUsers => catalogue.may_have_deleted_users.then(|| encode(&true)),
+            Record::AckRegionsSuspended => catalogue.is_ack_regions_suspended.then(|| encode(&true)),
             Record::Passwords => (!catalogue.passwords.is_empty()).then(|| encode(&catalogue.passwords)),
             Record::Parameters => {
                 Some(&catalogue.parameters).filter(|it| **it != Default::default()).map(encode)
@@ -343,6 +347,7 @@ impl Record {
             Record::FormerCopies,
             Record::Feeds,
             Record::DeletedUsers,
+            Record::AckRegionsSuspended,
             Record::Imports,
             Record::Passwords,
             Record::Parameters,
@@ -598,6 +603,7 @@ fn decode_all<'t>(
             Record::Imports => catalogue.imports = decode(&record, bytes)?,
             Record::Feeds => catalogue.feeds = decode(&record, bytes)?,
             Record::DeletedUsers => catalogue.may_have_deleted_users = decode(&record, bytes)?,
+            Record::AckRegionsSuspended => catalogue.is_ack_regions_suspended = decode(&record, bytes)?,
             Record::Passwords => catalogue.passwords = decode(&record, bytes)?,
             Record::Parameters => catalogue.parameters = decode(&record, bytes)?,
             Record::NotificationFilter => catalogue.notification_filter = decode(&record, bytes)?,

@@ -31,6 +31,41 @@ impl Catalogue {
         by_region
     }
 
+    /// Names the members that have no region although others have one.
+    pub fn region_warnings(&self) -> impl Iterator<Item = String> {
+        let is_needed = self.members.keys().any(|node| self.region_of(*node).is_some());
+        let lacking =
+            self.members.iter().filter(move |(node, _)| is_needed && self.region_of(**node).is_none());
+        lacking.map(|(_, member)| {
+            let name = Escaped(member.name.as_bytes());
+            format!("node {name} has no region, so it counts for no site: restart it with the setting region")
+        })
+    }
+
+    /// For each group of a keyspace, whether no other nodes than these hold it.
+    pub fn are_only_on(&self, keyspace: u16, nodes: &[NodeId]) -> Vec<bool> {
+        let raft = self.raft_records_of(keyspace).map(|(_, it)| it.replicas.clone());
+        let primary = self.groups_of(keyspace).map(|(_, it)| [&it.replicas[..], &it.in_sync].concat());
+        let merged = self.replica_sets_of(keyspace).map(|(_, set)| {
+            Vec::from_iter(set.members.iter().filter(|(_, member)| member.joined).map(|(node, _)| *node))
+        });
+        let is_inside =
+            |holders: Vec<NodeId>| !holders.is_empty() && holders.iter().all(|it| nodes.contains(it));
+        raft.chain(primary).chain(merged).map(is_inside).collect()
+    }
+
+    /// Whether some group has all its copies in one region, although its keyspace is not confined to that.
+    pub fn lacks_second_region(&self) -> bool {
+        let is_confined =
+            |number: &u16| self.region_policies.get(number).is_some_and(|it| it.copies.len() == 1);
+        let numbers = BTreeSet::from_iter(self.policies().map(|(_, policy)| policy.number()));
+        self.nodes_by_region().values().any(|nodes| {
+            numbers
+                .iter()
+                .any(|number| !is_confined(number) && self.are_only_on(*number, nodes).contains(&true))
+        })
+    }
+
     /// The regions of the keyspace with this policy.
     pub fn region_policy(&self, policy: &Policy) -> RegionPolicy {
         self.region_policies.get(&policy.number()).cloned().unwrap_or_default()

@@ -116,7 +116,7 @@ impl Finish {
         catalogue.epoch = self.epoch - 1;
         catalogue.keyspaces_numbered = catalogue.keyspaces_numbered.max(self.keyspaces_numbered);
         catalogue.replace_lost_home();
-        catalogue.ack_regions = None;
+        catalogue.suspend_ack_regions();
         catalogue.voters.retain(survives);
         catalogue.voters = plan::catalogue_voters(catalogue);
         if catalogue.voters.is_empty() {

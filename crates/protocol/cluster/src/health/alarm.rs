@@ -38,6 +38,7 @@ consort_types::enum_with_all! {
         NoRoom,
         IncompleteCopies,
         TooFewCopies,
+        AckRegionsLowered,
     }
 }
 
@@ -236,6 +237,10 @@ impl Observations<'_> {
         for ((copies, configured), names) in short {
             let names = list(names).unwrap_or_default();
             raise(AlarmKind::TooFewCopies, format!("only {copies} of {configured} copies exist of {names}"));
+        }
+        if catalogue.can_resume_ack_regions() && self.unreachable.is_empty() {
+            let text = "ack-regions is still 1 after a fault, so the loss of the home region can lose writes";
+            raise(AlarmKind::AckRegionsLowered, text.into());
         }
         let shortages = moves.iter().flat_map(|pending| &pending.shortages);
         for shortage in BTreeMap::from_iter(shortages.map(|shortage| (shortage.node, shortage))).values() {

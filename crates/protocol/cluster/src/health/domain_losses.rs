@@ -35,7 +35,7 @@ pub fn domain_losses(catalogue: &Catalogue) -> Vec<String> {
 fn effect(catalogue: &Catalogue, lost: &[NodeId]) -> String {
     let (fault, mut stopped, mut at_risk) =
         (Fault::Down(lost.iter().copied().collect()), Vec::new(), Vec::new());
-    let mut by_number = BTreeMap::new();
+    let (mut by_number, mut sole, mut is_total) = (BTreeMap::new(), Vec::new(), true);
     for (prefix, keyspace) in &catalogue.keyspaces {
         let (stops, loses) = *by_number.entry(keyspace.policy.number()).or_insert_with(|| {
             explain(catalogue, prefix, &fault).map_or((false, false), |explained| {
@@ -45,6 +45,9 @@ fn effect(catalogue: &Catalogue, lost: &[NodeId]) -> String {
         });
         stopped.extend(stops.then(|| describe_keyspace(prefix)));
         at_risk.extend(loses.then(|| describe_keyspace(prefix)));
+        let are_only_here = catalogue.are_only_on(keyspace.policy.number(), lost);
+        sole.extend(are_only_here.contains(&true).then(|| describe_keyspace(prefix)));
+        is_total &= !are_only_here.contains(&false);
     }
     let place = |names: Vec<String>| match names.len() == catalogue.keyspaces.len() {
         true => Some("everywhere".into()),
@@ -54,5 +57,9 @@ fn effect(catalogue: &Catalogue, lost: &[NodeId]) -> String {
     let loss = place(at_risk).map_or("no acknowledged write is lost".into(), |place| {
         format!("acknowledged writes can be lost {place}")
     });
-    format!("writes {writes}; {loss}")
+    match list(sole) {
+        None => format!("writes {writes}; {loss}"),
+        Some(_) if is_total => format!("writes {writes}; all keys are lost with its disks"),
+        Some(names) => format!("writes {writes}; {loss}; keys of {names} have no copy elsewhere"),
+    }
 }

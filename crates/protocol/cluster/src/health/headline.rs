@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use consort_resp::ErrorCode;
+use consort_resp::{ErrorCode, Escaped};
 use serde::Serialize;
 
 use super::AlarmKind;
@@ -126,11 +126,17 @@ impl<'a> Group<'a> {
     }
 }
 
+/// The names of each region's nodes.
+pub type RegionNodes<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
+
 /// Takes each alarm's name and text.
-pub fn headlines<'a>(alarms: impl IntoIterator<Item = (&'a str, &'a str)>) -> Vec<Headline> {
+pub fn headlines<'a>(
+    alarms: impl IntoIterator<Item = (&'a str, &'a str)>,
+    regions: &RegionNodes<'a>,
+) -> Vec<Headline> {
     let (lost, mut others): (Vec<_>, Vec<_>) = (alarms.into_iter().enumerate().map(Decoded::new))
         .partition(|alarm| alarm.name == NODE_DOWN || alarm.unreachable().is_some());
-    let mut groups = of_lost_nodes(&lost);
+    let mut groups = of_lost_nodes(&lost, regions);
     // The kinds list causes first, except that these two make a node unfit.
     others.sort_by_key(|alarm| {
         (!matches!(alarm.kind, Some(AlarmKind::DiskFull | AlarmKind::OutOfMemory)), alarm.kind)
@@ -152,11 +158,23 @@ pub fn headlines<'a>(alarms: impl IntoIterator<Item = (&'a str, &'a str)>) -> Ve
     groups.into_iter().map(|group| group.headline).collect()
 }
 
-/// One group for each node that is down, and one for each side of a partition but the largest.
-fn of_lost_nodes<'a>(alarms: &[Decoded<'a>]) -> Vec<Group<'a>> {
-    let kind = Some(AlarmKind::PeerUnreachable);
-    let down = alarms.iter().filter(|alarm| alarm.name == NODE_DOWN);
-    let mut groups = Vec::from_iter(down.map(|alarm| Group { kind, ..Group::of(alarm) }));
+/// One group for each region or other node that is down, and one for each side of a partition but the
+/// largest.
+fn of_lost_nodes<'a>(alarms: &[Decoded<'a>], regions: &RegionNodes<'a>) -> Vec<Group<'a>> {
+    let (kind, mut groups) = (Some(AlarmKind::PeerUnreachable), Vec::new());
+    let mut down = Vec::from_iter(alarms.iter().filter(|alarm| alarm.name == NODE_DOWN));
+    for (region, nodes) in regions.iter().filter(|(_, nodes)| regions.len() > 1 && nodes.len() > 1) {
+        let is_inside = |alarm: &&Decoded<'a>| alarm.node.is_some_and(|node| nodes.contains(node));
+        let related = Vec::from_iter(down.iter().copied().filter(is_inside).map(|alarm| alarm.position));
+        if related.len() == nodes.len() {
+            down.retain(|alarm| !is_inside(alarm));
+            let text = format!("no node of region {} answers", Escaped(region.as_bytes()));
+            let remedy = "check that site and the link to it".into();
+            let headline = Headline { name: NODE_DOWN.into(), text, remedy, related };
+            groups.push(Group { headline, kind, nodes: nodes.clone() });
+        }
+    }
+    groups.extend(down.into_iter().map(|alarm| Group { kind, ..Group::of(alarm) }));
     let mut sides = BTreeMap::<Vec<&str>, Vec<&Decoded<'a>>>::new();
     for (alarm, missed) in alarms.iter().filter_map(|alarm| Some((alarm, alarm.unreachable()?))) {
         sides.entry(missed.collect()).or_default().push(alarm);

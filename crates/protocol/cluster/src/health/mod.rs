@@ -25,7 +25,7 @@ use consort_types::{NodeId, PartitionId};
 
 pub use self::alarm::{Alarm, AlarmKind, describe_route, describe_unfit};
 pub use self::domain_losses::domain_losses;
-pub use self::headline::{Headline, headlines};
+pub use self::headline::{Headline, RegionNodes, headlines};
 pub use self::outcomes::{Activity, Failure, Outcomes};
 pub use self::probes::{ProbeFailure, Probes};
 use crate::admission::Resource;

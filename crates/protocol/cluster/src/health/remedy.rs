@@ -34,5 +34,6 @@ pub(super) fn remedy(kind: AlarmKind) -> &'static str {
         NoRoom => "add memory, disk space or nodes, or delete keys",
         IncompleteCopies => "stop no other node until consort ctl moves --wait has ended",
         TooFewCopies => "rebuild or add nodes, or lower the number of replicas",
+        AckRegionsLowered => "run NODE SETTING ack-regions 2, or set it to 1 again to keep that",
     }
 }

@@ -161,7 +161,7 @@ fn headline_texts(
         fault(&mut seen);
         alarms.extend(seen.alarms(&[]).into_iter().map(|alarm| (alarm.kind.name(), alarm.text)));
     }
-    let found = headlines(alarms.iter().map(|(name, text)| (&**name, &**text)));
+    let found = headlines(alarms.iter().map(|(name, text)| (&**name, &**text)), &RegionNodes::new());
     for (position, (_, text)) in alarms.iter().enumerate() {
         let shown = found.iter().filter(|line| line.text == *text || line.related.contains(&position));
         assert_eq!(shown.count(), 1, "{text}: {found:?}");
@@ -209,12 +209,14 @@ fn the_remedy_of_a_cause_names_the_way_out_of_its_effects_once() {
         |node| format!("node {node} cannot serve the default keyspace: NODE SETTING ack-regions 1 goes on");
     let refusals = ["a", "b"].map(refusal);
     let cut = [("ConsortPeerUnreachable", "node a cannot reach c, d")];
-    let found =
-        headlines(cut.into_iter().chain(refusals.iter().map(|it| ("ConsortKeyspaceUnavailable", &**it))));
+    let found = headlines(
+        cut.into_iter().chain(refusals.iter().map(|it| ("ConsortKeyspaceUnavailable", &**it))),
+        &RegionNodes::new(),
+    );
     let [headline] = &found[..] else { panic!("{found:?}") };
     assert!(headline.remedy.starts_with("check that the nodes run"), "{headline:?}");
     assert_eq!(headline.remedy.matches("ack-regions 1").count(), 1);
-    assert!(!headlines(cut)[0].remedy.contains("ack-regions"));
+    assert!(!headlines(cut, &RegionNodes::new())[0].remedy.contains("ack-regions"));
 }
 
 #[test]
@@ -232,4 +234,18 @@ fn a_second_cause_is_not_hidden_by_the_first() {
             ["node n3 cannot reach n1, n2", other.1]
         );
     }
+}
+
+#[test]
+fn region_that_does_not_answer_is_one_cause() {
+    let regions = RegionNodes::from([("east", ["n1", "n2"].into()), ("west", ["n3", "n4"].into())]);
+    let alarms = [
+        ("ConsortNodeDown", "node n3 cannot be queried: timed out"),
+        ("ConsortNodeDown", "node n4 cannot be queried: timed out"),
+        ("ConsortPeerUnreachable", "node n1 cannot reach n3, n4"),
+    ];
+    let found = headlines(alarms, &regions);
+    assert_eq!(Vec::from_iter(found.iter().map(|it| &*it.text)), ["no node of region west answers"]);
+    assert_eq!(found[0].related, [0, 1, 2]);
+    assert_eq!(headlines([alarms[0]], &regions)[0].text, alarms[0].1);
 }

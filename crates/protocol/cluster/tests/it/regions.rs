@@ -200,3 +200,43 @@ fn ack_regions_needs_two_sites_and_changes_what_their_loss_would_do() {
     );
     assert!(!ends(Change::AckRegions(false), catalogue.epoch + 1), "a late duplicate");
 }
+
+#[test]
+fn node_without_a_region_takes_no_vote_from_the_other_site_and_is_named() {
+    let catalogue = with_home(&founded(&["east", "east", "east", "", "west", "west"], 1), "east");
+    assert_eq!(plan::catalogue_voters(&catalogue), [1, 2, 3, 5, 6].map(NodeId));
+    assert!(
+        catalogue.region_warnings().eq(["node n4 has no region, so it counts for no site: restart it with \
+                                             the setting region"])
+    );
+    assert_eq!(founded(&["", "", ""], 1).region_warnings().count(), 0);
+}
+
+#[test]
+fn site_without_copies_protects_nothing() {
+    let mut catalogue = founded(&["east", "east", "east", "west"], 2);
+    let mut place = |partition: usize, nodes: [u64; 3]| {
+        catalogue.partitions[partition].replicas = nodes.map(NodeId).into();
+        (domain_losses(&catalogue).remove(0), catalogue.lacks_second_region())
+    };
+    place(0, [1, 2, 3]);
+    let (text, is_lacking) = place(1, [1, 2, 3]);
+    assert!(is_lacking && text.ends_with("all keys are lost with its disks"), "{text}");
+    let (text, is_lacking) = place(0, [1, 2, 4]);
+    assert!(is_lacking && text.ends_with("keys of the default keyspace have no copy elsewhere"), "{text}");
+    let (text, is_lacking) = place(1, [1, 2, 4]);
+    assert!(!is_lacking && text.ends_with("acknowledged writes can be lost everywhere"), "{text}");
+}
+
+#[test]
+fn ack_regions_that_a_fault_has_lowered_is_remembered_until_it_is_set() {
+    let mut plain = with_home(&founded(&["east", "east", "west"], 1), "east");
+    plain.version = consort_cluster::model::version::Version::V6;
+    assert!(!after(&plain, Change::SuspendAckRegions).can_resume_ack_regions(), "it was never 2");
+    let lowered = after(&after(&plain, Change::AckRegions(true)), Change::SuspendAckRegions);
+    assert!(lowered.ack_regions.is_none() && lowered.can_resume_ack_regions());
+    assert!(after(&lowered, Change::SuspendAckRegions).can_resume_ack_regions(), "a retry changes nothing");
+    assert!(
+        [false, true].iter().all(|it| !after(&lowered, Change::AckRegions(*it)).can_resume_ack_regions())
+    );
+}

@@ -139,9 +139,11 @@ impl World {
                 > self.stages.began + END_DUE;
             consort_types::reached!("relay.held_down_after_healing", is_held_down);
             let lacks_nodes = self.lacks_nodes_for_copies();
+            let awaits_operator = self.operator.newest().is_ack_regions_suspended;
             let must_end = |alarm: &&Alarm| match alarm.kind {
                 AlarmKind::LinkIndirect => !is_held_down,
                 AlarmKind::TooFewCopies => !lacks_nodes,
+                AlarmKind::AckRegionsLowered => !awaits_operator,
                 _ => true,
             };
             match self.alarms_of(node).iter().find(must_end) {

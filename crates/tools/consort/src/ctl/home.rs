@@ -126,6 +126,11 @@ pub async fn run(
         return Err(format!("{reason}, nothing was done").into());
     }
     if let Some(wanted) = ack_regions {
+        // The setting needs a home. An existing one moves only once the setting protects that move.
+        let all = ask(steps.connection, &["NODE", "SETTING"]).await?;
+        if field(&all, "home-region").and_then(text).is_some_and(|home| home == "any") {
+            change(steps.connection, &["NODE", "SETTING", "home-region", &region]).await?;
+        }
         change(steps.connection, &["NODE", "SETTING", "ack-regions", &wanted.to_string()]).await?;
         let lacking_rule = async |connection: &mut Connection| {
             let is_in_force = setting(connection, "ack-regions-in-force").await? == wanted;

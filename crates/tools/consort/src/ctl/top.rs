@@ -118,7 +118,8 @@ fn rows<'d>(document: &'d Value, list: &str) -> impl Iterator<Item = &'d Value> 
 
 fn cause(row: &Value) -> String {
     let [keyspace, class, mean, part] = ["keyspace", "class", "mean_us", "largest"].map(|it| cell(row, it));
-    format!("{class}s in {keyspace} take {mean}; the largest part is {part}")
+    let place = if keyspace == "(none)" { "without keys".into() } else { format!("in {keyspace}") };
+    format!("{class}s {place} take {mean}; the largest part is {part}")
 }
 
 fn lines(document: &Value) -> Vec<String> {

@@ -20,7 +20,7 @@ const STATUS: &Shape = &[
     ("/counters", ""),
     ("/groups", "group leader voters"),
     ("/groups/replica", "role outgoing learners"),
-    ("/health", "shortages_if_lost domain_losses"),
+    ("/health", "shortages_if_lost domain_losses home_region"),
     ("/health/alarms", "name text"),
     ("/keyspaces", "prefix ack zones"),
     ("/moves", "of from to incomplete shortages"),
@@ -46,7 +46,7 @@ const CATALOGUE: &Shape = &[
 /// The alarms whose text is kept.
 const ALARMS: &str = "PeerUnreachable NodeUnfit PeerRejected LinkIndirect DiskFull OutOfMemory Overloaded \
     FileDamaged ClockSkew ReplicasDiverged NoLeader KeyspaceUnavailable CommandsFailing IncompleteCopies \
-    NoRoom TooFewCopies";
+    NoRoom TooFewCopies AckRegionsLowered";
 
 /// The kinds of events whose text is kept.
 const EVENTS: &str = "availability backup leader login member process split client|pause consort|fault \

@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::Context;
 use consort_client::connection::{Connection, Login};
 use consort_client::status::{Alarm, Health, Keyspace, Partition, Replica, Status, query};
-use consort_cluster::health::{AlarmKind, Headline, headlines};
+use consort_cluster::health::{AlarmKind, Headline, RegionNodes, headlines};
 use consort_resp::Value;
 use serde::Serialize;
 
@@ -191,6 +191,8 @@ impl Report {
             tolerated_failures: tolerated.saturating_sub(unnoticed),
             configured_failures,
             shortages_if_lost: statuses.iter().filter_map(shortages).collect(),
+            home_region: seed.health.as_ref().and_then(|health| health.home_region.clone()),
+            ack_regions: seed.health.as_ref().map_or(1, |health| health.ack_regions),
             domain_losses,
             region_loss_ms: healths().filter_map(|health| health.region_loss_ms).max(),
         };
@@ -220,7 +222,28 @@ impl Report {
     }
 
     fn headlines(&self) -> Vec<Headline> {
-        headlines(self.health.alarms.iter().map(|alarm| (&*alarm.name, &*alarm.text)))
+        let mut regions = RegionNodes::new();
+        let known = self.nodes.values().flat_map(|node| &node.status).flat_map(|status| &status.nodes);
+        for node in known.filter(|node| !node.region.is_empty()) {
+            regions.entry(&node.region).or_default().insert(&node.name);
+        }
+        headlines(self.health.alarms.iter().map(|alarm| (&*alarm.name, &*alarm.text)), &regions)
+    }
+
+    /// A warning that every node gives concerns the cluster, and is printed once.
+    fn warning_lines(&self) -> Vec<String> {
+        let statuses =
+            Vec::from_iter(self.nodes.iter().filter_map(|(name, it)| Some((name, it.status.as_ref()?))));
+        let mut by_text = BTreeMap::<&String, Vec<&str>>::new();
+        for (name, status) in &statuses {
+            status.warnings.iter().for_each(|text| by_text.entry(text).or_default().push(name));
+        }
+        let line = |(text, names): (&String, Vec<&str>)| match names[..] {
+            [name] => format!("WARNING: node {name}: {text}"),
+            _ if names.len() == statuses.len() => format!("WARNING: {text}"),
+            _ => format!("WARNING: nodes {}: {text}", names.join(", ")),
+        };
+        by_text.into_iter().map(line).collect()
     }
 
     fn lines(&self) -> Vec<String> {
@@ -239,8 +262,10 @@ impl Report {
             (name.as_str(), node.status.as_ref().map_or(&[][..], |status| &status.nodes))
         });
         lines.extend(links::lines(&views.collect()));
+        let Health { home_region, ack_regions, .. } = &self.health;
+        lines.extend(home_region.iter().map(|home| format!("home-region {home}, ack-regions {ack_regions}")));
         lines.extend(self.health.domain_losses.iter().cloned());
-        lines.extend(self.health.region_loss_ms.map(|ms| {
+        lines.extend(self.health.region_loss_ms.filter(|ms| *ms > 0 || *ack_regions < 2).map(|ms| {
             format!("the loss of a region would now lose up to {:.1} s of replicated writes", ms as f64 / 1e3)
         }));
         lines.push(String::new());
@@ -273,7 +298,7 @@ impl Report {
         }) {
             lines.push("an upgrade is not finalized; see NODE UPGRADE STATUS".into());
         }
-        lines.extend(self.warnings.iter().map(|warning| format!("WARNING: {warning}")));
+        lines.extend(self.warning_lines());
         let Health { alarms, tolerated_failures, configured_failures, .. } = &self.health;
         if self.nodes.values().filter_map(|node| node.status.as_ref()).any(|status| status.health.is_some()) {
             lines.push(format!("node failures tolerated: {tolerated_failures} of {configured_failures}"));
