@@ -16,6 +16,8 @@ use crate::{Address, ConfigError, NodeConfig, nodes, parse, redact};
 const DEFAULT_PORT: u16 = 6379;
 const PEER_PORT_OFFSET: u16 = 1000;
 pub(crate) const MALFORMED: &str = "does not hold a whole token; create one with consort token";
+const UNLISTED: &str = "the token lists no address of this machine. To add the machine, list all members again \
+    with consort token. If it is a member under another address, set its name";
 
 /// Returns the secret and the members.
 pub(crate) fn split(token: &str) -> Option<(&str, Vec<NodeConfig>)> {
@@ -35,7 +37,9 @@ fn check_path(path: &Path) -> Result<(), String> {
 /// The members that the token in a file names.
 pub fn members(path: &Path) -> Result<Vec<NodeConfig>, ConfigError> {
     check_path(path)?;
-    let failed = |reason: String| format!("token_file {} {reason}", Printable(&path.to_string_lossy()));
+    // Redis' `dir` changes what a relative path means.
+    let shown = std::path::absolute(path).unwrap_or(path.into());
+    let failed = |reason: String| format!("token_file {} {reason}", Printable(&shown.to_string_lossy()));
     let lines = secret_file::read(path).map_err(|error| failed(error.to_string()))?;
     Ok(split(&lines[0]).ok_or_else(|| failed(MALFORMED.into()))?.1)
 }
@@ -60,8 +64,10 @@ pub(crate) fn apply(draft: &mut Draft) -> Result<(), ConfigError> {
     }
     if draft.node.is_none() {
         let is_local = |node: &&NodeConfig| TcpListener::bind((node.peer.host.as_str(), 0)).is_ok();
-        if let [node] = Vec::from_iter(config.nodes.iter().filter(is_local))[..] {
-            draft.node = Some(node.name.clone());
+        match Vec::from_iter(config.nodes.iter().filter(is_local))[..] {
+            [node] => draft.node = Some(node.name.clone()),
+            [] if config.nodes.len() > 1 => return Err(UNLISTED.to_owned().into()),
+            _ => {}
         }
     }
     Ok(())
@@ -210,6 +216,8 @@ mod tests {
 
         fs::write(&path, format!("new@{members}\nhunter2@{members}")).unwrap();
         assert_eq!(config.peer_secret.reload("token"), Ok(true));
+        fs::write(&path, format!("hunter2@{}", members.replace("127.0.0.1", "192.0.2.2"))).unwrap();
+        assert_eq!(load_with(&path, &[]).unwrap_err(), UNLISTED);
         fs::write(&path, "hunter2@a=192.0.2.1:1/").unwrap();
         assert!(config.peer_secret.reload("token").is_err());
         assert_eq!(config.peer_secret.accepted(), ["new", "hunter2"]);

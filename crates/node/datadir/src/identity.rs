@@ -176,7 +176,8 @@ impl Identity {
         let differs = |field: &str, stored: &dyn std::fmt::Display, configured: &dyn std::fmt::Display| {
             Err(Error::Refused(format!(
                 "{}: the data folder was formatted with {field} = {stored}, the configuration says {configured}. \
-                 Correct the configuration, or use another data folder",
+                 Correct the configuration, or use another data folder. To join another cluster without this \
+                 data, move the folder away",
                 path(&config.data).display()
             )))
         };

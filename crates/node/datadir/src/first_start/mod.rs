@@ -216,7 +216,7 @@ impl EmptyNode {
                 "This node has seen the cluster, and will not found another. {IF_LOST}. If all data is lost, \
                  stop all nodes, empty their data folders and restore a backup"
             ),
-            false => "This node cannot found a cluster".into(),
+            false => "This node cannot found a cluster; consort init says why".into(),
         };
         format!("for a member to answer ({}). {advice}", answers.join("; "))
     }
