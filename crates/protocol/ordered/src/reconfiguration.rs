@@ -96,7 +96,10 @@ impl Reconfiguration {
     ) {
         let Some(placement) = &self.placement else { return };
         if !is_serving || !raft.membership_is_committed() {
+            let index = raft.membership_index();
             raft.add_learners_for_rule(placement.wanted(), now);
+            // A target from an earlier placement would remove those learners again.
+            self.target.take_if(|_| raft.membership_index() > index);
             consort_types::reached!(
                 "raft.report_while_unsettled",
                 raft.is_leader() && self.report_at > Time::default()

@@ -171,7 +171,10 @@ impl World {
             survivors = self.prepare_loss_of_home();
         }
         let others = (0..self.nodes.len()).filter(|node| !survivors.contains(node));
-        let mut recovery = Recovery::new(others.map(|node| self.nodes[node].id).collect());
+        // The survivors may not know yet that a rebuilt node has replaced its former id.
+        let former = (1..self.next_node_id).map(NodeId).filter(|id| !self.index_of.contains_key(id));
+        let former = former.filter(|_| self.scenario.two_sites.is_some());
+        let mut recovery = Recovery::new(others.map(|node| self.nodes[node].id).chain(former).collect());
         recovery.planted = self.scenario.raft().planted;
         members.retain(|node| !survivors.contains(node));
         self.log(|| format!("nodes {:?} are lost", recovery.dead));
@@ -273,8 +276,9 @@ impl World {
         if may_return && !self.procedures.disaster.returned.is_empty() {
             self.write_marker("old", self.procedures.disaster.lost.clone());
         } else if may_return && self.procedures.disaster.chance(200) {
-            self.procedures.disaster.returned =
-                self.procedures.disaster.lost.iter().map(|node| self.nodes[*node].id).collect();
+            // A node without its disk would get a new id, which only the server's handshake refuses.
+            let lost = self.procedures.disaster.lost.iter().map(|node| &self.nodes[*node]);
+            self.procedures.disaster.returned = lost.filter(|it| !it.disk_lost).map(|it| it.id).collect();
             self.counters.add("recovery.old_majority_returned");
             for node in self.procedures.disaster.lost.clone() {
                 if self.nodes[node].down_faults == 0 {

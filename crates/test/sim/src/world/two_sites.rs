@@ -130,7 +130,7 @@ impl World {
         }
         let lost = usize::from(catalogue.home_region() == Some("r1"));
         let mut survivors = self.member_nodes();
-        survivors.retain(|node| self.scenario.region_of(*node) != lost);
+        survivors.retain(|node| self.scenario.region_of(*node) != lost && !self.nodes[*node].disk_lost);
         let mut known =
             survivors.iter().filter_map(|node| self.nodes[*node].process.as_ref()?.shard.catalogue());
         self.procedures.two_sites.is_lowering_known =
