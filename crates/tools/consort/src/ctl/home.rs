@@ -16,6 +16,8 @@ use super::output::{Failure, Kind, Output};
 use super::request::{ask, change};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
+/// A node names its region shortly after it has joined.
+const REGISTRATION_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Args, Debug)]
 pub struct Options {
@@ -65,6 +67,20 @@ impl Steps<'_> {
 async fn setting(connection: &mut Connection, name: &str) -> Result<u64, Failure> {
     let all = ask(connection, &["NODE", "SETTING"]).await?;
     Ok(field(&all, name).and_then(number).ok_or(format!("this node has no setting {name}"))?)
+}
+
+async fn check_other_region(connection: &mut Connection, home: &str) -> Result<(), Failure> {
+    let deadline = Instant::now() + REGISTRATION_TIME;
+    loop {
+        let nodes = Status::fetch(connection, REQUEST_TIMEOUT).await?.nodes;
+        if nodes.iter().any(|node| !node.region.is_empty() && node.region != home) {
+            return Ok(());
+        }
+        if Instant::now() > deadline {
+            return Err(format!("ack-regions 2 needs a node outside region {home}, nothing was done").into());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
 }
 
 /// The majorities or leaders that `region` does not have yet.
@@ -124,6 +140,9 @@ pub async fn run(
         steps.await_moves().await?;
     } else if let Some(reason) = lacking_nodes(steps.connection).await? {
         return Err(format!("{reason}, nothing was done").into());
+    }
+    if ack_regions == Some(2) {
+        check_other_region(steps.connection, &region).await?;
     }
     if let Some(wanted) = ack_regions {
         // The setting needs a home. An existing one moves only once the setting protects that move.
