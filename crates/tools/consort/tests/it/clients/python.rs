@@ -153,6 +153,25 @@ fn job_queues_survive_bursts() {
     }
 }
 
+#[test]
+#[ignore = "long: ./test clients"]
+fn the_manuals_setups_find_a_live_node() {
+    let run = |fault: &str| -> Result<(), tools::Missing> {
+        tools::require_program("haproxy")?;
+        let folder = consort_testing::Folder::new("live-node");
+        let mut command = tools::unshare()?;
+        command.arg(tools::python()?).arg(tools::scripts("python").join("live_node.py"));
+        command.arg(crate::binary()).arg(fault).env("NODE_PATH", tools::node_modules()?);
+        let output = command.current_dir(folder.path()).output().unwrap();
+        println!("{}", tools::text(&output));
+        assert!(output.status.success(), "{fault}");
+        Ok(())
+    };
+    if let Err(missing) = ["killed", "vanished", "frozen", "isolated"].into_iter().try_for_each(run) {
+        tools::skip("the_manuals_setups_find_a_live_node", &missing);
+    }
+}
+
 fn in_browser(test: &str, script: &str, start: fn(&str) -> Cluster, prepare: fn(&mut Command, &Cluster)) {
     let browser = match tools::browser() {
         Ok(browser) => browser,

@@ -28,6 +28,17 @@ pub fn require_program(program: &str) -> Result<(), Missing> {
     }
 }
 
+/// A command that runs its arguments as root in new namespaces, whose processes all end with the first.
+pub fn unshare() -> Result<Command, Missing> {
+    let unshare = || {
+        let mut command = Command::new("unshare");
+        command.args(["--map-root-user", "--net", "--mount", "--pid", "--fork", "--kill-child"]);
+        command
+    };
+    run_installer(unshare().args(["ip", "link", "add", "type", "bridge"]))?;
+    Ok(unshare())
+}
+
 pub fn browser() -> Result<String, Missing> {
     let names = ["chromium", "chromium-browser", "google-chrome"];
     let found = names.iter().find(|name| require_program(name).is_ok());
