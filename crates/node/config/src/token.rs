@@ -216,7 +216,7 @@ mod tests {
 
         fs::write(&path, format!("new@{members}\nhunter2@{members}")).unwrap();
         assert_eq!(config.peer_secret.reload("token"), Ok(true));
-        fs::write(&path, format!("hunter2@{}", members.replace("127.0.0.1", "192.0.2.2"))).unwrap();
+        fs::write(&path, format!("hunter2@{}", members.replace("127.0.0.1", "203.0.113.1"))).unwrap();
         assert_eq!(load_with(&path, &[]).unwrap_err(), UNLISTED);
         fs::write(&path, "hunter2@a=192.0.2.1:1/").unwrap();
         assert!(config.peer_secret.reload("token").is_err());
