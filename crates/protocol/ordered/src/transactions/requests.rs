@@ -205,8 +205,11 @@ impl Replica {
     }
 
     /// Blocked clients and change feeds learn of a write only at its resolution, and nothing waits for them.
+    /// A group that has lost a needed region still serves reads, but could not commit a resolution.
     pub(super) fn is_followed(&self) -> bool {
-        !self.blocked.is_empty() || !self.feeds.captures.is_empty()
+        !self.blocked.is_empty()
+            || !self.feeds.captures.is_empty()
+            || self.raft.membership().regions.is_some()
     }
 
     /// How long a coordinator may be silent.
