@@ -50,9 +50,10 @@ pub fn overwrites_outlast_an_absence(strategy: &str) {
         (is_current && sizes.iter().all(|size| *size == sizes[0])).then_some(())
     });
     cluster.eventually("its own write", || cluster.call::<u64>(0, "GET k:own"));
-    let peak = cluster.peak_bytes(2);
+    // The pages of the binary hold no data. A restart takes 1.25 times the limit, and two copies 1.76 times.
+    let peak = cluster.peak_bytes(2) - cluster.status_bytes(2, "RssFile");
     assert!(
-        peak < LIMIT_BYTES / 4 * 7,
+        peak < LIMIT_BYTES / 5 * 8,
         "{strategy}: {} MiB, as for the old data beside the copy",
         peak >> 20
     );
