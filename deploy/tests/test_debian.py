@@ -53,7 +53,7 @@ class Machine:
 
     def shell(self) -> list[str]:
         enter = ["nsenter", "--all", f"--target={self.init()}"]
-        return [*enter, "/usr/bin/env", "--chdir=/srv", f"PATH={sandbox.SYSTEM_PATH}", "sh", "-ec"]
+        return [*enter, "/usr/bin/env", "-i", "--chdir=/srv", f"PATH={sandbox.SYSTEM_PATH}", "sh", "-ec"]
 
     def run(self, script: str) -> str:
         return run(*self.shell(), script)
