@@ -106,10 +106,12 @@ pub fn same_streams(one: &Value, other: &Value) -> bool {
 }
 
 /// A command for Redis that must precede this one. Its reply is 1 if a key is a hash table or skip list,
-/// whose order differs from run to run.
+/// whose order differs from run to run. So does that of a small set of strings that was computed from a hash
+/// table, which its encoding does not show. The module `order` compares the order of such sets.
 pub fn order_probe(arguments: &[Bytes]) -> Vec<Bytes> {
     const SCRIPT: &str = "for _, key in ipairs(KEYS) do local encoding = redis.call('OBJECT', 'ENCODING', key) \
-        if encoding == 'hashtable' or encoding == 'skiplist' then return 1 end end";
+        if encoding == 'hashtable' or encoding == 'skiplist' then return 1 end \
+        if encoding == 'listpack' and redis.call('TYPE', key).ok == 'set' then return 1 end end";
     let spec = command(arguments);
     let keys = spec
         .check_arity(arguments)
