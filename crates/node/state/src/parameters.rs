@@ -2,9 +2,10 @@
 //!
 //! The catalogue records what each node's configuration said last. A value that differs from that record was
 //! changed by the operator, and is applied to the cluster once. An unchanged value never undoes `CONFIG SET`.
+//! Nor does a node that returns repeat a change that others made in its absence: it might undo a later one.
 //! While the cluster has no value, each node uses its own, and one on which all agree becomes the cluster's.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use consort_cluster::catalogue::{Catalogue, Configured, ParameterValue, Parameters};
 use consort_config::parameter::{self, MAXMEMORY, Parameter, Values};
@@ -47,9 +48,17 @@ pub fn wanted(context: &Context, catalogue: &Catalogue) -> Parameters {
 fn merge(catalogue: &Catalogue, me: NodeId, file: Values, defaults: &Values) -> Parameters {
     let (before, mut after) = (&catalogue.parameters, catalogue.parameters.clone());
     let earlier = before.files.get(&me);
-    if earlier.is_some_and(|earlier| earlier.values == file) {
+    if let Some(own) = after.files.get_mut(&me).filter(|own| own.values == file) {
+        own.set_by_others.clear();
         return after;
     }
+    let mut set = |name: &str, text: &String| {
+        let change = (name.to_owned(), text.clone());
+        if !earlier.is_some_and(|earlier| earlier.set_by_others.contains(&change)) {
+            after.set(name, text);
+            after.files.values_mut().for_each(|other| other.set_by_others.extend([change.clone()]));
+        }
+    };
     let value_at = |node: &NodeId, name: &str| before.files.get(node)?.values.get(name);
     let others = || catalogue.members.keys().filter(|node| **node != me);
     for name in Parameter::all().map(Parameter::name) {
@@ -64,7 +73,7 @@ fn merge(catalogue: &Catalogue, me: NodeId, file: Values, defaults: &Values) -> 
             Some(_) => true,
         };
         if is_applied {
-            after.set(name, new.unwrap_or(&defaults[name]));
+            set(name, new.unwrap_or(&defaults[name]));
         }
     }
     // Until a command sets the cluster's password, each node has its own.
@@ -74,7 +83,7 @@ fn merge(catalogue: &Catalogue, me: NodeId, file: Values, defaults: &Values) -> 
         let is_changed = earlier.is_some_and(|earlier| earlier.values.get(name) != Some(new));
         // A new node may protect an open cluster, but not with the password that was removed.
         if is_changed || (shared == passwords::NO_PASSWORD && !is_known) {
-            after.set(name, new);
+            set(name, new);
         }
     }
     // A copy of a file whose limit `CONFIG SET` has replaced must not bring that limit back.
@@ -83,7 +92,7 @@ fn merge(catalogue: &Catalogue, me: NodeId, file: Values, defaults: &Values) -> 
     let has_own_limit = file.contains_key(MAXMEMORY)
         && earlier.map_or_else(|| !before.files.values().any(is_replaced), |earlier| !is_replaced(earlier));
     after.files.retain(|node, _| catalogue.members.contains_key(node));
-    after.files.insert(me, Configured { values: file, has_own_limit });
+    after.files.insert(me, Configured { values: file, has_own_limit, set_by_others: BTreeSet::new() });
     after
 }
 
@@ -200,6 +209,18 @@ mod tests {
         ] {
             cluster.start(node, file);
             assert_eq!(cluster.get("timeout"), Some(expected), "{node}: {file}");
+        }
+    }
+
+    #[test]
+    fn a_node_that_returns_with_an_older_change_does_not_undo_a_later_one() {
+        for name in ["timeout", passwords::PARAMETER] {
+            let mut cluster = Cluster::new(&[format!("{name}=5").as_str(); 3]);
+            cluster.0.parameters.set(name, "5");
+            for (node, value, expected) in [(1, 6, "6"), (1, 7, "7"), (2, 6, "7"), (3, 5, "7"), (3, 6, "6")] {
+                cluster.start(node, &format!("{name}={value}"));
+                assert_eq!(cluster.get(name), Some(expected), "{node}: {name}={value}");
+            }
         }
     }
 

@@ -1,6 +1,6 @@
 //! The values of `CONFIG SET`, and what each node's configuration said last. Only the server interprets them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use consort_types::NodeId;
 use serde::{Deserialize, Serialize};
@@ -26,6 +26,8 @@ pub struct Configured {
     pub values: BTreeMap<String, String>,
     /// Whether its `maxmemory` applies instead of the cluster's.
     pub has_own_limit: bool,
+    /// The names and values that other nodes' files have set since this node last reached a majority.
+    pub set_by_others: BTreeSet<(String, String)>,
 }
 
 impl Parameters {
