@@ -369,7 +369,8 @@ impl Config {
     }
 
     /// Whether the node knows no other, and no other machine can reach it. Only then does an empty data
-    /// folder mean a new cluster; otherwise the node may have lost its disk.
+    /// folder mean a new cluster; otherwise the node may have lost its disk. Such a node admits no new
+    /// members, not even those of its own machine.
     pub fn is_alone(&self) -> bool {
         self.other_founders().next().is_none()
             && self.myself().peer.is_loopback()

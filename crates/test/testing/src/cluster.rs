@@ -218,6 +218,18 @@ impl Cluster {
         cluster
     }
 
+    /// Starts one founder that admits other nodes.
+    pub fn start_joinable(extra: &str) -> Cluster {
+        let mut cluster = Cluster::prepare(1, extra);
+        let founder = &mut cluster.nodes[0];
+        // This name of the loopback address stands for one that other machines can reach.
+        let listen = format!("listen.peer = \"127.1:{}\"\ncluster = ", founder.peer);
+        founder.reconfigure("cluster = ", &listen);
+        founder.init = Some(Daemon::new(cluster.folder.join("founding.log")));
+        cluster.start_all(&[FOUND]);
+        cluster
+    }
+
     /// For tests without faults, in which a busy machine must cause neither elections nor timeouts.
     pub fn start_with_long_timeouts(count: usize, extra: &str) -> Cluster {
         Cluster::start(

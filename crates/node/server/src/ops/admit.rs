@@ -42,6 +42,14 @@ pub async fn admit(worker: &Worker, stream: &mut Stream, request: JoinRequest) {
             return Err(Refusal::try_again("a forced recovery is not finished"));
         }
         let former = catalogue.member_named(&request.name).map(|(former, _)| former);
+        // A member may still be replaced: the danger then exists already, and the status names it.
+        if former.is_none() && node.context.config.is_alone() {
+            return Err(Refusal::generic(format!(
+                "node '{}' is configured as a single node, and would found a second cluster after losing its \
+                 data folder. Restart it with a token or `nodes` that also lists '{}'",
+                node.identity.name, request.name
+            )));
+        }
         let rebuilds = request.rebuilds != Rebuilds::No;
         // A forced recovery has already removed the nodes that it declared dead.
         let was_lost =

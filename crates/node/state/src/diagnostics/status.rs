@@ -27,6 +27,13 @@ pub fn warnings(context: &Context, is_open: bool) -> Vec<String> {
         let is_intended = Some(catalogue.settings.replication_factor) == intended;
         warnings.extend(catalogue.factor_warning().filter(|_| !is_intended));
         warnings.extend(crate::parameters::differences(context, catalogue));
+        if config.is_alone() && catalogue.members.len() > 1 {
+            warnings.push(
+                "this node is configured as a single node, and would found a second cluster after losing its \
+                 data folder; restart it with a token or `nodes` that lists the other members"
+                    .into(),
+            );
+        }
         warnings.extend(catalogue.region_warnings());
         warnings.extend(catalogue.home_warning());
         warnings.extend(catalogue.ack_regions_warnings());

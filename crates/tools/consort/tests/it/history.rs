@@ -90,12 +90,17 @@ fn events_wait_in_memory_for_a_full_slow_or_hung_disk() {
 #[test]
 fn joins_splits_and_backups_are_listed_once() {
     let mut cluster = started(1, &[]);
+    let nodes =
+        [0, 1].map(|n| format!("n{}={}/{}", n + 1, cluster.client_address(n), cluster.peer_address(n)));
+    let nodes = format!("nodes={}", nodes.join(","));
+    cluster.nodes[0].terminate();
+    assert!(cluster.nodes[0].wait().success());
+    cluster.start(0, &["--set", &nodes]);
+    until_ok(&cluster, 0, "SET k v");
     let backups = cluster.folder.join("backups");
     let arguments = ["backup", "create", "--addr", &cluster.client_address(0)];
     assert!(crate::command().args(arguments).arg(backups).output().unwrap().status.success());
-    let nodes =
-        [0, 1].map(|n| format!("n{}={}/{}", n + 1, cluster.client_address(n), cluster.peer_address(n)));
-    cluster.start(1, &["--set", &format!("nodes={}", nodes.join(","))]);
+    cluster.start(1, &["--set", &nodes]);
     until_ok(&cluster, 1, "SET k v");
     until_ok(&cluster, 0, "NODE SETTING partitions 3");
     let expected = ["a backup stored the restore point", "node n2 joined", "partition 2 was split from"];

@@ -127,7 +127,7 @@ fn quorum_read_waits_for_the_writes_on_their_way() {
 
 #[test]
 fn faults_know_a_joined_node_by_name() {
-    let mut cluster = Cluster::start(1, FAULTS);
+    let mut cluster = Cluster::start_joinable(FAULTS);
     let joined = cluster.add("");
     cluster.join(joined, 0);
     cluster.wait_until_serving(joined);

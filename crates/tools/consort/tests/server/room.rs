@@ -107,7 +107,7 @@ fn receiver_abandons_a_copy_instead_of_evicting() {
 
 /// The copy is admitted, and then the limit falls to `room_bytes` above the receiver's idle usage.
 fn assert_abandons(policy: &str, room_bytes: u64) {
-    let mut cluster = Cluster::start(1, "partitions = 1");
+    let mut cluster = Cluster::start_joinable("partitions = 1");
     let mut client = cluster.client(0);
     client.call_until_ok(&format!("CONFIG SET maxmemory-policy {policy}"));
     client.call_until_ok("NODE SETTING replication-factor 1");
@@ -139,7 +139,7 @@ fn assert_abandons(policy: &str, room_bytes: u64) {
 
 #[test]
 fn donor_of_many_groups_stays_below_its_limit() {
-    let mut cluster = Cluster::start(1, "partitions = 12");
+    let mut cluster = Cluster::start_joinable("partitions = 12");
     let mut client = cluster.client(0);
     client.call_until_ok("KEYSPACE CREATE l: STRATEGY leaderless");
     let value = "v".repeat(16_000);

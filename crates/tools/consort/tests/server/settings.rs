@@ -70,7 +70,7 @@ fn config_set_reaches_all_nodes_and_lasts_until_a_file_changes() {
 
 #[test]
 fn a_new_node_gets_the_founders_values_and_the_status_names_what_differs() {
-    let mut cluster = Cluster::start(1, &format!("{SETTINGS}\ndatabases = 32"));
+    let mut cluster = Cluster::start_joinable(&format!("{SETTINGS}\ndatabases = 32"));
     cluster.client(0).call_until_ok("SET k v");
     for settings in ["", "maxmemory = '100m'\nlimits.idle_timeout = '7s'"] {
         let joined = cluster.add(settings);

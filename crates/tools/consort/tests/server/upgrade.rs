@@ -53,7 +53,7 @@ fn finalization_waits_for_every_member_and_then_marks_every_folder() {
 
 #[test]
 fn new_cluster_and_joining_node_use_the_newest_version() {
-    let mut cluster = Cluster::start(1, "partitions = 1\nreplication_factor = 1");
+    let mut cluster = Cluster::start_joinable("partitions = 1\nreplication_factor = 1");
     let status = cluster.client(0).call("NODE UPGRADE STATUS");
     assert_eq!(field(&status, "state"), &bulk("finalized"));
     assert_eq!(field(&status, "active_version"), field(&status, "binary_version"));

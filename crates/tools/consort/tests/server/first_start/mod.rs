@@ -169,6 +169,36 @@ fn first_node_of_a_grown_cluster_waits_for_its_silent_peers_after_losing_its_dis
 }
 
 #[test]
+fn node_that_founds_by_itself_admits_others_only_once_it_lists_them() {
+    const DANGER: &str = "would found a second cluster";
+    let mut cluster = Cluster::start(1, SETTINGS);
+    let single = fs::read_to_string(&cluster.nodes[0].config).unwrap();
+    cluster.client(0).call_until_ok("SET key acknowledged");
+    let new = cluster.add(SETTINGS);
+    cluster.join(new, 0);
+    assert_waits(&cluster, new, DANGER);
+    assert_eq!(member_count(&cluster, 0), 1);
+
+    cluster.nodes[0].kill();
+    cluster.join(0, new);
+    assert_has_key(&mut cluster, new);
+    let is_warned = |cluster: &Cluster| {
+        format!("{:?}", cluster.client(0).call_until_success("CONSORT STATUS")).contains(DANGER)
+    };
+    assert!(!is_warned(&cluster));
+
+    // Release 0.5.0 let a cluster grow with this configuration.
+    cluster.nodes[0].kill();
+    fs::write(&cluster.nodes[0].config, single).unwrap();
+    start(&mut cluster, &[0]);
+    eventually("the warning", || is_warned(&cluster));
+
+    wipe(&mut cluster, &[0]);
+    cluster.join(0, new);
+    assert_waits(&cluster, 0, "waiting for the cluster to admit this node");
+}
+
+#[test]
 fn founders_that_are_all_empty_again_wait_for_another_init() {
     let mut cluster = Cluster::prepare(2, SETTINGS);
     found(&mut cluster);
