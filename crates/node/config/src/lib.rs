@@ -200,6 +200,8 @@ pub struct Config {
     /// The filter for the log on standard error: a level, or directives such as `info,consort=debug`.
     pub log: log::Filter,
     pub log_format: log::Format,
+    /// The fields whose values are the cluster's, and come from no source; see [`Config::inherit`].
+    pub inherited: BTreeSet<&'static str>,
 }
 
 impl Config {

@@ -1,6 +1,6 @@
 //! Merges the file, the environment and the flags into a configuration.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -74,13 +74,7 @@ const RENAMED: &[(&str, &str)] =
 
 /// Reads and validates a configuration, reporting all problems at once.
 pub fn load(sources: Sources<'_>) -> Result<Loaded, ConfigError> {
-    let mut draft = Draft {
-        config: defaults(),
-        listen_client: None,
-        listen_peer: None,
-        replication_factor: None,
-        node: None,
-    };
+    let mut draft = Draft::new(defaults());
     let (mut problems, mut warnings) = (Vec::new(), Vec::new());
     if let Some((name, text)) = sources.file {
         let mut found = Vec::new();
@@ -177,6 +171,7 @@ pub(super) fn defaults() -> Config {
         development: super::Development::default(),
         log: consort_process::log::Filter::default(),
         log_format: consort_process::log::Format::Text,
+        inherited: BTreeSet::new(),
     }
 }
 

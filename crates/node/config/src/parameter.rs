@@ -8,6 +8,7 @@ use std::time::Duration;
 use consort_parse::Invalid;
 use consort_process::stats::Counter;
 
+use crate::field::{Draft, Field, fields};
 use crate::runtime::Settings;
 use crate::tuning::{self, Tuning, integer_between, memory_value};
 use crate::{Config, MaxMemory, Redirect};
@@ -91,18 +92,42 @@ const PARAMETERS: &[Parameter] = &[
     row(&["tracking-table-max-keys"], count(|it| &it.tracked_keys, MAX)),
 ];
 
-/// The fields that clients can observe, but that only a restart changes. Nodes compare them.
-const COMPARED_FIELDS: &str = "databases disconnect_on_failover limits.request_bytes redis_mode select.profiles \
+/// The fields that clients can observe, but that only a restart changes.
+const RESTART_FIELDS: &str = "databases disconnect_on_failover limits.request_bytes redis_mode select.profiles \
     sentinel.name sentinel.port_offset tokens.retention";
 
+pub fn is_restart_field(name: &str) -> bool {
+    RESTART_FIELDS.split(' ').any(|field| field == name)
+}
+
+fn restart_fields() -> impl Iterator<Item = &'static Field> {
+    fields().filter(|field| is_restart_field(field.path))
+}
+
 impl Config {
-    /// The values with which the node starts: all parameters, and the fields that nodes compare.
+    /// The values with which the node starts: all parameters, and the restart fields as TOML.
     pub fn observable_values(&self) -> Values {
-        let fields =
-            crate::field::fields().filter(|it| COMPARED_FIELDS.split(' ').any(|name| name == it.path));
         let settings = Settings::new(self);
         let parameters = Parameter::all().map(|it| (it.name().into(), it.stored(&settings)));
-        parameters.chain(fields.map(|field| (field.path.into(), (field.get)(self)))).collect()
+        parameters.chain(restart_fields().map(|field| (field.path.into(), (field.get)(self)))).collect()
+    }
+
+    /// Gives each restart field that has its default the cluster's value, if `values` has a valid one.
+    ///
+    /// The result is not validated, because the parameters that go with those values arrive only with the
+    /// catalogue.
+    pub fn inherit(self, values: &Values) -> Config {
+        let (defaults, mut draft) = (crate::load::defaults(), Draft::new(self));
+        for field in restart_fields() {
+            // None of these fields accepts a character that TOML would escape.
+            if let Some(text) = values.get(field.path)
+                && (field.get)(&draft.config) == (field.get)(&defaults)
+                && (field.set)(&mut draft, text.trim_matches('"')).is_some()
+            {
+                draft.config.inherited.insert(field.path);
+            }
+        }
+        draft.config
     }
 }
 
@@ -269,12 +294,36 @@ mod tests {
     #[test]
     fn every_value_can_be_shown_parsed_and_applied_again() {
         let (defaults, settings) = (default_values(), Settings::default());
-        assert_eq!(defaults.len(), Parameter::all().count() + COMPARED_FIELDS.split(' ').count());
+        assert_eq!(defaults.len(), Parameter::all().count() + RESTART_FIELDS.split(' ').count());
         for parameter in Parameter::all() {
             let stored = &defaults[parameter.name()];
             assert_eq!(parameter.parse(&parameter.show(stored)), Ok(Some(stored.clone())));
             assert_eq!(parameter.apply(stored, &settings), Some(()));
             assert_eq!(parameter.stored(&settings), *stored);
         }
+    }
+
+    #[test]
+    fn every_restart_field_is_inherited_unless_it_is_set() {
+        let load = |flags: &[(&str, &str)]| {
+            let flags = Vec::from_iter(flags.iter().map(|(name, text)| (name.to_string(), text.to_string())));
+            crate::load(crate::Sources { flags: &flags, ..crate::Sources::default() }).unwrap().config
+        };
+        let cluster = load(&[
+            ("databases", "32"),
+            ("disconnect_on_failover", "yes"),
+            ("limits.request_bytes", "64M"),
+            ("redis_mode", "cluster"),
+            ("select.profiles", "1 consistency=session, 2 consistency=bounded:100 ack=semi-sync:1"),
+            ("sentinel.name", "jobs"),
+            ("sentinel.port_offset", "20000"),
+            ("tokens.retention", "90m"),
+        ]);
+        let values = cluster.observable_values();
+        let heir = load(&[]).inherit(&values);
+        assert_eq!(heir.inherited.len(), RESTART_FIELDS.split(' ').count());
+        assert_eq!(Config { inherited: Default::default(), ..heir }, cluster);
+        let own = load(&[("databases", "8")]).inherit(&values);
+        assert_eq!((own.databases, own.inherited.contains("databases")), (8, false));
     }
 }

@@ -131,9 +131,18 @@ The fields for those settings work together with the command. An unchanged file 
 | You remove the cluster's value from the last file that has it | The default applies again |
 | A node has a `maxmemory` of its own, or you change one that was not the cluster's | It applies to that node only, until the next `CONFIG SET maxmemory` |
 
-`consort ctl status` warns of each of these settings in which a node differs. It also compares `databases`, `redis_mode`,
-`disconnect_on_failover`, `select.profiles`, `sentinel.name`, `sentinel.port_offset`, `tokens.retention` and `limits.request_bytes`,
-which only a restart of each node changes.
+Only a restart changes `databases`, `redis_mode`, `disconnect_on_failover`, `select.profiles`, `sentinel.name`, `sentinel.port_offset`,
+`tokens.retention` and `limits.request_bytes`. A node that has the default of such a field, even if its file names that default, starts
+with the cluster's value and logs it. `consort config` shows only the node's own values.
+
+| If | Then |
+|---|---|
+| The cluster has no value yet | Each node uses its own. A value that all nodes have becomes the cluster's |
+| A node sets another value than the cluster | It uses its own. That becomes the cluster's once you have given it to all nodes |
+| You change or remove the cluster's value in a file, and restart that node | The new value, or the default, becomes the cluster's. Edit and restart the other nodes that set the field, and then restart those that do not |
+| The cluster's value is in no file any more, because those nodes have left | It stays. To remove it, first add it to one file and restart that node |
+
+`consort ctl status` warns of each setting of this section in which a node differs, and says if a restart is enough.
 
 SIGHUP applies `log` and `log_format`, and rereads secret and TLS files. Other changes of the file need a restart. `cluster` and `name`
 are fixed when the data folder is created, and `partitions` when the cluster is founded. `NODE SETTING` changes the replication.

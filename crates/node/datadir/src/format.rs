@@ -25,8 +25,8 @@ use crate::first_start::Formats;
 use crate::identity::{Identity, derived_id, replace_file};
 use crate::roster::{MemberList, Roster};
 use crate::{
-    Error, catalogue_checkpoint, folder_history, reshard, shard_folder, shard_marker, unclean_shutdown,
-    verdict,
+    Error, catalogue_checkpoint, folder_history, inherited, reshard, shard_folder, shard_marker,
+    unclean_shutdown, verdict,
 };
 
 /// `partitions` is the count in the founder's identity, which the configuration no longer changes.
@@ -99,6 +99,7 @@ pub fn bootstrap(config: &Config, roster: &Roster, formats: &Formats) -> Result<
     identity.save(&config.data)?;
     replace_file(&founding_path(config), text.as_bytes())?;
     roster.replace(founders)?;
+    inherited::store(&config.data, &Default::default())?;
     let held = (0..).map(PartitionId).zip(&founding.partitions);
     let held = held.filter(|(_, placed)| placed.includes(id)).map(|(partition, _)| partition);
     let held = held.chain([CATALOGUE]).map(|partition| (partition, HardState::default())).collect();

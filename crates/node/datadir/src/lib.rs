@@ -9,6 +9,7 @@ pub mod folder_history;
 pub mod format;
 pub mod identity;
 pub mod imports;
+pub mod inherited;
 pub mod line_file;
 pub mod permissions;
 pub mod rebuild;

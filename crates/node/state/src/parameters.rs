@@ -4,6 +4,9 @@
 //! changed by the operator, and is applied to the cluster once. An unchanged value never undoes `CONFIG SET`.
 //! Nor does a node that returns repeat a change that others made in its absence: it might undo a later one.
 //! While the cluster has no value, each node uses its own, and one on which all agree becomes the cluster's.
+//!
+//! The fields that only a restart changes are merged too, but reach a node only at its start, and only if it
+//! does not set them itself ([`inherited`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,7 +22,7 @@ use crate::users::passwords;
 #[derive(Debug)]
 pub struct NodeParameters {
     defaults: Values,
-    /// From the configuration.
+    /// From the configuration, with the fields that it has inherited.
     pub initial: Values,
     /// The cluster's values that the settings have received. Only a change replaces a local value.
     applied: Mutex<BTreeMap<String, ParameterValue>>,
@@ -37,7 +40,9 @@ impl NodeParameters {
 pub fn wanted(context: &Context, catalogue: &Catalogue) -> Parameters {
     let (NodeParameters { defaults, initial, .. }, accepted) =
         (&*context.parameters, context.config.password.accepted());
-    let changed = initial.iter().filter(|(name, text)| defaults.get(*name) != Some(*text));
+    let changed = initial.iter().filter(|(name, text)| {
+        defaults.get(*name) != Some(*text) && !context.config.inherited.contains(name.as_str())
+    });
     let mut file = Values::from_iter(changed.map(|(name, text)| (name.clone(), text.clone())));
     if !accepted.is_empty() {
         file.insert(passwords::PARAMETER.into(), passwords::to_rules(&accepted));
@@ -61,19 +66,23 @@ fn merge(catalogue: &Catalogue, me: NodeId, file: Values, defaults: &Values) -> 
     };
     let value_at = |node: &NodeId, name: &str| before.files.get(node)?.values.get(name);
     let others = || catalogue.members.keys().filter(|node| **node != me);
-    for name in Parameter::all().map(Parameter::name) {
+    for (name, default) in defaults {
+        let (name, is_restart_field) = (name.as_str(), parameter::is_restart_field(name));
         let (old, new, shared) = (value_at(&me, name), file.get(name), before.get(name));
         let is_unanimous = || others().all(|node| value_at(node, name) == new);
         let is_applied = match new {
             _ if old == new => false,
-            None => old == shared && others().all(|node| value_at(node, name) != old),
+            // Nodes that restart before the last file has lost a restart field must not inherit it.
+            None => old == shared && (is_restart_field || others().all(|node| value_at(node, name) != old)),
             Some(_) if earlier.is_none() => shared.is_none() && is_unanimous(),
-            // The limit of one machine may be wrong for the others.
-            Some(_) if name == MAXMEMORY => (old.is_some() && old == shared) || is_unanimous(),
+            // One machine's limit may be wrong for the others, and its field would reach them much later.
+            Some(_) if name == MAXMEMORY || is_restart_field => {
+                (old.is_some() && old == shared) || is_unanimous()
+            }
             Some(_) => true,
         };
         if is_applied {
-            set(name, new.unwrap_or(&defaults[name]));
+            set(name, new.unwrap_or(default));
         }
     }
     // Until a command sets the cluster's password, each node has its own.
@@ -94,6 +103,14 @@ fn merge(catalogue: &Catalogue, me: NodeId, file: Values, defaults: &Values) -> 
     after.files.retain(|node, _| catalogue.members.contains_key(node));
     after.files.insert(me, Configured { values: file, has_own_limit, set_by_others: BTreeSet::new() });
     after
+}
+
+/// The cluster's values of the restart fields, for the next start of `node`. Those in its own file are left
+/// out, so that removing one from there brings back the default.
+pub fn inherited(parameters: &Parameters, node: NodeId) -> Values {
+    let own = |name: &str| parameters.files.get(&node)?.values.get(name);
+    let values = parameters.values.iter().map(|(name, value)| (name.clone(), value.text.clone()));
+    values.filter(|(name, text)| parameter::is_restart_field(name) && own(name) != Some(text)).collect()
 }
 
 /// Applies the values of `parameters` that have changed since the last call.
@@ -139,8 +156,11 @@ pub fn differences(context: &Context, catalogue: &Catalogue) -> Vec<String> {
         };
         if let Some((theirs, place)) = other {
             let [own, theirs] = [&own, theirs].map(|text| parameter.map_or(text.clone(), |it| it.show(text)));
+            let is_unset = *initial == defaults[name] || context.config.inherited.contains(name.as_str());
             let remedy = if parameter.is_some() {
                 "CONFIG SET changes it on all nodes"
+            } else if is_unset && parameters.get(name).is_some() {
+                "restart this node"
             } else {
                 "configure all alike"
             };
@@ -209,6 +229,30 @@ mod tests {
         ] {
             cluster.start(node, file);
             assert_eq!(cluster.get("timeout"), Some(expected), "{node}: {file}");
+        }
+    }
+
+    #[test]
+    fn a_restart_field_follows_the_files_that_have_the_clusters_value() {
+        assert_eq!(Cluster::new(&["databases=32", "databases=32", ""]).get("databases"), None);
+        let mut cluster = Cluster::new(&["databases=32"; 3]);
+        for (node, file, shared, at_next_start) in [
+            (3, "databases=64", "64", None),
+            (1, "databases=64", "64", None),
+            (2, "", "64", Some("64")),
+            (2, "databases=8", "64", Some("64")),
+            (2, "", "64", Some("64")),
+            (1, "", "16", Some("16")),
+            (3, "", "16", Some("16")),
+            (1, "databases=8", "16", Some("16")),
+            (2, "databases=8", "16", Some("16")),
+            (3, "databases=8", "8", None),
+            (4, "databases=9", "8", Some("8")),
+        ] {
+            cluster.start(node, file);
+            assert_eq!(cluster.get("databases"), Some(shared), "{node}: {file}");
+            let values = inherited(&cluster.0.parameters, NodeId(node));
+            assert_eq!(values.get("databases").map(String::as_str), at_next_start, "{node}: {file}");
         }
     }
 

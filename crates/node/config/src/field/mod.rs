@@ -35,6 +35,12 @@ pub struct Draft {
     pub node: Option<String>,
 }
 
+impl Draft {
+    pub(super) fn new(config: Config) -> Draft {
+        Draft { config, listen_client: None, listen_peer: None, replication_factor: None, node: None }
+    }
+}
+
 pub(super) fn env_name(name: &str) -> String {
     format!("CONSORT_{}", name.replace('.', "_").to_ascii_uppercase())
 }

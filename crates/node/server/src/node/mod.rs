@@ -95,6 +95,7 @@ pub async fn run(
         opened = open => opened.map_err(Failure)?,
         () = &mut shutdown => return Ok(()),
     };
+    let config = startup::inherit(config);
     let clients = listeners::ClientListeners::open(&config).await.map_err(Failure)?;
     let peers = listeners::listen(&config.listen_peer, "listen.peer").await.map_err(Failure)?;
     let sentinel = match config.listen_sentinel() {

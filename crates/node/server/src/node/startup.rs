@@ -10,7 +10,8 @@ use consort_datadir::identity::{Identity, StartFlags};
 use consort_datadir::recovery::RecoveryFile;
 use consort_datadir::roster::Roster;
 use consort_datadir::{
-    DataFolder, Error, damage, format, rebuild, removal, reshard, shard_marker, unclean_shutdown, verdict,
+    DataFolder, Error, damage, format, inherited, rebuild, removal, reshard, shard_marker, unclean_shutdown,
+    verdict,
 };
 use consort_storage::FolderLock;
 use consort_types::NodeId;
@@ -116,6 +117,19 @@ pub async fn open(config: &Config, start: StartFlags, waiting: &Waiting) -> Resu
     let losses = unclean_shutdown::record_start(folder)?;
     let checkpoint = CatalogueCheckpoint::open(folder)?;
     Ok(DataFolder { identity, roster, founding, losses, checkpoint, recovery, pending_rebuild, lock })
+}
+
+/// Completes the configuration from the open data folder. The running node repairs a damaged file.
+pub fn inherit(config: Config) -> Config {
+    let values = inherited::load(&config.data).unwrap_or_else(|reason| {
+        tracing::warn!(reason = reason.to_string(), "starting without the cluster's settings");
+        Default::default()
+    });
+    let config = config.inherit(&values);
+    for name in &config.inherited {
+        tracing::info!(setting = *name, value = values[*name].trim_matches('"'), "using the cluster's value");
+    }
+    config
 }
 
 async fn replace_outdated(config: &Config, roster: &Roster, found: Identity, waiting: &Waiting) -> Identity {

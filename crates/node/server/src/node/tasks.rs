@@ -9,9 +9,10 @@ use consort_cluster::catalogue::{Catalogue, Change, Record, read_epoch};
 use consort_cluster::contract::Input;
 use consort_cluster::model::request::{Call, Reply};
 use consort_data::Eviction;
+use consort_datadir::inherited;
 use consort_resp::Value;
 use consort_state::cluster_view::sentinel;
-use consort_state::{Shared, or_fail};
+use consort_state::{Shared, or_fail, parameters};
 use consort_types::CATALOGUE;
 use tokio::task::LocalSet;
 
@@ -25,6 +26,8 @@ use crate::worker::inbox::Delivery;
 const INTRODUCE_INTERVAL: Duration = Duration::from_millis(500);
 const CATALOGUE_RETRY_DELAY: Duration = Duration::from_millis(20);
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(1);
+/// Short, because a rolling restart may stop this node right after the change.
+const INHERIT_INTERVAL: Duration = Duration::from_millis(100);
 /// How long clients may cache keys whose changes this node cannot observe.
 const TRACKING_SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Disk space returns within three of these: the interval of the deletion, one to see that the writes have
@@ -55,6 +58,7 @@ pub fn spawn(worker: &Rc<Worker>, local: &LocalSet) {
     local.spawn_local(or_fail(node.clone(), passwords::keep_published(worker.clone())));
     local.spawn_local(or_fail(node.clone(), flush_roster(node.clone())));
     local.spawn_local(or_fail(node.clone(), flush_checkpoint_periodically(node.clone())));
+    local.spawn_local(or_fail(node.clone(), store_inherited(node.clone())));
     local.spawn_local(or_fail(node.clone(), sweep_tracking(worker.clone())));
     local.spawn_local(or_fail(node.clone(), report_subscribers(worker.clone())));
     local.spawn_local(or_fail(node.clone(), announce_master(worker.clone())));
@@ -147,6 +151,27 @@ async fn flush_checkpoint_periodically(node: Arc<Shared>) {
             // The next start may have to wait for the catalogue.
             tracing::warn!(reason, "cannot write the catalogue checkpoint");
         }
+    }
+}
+
+/// Keeps the [`inherited`] values for the next start in step with the catalogue.
+async fn store_inherited(node: Arc<Shared>) {
+    let (mut stored_epoch, mut was_failing) = (0, false);
+    loop {
+        tokio::time::sleep(if was_failing { CHECKPOINT_INTERVAL } else { INHERIT_INTERVAL }).await;
+        let Some(catalogue) = node.own_catalogue().filter(|it| it.epoch != stored_epoch) else { continue };
+        let values =
+            parameters::inherited(&parameters::wanted(&node.context, &catalogue), node.identity.node());
+        let data = node.context.config.data.clone();
+        let stored =
+            tokio::task::spawn_blocking(move || inherited::store(&data, &values).map_err(String::from));
+        let failure = stored.await.ok().and_then(Result::err);
+        if failure.is_none() {
+            stored_epoch = catalogue.epoch;
+        } else if !was_failing {
+            tracing::warn!(reason = failure, "cannot save the cluster's settings; will retry");
+        }
+        was_failing = failure.is_some();
     }
 }
 

@@ -1,10 +1,13 @@
 //! A member's side of a join or a rebuild: admits the node through the catalogue.
 
+use consort_cluster::Version;
 use consort_cluster::catalogue::{Catalogue, Change, Member, MemberState, generation};
 use consort_cluster::model::refusal::Refusal;
 use consort_config::Address;
+use consort_datadir::identity::derived_id;
 use consort_datadir::roster::MemberList;
 use consort_datadir::version::check_binary;
+use consort_state::parameters;
 use consort_tls::Stream;
 use consort_types::NodeId;
 
@@ -40,6 +43,15 @@ pub async fn admit(worker: &Worker, stream: &mut Stream, request: JoinRequest) {
             .map_err(|error| Refusal::Uncoded(error.into()))?;
         if node.recovery.is_unfinished(catalogue) {
             return Err(Refusal::try_again("a forced recovery is not finished"));
+        }
+        // The founders' values become the cluster's only if all members have them, which this node may not.
+        let is_unrecorded = |(other, member): (&NodeId, &Member)| {
+            *other == derived_id(&node.identity.cluster, &member.name)
+                && !catalogue.parameters.files.contains_key(other)
+                && is_reachable(*other)
+        };
+        if catalogue.version >= Version::V6 && catalogue.members.iter().any(is_unrecorded) {
+            return Err(Refusal::try_again("a founder has not recorded its settings yet"));
         }
         let former = catalogue.member_named(&request.name).map(|(former, _)| former);
         // A member may still be replaced: the danger then exists already, and the status names it.
@@ -103,6 +115,7 @@ pub async fn admit(worker: &Worker, stream: &mut Stream, request: JoinRequest) {
         layout: node.identity.founding_params(),
         members: MemberList::from_catalogue(&catalogue),
         version: catalogue.version.max(node.version.get()),
+        inherited: parameters::inherited(&catalogue.parameters, id),
     });
     let joined = joined.map_err(|error| error.to_string());
     // A waiting node repeats its request for as long as it is refused, and logs the reason itself.

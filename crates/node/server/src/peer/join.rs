@@ -100,7 +100,7 @@ pub fn finish(
     config: &Config,
     roster: &Roster,
     mut identity: Identity,
-    Joined { layout, members, version }: Joined,
+    Joined { layout, members, version, inherited }: Joined,
 ) -> Result<Identity, String> {
     identity = identity.with_cluster_version(version);
     identity.partitions = layout.partitions;
@@ -109,6 +109,7 @@ pub fn finish(
     identity.save(&config.data)?;
     Identity::remove_pending(&config.data);
     roster.replace(members)?;
+    consort_datadir::inherited::store(&config.data, &inherited)?;
     let id = format!("{:016x}", identity.node);
     tracing::info!(node = config.node, id, "joined the cluster");
     finish_format(config, identity, vec![(CATALOGUE, HardState::default().after_drop())])

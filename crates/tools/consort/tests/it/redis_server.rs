@@ -242,7 +242,7 @@ fn an_empty_requirepass_removes_the_password() {
 fn the_page_leads_to_three_nodes_that_outlive_the_first() {
     let (site, peer_port) = (Site::new(), free_ports(1)[0].to_string());
     let settings = format!("port {}\nrequirepass pw\nappendonly yes", site.1);
-    site.write("redis.conf", format!("{settings}\nmaxmemory 64mb\ntimeout 900"));
+    site.write("redis.conf", format!("{settings}\nmaxmemory 64mb\ntimeout 900\ndatabases 32"));
     site.write("appendonly.aof", request("SET k outdated"));
     let alone = site.start("redis.conf");
     assert_eq!(site.call("AUTH pw; SET k v"), Value::OK);
@@ -293,9 +293,9 @@ fn the_page_leads_to_three_nodes_that_outlive_the_first() {
     assert!(is_error(&client.call("GET k"), "NOAUTH"));
     ["AUTH pw", "SET later 1"].iter().for_each(|command| client.call_until_ok(command));
     assert_eq!(client.call_until_success("GET k"), bulk("v"));
-    let limits = ["maxmemory", "67108864", "timeout", "900"].map(bulk);
+    let limits = ["databases", "32", "maxmemory", "67108864", "timeout", "900"].map(bulk);
     assert_eq!(
-        elements(&client.call("CONFIG GET maxmemory timeout")),
+        elements(&client.call("CONFIG GET databases maxmemory timeout")),
         limits,
         "a new node gets the settings"
     );

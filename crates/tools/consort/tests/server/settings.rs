@@ -1,5 +1,7 @@
 //! Settings belong to the cluster.
 
+use std::fs;
+
 use consort_resp::Value;
 
 use crate::support::client::{elements, field, is_error, text_of};
@@ -72,20 +74,22 @@ fn config_set_reaches_all_nodes_and_lasts_until_a_file_changes() {
 fn a_new_node_gets_the_founders_values_and_the_status_names_what_differs() {
     let mut cluster = Cluster::start_joinable(&format!("{SETTINGS}\ndatabases = 32"));
     cluster.client(0).call_until_ok("SET k v");
-    for settings in ["", "maxmemory = '100m'\nlimits.idle_timeout = '7s'"] {
+    for settings in ["", "maxmemory = '100m'\nlimits.idle_timeout = '7s'\ndatabases = 8"] {
         let joined = cluster.add(settings);
         cluster.join(joined, 0);
         cluster.wait_until_serving(joined);
     }
     assert_eq!(values(&cluster, "timeout"), ["100"; 3]);
     assert_eq!(values(&cluster, "maxmemory"), ["209715200", "209715200", "100000000"]);
+    assert_eq!(values(&cluster, "databases"), ["32", "32", "8"]);
+    cluster.client(1).call_until_ok("SELECT 31");
     cluster.client(2).call_until_ok("CONFIG SET timeout 50 LOCAL");
     assert_eq!(values(&cluster, "timeout"), ["100", "100", "50"]);
     let named = warnings(&cluster, 2).concat();
     for expected in [
         "maxmemory is 100000000 here, but 209715200 in the cluster",
         "timeout is 50 here, but 100 in the cluster",
-        "databases is 16 here, but 32 on node n0",
+        "databases is 8 here, but 32 in the cluster; configure all alike",
     ] {
         assert!(named.contains(expected), "{named}");
     }
@@ -97,6 +101,57 @@ fn a_new_node_gets_the_founders_values_and_the_status_names_what_differs() {
     // No machine has this much.
     client.call_until_ok("CONFIG SET maxmemory 1000tb");
     assert_eq!(values(&cluster, "maxmemory")[2], "100000000");
+}
+
+#[test]
+fn a_node_inherits_restart_fields_at_each_start_until_they_leave_the_files() {
+    let mut cluster = Cluster::start(3, "partitions = 1\nredis_mode = 'cluster'\ndatabases = 32");
+    let restart = |cluster: &mut Cluster, node: usize| {
+        cluster.nodes[node].kill();
+        cluster.nodes[node].start(&[]);
+        cluster.wait_until_serving(node);
+    };
+    let stored = |cluster: &Cluster, node: usize| {
+        fs::read_to_string(cluster.nodes[node].data().join("inherited.toml")).unwrap_or_default()
+    };
+    let heir = cluster.add("");
+    cluster.join(heir, 0);
+    cluster.wait_until_serving(heir);
+    assert_eq!(values(&cluster, "databases"), ["32"; 4]);
+    restart(&mut cluster, heir);
+    assert_eq!(values(&cluster, "databases"), ["32"; 4]);
+    cluster.nodes[heir].kill();
+    fs::remove_dir_all(cluster.nodes[heir].data()).unwrap();
+    cluster.nodes[heir].start(&[]);
+    cluster.wait_until_serving(heir);
+    assert_eq!(values(&cluster, "databases"), ["32"; 4]);
+
+    for (before, line, after) in [("32", "databases = 64", "64"), ("64", "", "16")] {
+        for node in 0..3 {
+            cluster.nodes[node].reconfigure(&format!("databases = {before}"), line);
+            restart(&mut cluster, node);
+        }
+        let advice = format!("databases is {before} here, but {after} in the cluster; restart this node");
+        eventually("the advice", || warnings(&cluster, heir).concat().contains(&advice));
+        eventually("the stored value", || stored(&cluster, heir).contains(after));
+        restart(&mut cluster, heir);
+        assert_eq!(values(&cluster, "databases"), [after; 4]);
+        eventually("no outdated value", || (0..3).all(|node| !stored(&cluster, node).contains("64")));
+    }
+    assert_eq!(values(&cluster, "cluster-enabled"), ["yes"; 4]);
+}
+
+#[test]
+fn a_node_that_joins_before_an_upgrade_is_finalized_inherits_nothing_and_is_named() {
+    let mut cluster = start_unfinalized(2, "partitions = 1\ndatabases = 32");
+    let joined = cluster.add("");
+    cluster.join(joined, 0);
+    cluster.wait_until_serving(joined);
+    assert_eq!(values(&cluster, "databases"), ["32", "32", "16"]);
+    cluster.client(0).call_until_success("NODE UPGRADE FINALIZE");
+    eventually("the difference", || {
+        warnings(&cluster, joined).concat().contains("databases is 16 here, but 32 on node n")
+    });
 }
 
 #[test]

@@ -40,6 +40,7 @@ use bytes::{BufMut, BytesMut};
 use consort_cluster::Version;
 use consort_cluster::catalogue::generation;
 use consort_cluster::folder_history::{Position, Record, Report};
+use consort_config::parameter::Values;
 use consort_config::tls::{Mode, Port};
 use consort_config::{Address, Config, Secret};
 use consort_datadir::first_start::{Stage, Status};
@@ -136,6 +137,9 @@ pub struct Joined {
     /// travels in the frame header, as the oldest version that the sender speaks.
     #[serde(skip)]
     pub version: Version,
+    /// What the node [inherits](consort_datadir::inherited). It travels in a frame of its own.
+    #[serde(skip)]
+    pub inherited: Values,
 }
 
 #[derive(Debug)]
@@ -182,6 +186,8 @@ pub(super) enum Frame {
     EncryptingChallenge {
         nonce: [u8; 32],
     },
+    /// Follows `Joined` from cluster version 6.
+    Inherited(Values),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -444,7 +450,11 @@ async fn challenge_dialer<'a>(
 
 pub async fn join(stream: &mut Stream, request: JoinRequest, secret: &Secret) -> Result<Joined, Rejection> {
     match send_request(stream, request, secret).await? {
-        Frame::Joined(joined) => Ok(*joined),
+        Frame::Joined(joined) if joined.version < Version::V6 => Ok(*joined),
+        Frame::Joined(joined) => match read(stream).await? {
+            Frame::Inherited(inherited) => Ok(Joined { inherited, ..*joined }),
+            other => Err(unexpected(other)),
+        },
         other => Err(unexpected(other)),
     }
 }
@@ -574,7 +584,12 @@ async fn accept_join(
 
 pub async fn answer_join(stream: &mut Stream, answer: Result<Joined, String>) -> Result<(), Rejection> {
     match answer {
-        Ok(joined) => write(stream, &Frame::Joined(Box::new(joined))).await,
+        Ok(joined) if joined.version < Version::V6 => write(stream, &Frame::Joined(Box::new(joined))).await,
+        Ok(joined) => {
+            let inherited = Frame::Inherited(joined.inherited.clone());
+            write(stream, &Frame::Joined(Box::new(joined))).await?;
+            write(stream, &inherited).await
+        }
         Err(reason) => {
             refuse(stream, Refusal::from(reason), Vec::new()).await;
             Ok(())

@@ -248,7 +248,9 @@ async fn joining_requires_the_secret_and_the_cluster_name() {
         };
         assert_eq!(*asked, request);
         let members = node.roster.content();
-        let joined = Joined { layout: node.identity.founding_params(), members, version: Version::NEWEST };
+        let inherited = Values::from([("databases".into(), "32".into())]);
+        let joined =
+            Joined { layout: node.identity.founding_params(), members, version: Version::NEWEST, inherited };
         answer_join(&mut acceptor, Ok(joined.clone())).await.unwrap();
         joined
     };
@@ -354,6 +356,7 @@ async fn joining_node_refuses_a_member_that_proves_nothing() {
         layout: other.identity.founding_params(),
         members: other.roster.content(),
         version: Version::OLDEST,
+        inherited: Values::new(),
     };
     let challenge = Frame::Challenge { nonce: [1; 32] };
     for (behaviour, expected) in
