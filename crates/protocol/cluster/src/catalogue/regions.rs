@@ -31,15 +31,24 @@ impl Catalogue {
         by_region
     }
 
-    /// Names the members that have no region although others have one.
+    /// Names the members that have no region although others have one, and regions that look mistyped.
     pub fn region_warnings(&self) -> impl Iterator<Item = String> {
         let is_needed = self.members.keys().any(|node| self.region_of(*node).is_some());
         let lacking =
             self.members.iter().filter(move |(node, _)| is_needed && self.region_of(**node).is_none());
-        lacking.map(|(_, member)| {
+        let lacking = lacking.map(|(_, member)| {
             let name = Escaped(member.name.as_bytes());
             format!("node {name} has no region, so it counts for no site: restart it with the setting region")
-        })
+        });
+        let regions = Vec::from_iter(self.nodes_by_region().into_keys());
+        let twins = regions.iter().enumerate().filter_map(|(index, region)| {
+            let twin = regions[..index].iter().find(|other| other.eq_ignore_ascii_case(region))?;
+            Some(format!(
+                "the regions {twin} and {region} differ only in letter case, but count as two sites: restart \
+                 their nodes with one spelling"
+            ))
+        });
+        lacking.chain(Vec::from_iter(twins))
     }
 
     /// For each group of a keyspace, whether no other nodes than these hold it.

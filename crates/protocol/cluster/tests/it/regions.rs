@@ -213,6 +213,12 @@ fn node_without_a_region_takes_no_vote_from_the_other_site_and_is_named() {
 }
 
 #[test]
+fn regions_that_differ_only_in_letter_case_are_named() {
+    let warnings = Vec::from_iter(founded(&["east", "west", "West", "west"], 1).region_warnings());
+    assert!(matches!(&warnings[..], [only] if only.starts_with("the regions West and west")), "{warnings:?}");
+}
+
+#[test]
 fn site_without_copies_protects_nothing() {
     let mut catalogue = founded(&["east", "east", "east", "west"], 2);
     let mut place = |partition: usize, nodes: [u64; 3]| {

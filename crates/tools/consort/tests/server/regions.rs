@@ -56,6 +56,14 @@ fn distant_member_gives_up_its_leaderships_and_answers_bounded_reads() {
 }
 
 #[test]
+fn status_names_regions_that_differ_only_in_letter_case() {
+    let cluster = start(["east", "West", "west"], "");
+    let status = cluster.client(0).call("CONSORT STATUS");
+    let warnings: String = elements(field(&status, "warnings")).iter().map(text_of).collect();
+    assert!(warnings.contains("the regions West and west differ only in letter case"), "{warnings}");
+}
+
+#[test]
 fn raised_ack_regions_promises_nothing_until_the_earlier_writes_are_in_both_regions() {
     let mut cluster = start(["eu", "eu", "us"], "");
     let mut client = cluster.client(0);
