@@ -38,11 +38,6 @@ pub fn held_bytes() -> usize {
     HELD_BYTES.get()
 }
 
-/// For held replies that move to another thread. Returns the former size.
-pub fn replace_held_bytes(bytes: usize) -> usize {
-    HELD_BYTES.replace(bytes)
-}
-
 #[inline]
 pub(crate) fn max_reply_bytes() -> usize {
     MAX_REPLY_BYTES.get()
@@ -73,7 +68,7 @@ pub fn admit(reply: &mut Value, has_mutation: bool) {
     BUILT_BYTES.set(BUILT_BYTES.get().saturating_add(bytes));
 }
 
-/// A reply that waits in a replica, as for a commit. It counts on [its thread](replace_held_bytes).
+/// A reply that waits in a replica, as for a commit. It counts on [its thread](held_bytes).
 #[derive(Debug)]
 pub struct HeldReply {
     value: Value,

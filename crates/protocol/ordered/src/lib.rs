@@ -447,11 +447,6 @@ impl Replica {
         self.raft.set_deferral(writes, shipments);
     }
 
-    /// `None` for an entry that is not in memory.
-    pub fn unapplied_entries(&self) -> impl Iterator<Item = Option<&consort_types::Entry>> {
-        (self.state.applied() + 1..=self.raft.last_index()).map(|index| self.raft.entry_at(index))
-    }
-
     pub fn shipping_backlog(&self) -> raft::Backlog {
         self.raft.shipping_backlog()
     }

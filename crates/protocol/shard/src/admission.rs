@@ -219,7 +219,6 @@ impl Shard {
     pub(super) fn admit(&mut self, request: Request, now: Now) {
         let traced = (request.partition, &request.call, request.options.as_deref());
         self.tracer.on_arrival(requester_of(&request), traced, now.time);
-        self.note_if_long(requester_of(&request), (&request.call, request.options.as_deref()), now.time);
         let (bytes, admission) = (size_of_call(request.partition, &request.call), &mut self.admission);
         // A run of reads for a merged group skips the gate. If the run fails, its reads are sent again one by
         // one, and the slow run must not have closed the gate to them.
@@ -310,7 +309,6 @@ impl Shard {
     #[inline]
     pub(super) fn admit_forward(&mut self, partition: PartitionId, work: Work, now: Now) {
         self.tracer.on_arrival(work.requester, (partition, &work.call, Some(&work.options)), now.time);
-        self.note_if_long(work.requester, (&work.call, Some(&work.options)), now.time);
         let (bytes, connection, deadline) =
             (size_of_call(partition, &work.call), work.connection, work.deadline);
         if self.admission.may_run(connection, bytes) {
@@ -393,7 +391,6 @@ impl Shard {
             self.refuse_late(task, now.time);
         }
         self.keep_waiting(now.time);
-        self.long_requests.forget_lost(now.time);
         self.admission.gate.review(now.time);
         self.continue_admission(now);
     }

@@ -26,7 +26,6 @@ mod hints;
 mod inspect;
 mod keyspace_move;
 mod lag;
-mod lending;
 mod limits;
 pub mod lost_writes;
 mod memory;
@@ -95,7 +94,6 @@ pub struct Shard {
     clocks: Clocks,
     peers: Peers,
     admission: admission::Admission,
-    long_requests: lending::LongRequests,
     tracer: traces::Tracer,
     router: Router,
     forwards: Forwards,
@@ -158,7 +156,6 @@ impl Shard {
             parted: parted::PartedPipelines::default(),
             group_commit: GroupCommit::new(&options),
             admission: admission::Admission::new(&options),
-            long_requests: Default::default(),
             tracer: traces::Tracer::new(options.incarnation ^ u64::from(options.shard_index)),
             options,
             placement: placement.clone(),

@@ -276,7 +276,6 @@ impl Shard {
             return;
         }
         if let Requester::Remote { node, incarnation, sequence, generation, .. } = work.requester {
-            self.long_requests.remove(work.requester);
             self.peers.record_bounce(node, incarnation, sequence, partition, generation, work.connection);
             return forward::answer_not_leader(node, incarnation, sequence, leader, &mut self.outbox);
         }
@@ -446,7 +445,6 @@ impl Shard {
         self.tracer.on_answers(&answers);
         for (requester, reply) in answers.drain(..) {
             self.parted.on_returned(requester, now.time);
-            self.long_requests.remove(requester);
             match requester {
                 Requester::Internal => {}
                 Requester::Local { id, position_group } => {

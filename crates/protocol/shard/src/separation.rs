@@ -64,7 +64,7 @@ impl Separated {
 
 impl Shard {
     /// The memory of a key at the local replica, which may be stale. `None` if there is no replica.
-    pub(super) fn key_bytes(&self, partition: PartitionId, key: &[u8]) -> Option<usize> {
+    fn key_bytes(&self, partition: PartitionId, key: &[u8]) -> Option<usize> {
         let bytes = match self.replicas.get(partition)? {
             Replica::Ordered(replica) => replica.table().memory_bytes(key),
             Replica::Merged(replica) if replica.is_serving() => replica.causal()?.table().memory_bytes(key),

@@ -27,7 +27,7 @@ const MAX_TRACES: usize = 8192;
 const FORGET_AFTER: Duration = Duration::from_secs(10);
 
 /// The forwarding node, if any, and its number for the request.
-pub(super) type Id = (Option<NodeId>, u64);
+type Id = (Option<NodeId>, u64);
 
 #[derive(Debug)]
 struct Open {
@@ -53,7 +53,7 @@ pub(super) struct Tracer {
 }
 
 #[inline]
-pub(super) fn id_of(requester: &Requester) -> Option<Id> {
+fn id_of(requester: &Requester) -> Option<Id> {
     match *requester {
         Requester::Local { id, .. } => Some((None, id.0)),
         Requester::Remote { node, sequence, .. } => Some((Some(node), sequence)),

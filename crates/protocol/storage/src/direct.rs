@@ -18,8 +18,7 @@ const BLOCK: usize = crate::log::BLOCK_BYTES as usize;
 #[derive(Debug)]
 pub struct DirectWriter {
     context: libc::c_ulong,
-    events: [OwnedFd; 2],
-    signals_second: bool,
+    event: OwnedFd,
     /// Id and direct-I/O descriptor of the most recently written segment.
     file: Option<(u32, fs::File)>,
     /// The bytes submitted to the kernel, starting at the first block-aligned address.
@@ -82,21 +81,14 @@ impl DirectWriter {
     /// write would block.
     pub fn new(file: &impl File) -> io::Result<DirectWriter> {
         file.open_direct()?;
-        let events = [new_eventfd()?, new_eventfd()?];
+        let event = new_eventfd()?;
         let mut context: libc::c_ulong = 0;
         // SAFETY: the pointer is valid for the one integer that the kernel writes.
         check(unsafe { libc::syscall(libc::SYS_io_setup, 1, &raw mut context) })?;
-        let mut writer = DirectWriter {
-            context,
-            events,
-            signals_second: false,
-            file: None,
-            buffer: Vec::new(),
-            in_flight_bytes: 0,
-        };
+        let mut writer = DirectWriter { context, event, file: None, buffer: Vec::new(), in_flight_bytes: 0 };
         writer.probe(file)?;
         // Replace the eventfd so that callers do not see the probe's completion.
-        writer.events[0] = new_eventfd()?;
+        writer.event = new_eventfd()?;
         Ok(writer)
     }
 
@@ -114,13 +106,8 @@ impl DirectWriter {
     }
 
     /// Signalled whenever a write completes. It does not need to be read.
-    pub fn event(&self, is_second: bool) -> io::Result<OwnedFd> {
-        self.events[usize::from(is_second)].try_clone()
-    }
-
-    /// Chooses the event of later writes, so that another thread can await them.
-    pub fn signal_second(&mut self, is_second: bool) {
-        self.signals_second = is_second;
+    pub fn event(&self) -> io::Result<OwnedFd> {
+        self.event.try_clone()
     }
 
     /// Closes the most recently written segment, whose space cannot be freed while it is open.
@@ -159,7 +146,7 @@ impl DirectWriter {
             bytes: bytes.len() as u64,
             offset: *offset as i64,
             options: FLAG_RESFD,
-            event: self.events[usize::from(self.signals_second)].as_raw_fd() as u32,
+            event: self.event.as_raw_fd() as u32,
             ..Iocb::default()
         };
         let mut list = [&raw mut control];
@@ -241,7 +228,6 @@ mod tests {
             let (segment, file) = if round < 10 { (1, &first) } else { (2, &second) };
             let (offset, length) = (u64::from(round % 8) * BLOCK as u64, usize::from(round % 3 + 1) * BLOCK);
             let bytes = vec![round; length];
-            writer.signal_second(round % 3 == 0);
             writer.submit(&PreparedWrite { segment, file: file.clone(), offset, bytes }).unwrap();
             wait_for(&writer);
             assert!(writer.is_done(false).unwrap(), "completion was signalled");
@@ -252,7 +238,7 @@ mod tests {
     }
 
     fn wait_for(writer: &DirectWriter) {
-        let event = writer.event(writer.signals_second).unwrap();
+        let event = writer.event().unwrap();
         let mut ready = libc::pollfd { fd: event.as_raw_fd(), events: libc::POLLIN, revents: 0 };
         // SAFETY: the pointer refers to one `pollfd`, matching the count.
         #[allow(unsafe_code)]

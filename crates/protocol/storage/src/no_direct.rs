@@ -16,15 +16,13 @@ impl DirectWriter {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    pub fn event(&self, _is_second: bool) -> io::Result<OwnedFd> {
+    pub fn event(&self) -> io::Result<OwnedFd> {
         match *self {}
     }
 
     pub fn close_segment(&mut self) {
         match *self {}
     }
-
-    pub fn signal_second(&mut self, _is_second: bool) {}
 
     pub fn submit(&mut self, _write: &PreparedWrite<impl File>) -> io::Result<()> {
         match *self {}

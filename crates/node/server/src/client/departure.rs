@@ -4,7 +4,6 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use consort_types::PartitionId;
 use tokio::time::{Sleep, sleep};
 
 use crate::client::host::Dispatch;
@@ -57,13 +56,8 @@ impl Departure {
             return None;
         }
         let spread = (number / STAGGER_PERIODS) as usize;
-        let to = match dispatch.usual_group() {
-            Some(group) => balance.better_worker(worker.index, Some(worker.owner(group)), spread),
-            None => {
-                let home = worker.owner(PartitionId(self.client as u32 % worker.partition_count().max(1)));
-                balance.better_for_several(worker.index, home, spread)
-            }
-        }?;
+        let owner = dispatch.usual_group().map(|group| worker.owner(group));
+        let to = balance.better_worker(worker.index, owner, spread)?;
         self.next_period = period + REST_PERIODS;
         Some(to)
     }

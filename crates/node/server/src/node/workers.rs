@@ -89,8 +89,7 @@ impl Workers {
         let watch =
             watchdog::watch(self.node.clone(), bus.clone(), raft_options(&self.node), self.clocks.clone());
         async move {
-            let has_peers = || bus.context().cluster.state().nodes.len() > 1;
-            tokio::join!(watch, bus.balance.measure(has_peers));
+            tokio::join!(watch, bus.balance.measure());
         }
     }
 
@@ -194,7 +193,7 @@ fn run_worker(
     let worker = Worker::new(index, node.clone(), bus, shard, log.clone(), start_connection);
     worker.bind_to_thread();
     worker.supervise_scripts(consort_admin::command::in_script::run);
-    local.spawn_local(or_fail(node.clone(), worker.clone().watch_log(index, log)));
+    local.spawn_local(or_fail(node.clone(), worker.clone().watch_log(log)));
     local.spawn_local(or_fail(node.clone(), worker.clone().defragment()));
     local.spawn_local(or_fail(node.clone(), worker.clone().follow_keepalive()));
     if index == 0 {

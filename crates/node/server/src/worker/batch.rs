@@ -36,7 +36,7 @@ use crate::worker::log_writer::LogHandle;
 use crate::worker::replies::SendReplies;
 
 /// The minimum interval between updates of the cluster view, unless roles change.
-pub(super) const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A burst of messages for subscribers must not enlarge the inbox for good.
 const RETAINED_DELIVERIES: usize = 4096;
@@ -50,8 +50,8 @@ impl Engine {
         !self.inputs.is_empty()
     }
 
-    pub(super) fn wake_at(&self) -> Time {
-        let is_due = !self.inputs.is_empty() || !self.outputs.is_empty() || self.shard.has_turns();
+    fn wake_at(&self) -> Time {
+        let is_due = !self.inputs.is_empty() || self.shard.has_turns();
         if is_due { Time(0) } else { self.shard.wake_at() }
     }
 }
@@ -96,18 +96,16 @@ impl Worker {
         }
     }
 
-    /// Forwards completions of the kernel's log writes to the inbox of its `worker`.
-    pub async fn watch_log(self: Rc<Self>, worker: usize, log: LogHandle) {
-        let event = log.completion_fd(worker != self.index).and_then(|event| event.map(readable).transpose());
+    /// Forwards completions of the kernel's log writes to the inbox.
+    pub async fn watch_log(self: Rc<Self>, log: LogHandle) {
+        let event = log.completion_fd().and_then(|event| event.map(readable).transpose());
         let event =
             event.unwrap_or_else(|error| panic!("cannot wait for the log's completion event: {error}"));
         let Some(event) = event else { return };
         while let Ok(mut ready) = event.readable().await {
             ready.clear_ready();
-            match log.take_written().map(|number| Input::Persisted { number }) {
-                Some(input) if worker == self.index => self.inbox.push(Delivery::Input(input)),
-                Some(input) => self.pass_on(worker, input),
-                None => {}
+            if let Some(number) = log.take_written() {
+                self.inbox.push(Delivery::Input(Input::Persisted { number }));
             }
         }
     }
@@ -116,9 +114,10 @@ impl Worker {
     fn batch(self: &Rc<Self>) -> Time {
         let counts = allocator::defer_counts();
         let engine = &mut **self.engine.borrow_mut();
-        let others_due_at = if self.bus.inboxes.len() > 1 { self.serve_others(&counts) } else { Time::NEVER };
         {
             let state = &mut *self.state.borrow_mut();
+            // The other workers begin before this one's batch, which may be long.
+            self.flush_to_workers(state);
             self.inbox.take(&mut state.deliveries);
             self.queues_in_inbox.set(false);
             self.take_deliveries(engine, state);
@@ -137,7 +136,7 @@ impl Worker {
             self.bus.handed_over[self.index].store(engine.shard.leads_none(), Ordering::Release);
         }
         let next_publish = if engine.dirty { engine.published + PUBLISH_INTERVAL } else { Time::NEVER };
-        self.lend_timer(engine, time).min(next_publish).min(others_due_at)
+        engine.wake_at().min(next_publish)
     }
 
     #[inline]
@@ -150,8 +149,7 @@ impl Worker {
         }
     }
 
-    #[inline(always)]
-    pub(super) fn take_deliveries(self: &Rc<Self>, engine: &mut Engine, state: &mut State) {
+    fn take_deliveries(self: &Rc<Self>, engine: &mut Engine, state: &mut State) {
         if !state.deliveries.is_empty() {
             let mut deliveries = std::mem::take(&mut state.deliveries);
             deliveries.drain(..).for_each(|delivery| self.on_delivery(engine, state, delivery));
@@ -160,14 +158,9 @@ impl Worker {
         }
     }
 
-    /// The part of a batch that any thread can run. Returns the time at its end.
-    pub(super) fn step_inputs(
-        self: &Rc<Self>,
-        engine: &mut Engine,
-        counts: &DeferredCounts,
-        now: Now,
-    ) -> Time {
-        if engine.shard.wake_at() <= now.time || !engine.outputs.is_empty() {
+    /// Returns the time at the end of the batch.
+    fn step_inputs(self: &Rc<Self>, engine: &mut Engine, counts: &DeferredCounts, now: Now) -> Time {
+        if engine.shard.wake_at() <= now.time {
             engine.inputs.push_back(Input::Wake);
         }
         engine.shard.set_paused(self.node.context.clients.pause().is_active());
@@ -213,7 +206,6 @@ impl Worker {
             engine.shard.end_step(time);
         }
         engine.replies.renew_shares(&self.bus.peers);
-        engine.note_batch(now.time, time);
         time
     }
 

@@ -182,7 +182,7 @@ impl Sink for Worker {
             if owner == self.index {
                 self.input(input);
             } else {
-                self.pass_on(owner, input);
+                inboxes[owner].push(Delivery::Input(input));
             }
         };
         message.route(inboxes.len(), |group| node.owner(group), send_to);

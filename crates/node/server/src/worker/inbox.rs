@@ -106,16 +106,6 @@ impl Inbox {
         self.queue.lock().extend(deliveries);
     }
 
-    /// Like [`Inbox::take`], if the deliveries are acceptable. Returns whether they are.
-    pub fn take_if(&self, into: &mut Vec<Delivery>, accepts: impl FnOnce(&[Delivery]) -> bool) -> bool {
-        let mut queue = self.queue.lock();
-        let is_accepted = accepts(&queue);
-        if is_accepted {
-            std::mem::swap(&mut *queue, into);
-        }
-        is_accepted
-    }
-
     /// Moves all deliveries to `into`, which must be empty.
     pub fn take(&self, into: &mut Vec<Delivery>) {
         std::mem::swap(&mut *self.queue.lock(), into);

@@ -37,8 +37,6 @@ type ConnectionId = (Option<NodeId>, u64);
 #[derive(Debug, Default)]
 pub(super) struct ShardReplies {
     undispatched_bytes: usize,
-    /// The size of the held replies, while no thread has the shard.
-    held_bytes: usize,
     charge: TransitCharge,
     /// The replies built above the transit limit, by connection.
     shares: BTreeMap<ConnectionId, Share>,
@@ -69,11 +67,6 @@ impl Share {
 }
 
 impl ShardReplies {
-    /// Call it when a thread takes the shard, and when it gives it up.
-    pub fn swap_held_bytes(&mut self) {
-        self.held_bytes = reply_memory::replace_held_bytes(self.held_bytes);
-    }
-
     #[inline]
     pub fn before_step(&mut self, input: &Input, context: &Context) {
         let connection;
@@ -200,8 +193,6 @@ impl Worker {
             return;
         }
         engine.memory.next_log_check = now + LOG_CHECK_INTERVAL;
-        // The worker that has borrowed the log may be busy.
-        engine.inputs.extend(engine.log.take_written().map(|number| Input::Persisted { number }));
         // Defragmentation must not get back the blocks that it has just left.
         allocator::reset_block_cache(self.node.context.jobs.defrag().busy_workers.get() == 0);
         let is_mostly_overhead = self.node.context.memory.record_data(self.index, engine.shard.data_bytes());

@@ -68,10 +68,6 @@ enum ReplyTo {
 /// Deliveries buffered for another worker until the start or end of the batch.
 #[derive(Debug, Default)]
 struct ForWorker {
-    /// Whether this thread must [run its batch or wake it](lending).
-    is_due: bool,
-    /// Whether this thread awaits the log writes of the batches that it runs for that worker.
-    watches_log: bool,
     requests: Vec<Request>,
     replies: Vec<RemoteReply>,
     replies_charge: TransitCharge,
@@ -110,10 +106,9 @@ impl InFlight {
     }
 }
 
-/// A worker's shard, and what its batches need on any thread.
+/// A worker's shard, and what its batches need.
 #[derive(Debug)]
 struct Engine {
-    worker: usize,
     shard: Shard,
     log: LogHandle,
     inputs: VecDeque<Input>,
@@ -126,10 +121,6 @@ struct Engine {
     dirty: bool,
     roles_changed: bool,
     handing_over: bool,
-    /// After a long batch, no other thread runs one until this time.
-    kept_until: Time,
-    /// Whether another thread has run a batch since the last of its own.
-    was_lent: bool,
 }
 
 /// What stays on a worker's thread.
@@ -211,7 +202,6 @@ impl Worker {
     ) -> Rc<Worker> {
         let workers = node.workers();
         let engine = Engine {
-            worker: index,
             shard,
             log,
             inputs: VecDeque::new(),
@@ -224,8 +214,6 @@ impl Worker {
             dirty: true,
             roles_changed: true,
             handing_over: false,
-            kept_until: Time(0),
-            was_lent: false,
         };
         let state = State {
             answered: Vec::new(),

@@ -29,11 +29,6 @@ const SENDS_PER_BATCH: usize = 256;
 /// and the fan-out.
 const MAX_SUBSCRIBER_BYTES: usize = 32 << 20;
 
-/// Such an output waits, with all behind it, for a batch of the shard's own worker.
-fn needs_own_thread(output: &Output) -> bool {
-    matches!(output, Output::Event(Event::Catalogue(..) | Event::CheckpointNeeded(..)))
-}
-
 impl ForWorker {
     /// Moves the deliveries to the worker's inbox without waking it. Returns whether there were any.
     #[inline]
@@ -92,22 +87,16 @@ impl Worker {
     /// starts; client replies follow it.
     pub(super) fn dispatch_outputs(self: &Rc<Self>, engine: &mut Engine, state: &mut State) {
         let mut outputs = std::mem::take(&mut engine.outputs);
-        // What a borrowed shard has for this worker must not overtake what it has put into the inbox.
-        let is_own = engine.worker == self.index;
-        let end = if is_own { None } else { outputs.iter().position(needs_own_thread) };
         engine.outbox.refresh(&self.bus.peers, &self.node.context.stats);
-        engine.outbox.mark = self.node.folder_history.mark(engine.worker);
-        for output in outputs.drain(..end.unwrap_or(outputs.len())) {
+        engine.outbox.mark = self.node.folder_history.mark(self.index);
+        for output in outputs.drain(..) {
             match output {
                 Output::Send { to, message: message @ (Message::Usage(_) | Message::Fitness { .. }) }
                     if to == self.node.identity.node() =>
                 {
                     let incarnation = self.node.context.incarnation;
-                    for (_, batch) in state
-                        .for_workers
-                        .iter_mut()
-                        .enumerate()
-                        .filter(|(worker, _)| *worker != engine.worker)
+                    for (_, batch) in
+                        state.for_workers.iter_mut().enumerate().filter(|(worker, _)| *worker != self.index)
                     {
                         let input = Input::Message { from: to, incarnation, message: message.clone() };
                         batch.other.push(Delivery::Input(input));
@@ -141,7 +130,7 @@ impl Worker {
                 Output::Reclaim { on_demand, is_complete } => {
                     state.jobs.push(Job::Reclaim { on_demand, is_complete, has_begun: false });
                 }
-                Output::Reply { id, reply, position } if is_own && worker_of(id.0) == self.index => {
+                Output::Reply { id, reply, position } if worker_of(id.0) == self.index => {
                     self.reply(state, id.0, reply, position)
                 }
                 Output::Reply { id, reply, position } => {
@@ -183,10 +172,8 @@ impl Worker {
                     }
                     let invalidations =
                         context.clients.tracking().on_event(&event, |author| context.client_of(author));
-                    match is_own {
-                        _ if invalidations.is_empty() => {}
-                        true => self.invalidate(state, invalidations),
-                        false => self.bus.send_to_subscribers(invalidations),
+                    if !invalidations.is_empty() {
+                        self.invalidate(state, invalidations);
                     }
                 }
             }

@@ -24,8 +24,6 @@ const OVERDUE: Duration = Duration::from_millis(100);
 pub struct Pulse {
     /// See [`WorkerProgress::due_at`].
     due_at: AtomicU64,
-    /// When worker 0 must run the worker's next batch, or wake it.
-    lent_timer: AtomicU64,
     has_period: AtomicBool,
     /// The latest period in which the worker could not receive messages.
     period: Mutex<BusyPeriod>,
@@ -35,7 +33,6 @@ impl Default for Pulse {
     fn default() -> Pulse {
         Pulse {
             due_at: AtomicU64::new(Time::NEVER.0),
-            lent_timer: AtomicU64::new(Time::NEVER.0),
             has_period: AtomicBool::new(false),
             period: Mutex::default(),
         }
@@ -48,20 +45,8 @@ impl Pulse {
     }
 
     /// A sleeping worker wakes by this time.
-    pub(super) fn due_at(&self) -> Time {
+    fn due_at(&self) -> Time {
         Time(self.due_at.load(Ordering::Relaxed))
-    }
-
-    pub(super) fn set_lent_timer(&self, time: Time) {
-        self.lent_timer.store(time.0, Ordering::Release);
-    }
-
-    pub(super) fn lent_timer(&self) -> Time {
-        Time(self.lent_timer.load(Ordering::Acquire))
-    }
-
-    pub(super) fn has_period(&self) -> bool {
-        self.has_period.load(Ordering::Relaxed)
     }
 }
 
@@ -70,7 +55,7 @@ impl Worker {
     pub(super) fn begin_batch(&self, engine: &mut Engine, now: Time) {
         let pulse = &self.bus.pulses[self.index];
         pulse.set_due_at(now);
-        if pulse.has_period() && pulse.has_period.swap(false, Ordering::AcqRel) {
+        if pulse.has_period.load(Ordering::Relaxed) && pulse.has_period.swap(false, Ordering::AcqRel) {
             let period = *pulse.period.lock();
             engine.inputs.iter_mut().for_each(|input| period.postpone(input, now));
             engine.inputs.push_front(Input::Busy(period));
@@ -107,9 +92,6 @@ pub async fn watch(
             }
             let Some((message, period)) = busy else { continue };
             notice.get_or_insert(message);
-            if index == 0 && watchdog.covers_long_command() {
-                bus.balance.keep_spread();
-            }
             // Worker 0 receives the messages of all workers.
             for paused in (0..bus.pulses.len()).filter(|other| index == 0 || *other == index) {
                 *bus.pulses[paused].period.lock() = period;

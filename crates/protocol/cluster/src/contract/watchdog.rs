@@ -103,7 +103,7 @@ impl Watchdog {
     }
 
     /// Whether the latest check sent a notice for a command that would be long on any processor.
-    pub fn covers_long_command(&self) -> bool {
+    fn covers_long_command(&self) -> bool {
         self.checked_at == Some(self.notified_at) && self.used.1 >= self.options.heartbeat_interval
     }
 

@@ -155,13 +155,9 @@ impl LogHandle {
     }
 
     /// A descriptor that becomes readable when [`LogHandle::take_written`] has a result; `None` without
-    /// asynchronous writes. There is a separate one for the writes that begin while the log `is_lent`.
-    pub fn completion_fd(&self, is_lent: bool) -> io::Result<Option<OwnedFd>> {
-        self.writer.direct.lock().as_ref().map(|direct| direct.event(is_lent)).transpose()
-    }
-
-    pub fn set_lent(&self, is_lent: bool) {
-        self.writer.direct.lock().iter_mut().for_each(|direct| direct.signal_second(is_lent));
+    /// asynchronous writes.
+    pub fn completion_fd(&self) -> io::Result<Option<OwnedFd>> {
+        self.writer.direct.lock().as_ref().map(|direct| direct.event()).transpose()
     }
 
     /// If the kernel's write has completed, returns the number of the last batch that it made durable.

@@ -102,7 +102,7 @@ fn kernel_thread_and_worker_write_one_log() {
     let mut jobs = Vec::new();
     for number in 1..=400 {
         jobs.push(Job::Persist(batch_for(number)));
-        // A lent shard may leave a batch behind, which is then handed over together with the next.
+        // Several batches may be handed over together.
         if mixed(number) % 7 < 5 {
             handle.push(&mut jobs);
         }

@@ -24,7 +24,6 @@ mod absence;
 mod clocks;
 mod flush;
 mod full_nodes;
-mod lending;
 mod reconfiguration;
 mod replica_choice;
 mod restore;

@@ -1,4 +1,4 @@
-//! Workers that use the shard of a sleeping one.
+//! Workers that read the shard of a sleeping one, and connections that have moved to the worker of a group.
 
 use std::collections::BTreeMap;
 
@@ -36,16 +36,14 @@ fn expect_two_asleep(observer: &mut Client, reader: &mut Client) {
 }
 
 #[test]
-fn local_and_forwarded_reads_are_current_and_leave_the_other_workers_asleep() {
-    for nodes in [1, 2] {
-        let cluster = Cluster::start(nodes, WORKERS);
-        let (mut writer, mut reader) = (cluster.client(nodes - 1), cluster.client(0));
-        for round in 0..200 {
-            writer.call_until_ok(&format!("SET k{} {round}", round % 50));
-            assert_eq!(reader.call(&format!("GET k{}", round % 50)), bulk(&round.to_string()));
-        }
-        expect_two_asleep(&mut writer, &mut reader);
+fn reads_are_current_and_leave_the_other_workers_asleep() {
+    let cluster = Cluster::start(1, WORKERS);
+    let (mut writer, mut reader) = (cluster.client(0), cluster.client(0));
+    for round in 0..200 {
+        writer.call_until_ok(&format!("SET k{} {round}", round % 50));
+        assert_eq!(reader.call(&format!("GET k{}", round % 50)), bulk(&round.to_string()));
     }
+    expect_two_asleep(&mut writer, &mut reader);
 }
 
 /// A read would not do: if it ran just before the script, in the same batch, its reply would wait.
@@ -84,13 +82,14 @@ fn moves(client: &mut Client) -> u64 {
     field(&text_of(&client.call("INFO stats")), "moved_connections:").unwrap()
 }
 
-/// Six connections, of which four have moved to worker 0.
+/// Six connections, of which four have moved to worker 0 because they have used only its key.
 fn gather(cluster: &Cluster, writer: &mut Client) -> [Client; 6] {
     KEYS_OF_WORKER_2.iter().for_each(|key| writer.call_until_ok(&format!("SET {key} v")));
     let mut clients = [0; 6].map(|node| cluster.client(node));
     let before = moves(&mut clients[0]);
     eventually("four moves", || {
-        clients.iter_mut().for_each(|client| drop(read(client)));
+        let command = format!("DEL {{{KEY_OF_WORKER_0}}}none");
+        clients.iter_mut().for_each(|client| (0..100).for_each(|_| drop(client.call(&command))));
         moves(&mut clients[0]) >= before + 4
     });
     clients
@@ -131,32 +130,4 @@ fn connections_that_have_gathered_on_worker_0_leave_its_script() {
     assert_eq!(cluster.client(0).call("SCRIPT KILL"), Value::OK);
     assert!(error_of(&caller.read().unwrap()).contains("killed by user"));
     clients.iter_mut().for_each(|client| assert_eq!(read(client), [bulk("v"), bulk("v")]));
-}
-
-/// The entry is a few bytes long.
-#[test]
-fn every_replica_pops_many_members_on_the_worker_of_their_group() {
-    const MEMBERS: usize = 300_000;
-    let _processor = reserve_processor();
-    let cluster = Cluster::start(3, "partitions = 12\nworkers = 3");
-    let mut clients = [0, 1, 2].map(|node| cluster.client(node));
-    // Its partition, 2, is on worker 2.
-    clients[0].call_until_ok("SET {b}ready 1");
-    for first in (0..MEMBERS).step_by(10_000) {
-        let members: String = (first..first + 10_000).map(|member| format!(" m{member}")).collect();
-        assert_eq!(clients[0].call(&format!("SADD b{members}")), Value::Integer(10_000));
-    }
-    // Until then the workers lend nothing.
-    std::thread::sleep(std::time::Duration::from_secs(3));
-    let nanos =
-        |client: &mut Client| of_workers(client, "schedstat", |it| it.split(' ').next()?.parse().ok());
-    let before = clients.each_mut().map(nanos);
-    // The script spares the connection's worker a long reply.
-    let script = format!("redis.call('SPOP', KEYS[1], {})", MEMBERS / 2);
-    assert_eq!(clients[0].try_call_args(&["EVAL", &script, "1", "b"]).unwrap(), Value::Null);
-    for (client, before) in clients.iter_mut().zip(before) {
-        assert_eq!(client.call("SCARD b"), Value::Integer(MEMBERS as i64 / 2));
-        let used = Vec::from_iter(nanos(client).into_iter().zip(before).map(|(now, before)| now - before));
-        assert!(used[2] > used[0], "{used:?}");
-    }
 }
