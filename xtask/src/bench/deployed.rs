@@ -11,8 +11,10 @@ use bytes::BytesMut;
 use consort_resp::{Limits, Value, ValueDecoder};
 use consort_types::Random;
 
+use super::KEYS;
 use super::keys::{self, Key};
 use super::load::{self, KeyOrder, Plan};
+use super::mix::SCRIPT;
 use super::systems::System;
 use super::wire::resp::Client;
 use super::wire::{OpResult, Wire};
@@ -24,7 +26,7 @@ pub const AMPLE_MEMORY: &str = "2gb";
 
 pub fn add_user(system: &System) -> Result<(), String> {
     let command = ["ACL", "SETUSER", "app", "on", ">secret", "~bench:*", "+@all", "-@dangerous"];
-    Client::connect(system.plain_addresses[0])?.call(&command).map(drop)
+    system.plain_addresses.iter().try_for_each(|address| Client::connect(*address)?.call(&command).map(drop))
 }
 
 pub fn log_in(out: &mut Vec<u8>) {
@@ -50,10 +52,22 @@ pub fn encode(words: &[&[u8]], out: &mut Vec<u8>) {
     }
 }
 
+/// What a load's reads and writes are.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Commands {
+    GetAndSet,
+    GetAndSetWithExpiry,
+    /// `MGET` of eight keys, and `MSET` of two.
+    SeveralKeys,
+    /// These have only writes.
+    Hash,
+    Script,
+}
+
 #[derive(Clone, Copy)]
 pub struct Load {
     pub writes_in_ten: usize,
-    pub expires: bool,
+    pub commands: Commands,
     pub pipeline: usize,
     pub connections: usize,
     /// A limit on the requests of all connections together.
@@ -63,7 +77,7 @@ pub struct Load {
 
 pub const GET: Load = Load {
     writes_in_ten: 0,
-    expires: false,
+    commands: Commands::GetAndSet,
     pipeline: 16,
     connections: CONNECTIONS,
     per_second: None,
@@ -71,6 +85,7 @@ pub const GET: Load = Load {
 };
 pub const SET: Load = Load { writes_in_ten: 10, ..GET };
 pub const MIX: Load = Load { writes_in_ten: 1, ..GET };
+pub const MGET: Load = Load { commands: Commands::SeveralKeys, pipeline: 1, ..GET };
 
 impl Load {
     /// Returns the number of requests. Without a duration, there is one for each of `keys`.
@@ -80,19 +95,27 @@ impl Load {
         keys: &[Key],
         duration: Option<Duration>,
     ) -> Result<u64, String> {
+        let chunks = keys.chunks(keys.len().div_ceil(self.connections));
+        let targets = chunks.map(|own| if duration.is_some() { keys } else { own });
+        self.run_at(&Vec::from_iter(addresses.iter().copied().cycle().zip(targets)), duration)
+    }
+
+    /// Like [`Load::run`], with the address and the keys of each connection.
+    pub fn run_at(self, targets: &[(SocketAddr, &[Key])], duration: Option<Duration>) -> Result<u64, String> {
         let due = Rc::new(Cell::new(Instant::now()));
-        let plans = keys.chunks(keys.len().div_ceil(self.connections)).enumerate().map(|(index, own)| Plan {
-            address: addresses[index % addresses.len()],
+        let plans = targets.iter().enumerate().map(|(index, &(address, keys))| Plan {
+            address,
             tls: None,
             wire: Box::new(Requests {
                 load: self,
                 number: index,
-                awaits_login: self.logs_in,
+                setup_replies: usize::from(self.logs_in) + usize::from(self.commands == Commands::Script),
+                script_hash: consort_data::script::sha1_hex(SCRIPT.as_bytes()),
                 due: due.clone(),
                 random: Random::new(index as u64),
                 decoder: ValueDecoder::new(Limits::default()),
             }),
-            keys: if duration.is_some() { keys } else { own },
+            keys,
         });
         let order = if duration.is_some() { KeyOrder::Random } else { KeyOrder::Once };
         let duration = duration.unwrap_or(Duration::from_secs(600));
@@ -105,7 +128,8 @@ struct Requests {
     load: Load,
     /// Connections start at different numbers, so that they do not write in step.
     number: usize,
-    awaits_login: bool,
+    setup_replies: usize,
+    script_hash: String,
     /// The time of the next request of any connection, if the rate is limited.
     due: Rc<Cell<Instant>>,
     random: Random,
@@ -117,6 +141,9 @@ impl Wire for Requests {
         if self.load.logs_in {
             log_in(out);
         }
+        if self.load.commands == Commands::Script {
+            encode(&[b"SCRIPT", b"LOAD", SCRIPT.as_bytes()], out);
+        }
     }
 
     fn request(&mut self, key: &Key, _value: &[u8], out: &mut Vec<u8>) -> Result<(), String> {
@@ -126,16 +153,32 @@ impl Wire for Requests {
             self.due.set(self.due.get() + Duration::from_secs(1) / rate);
         }
         self.number += 1;
-        let value: [[u8; keys::VALUE_BYTES]; VALUE_BYTES.div_ceil(keys::VALUE_BYTES)];
-        let mut words: [&[u8]; 5] = [b"GET", key, b"", b"EX", b"3600"];
-        let mut count = 2;
-        if self.number % 10 < self.load.writes_in_ten {
-            value = std::array::from_fn(|_| keys::value(self.random.draw()));
-            words[0] = b"SET";
-            words[2] = &value.as_flattened()[..VALUE_BYTES];
-            count = if self.load.expires { 5 } else { 3 };
+        let (random, commands) = (&mut self.random, self.load.commands);
+        let other_key = |random: &mut Random| keys::key((random.draw() % u64::from(KEYS)) as _);
+        if self.number % 10 >= self.load.writes_in_ten {
+            if commands == Commands::SeveralKeys {
+                let keys = [(); 8].map(|()| other_key(random));
+                encode(&Vec::from_iter([&b"MGET"[..]].into_iter().chain(keys.iter().map(|it| &it[..]))), out);
+            } else {
+                encode(&[b"GET", key], out);
+            }
+            return Ok(());
         }
-        encode(&words[..count], out);
+        let value = [(); VALUE_BYTES.div_ceil(keys::VALUE_BYTES)].map(|()| keys::value(random.draw()));
+        let (value, with_suffix) =
+            (&value.as_flattened()[..VALUE_BYTES], |suffix: &[u8]| [key, suffix].concat());
+        match commands {
+            Commands::GetAndSet => encode(&[b"SET", key, value], out),
+            Commands::GetAndSetWithExpiry => encode(&[b"SET", key, value, b"EX", b"3600"], out),
+            Commands::SeveralKeys => encode(&[b"MSET", key, value, &other_key(random), value], out),
+            Commands::Hash => encode(&[b"HSET", &with_suffix(b":hash"), b"field", value], out),
+            Commands::Script => {
+                encode(
+                    &[b"EVALSHA", self.script_hash.as_bytes(), b"1", &with_suffix(b":rate"), b"3600"],
+                    out,
+                );
+            }
+        }
         Ok(())
     }
 
@@ -147,9 +190,12 @@ impl Wire for Requests {
     ) -> Result<(), String> {
         while let Some(reply) = self.decoder.decode(input).map_err(|error| error.to_string())? {
             match reply {
-                Value::Simple(_) if self.awaits_login => self.awaits_login = false,
-                Value::Simple(_) => results.push(Ok(())),
+                _ if self.setup_replies > 0 && !reply.is_error() => self.setup_replies -= 1,
+                Value::Simple(_) | Value::Integer(_) => results.push(Ok(())),
                 Value::Bulk(value) if value.len() == VALUE_BYTES => results.push(Ok(())),
+                Value::Array(values) if values.iter().all(|it| matches!(it, Value::Bulk(_))) => {
+                    results.push(Ok(()))
+                }
                 other => return Err(format!("unexpected reply {other:?}")),
             }
         }

@@ -25,7 +25,7 @@ const PIPELINE: usize = 16;
 const JOBS: u32 = 5_000;
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// A rate limiter.
-const SCRIPT: &str = "local n = redis.call('INCR', KEYS[1]) if n == 1 then redis.call('EXPIRE', KEYS[1], ARGV[1]) end return n";
+pub const SCRIPT: &str = "local n = redis.call('INCR', KEYS[1]) if n == 1 then redis.call('EXPIRE', KEYS[1], ARGV[1]) end return n";
 
 /// Each runs once for every key, and finds what those before it have written. `$k` is the key, `$c` a
 /// collection that ten keys share, `$n` the key's number in it, `$v` a value and `$s` the script's hash.

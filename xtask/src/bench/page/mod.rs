@@ -19,10 +19,12 @@ use self::rates::Rates;
 use super::outage::{self, overload};
 use super::report::{Report, markdown_table};
 use super::systems::{Keyspace, Peer, Route};
-use super::{OutageArguments, feed, groups, growth, memory, mix};
+use super::{OutageArguments, feed, groups, growth, memory, mix, saturated};
 use crate::large;
 
 const ROUNDS: u32 = 3;
+/// The percentage of a CPU per node that lets two CPUs run nine nodes and the load generator.
+const SHARE_OF_NINE: u64 = 15;
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Part {
@@ -35,6 +37,7 @@ enum Part {
     Workers,
     Commands,
     Groups,
+    Saturated,
     Growth,
     Feeds,
     Memory,
@@ -76,7 +79,7 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
     // These parts need no etcd, and name their own Valkey.
     if !outage::or_all(&arguments.parts)
         .iter()
-        .all(|part| matches!(part, Part::Headline | Part::Cache | Part::Workers))
+        .all(|part| matches!(part, Part::Headline | Part::Cache | Part::Workers | Part::Saturated))
     {
         rewrite("setup", &setup()?)?;
     }
@@ -109,6 +112,7 @@ pub fn run(arguments: &Arguments) -> Result<(), String> {
             Part::Workers => workers::measure(folder, program, rates.round / 5)?,
             Part::Commands => mix::measure(folder, &[program], ROUNDS)?,
             Part::Groups => groups::measure(folder, program)?,
+            Part::Saturated => saturated::measure(folder, &[program], &[3, 6, 9], SHARE_OF_NINE)?,
             Part::Growth => larger_clusters(program, folder)?,
             Part::Feeds => feed::measure(folder, program)?,
             Part::Memory => footprints(program, folder)?,

@@ -203,6 +203,11 @@ impl System {
         }
     }
 
+    /// Redis Cluster with two replicas for each primary, all with `appendfsync always`.
+    pub fn redis_cluster(supervisor: &Supervisor, nodes: usize, keys: u32) -> Result<Self, String> {
+        redis::start_cluster(supervisor, nodes, keys)
+    }
+
     /// Plans `connections` connections that run `operation`, spread evenly over the targets.
     pub fn plans(&self, operation: Operation, connections: usize) -> Vec<Plan<'_>> {
         (0..connections)
@@ -231,7 +236,16 @@ impl System {
     }
 
     pub fn cpu_time(&self) -> Result<Duration, String> {
-        self.servers.iter().map(|server| process::cpu_time(server.id())).sum()
+        Ok(self.cpu_times()?.into_iter().sum())
+    }
+
+    pub fn cpu_times(&self) -> Result<Vec<Duration>, String> {
+        self.servers.iter().map(|server| process::cpu_time(server.id())).collect()
+    }
+
+    /// Each node that takes requests, with the keys that are sent to it.
+    pub fn targets(&self) -> impl Iterator<Item = (SocketAddr, &[Key])> + Clone {
+        self.targets.iter().map(|target| (target.address, &target.keys[..]))
     }
 
     pub fn resident_bytes(&self) -> Result<Vec<u64>, String> {
