@@ -298,5 +298,11 @@ consort_types::planted_bugs! {
         IndependentStepIgnoresLock,
         /// A decision is stored without its dropped steps, so an orphan commits them.
         DroppedStepsNotStored,
+        /// A connection's later requests overtake the commands of a run that was sent back.
+        SeparatedRunOvertaken,
+        /// The connections of a shared run all get the reply to its first command.
+        SharedRunHasOneReply,
+        /// The commands of a shared run are sent again although its outcome is unknown.
+        UnknownSharedRunRepeated,
     }
 }

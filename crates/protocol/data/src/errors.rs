@@ -58,6 +58,8 @@ pub(crate) const INVALID_SELECTOR: Value = text("ERR a selector is hexadecimal, 
 pub const REPLY_TOO_LARGE: Value = text(
     "ERR the reply would hold more than 512MB or exceed maxmemory-clients, nothing was done: ask for less at once",
 );
+/// The result of [`prepare_run`](crate::prepare_run) if its commands must run one by one.
+pub const UNFIT_FOR_RUN: Value = text("TRYAGAIN a script must run by itself, nothing was done");
 pub(crate) const NO_ROOM_FOR_REPLY: Value =
     text("TRYAGAIN unsent replies fill maxmemory-clients on the serving node, nothing was done");
 /// Not `TRYAGAIN` or `LOADING`, after which a connection may be closed and its whole pipeline sent again.

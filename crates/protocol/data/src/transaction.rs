@@ -130,6 +130,8 @@ pub(crate) struct Transaction<'a> {
     view: &'a View<'a>,
     stamp: &'a Stamp,
     pub remote: Option<&'a dyn Remote>,
+    /// Set in a [run](crate::prepare_run), whose scripts are aborted at any other command.
+    pub scripts_may_call: Option<fn(&Command) -> bool>,
     changes: Vec<Mutation>,
     events: Vec<KeyspaceEvent>,
     feed_entries: Entries,
@@ -162,6 +164,7 @@ impl<'a> Transaction<'a> {
             view,
             stamp,
             remote: None,
+            scripts_may_call: None,
             changes,
             events: Vec::new(),
             feed_entries: Entries::default(),

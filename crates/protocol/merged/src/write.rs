@@ -140,7 +140,7 @@ impl Replica {
                 consort_data::prepare(command, arguments, &view, &stamp)
             }
             Call::Transaction { commands, .. } if work.is_run() => {
-                consort_data::prepare_run(commands, &view, &stamp, &mut Vec::new(), None)
+                consort_data::prepare_run(commands, (&view, &stamp), None, &mut Vec::new(), None)
             }
             Call::Transaction { commands, watches } => {
                 consort_data::prepare_transaction(commands, watches, &view, &stamp)

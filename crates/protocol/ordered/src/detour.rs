@@ -40,6 +40,12 @@ impl Replica {
             Detour::Redirect(leader) => outbox.redirected.push((self.partition, work, leader)),
             Detour::Park => self.gate.park(work),
             Detour::Retry => self.answer_known_token(work, now, outbox),
+            // The other connections must not wait too. The run's node sends its commands again, one by one.
+            Detour::AwaitLocks(..) | Detour::FollowLocked if work.options.connections.is_some() => {
+                consort_types::reached!("run.shared_met_lock");
+                let refusal = Refusal::try_again("a key is locked, nothing was done");
+                outbox.answers.push((work.requester, Reply::Refused(refusal)));
+            }
             Detour::AwaitLocks(age, locks) => self.transactions.waiting.insert(age, work, locks),
             Detour::FollowLocked => self.transactions.waiting.follow(work, now),
         }

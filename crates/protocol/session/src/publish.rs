@@ -11,6 +11,9 @@ use consort_resp::Value;
 
 use crate::pubsub::Publication;
 
+/// A client publishes this much between two waits for the links, so a light one rarely meets a heavy one.
+pub const UNCHECKED_PUBLISH_BYTES: usize = 16 << 10;
+
 /// Publishes messages to subscribers on all nodes.
 pub trait Publisher: Debug {
     /// Returns the reply to `PUBLISH`.
@@ -47,6 +50,18 @@ impl DeferredPublish {
         let mut messages = Vec::new();
         let reply = of_script(reply, &mut messages);
         (reply, (!messages.is_empty()).then_some(DeferredPublish { publisher, messages }))
+    }
+
+    /// For a run with scripts, whose messages [`DeferredPublish::take_from_run`] adds.
+    pub(crate) fn for_run(publisher: Arc<dyn Publisher>) -> DeferredPublish {
+        DeferredPublish { publisher, messages: Vec::new() }
+    }
+
+    pub(crate) fn take_from_run(&mut self, reply: &mut Value) {
+        let Value::Array(replies) = reply else { return };
+        for reply in replies.iter_mut().filter(|reply| matches!(reply, Value::Map(_))) {
+            *reply = of_script(std::mem::replace(reply, Value::Null), &mut self.messages);
+        }
     }
 
     /// The approximate size in memory.

@@ -306,6 +306,16 @@ impl Shard {
         self.admission.turns.push(connection, task, deadline, now.time);
     }
 
+    /// Gives admitted requests another turn, before the later ones of their connection.
+    pub(super) fn run_again(&mut self, connection: u64, requests: Vec<Request>, now: Now) {
+        let overtaking = if self.admission.turns.holds(connection) { requests.len() } else { 0 };
+        for request in requests {
+            let bytes = size_of_call(request.partition, &request.call);
+            self.run_in_turn(request, bytes, now);
+        }
+        self.admission.turns.move_to_front(connection, overtaking);
+    }
+
     #[inline]
     pub(super) fn admit_forward(&mut self, partition: PartitionId, work: Work, now: Now) {
         self.tracer.on_arrival(work.requester, (partition, &work.call, Some(&work.options)), now.time);
@@ -408,7 +418,7 @@ impl Shard {
                 Task::Forwarded(_, work) => outbox.keep_waiting(work.requester, &mut work.deadline, now),
             }
         }
-        let with_run = |id| [id].into_iter().chain(self.separated.run_of(id));
+        let with_run = |id| [id].into_iter().chain(self.separated.run_of(id)).chain(self.shared.others(id));
         outbox.postponed.drain(..).flat_map(with_run).for_each(|id| gate.on_postponed(id.0, now));
         for (request, deadline) in gate.waiting().filter(|(it, later)| (it.deadline..*later).contains(&now)) {
             request.deadline = deadline;

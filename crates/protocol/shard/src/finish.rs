@@ -9,6 +9,7 @@ use super::Shard;
 impl Shard {
     pub fn finish(&mut self, now: Now, outputs: &mut Vec<Output>) {
         let now = self.cluster_time(now);
+        self.dispatch_shared(now, outputs);
         self.refresh_clock_usable();
         self.evict_excess(now);
         if self.snapshot_pacing.is_active() {
@@ -56,6 +57,7 @@ impl Shard {
             self.admission.disk.on_batch(batch, now.time);
         }
         self.separated.rename_in_events(outputs);
+        self.shared.repeat_in_events(outputs);
         self.drop_fenced(outputs);
         self.assign_drops_to_batch();
         self.end_reclaim(outputs);

@@ -45,6 +45,7 @@ mod routing;
 mod runs;
 mod schedule;
 mod separation;
+mod shared_runs;
 mod snapshot_pacing;
 mod splits;
 mod traces;
@@ -99,6 +100,7 @@ pub struct Shard {
     forwards: Forwards,
     own_writes: own_writes::OwnWrites,
     separated: separation::Separated,
+    shared: shared_runs::SharedRuns,
     parted: parted::PartedPipelines,
     group_commit: GroupCommit,
     barrier: DurabilityBarrier,
@@ -153,6 +155,7 @@ impl Shard {
             forwards: Forwards::new(options.shard_index),
             own_writes: own_writes::OwnWrites::default(),
             separated: Default::default(),
+            shared: Default::default(),
             parted: parted::PartedPipelines::default(),
             group_commit: GroupCommit::new(&options),
             admission: admission::Admission::new(&options),
@@ -463,6 +466,7 @@ impl Shard {
         if heartbeats_late.is_some() {
             self.compare_clocks();
             self.refresh_pressure(now);
+            self.separated.forget_marks(now.time);
             for (partition, replica) in self.replicas.all_ordered_mut() {
                 if !planted!(self.options.raft, Bug::IdleTokensKept) {
                     replica.expire_tokens(now);
@@ -505,9 +509,7 @@ impl Shard {
         }
         self.withdraw_reads(now.time);
         self.hedge(now);
-        for (partition, work) in self.forwards.due(now.time) {
-            self.dispatch_rerouted(partition, work, now);
-        }
+        self.retry_due(now);
         self.continue_parted(now);
         if heartbeats_late.is_some() {
             self.review_admission(now);

@@ -27,7 +27,7 @@ struct Pipeline {
     in_flight: usize,
 }
 
-fn id_of(requester: Requester) -> Option<RequestId> {
+pub(super) fn id_of(requester: Requester) -> Option<RequestId> {
     if let Requester::Local { id, .. } = requester { Some(id) } else { None }
 }
 
@@ -54,19 +54,25 @@ impl PartedPipelines {
 }
 
 impl Shard {
-    /// Dispatches a request that may have been routed before a split.
-    pub(super) fn dispatch_rerouted(&mut self, partition: PartitionId, work: Work, now: Now) {
-        let is_parted = work.partition_count.max(1) < self.placement.partition_count()
+    /// Whether a request belongs to a pipeline that was routed before a split.
+    pub(super) fn is_parted(&self, partition: PartitionId, work: &Work) -> bool {
+        work.partition_count.max(1) < self.placement.partition_count()
             && partition.is_raft()
             && partition != CATALOGUE
             && id_of(work.requester).is_some()
-            && work.keeps_order();
+            && work.keeps_order()
+    }
+
+    /// Dispatches a request that may have been routed before a split.
+    pub(super) fn dispatch_rerouted(&mut self, partition: PartitionId, work: Work, now: Now) {
+        let is_parted = self.is_parted(partition, &work);
         if is_parted {
             self.parted.on_returned(work.requester, now.time);
             self.parted.pipelines.entry(work.connection).or_default();
             self.parted.due_at = Some(now.time);
         }
         match self.reroute(partition, work, now) {
+            Some((_, work)) if is_parted && work.is_run_with_scripts() => self.dispatch_separately(work, now),
             Some((partition, work)) if is_parted => self.dispatch_in_turn(partition, work, now),
             Some((partition, work)) => self.dispatch(partition, work, now),
             None => {}

@@ -119,10 +119,11 @@ impl Shard {
         self.note_own_write(id, partition, &mut work);
         // Coalesced commands need a number each if they are separated.
         self.router.arrivals += u64::from(work.commands()) - 1;
-        if self.parted.has(connection) {
-            return self.dispatch_rerouted(partition, work, now);
+        match keeps_order {
+            _ if self.parted.has(connection) => self.dispatch_rerouted(partition, work, now),
+            true => self.dispatch(partition, work, now),
+            false => self.dispatch_lone(partition, work, now),
         }
-        self.dispatch(partition, work, now);
     }
 
     pub(super) fn next_arrival(&mut self) -> u64 {
@@ -441,6 +442,7 @@ impl Shard {
             );
             self.outbox.answers.push((work.requester, work.timeout_reply(refusal)));
         }
+        self.divide_answers(now.time);
         let mut answers = std::mem::take(&mut self.outbox.answers);
         self.tracer.on_answers(&answers);
         for (requester, reply) in answers.drain(..) {

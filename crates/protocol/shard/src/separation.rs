@@ -2,8 +2,12 @@
 //!
 //! A connection collects a run on any worker, without seeing the values. The group's own shard takes it apart
 //! if it would take long, because a run cannot be interrupted, or if a split has parted its keys.
+//!
+//! Only running a script shows whether it is short. If it is not, the leader sends the run back, as if it did
+//! not lead, which also keeps the connection's later requests from overtaking it.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use consort_cluster::bug::Bug;
 use consort_cluster::contract::Output;
@@ -11,15 +15,20 @@ use consort_cluster::contract::event::Event;
 use consort_cluster::contract::outbox::{Requester, Work, has_reads};
 use consort_cluster::model::consistency::SessionPosition;
 use consort_cluster::model::request::{Call, Reply, Request, RequestId, RequestOptions};
-use consort_cluster::model::run::{MAX_BYTES, depends_on_size, keys_in, separate};
+use consort_cluster::model::run::{MAX_BYTES, depends_on_size, is_script, keys_in, separate};
 use consort_data::reply_memory::HeldReply;
 use consort_ordered::split::{Destination, destination_of, refuse_after_split};
 use consort_resp::Value;
 use consort_types::{Now, PartitionId, Time, planted};
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::Shard;
 use super::forward::merge_positions;
 use super::replica::Replica;
+
+/// Sending a run back delays the node's other forwarded requests, so its scripts and its connection's scripts
+/// run alone for this long.
+const ALONE_FOR: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct Separated {
@@ -27,6 +36,8 @@ pub(super) struct Separated {
     /// The run of each unanswered command, and its index there.
     parts: BTreeMap<RequestId, (RequestId, usize)>,
     numbered: u64,
+    /// By the [`script_marks`] of the runs that were sent back.
+    alone_until: BTreeMap<u64, Time>,
 }
 
 #[derive(Debug)]
@@ -35,7 +46,32 @@ struct Run {
     position: Option<(PartitionId, SessionPosition)>,
 }
 
+/// The connection and a hash of each script, if the call has any.
+fn script_marks(connection: u64, call: &Call) -> impl Iterator<Item = u64> {
+    let scripts = call.commands().filter(|(command, _)| is_script(command));
+    scripts.flat_map(move |(_, arguments)| [connection, xxh3_64(&arguments[1])])
+}
+
+/// The request from which the work was made.
+fn request_of(partition: PartitionId, id: RequestId, work: Work) -> Request {
+    let wants_position = matches!(work.requester, Requester::Local { position_group: Some(_), .. });
+    let Work { connection, call, options, deadline, keeps_order, partition_count, keyspace_count, .. } = work;
+    let options = RequestOptions { wants_position, term: None, keeps_values: false, ..options }.boxed();
+    let keyspaces = keyspace_count;
+    Request { id, connection, partition, partition_count, keyspaces, call, options, deadline, keeps_order }
+}
+
 impl Separated {
+    fn take_apart(&mut self, run: Request) -> Vec<Request> {
+        let options = run.options.and_then(|it| RequestOptions { is_coalesced: false, ..*it }.boxed());
+        let request = |(id, call)| Request { id, call, options: options.clone(), ..run };
+        self.begin(run.id, &run.call).into_iter().map(request).collect()
+    }
+
+    pub fn forget_marks(&mut self, now: Time) {
+        self.alone_until.retain(|_, until| now < *until);
+    }
+
     /// Returns the calls of the run's commands, each with an id of its own.
     fn begin(&mut self, run: RequestId, call: &Call) -> Vec<(RequestId, Call)> {
         let calls = separate(call);
@@ -75,10 +111,17 @@ impl Shard {
 
     /// Whether the request is a run that the local replica does not show to be short.
     #[inline]
-    pub(super) fn is_unfit_run(&self, Request { partition, call, options, .. }: &Request) -> bool {
+    pub(super) fn is_unfit_run(
+        &self,
+        Request { partition, connection, call, options, .. }: &Request,
+    ) -> bool {
         let Call::Transaction { commands, .. } = call else { return false };
         if !options.as_ref().is_some_and(|options| options.is_coalesced) {
             return false;
+        }
+        let marks = &self.separated.alone_until;
+        if !marks.is_empty() && script_marks(*connection, call).any(|mark| marks.contains_key(&mark)) {
+            return true;
         }
         let replica = self.replicas.ordered(*partition);
         if replica.is_some_and(|replica| !replica.suits_reads_in_runs()) && has_reads(call) {
@@ -97,11 +140,34 @@ impl Shard {
     #[cold]
     pub(super) fn admit_separately(&mut self, run: Request, now: Now) {
         consort_types::reached!("run.separated_for_size");
-        let options = run.options.map(|options| RequestOptions { is_coalesced: false, ..*options });
-        for (id, call) in self.separated.begin(run.id, &run.call) {
-            let options = options.clone().and_then(RequestOptions::boxed);
-            self.admit(Request { id, call, options, ..run }, now);
+        self.separated.take_apart(run).into_iter().for_each(|request| self.admit(request, now));
+    }
+
+    /// Dispatches the requests that have waited for a route, and takes the runs with scripts among them apart.
+    pub(super) fn retry_due(&mut self, now: Now) {
+        let mut again = BTreeMap::<_, Vec<Request>>::new();
+        for (partition, work) in self.forwards.due(now.time) {
+            let (has_scripts, flow) = (work.is_run_with_scripts(), (work.connection, partition));
+            match work.requester {
+                Requester::Local { id, .. } if work.options.connections.is_some() => {
+                    self.dispatch_unshared(id, &work, now);
+                }
+                Requester::Local { id, .. } if has_scripts && !self.is_parted(partition, &work) => {
+                    let marks = script_marks(work.connection, &work.call);
+                    self.separated.alone_until.extend(marks.map(|mark| (mark, now.time + ALONE_FOR)));
+                    let parts = self.separated.take_apart(request_of(partition, id, work));
+                    again.entry(flow).or_default().extend(parts);
+                }
+                Requester::Local { id, .. }
+                    if again.contains_key(&flow)
+                        && !planted!(self.options.raft, Bug::SeparatedRunOvertaken) =>
+                {
+                    again.entry(flow).or_default().push(request_of(partition, id, work));
+                }
+                _ => self.dispatch_rerouted(partition, work, now),
+            }
         }
+        again.into_iter().for_each(|((connection, _), requests)| self.run_again(connection, requests, now));
     }
 
     /// Dispatches the commands of a run one by one, with the arrival numbers that were reserved for them.

@@ -177,6 +177,11 @@ impl<K: Copy + Ord, T> Queues<K, T> {
         entries.len() == 1
     }
 
+    /// Moves a connection's last `count` requests before its others.
+    pub fn move_to_front(&mut self, connection: u64, count: usize) {
+        self.waiting.entry(connection).and_modify(|waiting| waiting.entries.rotate_right(count));
+    }
+
     /// Puts a connection into a queue. It must have a waiting request, and be in no other queue.
     pub fn join(&mut self, id: QueueId<K>, connection: u64, fingerprint: Option<u64>, now: Time) {
         let queue = self.queues.entry(id).or_default();

@@ -305,6 +305,14 @@ fn run_batch(turns: &mut Turns<u64>, now: &mut Time) -> Vec<u64> {
 }
 
 #[test]
+fn requests_that_run_again_keep_their_order_before_the_later_ones() {
+    let (mut turns, mut now) = (Turns::new(None), at(0));
+    [3, 4, 1, 2].into_iter().for_each(|cost| turns.push(0, ((GROUP, 0), 0, cost), now + TIMEOUT, now));
+    turns.move_to_front(0, 2);
+    assert_eq!(Vec::from_iter((0..4).flat_map(|_| run_batch(&mut turns, &mut now))), [1, 2, 3, 4]);
+}
+
+#[test]
 fn light_requests_pass_a_heavy_pipeline() {
     let (mut turns, mut now) = (Turns::new(None), at(0));
     (0..1000).for_each(|_| turns.push(0, ((GROUP, 0), 0, 15), now + TIMEOUT, now));

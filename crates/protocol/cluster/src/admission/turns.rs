@@ -142,6 +142,11 @@ impl<T> Turns<T> {
         }
     }
 
+    /// Lets the last `count` requests that were pushed for a connection go before its others.
+    pub fn move_to_front(&mut self, connection: u64, count: usize) {
+        self.queues.move_to_front(connection, count);
+    }
+
     fn join(&mut self, connection: u64, is_pipelined: bool, now: Time) {
         let Some(&(key, ..)) = self.queues.first_of(connection) else { return };
         self.queues.join((key, is_pipelined), connection, None, now);

@@ -52,6 +52,8 @@ pub struct Options {
     pub read_replica_threshold: u32,
     /// The keys that a replica visits in one step of preparing a split.
     pub split_step_keys: usize,
+    /// The most commands in a shared [run](crate::model::run).
+    pub shared_run_commands: usize,
     /// The bytes of requests that each group may have in flight however long they take.
     pub min_window_bytes: usize,
     /// Group commit: the longest that a write waits to share a log batch and frames while earlier writes are
@@ -116,6 +118,7 @@ impl Options {
             read_replica_threshold: 0,
             min_window_bytes: 32 << 10,
             split_step_keys: 2048,
+            shared_run_commands: crate::model::run::MAX_COMMANDS,
             group_commit_delay: Duration::from_millis(2),
             commit_delay: Options::COMMIT_DELAY,
             ship_interval: Options::SHIP_INTERVAL,

@@ -129,6 +129,17 @@ impl Work {
         self.options.is_coalesced && matches!(self.call, Call::Transaction { .. })
     }
 
+    /// Its own connection, or those of a shared run.
+    pub fn connections(&self) -> impl Iterator<Item = u64> {
+        let (shared, mask) = (self.options.connections.as_deref(), self.requester.connection_mask());
+        let own = shared.is_none().then_some(self.connection);
+        shared.into_iter().flat_map(|it| &it.0).map(move |connection| connection ^ mask).chain(own)
+    }
+
+    pub fn is_run_with_scripts(&self) -> bool {
+        self.is_run() && self.call.has_script()
+    }
+
     #[must_use]
     pub fn into_strong(mut self) -> Work {
         self.options.strict = true;

@@ -405,6 +405,13 @@ impl Placement {
         partition
     }
 
+    /// Whether runs may have other commands than plain `SET`s. With a change feed, a keyspace move or a refusal
+    /// by region, one command could have a whole run refused.
+    #[inline]
+    pub fn takes_mixed_runs(&self) -> bool {
+        self.feeds.is_empty() && self.moving.is_none() && self.regions.refusals.is_empty()
+    }
+
     /// The shard of a group in a data folder from before cluster version 3: that of the initial partition
     /// from which the partition at its position descends. Ask the node's `ShardLayout` instead.
     pub fn shard_of(&self, partition: PartitionId, shard_count: u8) -> u8 {

@@ -94,7 +94,13 @@ pub struct RequestOptions {
     pub keeps_values: bool,
     /// The request is an attempt of this [`Waiter`].
     pub waiter: Option<NonZeroU64>,
+    /// Marks a shared [run](super::run).
+    pub connections: Option<Box<Connections>>,
 }
+
+/// The connection of each command of a shared run, as its node numbers them.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Connections(pub Vec<u64>);
 
 impl RequestOptions {
     /// The position that a replica must have reached.
@@ -173,6 +179,16 @@ impl Call {
         let header = (command, vec![Bytes::from_static(b"IDEMPOTENT"), token, earlier.unwrap_or_default()]);
         let commands = std::iter::once(header).chain(commands.iter().cloned()).collect();
         Call::Transaction { commands, watches: Vec::new() }
+    }
+
+    /// The command, if the call is one and has no idempotency token.
+    #[inline]
+    pub fn as_command(&self) -> Option<(&'static Command, &[Bytes])> {
+        if let Call::Command { command, arguments, token: None } = self {
+            Some((command, arguments))
+        } else {
+            None
+        }
     }
 
     pub fn has_script(&self) -> bool {

@@ -5,6 +5,9 @@
 //! keeps its commands in order, but is not atomic. Its reply is either one value that applies to all
 //! commands, or an array in which any command may have its own refusal.
 //!
+//! A *shared* run has the lone writes of several connections instead, and names them in the option
+//! `connections`.
+//!
 //! The reply to a forwarded write is logged, but values that a run has only read must not fill the log. The
 //! leader therefore logs a placeholder for each. If the run changes none of a read's keys, the follower
 //! that has sent it finds the same value in its own table when it applies the entry. The leader sends the
@@ -38,8 +41,8 @@ const PLACEHOLDER: Value = Value::Error(Cow::Borrowed(""));
 const KEPT: Value = Value::Error(Cow::Borrowed("="));
 
 /// Whether a command may be part of a run. A run cannot be interrupted, so this allows only commands whose
-/// cost is bounded by the size of their arguments and of their keys' values. A script must also
-/// [be short](consort_data::script::is_short).
+/// cost is bounded by the size of their arguments and of their keys' values. The leader checks
+/// that of a script [as it runs](consort_data::prepare_run).
 #[inline]
 pub fn may_join(command: &Command) -> bool {
     if command.kind != Kind::Write {
@@ -84,6 +87,26 @@ pub fn keys_in<'a>(
 #[inline]
 pub fn is_script(command: &Command) -> bool {
     command.numkeys > 0
+}
+
+/// The opposite of [`separate`]. An `MSET` sends just one notification for a repeated key, so it is used only
+/// with `joins_sets`.
+pub fn join<'c>(calls: impl ExactSizeIterator<Item = &'c Call> + Clone, joins_sets: bool) -> Call {
+    let (count, commands) = (calls.len(), calls.filter_map(Call::as_command));
+    if joins_sets
+        && commands.clone().all(|(command, arguments)| arguments.len() == 3 && command.name == "set")
+    {
+        let mut arguments = Vec::with_capacity(1 + 2 * count);
+        arguments.push(Bytes::from_static(b"MSET"));
+        commands.for_each(|(_, set)| arguments.extend_from_slice(&set[1..]));
+        return Call::Command {
+            command: Command::lookup(b"mset").expect("known command"),
+            arguments,
+            token: None,
+        };
+    }
+    let commands = commands.map(|(command, arguments)| (command, arguments.to_vec())).collect();
+    Call::Transaction { commands, watches: Vec::new() }
 }
 
 /// Takes a run apart into one call for each of its commands.

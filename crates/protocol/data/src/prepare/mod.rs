@@ -123,13 +123,18 @@ pub fn prepare_transaction(
 /// Prepares independent commands and scripts as one mutation. If the table counts reads,
 /// adds the keys that are accessed but not written to `accessed`. `parts` receives each command's own
 /// mutation.
+///
+/// With `scripts_may_call`, each script must be short, call only such commands, and use only its declared
+/// keys. Otherwise nothing changes, and the reply is [`errors::UNFIT_FOR_RUN`].
 pub fn prepare_run(
     commands: &[(&'static Command, Vec<Bytes>)],
-    view: &View<'_>,
-    stamp: &Stamp,
+    (view, stamp): (&View<'_>, &Stamp),
+    scripts_may_call: Option<fn(&Command) -> bool>,
     accessed: &mut Vec<Position>,
     mut parts: Option<&mut Vec<Mutation>>,
 ) -> Prepared {
+    /// For the reply and the changes of one script.
+    const MAX_SCRIPT_BYTES: usize = 32 << 10;
     let keys = |first: usize| {
         commands[first..]
             .iter()
@@ -141,6 +146,7 @@ pub fn prepare_run(
     let has_other_keys =
         commands.iter().any(|(command, arguments)| arguments.len() > 2 && !command.has_one_key());
     let mut prepared = Transaction::new(view, stamp).finish(|transaction| {
+        transaction.scripts_may_call = scripts_may_call;
         for (next, (command, arguments)) in (1..).zip(commands) {
             command.check_arity(arguments)?;
             // All replies must fit in one message to a peer.
@@ -155,6 +161,13 @@ pub fn prepare_run(
                 Some(handler) => it.run_with(handler, command, arguments),
                 None => run(it, command, arguments),
             })?;
+            let bytes = || memory_of(&reply) + changes.iter().map(|it| it.0.len()).sum::<usize>();
+            if command.handler.is_none()
+                && scripts_may_call.is_some()
+                && (script::was_aborted() || bytes() > MAX_SCRIPT_BYTES)
+            {
+                return Err(errors::UNFIT_FOR_RUN);
+            }
             let has_changed = !changes.is_empty();
             parts.iter_mut().for_each(|parts| parts.extend(Mutation::concat(changes)));
             if (!has_changed || command.handler.is_none()) && counts_reads && is_access(command.name) {

@@ -175,10 +175,12 @@ impl<'c, 'v> Caller<'c, 'v> {
         if row.kind == Kind::Server && LOCAL_COMMANDS.contains(&row.name) {
             return Ok(self.run_local(row.name, &arguments));
         }
+        let publishes = matches!(row.name, "publish" | "spublish");
+        self.keep_in_run(|may_call| publishes || may_call(row))?;
         if row.name == "select" {
             return Ok(self.select(&arguments[1]));
         }
-        if matches!(row.name, "publish" | "spublish") && (self.environment.may_publish)() {
+        if publishes && (self.environment.may_publish)() {
             self.message_bytes += arguments[1].len() + arguments[2].len() + MESSAGE_BYTES;
             if self.message_bytes > MAX_MEMORY_BYTES {
                 let text = "ERR the script publishes more than 64 MB, nothing was done";
@@ -234,6 +236,7 @@ impl<'c, 'v> Caller<'c, 'v> {
             if self.environment.is_dry_run {
                 return Err(Stop::Fatal(Value::Bulk(Bytes::copy_from_slice(key))));
             }
+            self.keep_in_run(|_| self.environment.keys.iter().any(|declared| declared == key))?;
             if let Some(reason) = self.location_error(&database::stored_slice(self.selection.database, key)) {
                 self.hand_over(key, false)?;
                 let key: String = String::from_utf8_lossy(key).chars().take(100).collect();
@@ -249,6 +252,15 @@ impl<'c, 'v> Caller<'c, 'v> {
         sort::adapt_to_script(row.name, &mut arguments);
         // A blocking command makes one attempt, as in a transaction.
         self.transaction.run(command, &arguments).map_err(Stop::Fatal)
+    }
+
+    /// Ends a script of a run unless its call is permitted there. It then runs again by itself.
+    fn keep_in_run(&self, is_permitted: impl FnOnce(fn(&Command) -> bool) -> bool) -> Result<(), Stop> {
+        if self.transaction.scripts_may_call.is_none_or(is_permitted) {
+            return Ok(());
+        }
+        self.meter.end_run();
+        Err(Stop::Fatal(errors::UNFIT_FOR_RUN))
     }
 
     /// Ends the script if it will run again, as a transaction across groups.

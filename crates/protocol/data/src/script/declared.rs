@@ -1,4 +1,4 @@
-//! Tells from a script's source that it stays in the slots of the keys that it declares, or is short.
+//! Tells from a script's source that it stays in the slots of the keys that it declares.
 //!
 //! It knows only the plainest forms, so the answer for most other scripts is that they may compute keys.
 
@@ -14,29 +14,11 @@ use crate::slot::has_tag;
 /// Each call is examined, and a longer script is hardly ever plain.
 const MAX_SOURCE_BYTES: usize = 4 << 10;
 
-/// They repeat work, are slow on short strings, or could hide a call.
-const UNBOUNDED_NAMES: [&str; 13] = [
-    "for",
-    "while",
-    "repeat",
-    "function",
-    "rep",
-    "find",
-    "match",
-    "gmatch",
-    "gfind",
-    "gsub",
-    "load",
-    "loadstring",
-    "_G",
-];
-
 #[derive(Clone, Copy)]
 struct Script<'a> {
     source: &'a [u8],
     /// Every declared key has a hash tag, so a suffix does not change its slot.
     is_tagged: bool,
-    may_call: fn(&Command) -> bool,
 }
 
 /// `arguments` are those of `EVAL`.
@@ -44,32 +26,12 @@ pub fn may_compute_keys(command: &Command, arguments: &[Bytes]) -> bool {
     let source = &ScriptEnvelope::decode(&arguments[1]).text[..];
     let keys = keys_of(command, arguments).unwrap_or_default();
     let is_tagged = keys.iter().all(|index| has_tag(name_of(&arguments[*index])));
-    !is_plain(Script { source, is_tagged, may_call: |_| true })
+    !is_plain(Script { source, is_tagged })
 }
 
-/// Whether a script has no flags and no loops, and calls only such commands, on exactly its declared keys. A
-/// source that is crafted to pass can delay others no longer than any script.
-pub fn is_short(source: &[u8], may_call: fn(&Command) -> bool) -> bool {
-    let is_unbounded = |word: &[u8]| UNBOUNDED_NAMES.iter().any(|name| name.as_bytes() == word);
-    source.len() <= MAX_SOURCE_BYTES
-        && !source.starts_with(b"#!")
-        && !source.split(|byte| !is_in_name(byte)).any(is_unbounded)
-        && uses_of(source, b"redis").chain(uses_of(source, b"server")).all(|(_, rest)| rest.starts_with(b"."))
-        && uses_of(source, b"KEYS").all(is_surely_read)
-        && is_plain(Script { source, is_tagged: false, may_call })
-}
-
-/// Whether a use of `KEYS` cannot be among the targets of an assignment, whatever form the others have.
-fn is_surely_read((before, rest): (&[u8], &[u8])) -> bool {
-    let follows_value = match before.trim_ascii_end() {
-        [.., b'=' | b'('] => true,
-        // An earlier use is examined in its turn.
-        [list @ .., b','] => {
-            matches!(list, [.., b'\'' | b'"'] | [.., b'K', b'E', b'Y', b'S', b'[', _, b']'])
-        }
-        _ => false,
-    };
-    follows_value || after_index(rest).is_none_or(|rest| after(rest, b",-").is_none())
+/// Like [`may_compute_keys`], for any keys. `argument` is the first argument of `EVAL`.
+pub fn may_use_other_keys(argument: &Bytes) -> bool {
+    !is_plain(Script { source: &ScriptEnvelope::decode(argument).text, is_tagged: false })
 }
 
 fn is_plain(script @ Script { source, .. }: Script<'_>) -> bool {
@@ -133,8 +95,7 @@ fn uses_of<'t>(source: &'t [u8], name: &'t [u8]) -> impl Iterator<Item = (&'t [u
 /// Whether the text begins like `('get', KEYS[1])`.
 fn is_plain_call(script: Script<'_>, text: &[u8]) -> Option<()> {
     let (name, rest) = split_name(after(after(text, b"(")?, b"'\"")?);
-    let (command, mut rest) =
-        (Command::lookup(name).filter(|it| (script.may_call)(it))?, after(rest, b"'\"")?);
+    let (command, mut rest) = (Command::lookup(name)?, after(rest, b"'\"")?);
     if command.kind == Kind::Server {
         return Some(());
     }
@@ -197,37 +158,6 @@ mod tests {
         }
         assert!(computes("redis.call('del', KEYS[1] .. 'x', 'y')", "{k}"));
         assert!(computes("redis.call('get', '{x}' .. KEYS[1])", "{k}"));
-    }
-
-    #[test]
-    fn short_scripts_have_no_loops_and_only_declared_keys() {
-        let is_short = |source: &str| is_short(source.as_bytes(), |command| command.name != "sunion");
-        for source in [
-            "return 1",
-            "local n = redis.call('INCR', KEYS[1]) if n == 1 then redis.call('EXPIRE', KEYS[1], 9) end return n",
-            "local key, format = KEYS[1], 1 return server.error_reply('no')",
-            "local key = KEYS[1] return redis.pcall('del', key, KEYS[2])",
-            "local key = KEYS[1] -- note\nreturn redis.call('del', KEYS[1], KEYS[2], KEYS[3])",
-        ] {
-            assert!(is_short(source), "{source}");
-        }
-        for source in [
-            "#!lua flags=no-writes\nreturn 1",
-            "while true do end",
-            "for _, key in ipairs(KEYS) do redis.call('incr', key) end",
-            "local function f() return f() end f()",
-            "return ('x'):rep(ARGV[1])",
-            "redis.call('sunion', KEYS[1], KEYS[2])",
-            "redis.call('get', KEYS[1] .. 'x')",
-            "redis[ARGV[1]]('get', 'x')",
-            "loadstring(ARGV[1])()",
-            "local t = {} KEYS[1], (t).x = 'a' redis.call('get', KEYS[1])",
-            "local t = {} t.x, KEYS[1], t[ARGV[1]] = 1, 'a' redis.call('get', KEYS[1])",
-            "KEYS[1], assert({}).x = 'a' redis.call('get', KEYS[1])",
-            "KEYS[1] --[[ note ]] = 'a' redis.call('get', KEYS[1])",
-        ] {
-            assert!(!is_short(source), "{source}");
-        }
     }
 
     #[test]

@@ -19,6 +19,8 @@ const MAX_LIBRARY_STEPS: u64 = 300_000;
 const MAX_LIBRARY_TIME: Duration = Duration::from_millis(500);
 /// A batch keeps keys locked in other groups, so a longer script runs again by itself.
 const MAX_BATCH_TIME: Duration = Duration::from_millis(100);
+/// A run cannot be interrupted, so a script that needs more steps runs again by itself.
+const MAX_RUN_STEPS: u64 = 20_000;
 /// A guessed reply may send a script into an endless loop.
 const MAX_STEPS_PER_GUESS: u64 = 100_000;
 const CHECK_INTERVAL_STEPS: u64 = 1000;
@@ -32,6 +34,7 @@ enum Subject {
     #[default]
     Script,
     Batch,
+    Run,
     NewLibrary,
     /// It has no time limit: every node must be able to load an accepted library.
     StoredLibrary,
@@ -84,6 +87,15 @@ impl Meter {
     pub fn begin_batch(&self) {
         self.begin();
         self.subject.set(Subject::Batch);
+    }
+
+    pub fn begin_in_run(&self) {
+        self.start(Subject::Run, MAX_RUN_STEPS, host::current());
+    }
+
+    /// Aborts a script that has done what no script of a run may do.
+    pub fn end_run(&self) {
+        self.abort.set(Some(Abort::TooLong));
     }
 
     pub fn begin_library(&self, is_new: bool) {
@@ -199,7 +211,10 @@ impl Meter {
 
     /// A dry run is silent, since the script runs again.
     pub fn log(&self, level: u8, message: &[u8]) {
-        if let (false, Some(host)) = (self.is_dry_run.get(), &*self.host.borrow()) {
+        if self.subject.get() == Subject::Run {
+            // The run may be given up later, and the message would then appear twice.
+            self.end_run();
+        } else if let (false, Some(host)) = (self.is_dry_run.get(), &*self.host.borrow()) {
             host.log(level, message);
         }
     }

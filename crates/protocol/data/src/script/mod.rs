@@ -42,7 +42,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use call::{Caller, ScriptEnvironment};
 use consort_resp::Value;
-pub use declared::{is_short, may_compute_keys};
+pub use declared::{may_compute_keys, may_use_other_keys};
 pub use envelope::ScriptEnvelope;
 use functions::Shebang;
 pub use host::{Abort, Host, RunningScript, set_host};
@@ -327,6 +327,7 @@ impl Engine {
     ) -> Result<Value, Failure> {
         // The scripts of a transaction share one time budget.
         match transaction.is_first_script() {
+            _ if transaction.scripts_may_call.is_some() => self.meter.begin_in_run(),
             true if transaction.is_batch() => self.meter.begin_batch(),
             true => self.meter.begin(),
             false => self.meter.begin_next(),

@@ -156,14 +156,14 @@ impl Replica {
             && matches!(work.requester, Requester::Remote { .. })
     }
 
-    /// Whether an earlier request of its connection has just been sent back because of its term. Requests
-    /// that have waited here resume together, before the shard can stop the later ones.
+    /// Whether an earlier request of its connection has just been sent back because of its term or its
+    /// scripts. Requests that have waited here resume together, before the shard can stop the later ones.
     #[cold]
     fn follows_redirected(&self, work: &Work, outbox: &Outbox) -> bool {
         self.raft.is_leader()
             && outbox.redirected.iter().rev().any(|(partition, earlier, _)| {
                 (*partition, earlier.connection) == (self.partition, work.connection)
-                    && self.is_for_another_term(earlier)
+                    && (self.is_for_another_term(earlier) || earlier.is_run_with_scripts())
             })
     }
 

@@ -149,7 +149,7 @@ impl Replica {
             self.raft.on_forwarded_write(node, index);
         }
         let independent_reads = if work.is_run() { self.independent_reads(&work.call, time_ms) } else { 0 };
-        outbox.writers.push(work.connection);
+        outbox.writers.extend(work.connections());
         let writes = counts.writes * if work.is_run() { 1 } else { work.commands() };
         outbox.count(self.partition, Counts { writes, ..counts });
         if has_parts {
@@ -195,8 +195,9 @@ impl Replica {
             _ => self.options.incarnation,
         };
         let (partition, term) = (self.partition, self.raft.term());
-        let connection = work.connection ^ work.requester.connection_mask();
-        outbox.event(Event::Proposed { partition, index, term, incarnation, connection });
+        for connection in work.connections().map(|it| it ^ work.requester.connection_mask()) {
+            outbox.event(Event::Proposed { partition, index, term, incarnation, connection });
+        }
     }
 
     /// Proposes a mutation that no client requested (expiry, eviction). Returns its index, unless it was

@@ -10,8 +10,9 @@ use consort_cluster::contract::wire::call::{decode_value, encode_value};
 use consort_cluster::contract::wire::{Message, READ_VALUES};
 use consort_cluster::model::request::{Call, Reply};
 use consort_cluster::model::run::{
-    MAX_BYTES, independent_reads, keys_in, leave_read_values, reads_in, send_read_values,
+    MAX_BYTES, independent_reads, keys_in, leave_read_values, may_join, reads_in, send_read_values,
 };
+use consort_cluster::model::version::Version;
 use consort_data::cross_group::Commands;
 use consort_data::reply_memory::memory_of;
 use consort_data::{Mutation, View};
@@ -168,10 +169,17 @@ impl Replica {
         }
         let mut parts = Vec::new();
         let wanted = self.raft.is_appointed().then_some(&mut parts);
-        let prepared = consort_data::prepare_run(commands, &view, &stamp, &mut accessed, wanted);
+        // Nodes of the previous release would send the same run again.
+        let may_call = (outbox.locations.version >= Version::V6).then_some(may_join as fn(&_) -> _);
+        let prepared = consort_data::prepare_run(commands, (&view, &stamp), may_call, &mut accessed, wanted);
         drop(view);
         self.evictions.accessed = accessed;
         self.record_accessed(now);
+        if prepared.reply == consort_data::errors::UNFIT_FOR_RUN {
+            // The shard of its client takes it apart.
+            consort_types::reached!("run.sent_back_for_script");
+            return Err(Detour::Redirect(self.raft.leader()));
+        }
         if !parts.is_empty() && !is_read_only(&work.call) {
             // Commands that change nothing need no replicas.
             self.raft.may_acknowledge()?;

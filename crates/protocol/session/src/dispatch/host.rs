@@ -229,7 +229,7 @@ pub trait Scripts {
     fn request_report(&self, _command: &Command, _arguments: &mut [Bytes], _place: ScriptPlace) {}
 
     /// Attaches the user's permissions to a script, because its commands and keys are not known in advance.
-    fn attach_key_rules(&self, _command: &'static Command, _arguments: &mut [Bytes]) {}
+    fn attach_key_rules(&self, _command: &'static Command, _arguments: &mut [Bytes], _place: ScriptPlace) {}
 }
 
 /// Follows commands through dispatch.

@@ -102,6 +102,7 @@ impl<H: Host> Dispatch<H> {
         self.sequence.is_in_turn = true;
         let accepts_more = self.accepts_more();
         if !accepts_more && !self.refuses_more() {
+            self.lone_requests *= u8::from(bytes.is_empty());
             return Progress::Stopped;
         }
         decoder.set_authenticated(self.host.is_authenticated());

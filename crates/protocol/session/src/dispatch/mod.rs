@@ -126,9 +126,11 @@ pub struct Dispatch<H: Host> {
     /// The commands that were decoded for a run, and have not run with it.
     returned: VecDeque<Vec<Bytes>>,
     reads: Reads,
-    /// A read that any replica may serve, or a blocking command, is in flight. Later commands must not
-    /// overtake it.
+    /// A read that any replica may serve, a write that may share a run with other connections, or a blocking
+    /// command is in flight. Later commands must not overtake it.
     exclusive: bool,
+    /// How many requests in a row the client has sent only after the previous reply.
+    lone_requests: u8,
     /// The commands in flight read the local replicas, outside the order of their groups.
     inspects_replicas: bool,
     blocked: bool,
@@ -183,6 +185,7 @@ impl<H: Host> Dispatch<H> {
             returned: VecDeque::new(),
             reads: Reads::default(),
             exclusive: false,
+            lone_requests: 0,
             max_reply_bytes: REPLY_BYTES,
             inspects_replicas: false,
             blocked: false,

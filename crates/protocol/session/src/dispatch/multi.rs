@@ -136,7 +136,7 @@ impl<H: Host> Dispatch<H> {
             }
             self.host.request_report(command, arguments, super::ScriptPlace::Transaction(index));
             self.track_keys(command, arguments);
-            self.host.attach_key_rules(command, arguments);
+            self.host.attach_key_rules(command, arguments, super::ScriptPlace::Transaction(index));
             shared_bytes += scripts.share(command, arguments);
         }
         let reselect = (selects && !execution.watches.is_empty()).then(|| self.host.reselect()).flatten();

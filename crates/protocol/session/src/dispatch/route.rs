@@ -32,7 +32,7 @@ impl<H: Host> Dispatch<H> {
         self.host.request_report(command, &mut arguments, ScriptPlace::Alone);
         let may_publish = consort_data::script::may_publish(command, &arguments);
         // Last, because the permissions are the longest part of the envelope to decode.
-        self.host.attach_key_rules(command, &mut arguments);
+        self.host.attach_key_rules(command, &mut arguments, ScriptPlace::Alone);
         self.seed = self.seed.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
         let placement = self.node.placement();
         let (route, is_joined) = match self.find_route(command, &arguments, &placement) {

@@ -123,7 +123,8 @@ impl<H: Host> Dispatch<H> {
             return count > 0;
         }
         self.record_run(&run, 0..count, RunStage::Submitted);
-        let finish = |order| Finisher::Run { count: count as u32, reads: run.reads(), order };
+        let publisher = run.has_scripts().then(|| self.node.publisher());
+        let finish = |order| Finisher::Run { count: count as u32, reads: run.reads(), order, publisher };
         let (bytes, call) =
             (run.bytes + value_bytes + count * COMMAND_CHARGE_BYTES, || run.call_of(run.list.members.iter()));
         match group {

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use consort_cluster::Placement;
 use consort_cluster::model::refusal::WEAKER_ACK;
 use consort_cluster::model::request::{Call, RequestOptions};
+use consort_cluster::model::run::{is_script, may_join};
 use consort_data::script::ScriptEnvelope;
 use consort_data::{Command, KeyLocation, KeyLocator, script};
 use consort_raft::group::Acknowledgement;
@@ -22,6 +23,10 @@ use crate::replies::{Finisher, ReplyStyle};
 use crate::router::SessionSettings;
 use crate::tracking;
 use crate::tracking::TrackingState;
+
+/// After this many lone requests, a client counts as one that waits for each reply. Its writes may then share
+/// a run with those of others, which would delay a request that followed before the reply.
+const WAITS_FOR_REPLIES_AFTER: u8 = 16;
 
 #[derive(Debug)]
 pub(super) struct Submission {
@@ -87,7 +92,9 @@ impl<H: Host> Dispatch<H> {
     /// Whether the command must stay ordered with others of this connection. A lone read may be served by any
     /// replica, and no other command is accepted until it is answered.
     fn must_keep_order(&mut self, is_write: bool) -> bool {
-        let keeps_order = is_write || self.has_more_input || self.pipeline.borrow().in_flight() > 0;
+        let has_others = self.has_more_input || self.pipeline.borrow().in_flight() > 0;
+        self.lone_requests = if has_others { 0 } else { self.lone_requests.saturating_add(1) };
+        let keeps_order = is_write || has_others;
         self.exclusive = !keeps_order;
         keeps_order
     }
@@ -216,7 +223,11 @@ impl<H: Host> Dispatch<H> {
         if matches!(finish, Finisher::Run { .. }) {
             options.get_or_insert_default().is_coalesced = true;
         }
-        let keeps_order = self.must_keep_order(is_write);
+        let may_share_run = self.lone_requests >= WAITS_FOR_REPLIES_AFTER
+            && self.options.run_commands > 0
+            && call.as_command().is_some_and(|(command, _)| may_join(command) && !is_script(command))
+            && self.node.borrow_placement().elects(partition);
+        let keeps_order = self.must_keep_order(is_write && !may_share_run);
         let deadline = self.deadline();
         let target = self.reserve_slot(finish, 1, is_write, bytes)(0);
         let routed = self.node.routed();

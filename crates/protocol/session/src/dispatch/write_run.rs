@@ -1,7 +1,7 @@
 //! Decides which commands join a [run](crate::run) that is sent as a request.
 //!
 //! It sees no values, because they may belong to another worker. The group's shard takes a run apart if they
-//! are large.
+//! are large, or if its leader finds that a script is not short.
 
 use std::sync::Arc;
 
@@ -9,9 +9,10 @@ use bytes::Bytes;
 use consort_cluster::Placement;
 use consort_cluster::model::consistency::Consistency;
 use consort_cluster::model::replica_set::is_conditional_write;
-use consort_cluster::model::run::{MAX_BYTES, depends_on_size, is_script, keys_in, may_join, shared_limit};
+use consort_cluster::model::run::{MAX_BYTES, depends_on_size, is_script, keys_in, shared_limit};
+use consort_cluster::model::version::Version;
 use consort_data::route::unqualified;
-use consort_data::script::{is_script_command, is_short, may_publish};
+use consort_data::script::may_use_other_keys;
 use consort_data::slot::key_slot;
 use consort_data::{Command, Route};
 use consort_types::{PartitionId, planted};
@@ -21,6 +22,7 @@ use super::run::Candidate;
 use super::{Dispatch, Host, ScriptPlace};
 use crate::bug::Bug;
 use crate::node::Node;
+use crate::publish::UNCHECKED_PUBLISH_BYTES;
 use crate::replies::MAX_IN_FLIGHT_BYTES;
 use crate::run::{Run, Script};
 
@@ -107,7 +109,12 @@ impl<H: Host> Collector<'_, H> {
             self.add_values(group).ok_or(End::ValuesMayBeLarge)?;
         }
         if is_script(command) {
-            dispatch.add_script(run, command, arguments).ok_or(End::UnsuitableScript)?;
+            // Only a leader can send a run back, and only from this version on.
+            let is_tried = placement.version >= Version::V6 && !placement.is_merged(group);
+            is_tried
+                .then(|| dispatch.add_script(run, command, arguments))
+                .flatten()
+                .ok_or(End::UnsuitableScript)?;
         }
         consort_types::reached!("run.several_keys", has_several && run.count() > 0);
         self.begins_with_read |= run.count() == 0 && command.is_read();
@@ -191,11 +198,7 @@ impl<H: Host> Dispatch<H> {
     /// may hold until the commit.
     pub(super) fn collect_request(&self, mut run: Arc<Run>, input: &mut Input<'_>) -> (Arc<Run>, usize) {
         let placement = self.node.placement();
-        // With a change feed, a keyspace move or a refusal by region, one command could have a whole run
-        // refused. Only plain `SET`s are joined then.
-        let is_usual =
-            placement.feeds.is_empty() && placement.moving.is_none() && placement.regions.refusals.is_empty();
-        let max_mixed = if is_usual { self.options.run_commands } else { 0 };
+        let max_mixed = if placement.takes_mixed_runs() { self.options.run_commands } else { 0 };
         let (level, notifies) = (self.host.consistency(), self.host.has_notifications());
         let has_options = level.is_some() || self.host.acknowledgement().is_some();
         let mut collector = Collector {
@@ -226,13 +229,19 @@ impl<H: Host> Dispatch<H> {
     /// Prepares a script for the leader, once for all its calls in the run. Returns `None` if the script
     /// cannot be part of a run.
     fn add_script(&self, run: &mut Run, called: &'static Command, arguments: &[Bytes]) -> Option<()> {
-        if run.script_of(arguments).is_none() && self.host.state().tracking.is_none() {
+        // The script must begin the next run then, so that it waits for messages that have piled up.
+        (run.count() == 0 || self.pipeline.borrow().published_bytes < UNCHECKED_PUBLISH_BYTES)
+            .then_some(())?;
+        if run.script_of(arguments).is_none() {
+            self.host.state().tracking.is_none().then_some(())?;
             let mut own = unqualified(called, arguments).into_owned();
             let command = self.host.expand_script(called, &mut own).ok()?;
-            (is_script_command(command) && is_short(&own[1], may_join)).then_some(())?;
+            // A script that needs another group must become a transaction before later commands take effect.
+            let may_span_groups = || self.sequence.is_active && may_use_other_keys(&own[1]);
+            (command.name == "eval" && !may_span_groups()).then_some(())?;
             self.qualify(command, &mut own);
             self.host.request_report(command, &mut own, ScriptPlace::Run);
-            self.host.attach_key_rules(command, &mut own);
+            self.host.attach_key_rules(command, &mut own, ScriptPlace::Run);
             // The prepared script includes the user's permissions, which may be long.
             (own[1].len() <= MAX_BYTES).then_some(())?;
             let (called, expanded) = (arguments.first_chunk()?.clone(), own.first_chunk()?.clone());
@@ -241,9 +250,7 @@ impl<H: Host> Dispatch<H> {
             run.scripts.push(Script { called, expanded, command });
             consort_types::reached!("run.script", run.count() > 0);
         }
-        // A script that may publish stays out, because nothing sends the messages of a run.
-        let script = run.script_of(arguments)?;
-        (!may_publish(script.command, arguments)).then_some(())
+        Some(())
     }
 
     /// Whether the keys of a command are sure to stay in one group. If a split could turn the command into a

@@ -37,6 +37,8 @@ pub enum Finisher {
         count: u32,
         reads: u32,
         order: Order,
+        /// Set if the run has scripts.
+        publisher: Option<Arc<dyn Publisher>>,
     },
     /// A request for a run's reads in this group, whose errors are none of the client's. The reply is kept in
     /// [`super::Pipeline::leader_reads`].

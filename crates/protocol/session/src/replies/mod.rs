@@ -320,13 +320,16 @@ impl<S: Sink> Pipeline<S> {
     pub fn wait(
         &mut self,
         style: ReplyStyle,
-        finisher: Finisher,
+        mut finisher: Finisher,
         parts: usize,
         is_write: bool,
         bytes: usize,
     ) -> ReplySlot {
         let commands = finisher.commands();
-        let reads = if let Finisher::Run { reads, .. } = finisher { reads } else { 0 };
+        let (reads, publisher) = match &mut finisher {
+            Finisher::Run { reads, publisher, .. } => (*reads, publisher.take()),
+            _ => (0, None),
+        };
         let waiting = |gather| State::Waiting { gather, replies: vec![None; parts], missing: parts as u32 };
         let state = match finisher {
             Finisher::Gather(gather) => waiting(gather),
@@ -346,7 +349,7 @@ impl<S: Sink> Pipeline<S> {
             bytes,
             reply_bytes: 0,
             invocation: self.invocation.take(),
-            deferred: None,
+            deferred: publisher.map(|publisher| Box::new(DeferredPublish::for_run(publisher))),
             is_waiting: false,
             state,
         });
@@ -480,7 +483,7 @@ impl<S: Sink> Pipeline<S> {
                 self.has_aborted_exec |=
                     matches!((&finisher, &value), (Finisher::Transaction { .. }, Value::NullArray));
                 let (reply, deferred) = finish_one(finisher, value, &mut self.fingerprints);
-                entry.deferred = deferred.map(Box::new);
+                entry.deferred = deferred.map(Box::new).or(entry.deferred.take());
                 reply
             }
             State::Waiting { gather, replies, missing } => {
@@ -506,6 +509,7 @@ impl<S: Sink> Pipeline<S> {
             }
         };
         if entry.commands > 1 {
+            entry.deferred.iter_mut().for_each(|deferred| deferred.take_from_run(&mut reply));
             finish_errors(&mut reply, entry.commands, entry.reads);
         }
         let mut is_overloaded = false;
@@ -746,11 +750,12 @@ impl<S: Sink> Pipeline<S> {
 
 impl<I> Entry<I> {
     fn may_publish(&self) -> bool {
-        let finisher = match &self.state {
-            State::WaitingForOne { finisher } => finisher,
-            _ => return self.deferred.is_some(),
-        };
-        matches!(finisher, Finisher::Script(_) | Finisher::Transaction { publishes: Some(_), .. })
+        use Finisher::{Script, Transaction};
+        self.deferred.is_some()
+            || matches!(
+                self.state,
+                State::WaitingForOne { finisher: Script(_) | Transaction { publishes: Some(_), .. } }
+            )
     }
 
     /// Stores the complete reply, unless it is suppressed, and returns its size.

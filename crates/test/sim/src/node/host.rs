@@ -180,7 +180,12 @@ impl Admission for SimHost {
 }
 
 impl Scripts for SimHost {
-    fn attach_key_rules(&self, command: &'static Command, arguments: &mut [Bytes]) {
+    fn attach_key_rules(
+        &self,
+        command: &'static Command,
+        arguments: &mut [Bytes],
+        _: consort_session::dispatch::ScriptPlace,
+    ) {
         let Some(name) = self.user.clone().filter(|_| is_script_command(command)) else { return };
         let selectors = self.worker.users.borrow()[&name].script_selectors(false);
         let user = Some(UserPermissions { name, selectors });

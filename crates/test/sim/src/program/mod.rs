@@ -18,6 +18,7 @@ mod renewals;
 mod runs;
 mod scripts;
 mod sessions;
+mod shared_runs;
 mod time;
 pub mod transactions;
 mod turns;
@@ -62,6 +63,7 @@ pub enum Program {
     MergedRuns,
     LightClients,
     HeavyClients,
+    SharedRuns,
 }
 
 pub type Checked = Result<(), Violation>;
@@ -105,6 +107,7 @@ impl Program {
             Program::Renewals => renewals::run(&io).await,
             Program::LocalReads => local_reads::run(&io).await,
             Program::Runs | Program::MergedRuns => runs::run(&io, self == Program::MergedRuns).await,
+            Program::SharedRuns => shared_runs::run(&io).await,
             Program::LightClients => patience::light(&io).await,
             Program::HeavyClients => patience::heavy(&io).await,
             Program::Time => time::run(&io).await,

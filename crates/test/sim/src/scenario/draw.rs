@@ -88,10 +88,12 @@ impl Scenario {
             max_apply_entries: *random.pick(&[1, 16, 4096]),
             quiet_after: *random.pick(&[150, 500, 2000]) * MILLISECOND,
             quick_start: false,
+            shared_runs: false,
             commit_delay: 0,
             ship_interval: 0,
         };
         consensus.quick_start = consensus.max_apply_entries > 16;
+        consensus.shared_runs = consensus.max_append_bytes > 512;
         let mut scenario = Scenario {
             about: String::new(),
             reaches: Vec::new(),

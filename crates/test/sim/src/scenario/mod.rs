@@ -196,6 +196,9 @@ pub struct RaftSettings {
     /// repeatedly. Off by default, as when most stored scenarios were recorded.
     #[serde(default)]
     pub quick_start: bool,
+    /// Whether lone writes share runs. Off by default for the same reason.
+    #[serde(default)]
+    pub shared_runs: bool,
     /// An idle leader quiesces after this long.
     #[serde(with = "text::milliseconds")]
     pub quiet_after: TrueTime,

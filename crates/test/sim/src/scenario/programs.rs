@@ -111,10 +111,12 @@ impl Scenario {
         scenario
             .faults
             .retain(|it| it.fault != Fault::LoseQuorum && !(scenario.merged && loses_disk(it.fault)));
-        Scenario {
-            program: Some(if scenario.merged { Program::MergedRuns } else { Program::Runs }),
-            ..scenario
-        }
+        let program = match scenario.consensus.shared_runs && scenario.consensus.quick_start {
+            _ if scenario.merged => Program::MergedRuns,
+            true => Program::SharedRuns,
+            false => Program::Runs,
+        };
+        Scenario { program: Some(program), ..scenario }
     }
 
     fn remove_faults(&mut self) {

@@ -50,6 +50,9 @@ impl World {
             (options.shard_count, options.shard_layout) =
                 (resources.workers, ShardLayout::Spread(spread.into()));
         }
+        if !self.scenario.consensus.shared_runs {
+            options.shared_run_commands = 0;
+        }
         if self.scenario.slow_splits {
             options.split_step_keys = 1 + node % 3;
         }
@@ -97,7 +100,7 @@ impl World {
             joins_runs: self.scenario.deployed
                 || matches!(
                     self.scenario.program,
-                    Some(Program::Runs | Program::MergedRuns | Program::HeavyClients)
+                    Some(Program::Runs | Program::MergedRuns | Program::SharedRuns | Program::HeavyClients)
                 ),
             planted_session: self.scenario.planted_session,
         };

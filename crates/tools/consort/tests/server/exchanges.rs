@@ -3,7 +3,7 @@
 use consort_resp::Value;
 
 use crate::support::client::{bulk, text_of};
-use crate::support::{Client, Cluster, eventually};
+use crate::support::{Client, Cluster, eventually, request_of};
 
 const ROUNDS: u64 = 50;
 
@@ -40,7 +40,12 @@ fn pipeline_takes_one_entry_on_any_worker() {
     let cluster =
         start_with_values(3, "partitions = 1\nworkers = 3\ndevelopment.rotate_connections = 'yes'", "v");
     let scripts = vec!["EVAL return(redis.call('incr',KEYS[1])) 1 n".to_owned(); 16];
-    for (node, commands) in (0..3).flat_map(|node| [(node, mix()), (node, scripts.clone())]) {
+    let unplain = "local call=redis.call for _,key in ipairs(KEYS) do call('set',key,call('time')[1]) end \
+        return call('publish','news',1)";
+    let unplain = vec![format!("EVAL {} 2 n m", unplain.replace(' ', "\t")); 16];
+    for (node, commands) in
+        (0..3).flat_map(|node| [mix(), scripts.clone(), unplain.clone()].map(|it| (node, it)))
+    {
         let mut client = cluster.client(node);
         let before = applied_index(&mut client);
         for _ in 0..ROUNDS {
@@ -48,6 +53,56 @@ fn pipeline_takes_one_entry_on_any_worker() {
         }
         // The marker takes one too.
         assert_eq!(applied_index(&mut client) - before, ROUNDS + 1, "{} at node {node}", commands[0]);
+    }
+}
+
+#[test]
+fn scripts_that_are_unfit_for_a_run_keep_their_order_and_publish_once() {
+    let cluster = start_with_values(3, "partitions = 1\nworkers = 3", "v");
+    let mut subscriber = cluster.client(0);
+    subscriber.call("SUBSCRIBE news");
+    let unfit = ["", "for i=1,1e6 do end", "redis.call('get','other')", "redis.call('sunion',KEYS[1]..1)"];
+    for (node, (kind, unfit)) in (0..3).flat_map(|node| unfit.iter().enumerate().map(move |it| (node, it))) {
+        let script = format!(
+            "if ARGV[1]=='40' then {unfit} end local n=redis.call('incr',KEYS[1]) redis.call('publish','news',n) \
+             return n"
+        );
+        let call = |number| format!("EVAL {} 1 n{node}{kind} {number}", script.replace(' ', "\t"));
+        let replies = cluster.client(node).pipeline(&Vec::from_iter((1..=200).map(call)));
+        assert_eq!(replies, Vec::from_iter((1..=200).map(Value::Integer)), "{unfit} at node {node}");
+        for number in 1..=200 {
+            let message = ["message", "news", &number.to_string()].map(bulk);
+            assert_eq!(subscriber.read().unwrap(), Value::Array(message.into()));
+        }
+    }
+}
+
+#[test]
+fn lone_writes_of_a_turn_share_an_entry() {
+    const CLIENTS: usize = 24;
+    // With more workers, the writes would reach the group's worker in a turn for each.
+    let cluster = start_with_values(3, "partitions = 1\nworkers = 1", "v");
+    for node in 0..3 {
+        let mut clients = Vec::from_iter((0..CLIENTS).map(|_| cluster.client(node)));
+        let mut observer = cluster.client(node);
+        let mut write_all = |round: i64, is_together: bool| {
+            let signal = |name| is_together.then(|| cluster.nodes[node].signal(name));
+            signal("-STOP");
+            for (number, client) in (1..).zip(&mut clients) {
+                let (key, step) = (format!("n{node}:{number}"), number.to_string());
+                client.send(&request_of(&[b"INCRBY", key.as_bytes(), step.as_bytes()])).unwrap();
+            }
+            signal("-CONT");
+            for (number, client) in (1..).zip(&mut clients) {
+                assert_eq!(client.read().unwrap(), Value::Integer(round * number));
+            }
+        };
+        // The node first learns that these clients wait for each reply.
+        (1..=20).for_each(|round| write_all(round, false));
+        let before = applied_index(&mut observer);
+        (21..=30).for_each(|round| write_all(round, true));
+        let entries = applied_index(&mut observer) - before;
+        assert!(entries <= 30, "{entries} entries for ten turns at node {node}");
     }
 }
 

@@ -13,6 +13,7 @@ use consort_data::registry::Kind;
 use consort_data::{Command, KeyLocator, script};
 use consort_resp::Value;
 use consort_session::dispatch::{Host, Scripts};
+use consort_session::publish::UNCHECKED_PUBLISH_BYTES;
 use consort_state::clients::pause::Paused;
 use consort_state::diagnostics::load::Times;
 use consort_state::users;
@@ -22,8 +23,6 @@ use super::diagnostics::first_key;
 
 /// How often a paused command checks whether its client has gone or the node is stopping.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// A client publishes this much between two waits for the links, so a light one rarely meets a heavy one.
-const UNCHECKED_PUBLISH_BYTES: usize = 16 << 10;
 /// Roughly what the notifications about a key add to its name.
 const NOTIFICATION_BYTES: usize = 64;
 const MAX_LINK_CHECK_INTERVAL: Duration = Duration::from_millis(16);

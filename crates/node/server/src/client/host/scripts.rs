@@ -118,7 +118,7 @@ impl Scripts for ServerHost {
             && arguments[2] == "0"
             && (is_limited || self.checks_channels(command, arguments));
         if needs_permissions {
-            self.attach_key_rules(command, arguments);
+            self.attach_key_rules(command, arguments, ScriptPlace::Alone);
         }
         // Only a dry run asks for a seed.
         let mut began = None;
@@ -165,11 +165,16 @@ impl Scripts for ServerHost {
         arguments[1] = ScriptEnvelope { report, ..ScriptEnvelope::decode(&arguments[1]) }.encode();
     }
 
-    fn attach_key_rules(&self, command: &'static Command, arguments: &mut [Bytes]) {
+    fn attach_key_rules(&self, command: &'static Command, arguments: &mut [Bytes], place: ScriptPlace) {
         if !script::is_script_command(command) {
             return;
         }
-        let (user, with_channels) = (&self.session.user, self.checks_channels(command, arguments));
+        let user = &self.session.user;
+        // The later calls of a run share these rules, and their arguments may name `PUBLISH`.
+        let with_channels = match place {
+            ScriptPlace::Run => !user.permits_all_channels(),
+            _ => self.checks_channels(command, arguments),
+        };
         if user.is_unlimited() && !with_channels {
             return;
         }

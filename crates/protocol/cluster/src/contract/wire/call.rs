@@ -13,7 +13,7 @@ use crate::model::export::{ExportRequest, LogPosition};
 use crate::model::feed;
 use crate::model::keyspace_move::MoveRequest;
 use crate::model::replica_set::{Level, Quorum};
-use crate::model::request::{Admin, Call, RequestOptions, WaitListUpdate, Waiter};
+use crate::model::request::{Admin, Call, Connections, RequestOptions, WaitListUpdate, Waiter};
 use crate::model::tap::TapRequest;
 use crate::model::unchanged_reads::UnchangedReads;
 use crate::model::version::Version;
@@ -58,6 +58,8 @@ const KEEPS_VALUES: u8 = 105;
 const UNCHANGED_READS: u8 = 106;
 /// From cluster version 6 on.
 const DROPPED_STEPS: u8 = 107;
+/// From cluster version 6 on.
+const CONNECTIONS: u8 = 108;
 
 /// The most common reply, which needs no allocation in either direction.
 const ENCODED_OK: &[u8] = b"+OK\r\n";
@@ -324,13 +326,17 @@ fn put_options(options: &RequestOptions, out: &mut BytesMut) {
         out.put_u8(WAITER);
         out.put_u64_le(waiter.get());
     }
+    if let Some(connections) = &options.connections {
+        out.put_slice(&[CONNECTIONS, connections.0.len() as u8]);
+        connections.0.iter().for_each(|connection| out.put_u64_le(*connection));
+    }
 }
 
 /// The version that must be active before this encoded call is sent.
 pub(super) fn since(call: &Bytes) -> Version {
     let mut rest = call.clone();
-    let keeps_values = get_options(&mut rest).is_some_and(|options| options.keeps_values);
-    if keeps_values
+    let has_new_option = get_options(&mut rest).is_some_and(|it| it.keeps_values || it.connections.is_some());
+    if has_new_option
         || matches!(rest.first(), Some(&(CROSS_GROUP_WITH_SCRIPT_TIME | UNCHANGED_READS | DROPPED_STEPS)))
     {
         Version::V6
@@ -368,6 +374,10 @@ fn get_options(bytes: &mut Bytes) -> Option<RequestOptions> {
     options.keeps_values = take_tag(bytes, KEEPS_VALUES);
     if take_tag(bytes, WAITER) {
         options.waiter = Some(bytes.try_get_u64_le().ok()?.try_into().ok()?);
+    }
+    if take_tag(bytes, CONNECTIONS) {
+        let connections = (0..bytes.try_get_u8().ok()?).map(|_| bytes.try_get_u64_le().ok());
+        options.connections = Some(Box::new(Connections(connections.collect::<Option<_>>()?)));
     }
     Some(options)
 }
@@ -576,6 +586,7 @@ mod tests {
             is_coalesced: true,
             keeps_values: true,
             waiter: 8.try_into().ok(),
+            connections: Some(Box::new(Connections(vec![9]))),
         };
         let parts = [
             [&[7][..], &Acknowledgement::Sync.rank().to_le_bytes()].concat(),
@@ -587,6 +598,7 @@ mod tests {
             vec![42],
             vec![105],
             [&[50][..], &8u64.to_le_bytes()].concat(),
+            [&[108, 1][..], &9u64.to_le_bytes()].concat(),
             vec![12],
         ];
         let bytes = encode_call(&Call::Admin(Admin::SessionPosition), &options);
